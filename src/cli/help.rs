@@ -116,6 +116,7 @@ pub(super) const EXAMPLES: &[(&str, &[&str])] = &[
         &[
             "",
             "--no-deps web",
+            "--app shop-pr-12 --expires 3d",
             "-f deploy/ --app shop-staging --var tag=3.2 --var-file staging.yaml",
         ],
     ),
@@ -134,6 +135,7 @@ pub(super) const EXAMPLES: &[(&str, &[&str])] = &[
     ),
     ("cp", &["web:/etc/nginx/nginx.conf .", "./fixtures/. db:/tmp"]),
     ("app run", &["web python manage.py migrate", "-e DEBUG=1 --entrypoint sh web"]),
+    ("app lock", &["shop -m 'sale until Monday'"]),
     ("app show", &["shop"]),
     ("app rollback", &["shop", "shop --to 3"]),
     ("login", &["--addr palisade.example.com:7401 --cacert ca.pem", "--device", "--jwt"]),

@@ -180,6 +180,23 @@ pub trait Secrets: Send + Sync {
     fn discard(&self, tx: &mut Tx, tenant: &str, name: &str) -> Result<()>;
 }
 
+/// A service that deletes the secrets of something that is gone.
+pub trait UnusedSecrets: Send + Sync {
+    /// Deletes a tenant's secrets that have a prefix and were created since a wall-clock time. Those that anything uses
+    /// or needs stay, as do those for the control plane.
+    ///
+    /// # Errors
+    /// A record cannot be read or written.
+    fn remove(
+        &self,
+        cx: &crate::Context,
+        tx: &mut Tx,
+        tenant: &str,
+        prefix: &str,
+        since_ms: u64,
+    ) -> Result<()>;
+}
+
 /// A secret that a module owns.
 pub struct KeptSecret<'a> {
     /// Its tenant. Empty for the cluster.

@@ -20,7 +20,7 @@ pub fn require_upgraded(view: &View) -> Result<()> {
 }
 
 /// Each member's short name, with each spec or scheduled step that it has.
-fn specs(document: &mut Document) -> Vec<(String, &mut Value)> {
+pub fn specs(document: &mut Document) -> Vec<(String, &mut Value)> {
     let own =
         document.workloads.iter_mut().chain(document.steps.iter_mut().map(|step| &mut step.spec));
     let mut all = Vec::from_iter(own.map(|spec| (spec.name().to_owned(), &mut spec.value)));
@@ -31,7 +31,8 @@ fn specs(document: &mut Document) -> Vec<(String, &mut Value)> {
     all
 }
 
-fn items<'a>(value: &'a mut Value, at: &str) -> impl Iterator<Item = &'a mut Value> + use<'a> {
+/// The items of the list at a pointer, if there is one.
+pub fn items<'a>(value: &'a mut Value, at: &str) -> impl Iterator<Item = &'a mut Value> + use<'a> {
     value.pointer_mut(at).and_then(Value::as_array_mut).into_iter().flatten()
 }
 
@@ -72,6 +73,12 @@ pub fn each_shared_mount(document: &mut Document, mut visit: impl FnMut(&str, &s
 
 /// Replaces the name of each shared volume that is not called after the app, and records it. Returns warnings.
 pub fn identify(view: &View, row: &mut AppRow, document: &mut Document) -> Result<Vec<String>> {
+    // `APP-8`: all volumes of a preview are called after it.
+    if row.preview.is_some() && !palisade_state::planted::named("preview-shares-volumes") {
+        document.volumes.retain(|entry| entry.name.is_empty());
+        return Ok(Vec::new());
+    }
+
     let mut warnings = Vec::new();
     let mut keys = BTreeSet::new();
     each_shared(document, |name| keys.extend(name.as_str().map(str::to_owned)));
@@ -174,7 +181,7 @@ fn choose(
 pub fn reason_to_keep(view: &View, row: &AppRow, volume: &str) -> Result<Option<String>> {
     let volume = palisade_plan::disks::plain_name(volume);
     let short = volume.strip_prefix(&format!("{}_", row.name)).unwrap_or_default();
-    if short == "dir" || short.starts_with("dir-") {
+    if row.preview.is_none() && (short == "dir" || short.starts_with("dir-")) {
         return Ok(Some("it holds a directory of the project".to_owned()));
     } else if row.named.iter().any(|entry| entry.volume == volume && entry.external) {
         return Ok(Some("it is external".to_owned()));
@@ -198,7 +205,8 @@ pub fn reason_to_keep(view: &View, row: &AppRow, volume: &str) -> Result<Option<
 pub fn keep_together(
     cx: &Context,
     view: &View,
-    (row, document): (&mut AppRow, &mut Document),
+    row: &mut AppRow,
+    document: &mut Document,
     mut resolved: Vec<WorkloadSpec>,
 ) -> Result<Option<String>> {
     let names = document.together.clone();

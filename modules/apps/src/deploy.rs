@@ -12,12 +12,13 @@ use serde_json::{Value, json};
 
 use crate::{
     order::Steps,
+    preview,
     records::{APPS, AppRow, Cause, DEPLOYS, DeployRow, Kind, State, numbered},
     responses::{Change, MemberChange},
     steps::JobData,
 };
 
-/// The reconciler that records results. Its keys are those of apps.
+/// The reconciler that records results and removes expired previews. Its keys are those of apps.
 const KIND: &str = "apps.settle";
 /// How many deploys of an app are kept, in addition to the last that succeeded.
 const HISTORY_MAX: usize = 10;
@@ -101,7 +102,9 @@ pub fn submit(
     };
     let mut request = JobRequest::new(template, &row.name, leased.collect())?;
     request.tenant = row.tenant.clone();
-    request.created_by = cx.principal.name.clone();
+    if !deploy.is_expiry {
+        request.created_by = cx.principal.name.clone();
+    }
     request.data =
         json!(JobData { app: row.name.clone(), version: row.version, volumes: steps.volumes });
     request.wake = vec![(KIND.to_owned(), key.clone())];
@@ -128,7 +131,12 @@ pub fn publish(tx: &mut Tx, kind: &str, row: &AppRow, deploy: &DeployRow) {
     tx.publish(kind, &row.tenant, format!("app/{}", row.name), &data);
 }
 
-/// Copies the results of jobs into the history, which outlasts them, and keeps the history short.
+/// Has [`Settle`] run for an app.
+pub fn wake(tx: &mut Tx, row: &AppRow) -> Result<()> {
+    Ok(tx.enqueue(KIND, &row.key())?)
+}
+
+/// Copies the results of jobs into the history, which outlasts them, keeps the history short, and waits for an expiry.
 pub struct Settle;
 
 impl Reconciler for Settle {
@@ -144,13 +152,28 @@ impl Reconciler for Settle {
         let open = DEPLOYS.all(view)?.into_iter().filter(|(_, row)| row.value.result.is_none());
         let mut keys: Vec<_> =
             open.filter_map(|(key, _)| Some(key.rsplit_once('/')?.0.to_owned())).collect();
+        for (key, app) in APPS.all(view)? {
+            if app.value.preview.is_some() && !keys.contains(&key) {
+                keys.push(key);
+            }
+        }
         keys.dedup();
         Ok(keys)
     }
 
     fn run<'a>(&'a self, cx: &'a ReconcileContext, key: &'a str) -> BoxFuture<'a, Result<Run>> {
         Box::pin(async move {
-            cx.finish(|tx| settle(&cx.context, tx, key)).await?;
+            let view = cx.view();
+            let due_in_ms = match APPS.get(&view, &key.to_owned())? {
+                Some(app) => preview::due_in_ms(&cx.context, &view, &app.value)?,
+                None => None,
+            };
+
+            let build = |tx: &mut Tx| settle(&cx.context, tx, key);
+            match due_in_ms {
+                Some(delay_ms) => cx.go_on(delay_ms, build).await?,
+                None => cx.finish(build).await?,
+            };
             Ok(Run::Done)
         })
     }
@@ -191,5 +214,6 @@ fn settle(cx: &Context, tx: &mut Tx, key: &str) -> Result<()> {
             row.forget(tx, deploy.version)?;
         }
     }
-    Ok(())
+
+    preview::remove_if_due(cx, tx, row)
 }

@@ -10,8 +10,12 @@
 //! - `APP-4` A deploy that is cancelled, or is atomic and fails, takes each change back or says why it stays.
 //! - `APP-5` Taking a deploy back starts no older version on a volume that the new version had last.
 //! - `APP-6` A deploy of a part of an app changes no other member.
+//! - `APP-7` No deploy, rollback or removal of a locked app starts.
+//! - `APP-8` A preview has no volume, host, fixed port or service in common with what existed outside it.
+//! - `APP-9` An app that was deployed without an expiry never gets one.
 
 mod admit;
+mod commit;
 mod data;
 mod deploy;
 mod differences;
@@ -23,6 +27,7 @@ mod journal;
 mod methods;
 mod order;
 mod part;
+mod preview;
 mod pulled;
 mod records;
 mod resolve;

@@ -14,6 +14,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::{
+    commit::Commit,
     document::{Document, Network, Source, VolumeEntry},
     journal::Journal,
     part::Scope,
@@ -60,6 +61,29 @@ impl Member {
     }
 }
 
+/// A deploy lock.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Lock {
+    pub message: String,
+    pub by: String,
+    /// Wall-clock milliseconds.
+    pub at_ms: u64,
+}
+
+/// What makes an app a preview.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct Preview {
+    pub lifetime_ms: u64,
+    /// When its removal starts or is tried again, in the cluster's running time.
+    pub deadline_ms: u64,
+    /// Its expiry in wall-clock milliseconds, which is only shown.
+    pub expires_at_ms: u64,
+    /// The hosts of its files, in place of which it has its own. `apps.run` gets too little of the files to find them.
+    pub replaced_hosts: BTreeSet<String>,
+}
+
 /// An app.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
@@ -80,6 +104,10 @@ pub struct AppRow {
     pub node: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub source: Option<Source>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub lock: Option<Lock>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub preview: Option<Preview>,
     /// Wall-clock milliseconds.
     pub created_at_ms: u64,
     /// Wall-clock milliseconds.
@@ -120,6 +148,14 @@ impl AppRow {
     /// The document of a deploy, if that is kept and has one.
     pub fn document(&self, view: &View, version: u64) -> Result<Option<Document>> {
         Ok(DOCUMENTS.get(view, &numbered(&self.key(), version))?.map(|row| row.value))
+    }
+
+    /// The document of its newest deploy that is not a removal. It is empty if none is kept.
+    pub fn last_document(&self, view: &View) -> Result<Document> {
+        match self.deploys(view)?.into_iter().rfind(|deploy| deploy.cause != Cause::Down) {
+            Some(last) => Ok(self.document(view, last.version)?.unwrap_or_default()),
+            None => Ok(Document::default()),
+        }
     }
 
     /// Deletes a deploy from its history.
@@ -194,12 +230,17 @@ pub struct DeployRow {
     pub network: Network,
     pub job: String,
     pub created_by: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub commit: Option<Commit>,
     /// Wall-clock milliseconds.
     pub created_at_ms: u64,
     /// Nothing has changed so far, so it goes on only if a tag has moved.
     pub is_tentative: bool,
     /// It is a removal that also deletes the volumes.
     pub removes_volumes: bool,
+    /// It is the removal of an expired preview, which needs no user's permissions.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_expiry: bool,
     /// By short name, the images that it is to run. Once it has succeeded, those that it ran.
     pub digests: BTreeMap<String, String>,
     /// The one-off steps that it has started, by short name.
@@ -239,6 +280,7 @@ impl DeployRow {
                 is_cancelling: false,
             });
         };
+
         let (state, mut message) = match job.state {
             _ if !job.is_finished() && job.error.is_empty() => (State::Running, job.message),
             _ if !job.is_finished() => (State::Running, job.error),
@@ -252,6 +294,7 @@ impl DeployRow {
         if let Some(journal) = self.journal.as_ref().filter(|journal| !journal.summary.is_empty()) {
             message = format!("{message}; {}", journal.summary);
         }
+
         let is_cancelling = state == State::Running && job.cancelled_by.is_some();
         Ok(Progress { state, message, finished_at: job.finished_at, is_cancelling })
     }

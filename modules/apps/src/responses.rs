@@ -6,6 +6,7 @@ use schemars::JsonSchema;
 use serde::Serialize;
 
 use crate::{
+    commit::Commit,
     differences::Difference,
     document::Network,
     records::{Kind, Member, State},
@@ -130,6 +131,12 @@ pub struct AppRecord {
     /// The project from which it was last deployed.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub source: Option<crate::document::Source>,
+    /// Its deploy lock, if it has one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub lock: Option<LockRecord>,
+    /// Its expiry, if it is a preview.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub preview: Option<PreviewRecord>,
     /// Where its containers are.
     pub network: Network,
     /// Its state.
@@ -165,6 +172,30 @@ pub struct AppRecord {
     pub updated_at: String,
     /// The revision of the record.
     pub revision: u64,
+}
+
+/// A lock that refuses deploys, rollbacks and the removal of an app.
+#[derive(Clone, Debug, Serialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+#[schemars(rename = "AppLock")]
+pub struct LockRecord {
+    /// The reason.
+    pub message: String,
+    /// Who locked the app.
+    pub locked_by: String,
+    /// When it was locked.
+    pub locked_at: String,
+}
+
+/// The expiry of a preview.
+#[derive(Clone, Debug, Serialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+#[schemars(rename = "AppPreview")]
+pub struct PreviewRecord {
+    /// How long it stays after each `up`, such as `3d`.
+    pub lifetime: String,
+    /// When it is removed with its volumes. A lock or an outage of the cluster delays that.
+    pub expires_at: String,
 }
 
 /// The deploy to which a cancel has returned an app.
@@ -236,6 +267,9 @@ pub struct DeployRecord {
     pub message: String,
     /// Who submitted it.
     pub created_by: String,
+    /// The commit that it comes from, if the client has reported one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub commit: Option<Commit>,
     /// When it was submitted.
     pub created_at: String,
     /// When it ended.

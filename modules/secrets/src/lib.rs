@@ -18,6 +18,7 @@ mod spread;
 
 #[cfg(test)]
 mod tests;
+mod unused;
 
 use std::{
     collections::BTreeSet,
@@ -29,7 +30,7 @@ use palisade_contract::{
     Catalog, Context, Error, Finding, Method, Module, Reconciler, Registry, Result, SecretRef,
     Sweep,
     removal::Loss,
-    secrets::{SecretUsers, is_kept},
+    secrets::{SecretUsers, UnusedSecrets, is_kept},
     tenants::sweep,
 };
 use palisade_state::{Declared, Tx, View};
@@ -139,6 +140,7 @@ impl Module for SecretsModule {
                 return Ok(());
             }
             fill(cx)?;
+            cx.provide::<dyn UnusedSecrets>(self.modules.clone())?;
             let (cx, keys, keeper) = (cx.clone(), keys.clone(), self.keeper.clone());
             let rt = cx.rt.clone();
             let keep = async move { keeper.keep(&cx, &keys).await };

@@ -193,6 +193,26 @@ impl Place {
 }
 
 #[test]
+fn a_cleanup_removes_only_new_and_unused_secrets_with_its_prefix() {
+    use palisade_contract::secrets::UnusedSecrets;
+
+    let place = Place::new();
+    place.set("acme", "us-old", "x");
+    place.bench.advance(1000);
+    let since_ms = place.bench.view().clock().wall_ms;
+    for name in ["us-new", "used", "other"] {
+        place.set("acme", name, "x");
+    }
+
+    let mut tx = Tx::new(place.bench.view());
+    place.module.modules.remove(&place.bench.context, &mut tx, "acme", "us", since_ms).unwrap();
+    for name in ["us-old", "us-new", "used", "other"] {
+        let row = tx.get(&SECRETS, &SecretRow::key_of("acme", name)).unwrap();
+        assert_eq!(row.is_none(), name == "us-new", "{name}");
+    }
+}
+
+#[test]
 fn what_a_secret_holds_is_opened_by_the_port_and_is_nowhere_else() {
     let place = Place::new();
     assert_eq!(place.set("acme", "db", CANARY)["version"], 1);

@@ -356,6 +356,8 @@ fn jobs(victim: &Things, all: &mut BTreeMap<&'static str, Vec<Case>>) {
     all.insert("apps.defaults", list(Expect::Own, []));
     all.insert("apps.compare", of("app", &["books"], &json!({"volume": "books_dir"})));
     all.insert("apps.run", of("app", &["books"], &json!({"service": "web"})));
+    all.insert("apps.lock", of("app", &["books"], &json!({"message": "closed"})));
+    all.insert("apps.unlock", of("app", &["books"], &json!({})));
     all.insert("apps.list", list(Expect::Own, []));
     for name in ["apps.get", "apps.document", "apps.images", "apps.rollback", "apps.down"] {
         all.insert(name, of("app", &["books"], &json!({})));

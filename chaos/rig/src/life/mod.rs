@@ -8,6 +8,7 @@ mod daily;
 mod hosts;
 mod neighbours;
 mod operations;
+mod previews;
 mod shop;
 mod standbys;
 mod traffic;

@@ -41,6 +41,7 @@ pub(super) static OPERATIONS: &[Operation] = operations! {
     "rename" rename true "rename the web service",
     "rollback" rollback true "deploy new code, and roll it back",
     "protect" protect false "protect a route, and roll its app back",
+    "preview" preview true "lock the app, deploy a preview of its files, and let that expire",
     "scale" scale true "scale the web service",
     "down" down true "take the app down and up",
     "crash" crash true "crash the web service, and run up",

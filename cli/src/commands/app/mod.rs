@@ -2,6 +2,7 @@
 
 mod aftermath;
 mod attach;
+mod commit;
 mod compose_cli;
 mod data;
 mod down;
@@ -9,6 +10,7 @@ mod exits;
 mod files;
 mod follow;
 mod images;
+mod lock;
 mod logs;
 pub(super) mod names;
 mod pasted;
@@ -77,7 +79,7 @@ pub enum AppCommand {
     Start(Power),
     /// Stop and remove an app, and keep its volumes
     Down(down::Down),
-    /// List, inspect and roll back apps
+    /// List, inspect, lock and roll back apps
     #[command(visible_alias = "apps")]
     App(App),
     /// Send images and files to the nodes, without a registry
@@ -156,6 +158,16 @@ enum Verb {
         #[command(flatten)]
         wait: Wait,
     },
+    /// Refuse deploys, rollbacks and the removal of an app until it is unlocked
+    Lock {
+        #[command(flatten)]
+        flags: lock::LockFlags,
+        /// The reason, which each refused deploy shows
+        #[arg(short, long, value_name = "TEXT")]
+        message: String,
+    },
+    /// Allow deploys of a locked app again
+    Unlock(lock::LockFlags),
 }
 
 #[derive(Debug, clap::Args)]
@@ -182,6 +194,8 @@ impl App {
                 }
                 output::data(status::page(&app, Timestamp::now()).as_bytes())
             }
+            Verb::Lock { flags, message } => Box::pin(flags.set(session, Some(message))).await,
+            Verb::Unlock(flags) => Box::pin(flags.set(session, None)).await,
             Verb::Run(run) => run.run(session).await,
             Verb::Restore(restore) => Box::pin(restore.run(session)).await,
             Verb::Rollback { named, to, run_steps, wait } => {

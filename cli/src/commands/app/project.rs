@@ -7,6 +7,7 @@ use palisade_compose::{Model, ModelOptions, Options};
 use serde_json::{Value, json};
 
 use super::{
+    commit::Commit,
     files::{Files, Rules},
     source::Source,
     specs::Specs,
@@ -69,6 +70,7 @@ impl ProjectFlags {
         let current = target.find(client).await?.unwrap_or_default();
         let defaults = client.call(target.whose.say(Call::get(format!("{BASE}/app-defaults"))));
         let defaults = defaults.await?.body;
+
         let (mut document, mut compose, mut own) = (json!({}), None, settings.clone());
         if !files.compose.is_empty() {
             options.name = Some(target.name.clone());
@@ -83,11 +85,12 @@ impl ProjectFlags {
             if let Some(service) = self.one_off.as_ref().or(changed) {
                 let deployed = super::items(&current, "members")
                     .iter()
-                    .map(|one| output::cell(one, "/service"));
+                    .map(|member| output::cell(member, "/service"));
                 options.services = deployed.chain([service.clone()]).collect();
                 options.one_off.clone_from(&self.one_off);
                 options.run_changes.clone_from(&self.run_changes);
             }
+
             let mut app = compose::project(&files.compose, &options)?;
             super::upgrade::check(
                 client,
@@ -104,6 +107,7 @@ impl ProjectFlags {
             warn_of_unused(&files.compose, settings.keys().filter(|name| !own.contains_key(*name)));
             (document, compose) = (app.document.take(), Some(app));
         }
+
         let origins = specs.add_to(&mut document, &own)?;
         if names(&document).next().is_none() {
             return Err(Failure::usage("the files define no workload, step or schedule")
@@ -113,6 +117,7 @@ impl ProjectFlags {
             document["tenant"] = json!(palisade_contract::scope::stored(tenant));
         }
         add_source(&mut document, &files, &current, &defaults);
+
         let mut deployed = Value::Null;
         if compose.is_some() && !current.is_null() {
             let call = target.whose.say(Call::get(format!("{}/document", target.path())));
@@ -218,7 +223,7 @@ impl ProjectFlags {
 pub(super) fn served(current: &Value) -> impl Iterator<Item = (String, String)> {
     super::items(current, "urls")
         .iter()
-        .filter_map(|one| Some((text(one, "/url")?.to_owned(), text(one, "/service")?.to_owned())))
+        .filter_map(|url| Some((text(url, "/url")?.to_owned(), text(url, "/service")?.to_owned())))
 }
 
 /// `compose up` writes a count of 1 where the files have none. While that is still true, other commands repeat it, so that
@@ -250,13 +255,20 @@ fn has_network(defaults: &Value, current: &Value) -> bool {
     text(if is_up { current } else { defaults }, "/network") == Some("cluster")
 }
 
-/// Adds the source to a document, or leaves out what replicas before 0.4.0 would refuse.
+/// Adds the commit and the source to a document, and leaves out what older replicas would refuse.
 fn add_source(document: &mut Value, files: &Files, current: &Value, defaults: &Value) {
+    if defaults["takesPart"] == true
+        && let Some(commit) = files.directory.as_deref().and_then(Commit::of)
+    {
+        document["commit"] = json!(commit);
+    }
+
     if defaults["takesSource"] == true {
         let source = files.directory.as_deref().and_then(Source::of);
         document["source"] = json!(source.map(|source| source.added_to(current)));
         return;
     }
+
     for (field, what) in [
         ("volumes", "a volume's `name` and `external` have no effect"),
         ("together", "services that share a host can get different nodes"),
@@ -316,7 +328,8 @@ impl Project {
     /// Files that have nothing in common with the running app are most likely another app's, or the wrong folder.
     pub fn check_keeps_a_service(&self) -> Outcome {
         let members = super::items(&self.current, "members").iter();
-        let running = members.filter(|one| one["kind"] != "step" && one["state"] != "missing");
+        let running =
+            members.filter(|member| member["kind"] != "step" && member["state"] != "missing");
         let old: Vec<_> = running.filter_map(|member| text(member, "/service")).collect();
         if old.is_empty() || names(&self.document).any(|(_, name)| old.contains(&name)) {
             return Ok(());

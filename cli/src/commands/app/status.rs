@@ -6,6 +6,7 @@ mod template;
 use std::path::PathBuf;
 
 use jiff::Timestamp;
+use serde::Deserialize;
 use serde_json::Value;
 
 pub(super) use self::{
@@ -13,7 +14,8 @@ pub(super) use self::{
     template::{Fields, Template},
 };
 use super::{
-    instances_of, is_for_people, items,
+    commit::Commit,
+    instances_of, is_for_people, items, lock,
     snapshot::{Selection, Snapshot},
     standbys,
     target::AppFlags,
@@ -113,12 +115,13 @@ fn instances(app: &Value, wide: bool, now: Timestamp) -> Table {
             cells[1] = cell(member, "/state");
             row(cells, cell(member, "/message"));
         }
-        for one in &own {
+        for instance in &own {
             let [name, phase, node, restarts] =
-                ["/name", "/status/phase", "/nodeName", "/status/restarts"].map(|at| cell(one, at));
-            let age = human::age(text(one, "/createdAt"), now);
-            let cells = [name, phase, node, Instances::address(one), restarts, age];
-            row(cells, cell(one, "/status/message"));
+                ["/name", "/status/phase", "/nodeName", "/status/restarts"]
+                    .map(|at| cell(instance, at));
+            let age = human::age(text(instance, "/createdAt"), now);
+            let cells = [name, phase, node, Instances::address(instance), restarts, age];
+            row(cells, cell(instance, "/status/message"));
         }
     }
     table
@@ -186,7 +189,6 @@ fn section(
 
 /// The page of `app show`.
 pub(super) fn page(app: &Value, now: Timestamp) -> String {
-    let cells = |one: &Value, all: &[&str]| Vec::from_iter(all.iter().map(|at| cell(one, at)));
     let Standing { state, version, message } = Standing::of(app);
     let mut page = String::new();
     for (label, value) in [
@@ -200,22 +202,46 @@ pub(super) fn page(app: &Value, now: Timestamp) -> String {
     ] {
         page.push_str(&format!("{label:<8} {value}\n"));
     }
+    if let Some(lock) = lock::describe(app) {
+        let age = human::age(text(app, "/lock/lockedAt"), now);
+        page.push_str(&format!("Deploys  {lock} ({age} ago)\n"));
+    }
+    if let Some(time) = text(app, "/preview/expiresAt") {
+        page.push_str(&format!("Expires  {time} ({})\n", human::until(Some(time), now)));
+    }
     page.push_str(&paragraph(&urls(app)));
+
     let header = ["SERVICE", "KIND", "NAME", "STATUS", "HEALTHY", "IMAGE", "MESSAGE"];
-    page.push_str(&section(items(app, "members"), &header, |one| {
-        let count = if one["kind"] == "workload" { healthy(one) } else { String::new() };
-        let first = cells(one, &["/service", "/kind", "/name", "/state"]);
-        [first, vec![count], cells(one, &["/image", "/message"])].concat()
+    page.push_str(&section(items(app, "members"), &header, |member| {
+        let count = if member["kind"] == "workload" { healthy(member) } else { String::new() };
+        let first = cells(member, &["/service", "/kind", "/name", "/state"]);
+        [first, vec![count], cells(member, &["/image", "/message"])].concat()
     }));
-    page.push_str(&section(items(app, "volumes"), &["VOLUME", "NODE", "STATE"], |one| {
-        cells(one, &["/name", "/nodeName", "/state"])
+
+    page.push_str(&section(items(app, "volumes"), &["VOLUME", "NODE", "STATE"], |volume| {
+        cells(volume, &["/name", "/nodeName", "/state"])
     }));
     page.push_str(&paragraph(&standbys::lines(app)));
-    let header = ["VERSION", "CAUSE", "RESULT", "BY", "JOB", "AGE", "MESSAGE"];
-    page + &section(items(app, "history"), &header, |one| {
-        let first = cells(one, &["/version", "/cause", "/state", "/createdBy", "/job"]);
-        [first, vec![human::age(text(one, "/createdAt"), now), cell(one, "/message")]].concat()
-    })
+
+    let header = ["VERSION", "CAUSE", "RESULT", "BY", "JOB", "AGE", "COMMIT", "MESSAGE"];
+    page + &section(items(app, "history"), &header, |deploy| history_row(deploy, now))
+}
+
+fn cells(record: &Value, pointers: &[&str]) -> Vec<String> {
+    pointers.iter().map(|pointer| cell(record, pointer)).collect()
+}
+
+fn history_row(deploy: &Value, now: Timestamp) -> Vec<String> {
+    let commit = Commit::deserialize(&deploy["commit"]).ok();
+
+    let mut row = cells(deploy, &["/version", "/cause", "/state", "/createdBy", "/job"]);
+    row.push(human::age(text(deploy, "/createdAt"), now));
+    row.push(commit.as_ref().map_or_else(|| "-".to_owned(), Commit::label));
+    row.push(match commit {
+        Some(commit) if text(deploy, "/message").is_none() => commit.subject,
+        _ => cell(deploy, "/message"),
+    });
+    row
 }
 
 /// How apps are shown.
@@ -230,7 +256,12 @@ impl View for Apps {
             wide || apps.iter().any(|app| text(app, "/tenant").is_some_and(|it| !it.is_empty()));
         header.extend(has_tenants.then_some("TENANT"));
         header.extend(wide.then_some("NETWORK"));
+        let has_previews = apps.iter().any(|app| app["preview"].is_object());
+        if has_previews {
+            header.push("EXPIRES");
+        }
         header.push("MESSAGE");
+
         let (mut table, now) = (Table::new(&header), Timestamp::now());
         for app in apps {
             let Standing { state, version, message } = Standing::of(app);
@@ -244,7 +275,14 @@ impl View for Apps {
             ];
             row.extend(has_tenants.then(|| cell(app, "/tenant")));
             row.extend(wide.then(|| cell(app, "/network")));
-            row.push(message);
+            if has_previews {
+                row.push(human::until(text(app, "/preview/expiresAt"), now));
+            }
+            row.push(match lock::describe(app) {
+                Some(lock) if text(app, "/message").is_some() => format!("{message}; {lock}"),
+                Some(lock) => lock,
+                None => message,
+            });
             table.row(row);
         }
         table
@@ -256,6 +294,19 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn the_page_shows_the_lock_and_who_deployed_which_commit() {
+        let commit = json!({"id": "0123456789abcdef", "subject": "Fix the cart", "dirty": true});
+        let app = json!({
+            "name": "shop", "lock": {"lockedBy": "user/bob", "message": "sale"},
+            "history": [{"version": 1, "createdBy": "user/ada", "commit": commit}],
+        });
+        let shown = page(&app, Timestamp::UNIX_EPOCH);
+        for part in ["locked by user/bob: sale", "user/ada", "0123456-dirty", "Fix the cart"] {
+            assert!(shown.contains(part), "{shown}");
+        }
+    }
 
     #[test]
     fn a_cancelled_deploy_is_not_called_failed() {

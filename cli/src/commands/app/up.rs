@@ -37,6 +37,9 @@ pub struct Up {
     /// Deploy even if the files keep none of the app's services
     #[arg(long)]
     replace_all: bool,
+    /// Deploy a preview with its own hosts and volumes, and remove it this long after its last `up`, such as 3d; needs --app
+    #[arg(long, value_name = "DURATION", requires = "app")]
+    expires: Option<String>,
     #[command(flatten)]
     create: Box<CreateFlags>,
     #[command(flatten)]
@@ -88,6 +91,7 @@ impl Up {
 
         let mut request = Request::new(self.project, create, self.up);
         request.images.pull = pull;
+        request.expires = self.expires;
         request.grace = self.grace.map(Duration::from_secs);
         Request { replace_all: self.replace_all, wait: self.wait, report: Report::Data, ..request }
     }

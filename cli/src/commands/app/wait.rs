@@ -146,6 +146,11 @@ impl Deploy {
         };
         app["change"] = if has_changed { plan["change"].clone() } else { otherwise.into() };
         report.result(session, &app, &done)?;
+        if let Some(lifetime) = output::text(&app, "/preview/lifetime") {
+            output::say(format!(
+                "note: this preview is removed with its volumes {lifetime} after its last `up`"
+            ));
+        }
         report.lines(session, &standbys::lines(&app))?;
         report.lines(session, &status::urls(&app))
     }

@@ -36,6 +36,7 @@ pub fn down(cx: &MethodContext, tx: &mut Tx, input: RemoveApp) -> Result<Changed
     let RemoveApp { app, tenant, volumes: with_volumes } = input;
     let found = super::found(tx.get_versioned(&APPS, &scoped(&tenant, &app))?, &app)?;
     cx.check_if_match(found.stamp.modified_rev)?;
+    let mut warnings = Vec::from_iter(super::lock::check(cx, &found.value)?);
     let view = tx.view().clone();
     let mut row = found.value;
 
@@ -52,7 +53,7 @@ pub fn down(cx: &MethodContext, tx: &mut Tx, input: RemoveApp) -> Result<Changed
     }
 
     let (volumes, latest) = (row.volumes(&cx.context, &view)?, row.latest(&view)?);
-    let warnings = add_volumes(&view, &row, (&volumes, with_volumes), &mut members)?;
+    warnings.extend(add_volumes(&view, &row, &volumes, with_volumes, &mut members)?);
     for member in &members {
         authorize(cx, tx, &tenant, member)?;
     }
@@ -93,11 +94,8 @@ pub fn down(cx: &MethodContext, tx: &mut Tx, input: RemoveApp) -> Result<Changed
         deploy::approval(&cx.context, tx, (&row, Cause::Down), &changed.members, &lost)?;
     changed.warnings.extend(crate::steps::command::cancel_all(cx, tx, &row)?);
 
-    let deployed = row.deploys(&view)?.into_iter().rfind(|deploy| deploy.cause != Cause::Down);
-    let document =
-        deployed.map(|deploy| row.document(&view, deploy.version)).transpose()?.flatten();
-    let mut steps =
-        Steps::new(approval).down(&document.unwrap_or_default(), &changed.members, with_volumes);
+    let document = row.last_document(&view)?;
+    let mut steps = Steps::new(approval).down(&document, &changed.members, with_volumes);
     steps.volumes = (approvals > 0).then(|| removed_ids(&volumes, &changed.members));
     let deploy = DeployRow {
         cause: Cause::Down,
@@ -134,7 +132,8 @@ fn removed_ids(volumes: &[VolumeStatus], members: &[MemberChange]) -> Vec<String
 fn add_volumes(
     view: &View,
     row: &AppRow,
-    (volumes, with_volumes): (&[VolumeStatus], bool),
+    volumes: &[VolumeStatus],
+    with_volumes: bool,
     members: &mut Vec<MemberChange>,
 ) -> Result<Vec<String>> {
     let mut warnings = Vec::new();

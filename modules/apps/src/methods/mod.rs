@@ -3,8 +3,10 @@
 mod compare;
 mod down;
 mod images;
+mod lock;
 mod pull;
 mod read;
+mod rollback;
 mod run;
 mod up;
 
@@ -61,13 +63,21 @@ pub fn all() -> Vec<Method> {
             .summary("Pull the images of services, which the app's next deploy then runs.")
             .rest(Verb::Post, "/apps/{app}/pull")
             .on(on),
-        Method::mutation("apps", "rollback", DEPLOY, up::rollback)
+        Method::mutation("apps", "rollback", DEPLOY, rollback::rollback)
             .summary("Deploy the document and the images of an earlier deploy again.")
             .rest(Verb::Post, "/apps/{app}/rollback")
             .on(on),
         Method::mutation("apps", "run", DEPLOY, run::run)
             .summary("Run a command once, with the image, variables, volumes and network of a service.")
             .rest(Verb::Post, "/apps/{app}/run")
+            .on(on),
+        Method::mutation("apps", "lock", DEPLOY, lock::lock)
+            .summary("Refuse deploys, rollbacks and the removal of an app until it is unlocked.")
+            .rest(Verb::Post, "/apps/{app}/lock")
+            .on(on),
+        Method::mutation("apps", "unlock", DEPLOY, lock::unlock)
+            .summary("Remove an app's deploy lock.")
+            .rest(Verb::Delete, "/apps/{app}/lock")
             .on(on),
         Method::mutation("apps", "down", REMOVE, down::down)
             .summary("Remove an app's workloads and schedules, and on request its volumes.")

@@ -16,8 +16,10 @@ use serde_json::json;
 use crate::{
     document::{Document, Network},
     journal::{Fate, Journal},
-    records::{APPS, AppRow, Cause, DeployRow, Kind, Member, State, scoped},
-    responses::{AppRecord, AppState, DeployRecord, MemberRecord, Restored, Url},
+    records::{APPS, AppRow, Cause, DeployRow, Kind, Lock, Member, Preview, State, scoped},
+    responses::{
+        AppRecord, AppState, DeployRecord, LockRecord, MemberRecord, PreviewRecord, Restored, Url,
+    },
 };
 
 const INSTANCES_MAX: usize = 1000;
@@ -64,7 +66,7 @@ pub struct AppDefaults {
     /// Whether `apps.up` takes `source`, `volumes`, `together` and `switchVolumes`. It does once all replicas run 0.4.0 or later.
     #[serde(rename = "takesSource")]
     pub takes_source: bool,
-    /// Whether `apps.up` takes `part`. It does once all replicas run 0.5.0 or later.
+    /// Whether `apps.up` takes `part`, `commit` and `expires`. It does once all replicas run 0.5.0 or later.
     #[serde(rename = "takesPart")]
     pub takes_part: bool,
     /// Whether `maxRestarts` works on every ready node. It does once all replicas and agents run 0.5.0 or later.
@@ -104,16 +106,19 @@ pub fn get(cx: &MethodContext, view: &View, input: AppSelector) -> Result<AppRec
     let found = super::found(APPS.get(view, &scoped(&input.tenant, &input.app))?, &input.app)?;
     let (cx, row) = (&cx.context, &found.value);
     let (mut record, workloads) = summary(cx, view, &found)?;
+
     let mut instances = Vec::new();
     for workload in &workloads {
         instances.extend(apps::instances(cx, view, &workload.id, INSTANCES_MAX - instances.len())?);
     }
+
     let deploys = row.deploys(view)?;
     let member = |member| member_record(cx, view, (row, &deploys), &workloads, member);
     record.members = Some(row.members.iter().map(member).collect::<Result<_>>()?);
     let history = deploys.iter().rev().map(|deploy| deploy_record(cx, view, deploy));
     record.history = Some(history.collect::<Result<_>>()?);
-    (record.instances, record.volumes) = (Some(instances), Some(row.volumes(cx, view)?));
+    record.instances = Some(instances);
+    record.volumes = Some(row.volumes(cx, view)?);
     record.deploy.steps = Some(cx.service::<Jobs>()?.steps(view, &record.deploy.job)?);
     Ok(record)
 }
@@ -138,14 +143,30 @@ fn deploy_record(cx: &Context, view: &View, deploy: &DeployRow) -> Result<Deploy
         state: progress.state,
         message: progress.message,
         created_by: deploy.created_by.clone(),
+        commit: deploy.commit.clone(),
         created_at: rfc3339(deploy.created_at_ms),
         finished_at: progress.finished_at,
         steps: None,
     })
 }
 
+fn lock_record(lock: &Lock) -> LockRecord {
+    LockRecord {
+        message: lock.message.clone(),
+        locked_by: lock.by.clone(),
+        locked_at: rfc3339(lock.at_ms),
+    }
+}
+
+fn preview_record(preview: &Preview) -> PreviewRecord {
+    PreviewRecord {
+        lifetime: palisade_units::duration::exact(preview.lifetime_ms),
+        expires_at: rfc3339(preview.expires_at_ms),
+    }
+}
+
 /// An app as lists show it, and those of its workloads that exist.
-fn summary(
+pub(super) fn summary(
     cx: &Context,
     view: &View,
     found: &Versioned<AppRow>,
@@ -174,6 +195,7 @@ fn summary(
         }));
         workloads.push(workload);
     }
+
     let latest = row.latest(view)?;
     let deploy = deploy_record(cx, view, &latest)?;
     let (state, message) = match (deploy.state, latest.cause, problem) {
@@ -186,6 +208,7 @@ fn summary(
     };
     let is_cancelled = deploy.state == State::Cancelled;
     let restored = if is_cancelled { restored(cx, view, row, &workloads)? } else { None };
+
     let record = AppRecord {
         id: row.key(),
         name: row.name.clone(),
@@ -193,6 +216,8 @@ fn summary(
         version: row.version,
         network: latest.network,
         source: row.source.clone(),
+        lock: row.lock.as_ref().map(lock_record),
+        preview: row.preview.as_ref().map(preview_record),
         state,
         restored,
         message,
@@ -265,6 +290,7 @@ fn member_record(
         job: None,
         has_image_data: false,
     };
+
     match kind {
         Kind::Step => {
             let ran = deploys

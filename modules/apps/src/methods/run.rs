@@ -24,6 +24,7 @@ use crate::{
     admit::{check_names, own_workload},
     data,
     document::{Document, StepEntry, VolumeEntry, Written},
+    preview,
     records::{APPS, AppRow, Cause, Kind, Member, State, scoped},
     resolve::Resolver,
     steps::command::{self, Command},
@@ -111,6 +112,7 @@ impl RunInApp {
                 task.args.clear();
             }
         }
+
         for (name, value) in &self.env {
             task.env.insert(name.clone(), EnvValue::Text(literal(value)));
         }
@@ -120,6 +122,7 @@ impl RunInApp {
         if let Some(dir) = &self.working_dir {
             task.working_dir.clone_from(dir);
         }
+
         let mut problems = Problems::default();
         if self.terminal && task.image.is_none() {
             problems.add("/terminal", "is only for containers");
@@ -141,6 +144,7 @@ impl RunInApp {
                 "deploy it with `palisade up SERVICE`, and then use `palisade app run SERVICE`",
             ));
         }
+
         let words = Vec::from_iter(self.entrypoint.iter().flatten().chain(&self.command));
         let mut reason = format!("run {} of app {}: {words:?}", self.service, self.app);
         reason.extend(self.user.iter().map(|user| format!(", as {user:?}")));
@@ -153,6 +157,7 @@ impl RunInApp {
                 Error::new(Code::TooLarge, detail).hint("shorten it, or deploy it as a script")
             );
         }
+
         let scope = Scoped { subject: format!("app/{}", self.app), kind: gates::DEPLOY.to_owned() };
         let approval = approval_step("approve", &scope, &reason, least);
         Ok(vec![approval, task.after("approve", palisade_jobs::Edge::AfterOk)])
@@ -185,6 +190,8 @@ pub fn run(cx: &MethodContext, tx: &mut Tx, input: RunInApp) -> Result<JobRecord
         let (spec, digest) = deployed(cx, tx, &row, &input, member)?;
         ((member.clone(), spec), digest)
     };
+
+    preview::check_spec(&row, &spec)?;
     let spec = with_default_limits(tx.view(), spec)?;
     OneOff::new(&spec).admit(&cx.context, tx)?;
     let (mut trial, amounts) = (Tx::new(tx.view().clone()), OneOff::new(&spec).amounts());
@@ -242,12 +249,12 @@ fn deployed(
     })
 }
 
-/// The workloads whose names a command's spec can use.
-fn deployed_workloads(view: &View, row: &AppRow) -> Result<Vec<Written<WorkloadSpec>>> {
-    match row.deploys(view)?.into_iter().rfind(|deploy| deploy.cause != Cause::Down) {
-        Some(last) => Ok(row.document(view, last.version)?.unwrap_or_default().workloads),
-        None => Ok(Vec::new()),
-    }
+/// Gives a command's spec the volumes and hosts that it would have in a deploy. The app's record stays as it is.
+fn interpret(view: &View, row: &AppRow, document: &mut Document) -> Result<()> {
+    let mut row = row.clone();
+    preview::isolate(&mut row, document);
+    data::identify(view, &mut row, document)?;
+    Ok(())
 }
 
 /// Resolves a spec as if the app had it as a workload, and derives the task from that.
@@ -267,8 +274,8 @@ fn from_workload(
     }
     std::mem::take(&mut problems).into_result()?;
 
-    data::identify(&view, &mut row.clone(), &mut document)?;
-    document.workloads.extend(deployed_workloads(&view, row)?);
+    interpret(&view, row, &mut document)?;
+    document.workloads.extend(row.last_document(&view)?.workloads);
     let resolver = Resolver::new(&document, &row.tenant, &row.name, row.latest(&view)?.network);
     let item = resolver.one(Resolver::workload, 0)?;
     let (member, mut service) = (item.member, item.spec.spec);
@@ -300,8 +307,9 @@ fn undeployed(
         problems.add("/spec/name", "must be `service`, and no service of the app");
     }
     std::mem::take(&mut problems).into_result()?;
-    data::identify(&view, &mut row.clone(), &mut document)?;
-    document.workloads = deployed_workloads(&view, row)?;
+
+    interpret(&view, row, &mut document)?;
+    document.workloads = row.last_document(&view)?.workloads;
     let resolver = Resolver::new(&document, &row.tenant, &row.name, row.latest(&view)?.network);
     let mut item = resolver.one(Resolver::step, 0)?;
     check_names(tx, row, std::slice::from_ref(&item.member))?;
@@ -311,6 +319,7 @@ fn undeployed(
         problems.add("/spec/task/mounts", "can have only volumes that are shared");
     }
     problems.into_result()?;
+
     // As for a workload, each run has a name of its own, and no proxy takes it for a backend.
     item.spec.name.push_str(".run");
     item.spec.task.container.labels.clear();

@@ -68,14 +68,24 @@ pub fn run(step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
 /// Cancels the commands of an app that is taken down, and returns a warning for each.
 pub fn cancel_all(cx: &MethodContext, tx: &mut Tx, row: &AppRow) -> Result<Vec<String>> {
     let mut warnings = Vec::new();
-    for job in UnfinishedJob::all(tx, Some(&row.tenant))? {
-        if job.template == TEMPLATE && job.data(tx.view())?["app"] == row.name.as_str() {
-            let (access, it) =
-                (cx.context.ports.access.get()?, Resource::of_tenant("job", &job.id, &row.tenant));
-            access.authorize(tx.view(), &cx.principal, "compute:jobs:cancel", &it)?;
-            job.abort(tx, &cx.principal.name)?;
-            warnings.push(format!("job {} of `palisade app run` is cancelled", job.id));
-        }
+    for job in unfinished(tx, row)? {
+        let access = cx.context.ports.access.get()?;
+        let resource = Resource::of_tenant("job", &job.id, &row.tenant);
+        access.authorize(tx.view(), &cx.principal, "compute:jobs:cancel", &resource)?;
+
+        job.abort(tx, &cx.principal.name)?;
+        warnings.push(format!("job {} of `palisade app run` is cancelled", job.id));
     }
     Ok(warnings)
+}
+
+/// The jobs of an app's commands that have not ended.
+pub fn unfinished(tx: &mut Tx, row: &AppRow) -> Result<Vec<UnfinishedJob>> {
+    let mut jobs = Vec::new();
+    for job in UnfinishedJob::all(tx, Some(&row.tenant))? {
+        if job.template == TEMPLATE && job.data(tx.view())?["app"] == row.name.as_str() {
+            jobs.push(job);
+        }
+    }
+    Ok(jobs)
 }

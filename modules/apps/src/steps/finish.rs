@@ -13,9 +13,10 @@ use palisade_workloads::{
 
 use super::{JobData, Running, record, workloads::with_problems};
 use crate::{
-    admit::{authorize, claim_schedule, own_workload, removals},
+    admit::{claim_schedule, own_workload, removals},
     data::reason_to_keep,
     deploy::publish,
+    preview,
     records::{APPS, Cause, Kind, Member},
     resolve::Resolved,
     responses::{Change, MemberChange},
@@ -42,14 +43,15 @@ pub(super) fn set_schedules(
     let (caller, scope) = (running.caller(step, tx)?, &running.deploy.scope);
     for (member, _) in removals(tx, &running.app, &resolved.members())? {
         if member.kind == Kind::Schedule && scope.touches(&member.service) {
-            authorize(&caller, tx, step.tenant, &member)?;
+            running.authorize(&caller, tx, &member)?;
             palisade_batch::apps::remove(tx, step.tenant, &member.name)?;
         }
     }
+
     for item in resolved.schedules {
         let now = claim_schedule(tx, step.tenant, &running.app.name, &item.member.name)?;
         if scope.touches(&item.member.service) && now.as_ref() != Some(&item.spec) {
-            authorize(&caller, tx, step.tenant, &MemberChange::new(&item.member, Change::Updated))?;
+            running.authorize(&caller, tx, &MemberChange::new(&item.member, Change::Updated))?;
             palisade_batch::apps::apply(&caller, tx, item.spec).map_err(with_problems)?;
         }
     }
@@ -61,9 +63,9 @@ pub fn volumes(step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
     let running = Running::of(step, tx)?;
     let mut volumes = Vec::new();
     for volume in running.app.volumes(step.cx, tx.view())? {
-        volumes.extend(
-            reason_to_keep(tx.view(), &running.app, &volume.name)?.is_none().then_some(volume),
-        );
+        if reason_to_keep(tx.view(), &running.app, &volume.name)?.is_none() {
+            volumes.push(volume);
+        }
     }
     // `QUO-7`: a volume can also appear between the approval and this step.
     if let Some(approved) = JobData::of(step.data)?.volumes {
@@ -75,9 +77,10 @@ pub fn volumes(step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
     if step.cancelling {
         return Ok(Outcome::Cancelled);
     }
+
     let caller = running.caller(step, tx)?;
     for volume in volumes.iter().take(VOLUMES_MAX) {
-        authorize(&caller, tx, step.tenant, &MemberChange::of_volume(volume, Change::Removed))?;
+        running.authorize(&caller, tx, &MemberChange::of_volume(volume, Change::Removed))?;
         apps::delete_volume(tx, &volume.id)?;
     }
     step.poll_within(1);
@@ -122,6 +125,7 @@ pub fn run(step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
         step.output("unchanged", true);
         return Ok(Outcome::Done);
     }
+
     let document = running.document(tx)?;
     let members = running.resolver(&document).all()?.members();
     let mut deployed = members.clone();
@@ -131,6 +135,7 @@ pub fn run(step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
     {
         return Ok(Outcome::Failed(why));
     }
+
     running.deploy.journal = None;
     for member in members.iter().filter(|member| member.kind == Kind::Workload) {
         let workload = own_workload(tx, step.tenant, &running.app.name, &member.name)?;
@@ -148,12 +153,25 @@ pub fn run(step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
         running.deploy.digests.extend(digest.map(|digest| (member.service.clone(), digest)));
     }
     running.save(tx)?;
+
+    record_members(step, tx, running, members)?;
+    Ok(Outcome::Done)
+}
+
+/// Stores the app's record with these members, or deletes it if a removal has left nothing.
+fn record_members(
+    step: &Step<'_>,
+    tx: &mut Tx,
+    running: Running,
+    members: Vec<Member>,
+) -> Result<()> {
     let Running { mut app, deploy } = running;
     let all = app.members.iter().chain(&app.former);
     let left: Vec<_> = all.filter(|member| !member.is_among(&members)).cloned().collect();
     let is_down = deploy.cause == Cause::Down;
     let volumes =
         if is_down || !left.is_empty() { app.volumes(step.cx, tx.view())? } else { Vec::new() };
+
     // `APP-3`: the names stay the app's, so that a service which comes back finds its data and no other does.
     app.former = left;
     app.former.retain(|member| volumes.iter().any(|volume| member.owns(&volume.name)));
@@ -161,10 +179,11 @@ pub fn run(step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
     if is_down {
         publish(tx, "app.removed", &app, &deploy);
     }
+
     // Its node may have its files in a host path.
-    match is_down && volumes.is_empty() && (app.node.is_empty() || deploy.removes_volumes) {
-        true => app.delete(tx)?,
-        false => tx.put(&APPS, &app.key(), &app)?,
+    if is_down && volumes.is_empty() && (app.node.is_empty() || deploy.removes_volumes) {
+        preview::remove_secrets(step.cx, tx, &app)?;
+        return app.delete(tx);
     }
-    Ok(Outcome::Done)
+    Ok(tx.put(&APPS, &app.key(), &app)?)
 }

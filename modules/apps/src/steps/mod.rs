@@ -19,11 +19,13 @@ pub use wait::Watching;
 pub use workloads::Applying;
 
 use crate::{
+    admit,
     document::Document,
     journal::Journal,
-    methods,
+    methods, preview,
     records::{APPS, AppRow, Cause, DEPLOYS, DeployRow, numbered, scoped},
     resolve::Resolver,
+    responses::MemberChange,
 };
 
 pub const JOIN: &str = "app.join";
@@ -122,8 +124,20 @@ impl Running {
         Resolver::new(document, &self.app.tenant, &self.app.name, self.deploy.network)
     }
 
+    /// Refuses a caller who may not make a change. An expiry needs no permission.
+    fn authorize(&self, caller: &MethodContext, tx: &Tx, change: &MemberChange) -> Result<()> {
+        if self.deploy.is_expiry {
+            return Ok(());
+        }
+        admit::authorize(caller, tx, &self.app.tenant, change)
+    }
+
     /// The job's creator, with the permissions that they have now.
     fn caller(&self, step: &Step<'_>, tx: &mut Tx) -> Result<MethodContext> {
+        if self.deploy.is_expiry {
+            return Ok(preview::system_caller(step.cx.clone()));
+        }
+
         let access = step.cx.ports.access.get()?;
         let principal = step.creator(tx)?;
         let action =
@@ -131,6 +145,7 @@ impl Running {
         let app = Resource::of_tenant("app", &self.app.name, &self.app.tenant);
         access.authorize(tx.view(), &principal, action, &app)?;
         step.cx.ports.tenant_writable(tx, &principal.tenant)?;
+
         let (context, request_id) = (step.cx.clone(), step.reference.job.clone());
         Ok(MethodContext { context, principal, request_id, dry_run: false, if_match: None })
     }

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{Running, record};
 use crate::{
-    admit::{authorize, change_of, claim_workload, own_workload, pin},
+    admit::{change_of, claim_workload, own_workload, pin},
     journal::{Action, Applied, Removed},
     records::{Kind, Member},
     resolve::{Item, Resolver},
@@ -44,10 +44,12 @@ pub fn apply(step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
     if step.cancelling {
         return Ok(Outcome::Cancelled);
     }
+
     let (input, running): (Applying, _) = (step.input()?, Running::of(step, tx)?);
     let document = running.document(tx)?;
     let mut item = running.resolver(&document).one(Resolver::workload, input.position)?;
     let current = claim_workload(tx, step.tenant, &running.app.name, &item.member.name)?;
+
     let mut awaited = current
         .as_ref()
         .filter(|workload| workload.is_removing)
@@ -63,6 +65,7 @@ pub fn apply(step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
         step.poll_within(GONE_POLL_MS);
         return Ok(Outcome::Waiting);
     }
+
     super::routes::leave_in_place(
         step,
         tx,
@@ -76,10 +79,11 @@ pub fn apply(step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
         && change == Change::Unchanged
     {
         let caller = running.caller(step, tx)?;
-        authorize(&caller, tx, step.tenant, &MemberChange::new(&item.member, Change::Started))?;
+        running.authorize(&caller, tx, &MemberChange::new(&item.member, Change::Started))?;
         step.say("started");
         return step.await_commit(tx);
     }
+
     match change {
         Change::Unchanged => Ok(Outcome::Done),
         // The next step reads the workload, so it starts once this is committed.
@@ -97,10 +101,11 @@ pub(super) fn store(
     desired.complete(tx.view(), current)?;
     running.deploy.scope.mark_recreation(&member.service, &mut desired.spec, current);
     pin(&mut desired.spec, current, running.deploy.digests.get(&member.service));
+
     let change = change_of(desired, current);
     if change != Change::Unchanged {
         let caller = running.caller(step, tx)?;
-        authorize(&caller, tx, step.tenant, &MemberChange::new(member, change))?;
+        running.authorize(&caller, tx, &MemberChange::new(member, change))?;
         desired.apply(&caller, tx, &[]).map_err(with_problems)?;
         if let Some(versions) = Deployed::written(tx, step.tenant, &member.name)? {
             let Applying { displaced, taken_routes, .. } = step.input()?;
@@ -108,6 +113,7 @@ pub(super) fn store(
             record(step, tx, |journal| journal.add(&member.name, applied))?;
         }
     }
+
     step.say(match change {
         Change::Created => "created",
         Change::Updated => "updated",
@@ -137,7 +143,7 @@ fn begin_removal(
     }
     let (caller, name) = (running.caller(step, tx)?, workload.spec.name.clone());
     let member = Member { kind: Kind::Workload, service: String::new(), name, image: None };
-    authorize(&caller, tx, step.tenant, &MemberChange::new(&member, Change::Removed))?;
+    running.authorize(&caller, tx, &MemberChange::new(&member, Change::Removed))?;
     apps::remove(&caller, tx, workload)?;
 
     let seen = apps::observe(step.cx, tx.view(), step.tenant, &member.name)?;
@@ -165,6 +171,7 @@ pub fn remove(step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
     if step.cancelling {
         return Ok(Outcome::Cancelled);
     }
+
     begin_removal(step, tx, &running, &workload)?;
     let until_ms = step.memo()?.unwrap_or(step.now_ms.saturating_add(gone_within_ms(&workload)));
     step.remember(&until_ms)?;
@@ -172,6 +179,7 @@ pub fn remove(step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
         step.say(format!("its instances have not confirmed that they stopped; see `palisade workload show {name}`"));
         return Ok(Outcome::Done);
     }
+
     step.say("stopping its instances");
     step.poll_within(GONE_POLL_MS);
     Ok(Outcome::Waiting)

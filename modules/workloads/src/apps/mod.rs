@@ -3,6 +3,7 @@
 //! Each function fails if a record cannot be read or written.
 
 mod change;
+mod hosts;
 mod observe;
 mod pull;
 mod restarts;
@@ -11,6 +12,7 @@ mod tags;
 mod volumes;
 
 pub use change::{Current, Desired, current, forget, release_routes, remove};
+pub use hosts::hosts_outside;
 pub use observe::{Observed, Trouble, instances, observe};
 pub use pull::pull;
 pub use restarts::limits_restarts;

@@ -16,7 +16,7 @@ use crate::{
         app::{
             data,
             down::{self, Removal, Volumes},
-            images, items,
+            images, items, lock,
             plan::{self, Detail},
             project::{Project, ProjectFlags, names},
             secrets::{self, Missing},
@@ -47,6 +47,8 @@ pub(in crate::commands::app) struct Request {
     /// Services need not become healthy, unless another waits for that.
     pub start_only: bool,
     pub replace_all: bool,
+    /// The lifetime of a preview.
+    pub expires: Option<String>,
     pub grace: Option<Duration>,
     pub wait: Wait,
     pub report: Report,
@@ -154,7 +156,8 @@ impl Request {
 
         // The cluster records these even if nothing is deployed.
         let has_notes = project.document["source"] != project.current["source"]
-            || project.document["volumes"] != project.deployed["volumes"];
+            || project.document["volumes"] != project.deployed["volumes"]
+            || project.document.get("expires").is_some();
         if !plan::is_unchanged(&plan) {
             project.print_notes();
         }
@@ -173,15 +176,22 @@ impl Request {
     /// Refuses files that seem to be another app's, and adds the flags that the cluster acts on.
     async fn check(&self, client: &Client, project: &mut Project) -> Outcome {
         source::check(client, project).await?;
+        // The dependencies of `run` are usually deployed already, and then the lock does not matter.
+        if !self.wait.dry_run && !self.only_dependencies {
+            lock::check(&project.current)?;
+        }
         if !self.is_partial && !self.replace_all {
             project.check_keeps_a_service()?;
         }
+
+        self.add_expiry(client, project).await?;
         if self.up.atomic {
             project.document["atomic"] = true.into();
         }
         if self.may_strand() {
             project.allow_switch();
         }
+
         let has_tasks =
             ["steps", "schedules"].iter().any(|list| !items(&project.document, list).is_empty());
         if self.up.no_start && has_tasks {
@@ -190,6 +200,20 @@ impl Request {
             );
         }
         data::warn_of_plain_workloads(client, project).await
+    }
+
+    /// Repeats a preview's lifetime even without the flag, so that one which expires during the build returns as a preview.
+    async fn add_expiry(&self, client: &Client, project: &mut Project) -> Outcome {
+        let present = output::text(&project.current, "/preview/lifetime");
+        let Some(lifetime) = self.expires.as_deref().or(present) else { return Ok(()) };
+
+        // Previews and partial deploys need the same release.
+        if !takes_parts(client, &project.target).await? {
+            let detail = "a replica is older than 0.5.0, and has no previews";
+            return Err(Failure::new(Exit::Conflict, detail).hint("upgrade all replicas first"));
+        }
+        project.document["expires"] = lifetime.into();
+        Ok(())
     }
 
     /// The deployed services that the files lack under any profile. It warns of them if they stay.

@@ -1,0 +1,58 @@
+//! `palisade app lock` and `palisade app unlock`.
+
+use palisade_client::Call;
+use palisade_contract::scope;
+use serde_json::{Value, json};
+
+use super::{Named, status::Apps};
+use crate::{
+    Session,
+    commands::node::print_change,
+    output::{self, Exit, Failure, Outcome, cell, text},
+};
+
+/// The flags of `app unlock`, which `app lock` has too.
+#[derive(Debug, clap::Args)]
+pub(super) struct LockFlags {
+    #[command(flatten)]
+    named: Named,
+    /// Show what would happen without changing anything
+    #[arg(long)]
+    dry_run: bool,
+}
+
+impl LockFlags {
+    /// Locks the app with a message, or unlocks it without one.
+    pub async fn set(self, session: &Session, message: Option<String>) -> Outcome {
+        let (client, target) = (session.client()?, self.named.target()?);
+        let path = format!("{}/lock", target.own_path(&client).await?);
+        let (call, done) = match &message {
+            Some(message) => (Call::post(path).json(json!({ "message": message })), "locked"),
+            None => (Call::delete(path), "unlocked"),
+        };
+        let app = client.call(target.whose.say(call).dry_run(self.dry_run)).await?.body;
+
+        if message.is_some() && app["deploy"]["state"] == "running" {
+            let job = cell(&app, "/deploy/job");
+            output::say(format!(
+                "warning: job {job} has already started, and continues; `palisade job cancel {job}` stops it"
+            ));
+        }
+        print_change::<Apps>(session, &app, "-", done, self.dry_run)
+    }
+}
+
+/// Who has locked an app, and why.
+pub(super) fn describe(app: &Value) -> Option<String> {
+    let lock = app.get("lock")?;
+    Some(format!("locked by {}: {}", cell(lock, "/lockedBy"), cell(lock, "/message")))
+}
+
+/// Refuses a locked app. The cluster would do so only after the images are built and the secrets stored.
+pub(super) fn check(app: &Value) -> Outcome {
+    let Some(lock) = describe(app) else { return Ok(()) };
+    let name = cell(app, "/name");
+    let tenant = scope::label(text(app, "/tenant").unwrap_or_default());
+    Err(Failure::new(Exit::Conflict, format!("app {name} is {lock}"))
+        .hint(format!("when that is over, run `palisade app unlock {name} --tenant {tenant}`")))
+}

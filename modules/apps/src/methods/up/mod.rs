@@ -1,0 +1,166 @@
+//! `apps.up`, and the way from a request to a job, which `apps.rollback` shares.
+
+mod before;
+mod input;
+mod marks;
+mod request;
+mod volumes;
+
+use palisade_contract::{Code, Error, MethodContext, Result, upgrade::require_upgraded};
+use palisade_state::Tx;
+use palisade_workloads::{routing, shared};
+
+pub use self::request::Request;
+use self::{
+    before::Before,
+    input::DeployApp,
+    marks::{mark_starts, mark_steps},
+    volumes::note_volumes,
+};
+use crate::{
+    admit::DeployPlan,
+    deploy, differences, effects,
+    order::Steps,
+    preview, pulled,
+    records::{AppRow, DOCUMENTS, DeployRow, Member, numbered, scoped},
+    resolve::Resolved,
+    responses::{Change, Changed},
+};
+
+pub fn up(cx: &MethodContext, tx: &mut Tx, input: DeployApp) -> Result<Changed> {
+    let mut request = input.into_request();
+    if !cx.dry_run && !request.assumed.is_empty() {
+        return Err(Error::new(Code::InvalidInput, "assumeSecrets is only for a dry run")
+            .hint("create the secrets, and omit the field"));
+    }
+
+    let key = scoped(&request.tenant, &request.app);
+    request.digests.extend(pulled::waiting(tx.view(), &key, &request.document)?);
+    start(cx, tx, request)
+}
+
+/// A request, compared with the cluster.
+struct Compared {
+    request: Request,
+    before: Before,
+    resolved: Resolved,
+    plan: DeployPlan,
+    /// The app has these members and specs already.
+    is_unchanged: bool,
+    /// Workloads that match their specs are down.
+    has_starts: bool,
+    /// The response so far.
+    changed: Changed,
+}
+
+/// Submits the job of a request, unless it is running already or would do nothing.
+pub fn start(cx: &MethodContext, tx: &mut Tx, request: Request) -> Result<Changed> {
+    let compared = compare(cx, tx, request)?;
+
+    let has_work = !compared.is_unchanged
+        || compared.has_starts
+        || !compared.request.pulls(&compared.resolved).is_empty();
+    let mut changed = if has_work && compared.changed.change != Change::Running {
+        submit(cx, tx, compared)?
+    } else {
+        compared.before.save_notes(tx, &compared.request.document)?;
+        compared.changed
+    };
+
+    differences::limit(changed.members.iter_mut().map(|member| &mut member.differences).collect());
+    Ok(changed)
+}
+
+fn compare(cx: &MethodContext, tx: &mut Tx, mut request: Request) -> Result<Compared> {
+    let mut before = Before::read(cx, tx, &request.tenant, &request.app)?;
+    let network = request.choose_network(cx, tx.view(), &before)?;
+    let mut warnings = request.interpret(cx, tx, &mut before.row, network)?;
+    let sent = request.document.clone();
+    warnings.extend(request.merge(cx, tx, &before)?);
+
+    let Request { tenant, app, document, .. } = &request;
+    cx.context.ports.tenant_open(tx, tenant)?;
+    let running = if cx.dry_run { None } else { before.running(&request)? };
+
+    let mut resolved = request.resolver(network).all()?;
+    resolved.point_into(&sent);
+    let mut plan = request.plan(tx, &before.row, &mut resolved)?;
+    let is_unchanged = before.has_deployed(document, &resolved.members(), network)
+        && request.part.as_ref().is_none_or(|part| part.recreate.is_empty())
+        && plan.changes().all(|member| member.change == Change::Unchanged);
+    let has_starts = mark_starts(cx, tx.view(), tenant, &mut plan)?;
+
+    let changed = Changed {
+        name: app.clone(),
+        tenant: tenant.clone(),
+        version: before.row.version,
+        network,
+        change: if running.is_some() { Change::Running } else { Change::Unchanged },
+        job: running.map(|deploy| deploy.job.clone()),
+        approvals: 0,
+        members: plan.changes().cloned().collect(),
+        warnings,
+        rollback_to: None,
+    };
+    Ok(Compared { request, before, resolved, plan, is_unchanged, has_starts, changed })
+}
+
+/// Admits a deploy, and stores it with its job.
+fn submit(cx: &MethodContext, tx: &mut Tx, compared: Compared) -> Result<Changed> {
+    let Compared { request, before, resolved, mut plan, is_unchanged, mut changed, .. } = compared;
+    let Request { tenant, document, .. } = &request;
+
+    // A replica before 0.3.0 can neither run a deploy nor keep a workload in its app.
+    require_upgraded(tx.view(), "apps")?;
+    changed.warnings.extend(super::lock::check(cx, &before.row)?);
+    preview::check_deploy(&cx.context, tx.view(), &before.row, &resolved)?;
+
+    let pulls = request.pulls(&resolved);
+    let only_starts = is_unchanged && pulls.is_empty();
+    if !only_starts {
+        mark_steps(&mut plan, &before.document, &request);
+    }
+    plan.rehearse(cx, tx, (tenant, &resolved), &request.assumed)?;
+    changed.members = plan.changes().cloned().collect();
+    if is_unchanged && plan.steps.iter().any(|step| step.change == Change::Run) {
+        changed
+            .warnings
+            .push("nothing else has changed, so steps run only if a tag has moved".to_owned());
+    }
+
+    before.cancel_tentative(cx, tx)?;
+    let mut row = before.row;
+    note_volumes(cx, tx.view(), &row, &resolved, &mut changed)?;
+    changed.warnings.extend(shared::reserve(&cx.context, tx, &resolved.specs())?);
+    let applied = resolved.workloads.iter().filter(|item| plan.applies(&item.member.service));
+    let specs = Vec::from_iter(applied.map(|item| &item.spec.spec));
+    changed.warnings.extend(routing::warnings(&cx.context, tx.view(), &specs)?);
+
+    let lost = effects::lost_by_deploy(&cx.context, tx.view(), &plan, &resolved)?;
+    let (approvals, approval) =
+        deploy::approval(&cx.context, tx, (&row, request.cause), &changed.members, &lost)?;
+    let steps = Steps::new(approval).deploy(document, &before.document, &plan, pulls);
+    reserve_names(&mut row, resolved.members());
+    let deploy = DeployRow {
+        network: changed.network,
+        is_tentative: is_unchanged,
+        ..request.to_row(tx.view())?
+    };
+    let job = deploy::submit(cx, tx, &mut row, deploy, steps)?;
+    tx.put(&DOCUMENTS, &numbered(&row.key(), row.version), document)?;
+
+    changed.change = match before.latest {
+        Some(_) if only_starts => Change::Started,
+        Some(_) => Change::Updated,
+        None => Change::Created,
+    };
+    Ok(Changed { version: row.version, job: (!cx.dry_run).then_some(job), approvals, ..changed })
+}
+
+/// `APP-1`: adds the members of a deploy to those that the app has.
+fn reserve_names(row: &mut AppRow, mut members: Vec<Member>) {
+    row.former.retain(|member| !member.is_among(&members));
+    row.members.retain(|member| !member.is_among(&members));
+    members.append(&mut row.members);
+    row.members = members;
+}

@@ -1,0 +1,206 @@
+//! A deploy that a user asks for, and what it means for the app as it is.
+
+use std::collections::BTreeMap;
+
+use palisade_contract::{
+    MethodContext, Problems, Result, instance_options::PullPolicy, upgrade::require_release,
+};
+use palisade_state::{Tx, View};
+use palisade_workloads::{network, spec::WorkloadSpec};
+
+use super::before::Before;
+use crate::{
+    admit::DeployPlan,
+    commit::Commit,
+    data,
+    document::{Document, Network, Source},
+    journal::Journal,
+    part::{self, Merged, Part, Scope},
+    preview,
+    records::{AppRow, Cause, DeployRow, Kind, Member},
+    resolve::{Resolved, Resolver},
+    steps::Pulling,
+};
+
+/// A deploy that a user asks for.
+#[derive(Default)]
+pub struct Request {
+    pub tenant: String,
+    pub app: String,
+    pub cause: Cause,
+    pub document: Document,
+    pub network: Option<Network>,
+    pub pull: bool,
+    pub is_atomic: bool,
+    pub run_steps: bool,
+    pub digests: BTreeMap<String, String>,
+    pub assumed: Vec<String>,
+    pub source: Option<Source>,
+    pub commit: Option<Commit>,
+    /// The lifetime of a preview, if the request names one.
+    pub lifetime_ms: Option<u64>,
+    pub part: Option<Part>,
+    /// What follows from `part`, once the document is merged.
+    pub scope: Scope,
+}
+
+impl Request {
+    /// The network that the app is to be on.
+    pub(super) fn choose_network(
+        &self,
+        cx: &MethodContext,
+        view: &View,
+        before: &Before,
+    ) -> Result<Network> {
+        let present = before.latest.as_ref().map(|latest| latest.deploy.network);
+        Ok(match self.network.or(present) {
+            Some(network) => network,
+            None if network::is_enabled(&cx.context, view)? => Network::Cluster,
+            None => Network::Node,
+        })
+    }
+
+    pub(super) fn resolver(&self, network: Network) -> Resolver<'_> {
+        Resolver::new(&self.document, &self.tenant, &self.app, network)
+    }
+
+    fn check_specs(&self, network: Network) -> Result<()> {
+        let mut problems = Problems::default();
+        self.resolver(network).check(&mut problems);
+        problems.into_result()
+    }
+
+    /// Checks the document, and settles its hosts, the names of its volumes and its shared node. Returns warnings.
+    pub(super) fn interpret(
+        &mut self,
+        cx: &MethodContext,
+        tx: &mut Tx,
+        row: &mut AppRow,
+        network: Network,
+    ) -> Result<Vec<String>> {
+        self.check_specs(network)?;
+        if self.cause != Cause::Up {
+            return Ok(Vec::new());
+        }
+
+        preview::renew(tx, row, self.lifetime_ms)?;
+        let mut warnings = preview::isolate(row, &mut self.document);
+        if row.preview.is_some() {
+            self.check_specs(network)?;
+        }
+
+        let view = tx.view();
+        let shares_node = !self.document.together.is_empty();
+        if self.source.is_some() || !self.document.volumes.is_empty() || shares_node {
+            data::require_upgraded(view)?;
+        }
+        warnings.extend(data::identify(view, row, &mut self.document)?);
+        if shares_node {
+            let specs = self.resolver(network).all()?.specs();
+            warnings.extend(data::keep_together(
+                &cx.context,
+                view,
+                row,
+                &mut self.document,
+                specs,
+            )?);
+        }
+
+        row.source = self.source.take().or(row.source.take());
+        Ok(warnings)
+    }
+
+    /// Makes the document of a partial deploy that of the whole app. Returns warnings.
+    pub(super) fn merge(
+        &mut self,
+        cx: &MethodContext,
+        tx: &mut Tx,
+        before: &Before,
+    ) -> Result<Vec<String>> {
+        if self.part.is_some() || !self.document.absent.is_empty() {
+            require_release(tx.view(), 5, "partial deploys")?;
+        }
+        let Some(part) = &self.part else { return Ok(Vec::new()) };
+        let Merged { document, mut scope, digests, warnings } =
+            part::merge(&cx.context, tx, &before.row, part, &self.document)?;
+        if !scope.untouched.is_empty() {
+            before.check_can_stay(self.network)?;
+        }
+        if self.is_atomic {
+            scope.start_only.clear();
+        }
+
+        self.digests.retain(|service, _| part.has(service) && !part.keep.contains(service));
+        self.digests.extend(digests);
+        self.document = document;
+        self.scope = scope;
+        Ok(warnings)
+    }
+
+    /// Compares its members with the cluster.
+    pub(super) fn plan(
+        &self,
+        tx: &mut Tx,
+        row: &AppRow,
+        resolved: &mut Resolved,
+    ) -> Result<DeployPlan> {
+        let mut plan = DeployPlan::new(tx, row, resolved, &self.digests, &self.scope)?;
+        if let Some(part) = &self.part {
+            // A step that has never succeeded is not in the document, although nobody removes it.
+            plan.removed.retain(|(member, _)| {
+                let service = &member.service;
+                member.kind != Kind::Step || part.has(service) || part.remove.contains(service)
+            });
+        }
+        Ok(plan)
+    }
+
+    /// Its record. A replica before 0.5.0 would drop a journal, and cannot take a deploy back.
+    pub(super) fn to_row(&self, view: &View) -> Result<DeployRow> {
+        let journal = match require_release(view, 5, "atomic deploys") {
+            Ok(()) => Some(Journal { is_atomic: self.is_atomic, ..Journal::default() }),
+            Err(refusal) if self.is_atomic => return Err(refusal),
+            Err(_) => None,
+        };
+        Ok(DeployRow {
+            cause: self.cause,
+            commit: self.commit.clone(),
+            digests: self.digests.clone(),
+            journal,
+            scope: self.scope.clone(),
+            ..DeployRow::default()
+        })
+    }
+
+    /// The members whose tags are resolved again.
+    pub(super) fn pulls(&self, resolved: &Resolved) -> Vec<Pulling> {
+        let workloads =
+            resolved.workloads.iter().map(|item| (&item.member, &item.spec.spec)).enumerate();
+        let steps = resolved.steps.iter().map(|item| (&item.member, &item.spec)).enumerate();
+        let is_pulled = |spec: &WorkloadSpec| {
+            let is_wanted = match spec.task.container.pull {
+                PullPolicy::Always => self.cause == Cause::Up,
+                PullPolicy::IfMissing => self.pull,
+                PullPolicy::Never => false,
+            };
+            let is_tag = spec.task.image.as_ref().is_some_and(|image| !image.contains('@'));
+            is_wanted && is_tag && spec.driver == "docker"
+        };
+        let may_change = |member: &Member| {
+            let service = &member.service;
+            self.part.as_ref().is_none_or(|part| part.has(service) && !part.keep.contains(service))
+        };
+
+        let mut pulled = Vec::new();
+        for (position, (member, spec)) in workloads.chain(steps) {
+            if may_change(member) && is_pulled(spec) {
+                pulled.push(Pulling {
+                    service: member.service.clone(),
+                    kind: member.kind,
+                    position,
+                });
+            }
+        }
+        pulled
+    }
+}

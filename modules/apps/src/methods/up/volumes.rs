@@ -1,0 +1,74 @@
+//! What the response of a deploy says about the app's volumes.
+
+use palisade_contract::{MethodContext, Result};
+use palisade_state::View;
+use palisade_workloads::{apps, spec::WorkloadSpec};
+
+use crate::{
+    records::AppRow,
+    resolve::Resolved,
+    responses::{Change, Changed, MemberChange},
+};
+
+/// `APP-3`: lists the volumes that nothing will mount, and warns of data that the app did not write or will not back up.
+pub fn note_volumes(
+    cx: &MethodContext,
+    view: &View,
+    row: &AppRow,
+    resolved: &Resolved,
+    changed: &mut Changed,
+) -> Result<()> {
+    let workloads = Vec::from_iter(resolved.workloads.iter().map(|item| &item.spec.spec));
+    let risk = palisade_workloads::volume_users::new_volume_warning(view, &row.tenant, &workloads)?;
+    changed.warnings.extend(risk);
+
+    let is_steady =
+        |member: &MemberChange| !matches!(member.change, Change::Created | Change::Removed);
+    let keeps_mounts = |member: &MemberChange| {
+        member.differences.iter().all(|difference| !difference.path.contains("/mounts"))
+    };
+    if changed.members.iter().all(|member| is_steady(member) && keeps_mounts(member)) {
+        return Ok(());
+    }
+
+    let own = if row.version == 0 { Vec::new() } else { row.volumes(&cx.context, view)? };
+    let (members, specs) = (resolved.members(), resolved.specs());
+    let is_mounted = |name: &str| {
+        let mut all = specs.iter().flat_map(|spec| &spec.task.mounts);
+        if all.any(|mount| mount.volume.as_deref() == Some(name)) {
+            return true;
+        }
+        let (owner, is_shared) = apps::volume_owner(name);
+        let short = name.rsplit(['.', '_']).next();
+        let mounts = |spec: &&WorkloadSpec| {
+            spec.task
+                .mounts
+                .iter()
+                .any(|mount| mount.shared == is_shared && mount.volume.as_deref() == short)
+        };
+        let mut users = specs.iter().filter(mounts).filter_map(|spec| spec.app.as_ref());
+        match members.iter().find(|member| member.owns(name)) {
+            Some(member) => users.any(|user| user.service == member.service),
+            None => is_shared && owner == row.name && users.next().is_some(),
+        }
+    };
+
+    let kept = own.iter().filter(|volume| !is_mounted(&volume.name) && !volume.is_standby);
+    let position =
+        changed.members.iter().take_while(|member| member.change == Change::Removed).count();
+    let kept = kept.map(|volume| MemberChange::of_volume(volume, Change::Kept));
+    changed.members.splice(position..position, kept);
+
+    let is_external =
+        |name: &str| row.named.iter().any(|entry| entry.external && entry.volume == name);
+    let is_foreign = |name: &str| {
+        is_mounted(name) && !is_external(name) && own.iter().all(|volume| volume.name != name)
+    };
+    for volume in apps::volumes(&cx.context, view, &row.tenant, is_foreign)? {
+        changed.warnings.push(format!(
+            "volume {} exists already, and becomes the app's with its data",
+            volume.name
+        ));
+    }
+    Ok(())
+}

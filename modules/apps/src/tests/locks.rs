@@ -1,0 +1,52 @@
+//! `APP-7`: the deploy lock. Also the commits in an app's history.
+
+use serde_json::json;
+
+use super::world::{World, lines, shop};
+
+#[test]
+fn a_locked_app_is_neither_deployed_nor_rolled_back_nor_removed() {
+    let world = World::with_shop();
+    world.up(shop("v2", "true"));
+    world.call("apps.lock", json!({"app": "shop", "message": "sale until six"}));
+    assert_eq!(world.app()["lock"]["message"], "sale until six");
+
+    for (method, input) in [
+        ("apps.up", shop("v3", "true")),
+        ("apps.rollback", json!({"app": "shop"})),
+        ("apps.down", json!({"app": "shop"})),
+        ("apps.lock", json!({"app": "shop", "message": "another reason"})),
+    ] {
+        let refusal = world.refusal(method, input);
+        assert!(refusal.ends_with(": sale until six"), "{method}: {refusal}");
+    }
+    let plan = world.bench.request("apps.up", shop("v3", "true")).dry_run(true).send().unwrap();
+    assert!(plan["warnings"].to_string().contains("sale until six"));
+
+    world.call("apps.unlock", json!({"app": "shop"}));
+    assert_eq!(world.up(shop("v3", "true"))["change"], "updated");
+}
+
+#[test]
+fn a_deploy_that_has_started_finishes_and_keeps_the_lock() {
+    let world = World::with_shop();
+    world.up(shop("v2", "slow"));
+    world.call("apps.lock", json!({"app": "shop", "message": "sale"}));
+
+    world.is_slow_done.set(true);
+    world.pass(3);
+    assert_eq!(world.state(), "running");
+    assert_eq!(world.app()["lock"]["message"], "sale");
+}
+
+#[test]
+fn a_rollback_has_the_commit_that_it_returns_to() {
+    let world = World::new();
+    for id in ["aaaaaaa", "bbbbbbb"] {
+        let mut document = shop(id, "true");
+        document["commit"] = json!({ "id": id });
+        world.up(document);
+    }
+    world.run("apps.rollback", json!({"app": "shop"}));
+    assert_eq!(lines(&world.app()["history"], &["/commit/id"]), ["aaaaaaa", "bbbbbbb", "aaaaaaa"]);
+}
