@@ -86,10 +86,14 @@ pub fn of_pool(cx: &Context, view: &View, pool: &str) -> Result<Vec<Autoscaled>>
         let cpu_request_milli = place.limits.cpu_request_milli;
         Some(Ready { id: row.id.clone(), node: place.node.clone(), cpu_request_milli })
     };
+
     let mut all = Vec::new();
     for (_, row) in WORKLOADS.by_index(view, AUTOSCALED, pool)? {
         let row = row.value;
-        let Some(rule) = row.spec.autoscale.clone().filter(|_| !row.removing) else { continue };
+        if row.removing {
+            continue;
+        }
+        let Some(rule) = row.spec.autoscale.clone() else { continue };
         let rollout = versions::rollout(view, &row)?.and_then(|rollout| match rollout {
             RolloutRow { complete: true, .. } => None,
             RolloutRow { halt: Some(_), .. } => Some("halted"),
@@ -120,8 +124,10 @@ pub fn apply(cx: &Context, tx: &mut Tx, seen: &Autoscaled, decision: &Decision) 
     let is_same =
         |row: &WorkloadRow| (row.version, row.spec.count) == (seen.version, from) && !row.removing;
     let Some(mut row) = tx.get(&WORKLOADS, &key)?.filter(is_same) else { return Ok(from) };
+
     let before = tx.get(&AUTOSCALING, &key)?.unwrap_or_default();
-    let (message, limited) = (decision.message.clone(), decision.is_limited);
+    let message = decision.message.clone();
+    let limited = decision.is_limited;
     let mut after = ScalingRow { message, limited, ..before.clone() };
     let mut to = from;
     if decision.count != from {
@@ -129,7 +135,8 @@ pub fn apply(cx: &Context, tx: &mut Tx, seen: &Autoscaled, decision: &Decision) 
         let refusal;
         (to, refusal) = allowed(cx, tx.view(), (&row, &rows), decision.count)?;
         if let Some(refusal) = refusal {
-            (after.message, after.limited) = (format!("cannot add instances: {refusal}"), true);
+            after.message = format!("cannot add instances: {refusal}");
+            after.limited = true;
         }
         if to != from {
             row.spec.count = to;
@@ -140,6 +147,7 @@ pub fn apply(cx: &Context, tx: &mut Tx, seen: &Autoscaled, decision: &Decision) 
             after.changed_at_ms = tx.view().clock().wall_ms;
         }
     }
+
     let mut publish = |kind: &str, message: &str| {
         let data = json!({
             "workload": row.id, "name": row.spec.name, "from": from, "count": to, "message": message,
@@ -178,7 +186,10 @@ fn allowed(
     if wanted < row.spec.count {
         return Ok((wanted, None));
     }
-    let (mut most, mut refused, mut why) = (row.spec.count, wanted + 1, None);
+
+    let mut most = row.spec.count;
+    let mut refused = wanted + 1;
+    let mut why = None;
     while most + 1 < refused {
         let count = most.midpoint(refused);
         match refusal(count)? {

@@ -42,7 +42,8 @@ impl Instances {
     fn evict(&mut self, most: usize, now_ms: u64) {
         let is_large = self.recent.len() + self.older.len() > ROWS_KEPT;
         if self.recent.len() > most || (is_large && now_ms >= self.since_ms + UNUSED_MS) {
-            (self.older, self.since_ms) = (std::mem::take(&mut self.recent), now_ms);
+            self.older = std::mem::take(&mut self.recent);
+            self.since_ms = now_ms;
         }
     }
 
@@ -105,14 +106,17 @@ impl Cache {
 
     fn group(&self, view: &View, index: &str, key: &str) -> Result<Rows> {
         let prefix = [key.as_bytes(), &[0]].concat();
-        let (table, end) = (format!("{}#{index}", INSTANCES.name()), after_prefix(&prefix));
+        let table = format!("{}#{index}", INSTANCES.name());
+        let end = after_prefix(&prefix);
         let ids = view.rows(&table, &prefix, end.as_deref()).map(|(row, _)| &row[prefix.len()..]);
+
         let mut rows = Rows::default();
         for id in ids {
             let Some(record) = view.row(INSTANCES.name(), id) else { continue };
             let known = lock(&self.instances).get(id, record);
             rows.0.push(known.map_or_else(|| self.decode(id, record), Ok)?);
         }
+
         // The second limit drops deleted instances from the cache of a small cluster.
         let most = ROWS_MAX.min(2 * view.count(INSTANCES.name()));
         lock(&self.instances).evict(most, view.clock().now_ms);
@@ -139,6 +143,7 @@ impl Cache {
         if revision == Some(pending_at.load(Relaxed)) {
             return Ok(None);
         }
+
         self.decoded.fetch_add(1, Relaxed);
         let allocation = cx.ports.capacity.get()?.allocation(view, id)?;
         if !matches!(allocation, Some(Allocation::Placed { .. })) {

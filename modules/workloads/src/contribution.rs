@@ -79,6 +79,7 @@ impl Shared {
             None => (workload.spec.clone(), String::new()),
         };
         let Some(spec) = crate::credentials::delivered(cx, view, spec)? else { return Ok(None) };
+
         let mut options = spec.shared_options();
         options.container = spec.container_options(&digest);
         options.companions =
@@ -101,6 +102,7 @@ pub(crate) fn fitting(
     let discovery = cx.optional_service::<dyn crate::discovery::Discovery>();
     let mut bytes = discovery.map_or(0, |discovery| discovery.reserved_bytes(view, node));
     let mut versions = BTreeMap::new();
+
     let found = Cache::of(cx).on_node(view, node)?;
     let mut rows: Vec<&InstanceRow> =
         found.values().filter(|row| row.state.is_assigned()).collect();
@@ -114,13 +116,16 @@ pub(crate) fn fitting(
         let Some(Shared { workload, spec, secret_env, user, options, bytes: each }) = shared else {
             continue;
         };
+
         let Some(mut instance) = instance(workload, spec, row) else { continue };
-        (instance.secret_env, instance.user) = (secret_env.clone(), user.clone());
+        instance.secret_env = secret_env.clone();
+        instance.user = user.clone();
         let mut options = options.clone();
         options.mounts = spec.mounts(&row.name, &row.volumes);
         volumes::mark_used(view, &mut options.mounts)?;
         volumes::mark_pools(view, &mut instance, &mut options)?;
         disks::hold(view, &mut instance, &options.mounts)?;
+
         // `VOL-4`: whatever it wrote to a volume that has been replaced would be lost.
         if volumes::of(view, row)?.iter().any(VolumeRow::is_aside) {
             instance.wanted = Wanted::Offline;
@@ -129,6 +134,7 @@ pub(crate) fn fitting(
         }
         add_builds(spec, row, &mut instance, &mut options);
         add_image_data(row, &mut instance, &mut options);
+
         let options = (options != Task::default()).then_some(options);
         let size = match *each {
             Some(size) => size,
@@ -139,7 +145,9 @@ pub(crate) fn fitting(
             continue;
         }
         bytes += size;
-        part.instance_options.extend(options.map(|options| (row.id.clone(), options)));
+        if let Some(options) = options {
+            part.instance_options.insert(row.id.clone(), options);
+        }
         part.instances.insert(row.id.clone(), instance);
     }
     Ok((part, left_out))
@@ -158,6 +166,7 @@ fn instance(
 ) -> Option<InstanceSpec> {
     let place = row.place.as_ref()?;
     let ports = spec.ports_on_node(&place.ports);
+
     let mut labels = spec.labels.clone();
     labels.remove(PAUSED_LABEL);
     if workload.spec.failover_limits().is_some() && spec.task.container.keep_image_volumes {
@@ -167,8 +176,11 @@ fn instance(
     let app = spec.app.as_ref().map_or("", |app| &app.name);
     for (key, value) in [(TENANT_LABEL, row.tenant.as_str()), (APP_LABEL, app)] {
         labels.remove(key);
-        labels.extend((!value.is_empty()).then(|| (key.to_owned(), value.to_owned())));
+        if !value.is_empty() {
+            labels.insert(key.to_owned(), value.to_owned());
+        }
     }
+
     Some(InstanceSpec {
         spec_version: row.generation,
         wanted: if workload.is_up() && !row.is_off { Wanted::Up } else { Wanted::Offline },
@@ -187,7 +199,8 @@ fn instance(
 fn add_image_data(row: &InstanceRow, instance: &mut InstanceSpec, options: &mut Task) {
     let Some(first) = row.image_volumes_of() else { return };
     instance.driver = Level::Settings.name(wire::driver(&instance.driver));
-    let of_companions = options.companions.iter_mut().map(|one| &mut one.options.settings);
+    let of_companions =
+        options.companions.iter_mut().map(|companion| &mut companion.options.settings);
     for settings in of_companions.chain([&mut options.settings]) {
         settings.container.image_volumes_of = Some(first.clone());
     }
@@ -202,7 +215,8 @@ fn add_builds(
     if !row.ops.build.is_empty() {
         options.mounts.push(spec.build_mount(&row.ops.build, true));
     }
-    let kept = row.ops.prepared.iter().map(|one| one.build.as_str()).filter(|id| !id.is_empty());
+    let kept =
+        row.ops.prepared.iter().map(|prepared| prepared.build.as_str()).filter(|id| !id.is_empty());
     let kept: Vec<&str> = kept.collect();
     if !kept.is_empty() {
         instance.labels.insert(KEEP_LABEL.to_owned(), kept.join(","));

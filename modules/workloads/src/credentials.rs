@@ -52,7 +52,7 @@ pub enum Obstacle {
 }
 
 fn find(view: &View, tenant: &str, name: &str) -> Result<Option<WorkloadRow>> {
-    let mut named = WORKLOADS.by_index(view, BY_NAME, name)?.into_iter().map(|row| row.1.value);
+    let mut named = WORKLOADS.by_index(view, BY_NAME, name)?.into_iter().map(|(_, row)| row.value);
     Ok(named.find(|row| row.spec.tenant == tenant))
 }
 
@@ -66,6 +66,7 @@ pub fn wanted(cx: &Context, view: &View, tenant: &str, name: &str) -> Result<Vec
     let mut older: BTreeSet<u64> = rows.values().map(|row| row.version).collect();
     let rollout = versions::rollout(view, &workload)?.filter(|rollout| !rollout.complete);
     older.extend(rollout.and_then(|open| open.fallback));
+
     let mut all = Vec::from_iter(workload.spec.credential_requirements().cloned());
     for version in older.into_iter().filter(|version| *version < workload.template_version) {
         let found = versions::get(view, &workload.id, version)?;
@@ -88,6 +89,7 @@ pub fn issuer(
         return Ok(Err(Obstacle::Missing));
     };
     let Some(commands) = &workload.spec.credentials else { return Ok(Err(Obstacle::NoCommands)) };
+
     let rows = Cache::of(cx).of_workload(view, &workload.id)?;
     let healthy = rows.values().filter(|row| workload.is_up() && row.is_serving());
     let chosen = healthy.min_by_key(|row| (Some(&row.id) != preferred, row.number));
@@ -145,12 +147,19 @@ pub(crate) fn port_values(
 ) -> BTreeMap<String, String> {
     let mut values = BTreeMap::new();
     for port in &spec.ports {
-        let (name, outer) = (port_variable(&port.name), on_node.get(&port.name).copied());
-        values.extend(outer.map(|number| (format!("HOST_{name}"), number.to_string())));
-        let Some(inner) = port.container_port.or(outer).filter(|_| !port.from_image) else {
+        let name = port_variable(&port.name);
+        let outer = on_node.get(&port.name).copied();
+        if let Some(number) = outer {
+            values.insert(format!("HOST_{name}"), number.to_string());
+        }
+        if port.from_image {
             continue;
-        };
-        values.extend((spec.ports.len() == 1).then(|| ("PORT".to_owned(), inner.to_string())));
+        }
+
+        let Some(inner) = port.container_port.or(outer) else { continue };
+        if spec.ports.len() == 1 {
+            values.insert("PORT".to_owned(), inner.to_string());
+        }
         values.insert(name, inner.to_string());
     }
     values
@@ -164,9 +173,10 @@ fn command_spec(of: WorkloadSpec, run: &InstanceSpec) -> WorkloadSpec {
     let literal = |text: &String| if task.expand { escape(text) } else { text.clone() };
     let mut env = task.env;
     env.extend(run.env.iter().map(|(name, text)| (name.clone(), EnvValue::Text(literal(text)))));
-    env.extend(run.secret_env.iter().map(|(name, one)| {
-        (name.clone(), EnvValue::Secret(SecretRef { secret: one.secret.clone() }))
+    env.extend(run.secret_env.iter().map(|(name, used)| {
+        (name.clone(), EnvValue::Secret(SecretRef { secret: used.secret.clone() }))
     }));
+
     let task = TaskSpec {
         command: run.command.iter().map(literal).collect(),
         env,
@@ -209,20 +219,25 @@ pub fn beside(
         return Ok(None);
     };
     let Some(provider) = delivered(cx, view, version.spec)? else { return Ok(None) };
+
     let ports = port_values(&provider, &provider.ports_on_node(&place.ports));
     // As the gateway decides which container holds the network.
     let container = &provider.task.container;
-    let network_of = match provider.has_companions() && !container.no_network {
-        _ if provider.task.image.is_none() || container.host_network => None,
-        true => Some(companion_id(row.id.as_str(), NETWORK)),
-        false => Some(row.id.to_string()),
+    let network_of = if provider.task.image.is_none() || container.host_network {
+        None
+    } else if provider.has_companions() && !container.no_network {
+        Some(companion_id(row.id.as_str(), NETWORK))
+    } else {
+        Some(row.id.to_string())
     };
+
     let mut spec = command_spec(provider.filled(&ports), run);
     for (name, number) in ports {
         spec.task.env.entry(name).or_insert(EnvValue::Text(number));
     }
     let mut options = spec.shared_options();
     options.container = spec.container_options(&version.image_digest);
+
     let tenant = (!spec.tenant.is_empty()).then(|| (TENANT_LABEL.to_owned(), spec.tenant.clone()));
     let mut instance = InstanceSpec {
         secret_env: secrets::uses(cx, view, &spec)?,
@@ -232,7 +247,8 @@ pub fn beside(
         ..spec.instance(run.id.clone(), &run.name)
     };
     if network_of.is_some() {
-        (instance.driver, options.settings.network_of) = (with_settings(&spec.driver), network_of);
+        instance.driver = with_settings(&spec.driver);
+        options.settings.network_of = network_of;
     }
     Ok(Some((instance, options)))
 }

@@ -81,17 +81,18 @@ fn is_listed(workload: &WorkloadRow, row: &InstanceRow) -> bool {
 
 impl WorkloadDirectory for Tables {
     fn workload(&self, view: &View, tenant: &str, name: &str) -> Result<Option<PublishedWorkload>> {
-        let mut named = WORKLOADS.by_index(view, BY_NAME, name)?.into_iter().map(|row| row.1.value);
+        let mut named =
+            WORKLOADS.by_index(view, BY_NAME, name)?.into_iter().map(|(_, row)| row.value);
         let Some(workload) = named.find(|row| row.spec.tenant == tenant && !row.removing) else {
             return Ok(None);
         };
-        let (mut members, mut attached) = (Vec::new(), crate::network::Attached::default());
+
+        let mut members = Vec::new();
+        let mut attached = crate::network::Attached::default();
         let rows = self.0.of_workload(view, &workload.id)?;
         let has_none = workload.is_up() && !rows.values().any(|row| is_listed(&workload, row));
-        for row in rows.values() {
-            let Some(place) = row.place.as_ref().filter(|_| row.state.is_assigned()) else {
-                continue;
-            };
+        for row in rows.values().filter(|row| row.state.is_assigned()) {
+            let Some(place) = &row.place else { continue };
             members.push(Member {
                 id: row.id.clone(),
                 name: row.name.clone(),
@@ -109,6 +110,7 @@ impl WorkloadDirectory for Tables {
         for row in self.0.on_node(view, node)?.values().filter(|row| row.state.is_assigned()) {
             groups.entry((row.workload.clone(), row.version)).or_default().push(row.id.clone());
         }
+
         let mut residents = Vec::new();
         for ((id, version), instances) in groups {
             let Some(workload) = WORKLOADS.get(view, &id.key())?.map(|row| row.value) else {
@@ -123,6 +125,7 @@ impl WorkloadDirectory for Tables {
             }
             residents.push(ResidentGroup { spec, instances });
         }
+
         for (id, needs) in process::needs_on(view, node)? {
             let spec = from_value(&needs).map_err(palisade_contract::Error::internal)?;
             residents.push(ResidentGroup { spec, instances: vec![id] });

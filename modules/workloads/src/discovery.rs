@@ -53,8 +53,8 @@ pub(crate) struct Tasks;
 impl Placements for Tasks {
     fn changed(&self, cx: &Context, tx: &mut Tx, node: &NodeId) -> Result<()> {
         crate::network::node_changed(cx, tx, node)?;
-        cx.optional_service::<dyn Discovery>()
-            .map_or(Ok(()), |one| one.node_changed(tx, node, true))
+        let Some(discovery) = cx.optional_service::<dyn Discovery>() else { return Ok(()) };
+        discovery.node_changed(tx, node, true)
     }
 }
 
@@ -72,11 +72,14 @@ pub(crate) fn converged<'a>(
     if let Some(routing) = cx.optional_service::<dyn Routing>() {
         routing.workload_changed(tx, &spec.tenant, &spec.name, !spec.routes.is_empty())?;
     }
+
     let Some(discovery) = cx.optional_service::<dyn Discovery>() else { return Ok(()) };
     discovery.workload_changed(tx, &spec.tenant, &spec.name, related)?;
     for row in changed {
         // An older version may have had relations.
-        if let Some(node) = row.node().filter(|_| related || !workload.is_current(row)) {
+        if let Some(node) = row.node()
+            && (related || !workload.is_current(row))
+        {
             discovery.node_changed(tx, node, related)?;
         }
     }
@@ -85,8 +88,8 @@ pub(crate) fn converged<'a>(
 
 /// Tells service discovery that a workload and all its instances are gone.
 pub(crate) fn forgotten(cx: &Context, tx: &mut Tx, spec: &WorkloadSpec) -> Result<()> {
-    let discovery = cx.optional_service::<dyn Discovery>();
-    discovery.map_or(Ok(()), |one| one.workload_changed(tx, &spec.tenant, &spec.name, false))
+    let Some(discovery) = cx.optional_service::<dyn Discovery>() else { return Ok(()) };
+    discovery.workload_changed(tx, &spec.tenant, &spec.name, false)
 }
 
 /// Tells service discovery of a report at once, which saves the wait for the workload's reconciler.
@@ -110,20 +113,23 @@ pub fn endpoints_changed(cx: &Context, tx: &mut Tx, tenant: &str, name: &str) ->
 
 /// Tells service discovery that a node has changed.
 pub(crate) fn node_changed(cx: &Context, tx: &mut Tx, node: &str) -> Result<()> {
-    NodeId::parse(node).map_or(Ok(()), |node| crate::network::node_changed(cx, tx, &node))?;
-    if let Some((routing, node)) = cx.optional_service::<dyn Routing>().zip(NodeId::parse(node)) {
+    let Some(node) = NodeId::parse(node) else { return Ok(()) };
+    crate::network::node_changed(cx, tx, &node)?;
+    if let Some(routing) = cx.optional_service::<dyn Routing>() {
         routing.node_changed(cx, tx, &node)?;
     }
-    match cx.optional_service::<dyn Discovery>().zip(NodeId::parse(node)) {
-        Some((discovery, node)) => discovery.node_changed(tx, &node, false),
+    match cx.optional_service::<dyn Discovery>() {
+        Some(discovery) => discovery.node_changed(tx, &node, false),
         None => Ok(()),
     }
 }
 
 /// Why requirements of a workload are not resolved.
 pub(crate) fn unresolved(cx: &Context, view: &View, spec: &WorkloadSpec) -> Result<Vec<String>> {
-    match cx.optional_service::<dyn Discovery>().filter(|_| spec.has_relations()) {
-        Some(discovery) => discovery.unresolved(view, &spec.tenant, &spec.name),
-        None => Ok(Vec::new()),
+    match cx.optional_service::<dyn Discovery>() {
+        Some(discovery) if spec.has_relations() => {
+            discovery.unresolved(view, &spec.tenant, &spec.name)
+        }
+        _ => Ok(Vec::new()),
     }
 }

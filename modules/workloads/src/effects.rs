@@ -46,8 +46,8 @@ pub fn of_volume(name: &str, id: &str, purges: bool) -> Effect {
 /// How a spec backs a volume up. Its count is ignored, because scaling needs no approval.
 pub(crate) fn rules<'a>(spec: &'a WorkloadSpec, volume: &str) -> Option<&'a BackupSpec> {
     let instance = format!("{}-{}", spec.name, owner(volume).map_or(1, |(_, number)| number));
-    let is_covered = spec.backed_up().any(|one| volumes::name(&instance, &one) == volume);
-    spec.backup.as_ref().filter(|_| is_covered)
+    let is_covered = spec.backed_up().any(|covered| volumes::name(&instance, &covered) == volume);
+    if is_covered { spec.backup.as_ref() } else { None }
 }
 
 fn keep(backup: &BackupSpec) -> BTreeMap<String, u32> {
@@ -101,6 +101,7 @@ fn losses(
     let changes = Vec::from_iter(changes.iter().copied().filter(alters_retention));
     let specs = || changes.iter().flat_map(|(before, after)| [*before, *after]).flatten();
     let Some(tenant) = specs().next().map(|spec| &spec.tenant) else { return Ok(Vec::new()) };
+
     let mut names = BTreeSet::new();
     if let Some(jobs) = cx.optional_service::<dyn VolumeJobs>() {
         names.extend(jobs.backed_up(view, tenant)?);
@@ -109,9 +110,10 @@ fn losses(
     // A store can have backups that the cluster does not know of.
     for spec in changes.iter().filter_map(|(before, _)| *before) {
         for instance in (1..=spec.count.max(1)).map(|number| format!("{}-{number}", spec.name)) {
-            names.extend(spec.backed_up().map(|one| volumes::name(&instance, &one)));
+            names.extend(spec.backed_up().map(|volume| volumes::name(&instance, &volume)));
         }
     }
+
     let mut lost = Vec::new();
     // By the workload that owns the volume. All shared volumes have the same candidates.
     let mut read = BTreeMap::new();
@@ -120,6 +122,7 @@ fn losses(
             Entry::Occupied(known) => known.into_mut(),
             Entry::Vacant(unknown) => unknown.insert(candidates(view, tenant, &name)?),
         };
+
         // The first workload by name decides, as in `volume_users::policy`.
         let mut all = BTreeMap::from_iter(rows.iter().map(|row| (&row.spec.name, &row.spec)));
         let old = all.values().find_map(|spec| rules(spec, &name));
@@ -128,7 +131,8 @@ fn losses(
         // Without rules, all backups are kept.
         let Some(new) = all.values().find_map(|spec| rules(spec, &name)) else { continue };
         if old.is_none_or(|old| is_loss(old, new)) {
-            let values = |one: &BackupSpec| json!({ "keep": keep(one), "schedule": one.schedule });
+            let values =
+                |backup: &BackupSpec| json!({ "keep": keep(backup), "schedule": backup.schedule });
             let old = old.map_or(json!({ "keep": "all" }), values);
             let effect = Effect::new("delete backups of", format!("volume/{name}"))
                 .counting_as(REMOVES_VOLUMES);

@@ -115,6 +115,7 @@ pub fn find(view: &View, selector: Selector<'_>, tenant: Option<&String>) -> Res
     };
     let mut workloads = Vec::new();
     let mut owner = None;
+
     let (what, name, subject) = match selector {
         Selector::Workload(name) => {
             let by_id = WorkloadId::parse(name).map(|id| WORKLOADS.get(view, &id.key()));
@@ -127,7 +128,7 @@ pub fn find(view: &View, selector: Selector<'_>, tenant: Option<&String>) -> Res
         Selector::App(name) => {
             workloads = WORKLOADS.all(view)?;
             workloads
-                .retain(|(_, row)| row.value.spec.app.as_ref().is_some_and(|a| a.name == name));
+                .retain(|(_, row)| row.value.spec.app.as_ref().is_some_and(|app| app.name == name));
             ("app", name, format!("a/{name}"))
         }
         Selector::Instance(name) => {
@@ -142,6 +143,7 @@ pub fn find(view: &View, selector: Selector<'_>, tenant: Option<&String>) -> Res
             ("node", node.as_str(), format!("n/{node}"))
         }
     };
+
     let is_wanted = |of: &String| is_visible(of) && owner.as_ref().is_none_or(|owner| owner == of);
     for (id, row) in workloads.iter().filter(|(_, row)| is_wanted(&row.value.spec.tenant)) {
         tenants.insert(row.value.spec.tenant.clone());
@@ -149,22 +151,24 @@ pub fn find(view: &View, selector: Selector<'_>, tenant: Option<&String>) -> Res
     }
     rows.retain(|row| is_wanted(&row.tenant));
     tenants.extend(rows.iter().map(|row| row.tenant.clone()));
+
     let removed = REMOVED.by_index(view, BY_SUBJECT, &subject)?.into_iter();
     let mut found: Vec<Known> = removed.map(|(_, row)| row.value).collect();
-    found.retain(|one| is_wanted(&one.tenant));
+    found.retain(|known| is_wanted(&known.tenant));
     if !matches!(selector, Selector::Node(_)) {
         // A name that is in use wins over one that another tenant once had.
         if tenants.is_empty() {
-            tenants.extend(found.iter().map(|one| one.tenant.clone()));
+            tenants.extend(found.iter().map(|known| known.tenant.clone()));
         }
         let tenant = scope::only(what, name, &tenants)?.ok_or_else(|| missing(what, name))?;
-        found.retain(|one| one.tenant == tenant);
+        found.retain(|known| known.tenant == tenant);
     }
+
     for same in rows.chunk_by(|a, b| a.workload == b.workload) {
         let app = app_of(view, &same[0])?;
         found.extend(same.iter().filter_map(|row| Known::of(row, &app)));
     }
-    found.sort_by_key(|one| (one.created_at_ms, one.removed_at_ms.unwrap_or(u64::MAX)));
+    found.sort_by_key(|known| (known.created_at_ms, known.removed_at_ms.unwrap_or(u64::MAX)));
     Ok(found)
 }
 
@@ -190,6 +194,7 @@ pub(crate) fn saved(
     if before.node().is_none() || before.node() == after.and_then(|after| after.node()) {
         return Ok(());
     }
+
     let Some(mut known) = Known::of(before, &app_of(tx.view(), before)?) else { return Ok(()) };
     let now_ms = cx.rt.wall_ms();
     known.removed_at_ms = Some(now_ms);
@@ -200,7 +205,9 @@ pub(crate) fn saved(
 /// Forgets the instances of a deleted tenant, so that a new tenant of its name cannot read their logs.
 pub(crate) fn forget_tenant(tx: &mut Tx, tenant: &str) -> Result<Sweep> {
     let (keys, more) = rows_of(&tx.view().clone(), &REMOVED, |row| row.tenant == tenant)?;
-    keys.iter().try_for_each(|key| tx.delete(&REMOVED, key))?;
+    for key in &keys {
+        tx.delete(&REMOVED, key)?;
+    }
     Ok(more)
 }
 
@@ -210,6 +217,7 @@ fn surplus(view: &View, now_ms: u64) -> Result<Vec<String>> {
     let all =
         REMOVED.behind(view, "").map(|row| row.map(|(key, row)| (key, row.value.removed_at_ms)));
     let all = all.collect::<Result<Vec<_>, _>>()?;
+
     let mut keys = Vec::new();
     for same in all.chunk_by(|a, b| a.0.split('/').take(2).eq(b.0.split('/').take(2))) {
         let old = same.partition_point(|(_, at_ms)| *at_ms < Some(oldest));

@@ -208,6 +208,7 @@ impl Module for WorkloadsModule {
         if left_out.is_empty() {
             return Ok(findings);
         }
+
         findings.push(Finding {
             check: "workloads.node-spec".to_owned(),
             severity: Severity::Error,

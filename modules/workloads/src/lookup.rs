@@ -52,7 +52,9 @@ pub fn workload(
 ) -> Result<Versioned<WorkloadRow>> {
     let found = match WorkloadId::parse(id_or_name) {
         Some(id) => WORKLOADS.get(view, &id.key())?.into_iter().collect(),
-        None => WORKLOADS.by_index(view, BY_NAME, id_or_name)?.into_iter().map(|f| f.1).collect(),
+        None => {
+            WORKLOADS.by_index(view, BY_NAME, id_or_name)?.into_iter().map(|(_, row)| row).collect()
+        }
     };
     let found: Vec<Versioned<WorkloadRow>> = found;
     let found = found.into_iter().filter(|row| within(tenant, &row.value.spec.tenant)).collect();
@@ -83,7 +85,9 @@ pub fn instance(
 ) -> Result<Versioned<InstanceRow>> {
     let found: Vec<Versioned<InstanceRow>> = match InstanceId::parse(id_or_name) {
         Some(id) => INSTANCES.get(view, &id.key())?.into_iter().collect(),
-        None => INSTANCES.by_index(view, BY_NAME, id_or_name)?.into_iter().map(|f| f.1).collect(),
+        None => {
+            INSTANCES.by_index(view, BY_NAME, id_or_name)?.into_iter().map(|(_, row)| row).collect()
+        }
     };
     let found = found.into_iter().filter(|row| within(tenant, &row.value.tenant)).collect();
     one::<InstanceRow>("instance", id_or_name, found, |row| &row.tenant)

@@ -20,6 +20,14 @@ use crate::{
     status, versions,
 };
 
+/// What ties the instances of one version to their nodes.
+#[derive(Clone, Copy, Default)]
+struct Ties {
+    per_node: bool,
+    writes: bool,
+    keeps_image_volumes: bool,
+}
+
 pub(crate) struct Service(pub std::sync::Arc<Cache>);
 
 impl Service {
@@ -55,12 +63,13 @@ fn trouble(
     {
         return Ok(Some(Blocker::Unhealthy(why)));
     }
+
     let is_starting = matches!(new.seen.phase, InstancePhase::Pending | InstancePhase::Starting);
     let is_late = trial::overdue_at(workload, new) <= cluster.view.clock().now_ms;
-    let why = status::trouble(&[new]).filter(|_| !is_starting);
-    Ok(why
-        .or(is_late.then(|| format!("{} has not become healthy", new.name)))
-        .map(Blocker::Unhealthy))
+    if !is_starting && let Some(why) = status::trouble(&[new]) {
+        return Ok(Some(Blocker::Unhealthy(why)));
+    }
+    Ok(is_late.then(|| Blocker::Unhealthy(format!("{} has not become healthy", new.name))))
 }
 
 impl Mover for Service {
@@ -80,6 +89,7 @@ impl Mover for Service {
             None => return Ok(Progress::Staying),
             Some(request) => request,
         };
+
         let cluster = Snapshot::new(cx, view);
         let Some((workload, rows)) = self.workload(&cluster, &row.workload)? else {
             return Ok(Progress::Moving);
@@ -100,10 +110,17 @@ impl Mover for Service {
         let Some((workload, rows)) = self.workload(&cluster, &row.workload)? else {
             return Ok(None);
         };
-        let budget = Budget::of(&workload, &rows).refusal(&workload, &row);
-        Ok((anchor(&cluster, &workload, &row)?.map(Blocker::Volume))
-            .or(row.lease.clone().map(Blocker::Job))
-            .or(budget.filter(|_| workload.spec.stops_first())))
+
+        if let Some(anchor) = anchor(&cluster, &workload, &row)? {
+            return Ok(Some(Blocker::Volume(anchor)));
+        }
+        if let Some(job) = &row.lease {
+            return Ok(Some(Blocker::Job(job.clone())));
+        }
+        if !workload.spec.stops_first() {
+            return Ok(None);
+        }
+        Ok(Budget::of(&workload, &rows).refusal(&workload, &row))
     }
 
     fn volume_destination(
@@ -115,7 +132,7 @@ impl Mover for Service {
         let Some(row) = INSTANCES.get(view, &instance.key())? else { return Ok(None) };
         let held = palisade_instances::volumes::of(view, &row.value)?;
         let Some(first) = held.first() else { return Ok(None) };
-        let group = Group::of(view, &first.tenant, held.iter().map(|one| one.name.clone()))?;
+        let group = Group::of(view, &first.tenant, held.iter().map(|volume| volume.name.clone()))?;
         Ok(Some(match group.anchor() {
             Some(why) => Err(why),
             None => group.destination(cx, view)?.map(|node| node.name),
@@ -127,32 +144,39 @@ impl Mover for Service {
         let Some((workload, rows)) = self.workload(&Snapshot::new(cx, view), &id)? else {
             return Ok(0);
         };
+
         let Budget { healthy, floor, .. } = Budget::of(&workload, &rows);
         let is_evicted = |row: &&InstanceRow| {
-            row.is_serving() && row.moving.as_ref().is_some_and(|one| one.evict || one.force)
+            row.is_serving()
+                && row.moving.as_ref().is_some_and(|request| request.evict || request.force)
         };
         Ok(healthy.saturating_sub(floor + rows.values().filter(is_evicted).count()))
     }
 
     fn occupants(&self, view: &View, node: &NodeId) -> Result<Vec<Occupant>> {
-        let (mut found, mut kinds) = (Vec::new(), BTreeMap::new());
+        let (mut found, mut by_version) = (Vec::new(), BTreeMap::new());
         for row in self.0.on_node(view, node)?.values().filter(|row| !row.has_finished()) {
-            let (per_node, writes, keeps) = *match kinds.entry((&row.workload, row.version)) {
-                Entry::Occupied(known) => known.into_mut(),
+            let ties: Ties = match by_version.entry((&row.workload, row.version)) {
+                Entry::Occupied(known) => *known.get(),
                 Entry::Vacant(unknown) => {
-                    let spec = versions::get(view, &row.workload, row.version)?.map(|one| one.spec);
-                    unknown.insert(spec.map_or((false, false, false), |spec| {
-                        (
-                            spec.is_per_node(),
-                            spec.task.writes(),
-                            spec.task.container.keep_image_volumes,
-                        )
-                    }))
+                    let version = versions::get(view, &row.workload, row.version)?;
+                    let ties = version.map(|version| Ties {
+                        per_node: version.spec.is_per_node(),
+                        writes: version.spec.task.writes(),
+                        keeps_image_volumes: version.spec.task.container.keep_image_volumes,
+                    });
+                    *unknown.insert(ties.unwrap_or_default())
                 }
             };
-            let writes = writes || (keeps && row.has_image_data());
-            let (id, name, tenant) = (row.id.clone(), row.name.clone(), row.tenant.clone());
-            found.push(Occupant { id, name, tenant, per_node, has_volume: writes && !per_node });
+
+            let writes = ties.writes || (ties.keeps_image_volumes && row.has_image_data());
+            found.push(Occupant {
+                id: row.id.clone(),
+                name: row.name.clone(),
+                tenant: row.tenant.clone(),
+                per_node: ties.per_node,
+                has_volume: writes && !ties.per_node,
+            });
         }
         Ok(found)
     }

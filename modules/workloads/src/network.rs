@@ -119,7 +119,8 @@ pub fn address(
     node: &NodeId,
     id: &InstanceId,
 ) -> Result<Option<Ipv4Addr>> {
-    of(cx).map_or(Ok(None), |network| network.address(view, node, id))
+    let Some(network) = of(cx) else { return Ok(None) };
+    network.address(view, node, id)
 }
 
 /// Whether a workload has a virtual address on the network.
@@ -127,7 +128,8 @@ pub fn address(
 /// # Errors
 /// A record cannot be read.
 pub fn has_service(cx: &Context, view: &View, tenant: &str, name: &str) -> Result<bool> {
-    of(cx).map_or(Ok(false), |network| network.has_service(view, tenant, name))
+    let Some(network) = of(cx) else { return Ok(false) };
+    network.has_service(view, tenant, name)
 }
 
 /// Whether a tenant is isolated, so that its instances on the network may not connect to nodes.
@@ -135,8 +137,10 @@ pub fn has_service(cx: &Context, view: &View, tenant: &str, name: &str) -> Resul
 /// # Errors
 /// A record cannot be read.
 pub fn is_isolated(cx: &Context, view: &View, tenant: &str) -> Result<bool> {
-    let users = cx.optional_service::<dyn palisade_tenancy::TenantUsers>();
-    users.map_or(Ok(false), |users| Ok(users.user(view, tenant)?.is_some()))
+    let Some(users) = cx.optional_service::<dyn palisade_tenancy::TenantUsers>() else {
+        return Ok(false);
+    };
+    Ok(users.user(view, tenant)?.is_some())
 }
 
 /// Tells the network that a node, its ingress or the providers of its instances may have changed.
@@ -144,7 +148,8 @@ pub fn is_isolated(cx: &Context, view: &View, tenant: &str) -> Result<bool> {
 /// # Errors
 /// A record cannot be read or written.
 pub fn node_changed(cx: &Context, tx: &mut Tx, node: &NodeId) -> Result<()> {
-    of(cx).map_or(Ok(()), |network| network.node_changed(tx, node, false))
+    let Some(network) = of(cx) else { return Ok(()) };
+    network.node_changed(tx, node, false)
 }
 
 /// The newest spec of a workload, unless it is being removed.
@@ -152,7 +157,7 @@ pub fn node_changed(cx: &Context, tx: &mut Tx, node: &NodeId) -> Result<()> {
 /// # Errors
 /// A record cannot be read.
 pub fn newest_spec(view: &View, tenant: &str, name: &str) -> Result<Option<WorkloadSpec>> {
-    let mut named = WORKLOADS.by_index(view, BY_NAME, name)?.into_iter().map(|row| row.1.value);
+    let mut named = WORKLOADS.by_index(view, BY_NAME, name)?.into_iter().map(|(_, row)| row.value);
     Ok(named.find(|row| row.spec.tenant == tenant && !row.removing).map(|row| row.spec))
 }
 
@@ -165,6 +170,7 @@ pub(crate) fn admit(cx: &Context, view: &View, spec: &WorkloadSpec) -> Result<()
         return Err(Error::new(Code::Unsupported, "this binary has no network module")
             .hint("remove `network` and `private` from the spec"));
     };
+
     require_upgraded(view)?;
     if spec.is_on_network() && !network.is_enabled(view) {
         return Err(Error::new(Code::InvalidState, "the cluster has no network")
@@ -224,6 +230,7 @@ fn spec_of(view: &View, workload: &WorkloadRow, version: u64) -> Result<Workload
     if version >= workload.template_version {
         return Ok(newest);
     }
+
     let Some(old) = versions::get(view, &workload.id, version)? else { return Ok(newest) };
     let WorkloadSpec { networks, contributes, .. } = newest;
     let routes = versions::routes_source(view, workload, version)?.1.routes;
@@ -248,10 +255,8 @@ impl Attached {
                 Some(spec_of(view, workload, row.version)?).filter(WorkloadSpec::is_on_network),
             ),
         };
-        let of = |(spec, place): (&WorkloadSpec, &palisade_instances::Place)| {
-            spec.network_ports(&spec.ports_on_node(&place.ports))
-        };
-        Ok(spec.as_ref().zip(row.place.as_ref()).map(of))
+        let (Some(spec), Some(place)) = (spec.as_ref(), &row.place) else { return Ok(None) };
+        Ok(Some(spec.network_ports(&spec.ports_on_node(&place.ports))))
     }
 }
 
@@ -301,6 +306,7 @@ pub fn occupants(cx: &Context, view: &View, node: &NodeId) -> Result<Vec<Occupan
             });
         }
     }
+
     for (id, needs) in process::needs_on(view, node)? {
         let spec = Arc::new(from_value(&needs).map_err(Error::internal)?);
         let (ports, standing) = Default::default();
@@ -318,6 +324,7 @@ pub(crate) fn converged(
 ) -> Result<()> {
     let Some(network) = of(cx) else { return Ok(()) };
     network.workload_changed(tx, &workload.spec, workload.removing)?;
+
     let (mut concerns, mut nodes) = (BTreeMap::new(), BTreeSet::new());
     for row in changed {
         let Some(node) = row.node() else { continue };
@@ -326,7 +333,13 @@ pub(crate) fn converged(
             let needs_rules = spec.has_network_rules();
             new.insert((needs_rules || !spec.requirements().is_empty()).then_some(needs_rules));
         }
-        nodes.extend(concerns.get(&row.version).copied().flatten().map(|rules| (node, rules)));
+        if let Some(needs_rules) = concerns.get(&row.version).copied().flatten() {
+            nodes.insert((node, needs_rules));
+        }
     }
-    nodes.into_iter().try_for_each(|(node, rules)| network.node_changed(tx, node, rules))
+
+    for (node, needs_rules) in nodes {
+        network.node_changed(tx, node, needs_rules)?;
+    }
+    Ok(())
 }

@@ -20,8 +20,14 @@ const NODES_MIN: usize = 3;
 const POLL_MS: u64 = 5000;
 const BATCH_MAX: usize = 1000;
 
-/// If this node is part of a mass loss: how many nodes are, and how many its pool has. Cordoning a node accepts its loss.
-fn extent(cx: &Context, view: &View, away: &[Node], node: &Node) -> Result<Option<(usize, usize)>> {
+/// How many nodes are part of a mass loss, and how many their pool has.
+struct Extent {
+    lost: usize,
+    size: usize,
+}
+
+/// The mass loss that this node is part of, if any. Cordoning a node accepts its loss.
+fn extent(cx: &Context, view: &View, away: &[Node], node: &Node) -> Result<Option<Extent>> {
     let since = |node: &Node| node.disconnected_at_ms.unwrap_or(0);
     let is_with_it = |other: &&Node| {
         other.id != node.id
@@ -34,8 +40,9 @@ fn extent(cx: &Context, view: &View, away: &[Node], node: &Node) -> Result<Optio
     if !node.schedulable || lost < NODES_MIN {
         return Ok(None);
     }
+
     let size = cx.ports.nodes.get()?.pool_size(view, &node.pool)?;
-    Ok((lost * 3 > size).then_some((lost, size)))
+    Ok((lost * 3 > size).then_some(Extent { lost, size }))
 }
 
 /// Whether a lost node is part of a mass loss.
@@ -49,16 +56,19 @@ pub(crate) fn watch(tx: &mut Tx, pool: &str) -> Result<()> {
 }
 
 /// The extent of the mass loss in each pool that has one.
-fn all(cx: &Context, view: &View, away: &[Node]) -> Result<BTreeMap<String, (usize, usize)>> {
+fn all(cx: &Context, view: &View, away: &[Node]) -> Result<BTreeMap<String, Extent>> {
     // Nodes that disconnected in the same second have the same answer.
     let lost = away.iter().filter(|node| node.phase == NodePhase::Lost && node.schedulable);
     let samples: BTreeMap<_, _> = lost
         .map(|node| ((&node.pool, node.disconnected_at_ms.map(|ms| ms / 1000)), node))
         .collect();
+
     let mut found = BTreeMap::new();
     for node in samples.into_values() {
-        if !found.contains_key(&node.pool) {
-            found.extend(extent(cx, view, away, node)?.map(|extent| (node.pool.clone(), extent)));
+        if !found.contains_key(&node.pool)
+            && let Some(extent) = extent(cx, view, away, node)?
+        {
+            found.insert(node.pool.clone(), extent);
         }
     }
     Ok(found)
@@ -66,7 +76,7 @@ fn all(cx: &Context, view: &View, away: &[Node]) -> Result<BTreeMap<String, (usi
 
 pub(crate) fn findings(cx: &Context, view: &View) -> Result<Vec<Finding>> {
     let away = cx.ports.nodes.get()?.disconnected(view)?;
-    let finding = |(pool, (lost, size)): (String, (usize, usize))| {
+    let finding = |(pool, Extent { lost, size }): (String, Extent)| {
         Finding {
         check: "workloads.mass-loss".to_owned(),
         severity: Severity::Error,
@@ -102,6 +112,7 @@ impl Reconciler for Watch {
             if !all(&cx.context, &view, &away)?.is_empty() {
                 return Ok(Run::After(Duration::from_millis(POLL_MS)));
             }
+
             for batch in away.chunks(BATCH_MAX) {
                 let wake = |tx: &mut Tx| {
                     batch.iter().try_for_each(|node| Ok(tx.enqueue(NODES_KIND, node.id.as_str())?))

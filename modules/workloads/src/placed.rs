@@ -78,10 +78,12 @@ pub fn task(view: &View, id: &InstanceId, name: Option<&str>) -> Result<Instance
     if names.iter().any(|known| known == name) {
         return Ok(id.with_task(name));
     }
+
     let name = palisade_contract::abridged(name);
-    let hint = match names.is_empty() {
-        true => "it has only its main task; name no task".to_owned(),
-        false => format!("name one of {}, or none for the main task", names.join(", ")),
+    let hint = if names.is_empty() {
+        "it has only its main task; name no task".to_owned()
+    } else {
+        format!("name one of {}, or none for the main task", names.join(", "))
     };
     let detail = format!("{} has no init task or sidecar {name:?}", row.name);
     Err(Error::new(Code::NotFound, detail).hint(hint))
@@ -107,12 +109,13 @@ pub fn user_refusal(cx: &Context, view: &View, tenant: &str, user: &str) -> Resu
 pub fn list(view: &View, workload: Option<&str>, tenant: Option<&String>) -> Result<Vec<Placed>> {
     let wanted = |row: &InstanceRow| {
         let is_wanted = !row.has_finished() && tenant.is_none_or(|tenant| *tenant == row.tenant);
-        is_wanted.then(|| placed(row)).flatten()
+        if is_wanted { placed(row) } else { None }
     };
     if let Some(name) = workload {
         let workload = lookup::workload(view, name, tenant)?.value.id;
         return Ok(lookup::instances_of(view, &workload)?.iter().filter_map(wanted).collect());
     }
+
     let mut found = Vec::new();
     for row in INSTANCES.behind(view, "") {
         found.extend(wanted(&row?.1.value));

@@ -44,6 +44,7 @@ pub(crate) fn check_policy(cx: &Context, view: &View, spec: &WorkloadSpec) -> Re
         cx.service::<dyn palisade_instances::upkeep::VolumeJobs>()?
             .check_store(view, backup.store.as_deref())?;
     }
+
     crate::network::admit(cx, view, spec)?;
     if spec.task.mounts.iter().any(|mount| mount.has_full_name()) {
         palisade_contract::upgrade::require_release(view, 4, "volumes that apps share")?;
@@ -52,6 +53,7 @@ pub(crate) fn check_policy(cx: &Context, view: &View, spec: &WorkloadSpec) -> Re
     if spec.has_identity() {
         cx.service::<dyn palisade_contract::identity::TokenIssuer>()?.admit(view)?;
     }
+
     let mut problems = Problems::default();
     spec.check_sidecar_limits(&mut problems);
     if !spec.tenant.is_empty() {
@@ -89,6 +91,7 @@ fn check_rights(
         max_priority,
         ..
     } = pool.map(|pool| pool.policy.tenants).unwrap_or_default();
+
     if tenancy::has_foreign_user(cx, view, spec)? {
         problems
             .add("/task/user", "has an ID that is reserved for other tenants; name another user");
@@ -99,12 +102,14 @@ fn check_rights(
             "is not allowed in a tenant, because it can name anybody's data; use a volume";
         problems.add(format!("/task/mounts/{position}/remote"), message);
     }
+
     let mut refuse = |at: String, what: &str| {
         problems.add(at, format!("pool {} does not allow tenants {what}", spec.pool));
     };
     if !process_driver && spec.driver == "process" {
         refuse("/driver".to_owned(), "the process driver; set task.image");
     }
+
     let host_mount = spec.task.mounts.iter().position(|mount| mount.host_path.is_some());
     if !run_as_root {
         let user = tenancy::user(cx, view, spec)?;
@@ -122,6 +127,7 @@ fn check_rights(
             refuse(format!("/task/container/{field}"), "privileges of the node");
         }
     }
+
     for (position, port) in spec.ports.iter().enumerate() {
         if !privileged_ports && port.port.is_some_and(|number| number < UNPRIVILEGED_PORT_MIN) {
             let what = format!(
@@ -131,7 +137,8 @@ fn check_rights(
             refuse(format!("/ports/{position}/port"), &what);
         }
     }
-    if let Some(position) = host_mount.filter(|_| !host_paths) {
+
+    if !host_paths && let Some(position) = host_mount {
         refuse(format!("/task/mounts/{position}/hostPath"), "paths of the node; use a volume");
     }
     if let Some(most) = max_priority.filter(|most| spec.priority > *most) {

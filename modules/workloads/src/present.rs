@@ -35,8 +35,9 @@ fn with_message(state: String, message: &str) -> String {
 pub fn workloads(cx: &Context, view: &View, name: &str, of: Option<&str>) -> Result<Vec<Present>> {
     let rows: Vec<_> = match WorkloadId::parse(name) {
         Some(id) => WORKLOADS.get(view, &id.key())?.into_iter().collect(),
-        None => WORKLOADS.by_index(view, BY_NAME, name)?.into_iter().map(|row| row.1).collect(),
+        None => WORKLOADS.by_index(view, BY_NAME, name)?.into_iter().map(|(_, row)| row).collect(),
     };
+
     let mut found = Vec::new();
     for row in rows.iter().filter(|row| of.is_none_or(|tenant| tenant == row.value.spec.tenant)) {
         let instances = Cache::of(cx).of_workload(view, &row.value.id)?;
@@ -50,7 +51,9 @@ pub fn workloads(cx: &Context, view: &View, name: &str, of: Option<&str>) -> Res
             Phase::Stopped => "stopped",
             Phase::Removing => "being removed",
         };
-        let (version, healthy, desired) = (row.value.version, status.healthy, status.desired);
+        let version = row.value.version;
+        let healthy = status.healthy;
+        let desired = status.desired;
         let state = format!(
             "is {phase} at version {version}, with {healthy} of {desired} instances healthy"
         );
@@ -67,8 +70,9 @@ pub fn workloads(cx: &Context, view: &View, name: &str, of: Option<&str>) -> Res
 pub fn instances(cx: &Context, view: &View, name: &str, of: Option<&str>) -> Result<Vec<Present>> {
     let rows: Vec<_> = match InstanceId::parse(name) {
         Some(id) => INSTANCES.get(view, &id.key())?.into_iter().collect(),
-        None => INSTANCES.by_index(view, BY_NAME, name)?.into_iter().map(|row| row.1).collect(),
+        None => INSTANCES.by_index(view, BY_NAME, name)?.into_iter().map(|(_, row)| row).collect(),
     };
+
     let mut found = Vec::new();
     for row in rows.iter().filter(|row| of.is_none_or(|tenant| tenant == row.value.tenant)) {
         let shown = responses::instance(cx, view, &row.value, 0)?;

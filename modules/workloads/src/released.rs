@@ -304,14 +304,16 @@ struct Converted(Arc<dyn WorkloadDirectory>);
 
 impl Directory for Converted {
     fn workload(&self, view: &View, tenant: &str, name: &str) -> Result<Option<Published>> {
-        let convert =
-            |one: PublishedWorkload| Published { spec: one.spec.into(), members: one.members };
+        let convert = |found: PublishedWorkload| Published {
+            spec: found.spec.into(),
+            members: found.members,
+        };
         Ok(self.0.workload(view, tenant, name)?.map(convert))
     }
 
     fn on_node(&self, view: &View, node: &NodeId) -> Result<Vec<Resident>> {
         let convert =
-            |one: ResidentGroup| Resident { spec: one.spec.into(), instances: one.instances };
+            |group: ResidentGroup| Resident { spec: group.spec.into(), instances: group.instances };
         Ok(self.0.on_node(view, node)?.into_iter().map(convert).collect())
     }
 

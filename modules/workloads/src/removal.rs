@@ -60,14 +60,16 @@ pub fn refuse_protected_volumes(
 ) -> Result<()> {
     let Some(approvals) = cx.context.ports.approvals.filled() else { return Ok(()) };
     let methods = crate::volumes::methods::all();
-    let method = methods.iter().find(|one| one.full_name() == REMOVES_VOLUMES);
+    let method = methods.iter().find(|method| method.full_name() == REMOVES_VOLUMES);
     let method = method.ok_or_else(|| Error::internal("volumes cannot be removed"))?;
+
     let view = tx.view().clone();
     for found in VOLUMES.page(&view, &[], None) {
         let row = found?.1.value;
         if row.node.as_ref() != Some(node) || row.deletion.is_some() || row.tenant == owner {
             continue;
         }
+
         let (name, tenant) = (&row.name, &row.tenant);
         let input = &serde_json::json!({ "volume": row.id, "tenant": tenant });
         if approvals.asks(cx, tx, Asked { method, input, tenant })? {
@@ -95,7 +97,10 @@ fn lost_volumes(
 ) -> Result<Option<Loss>> {
     let mut lost = Vec::new();
     for found in VOLUMES.page(view, &[], None) {
-        lost.extend(Some(found?.1.value).filter(|row| row.deletion.is_none()).and_then(&identify));
+        let row = found?.1.value;
+        if row.deletion.is_none() {
+            lost.extend(identify(row));
+        }
     }
     Ok(Loss::with_ids("volume", lost))
 }
@@ -121,7 +126,7 @@ fn needs(spec: &WorkloadSpec, count: u32, what: Removable<'_>) -> bool {
         Removable::Volume { name, .. } => owner(name).is_some_and(|(_, number)| {
             let instance = format!("{}-{number}", spec.name);
             number <= count
-                && spec.volumes().iter().any(|one| volumes::name(&instance, one) == name)
+                && spec.volumes().iter().any(|volume| volumes::name(&instance, volume) == name)
         }),
         _ => false,
     }
@@ -140,6 +145,7 @@ pub(crate) fn dependents(tx: &mut Tx, of: Removable<'_>) -> Result<BTreeSet<Stri
         // `secrets::users` reports the workloads that use a secret.
         _ => Vec::new(),
     };
+
     let mut found = BTreeSet::new();
     for (_, row) in candidates {
         let is_in_scope = of.tenant().is_none_or(|tenant| tenant == row.spec.tenant);
@@ -161,6 +167,7 @@ fn any_version_needs(view: &View, workload: &WorkloadRow, what: Removable<'_>) -
     if needs(&workload.spec, count, what) {
         return Ok(true);
     }
+
     let rollout = versions::rollout(view, workload)?.filter(|rollout| !rollout.complete);
     let running = instances_of(view, &workload.id)?.into_iter().filter(|row| row.is_live());
     let older: BTreeSet<u64> =

@@ -45,8 +45,10 @@ pub(crate) fn instances(
         if before.has_finished() {
             admit_replacements(&cluster, (workload, None), &[before])?;
         }
+
         let mut row = before.clone();
-        (row.ops.stopped, row.ops.rerun) = (false, before.has_finished());
+        row.ops.stopped = false;
+        row.ops.rerun = before.has_finished();
         row.ops.build_error.clear();
         // A job that has it, or builds it, starts it at its end.
         if row.lease.is_none() && !needs_build(&cluster, &row, workload)? {
@@ -57,6 +59,7 @@ pub(crate) fn instances(
         ops::save(cx, tx, workload, before, &row)?;
         revived += 1;
     }
+
     if revived > 0 {
         tx.enqueue(RECONCILE_KIND, workload.id.as_str())?;
     }

@@ -155,7 +155,10 @@ pub fn data_outside_volumes(view: &View) -> Result<BTreeMap<NodeId, Vec<DataLoss
             .as_ref()
             .is_some_and(|backup| !backup.is_enabled() || !backup.volumes.is_empty());
         for row in instances_of(view, &workload.value.id)? {
-            let Some(node) = row.node().filter(|_| row.is_live()) else { continue };
+            if !row.is_live() {
+                continue;
+            }
+            let Some(node) = row.node() else { continue };
             let place = if row.keeps_image_data(spec) {
                 DataProtection::ImageVolume
             } else if has_host_path {

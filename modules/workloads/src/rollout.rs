@@ -61,16 +61,19 @@ pub fn next(target: &Target, copies: &[Copy]) -> Step {
     let is_old = |copy: &&Copy| copy.version < target.template_version;
     let (old, current): (Vec<&Copy>, Vec<&Copy>) = copies.iter().partition(is_old);
     let mut step = Step::default();
+
     let missing = target.count.saturating_sub(current.len());
     step.create = if old.is_empty() || !target.up {
         missing
     } else {
         missing.min((target.count + target.max_surge).saturating_sub(copies.len()))
     };
+
     let excess = current.len().saturating_sub(target.count);
     let current = by_worth(current);
     let (extra, kept) = current.split_at(excess);
     step.remove.extend(extra.iter().map(|copy| copy.id.clone()));
+
     if !old.is_empty() {
         let mut old = by_worth(old);
         // Instances of an abandoned rollout go before those of the version that it was to replace.
@@ -88,16 +91,18 @@ fn leaving(target: &Target, kept: &[&Copy], old: &[&Copy]) -> Vec<String> {
     if !target.up {
         return old.iter().map(|copy| copy.id.clone()).collect();
     }
+
     let floor = target.count.saturating_sub(target.max_unavailable);
     let ready = kept.iter().chain(old).filter(|copy| copy.ready).count();
     let mut spare = ready.saturating_sub(floor);
     let mut chosen = Vec::new();
     for copy in old {
-        if copy.ready && spare == 0 {
-            continue;
+        if !copy.ready {
+            chosen.push(copy.id.clone());
+        } else if spare > 0 {
+            spare -= 1;
+            chosen.push(copy.id.clone());
         }
-        spare -= usize::from(copy.ready);
-        chosen.push(copy.id.clone());
     }
     chosen
 }
@@ -109,6 +114,7 @@ pub(crate) fn restarting(target: &Target, current: &[&Copy]) -> Vec<String> {
     if !target.up {
         return behind.map(|copy| copy.id.clone()).collect();
     }
+
     let missing = current.iter().filter(|copy| !copy.ready).count();
     let mut spare = target.max_unavailable.max(1).saturating_sub(missing);
     let mut chosen = Vec::new();

@@ -181,7 +181,7 @@ pub struct RoutedInstance {
 }
 
 fn find(view: &View, tenant: &str, name: &str) -> Result<Option<WorkloadRow>> {
-    let mut named = WORKLOADS.by_index(view, BY_NAME, name)?.into_iter().map(|row| row.1.value);
+    let mut named = WORKLOADS.by_index(view, BY_NAME, name)?.into_iter().map(|(_, row)| row.value);
     Ok(named.find(|row| row.spec.tenant == tenant && !row.removing))
 }
 
@@ -200,13 +200,15 @@ pub fn routed(
     let rollout = versions::rollout(view, &workload)?;
     let open = rollout.filter(|rollout| !rollout.complete);
     let has_canaries = open.as_ref().is_some_and(|rollout| !rollout.promoted);
+
     let running = rows.values().filter(|row| row.state.is_assigned()).map(|row| row.version);
     let mut specs = BTreeMap::new();
-    for version in running.chain(open.and_then(|one| one.fallback)).chain([workload.version]) {
+    for version in running.chain(open.and_then(|open| open.fallback)).chain([workload.version]) {
         if let Entry::Vacant(new) = specs.entry(version) {
             new.insert(versions::routes_source(view, &workload, version)?);
         }
     }
+
     // An instance usually outlives its agent's connection, so it is better than none.
     let has_reachable = rows.values().any(|row| row.is_serving() && !row.is_successor());
     let has_ready = rows.values().any(|row| row.is_ready());
@@ -214,11 +216,13 @@ pub fn routed(
         let is_usable = if has_ready { row.is_ready() } else { row.is_paused() };
         workload.is_up() && is_usable && !(row.unreachable && has_reachable)
     };
+
     let (mut targets, mut attached) = (Vec::new(), Attached::default());
     for row in rows.values().filter(is_target) {
         let Some((place, (version, spec))) = row.place.as_ref().zip(specs.get(&row.version)) else {
             continue;
         };
+
         let on_node = spec.advertised_ports(&place.ports);
         let inside = attached.ports(view, &workload, row)?;
         // A port with `fromImage` is known only by its number on the node.
@@ -233,6 +237,7 @@ pub fn routed(
             },
             None => (None, on_node),
         };
+
         targets.push(RoutedInstance {
             id: row.id.clone(),
             node: place.node.clone(),
@@ -245,6 +250,7 @@ pub fn routed(
             is_paused: !has_ready,
         });
     }
+
     let is_draining = |row: &&InstanceRow| {
         row.state.delay_ends_ms().is_some() || row.state == State::Stopping(Stop::Unlisted)
     };
@@ -327,8 +333,8 @@ pub fn admit_removal(
     before: &[&WorkloadSpec],
     after: &[&WorkloadSpec],
 ) -> Result<()> {
-    let routing = cx.optional_service::<dyn Routing>();
-    routing.map_or(Ok(()), |routing| routing.admit_removal(cx, tx, before, after))
+    let Some(routing) = cx.optional_service::<dyn Routing>() else { return Ok(()) };
+    routing.admit_removal(cx, tx, before, after)
 }
 
 /// What stops being served when these specs, all of one tenant, are applied together.
@@ -336,8 +342,8 @@ pub fn admit_removal(
 /// # Errors
 /// A record cannot be read.
 pub fn warnings(cx: &Context, view: &View, specs: &[&WorkloadSpec]) -> Result<Vec<String>> {
-    let routing = cx.optional_service::<dyn Routing>();
-    routing.map_or(Ok(Vec::new()), |routing| routing.warnings(view, specs))
+    let Some(routing) = cx.optional_service::<dyn Routing>() else { return Ok(Vec::new()) };
+    routing.warnings(view, specs)
 }
 
 pub(crate) fn is_drained(
@@ -346,11 +352,13 @@ pub(crate) fn is_drained(
     spec: &WorkloadSpec,
     id: &InstanceId,
 ) -> Result<bool> {
-    let routing = cx.optional_service::<dyn Routing>();
-    routing.map_or(Ok(true), |routing| routing.is_drained(cx, view, spec, id))
+    let Some(routing) = cx.optional_service::<dyn Routing>() else { return Ok(true) };
+    routing.is_drained(cx, view, spec, id)
 }
 
 pub(crate) fn status(cx: &Context, view: &View, spec: &WorkloadSpec) -> Result<Vec<RouteStatus>> {
-    let routing = cx.optional_service::<dyn Routing>().filter(|_| !spec.routes.is_empty());
-    routing.map_or(Ok(Vec::new()), |routing| routing.status(cx, view, spec))
+    match cx.optional_service::<dyn Routing>() {
+        Some(routing) if !spec.routes.is_empty() => routing.status(cx, view, spec),
+        _ => Ok(Vec::new()),
+    }
 }

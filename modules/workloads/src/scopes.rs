@@ -45,6 +45,7 @@ pub(crate) fn with(
     {
         return Ok(None);
     }
+
     let mut scopes = BTreeSet::from_iter(owner(cx, view, kind, name)?);
     match kind {
         _ if !scopes.is_empty() => {}
@@ -91,12 +92,14 @@ fn with_volume(
     lookup: Lookup<'_>,
     name: &str,
 ) -> Result<BTreeSet<String>> {
-    let (verb, mut scopes) = (lookup.method.name.as_str(), BTreeSet::new());
+    let verb = lookup.method.name.as_str();
+    let mut scopes = BTreeSet::new();
     for (_, row) in VOLUMES.by_index(view, BY_NAME, name)? {
         if verb != "undelete" || row.value.deletion.is_some() || row.value.tenant.is_empty() {
             scopes.insert(row.value.tenant);
         }
     }
+
     if ["undelete", "remove", "restore", "import"].contains(&verb) {
         for row in trash::named(cx, view, name, None)? {
             // Only a live volume leads a restore into a tenant.

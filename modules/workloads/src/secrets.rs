@@ -34,15 +34,17 @@ pub fn require(
             Error::new(Code::Unsupported, "this process has no secret store; use a replica")
         })?;
         if let Some(why) = unusable(&**port, tx, &spec.tenant, secret)? {
-            let at = match *variable == *crate::spec::PULL_SECRET {
-                true => "/task/container/pullSecret/secret".to_owned(),
-                false => format!("/task/env/{}/secret", pointer_segment(variable)),
+            let at = if *variable == *crate::spec::PULL_SECRET {
+                "/task/container/pullSecret/secret".to_owned()
+            } else {
+                format!("/task/env/{}/secret", pointer_segment(variable))
             };
             problems.add(at, why);
         }
         let facts = port.facts(tx.view(), &spec.tenant, secret)?;
         held += facts.map_or(0, |facts| facts.bytes);
     }
+
     for (name, at) in spec.task.referenced_secrets() {
         let secret = SecretRef { secret: name.to_owned() };
         if let Some(why) = unusable(&**cx.ports.secrets.get()?, tx, &spec.tenant, &secret)? {
@@ -55,6 +57,7 @@ pub fn require(
             problems.add(format!("/routes/{position}/basicAuth/secret"), why);
         }
     }
+
     if held > SECRETS_MAX {
         let message =
             format!("the referenced secrets total {held} bytes, but the limit is {SECRETS_MAX}");
@@ -134,6 +137,7 @@ pub fn users(tx: &mut Tx, tenant: &str, secret: &SecretRef) -> Result<SecretUser
         let Some((workload, version)) = key.split_once('/') else { continue };
         naming.entry(workload.to_owned()).or_default().extend(version.parse::<u64>());
     }
+
     let mut users = SecretUsers::default();
     for (id, versions) in naming {
         let Some(workload) = tx.get(&WORKLOADS, &id)? else { continue };
@@ -146,6 +150,7 @@ pub fn users(tx: &mut Tx, tenant: &str, secret: &SecretRef) -> Result<SecretUser
         if rows.is_empty() && !needed.any(|version| versions.contains(&version)) {
             continue;
         }
+
         users.by.insert(format!("workload/{}", workload.spec.name));
         users.nodes.extend(rows.iter().filter_map(|row| row.node().cloned()));
     }

@@ -47,7 +47,11 @@ struct Group<'a> {
 /// # Errors
 /// `INVALID_STATE` if a group fits on no one node, or a record cannot be read.
 pub fn reserve(cx: &Context, tx: &mut Tx, specs: &[WorkloadSpec]) -> Result<Vec<String>> {
-    groups(specs).iter().filter_map(|group| group.reserve(cx, tx).transpose()).collect()
+    let mut warnings = Vec::new();
+    for group in groups(specs) {
+        warnings.extend(group.reserve(cx, tx)?);
+    }
+    Ok(warnings)
 }
 
 /// The one node for specs that share something on a host, or why there is none. It is where they run or have their volumes,
@@ -65,6 +69,7 @@ pub fn common_node(
         let node = cx.ports.nodes.get()?.find(view, name)?;
         Ok(node.is_some_and(|node| specs.iter().all(|spec| allows(spec, &node))))
     };
+
     let mut homes = BTreeSet::new();
     for spec in specs {
         let mut names = Vec::new();
@@ -78,9 +83,12 @@ pub fn common_node(
             names.extend(volumes::find(view, &spec.tenant, &name)?.map(|row| row.node_name));
         }
         for name in names {
-            homes.extend(is_allowed(std::slice::from_ref(spec), &name)?.then_some(name));
+            if is_allowed(std::slice::from_ref(spec), &name)? {
+                homes.insert(name);
+            }
         }
     }
+
     match Vec::from_iter(homes).as_slice() {
         [] if is_allowed(specs, earlier)? => Ok(Ok(earlier.to_owned())),
         [] => {
@@ -123,7 +131,7 @@ fn groups(specs: &[WorkloadSpec]) -> Vec<Group<'_>> {
 
 /// The CPU and memory of all instances of a spec.
 fn total(spec: &WorkloadSpec) -> [u64; 2] {
-    spec.size().map(|one| one.saturating_mul(spec.count.into()))
+    spec.size().map(|amount| amount.saturating_mul(spec.count.into()))
 }
 
 /// The stored spec of a workload.
@@ -140,20 +148,22 @@ impl Group<'_> {
             let found = volumes::find_in(tx, tenant, name)?;
             rows.push(found.unwrap_or_else(|| VolumeRow::new(cx, &view, tenant, name.clone())));
         }
+
         let is_fixed = |row: &VolumeRow| {
             row.node.is_some() && (row.used || row.maybe_used || !row.users.is_empty())
         };
         let mut fixed = rows.iter().filter(|row| is_fixed(row));
         let home = fixed.next();
-        if let Some((one, other)) =
-            home.and_then(|one| Some((one, fixed.find(|row| row.node_name != one.node_name)?)))
+        if let Some(home) = home
+            && let Some(other) = fixed.find(|row| row.node_name != home.node_name)
         {
             let why = format!(
                 "volume {} is on {}, and volume {} is on {}",
-                one.name, one.node_name, other.name, other.node_name
+                home.name, home.node_name, other.name, other.node_name
             );
             return Err(self.refusal(&why));
         }
+
         let node = match home {
             // The rollout moves the volumes, and its plan says so.
             Some(home) if self.can_leave(cx, &view, home)? => return Ok(None),
@@ -163,14 +173,16 @@ impl Group<'_> {
                 Err(why) => return self.wait_or_refuse(cx, &view, &why).map(Some),
             },
         };
+
         let found = cx.ports.nodes.get()?.find(&view, &node)?;
         let can_fail_over = found.as_ref().is_some_and(|node| node.supports(Capability::Failover));
         let id = found.map(|node| node.id);
         for mut row in rows {
             // A first user that waits for a node decides by itself.
             if !is_fixed(&row) && row.users.is_empty() && row.node != id {
-                row.upkeep.failover = self.failover(&row.name).filter(|_| can_fail_over);
-                (row.node, row.node_name) = (id.clone(), node.clone());
+                row.upkeep.failover = if can_fail_over { self.failover(&row.name) } else { None };
+                row.node = id.clone();
+                row.node_name = node.clone();
                 tx.put(&VOLUMES, &row.id, &row)?;
             }
         }
@@ -211,12 +223,16 @@ impl Group<'_> {
         if !must_leave || cx.optional_service::<dyn VolumeJobs>().is_none() {
             return Ok(false);
         }
+
         let Ok(name) = self.choose(cx, view, None, None)? else { return Ok(false) };
         let (node, mut opposed) = (nodes.find(view, &name)?, 0);
         for spec in &self.specs {
-            let old = stored(view, spec)?;
-            opposed +=
-                usize::from(old.zip(node.as_ref()).is_some_and(|(old, node)| !allows(&old, node)));
+            if let Some(old) = stored(view, spec)?
+                && let Some(node) = &node
+                && !allows(&old, node)
+            {
+                opposed += 1;
+            }
         }
         Ok(opposed <= 1)
     }
@@ -233,10 +249,12 @@ impl Group<'_> {
                 changed.push(*spec);
             }
         }
+
         // Tasks are never stored, so they alone do not make a node that is briefly away refuse a deploy.
         if changed.iter().all(|spec| spec.count == 0) {
             return Ok(home.node_name.clone());
         }
+
         let more = [more[0].saturating_sub(before[0]), more[1].saturating_sub(before[1])];
         for spec in changed {
             let demand = Demand { ports: Vec::new(), ..request(cx, spec, more) };
@@ -246,8 +264,8 @@ impl Group<'_> {
                     "{node_name} holds volume {name}, but cannot take {}: {why}",
                     spec.name
                 );
-                let (node, error) =
-                    (cx.ports.nodes.get()?.find(view, node_name)?, self.refusal(&why));
+                let node = cx.ports.nodes.get()?.find(view, node_name)?;
+                let error = self.refusal(&why);
                 return Err(match node.map(|node| node.phase) {
                     Some(NodePhase::Unhealthy | NodePhase::Lost) => error.hint(format!(
                         "try again when {node_name} is ready; see `palisade doctor` if it does not return"
@@ -269,7 +287,9 @@ impl Group<'_> {
         driver: Option<&str>,
     ) -> Result<Choice> {
         let mut size = [0, 0];
-        self.specs.iter().for_each(|spec| add(&mut size, total(spec)));
+        for spec in &self.specs {
+            add(&mut size, total(spec));
+        }
         let whole = |spec: &WorkloadSpec| {
             let mut demand = request(cx, spec, size);
             if spec.needs_standby() {
@@ -285,11 +305,13 @@ impl Group<'_> {
             }
             Ok(None)
         };
+
         if let Some(node) = earlier.filter(|node| !node.is_empty())
             && objection(node)?.is_none()
         {
             return Ok(Ok(node.clone()));
         }
+
         // The spec with the most rules leaves the fewest nodes to try.
         let rules = |spec: &WorkloadSpec| {
             let placement = &spec.placement;
@@ -301,14 +323,16 @@ impl Group<'_> {
         for _ in 0..TRIES_MAX {
             let (nodes, misfits) = cx.ports.capacity.get()?.dry_run(cx, view, &demand, 1)?;
             let Some(node) = nodes.into_iter().next() else {
-                let untried = misfits.iter().filter(|one| !demand.excludes.contains(&one.node));
-                reasons.extend(untried.map(|one| format!("{}: {}", one.node, one.reason)));
+                let untried =
+                    misfits.iter().filter(|misfit| !demand.excludes.contains(&misfit.node));
+                reasons.extend(untried.map(|misfit| format!("{}: {}", misfit.node, misfit.reason)));
                 break;
             };
             let Some(why) = objection(&node)? else { return Ok(Ok(node)) };
             reasons.push(why);
             demand.excludes.push(node);
         }
+
         reasons.truncate(3);
         if reasons.is_empty() {
             reasons.push("the cluster has no nodes".to_owned());
@@ -318,7 +342,8 @@ impl Group<'_> {
 
     fn refusal(&self, why: &str) -> Error {
         let names: Vec<&str> = self.specs.iter().map(|spec| spec.name.as_str()).collect();
-        let (names, volumes) = (names.join(", "), Vec::from_iter(self.volumes.clone()).join(", "));
+        let names = names.join(", ");
+        let volumes = Vec::from_iter(self.volumes.clone()).join(", ");
         let detail = match self.specs.len() {
             1 => format!("no node can hold {names} and its volumes ({volumes}): {why}"),
             _ => format!("{names} share volumes ({volumes}), and fit on no one node: {why}"),
@@ -344,6 +369,7 @@ pub(crate) fn request(
     let size = cpumem::shown(Amount { cpu_milli, memory_bytes });
     let size = json!({ "cpu-request": size.get("cpu"), "memory-request": size.get("memory") });
     demand.resources = [(cpumem::NAME.to_owned(), size)].into();
+
     // Affinity names workloads that may not exist yet.
     let mut rules = spec.placement.rules();
     rules.affinity.clear();

@@ -19,6 +19,7 @@ pub(crate) fn save(
     if after.is_none_or(|after| after.state != before.state) {
         wake_mover(tx, before)?;
     }
+
     let Some(after) = after else { return Ok(tx.delete(&INSTANCES, &before.id.key())?) };
     let (old, new) = (&before.ops, &after.ops);
     if (before.version, &old.build, &old.prepared) != (after.version, &new.build, &new.prepared) {
@@ -29,7 +30,10 @@ pub(crate) fn save(
 
 /// Has the specs of the nodes of these instances merged again.
 pub(crate) fn invalidate_all(tx: &mut Tx, rows: &[InstanceRow]) -> Result<()> {
-    rows.iter().filter_map(|row| row.node()).try_for_each(|node| node_spec::invalidate(tx, node))
+    for node in rows.iter().filter_map(|row| row.node()) {
+        node_spec::invalidate(tx, node)?;
+    }
+    Ok(())
 }
 
 /// Wakes the reconciler that requested the move of this instance.
@@ -47,7 +51,10 @@ pub(crate) fn publish(tx: &mut Tx, kind: &str, row: &InstanceRow, seen: &palisad
         "phase": seen.phase, "message": seen.message, "code": seen.code, "version": row.version,
         "nodeName": row.place.as_ref().map(|place| &place.node_name),
     });
-    if let Some(exit) = seen.last_exit.as_ref().filter(|_| kind == "instance.failed") {
+
+    if kind == "instance.failed"
+        && let Some(exit) = &seen.last_exit
+    {
         data["exitedAtMs"] = exit.at_ms.into();
     }
     let was_killed =

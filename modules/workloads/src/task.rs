@@ -80,15 +80,19 @@ impl<'a> OneOff<'a> {
         // A workload's build gets none of its credentials.
         let spec = &self.0.clone().filled(&self.0.blank_credentials());
         let mut options = spec.shared_options();
-        (options.container, options.health) = (spec.container_options(digest), None);
+        options.container = spec.container_options(digest);
+        options.health = None;
         options.settings.container.image_health_check = false;
         options.companions =
             spec.companion_options(digest, |alone| tenancy::user(cx, view, alone))?;
-        let companions = options.companions.iter_mut().map(|one| &mut one.options.settings);
+
+        let companions =
+            options.companions.iter_mut().map(|companion| &mut companion.options.settings);
         for settings in companions.chain([&mut options.settings]) {
             // A task must not pass for the workload of the same name.
             settings.identity.is_batch = !settings.identity.tokens.is_empty();
         }
+
         options.mounts = spec.mounts(name, &BTreeMap::new());
         options.mounts.retain(|mount| mount.volume_name.is_empty());
         let instance = InstanceSpec {
@@ -125,7 +129,8 @@ impl<'a> OneOff<'a> {
     /// What the instance needs of a node. The caller sets `group` and `wake`.
     #[must_use]
     pub fn demand(self, id: &InstanceId) -> Demand {
-        let (mut demand, mut rules) = (self.0.demand(id.clone()), self.0.placement.rules());
+        let mut demand = self.0.demand(id.clone());
+        let mut rules = self.0.placement.rules();
         rules.priority = self.0.priority;
         rules.listens = self.0.listens();
         rules.image = self.0.task.image.as_deref().map_or(0, palisade_plan::images::key);

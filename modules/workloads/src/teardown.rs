@@ -29,6 +29,7 @@ pub(crate) fn removed(cx: &Context, tx: &mut Tx, tenant: &str) -> Result<Sweep> 
         let row = WorkloadRow { removing: true, ..row };
         store(tx, &row, Change::Updated, ("tenant deleted", ""), &[])?;
     }
+
     let (left, _) = rows_of(&view, &WORKLOADS, |row| row.spec.tenant == tenant)?;
     let volumes = match more {
         Sweep::Done => crate::volumes::delete::of_tenant(cx, tx, tenant)?,

@@ -30,6 +30,7 @@ pub(crate) fn ask(
         count = count.min(rows.iter().filter(|row| row.place.is_some()).count() as u64);
     }
     let charge = Usage::of(workload, rows).charge(count);
+
     // Only what is wanted can be refused. What still runs is charged in any case, so a scale-down always works.
     let mut trial = Tx::new(tx.view().clone());
     let wanted = Usage::of(workload, []).charge(count);
@@ -38,7 +39,8 @@ pub(crate) fn ask(
 }
 
 pub(crate) fn isolated_user(cx: &Context, view: &View, tenant: &str) -> Result<Option<String>> {
-    cx.optional_service::<dyn TenantUsers>().map_or(Ok(None), |users| users.user(view, tenant))
+    let Some(users) = cx.optional_service::<dyn TenantUsers>() else { return Ok(None) };
+    users.user(view, tenant)
 }
 
 /// The user that a spec's instances run as. An isolated tenant's own user replaces one that was stored earlier.

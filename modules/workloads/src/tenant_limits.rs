@@ -29,7 +29,8 @@ struct Missing {
 }
 
 fn missing(view: &View, tenant: &str, resources: &Resources) -> Result<Vec<Missing>> {
-    let (limits, request) = (Limits::of(view, tenant)?, request(resources));
+    let limits = Limits::of(view, tenant)?;
+    let request = request(resources);
     let mut missing = Vec::new();
     // Pinned cores are a limit, and a higher `cpu-limit` would pin more of them.
     if request.cpu_limit_milli == 0 && !cpumem::is_pinned(resources) {
@@ -55,6 +56,7 @@ pub(crate) fn add_defaults(view: &View, tenant: &str, resources: &mut Resources)
     if problems.into_result().is_err() {
         return Ok(());
     }
+
     for Missing { field, rule, written } in missing(view, tenant, resources)? {
         if let Some(default) = rule.default {
             let fields = resources.entry(cpumem::NAME.to_owned()).or_insert_with(|| json!({}));
@@ -87,14 +89,17 @@ pub(crate) fn require(view: &View, tenant: &str, resources: &Resources) -> Resul
 /// That, or a record cannot be read.
 pub fn require_volume_quota(view: &View, tenant: &str, restored: &[String]) -> Result<()> {
     let Some((quota, all)) = volume_quota(view, tenant)? else { return Ok(()) };
-    let is_alone = |name: &String| all.iter().filter(|one| one.plain_name() == name).count() == 1;
+    let is_alone =
+        |name: &String| all.iter().filter(|volume| volume.plain_name() == name).count() == 1;
     if !restored.is_empty() && restored.iter().all(is_alone) {
         return Ok(());
     }
+
     let used: u64 = all.iter().filter_map(|volume| volume.upkeep.bytes).sum();
     if used < quota {
         return Ok(());
     }
+
     let [used, quota] = [used, quota].map(palisade_units::size::rounded);
     let detail = format!(
         "tenant {tenant} can get no new volume: its volumes take {used}, and its quota is {quota}"
@@ -134,7 +139,7 @@ fn admit(view: &View, spec: &WorkloadSpec, is_for: impl Fn(&str, &str) -> bool) 
         return Ok(());
     }
     let Some((_, all)) = volume_quota(view, &spec.tenant)? else { return Ok(()) };
-    let exists = |volume: &String| all.iter().any(|one| is_for(&one.name, volume));
+    let exists = |volume: &String| all.iter().any(|row| is_for(&row.name, volume));
     if wanted.iter().all(exists) { Ok(()) } else { require_volume_quota(view, &spec.tenant, &[]) }
 }
 
@@ -156,6 +161,7 @@ pub(crate) fn finding(view: &View) -> Result<Option<Finding>> {
         };
         names.push(format!("{}/{} ({quotas})", row.spec.tenant, row.spec.name));
     }
+
     names.sort();
     Ok((!names.is_empty()).then(|| Finding {
         check: "workloads.escapes-quota".to_owned(),

@@ -79,17 +79,20 @@ pub(crate) fn routes_source(
     let Some(own) = own.filter(|own| !own.spec.same_but_for_size(&workload.spec)) else {
         return Ok((newest, workload.spec.clone()));
     };
+
     let (mut source, mut spec) = (version, own.spec);
     for later in (version + 1..newest).rev() {
         let found = get(view, &workload.id, later)?;
         if let Some(found) = found.filter(|found| found.spec.same_but_for_size(&spec)) {
-            (source, spec) = (later, found.spec);
+            source = later;
+            spec = found.spec;
             break;
         }
     }
+
     // Without instances it gives up a TCP port that the newest publishes itself, or no ingress node could run that.
     let is_published = |route: &RouteEntry| {
-        route.tcp.is_some() && workload.spec.ports.iter().any(|one| one.port == route.tcp)
+        route.tcp.is_some() && workload.spec.ports.iter().any(|port| port.port == route.tcp)
     };
     if spec.routes.iter().any(is_published) && !runs_up_to(view, &workload.id, source)? {
         spec.routes.retain(|route| !is_published(route));
@@ -165,6 +168,7 @@ pub fn save_rollout(
     let version = version.ok_or_else(|| Error::not_found("workload version", &key))?;
     tx.put(&VERSIONS, &key, &VersionRow { rollout: Some(rollout.clone()), ..version })?;
     tx.enqueue(RECONCILE_KIND, workload.id.as_str())?;
+
     if let Some(kind) = event {
         let data = json!({
             "workload": workload.id, "name": workload.spec.name, "version": workload.template_version,
@@ -190,6 +194,7 @@ pub(crate) fn store(
     } else if AUTOSCALING.get(tx.view(), &row.id.key())?.is_some() {
         tx.delete(&AUTOSCALING, &row.id.key())?;
     }
+
     let data = json!({
         "workload": row.id, "name": row.spec.name, "version": row.version, "change": change,
         "reason": reason, "count": row.spec.count, "wanted": row.spec.wanted, "by": by,
@@ -206,7 +211,7 @@ fn changed_fields(before: &WorkloadSpec, after: &WorkloadSpec) -> Vec<String> {
         pointer.split('/').skip(1).take(depth).collect::<Vec<_>>().join(".")
     };
     let all = differences(&json!(before), &json!(after));
-    let mut names: Vec<String> = all.iter().map(|one| name(&one.pointer)).collect();
+    let mut names: Vec<String> = all.iter().map(|difference| name(&difference.pointer)).collect();
     names.dedup();
     names
 }
@@ -233,18 +238,20 @@ pub fn advance(
     (cause, by): (Cause, &str),
 ) -> Result<(WorkloadRow, Option<RolloutRow>)> {
     let version = before.version + 1;
-    let same = before.spec.same_template(&spec) && !matches!(cause, Cause::Retry);
+    let keeps_template = before.spec.same_template(&spec) && !matches!(cause, Cause::Retry);
     let after = WorkloadRow {
         version,
-        template_version: if same { before.template_version } else { version },
+        template_version: if keeps_template { before.template_version } else { version },
         updated_at_ms: tx.view().clock().wall_ms,
-        nodes: before.nodes.filter(|_| spec.is_per_node()),
+        nodes: if spec.is_per_node() { before.nodes } else { None },
         spec,
         ..before.clone()
     };
+
     if before.spec.backup != after.spec.backup {
-        let mut volumes = rows.iter().flat_map(|row| row.volumes.values()).take(RESCHEDULED_MAX);
-        volumes.try_for_each(|id| tx.enqueue(palisade_instances::upkeep::UPKEEP_KIND, id))?;
+        for id in rows.iter().flat_map(|row| row.volumes.values()).take(RESCHEDULED_MAX) {
+            tx.enqueue(palisade_instances::upkeep::UPKEEP_KIND, id)?;
+        }
     }
     // It changes the restart policy of the instances that stay.
     if before.spec.failover != after.spec.failover {
@@ -256,11 +263,14 @@ pub fn advance(
     let reason = cause.reason();
     let digest = inherited_digest(tx, before, &after.spec, &cause)?;
     let previous = rollout_in(tx, before)?;
-    let rollout = match same {
-        true => previous,
-        false => start(tx.view(), (before, previous), rows, &after.spec, cause)?,
+    let rollout = if keeps_template {
+        previous
+    } else {
+        start(tx.view(), (before, previous), rows, &after.spec, cause)?
     };
-    put(tx, &after, &reason, by, rollout.clone().filter(|_| !same), digest)?;
+
+    let started = if keeps_template { None } else { rollout.clone() };
+    put(tx, &after, &reason, by, started, digest)?;
     store(tx, &after, Change::Updated, (&reason, by), &changed_fields(&before.spec, &after.spec))?;
     trim(tx, &after, rollout.as_ref().and_then(|rollout| rollout.fallback), rows)?;
     Ok((after, rollout))
@@ -299,8 +309,9 @@ fn start(
     // An instance that has finished on trial is the failure of an open rollout.
     let has_finished = !rows.is_empty()
         && rows.iter().all(|row| row.has_ended(&before.spec) && row.trial.is_none());
-    let goes_back =
-        !has_finished && previous.as_ref().is_none_or(|one| one.complete || one.goes_back);
+    let goes_back = !has_finished
+        && previous.as_ref().is_none_or(|rollout| rollout.complete || rollout.goes_back);
+
     let fallback = match previous {
         Some(open) if !open.complete => match cause {
             Cause::Retry => {
@@ -321,7 +332,11 @@ fn start(
         // No rollout has tested this version. It is good unless it is seen not to work.
         None => (serving || !before.is_up()).then_some(before.version),
     };
-    let good = fallback.map(|version| get(view, &before.id, version)).transpose()?.flatten();
+
+    let good = match fallback {
+        Some(version) => get(view, &before.id, version)?,
+        None => None,
+    };
     // A return to what ran before needs no canaries.
     let is_untried =
         matches!(cause, Cause::Edit(_)) && !good.is_some_and(|good| good.spec.same_process(spec));
@@ -343,7 +358,8 @@ fn put(
     rollout: Option<RolloutRow>,
     image_digest: String,
 ) -> Result<()> {
-    let chosen = workload.spec.app.as_ref().map(|app| &app.digest).filter(|one| !one.is_empty());
+    let chosen =
+        workload.spec.app.as_ref().map(|app| &app.digest).filter(|digest| !digest.is_empty());
     let version = VersionRow {
         image_digest: chosen.cloned().unwrap_or(image_digest),
         spec: workload.spec.clone(),

@@ -55,7 +55,7 @@ pub fn current(tx: &mut Tx, tenant: &str, name: &str) -> Result<Option<Current>>
         template_version: row.template_version,
         digest: version.map(|version| version.image_digest).unwrap_or_default(),
         is_removing: row.removing,
-        is_halted: versions::rollout(view, &row)?.is_some_and(|one| one.halt.is_some()),
+        is_halted: versions::rollout(view, &row)?.is_some_and(|rollout| rollout.halt.is_some()),
         row,
     }))
 }
@@ -82,9 +82,13 @@ impl Desired {
     /// Fills in what the spec leaves to the cluster: the tenant's default limits, and the count of a workload that exists.
     pub fn complete(&mut self, view: &View, current: Option<&Current>) -> Result<()> {
         let spec = &mut self.spec;
-        if let Some(current) = current.filter(|_| !self.has_count && !spec.is_per_node()) {
+        if let Some(current) = current
+            && !self.has_count
+            && !spec.is_per_node()
+        {
             // A service that was scaled to zero by hand would let a deploy succeed without running.
-            (spec.count, self.has_count) = (current.spec.count.max(1), current.spec.count == 0);
+            spec.count = current.spec.count.max(1);
+            self.has_count = current.spec.count == 0;
         }
         spec.keep_autoscaled_count(current.map(|current| &current.spec));
         tenant_limits::add_defaults(view, &spec.tenant, &mut spec.resources)
@@ -94,7 +98,7 @@ impl Desired {
     /// need not exist.
     pub fn apply(&self, cx: &MethodContext, tx: &mut Tx, assumed: &[String]) -> Result<Plan> {
         let before = current(tx, &self.spec.tenant, &self.spec.name)?;
-        let is_retry = before.is_some_and(|one| one.is_halted && one.spec.same_process(&self.spec));
+        let is_retry = before.is_some_and(|old| old.is_halted && old.spec.same_process(&self.spec));
         let cause = if is_retry { Cause::Retry } else { Cause::Edit("up") };
         let submitted = Submitted { spec: self.spec.clone(), has_count: self.has_count };
         Ok(apply::apply_as(cx, tx, submitted, cause, assumed)?.plan)
@@ -120,12 +124,17 @@ impl Desired {
             let row = Snapshot::new(cx, &view).sized(row, &instances_of(&view, &row.id)?)?;
             Ok(Usage::of(&row, []).charge(row.count().into()))
         };
-        let before = current.map(|one| wanted(&one.row)).transpose()?.unwrap_or_default();
+
+        let before = match current {
+            Some(current) => wanted(&current.row)?,
+            None => Amounts::default(),
+        };
         let row = match current {
             Some(current) => WorkloadRow { spec: self.spec.clone(), ..current.row.clone() },
             None => apply::new_row(cx, &view, self.spec.clone()),
         };
         let after = wanted(&row)?;
+
         let most = Amounts {
             workloads: after.workloads,
             instances: after.instances.max(before.instances),
@@ -171,10 +180,11 @@ pub fn release_routes(
     current: &Current,
     is_released: impl Fn(&RouteEntry) -> bool,
 ) -> Result<()> {
-    let routing = cx.optional_service::<dyn Routing>();
-    let Some(routing) = routing.filter(|_| current.spec.routes.iter().any(&is_released)) else {
+    let Some(routing) = cx.optional_service::<dyn Routing>() else { return Ok(()) };
+    if !current.spec.routes.iter().any(&is_released) {
         return Ok(());
-    };
+    }
+
     let mut spec = current.spec.clone();
     spec.routes.retain(|route| !is_released(route));
     match routing.admit(cx, tx, &spec) {

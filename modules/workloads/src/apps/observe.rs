@@ -77,10 +77,11 @@ fn trouble(row: &InstanceRow, spec: &WorkloadSpec) -> Option<Trouble> {
 
 /// A workload by name.
 pub fn observe(cx: &Context, view: &View, tenant: &str, name: &str) -> Result<Option<Observed>> {
-    let mut named = WORKLOADS.by_index(view, BY_NAME, name)?.into_iter().map(|row| row.1.value);
+    let mut named = WORKLOADS.by_index(view, BY_NAME, name)?.into_iter().map(|(_, row)| row.value);
     let Some(workload) = named.find(|row| row.spec.tenant == tenant) else { return Ok(None) };
     let rows = instances_of(view, &workload.id)?;
     let record = responses::workload(cx, view, &workload, &rows, 0)?;
+
     let trouble = |row: &InstanceRow| trouble(row, &workload.spec);
     let is_new = |row: &&InstanceRow| {
         row.is_counted()
@@ -88,6 +89,7 @@ pub fn observe(cx: &Context, view: &View, tenant: &str, name: &str) -> Result<Op
             && row.seen.generation == row.generation
             && !row.ops.rerun
     };
+
     let counted: Vec<&InstanceRow> = rows.iter().filter(|row| row.is_counted()).collect();
     let goes_back = |rollout: RolloutRow| {
         let halts = |row: &InstanceRow| row.trial.is_some() && trouble(row) == Some(Trouble::Final);
@@ -102,6 +104,7 @@ pub fn observe(cx: &Context, view: &View, tenant: &str, name: &str) -> Result<Op
     };
     let is_settling = counted.iter().any(|row| row.ops.rerun)
         || versions::rollout(view, &workload)?.is_some_and(goes_back);
+
     let (cluster, mut worst) = (Snapshot::new(cx, view), None);
     for row in rows.iter().filter(is_new) {
         // A rollout judges its own instances.
@@ -138,7 +141,7 @@ pub fn instances(
 ) -> Result<Vec<InstanceRecord>> {
     let record = |row: &InstanceRow| {
         let stored = INSTANCES.get(view, &row.id.key())?;
-        responses::instance(cx, view, row, stored.map_or(0, |one| one.stamp.modified_rev))
+        responses::instance(cx, view, row, stored.map_or(0, |record| record.stamp.modified_rev))
     };
     instances_of(view, workload)?.iter().take(most).map(record).collect()
 }

@@ -24,18 +24,22 @@ pub fn pull(step: &mut Step<'_>, tx: &mut Tx, spec: &WorkloadSpec) -> Result<(Ou
         if step.cancelling {
             return Ok((Outcome::Cancelled, String::new()));
         }
+
         let bare = only_image(spec);
         let task = OneOff::new(&bare);
         let mut run = task.instance(step.cx, tx.view(), &format!("{}.pull", spec.name), "")?;
         let mut demand = task.demand(&run.0.id);
-        (run.0.driver, demand.driver) = (PULL_ONLY.to_owned(), PULL_ONLY.to_owned());
+        run.0.driver = PULL_ONLY.to_owned();
+        demand.driver = PULL_ONLY.to_owned();
         step.start_process(tx, run, Site::Placed(Box::new(demand), Amounts::default()))?;
+
         let now_ms = step.now_ms;
         step.remember(&now_ms)?;
         step.poll_within(PLACING_MS);
         step.say(format!("pulling {image}"));
         return Ok((Outcome::Waiting, String::new()));
     };
+
     let since_ms: u64 = step.memo()?.unwrap_or(step.now_ms);
     let outcome = match process.phase {
         Phase::Ended if step.cancelling => Outcome::Cancelled,
@@ -61,7 +65,8 @@ fn only_image(spec: &WorkloadSpec) -> WorkloadSpec {
     task.container.pull = PullPolicy::Always;
     task.container.pull_secret.clone_from(&spec.task.container.pull_secret);
     let mut bare = WorkloadSpec::new(&spec.name, task);
-    (bare.tenant, bare.pool) = (spec.tenant.clone(), spec.pool.clone());
+    bare.tenant = spec.tenant.clone();
+    bare.pool = spec.pool.clone();
     let Placement { labels, includes, excludes, constraints, .. } = spec.placement.clone();
     bare.placement = Placement { labels, includes, excludes, constraints, ..Placement::default() };
     bare

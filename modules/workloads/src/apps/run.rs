@@ -39,20 +39,24 @@ pub fn one_off_from(
     } else {
         spec = without_ports(spec);
     }
-    for one in &mut spec.requires {
-        if let RequiresValue::Entry(entry) = one {
+    for requirement in &mut spec.requires {
+        if let RequiresValue::Entry(entry) = requirement {
             entry.credential = false;
         }
     }
+
     // No workload can have this name, so an agent never takes the task for a successor of the service's instances.
     spec.name = format!("{name}.run");
     (spec.init, spec.sidecars, spec.routes, spec.provides, spec.receives) = Default::default();
     (spec.health, spec.credentials, spec.contributes, spec.mode) = Default::default();
-    spec.networks.values_mut().for_each(|network| network.aliases.clear());
+    for network in spec.networks.values_mut() {
+        network.aliases.clear();
+    }
     // A proxy that watches the engine finds its backends by their labels.
     spec.task.container.labels.clear();
     spec.task.container.keep_image_volumes = false;
     (spec.count, spec.priority) = (1, spec.priority.min(0));
+
     let placement = &mut spec.placement;
     (placement.strategy, placement.limit, placement.spread) = Default::default();
     placement.affinity.retain(|rule| rule.away_from.as_ref() != Some(name));
@@ -92,7 +96,7 @@ fn refuse_unshared(spec: &WorkloadSpec) -> Result<()> {
     let (name, task) = (&spec.name, &spec.task);
     let own = task.volume_mounts().find(|mount| {
         let is_shared =
-            spec.volume_of(mount).is_some_and(|one| volumes::shared_scope(&one).is_some());
+            spec.volume_of(mount).is_some_and(|volume| volumes::shared_scope(&volume).is_some());
         !is_shared && !mount.from_image
     });
     let why = if let Some(mount) = own {
@@ -115,7 +119,7 @@ fn with_own_name(mut spec: WorkloadSpec) -> WorkloadSpec {
         && !(spec.is_on_network() || container.no_network || container.host_network);
     if is_on_bridge
         && !spec.ports.is_empty()
-        && spec.requirements().iter().all(|one| one.name != name)
+        && spec.requirements().iter().all(|requirement| requirement.name != name)
     {
         if let Some(app) = &mut spec.app {
             app.links.insert(app.service.clone(), name.clone());

@@ -42,7 +42,8 @@ fn tag(workload: &Current) -> Option<&String> {
 pub async fn moved_tags(cx: &Context, view: &View, workloads: &[Current]) -> Result<MovedTags> {
     let mut by_node: BTreeMap<(NodeId, String), BTreeSet<(String, String)>> = BTreeMap::new();
     let mut local = BTreeSet::new();
-    for (workload, tag) in workloads.iter().filter_map(|one| Some((one, tag(one)?))) {
+    for workload in workloads {
+        let Some(tag) = tag(workload) else { continue };
         let mut rows = instances_of(view, &workload.id)?;
         rows.retain(|row| row.is_live());
         rows.sort_by_key(|row| row.is_cut_off());
@@ -55,11 +56,14 @@ pub async fn moved_tags(cx: &Context, view: &View, workloads: &[Current]) -> Res
             local.insert(tag);
         }
     }
+
     let mut asking = Vec::new();
     for ((node, _), tags) in &by_node {
         asking.push(ask(cx, node, Question::MovedTags(tags.iter().cloned().collect())));
     }
-    let (responses, mut moved) = (join_all(asking).await, MovedTags::default());
+
+    let responses = join_all(asking).await;
+    let mut moved = MovedTags::default();
     for (((_, node), tags), response) in by_node.iter().zip(responses) {
         match response {
             Ok(mut images) => {

@@ -46,8 +46,10 @@ pub fn volumes(
 /// The names of a tenant's shared volumes, without those that are being deleted.
 pub fn shared_volume_names(view: &View, tenant: &str) -> Result<BTreeSet<String>> {
     let rows = VOLUMES.all(view)?.into_iter().map(|(_, row)| row.value);
-    let own = rows.filter(|one| one.tenant == tenant && one.deletion.is_none() && one.is_shared());
-    Ok(own.map(|one| one.name).collect())
+    let own = rows.filter(|volume| {
+        volume.tenant == tenant && volume.deletion.is_none() && volume.is_shared()
+    });
+    Ok(own.map(|volume| volume.name).collect())
 }
 
 /// Starts the deletion of a volume. Its data goes when no instance holds it any more.

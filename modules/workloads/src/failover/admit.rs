@@ -127,7 +127,8 @@ pub(crate) fn image_data<'a>(
         if !remarks.has_image_data {
             continue;
         }
-        let (mut own, mut of_sidecars) = (remarks.image_paths, remarks.sidecar_image_paths);
+        let mut own = remarks.image_paths;
+        let mut of_sidecars = remarks.sidecar_image_paths;
         if own.is_empty() && of_sidecars.is_empty() {
             return Some(format!("{} has data in {PLACE}, which gets no standby", row.name));
         }
@@ -156,11 +157,15 @@ fn require_two_nodes(cx: &Context, view: &View, specs: &[&WorkloadSpec]) -> Resu
     });
     nodes.sort_by(|a, b| a.name.cmp(&b.name));
 
-    let (mut suited, mut lacking, mut excluded) = (Vec::new(), Vec::new(), Vec::new());
+    let mut suited = Vec::new();
+    let mut lacking = Vec::new();
+    let mut excluded = Vec::new();
     for node in &nodes {
         if let Some(spec) = specs.iter().find(|spec| !allows(spec, node)) {
             excluded.push(format!("{}: the placement of {} rules it out", node.name, spec.name));
-        } else if let Some(why) = failover_objection(node).filter(|_| first.needs_standby()) {
+        } else if first.needs_standby()
+            && let Some(why) = failover_objection(node)
+        {
             lacking.push(format!("{}: {why}", node.name));
         } else {
             suited.push(node);

@@ -103,7 +103,8 @@ pub(crate) fn warning(view: &View, spec: &WorkloadSpec) -> Result<Option<String>
 /// Takes the next step for a workload that has no rollout under way.
 pub(crate) fn tend(cx: &Context, tx: &mut Tx, workload: &WorkloadRow) -> Result<()> {
     let (view, spec) = (tx.view().clone(), &workload.spec);
-    let (volumes, wanted) = (placed_volumes(&view, spec)?, spec.failover_limits());
+    let volumes = placed_volumes(&view, spec)?;
+    let wanted = spec.failover_limits();
 
     for volume in volumes.iter().filter(|volume| !volume.needs_conversion(wanted)) {
         let is_outdated =
@@ -143,7 +144,9 @@ fn start(cx: &Context, tx: &mut Tx, volume: &VolumeRow) -> Result<()> {
     let (view, home) = (tx.view().clone(), &volume.node_name);
     let mut to =
         cx.ports.nodes.get()?.find(&view, home)?.ok_or_else(|| Error::not_found("node", home))?;
-    if let Some(lack) = failover_objection(&to).filter(|_| volume.upkeep.failover.is_none()) {
+    if volume.upkeep.failover.is_none()
+        && let Some(lack) = failover_objection(&to)
+    {
         to = group(&view, volume)?.destination(cx, &view)?.map_err(|why| {
             Error::new(Code::InvalidState, format!("no node can take it: {home}: {lack}; {why}"))
         })?;

@@ -45,7 +45,8 @@ pub fn changed_specs(changes: &Changes) -> Result<Vec<SpecChange>> {
     for change in changes.of(&WORKLOADS)? {
         let Some(row) = change.before.as_ref().or(change.after.as_ref()) else { continue };
         let id = row.id.clone();
-        let (before, after) = (live_spec(change.before), live_spec(change.after));
+        let before = live_spec(change.before);
+        let after = live_spec(change.after);
         if before != after {
             found.push(SpecChange { id, before, after });
         }

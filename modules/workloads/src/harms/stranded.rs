@@ -167,6 +167,7 @@ pub(crate) fn finding(view: &View) -> Result<Option<Finding>> {
         if workload.removing || !is_candidate {
             continue;
         }
+
         let mut earlier = versions::all(view, &workload.id)?;
         earlier.dedup_by_key(|(_, version)| version.spec.volumes());
         for (_, version) in earlier {

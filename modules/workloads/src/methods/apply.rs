@@ -95,11 +95,13 @@ pub(crate) fn apply_as(
 ) -> Result<ChangeResponse> {
     let Submitted { mut spec, has_count } = input;
     crate::tenant_limits::add_defaults(tx.view(), &spec.tenant, &mut spec.resources)?;
+
     let mut problems = Problems::default();
     cx.context.ports.capacity.get()?.check(&spec.resources, "/resources", &mut problems);
     secrets::require(&cx.context, tx, &spec, &mut problems)?;
     tenancy::check_user(&cx.context, tx.view(), &spec, &mut problems)?;
     tenancy::check_container(&cx.context, tx.view(), &spec, &mut problems)?;
+
     let path = spec.workload.take();
     let found = find(tx, &spec.tenant, &spec.name)?;
     let is_named = |path: &String| {
@@ -108,6 +110,7 @@ pub(crate) fn apply_as(
     if path.is_some_and(|path| !is_named(&path)) {
         problems.add("/name", "must match the name in the request path");
     }
+
     // Again, because the tenant's defaults were added.
     spec.check_size("", &mut problems);
     spec.check_autoscale_request(&mut problems);
@@ -118,11 +121,16 @@ pub(crate) fn apply_as(
         palisade_contract::upgrade::require_upgraded(tx.view(), "credentials for workloads")?;
     }
     secrets::assuming(problems.into_result(), &spec.tenant, assumed)?;
+
     let now = found.as_ref().map(|found| &found.value.spec);
-    if let Some(now) = now.filter(|_| !has_count && !spec.is_per_node()) {
+    if let Some(now) = now
+        && !has_count
+        && !spec.is_per_node()
+    {
         spec.count = now.count;
     }
     spec.keep_autoscaled_count(now);
+
     match found {
         Some(found) => {
             failover::conversion::retry(tx, &found.value)?;
@@ -170,6 +178,7 @@ fn create(cx: &MethodContext, tx: &mut Tx, spec: WorkloadSpec) -> Result<ChangeR
     crate::placement::check_policy(&cx.context, tx.view(), &spec)?;
     crate::tenant_limits::admit_volumes(tx.view(), &spec)?;
     failover::admit::workload(&cx.context, tx.view(), &spec, &[])?;
+
     let row = new_row(&cx.context, tx.view(), spec);
     tenancy::ask(&cx.context, tx, &row, &[])?;
     crate::routing::admit(&cx.context, tx, &row.spec)?;
@@ -191,6 +200,7 @@ pub(super) fn accept(
     if before.spec.same_meaning(&spec) && !matches!(cause, Cause::Retry) {
         return same_version(cx, tx, found, before, &rows);
     }
+
     failover::admit::workload(&cx.context, tx.view(), &spec, &rows)?;
     // A policy that has tightened since must not keep anybody from stopping or shrinking a workload.
     let is_less = spec.wanted != Wanted::Up || spec.count < before.spec.count;
@@ -203,11 +213,13 @@ pub(super) fn accept(
         crate::routing::admit(&cx.context, tx, &spec)?;
         crate::routing::request_protections(&cx.context, tx, Some(&before.spec), Some(&spec))?;
     }
+
     let (after, rollout) = versions::advance(tx, before, &rows, spec, (cause, &cx.principal.name))?;
     tenancy::ask(&cx.context, tx, &after, &rows)?;
     if before.is_up() != after.is_up() {
         invalidate_all(tx, &rows)?;
     }
+
     let new = (&after, rollout.as_ref());
     let response = answer(cx, tx, Some(before), new, &rows, (Change::Updated, 0))?;
     if after.template_version != before.template_version {
@@ -226,9 +238,10 @@ pub(super) fn same_version(
     after: &WorkloadRow,
     rows: &[InstanceRow],
 ) -> Result<ChangeResponse> {
-    let outcome = match found.value == *after {
-        true => (Change::Unchanged, found.stamp.modified_rev),
-        false => (Change::Updated, 0),
+    let outcome = if found.value == *after {
+        (Change::Unchanged, found.stamp.modified_rev)
+    } else {
+        (Change::Updated, 0)
     };
     let rollout = versions::rollout(tx.view(), after)?;
     answer(cx, tx, Some(&found.value), (after, rollout.as_ref()), rows, outcome)
@@ -264,6 +277,7 @@ pub(super) fn answer(
     if before.is_none_or(|before| before.spec.failover != after.spec.failover) {
         plan.warnings.extend(failover::conversion::warning(tx.view(), &after.spec)?);
     }
+
     let workload =
         responses::workload_with(&cx.context, tx.view(), (after, rollout), rows, revision)?;
     Ok(ChangeResponse { workload, change, plan })

@@ -24,8 +24,8 @@ pub(super) fn scale(cx: &MethodContext, tx: &mut Tx, input: Scale) -> Result<Cha
             Error::new(Code::InvalidState, message).hint("change its placement, or stop it")
         );
     }
-    if let Some(rule) =
-        spec.autoscale.as_ref().filter(|rule| rule.bound(input.count) != input.count)
+    if let Some(rule) = &spec.autoscale
+        && rule.bound(input.count) != input.count
     {
         let (name, min, max) = (&spec.name, rule.min, rule.max);
         let message = format!("workload {name} is autoscaled from {min} to {max} instances");
@@ -33,6 +33,7 @@ pub(super) fn scale(cx: &MethodContext, tx: &mut Tx, input: Scale) -> Result<Cha
             "change `autoscale` in its spec, or stop it with `palisade workload stop {name}`"
         )));
     }
+
     spec.count = input.count;
     accept(cx, tx, &found, spec, Cause::Edit("scale"))
 }
@@ -78,6 +79,7 @@ pub(super) fn restart(
     if input.revive && !before.is_up() {
         return start(cx, tx, input);
     }
+
     let rows = instances_of(tx.view(), &before.id)?;
     let after = WorkloadRow { restarts: before.restarts + 1, ..before.clone() };
     store(tx, &after, Change::Updated, ("restart", &cx.principal.name), &[])?;
@@ -99,6 +101,7 @@ pub(crate) fn remove(
     if before.removing {
         return same_version(cx, tx, &found, before, &rows);
     }
+
     crate::effects::of_workload(before.id.as_str(), (Some(&before.spec), None)).record(tx);
     crate::routing::request_protections(&cx.context, tx, Some(&before.spec), None)?;
     let after = WorkloadRow { removing: true, ..before.clone() };

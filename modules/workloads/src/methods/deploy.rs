@@ -116,6 +116,7 @@ impl Deploy {
         if palisade_state::planted::named("held-deploy-overwrites") {
             return Ok(false);
         }
+
         for later in version + 1..=now.version {
             // A spec without a count keeps the current one, so it does not undo a scale.
             let row = versions::get(tx.view(), &now.id, later)?;
@@ -137,8 +138,11 @@ pub(crate) fn uncommitted(
         if job.template != TEMPLATE || job.remaining_steps(tx.view(), COMMIT)?.is_empty() {
             continue;
         }
+
         let mut deploy = Deploy::of(&job.data(tx.view())?)?;
-        if let Some(now) = deploy.workload(tx)?.filter(|_| !deploy.has_count) {
+        if let Some(now) = deploy.workload(tx)?
+            && !deploy.has_count
+        {
             deploy.spec.count = now.spec.count;
         }
         found.push((job.id, deploy.spec));
@@ -156,11 +160,17 @@ fn plan(cx: &Context, tx: &mut Tx, job: &HeldJob) -> Result<Vec<Effect>> {
             deploy.spec.name
         )));
     }
-    let (before, spec) = (now.as_ref().map(|now| &now.spec), &mut deploy.spec);
-    if let Some(before) = before.filter(|_| !deploy.has_count && !spec.is_per_node()) {
+
+    let before = now.as_ref().map(|now| &now.spec);
+    let spec = &mut deploy.spec;
+    if let Some(before) = before
+        && !deploy.has_count
+        && !spec.is_per_node()
+    {
         spec.count = before.count;
     }
     spec.keep_autoscaled_count(before);
+
     let change = (before, Some(&*spec));
     let mut plan =
         vec![effects::of_workload(now.as_ref().map_or("", |now| now.id.as_str()), change)];
@@ -173,6 +183,7 @@ fn reason(before: Option<&WorkloadSpec>, spec: &WorkloadSpec) -> String {
     let what = spec.task.image.clone().unwrap_or_else(|| spec.argv().join(" "));
     let what: String = what.chars().filter(|c| !c.is_control()).take(200).collect();
     let Some(before) = before else { return format!("deploy {} (new): {what}", spec.name) };
+
     let differing = |old: &Value, new: &Value| -> BTreeSet<String> {
         let keys = [old, new].into_iter().filter_map(Value::as_object).flat_map(|all| all.keys());
         keys.filter(|key| old.get(key) != new.get(key)).cloned().collect()
@@ -183,9 +194,10 @@ fn reason(before: Option<&WorkloadSpec>, spec: &WorkloadSpec) -> String {
     let others = differing(&old, &new).into_iter().filter(|key| key != "task");
     let changed: String =
         Vec::from_iter(of_task.chain(others)).join(", ").chars().take(200).collect();
-    match changed.is_empty() {
-        true => format!("deploy {} (unchanged): {what}", spec.name),
-        false => format!("deploy {} (changes {changed}): {what}", spec.name),
+    if changed.is_empty() {
+        format!("deploy {} (unchanged): {what}", spec.name)
+    } else {
+        format!("deploy {} (changes {changed}): {what}", spec.name)
     }
 }
 
@@ -198,30 +210,34 @@ fn deploy(cx: &MethodContext, tx: &mut Tx, input: DeployWorkload) -> Result<JobR
     } = input;
     spec.tenant.clone_from(&tenant);
     crate::tenant_limits::add_defaults(tx.view(), &tenant, &mut spec.resources)?;
+
     // What the commit would refuse is refused now.
     let mut trial = Tx::new(tx.view().clone());
     let applied = apply(cx, &mut trial, Submitted { spec: spec.clone(), has_count })?.workload;
     palisade_contract::harms::check(&cx.context, &mut trial)?;
+
     let before = WORKLOADS.get(tx.view(), &applied.id.key())?.map(|row| row.value);
     let mut rows = instances_of(tx.view(), &applied.id)?;
     // Each instance needs its own build. Otherwise one instance shows that its node can prepare the version.
-    let each = spec.task.build.is_some() && spec.updates_in_place() == Some(true);
+    let builds_each = spec.task.build.is_some() && spec.updates_in_place() == Some(true);
     let mut nodes = BTreeSet::new();
     rows.retain(|row| {
-        row.is_live() && row.node().is_some_and(|node| nodes.insert(node.clone()) || each)
+        row.is_live() && row.node().is_some_and(|node| nodes.insert(node.clone()) || builds_each)
     });
+
     let mut steps = Vec::new();
     if let Some(before) = before.as_ref().filter(|before| !before.spec.same_process(&spec)) {
         for row in &rows {
             steps.extend(Chain::new(tx.view(), row, before, None)?.prepare("prepare", 0).steps);
         }
     }
+
     let scope = Scoped { subject: format!("workload/{name}"), kind: "workloads.deploy".to_owned() };
     let reason = reason(before.as_ref().map(|before| &before.spec), &spec);
     let approve = approval_step("approve", &scope, &reason, approvals);
     let commit = StepSpec::new("commit", COMMIT).after("approve", Edge::AfterOk);
     let after_all = |first: StepSpec, steps: &[StepSpec]| {
-        steps.iter().fold(first, |step, one| step.after(one.id(), Edge::AfterOk))
+        steps.iter().fold(first, |step, earlier| step.after(earlier.id(), Edge::AfterOk))
     };
     // A build runs the user's code with the spec's secrets, so it needs the approval. A pull does not.
     if spec.task.build.is_some() {
@@ -232,11 +248,13 @@ fn deploy(cx: &MethodContext, tx: &mut Tx, input: DeployWorkload) -> Result<JobR
     }
     steps.push(StepSpec::new("fan-out", FAN_OUT).after("commit", Edge::AfterOk));
     steps.extend(super::undo::step(tx.view()));
+
     let mut request = templates::job(TEMPLATE, &name, steps, &rows)?;
     let base = before.as_ref().map_or(0, |before| before.template_version);
     let began_at = before.map(|before| (before.id, before.version));
     request.data = json!(Deploy { spec, has_count, base, began_at });
-    (request.tenant, request.created_by) = (tenant, cx.principal.name.clone());
+    request.tenant = tenant;
+    request.created_by = cx.principal.name.clone();
     cx.context.service::<Jobs>()?.submit(&cx.context, tx, request)
 }
 
@@ -245,6 +263,7 @@ fn commit(step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
     if let Some(outcome) = step.after_commit(tx)? {
         return Ok(outcome);
     }
+
     let deploy = Deploy::of(step.data)?;
     let is_overtaken = deploy.is_overtaken(tx)?;
     let Deploy { spec, has_count, base, .. } = deploy;
@@ -254,6 +273,7 @@ fn commit(step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
             spec.name
         )));
     }
+
     let access = step.cx.ports.access.get()?;
     let principal = step.creator(tx)?;
     access.authorize(
@@ -263,6 +283,7 @@ fn commit(step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
         &Resource::of_tenant("workload", &spec.name, &spec.tenant),
     )?;
     step.cx.ports.tenant_writable(tx, &principal.tenant)?;
+
     let request_id = step.reference.job.clone();
     let cx = MethodContext {
         context: step.cx.clone(),
@@ -272,6 +293,7 @@ fn commit(step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
         if_match: None,
     };
     let applied = apply(&cx, tx, Submitted { spec, has_count })?.workload;
+
     let workload =
         tx.get(&WORKLOADS, &applied.id.key())?.filter(|row| row.template_version != base);
     if let Some(workload) = workload
@@ -280,6 +302,7 @@ fn commit(step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
         let deploy = Some(StepRef { step: step.reference.step + 1, ..step.reference.clone() });
         versions::save_rollout(tx, &workload, &RolloutRow { deploy, ..rollout }, None)?;
     }
+
     step.output("version", applied.version);
     super::undo::note_commit(step, tx)?;
     step.say(format!("applied as version {}", applied.version));
@@ -309,7 +332,8 @@ fn follow(step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
         None => (facts.template(), None),
     };
 
-    let (verdict, status) = (facts.judge_template(&template, Goal::Ready), facts.status());
+    let verdict = facts.judge_template(&template, Goal::Ready);
+    let status = facts.status();
     if verdict.state == State::Done || verdict.reason == Reason::NoNode {
         step.say(format!("{} of {} instances are healthy", status.healthy, status.desired));
         return Ok(Outcome::Done);
@@ -335,6 +359,7 @@ fn follow(step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
         | Reason::RoutesBroken => true,
         _ => verdict.state == State::Failed,
     };
+
     if gives_up {
         return Ok(Outcome::Failed(verdict.message));
     }

@@ -27,6 +27,7 @@ pub(super) fn list<'a>(
         Some(name) => Some(find_node(cx, view, name, tenant.as_ref())?),
         None => None,
     };
+
     let rows: Rows<'a> = match (&workload, &node) {
         (Some(name), _) => {
             let workload = lookup::workload(view, name, tenant.as_ref())?.value.id;
@@ -37,6 +38,7 @@ pub(super) fn list<'a>(
         }
         (None, None) => Box::new(INSTANCES.behind(view, after)),
     };
+
     let wanted = move |row: &InstanceRow| {
         tenant.as_ref().is_none_or(|tenant| *tenant == row.tenant)
             && node.as_ref().is_none_or(|node| row.node() == Some(node))
@@ -63,7 +65,9 @@ fn find_node(
         && *tenant != node.tenant
     {
         let held = INSTANCES.by_index(view, BY_NODE, node.id.as_str())?;
-        found = found.filter(|_| held.iter().any(|(_, row)| row.value.tenant == *tenant));
+        if !held.iter().any(|(_, row)| row.value.tenant == *tenant) {
+            found = None;
+        }
     }
     found
         .map(|node| node.id)

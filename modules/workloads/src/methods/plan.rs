@@ -85,13 +85,14 @@ pub fn of(
 ) -> Result<Plan> {
     let cluster = &Snapshot::new(&call.context, view);
     let adoptable = adoptable(cluster, (after, rollout), rows)?;
-    let adopted: BTreeSet<_> = adoptable.iter().map(|one| &one.id).collect();
+    let adopted: BTreeSet<_> = adoptable.iter().map(|instance| &instance.id).collect();
     let resized: BTreeSet<_> =
-        adoptable.iter().filter(|one| one.resizes).map(|one| &one.id).collect();
+        adoptable.iter().filter(|instance| instance.resizes).map(|instance| &instance.id).collect();
     let mut rows = rows.to_vec();
     for row in rows.iter_mut().filter(|row| adopted.contains(&row.id)) {
         row.version = after.version;
     }
+
     let in_place = updated_in_place(cluster, (after, rollout), &mut rows)?;
     let is_beyond = |row: &mut InstanceRow| !after.removing && is_beyond_count(after, row);
     let beyond: Vec<InstanceRow> = rows.extract_if(.., is_beyond).collect();
@@ -100,6 +101,7 @@ pub fn of(
     if after.removing {
         return Ok(removal(after, &live));
     }
+
     let goal = target(after);
     // A paused or halted rollout replaces nothing. For one with canaries, the plan includes what follows promotion.
     let held = rollout.filter(|rollout| rollout.paused || rollout.halt.is_some());
@@ -107,10 +109,12 @@ pub fn of(
     let restore = held.as_ref().map(|held| held.restore);
     let step = held.map_or_else(|| rollout::next(&goal, &copies(after, rows)), |held| held.step);
     let leaves: BTreeSet<&str> = step.remove.iter().map(String::as_str).collect();
+
     let is_old = |row: &&&InstanceRow| restore.is_none() && !after.is_current(row);
     let old: Vec<&InstanceRow> = live.iter().filter(is_old).copied().collect();
     let current: Vec<&InstanceRow> = live.iter().filter(|row| !is_old(row)).copied().collect();
     let missing = restore.unwrap_or(goal.count.saturating_sub(current.len()));
+
     let (mut stay, mut stop) = (Vec::new(), Vec::new());
     for row in &current {
         let list = if leaves.contains(row.id.as_str()) { &mut stop } else { &mut stay };
@@ -124,6 +128,7 @@ pub fn of(
     plan.stop = names(stop.into_iter().chain(&beyond));
     plan.warnings = warnings(after, replace);
     let homes = homes(cluster, after, replace, &mut plan.warnings)?;
+
     let was_up = before.is_none_or(WorkloadRow::is_up);
     let restarted = |row: &&InstanceRow| {
         goal.up && (row.restarts < goal.restarts || in_place.contains(&row.id))
@@ -132,13 +137,15 @@ pub fn of(
         stay.into_iter().partition(restarted);
     let (resize, stay): (Vec<&InstanceRow>, Vec<&InstanceRow>) =
         stay.into_iter().partition(|row| resized.contains(&row.id));
-    (plan.restart, plan.resize) = (names(restart.into_iter()), names(resize.into_iter()));
+    plan.restart = names(restart.into_iter());
+    plan.resize = names(resize.into_iter());
     let stay = names(stay.into_iter());
     match (was_up, after.spec.wanted == Wanted::Up) {
         (true, false) => plan.halt = stay,
         (false, true) => plan.resume = stay,
         _ => plan.stay = stay,
     }
+
     if !after.spec.volumes().is_empty() {
         start_numbered(call, view, after, &current, missing, &mut plan)?;
         explain_moves(cluster, after, replace, &mut plan)?;
@@ -146,7 +153,7 @@ pub fn of(
         plan.start = start_on(after, rows, slots.free(current.iter().copied()), missing);
     } else if missing > 0 {
         start(call, view, after, rows, (missing, step.create), &mut plan)?;
-        for (start, (number, node)) in plan.start.iter_mut().zip(homes) {
+        for (start, Home { number, node }) in plan.start.iter_mut().zip(homes) {
             start.node = Some(node);
             if after.spec.task.writes() || old.iter().any(|row| row.keeps_image_data(&after.spec)) {
                 start.instance = format!("{}-{number}", after.spec.name);
@@ -169,7 +176,8 @@ fn start_on(
     nodes: Vec<String>,
     count: usize,
 ) -> Vec<Start> {
-    let (taken, name) = (rows.iter().map(|row| row.number).collect(), &after.spec.name);
+    let taken = rows.iter().map(|row| row.number).collect();
+    let name = &after.spec.name;
     let start = |(number, node)| Start { instance: format!("{name}-{number}"), node: Some(node) };
     free_numbers(&taken).zip(nodes).take(count).map(start).collect()
 }
@@ -182,7 +190,8 @@ fn nodes_for(
     count: usize,
     plan: &mut Plan,
 ) -> Result<Vec<String>> {
-    let (cx, count) = (&call.context, u32::try_from(count).unwrap_or(u32::MAX));
+    let cx = &call.context;
+    let count = u32::try_from(count).unwrap_or(u32::MAX);
     let mut asked = demand(after, InstanceId::mint(&*cx.rt), !plan.replace.is_empty());
     if after.spec.needs_standby() {
         volumes::require_failover(&mut asked);
@@ -192,12 +201,14 @@ fn nodes_for(
         rules.own_name.clone_from(&after.spec.name);
         rules.attach(&mut asked);
     }
+
     for plugin in after.spec.resources.keys().filter(|name| *name != cpumem::NAME) {
         plan.warnings.push(palisade_contract::released_text::plugin_not_asked(plugin));
     }
-    let (nodes, misfits) = match call.dry_run {
-        true => cx.service::<dyn Pools>()?.rehearse(cx, view, &asked, count)?,
-        false => cx.ports.capacity.get()?.dry_run(cx, view, &asked, count)?,
+    let (nodes, misfits) = if call.dry_run {
+        cx.service::<dyn Pools>()?.rehearse(cx, view, &asked, count)?
+    } else {
+        cx.ports.capacity.get()?.dry_run(cx, view, &asked, count)?
     };
     plan.misfits = misfits;
     Ok(nodes)
@@ -248,11 +259,14 @@ fn start_numbered(
         let node = held.into_iter().find(|volume| volume.node.is_some());
         plan.start.push(Start { instance, node: node.map(|volume| volume.node_name) });
     }
-    let free = plan.start.iter().filter(|one| one.node.is_none()).count();
+
+    let free = plan.start.iter().filter(|start| start.node.is_none()).count();
     if free > 0 {
         let nodes = nodes_for(call, view, after, free, plan)?;
-        let free = plan.start.iter_mut().filter(|one| one.node.is_none());
-        free.zip(nodes).for_each(|(start, node)| start.node = Some(node));
+        let free = plan.start.iter_mut().filter(|start| start.node.is_none());
+        for (start, node) in free.zip(nodes) {
+            start.node = Some(node);
+        }
     }
     Ok(())
 }
@@ -264,14 +278,19 @@ fn explain_moves(
     replaced: &[&InstanceRow],
     plan: &mut Plan,
 ) -> Result<()> {
+    if !cluster.moves_volumes() {
+        return Ok(());
+    }
+
     let mut seen = BTreeSet::new();
-    for row in replaced.iter().filter(|_| cluster.moves_volumes()).take(EXPLAINED_MAX) {
+    for row in replaced.iter().take(EXPLAINED_MAX) {
         let Some(volume) = misplaced(cluster, after, row)? else { continue };
         let (name, from) = (&volume.name, &volume.node_name);
         let destination = cluster.destination(after, &volume)?;
         for start in plan.start.iter_mut().filter(|start| start.instance == row.name) {
             start.node = destination.as_ref().ok().map(|node| node.name.clone());
         }
+
         let size =
             volume.upkeep.bytes.map(|bytes| format!(" ({})", palisade_units::size::rounded(bytes)));
         let effect = match destination {
@@ -283,30 +302,38 @@ fn explain_moves(
             ),
             Err(why) => format!("but volume {name} cannot move, so the rollout will halt: {why}"),
         };
-        plan.warnings.extend(
-            seen.insert(volume.id.clone())
-                .then(|| format!("the placement rules out {from}, {effect}")),
-        );
+        if seen.insert(volume.id.clone()) {
+            plan.warnings.push(format!("the placement rules out {from}, {effect}"));
+        }
     }
     Ok(())
 }
 
-/// The numbers and nodes of the replaced instances whose successors stay where they are. The others get a warning.
+/// The number and node of an instance whose successor stays where it is.
+struct Home {
+    number: u64,
+    node: String,
+}
+
+/// The homes of the replaced instances that have one. The others get a warning.
 fn homes(
     cluster: &Snapshot,
     after: &WorkloadRow,
     replaced: &[&InstanceRow],
     warnings: &mut Vec<String>,
-) -> Result<Vec<(u64, String)>> {
+) -> Result<Vec<Home>> {
     let (spec, mut homes) = (&after.spec, Vec::new());
     if spec.canaries() < spec.update.canary.unwrap_or(0) {
         let why = "two instances must not write to one host path";
         warnings.push(format!("update.canary has no effect, because {why}"));
     }
+
     warnings.extend(replaced.iter().filter_map(|row| image_data::warning(row, spec)));
     for row in replaced.iter().filter(|row| spec.keeps_node() || row.keeps_image_data(spec)) {
         match (cluster.node_of(row)?, spec.task.written_host_path()) {
-            (Some(node), _) if allows(spec, &node) => homes.push((row.number, node.name.clone())),
+            (Some(node), _) if allows(spec, &node) => {
+                homes.push(Home { number: row.number, node: node.name.clone() });
+            }
             (Some(node), Some(path)) => warnings.push(format!(
                 "the placement rules out {}, so {} moves to a node without its files in {path}",
                 node.name, row.name
@@ -336,6 +363,7 @@ fn warnings(after: &WorkloadRow, replaced: &[&InstanceRow]) -> Vec<String> {
             first.name
         )));
     }
+
     let held: BTreeSet<&String> = replaced.iter().flat_map(|row| row.volumes.keys()).collect();
     for name in held.into_iter().filter(|name| !after.spec.volumes().contains(*name)) {
         warnings.push(palisade_contract::released_text::unmounts_volume(name));
@@ -356,6 +384,7 @@ fn updated_in_place(
     if rows.iter().all(|row| after.is_current(row)) {
         return Ok(ids);
     }
+
     let in_place = is_in_place(cluster, (after, rows.iter()), open.in_place)?;
     for row in rows.iter_mut().filter(|row| row.is_live() && !after.is_current(row)) {
         // A plan asks no resource plugin, and assumes that they agree.
@@ -363,7 +392,9 @@ fn updated_in_place(
             || crate::plan::realloc::is_tried(cluster, (after, row), in_place)?
         {
             row.version = after.version;
-            ids.extend((!row.ops.stopped).then(|| row.id.clone()));
+            if !row.ops.stopped {
+                ids.insert(row.id.clone());
+            }
         }
     }
     Ok(ids)

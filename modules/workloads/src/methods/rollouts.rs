@@ -72,9 +72,11 @@ pub(super) fn list_versions(
     input: OneWorkload,
 ) -> Result<WorkloadVersions> {
     let workload = lookup::workload(view, &input.workload, input.tenant.as_ref())?.value;
-    let (rows, rollout) = (instances_of(view, &workload.id)?, versions::rollout(view, &workload)?);
+    let rows = instances_of(view, &workload.id)?;
+    let rollout = versions::rollout(view, &workload)?;
     let current =
         status::of(&Snapshot::new(&cx.context, view), &workload, rollout.as_ref(), &rows)?.rollout;
+
     let item = |(version, row): (u64, VersionRow)| WorkloadVersion {
         version,
         created_at: rfc3339(row.at_ms),
@@ -130,6 +132,7 @@ pub(super) fn promote(
         return Err(Error::new(Code::InvalidState, format!("the rollout of {name} is paused"))
             .hint(format!("run `palisade workload resume {name}` first")));
     }
+
     let promoted = RolloutRow { promoted: true, ..rollout.clone() };
     steer(cx, tx, &found, (&rollout, &promoted), "workload.rollout.promoted")
 }
@@ -176,6 +179,7 @@ pub(super) fn rollback(cx: &MethodContext, tx: &mut Tx, input: Rollback) -> Resu
     let now = &changeable(cx, &found)?.spec;
     let name = &now.name;
     let hint = format!("`palisade workload versions {name}` lists the versions that are kept");
+
     let kept = versions::all(tx.view(), &found.value.id)?;
     let (version, row) = match input.to {
         Some(to) => kept.iter().find(|(version, _)| *version == to).ok_or_else(|| {
@@ -186,6 +190,7 @@ pub(super) fn rollback(cx: &MethodContext, tx: &mut Tx, input: Rollback) -> Resu
             Error::new(Code::InvalidState, message).hint(format!("{hint}; choose one with --to"))
         })?,
     };
+
     let count = match versions::rollout_in(tx, &found.value)? {
         _ if row.spec.mode != now.mode => row.spec.count,
         Some(rollout) => {
@@ -199,6 +204,7 @@ pub(super) fn rollback(cx: &MethodContext, tx: &mut Tx, input: Rollback) -> Resu
     }
     spec.keep_autoscaled_count(Some(now));
     crate::tenant_limits::add_defaults(tx.view(), &spec.tenant, &mut spec.resources)?;
+
     let mut problems = Problems::default();
     secrets::require(&cx.context, tx, &spec, &mut problems)?;
     problems.into_result()?;
@@ -208,7 +214,7 @@ pub(super) fn rollback(cx: &MethodContext, tx: &mut Tx, input: Rollback) -> Resu
 /// Leaves maintenance pages on or off, as they are now.
 fn keep_maintenance(spec: &mut WorkloadSpec, now: &WorkloadSpec) {
     for route in &mut spec.routes {
-        if let Some(current) = now.routes.iter().find(|one| one.address() == route.address()) {
+        if let Some(current) = now.routes.iter().find(|other| other.address() == route.address()) {
             route.maintenance = current.maintenance;
             route.maintenance_page.clone_from(&current.maintenance_page);
         }

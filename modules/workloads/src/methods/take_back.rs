@@ -150,6 +150,7 @@ impl Deployed {
         if shares_data && self.may_have_written(tx, &now, &rows, 0)? {
             return Err(refusal(HAS_WRITTEN));
         }
+
         let removed = WorkloadRow { removing: true, ..now };
         versions::store(tx, &removed, Change::Updated, ("remove", by), &[])?;
         unasked::check(cx, tx)?;

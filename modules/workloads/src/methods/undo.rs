@@ -113,8 +113,11 @@ fn begin(step: &mut Step<'_>, tx: &mut Tx, name: &str) -> Result<Outcome> {
     let steps = step.jobs.steps(tx.view(), &step.reference.job)?;
     let has_succeeded =
         steps.iter().any(|other| other.name == "fan-out" && other.state == JobState::Done);
+    if has_succeeded {
+        return Ok(Outcome::Done);
+    }
     let written = steps.iter().find_map(|other| other.output.get(WRITTEN));
-    let Some(written) = written.filter(|_| !has_succeeded) else { return Ok(Outcome::Done) };
+    let Some(written) = written else { return Ok(Outcome::Done) };
     let written = from_value::<Deployed>(written).map_err(Error::internal)?;
 
     match tx.attempt(|tx| written.take_back(step.cx, tx, &by, false)) {

@@ -104,6 +104,7 @@ fn selected(view: &View, input: &OperateInstances) -> Result<Vec<InstanceRow>> {
             ));
         }
     }
+
     for name in &input.instances {
         let row = lookup::instance(view, name, tenant)?.value;
         if !row.is_live() || row.has_finished() {
@@ -141,14 +142,17 @@ fn operate(
     let (context, view) = (&cx.context, tx.view().clone());
     let rows = selected(&view, input)?;
     let subject = match (&input.workload, rows.as_slice()) {
-        (None, [one]) => one.name.clone(),
+        (None, [only]) => only.name.clone(),
         (Some(_), [first, ..]) => first.workload_name.clone(),
         _ => format!("{} instances", rows.len()),
     };
+
     let mut request = match rows.as_slice() {
-        [one] if template == "rebuild" => rebuild(context, &view, one)?,
+        [only] if template == "rebuild" => rebuild(context, &view, only)?,
         _ if template == "rebuild" => {
-            rows.iter().try_for_each(|row| rebuild(context, &view, row).map(drop))?;
+            for row in &rows {
+                rebuild(context, &view, row)?;
+            }
             let ids: Vec<_> = rows.iter().map(|row| &row.id).collect();
             let fan_out =
                 StepSpec::new("fan-out", FAN_OUT).input(json!([ids, input.parallel.unwrap_or(1)]));
@@ -161,6 +165,7 @@ fn operate(
             &rows,
         )?,
     };
+
     request.created_by.clone_from(&cx.principal.name);
     context.service::<Jobs>()?.submit(context, tx, request)
 }
@@ -183,6 +188,7 @@ fn power(
             let hint = format!("start it with `palisade workload start {}`", row.workload_name);
             return Err(refused(format!("workload {} is stopped", row.workload_name), &hint));
         }
+
         let before = parallel.and_then(|parallel| position.checked_sub(parallel));
         let chain = Chain::new(
             view,
@@ -190,17 +196,15 @@ fn power(
             workload,
             before.map(|at| format!("{}.reconcile", rows[at].name)),
         )?;
-        steps.extend(
-            match template {
-                "stop" => chain.stop(),
-                "restart" if !row.is_off => chain.restart(),
-                _ => match version_to_start(cx, view, row, workload)? {
-                    Some(version) => chain.want("up").rebuild(version),
-                    None => chain.want("up").start(),
-                },
-            }
-            .steps,
-        );
+        let chain = match template {
+            "stop" => chain.stop(),
+            "restart" if !row.is_off => chain.restart(),
+            _ => match version_to_start(cx, view, row, workload)? {
+                Some(version) => chain.want("up").rebuild(version),
+                None => chain.want("up").start(),
+            },
+        };
+        steps.extend(chain.steps);
     }
     Ok(steps)
 }
@@ -250,7 +254,8 @@ struct Fanned {
 /// Rebuilds instances as child jobs, a few at a time. It submits no more after a failure or a cancel.
 pub(super) fn fan_out(step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
     let (ids, parallel): (Vec<String>, usize) = step.input()?;
-    let (mut memo, view) = (step.memo::<Fanned>()?.unwrap_or_default(), tx.view().clone());
+    let mut memo = step.memo::<Fanned>()?.unwrap_or_default();
+    let view = tx.view().clone();
     for id in std::mem::take(&mut memo.open) {
         match step.jobs.get(&view, &id)? {
             Some(child) if child.is_finished() && child.state != JobState::Done => {
@@ -268,15 +273,17 @@ pub(super) fn fan_out(step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
     if step.cancelling {
         return Ok(Outcome::Cancelled);
     }
+
     let mut room = CHILDREN_MAX;
-    while let Some(id) =
-        ids.get(memo.submitted).filter(|_| memo.failure.is_none() && memo.open.len() < parallel)
-    {
+    while memo.failure.is_none() && memo.open.len() < parallel {
+        let Some(id) = ids.get(memo.submitted) else { break };
         if room == 0 {
             step.jobs.wake(tx, &step.reference)?;
             break;
         }
-        (memo.submitted, room) = (memo.submitted + 1, room - 1);
+        memo.submitted += 1;
+        room -= 1;
+
         // An instance that is gone needs no rebuild.
         let row = INSTANCES.get(&view, id)?.map(|row| row.value).filter(|row| row.is_live());
         match row.map(|row| rebuild(step.cx, &view, &row)) {
@@ -285,6 +292,7 @@ pub(super) fn fan_out(step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
             None => {}
         }
     }
+
     step.remember(&memo)?;
     step.say(format!("{} of {} instances done", memo.submitted - memo.open.len(), ids.len()));
     Ok(match memo.failure {

@@ -57,11 +57,13 @@ fn on_instance(run: InstanceStep) -> impl Fn(&mut Step<'_>, &mut Tx) -> Result<O
             }
             return Ok(Outcome::Failed(why.to_owned()));
         };
+
         let mut row = before.clone();
         // The next job may rely on the stop.
         if step.spec.leased && row.lease.as_ref() != Some(&step.reference.job) {
             row.ops.paused = None;
         }
+
         let outcome = run(step, tx, &mut row, &workload.value)?;
         if step.spec.leased {
             row.lease = Some(step.reference.job.clone());
@@ -70,6 +72,7 @@ fn on_instance(run: InstanceStep) -> impl Fn(&mut Step<'_>, &mut Tx) -> Result<O
         if outcome == Outcome::Waiting {
             step.poll_within(POLL_MS);
         }
+
         save(step.cx, tx, &workload.value, &before, &row)?;
         Ok(outcome)
     }
@@ -85,12 +88,15 @@ pub(crate) fn save(
     if row == before {
         return Ok(());
     }
+
     store::save(cx, tx, before, Some(row))?;
     if before.ops.paused != row.ops.paused {
         store::invalidate_all(tx, std::slice::from_ref(row))?;
         discovery::reported(cx, tx, row)?;
     }
-    if let Some(node) = row.node().filter(|_| before.version != row.version) {
+    if before.version != row.version
+        && let Some(node) = row.node()
+    {
         discovery::node_changed(cx, tx, node.as_str())?;
         discovery::converged(cx, tx, workload, std::iter::once(row))?;
     }

@@ -105,6 +105,7 @@ pub(super) fn drain(
         row.ops.stopped &= row.is_off;
         return Ok(Outcome::Cancelled);
     }
+
     let spec = &workload.spec;
     let most_ms = versions::stop_delay_ms(tx.view(), workload, row.version)?;
     let [least_ms, most_ms] = [spec.shutdown_delay_ms(), most_ms].map(|ms| ms.min(DRAIN_MS_MAX));
@@ -112,6 +113,7 @@ pub(super) fn drain(
     if !row.is_unlisted() || row.seen.pid == 0 || step.is_due(at_ms) {
         return Ok(Outcome::Done);
     }
+
     if !step.is_due(at_ms.saturating_sub(most_ms - least_ms)) {
         step.say("out of service discovery; waiting for its shutdownDelay");
     } else if routing::is_drained(step.cx, tx.view(), spec, &row.id)? {
@@ -167,9 +169,11 @@ pub(super) fn reconcile(
     if is_first && !row.ops.stopped && !row.is_off && !must_run {
         return Ok(Outcome::Done);
     }
-    let limit_ms = match row.ops.stopped || row.is_off {
-        true => stop_limit_ms(step, tx, row, workload)?,
-        false => workload.spec.update.health_deadline.ms(),
+
+    let limit_ms = if row.ops.stopped || row.is_off {
+        stop_limit_ms(step, tx, row, workload)?
+    } else {
+        workload.spec.update.health_deadline.ms()
     };
     let mut memo = match memo {
         Some(memo) => memo,
@@ -179,6 +183,7 @@ pub(super) fn reconcile(
             first_error: None,
         },
     };
+
     let outcome = if row.ops.stopped {
         row.instance.apply(Event::SwitchOff, step.now_ms);
         await_stop(step, row, memo.deadline_ms)
@@ -205,6 +210,7 @@ fn start(
         row.ops.paused = None;
         memo.deadline_ms = step.now_ms + workload.spec.update.health_deadline.ms();
     }
+
     let failure = match row.seen.phase {
         _ if row.place.is_none() && step.spec.input == "healthy" => {
             return Outcome::Failed(format!(
@@ -242,6 +248,7 @@ fn start(
             return Outcome::Waiting;
         }
     };
+
     if let Some(first) = &memo.first_error {
         return Outcome::Failed(format!(
             "it failed to start: {first}; and after a full stop: {failure}"
@@ -249,6 +256,7 @@ fn start(
     }
     step.say(format!("it failed to start, and is tried once more: {failure}"));
     row.instance.apply(Event::SwitchOff, step.now_ms);
-    (memo.first_error, memo.deadline_ms) = (Some(failure), step.now_ms + CONFIRM_MS);
+    memo.first_error = Some(failure);
+    memo.deadline_ms = step.now_ms + CONFIRM_MS;
     Outcome::Waiting
 }

@@ -56,13 +56,18 @@ impl<'a> Chain<'a> {
         let is_graceful = versions::stop_delay_ms(view, workload, row.version)? > 0
             && !row.is_off
             && workload.is_up();
-        let build_slots = row.node().map_or(Ok(1), |node| build_slots(view, node))?;
+        let build_slots = match row.node() {
+            Some(node) => build_slots(view, node)?,
+            None => 1,
+        };
         Ok(Self { row, is_graceful, build_slots, last: after, steps: Vec::new() })
     }
 
-    fn push(mut self, step: StepSpec, edge: Edge) -> Self {
-        let before = self.last.replace(step.id().to_owned());
-        self.steps.push(before.into_iter().fold(step, |step, before| step.after(before, edge)));
+    fn push(mut self, mut step: StepSpec, edge: Edge) -> Self {
+        if let Some(before) = self.last.replace(step.id().to_owned()) {
+            step = step.after(before, edge);
+        }
+        self.steps.push(step);
         self
     }
 
@@ -84,9 +89,10 @@ impl<'a> Chain<'a> {
     }
 
     fn quiesce(self) -> Self {
-        match self.is_graceful {
-            true => self.leased("signal", SIGNAL, ()).leased("drain", DRAIN, ()),
-            false => self,
+        if self.is_graceful {
+            self.leased("signal", SIGNAL, ()).leased("drain", DRAIN, ())
+        } else {
+            self
         }
     }
 

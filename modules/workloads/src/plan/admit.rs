@@ -27,6 +27,7 @@ impl ReconcilePlan<'_> {
         if pending.peek().is_none() || self.workload.removing {
             return Ok(());
         }
+
         let spec = &self.workload.spec;
         let stops_first = spec.stops_first() && !planted::named("exclusive-no-wait");
         // With `mode: perNode`, a node gets its next instance once the last one is gone.
@@ -34,6 +35,7 @@ impl ReconcilePlan<'_> {
         let mut running = rows.values().filter(|row| occupies(row)).count();
         let mut usage = Usage::of(&self.workload, rows.values());
         let mut relied_on = BTreeSet::new();
+
         for row in pending {
             let Some(place) = self.cluster.place(&rows, &row.id)? else {
                 self.explain(row, "", "");
@@ -42,20 +44,22 @@ impl ReconcilePlan<'_> {
             if !self.has_room() {
                 break;
             }
+
             let old = row.replaces.as_ref().or(row.succeeds.as_ref()).and_then(|id| rows.get(id));
             let is_canary = row.replaces.is_none() && old.is_some_and(|old| old.is_live());
-            if limit.is_some_and(|limit| running >= limit as usize)
-                || (stops_first && !is_canary && old.is_some_and(occupies))
-            {
+            let is_at_limit = limit.is_some_and(|limit| running >= limit as usize);
+            if is_at_limit || (stops_first && !is_canary && old.is_some_and(occupies)) {
                 self.explain(row, WAITS, "waits until the instance that it replaces has stopped");
                 continue;
             }
+
             let size = size_of(&place.limits);
             if let Some(why) = usage.refusal((self.cluster, &self.workload), None, size)? {
                 self.explain(row, WAITS, &format!("waits, because {why}"));
                 self.timer_within(QUOTA_POLL_MS);
                 continue;
             }
+
             running += 1;
             if relied_on.insert(place.node.clone()) {
                 self.actions.push(Action::RelyOn(place.node.clone()));
@@ -63,7 +67,9 @@ impl ReconcilePlan<'_> {
             let keeps_binding = self.slots.is_some() || row.replaces.is_some();
             let Some(row) = self.edit(&row.id) else { break };
             row.instance.assign(place);
-            row.bound_to = row.bound_to.take().filter(|_| keeps_binding);
+            if !keeps_binding {
+                row.bound_to = None;
+            }
         }
         Ok(())
     }

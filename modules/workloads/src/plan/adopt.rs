@@ -44,6 +44,7 @@ pub fn adoptable<'a>(
     let spec = &workload.spec;
     let is_held =
         rollout.is_some_and(|rollout| hold::is_held(workload, rollout) || rollout.deploy.is_some());
+
     let mut by_version: BTreeMap<u64, Option<Difference>> = BTreeMap::new();
     let mut found = Vec::new();
     for row in rows {
@@ -55,6 +56,7 @@ pub fn adoptable<'a>(
         {
             continue;
         }
+
         let difference = match by_version.entry(row.version) {
             Entry::Occupied(known) => *known.get(),
             Entry::Vacant(unknown) => {
@@ -71,6 +73,7 @@ pub fn adoptable<'a>(
             }
         };
         let Some(difference) = difference else { continue };
+
         // It has no reservation to run again with.
         if row.has_finished() && difference.restart_mode {
             continue;
@@ -89,11 +92,13 @@ pub fn adoptable<'a>(
         }
         found.push(Adoptable { id: row.id.clone(), resizes: difference.size });
     }
-    let sized = found.iter().filter(|one| one.resizes);
-    let asked: Vec<_> = sized.map(|one| demand(workload, one.id.clone(), false)).collect();
+
+    let sized = found.iter().filter(|instance| instance.resizes);
+    let asked: Vec<_> =
+        sized.map(|instance| demand(workload, instance.id.clone(), false)).collect();
     if !asked.is_empty() {
         let resizable = cluster.resizable(&asked)?;
-        found.retain(|one| !one.resizes || resizable.contains(&one.id));
+        found.retain(|instance| !instance.resizes || resizable.contains(&instance.id));
     }
     Ok(found)
 }

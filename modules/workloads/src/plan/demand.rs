@@ -14,10 +14,12 @@ use crate::{
 /// What a workload is brought to.
 pub(crate) fn target(workload: &WorkloadRow) -> Target {
     let update = &workload.spec.update;
-    let (max_surge, max_unavailable) = match workload.spec.surges_in_updates() {
-        true => (super::waves::surge_max(workload), update.max_unavailable),
-        false => (0, update.max_unavailable.max(1)),
+    let (max_surge, max_unavailable) = if workload.spec.surges_in_updates() {
+        (super::waves::surge_max(workload), update.max_unavailable)
+    } else {
+        (0, update.max_unavailable.max(1))
     };
+
     Target {
         count: workload.count() as usize,
         template_version: workload.template_version,
@@ -47,6 +49,7 @@ pub(crate) fn copies<'a>(
             || (row.ops.job.is_none() && (row.is_good() || (row.is_ready() && is_left_over(row)))),
         restarts: row.restarts,
     };
+
     counted.map(copy).collect()
 }
 
@@ -57,6 +60,7 @@ pub(crate) fn rules(workload: &WorkloadRow) -> Rules {
     rules.priority = spec.priority;
     rules.listens = spec.listens();
     rules.image = spec.task.image.as_deref().map_or(0, palisade_plan::images::key);
+
     if spec.placement.counts_nodes() {
         rules.count = workload.count();
     }
@@ -84,7 +88,8 @@ pub(super) fn in_place_of(
     workload: &WorkloadRow,
     row: &InstanceRow,
 ) -> Result<Demand> {
-    let (old, mut next) = (cluster.spec_of(row, workload)?, workload.clone());
+    let old = cluster.spec_of(row, workload)?;
+    let mut next = workload.clone();
     next.spec.placement.affinity.retain(|rule| {
         let holds = workload.count() == 1 || old.placement.affinity.contains(rule);
         !(holds && rule.away_from.as_ref() == Some(&workload.spec.name))

@@ -22,10 +22,14 @@ impl ReconcilePlan<'_> {
 
     /// The version that replaces the failed instances of a halted rollout.
     pub(super) fn goes_back_to(&self) -> Result<Option<(u64, WorkloadSpec)>> {
-        let halted = self.rollout.as_ref().filter(|one| one.halt.is_some() && one.goes_back);
-        let found = halted.map(|rollout| self.fallback(rollout)).transpose()?.flatten();
-        let now = &self.workload.spec;
-        Ok(found.filter(|(_, good)| !good.same_process(now) || !good.same_placement(now)))
+        let Some(rollout) = &self.rollout else { return Ok(None) };
+        if rollout.halt.is_none() || !rollout.goes_back {
+            return Ok(None);
+        }
+
+        let found = self.fallback(rollout)?;
+        let newest = &self.workload.spec;
+        Ok(found.filter(|(_, good)| !good.same_process(newest) || !good.same_placement(newest)))
     }
 
     /// A halt for a new instance whose predecessors have all stopped, and which fits nowhere at `update.healthDeadline` although
@@ -37,18 +41,22 @@ impl ReconcilePlan<'_> {
         let is_exposed = rollout.goes_back
             && self.workload.is_up()
             && self.counted().all(|row| row.place.is_none());
-        let Some(row) = self.counted().find(waits).filter(|_| is_exposed).cloned() else {
-            return Ok(None);
-        };
-        let (misfits, now) = (self.cluster.misfits(&row)?, &self.workload.spec);
-        let good = self
-            .fallback(rollout)?
-            .filter(|(_, good)| !good.same_placement(now) || good.resources != now.resources);
-        let Some((misfit, (version, spec))) = misfits.first().zip(good) else { return Ok(None) };
-        let since_ms = row.trial.map_or(0, |trial| trial.reset_at_ms);
-        if !self.is_due(since_ms.saturating_add(now.update.health_deadline.ms())) {
+        if !is_exposed {
             return Ok(None);
         }
+        let Some(row) = self.counted().find(waits).cloned() else { return Ok(None) };
+
+        let misfits = self.cluster.misfits(&row)?;
+        let newest = &self.workload.spec;
+        let good = self
+            .fallback(rollout)?
+            .filter(|(_, good)| !good.same_placement(newest) || good.resources != newest.resources);
+        let Some((misfit, (version, spec))) = misfits.first().zip(good) else { return Ok(None) };
+        let since_ms = row.trial.map_or(0, |trial| trial.reset_at_ms);
+        if !self.is_due(since_ms.saturating_add(newest.update.health_deadline.ms())) {
+            return Ok(None);
+        }
+
         let good = WorkloadRow { version, spec, ..self.workload.clone() };
         let fits = self.cluster.try_place(&demand(&good, row.id.clone(), true))?.0.is_some();
         let reason = format!("{} fits on no node: {}: {}", row.name, misfit.node, misfit.reason);
@@ -59,7 +67,11 @@ impl ReconcilePlan<'_> {
     /// that runs in addition to the old ones stays for inspection. Returns whether any left.
     pub(super) fn free_failed_places(&mut self, halt: &Halt, restoring: usize) -> Result<bool> {
         let is_on = self.workload.is_up() && !planted::named("failed-update-stays");
-        let Some((good, _)) = self.goes_back_to()?.filter(|_| is_on) else { return Ok(false) };
+        let Some((good, _)) = self.goes_back_to()? else { return Ok(false) };
+        if !is_on {
+            return Ok(false);
+        }
+
         let (mut failed, mut others) = (Vec::new(), restoring);
         for row in self.rows.clone().values().filter(|row| row.is_counted()) {
             if row.version > good && self.has_failed(row, halt)? {
@@ -70,9 +82,12 @@ impl ReconcilePlan<'_> {
                 others += 1;
             }
         }
+
         failed.sort_by_key(|row| (self.predecessor(row).is_some(), row.number));
         failed.truncate((self.workload.count() as usize).saturating_sub(others));
-        failed.iter().try_for_each(|row| self.replace(row, Cause::Update))?;
+        for row in &failed {
+            self.replace(row, Cause::Update)?;
+        }
         self.again |= !failed.is_empty();
         Ok(!failed.is_empty())
     }
@@ -101,20 +116,22 @@ impl ReconcilePlan<'_> {
 
     /// Makes the last good spec the newest, if the spec asks for that. A revert is never reverted.
     pub(super) fn revert(&mut self, rollout: &RolloutRow, halt: Halt) -> Result<()> {
-        let now = &self.workload.spec;
-        if now.update.auto_revert != Some(true) || rollout.revert.is_some() {
+        let newest = &self.workload.spec;
+        if newest.update.auto_revert != Some(true) || rollout.revert.is_some() {
             return Ok(());
         }
-        let fallback = self.fallback(rollout)?.filter(|(_, spec)| !spec.same_template(now));
+        let fallback = self.fallback(rollout)?.filter(|(_, spec)| !spec.same_template(newest));
         let Some((to, spec)) = fallback else { return Ok(()) };
-        let scaled = if now.autoscale.is_some() {
-            Some(now.count)
+
+        let scaled = if newest.autoscale.is_some() {
+            Some(newest.count)
         } else {
             hold::last_scale(self.cluster, &self.workload, to)?
         };
-        let count = scaled.filter(|_| !spec.is_per_node()).unwrap_or(spec.count);
-        let mut spec = WorkloadSpec { count, wanted: now.wanted, ..spec };
-        spec.keep_autoscaled_count(Some(now));
+        let count = if spec.is_per_node() { spec.count } else { scaled.unwrap_or(spec.count) };
+        let mut spec = WorkloadSpec { count, wanted: newest.wanted, ..spec };
+        spec.keep_autoscaled_count(Some(newest));
+
         let revert = Revert { from: self.workload.version, to, halt };
         self.actions.push(Action::Revert(Box::new(spec), revert));
         // Nothing more is decided for the version that failed.

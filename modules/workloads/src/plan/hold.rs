@@ -64,7 +64,11 @@ pub(crate) fn kept_count(
     let count = workload.spec.count;
     let waits =
         !rollout.complete && canaries(workload, rollout) > 0 && workload.spec.autoscale.is_none();
-    let Some(good) = rollout.fallback.filter(|_| waits) else { return Ok(count) };
+    if !waits {
+        return Ok(count);
+    }
+    let Some(good) = rollout.fallback else { return Ok(count) };
+
     let before = cluster.version(workload, good)?.map(|spec| spec.count);
     Ok(last_scale(cluster, workload, good)?.or(before).unwrap_or(0).max(count))
 }
@@ -86,6 +90,7 @@ pub(crate) fn next(
     let target = target(workload);
     let (new, rest): (Vec<&InstanceRow>, Vec<&InstanceRow>) =
         live.iter().partition(|row| row.trial.is_some() && workload.is_current(row));
+
     let mut held = HeldStep::default();
     let canaries = canaries(workload, rollout);
     if canaries > 0 {
@@ -103,6 +108,7 @@ pub(crate) fn next(
         held.restore = (target.count + unproven.min(extra)).saturating_sub(live.len());
         held.step.remove = surplus(live, target.count + new.len().min(extra));
     }
+
     if held.step.remove.is_empty() {
         let copies = copies(workload, live.iter().copied());
         held.step.restart = rollout::restarting(&target, &copies.iter().collect::<Vec<_>>());

@@ -69,14 +69,19 @@ impl InstanceRow {
     /// Where its data would be. Nothing if neither it nor a predecessor has had a container.
     fn image_data(&self) -> Option<ImageData> {
         let reported = self.has_image_data();
-        let here = self.node().cloned().zip(self.place.as_ref().map(|one| one.node_name.clone()));
+        let here =
+            self.node().cloned().zip(self.place.as_ref().map(|place| place.node_name.clone()));
         if let Some(data) = self.recorded_image_data().cloned() {
             let (node, node_name) = here.unwrap_or((data.node, data.node_name));
             return Some(ImageData { node, node_name, first: data.first, reported });
         }
+
         // A report about a generation that has not started names no image.
         let may_have_run = !self.seen.image_digest.is_empty() || self.generation > 1;
-        let (node, node_name) = here.filter(|_| reported || may_have_run)?;
+        if !reported && !may_have_run {
+            return None;
+        }
+        let (node, node_name) = here?;
         Some(ImageData { node, node_name, first: self.id.clone(), reported })
     }
 
@@ -100,24 +105,36 @@ fn obstacle(
     } else if !node.supports(Capability::ImageVolumes) {
         return Ok(Some("that node's agent needs an upgrade to pass the data on".to_owned()));
     }
-    for name in spec.volumes().iter().filter(|_| !spec.is_per_node()) {
+
+    if spec.is_per_node() {
+        return Ok(None);
+    }
+    for name in &spec.volumes() {
         let found = cluster.volume(&spec.tenant, &volumes::name(&row.name, name))?;
-        if let Some(far) = found.filter(|one| one.node.as_ref().is_some_and(|id| *id != node.id)) {
+        if let Some(far) = found
+            && far.node.as_ref().is_some_and(|id| *id != node.id)
+        {
             return Ok(Some(format!("volume {} is on node {}", far.name, far.node_name)));
         }
     }
-    if node.phase != NodePhase::Ready || spec.is_per_node() {
+
+    if node.phase != NodePhase::Ready {
         return Ok(None);
     }
     let mut asked = in_place_of(cluster, workload, row)?;
-    if let Some(place) = row.place.as_ref().filter(|_| !row.has_finished()) {
+    if let Some(place) = &row.place
+        && !row.has_finished()
+    {
         asked = stop_first::beyond(&asked, place);
     }
     asked.ports.clear();
     pin_to(&mut asked, &node.name);
+
     let (found, misfits) = cluster.try_place(&asked)?;
-    let own = misfits.iter().find(|one| one.node == node.name).or(misfits.first());
-    let own = own.filter(|_| found.is_none());
+    if found.is_some() {
+        return Ok(None);
+    }
+    let own = misfits.iter().find(|misfit| misfit.node == node.name).or(misfits.first());
     Ok(own.map(|own| format!("that node cannot take the new instance: {}", own.reason)))
 }
 
@@ -135,9 +152,11 @@ pub(crate) fn admit<'a>(
         let node =
             cluster.node(data.node.as_str())?.filter(|node| node.phase != NodePhase::Retired);
         let Some(node) = node.filter(|node| has_successor(node)) else { continue };
-        let why = match rollout.is_some_and(|rollout| hold::canaries(workload, rollout) > 0) {
-            true => Some("a canary cannot share it".to_owned()),
-            false => obstacle(cluster, workload, row, &node)?,
+
+        let why = if rollout.is_some_and(|rollout| hold::canaries(workload, rollout) > 0) {
+            Some("a canary cannot share it".to_owned())
+        } else {
+            obstacle(cluster, workload, row, &node)?
         };
         if let Some(why) = why {
             let (name, node) = (&row.name, &node.name);
@@ -177,6 +196,7 @@ pub(crate) fn warning(row: &InstanceRow, spec: &WorkloadSpec) -> Option<String> 
             "{name} is replaced, and its successor starts without {IMAGE_VOLUME_TEXT}; mount a volume there to keep it"
         ));
     }
+
     let path = &covering(row, spec).first().copied()?.path;
     Some(format!(
         "the new mount at {path} hides the data that {name} has there; that stays in a volume of its node's engine"
@@ -187,9 +207,10 @@ impl ReconcilePlan<'_> {
     /// What a rollout brings the workload to. Instances with data stop before their successors start.
     pub(super) fn goal(&self) -> Target {
         let goal = target(&self.workload);
-        match self.rows.values().any(|row| row.keeps_image_data(&self.workload.spec)) {
-            true => Target { max_surge: 0, max_unavailable: goal.max_unavailable.max(1), ..goal },
-            false => goal,
+        if self.rows.values().any(|row| row.keeps_image_data(&self.workload.spec)) {
+            Target { max_surge: 0, max_unavailable: goal.max_unavailable.max(1), ..goal }
+        } else {
+            goal
         }
     }
 
@@ -201,8 +222,11 @@ impl ReconcilePlan<'_> {
         vacancy: &mut Vacancy,
     ) -> Result<()> {
         let spec = &self.workload.spec;
-        let data = old.image_data().filter(|_| spec.task.container.keep_image_volumes);
-        let Some(data) = data else { return Ok(()) };
+        if !spec.task.container.keep_image_volumes {
+            return Ok(());
+        }
+        let Some(data) = old.image_data() else { return Ok(()) };
+
         let node = self.cluster.node(data.node.as_str())?;
         let Some(node) = node.filter(|node| node.phase != NodePhase::Retired) else {
             // The machine may join again before the successor is placed.
@@ -212,6 +236,7 @@ impl ReconcilePlan<'_> {
         if !node.supports(Capability::ImageVolumes) {
             return Ok(());
         }
+
         // An instance that has never stayed up may have data too. That must not hold up its fix.
         let is_healthy = |row: &InstanceRow| {
             row.seen.phase == InstancePhase::Healthy && !row.reports_image_data()
@@ -224,9 +249,11 @@ impl ReconcilePlan<'_> {
         if !is_worth_keeping {
             return Ok(());
         }
+
         let is_there = old.place.is_some() || old.bound_to.is_some();
         if spec.is_per_node() || (is_there && !matches!(cause, Cause::Loss(_))) {
-            (vacancy.node, vacancy.writes) = (Some(node.name.clone()), !spec.is_per_node());
+            vacancy.node = Some(node.name.clone());
+            vacancy.writes = !spec.is_per_node();
         }
         vacancy.image_data = Some(data);
         Ok(())

@@ -44,6 +44,7 @@ impl ReconcilePlan<'_> {
             if row.is_live() && self.workload.removing {
                 continue;
             }
+
             let node = self.cluster.node_of(row)?;
             match (Absence::of(node.as_deref()), node) {
                 (Some(absence), node) => self.settle_loss(row, absence, node.as_deref())?,
@@ -76,15 +77,23 @@ impl ReconcilePlan<'_> {
         node: Option<&Node>,
     ) -> Result<()> {
         let is_abandoned = self.cluster.is_losing_volume(row)?;
-        let mut wait = match node.filter(|_| row.is_live() && !absence.is_removed && !is_abandoned)
+        let mut wait = None;
+        if let Some(node) = node
+            && row.is_live()
+            && !absence.is_removed
+            && !is_abandoned
         {
-            Some(node) => self.reason_to_wait(row, absence, node)?,
-            None => None,
-        };
+            wait = self.reason_to_wait(row, absence, node)?;
+        }
+
         let fenced_at_ms = row.fenced_at_ms(absence, self.now_ms);
         let is_fenced = fenced_at_ms.is_some();
-        if wait.is_none() && !planted::named("exclusive-no-wait") {
-            wait = fenced_at_ms.filter(|at_ms| !self.is_due(*at_ms)).map(|_| EXCLUSIVE.to_owned());
+        if wait.is_none()
+            && !planted::named("exclusive-no-wait")
+            && let Some(at_ms) = fenced_at_ms
+            && !self.is_due(at_ms)
+        {
+            wait = Some(EXCLUSIVE.to_owned());
         }
         if let Some(message) = wait {
             if row.is_live() {
@@ -92,22 +101,30 @@ impl ReconcilePlan<'_> {
             }
             return Ok(());
         }
+
         // If the node returns, its agent stops the instance before it deletes a volume (`VOL-2`).
         let is_gone =
             absence.is_removed || is_abandoned || self.workload.removing || row.has_finished();
         if !(is_gone || is_fenced || row.is_live()) || !self.has_room() {
             return Ok(());
         }
-        self.actions.extend(row.node().cloned().map(Action::RelyOn));
-        let sent = row.state.sent().map_or_else(|| self.cluster.is_sent(row), Ok)?;
+
+        if let Some(node) = row.node() {
+            self.actions.push(Action::RelyOn(node.clone()));
+        }
+        let sent = match row.state.sent() {
+            Some(sent) => sent,
+            None => self.cluster.is_sent(row)?,
+        };
         let event = match row.state {
             _ if is_fenced => Event::Fence { sent },
             State::Lost(Loss::Waiting) if sent && !row.ops.stopped => Event::Spare,
             _ => Event::GiveUp { sent },
         };
-        match row.is_live() {
-            true => self.replace(row, Cause::Loss(event))?,
-            false => self.apply(&row.id, event),
+        if row.is_live() {
+            self.replace(row, Cause::Loss(event))?;
+        } else {
+            self.apply(&row.id, event);
         }
         if is_gone {
             self.forget(&row.id);
@@ -122,16 +139,19 @@ impl ReconcilePlan<'_> {
         absence: Absence,
         node: &Node,
     ) -> Result<Option<String>> {
-        let (own, name) = (self.cluster.spec_of(row, &self.workload)?, &node.name);
+        let own = self.cluster.spec_of(row, &self.workload)?;
+        let name = &node.name;
         let spec = &self.workload.spec;
         let is_replicated = !spec.is_per_node();
         let host_path = row.awaited_files(&own, spec);
         let since_ms = row.absent_since_ms(absence, self.now_ms);
         let replace_after_ms = spec.replace_after_ms();
+
         // A `disconnect` with no time of its own relies on the grace period, for example to let `stopAfter` pass.
         let needs_grace = !is_replicated || spec.disconnect.is_some() && replace_after_ms.is_none();
         let grace_ends_ms = if needs_grace { self.cluster.grace_ends_at(node)? } else { None };
-        Ok(Some(if let Some(volume) = row.volumes.keys().next() {
+
+        let reason = if let Some(volume) = row.volumes.keys().next() {
             let volume = volumes::name(&row.name, volume);
             let held = self.cluster.volume(&row.tenant, &volume)?;
             if held.is_some_and(|held| held.upkeep.failover.is_some()) {
@@ -163,6 +183,7 @@ impl ReconcilePlan<'_> {
             IN_GRACE.to_owned()
         } else {
             return Ok(None);
-        }))
+        };
+        Ok(Some(reason))
     }
 }

@@ -142,6 +142,7 @@ pub(crate) fn plan(cluster: &dyn Cluster, input: Input) -> Result<ReconcilePlan<
     let Input { mut workload, rollout, rows, vacancies, now_ms, wall_ms, batch_max } = input;
     let slots = Slots::of(cluster, &workload.spec)?;
     workload.nodes = slots.as_ref().map(|slots| slots.count(rows.values()));
+
     let (changed, actions, charge, again, timer_ms) = Default::default();
     let followed = rows.values().flat_map(|row| row.replaces.iter().chain(&row.succeeds));
     let mut plan = ReconcilePlan {
@@ -162,6 +163,7 @@ pub(crate) fn plan(cluster: &dyn Cluster, input: Input) -> Result<ReconcilePlan<
         again,
         timer_ms,
     };
+
     plan.decide()?;
     Ok(plan)
 }
@@ -201,14 +203,19 @@ impl ReconcilePlan<'_> {
         self.admit()?;
         self.resolve_spared()?;
         self.end_delays()?;
+
         if self.workload.removing {
             self.tend_reallocations();
             let live = self.rows.values().filter(|row| row.is_live()).take(self.batch_max);
             let live: Vec<InstanceId> = live.map(|row| row.id.clone()).collect();
             // Some may be on a node that will never report again.
             self.again |= !live.is_empty();
-            return live.iter().try_for_each(|id| self.remove(id));
+            for id in &live {
+                self.remove(id)?;
+            }
+            return Ok(());
         }
+
         self.tend_volumes()?;
         self.tend_slots()?;
         self.tend_jobs()?;
@@ -217,10 +224,13 @@ impl ReconcilePlan<'_> {
         self.tend_moves()?;
         self.roll()?;
         self.tend_vacancies()?;
+
         self.charge = self.settled_charge()?;
         let overdue = self.rows.values().map(|row| trial::overdue_at(&self.workload, row));
         let next = overdue.filter(|at_ms| *at_ms > self.now_ms && *at_ms < u64::MAX).min();
-        if let Some(at_ms) = next.filter(|_| self.workload.is_up()) {
+        if let Some(at_ms) = next
+            && self.workload.is_up()
+        {
             self.is_due(at_ms);
         }
         Ok(())
@@ -230,12 +240,14 @@ impl ReconcilePlan<'_> {
     /// wants to run again.
     fn release_finished(&mut self) -> Result<()> {
         self.retire(&self.select(|row| row.ops.rerun && row.is_live()))?;
+
         for row in self.select(|row| row.may_have_finished() && !self.keeps_container(row)) {
             let spec = self.cluster.spec_of(&row, &self.workload)?;
             if row.stays_down_under(&spec) {
-                match planted::named("rerun-finished") {
-                    true => self.remove(&row.id)?,
-                    false => self.apply(&row.id, Event::Finish),
+                if planted::named("rerun-finished") {
+                    self.remove(&row.id)?;
+                } else {
+                    self.apply(&row.id, Event::Finish);
                 }
             }
         }
@@ -272,7 +284,10 @@ impl ReconcilePlan<'_> {
 
     /// An instance to change, if this plan takes that change.
     fn edit(&mut self, id: &InstanceId) -> Option<&mut InstanceRow> {
-        (self.changed.contains(id) || self.has_room()).then(|| self.edit_anyway(id))?
+        if !self.changed.contains(id) && !self.has_room() {
+            return None;
+        }
+        self.edit_anyway(id)
     }
 
     /// An instance to change together with another that is changed.

@@ -48,12 +48,16 @@ pub(crate) fn anchor(
     if let Some(volume) = row.volumes.keys().next() {
         return Ok(Some(volumes::name(&row.name, volume)));
     }
+
     // With `mode: perNode` an instance never leaves its node, and its files stay for the next one.
     let spec = cluster.spec_of(row, workload)?;
-    let path = spec.task.written_host_path().filter(|_| !spec.is_per_node());
-    let of_image = row.keeps_image_data(&workload.spec) && !spec.is_per_node();
-    let of_image = of_image.then(|| super::image_data::PLACE.to_owned());
-    Ok(path.map(|path| format!("host path {path}")).or(of_image))
+    if spec.is_per_node() {
+        return Ok(None);
+    }
+    if let Some(path) = spec.task.written_host_path() {
+        return Ok(Some(format!("host path {path}")));
+    }
+    Ok(row.keeps_image_data(&workload.spec).then(|| super::image_data::PLACE.to_owned()))
 }
 
 impl Budget {
@@ -63,6 +67,7 @@ impl Budget {
         // Nothing replaces a `perNode` instance, so one that a user has stopped would block every other node's drain.
         let stopped = live().filter(|row| row.ops.stopped && spec.is_per_node()).count();
         let floor = spec.min_available(count.saturating_sub(stopped.try_into().unwrap_or(count)));
+
         let replacements: BTreeMap<_, _> =
             live().filter_map(|row| Some((row.replaces.clone()?, row.id.clone()))).collect();
         Self {
@@ -89,6 +94,7 @@ impl Budget {
         } else if let Some(job) = &row.lease {
             return Ok(Next::Blocked(Blocker::Job(job.clone())));
         }
+
         if !request.evict && !workload.spec.is_per_node() {
             let Some(new) = self.replacements.get(&row.id).and_then(|id| rows.get(id)) else {
                 return Ok(match self.under_way {
@@ -99,6 +105,7 @@ impl Budget {
                     ))),
                 });
             };
+
             // `ING-5`
             if row.is_serving()
                 && reach::doubt(cluster, workload, new)?.is_some()
@@ -109,12 +116,15 @@ impl Budget {
             if new.is_serving() || new.seen.phase == InstancePhase::Exited {
                 return Ok(Next::Stop);
             }
+
             let has_place = new.place.is_some() || cluster.place(rows, &new.id)?.is_some();
             let overlaps = row.is_serving() && !workload.spec.stops_first() && !new.ops.stopped;
             if !has_place || overlaps {
                 return Ok(Next::Await(new));
             }
-            if let Some(why) = reach::pinned(cluster, workload, row)?.filter(|_| row.is_serving()) {
+            if let Some(why) = reach::pinned(cluster, workload, row)?
+                && row.is_serving()
+            {
                 return Ok(Next::Blocked(Blocker::Unhealthy(why)));
             }
         }
@@ -139,10 +149,13 @@ impl ReconcilePlan<'_> {
         if moving.is_empty() {
             return Ok(());
         }
+
         moving.sort_by_key(|row| row.number);
-        let (mut budget, mut batch) = (Budget::of(&self.workload, &self.rows), self.batch());
+        let mut budget = Budget::of(&self.workload, &self.rows);
+        let mut batch = self.batch();
         let rows = self.rows.clone();
-        for (row, request) in moving.iter().filter_map(|row| Some((row, row.moving.as_ref()?))) {
+        for row in &moving {
+            let Some(request) = &row.moving else { continue };
             match budget.next(self.cluster, (&self.workload, &rows), row, request)? {
                 Next::Await(new) if new.is_serving() => self.timer_within(reach::POLL_MS),
                 Next::Blocked(Blocker::Unhealthy(_)) => self.timer_within(reach::POLL_MS),
@@ -156,6 +169,7 @@ impl ReconcilePlan<'_> {
                     let new = budget.replacements.get(&row.id).and_then(|id| rows.get(id));
                     budget.healthy += usize::from(new.is_some_and(|new| new.is_serving()));
                     budget.healthy -= usize::from(row.is_serving());
+
                     self.edit(&row.id);
                     if new.is_none()
                         && request.to.is_some()
@@ -171,6 +185,7 @@ impl ReconcilePlan<'_> {
                 }
             }
         }
+
         self.settle_replacements()
     }
 
@@ -178,7 +193,8 @@ impl ReconcilePlan<'_> {
     fn settle_replacements(&mut self) -> Result<()> {
         for new in self.select(|row| row.is_live() && row.replaces.is_some()) {
             let is_withdrawn = |old: &InstanceRow| {
-                old.has_finished() || old.moving.as_ref().is_none_or(|one| one.to != new.bound_to)
+                old.has_finished()
+                    || old.moving.as_ref().is_none_or(|request| request.to != new.bound_to)
             };
             match self.predecessor(&new).map(is_withdrawn) {
                 Some(false) => {}
@@ -189,7 +205,8 @@ impl ReconcilePlan<'_> {
                 None => {
                     let Some(new) = self.edit(&new.id) else { break };
                     let old = new.replaces.take();
-                    (new.succeeds, new.bound_to) = (new.succeeds.take().or(old), None);
+                    new.succeeds = new.succeeds.take().or(old);
+                    new.bound_to = None;
                 }
             }
         }

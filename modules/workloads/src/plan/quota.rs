@@ -36,10 +36,12 @@ pub(crate) struct Usage {
 
 impl Usage {
     pub fn of<'a>(workload: &WorkloadRow, rows: impl IntoIterator<Item = &'a InstanceRow>) -> Self {
-        let (count, need) = (u64::from(workload.count()), workload.spec.size());
+        let count = u64::from(workload.count());
+        let need = workload.spec.size();
         let mut usage = Self { sizes: Default::default(), count, surge: 0, need };
         let declared = target(workload).max_surge as u64;
         let declared = declared.max(workload.spec.canaries().into());
+
         for row in rows.into_iter().filter(|row| occupies(row)) {
             // Nothing starts in the place of a `perNode` instance that leaves its node.
             if (row.moving.is_some() || row.replaces.is_some()) && !workload.spec.is_per_node() {
@@ -47,18 +49,27 @@ impl Usage {
             } else if !workload.is_current(row) {
                 usage.surge = usage.surge.max(declared);
             }
-            row.place.iter().for_each(|place| usage.add(size_of(&place.limits), true));
+            if let Some(place) = &row.place {
+                usage.add(size_of(&place.limits));
+            }
         }
+
         if planted::named("quota-at-apply-only") {
             usage.surge = u64::MAX;
         }
         usage
     }
 
-    fn add(&mut self, size: Size, is_added: bool) {
+    fn add(&mut self, size: Size) {
+        for (amounts, amount) in self.sizes.iter_mut().zip(size) {
+            *amounts.entry(amount).or_default() += 1;
+        }
+    }
+
+    fn remove(&mut self, size: Size) {
         for (amounts, amount) in self.sizes.iter_mut().zip(size) {
             let instances = amounts.entry(amount).or_default();
-            *instances = if is_added { *instances + 1 } else { instances.saturating_sub(1) };
+            *instances = instances.saturating_sub(1);
         }
     }
 
@@ -66,6 +77,7 @@ impl Usage {
     pub fn charge(&self, wanted: u64) -> Amounts {
         let running: u64 = self.sizes[0].values().sum();
         let charged = running.saturating_sub(self.surge).max(running.min(self.count));
+
         // The smallest instances count as the surge.
         let total = |kind: usize| {
             let (mut left, mut sum) = (charged, 0u64);
@@ -75,6 +87,7 @@ impl Usage {
             }
             sum.max(self.need[kind].saturating_mul(wanted))
         };
+
         let instances = charged.max(wanted);
         Amounts { workloads: 1, instances, cpu_milli: total(0), memory_bytes: total(1) }
     }
@@ -89,14 +102,19 @@ impl Usage {
         // Nobody has admitted the nodes that joined after a `perNode` workload was applied.
         let wanted = if workload.spec.is_per_node() { 0 } else { self.count };
         let before = self.charge(wanted);
-        from.into_iter().for_each(|size| self.add(size, false));
-        self.add(to, true);
+        if let Some(size) = from {
+            self.remove(size);
+        }
+        self.add(to);
+
         let after = self.charge(wanted);
         let refusal =
             if after == before { None } else { cluster.quota_refusal(workload, after)? };
         if refusal.is_some() {
-            self.add(to, false);
-            from.into_iter().for_each(|size| self.add(size, true));
+            self.remove(to);
+            if let Some(size) = from {
+                self.add(size);
+            }
         }
         Ok(refusal)
     }
@@ -107,6 +125,7 @@ impl ReconcilePlan<'_> {
         if self.workload.spec.tenant.is_empty() {
             return Ok(None);
         }
+
         let usage = Usage::of(&self.workload, self.rows.values());
         let full = usage.charge(usage.count);
         let is_short = self.workload.spec.is_per_node()

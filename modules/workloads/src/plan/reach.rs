@@ -91,21 +91,25 @@ pub(crate) fn doubt(
     {
         return Ok(None);
     }
+
     let Some(known) = cluster.reachability(workload)? else { return Ok(None) };
     let (run, name) = (row.run(), &row.name);
     let was_reached = known.reached.contains(&run);
     if let Some((node, Unreachable { reason, seconds, .. })) = known.failed.get(&run) {
         let most = if spec.health.is_some() { CHECKED_SECONDS_MAX } else { SECONDS_MAX };
-        let doubt = match *seconds >= most.min(spec.update.health_deadline.ms() / 1000) {
-            true => Doubt::Failed,
-            false if was_reached => Doubt::Broken,
-            false => Doubt::Failing,
+        let doubt = if *seconds >= most.min(spec.update.health_deadline.ms() / 1000) {
+            Doubt::Failed
+        } else if was_reached {
+            Doubt::Broken
+        } else {
+            Doubt::Failing
         };
         return Ok(Some((
             doubt,
             format!("the ingress on {node} cannot connect to {name} at {reason}"),
         )));
     }
+
     if known.is_tested && !was_reached && (row.is_successor() || !known.is_partial) {
         let on = known.awaited.get(&run).map(|node| format!(" on {node}")).unwrap_or_default();
         if !on.is_empty()
@@ -122,8 +126,13 @@ pub(crate) fn doubt(
             format!("waiting for the ingress{on} to connect to {name}"),
         )));
     }
-    let absent = known.absent.as_ref().filter(|_| row.is_successor());
-    Ok(absent.map(|node| (Doubt::Absent, waiting_for(node, name))))
+
+    if let Some(node) = &known.absent
+        && row.is_successor()
+    {
+        return Ok(Some((Doubt::Absent, waiting_for(node, name))));
+    }
+    Ok(None)
 }
 
 fn waiting_for(node: &str, new: &str) -> String {
@@ -147,6 +156,7 @@ pub(crate) fn pinned(
     {
         return Ok(None);
     }
+
     let absent = cluster.reachability(workload)?.and_then(|known| known.absent.clone());
     Ok(absent.map(|node| waiting_for(&node, &format!("a successor of {}", row.name))))
 }
@@ -180,6 +190,7 @@ pub(crate) fn phase(
     for row in rows.iter().filter(|row| workload.is_current(row)) {
         worst = worst.max(doubt(cluster, workload, row)?);
     }
+
     // An update in place keeps the addresses.
     let is_in_place = rows.iter().any(|row| row.ops.job.is_some());
     for row in rows.iter().filter(|row| !workload.is_current(row) && !is_in_place) {
@@ -187,12 +198,14 @@ pub(crate) fn phase(
             worst = pinned(cluster, workload, row)?.map(|why| (Doubt::Absent, why));
         }
     }
+
     if !workload.spec.routes.is_empty()
         && let Some(known) = cluster.reachability(workload)?
     {
         worst = worst.max(known.routes_failure.clone().map(|why| (Doubt::Failed, why)));
         worst = worst.or(known.routes_awaited.clone().map(|why| (Doubt::Awaited, why)));
     }
+
     let phase = |doubt| if doubt >= Doubt::Broken { Phase::Degraded } else { Phase::Progressing };
     Ok(worst.map(|(doubt, why)| (phase(doubt), why)))
 }

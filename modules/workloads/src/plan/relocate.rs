@@ -19,12 +19,18 @@ pub(crate) fn misplaced(
     row: &InstanceRow,
 ) -> Result<Option<VolumeRow>> {
     let spec = &workload.spec;
-    for name in spec.volumes().iter().filter(|_| !spec.is_per_node()) {
+    if spec.is_per_node() {
+        return Ok(None);
+    }
+
+    for name in &spec.volumes() {
         let Some(volume) = cluster.volume(&spec.tenant, &volumes::name(&row.name, name))? else {
             continue;
         };
-        let node = volume.node.as_ref().map(|id| cluster.node(id.as_str())).transpose()?.flatten();
-        if node.is_some_and(|node| !allows(spec, &node)) {
+        if let Some(id) = &volume.node
+            && let Some(node) = cluster.node(id.as_str())?
+            && !allows(spec, &node)
+        {
             return Ok(Some(volume));
         }
     }
@@ -38,28 +44,33 @@ impl ReconcilePlan<'_> {
         if self.workload.spec.volumes().is_empty() || !self.cluster.moves_volumes() {
             return Ok(None);
         }
+
         let mut waiting: Vec<(InstanceRow, VolumeRow)> = Vec::new();
         for row in self.select(|row| row.is_counted() && !row.has_finished()) {
-            waiting
-                .extend(misplaced(self.cluster, &self.workload, &row)?.map(|volume| (row, volume)));
+            if let Some(volume) = misplaced(self.cluster, &self.workload, &row)? {
+                waiting.push((row, volume));
+            }
         }
         waiting.sort_by_key(|(row, _)| row.number);
         let Some((row, volume)) = waiting.first() else { return Ok(None) };
+
         let is_waiting = |id: &InstanceId| waiting.iter().any(|(row, _)| row.id == *id);
         let empty = (self.workload.count() as usize).saturating_sub(self.filled());
         step.remove.retain(|id| InstanceId::parse(id).is_none_or(|id| !is_waiting(&id)));
         step.create = step.create.min(empty);
         self.timer_within(POLL_MS);
-        let is_settled = |one: &InstanceRow| {
-            is_waiting(&one.id) || one.is_done() || one.is_off || !self.workload.is_up()
+
+        let is_settled = |other: &InstanceRow| {
+            is_waiting(&other.id) || other.is_done() || other.is_off || !self.workload.is_up()
         };
         if empty > 0
             || !self.counted().all(is_settled)
-            || waiting.iter().any(|one| one.1.upkeep.job.is_some())
+            || waiting.iter().any(|(_, volume)| volume.upkeep.job.is_some())
             || self.stays_for_ingress(&row.id)?
         {
             return Ok(None);
         }
+
         let (version, name) = (self.workload.template_version, &volume.name);
         let why = if volume.upkeep.moved_for == Some(version) {
             self.actions.push(Action::MoveVolume(volume.id.clone(), None));

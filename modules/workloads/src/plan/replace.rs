@@ -78,7 +78,8 @@ fn is_worth_waiting_for(node: &Node) -> bool {
 impl ReconcilePlan<'_> {
     /// What an instance leaves to its successor.
     fn vacancy(&self, old: &InstanceRow, cause: Cause) -> Result<Vacancy> {
-        let (was, will) = (self.cluster.spec_of(old, &self.workload)?, &self.workload.spec);
+        let was = self.cluster.spec_of(old, &self.workload)?;
+        let will = &self.workload.spec;
         let stopped =
             old.ops.stopped && cause != Cause::Surplus && !planted::named("stop-not-inherited");
         let stays = match cause {
@@ -91,9 +92,10 @@ impl ReconcilePlan<'_> {
             Cause::Move | Cause::Surplus => was.task.written_host_path().is_some(),
             Cause::Loss(_) => false,
         };
+
         let node = old.place.as_ref().map(|place| &place.node_name).or(old.bound_to.as_ref());
         let writes = was.task.writes() && !will.is_per_node() && !matches!(cause, Cause::Loss(_));
-        let node = node.filter(|_| stays).cloned();
+        let node = if stays { node.cloned() } else { None };
         Ok(Vacancy { number: old.number, node, stopped, writes, image_data: None })
     }
 
@@ -117,12 +119,14 @@ impl ReconcilePlan<'_> {
         if self.edit(&old.id).is_none() {
             return Ok(());
         }
+
         let (mut vacancy, now_ms) = (self.vacancy(old, cause)?, self.now_ms);
         self.leave_image_data(old, cause, &mut vacancy)?;
         match cause {
             Cause::Loss(event) if old.is_cut_off() => self.apply(&old.id, event),
             _ => self.remove(&old.id)?,
         }
+
         // A move's replacement or an older instance keeps the place that the others were to take.
         let follows = |row: &InstanceRow| row.is_live() && row.succeeds.as_ref() == Some(&old.id);
         let heir = self.successor(&old.id).map(|new| new.id.clone());
@@ -132,11 +136,12 @@ impl ReconcilePlan<'_> {
         {
             self.followed.insert(keeper.clone());
             for new in self.select(follows) {
-                self.edit_anyway(&new.id)
-                    .into_iter()
-                    .for_each(|new| new.succeeds = Some(keeper.clone()));
+                if let Some(edited) = self.edit_anyway(&new.id) {
+                    edited.succeeds = Some(keeper.clone());
+                }
             }
         }
+
         let is_bare = vacancy == Vacancy { number: old.number, ..Vacancy::default() };
         if is_bare || self.predecessor(old).is_some() {
             return Ok(());
@@ -145,8 +150,11 @@ impl ReconcilePlan<'_> {
             self.vacancies.insert(old.id.clone(), vacancy);
             return Ok(());
         };
-        if let Some(new) = vacancy.stopped.then(|| self.edit_anyway(&id)).flatten() {
-            (new.ops.stopped, new.trial) = (true, None);
+        if vacancy.stopped
+            && let Some(new) = self.edit_anyway(&id)
+        {
+            new.ops.stopped = true;
+            new.trial = None;
             new.instance.apply(Event::SwitchOff, now_ms);
         }
         Ok(())
@@ -154,7 +162,10 @@ impl ReconcilePlan<'_> {
 
     /// The live instance that is to take this one's place.
     pub(super) fn successor(&self, old: &InstanceId) -> Option<&InstanceRow> {
-        self.followed.get(old)?;
+        if !self.followed.contains(old) {
+            return None;
+        }
+
         let live = || self.rows.values().filter(|row| row.is_live());
         let moved = live().find(|row| row.replaces.as_ref() == Some(old));
         moved.or_else(|| live().find(|row| row.succeeds.as_ref() == Some(old)))
@@ -187,19 +198,27 @@ impl ReconcilePlan<'_> {
         cause: Cause,
     ) -> Result<()> {
         let mut vacancy = Vacancy { number: 0, ..self.vacancy(old, cause)? };
-        let (mut source, mut trial) = (self.workload.clone(), Some(Trial::default()));
+        let mut source = self.workload.clone();
+        let mut trial = Some(Trial::default());
         let mut moves_from = None;
-        if let Some(request) = old.moving.as_ref().filter(|_| cause == Cause::Move) {
+        if cause == Cause::Move
+            && let Some(request) = &old.moving
+        {
             // It has the version of the old instance, so that a move does not advance or undo a rollout.
             if !source.is_current(old) {
                 let spec = self.cluster.spec_of(old, &source)?;
-                (source.version, source.spec) = (old.version, (*spec).clone());
+                source.version = old.version;
+                source.spec = (*spec).clone();
             }
-            (vacancy.node, trial) = (request.to.clone(), trial.filter(|_| old.trial.is_some()));
+            vacancy.node = request.to.clone();
+            if old.trial.is_none() {
+                trial = None;
+            }
             moves_from = old.place.as_ref().map(|place| place.node_name.clone());
         } else if source.spec.has_fixed_port() {
             vacancy.node = None;
         }
+
         self.create(
             batch,
             &source,
@@ -222,23 +241,29 @@ impl ReconcilePlan<'_> {
         };
         let mut vacant: Vec<Origin> = self.vacancies.iter().map(origin).collect();
         if let Some(slots) = &self.slots {
-            let on = |node: String| {
-                let own = vacant.iter().position(|one| one.vacancy.node.as_ref() == Some(&node));
-                let vacancy = Vacancy { node: Some(node), ..Vacancy::default() };
-                own.map_or(Origin { vacancy, ..Origin::default() }, |at| vacant.swap_remove(at))
-            };
-            let free: Vec<Origin> = slots.free(self.rows.values()).into_iter().map(on).collect();
+            let mut free = Vec::new();
+            for node in slots.free(self.rows.values()) {
+                let own =
+                    vacant.iter().position(|origin| origin.vacancy.node.as_ref() == Some(&node));
+                if let Some(index) = own {
+                    free.push(vacant.swap_remove(index));
+                } else {
+                    let vacancy = Vacancy { node: Some(node), ..Vacancy::default() };
+                    free.push(Origin { vacancy, ..Origin::default() });
+                }
+            }
             vacant = free;
         } else {
             // With volumes, a vacancy beyond the count belongs to another volume.
             let highest = source.spec.task.has_volumes().then_some(self.workload.spec.count);
-            vacant.retain(|one| {
-                highest.is_none_or(|most| one.vacancy.number <= most.into())
-                    || one.vacancy.node.is_some()
+            vacant.retain(|origin| {
+                highest.is_none_or(|most| origin.vacancy.number <= most.into())
+                    || origin.vacancy.node.is_some()
             });
-            vacant.sort_by_key(|one| (!one.vacancy.stopped, one.vacancy.number));
+            vacant.sort_by_key(|origin| (!origin.vacancy.stopped, origin.vacancy.number));
             vacant.resize_with(count.min(self.batch_max + 1), Origin::default);
         }
+
         let mut batch = self.batch();
         for origin in vacant.into_iter().take(count) {
             let old = origin.old.as_ref().and_then(|id| self.rows.get(id));
@@ -260,6 +285,25 @@ impl ReconcilePlan<'_> {
         }))
     }
 
+    /// The number of a new instance, if one is free. It is that of its vacancy where possible.
+    fn number_for(
+        &self,
+        batch: &mut Batch,
+        source: &WorkloadRow,
+        vacancy: &Vacancy,
+    ) -> Option<u64> {
+        // `VOL-1`: another number would be another, empty volume.
+        let highest = source.spec.task.has_volumes().then_some(u64::from(self.workload.spec.count));
+        let is_usable = |number: u64| highest.is_none_or(|highest| number <= highest);
+
+        let inherited = vacancy.number;
+        if inherited > 0 && !batch.taken.contains(&inherited) && is_usable(inherited) {
+            return Some(inherited);
+        }
+        let free = batch.free_number();
+        is_usable(free).then_some(free)
+    }
+
     fn create(
         &mut self,
         batch: &mut Batch,
@@ -275,29 +319,30 @@ impl ReconcilePlan<'_> {
         if !self.may_share(spec)? {
             return Ok(());
         }
-        // `VOL-1`: another number would be another, empty volume.
-        let highest = spec.task.has_volumes().then_some(u64::from(self.workload.spec.count));
-        let is_usable = |number: &u64| highest.is_none_or(|highest| *number <= highest);
-        let inherited = Some(vacancy.number).filter(|n| *n > 0 && !batch.taken.contains(n));
-        let number = inherited.filter(is_usable).or_else(|| Some(batch.free_number()));
-        let Some(number) = number.filter(is_usable) else { return Ok(()) };
-        let (mut data, name) =
-            (InstanceData::new(self.cluster.new_id()), format!("{}-{number}", spec.name));
+
+        let Some(number) = self.number_for(batch, source, &vacancy) else { return Ok(()) };
+        let mut data = InstanceData::new(self.cluster.new_id());
+        let name = format!("{}-{number}", spec.name);
         if self.is_frozen(spec, &name)? {
             return Ok(());
         }
+
         let placed_as = self.placement_for(source, &name, vacancy.node.is_some())?;
         let mut request =
             demand(placed_as.as_ref().unwrap_or(source), data.id.clone(), trial.is_some());
         let mut bound_to = vacancy.node;
-        if let Some(node) =
-            bound_to.as_ref().filter(|_| moves_from.is_none() && self.slots.is_none())
+        let is_pinned = moves_from.is_some() || self.slots.is_some();
+        if !is_pinned
+            && let Some(node) = &bound_to
             && !self.is_bound(source, node, vacancy.writes)?
         {
             bound_to = None;
         }
         request.excludes.extend(moves_from.clone());
-        bound_to.iter().for_each(|node| pin_to(&mut request, node));
+        if let Some(node) = &bound_to {
+            pin_to(&mut request, node);
+        }
+
         // A new instance stays off until it is built.
         data.is_off = vacancy.stopped || spec.task.build.is_some();
         data.stops_within_ms = spec.stops_within_ms();
@@ -305,7 +350,10 @@ impl ReconcilePlan<'_> {
         batch.taken.insert(number);
         batch.bytes += ROW_BYTES * (1 + volumes.len());
         batch.bytes += serde_json::to_vec(&request).map_or(0, |bytes| bytes.len());
-        old.iter().for_each(|id| _ = self.vacancies.remove(id));
+
+        if let Some(id) = &old {
+            self.vacancies.remove(id);
+        }
         let before = old.as_ref().and_then(|id| self.rows.get(id));
         let succeeds = match moves_from {
             // An instance that moves during a rollout passes its part in that on.
@@ -313,6 +361,7 @@ impl ReconcilePlan<'_> {
             None => before,
         };
         let succeeds = succeeds.map(|row| row.id.clone());
+        let trial = trial.map(|trial| Trial { reset_at_ms: self.now_ms, ..trial });
         let row = InstanceRow {
             instance: data.into(),
             name,
@@ -322,18 +371,17 @@ impl ReconcilePlan<'_> {
             tenant: self.workload.spec.tenant.clone(),
             version: source.version,
             restarts: self.workload.restarts,
-            trial: trial
-                .filter(|_| !vacancy.stopped)
-                .map(|one| Trial { reset_at_ms: self.now_ms, ..one }),
+            trial: if vacancy.stopped { None } else { trial },
             lease: None,
             ops: Ops { stopped: vacancy.stopped, image_data: vacancy.image_data, ..Ops::default() },
             moving: None,
-            replaces: old.clone().filter(|_| moves_from.is_some()),
+            replaces: if moves_from.is_some() { old.clone() } else { None },
             succeeds,
             bound_to,
             priority: spec.priority,
             created_at_ms: self.wall_ms,
         };
+
         self.actions.push(Action::Request(Box::new(request), volumes));
         self.followed.extend(row.replaces.iter().chain(&row.succeeds).cloned());
         self.changed.insert(row.id.clone());
@@ -360,12 +408,14 @@ impl ReconcilePlan<'_> {
             }
             self.timer_within(NODE_POLL_MS);
         }
+
         if self.vacancies.is_empty()
             || self.again
             || (is_replicated && self.filled() < self.workload.count() as usize)
         {
             return Ok(());
         }
+
         for (id, mut vacancy) in std::mem::take(&mut self.vacancies) {
             vacancy.stopped &= !is_replicated;
             let is_needed = match &vacancy.node {

@@ -37,10 +37,13 @@ impl Slots {
         if !spec.is_per_node() {
             return Ok(None);
         }
+
         let mut slots = Self::default();
         for node in cluster.nodes()?.iter().filter(|node| keeps(spec, node)) {
             slots.kept.insert(node.name.clone());
-            slots.open.extend(is_open(spec, node).then(|| node.name.clone()));
+            if is_open(spec, node) {
+                slots.open.insert(node.name.clone());
+            }
         }
         Ok(Some(slots))
     }
@@ -55,7 +58,7 @@ impl Slots {
     pub fn count<'a>(&self, rows: impl IntoIterator<Item = &'a InstanceRow>) -> u32 {
         let held = rows.into_iter().filter(|row| row.is_live() && self.holds(row));
         let closed =
-            held.filter_map(|row| row.bound_to.as_ref()).filter(|n| !self.open.contains(*n));
+            held.filter_map(|row| row.bound_to.as_ref()).filter(|node| !self.open.contains(*node));
         u32::try_from(self.open.len() + closed.count()).unwrap_or(u32::MAX)
     }
 
@@ -82,8 +85,12 @@ impl ReconcilePlan<'_> {
                 leaving.push(row.clone());
             }
         }
+
         self.workload.nodes = Some(slots.count(self.rows.values()));
         self.again |= !leaving.is_empty();
-        leaving.iter().try_for_each(|row| self.replace(row, Cause::Update))
+        for row in &leaving {
+            self.replace(row, Cause::Update)?;
+        }
+        Ok(())
     }
 }

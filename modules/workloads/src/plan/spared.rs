@@ -14,12 +14,12 @@ impl ReconcilePlan<'_> {
             return Ok(());
         }
         if !self.workload.removing && self.workload.spec.is_per_node() {
-            spared
-                .iter()
-                .filter(|row| !row.is_cut_off())
-                .for_each(|row| self.apply(&row.id, Event::TakeBack));
+            for row in spared.iter().filter(|row| !row.is_cut_off()) {
+                self.apply(&row.id, Event::TakeBack);
+            }
             return Ok(());
         }
+
         spared.sort_by_key(|row| (row.is_cut_off(), row.trial.is_some(), row.number));
         // Only running instances are spared, so none can take the place of a stopped one.
         let mut waiting =
@@ -29,6 +29,7 @@ impl ReconcilePlan<'_> {
         let settled = self.counted().count() - waiting.len() + stopped;
         let wanted = if self.workload.removing { 0 } else { self.workload.count() as usize };
         let mut missing = wanted.saturating_sub(settled);
+
         for row in &spared {
             if (missing > 0 && row.is_cut_off()) || !self.has_room() {
                 break;
@@ -37,9 +38,12 @@ impl ReconcilePlan<'_> {
                 self.resolve_replaced(row)?;
                 continue;
             }
+
             self.apply(&row.id, Event::TakeBack);
             missing -= 1;
-            if let Some(replacement) = (waiting.len() > missing).then(|| waiting.pop()).flatten() {
+            if waiting.len() > missing
+                && let Some(replacement) = waiting.pop()
+            {
                 self.edit_anyway(&replacement.id);
                 self.forget(&replacement.id);
             }
@@ -57,6 +61,7 @@ impl ReconcilePlan<'_> {
         let is_free = |row: &&InstanceRow| is_kept && row.lease.is_none() && !row.ops.stopped;
         let newer = self.counted().filter(is_free).filter(|row| age(row) > age(old));
         let newest = newer.max_by_key(|row| age(row));
+
         match (newest.map(|row| row.id.clone()), old.seen.phase) {
             (Some(_), InstancePhase::Lost | InstancePhase::Pending | InstancePhase::Starting) => {}
             (Some(newest), InstancePhase::Healthy) => {

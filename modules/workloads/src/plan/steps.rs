@@ -28,6 +28,7 @@ impl ReconcilePlan<'_> {
             self.forget(id);
             return Ok(());
         }
+
         let sent = self.cluster.is_sent(&row)?;
         if !sent {
             self.timer_within(SETTLE_MS);
@@ -55,11 +56,14 @@ impl ReconcilePlan<'_> {
     fn delay(&mut self, row: &InstanceRow) -> Result<Option<u64>> {
         let most_ms = self.cluster.stop_delay_ms(&self.workload, row.version)?;
         let from_now = row.is_ready().then(|| self.now_ms + most_ms);
-        let at_ms = row.state.delay_ends_ms().or(from_now);
-        let at_ms = at_ms.filter(|at_ms| self.workload.is_up() && !self.is_due(*at_ms));
+        let Some(at_ms) = row.state.delay_ends_ms().or(from_now) else { return Ok(None) };
+        if !self.workload.is_up() || self.is_due(at_ms) {
+            return Ok(None);
+        }
+
         // The next plan finds out whether there is an ingress to wait for.
-        self.again |= at_ms.is_some() && most_ms > self.workload.spec.shutdown_delay_ms();
-        Ok(at_ms)
+        self.again |= most_ms > self.workload.spec.shutdown_delay_ms();
+        Ok(Some(at_ms))
     }
 
     /// Stops or restarts the instances whose delay has ended, or that the ingress no longer uses.
@@ -92,22 +96,30 @@ impl ReconcilePlan<'_> {
         if rows.is_empty() {
             return Ok(());
         }
+
         let mut surplus = self.filled().saturating_sub(self.workload.count() as usize);
         // `SAFE-4`: what a failed rollout has added is surplus before a stopped instance is.
         let is_unproven = |row: &&InstanceRow| {
             row.trial.is_some() && !row.is_good() && self.predecessor(row).is_none()
         };
         let unproven = self.counted().filter(is_unproven).count();
+
         for row in rows {
             if !self.has_room() {
                 break;
             }
-            let is_surplus = surplus > if row.ops.stopped { unproven } else { 0 }
+            let going_first = if row.ops.stopped { unproven } else { 0 };
+            let is_surplus = surplus > going_first
                 && self.predecessor(row).is_none()
                 && self.successor(&row.id).is_none();
-            surplus -= usize::from(is_surplus);
-            self.replace(row, if is_surplus { Cause::Surplus } else { Cause::Update })?;
+            if is_surplus {
+                surplus -= 1;
+                self.replace(row, Cause::Surplus)?;
+            } else {
+                self.replace(row, Cause::Update)?;
+            }
         }
+
         // What leaves makes room for the next step, and no agent reports what it never had.
         self.again = true;
         Ok(())
@@ -123,8 +135,11 @@ impl ReconcilePlan<'_> {
         old.sort_by_key(|row| (row.ops.stopped, row.is_good(), Reverse((row.version, row.number))));
         let old: Vec<InstanceRow> =
             old.into_iter().take(count.min(self.batch_max + 1)).cloned().collect();
+
         let mut batch = self.batch();
-        old.iter().try_for_each(|row| self.start_successor(&mut batch, row, Cause::Update))?;
+        for row in &old {
+            self.start_successor(&mut batch, row, Cause::Update)?;
+        }
         Ok(old.len())
     }
 
@@ -153,9 +168,11 @@ impl ReconcilePlan<'_> {
                 leaving.push(row);
             }
         }
+
         if let Some(halt) = self.check_successors(&mut leaving)? {
             return self.halt(halt);
         }
+
         self.retire(&leaving)?;
         if step.create > 0 {
             let empty = (self.workload.count() as usize).saturating_sub(self.filled());
@@ -165,6 +182,7 @@ impl ReconcilePlan<'_> {
             };
             self.fill(&self.workload.clone(), step.create - paired, trial)?;
         }
+
         for row in in_place {
             let at_ms = self.delay(&row)?;
             let Some(edited) = self.edit(&row.id) else { break };

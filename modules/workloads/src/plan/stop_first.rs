@@ -14,7 +14,12 @@ use super::{
 use crate::records::{Rows, WorkloadRow};
 
 /// What stopping an old instance frees on its node: CPU, memory, and those of its ports that the new version needs.
-type Freed = (u64, u64, Vec<u16>);
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Freed {
+    cpu_milli: u64,
+    memory_bytes: u64,
+    ports: Vec<u16>,
+}
 
 /// The old instance to stop before its replacement starts. One is chosen only if the replacement fits on no node now and
 /// will fit in its place, and only while all other instances are good or `maxUnavailable` allows it.
@@ -29,6 +34,7 @@ pub(super) fn choose(
     if fixed.is_empty() || good() + target.max_unavailable.max(1) <= target.count {
         return Ok(None);
     }
+
     let (mut waiting, mut routed) = (None, Vec::new());
     let mut holders: BTreeMap<Freed, BTreeMap<String, &InstanceId>> = BTreeMap::new();
     for row in rows.values().filter(|row| row.replaces.is_none()) {
@@ -38,17 +44,19 @@ pub(super) fn choose(
             }
             continue;
         };
+
         let mut freed = freed(place, &fixed);
         // A route frees its port only with its last instance, and several must not stop at once.
         if target.count == 1 && !workload.is_current(row) {
             let mut ports = cluster.routed_ports(workload, row.version)?;
             ports.retain(|port| fixed.contains(port));
-            freed.2.extend(&ports);
+            freed.ports.extend(&ports);
             routed.extend(ports);
         }
-        if freed.2.is_empty() || row.has_finished() {
+        if freed.ports.is_empty() || row.has_finished() {
             continue;
         }
+
         let node = cluster.node_of(row)?;
         let Some(node) = node.filter(|node| node.phase == NodePhase::Ready) else { continue };
         let includes = &workload.spec.placement.includes;
@@ -61,12 +69,14 @@ pub(super) fn choose(
             holders.entry(freed).or_default().insert(node.name.clone(), &row.id);
         }
     }
+
     let Some(waiting) = waiting else { return Ok(None) };
     let mut asked = demand(workload, waiting.clone(), false);
     // The placer may not have seen a port that was just freed.
     if holders.is_empty() || cluster.try_place(&asked)?.0.is_some() {
         return Ok(None);
     }
+
     let mut rules = rules(workload);
     rules.listens.retain(|socket| !routed.contains(&socket.port()));
     rules.attach(&mut asked);
@@ -82,7 +92,11 @@ pub(super) fn choose(
 
 fn freed(place: &Place, fixed: &[u16]) -> Freed {
     let ports = place.ports.values().copied().filter(|port| fixed.contains(port)).collect();
-    (place.limits.cpu_request_milli, place.limits.memory_request_bytes, ports)
+    Freed {
+        cpu_milli: place.limits.cpu_request_milli,
+        memory_bytes: place.limits.memory_request_bytes,
+        ports,
+    }
 }
 
 /// What a new instance needs in addition to the place of an old one.
@@ -92,13 +106,14 @@ pub(super) fn beyond(asked: &Demand, place: &Place) -> Demand {
 }
 
 /// What a new instance needs beyond what the old one frees.
-fn without(asked: &Demand, (cpu_milli, memory_bytes, ports): &Freed) -> Demand {
+fn without(asked: &Demand, Freed { cpu_milli, memory_bytes, ports }: &Freed) -> Demand {
     // The resources were checked when the spec was applied.
     let need = cpumem::resources(&asked.resources, "", &mut Problems::default()).need();
     let more = cpumem::shown(Amount {
         cpu_milli: need.cpu_milli.saturating_sub(*cpu_milli),
         memory_bytes: need.memory_bytes.saturating_sub(*memory_bytes),
     });
+
     let mut rest = asked.clone();
     let request = json!({ "cpu-request": more.get("cpu"), "memory-request": more.get("memory") });
     rest.resources.insert(cpumem::NAME.to_owned(), request);

@@ -32,10 +32,12 @@ impl Trial {
         if run(before) == run(after) {
             return false;
         }
+
         let counted = if before.generation == after.generation { exits(before) } else { 0 };
         if instance.is_reported() {
             self.crashes = self.crashes.saturating_add(exits(after).saturating_sub(counted));
         }
+
         if self.passed || before.phase == InstancePhase::Stopped {
             self.reset_at_ms = now_ms;
         }

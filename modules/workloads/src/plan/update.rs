@@ -37,6 +37,7 @@ impl ReconcilePlan<'_> {
             // The rows are not all up to date yet, and a decision based on them could replace too much.
             return Ok(());
         }
+
         let Some(mut rollout) = self.rollout.clone().filter(|rollout| !rollout.complete) else {
             self.end_trials();
             if self.is_steady() {
@@ -45,11 +46,13 @@ impl ReconcilePlan<'_> {
             let step = self.next_step()?;
             return self.take(&step, None);
         };
+
         if self.is_complete(&rollout) {
             let rollout = RolloutRow { complete: true, paused: false, halt: None, ..rollout };
             self.save(rollout, Some("workload.rollout.completed"));
             return Ok(());
         }
+
         if rollout.halt.is_none()
             && let Some(halt) = self.fault().or(self.unreached()?).or(self.unplaced(&rollout)?)
         {
@@ -61,6 +64,7 @@ impl ReconcilePlan<'_> {
         if hold::is_held(&self.workload, &rollout) {
             return self.hold(&rollout);
         }
+
         let mut step = self.next_step()?;
         if !self.is_proven() && self.awaits_wave(&step) {
             return Ok(());
@@ -70,6 +74,7 @@ impl ReconcilePlan<'_> {
             self.save(rollout, Some("workload.rollout.halted"));
             return Ok(());
         }
+
         if step == Step::default()
             && let Some(id) = stop_first::choose(self.cluster, &self.workload, &self.rows)?
             && !self.stays_for_ingress(&id)?
@@ -91,14 +96,15 @@ impl ReconcilePlan<'_> {
         if step.create > 0 || step.remove.is_empty() || !step.remove.iter().all(is_serving) {
             return false;
         }
+
         let trials =
             self.counted().filter(|row| self.workload.is_current(row)).filter_map(|row| row.trial);
         let last_ms =
             trials.clone().filter(|trial| trial.passed).map(|trial| trial.changed_at_ms).max();
         let wait_ms = self.workload.spec.update.min_healthy.ms() + WAVE_MS;
-        let until_ms = last_ms.filter(|_| trials.clone().any(|trial| !trial.passed));
+        let is_any_on_trial = trials.clone().any(|trial| !trial.passed);
         drop(trials);
-        until_ms.is_some_and(|at_ms| !self.is_due(at_ms + wait_ms))
+        is_any_on_trial && last_ms.is_some_and(|at_ms| !self.is_due(at_ms + wait_ms))
     }
 
     pub(super) fn save(&mut self, rollout: RolloutRow, event: Option<&'static str>) {
@@ -119,9 +125,11 @@ impl ReconcilePlan<'_> {
 
     /// Moves instances to the newest version where their processes would see no difference, or can be resized.
     fn adopt(&mut self) -> Result<()> {
-        let (version, priority) = (self.workload.version, self.workload.spec.priority);
+        let version = self.workload.version;
+        let priority = self.workload.spec.priority;
         let found =
             adoptable(self.cluster, (&self.workload, self.rollout.as_ref()), self.rows.values())?;
+
         let mut usage = None;
         for Adoptable { id, resizes } in found {
             if !self.has_room() {
@@ -132,22 +140,25 @@ impl ReconcilePlan<'_> {
                     usage.get_or_insert_with(|| Usage::of(&self.workload, self.rows.values()));
                 let from =
                     self.rows.get(&id).and_then(|row| Some(size_of(&row.place.as_ref()?.limits)));
-                if usage
-                    .refusal((self.cluster, &self.workload), from, self.workload.spec.size())?
-                    .is_some()
-                {
+                let to = self.workload.spec.size();
+                if usage.refusal((self.cluster, &self.workload), from, to)?.is_some() {
                     // The instances after it were tried on the assumption that it is resized.
                     break;
                 }
                 self.actions.push(Action::Resize(id.clone()));
             }
+
             let Some(row) = self.edit(&id) else { break };
-            (row.version, row.priority) = (version, priority);
-            row.trial = row.trial.map(|trial| Trial { crashes: 0, ..trial });
+            row.version = version;
+            row.priority = priority;
+            if let Some(trial) = &mut row.trial {
+                trial.crashes = 0;
+            }
             self.actions.push(Action::Adopt(id));
             // The next plan decides with the new sizes.
             self.again |= resizes;
         }
+
         for row in self.select(|row| row.is_live() && row.priority != priority) {
             let Some(edited) = self.edit(&row.id) else { break };
             edited.priority = priority;
@@ -165,10 +176,12 @@ impl ReconcilePlan<'_> {
             Some((row.id.clone(), row.node()?.clone(), at_ms))
         };
         let due: Vec<_> = self.counted().filter_map(due).collect();
+
         for (id, node, at_ms) in due {
             if !self.is_due(at_ms) {
                 continue;
             }
+
             // A node without a session reports no crashes.
             let phase = self.cluster.node(node.as_str())?.map(|node| node.phase);
             if !matches!(phase, Some(NodePhase::Ready | NodePhase::Draining)) {
@@ -179,8 +192,11 @@ impl ReconcilePlan<'_> {
                 self.timer_within(reach::POLL_MS);
                 continue;
             }
+
             let Some(row) = self.edit(&id) else { break };
-            row.trial = row.trial.map(|trial| Trial { passed: true, ..trial });
+            if let Some(trial) = &mut row.trial {
+                trial.passed = true;
+            }
         }
         Ok(())
     }
@@ -215,7 +231,8 @@ impl ReconcilePlan<'_> {
         let ids: Vec<InstanceId> = on_trial.map(|row| row.id.clone()).collect();
         for id in ids {
             let Some(row) = self.edit(&id) else { break };
-            (row.trial, row.succeeds) = (None, None);
+            row.trial = None;
+            row.succeeds = None;
         }
     }
 
@@ -239,6 +256,7 @@ impl ReconcilePlan<'_> {
         if !self.workload.is_up() {
             return None;
         }
+
         let has_old = self.counted().any(|row| !self.workload.is_current(row));
         // Work that exits with success is fine, unless it is meant to replace something that still runs.
         let judged = self.counted().filter(|row| {
@@ -247,6 +265,7 @@ impl ReconcilePlan<'_> {
         // A job judges the instance that it works on.
         let judged =
             judged.filter(|row| row.lease.is_none() && row.ops.job.is_none() && !row.is_off);
+
         let update = &self.workload.spec.update;
         let faults = judged.filter_map(|row| Some((row, trial::fails_at(row, update)?)));
         let (row, (at_ms, fault)) = faults.min_by_key(|(row, (at_ms, _))| (*at_ms, row.number))?;
@@ -262,6 +281,7 @@ impl ReconcilePlan<'_> {
         {
             return Ok(());
         }
+
         if held.restore > 0 {
             let source = match self.fallback(rollout)? {
                 Some((version, spec)) => WorkloadRow { version, spec, ..self.workload.clone() },
@@ -269,6 +289,7 @@ impl ReconcilePlan<'_> {
             };
             self.fill(&source, held.restore, None)?;
         }
+
         let canaries = std::mem::take(&mut held.step.create);
         if canaries > 0 {
             let unpaired = canaries - self.surge(canaries)?;

@@ -83,6 +83,7 @@ impl ReconcilePlan<'_> {
                 newest.get_or_insert(backup);
             }
         }
+
         let tenant = format!(" --tenant {}", palisade_contract::scope::label(&row.tenant));
         let Some(backup) = newest else {
             let volume = names.first().map_or("", |name| name);
@@ -90,6 +91,7 @@ impl ReconcilePlan<'_> {
                 "`palisade volume rm {volume} --force{tenant}` starts it elsewhere with an empty volume"
             ));
         };
+
         self.timer_within(AGE_POLL_MS);
         let seconds = self.wall_ms.saturating_sub(backup.at_ms) / 60_000 * 60;
         let age = match i64::try_from(seconds).unwrap_or(i64::MAX) {
@@ -114,6 +116,7 @@ impl ReconcilePlan<'_> {
         if has_node || !spec.task.writes() || spec.same_placement(newest) {
             return Ok(None);
         }
+
         for volume in &spec.volumes() {
             let found = self.cluster.volume(&spec.tenant, &volumes::name(instance, volume))?;
             let Some(node) = found.and_then(|volume| volume.node) else { continue };
@@ -122,8 +125,10 @@ impl ReconcilePlan<'_> {
                 return Ok(None);
             }
         }
+
         let mut source = source.clone();
-        (source.spec.pool, source.spec.placement) = (newest.pool.clone(), newest.placement.clone());
+        source.spec.pool = newest.pool.clone();
+        source.spec.placement = newest.placement.clone();
         Ok(Some(source))
     }
 }

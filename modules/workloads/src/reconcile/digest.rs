@@ -30,6 +30,7 @@ impl Pins {
             return Ok(());
         }
         let Some(node) = row.node().cloned() else { return Ok(()) };
+
         // A run that has ended is not repeated. If there is a next one, it gets the digest from the node's spec.
         let runs = matches!(
             row.seen.phase,
@@ -37,6 +38,7 @@ impl Pins {
         );
         let digest = self.pin(tx, row)?;
         let restarts = runs && !digest.is_empty() && digest != row.seen.image_digest;
+
         if restarts {
             row.instance.apply(Event::Restart(None), tx.view().clock().now_ms);
             tx.enqueue(RECONCILE_KIND, row.workload.as_str())?;
@@ -53,19 +55,24 @@ impl Pins {
         if let Some(digest) = self.0.get(&key) {
             return Ok(digest.clone());
         }
+
         let Some(own) = tx.get(&VERSIONS, &key)? else { return Ok(String::new()) };
         if !own.image_digest.is_empty() {
             self.0.insert(key, own.image_digest.clone());
             return Ok(own.image_digest);
         }
+
         // The neighbouring versions that run the same process share instances with this one.
         let all = versions::all(tx.view(), &row.workload)?;
-        let mut groups = all.chunk_by(|a, b| a.1.spec.same_but_for_size(&b.1.spec));
+        let mut groups =
+            all.chunk_by(|(_, earlier), (_, later)| earlier.spec.same_but_for_size(&later.spec));
         let group = groups.find(|group| group.iter().any(|(number, _)| *number == row.version));
         for (number, _) in group.unwrap_or_default() {
             let key = version_key(&row.workload, *number);
-            let version = tx.get(&VERSIONS, &key)?;
-            let Some(version) = version.filter(|one| one.image_digest.is_empty()) else { continue };
+            let Some(version) = tx.get(&VERSIONS, &key)? else { continue };
+            if !version.image_digest.is_empty() {
+                continue;
+            }
             let image_digest = row.seen.image_digest.clone();
             tx.put(&VERSIONS, &key, &VersionRow { image_digest: image_digest.clone(), ..version })?;
             self.0.insert(key, image_digest);

@@ -118,12 +118,14 @@ fn converge(cx: &Context, tx: &mut Tx, key: &str, batch_max: usize) -> Result<()
     let Some(workload) = tx.get(&WORKLOADS, &key.to_owned())? else { return Ok(()) };
     let cluster = Snapshot::new(cx, tx.view());
     let (view, prefix) = (&cluster.view, format!("{key}/"));
-    let (rows, clock) = (Cache::of(cx).of_workload(view, &workload.id)?, view.clock());
+    let rows = Cache::of(cx).of_workload(view, &workload.id)?;
+    let clock = view.clock();
     let stored = VACANCIES.with_prefix(view, prefix.as_bytes())?.into_iter();
     let by_id = |(key, row): (String, palisade_state::Versioned<_>)| {
         Some((InstanceId::parse(key.strip_prefix(&prefix)?)?, row.value))
     };
     let vacancies: std::collections::BTreeMap<_, _> = stored.filter_map(by_id).collect();
+
     let input = Input {
         rollout: versions::rollout_in(tx, &workload)?,
         workload,
@@ -134,6 +136,7 @@ fn converge(cx: &Context, tx: &mut Tx, key: &str, batch_max: usize) -> Result<()
         batch_max,
     };
     let mut plan = plan(&cluster, input)?;
+
     for action in std::mem::take(&mut plan.actions) {
         act(cx, tx, &mut plan, action)?;
     }
@@ -141,22 +144,30 @@ fn converge(cx: &Context, tx: &mut Tx, key: &str, batch_max: usize) -> Result<()
     if plan.workload.removing && plan.rows.is_empty() {
         return forget(cx, tx, &plan.workload);
     }
+
     for id in vacancies.keys().filter(|id| !plan.vacancies.contains_key(*id)) {
         tx.delete(&VACANCIES, &format!("{prefix}{id}"))?;
     }
     for (id, vacancy) in plan.vacancies.iter().filter(|(id, new)| vacancies.get(*id) != Some(new)) {
         tx.put(&VACANCIES, &format!("{prefix}{id}"), vacancy)?;
     }
-    plan.charge.map_or(Ok(()), |amounts| charge(cx, tx, &plan.workload, amounts))?;
+
+    if let Some(amounts) = plan.charge {
+        charge(cx, tx, &plan.workload, amounts)?;
+    }
     announce(&cluster, tx, &plan)?;
     if !plan.workload.removing && plan.rollout.as_ref().is_none_or(|rollout| rollout.complete) {
         failover::conversion::tend(cx, tx, &plan.workload)?;
         failover::images::tend(cx, tx, &plan.workload, &plan.rows)?;
     }
+
     if plan.again {
         tx.enqueue(RECONCILE_KIND, key)?;
     }
-    plan.timer_ms.map_or(Ok(()), |ms| Ok(tx.enqueue_after(TIMER_KIND, key, ms)?))
+    if let Some(ms) = plan.timer_ms {
+        tx.enqueue_after(TIMER_KIND, key, ms)?;
+    }
+    Ok(())
 }
 
 fn act(cx: &Context, tx: &mut Tx, plan: &mut ReconcilePlan, action: Action) -> Result<()> {
@@ -169,8 +180,9 @@ fn act(cx: &Context, tx: &mut Tx, plan: &mut ReconcilePlan, action: Action) -> R
                 volumes::enable_failover(tx, ids.values(), limits, &mut request)?;
             }
             if cx.optional_service::<dyn VolumeJobs>().is_some() {
-                ids.values()
-                    .try_for_each(|id| tx.enqueue_after(UPKEEP_KIND, id, UPKEEP_AFTER_MS))?;
+                for id in ids.values() {
+                    tx.enqueue_after(UPKEEP_KIND, id, UPKEEP_AFTER_MS)?;
+                }
             }
             row.instance.set_volumes(ids);
             cx.ports.capacity.get()?.demand(tx, &request)?;
@@ -186,8 +198,8 @@ fn act(cx: &Context, tx: &mut Tx, plan: &mut ReconcilePlan, action: Action) -> R
             if let Some(row) = plan.rows.get_mut(&id) {
                 if row.is_ready() && row.place.as_ref().is_some_and(|place| place.limits != limits)
                 {
-                    let (code, message) =
-                        (row.seen.code.clone(), crate::status::resize::marked(&row.seen));
+                    let code = row.seen.code.clone();
+                    let message = crate::status::resize::marked(&row.seen);
                     row.instance.explain(&code, &message);
                 }
                 row.instance.resize(limits);
@@ -233,6 +245,7 @@ fn move_volume(
     let Some(before) = tx.get(&VOLUMES, id)? else { return Ok(()) };
     let jobs = cx.service::<dyn VolumeJobs>()?;
     let started = to.as_ref().map(|to| tx.attempt(|tx| jobs.start_move(cx, tx, &before, to)));
+
     let Some(mut volume) = tx.get(&VOLUMES, id)? else { return Ok(()) };
     match started {
         // A job works on another volume of its group.
@@ -252,14 +265,15 @@ fn submit(
     job: Job,
 ) -> Result<()> {
     let Some(row) = plan.rows.get(id) else { return Ok(()) };
-    let (chain, version) =
-        (Chain::new(tx.view(), row, &plan.workload, None)?, plan.workload.version);
+    let chain = Chain::new(tx.view(), row, &plan.workload, None)?;
+    let version = plan.workload.version;
     let mut request = match job {
         Job::Reconcile => chain.reconcile().job("reconcile"),
         Job::Spawn => chain.spawn().job("spawn"),
         Job::Update => chain.update(version).job("update"),
         Job::Pull => chain.prepare("prepare", version).job("pull"),
     }?;
+
     let open = plan.rollout.as_ref().filter(|rollout| !rollout.complete);
     request.parent = open.and_then(|rollout| rollout.deploy.clone());
     let submitted = cx.service::<Jobs>()?.submit(cx, tx, request)?.id;
@@ -274,13 +288,18 @@ fn write_instances(cx: &Context, tx: &mut Tx, before: &Rows, plan: &ReconcilePla
         match (before.get(id), plan.rows.get(id)) {
             (Some(old), new) if Some(old) != new => {
                 store::save(cx, tx, old, new)?;
-                new.map_or(Ok(()), |new| placed::announce(tx, &plan.workload.spec, old, new))?;
+                if let Some(new) = new {
+                    placed::announce(tx, &plan.workload.spec, old, new)?;
+                }
             }
             (None, Some(new)) => tx.put(&INSTANCES, &id.key(), new)?,
             _ => {}
         }
     }
-    plan.rows.values().try_for_each(|row| store::wake_mover(tx, row))?;
+
+    for row in plan.rows.values() {
+        store::wake_mover(tx, row)?;
+    }
     let changed = plan.changed.iter().filter_map(|id| plan.rows.get(id).or(before.get(id)));
     discovery::converged(cx, tx, &plan.workload, changed)
 }
@@ -294,10 +313,13 @@ fn charge(cx: &Context, tx: &mut Tx, workload: &WorkloadRow, amounts: Amounts) -
 fn forget(cx: &Context, tx: &mut Tx, workload: &WorkloadRow) -> Result<()> {
     let (id, prefix) = (workload.id.key(), format!("{}/", workload.id));
     let vacancies = VACANCIES.with_prefix(tx.view(), prefix.as_bytes())?;
-    vacancies.iter().take(SWEEP_MAX).try_for_each(|(key, _)| tx.delete(&VACANCIES, key))?;
+    for (key, _) in vacancies.iter().take(SWEEP_MAX) {
+        tx.delete(&VACANCIES, key)?;
+    }
     if vacancies.len() > SWEEP_MAX {
         return Ok(tx.enqueue(RECONCILE_KIND, &id)?);
     }
+
     for (key, _) in tx.scan(&VERSIONS, prefix.as_bytes())? {
         tx.delete(&VERSIONS, &key)?;
     }
@@ -305,6 +327,7 @@ fn forget(cx: &Context, tx: &mut Tx, workload: &WorkloadRow) -> Result<()> {
     failover::images::forget(tx, workload)?;
     tx.delete(&crate::records::AUTOSCALING, &id)?;
     tx.delete(&WORKLOADS, &id)?;
+
     discovery::forgotten(cx, tx, &workload.spec)?;
     publish(tx, workload, "workload.removed", "");
     charge(cx, tx, workload, Amounts::default())
@@ -324,6 +347,7 @@ fn announce(cluster: &Snapshot, tx: &mut Tx, plan: &ReconcilePlan) -> Result<()>
     if ANNOUNCED.get(&cluster.view, &id)?.is_some_and(|row| row.value.phase == status.phase) {
         return Ok(());
     }
+
     tx.put(&ANNOUNCED, &id, &Announced { phase: status.phase })?;
     let kind = match status.phase {
         Phase::Pending => "workload.pending",

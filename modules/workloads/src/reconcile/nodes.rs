@@ -60,6 +60,7 @@ impl Reconciler for NodeWatch {
             if let Some(ms) = left.transpose()?.flatten().filter(|ms| *ms > 0) {
                 return Ok(Run::After(Duration::from_millis(ms)));
             }
+
             cx.finish(|tx| {
                 palisade_instances::pairs::node_changed(tx, key)?;
                 inspect(&cx.context, tx, key)
@@ -73,14 +74,21 @@ impl Reconciler for NodeWatch {
 pub(crate) fn inspect(cx: &Context, tx: &mut Tx, key: &str) -> Result<()> {
     discovery::node_changed(cx, tx, key)?;
     let Some(id) = NodeId::parse(key) else { return Ok(()) };
+
     let (view, nodes) = (tx.view().clone(), cx.ports.nodes.get()?);
     // Through the transaction, so that nothing is marked as lost once the node is back.
     let node = nodes.find_in(tx, key)?;
-    let (rows, absence) = (Cache::of(cx).on_node(&view, &id)?, Absence::of(node.as_ref()));
-    node.iter().try_for_each(|node| wake_per_node(tx, node, &rows))?;
+    let rows = Cache::of(cx).on_node(&view, &id)?;
+    let absence = Absence::of(node.as_ref());
+    if let Some(node) = &node {
+        wake_per_node(tx, node, &rows)?;
+    }
     let is_away = unreachable::is_away(cx, &view, &id)?;
     let is_stuck = absence.is_none() && nodes.problem(&view, &id)?.is_some();
-    let (mut woken, mut changed, now_ms) = (BTreeSet::new(), 0, view.clock().now_ms);
+
+    let mut woken = BTreeSet::new();
+    let mut changed = 0;
+    let now_ms = view.clock().now_ms;
     // Finished work stays where it ran, and is not run again.
     for before in rows.values().filter(|row| !(row.is_live() && row.has_finished())) {
         let mut row = before.clone();
@@ -100,6 +108,7 @@ pub(crate) fn inspect(cx: &Context, tx: &mut Tx, key: &str) -> Result<()> {
                 row.instance.set_unreachable(is_stale);
             }
         }
+
         if (absence.is_some() || row != *before) && woken.insert(&before.workload) {
             tx.enqueue(RECONCILE_KIND, row.workload.as_str())?;
         }
@@ -108,6 +117,7 @@ pub(crate) fn inspect(cx: &Context, tx: &mut Tx, key: &str) -> Result<()> {
         } else if changed == BATCH_MAX {
             return Ok(tx.enqueue(NODES_KIND, key)?);
         }
+
         changed += 1;
         store::save(cx, tx, before, Some(&row))?;
         announce(tx, before, &row, absence.is_some() && !row.has_finished());
@@ -127,7 +137,8 @@ fn announce(tx: &mut Tx, before: &InstanceRow, row: &InstanceRow, is_lost: bool)
         store::publish(tx, "instance.lost", row, &seen);
     } else if row.is_ready() && row.unreachable {
         seen.phase = InstancePhase::Unhealthy;
-        (seen.code, seen.message) = (unreachable::CODE.to_owned(), unreachable::MESSAGE.to_owned());
+        seen.code = unreachable::CODE.to_owned();
+        seen.message = unreachable::MESSAGE.to_owned();
         store::publish(tx, "instance.unhealthy", row, &seen);
     } else if row.is_ready() {
         store::publish(tx, "instance.healthy", row, &seen);

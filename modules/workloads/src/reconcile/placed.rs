@@ -51,6 +51,7 @@ fn by_strategy(spec: &WorkloadSpec) -> String {
         "each" | "fill" => "a node that lacks its share of instances",
         _ => "the node with the fewest instances of the workload",
     };
+
     let rules = [
         ("labels", !placement.labels.is_empty()),
         ("includes", !placement.includes.is_empty()),
@@ -60,11 +61,13 @@ fn by_strategy(spec: &WorkloadSpec) -> String {
         ("affinity", !placement.affinity.is_empty()),
         ("spread", !placement.spread.is_empty()),
     ];
-    let rules: Vec<String> =
-        rules.iter().filter(|rule| rule.1).map(|rule| format!("placement.{}", rule.0)).collect();
-    let subject_to = match rules.is_empty() {
-        true => String::new(),
-        false => format!(", subject to {}", rules.join(", ")),
-    };
+
+    let rules: Vec<String> = rules
+        .iter()
+        .filter(|(_, is_set)| *is_set)
+        .map(|(name, _)| format!("placement.{name}"))
+        .collect();
+    let subject_to =
+        if rules.is_empty() { String::new() } else { format!(", subject to {}", rules.join(", ")) };
     format!("{choice} that had free capacity in pool {}{subject_to}", spec.pool)
 }

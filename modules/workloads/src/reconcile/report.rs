@@ -23,10 +23,13 @@ const BATCH_MAX: usize = 200;
 /// Records a report. One that says nothing new leaves the transaction empty.
 pub fn take_in(cx: &Context, tx: &mut Tx, node: &NodeId, status: &NodeStatus) -> Result<()> {
     let view = tx.view().clone();
-    let (report, mut pins, mut changed) = (Report::new(&view, status), Pins::default(), 0);
+    let report = Report::new(&view, status);
+    let mut pins = Pins::default();
+    let mut changed = 0;
     let rows = Cache::of(cx).on_node(&view, node)?;
     let precedes_resize = rows.values().any(|row| resize::is_awaited(&row.seen))
         && !resize::is_covered(&view, (node, status), rows.values())?;
+
     for row in rows.values() {
         if changed >= BATCH_MAX {
             break;
@@ -39,6 +42,7 @@ pub fn take_in(cx: &Context, tx: &mut Tx, node: &NodeId, status: &NodeStatus) ->
             }
             continue;
         };
+
         if let Some(instance) = row.avoid_taken_port(cx, tx, &seen)? {
             if instance != row.instance {
                 store::save(cx, tx, row, Some(&InstanceRow { instance, ..row.clone() }))?;
@@ -47,6 +51,7 @@ pub fn take_in(cx: &Context, tx: &mut Tx, node: &NodeId, status: &NodeStatus) ->
             }
             continue;
         }
+
         if is_healthy_at_start(&view, row, &seen)? {
             seen.phase = InstancePhase::Healthy;
         }
@@ -95,6 +100,7 @@ fn record(
     let Some(before) = row.instance.observe(seen) else { return Ok(false) };
     // The loss of its node overwrites the report too.
     row.note_image_data();
+
     let affects_rollout =
         row.trial.as_mut().is_some_and(|trial| trial.observe(&before, &row.instance, now_ms));
     // `update.healthDeadline` begins again for an instance that was healthy or stopped. A trial has its own record of that.
@@ -103,14 +109,17 @@ fn record(
     {
         row.instance.expect_health_from(now_ms);
     }
+
     pins.enforce(tx, &mut row, &before)?;
     ops::reported(cx, tx, &row, &before)?;
     store::save(cx, tx, stored, Some(&row))?;
+
     let is_new_phase = before.phase != row.seen.phase;
     let is_resized = resize::is_awaited(&before) || resize::failure(&before).is_some();
     if is_new_phase || before.generation != row.seen.generation || affects_rollout || is_resized {
         tx.enqueue(RECONCILE_KIND, row.workload.as_str())?;
     }
+
     publish_hidden_failures(tx, &row, &before);
     if is_new_phase {
         discovery::reported(cx, tx, &row)?;
@@ -132,14 +141,16 @@ fn publish_hidden_failures(tx: &mut Tx, row: &InstanceRow, before: &Seen) {
         seen.message = message;
         store::publish(tx, kind, row, &seen);
     };
+
     let is_new_run = before.restarts != row.seen.restarts;
     let (earlier, now) = (before.remarks(), row.seen.remarks());
-    if let Some(count) =
-        now.oom_kills.filter(|count| is_new_run || earlier.oom_kills != Some(*count))
+    if let Some(count) = now.oom_kills
+        && (is_new_run || earlier.oom_kills != Some(count))
     {
         publish("instance.oom", Remark::OomKills(count).to_string());
     }
-    if let Some(output) = now.failed_check.filter(|_| is_new_run || earlier.failed_check.is_none())
+    if let Some(output) = now.failed_check
+        && (is_new_run || earlier.failed_check.is_none())
     {
         publish("instance.check.failed", output.to_owned());
     }

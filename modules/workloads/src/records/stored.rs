@@ -118,12 +118,17 @@ impl<'de> Deserialize<'de> for InstanceRow {
         let row = Stored::deserialize(deserializer)?;
         let state = row.state();
         let mut data = InstanceData::new(row.id);
-        (data.place, data.seen) = (row.place.into_owned(), row.seen.into_owned());
-        (data.generation, data.is_off) = (row.generation, row.ops.down);
-        (data.unreachable, data.port_changes) = (row.unreachable, row.port_changes);
-        (data.stops_within_ms, data.cut_off_at_ms) = (row.stops_within_ms, row.cut_off_at_ms);
+        data.place = row.place.into_owned();
+        data.seen = row.seen.into_owned();
+        data.generation = row.generation;
+        data.is_off = row.ops.down;
+        data.unreachable = row.unreachable;
+        data.port_changes = row.port_changes;
+        data.stops_within_ms = row.stops_within_ms;
+        data.cut_off_at_ms = row.cut_off_at_ms;
         data.volumes = row.volumes;
         data.state = state.unwrap_or_else(|| data.observed_state());
+
         Ok(Self {
             instance: data.into(),
             name: row.name.into_owned(),

@@ -24,6 +24,12 @@ impl WorkloadSpec {
 
     /// What an instance needs of a node, without its group, its rules and whom to wake.
     pub(crate) fn demand(&self, id: InstanceId) -> Demand {
+        let mut driver = self.wanted_driver();
+        for capability in self.capabilities() {
+            driver.push('+');
+            driver.push_str(capability.name());
+        }
+
         Demand {
             id,
             group: String::new(),
@@ -34,8 +40,7 @@ impl WorkloadSpec {
             labels: self.placement.labels.clone(),
             includes: self.placement.includes.clone(),
             excludes: self.placement.excludes.clone(),
-            driver: (self.capabilities().iter())
-                .fold(self.wanted_driver(), |all, one| all + "+" + one.name()),
+            driver,
             strategy: self.placement.strategy.clone(),
             wake: Default::default(),
         }
@@ -44,8 +49,12 @@ impl WorkloadSpec {
     /// What its agent must support besides its driver.
     pub(crate) fn capabilities(&self) -> BTreeSet<Capability> {
         let mut needs = self.shared_options().needs();
-        needs.extend(self.companion_specs().flat_map(|one| one.shared_options().needs()));
-        needs.extend(self.needs_plan().then_some(Capability::Plan));
+        needs.extend(
+            self.companion_specs().flat_map(|companion| companion.shared_options().needs()),
+        );
+        if self.needs_plan() {
+            needs.insert(Capability::Plan);
+        }
         needs
     }
 
@@ -79,12 +88,14 @@ impl WorkloadSpec {
     pub(crate) fn mounts(&self, instance: &str, ids: &BTreeMap<String, String>) -> Vec<Mount> {
         let mount = |wanted: &MountEntry| {
             let mut mount = Mount::default();
-            (mount.path, mount.read_only) = (wanted.path.clone(), wanted.read_only);
+            mount.path = wanted.path.clone();
+            mount.read_only = wanted.read_only;
             let seed = wanted.seed.as_ref().map(|digest| UploadId::wire_seed(digest, &self.tenant));
             mount.host_path = seed.or(wanted.host_path.clone()).unwrap_or_default();
             if let Some(volume) = &self.volume_of(wanted) {
                 mount.volume = ids.get(volume).cloned().unwrap_or_default();
-                (mount.volume_name, mount.must_exist) = (volumes::name(instance, volume), true);
+                mount.volume_name = volumes::name(instance, volume);
+                mount.must_exist = true;
             }
             mount
         };
@@ -94,8 +105,10 @@ impl WorkloadSpec {
     /// The mount of the volume that holds a build.
     pub(crate) fn build_mount(&self, id: &str, must_exist: bool) -> Mount {
         let mut mount = Mount::default();
-        (mount.volume, mount.path) = (id.to_owned(), self.build_path().to_owned());
-        (mount.volume_name, mount.must_exist) = ("build".to_owned(), must_exist);
+        mount.volume = id.to_owned();
+        mount.path = self.build_path().to_owned();
+        mount.volume_name = "build".to_owned();
+        mount.must_exist = must_exist;
         mount
     }
 
@@ -160,6 +173,7 @@ impl WorkloadSpec {
             _ if self.times_image_check() => Probe::Exec { command: Vec::new() },
             _ => return None,
         };
+
         Some(HealthCheck {
             probe,
             interval_ms: health.interval.ms(),

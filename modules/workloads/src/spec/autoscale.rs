@@ -78,6 +78,7 @@ impl WorkloadSpec {
                 problems.add(format!("{at}/autoscale{field}"), message);
             }
         }
+
         if let Some(delay) = scale_down_delay {
             span(problems, format!("{at}/autoscale/scaleDownDelay"), delay, DELAY_MS_MIN);
         }
@@ -85,7 +86,7 @@ impl WorkloadSpec {
 
     /// Call it once the tenant's default limits have been added.
     pub(crate) fn check_autoscale_request(&self, problems: &mut Problems) {
-        if self.autoscale.as_ref().is_some_and(|one| one.cpu.is_some()) && self.size()[0] == 0 {
+        if self.autoscale.as_ref().is_some_and(|rule| rule.cpu.is_some()) && self.size()[0] == 0 {
             let message = "is a percentage of the CPU request: set resources.cpumem.cpu-request";
             problems.add("/autoscale/cpu", message);
         }

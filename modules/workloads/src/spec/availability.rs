@@ -124,7 +124,7 @@ impl WorkloadSpec {
 
     /// `update.canary`, unless no instance may run beside another.
     pub(crate) fn canaries(&self) -> u32 {
-        self.update.canary.filter(|_| self.can_surge()).unwrap_or(0)
+        if self.can_surge() { self.update.canary.unwrap_or(0) } else { 0 }
     }
 
     pub(crate) fn keeps_original(&self) -> bool {
@@ -132,7 +132,9 @@ impl WorkloadSpec {
     }
 
     pub(crate) fn stop_after_warning(&self) -> Option<String> {
-        self.stop_after_ms().filter(|ms| *ms < STOP_AFTER_MS)?;
+        if self.stop_after_ms()? >= STOP_AFTER_MS {
+            return None;
+        }
         let warning = "with a disconnect.stopAfter below six heartbeats (30s by default), the failure of one \
                        replica can stop the instances";
         Some(warning.to_owned())
@@ -153,7 +155,10 @@ impl WorkloadSpec {
     /// How long after its node's disconnection an exclusive instance has certainly stopped. A tenth is added for clocks
     /// that run at different rates.
     pub(crate) fn stops_within_ms(&self) -> Option<u64> {
-        let own_ms = self.stop_after_ms().filter(|_| self.is_exclusive())? + self.stop_grace.ms();
+        if !self.is_exclusive() {
+            return None;
+        }
+        let own_ms = self.stop_after_ms()? + self.stop_grace.ms();
         Some((own_ms + own_ms / 10).next_multiple_of(1000) + MARGIN_MS)
     }
 
@@ -170,7 +175,8 @@ impl WorkloadSpec {
         disconnect.stop_after = self.stop_after_ms().map(Span::of_ms);
         disconnect.replace_after = self.replace_after_ms().map(Span::of_ms);
         if for_template {
-            (disconnect.replace_after, disconnect.keep) = (None, Keep::default());
+            disconnect.replace_after = None;
+            disconnect.keep = Keep::default();
         }
         Some(disconnect).filter(|disconnect| *disconnect != Disconnect::default())
     }
@@ -182,6 +188,7 @@ impl WorkloadSpec {
             let message = "must have exactly one of maxUnavailable and minAvailable";
             problems.add(format!("{at}/disruptionBudget"), message);
         }
+
         let has_canary = self.update.canary.unwrap_or(0) > 0;
         let mut refuse = |with: &str, fields: &[(&str, bool)]| {
             for (field, _) in fields.iter().filter(|(_, is_set)| *is_set) {
@@ -203,10 +210,12 @@ impl WorkloadSpec {
                 [("update/canary", has_canary), ("disconnect/keep", self.keeps_original())];
             refuse("disconnect.exclusive, because two copies would run at once", &fields);
         }
+
         let Some(disconnect) = &self.disconnect else { return };
         if let Some(after) = &disconnect.stop_after {
             span(problems, format!("{at}/disconnect/stopAfter"), after, STOP_AFTER_MS_MIN);
         }
+
         let Some(after) = disconnect.replace_after.as_ref().filter(|span| !span.is_never()) else {
             return;
         };

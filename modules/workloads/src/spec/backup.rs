@@ -132,7 +132,7 @@ impl BackupSpec {
             ("monthly", monthly),
         ];
         all.into_iter()
-            .filter(|rule| rule.1 > 0)
+            .filter(|(_, count)| *count > 0)
             .map(|(unit, count)| (unit.to_owned(), count))
             .collect()
     }
@@ -143,24 +143,32 @@ impl WorkloadSpec {
     pub(crate) fn backed_up(&self) -> impl Iterator<Item = String> {
         let backup = self.backup.as_ref().filter(|backup| backup.is_enabled());
         let covered = self.task.volume_mounts().filter(move |mount| {
-            backup.is_some_and(|backup| match backup.volumes.is_empty() {
-                true => !mount.read_only,
-                false => backup.volumes.iter().any(|name| Some(name) == mount.volume.as_ref()),
+            backup.is_some_and(|backup| {
+                if backup.volumes.is_empty() {
+                    !mount.read_only
+                } else {
+                    backup.volumes.iter().any(|name| Some(name) == mount.volume.as_ref())
+                }
             })
         });
         covered.filter_map(|mount| self.volume_of(mount))
     }
 
     pub(super) fn check_backup(&self, at: &str, problems: &mut Problems) {
-        let (Some(backup), at) = (&self.backup, format!("{at}/backup")) else { return };
-        backup.cron().inspect(|cron| cron.check(&at, "schedule", problems));
-        backup.store.iter().for_each(|store| name(problems, format!("{at}/store"), store));
-        backup
-            .timeout
-            .iter()
-            .for_each(|limit| span(problems, format!("{at}/timeout"), limit, 1000));
+        let Some(backup) = &self.backup else { return };
+        let at = format!("{at}/backup");
+        if let Some(cron) = backup.cron() {
+            cron.check(&at, "schedule", problems);
+        }
+        if let Some(store) = &backup.store {
+            name(problems, format!("{at}/store"), store);
+        }
+        if let Some(limit) = &backup.timeout {
+            span(problems, format!("{at}/timeout"), limit, 1000);
+        }
+
         let is_mounted =
-            |name| self.task.mounts.iter().any(|one| one.volume.as_ref() == Some(name));
+            |name| self.task.mounts.iter().any(|mount| mount.volume.as_ref() == Some(name));
         if let Some(position) = backup.volumes.iter().position(|name| !is_mounted(name)) {
             problems.add(format!("{at}/volumes/{position}"), "is not a volume of task.mounts");
         } else if backup.is_enabled() && self.backed_up().next().is_none() {
@@ -169,6 +177,7 @@ impl WorkloadSpec {
                 "needs a writable volume in task.mounts; host paths are not backed up",
             );
         }
+
         let has_commands = !backup.before.is_empty() || !backup.after.is_empty();
         match (backup.consistency == BackupConsistency::Commands, has_commands) {
             (true, false) => {
@@ -178,14 +187,16 @@ impl WorkloadSpec {
                 .add(format!("{at}/consistency"), "must be `commands` to use before and after"),
             _ => {}
         }
+
         for (field, command) in [("before", &backup.before), ("after", &backup.after)] {
             let bytes: usize = command.iter().map(|word| word.len() + 3).sum();
             if bytes > COMMAND_BYTES_MAX || command.iter().any(|word| word.contains('\0')) {
                 problems.add(format!("{at}/{field}"), "must be at most 16 KiB, without a NUL byte");
             }
         }
+
         let rules = backup.rules();
-        if rules.is_empty() || rules.iter().any(|rule| rule.1 > KEPT_MAX) {
+        if rules.is_empty() || rules.iter().any(|(_, count)| *count > KEPT_MAX) {
             problems.add(
                 format!("{at}/keep"),
                 format!("must keep at least one, and at most {KEPT_MAX} by each rule"),

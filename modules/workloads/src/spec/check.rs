@@ -80,11 +80,13 @@ impl Check for WorkloadSpec {
         if !self.check_size(at, problems) {
             return;
         }
+
         name(problems, format!("{at}/name"), &self.name);
         name(problems, format!("{at}/pool"), &self.pool);
         if !self.tenant.is_empty() {
             name(problems, format!("{at}/tenant"), &self.tenant);
         }
+
         self.check_driver(at, problems);
         self.task.check(&format!("{at}/task"), problems);
         self.check_container(at, problems);
@@ -93,14 +95,17 @@ impl Check for WorkloadSpec {
         self.check_ports(at, problems);
         self.check_network(at, problems);
         self.check_routes(at, problems);
+
         self.placement.check(&format!("{at}/placement"), problems);
         if let Some(health) = &self.health {
-            match self.times_image_check() {
-                true => health.check_timing(&format!("{at}/health"), problems),
-                false => health.check(&format!("{at}/health"), problems),
+            if self.times_image_check() {
+                health.check_timing(&format!("{at}/health"), problems);
+            } else {
+                health.check(&format!("{at}/health"), problems);
             }
             self.check_probe_port(health, &format!("{at}/health"), problems);
         }
+
         self.restart.check(&format!("{at}/restart"), problems);
         self.update.check(&format!("{at}/update"), problems);
         self.check_stop(at, problems);
@@ -113,6 +118,7 @@ impl Check for WorkloadSpec {
             failover.check(&format!("{at}/failover"), problems);
         }
         labels(problems, &format!("{at}/labels"), &self.labels);
+
         let mut rules = self.placement.affinity.iter();
         if let Some(position) = rules.position(|rule| rule.near.as_ref() == Some(&self.name)) {
             let message =
@@ -197,6 +203,7 @@ impl Check for TaskSpec {
                 no_zero_byte(problems, format!("{at}/{field}/{position}"), text);
             }
         }
+
         at_most(problems, format!("{at}/env"), self.env.len(), ENV_MAX);
         for (key, value) in &self.env {
             let here = format!("{at}/env/{}", pointer_segment(key));
@@ -210,6 +217,7 @@ impl Check for TaskSpec {
                 }
             }
         }
+
         no_zero_byte(problems, format!("{at}/workingDir"), &self.working_dir);
         no_zero_byte(problems, format!("{at}/user"), &self.user);
         self.check_files(&format!("{at}/files"), problems);
@@ -238,13 +246,14 @@ impl Check for Placement {
 impl Check for Health {
     fn check(&self, at: &str, problems: &mut Problems) {
         let given = [self.http.is_some(), self.tcp.is_some(), self.exec.is_some()];
-        if given.iter().filter(|is| **is).count() != 1 {
+        if given.iter().filter(|is_set| **is_set).count() != 1 {
             problems.add(at, "must have exactly one of http, tcp and exec");
         }
         if self.http.as_ref().is_some_and(|http| !http.path.starts_with('/')) {
             problems.add(format!("{at}/http/path"), "must begin with \"/\"");
         }
-        if self.exec.as_ref().is_some_and(|e| e.command.first().is_none_or(String::is_empty)) {
+        if self.exec.as_ref().is_some_and(|exec| exec.command.first().is_none_or(String::is_empty))
+        {
             problems.add(format!("{at}/exec/command"), "must name a program");
         }
         self.check_timing(at, problems);

@@ -159,7 +159,10 @@ impl ContainerSettings {
             ("deviceRequests", !self.device_requests.is_empty()),
             ("postStart", self.post_start.iter().any(LifecycleHook::is_elevated)),
             ("preStop", self.pre_stop.iter().any(LifecycleHook::is_elevated)),
-            ("securityOpt", self.security_opt.iter().any(|one| !is_safe_security_option(one))),
+            (
+                "securityOpt",
+                self.security_opt.iter().any(|option| !is_safe_security_option(option)),
+            ),
             ("ulimits", self.ulimits.keys().any(|name| !is_safe_ulimit(name))),
             ("sysctls", self.sysctls.keys().any(|name| !is_safe_sysctl(name))),
             ("groupAdd", !self.group_add.is_empty()),
@@ -169,13 +172,14 @@ impl ContainerSettings {
             // Other programs on the node act on them.
             ("labels", !self.labels.is_empty()),
         ];
-        fields.into_iter().filter_map(|(name, is_set)| is_set.then_some(name))
+        fields.into_iter().filter(|(_, is_set)| *is_set).map(|(name, _)| name)
     }
 
     fn check(&self, at: &str, problems: &mut Problems) {
         if self.pull_secret.as_ref().is_some_and(|secret| !is_name(&secret.secret)) {
             problems.add(format!("{at}/pullSecret/secret"), format!("must be {NAME_RULE}"));
         }
+
         let mut list = |field: &str, items: &[String], is_valid: fn(&str) -> bool, rule: &str| {
             if items.len() > LIST_MAX {
                 let message = format!("must have at most {LIST_MAX} entries, has {}", items.len());
@@ -185,6 +189,7 @@ impl ContainerSettings {
                 problems.add(format!("{at}/{field}/{position}"), rule);
             }
         };
+
         let is_capability = |name: &str| {
             !name.is_empty() && name.bytes().all(|byte| byte.is_ascii_uppercase() || byte == b'_')
         };
@@ -192,6 +197,7 @@ impl ContainerSettings {
         list("capDrop", &self.cap_drop, is_capability, "must be a capability or ALL");
         let is_device = |path: &str| path.starts_with("/dev/") && !path.contains('\0');
         list("devices", &self.devices, is_device, "must be a path below /dev");
+
         self.check_settings(at, problems);
         self.check_hooks(at, problems);
         let unset = self.unset_env.len();
@@ -255,6 +261,7 @@ impl WorkloadSpec {
         if spec.pull_secret.is_some() {
             container.pull_secret.clone_from(&PULL_SECRET);
         }
+
         container.entrypoint_len = u32::try_from(self.task.command.len()).unwrap_or(u32::MAX);
         let ports = self.ports.iter();
         container.ports =
@@ -276,13 +283,18 @@ fn check_reference(image: &str) -> Result<(), String> {
     if image.len() > IMAGE_BYTES_MAX {
         return Err(format!("has {} bytes, the limit is {IMAGE_BYTES_MAX}", image.len()));
     }
-    let (name, digest) = image.split_once('@').map_or((image, None), |(n, d)| (n, Some(d)));
+
+    let (name, digest) = match image.split_once('@') {
+        Some((name, digest)) => (name, Some(digest)),
+        None => (image, None),
+    };
     let is_hex = |hex: &str| {
         hex.len() == 64 && hex.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'))
     };
     if digest.is_some_and(|digest| !digest.strip_prefix("sha256:").is_some_and(is_hex)) {
         return wrong("the digest must be sha256: and 64 hexadecimal digits");
     }
+
     let is_word = |word: &str, more: &[u8]| {
         word.starts_with(|first: char| first.is_ascii_alphanumeric() || first == '_')
             && word.bytes().all(|byte| byte.is_ascii_alphanumeric() || more.contains(&byte))
@@ -297,6 +309,7 @@ fn check_reference(image: &str) -> Result<(), String> {
         }
         _ => name,
     };
+
     let (path, tag) = path.split_once(':').unwrap_or((path, "latest"));
     if !is_word(tag, b"._-") || tag.len() > 128 {
         return wrong("the tag must be 1 to 128 letters, digits, dots, dashes and underscores");

@@ -131,7 +131,7 @@ fn templates<'a>(
 impl WorkloadSpec {
     /// The requirements for which it asks for a credential.
     pub fn credential_requirements(&self) -> impl Iterator<Item = &RequiresEntry> {
-        self.requires.iter().filter_map(|one| match one {
+        self.requires.iter().filter_map(|requirement| match requirement {
             RequiresValue::Entry(entry) if entry.credential => Some(entry),
             _ => None,
         })
@@ -152,7 +152,7 @@ impl WorkloadSpec {
     /// The variables of all its credentials, each with an empty value.
     pub(crate) fn blank_credentials(&self) -> Values {
         let all = self.credential_requirements();
-        all.flat_map(|one| self.credential_values(&one.name, "", "")).collect()
+        all.flat_map(|requirement| self.credential_values(&requirement.name, "", "")).collect()
     }
 
     /// Replaces variables in the templates of all its tasks.
@@ -160,14 +160,19 @@ impl WorkloadSpec {
         if values.is_empty() {
             return self;
         }
+
         let task = &mut self.task;
         let plain = task.command.iter_mut().chain(&mut task.args).chain(task.files.values_mut());
-        templates(task.expand, plain, &mut task.env, &mut task.file_entries)
-            .for_each(|text| fill(text, values));
-        for one in self.init.iter_mut().chain(&mut self.sidecars) {
-            let plain = one.command.iter_mut().chain(&mut one.args);
-            templates(one.expand, plain, &mut one.env, &mut one.files)
-                .for_each(|text| fill(text, values));
+        for text in templates(task.expand, plain, &mut task.env, &mut task.file_entries) {
+            fill(text, values);
+        }
+
+        for companion in self.init.iter_mut().chain(&mut self.sidecars) {
+            let plain = companion.command.iter_mut().chain(&mut companion.args);
+            for text in templates(companion.expand, plain, &mut companion.env, &mut companion.files)
+            {
+                fill(text, values);
+            }
         }
         self
     }
@@ -197,6 +202,7 @@ impl WorkloadSpec {
             !known.is_empty()
                 && parts.any(|part| matches!(part, Part::Variable(name) if is_meant(name)))
         };
+
         for (field, words) in [("command", &task.command), ("args", &task.args)] {
             if let Some(position) = words.iter().position(|word| refers(word, ".secret")) {
                 let message = "would show the credential's secret to everyone who can list processes; \
@@ -204,6 +210,7 @@ impl WorkloadSpec {
                 problems.add(format!("{at}/{field}/{position}"), message);
             }
         }
+
         let texts = task.texts();
         if !task.expand
             && task

@@ -53,7 +53,8 @@ impl<'a> Cron<'a> {
     /// The expression or the zone is invalid.
     pub fn next_after(self, wall_ms: u64) -> Result<Option<u64>> {
         let invalid = |why| Error::new(Code::InvalidInput, why);
-        let (cron, zone) = (self.parsed().map_err(invalid)?, self.zone().map_err(invalid)?);
+        let cron = self.parsed().map_err(invalid)?;
+        let zone = self.zone().map_err(invalid)?;
         let from =
             i64::try_from(wall_ms / 1000).ok().and_then(|at| Timestamp::from_second(at).ok());
         let next =

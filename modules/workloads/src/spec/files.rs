@@ -173,6 +173,7 @@ impl TaskSpec {
                 EnvValue::Secret(_) => None,
             }));
         }
+
         let files = self.all_files().filter(|(_, file)| file.expands(self));
         all.extend(
             files.map(|(path, file)| (format!("/files/{}", pointer_segment(path)), file.text)),
@@ -190,6 +191,7 @@ impl TaskSpec {
                     .or_insert_with(|| format!("/files/{}/secret", pointer_segment(path)));
             }
         }
+
         for (position, mount) in self.mounts.iter().enumerate() {
             let Some(remote) = &mount.remote else { continue };
             for (name, option) in &remote.secret_options {
@@ -198,6 +200,7 @@ impl TaskSpec {
                 found.entry(option.secret.as_str()).or_insert(at);
             }
         }
+
         for (at, text) in self.templates() {
             for secret in secrets_in(text) {
                 // Such a task is refused. Each further secret would copy the pointer.
@@ -230,6 +233,7 @@ impl TaskSpec {
         if bytes > BYTES_MAX {
             problems.add(at, format!("files have {bytes} bytes, the limit is {BYTES_MAX}"));
         }
+
         for (path, file) in self.all_files() {
             let at = format!("{at}/{}", pointer_segment(path));
             if let Err(message) = check_path(path, self.image.is_some()) {
@@ -264,9 +268,12 @@ impl WorkloadSpec {
             // References are expanded before the image is read.
             if !port.from_image {
                 known.insert(name);
-                known.extend((self.ports.len() == 1).then(|| "PORT".to_owned()));
+                if self.ports.len() == 1 {
+                    known.insert("PORT".to_owned());
+                }
             }
         }
+
         let wrong = self.task.templates().into_iter().filter_map(|(place, text)| {
             let unknown = template::parse(text).map(|parts| {
                 parts.into_iter().find_map(|part| match part {
@@ -279,6 +286,7 @@ impl WorkloadSpec {
         for (place, message) in wrong.take(UNKNOWN_MAX) {
             problems.add(format!("{at}{place}"), message);
         }
+
         let secrets = self.task.referenced_secrets();
         for (_, place) in secrets.iter().filter(|(name, _)| !is_name(name)) {
             problems.add(format!("{at}{place}"), format!("a secret's name must be {NAME_RULE}"));

@@ -72,6 +72,7 @@ impl TaskSpec {
         if self.identity.is_empty() {
             return;
         }
+
         at_most(problems, format!("{at}/identity"), self.identity.len(), TOKENS_MAX);
         let mut variables: BTreeSet<&str> = self.env.keys().map(String::as_str).collect();
         if !variables.insert(DIR_VARIABLE) {
@@ -85,6 +86,7 @@ impl TaskSpec {
                 problems.add(format!("{here}/env"), "this variable is already set; set it once");
             }
         }
+
         let dir = if self.image.is_some() { CONTAINER_DIR } else { PROCESS_DIR };
         let files = self.all_files().map(|(path, _)| (path, false));
         // The engine can create the directory inside a writable mount.
@@ -104,7 +106,7 @@ impl WorkloadSpec {
     /// Whether any of its tasks asks for a token.
     pub(crate) fn has_identity(&self) -> bool {
         let mut companions = self.init.iter().chain(&self.sidecars);
-        !self.task.identity.is_empty() || companions.any(|one| !one.identity.is_empty())
+        !self.task.identity.is_empty() || companions.any(|companion| !companion.identity.is_empty())
     }
 
     /// The identity of its main task, as agents get it.
@@ -112,12 +114,14 @@ impl WorkloadSpec {
         let mut identity = Identity::default();
         for (file, written) in &self.task.identity {
             let mut token = Token::default();
-            (token.audience, token.env) = (written.audience.clone(), written.env.clone());
+            token.audience = written.audience.clone();
+            token.env = written.env.clone();
             token.ttl_seconds = written.ttl_seconds();
             identity.tokens.insert(file.clone(), token);
         }
         if !identity.tokens.is_empty() {
-            (identity.tenant, identity.name) = (self.tenant.clone(), self.name.clone());
+            identity.tenant = self.tenant.clone();
+            identity.name = self.name.clone();
         }
         identity
     }

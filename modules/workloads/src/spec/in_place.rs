@@ -55,6 +55,7 @@ impl WorkloadSpec {
             problems
                 .add(format!("{at}/update/canary"), "cannot be used with update.strategy inPlace");
         }
+
         let Some(build) = &self.task.build else { return };
         let at = format!("{at}/task/build");
         if build.command.first().is_none_or(String::is_empty) {
@@ -66,6 +67,7 @@ impl WorkloadSpec {
         if let Some(timeout) = &build.timeout {
             super::check::span(problems, format!("{at}/timeout"), timeout, 1000);
         }
+
         let files = self.task.all_files().map(|(path, _)| path);
         let mut paths = self.task.mounts.iter().map(|mount| &mount.path).chain(files);
         if let Some(path) =

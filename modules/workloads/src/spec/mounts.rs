@@ -74,15 +74,13 @@ pub(super) fn check_path(path: &str, is_absolute: bool) -> Result<(), &'static s
     if path.len() <= PATH_BYTES_MAX && !path.contains('\0') && rest.split('/').all(plain) {
         return Ok(());
     }
-    Err(match is_absolute {
-        true => {
-            "must be an absolute path of up to 255 bytes, without empty parts, \".\" and \"..\""
-        }
-        false if path.starts_with('/') => {
-            "must be a relative path: only containers (task.image) have absolute ones"
-        }
-        false => "must be a relative path without empty parts, \".\" and \"..\"",
-    })
+    if is_absolute {
+        Err("must be an absolute path of up to 255 bytes, without empty parts, \".\" and \"..\"")
+    } else if path.starts_with('/') {
+        Err("must be a relative path: only containers (task.image) have absolute ones")
+    } else {
+        Err("must be a relative path without empty parts, \".\" and \"..\"")
+    }
 }
 
 impl TaskSpec {
@@ -162,6 +160,7 @@ impl WorkloadSpec {
             let message = format!("must have at most {MOUNTS_MAX} entries");
             return problems.add(format!("{at}/task/mounts"), message);
         }
+
         task.check_uploads(at, problems);
         self.check_remote_volumes(at, problems);
         let mut names = BTreeSet::new();
@@ -185,11 +184,14 @@ impl WorkloadSpec {
                 }
                 (None, Some(path)) if path == "/" => {}
                 (None, Some(path)) => {
-                    check_path(path, true).unwrap_or_else(|message| add("/hostPath", message));
+                    if let Err(message) = check_path(path, true) {
+                        add("/hostPath", message);
+                    }
                 }
                 (None, None) if mount.seed.is_some() || mount.remote.is_some() => {}
                 _ => add("", "must have exactly one of volume and hostPath"),
             }
+
             if mount.shared && mount.volume.is_none() {
                 add("/shared", "needs volume");
             } else if mount.overlap && !mount.shared && mount.remote.is_none() {
@@ -204,6 +206,7 @@ impl WorkloadSpec {
                 add("/path", &format!("overlaps the file or mount {other:?}"));
             }
         }
+
         if self.count > SHARING_MAX && task.mounts.iter().any(|mount| mount.shared) {
             let message = format!("must be at most {SHARING_MAX} with a shared volume");
             problems.add(format!("{at}/count"), message);

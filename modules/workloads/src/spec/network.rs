@@ -102,9 +102,10 @@ impl WorkloadSpec {
     /// The named networks that it is a member of. In an app, that is `default` unless it names others.
     #[must_use]
     pub fn memberships(&self) -> BTreeMap<String, NetworkEntry> {
-        match self.networks.is_empty() && self.app.is_some() {
-            true => [(DEFAULT_NETWORK.to_owned(), NetworkEntry::default())].into(),
-            false => self.networks.clone(),
+        if self.networks.is_empty() && self.app.is_some() {
+            [(DEFAULT_NETWORK.to_owned(), NetworkEntry::default())].into()
+        } else {
+            self.networks.clone()
         }
     }
 
@@ -131,21 +132,20 @@ impl WorkloadSpec {
 
     pub(super) fn check_network(&self, at: &str, problems: &mut Problems) {
         let container = &self.task.container;
-        let conflict = match () {
-            () if !self.is_on_network() => None,
-            () if self.task.image.is_none() => {
-                Some("cluster needs task.image; a process stays on its node's network")
+        if self.is_on_network() {
+            let here = format!("{at}/network");
+            if self.task.image.is_none() {
+                problems
+                    .add(here, "cluster needs task.image; a process stays on its node's network");
+            } else if container.host_network {
+                problems.add(here, "cluster cannot be used with hostNetwork");
+            } else if container.no_network {
+                problems.add(here, "cluster cannot be used with noNetwork");
             }
-            () if container.host_network => Some("cluster cannot be used with hostNetwork"),
-            () if container.no_network => Some("cluster cannot be used with noNetwork"),
-            () => None,
-        };
-        if let Some(message) = conflict {
-            problems.add(format!("{at}/network"), message);
-        }
-        if !self.is_on_network() && !self.networks.is_empty() {
+        } else if !self.networks.is_empty() {
             problems.add(format!("{at}/networks"), "needs `network: cluster`");
         }
+
         at_most(problems, format!("{at}/networks"), self.networks.len(), NETWORKS_MAX);
         for (name, entry) in &self.networks {
             let at = format!("{at}/networks/{}", pointer_segment(name));
@@ -153,22 +153,26 @@ impl WorkloadSpec {
                 problems.add(at.clone(), format!("the name must be {LABEL_RULE}"));
             }
             at_most(problems, format!("{at}/aliases"), entry.aliases.len(), ALIASES_MAX);
-            for (position, _) in entry.aliases.iter().enumerate().filter(|a| !is_host_name(a.1)) {
-                let message = format!("must be a host name, whose labels are {LABEL_RULE}");
-                problems.add(format!("{at}/aliases/{position}"), message);
+            for (position, alias) in entry.aliases.iter().enumerate() {
+                if !is_host_name(alias) {
+                    let message = format!("must be a host name, whose labels are {LABEL_RULE}");
+                    problems.add(format!("{at}/aliases/{position}"), message);
+                }
             }
         }
+
         for (position, port) in self.ports.iter().enumerate() {
-            let (field, message) = match () {
-                () if self.is_published(port) => continue,
-                () if port.container_port.is_none() => {
-                    ("containerPort", "is required for a port that is not published on the node")
-                }
-                () if port.private => {
-                    ("private", "needs `port` or `publish: true`; without them the port is closed")
-                }
-                () if port.address.is_some() => ("address", "needs `port` or `publish: true`"),
-                () => continue,
+            if self.is_published(port) {
+                continue;
+            }
+            let (field, message) = if port.container_port.is_none() {
+                ("containerPort", "is required for a port that is not published on the node")
+            } else if port.private {
+                ("private", "needs `port` or `publish: true`; without them the port is closed")
+            } else if port.address.is_some() {
+                ("address", "needs `port` or `publish: true`")
+            } else {
+                continue;
             };
             problems.add(format!("{at}/ports/{position}/{field}"), message);
         }

@@ -14,10 +14,12 @@ const HEADER_BYTES_MAX: usize = 1024;
 
 impl WorkloadSpec {
     fn health_options(&self) -> Option<HealthOptions> {
-        let (health, mut options) = (self.health.as_ref()?, HealthOptions::default());
+        let health = self.health.as_ref()?;
+        let mut options = HealthOptions::default();
         options.restart_after_ms = health.restart_after.as_ref().map_or(0, Span::ms);
         if let Some(http) = &health.http {
-            (options.tls, options.headers) = (http.tls, http.headers.clone());
+            options.tls = http.tls;
+            options.headers = http.headers.clone();
         }
         (options != HealthOptions::default()).then_some(options)
     }
@@ -43,6 +45,7 @@ impl WorkloadSpec {
         self.check_mounts(at, problems);
         self.check_in_place(at, problems);
         self.check_references(&format!("{at}/task"), problems);
+
         let Some(health) = &self.health else { return };
         if let Some(after) = &health.restart_after {
             let here = format!("{at}/health/restartAfter");
@@ -51,6 +54,7 @@ impl WorkloadSpec {
             }
             super::check::span(problems, here, after, 100);
         }
+
         let Some(http) = &health.http else { return };
         let at = format!("{at}/health/http/headers");
         super::check::at_most(problems, at.clone(), http.headers.len(), HEADERS_MAX);

@@ -44,13 +44,13 @@ impl PortEntry {
 
     /// Whether a node could not bind both.
     fn collides_with(&self, other: &Self) -> bool {
-        let covers = |one: IpAddr, two: IpAddr| {
-            one == two || (one.is_unspecified() && one.is_ipv4() == two.is_ipv4())
+        let covers = |wide: IpAddr, narrow: IpAddr| {
+            wide == narrow || (wide.is_unspecified() && wide.is_ipv4() == narrow.is_ipv4())
         };
         let addresses = self.address.zip(other.address);
         self.port.is_some()
             && (self.port, self.protocol) == (other.port, other.protocol)
-            && addresses.is_none_or(|(one, two)| covers(one, two) || covers(two, one))
+            && addresses.is_none_or(|(ours, theirs)| covers(ours, theirs) || covers(theirs, ours))
     }
 }
 
@@ -66,7 +66,7 @@ impl WorkloadSpec {
         let twice = self.ports.iter().filter(|port| self.is_requested_twice(port));
         let mut all = allocated.clone();
         let twice = twice.filter_map(|port| Some((port.name.clone(), port.port?)));
-        all.extend(twice.filter(|(_, number)| allocated.values().any(|one| one == number)));
+        all.extend(twice.filter(|(_, number)| allocated.values().any(|held| held == number)));
         all
     }
 
@@ -85,7 +85,8 @@ impl WorkloadSpec {
     pub(super) fn port_settings(&self) -> BTreeMap<String, PortSettings> {
         let settings = |port: &PortEntry| {
             let mut settings = PortSettings::default();
-            (settings.udp, settings.address) = (!port.protocol.is_tcp(), port.address);
+            settings.udp = !port.protocol.is_tcp();
+            settings.address = port.address;
             settings.from_image = port.from_image;
             (settings != PortSettings::default()).then(|| (port.name.clone(), settings))
         };
@@ -95,7 +96,10 @@ impl WorkloadSpec {
     /// Whether two ports have one `containerPort`. An older agent would publish only one of them.
     pub(super) fn publishes_twice(&self) -> bool {
         let mut numbers = BTreeSet::new();
-        self.ports.iter().filter_map(|port| port.container_port).any(|one| !numbers.insert(one))
+        self.ports
+            .iter()
+            .filter_map(|port| port.container_port)
+            .any(|number| !numbers.insert(number))
     }
 
     pub(super) fn check_bindings(&self, at: &str, problems: &mut Problems) {
@@ -108,6 +112,7 @@ impl WorkloadSpec {
             if ports.iter().take(position).any(|earlier| port.collides_with(earlier)) {
                 add("/port", "another port has this number");
             }
+
             let fields = [
                 ("/containerPort", port.container_port.is_some()),
                 ("/address", port.address.is_some()),
@@ -120,6 +125,7 @@ impl WorkloadSpec {
                     add(field, "cannot be used with hostNetwork; set port instead");
                 }
             }
+
             if port.from_image && port.container_port.is_some() {
                 add("/fromImage", "cannot be used with containerPort");
             }
@@ -143,6 +149,7 @@ impl WorkloadSpec {
             };
             problems.add(format!("{at}/routes/{position}/port"), message);
         }
+
         let Some(health) = &self.health else { return };
         let http = health.http.as_ref().map(|http| ("http", &http.port));
         let tcp = health.tcp.as_ref().map(|tcp| ("tcp", &tcp.port));

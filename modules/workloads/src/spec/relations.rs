@@ -85,7 +85,8 @@ impl WorkloadSpec {
         let implied = self.contributes.keys().map(|name| RequiresValue::Name(name.clone()).full());
         let all =
             implied.chain(self.requires.iter().map(RequiresValue::full)).map(Requirement::from);
-        let all: BTreeMap<String, Requirement> = all.map(|one| (one.name.clone(), one)).collect();
+        let all: BTreeMap<String, Requirement> =
+            all.map(|requirement| (requirement.name.clone(), requirement)).collect();
         all.into_values().collect()
     }
 
@@ -125,24 +126,29 @@ impl WorkloadSpec {
             ("contributes", self.contributes.len()),
             ("receives", self.receives.len()),
         ];
-        if let Some((field, count)) = counts.into_iter().find(|one| one.1 > RELATIONS_MAX) {
+        if let Some((field, count)) = counts.into_iter().find(|(_, count)| *count > RELATIONS_MAX) {
             return at_most(problems, format!("{at}/{field}"), count, RELATIONS_MAX);
         }
+
         for (position, provision) in self.provides.iter().enumerate() {
             name(problems, format!("{at}/provides/{position}"), provision);
         }
+
         let (mut names, mut files) = (BTreeSet::new(), Vec::new());
-        for (position, one) in self.requires.iter().map(RequiresValue::full).enumerate() {
+        for (position, requirement) in self.requires.iter().map(RequiresValue::full).enumerate() {
             let at = format!("{at}/requires/{position}");
-            name(problems, at.clone(), &one.name);
-            if let Some(from) = &one.from {
+            name(problems, at.clone(), &requirement.name);
+            if let Some(from) = &requirement.from {
                 name(problems, format!("{at}/from"), from);
             }
-            files.extend(one.file.map(|path| (format!("{at}/file"), path)));
-            if !names.insert(one.name) {
+            if let Some(path) = requirement.file {
+                files.push((format!("{at}/file"), path));
+            }
+            if !names.insert(requirement.name) {
                 problems.add(at, "is listed twice");
             }
         }
+
         for (provision, values) in &self.contributes {
             let at = format!("{at}/contributes/{}", pointer_segment(provision));
             name(problems, at.clone(), provision);
@@ -155,6 +161,7 @@ impl WorkloadSpec {
             name(problems, at.clone(), provision);
             files.push((at, path.clone()));
         }
+
         self.check_credentials(at, problems);
         self.check_reload(at, !files.is_empty(), problems);
         self.check_relation_files(&files, problems);
@@ -166,12 +173,15 @@ impl WorkloadSpec {
         };
         let is_container = self.task.image.is_some();
         let mut taken: Vec<&String> = self.task.files.keys().collect();
-        taken.extend(self.task.mounts.iter().map(|mount| &mount.path).filter(|_| !is_container));
+        if !is_container {
+            taken.extend(self.task.mounts.iter().map(|mount| &mount.path));
+        }
+
         for (at, path) in files {
             if let Err(message) = check_path(path, is_container) {
                 problems.add(at.clone(), message);
             } else if let Some(other) =
-                taken.iter().find(|o| is_within(path, o) || is_within(o, path))
+                taken.iter().find(|other| is_within(path, other) || is_within(other, path))
             {
                 problems.add(at.clone(), format!("collides with {other}"));
             }

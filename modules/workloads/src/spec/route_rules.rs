@@ -134,6 +134,7 @@ impl ForwardAuthSpec {
                 "must be a path such as /verify, with or without a query",
             );
         }
+
         at_most(problems, format!("{at}/copyHeaders"), self.copy_headers.len(), HEADERS_MAX);
         for (position, name) in self.copy_headers.iter().take(HEADERS_MAX).enumerate() {
             if let Some(problem) = header_problem(name) {
@@ -163,6 +164,7 @@ impl RouteEntry {
         if !self.is_guarded() || palisade_state::planted::named("protection-not-compared") {
             return None;
         }
+
         let fields = |route: &Self| {
             [
                 route.allow.as_ref().map(|_| "allow"),
@@ -172,8 +174,8 @@ impl RouteEntry {
         };
         let address = self.address();
         let kept =
-            routes.iter().find(|one| one.address() == address).map(fields).unwrap_or_default();
-        fields(self).into_iter().flatten().find(|one| !kept.contains(&Some(*one)))
+            routes.iter().find(|route| route.address() == address).map(fields).unwrap_or_default();
+        fields(self).into_iter().flatten().find(|field| !kept.contains(&Some(*field)))
     }
 
     /// Whether it serves only some clients.
@@ -192,21 +194,27 @@ impl RouteEntry {
     #[must_use]
     pub fn rules(&self) -> Rules {
         let mut rules = Rules::default();
-        (rules.sticky, rules.compress) = (self.sticky, self.compress);
-        (rules.allow, rules.response_headers) = (self.allow.clone(), self.response_headers.clone());
+        rules.sticky = self.sticky;
+        rules.compress = self.compress;
+        rules.allow = self.allow.clone();
+        rules.response_headers = self.response_headers.clone();
         rules.maintenance = self.maintenance.then(|| self.maintenance_page.clone());
+
         if let Some(spec) = &self.basic_auth {
             let auth = rules.basic_auth.insert(Default::default());
-            (auth.secret, auth.strip_header) = (spec.secret.clone(), spec.strip_header);
+            auth.secret = spec.secret.clone();
+            auth.strip_header = spec.strip_header;
         }
         if let Some(spec) = &self.forward_auth {
             let auth = rules.forward_auth.insert(Default::default());
-            (auth.route, auth.path) = (spec.address(), spec.path.clone());
+            auth.route = spec.address();
+            auth.path = spec.path.clone();
             auth.copy_headers.clone_from(&spec.copy_headers);
         }
         if let Some(spec) = &self.redirect {
             let redirect = rules.redirect.insert(Default::default());
-            (redirect.to, redirect.status) = (spec.to.clone(), spec.status.unwrap_or(308));
+            redirect.to = spec.to.clone();
+            redirect.status = spec.status.unwrap_or(308);
             redirect.keep_path = spec.keep_path != Some(false);
         }
         rules
@@ -224,6 +232,7 @@ impl RouteEntry {
                 problems.add(format!("{at}/allow/{position}"), rule);
             }
         }
+
         if self.basic_auth.as_ref().is_some_and(|auth| !is_name(&auth.secret)) {
             let rule = "must be the name of a secret; store the file with `palisade secret set`";
             problems.add(format!("{at}/basicAuth/secret"), rule);
@@ -231,6 +240,7 @@ impl RouteEntry {
         if let Some(auth) = &self.forward_auth {
             auth.check(&format!("{at}/forwardAuth"), problems);
         }
+
         if let Some(redirect) = &self.redirect {
             redirect.check(&format!("{at}/redirect"), problems);
             let flags = [self.strip_path, self.http2, self.backend_tls, self.sticky];
@@ -240,6 +250,7 @@ impl RouteEntry {
                 problems.add(at, rule);
             }
         }
+
         if self.maintenance_page.len() > PAGE_BYTES_MAX {
             let rule = format!("must have at most {PAGE_BYTES_MAX} bytes");
             problems.add(format!("{at}/maintenancePage"), rule);
@@ -252,6 +263,7 @@ impl RouteEntry {
         if self.response_headers.values().map(String::len).sum::<usize>() > HEADER_BYTES_MAX {
             problems.add(at, format!("must have at most {HEADER_BYTES_MAX} bytes together"));
         }
+
         let mut names = BTreeSet::new();
         for (name, value) in self.response_headers.iter().take(HEADERS_MAX) {
             let problem = match header_problem(name) {
@@ -294,6 +306,7 @@ impl WorkloadSpec {
                 problems.add(format!("{here}/redirect/to"), rule);
             }
         }
+
         let ruled = self.routes.iter().filter(|route| route.has_rules());
         let bytes: usize = ruled.map(|route| serde_json::json!(route).to_string().len()).sum();
         if bytes > RULES_BYTES_MAX {

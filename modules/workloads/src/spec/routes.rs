@@ -102,7 +102,8 @@ pub fn host_problem(host: &str) -> Option<&'static str> {
 
 pub(super) fn is_path(path: &str) -> bool {
     let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-._~!$&'()+,=:@".contains(&byte);
-    let is_segment = |one: &str| !matches!(one, "" | "." | "..") && one.bytes().all(is_plain);
+    let is_segment =
+        |segment: &str| !matches!(segment, "" | "." | "..") && segment.bytes().all(is_plain);
     let below = path.strip_prefix('/').map(|rest| rest.split_terminator('/').all(is_segment));
     path.len() <= PATH_BYTES_MAX && below == Some(true)
 }
@@ -137,16 +138,14 @@ impl RouteEntry {
 
     fn check(&self, at: &str, problems: &mut Problems) {
         if self.tcp.is_some() {
-            let (allow, move_to) = (self.allow.clone(), self.move_to.clone());
-            if *self
-                != (Self {
-                    tcp: self.tcp,
-                    port: self.port.clone(),
-                    allow,
-                    move_to,
-                    ..Self::default()
-                })
-            {
+            let allowed = Self {
+                tcp: self.tcp,
+                port: self.port.clone(),
+                allow: self.allow.clone(),
+                move_to: self.move_to.clone(),
+                ..Self::default()
+            };
+            if *self != allowed {
                 problems.add(
                     at,
                     "a route with `tcp` can only have `port`, `allow` and `moveTo` besides",
@@ -157,6 +156,7 @@ impl RouteEntry {
         } else if let Some(problem) = host_problem(&self.host) {
             problems.add(format!("{at}/host"), problem);
         }
+
         if !self.path.is_empty() && !is_path(&self.path) {
             let rule = format!(
                 "must be a prefix such as /shop, of at most {PATH_BYTES_MAX} bytes, with no `..`, `//`, `%`, \
@@ -191,12 +191,15 @@ impl WorkloadSpec {
             own.protect_as(&route);
             return;
         }
+        if route.tcp.is_some() {
+            return;
+        }
 
         let wildcard = route.host().split_once('.').map(|(_, domain)| format!("*.{domain}"));
         let covering = self.routes.iter().find(|own| {
             own.redirect.is_none() && (own.host() == route.host() || Some(own.host()) == wildcard)
         });
-        let Some(covering) = covering.filter(|_| route.tcp.is_none()) else { return };
+        let Some(covering) = covering else { return };
         if route.redirect.is_none() && self.ports.iter().all(|port| port.name != route.port) {
             self.port_of(covering).clone_into(&mut route.port);
         }
@@ -210,10 +213,10 @@ impl WorkloadSpec {
             path: route.path().to_owned(),
             port: self.port_of(route).to_owned(),
             tls: Some(route.has_tls()),
-            redirect: route.rules().redirect.map(|it| RedirectSpec {
-                to: it.to,
-                status: Some(it.status),
-                keep_path: Some(it.keep_path),
+            redirect: route.rules().redirect.map(|redirect| RedirectSpec {
+                to: redirect.to,
+                status: Some(redirect.status),
+                keep_path: Some(redirect.keep_path),
             }),
             ..route.clone()
         };
@@ -231,6 +234,7 @@ impl WorkloadSpec {
             {
                 problems.add(format!("{here}/moveTo"), "must be the name of another workload");
             }
+
             let needs_port = route.redirect.is_none();
             if needs_port && ports.is_empty() {
                 let message = "needs a port; add one such as `ports: [{name: http}]` to the spec";
@@ -243,6 +247,7 @@ impl WorkloadSpec {
                 problems.add(here, "another route has the same host and path, or TCP port");
             }
         }
+
         if self.routes.len() <= ROUTES_MAX {
             self.check_route_rules(at, problems);
         }

@@ -77,7 +77,8 @@ fn is_among(name: &str, names: &str) -> bool {
 impl ContainerSettings {
     fn own_settings(&self) -> instance::ContainerSettings {
         let mut all = instance::ContainerSettings::default();
-        all.ulimits = self.ulimits.iter().map(|(name, one)| (name.clone(), one.pair())).collect();
+        all.ulimits =
+            self.ulimits.iter().map(|(name, limit)| (name.clone(), limit.pair())).collect();
         all.shm_bytes = self.shm_size.as_ref().and_then(|size| size.parse().ok()).unwrap_or(0);
         all.tmpfs.clone_from(&self.tmpfs);
         all.cap_drop.clone_from(&self.cap_drop);
@@ -86,8 +87,11 @@ impl ContainerSettings {
         all.group_add.clone_from(&self.group_add);
         all.runtime.clone_from(&self.runtime);
         all.labels.clone_from(&self.labels);
-        (all.read_only, all.tty, all.stdin_open) = (self.read_only, self.tty, self.stdin_open);
-        (all.host_pid, all.host_ipc) = (self.host_pid, self.host_ipc);
+        all.read_only = self.read_only;
+        all.tty = self.tty;
+        all.stdin_open = self.stdin_open;
+        all.host_pid = self.host_pid;
+        all.host_ipc = self.host_ipc;
         all.pids_limit = self.pids_limit.unwrap_or(0);
         all.omits_port_variables = self.port_variables == Some(false);
         all.image_health_check = self.image_health_check;
@@ -135,6 +139,7 @@ impl ContainerSettings {
                 problems.add(format!("{at}/{field}"), message);
             }
         }
+
         at_most(problems, format!("{at}/dns"), self.dns.len(), LIST_MAX);
         let mut list = |field: &str, items: &[String], is_valid: fn(&str) -> bool, rule: &str| {
             at_most(problems, format!("{at}/{field}"), items.len(), LIST_MAX);
@@ -148,6 +153,7 @@ impl ContainerSettings {
         list("dnsSearch", &self.dns_search, is_word, "must be a domain name");
         let is_option = |text: &str| text.split(':').all(is_word);
         list("dnsOptions", &self.dns_options, is_option, "must be an option such as ndots:2");
+
         self.check_maps(at, problems);
         let networked = [("noNetwork", self.no_network), ("sysctls", self.sets_network_sysctl())];
         for (field, _) in networked.into_iter().filter(|(_, is_set)| *is_set && self.host_network) {
@@ -162,18 +168,18 @@ impl ContainerSettings {
     fn check_maps(&self, at: &str, problems: &mut Problems) {
         for (name, limit) in &self.ulimits {
             let (soft, hard) = limit.pair();
-            let message = match () {
-                () if !is_among(name, ULIMITS) => {
-                    format!("is not a resource limit; use one of {}", ULIMITS.replace(' ', ", "))
-                }
-                () if soft.min(hard) < -1 => "must be at least -1, which is unlimited".to_owned(),
-                () if hard != -1 && (soft == -1 || soft > hard) => {
-                    "the soft limit must not be above the hard limit".to_owned()
-                }
-                () => continue,
+            let message = if !is_among(name, ULIMITS) {
+                format!("is not a resource limit; use one of {}", ULIMITS.replace(' ', ", "))
+            } else if soft.min(hard) < -1 {
+                "must be at least -1, which is unlimited".to_owned()
+            } else if hard != -1 && (soft == -1 || soft > hard) {
+                "the soft limit must not be above the hard limit".to_owned()
+            } else {
+                continue;
             };
             problems.add(format!("{at}/ulimits/{}", pointer_segment(name)), message);
         }
+
         type Rule = fn(&str, &str) -> Result<(), String>;
         let maps: [(&str, _, Rule); 4] = [
             ("tmpfs", &self.tmpfs, check_tmpfs),
@@ -198,12 +204,13 @@ fn check_tmpfs(path: &str, options: &str) -> Result<(), String> {
         let (name, value) = option.split_once('=').unwrap_or((option, "0"));
         is_among(name, TMPFS_OPTIONS) && is_word(value.trim_end_matches('%'))
     };
-    match options.split_terminator(',').all(is_known) {
-        true => Ok(()),
-        false => Err(format!(
+    if options.split_terminator(',').all(is_known) {
+        Ok(())
+    } else {
+        Err(format!(
             "must be mount options such as size=64m,mode=1777; known options: {}",
             TMPFS_OPTIONS.replace(' ', ", ")
-        )),
+        ))
     }
 }
 
@@ -213,23 +220,29 @@ fn check_sysctl(name: &str, value: &str) -> Result<(), String> {
         let known = of_container.map(|prefix| format!("{prefix}*")).join(", ");
         return Err(format!("applies to the whole node, so set it there; a container has {known}"));
     }
-    is_line(value).then_some(()).ok_or_else(|| "must be one line".to_owned())
+    if !is_line(value) {
+        return Err("must be one line".to_owned());
+    }
+    Ok(())
 }
 
 fn check_host(name: &str, address: &str) -> Result<(), String> {
     let is_valid =
         is_word(name) && (address == "host-gateway" || address.parse::<IpAddr>().is_ok());
-    is_valid
-        .then_some(())
-        .ok_or_else(|| "must map a host name to an IP address or host-gateway".to_owned())
+    if !is_valid {
+        return Err("must map a host name to an IP address or host-gateway".to_owned());
+    }
+    Ok(())
 }
 
 fn check_label(key: &str, value: &str) -> Result<(), String> {
     if key.is_empty() || key.starts_with("palisade.") || !is_line(key) {
         return Err("the key must be one line, and must not start with \"palisade.\"".to_owned());
     }
-    let is_valid = value.len() <= TEXT_BYTES_MAX && !value.contains('\0');
-    is_valid.then_some(()).ok_or_else(|| format!("must be text of at most {TEXT_BYTES_MAX} bytes"))
+    if value.len() > TEXT_BYTES_MAX || value.contains('\0') {
+        return Err(format!("must be text of at most {TEXT_BYTES_MAX} bytes"));
+    }
+    Ok(())
 }
 
 impl WorkloadSpec {
@@ -243,6 +256,7 @@ impl WorkloadSpec {
         settings.private_ports = self.private_ports();
         settings.identity = self.identity();
         settings.max_restarts = self.max_restarts;
+
         for mount in self.task.mounts.iter().filter(|mount| mount.remote.is_some()) {
             let own = settings.mounts.entry(mount.path.clone()).or_default();
             own.remote.clone_from(&mount.remote);
@@ -260,7 +274,7 @@ impl WorkloadSpec {
             || self.has_companions()
             || self.task.has_uploads()
             || self.publishes_twice()
-            || self.task.container.devices.iter().any(|one| instance::device(one).0 != one)
+            || self.task.container.devices.iter().any(|device| instance::device(device).0 != device)
             || self.task.mounts.iter().any(|mount| mount.shared)
     }
 
@@ -289,7 +303,8 @@ impl WorkloadSpec {
                 problems.add(format!("{here}/path"), "is also a path of container.tmpfs");
             }
         }
-        let has_files = || self.requirements().iter().any(|one| one.file.is_some());
+
+        let has_files = || self.requirements().iter().any(|required| required.file.is_some());
         if task.container.read_only && (!self.receives.is_empty() || has_files()) {
             let message = "cannot be used with `receives` or a `file` in `requires`, which add links to the container";
             problems.add(format!("{at}/task/container/readOnly"), message);

@@ -78,18 +78,20 @@ impl Tallies {
                 is_lost.insert(node.id, node.phase == NodePhase::Lost);
             }
         }
+
         let mut oldest_ms = scrape.wall_ms;
-        let phases = self.instances.update(view, &INSTANCES, Summary::of)?.map(|one| {
-            let phase = match one.node.as_ref().and_then(|node| is_lost.get(node)) {
-                None => one.if_connected,
-                Some(false) => one.if_away,
-                Some(true) => one.if_lost,
+        let phases = self.instances.update(view, &INSTANCES, Summary::of)?.map(|summary| {
+            let phase = match summary.node.as_ref().and_then(|node| is_lost.get(node)) {
+                None => summary.if_connected,
+                Some(false) => summary.if_away,
+                Some(true) => summary.if_lost,
             };
-            if let (InstancePhase::Pending, Some(since_ms)) = (phase, one.waiting_since_ms) {
+            if let (InstancePhase::Pending, Some(since_ms)) = (phase, summary.waiting_since_ms) {
                 oldest_ms = oldest_ms.min(since_ms);
             }
             phase
         });
+
         let instances = samples.gauge("palisade_instances", "Instances by phase.");
         instances.count("phase", &INSTANCE_PHASES, phases);
         samples
@@ -98,6 +100,7 @@ impl Tallies {
                 "Age of the oldest instance that has not started yet, or 0.",
             )
             .set((scrape.wall_ms - oldest_ms) as f64 / 1000.0);
+
         let phases = self.workloads.update(view, &ANNOUNCED, |row| row.phase)?.copied();
         let workloads = samples.gauge("palisade_workloads", "Workloads by phase.");
         workloads.count("phase", &WORKLOAD_PHASES, phases);

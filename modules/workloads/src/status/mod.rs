@@ -111,6 +111,7 @@ fn reasons(misfits: &[Misfit]) -> String {
             node => format!("{node}: {}", misfit.reason),
         })
         .collect();
+
     // The last one may stand for those that were counted instead of listed.
     let all = match misfits.last().map(Misfit::kind) {
         Some(MisfitKind::MoreNodes(counted)) => misfits.len() - 1 + counted,
@@ -134,6 +135,7 @@ pub fn of<'a>(
     rows.sort_by_key(|row| row.number);
     let rows = rows.as_slice();
     let live: Vec<&InstanceRow> = rows.iter().copied().filter(|row| row.is_counted()).collect();
+
     let mut waiting = Vec::new();
     let mut unplaced = live.iter().filter(|row| row.place.is_none());
     let first: Vec<_> = unplaced.by_ref().take(SAMPLES).collect();
@@ -141,38 +143,48 @@ pub fn of<'a>(
         waiting.extend(cluster.misfits(row)?);
     }
     let waiting = summarised(waiting);
+
     let now_ms = cluster.view.clock().now_ms;
-    let returns_to = rollout
-        .filter(|_| waiting.is_empty())
-        .and_then(|one| progress::returns_to(workload, one, &live, now_ms));
+    let returns_to = match rollout {
+        Some(rollout) if waiting.is_empty() => {
+            progress::returns_to(workload, rollout, &live, now_ms)
+        }
+        _ => None,
+    };
     let mut rollout =
         rollout.map(|rollout| RolloutStatus::of(workload, rollout, rows, !waiting.is_empty()));
-    let (mut phase, mut message) = rollout
-        .as_ref()
-        .filter(|_| workload.is_up())
-        .and_then(|rollout| rolling(workload, rollout, &live))
-        .unwrap_or_else(|| judge(workload, rows, &live, &waiting, now_ms));
+
+    let of_rollout = match &rollout {
+        Some(rollout) if workload.is_up() => rolling(workload, rollout, &live),
+        _ => None,
+    };
+    let (mut phase, mut message) =
+        of_rollout.unwrap_or_else(|| judge(workload, rows, &live, &waiting, now_ms));
     if matches!(phase, Phase::Running | Phase::Progressing)
         && let Some((worse, why)) = crate::plan::reach::phase(cluster, workload, &live)?
     {
         let separator = if message.is_empty() { "" } else { "; " };
-        (phase, message) = (worse, format!("{message}{separator}{why}"));
+        phase = worse;
+        message = format!("{message}{separator}{why}");
     }
     if phase == Phase::Running {
         (phase, message) = resize::phase(&live).unwrap_or((phase, message));
     }
-    if let Some(wait) = awaited(workload, rows, live.len()).filter(|_| phase == Phase::Progressing)
+    if phase == Phase::Progressing
+        && let Some(wait) = awaited(workload, rows, live.len())
     {
         message = format!("{message}; {wait}");
     }
     if let Some(version) = returns_to {
         message = format!("{message}; going back to version {version}");
     }
-    if let Some(rollout) = rollout.as_mut().filter(|one| one.state == RolloutState::Blocked)
+
+    if let Some(rollout) = rollout.as_mut().filter(|rollout| rollout.state == RolloutState::Blocked)
         && is_rechecked(cluster, workload, &waiting)
     {
         rollout.state = RolloutState::Progressing;
     }
+
     let up_to_date = live.iter().filter(|row| row.version >= workload.template_version).count();
     let unplaced = live.iter().filter(|row| row.place.is_none() && !waiting.is_empty());
     let since_ms = unplaced.map(|row| row.created_at_ms).min();
@@ -238,6 +250,7 @@ fn rolling(
         }
         _ => progress,
     };
+
     let (new, old): (Vec<&InstanceRow>, Vec<&InstanceRow>) =
         live.iter().filter(|row| !ended_well(row)).partition(|row| workload.is_current(row));
     let of_old = |row: &InstanceRow| {
@@ -264,15 +277,15 @@ fn judge(
     if workload.spec.wanted == Wanted::Offline {
         return offline(live);
     }
+
     let is_current = |row: &&&InstanceRow| row.version >= workload.template_version;
     let ready = live.iter().filter(|row| row.is_serving()).count();
     let ready_current = live.iter().filter(is_current).filter(|row| row.is_serving()).count();
     if desired == 0 && live.is_empty() {
-        return match workload.spec.is_per_node() {
-            true => {
-                (Phase::Pending, "no ready node matches its pool, placement and driver".to_owned())
-            }
-            false => (Phase::Stopped, "scaled to 0".to_owned()),
+        return if workload.spec.is_per_node() {
+            (Phase::Pending, "no ready node matches its pool, placement and driver".to_owned())
+        } else {
+            (Phase::Stopped, "scaled to 0".to_owned())
         };
     }
     if ready_current == desired && live.len() == desired {
@@ -283,6 +296,7 @@ fn judge(
         let phase = if stopped == desired { Phase::Stopped } else { Phase::Running };
         return (phase, format!("{stopped} of {desired} instances are stopped"));
     }
+
     if let Some(message) = trouble(live) {
         let ended = |row: &&InstanceRow| ended_well(row);
         if !live.is_empty() && live.iter().all(ended) {
@@ -304,6 +318,7 @@ fn judge(
             ),
         );
     }
+
     let old = live.iter().filter(|row| row.version < workload.template_version).count();
     let message = if old > 0 {
         format!("{ready_current} of {desired} instances are up to date and healthy")
@@ -339,6 +354,7 @@ pub(crate) fn trouble(live: &[&InstanceRow]) -> Option<String> {
     if let Some(row) = live.iter().find(|row| !row.ops.build_error.is_empty()) {
         return Some(format!("the build of {} failed: {}", row.name, row.ops.build_error));
     }
+
     let word = |phase: InstancePhase| match phase {
         InstancePhase::Failed => Some("has failed"),
         InstancePhase::CrashLoop => Some("is in a crash loop"),

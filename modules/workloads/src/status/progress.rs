@@ -58,13 +58,15 @@ impl RolloutStatus {
             rows.iter().filter(|row| row.is_counted() && row.is_good() && workload.is_current(row));
         let good_canaries = good.clone().filter(|row| row.trial.is_some()).count();
         let canaries = hold::canaries(workload, rollout);
-        let is_moving = |row: &InstanceRow| match row.is_live() {
-            true => {
+        let is_moving = |row: &InstanceRow| {
+            if row.is_live() {
                 row.place.is_some()
                     && (row.ops.job.is_some() || (row.trial.is_some() && !row.is_done()))
+            } else {
+                matches!(row.state, State::Stopping(_))
             }
-            false => matches!(row.state, State::Stopping(_)),
         };
+
         let state = match rollout {
             RolloutRow { complete: true, .. } => RolloutState::Complete,
             RolloutRow { halt: Some(_), .. } => RolloutState::Halted,
@@ -90,8 +92,11 @@ pub(crate) fn returns_to(
     counted: &[&InstanceRow],
     now_ms: u64,
 ) -> Option<u64> {
-    let is_due = rollout.goes_back && rollout.halt.is_some() && workload.is_up();
-    let good = rollout.fallback.filter(|_| is_due)?;
+    if !rollout.goes_back || rollout.halt.is_none() || !workload.is_up() {
+        return None;
+    }
+
+    let good = rollout.fallback?;
     let is_starting = |row: &&InstanceRow| {
         matches!(row.seen.phase, InstancePhase::Pending | InstancePhase::Starting)
             && (row.version, row.seen.restarts) == (good, 0)

@@ -34,12 +34,14 @@ pub(crate) fn is_covered<'a>(
     (node, status): (&NodeId, &NodeStatus),
     rows: impl Iterator<Item = &'a InstanceRow>,
 ) -> Result<bool> {
-    let (specs, mut awaited) = (NodeSpecs::new(view), rows.filter(|row| is_awaited(&row.seen)));
+    let specs = NodeSpecs::new(view);
+    let mut awaited = rows.filter(|row| is_awaited(&row.seen));
     if status.generation < specs.generation(node)? {
         return Ok(false);
     } else if specs.is_settled(node) {
         return Ok(true);
     }
+
     let sent = node_spec::read(view, node.as_str())?.unwrap_or_default().spec.instances;
     Ok(awaited.all(|row| {
         let both = sent.get(&row.id).zip(row.place.as_ref());

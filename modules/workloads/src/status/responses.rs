@@ -204,6 +204,7 @@ pub fn workload_with<'a>(
         let separator = if status.message.is_empty() { "" } else { "; " };
         status.message.extend([separator, first]);
     }
+
     Ok(WorkloadResponse {
         id: row.id.clone(),
         name: row.spec.name.clone(),
@@ -239,14 +240,17 @@ pub fn instance(
     if message.is_empty() {
         message = super::sentence(&misfits);
     }
+
     let is_unexplained = message.is_empty() || !row.is_live();
-    if let Some(node) =
-        node.as_ref().filter(|node| is_unexplained && node.phase == NodePhase::Unhealthy)
+    if is_unexplained
+        && let Some(node) = &node
+        && node.phase == NodePhase::Unhealthy
         && let Some(problem) = cx.ports.nodes.get()?.problem(view, &node.id)?
     {
         code = problem.code;
         message = format!("node {} cannot start or stop instances: {}", node.name, problem.message);
     }
+
     let place = row.place.clone();
     let (node_name, ports) = place.map(|place| (place.node_name, place.ports)).unwrap_or_default();
     let on_node = node.as_ref().map(|node| node.facts.address.clone()).unwrap_or_default();

@@ -69,7 +69,9 @@ impl Judge<'_> {
     }
 
     pub fn steady_line(&self) -> String {
-        let (status, healthy, desired) = (self.facts.status(), self.healthy(), self.desired());
+        let status = self.facts.status();
+        let healthy = self.healthy();
+        let desired = self.desired();
         let mut line = format!("{healthy} of {desired} healthy");
 
         let mut others: BTreeMap<InstancePhase, usize> = BTreeMap::new();
@@ -279,8 +281,8 @@ impl Judge<'_> {
             if let Some(ms) = instance.downtime_ms
                 && Some(instance.version) == self.version
             {
-                let (name, seconds) =
-                    (&instance.name, std::time::Duration::from_millis(ms).as_secs_f64());
+                let name = &instance.name;
+                let seconds = std::time::Duration::from_millis(ms).as_secs_f64();
                 lines.push(format!("{name} was updated in place, with {seconds:.1} s of downtime"));
             }
         }

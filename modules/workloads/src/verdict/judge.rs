@@ -127,9 +127,11 @@ impl Judge<'_> {
         match &self.facts.status().rollout {
             Some(rollout) if rollout.state != RolloutState::Complete => self.rolling(rollout),
             // A conversion stops and replaces the instances, so their states say nothing meanwhile.
-            _ => match self.facts.storage.as_ref().filter(|_| self.version.is_some()) {
-                Some(obstacle) => self.obstructed(obstacle.reason, &obstacle.message),
-                None => self.steady(),
+            _ => match &self.facts.storage {
+                Some(obstacle) if self.version.is_some() => {
+                    self.obstructed(obstacle.reason, &obstacle.message)
+                }
+                _ => self.steady(),
             },
         }
     }

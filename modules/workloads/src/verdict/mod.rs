@@ -131,7 +131,8 @@ impl Facts {
     /// # Errors
     /// A record cannot be read.
     pub fn named(cx: &Context, view: &View, tenant: &str, name: &str) -> Result<Option<Self>> {
-        let mut named = WORKLOADS.by_index(view, BY_NAME, name)?.into_iter().map(|row| row.1.value);
+        let mut named =
+            WORKLOADS.by_index(view, BY_NAME, name)?.into_iter().map(|(_, row)| row.value);
         let Some(workload) = named.find(|row| row.spec.tenant == tenant) else { return Ok(None) };
         let rows = instances_of(view, &workload.id)?;
         Self::read(cx, view, &workload, rows.iter().collect()).map(Some)
@@ -268,7 +269,10 @@ impl Facts {
 }
 
 fn network_obstacle(cx: &Context, view: &View, spec: &WorkloadSpec) -> Result<Option<Obstacle>> {
-    let Some(network) = network::of(cx).filter(|_| spec.is_on_network()) else { return Ok(None) };
+    let Some(network) = network::of(cx) else { return Ok(None) };
+    if !spec.is_on_network() {
+        return Ok(None);
+    }
     Ok(network.fault(cx, view, spec)?.map(|fault| match fault {
         NetworkFault::Pending(message) => Obstacle { reason: Reason::NetworkPending, message },
         NetworkFault::Broken(message) => Obstacle { reason: Reason::NetworkBroken, message },

@@ -127,13 +127,15 @@ fn get(cx: &MethodContext, view: &View, input: OneVolume) -> Result<VolumeStatus
 }
 
 fn remove(cx: &MethodContext, tx: &mut Tx, input: RemoveVolume) -> Result<VolumeStatus> {
-    let (mut deletion, tenant) = (Deletion::default(), input.tenant.as_ref());
+    let mut deletion = Deletion::default();
+    let tenant = input.tenant.as_ref();
     deletion.purges = input.purge;
     let mut deleted = Vec::new();
     if input.purge {
         palisade_instances::disks::require_upgraded(tx.view())?;
         deleted = trash::named(&cx.context, tx.view(), &input.volume, tenant)?;
     }
+
     let id = match find(tx.view(), &input.volume, tenant) {
         Err(error) if error.code == Code::NotFound && !deleted.is_empty() => {
             let mut volume = trash::find_deleted(&cx.context, tx.view(), &input.volume, tenant)?;
@@ -153,6 +155,7 @@ fn remove(cx: &MethodContext, tx: &mut Tx, input: RemoveVolume) -> Result<Volume
     if deleted.iter().any(|other| other.id != id) {
         return Err(trash::ambiguous(&input.volume));
     }
+
     let found = tx.get_versioned(&VOLUMES, &id)?;
     let Versioned { value: mut volume, stamp } =
         found.ok_or_else(|| Error::not_found("volume", &input.volume))?;
@@ -163,7 +166,9 @@ fn remove(cx: &MethodContext, tx: &mut Tx, input: RemoveVolume) -> Result<Volume
         }
         return record(&cx.context, tx.view(), volume, stamp.modified_rev);
     }
-    if let Some(job) = volume.upkeep.job.as_ref().filter(|_| !input.force)
+
+    if !input.force
+        && let Some(job) = &volume.upkeep.job
         && cx.context.service::<palisade_jobs::Jobs>()?.is_open(tx.view(), job)?
     {
         let detail = format!("job {job} is working on volume {}", volume.name);
@@ -171,6 +176,7 @@ fn remove(cx: &MethodContext, tx: &mut Tx, input: RemoveVolume) -> Result<Volume
             Error::new(Code::InvalidState, detail).hint("wait for it or cancel it, or add --force")
         );
     }
+
     let holders = delete::holders(tx, &volume)?;
     if volume.claimed_by.is_some() || holders.len() < volume.users.len() {
         let task = match volume.instance() {
@@ -181,6 +187,7 @@ fn remove(cx: &MethodContext, tx: &mut Tx, input: RemoveVolume) -> Result<Volume
         return Err(Error::new(Code::InvalidState, detail)
             .hint("wait for its job or cancel it; `palisade job ls` lists jobs"));
     }
+
     for holder in holders {
         let node = node_of(&cx.context, tx.view(), &volume)?;
         let may_run = holder.seen.pid > 0 && node.is_some_and(|node| node.phase != NodePhase::Lost);
@@ -189,6 +196,7 @@ fn remove(cx: &MethodContext, tx: &mut Tx, input: RemoveVolume) -> Result<Volume
         }
         tx.enqueue(RECONCILE_KIND, holder.workload.as_str())?;
     }
+
     if !input.force {
         let what = Removable::Volume { tenant: &volume.tenant, name: &volume.name };
         refuse_if_needed(what, &cx.context.dependents(tx, what)?)?;
@@ -199,9 +207,10 @@ fn remove(cx: &MethodContext, tx: &mut Tx, input: RemoveVolume) -> Result<Volume
 
 fn in_use(volume: &VolumeRow, holder: &InstanceRow, may_run: bool) -> Error {
     let (instance, workload) = (&holder.name, &holder.workload_name);
-    let force = match may_run {
-        true => format!("run `palisade workload stop {workload}` and then add --force"),
-        false => "add --force".to_owned(),
+    let force = if may_run {
+        format!("run `palisade workload stop {workload}` and then add --force")
+    } else {
+        "add --force".to_owned()
     };
     Error::new(Code::InvalidState, format!("volume {} is in use by {instance}", volume.name)).hint(
         format!("remove workload {workload} or scale it down first; to give {instance} an empty volume, {force}"),

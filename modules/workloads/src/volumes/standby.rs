@@ -31,7 +31,10 @@ impl Group {
     #[must_use]
     pub fn reservation(&self, cx: &Context, node: &Node) -> Option<Demand> {
         let size = self.requested();
-        let user = self.users.values().next().filter(|_| size != [0, 0])?;
+        if size == [0, 0] {
+            return None;
+        }
+        let user = self.users.values().next()?;
 
         let mut request = shared::request(cx, &user.workload.spec, size);
         request.resources.retain(|plugin, _| plugin == cpumem::NAME);

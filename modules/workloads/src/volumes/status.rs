@@ -184,6 +184,7 @@ pub(crate) fn record(
     let phase = node_of(cx, view, &volume)?.map_or(NodePhase::Retired, |node| node.phase);
     let (node, wall_ms) = (&volume.node_name, view.clock().wall_ms);
     let activity = most_urgent(cx, view, &volume)?;
+
     let (state, message) = match (&volume.deletion, phase) {
         (Some(_), NodePhase::Lost) => (
             VolumeState::Deleting,
@@ -204,7 +205,9 @@ pub(crate) fn record(
         (None, _) if is_held => (VolumeState::Attached, activity),
         (None, _) => (VolumeState::Detached, activity),
     };
-    let (upkeep, standby) = (&volume.upkeep, standby_status(cx, view, &volume)?);
+
+    let upkeep = &volume.upkeep;
+    let standby = standby_status(cx, view, &volume)?;
     Ok(VolumeStatus {
         phase: match state {
             VolumeState::Attached => VolumePhase::Attached,

@@ -146,23 +146,29 @@ impl Users {
         mut step: StepSpec,
         (awaits_start, resumes): (bool, bool),
     ) -> Result<JobRequest> {
-        let (mut steps, mut later, middle) = (Vec::new(), Vec::new(), step.id().to_owned());
+        let mut steps = Vec::new();
+        let mut later = Vec::new();
+        let middle = step.id().to_owned();
         for row in self.unfinished() {
             let workload = WORKLOADS.get(view, &row.workload.key())?;
             let workload =
                 workload.ok_or_else(|| Error::not_found("workload", &row.workload_name))?.value;
+
             let chain = templates::Chain::new(view, row, &workload, None)?;
             let stop = if resumes { chain.pause_resumably().steps } else { chain.pause().steps };
-            step = stop
-                .last()
-                .into_iter()
-                .fold(step, |step, last| step.after(last.id(), Edge::AfterOk));
+            if let Some(last) = stop.last() {
+                step = step.after(last.id(), Edge::AfterOk);
+            }
             steps.extend(stop);
+
             let start = templates::Chain::new(view, row, &workload, None)?.reconcile().steps;
             later.extend(start.into_iter().map(|start| start.after(&middle, Edge::AfterAny)));
         }
+
         steps.push(step);
-        steps.extend(later.into_iter().filter(|_| awaits_start));
+        if awaits_start {
+            steps.extend(later);
+        }
         templates::job(template, subject, steps, &self.rows)
     }
 
@@ -179,7 +185,10 @@ impl Users {
     /// Has the users replaced, because `volume` is on another node than they were to run on.
     pub fn displace(&self, tx: &mut Tx, volume: &mut VolumeRow) -> Result<()> {
         volume.upkeep.displaced = self.ids();
-        self.unfinished().try_for_each(|row| Ok(tx.enqueue(RECONCILE_KIND, row.workload.as_str())?))
+        for row in self.unfinished() {
+            tx.enqueue(RECONCILE_KIND, row.workload.as_str())?;
+        }
+        Ok(())
     }
 
     /// Has the users replaced, because `volume` is being set aside. One that has finished only gives the volume up, so that
@@ -255,9 +264,10 @@ pub fn written_with(view: &View, volume: &VolumeRow) -> Result<Vec<VolumeRow>> {
             names.extend(own);
         }
     }
+
     let mut all = Vec::new();
     for name in names {
-        all.extend(volumes::find(view, &volume.tenant, &name)?.filter(|one| one.used));
+        all.extend(volumes::find(view, &volume.tenant, &name)?.filter(|other| other.used));
     }
     Ok(all)
 }
@@ -313,11 +323,13 @@ fn pull_image(step: &mut Step<'_>, tx: &mut Tx, image: &Image) -> Result<Outcome
             Phase::Ended if process.has_succeeded() => Outcome::Done,
             Phase::Ended => Outcome::Failed(process.message),
             _ if step.cancelling || step.memo()?.is_some_and(|at_ms| step.is_due(at_ms)) => {
-                step.stop_process(tx, "the pull was stopped").map(|()| Outcome::Waiting)?
+                step.stop_process(tx, "the pull was stopped")?;
+                Outcome::Waiting
             }
             _ => Outcome::Waiting,
         });
     }
+
     let view = tx.view().clone();
     let node = step.cx.ports.nodes.get()?.find(&view, &step.spec.target)?;
     let Some((node, stored)) = node.zip(WORKLOADS.get(&view, &image.workload)?) else {
@@ -328,6 +340,7 @@ fn pull_image(step: &mut Step<'_>, tx: &mut Tx, image: &Image) -> Result<Outcome
     if !can_run(&node, &spec) || !node.capabilities().has_driver(PULL_ONLY) {
         return Ok(Outcome::Done);
     }
+
     let digest =
         versions::get(&view, &workload.id, workload.version)?.map(|version| version.image_digest);
     let companion = image.companion.and_then(|position| spec.companion_specs().nth(position));
@@ -336,8 +349,10 @@ fn pull_image(step: &mut Step<'_>, tx: &mut Tx, image: &Image) -> Result<Outcome
     let mut run =
         OneOff::new(&spec).instance(step.cx, &view, &name, &digest.unwrap_or_default())?;
     ops::as_pull(&mut run);
+
     step.remember(&(step.now_ms + PREPARE_MS))?;
     step.poll_within(PREPARE_MS);
     step.say(format!("node {} pulls the image of {}", node.name, spec.name));
-    step.start_process(tx, run, Site::Node(&node)).map(|()| Outcome::Waiting)
+    step.start_process(tx, run, Site::Node(&node))?;
+    Ok(Outcome::Waiting)
 }
