@@ -18,9 +18,11 @@
 //! system only through the ports on its context.
 
 pub mod access;
+pub mod app_access;
 pub mod app_data;
 pub mod approvals;
 pub mod audit;
+pub mod cause;
 pub mod changes;
 pub mod cli;
 pub mod command;

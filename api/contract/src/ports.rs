@@ -14,6 +14,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use crate::{
+    app_access::AppRoles,
     approvals::Approvals,
     command::{Commands, Deliveries},
     context::{Context, Principal},
@@ -577,6 +578,14 @@ pub trait Access: Send + Sync {
     /// # Errors
     /// A record cannot be read.
     fn roles(&self, view: &View, principal: &Principal, tenant: &str) -> Result<Vec<String>>;
+
+    /// A principal's roles for apps of `tenant` (empty for the cluster's own).
+    ///
+    /// # Errors
+    /// A record cannot be read.
+    fn app_roles(&self, _view: &View, _principal: &Principal, _tenant: &str) -> Result<AppRoles> {
+        Ok(AppRoles::default())
+    }
 
     /// The tenant of a call that names none, or the empty string. Unlike [`Principal::tenant`], it restricts nothing.
     ///

@@ -4,17 +4,21 @@
 //! - `STREAM-1` A stream delivers no bytes to a credential that lacks permission at that moment, and an idle stream
 //!   ends within [`ALIVE`] after the permission is lost.
 
+use std::sync::Arc;
+
 use futures::{
     StreamExt,
     future::{Either, select},
     stream,
 };
 use palisade_contract::{
-    Code, Context, Error, Principal, Resource, Result, method::ByteStream, ports::Credential,
+    Code, Context, Error, Principal, Resource, Result, app_access, method::ByteStream,
+    ports::Credential,
 };
 use palisade_state::View;
+use serde_json::Value;
 
-use crate::watch::ALIVE;
+use crate::{envelope::Route, watch::ALIVE};
 
 /// An authorized action, with the principal and credential that it was granted to.
 pub(crate) struct Right {
@@ -22,12 +26,32 @@ pub(crate) struct Right {
     pub(crate) principal: Principal,
     pub(crate) action: String,
     pub(crate) resource: Resource,
+    route: Arc<Route>,
+    input: Value,
 }
 
 impl Right {
-    /// Whether the principal may do the action in this view.
-    pub(crate) fn authorize(&self, context: &Context, view: &View) -> Result<()> {
-        context.ports.access.get()?.authorize(view, &self.principal, &self.action, &self.resource)
+    /// The permission for a call whose input has its tenant filled in.
+    pub(crate) fn new(
+        credential: Credential,
+        principal: Principal,
+        route: Arc<Route>,
+        input: Value,
+    ) -> Self {
+        let (action, resource) = (route.method.action.clone(), (route.method.resource)(&input));
+        Self { credential, principal, action, resource, route, input }
+    }
+
+    /// Whether the principal may go on in this view.
+    fn authorize(&self, context: &Context, view: &View) -> Result<()> {
+        let Self { principal, action, resource, route, input, .. } = self;
+        let decided = context.ports.access.get()?.authorize(view, principal, action, resource);
+        if decided.is_err()
+            && app_access::still_allows(context, view, principal, &route.method, input)?
+        {
+            return Ok(());
+        }
+        decided
     }
 
     /// Whether the credential is still that principal's, with the same roles, and may do the action.

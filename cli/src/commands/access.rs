@@ -47,7 +47,7 @@ enum Verb {
 struct Create {
     /// Name of the token
     name: String,
-    /// Role to grant: viewer, operator, tenant-admin or cluster-admin
+    /// Role to grant: viewer, operator, tenant-admin, cluster-admin, or app:NAME for one app
     #[arg(long = "role", required_unless_present = "principal", value_name = "ROLE")]
     roles: Vec<String>,
     /// Tenant in which the role applies

@@ -325,7 +325,8 @@ pub(crate) fn run(
     let resource = (method.resource)(&call.input);
     let ports = &cx.context.ports;
     let access = &**ports.access.get()?;
-    access.authorize(tx.view(), who, &method.action, &resource)?;
+    let mut input = call.input.clone();
+    palisade_contract::app_access::authorize(&cx.context, tx.view(), who, method, &mut input)?;
     let leave = whose_leave(access, tx.view(), who, &method.action, &resource);
     ports.tenant_writable(tx, &leave)?;
     let Handler::Mutation(handler) = &method.handler else {
@@ -341,7 +342,7 @@ pub(crate) fn run(
         if_match: call.if_match.map(Into::into),
         ..cx.clone()
     };
-    let answer = handler(&own, tx, call.input.clone())?;
+    let answer = handler(&own, tx, input)?;
     harms::adopt(&cx.context, &answer)?;
     let effects = effects::recorded(tx)?;
     // The request pipeline would otherwise hold the call that releases this one.

@@ -22,9 +22,9 @@ use crate::{
 
 /// Refuses a caller who may not do to a member what the deploy would do. `change` is not `Unchanged`.
 pub fn authorize(cx: &MethodContext, tx: &Tx, tenant: &str, member: &MemberChange) -> Result<()> {
-    let access = cx.context.ports.access.get()?;
     let may = |action: &str, kind: &str, name: &str| {
-        access.authorize(tx.view(), &cx.principal, action, &Resource::of_tenant(kind, name, tenant))
+        let part = Resource::of_tenant(kind, name, tenant);
+        crate::access::authorize_part(&cx.context, tx.view(), &cx.principal, action, &part)
     };
     let name = &member.name;
     match (member.kind, member.change) {

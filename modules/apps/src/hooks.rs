@@ -30,6 +30,10 @@ impl Apps for Hooks {
         Ok(tx.get(&APPS, &scoped(tenant, app))?.is_some())
     }
 
+    fn is_isolated(&self, view: &View, tenant: &str, app: &str) -> Result<bool> {
+        Ok(APPS.get(view, &scoped(tenant, app))?.is_some_and(|row| row.value.is_isolated))
+    }
+
     fn workload_changed(&self, cx: &Context, tx: &mut Tx, spec: &WorkloadSpec) -> Result<()> {
         let app = spec.app.as_ref().map_or("", |app| &app.name);
         let Some(row) = APPS.get(tx.view(), &scoped(&spec.tenant, app))? else { return Ok(()) };

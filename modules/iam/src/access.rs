@@ -1,6 +1,8 @@
 //! The `access` port: authenticates credentials and authorizes their principals.
 
-use palisade_contract::{Code, Error, Principal, Resource, Result, ports::Credential};
+use palisade_contract::{
+    Code, Error, Principal, Resource, Result, abridged, app_access, ports::Credential,
+};
 use palisade_state::View;
 use subtle::ConstantTimeEq;
 
@@ -118,15 +120,21 @@ pub(crate) fn decide(
     action: &str,
     resource: &Resource,
 ) -> Result<()> {
-    if rights.may(action, &resource.tenant) {
+    let owner = resource.tenant.as_str();
+    let is_on_app = resource.kind == "app" && app_access::ACTIONS.contains(&action);
+    if rights.may(action, owner) || (is_on_app && rights.apps(owner).covers(&resource.id)) {
         return Ok(());
     }
-    let who = described(principal, rights);
-    Err(Error::new(Code::AccessDenied, format!("{who} may not {action} on {resource}")).hint(hint(
-        principal,
-        rights,
-        &resource.tenant,
-    )))
+
+    let scope = if !owner.is_empty() {
+        format!(" of tenant {}", abridged(owner))
+    } else if rights.tenants().iter().any(|tenant| !tenant.is_empty()) {
+        " of the cluster".to_owned()
+    } else {
+        String::new()
+    };
+    let detail = format!("{} may not {action} on {resource}{scope}", described(principal, rights));
+    Err(Error::new(Code::AccessDenied, detail).hint(hint(principal, rights, owner)))
 }
 
 /// Describes a principal by its name, its roles and their scopes.
@@ -139,6 +147,9 @@ fn hint(principal: &Principal, rights: &Rights, owner: &str) -> String {
     let tenants = rights.tenants();
     if rights.is_empty() {
         "the caller has no role; an administrator can grant one with `palisade binding create`"
+            .to_owned()
+    } else if rights.is_only_for_apps() {
+        "this credential is only for the apps that its roles name; check --app and --tenant, or use another credential"
             .to_owned()
     } else if bound.is_empty() && !tenants.contains(&"") {
         format!(

@@ -109,8 +109,7 @@ fn answer(
             Answer { allowed: true, action, tenant, why, hint: None }
         }
         Err(refused) => {
-            let why = format!("{}{of}", refused.detail);
-            Answer { allowed: false, action, tenant, why, hint: refused.hint }
+            Answer { allowed: false, action, tenant, why: refused.detail, hint: refused.hint }
         }
     })
 }

@@ -39,6 +39,7 @@ use futures::future::BoxFuture;
 use palisade_contract::{
     Catalog, Code, Context, Error, Finding, Method, Migration, Module, Principal, Resource, Result,
     Sweep,
+    app_access::AppRoles,
     cli::CliGroup,
     ports::{Access, Credential},
     scope::owner_in,
@@ -231,6 +232,10 @@ impl Access for Port {
             .filter(|held| held.tenant.is_empty() || held.tenant == tenant)
             .map(|held| held.role)
             .collect())
+    }
+
+    fn app_roles(&self, view: &View, principal: &Principal, tenant: &str) -> Result<AppRoles> {
+        Ok(rights::Rights::of(view, principal)?.apps(tenant))
     }
 
     fn default_tenant(&self, view: &View, principal: &Principal) -> Result<String> {

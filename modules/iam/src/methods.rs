@@ -5,6 +5,7 @@ use std::sync::Arc;
 use palisade_contract::{
     Check, Code, Error, Method, MethodContext, Principal, Problem, Problems, Resource, Result,
     Verb, Watched,
+    app_access::{AppRole, ROLE_PREFIX, ROLE_RULE},
     id::{NAME_RULE, is_name},
     input::{Nothing, nearest},
 };
@@ -44,8 +45,8 @@ pub struct CreateToken {
     pub secret_sha256: String,
     /// The token name, unique among tokens that are not revoked.
     pub name: String,
-    /// The token's roles: viewer, operator, tenant-admin or cluster-admin. Omit for a principal's
-    /// token.
+    /// The token's roles: viewer, operator, tenant-admin, cluster-admin, `app:NAME` or
+    /// `app:PREFIX-*`. Omit for a principal's token.
     #[serde(default)]
     pub roles: Vec<String>,
     /// The principal that the token authenticates as, with that principal's current permissions. If
@@ -106,6 +107,8 @@ impl CreateToken {
                 problems.add(at, "cluster-admin cannot be bound to a tenant; use tenant-admin");
             }
             Some(_) => {}
+            None if AppRole::parse(word).is_some() => {}
+            None if word.starts_with(ROLE_PREFIX) => problems.add(at, ROLE_RULE),
             None => {
                 let all = known().collect::<Vec<_>>().join(", ");
                 let near = nearest(word, known())
@@ -254,6 +257,9 @@ fn given(cx: &MethodContext, tx: &mut Tx, input: &CreateToken) -> Result<String>
 fn create(cx: &MethodContext, tx: &mut Tx, input: CreateToken) -> Result<TokenRecord> {
     let clock = tx.view().clock();
     let tenant = given(cx, tx, &input)?;
+    if input.roles.iter().any(|role| role.starts_with(ROLE_PREFIX)) {
+        crate::bindings::require_app_roles(tx.view())?;
+    }
     if let Some((taken, _)) = tx.by_index(&API_TOKENS, "name", &input.name)?.into_iter().next() {
         let error = Error::new(
             Code::Conflict,

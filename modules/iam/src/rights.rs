@@ -8,7 +8,10 @@
 //! - `IAM-5` A principal that belongs to a tenant holds roles only in that tenant. A caller bound to a tenant can bind
 //!   only that tenant's principals, and those that sign in to it.
 
-use palisade_contract::{Code, Error, Principal, Result};
+use palisade_contract::{
+    Code, Error, Principal, Result,
+    app_access::{AppRole, AppRoles},
+};
 use palisade_state::View;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -39,13 +42,20 @@ pub(crate) enum Allows {
     BuiltIn(Role),
     /// A custom role with a list of actions.
     Custom(RoleRow),
+    /// The role for one app, or for those that match a pattern.
+    App(AppRole),
 }
 
 impl Allows {
+    /// The role of this name, if it needs no record.
+    fn parse(name: &str) -> Option<Self> {
+        Role::parse(name).map(Self::BuiltIn).or_else(|| AppRole::parse(name).map(Self::App))
+    }
+
     /// The role of this name.
     pub fn find(view: &View, name: &str) -> Result<Option<Self>> {
-        if let Some(role) = Role::parse(name) {
-            return Ok(Some(Self::BuiltIn(role)));
+        if let Some(role) = Self::parse(name) {
+            return Ok(Some(role));
         }
         let custom = CUSTOM_ROLES.get(view, &name.to_owned())?;
         Ok(custom.map(|found| Self::Custom(found.value)))
@@ -56,12 +66,14 @@ impl Allows {
         match self {
             Self::BuiltIn(role) => role.word(),
             Self::Custom(row) => &row.name,
+            Self::App(role) => role.name(),
         }
     }
 
     fn may(&self, tenant: &str, action: &str, owner: &str) -> bool {
         match self {
             Self::BuiltIn(role) => role.may(tenant, action, owner),
+            Self::App(_) => is_for_everybody(action),
             Self::Custom(row) => {
                 reaches(tenant, action, owner)
                     && (is_for_everybody(action) || row.actions.iter().any(|one| one == action))
@@ -97,8 +109,8 @@ impl Rights {
 
     /// The permissions of the built-in roles that a standalone token lists.
     pub fn built_in(roles: &[String], tenant: &str) -> Self {
-        let roles = roles.iter().filter_map(|word| Role::parse(word));
-        Self(roles.map(|role| (Allows::BuiltIn(role), tenant.to_owned())).collect())
+        let roles = roles.iter().filter_map(|word| Allows::parse(word));
+        Self(roles.map(|role| (role, tenant.to_owned())).collect())
     }
 
     fn bind(&mut self, view: &View, name: &str) -> Result<()> {
@@ -118,6 +130,24 @@ impl Rights {
     /// Whether they allow an action on a resource of the tenant `owner` (empty for the cluster).
     pub fn may(&self, action: &str, owner: &str) -> bool {
         self.0.iter().any(|(allows, tenant)| allows.may(tenant, action, owner))
+    }
+
+    /// The roles for apps of `owner`. Unlike other roles, one without a tenant is only for the cluster's own.
+    pub fn apps(&self, owner: &str) -> AppRoles {
+        let mut roles = Vec::new();
+        for (allows, tenant) in &self.0 {
+            if let Allows::App(role) = allows
+                && tenant == owner
+            {
+                roles.push(role.clone());
+            }
+        }
+        roles.into()
+    }
+
+    /// Whether all of them are roles for apps.
+    pub fn is_only_for_apps(&self) -> bool {
+        self.0.iter().all(|(allows, _)| matches!(allows, Allows::App(_)))
     }
 
     /// Whether there are none.
@@ -165,10 +195,11 @@ impl Rights {
                 let is_enough = |(allows, place): &(Allows, String)| match allows {
                     Allows::BuiltIn(Role::TenantAdmin) if place.is_empty() => false,
                     Allows::BuiltIn(own) => own >= role && (place.is_empty() || place == tenant),
-                    Allows::Custom(_) => false,
+                    Allows::Custom(_) | Allows::App(_) => false,
                 };
                 (!self.0.iter().any(is_enough)).then(|| format!("use the role {}", role.word()))
             }
+            Allows::App(_) => self.lack(&Allows::BuiltIn(Role::Operator), tenant),
             Allows::Custom(row) => {
                 let beyond = row.actions.iter().find(|action| !self.may(action, tenant));
                 beyond.map(|action| format!("perform {action}"))

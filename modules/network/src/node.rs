@@ -13,6 +13,7 @@ use palisade_contract::{
 };
 use palisade_state::{Tx, View, planted};
 use palisade_workloads::{
+    apps::access::is_in_isolated_app,
     directory::{Discovery, endpoints_changed},
     network::{self, Occupant},
     routing::Routing,
@@ -63,6 +64,7 @@ fn policy(cx: &Context, view: &View, node: &NodeId, occupant: &Occupant) -> Resu
         policy.routed_ports = routed.copied().collect();
         policy.ports = ports.into_values().collect();
         policy.internal = spec.is_internal();
+        policy.is_isolated = is_in_isolated_app(cx, view, spec)?;
         let networks = spec.memberships().into_keys();
         policy.networks = networks.map(|name| service::network_topic(spec, &name)).collect();
     }

@@ -118,7 +118,7 @@ impl Builder<'_> {
 
     fn profile(&mut self, policy: &Policy) -> Result<Profile> {
         let mut profile = Profile::default();
-        profile.isolated = is_isolated(self.cx, self.view, &policy.tenant)?;
+        profile.isolated = policy.is_isolated || is_isolated(self.cx, self.view, &policy.tenant)?;
         (profile.internal, profile.accepts) = (policy.internal, policy.networks.clone());
         profile.accepts.extend(policy.receivers.iter().map(|name| policy.topic(SERVICE, name)));
         if policy.service().is_some() {

@@ -31,6 +31,8 @@ pub const ROUTED: &str = "routed";
 pub const INGRESS: &str = "ingress";
 /// The topic of the members that have a private port.
 pub const PRIVATE: &str = "private";
+/// The topic of the members of isolated apps.
+pub const ISOLATED: &str = "isolated";
 /// The topic of the members that wait for an address.
 pub const WAITING: &str = "waiting";
 /// Before `<tenant>/<workload>`: the workload's instances.
@@ -155,6 +157,9 @@ pub struct Policy {
     #[serde(skip_serializing_if = "String::is_empty")]
     pub listen: String,
     pub has_private_port: bool,
+    /// It may not connect to nodes, even if its tenant may.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_isolated: bool,
     pub internal: bool,
     /// The topics of its named networks.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
@@ -222,6 +227,7 @@ impl Member {
             (ROUTED, !policy.routed_ports.is_empty()),
             (INGRESS, policy.is_ingress),
             (PRIVATE, policy.has_private_port),
+            (ISOLATED, policy.is_isolated),
         ];
         topics.extend(flags.into_iter().filter(|flag| flag.1).map(|flag| flag.0.to_owned()));
         topics

@@ -12,7 +12,7 @@ use palisade_workloads::network::is_isolated;
 use crate::{
     node,
     records::{
-        BY_TOPIC, INGRESS, MEMBERS, NETWORK, PRIVATE, ROUTED, SERVICE, TENANT, USERS,
+        BY_TOPIC, INGRESS, ISOLATED, MEMBERS, NETWORK, PRIVATE, ROUTED, SERVICE, TENANT, USERS,
         index_entries, split_key,
     },
 };
@@ -76,6 +76,7 @@ fn concerned(cx: &Context, view: &View, topic: &str) -> Result<BTreeSet<String>>
         return Ok(nodes_in(view, BY_TOPIC, topic));
     }
     let (mut nodes, mut last) = (nodes_in(view, BY_TOPIC, PRIVATE), (String::new(), false));
+    nodes.extend(nodes_in(view, BY_TOPIC, ISOLATED));
     for (topic, key) in index_entries(view, MEMBERS.name(), BY_TOPIC, TENANT) {
         if last.0 != topic {
             let isolated = is_isolated(cx, view, topic.trim_start_matches(TENANT))?;

@@ -13,7 +13,7 @@ use std::{collections::BTreeSet, sync::Arc};
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use palisade_contract::{
     Check, Code, Error, Method, MethodContext, Problems, Resource, Result, SecretBytes, SecretRef,
-    Verb, Watched,
+    Verb, Watched, app_access,
     id::{NAME_RULE, is_name},
     method::Records,
     removal::{Removable, refuse_if_needed},
@@ -35,6 +35,8 @@ use crate::{
 
 /// The maximum number of secrets per tenant, and of cluster-scoped secrets.
 pub const SECRETS_MAX: usize = 256;
+
+const WRITE: &str = "compute:secrets:write";
 
 /// What it also takes to replace or remove a secret of the control plane.
 pub(crate) const WRITE_RESTRICTED: &str = "compute:control-plane-secrets:write";
@@ -194,7 +196,7 @@ pub(crate) fn methods(modules: &Arc<Modules>) -> Vec<Method> {
     let on = move |value: &Value| {
         Resource::of_tenant("secret", &text(value, "secret"), &text(value, "tenant"))
     };
-    let (read, write) = ("compute:secrets:read", "compute:secrets:write");
+    let (read, write) = ("compute:secrets:read", WRITE);
     let known = || modules.clone();
     let (of_set, of_list, of_get, of_remove) = (known(), known(), known(), known());
     let mut methods = vec![
@@ -273,8 +275,10 @@ fn set(modules: &Modules, cx: &MethodContext, tx: &mut Tx, input: SetRequest) ->
     if input.control_plane_only && !was_restricted {
         refuse_if_on_nodes(modules, tx, &input)?;
     }
+    let is_of_own_app =
+        app_access::limit(&cx.context, &view, &cx.principal, WRITE, &input.tenant)?.is_some();
     let may_compare = !(was_restricted || input.control_plane_only)
-        && (!cx.dry_run || may_run_workloads(cx, &view, &input.tenant));
+        && (!cx.dry_run || is_of_own_app || may_run_workloads(cx, &view, &input.tenant));
     if let Some(before) = before.as_ref().filter(|_| input.only_if_changed && may_compare) {
         let secret = SecretRef { secret: input.secret.clone() };
         // A value that cannot be decrypted is replaced.

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use palisade_contract::Result;
 use palisade_plan::{Consumer, Link, Plan};
 use palisade_workloads::{
+    apps::access::is_in_isolated_app,
     directory::ResidentGroup,
     network,
     spec::{Requirement, WorkloadSpec},
@@ -74,6 +75,7 @@ fn is_local(
             requirement.local
                 || spec.is_internal()
                 || network::is_isolated(reader.cx, reader.view, &spec.tenant)?
+                || is_in_isolated_app(reader.cx, reader.view, spec)?
         }
     })
 }

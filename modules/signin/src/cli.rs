@@ -73,7 +73,8 @@ pub(crate) fn rules() -> CliGroup {
             CliArg::positional("name", "Rule name"),
             CliArg::flag("provider", "Identity provider").required(),
             CliArg::flag("claims", claim).long("claim").value_name("CLAIM=VALUE").required(),
-            CliArg::flag("role", "Role to grant").required(),
+            CliArg::flag("role", "Role to grant, such as operator, or app:NAME for one app")
+                .required(),
             CliArg::flag("tenant", "Tenant in which the role applies [default: yours, or all]"),
         ]);
     let remove = CliCommand::new("rm", "signinRules.remove")

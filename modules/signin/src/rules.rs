@@ -2,6 +2,7 @@
 
 use palisade_contract::{
     Check, Code, Error, Method, MethodContext, Problem, Problems, Resource, Result, Verb,
+    app_access::{AppRole, ROLE_PREFIX, ROLE_RULE},
     id::{NAME_RULE, is_name},
     time::rfc3339,
 };
@@ -61,7 +62,7 @@ struct CreateSigninRule {
     /// The conditions, as `claim=pattern`. Every claim must match one of its patterns. A pattern
     /// may have one `*`. A claim that starts with `/` is a JSON Pointer to a nested claim.
     claims: Vec<String>,
-    /// A built-in or custom role.
+    /// A built-in or custom role, `app:NAME` or `app:PREFIX-*`.
     role: String,
     /// The tenant in which the role applies. Default: the caller's tenant, or the whole cluster if
     /// it has none.
@@ -71,7 +72,12 @@ struct CreateSigninRule {
 impl Check for CreateSigninRule {
     fn check(&self, at: &str, problems: &mut Problems) {
         let tenant = self.tenant.as_ref().filter(|tenant| !tenant.is_empty());
-        let names = [("name", &self.name), ("provider", &self.provider), ("role", &self.role)];
+        let mut names = vec![("name", &self.name), ("provider", &self.provider)];
+        if !self.role.starts_with(ROLE_PREFIX) {
+            names.push(("role", &self.role));
+        } else if AppRole::parse(&self.role).is_none() {
+            problems.add(format!("{at}/role"), ROLE_RULE);
+        }
         for (field, name) in names.into_iter().chain(tenant.map(|tenant| ("tenant", tenant))) {
             if !is_name(name) {
                 problems.add(format!("{at}/{field}"), format!("must have {NAME_RULE}"));

@@ -1,7 +1,8 @@
 //! Tunnels that can have more rights than their instance, but never more than a spec of the caller could ask for.
 
 use palisade_contract::{
-    Check, Code, Error, MethodContext, Problems, Resource, Result, uploads::TransferTarget,
+    Check, Code, Error, MethodContext, Problems, Resource, Result, app_access,
+    uploads::TransferTarget,
 };
 use palisade_plan::{Capability, access::Transfer};
 use palisade_state::View;
@@ -9,7 +10,7 @@ use palisade_workloads::placed::{self, Placed};
 use schemars::JsonSchema;
 use serde::Deserialize;
 
-use crate::Exec;
+use crate::{EXEC, Exec};
 
 const WRITE: &str = "compute:workloads:write";
 const NAME_BYTES_MAX: usize = 64;
@@ -70,6 +71,10 @@ pub(crate) fn files(cx: &MethodContext, view: &View, input: Exec) -> Result<Tran
 
 /// Why the caller could not make the instance's workload run as `user`.
 fn refusal(cx: &MethodContext, view: &View, found: &Placed, user: &str) -> Result<Option<String>> {
+    if app_access::limit(&cx.context, view, &cx.principal, EXEC, &found.tenant)?.is_some() {
+        return placed::user_refusal(&cx.context, view, &found.tenant, user);
+    }
+
     let workload = Resource::of_tenant("workload", &found.workload, &found.tenant);
     match cx.context.ports.access.get()?.authorize(view, &cx.principal, WRITE, &workload) {
         Ok(()) => placed::user_refusal(&cx.context, view, &found.tenant, user),

@@ -13,6 +13,11 @@ pub trait Apps: Send + Sync {
     /// Whether there is an app of this name.
     fn exists(&self, tx: &mut Tx, tenant: &str, app: &str) -> Result<bool>;
 
+    /// Whether an app's containers on the cluster network may not connect to nodes.
+    fn is_isolated(&self, _: &palisade_state::View, _tenant: &str, _app: &str) -> Result<bool> {
+        Ok(false)
+    }
+
     /// A workload of an app, or its instances, may have changed.
     fn workload_changed(&self, cx: &Context, tx: &mut Tx, spec: &WorkloadSpec) -> Result<()>;
 }

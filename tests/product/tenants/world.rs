@@ -247,9 +247,10 @@ impl World {
         block_on(self.cx.commit(|tx| nodes.session_opened(tx, id, &session, facts, "1"))).unwrap();
     }
 
-    /// An API token bound to a tenant, and its id.
+    /// An API token bound to a tenant, unless that is empty, and its id.
     pub fn token(&mut self, name: &str, role: &str, tenant: &str) -> (Caller, String) {
         let (secret, hash) = self.secret();
+        let tenant = Some(tenant).filter(|tenant| !tenant.is_empty());
         let input = json!({
             "secretSha256": hash, "name": name, "roles": [role], "tenant": tenant,
         });

@@ -1,6 +1,11 @@
 //! The steps before a handler runs: find the tenant, authorize and validate.
 
-use palisade_contract::{Result, scope, tenants::whose_leave};
+use palisade_contract::{
+    Result,
+    app_access::{self, Permit},
+    scope,
+    tenants::whose_leave,
+};
 use serde_json::Value;
 
 use super::{Authenticated, Call, CallOptions, Envelope, Route, action, tenant};
@@ -14,6 +19,8 @@ pub(super) struct Admitted<'a> {
     pub unsearched: Option<Value>,
     /// The tenant that must be writable.
     pub by_leave_of: String,
+    /// The caller gets only the records of its own apps.
+    pub is_filtered: bool,
 }
 
 impl Envelope {
@@ -31,14 +38,20 @@ impl Envelope {
         let deadline = self.context.rt.now() + WRITE_BUDGET.saturating_sub(spent);
         let access = &**self.context.ports.access.get()?;
         let by_leave_of = whose_leave(access, &view, &principal, &method.action, &resource);
-        let authorized = access.authorize(&view, &principal, &method.action, &resource);
+        // In the past, a name may have been another app's.
+        let authorized = if options.at.is_some() {
+            access.authorize(&view, &principal, &method.action, &resource).map(|()| Permit::Whole)
+        } else {
+            app_access::authorize(&self.context, &view, &principal, method, &mut input)
+        };
+        let is_filtered = !matches!(authorized, Ok(Permit::Whole));
         // Validation can be costly, so only a caller with permission gets that far.
         if authorized.is_ok() {
             (method.validate)(&input)?;
             action::check_conditions(method, &options)?;
         }
         let allowed =
-            authorized.and_then(|()| tenant::lets(&self.context, method.kind, &by_leave_of, &view));
+            authorized.and_then(|_| tenant::lets(&self.context, method.kind, &by_leave_of, &view));
         let mut call = Call { route, principal, resource, view, options, deadline };
         if allowed.is_err() && call.is_recorded() {
             self.rates.deny(&call.principal.name)?;
@@ -65,6 +78,6 @@ impl Envelope {
             }
             Ok(None) => {}
         }
-        Ok(Admitted { call, input, unsearched, by_leave_of })
+        Ok(Admitted { call, input, unsearched, by_leave_of, is_filtered })
     }
 }

@@ -358,13 +358,16 @@ impl Envelope {
         options: CallOptions,
     ) -> Result<Answer> {
         let method = &route.method;
-        let admit::Admitted { call, input, unsearched, by_leave_of } =
+        let admit::Admitted { call, input, unsearched, by_leave_of, is_filtered } =
             self.admit(route, input, who, options).await?;
         if method.audited && matches!(method.kind, MethodKind::Query | MethodKind::Stream) {
             Box::pin(self.record_before(&call, "ok")).await?;
         }
         let mut cx = call.method_context(&self.context);
         cx.context = cx.context.called_from(address).with_consent(Consent::allowing(allowed));
+        if is_filtered {
+            return page::own_records(route, &cx, &call.view, &input, &call.options.page);
+        }
         match &method.handler {
             Handler::Read(run) => {
                 let (view, page) = (&call.view, &call.options.page);

@@ -8,7 +8,9 @@
 //! - `PAGE-3` A lazily produced list with no sort order builds only the records that are examined.
 
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
-use palisade_contract::{Error, MethodContext, Problem, Result, method::Records};
+use palisade_contract::{
+    Error, Handler, MethodContext, Problem, Result, app_access, method::Records,
+};
 use palisade_state::{StoreError, View};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
@@ -285,6 +287,28 @@ pub(super) fn list(
         replayed: false,
         held: false,
     })
+}
+
+/// As [`list`], with only the records that belong to the caller's apps.
+pub(super) fn own_records(
+    route: &Route,
+    cx: &MethodContext,
+    view: &View,
+    input: &Value,
+    page: &Page,
+) -> Result<Answer> {
+    let (wanted, source) = (page.read(route)?, Source::from(view));
+    if let Some(cursor) = &wanted.cursor {
+        source.admit(cursor)?;
+    }
+    let Handler::Query(run) = &route.method.handler else {
+        return Err(Error::internal(format!("{} cannot be filtered by app", route.id)));
+    };
+
+    let all = run(cx, view, input.clone())?;
+    let own =
+        app_access::own_records(&cx.context, view, &cx.principal, &route.method, input, &all)?;
+    Ok(Answer::new(Reply::Json(frame(own, &source, &wanted)?), source.revision))
 }
 
 fn framed(items: Vec<Value>, next: Value, source: &Source<'_>) -> Value {

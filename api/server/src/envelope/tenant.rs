@@ -4,7 +4,7 @@
 //! - `TEN-9` A caller that acts through a permission held in a tenant cannot write while that tenant is not active,
 //!   regardless of the method's module.
 
-use palisade_contract::{Context, MethodKind, Resource, Result, scope};
+use palisade_contract::{Context, MethodKind, Result, scope};
 use palisade_state::{Tx, View};
 use serde_json::Value;
 
@@ -29,16 +29,6 @@ impl Envelope {
             scope::resolve(&self.context, &who.view, caller, &route.method, &mut input)?;
         }
         Ok(input)
-    }
-
-    /// What the caller needs a permission for.
-    pub(crate) fn resource(
-        &self,
-        route: &Route,
-        input: &Value,
-        who: &Authenticated,
-    ) -> Result<Resource> {
-        Ok((route.method.resource)(&self.within(route, input.clone(), who)?))
     }
 }
 

@@ -335,17 +335,16 @@ impl Rest {
         let mut input = self.input(incoming, &route, parameters, query, body).await?;
         request::imply_backup_format(headers, below, &mut input);
         request::imply_switch_volumes(headers, &route.id, &mut input);
-        let resource = is_stream.then(|| self.envelope.resource(&route, &input, &who));
-        let streamed = resource.transpose()?.map(|resource| (resource, who.principal.clone()));
+        let scoped = is_stream.then(|| self.envelope.within(&route, input.clone(), &who));
+        let streamed = scoped.transpose()?.map(|scoped| (scoped, who.principal.clone()));
         let from = incoming.parts.extensions.get().map(|from: &Origin| from.0.to_canonical());
         let allowed = request::allowed_harms(headers)?;
         let mut answer =
             self.envelope.run_from(from, &allowed, &route, input, who, options).await?;
         held::check_expected(headers, route.method.kind, &answer)?;
         answer.reply = match (answer.reply, streamed) {
-            (Reply::Stream(bytes), Some((resource, principal))) => {
-                let action = route.method.action.clone();
-                let right = Right { credential, principal, action, resource };
+            (Reply::Stream(bytes), Some((scoped, principal))) => {
+                let right = Right::new(credential, principal, route.clone(), scoped);
                 Reply::Stream(right.guard(self.envelope.context().clone(), bytes))
             }
             (reply, _) => reply,

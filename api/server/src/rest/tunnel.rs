@@ -99,9 +99,8 @@ impl Rest {
         check_request(incoming, &credential, &query)?;
         let held = (pass.stream()?, self.stream_permit()?);
         let input = self.input(incoming, &route, parameters, query, body).await?;
-        let resource = self.envelope.resource(&route, &input, &who)?;
-        let (principal, action) = (who.principal.clone(), route.method.action.clone());
-        let right = Right { credential, principal, action, resource };
+        let scoped = self.envelope.within(&route, input.clone(), &who)?;
+        let right = Right::new(credential, who.principal.clone(), route.clone(), scoped);
         let options =
             CallOptions { request_id: incoming.request_id.to_owned(), ..CallOptions::default() };
         let Reply::Json(target) = self.envelope.run(&route, input, who, options).await?.reply

@@ -19,7 +19,9 @@ use futures::{
     stream::BoxStream,
 };
 use palisade_contract::{
-    Context, Error, MethodContext, Problem, Result, Watched, ports::Credential,
+    Code, Context, Error, MethodContext, Problem, Result, Watched,
+    app_access::{self, Permit},
+    ports::Credential,
 };
 use palisade_state::{View, cursor::Cursor};
 use serde_json::{Map, Value};
@@ -96,9 +98,8 @@ pub(crate) async fn start(
         watching.input.insert("cursor".to_owned(), since.as_str().into());
     }
     let input = Value::Object(std::mem::take(&mut watching.input));
-    let input = envelope.within(&watching.route, input, &watching.who)?;
+    let mut input = envelope.within(&watching.route, input, &watching.who)?;
     (method.validate)(&input)?;
-    let resource = (method.resource)(&input);
     let Watching {
         route, filter, credential, who, consistency, request_id, since, stopping, ..
     } = watching;
@@ -106,8 +107,12 @@ pub(crate) async fn start(
     let context = envelope.context().clone();
     let Authenticated { principal, view, .. } = who;
     envelope.metrics().count(&route.id, "WATCH");
-    let right = Right { credential, principal, action: route.method.action.clone(), resource };
-    right.authorize(&context, &view)?;
+    let permit = app_access::authorize(&context, &view, &principal, &route.method, &mut input)?;
+    if permit != Permit::Whole {
+        let detail = format!("a credential for an app may not watch {}", route.id);
+        return Err(Error::new(Code::AccessDenied, detail).hint("list it without watching"));
+    }
+    let right = Right::new(credential, principal, route.clone(), input.clone());
     let watcher = Watcher { context, route, input, filter, right, request_id };
     match how {
         Watched::Numbered(last) => Ok(numbered::watch(watcher, last, stopping)),

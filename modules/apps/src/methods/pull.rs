@@ -69,6 +69,7 @@ pub fn pull(cx: &MethodContext, tx: &mut Tx, input: PullAppImages) -> Result<Job
     let mut steps = Vec::new();
     for item in resolver.all()?.steps {
         let spec = with_default_limits(tx.view(), item.spec)?;
+        crate::access::admit_pull(cx, tx, &app, &spec)?;
         OneOff::new(&spec).admit(&cx.context, tx)?;
         let service = item.member.service;
         let fetching =

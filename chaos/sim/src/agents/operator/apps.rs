@@ -135,6 +135,18 @@ impl Apps {
         });
     }
 
+    /// `IAM-13`: the app runs processes on its nodes, so a role for the app cannot deploy it.
+    async fn verify_confined(&mut self, document: &Value) {
+        let client = &mut self.session.client;
+        client.principal.name = "token/ci".to_owned();
+        client.principal.roles = vec![format!("app:{APP}")];
+        let Some(response) = client.insist("apps.up", document, "confined").await else { return };
+
+        self.session.fleet.eyes.verify("IAM-13", response.is_err(), || {
+            "a role for an app has deployed a process".to_owned()
+        });
+    }
+
     /// A deploy that has succeeded has run its step, and left nothing for the same document to do.
     async fn verify_deployed(&mut self, job: &str, document: &Value) {
         let fleet = self.session.fleet.clone();
@@ -249,7 +261,8 @@ impl Apps {
                         .list("workloads.list", json!({ "tenant": TENANT }))
                         .is_some_and(|all| all.len() == wanted)
                 };
-                return self.session.expect("quiet", "an app to be pruned", is_pruned).await;
+                self.session.expect("quiet", "an app to be pruned", is_pruned).await;
+                return self.verify_confined(&document).await;
             }
         }
         let app = self.session.call("apps.get", own()).await.unwrap_or_default();

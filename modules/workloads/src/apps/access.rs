@@ -1,0 +1,176 @@
+//! What a spec uses beyond its own containers, and which app a workload or an instance belongs to.
+
+use std::collections::BTreeSet;
+
+use palisade_contract::{Code, Context, Result};
+use palisade_state::View;
+
+use crate::{
+    lookup,
+    membership::Apps,
+    records::WORKLOADS,
+    spec::{DOCKER, WorkloadSpec},
+    versions,
+};
+
+/// Something that a spec uses, and that need not be its app's.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[non_exhaustive]
+pub enum Need {
+    /// A secret.
+    Secret(String),
+    /// A shared volume, by its full name.
+    Volume(String),
+    /// Write access to a shared volume.
+    WritableVolume(String),
+    /// A name under which others find it.
+    Name(String),
+    /// A service that it connects to.
+    Service(String),
+    /// An HTTP route.
+    Route {
+        /// In lower case. It can be a wildcard.
+        host: String,
+        /// The path below which it gets requests.
+        path: String,
+    },
+    /// The host of the route that authenticates its requests.
+    AuthHost(String),
+    /// A fixed port of a node or of the ingress.
+    Port(u16),
+    /// The engine's own network, in place of the cluster's.
+    NodeNetwork,
+    /// A DNS server, which its node asks for it.
+    Resolver(std::net::IpAddr),
+    /// A priority with which it can displace others.
+    Priority(i64),
+}
+
+/// A spec, and one for each of its init tasks and sidecars.
+fn with_companions(spec: &WorkloadSpec) -> Vec<WorkloadSpec> {
+    std::iter::once(spec.clone()).chain(spec.companion_specs()).collect()
+}
+
+/// The first setting with which a spec could reach its node.
+#[must_use]
+pub fn node_access(spec: &WorkloadSpec) -> Option<&'static str> {
+    if spec.driver != DOCKER {
+        return Some("a task outside a container");
+    }
+
+    for WorkloadSpec { task, .. } in with_companions(spec) {
+        let container = &task.container;
+        let mut hooks = container.post_start.iter().chain(&container.pre_stop);
+        let has_privileged_hook = hooks.any(|hook| hook.privileged);
+        // It may choose any user and group in its own container.
+        let privilege = container.privileges().find(|field| match *field {
+            "groupAdd" => false,
+            "postStart" | "preStop" => has_privileged_hook,
+            _ => true,
+        });
+
+        if privilege.is_some() {
+            return privilege;
+        } else if task.mounts.iter().any(|mount| mount.host_path.is_some()) {
+            return Some("hostPath");
+        } else if task.mounts.iter().any(|mount| mount.remote.is_some()) {
+            return Some("a remote volume");
+        } else if container.extra_hosts.values().any(|address| address == "host-gateway") {
+            return Some("host-gateway");
+        }
+    }
+    None
+}
+
+/// All that a spec needs, except [`node_access`].
+#[must_use]
+pub fn needs(spec: &WorkloadSpec) -> BTreeSet<Need> {
+    let mut needs = BTreeSet::new();
+    needs.extend(spec.all_secrets().into_iter().map(|(_, secret)| Need::Secret(secret.secret)));
+    needs.extend(spec.route_secrets().map(|(_, name)| Need::Secret(name.to_owned())));
+
+    for alone in with_companions(spec) {
+        for mount in alone.task.mounts.iter().filter(|mount| mount.shared) {
+            let Some(volume) = alone.volume_of(mount) else { continue };
+            if !mount.read_only || mount.seed.is_some() {
+                needs.insert(Need::WritableVolume(volume.clone()));
+            }
+            needs.insert(Need::Volume(volume));
+        }
+    }
+
+    needs.extend(spec.provides.iter().chain(spec.receives.keys()).cloned().map(Need::Name));
+    // Its tokens carry its name, which in a schedule has no prefix.
+    if spec.has_identity() {
+        needs.insert(Need::Name(spec.name.trim_end_matches(".run").to_owned()));
+    }
+    for requirement in spec.requirements() {
+        needs.extend(requirement.from.map(Need::Service));
+        needs.insert(Need::Service(requirement.name));
+    }
+
+    for route in &spec.routes {
+        needs.insert(match route.tcp {
+            Some(port) => Need::Port(port),
+            None => Need::Route { host: route.host(), path: route.path().to_owned() },
+        });
+        if let Some(auth) = &route.forward_auth {
+            let host = auth.route.split('/').next().unwrap_or_default();
+            needs.insert(Need::AuthHost(host.to_ascii_lowercase()));
+        }
+    }
+
+    needs.extend(spec.ports.iter().filter_map(|port| port.port).map(Need::Port));
+    needs.extend(spec.task.container.dns.iter().copied().map(Need::Resolver));
+    if !spec.is_on_network() && !spec.task.container.no_network {
+        needs.insert(Need::NodeNetwork);
+    }
+    if spec.priority > 0 {
+        needs.insert(Need::Priority(spec.priority));
+    }
+    needs
+}
+
+/// Whether a spec belongs to an app whose containers may not connect to nodes.
+pub fn is_in_isolated_app(cx: &Context, view: &View, spec: &WorkloadSpec) -> Result<bool> {
+    match (cx.optional_service::<dyn Apps>(), &spec.app) {
+        (Some(apps), Some(app)) => apps.is_isolated(view, &spec.tenant, &app.name),
+        _ => Ok(false),
+    }
+}
+
+/// The newest spec of each of a tenant's workloads.
+pub fn newest_specs(view: &View, tenant: &str) -> Result<Vec<WorkloadSpec>> {
+    let specs = WORKLOADS.all(view)?.into_iter().map(|(_, row)| row.value.spec);
+    Ok(specs.filter(|spec| spec.tenant == tenant).collect())
+}
+
+/// The newest spec of a workload, and the earlier ones that still have instances. None if it does not exist.
+pub fn live_specs(view: &View, tenant: &str, name: &str) -> Result<Vec<WorkloadSpec>> {
+    let workload = match lookup::workload(view, name, Some(&tenant.to_owned())) {
+        Err(error) if error.code == Code::NotFound => return Ok(Vec::new()),
+        found => found?.value,
+    };
+    let instances = lookup::instances_of(view, &workload.id)?;
+    let mut earlier = BTreeSet::from_iter(instances.iter().map(|row| row.version));
+    earlier.remove(&workload.version);
+
+    let mut specs = Vec::new();
+    for version in earlier {
+        specs.extend(versions::get(view, &workload.id, version)?.map(|row| row.spec));
+    }
+    specs.push(workload.spec);
+    Ok(specs)
+}
+
+/// The app of a workload, or the empty string. It fails with `NOT_FOUND` if there is no such workload.
+pub fn app_of_workload(view: &View, tenant: &str, id_or_name: &str) -> Result<String> {
+    let workload = lookup::workload(view, id_or_name, Some(&tenant.to_owned()))?.value;
+    Ok(workload.spec.app.map(|app| app.name).unwrap_or_default())
+}
+
+/// As [`app_of_workload`], for an instance.
+pub fn app_of_instance(view: &View, tenant: &str, id_or_name: &str) -> Result<String> {
+    let instance = lookup::instance(view, id_or_name, Some(&tenant.to_owned()))?.value;
+    app_of_workload(view, tenant, instance.workload.as_str())
+}
