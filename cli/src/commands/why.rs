@@ -74,12 +74,10 @@ impl Why {
         }
         // As for `logs`, the app of this directory comes first. If its files are invalid, try the other kinds.
         let service = names::service(client, name, whose).await;
-        if let Ok(Some((app, member))) = service {
-            return match text(&member, "/kind").unwrap_or("instance") {
+        if let Ok(Some(names::AppPart { app, kind, name })) = service {
+            return match kind.as_str() {
                 "step" => self.of_named(client, Named::App(app)).await,
-                kind => {
-                    self.of_kind(client, (kind, &cell(&member, "/name")), &Whose::of(&app)).await
-                }
+                kind => self.of_kind(client, (kind, name.as_str()), &Whose::of(&app)).await,
             };
         }
         match self.ask(client, (None, name), whose).await {

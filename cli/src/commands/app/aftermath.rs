@@ -6,6 +6,7 @@ use palisade_client::Client;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
+use super::responses::Step;
 use crate::{commands::logs::search::tail, output::Failure};
 
 /// The output of the step `app:undo`.
@@ -28,9 +29,9 @@ struct Culprit {
 
 impl Aftermath {
     /// It is empty for a removal, and with replicas before 0.5.0.
-    pub fn of(steps: &[Value]) -> Self {
-        let undo = steps.iter().find(|step| step["kind"] == "app.undo");
-        undo.and_then(|step| Self::deserialize(&step["output"]).ok()).unwrap_or_default()
+    pub fn of(steps: &[Step]) -> Self {
+        let undo = steps.iter().find(|step| step.kind == "app.undo");
+        undo.and_then(|step| Self::deserialize(&step.output).ok()).unwrap_or_default()
     }
 
     /// The name of a service's failed instance, which is gone by now, and the last lines of its log.
@@ -62,7 +63,8 @@ mod tests {
     #[test]
     fn a_failure_says_what_runs_and_how_to_go_back() {
         let output = json!({"services": ["web: on version 1"], "advice": "roll back"});
-        let aftermath = Aftermath::of(&[json!({"kind": "app.undo", "output": output})]);
+        let aftermath =
+            Aftermath::of(&[Step { kind: "app.undo".to_owned(), output, ..Step::default() }]);
         let failure = aftermath.add_to(Failure::usage("it failed"));
         assert_eq!(failure.to_string(), "error: it failed\n  web: on version 1\nhint: roll back");
     }

@@ -8,7 +8,11 @@ use std::{
 use palisade_client::{BASE, Call, Client, segment};
 use serde_json::Value;
 
-use super::{items, names, target::AppFlags};
+use super::{
+    names,
+    responses::{AppRecord, Identity, Instance, Member, parse},
+    target::AppFlags,
+};
 use crate::{
     Session,
     commands::{
@@ -16,12 +20,9 @@ use crate::{
         wait::instances,
         workload::workload,
     },
-    output::{self, Exit, Failure, Outcome, cell, text},
+    output::{self, Exit, Failure, Outcome, cell},
     session::Whose,
 };
-
-/// The phases of an instance whose process can run, the best first.
-const RUNNING: [&str; 3] = ["healthy", "unhealthy", "starting"];
 
 /// The flag that chooses one instance of a service.
 #[derive(Clone, Copy, Debug, Default, clap::Args)]
@@ -44,16 +45,16 @@ pub(super) fn at_position<'a, T>(name: &str, all: &'a [T], index: u32) -> Outcom
 impl Index {
     /// Those of `name`'s instances that it chooses and that run, healthy ones first. There is at least one.
     pub fn running(self, name: &str, instances: Vec<Value>) -> Outcome<Vec<Value>> {
-        let mut all = output::by_name(instances);
+        let mut all = Instance::all(output::by_name(instances))?;
         if self.index > 0 {
             all = vec![at_position(name, &all, self.index)?.clone()];
         }
 
         let mut running = Vec::new();
-        for phase in RUNNING {
-            running.extend(
-                all.iter().filter(|instance| instance["status"]["phase"] == phase).cloned(),
-            );
+        for phase in Instance::RUNNING_PHASES {
+            for instance in all.iter().filter(|instance| instance.phase() == phase) {
+                running.push(instance.json.clone());
+            }
         }
         if running.is_empty() {
             let which =
@@ -134,16 +135,16 @@ pub(super) enum Found {
     Workload(Value, Vec<Value>),
     Instance(Value),
     /// A one-off step or a schedule, as the app lists it.
-    Task(Value),
+    Task(Member),
 }
 
 impl Scope {
-    /// The app's record; null if there is no app here and none was named.
-    pub async fn app(&self, client: &Client) -> Outcome<Value> {
+    /// The app's record. It does not exist if there is no app here and none was named.
+    pub async fn app(&self, client: &Client) -> Outcome<AppRecord> {
         match self.app.find(&self.files)? {
             Some(target) if self.is_named() => target.read(client).await,
             Some(target) => target.find_own(client).await,
-            None => Ok(Value::Null),
+            None => Ok(AppRecord::default()),
         }
     }
 
@@ -155,13 +156,24 @@ impl Scope {
     /// ids, so that the replica applies its stricter rule for changes.
     async fn targets(&self, client: &Client, name: &str, index: Index) -> Outcome<Vec<Value>> {
         let (kind, plain) = names::stated(name);
-        let app =
-            if kind.is_none() || self.is_named() { self.app(client).await? } else { Value::Null };
+        let app = if kind.is_none() || self.is_named() {
+            self.app(client).await?
+        } else {
+            AppRecord::default()
+        };
         let mut all = self.running(client, &app, name, index).await?;
+
         let is_bare = self.app.whose.tenant.is_none() && !plain.contains(['/', '_']);
-        for one in all.iter_mut().filter(|one| is_bare && one["tenant"] != app["tenant"]) {
-            if text(one, "/tenant").is_some_and(crate::tenant::is_foreign) {
-                (one["id"], one["tenant"]) = (one["name"].clone(), Value::Null);
+        for instance in &mut all {
+            let identity: Identity = parse(instance)?;
+            if is_bare
+                && identity.tenant != app.tenant
+                && let Some(tenant) = identity.tenant.as_deref()
+                && !tenant.is_empty()
+                && crate::tenant::is_foreign(tenant)
+            {
+                instance["id"] = Value::from(identity.name.as_str());
+                instance["tenant"] = Value::Null;
             }
         }
         Ok(all)
@@ -171,7 +183,7 @@ impl Scope {
     async fn running(
         &self,
         client: &Client,
-        app: &Value,
+        app: &AppRecord,
         name: &str,
         index: Index,
     ) -> Outcome<Vec<Value>> {
@@ -182,7 +194,7 @@ impl Scope {
             }
             Found::Workload(_, instances) => index.running(name, instances),
             Found::Task(member) => {
-                let detail = format!("{name} is a {}, and has no instance", cell(&member, "/kind"));
+                let detail = format!("{name} is a {}, and has no instance", member.kind);
                 Err(Failure::usage(detail).hint("name a service that keeps running"))
             }
         }
@@ -192,17 +204,22 @@ impl Scope {
     async fn find_of_kind(
         &self,
         client: &Client,
-        app: &Value,
+        app: &AppRecord,
         kind: &str,
         name: &str,
     ) -> Outcome<Found> {
         let mut whose = self.app.whose.clone();
         if self.is_named() {
-            let parts = items(app, if kind == "instance" { "instances" } else { "members" });
-            match parts.iter().find(|part| part["name"] == name) {
-                Some(part) if kind == "instance" || part["kind"] == kind => whose = Whose::of(app),
-                _ => return Err(unknown(app, &format!("{kind}/{name}"))),
+            let is_in_app = if kind == "instance" {
+                app.instances.iter().any(|instance| instance.name == name)
+            } else {
+                let member = app.members.iter().find(|member| member.name == name);
+                member.is_some_and(|member| member.kind == kind)
+            };
+            if !is_in_app {
+                return Err(unknown(app, &format!("{kind}/{name}")));
             }
+            whose = app.whose();
         }
 
         match kind {
@@ -211,31 +228,34 @@ impl Scope {
                 let call = Call::get(format!("{BASE}/instances/{}", segment(name)));
                 Ok(Found::Instance(client.call(whose.say(call)).await?.body))
             }
-            _ => Err(unknown(&Value::Null, &format!("{kind}/{name}"))),
+            _ => Err(unknown(&AppRecord::default(), &format!("{kind}/{name}"))),
         }
     }
 
-    pub async fn find(&self, client: &Client, app: &Value, name: &str) -> Outcome<Found> {
+    pub async fn find(&self, client: &Client, app: &AppRecord, name: &str) -> Outcome<Found> {
         if let (Some(kind), name) = names::stated(name) {
             return self.find_of_kind(client, app, kind, name).await;
         }
-        let is_member = |one: &&Value| one["service"] == name || one["name"] == name;
-        match items(app, "members").iter().find(is_member) {
-            Some(member) if member["kind"] == "workload" => {
-                return of_workload(client, &cell(member, "/name"), &Whose::of(app)).await;
+
+        let is_member = |member: &&Member| member.service == name || member.name == name;
+        if let Some(member) = app.members.iter().find(is_member) {
+            if member.is_workload() {
+                return of_workload(client, &member.name, &app.whose()).await;
             }
-            Some(member) => return Ok(Found::Task(member.clone())),
-            None => {}
+            return Ok(Found::Task(member.clone()));
         }
-        let full = format!("{}-{}", cell(app, "/name"), palisade_compose::to_app_name(name));
-        let is_instance = |one: &&Value| one["name"] == name || one["name"] == full.as_str();
-        if let Some(instance) = items(app, "instances").iter().find(is_instance) {
-            return Ok(Found::Instance(instance.clone()));
+        let full = format!("{}-{}", app.name, palisade_compose::to_app_name(name));
+        for instance in &app.instances {
+            if instance.name == name || instance.name == full {
+                return Ok(Found::Instance(instance.json.clone()));
+            }
         }
+
         // A command for one app must not reach into another.
         if self.is_named() {
             return Err(unknown(app, name));
         }
+
         match of_workload(client, name, &self.app.whose).await {
             Err(failure) if failure.exit == Exit::NotFound => {}
             found => return found,
@@ -254,13 +274,13 @@ async fn of_workload(client: &Client, name: &str, whose: &Whose) -> Outcome<Foun
     Ok(Found::Workload(record, output::by_name(own)))
 }
 
-pub(super) fn unknown(app: &Value, name: &str) -> Failure {
-    if app.is_null() {
+pub(super) fn unknown(app: &AppRecord, name: &str) -> Failure {
+    if !app.exists() {
         return Failure::new(Exit::NotFound, format!("there is no workload or instance {name:?}"))
             .hint("`palisade workload ls` lists the workloads; for a service, pass --app NAME");
     }
-    let services = Vec::from_iter(items(app, "members").iter().map(|one| cell(one, "/service")));
-    Failure::new(Exit::NotFound, format!("app {} has no service {name:?}", cell(app, "/name")))
+    let services = Vec::from_iter(app.members.iter().map(|member| member.service.as_str()));
+    Failure::new(Exit::NotFound, format!("app {} has no service {name:?}", app.name))
         .hint(format!("its services are: {}", services.join(", ")))
 }
 
@@ -268,6 +288,7 @@ impl Exec {
     pub(super) async fn run(self, session: &Session) -> Outcome {
         let client = session.client()?;
         let instance = &self.scope.targets(&client, &self.name, self.index).await?[0];
+
         let is_terminal = io::stdin().is_terminal() && io::stdout().is_terminal();
         let tty = self.tty || (is_terminal && !self.no_tty);
         let exec = tunnel::Exec::with_input(instance, self.task, self.argv, tty, self.overrides);

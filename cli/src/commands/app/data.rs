@@ -6,7 +6,11 @@ use palisade_contract::{app_data, harms::HarmKind};
 use palisade_plan::instance::IMAGE_VOLUME_TEXT;
 use serde_json::Value;
 
-use super::{items, project::Project};
+use super::{
+    items,
+    project::Project,
+    responses::{Change, Plan, Workload, parse},
+};
 use crate::output::{self, Exit, Failure, Outcome, text};
 
 fn refusal(error: palisade_contract::Error) -> Failure {
@@ -22,19 +26,26 @@ pub(super) fn check_renames(plan: &Value, deployed: &Value, document: &Value) ->
 }
 
 /// `down` keeps an app's data, but the next `up` cannot find what is in an image's `VOLUME`.
-pub(super) fn check_removal(plan: &Value) -> Outcome {
-    let harms = crate::harms::listed(plan);
-    let leaves_data = |member: &&Value| {
-        let subject = format!("workload/{}", output::cell(member, "/name"));
+pub(super) fn check_removal(plan: &Plan) -> Outcome {
+    let harms = crate::harms::listed(&plan.json);
+    let mut services = Vec::new();
+    for (member, record) in plan.members.iter().zip(items(&plan.json, "members")) {
+        let subject = format!("workload/{}", member.name);
         // A replica before 0.5.0 lists no harms.
-        harms.iter().any(|harm| harm.kind == HarmKind::StrandData && harm.subject == subject)
-            || (harms.is_empty() && app_data::leaves_data(member))
-    };
-    let members = items(plan, "members").iter().filter(leaves_data);
-    let services = Vec::from_iter(members.filter_map(|one| text(one, "/service"))).join(", ");
-    if services.is_empty() || !matches!(text(plan, "/change"), Some("removed" | "updated")) {
+        let leaves_data = if harms.is_empty() {
+            app_data::leaves_data(record)
+        } else {
+            harms.iter().any(|harm| harm.kind == HarmKind::StrandData && harm.subject == subject)
+        };
+        if leaves_data {
+            services.push(member.service.as_str());
+        }
+    }
+    if services.is_empty() || !matches!(plan.change, Change::Removed | Change::Updated) {
         return Ok(());
     }
+
+    let services = services.join(", ");
     let detail = format!("the next `up` would start {services} without {IMAGE_VOLUME_TEXT}");
     Err(Failure::new(Exit::Conflict, detail).hint(
         "to keep the data, use `stop` in place of `down`, or first move it to a named volume; to give it up, pass \
@@ -44,12 +55,13 @@ pub(super) fn check_removal(plan: &Value) -> Outcome {
 
 /// Warns if a new app's Compose project already runs as plain workloads, whose volumes the app does not get.
 pub(super) async fn warn_of_plain_workloads(client: &Client, project: &Project) -> Outcome {
-    if project.compose.is_none() || !project.current.is_null() {
+    if project.compose.is_none() || project.current.exists() {
         return Ok(());
     }
+
     let whose = &project.target.whose;
-    for service in items(&project.document, "workloads").iter().filter_map(|one| text(one, "/name"))
-    {
+    for spec in items(&project.document, "workloads") {
+        let Some(service) = text(spec, "/name") else { continue };
         let name = service.to_lowercase().replace(['_', '.'], "-");
         let call = Call::get(format!("{BASE}/workloads/{}", palisade_client::segment(&name)));
         let found = match client.call(whose.say(call)).await {
@@ -59,9 +71,10 @@ pub(super) async fn warn_of_plain_workloads(client: &Client, project: &Project) 
             {
                 continue;
             }
-            answer => answer?.body,
+            answer => parse::<Workload>(&answer?.body)?,
         };
-        if found["spec"]["labels"][PROJECT_LABEL] == project.target.name {
+
+        if found.spec.labels.get(PROJECT_LABEL) == Some(&project.target.name) {
             output::say(format!(
                 "warning: workload {name} already runs this project's service {service}, outside any app; the app starts a \
                  second copy with new volumes"
@@ -149,7 +162,7 @@ mod tests {
     fn a_removal_that_strands_data_is_refused() {
         let plan = |warning| {
             let member = json!({"service": "db", "plan": {"warnings": [warning]}});
-            json!({"change": "removed", "members": [member]})
+            Plan::new(json!({"change": "removed", "members": [member]})).unwrap()
         };
         assert!(check_removal(&plan(IMAGE_VOLUME_TEXT)).is_err());
         assert!(check_removal(&plan("something else")).is_ok());

@@ -10,9 +10,10 @@ use serde_json::{Value, json};
 
 pub(super) use self::volumes::{Volumes, retain_with_anonymous};
 use super::{
-    data, follow, items,
+    data, follow,
     plan::{self, Detail},
     power,
+    responses::{Change, Plan, printable},
     target::{AppFlags, Target},
     up::{parts_need_upgrade, takes_parts},
     wait::{Report, Wait, announce},
@@ -20,7 +21,7 @@ use super::{
 use crate::{
     Session,
     commands::approval::is_held,
-    output::{self, Exit, Failure, Outcome, cell},
+    output::{self, Exit, Failure, Outcome},
 };
 
 /// Flags of `down`.
@@ -70,7 +71,7 @@ impl Down {
             )
             .hint("leave out --no-wait"));
         }
-        let present = services_of(&target.read(&session.client()?).await?);
+        let present = target.read(&session.client()?).await?.services();
         let services = BTreeSet::from_iter(self.services);
         if let Some(service) = services.difference(&present).next() {
             let detail = format!("app {} has no service {service:?}", target.name);
@@ -79,11 +80,6 @@ impl Down {
         }
         removal.of_services(session, &target, &services, &Value::Null).await
     }
-}
-
-/// The short names of the members in an app's record.
-pub(super) fn services_of(app: &Value) -> BTreeSet<String> {
-    items(app, "members").iter().map(|member| cell(member, "/service")).collect()
 }
 
 /// How to remove an app or its services.
@@ -117,14 +113,13 @@ impl Removal {
         let app = target.read(&client).await?;
         let doomed = self.volumes.find(session, target, &app, services, written).await?;
 
-        let present = Vec::from_iter(services_of(&app).intersection(services).cloned());
+        let present = Vec::from_iter(app.services().intersection(services).cloned());
         if !present.is_empty() {
             if !takes_parts(&client, target).await? {
                 return Err(parts_need_upgrade());
             }
             let part = json!({ "only": [], "remove": present });
-            let call =
-                Call::put(target.path()).json(json!({ "tenant": app["tenant"], "part": part }));
+            let call = Call::put(target.path()).json(json!({ "tenant": app.tenant, "part": part }));
             let done = format!("no longer has {}", present.join(", "));
             Box::pin(self.send(session, &client, target, call, &done)).await?;
         }
@@ -163,12 +158,15 @@ impl Removal {
         // The VOLUME may be empty, so a script, and a user of `compose`, get only the plan's warning.
         let is_attended = self.report == Report::Data && std::io::stdin().is_terminal();
         if is_attended && !self.may_strand() {
-            data::check_removal(&client.call(call.clone().dry_run(true)).await?.body)?;
+            let plan = Plan::new(client.call(call.clone().dry_run(true)).await?.body)?;
+            data::check_removal(&plan)?;
         }
-        if let Some(grace) = self.grace.filter(|_| !self.wait.dry_run) {
+        if let Some(grace) = self.grace
+            && !self.wait.dry_run
+        {
             // The user has not asked what would happen, and the real call reports its own harms.
             let silent = self.client(session)?.observing_writes(|_, _| {});
-            let plan = silent.call(call.clone().dry_run(true)).await?.body;
+            let plan = Plan::new(silent.call(call.clone().dry_run(true)).await?.body)?;
             limit_grace(session, target, &plan, grace).await?;
         }
 
@@ -176,31 +174,28 @@ impl Removal {
         if is_held(session, &answer)? {
             return Ok(());
         }
-        let mut plan = answer.body;
+        let mut plan = Plan::new(answer.body)?;
         // The job that removes single services keeps all volumes, but the caller deletes them afterwards.
-        if self.volumes != Volumes::None
-            && plan["change"] == "updated"
-            && let Some(members) = plan["members"].as_array_mut()
-        {
-            members.retain(|member| member["change"] != "kept");
+        if self.volumes != Volumes::None && plan.change == Change::Updated {
+            plan.omit_kept_volumes();
         }
         if self.wait.dry_run {
             return self.report.preview(session, &plan);
         }
 
-        self.report.lines(session, &plan::render(&plan, Detail::Removals))?;
+        self.report.lines(session, &plan::render(&plan.json, Detail::Removals))?;
         announce(&plan);
         if self.wait.no_wait {
-            let verb = if plan["change"] == "updated" { "changed" } else { "removed" };
-            let done = format!("is being {verb} by job {}", cell(&plan, "/job"));
-            return self.report.result(session, &plan, &done);
+            let verb = if plan.change == Change::Updated { "changed" } else { "removed" };
+            let done = format!("is being {verb} by job {}", printable(&plan.job));
+            return self.report.result(session, &plan.json, &done);
         }
+
         follow::to_end(session, client, target, &plan, Some(session.wait_limit())).await?;
-        let keeps_volumes = items(&plan, "members").iter().any(|member| member["change"] == "kept");
-        if keeps_volumes && self.report == Report::Data {
+        if plan.has_member_with(Change::Kept) && self.report == Report::Data {
             output::say("the kept volumes have their data; `palisade volume rm NAME` deletes one");
         }
-        self.report.result(session, &plan, done)
+        self.report.result(session, &plan.json, done)
     }
 }
 
@@ -208,13 +203,13 @@ impl Removal {
 pub(super) async fn limit_grace(
     session: &Session,
     target: &Target,
-    plan: &Value,
+    plan: &Plan,
     grace: Duration,
 ) -> Outcome {
     let mut services = Vec::new();
-    for member in items(plan, "members") {
-        if plan::replaces(member) || !items(&member["plan"], "stop").is_empty() {
-            services.push(cell(member, "/service"));
+    for member in &plan.members {
+        if member.stops_instances() {
+            services.push(member.service.clone());
         }
     }
     if services.is_empty() {

@@ -155,10 +155,13 @@ impl Files {
             self.listed_in = Some(folder.display().to_string());
         }
         self.compose.extend(compose);
-        let own = first_of(folder, OWN);
-        let is_used = own.is_some();
-        let overrides = first_of(folder, OWN_OVERRIDES).filter(|_| is_used);
-        self.specs.extend(own.into_iter().chain(overrides).map(|file| vec![file]));
+
+        if let Some(own) = first_of(folder, OWN) {
+            self.specs.push(vec![own]);
+            if let Some(overrides) = first_of(folder, OWN_OVERRIDES) {
+                self.specs.push(vec![overrides]);
+            }
+        }
     }
 
     /// The folder of a Compose project has other YAML and JSON files too, so only its default files are read.
@@ -168,11 +171,13 @@ impl Files {
             self.add_defaults(folder, compose);
             return Ok(());
         }
+
         let overrides = first_of(folder, OWN_OVERRIDES);
         let left_out = skipped.iter().chain(&overrides);
         let mut seen = left_out.filter_map(|path| path.canonicalize().ok()).collect();
         let mut found = Vec::new();
         walk(folder, &mut seen, &mut found)?;
+
         if found.is_empty() {
             return Err(Failure::usage(format!(
                 "{} and its subfolders contain no .yaml, .yml, .json or .toml files",
@@ -187,8 +192,11 @@ impl Files {
             ))
             .hint("name each Compose file with its own -f"));
         }
+
         self.specs.push(found);
-        self.specs.extend(overrides.map(|file| vec![file]));
+        if let Some(overrides) = overrides {
+            self.specs.push(vec![overrides]);
+        }
         Ok(())
     }
 }
@@ -212,10 +220,12 @@ fn walk(folder: &Path, seen: &mut BTreeSet<PathBuf>, found: &mut Vec<PathBuf>) -
     if !seen.insert(folder.canonicalize().map_err(|error| unreadable(folder, &error))?) {
         return Ok(());
     }
+
     let entries = fs::read_dir(folder).and_then(Iterator::collect::<Result<Vec<_>, _>>);
     let mut entries = entries.map_err(|error| unreadable(folder, &error))?;
     entries.retain(|entry| !entry.file_name().as_encoded_bytes().starts_with(b"."));
     entries.sort_by_key(fs::DirEntry::file_name);
+
     for path in entries.iter().map(fs::DirEntry::path) {
         let target = path.canonicalize().map_err(|error| unreadable(&path, &error))?;
         if target.is_dir() {

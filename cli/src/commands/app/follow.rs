@@ -5,7 +5,11 @@ use std::{collections::BTreeSet, time::Duration};
 use palisade_client::{BASE, Call, Client, edge, segment};
 use serde_json::Value;
 
-use super::{items, target::Target};
+use super::{
+    items,
+    responses::{AppRecord, Job, Member, Plan, Step, parse, parse_all, printable},
+    target::Target,
+};
 use crate::{
     Session,
     commands::{
@@ -15,8 +19,7 @@ use crate::{
         },
         wait::log_of_removed,
     },
-    output::{self, Exit, Failure, Outcome, Progress, cell, number, style::Style, text},
-    session::Whose,
+    output::{self, Exit, Failure, Outcome, Progress, cell, style::Style},
 };
 
 /// How much of a failed step's or instance's output is shown.
@@ -32,45 +35,46 @@ pub(super) async fn to_end(
     session: &Session,
     client: &Client,
     target: &Target,
-    response: &Value,
+    plan: &Plan,
     approval_limit: Option<Duration>,
 ) -> Outcome<bool> {
-    let Some(id) = text(response, "/job") else {
-        return Ok(false);
-    };
-    let job = serde_json::json!({ "id": id, "tenant": response["tenant"] });
-    let (job, steps) = interruptible(session, &job, watch(client, &job, approval_limit)).await?;
-    if text(&job, "/state") == Some("done") {
-        return Ok(!steps.iter().any(|step| step["output"]["unchanged"] == true));
+    let Some(job) = plan.job_reference() else { return Ok(false) };
+    let (ended, steps) = interruptible(session, &job, watch(client, &job, approval_limit)).await?;
+    if ended.state == "done" {
+        return Ok(!steps.iter().any(Step::reports_no_change));
     }
-    Err(failure(client, target, &job, &steps).await)
+    Err(failure(client, target, &job, &ended, &steps).await)
 }
 
 async fn watch(
     client: &Client,
     job: &Value,
     approval_limit: Option<Duration>,
-) -> Outcome<(Value, Vec<Value>)> {
+) -> Outcome<(Job, Vec<Step>)> {
     let (mut progress, mut reported) = (Progress::new(), BTreeSet::new());
     let mut since = edge::now();
     loop {
-        let now = client.call(below(job, "")).await?.body;
-        let mut steps = client.list(below(job, "/steps")).await?;
-        steps.sort_by_key(|step| cell(step, "/finishedAt"));
-        for step in steps.iter().filter(|step| step["state"] == "done") {
-            if reported.insert(cell(step, "/name")) {
+        let now: Job = parse(&client.call(below(job, "")).await?.body)?;
+        let mut steps: Vec<Step> = parse_all(&client.list(below(job, "/steps")).await?)?;
+        steps.sort_by_key(|step| step.finished_at.clone());
+
+        for step in steps.iter().filter(|step| step.state == "done") {
+            if reported.insert(step.name.clone()) {
                 since = edge::now();
-                if let Some(line) = result(step).filter(|_| !Style::current().is_quiet) {
+                if let Some(line) = result(step)
+                    && !Style::current().is_quiet
+                {
                     progress.line(&line);
                 }
             }
         }
-        if text(&now, "/finishedAt").is_some() {
+        if now.has_ended() {
             return Ok((now, steps));
         }
-        let running = steps.iter().filter(|step| step["state"] == "running");
+
+        let running = steps.iter().filter(|step| step.state == "running");
         if let Some(limit) = approval_limit.filter(|limit| since.elapsed() >= *limit)
-            && let Some(approval) = running.clone().find_map(|step| text(step, "/output/approval"))
+            && let Some(approval) = running.clone().find_map(Step::approval)
         {
             let (id, limit) = (cell(job, "/id"), output::human::limit(limit));
             let detail = format!("job {id} still waits for approval {approval} after {limit}");
@@ -78,6 +82,7 @@ async fn watch(
                 "it runs once it is approved; follow it with `palisade job watch {id}`, or stop it with `palisade job cancel {id}`"
             )));
         }
+
         let lines = Vec::from_iter(running.filter_map(activity));
         // Without a terminal each change is a line, so the passing states of a quick step are left out.
         if !lines.is_empty() && (output::is_live() || since.elapsed() > Duration::from_secs(2)) {
@@ -88,12 +93,12 @@ async fn watch(
 }
 
 /// What a step does, and to which service. A one-off step has only the service's name.
-fn split(step: &Value) -> (&str, &str) {
-    let name = text(step, "/name").unwrap_or_default();
+fn split(step: &Step) -> (&str, &str) {
+    let name = step.name.as_str();
     name.split_once(':').unwrap_or(("", name))
 }
 
-fn result(step: &Value) -> Option<String> {
+fn result(step: &Step) -> Option<String> {
     match split(step) {
         ("", name) => Some(format!("{name}: completed")),
         ("remove", name) => Some(format!("{name}: removed")),
@@ -102,25 +107,43 @@ fn result(step: &Value) -> Option<String> {
     }
 }
 
-fn activity(step: &Value) -> Option<String> {
-    text(step, "/message").map(|_| format!("{}: {}", split(step).1, cell(step, "/message")))
+fn activity(step: &Step) -> Option<String> {
+    if step.message.is_empty() {
+        return None;
+    }
+    let (_, service) = split(step);
+    Some(format!("{service}: {}", printable(&step.message)))
 }
 
-async fn failure(client: &Client, target: &Target, job: &Value, steps: &[Value]) -> Failure {
+async fn failure(
+    client: &Client,
+    target: &Target,
+    job: &Value,
+    ended: &Job,
+    steps: &[Step],
+) -> Failure {
     let (id, app) = (cell(job, "/id"), &target.name);
-    let failed: Vec<_> = steps.iter().filter(|step| step["state"] == "failed").collect();
+    let failed: Vec<_> = steps.iter().filter(|step| step.state == "failed").collect();
     let reasons = Vec::from_iter(failed.iter().filter_map(|step| activity(step))).join("; ");
-    let detail = match (text(job, "/cancelledBy"), text(job, "/error")) {
-        _ if !reasons.is_empty() => format!("app {app}: {reasons}"),
-        (Some(by), _) => format!("app {app}: job {id} was cancelled by {by}"),
-        (None, error) => format!("app {app}: {}", error.unwrap_or("the job was cancelled")),
+    let detail = if !reasons.is_empty() {
+        format!("app {app}: {reasons}")
+    } else if let Some(by) = &ended.cancelled_by
+        && !by.is_empty()
+    {
+        format!("app {app}: job {id} was cancelled by {by}")
+    } else if ended.error.is_empty() {
+        format!("app {app}: the job was cancelled")
+    } else {
+        format!("app {app}: {}", ended.error)
     };
     let mut failure = Failure::new(Exit::Error, detail).hint(format!(
         "`palisade ps --app {app}` shows what runs now, and `palisade job show {id}` shows each step"
     ));
+
     let aftermath = super::aftermath::Aftermath::of(steps);
     for step in failed {
-        let read = aftermath.log_of(client, job, split(step).1, LOG_LINES);
+        let (_, service) = split(step);
+        let read = aftermath.log_of(client, job, service, LOG_LINES);
         let found = match edge::within(LOG_LIMIT, read).await.flatten() {
             None => log_of(client, target, job, step).await,
             found => found,
@@ -128,6 +151,7 @@ async fn failure(client: &Client, target: &Target, job: &Value, steps: &[Value])
         let Some((name, log)) = found else {
             continue;
         };
+
         let lines: Vec<_> = log.lines().collect();
         let last = &lines[lines.len().saturating_sub(LOG_LINES)..];
         failure.notes.extend(last.iter().map(|line| format!("{name} | {line}")));
@@ -140,44 +164,49 @@ async fn log_of(
     client: &Client,
     target: &Target,
     job: &Value,
-    step: &Value,
+    step: &Step,
 ) -> Option<(String, String)> {
-    let (name, call) = match (split(step), number(step, "/logs")) {
+    let (name, call) = match (split(step), step.logs) {
         (("", name), attempt @ 1..) => {
             let call = below(job, &format!("/steps/{}/logs", segment(name)));
             (name.to_owned(), call.query("attempt", attempt))
         }
         (("wait" | "start", service), _) => {
             let app = target.find(client).await.ok()??;
-            let member = items(&app, "members").iter().find(|one| one["service"] == service)?;
-            let call = Call::get(format!("{BASE}/workloads/{}", cell(member, "/name")));
-            if let Ok(workload) = client.call(Whose::of(&app).say(call)).await
-                && let Some(log) =
-                    log_of_removed(client, (&workload.body, items(&app, "instances")), LOG_LINES)
-                        .await
+            let member = app.member(service)?;
+            let call = Call::get(format!("{BASE}/workloads/{}", member.name));
+            if let Ok(workload) = client.call(app.whose().say(call)).await
+                && let Some(log) = log_of_removed(
+                    client,
+                    (&workload.body, items(&app.json, "instances")),
+                    LOG_LINES,
+                )
+                .await
             {
                 return Some(log);
             }
-            let instances = super::instances_of(&app, member);
-            let unhealthy = instances.filter(|one| one["status"]["phase"] != "healthy");
-            let instance = unhealthy.max_by_key(|one| number(one, "/version"))?;
-            let call = Call::get(format!("{BASE}/instances/{}/logs", cell(instance, "/id")));
-            (cell(instance, "/name"), Whose::of(instance).say(call).query("tail", LOG_LINES))
+
+            let unhealthy =
+                app.instances_of(member).filter(|instance| instance.phase() != "healthy");
+            let instance = unhealthy.max_by_key(|instance| instance.version)?;
+            let call = Call::get(format!("{BASE}/instances/{}/logs", instance.id));
+            (instance.name.clone(), instance.whose().say(call).query("tail", LOG_LINES))
         }
         _ => return None,
     };
+
     let read = async { client.stream(call.query("follow", false)).await.ok()?.text().await.ok() };
     Some((name, edge::within(LOG_LIMIT, read).await??))
 }
 
 /// The app's record once its URLs have their certificates, or as it is when that takes too long.
-pub(super) async fn with_certificates(client: &Client, target: &Target) -> Outcome<Value> {
+pub(super) async fn with_certificates(client: &Client, target: &Target) -> Outcome<AppRecord> {
     let (begin, mut progress) = (edge::now(), Progress::new());
     loop {
         let app = target.read(client).await?;
-        match items(&app, "urls").iter().find(|url| url["problem"] == ORDERING) {
+        match app.urls.iter().find(|url| url.problem == ORDERING) {
             Some(url) if begin.elapsed() < CERTIFICATE_LIMIT => {
-                progress.update(&format!("{}: waiting for its certificate", cell(url, "/url")));
+                progress.update(&format!("{}: waiting for its certificate", printable(&url.url)));
             }
             _ => return Ok(app),
         }
@@ -186,17 +215,17 @@ pub(super) async fn with_certificates(client: &Client, target: &Target) -> Outco
 }
 
 /// A service may have crashed while its deploy was waiting for the others. Without `among`, all services count.
-pub(super) fn check_nothing_is_down(app: &Value, among: Option<&BTreeSet<String>>) -> Outcome {
-    let is_down = |member: &&Value| {
-        let (healthy, state) = (number(member, "/healthy"), &member["state"]);
-        healthy < number(member, "/desired")
-            && among.is_none_or(|services| services.contains(&cell(member, "/service")))
-            && state != "stopped"
-            && (healthy == 0 || state == "degraded")
+pub(super) fn check_nothing_is_down(app: &AppRecord, among: Option<&BTreeSet<String>>) -> Outcome {
+    let is_down = |member: &&Member| {
+        member.healthy < member.desired
+            && among.is_none_or(|services| services.contains(&member.service))
+            && !member.is_stopped()
+            && (member.healthy == 0 || member.state == "degraded")
     };
-    let Some(member) = items(app, "members").iter().find(is_down) else { return Ok(()) };
-    let (name, service) = (cell(app, "/name"), cell(member, "/service"));
-    Err(Failure::new(Exit::Error, format!("app {name}: {service}: {}", cell(member, "/message")))
+    let Some(member) = app.members.iter().find(is_down) else { return Ok(()) };
+
+    let (name, service) = (&app.name, &member.service);
+    Err(Failure::new(Exit::Error, format!("app {name}: {service}: {}", printable(&member.message)))
         .hint(format!("`palisade logs --app {name} {service}` shows its output")))
 }
 

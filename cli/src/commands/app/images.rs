@@ -5,11 +5,12 @@ pub(super) mod logins;
 pub(super) mod selection;
 
 use palisade_client::{Call, Client};
-use serde_json::Value;
+use serde::Deserialize;
+use serde_json::{Map, Value};
 
 use super::{
-    instances_of, items,
     project::{Project, names},
+    responses::{AppRecord, parse},
 };
 use crate::{
     commands::uploads::{self, DirectoryFlags, ImageChoices, Mode, Pull, counterpart},
@@ -76,10 +77,7 @@ fn pulled_tasks(document: &Value) -> Vec<String> {
 }
 
 /// A task's `container`, which is added if it is absent. The replica reports one that is not an object.
-fn container_of<'a>(
-    document: &'a mut Value,
-    task: &str,
-) -> Option<&'a mut serde_json::Map<String, Value>> {
+fn container_of<'a>(document: &'a mut Value, task: &str) -> Option<&'a mut Map<String, Value>> {
     let fields = document.pointer_mut(task)?.as_object_mut()?;
     fields.entry("container").or_insert_with(|| serde_json::json!({})).as_object_mut()
 }
@@ -124,7 +122,7 @@ fn forbid_pull(document: &mut Value, task: &str) {
 }
 
 /// Repeats an earlier `--pull never` where nothing needs a pull, because another policy would replace the instances.
-fn keep_override(document: &mut Value, deployed: &Value, app: &Value, tasks: &[String]) {
+fn keep_override(document: &mut Value, deployed: &Value, app: &AppRecord, tasks: &[String]) {
     for task in tasks {
         let Some(at) = workload_of(task) else { continue };
         let labels = counterpart(document, &format!("{at}/labels"), deployed);
@@ -143,29 +141,39 @@ fn keep_override(document: &mut Value, deployed: &Value, app: &Value, tasks: &[S
 }
 
 /// Whether a service has instances, and each has a process.
-fn is_running(app: &Value, service: &str) -> bool {
-    let member = items(app, "members").iter().find(|member| member["service"] == service);
-    let count = member.map_or(0, |member| instances_of(app, member).count());
+fn is_running(app: &AppRecord, service: &str) -> bool {
+    let Some(member) = app.member(service) else { return false };
+    let count = app.instances_of(member).count();
     count > 0 && super::power::with_process(app, &[service.to_owned()]).len() == count
+}
+
+/// The response of `apps.images`.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct MovedTags {
+    images: Map<String, Value>,
+    warnings: Vec<String>,
 }
 
 /// Adds the new digests of the images that were rebuilt under their tags since the last deploy.
 async fn add_rebuilt(client: &Client, project: &mut Project) -> Outcome {
-    if project.current.is_null() {
+    if !project.current.exists() {
         return Ok(());
     }
+
     let target = &project.target;
     let call = target.whose.say(Call::get(format!("{}/images", target.path())));
-    let mut found = match client.call(call).await {
+    let moved: MovedTags = match client.call(call).await {
         // The app has just been removed, or the replica is too old to ask its nodes.
         Err(error) if error.is("NOT_FOUND") => return Ok(()),
-        response => response?.body,
+        response => parse(&response?.body)?,
     };
-    for warning in items(&found, "warnings").iter().filter_map(Value::as_str) {
+
+    for warning in &moved.warnings {
         output::say(format!("warning: {warning}"));
     }
-    if found["images"].as_object().is_some_and(|images| !images.is_empty()) {
-        project.document["images"] = found["images"].take();
+    if !moved.images.is_empty() {
+        project.document["images"] = Value::Object(moved.images);
     }
     Ok(())
 }
@@ -211,7 +219,7 @@ mod tests {
                 "instances": [{"workload": "shop-web", "status": {"phase": phase, "pid": 7}}],
             });
             let mut document = written.clone();
-            keep_override(&mut document, deployed, &app, &tasks);
+            keep_override(&mut document, deployed, &AppRecord::new(app).unwrap(), &tasks);
             document
         };
         assert_eq!(next(&deployed, "healthy"), deployed);

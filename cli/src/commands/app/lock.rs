@@ -4,11 +4,15 @@ use palisade_client::Call;
 use palisade_contract::scope;
 use serde_json::{Value, json};
 
-use super::{Named, status::Apps};
+use super::{
+    Named,
+    responses::{AppRecord, Lock},
+    status::Apps,
+};
 use crate::{
     Session,
     commands::node::print_change,
-    output::{self, Exit, Failure, Outcome, cell, text},
+    output::{self, Exit, Failure, Outcome, cell},
 };
 
 /// The flags of `app unlock`, which `app lock` has too.
@@ -30,15 +34,16 @@ impl LockFlags {
             Some(message) => (Call::post(path).json(json!({ "message": message })), "locked"),
             None => (Call::delete(path), "unlocked"),
         };
-        let app = client.call(target.whose.say(call).dry_run(self.dry_run)).await?.body;
+        let call = target.whose.say(call).dry_run(self.dry_run);
+        let app = AppRecord::new(client.call(call).await?.body)?;
 
-        if message.is_some() && app["deploy"]["state"] == "running" {
-            let job = cell(&app, "/deploy/job");
+        if message.is_some() && app.deploy.state == "running" {
+            let job = &app.deploy.job;
             output::say(format!(
                 "warning: job {job} has already started, and continues; `palisade job cancel {job}` stops it"
             ));
         }
-        print_change::<Apps>(session, &app, "-", done, self.dry_run)
+        print_change::<Apps>(session, &app.json, "-", done, self.dry_run)
     }
 }
 
@@ -49,10 +54,10 @@ pub(super) fn describe(app: &Value) -> Option<String> {
 }
 
 /// Refuses a locked app. The cluster would do so only after the images are built and the secrets stored.
-pub(super) fn check(app: &Value) -> Outcome {
-    let Some(lock) = describe(app) else { return Ok(()) };
-    let name = cell(app, "/name");
-    let tenant = scope::label(text(app, "/tenant").unwrap_or_default());
-    Err(Failure::new(Exit::Conflict, format!("app {name} is {lock}"))
+pub(super) fn check(app: &AppRecord) -> Outcome {
+    let Some(Lock { locked_by, message }) = &app.lock else { return Ok(()) };
+    let name = &app.name;
+    let tenant = scope::label(app.tenant.as_deref().unwrap_or_default());
+    Err(Failure::new(Exit::Conflict, format!("app {name} is locked by {locked_by}: {message}"))
         .hint(format!("when that is over, run `palisade app unlock {name} --tenant {tenant}`")))
 }

@@ -7,7 +7,8 @@ mod sources;
 
 use futures::future::try_join_all;
 use palisade_client::{BASE, Call, Client, segment};
-use serde_json::{Value, json};
+use serde::Deserialize;
+use serde_json::json;
 
 use self::sources::AppSources;
 pub(super) use self::{
@@ -17,8 +18,8 @@ pub(super) use self::{
 };
 use super::{
     attach::{Found, Scope, at_position},
-    instances_of, items,
     names::{self, Named},
+    responses::{AppRecord, Member, parse},
     snapshot::{Selection, Snapshot},
     target::{AppFlags, Target},
 };
@@ -49,16 +50,26 @@ pub struct Logs {
     scope: Scope,
 }
 
+/// A schedule or a one-off step, and the job that ran it last.
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+struct LastRun {
+    name: String,
+    tenant: Option<String>,
+    last_job: Option<String>,
+}
+
 impl Logs {
     pub(super) async fn run(mut self, session: &Session) -> Outcome {
         let client = session.client()?;
         for name in &mut self.names {
             *name = names::printed_or_task(&client, name, &self.scope.app.whose).await?;
         }
+
         let app = if self.names.is_empty() {
             let wanted = self.scope.app.require(&self.scope.files)?;
             let app = wanted.read(&client).await;
-            let whose = app.as_ref().map_or(wanted.whose.clone(), Whose::of);
+            let whose = app.as_ref().map_or(wanted.whose.clone(), AppRecord::whose);
             let target = search::Target { app: Some(&wanted.name), whose, ..Default::default() };
             match app {
                 Ok(_) if self.flags.is_search() => {
@@ -72,7 +83,11 @@ impl Logs {
         } else {
             match (self.scope.app(&client).await, self.scope.app.find(&self.scope.files)?) {
                 (Err(failure), Some(removed)) => {
-                    let app = json!({ "name": removed.name, "tenant": removed.whose.tenant });
+                    let app = AppRecord {
+                        name: removed.name,
+                        tenant: removed.whose.tenant,
+                        ..AppRecord::default()
+                    };
                     return self.of_removed(session, &app, failure).await;
                 }
                 (app, _) => app?,
@@ -83,13 +98,11 @@ impl Logs {
             return Box::pin(self.follow(&client, app, &services)).await;
         }
         if self.names.is_empty() {
-            let members = items(&app, "members").iter();
-            let running = members
-                .filter(|member| member["kind"] == "workload" && member["state"] != "missing");
-            self.names = running.map(|member| cell(member, "/name")).collect();
+            let deployed = app.workloads().filter(|member| !member.is_missing());
+            self.names = deployed.map(|member| member.name.clone()).collect();
         }
         if self.names.is_empty() {
-            output::say(format!("app {} has no workloads", cell(&app, "/name")));
+            output::say(format!("app {} has no workloads", app.name));
         }
 
         let found = self.names.iter().map(|name| self.scope.find(&client, &app, name));
@@ -102,7 +115,7 @@ impl Logs {
     }
 
     /// The services to follow while the app changes, if that is what is asked for. An empty list means the whole app.
-    fn followed_services(&self, app: &Value) -> Option<Vec<String>> {
+    fn followed_services(&self, app: &AppRecord) -> Option<Vec<String>> {
         let is_plain = !self.flags.is_search() && self.flags.task.is_none() && self.index.is_none();
         if !self.flags.follow || !is_plain {
             return None;
@@ -110,10 +123,9 @@ impl Logs {
 
         let mut services = Vec::new();
         for name in &self.names {
-            let member =
-                items(app, "members").iter().find(|member| member["service"] == name.as_str())?;
+            let member = app.member(name)?;
             // A step that is named alone is printed as its job has it, with a title for each attempt.
-            if member["kind"] == "schedule" || (member["kind"] == "step" && self.names.len() == 1) {
+            if member.is_schedule() || (member.is_step() && self.names.len() == 1) {
                 return None;
             }
             services.push(name.clone());
@@ -121,18 +133,17 @@ impl Logs {
         Some(services)
     }
 
-    async fn follow(&self, client: &Client, app: Value, services: &[String]) -> Outcome {
-        let target =
-            Target { name: cell(&app, "/name"), whose: Whose::of(&app), ..Target::default() };
+    async fn follow(&self, client: &Client, app: AppRecord, services: &[String]) -> Outcome {
+        let target = Target { name: app.name.clone(), whose: app.whose(), ..Target::default() };
         let selection = Selection::new(target, services);
-        for member in items(&app, "members") {
-            if selection.includes(&cell(member, "/service")) {
-                logs::print_init_tasks(client, instances_of(&app, member).collect(), &self.flags)
-                    .await;
+        for member in &app.members {
+            if selection.includes(&member.service) {
+                let instances = app.instances_of(member).map(|instance| &instance.json);
+                logs::print_init_tasks(client, instances.collect(), &self.flags).await;
             }
         }
 
-        let mut sources = AppSources::new(selection, Snapshot::of(client, app).await?);
+        let mut sources = AppSources::new(selection, Snapshot::of(client, app.json).await?);
         let first = sources.listing().sources;
         logs::of_sources(client, &mut sources, first, &self.flags).await
     }
@@ -152,19 +163,19 @@ impl Logs {
         &self,
         session: &Session,
         client: &Client,
-        app: &Value,
+        app: &AppRecord,
         found: Vec<Found>,
     ) -> Outcome {
         let mut workloads = Vec::new();
-        for (name, one) in self.names.iter().zip(found) {
-            match one {
+        for (name, meaning) in self.names.iter().zip(found) {
+            match meaning {
                 Found::Workload(record, instances) => workloads.push((record, instances)),
                 _ if self.names.len() > 1 => {
                     return Err(Failure::usage(format!("{name} is not a workload"))
                         .hint("name an instance or a one-off step alone"));
                 }
-                Found::Instance(one) if self.flags.is_search() => {
-                    let (instance, whose) = (text(&one, "/name"), Whose::of(&one));
+                Found::Instance(record) if self.flags.is_search() => {
+                    let (instance, whose) = (text(&record, "/name"), Whose::of(&record));
                     let target = search::Target { instance, whose, ..Default::default() };
                     return search::print(session, client, &target, &self.flags).await;
                 }
@@ -172,11 +183,16 @@ impl Logs {
                     let detail = format!("{name} is a one-off step, whose log cannot be searched");
                     return Err(Failure::usage(detail).hint("print it whole, without these flags"));
                 }
-                Found::Instance(one) => return logs::of_instance(client, &one, &self.flags).await,
+                Found::Instance(record) => {
+                    return logs::of_instance(client, &record, &self.flags).await;
+                }
                 Found::Task(member) => return self.of_task(client, app, &member).await,
             }
         }
-        if let (true, Some((first, _))) = (self.flags.is_search(), workloads.first()) {
+
+        if self.flags.is_search()
+            && let Some((first, _)) = workloads.first()
+        {
             let whose = Whose::of(first);
             let workloads = workloads.iter().map(|(record, _)| cell(record, "/id")).collect();
             let target = search::Target { workloads, whose, ..Default::default() };
@@ -186,7 +202,7 @@ impl Logs {
     }
 
     /// A name may also be that of an app, a schedule, a sidecar or an init task.
-    async fn of_other(mut self, session: &Session, app: &Value, unknown: Failure) -> Outcome {
+    async fn of_other(mut self, session: &Session, app: &AppRecord, unknown: Failure) -> Outcome {
         let client = session.client()?;
         let found = match self.names.as_slice() {
             [name] if unknown.exit == Exit::NotFound && !self.scope.is_named() => {
@@ -194,48 +210,59 @@ impl Logs {
             }
             _ => None,
         };
+
         match found {
             None => return self.of_removed(session, app, unknown).await,
             Some(Named::Schedule(_) | Named::Job(_)) if self.flags.is_search() => {
                 return Err(Failure::usage("the log of a schedule or a job cannot be searched")
                     .hint("print it whole, without these flags"));
             }
-            Some(Named::Job(one)) => {
-                return job::logs::print(&client, &one, None, self.flags.follow).await;
+            Some(Named::Job(record)) => {
+                return job::logs::print(&client, &record, None, self.flags.follow).await;
             }
-            Some(Named::Schedule(one)) => {
-                let member = json!({ "service": one["name"], "job": one["lastJob"] });
-                return self.of_task(&client, &one, &member).await;
+            Some(Named::Schedule(record)) => {
+                return self.of_last_run(&client, &parse::<LastRun>(&record)?, None).await;
             }
-            Some(Named::App(one)) => {
+            Some(Named::App(record)) => {
                 self.names.clear();
                 self.scope.app = AppFlags {
-                    app: Some(cell(&one, "/name")),
-                    whose: Whose::of(&one),
+                    app: Some(cell(&record, "/name")),
+                    whose: Whose::of(&record),
                     ..Default::default()
                 };
             }
-            Some(Named::Task(one, task)) => {
-                (self.names, self.flags.task) = (vec![cell(&one, "/id")], Some(task))
+            Some(Named::Task(record, task)) => {
+                self.names = vec![cell(&record, "/id")];
+                self.flags.task = Some(task);
             }
         }
         Box::pin(self.run(session)).await
     }
 
     /// Falls back to the logs of a removed service, workload or instance with this name.
-    async fn of_removed(&self, session: &Session, app: &Value, mut unknown: Failure) -> Outcome {
+    async fn of_removed(
+        &self,
+        session: &Session,
+        app: &AppRecord,
+        mut unknown: Failure,
+    ) -> Outcome {
         let [name] = self.names.as_slice() else { return Err(unknown) };
         let (stated, name) = names::stated(name);
-        let app_name = text(app, "/name").filter(|_| stated.is_none());
-        let in_app = app_name.map(|app_name| (format!("{app_name}-{name}"), Whose::of(app)));
-        let alone =
-            (!self.scope.is_named()).then(|| (name.to_owned(), self.scope.app.whose.clone()));
-        for (name, whose) in in_app.into_iter().chain(alone) {
-            let one = Some(name.as_str());
+
+        let mut candidates = Vec::new();
+        if stated.is_none() && !app.name.is_empty() {
+            candidates.push((format!("{}-{name}", app.name), app.whose()));
+        }
+        if !self.scope.is_named() {
+            candidates.push((name.to_owned(), self.scope.app.whose.clone()));
+        }
+
+        for (name, whose) in candidates {
+            let named = Some(name.as_str());
             for (kind, workloads, instance, app) in [
                 ("workload", vec![name.clone()], None, None),
-                ("instance", vec![], one, None),
-                ("app", vec![], None, one),
+                ("instance", vec![], named, None),
+                ("app", vec![], None, named),
             ] {
                 if stated.is_some_and(|stated| stated != kind) {
                     continue;
@@ -250,19 +277,24 @@ impl Logs {
         Err(unknown)
     }
 
-    async fn of_task(&self, client: &Client, app: &Value, member: &Value) -> Outcome {
-        let service = cell(member, "/service");
-        let mut last = member["job"].clone();
-        if member["kind"] == "schedule" {
-            let call = Call::get(format!("{BASE}/schedules/{}", segment(&cell(member, "/name"))));
-            last = client.call(Whose::of(app).say(call)).await?.body["lastJob"].take();
+    async fn of_task(&self, client: &Client, app: &AppRecord, member: &Member) -> Outcome {
+        let mut last_job = member.job.clone();
+        if member.is_schedule() {
+            let call = Call::get(format!("{BASE}/schedules/{}", segment(&member.name)));
+            last_job = parse::<LastRun>(&client.call(app.whose().say(call)).await?.body)?.last_job;
         }
-        let Some(id) = last.as_str() else {
-            return Err(Failure::new(Exit::NotFound, format!("{service} has no log"))
+
+        let run = LastRun { name: member.service.clone(), tenant: app.tenant.clone(), last_job };
+        let step = member.is_step().then_some(member.service.as_str());
+        self.of_last_run(client, &run, step).await
+    }
+
+    async fn of_last_run(&self, client: &Client, run: &LastRun, step: Option<&str>) -> Outcome {
+        let Some(id) = &run.last_job else {
+            return Err(Failure::new(Exit::NotFound, format!("{} has no log", run.name))
                 .hint("`palisade job ls` lists its runs, and `palisade job logs JOB` prints one"));
         };
-        let step = (member["kind"] == "step").then_some(service.as_str());
-        let job = json!({ "id": id, "tenant": app["tenant"] });
+        let job = json!({ "id": id, "tenant": run.tenant });
         job::logs::print(client, &job, step, self.flags.follow).await
     }
 }

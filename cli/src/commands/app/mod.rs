@@ -17,6 +17,7 @@ mod pasted;
 mod plan;
 mod power;
 mod project;
+mod responses;
 mod restore;
 mod run;
 mod scale;
@@ -46,6 +47,7 @@ pub use self::{
 use self::{
     plan::Detail,
     power::{Operation, Power},
+    responses::Plan,
     status::Apps,
     target::{AppFlags, Target},
     wait::{Wait, print_preview},
@@ -188,7 +190,7 @@ impl App {
                 flag.list_by_name::<Apps>(session, &narrow, call).await
             }
             Verb::Show(named) => {
-                let app = named.target()?.read(&client).await?;
+                let app = named.target()?.read(&client).await?.json;
                 if !is_for_people(session) {
                     return output::print_one::<Apps>(session.format(), &app);
                 }
@@ -202,14 +204,16 @@ impl App {
                 let target = named.target()?;
                 let call = Call::post(format!("{}/rollback", target.own_path(&client).await?))
                     .json(json!({ "version": to, "runSteps": run_steps }));
-                let plan = client.call(target.whose.say(call).dry_run(wait.dry_run)).await?.body;
+                let call = target.whose.say(call).dry_run(wait.dry_run);
+                let plan = Plan::new(client.call(call).await?.body)?;
                 if wait.dry_run {
                     return print_preview(session, &plan);
                 }
+
                 if is_for_people(session) {
-                    output::data(plan::render(&plan, Detail::Removals).as_bytes())?;
+                    output::data(plan::render(&plan.json, Detail::Removals).as_bytes())?;
                 }
-                wait.deploy(session, &client, &target, &plan).await
+                wait.deploy(session, &client, target, plan).await
             }
         }
     }
@@ -228,8 +232,4 @@ fn is_for_people(session: &Session) -> bool {
 /// The items of a record's list.
 fn items<'a>(record: &'a Value, field: &str) -> &'a [Value] {
     record[field].as_array().map_or(&[], Vec::as_slice)
-}
-
-fn instances_of<'a>(app: &'a Value, member: &'a Value) -> impl Iterator<Item = &'a Value> {
-    items(app, "instances").iter().filter(|instance| instance["workload"] == member["name"])
 }

@@ -6,7 +6,10 @@ use palisade_client::{BASE, Call, Client, segment};
 use palisade_contract::scope;
 use serde_json::Value;
 
-use super::{items, target::AppFlags};
+use super::{
+    responses::{Identity, Workload, parse, parse_all},
+    target::AppFlags,
+};
 use crate::{
     kinds,
     output::{Exit, Failure, Outcome, cell},
@@ -45,7 +48,7 @@ pub(in crate::commands) async fn printed_or_task(
         Some(("job", id)) if is_id(id) => return Ok(id.to_owned()),
         Some(parts) => parts,
     };
-    let workloads = list(client, "workload", whose).await?;
+    let workloads: Vec<Workload> = parse_all(&list(client, "workload", whose).await?)?;
     let task = given.replace('/', ".");
 
     if !kinds::is_printed(first) {
@@ -58,14 +61,16 @@ pub(in crate::commands) async fn printed_or_task(
 
     // A workload can be named after a kind, as in `app/proxy`.
     let is_task =
-        workloads.iter().any(|workload| workload["name"] == first && has_task(workload, second));
+        workloads.iter().any(|workload| workload.name == first && workload.has_task(second));
     let (Some(kind), _) = stated(given) else {
         return if is_task { Ok(task) } else { Err(kinds::wrong_kind(first)) };
     };
     if !is_task {
         return Ok(given.to_owned());
     }
-    if list(client, kind, whose).await?.iter().any(|record| record["name"] == second) {
+
+    let records: Vec<Identity> = parse_all(&list(client, kind, whose).await?)?;
+    if records.iter().any(|record| record.name == second) {
         let detail =
             format!("{given} is both the {kind} {second} and a task of the workload {first}");
         let hint = format!("write {task} for the task, or {second} for the {kind}");
@@ -75,15 +80,11 @@ pub(in crate::commands) async fn printed_or_task(
 }
 
 /// Whether `first/second` is a workload's task, perhaps misspelled, and not a tenant's resource.
-fn means_task(workloads: &[Value], first: &str, second: &str) -> bool {
-    let is_tenant = workloads.iter().any(|one| one["tenant"] == first);
-    workloads.iter().any(|one| one["name"] == first && (!is_tenant || has_task(one, second)))
-}
-
-fn has_task(workload: &Value, task: &str) -> bool {
-    let mut tasks =
-        ["init", "sidecars"].into_iter().flat_map(|field| items(&workload["spec"], field));
-    tasks.any(|one| one["name"] == task)
+fn means_task(workloads: &[Workload], first: &str, second: &str) -> bool {
+    let is_tenant = workloads.iter().any(|workload| workload.tenant == first);
+    workloads
+        .iter()
+        .any(|workload| workload.name == first && (!is_tenant || workload.has_task(second)))
 }
 
 /// Lists the records of a kind. Empty if the caller may not list them.
@@ -103,9 +104,13 @@ pub(in crate::commands) async fn read(
     whose: &Whose,
 ) -> Outcome<Option<Named>> {
     let (whose, name) = whose.split(name)?;
-    let found = list(client, kind, &whose).await?;
-    let named = found.iter().filter(|one| one["name"] == name);
-    let tenants = Vec::from_iter(named.map(|one| Whose::of(one).tenant.unwrap_or_default()));
+    let mut tenants = Vec::new();
+    for record in list(client, kind, &whose).await? {
+        if parse::<Identity>(&record)?.name == name {
+            tenants.push(Whose::of(&record).tenant.unwrap_or_default());
+        }
+    }
+
     let tenant = scope::only(kind, name, &tenants).map_err(|error| Failure {
         hint: error.hint.map(Into::into),
         ..Failure::new(Exit::of(error.code), error.detail)
@@ -113,6 +118,7 @@ pub(in crate::commands) async fn read(
     if tenant.is_none() {
         return Ok(None);
     }
+
     let whose = Whose { tenant };
     let record = client.call(whose.say(Call::get(format!("{BASE}/{kind}s/{name}")))).await?.body;
     Ok(Some(if kind == "app" { Named::App(record) } else { Named::Schedule(record) }))
@@ -129,6 +135,7 @@ pub(in crate::commands) async fn find(
         (Some(_), _) => return Ok(None),
         (None, _) => {}
     }
+
     if name.starts_with("jb_") {
         let call = whose.say(Call::get(format!("{BASE}/jobs/{}", segment(name))));
         return Ok(Some(Named::Job(client.call(call).await?.body)));
@@ -138,10 +145,19 @@ pub(in crate::commands) async fn find(
             return Ok(Some(found));
         }
     }
-    let (owner, task) =
-        name.split_once('.').map_or((None, name), |(owner, task)| (Some(owner), task));
-    let mut found = list(client, "workload", whose).await?;
-    found.retain(|one| owner.is_none_or(|owner| one["name"] == owner) && has_task(one, task));
+
+    let (owner, task) = match name.split_once('.') {
+        Some((owner, task)) => (Some(owner), task),
+        None => (None, name),
+    };
+    let mut found = Vec::new();
+    for record in list(client, "workload", whose).await? {
+        let workload: Workload = parse(&record)?;
+        if owner.is_none_or(|owner| workload.name == owner) && workload.has_task(task) {
+            found.push(record);
+        }
+    }
+
     if let [first, _, ..] = &found[..] {
         let hint = format!(
             "name one, such as {}/{task}, and its --tenant if it has one",
@@ -156,19 +172,34 @@ pub(in crate::commands) async fn find(
     Ok(found.pop().map(|workload| Named::Task(workload, task.to_owned())))
 }
 
-/// The app of this directory and its service or instance of this name.
+/// A member or an instance of an app.
+pub(in crate::commands) struct AppPart {
+    /// The app's record.
+    pub app: Value,
+    pub kind: String,
+    /// Its full name.
+    pub name: String,
+}
+
+/// The service or instance of this name in the app of this directory.
 pub(in crate::commands) async fn service(
     client: &Client,
     name: &str,
     whose: &Whose,
-) -> Outcome<Option<(Value, Value)>> {
+) -> Outcome<Option<AppPart>> {
     let flags = AppFlags { whose: whose.clone(), ..AppFlags::default() };
     let Some(target) = flags.find(&[])? else { return Ok(None) };
     let app = target.find_own(client).await?;
+
     let full = format!("{}-{}", target.name, palisade_compose::to_app_name(name));
-    let member = items(&app, "members").iter().find(|one| one["service"] == name);
-    let found = member.or(items(&app, "instances").iter().find(|one| one["name"] == full));
-    Ok(found.cloned().map(|member| (app, member)))
+    let (kind, name) = if let Some(member) = app.member(name) {
+        (member.kind.clone(), member.name.clone())
+    } else if app.instances.iter().any(|instance| instance.name == full) {
+        ("instance".to_owned(), full)
+    } else {
+        return Ok(None);
+    };
+    Ok(Some(AppPart { app: app.json, kind, name }))
 }
 
 #[cfg(test)]
@@ -181,6 +212,7 @@ mod tests {
     fn a_name_with_a_slash_is_a_task_or_else_a_tenants() {
         let spec = json!({"sidecars": [{"name": "proxy"}]});
         let all = ["web", "shop"].map(|name| json!({"name": name, "tenant": "shop", "spec": spec}));
+        let all: Vec<Workload> = parse_all(&all).unwrap();
         assert!(means_task(&all, "shop", "proxy") && means_task(&all, "web", "porxy"));
         assert!(!means_task(&all, "shop", "web") && !means_task(&all, "_", "web"));
     }

@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use super::{data, project::served, specs::Specs};
+use super::{data, project::served, responses::AppRecord, specs::Specs};
 use crate::{
     commands::{compose, variables::Settings},
     output::{Failure, Outcome},
@@ -33,8 +33,10 @@ pub fn parse_app_update(
     current: &Value,
 ) -> Outcome<(Value, Vec<String>)> {
     let mut options = palisade_compose::Options::default();
-    options.served = served(current).collect();
-    (options.name, options.has_network) = (Some(name.to_owned()), has_network);
+    options.served = served(&AppRecord::new(current.clone())?).collect();
+    options.name = Some(name.to_owned());
+    options.has_network = has_network;
+
     let Some(app) = compose::pasted_app(text, &options)? else {
         let (mut document, specs) = (json!({}), Specs::pasted(text)?);
         for (key, name) in [("app", &specs.header.app), ("tenant", &specs.header.tenant)] {
@@ -45,6 +47,7 @@ pub fn parse_app_update(
         specs.add_to(&mut document, &Settings::new())?;
         return Ok((document, Vec::new()));
     };
+
     if !(app.builds.is_empty() && app.seeds.is_empty() && app.secrets.is_empty()) {
         return Err(Failure::usage(
             "a pasted Compose file cannot build images, upload files or set secrets; run `palisade up`",
@@ -95,7 +98,7 @@ mod tests {
     #[test]
     fn a_pasted_label_that_cannot_be_converted_drops_no_live_route() {
         let labels = ["rule=Host(`a.test`)", "middlewares=auth@file"]
-            .map(|one| format!("traefik.http.routers.r.{one}"));
+            .map(|label| format!("traefik.http.routers.r.{label}"));
         let text = json!({"services": {"web": {"image": "a", "labels": labels}}}).to_string();
         parse_app(&text, "shop", true).unwrap();
         let current = json!({"urls": [{"url": "https://a.test/", "service": "web"}]});

@@ -14,7 +14,8 @@ use serde_json::{Value, json};
 
 pub(super) use self::signals::{send_signal, set_grace, with_process};
 use super::{
-    is_for_people, items,
+    is_for_people,
+    responses::{AppRecord, Instance, Workload, parse},
     target::{AppFlags, Target},
     wait::{Wait, print_result},
 };
@@ -24,7 +25,7 @@ use crate::{
         approval::is_held,
         wait::{Goal, Watch, instances, wait},
     },
-    output::{self, Exit, Failure, Outcome, cell, text},
+    output::{self, Exit, Failure, Outcome},
     session::Whose,
 };
 
@@ -54,12 +55,20 @@ pub(super) enum Operation {
 }
 
 impl Operation {
-    /// Its method of `workloads`, and its past participle.
-    pub fn words(self) -> (&'static str, &'static str) {
+    /// Its method of `workloads`.
+    pub fn verb(self) -> &'static str {
         match self {
-            Self::Start => ("start", "started"),
-            Self::Stop => ("stop", "stopped"),
-            Self::Restart => ("restart", "restarted"),
+            Self::Start => "start",
+            Self::Stop => "stop",
+            Self::Restart => "restart",
+        }
+    }
+
+    pub fn participle(self) -> &'static str {
+        match self {
+            Self::Start => "started",
+            Self::Stop => "stopped",
+            Self::Restart => "restarted",
         }
     }
 
@@ -71,9 +80,10 @@ impl Operation {
         dry_run: bool,
     ) -> Outcome<Answer> {
         let call = |operation: Self| {
-            let path = format!("{BASE}/workloads/{}/{}", segment(workload), operation.words().0);
+            let path = format!("{BASE}/workloads/{}/{}", segment(workload), operation.verb());
             whose.say(Call::post(path)).dry_run(dry_run)
         };
+
         if self != Self::Stop {
             let answer = client.call(call(self).json(json!({ "revive": true }))).await;
             match answer.map_err(Failure::from) {
@@ -84,6 +94,7 @@ impl Operation {
                 "warning: the replica is older than 0.4.0, so instances of {workload} that have exited or were stopped one by one may stay down"
             ));
         }
+
         let answer = client.call(call(self)).await?;
         if self == Self::Restart && !answer.held && Goal::of(&answer.body) == Goal::Stopped {
             return Ok(client.call(call(Self::Start)).await?);
@@ -96,6 +107,7 @@ impl Operation {
 struct Service {
     name: String,
     workload: String,
+    is_missing: bool,
     /// What it waits for, directly or not, and whether that must be healthy.
     needs: BTreeMap<String, bool>,
 }
@@ -142,29 +154,30 @@ impl Power {
         if operation == Operation::Stop && self.services.is_empty() {
             mention_schedules(&app);
         }
-        let (names, (method, done)) = (names.join(", "), operation.words());
-        let done = match (self.wait.dry_run, waits) {
-            (true, _) => format!("would {method} {names}"),
-            (_, true) => format!("{done} {names}"),
-            _ => format!("will {method} {names}"),
+        let names = names.join(", ");
+        let done = if self.wait.dry_run {
+            format!("would {} {names}", operation.verb())
+        } else if waits {
+            format!("{} {names}", operation.participle())
+        } else {
+            format!("will {} {names}", operation.verb())
         };
-        print_result(session, &target.read(&client).await?, &done)
+        print_result(session, &target.read(&client).await?.json, &done)
     }
 }
 
 /// Says what a stop of the whole app leaves running.
-pub(super) fn mention_schedules(app: &Value) {
-    if items(app, "members").iter().any(|member| member["kind"] == "schedule") {
+pub(super) fn mention_schedules(app: &AppRecord) {
+    if app.members.iter().any(|member| member.is_schedule()) {
         output::say("the app's schedules keep running; `palisade down` removes them");
     }
 }
 
 /// Those of `services` that are deployed as workloads. Empty `services` stand for all.
-pub(super) fn deployed(app: &Value, services: &[String]) -> Vec<String> {
-    let members = items(app, "members").iter();
-    members
-        .filter(|member| member["kind"] == "workload" && member["state"] != "missing")
-        .map(|member| cell(member, "/service"))
+pub(super) fn deployed(app: &AppRecord, services: &[String]) -> Vec<String> {
+    app.workloads()
+        .filter(|member| !member.is_missing())
+        .map(|member| member.service.clone())
         .filter(|name| services.is_empty() || services.contains(name))
         .collect()
 }
@@ -227,9 +240,9 @@ impl Change {
         &self,
         session: &Session,
         target: &Target,
-        app: &Value,
+        app: &AppRecord,
     ) -> Outcome<Option<Vec<String>>> {
-        let (client, whose, operation) = (session.client()?, Whose::of(app), self.operation);
+        let (client, whose, operation) = (session.client()?, app.whose(), self.operation);
         let services = self.select(&client, target, app).await?;
 
         let mut open: Vec<Accepted> = Vec::new();
@@ -238,8 +251,10 @@ impl Change {
                 Vec::from_iter(open.extract_if(.., |earlier| earlier.precedes(service, operation)));
             self.await_all(session, &client, due, Some(service)).await?;
 
-            if let Some(grace) = self.grace.filter(|_| !self.dry_run) {
-                let running = instances(&client, &service.workload, &whose).await?;
+            if let Some(grace) = self.grace
+                && !self.dry_run
+            {
+                let running = Instance::all(instances(&client, &service.workload, &whose).await?)?;
                 signals::limit_stops(session, &client, &running, grace).await?;
             }
             let replaced = replaced(&client, &service.workload, &whose, operation).await?;
@@ -249,7 +264,7 @@ impl Change {
             }
             if self.lists_workloads {
                 output::data(
-                    format!("{}  workload/{}\n", operation.words().0, service.workload).as_bytes(),
+                    format!("{}  workload/{}\n", operation.verb(), service.workload).as_bytes(),
                 )?;
             }
 
@@ -261,11 +276,12 @@ impl Change {
                 open.push(Accepted {
                     service,
                     watch: watch.of(&answer.body),
-                    has_health_check: answer.body["spec"]["health"].is_object(),
-                    starts: started::Starts::new(&answer.body, &replaced),
+                    has_health_check: parse::<Workload>(&answer.body)?.spec.health.is_some(),
+                    starts: started::Starts::new(&answer.body, &Instance::all(replaced)?)?,
                 });
             }
         }
+
         self.await_all(session, &client, open, None).await?;
         Ok(Some(services.iter().map(|service| service.name.clone()).collect()))
     }
@@ -292,47 +308,54 @@ impl Change {
     }
 
     /// The services to act on, in order. A start includes those that the named ones depend on.
-    async fn select(&self, client: &Client, target: &Target, app: &Value) -> Outcome<Vec<Service>> {
+    async fn select(
+        &self,
+        client: &Client,
+        target: &Target,
+        app: &AppRecord,
+    ) -> Outcome<Vec<Service>> {
         let operation = self.operation;
         let call = Call::get(format!("{}/document", target.path()));
         let document = client.call(target.whose.say(call)).await?.body;
-        let service = |member: &Value| {
-            let name = cell(member, "/service");
-            Service {
-                needs: needs(&document["after"], &name),
-                name,
-                workload: cell(member, "/name"),
-            }
-        };
-        let workloads = || items(app, "members").iter().filter(|one| one["kind"] == "workload");
-        let mut all: Vec<Service> = workloads().map(service).collect();
+
+        let mut all = Vec::new();
+        for member in app.workloads() {
+            all.push(Service {
+                name: member.service.clone(),
+                workload: member.name.clone(),
+                is_missing: member.is_missing(),
+                needs: needs(&document["after"], &member.service),
+            });
+        }
         let absent =
             |what: &str| Failure::new(Exit::NotFound, format!("app {} {what}", target.name));
         if all.is_empty() {
             return Err(absent("has no services").hint("`palisade up` deploys them"));
         }
+
         let mut chosen = BTreeSet::new();
         for name in &self.services {
-            let Some(one) = all.iter().find(|one| one.name == *name) else {
-                let names = Vec::from_iter(all.iter().map(|one| one.name.as_str())).join(", ");
+            let Some(service) = all.iter().find(|service| service.name == *name) else {
+                let names =
+                    Vec::from_iter(all.iter().map(|service| service.name.as_str())).join(", ");
                 return Err(absent(&format!("has no long-running service {name:?}"))
                     .hint(format!("choose from: {names}")));
             };
             chosen.insert(name.clone());
-            chosen.extend(one.needs.keys().filter(|_| operation == Operation::Start).cloned());
+            if operation == Operation::Start {
+                chosen.extend(service.needs.keys().cloned());
+            }
         }
-        all.retain(|one| chosen.is_empty() || chosen.contains(&one.name));
+        all.retain(|service| chosen.is_empty() || chosen.contains(&service.name));
+
         // A service needs more than any service that it needs.
-        all.sort_by_key(|one| one.needs.len());
-        let is_missing = |service: &Service| {
-            workloads().any(|one| one["name"] == *service.workload && one["state"] == "missing")
-        };
+        all.sort_by_key(|service| service.needs.len());
         if operation == Operation::Stop {
-            all.retain(|one| !is_missing(one));
+            all.retain(|service| !service.is_missing);
             all.reverse();
         }
-        match all.iter().find(|one| is_missing(one)) {
-            Some(one) => Err(absent(&format!("has not deployed its service {}", one.name))
+        match all.iter().find(|service| service.is_missing) {
+            Some(service) => Err(absent(&format!("has not deployed its service {}", service.name))
                 .hint("`palisade up` deploys it")),
             None => Ok(all),
         }
@@ -363,14 +386,14 @@ async fn replaced(
     if operation == Operation::Stop {
         return Ok(Vec::new());
     }
-    let mut replaced = instances(client, name, whose).await?;
-    replaced.retain(|one| {
-        operation == Operation::Restart
-            || matches!(
-                text(one, "/status/phase"),
-                Some("failed" | "crashLoop" | "exited" | "stopped")
-            )
-    });
+
+    let mut replaced = Vec::new();
+    for instance in Instance::all(instances(client, name, whose).await?)? {
+        let is_down = matches!(instance.phase(), "failed" | "crashLoop" | "exited" | "stopped");
+        if is_down || operation == Operation::Restart {
+            replaced.push(instance.json);
+        }
+    }
     Ok(replaced)
 }
 
@@ -389,7 +412,7 @@ mod tests {
             (client(vec![stub.address()], Duration::from_secs(30)), Whose::default());
         let sent = Operation::Restart.send(&client, "web", &whose, false);
         crate::small_runtime().unwrap().block_on(sent).unwrap();
-        let revives = stub.seen().into_iter().map(|one| one.body.contains("revive"));
+        let revives = stub.seen().into_iter().map(|request| request.body.contains("revive"));
         assert_eq!(Vec::from_iter(revives), [true, false]);
     }
 }

@@ -2,13 +2,14 @@
 
 use std::{collections::BTreeMap, path::PathBuf};
 
-use palisade_client::{BASE, Call, Client};
+use palisade_client::{Call, Client};
 use palisade_compose::{Model, ModelOptions, Options};
 use serde_json::{Value, json};
 
 use super::{
     commit::Commit,
     files::{Files, Rules},
+    responses::{AppRecord, Defaults},
     source::Source,
     specs::Specs,
     target::{AppFlags, Target},
@@ -51,8 +52,8 @@ pub(super) struct ProjectFlags {
 pub(super) struct Project {
     pub target: Target,
     pub document: Value,
-    /// The app's record from before; null if it is new.
-    pub current: Value,
+    /// The app's record from before, which does not exist if it is new.
+    pub current: AppRecord,
     /// The document of its newest deploy; null if it is new, or has no Compose file.
     pub deployed: Value,
     /// The converted Compose project, with its document moved out.
@@ -68,44 +69,40 @@ impl ProjectFlags {
         let specs = Specs::load(&files.specs)?;
         let target = self.app.of_files(&files, &specs.header, &options)?;
         let current = target.find(client).await?.unwrap_or_default();
-        let defaults = client.call(target.whose.say(Call::get(format!("{BASE}/app-defaults"))));
-        let defaults = defaults.await?.body;
+        let defaults = target.defaults(client).await?;
 
-        let (mut document, mut compose, mut own) = (json!({}), None, settings.clone());
+        let mut document = json!({});
+        let mut compose = None;
+        let mut own = settings.clone();
         if !files.compose.is_empty() {
             options.name = Some(target.name.clone());
             options.has_network = has_network(&defaults, &current);
-            options.omits_restart_limits = defaults["limitsRestarts"] != true;
+            options.omits_restart_limits = !defaults.limits_restarts;
             // The release that limits restarts is also the first to unset variables.
-            options.unsets_variables = defaults["limitsRestarts"] == true;
+            options.unsets_variables = defaults.limits_restarts;
             // Waves and partial deploys need the same release of the replicas.
-            options.updates_in_waves = defaults["takesPart"] == true;
+            options.updates_in_waves = defaults.takes_part;
             options.served = served(&current).collect();
+
             let changed = self.run_changes.as_ref().map(|changes| &changes.service);
             if let Some(service) = self.one_off.as_ref().or(changed) {
-                let deployed = super::items(&current, "members")
-                    .iter()
-                    .map(|member| output::cell(member, "/service"));
+                let deployed = current.members.iter().map(|member| member.service.clone());
                 options.services = deployed.chain([service.clone()]).collect();
                 options.one_off.clone_from(&self.one_off);
                 options.run_changes.clone_from(&self.run_changes);
             }
 
             let mut app = compose::project(&files.compose, &options)?;
-            super::upgrade::check(
-                client,
-                (self, &specs.header, &options),
-                (&target, &current),
-                &app,
-            )
-            .await?;
+            super::upgrade::check(client, self, &specs.header, &options, &target, &current, &app)
+                .await?;
             if self.app.rules == Rules::Compose {
                 // There the variable has its effect.
                 app.notes.retain(|note| note.path != "COMPOSE_IGNORE_ORPHANS");
             }
             own = specs.own_settings(&settings);
             warn_of_unused(&files.compose, settings.keys().filter(|name| !own.contains_key(*name)));
-            (document, compose) = (app.document.take(), Some(app));
+            document = app.document.take();
+            compose = Some(app);
         }
 
         let origins = specs.add_to(&mut document, &own)?;
@@ -119,7 +116,7 @@ impl ProjectFlags {
         add_source(&mut document, &files, &current, &defaults);
 
         let mut deployed = Value::Null;
-        if compose.is_some() && !current.is_null() {
+        if compose.is_some() && current.exists() {
             let call = target.whose.say(Call::get(format!("{}/document", target.path())));
             deployed = match client.call(call).await {
                 Err(error) if error.is("NOT_FOUND") => Value::Null,
@@ -148,7 +145,8 @@ impl ProjectFlags {
     /// The project as `compose config --format json` prints it, but unchecked: a command such as `stop` must work on
     /// any file that has been deployed. `None` without Compose files.
     pub fn model(&self) -> Outcome<Option<Value>> {
-        if self.search(&self.variables.read()?)?.0.compose.is_empty() {
+        let (files, _) = self.search(&self.variables.read()?)?;
+        if files.compose.is_empty() {
             return Ok(None);
         }
         let mut wanted = ModelOptions::default();
@@ -220,24 +218,22 @@ impl ProjectFlags {
 }
 
 /// The URLs of a deployed app, each with its service.
-pub(super) fn served(current: &Value) -> impl Iterator<Item = (String, String)> {
-    super::items(current, "urls")
-        .iter()
-        .filter_map(|url| Some((text(url, "/url")?.to_owned(), text(url, "/service")?.to_owned())))
+pub(super) fn served(current: &AppRecord) -> impl Iterator<Item = (String, String)> {
+    let urls = current.urls.iter().filter(|url| !url.url.is_empty() && !url.service.is_empty());
+    urls.map(|url| (url.url.clone(), url.service.clone()))
 }
 
 /// `compose up` writes a count of 1 where the files have none. While that is still true, other commands repeat it, so that
 /// the same files give the same document.
-pub(super) fn keep_single_counts(document: &mut Value, deployed: &Value, app: &Value) {
+pub(super) fn keep_single_counts(document: &mut Value, deployed: &Value, app: &AppRecord) {
     let workloads = document.get_mut("workloads").and_then(Value::as_array_mut);
     for workload in workloads.into_iter().flatten() {
         let name = &workload["name"];
         let was_single = super::items(deployed, "workloads")
             .iter()
             .any(|before| before["name"] == *name && before["count"] == 1);
-        let is_single = super::items(app, "members")
-            .iter()
-            .any(|member| member["service"] == *name && member["desired"] == 1);
+        let is_single =
+            app.members.iter().any(|member| *name == member.service && member.desired == 1);
         if was_single && is_single && lacks_count(workload) {
             workload["count"] = 1.into();
         }
@@ -250,22 +246,22 @@ pub(super) fn lacks_count(workload: &Value) -> bool {
 }
 
 /// An app keeps its kind of network until it is down.
-fn has_network(defaults: &Value, current: &Value) -> bool {
-    let is_up = !matches!(text(current, "/state"), None | Some("down"));
-    text(if is_up { current } else { defaults }, "/network") == Some("cluster")
+fn has_network(defaults: &Defaults, current: &AppRecord) -> bool {
+    let network = if current.is_up() { &current.network } else { &defaults.network };
+    network == "cluster"
 }
 
 /// Adds the commit and the source to a document, and leaves out what older replicas would refuse.
-fn add_source(document: &mut Value, files: &Files, current: &Value, defaults: &Value) {
-    if defaults["takesPart"] == true
+fn add_source(document: &mut Value, files: &Files, current: &AppRecord, defaults: &Defaults) {
+    if defaults.takes_part
         && let Some(commit) = files.directory.as_deref().and_then(Commit::of)
     {
         document["commit"] = json!(commit);
     }
 
-    if defaults["takesSource"] == true {
+    if defaults.takes_source {
         let source = files.directory.as_deref().and_then(Source::of);
-        document["source"] = json!(source.map(|source| source.added_to(current)));
+        document["source"] = json!(source.map(|source| source.added_to(&current.json)));
         return;
     }
 
@@ -327,13 +323,13 @@ impl Project {
 
     /// Files that have nothing in common with the running app are most likely another app's, or the wrong folder.
     pub fn check_keeps_a_service(&self) -> Outcome {
-        let members = super::items(&self.current, "members").iter();
         let running =
-            members.filter(|member| member["kind"] != "step" && member["state"] != "missing");
-        let old: Vec<_> = running.filter_map(|member| text(member, "/service")).collect();
+            self.current.members.iter().filter(|member| !member.is_step() && !member.is_missing());
+        let old: Vec<&str> = running.map(|member| member.service.as_str()).collect();
         if old.is_empty() || names(&self.document).any(|(_, name)| old.contains(&name)) {
             return Ok(());
         }
+
         let (app, old) = (&self.target.name, old.join(", "));
         let detail = format!("these files would remove every service of app {app}: {old}");
         Err(Failure::new(Exit::Conflict, detail).hint(

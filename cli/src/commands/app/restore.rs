@@ -59,10 +59,10 @@ impl Restore {
     pub async fn run(self, session: &Session) -> Outcome {
         let client = &session.client()?;
         let app = self.named.target()?.read(client).await?;
-        let stores = Stores { session, client, whose: Whose::of(&app), wanted: self.store };
-        let batches = stores.batches(Volume::of_app(&app)?).await?;
+        let stores = Stores { session, client, whose: app.whose(), wanted: self.store };
+        let batches = stores.batches(Volume::of_app(&app.json)?).await?;
         if batches.is_empty() {
-            let detail = format!("no volume of app {} has a backup", cell(&app, "/name"));
+            let detail = format!("no volume of app {} has a backup", app.name);
             return Err(Failure::new(Exit::NotFound, detail)
                 .hint("`palisade volume-store show NAME` lists what a store has"));
         }
@@ -93,7 +93,7 @@ impl Restore {
         }
 
         let volumes = Vec::from_iter(batches.into_values().flatten());
-        let result = json!({ "name": app["name"], "tenant": app["tenant"], "volumes": volumes });
+        let result = json!({ "name": app.name, "tenant": app.tenant, "volumes": volumes });
         print_change::<Apps>(session, &result, "-", "restored", self.dry_run)
     }
 }

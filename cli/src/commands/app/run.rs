@@ -13,7 +13,6 @@ use serde_json::{Map, Value, json};
 
 use self::local::Local;
 use super::{
-    items,
     project::ProjectFlags,
     target::{AppFlags, Target},
     up::{Part, deploy_part},
@@ -149,7 +148,7 @@ impl Run {
         };
 
         // A misspelled `--app` must not deploy a second copy of this directory's project.
-        let is_down = target.find(&client).await?.is_none_or(|app| app["state"] == "down");
+        let is_down = target.find(&client).await?.is_none_or(|app| !app.is_up());
         let deploys = is_down && project.app.app.is_none() && project.model()?.is_some();
         if deploys {
             Box::pin(deploy_part(session, &project, flags.dependencies()?)).await?;
@@ -159,8 +158,8 @@ impl Run {
             return Box::pin(flags.run_from_files(session, project)).await;
         }
 
-        let member = items(&app, "members").iter().find(|member| member["service"] == service);
-        let mut is_container = member.is_some_and(|member| member["image"].is_string());
+        let member = app.member(service);
+        let mut is_container = member.is_some_and(|member| member.image.is_some());
         if member.is_none()
             && !is_down
             && let Some(local) = undeployed(&client, project, service).await?
@@ -303,8 +302,9 @@ impl RunFlags {
         }
 
         let mut body = self.request()?;
-        (body["workload"], body["volumes"], body["publish"]) =
-            (spec, volumes, json!(self.publishes()));
+        body["workload"] = spec;
+        body["volumes"] = volumes;
+        body["publish"] = json!(self.publishes());
         Box::pin(self.submit(session, &target, body, true)).await
     }
 
@@ -321,12 +321,8 @@ impl RunFlags {
             body["detach"] = json!(true);
         }
         let call = target.whose.say(Call::post(format!("{}/run", target.path())).json(body));
-        let job = session
-            .client()?
-            .call(call)
-            .await
-            .map_err(|error| explain_old_replica(error.into()))?
-            .body;
+        let response = session.client()?.call(call).await;
+        let job = response.map_err(|error| explain_old_replica(error.into()))?.body;
 
         if self.detach {
             output::data(format!("{}\n", cell(&job, "/id")).as_bytes())?;

@@ -3,10 +3,10 @@
 use std::str::FromStr;
 
 use palisade_client::{BASE, Call, segment};
-use serde_json::{Value, json};
+use serde_json::json;
 
 use super::{
-    items,
+    responses::AppRecord,
     target::AppFlags,
     wait::{Wait, print_result},
 };
@@ -16,8 +16,7 @@ use crate::{
         approval::is_held,
         wait::{Goal, Watch, wait, warn},
     },
-    output::{Exit, Failure, Outcome, cell},
-    session::Whose,
+    output::{Exit, Failure, Outcome},
 };
 
 /// `SERVICE=COUNT`
@@ -69,7 +68,7 @@ impl Scale {
         let (mut watches, mut changes) = (Vec::new(), Vec::new());
         for (workload, Replicas { service, count }) in workloads.iter().zip(&self.replicas) {
             let call = Call::post(format!("{BASE}/workloads/{}/scale", segment(workload)));
-            let call = Whose::of(&app).say(call.json(json!({ "count": count })));
+            let call = app.whose().say(call.json(json!({ "count": count })));
             let answer = client.call(call.dry_run(self.wait.dry_run)).await?;
             if is_held(session, &answer)? {
                 return Ok(());
@@ -88,17 +87,16 @@ impl Scale {
             "scaled"
         };
         let app = target.read(&client).await?;
-        print_result(session, &app, &format!("{verb} {}", changes.join(", ")))
+        print_result(session, &app.json, &format!("{verb} {}", changes.join(", ")))
     }
 }
 
-fn workload_of(app: &Value, service: &str) -> Outcome<String> {
-    let mut workloads = items(app, "members").iter().filter(|member| member["kind"] == "workload");
-    let Some(member) = workloads.find(|member| member["service"] == service) else {
-        let detail = format!("app {} has no long-running service {service:?}", cell(app, "/name"));
+fn workload_of(app: &AppRecord, service: &str) -> Outcome<String> {
+    let Some(member) = app.workload(service) else {
+        let detail = format!("app {} has no long-running service {service:?}", app.name);
         return Err(
             Failure::new(Exit::NotFound, detail).hint("`palisade app show` lists its services")
         );
     };
-    Ok(cell(member, "/name"))
+    Ok(member.name.clone())
 }

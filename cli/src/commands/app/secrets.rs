@@ -5,18 +5,27 @@
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use palisade_client::{BASE, Call, Client, segment};
+use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::{project::Project, target::Target};
+use super::{project::Project, responses::parse, target::Target};
 use crate::{
     commands::{secret::outdated, uploads::each_object},
-    output::{self, Outcome, number},
+    output::{self, Outcome},
 };
 
 /// A secret that the document names and the cluster lacks.
 pub(super) struct Missing {
     pub name: String,
     input: Value,
+}
+
+/// A secret's record.
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+struct Stored {
+    version: u64,
+    control_plane_only: bool,
 }
 
 /// Whether `name` is the secret `base`, or a later value of it.
@@ -45,7 +54,8 @@ pub(super) async fn choose(client: &Client, project: &mut Project) -> Outcome<Ve
         if let Some(tenant) = &whose.tenant {
             input["tenant"] = json!(tenant);
         }
-        let (mut name, mut version) = (secret.name.clone(), number(&project.current, "/version"));
+
+        let mut name = secret.name.clone();
         each_reference(&mut project.deployed, |used| {
             // After a partial deploy, some services can still have an earlier one.
             let is_newer = (used.len(), used.as_str()) > (name.len(), name.as_str());
@@ -53,32 +63,37 @@ pub(super) async fn choose(client: &Client, project: &mut Project) -> Outcome<Ve
                 name.clone_from(used);
             }
         });
+
+        let mut version = project.current.version;
         loop {
-            let stored = match client.call(whose.say(Call::get(path(&name)))).await {
+            let stored: Stored = match client.call(whose.say(Call::get(path(&name)))).await {
                 Err(error) if error.is("NOT_FOUND") => {
                     missing.push(Missing { name: name.clone(), input });
                     break;
                 }
-                answer => answer?.body,
+                answer => parse(&answer?.body)?,
             };
-            let trial = Call::put(path(&name)).json(input.clone()).dry_run(true);
-            if stored["controlPlaneOnly"] != true
-                && number(&client.call(trial).await?.body, "/version")
-                    == number(&stored, "/version")
-            {
-                break;
+            if !stored.control_plane_only {
+                // Only another value would get a new version.
+                let trial = Call::put(path(&name)).json(input.clone()).dry_run(true);
+                let after: Stored = parse(&client.call(trial).await?.body)?;
+                if after.version == stored.version {
+                    break;
+                }
             }
             version += 1;
             name = format!("{}--{version}", secret.name);
         }
+
         each_reference(&mut project.document, |used| {
             if *used == secret.name {
                 used.clone_from(&name);
             }
         });
     }
-    missing.sort_by(|one, other| one.name.cmp(&other.name));
-    missing.dedup_by(|one, other| one.name == other.name);
+
+    missing.sort_by(|secret, other| secret.name.cmp(&other.name));
+    missing.dedup_by(|secret, other| secret.name == other.name);
     Ok(missing)
 }
 

@@ -8,11 +8,11 @@ use serde_json::Value;
 use sha2::{Digest, Sha256};
 
 use super::{
-    items,
     project::{Project, names},
+    responses::{AppRecord, Identity, parse},
     target::Target,
 };
-use crate::output::{Exit, Failure, Outcome, cell, text};
+use crate::output::{Exit, Failure, Outcome};
 
 /// Folders whose names say nothing about their project.
 const COMMON: &str = "app code compose config containers deploy deployment dev devcontainer docker docker-compose infra \
@@ -50,22 +50,25 @@ impl Source {
         let directory = directory.canonicalize().ok()?;
         let git = |args: &[&str]| {
             let output = Command::new("git").args(args).current_dir(&directory).output();
-            output.ok().and_then(|one| String::from_utf8(one.stdout).ok()).unwrap_or_default()
+            output.ok().and_then(|ended| String::from_utf8(ended.stdout).ok()).unwrap_or_default()
         };
         let (remotes, within) = (git(&["remote", "-v"]), git(&["rev-parse", "--show-prefix"]));
         let remotes =
             remotes.lines().filter_map(|line| repository(line.split_whitespace().nth(1)?));
         let place = |remote| format!("{remote}/{}", within.trim()).trim_end_matches('/').to_owned();
+
         let name =
             |path: &Path| path.file_name().unwrap_or_default().to_string_lossy().to_lowercase();
         let mut folder = name(&directory);
-        if COMMON.split(' ').any(|one| one == folder.trim_start_matches('.')) {
+        if COMMON.split(' ').any(|common| common == folder.trim_start_matches('.')) {
             folder = format!("{}/{folder}", directory.parent().map(name).unwrap_or_default());
         }
+
         // An inode is used again after its folder is deleted, so it counts only with its time of birth.
         let found = fs::metadata(&directory).ok()?;
         let id = |born| hex::encode(&Sha256::digest(format!("{} {born:?}", found.ino()))[..12]);
         let folder_id = found.created().map(id).unwrap_or_default();
+
         Some(Self {
             repositories: remotes.map(place).take(REPOSITORIES_MAX).collect(),
             folder,
@@ -88,11 +91,11 @@ impl Source {
     /// Whether two are the same project; `None` if only their folders' names could tell.
     fn is_same(&self, other: &Self) -> Option<bool> {
         if self.repositories.is_empty() || other.repositories.is_empty() {
-            return (!self.folder_id.is_empty() && self.folder_id == other.folder_id)
-                .then_some(true);
+            let is_same_folder = !self.folder_id.is_empty() && self.folder_id == other.folder_id;
+            return if is_same_folder { Some(true) } else { None };
         }
         let is_theirs = |own: &String| {
-            other.repositories.iter().any(|one| without_host(one) == without_host(own))
+            other.repositories.iter().any(|theirs| without_host(theirs) == without_host(own))
         };
         Some(self.repositories.iter().any(is_theirs))
     }
@@ -106,7 +109,8 @@ impl Source {
         let lacks =
             dropped.map(|name| format!("it has the service {name}, which these files lack"));
         let Some(theirs) = Self::of_app(app) else {
-            return lacks.filter(|_| self.folder.contains('/'));
+            let has_common_name = self.folder.contains('/');
+            return if has_common_name { lacks } else { None };
         };
         match self.is_same(&theirs) {
             Some(true) => None,
@@ -127,9 +131,9 @@ impl Target {
     }
 
     /// Refuses an app that only shares this folder's name.
-    pub fn check_source(&self, app: &Value) -> Outcome {
+    pub fn check_source(&self, app: &AppRecord) -> Outcome {
         let own = self.named_after.as_deref().and_then(Source::of);
-        let Some(why) = own.and_then(|own| own.mismatch(app, None)) else { return Ok(()) };
+        let Some(why) = own.and_then(|own| own.mismatch(&app.json, None)) else { return Ok(()) };
         Err(Failure::new(
             Exit::Conflict,
             format!("app {} looks like another project: {why}", self.name),
@@ -141,8 +145,8 @@ impl Target {
     }
 }
 
-fn services(app: &Value) -> impl Iterator<Item = &str> {
-    items(app, "members").iter().filter_map(|member| text(member, "/service"))
+fn services(app: &AppRecord) -> impl Iterator<Item = &str> {
+    app.members.iter().map(|member| member.service.as_str())
 }
 
 /// Refuses an `up` that looks like another project under this name, or like this project under a new name.
@@ -158,26 +162,30 @@ pub(super) async fn check(client: &Client, project: &Project) -> Outcome {
             target.flags(existing), target.flags(new),
         ))
     };
-    if !project.current.is_null() {
+
+    if project.current.exists() {
         let mut earlier =
-            services(&project.current).chain(names(&project.deployed).map(|one| one.1));
+            services(&project.current).chain(names(&project.deployed).map(|(_, name)| name));
         let dropped = earlier.find(|service| !is_kept(service));
-        let Some(why) = own.mismatch(&project.current, dropped) else { return Ok(()) };
+        let Some(why) = own.mismatch(&project.current.json, dropped) else { return Ok(()) };
         return Err(refusal(
             format!("app {name} looks like another project: {why}"),
             name,
             "NEW-NAME",
         ));
     }
+
     let apps = client.list(target.whose.say(Call::get(format!("{BASE}/apps")))).await?;
-    for app in apps
-        .iter()
-        .filter(|app| Source::of_app(app).and_then(|one| own.is_same(&one)) == Some(true))
-    {
+    for record in &apps {
+        if Source::of_app(record).and_then(|theirs| own.is_same(&theirs)) != Some(true) {
+            continue;
+        }
+
         // The list can have other tenants' apps. One folder can also hold the files of unrelated apps.
-        let other = Target { name: cell(app, "/name"), ..target.clone() };
-        let found = other.find(client).await?.filter(|found| found["id"] == app["id"]);
-        if found.is_some_and(|found| found["state"] == "down" || services(&found).any(is_kept)) {
+        let listed: Identity = parse(record)?;
+        let other = Target { name: listed.name.clone(), ..target.clone() };
+        let found = other.find(client).await?.filter(|found| found.id == listed.id);
+        if found.is_some_and(|found| !found.is_up() || services(&found).any(is_kept)) {
             let detail = format!(
                 "this project is deployed as app {}, but its folder names it {name}",
                 other.name

@@ -80,6 +80,7 @@ impl Specs {
         settings: &Settings,
     ) -> Outcome<BTreeMap<String, String>> {
         spec_file::substitute(&mut self.sources, settings)?;
+
         // Replicas before 0.5.0 refuse the field, so it is sent only if it is true.
         match (self.header.atomic, document.as_object_mut()) {
             (Some(true), Some(fields)) => _ = fields.insert("atomic".to_owned(), true.into()),
@@ -91,6 +92,7 @@ impl Specs {
             (Some(failover), Some(fields)) => _ = fields.insert("failover".to_owned(), failover),
             _ => {}
         }
+
         let mut members: Vec<Member> = Vec::new();
         let mut defined = BTreeMap::new();
         for (source, group) in self.sources.into_iter().zip(self.groups) {
@@ -106,6 +108,7 @@ impl Specs {
                         "rename one of them; to overlay a spec, pass the overlay with a later -f",
                     ));
                 }
+
                 match members.iter_mut().find(|member| member.name == name) {
                     Some(member) => {
                         overlay(&mut member.spec, spec);
@@ -115,8 +118,12 @@ impl Specs {
                 }
             }
         }
-        let origins = members.iter().map(|one| (one.name.clone(), one.origin.clone())).collect();
-        members.into_iter().try_for_each(|member| member.add_to(document))?;
+
+        let mut origins = BTreeMap::new();
+        for member in members {
+            origins.insert(member.name.clone(), member.origin.clone());
+            member.add_to(document)?;
+        }
         Ok(origins)
     }
 }
@@ -141,6 +148,7 @@ impl Header {
                 return Err(Failure::usage(detail).hint("pass --atomic to vary it"));
             }
         }
+
         match &written["failover"] {
             Value::Null => {}
             Value::String(word) if word == "true" || word == "false" => {
@@ -148,6 +156,7 @@ impl Header {
             }
             other => self.failover = Some(other.clone()),
         }
+
         for (key, field) in [("app", &mut self.app), ("tenant", &mut self.tenant)] {
             match &written[key] {
                 Value::Null => {}
@@ -169,6 +178,7 @@ fn overlay(base: &mut Value, patch: Value) {
         *base = patch;
         return;
     };
+
     let mut merged = match base.take() {
         Value::Object(old) => old,
         _ => Map::new(),
@@ -193,6 +203,7 @@ impl Member {
             return Err(invalid("the Compose file has a service of this name")
                 .hint("to change a service, use its `x-palisade` key or a Compose override file"));
         }
+
         match after.unwrap_or_default() {
             Value::Null => {}
             Value::Array(names) if names.iter().all(Value::is_string) => {
@@ -204,6 +215,7 @@ impl Member {
                 return Err(invalid("`after` must be a list of names, or a map of conditions"));
             }
         }
+
         let is_pipeline = self.spec.get("steps").is_some();
         let (list, member) = match one_off.unwrap_or_default() {
             Value::Null | Value::Bool(false) if !is_pipeline => ("workloads", self.spec),
@@ -221,6 +233,7 @@ impl Member {
                 return Err(invalid("`oneOff` must be true, or a map with `retries` or `timeout`"));
             }
         };
+
         match &mut document[list] {
             Value::Array(members) => members.push(member),
             empty => *empty = json!([member]),

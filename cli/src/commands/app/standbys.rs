@@ -7,7 +7,7 @@ use palisade_contract::standby::StandbyStatus;
 use palisade_state::json::from_value;
 use serde_json::Value;
 
-use super::{items, target::Target};
+use super::{items, responses::AppRecord, target::Target};
 use crate::{
     commands::{job::follow::pause, responses::Volume},
     output::{self, Outcome, Progress},
@@ -43,11 +43,12 @@ pub(super) fn lines(app: &Value) -> String {
 pub(super) async fn await_ready(
     client: &Client,
     target: &Target,
-    mut app: Value,
-) -> Outcome<Value> {
+    mut app: AppRecord,
+) -> Outcome<AppRecord> {
     let (begin, mut progress) = (edge::now(), Progress::new());
     while begin.elapsed() < WAIT_LIMIT {
-        let Some((volume, _)) = all(&app).into_iter().find(|(_, standby)| !standby.ready) else {
+        let Some((volume, _)) = all(&app.json).into_iter().find(|(_, standby)| !standby.ready)
+        else {
             break;
         };
         progress.update(&format!("volume {volume}: waiting for its standby"));

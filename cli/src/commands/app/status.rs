@@ -15,7 +15,7 @@ pub(super) use self::{
 };
 use super::{
     commit::Commit,
-    instances_of, is_for_people, items, lock,
+    is_for_people, items, lock,
     snapshot::{Selection, Snapshot},
     standbys,
     target::AppFlags,
@@ -47,7 +47,7 @@ impl Ps {
             ));
         }
         let (target, client) = (app.require(&files)?, session.client()?);
-        let mut app = target.read(&client).await?;
+        let mut app = target.read(&client).await?.json;
 
         if flags.chooses_output() || flags.has_states() || !flags.services.is_empty() {
             let selection = Selection::new(target, &flags.services);
@@ -102,6 +102,7 @@ fn narrow(app: &mut Value, flags: &PsFlags, selection: &Selection, snapshot: &Sn
 fn instances(app: &Value, wide: bool, now: Timestamp) -> Table {
     let mut header = vec!["SERVICE", "INSTANCE", "STATUS", "NODE", "ADDRESS", "RESTARTS", "AGE"];
     header.extend(if wide { &["IMAGE", "MESSAGE"][..] } else { &["MESSAGE"] });
+
     let mut table = Table::new(&header);
     for member in items(app, "members") {
         let mut row = |cells: [String; 6], message: String| {
@@ -109,7 +110,11 @@ fn instances(app: &Value, wide: bool, now: Timestamp) -> Table {
             let cells = [cell(member, "/service")].into_iter().chain(cells);
             table.row(cells.chain(image).chain([message]).collect());
         };
-        let own = output::by_name(instances_of(app, member).cloned().collect());
+
+        let own = items(app, "instances")
+            .iter()
+            .filter(|instance| instance["workload"] == member["name"]);
+        let own = output::by_name(own.cloned().collect());
         if own.is_empty() {
             let mut cells: [String; 6] = Default::default();
             cells[1] = cell(member, "/state");
@@ -182,9 +187,14 @@ fn section(
     header: &[&'static str],
     row: impl Fn(&Value) -> Vec<String>,
 ) -> String {
+    if records.is_empty() {
+        return String::new();
+    }
     let mut table = Table::new(header);
-    records.iter().for_each(|record| table.row(row(record)));
-    if records.is_empty() { String::new() } else { paragraph(&table.render()) }
+    for record in records {
+        table.row(row(record));
+    }
+    paragraph(&table.render())
 }
 
 /// The page of `app show`.
@@ -252,10 +262,13 @@ impl View for Apps {
 
     fn table(apps: &[Value], wide: bool) -> Table {
         let mut header = vec!["NAME", "STATUS", "HEALTHY", "VERSION", "UPDATED", "URL"];
-        let has_tenants =
-            wide || apps.iter().any(|app| text(app, "/tenant").is_some_and(|it| !it.is_empty()));
-        header.extend(has_tenants.then_some("TENANT"));
-        header.extend(wide.then_some("NETWORK"));
+        let has_tenants = wide || apps.iter().any(|app| text(app, "/tenant").is_some());
+        if has_tenants {
+            header.push("TENANT");
+        }
+        if wide {
+            header.push("NETWORK");
+        }
         let has_previews = apps.iter().any(|app| app["preview"].is_object());
         if has_previews {
             header.push("EXPIRES");
@@ -273,8 +286,12 @@ impl View for Apps {
                 human::age(text(app, "/updatedAt"), now),
                 cell(app, "/urls/0/url"),
             ];
-            row.extend(has_tenants.then(|| cell(app, "/tenant")));
-            row.extend(wide.then(|| cell(app, "/network")));
+            if has_tenants {
+                row.push(cell(app, "/tenant"));
+            }
+            if wide {
+                row.push(cell(app, "/network"));
+            }
             if has_previews {
                 row.push(human::until(text(app, "/preview/expiresAt"), now));
             }

@@ -5,11 +5,10 @@ use std::path::PathBuf;
 use palisade_client::{BASE, Call, Client, segment};
 use palisade_compose::Options;
 use palisade_contract::id::{NAME_RULE, is_name};
-use serde_json::Value;
 
 use super::{
     files::{Files, Rules},
-    items,
+    responses::{AppRecord, Defaults, Identity, Member, parse, parse_all},
     specs::{Header, Specs},
 };
 use crate::{
@@ -63,6 +62,7 @@ impl AppFlags {
             None if !files.compose.is_empty() => compose::name(&files.compose, options)?,
             None => directory_name(files)?,
         };
+
         // Only an argument can be written TENANT/NAME.
         let (whose, name) = match &self.app {
             Some(given) => {
@@ -75,11 +75,12 @@ impl AppFlags {
             let detail = format!("{name:?} is not a valid name for an app: it must be {NAME_RULE}");
             return Err(Failure::usage(detail).hint("pass --app NAME"));
         }
+
         let tenant = whose.tenant.or_else(|| header.tenant.clone());
         let is_named = self.app.is_some()
             || header.app.is_some()
             || (!files.compose.is_empty() && compose::is_named(&files.compose, options)?);
-        let named_after = files.directory.clone().filter(|_| !is_named);
+        let named_after = if is_named { None } else { files.directory.clone() };
         Ok(Target { name, whose: Whose { tenant }, named_after, yields_to: None })
     }
 
@@ -133,6 +134,7 @@ impl AppFlags {
         if files.is_empty() && self.app.is_none() {
             return Ok(None);
         }
+
         let header = match Specs::load(&files.specs) {
             // This directory's `tenant` must not lead a printed name to a namesake.
             _ if given.is_empty() && crate::tenant::has_printed_app() => Header::default(),
@@ -154,20 +156,21 @@ fn from_project_name(name: &str) -> String {
 }
 
 /// Whether a name that leads to a member of `app` is also that of `other`, which is not part of it.
-pub(super) fn is_namesake(app: &Value, other: &Value) -> bool {
-    let is_elsewhere = other["tenant"] != app["tenant"];
-    let shares_name = |member: &Value| {
-        member["service"] == other["name"] || (is_elsewhere && member["name"] == other["name"])
+pub(super) fn is_namesake(app: &AppRecord, other: &Identity) -> bool {
+    let is_elsewhere = other.tenant != app.tenant;
+    let shares_name = |member: &Member| {
+        member.service == other.name || (is_elsewhere && member.name == other.name)
     };
-    other["id"] != app["id"] && items(app, "members").iter().any(shares_name)
+    other.id != app.id && app.members.iter().any(shares_name)
 }
 
 /// Something in a scope that has the name of one of an app's services, as `kind/name`.
-async fn namesake(client: &Client, app: &Value, whose: &Whose) -> Outcome<Option<String>> {
+async fn namesake(client: &Client, app: &AppRecord, whose: &Whose) -> Outcome<Option<String>> {
     for kind in ["workload", "app", "schedule"] {
         let records = client.list(whose.say(Call::get(format!("{BASE}/{kind}s")))).await?;
+        let records: Vec<Identity> = parse_all(&records)?;
         if let Some(other) = records.iter().find(|other| is_namesake(app, other)) {
-            return Ok(Some(format!("{kind}/{}", crate::output::cell(other, "/name"))));
+            return Ok(Some(format!("{kind}/{}", other.name)));
         }
     }
     Ok(None)
@@ -190,43 +193,49 @@ impl Target {
         format!("{BASE}/apps/{}", segment(&self.name))
     }
 
+    pub async fn defaults(&self, client: &Client) -> Outcome<Defaults> {
+        let call = self.whose.say(Call::get(format!("{BASE}/app-defaults")));
+        parse(&client.call(call).await?.body)
+    }
+
     /// The app's record, if it exists.
-    pub async fn find(&self, client: &Client) -> Outcome<Option<Value>> {
+    pub async fn find(&self, client: &Client) -> Outcome<Option<AppRecord>> {
         match client.call(self.whose.say(Call::get(self.path()))).await {
             Err(error) if error.is("NOT_FOUND") => Ok(None),
-            answer => Ok(Some(answer?.body)),
+            answer => Ok(Some(AppRecord::new(answer?.body)?)),
         }
     }
 
     /// As [`Self::find`], for a command that also works without an app. Another project's app is ignored.
-    pub async fn find_own(&self, client: &Client) -> Outcome<Value> {
+    pub async fn find_own(&self, client: &Client) -> Outcome<AppRecord> {
         let app = match &self.yields_to {
             None => self.find(client).await?.unwrap_or_default(),
             Some(whose) => match self.find_unambiguous(client, whose).await {
                 Err(failure) if matches!(failure.exit, Exit::Denied | Exit::NotFound) => {
-                    Value::Null
+                    AppRecord::default()
                 }
                 found => found?,
             },
         };
+
         let Err(other) = self.check_source(&app) else { return Ok(app) };
         crate::output::say(format!(
             "warning: {}; to use it, pass --app {}",
             other.detail, self.name
         ));
-        Ok(Value::Null)
+        Ok(AppRecord::default())
     }
 
-    /// The app's record, or null if it would give a name of that scope another meaning.
-    async fn find_unambiguous(&self, client: &Client, whose: &Whose) -> Outcome<Value> {
-        let Some(app) = self.find(client).await? else { return Ok(Value::Null) };
+    /// The app's record, unless it would give a name of that scope another meaning.
+    async fn find_unambiguous(&self, client: &Client, whose: &Whose) -> Outcome<AppRecord> {
+        let Some(app) = self.find(client).await? else { return Ok(AppRecord::default()) };
         let Some(other) = namesake(client, &app, whose).await? else { return Ok(app) };
 
         let name = &self.name;
         crate::output::say(format!(
             "note: {other} has the name of a service of app {name}; for that app's services, change to its folder"
         ));
-        Ok(Value::Null)
+        Ok(AppRecord::default())
     }
 
     /// The path for a request that changes the app. It refuses another project's.
@@ -237,12 +246,14 @@ impl Target {
         Ok(self.path())
     }
 
-    pub async fn read(&self, client: &Client) -> Outcome<Value> {
-        let found = self.find(client).await?;
-        found.iter().try_for_each(|app| self.check_source(app))?;
-        found.ok_or_else(|| {
-            Failure::new(Exit::NotFound, format!("there is no app {:?}", self.name))
-                .hint("`palisade up` deploys it, and `palisade app ls` lists the apps; add --tenant if it belongs to a tenant")
-        })
+    pub async fn read(&self, client: &Client) -> Outcome<AppRecord> {
+        let Some(app) = self.find(client).await? else {
+            let hint = "`palisade up` deploys it, and `palisade app ls` lists the apps; add --tenant if it belongs to a tenant";
+            return Err(
+                Failure::new(Exit::NotFound, format!("there is no app {:?}", self.name)).hint(hint)
+            );
+        };
+        self.check_source(&app)?;
+        Ok(app)
     }
 }

@@ -12,6 +12,7 @@ use tempfile::TempDir;
 use super::{
     files::{Files, Rules},
     project::ProjectFlags,
+    responses::{AppRecord, Identity, parse},
     specs::Specs,
     *,
 };
@@ -231,11 +232,12 @@ fn a_parent_folder_names_the_app_but_never_moves_a_named_one_to_its_tenant() {
 #[test]
 fn the_app_of_a_parent_folder_yields_to_a_namesake_of_its_services() {
     let app = json!({"id": "a", "name": "web", "tenant": "acme", "members": [{"service": "web", "name": "web-web"}]});
-    let yields = |name: &str, tenant: &str| {
-        target::is_namesake(&app, &json!({"id": "b", "name": name, "tenant": tenant}))
-    };
+    let app = AppRecord::new(app).unwrap();
+    let is_namesake = |other: &Value| target::is_namesake(&app, &parse::<Identity>(other).unwrap());
+    let yields =
+        |name: &str, tenant: &str| is_namesake(&json!({"id": "b", "name": name, "tenant": tenant}));
     assert!(yields("web", "acme") && yields("web-web", ""));
-    assert!(!yields("web-web", "acme") && !target::is_namesake(&app, &app));
+    assert!(!yields("web-web", "acme") && !is_namesake(&app.json));
 }
 
 #[test]

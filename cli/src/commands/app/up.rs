@@ -14,15 +14,16 @@ pub(super) use self::{
     selection::{declared, main_of, member_of},
 };
 use super::{
-    images, plan,
+    images,
     project::ProjectFlags,
+    responses::Change,
     secrets,
     wait::{Report, Wait, print_preview},
     watch,
 };
 use crate::{
     Session,
-    commands::uploads::{DirectoryFlags, ImageChoices, Mode, Pull},
+    commands::uploads::{BuildOn, DirectoryFlags, ImageChoices, Mode, Pull},
     output::{Exit, Failure, Outcome},
 };
 
@@ -65,6 +66,9 @@ pub struct Diff {
     /// Exit with code 1 if there are differences
     #[arg(long)]
     exit_code: bool,
+    /// Where `up` builds; with `cluster`, this compares the inputs of builds and runs none
+    #[arg(long, value_name = "WHERE")]
+    build_on: Option<BuildOn>,
 }
 
 impl Up {
@@ -104,12 +108,12 @@ impl Diff {
         project.allow_switch();
         let missing = secrets::choose(&client, &mut project).await?;
         let directories = DirectoryFlags { keep_written: true, send_ignored: false };
-        images::prepare(&client, &mut project, Mode::Build, directories, &ImageChoices::default())
-            .await?;
+        let choices = ImageChoices { build_on: self.build_on, ..ImageChoices::default() };
+        images::prepare(&client, &mut project, Mode::Build, directories, &choices).await?;
 
         let plan = request::preview(&client, &project, &missing).await?;
         print_preview(session, &plan)?;
-        if self.exit_code && plan["change"] != "started" && !plan::is_unchanged(&plan) {
+        if self.exit_code && !matches!(plan.change, Change::Started | Change::Unchanged) {
             let detail = format!("app {} differs from its files", project.target.name);
             return Err(Failure::new(Exit::Error, detail));
         }

@@ -9,6 +9,7 @@ use serde_json::{Value, json};
 use super::{
     files::Files,
     project::{ProjectFlags, names},
+    responses::AppRecord,
     specs::Header,
     target::Target,
 };
@@ -18,15 +19,18 @@ use crate::{
 };
 
 /// Later releases record an app's source.
-fn is_old(app: &Value) -> bool {
-    !app.is_null() && app["source"].is_null()
+fn is_old(app: &AppRecord) -> bool {
+    app.exists() && app.source.is_null()
 }
 
 /// `options` are those that `app` was converted with. Files that 0.3.0 cannot read had no earlier meaning.
 pub(super) async fn check(
     client: &Client,
-    (flags, header, options): (&ProjectFlags, &Header, &Options),
-    (target, current): (&Target, &Value),
+    flags: &ProjectFlags,
+    header: &Header,
+    options: &Options,
+    target: &Target,
+    current: &AppRecord,
     app: &App,
 ) -> Outcome {
     let mut plain = Options::default();
@@ -35,6 +39,7 @@ pub(super) async fn check(
     let Ok(files) = Files::find(&flags.files, &flags.variables.var_files, &plain) else {
         return Ok(());
     };
+
     let mut options = options.clone();
     options.is_version1 = true;
     if is_old(current)
@@ -47,13 +52,15 @@ pub(super) async fn check(
             ));
         }
     }
+
     options.name = None;
-    let before = flags.app.of_files(&files, header, &options).ok();
-    let Some(before) = before.filter(|one| current.is_null() && one.name != target.name) else {
+    let Ok(before) = flags.app.of_files(&files, header, &options) else { return Ok(()) };
+    if current.exists() || before.name == target.name {
         return Ok(());
-    };
-    match before.find(client).await {
-        Ok(Some(found)) if is_old(&found) => {
+    }
+
+    match before.find(client).await? {
+        Some(found) if is_old(&found) => {
             let (old, new) = (&before.name, &target.name);
             let detail = format!(
                 "these files used to name app {old}, but the current Docker Compose names it {new}"
@@ -62,18 +69,22 @@ pub(super) async fn check(
                 "to update app {old}, add --app {old}; to deploy a separate app with its own data, add --app {new}"
             )))
         }
-        found => found.map(drop),
+        _ => Ok(()),
     }
 }
 
 /// Everything that a project deploys, by the name that a warning uses.
 fn parts(app: &App) -> Value {
-    let member =
-        |(at, name): (String, &str)| (format!("service {name}"), json!(app.document.pointer(&at)));
-    let mut all: BTreeMap<String, Value> = names(&app.document).map(member).collect();
-    all.extend(app.secrets.iter().map(|one| (format!("secret {}", one.name), json!(one.value))));
+    let mut all: BTreeMap<String, Value> = BTreeMap::new();
+    for (at, name) in names(&app.document) {
+        all.insert(format!("service {name}"), json!(app.document.pointer(&at)));
+    }
+    for secret in &app.secrets {
+        all.insert(format!("secret {}", secret.name), json!(secret.value));
+    }
+
     for build in &app.builds {
-        let secrets = Vec::from_iter(build.secrets.iter().map(|one| &one.value));
+        let secrets = Vec::from_iter(build.secrets.iter().map(|secret| &secret.value));
         let inputs = json!([
             build.context,
             build.dockerfile,
@@ -83,17 +94,17 @@ fn parts(app: &App) -> Value {
             build.flags,
             secrets
         ]);
-        all.extend(
-            build.services.iter().map(|name| (format!("the build of {name}"), inputs.clone())),
-        );
+        for service in &build.services {
+            all.insert(format!("the build of {service}"), inputs.clone());
+        }
     }
     json!(all)
 }
 
 fn differences(before: &App, after: &App) -> Vec<String> {
     fn walk(path: &[&str], before: &Value, after: &Value) -> Vec<String> {
-        if let (Value::Object(one), Value::Object(other)) = (before, after) {
-            let keys: BTreeSet<&str> = one.keys().chain(other.keys()).map(String::as_str).collect();
+        if let (Value::Object(old), Value::Object(new)) = (before, after) {
+            let keys: BTreeSet<&str> = old.keys().chain(new.keys()).map(String::as_str).collect();
             return keys
                 .iter()
                 .flat_map(|key| walk(&[path, &[*key]].concat(), &before[key], &after[key]))

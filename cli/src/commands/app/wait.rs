@@ -6,8 +6,9 @@ use palisade_client::Client;
 use serde_json::Value;
 
 use super::{
-    follow, is_for_people, items,
+    follow, is_for_people,
     plan::{self, Detail},
+    responses::{Change, Plan, Preview, printable},
     standbys,
     status::{self, Apps},
     target::Target,
@@ -15,7 +16,7 @@ use super::{
 use crate::{
     Session,
     commands::node::print_change,
-    output::{self, Outcome, cell, number, style::Style},
+    output::{self, Outcome, cell, style::Style},
 };
 
 /// The flags of a command that starts an app's job.
@@ -35,10 +36,9 @@ impl Wait {
         &self,
         session: &Session,
         client: &Client,
-        target: &Target,
-        plan: &Value,
+        target: Target,
+        plan: Plan,
     ) -> Outcome {
-        let (target, plan) = (target.clone(), plan.clone());
         let deploy = Deploy { target, plan, report: Report::Data, healthy: None };
         deploy.follow(session, client, self.no_wait).await
     }
@@ -73,23 +73,23 @@ impl Report {
     }
 
     /// Prints the response of a dry run.
-    pub fn preview(self, session: &Session, plan: &Value) -> Outcome {
+    pub fn preview(self, session: &Session, plan: &Plan) -> Outcome {
         plan::warn(plan, Detail::All);
-        self.lines(session, &plan::render(plan, Detail::All))?;
-        self.result(session, plan, &prospect(plan))
+        self.lines(session, &plan::render(&plan.json, Detail::All))?;
+        self.result(session, &plan.json, &prospect(plan))
     }
 }
 
 /// What a dry run says about the app.
-fn prospect(plan: &Value) -> String {
-    let would = match (plan["change"].as_str(), plan["rollbackTo"].as_u64()) {
-        (Some("unchanged"), Some(to)) => return format!("is unchanged since version {to}"),
+fn prospect(plan: &Plan) -> String {
+    let would = match (plan.change, plan.rollback_to) {
+        (Change::Unchanged, Some(to)) => return format!("is unchanged since version {to}"),
         (_, Some(to)) => return format!("would be rolled back to version {to}"),
-        (Some("unchanged"), _) => "is unchanged",
-        (Some("started"), _) => "is unchanged, and what is down would be started",
-        (Some("created"), _) => "would be created",
-        (Some("removed"), _) => "would be removed",
-        (Some("running"), _) => "is already being deployed from these files",
+        (Change::Unchanged, _) => "is unchanged",
+        (Change::Started, _) => "is unchanged, and what is down would be started",
+        (Change::Created, _) => "would be created",
+        (Change::Removed, _) => "would be removed",
+        (Change::Running, _) => "is already being deployed from these files",
         _ => "would be updated",
     };
     would.to_owned()
@@ -98,7 +98,7 @@ fn prospect(plan: &Value) -> String {
 /// A deploy that the cluster has accepted.
 pub(super) struct Deploy {
     pub target: Target,
-    pub plan: Value,
+    pub plan: Plan,
     pub report: Report,
     /// The services that must be healthy at its end. `None` stands for the whole app.
     pub healthy: Option<BTreeSet<String>>,
@@ -108,62 +108,64 @@ impl Deploy {
     /// Waits for its end, and prints the app's URLs.
     pub async fn follow(&self, session: &Session, client: &Client, no_wait: bool) -> Outcome {
         let Self { target, plan, report, healthy } = self;
-        let (version, job) = (number(plan, "/version"), cell(plan, "/job"));
-        report.lines(session, &plan::render(plan, Detail::Others))?;
+        let (version, job) = (plan.version, printable(&plan.job));
+        report.lines(session, &plan::render(&plan.json, Detail::Others))?;
         announce(plan);
-        if no_wait && !plan::is_unchanged(plan) {
-            let done = match plan["change"] == "started" {
-                true => format!("is being started by job {job}"),
-                false => format!("is being deployed as version {version} by job {job}"),
+        if no_wait && !plan.is_unchanged() {
+            let done = if plan.change == Change::Started {
+                format!("is being started by job {job}")
+            } else {
+                format!("is being deployed as version {version} by job {job}")
             };
-            return report.result(session, plan, &done);
+            return report.result(session, &plan.json, &done);
         }
 
         let has_changed = follow::to_end(session, client, target, plan, None).await?;
         let awaits_health = healthy.as_ref().is_none_or(|services| !services.is_empty());
-        let mut app = match has_changed && awaits_health {
-            true => follow::with_certificates(client, target).await?,
-            false => target.read(client).await?,
+        let mut app = if has_changed && awaits_health {
+            let app = follow::with_certificates(client, target).await?;
+            standbys::await_ready(client, target, app).await?
+        } else {
+            target.read(client).await?
         };
-        if has_changed && awaits_health {
-            app = standbys::await_ready(client, target, app).await?;
-        }
         follow::check_nothing_is_down(&app, healthy.as_ref())?;
-        if healthy.is_none() && app["state"] != "running" {
-            output::say(format!("warning: {}", status::summary(&app)));
+        if healthy.is_none() && app.state != "running" {
+            output::say(format!("warning: {}", status::summary(&app.json)));
         }
 
         // `run` creates an empty app for a service without dependencies.
-        if *report == Report::Progress && items(plan, "members").is_empty() {
+        if *report == Report::Progress && plan.members.is_empty() {
             return Ok(());
         }
 
-        let has_started = items(plan, "members").iter().any(|member| member["change"] == "started");
-        let otherwise = if has_started { "started" } else { "unchanged" };
-        let done = match has_changed {
-            true => format!("deployed, version {version}"),
-            false => format!("{otherwise}, version {}", number(&app, "/version")),
+        let otherwise = if plan.has_member_with(Change::Started) { "started" } else { "unchanged" };
+        let done = if has_changed {
+            format!("deployed, version {version}")
+        } else {
+            format!("{otherwise}, version {}", app.version)
         };
-        app["change"] = if has_changed { plan["change"].clone() } else { otherwise.into() };
-        report.result(session, &app, &done)?;
-        if let Some(lifetime) = output::text(&app, "/preview/lifetime") {
+        app.json["change"] =
+            if has_changed { plan.json["change"].clone() } else { otherwise.into() };
+        report.result(session, &app.json, &done)?;
+
+        if let Some(Preview { lifetime }) = &app.preview {
             output::say(format!(
                 "note: this preview is removed with its volumes {lifetime} after its last `up`"
             ));
         }
-        report.lines(session, &standbys::lines(&app))?;
-        report.lines(session, &status::urls(&app))
+        report.lines(session, &standbys::lines(&app.json))?;
+        report.lines(session, &status::urls(&app.json))
     }
 }
 
 /// Says what the user should know before the wait.
-pub(super) fn announce(plan: &Value) {
+pub(super) fn announce(plan: &Plan) {
     plan::warn(plan, Detail::Others);
-    let job = cell(plan, "/job");
-    if plan["change"] == "running" {
+    let job = printable(&plan.job);
+    if plan.change == Change::Running {
         output::say(format!("job {job} is already doing this"));
     }
-    if let approvals @ 1.. = number(plan, "/approvals") {
+    if let approvals @ 1.. = plan.approvals {
         output::say(format!(
             "job {job} waits for approvals ({approvals}); see `palisade approval ls`"
         ));
@@ -175,7 +177,7 @@ pub(super) fn print_result(session: &Session, record: &Value, done: &str) -> Out
 }
 
 /// Prints the response of a dry run.
-pub(super) fn print_preview(session: &Session, plan: &Value) -> Outcome {
+pub(super) fn print_preview(session: &Session, plan: &Plan) -> Outcome {
     Report::Data.preview(session, plan)
 }
 
@@ -184,6 +186,7 @@ mod tests {
     #[test]
     fn the_dry_run_of_a_rollback_names_its_target() {
         let plan = serde_json::json!({"change": "updated", "version": 5, "rollbackTo": 3});
+        let plan = super::Plan::new(plan).unwrap();
         assert_eq!(super::prospect(&plan), "would be rolled back to version 3");
     }
 }

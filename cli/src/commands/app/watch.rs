@@ -202,7 +202,8 @@ impl<'a> Watcher<'a> {
         let replaced = builds.first().and_then(|build| engine.id_of(&build.image));
 
         self.deploy(Part { services, no_deps: true, ..Part::default() }).await?;
-        if let Some(id) = replaced.filter(|_| self.prunes)
+        if let Some(id) = replaced
+            && self.prunes
             && let Err(failure) = engine.prune(&id)
         {
             say(format!("note: the earlier image stays: {}", failure.detail));

@@ -7,12 +7,15 @@ use palisade_plan::volume_names;
 use serde::Deserialize;
 use serde_json::Value;
 
-use super::services_of;
 use crate::{
     Session,
     commands::{
-        app::{project::names, target::Target},
-        responses::{Volume, decode},
+        app::{
+            project::names,
+            responses::{AppRecord, Change, Plan, parse},
+            target::Target,
+        },
+        responses::Volume,
         uploads::each_object,
     },
     output::{Outcome, text},
@@ -20,30 +23,9 @@ use crate::{
 
 #[derive(Default, Deserialize)]
 #[serde(default)]
-struct App {
+struct AppVolumes {
     name: String,
-    members: Vec<Member>,
     volumes: Vec<Volume>,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-struct Member {
-    service: String,
-    has_image_data: bool,
-}
-
-/// What the removal of the whole app would do.
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct Plan {
-    members: Vec<PlannedChange>,
-}
-
-#[derive(Deserialize)]
-struct PlannedChange {
-    name: String,
-    change: String,
 }
 
 /// Which volumes a removal deletes.
@@ -62,11 +44,11 @@ impl Volumes {
         self,
         session: &Session,
         target: &Target,
-        app: &Value,
+        app: &AppRecord,
         services: &BTreeSet<String>,
         written: &Value,
     ) -> Outcome<Vec<Volume>> {
-        let record: App = decode(app)?;
+        let record: AppVolumes = parse(&app.json)?;
         if self == Self::None || record.volumes.is_empty() {
             return Ok(Vec::new());
         }
@@ -75,7 +57,7 @@ impl Volumes {
         let call = Call::get(format!("{}/document", target.path()));
         let deployed = client.call(target.whose.say(call)).await?.body;
 
-        let staying = &services_of(app) - services;
+        let staying = &app.services() - services;
         let used = Self::All.mounted(&record, &deployed, &staying);
         let mut unused = self.mounted(&record, &deployed, services);
         unused.extend(self.mounted(&record, written, services));
@@ -84,20 +66,27 @@ impl Volumes {
         if self == Self::All && !unused.is_empty() {
             // The cluster knows which must stay, such as external ones.
             let call = Call::delete(target.path()).query("volumes", true).dry_run(true);
-            let plan: Plan = decode(&client.call(target.whose.say(call)).await?.body)?;
+            let plan = Plan::new(client.call(target.whose.say(call)).await?.body)?;
             unused.retain(|name| {
-                plan.members.iter().any(|member| member.name == *name && member.change == "removed")
+                plan.members
+                    .iter()
+                    .any(|member| member.name == *name && member.change == Change::Removed)
             });
         }
         Ok(record.volumes.into_iter().filter(|volume| unused.contains(&volume.name)).collect())
     }
 
     /// The names of the app's volumes of this kind that these services mount in a document.
-    fn mounted(self, app: &App, document: &Value, services: &BTreeSet<String>) -> BTreeSet<String> {
+    fn mounted(
+        self,
+        app: &AppVolumes,
+        document: &Value,
+        services: &BTreeSet<String>,
+    ) -> BTreeSet<String> {
         let mut found = BTreeSet::new();
         for (at, service) in names(document).filter(|(_, service)| services.contains(*service)) {
-            let (mut spec, mut mounts) =
-                (document.pointer(&at).cloned().unwrap_or_default(), Vec::new());
+            let mut spec = document.pointer(&at).cloned().unwrap_or_default();
+            let mut mounts = Vec::new();
             each_object(&mut spec, &mut |task| {
                 mounts.extend(
                     task.get("mounts").and_then(Value::as_array).cloned().unwrap_or_default(),
@@ -133,14 +122,14 @@ fn is_volume_of(name: &str, app: &str, service: &str, mount: &Value) -> bool {
 /// Keeps the services that have data in an anonymous volume, or in their image's `VOLUME`.
 pub(in crate::commands::app) fn retain_with_anonymous(
     services: &mut BTreeSet<String>,
-    app: &Value,
+    app: &AppRecord,
     document: &Value,
 ) -> Outcome {
-    let app = decode::<Option<App>>(app)?.unwrap_or_default();
+    let record: AppVolumes = parse(&app.json)?;
     services.retain(|service| {
         let only = BTreeSet::from([service.clone()]);
         app.members.iter().any(|member| member.service == *service && member.has_image_data)
-            || !Volumes::Anonymous.mounted(&app, document, &only).is_empty()
+            || !Volumes::Anonymous.mounted(&record, document, &only).is_empty()
     });
     Ok(())
 }
@@ -160,7 +149,7 @@ mod tests {
     fn a_service_does_not_take_the_volumes_of_one_with_a_longer_name() {
         let volumes = ["shop-web-1.tmp", "shop-web-2-1.tmp", "shop_data", "shop_other"];
         let app = json!({"name": "shop", "volumes": volumes.map(|name| json!({"name": name}))});
-        let app: App = decode(&app).unwrap();
+        let app: AppVolumes = parse(&app).unwrap();
         let mounts = json!([
             {"volume": "tmp", "fromImage": true},
             {"volume": "data", "fromImage": true, "shared": true},

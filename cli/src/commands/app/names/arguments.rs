@@ -6,15 +6,14 @@ use std::{ffi::OsString, time::Duration};
 
 use clap::{ArgMatches, Command};
 use palisade_client::{BASE, Call, Client, segment};
-use serde_json::Value;
 
 use crate::{
     Global, Session,
     commands::app::{
-        instances_of, items,
+        responses::{AppRecord, Identity, parse},
         target::{AppFlags, Target},
     },
-    output::{Exit, Failure, Outcome, cell},
+    output::{Exit, Failure, Outcome},
     session::Whose,
 };
 
@@ -52,14 +51,16 @@ fn leaf(mut line: &ArgMatches) -> (Vec<&str>, &ArgMatches) {
 
 /// Empty if the command has no such argument.
 fn values<'a>(line: &'a ArgMatches, id: &str) -> Vec<&'a str> {
-    match leaf(line).1.try_get_raw(id) {
+    let (_, arguments) = leaf(line);
+    match arguments.try_get_raw(id) {
         Ok(Some(values)) => values.filter_map(|value| value.to_str()).collect(),
         _ => Vec::new(),
     }
 }
 
 fn names(line: &ArgMatches) -> Vec<Name<'_>> {
-    let arguments = match leaf(line).0[..] {
+    let (subcommands, _) = leaf(line);
+    let arguments = match subcommands[..] {
         // A script that removes a workload "if it exists" must never reach a service. A tenant's `--workloads` is a count.
         [.., "rm"] | ["approval" | "tenant", ..] => return Vec::new(),
         ["history", kind @ ("workload" | "instance")] => vec![("name", kind)],
@@ -80,16 +81,16 @@ fn names(line: &ArgMatches) -> Vec<Name<'_>> {
 
 impl Name<'_> {
     /// The full names that it can mean in an app.
-    fn candidates(&self, app: &Value) -> Vec<String> {
+    fn candidates(&self, app: &AppRecord) -> Vec<String> {
         let mut found = Vec::new();
-        for member in items(app, "members").iter().filter(|member| member["kind"] == "workload") {
+        for member in app.workloads() {
             // Empty for the service itself, and `-2` for one of its instances.
-            let Some(suffix) = self.given.strip_prefix(cell(member, "/service").as_str()) else {
+            let Some(suffix) = self.given.strip_prefix(member.service.as_str()) else {
                 continue;
             };
-            let full = format!("{}{suffix}", cell(member, "/name"));
+            let full = format!("{}{suffix}", member.name);
             if self.kind == "instance" {
-                let instances = instances_of(app, member).map(|instance| cell(instance, "/name"));
+                let instances = app.instances_of(member).map(|instance| instance.name.clone());
                 found.extend(instances.filter(|name| suffix.is_empty() || *name == full));
             } else if suffix.is_empty() {
                 found.push(full);
@@ -124,7 +125,7 @@ struct Lookup<'a> {
     client: &'a Client,
     /// The scope in which the command looks for its names.
     whose: &'a Whose,
-    app: &'a Value,
+    app: &'a AppRecord,
     /// The command reads the change history, which can know a name for longer than a timeline does.
     reads_history: bool,
 }
@@ -148,12 +149,8 @@ impl Lookup<'_> {
             );
         }
         for call in meanings {
-            if !self
-                .client
-                .call(self.whose.say(call))
-                .await
-                .is_err_and(|error| error.is("NOT_FOUND"))
-            {
+            let response = self.client.call(self.whose.say(call)).await;
+            if !response.is_err_and(|error| error.is("NOT_FOUND")) {
                 return Ok(None);
             }
         }
@@ -163,8 +160,11 @@ impl Lookup<'_> {
             return Err(Failure::new(Exit::NotFound, detail)
                 .hint(format!("name one, such as {full}; `palisade ps` lists them")));
         }
-        let found = self.client.call(self.whose.say(Call::get(path(full)))).await;
-        let is_of_app = found.is_ok_and(|found| found.body["tenant"] == self.app["tenant"]);
+
+        let Ok(found) = self.client.call(self.whose.say(Call::get(path(full)))).await else {
+            return Ok(None);
+        };
+        let is_of_app = parse::<Identity>(&found.body)?.tenant == self.app.tenant;
         Ok(is_of_app.then(|| full.clone()))
     }
 }
@@ -216,13 +216,13 @@ mod tests {
 
     use super::*;
 
-    fn shop() -> Value {
+    fn shop() -> AppRecord {
         let members = ["web", "logs"].map(
             |name| json!({"kind": "workload", "service": name, "name": format!("shop-{name}")}),
         );
         let instances = [("shop-web", 4), ("shop-logs", 1), ("shop-logs", 2)]
             .map(|(workload, number)| json!({"workload": workload, "name": format!("{workload}-{number}")}));
-        json!({"tenant": "", "members": members, "instances": instances})
+        AppRecord::new(json!({"tenant": "", "members": members, "instances": instances})).unwrap()
     }
 
     #[test]

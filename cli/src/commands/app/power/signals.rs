@@ -8,49 +8,46 @@ use serde_json::{Value, json};
 use crate::{
     Session,
     commands::{
-        app::{instances_of, items, target::Target},
+        app::{
+            responses::{AppRecord, Instance},
+            target::Target,
+        },
         command::finished,
     },
-    output::{self, Exit, Failure, Outcome, cell, text},
-    session::Whose,
+    output::{self, Exit, Failure, Outcome},
 };
 
-fn has_process(instance: &Value) -> bool {
-    instance["status"]["pid"].is_number()
-        && matches!(
-            text(instance, "/status/phase"),
-            Some("starting" | "healthy" | "unhealthy" | "stopping")
-        )
-}
-
 /// The instances of these services that have a process. Empty `services` stand for all.
-pub(in crate::commands::app) fn with_process(app: &Value, services: &[String]) -> Vec<Value> {
+pub(in crate::commands::app) fn with_process(
+    app: &AppRecord,
+    services: &[String],
+) -> Vec<Instance> {
     let mut found = Vec::new();
-    for member in items(app, "members") {
-        if services.is_empty() || services.contains(&cell(member, "/service")) {
+    for member in &app.members {
+        if services.is_empty() || services.contains(&member.service) {
             found.extend(
-                instances_of(app, member).filter(|instance| has_process(instance)).cloned(),
+                app.instances_of(member).filter(|instance| instance.has_process()).cloned(),
             );
         }
     }
     found
 }
 
-fn path(instance: &Value) -> String {
-    format!("{BASE}/instances/{}", segment(&cell(instance, "/id")))
+fn path(instance: &Instance) -> String {
+    format!("{BASE}/instances/{}", segment(&instance.id))
 }
 
 /// Waits until each instance has received the signal.
 pub(in crate::commands::app) async fn send_signal(
     session: &Session,
-    instances: &[Value],
+    instances: &[Instance],
     signal: &str,
 ) -> Outcome {
     let (client, mut sent) = (session.client()?, Vec::new());
     for instance in instances {
         let call =
             Call::post(format!("{}/signal", path(instance))).json(json!({ "signal": signal }));
-        sent.push(client.call(Whose::of(instance).say(call)).await?.body);
+        sent.push(client.call(instance.whose().say(call)).await?.body);
     }
     for command in &sent {
         finished(session, &client, command).await?;
@@ -75,13 +72,13 @@ pub(in crate::commands::app) async fn set_grace(
 pub(super) async fn limit_stops(
     session: &Session,
     client: &Client,
-    instances: &[Value],
+    instances: &[Instance],
     grace: Duration,
 ) -> Outcome {
     let mut sent = Vec::new();
-    for instance in instances.iter().filter(|instance| has_process(instance)) {
-        if instance["status"]["code"] == "NODE_UNREACHABLE" {
-            let name = cell(instance, "/name");
+    for instance in instances.iter().filter(|instance| instance.has_process()) {
+        if instance.status.code == "NODE_UNREACHABLE" {
+            let name = &instance.name;
             output::say(format!(
                 "warning: {name} keeps its own grace period, because its node is not connected"
             ));
@@ -100,8 +97,12 @@ pub(super) async fn limit_stops(
 }
 
 /// Returns the command, or `None` if the instance is gone.
-async fn send_grace(client: &Client, instance: &Value, grace: Duration) -> Outcome<Option<Value>> {
-    let (path, whose) = (path(instance), Whose::of(instance));
+async fn send_grace(
+    client: &Client,
+    instance: &Instance,
+    grace: Duration,
+) -> Outcome<Option<Value>> {
+    let (path, whose) = (path(instance), instance.whose());
     let call = Call::post(format!("{path}/grace")).json(json!({ "seconds": grace.as_secs() }));
     match client.call(whose.say(call)).await {
         Err(error) if error.is("NOT_FOUND") => {}
@@ -125,8 +126,9 @@ mod tests {
     #[test]
     fn an_old_replica_is_told_from_an_instance_that_is_gone() {
         let missing = (404, json!({"code": "NOT_FOUND", "detail": "not found"}));
-        let instance = json!({"id": "in_1"});
-        for (lookup, is_refused) in [(missing.clone(), false), ((200, instance.clone()), true)] {
+        let instance = Instance::new(json!({"id": "in_1"})).unwrap();
+        for (lookup, is_refused) in [(missing.clone(), false), ((200, instance.json.clone()), true)]
+        {
             let stub = Stub::new(vec![missing.clone(), lookup]);
             let client = client(vec![stub.address()], Duration::from_secs(30));
             let sent = send_grace(&client, &instance, Duration::ZERO);

@@ -8,8 +8,11 @@ use serde_json::Value;
 
 use crate::{
     Session,
-    commands::wait::{Watch, instances, wait},
-    output::{Outcome, cell, number, text},
+    commands::{
+        app::responses::{Instance, Workload, parse},
+        wait::{Watch, instances, wait},
+    },
+    output::Outcome,
     session::Whose,
 };
 
@@ -25,36 +28,38 @@ pub(super) struct Starts {
 }
 
 /// Identifies the process that an instance runs, or that has exited by itself.
-fn run_of(instance: &Value) -> Option<String> {
-    let (id, status) = (&instance["id"], &instance["status"]);
-    match text(status, "/phase")? {
-        "starting" | "healthy" | "unhealthy" if status["pid"].is_number() => {
-            Some(format!("{id} {} {}", status["pid"], status["startedAt"]))
+fn run_of(instance: &Instance) -> Option<String> {
+    let Instance { id, status, .. } = instance;
+    match instance.phase() {
+        "starting" | "healthy" | "unhealthy" => {
+            Some(format!("{id} {} {}", status.pid?, status.started_at))
         }
-        "failed" if status["code"] != "EXIT_CODE" => None,
-        "exited" | "failed" | "crashLoop" => Some(format!("{id} {}", status["lastExit"])),
+        "failed" if status.code != "EXIT_CODE" => None,
+        "exited" | "failed" | "crashLoop" => Some(format!("{id} {}", status.last_exit)),
         _ => None,
     }
 }
 
 impl Starts {
-    pub fn new(workload: &Value, replaced: &[Value]) -> Self {
-        Self {
-            id: cell(workload, "/id"),
+    pub fn new(workload: &Value, replaced: &[Instance]) -> Outcome<Self> {
+        let Workload { id, count, .. } = parse::<Workload>(workload)?;
+        Ok(Self {
+            id,
             whose: Whose::of(workload),
-            count: number(workload, "/count"),
+            count,
             replaced: replaced.iter().filter_map(run_of).collect(),
-        }
+        })
     }
 
-    fn are_among(&self, instances: &[Value]) -> bool {
+    fn are_among(&self, instances: &[Instance]) -> bool {
         let is_new =
-            |instance: &Value| run_of(instance).is_some_and(|run| !self.replaced.contains(&run));
+            |instance: &Instance| run_of(instance).is_some_and(|run| !self.replaced.contains(&run));
         instances.len() as u64 >= self.count && instances.iter().all(is_new)
     }
 
     async fn have_happened(&self, client: &Client) -> Outcome<bool> {
-        Ok(self.are_among(&instances(client, &self.id, &self.whose).await?))
+        let present = Instance::all(instances(client, &self.id, &self.whose).await?)?;
+        Ok(self.are_among(&present))
     }
 
     async fn poll(&self, client: &Client) -> Outcome {
@@ -84,9 +89,10 @@ mod tests {
 
     #[test]
     fn a_new_process_counts_even_if_it_is_unhealthy_or_has_exited() {
-        let instance = |status: Value| [json!({"id": "in_1", "status": status})];
+        let instance =
+            |status: Value| [Instance::new(json!({"id": "in_1", "status": status})).unwrap()];
         let old = json!({"phase": "healthy", "pid": 7});
-        let starts = Starts::new(&json!({"count": 1}), &instance(old.clone()));
+        let starts = Starts::new(&json!({"count": 1}), &instance(old.clone())).unwrap();
         assert!(!starts.are_among(&[]));
 
         for (status, expected) in [

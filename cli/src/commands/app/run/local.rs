@@ -7,8 +7,9 @@ use serde_json::{Value, json};
 use crate::{
     commands::{
         app::{
-            data, images, instances_of, items, power,
+            data, images, items, power,
             project::{Project, ProjectFlags, names},
+            responses::Instance,
             secrets,
         },
         uploads::{DirectoryFlags, ImageChoices, Mode, each_object},
@@ -63,17 +64,16 @@ impl Local {
         }
 
         for port in items(self.spec(), "ports").iter().filter_map(|port| port.get("port")) {
-            for member in items(app, "members") {
+            for member in &app.members {
                 let publishes = items(&self.project.deployed, "workloads")
                     .iter()
-                    .filter(|spec| spec["name"] == member["service"])
+                    .filter(|spec| spec["name"] == member.service)
                     .any(|spec| items(spec, "ports").iter().any(|other| other["port"] == *port));
                 // An instance that has finished has given its ports back.
-                let has_ports = |instance: &Value| {
-                    !matches!(output::text(instance, "/status/phase"), Some("exited" | "failed"))
-                };
-                if publishes && instances_of(app, member).any(has_ports) {
-                    let holder = cell(member, "/service");
+                let has_ports =
+                    |instance: &Instance| !matches!(instance.phase(), "exited" | "failed");
+                if publishes && app.instances_of(member).any(has_ports) {
+                    let holder = &member.service;
                     let detail = format!(
                         "port {port} is already allocated to {holder}, which keeps it even while stopped"
                     );
@@ -112,7 +112,9 @@ impl Local {
         mut choices: ImageChoices,
     ) -> Outcome<(Value, Value)> {
         let Self { mut project, service, at } = self;
-        data::check_directories(&project.current, &project.deployed, &project.document).map_err(|failure| {
+        let checked =
+            data::check_directories(&project.current.json, &project.deployed, &project.document);
+        checked.map_err(|failure| {
             failure.hint(format!("{service} would not see the app's data; mount the same directories as the deployed services"))
         })?;
 
@@ -126,14 +128,16 @@ impl Local {
         let (app, document) = (&project.current, &project.document);
         let mut spec = document.pointer(&at).cloned().unwrap_or_default();
         drop_absent_peers(&mut spec, document, &power::deployed(app, &[]));
+
         let together = items(document, "together");
-        let peers =
-            items(app, "members").iter().filter(|member| together.contains(&member["service"]));
-        let node = peers
-            .flat_map(|peer| instances_of(app, peer))
-            .find_map(|instance| output::text(instance, "/nodeName"));
-        if let Some(node) = node.filter(|_| together.contains(&json!(service))) {
-            spec["placement"]["includes"] = json!([node]);
+        let peers = app.members.iter().filter(|member| together.contains(&json!(member.service)));
+        let placed = peers
+            .flat_map(|peer| app.instances_of(peer))
+            .find(|instance| !instance.node_name.is_empty());
+        if together.contains(&json!(service))
+            && let Some(instance) = placed
+        {
+            spec["placement"]["includes"] = json!([instance.node_name]);
         }
         Ok((spec, json!(items(document, "volumes"))))
     }

@@ -7,7 +7,8 @@ use palisade_contract::node::{InstancePhase, RestartMode, Wanted};
 use palisade_plan::{released_text::Remarks, volume_names};
 use serde::Serialize;
 
-use super::records::{Instance, InstanceStatus, LastExit, Member, Spec, Step, Task};
+use super::records::{Instance, InstanceStatus, LastExit, Spec, Step, Task};
+use crate::commands::app::responses::Member;
 
 /// The states that Docker has for a container.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
@@ -280,7 +281,10 @@ fn publishers(instance: &Instance, spec: &Spec) -> Vec<Publisher> {
             }
         }
         let is_on_node = spec.network != "cluster" || port.port.is_some() || port.publish;
-        if let Some(number) = on_node.filter(|_| is_on_node && !port.private) {
+        if let Some(number) = on_node
+            && is_on_node
+            && !port.private
+        {
             all.push(at(port.address.as_deref().unwrap_or(&instance.address), number));
         } else if all.len() == count_before {
             all.push(at("", 0));

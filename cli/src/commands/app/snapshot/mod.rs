@@ -14,13 +14,13 @@ use palisade_compose::to_app_name;
 use palisade_contract::node::Wanted;
 use serde_json::Value;
 
-use self::records::{App, Job, Member, Step, Versions, Workload};
+use self::records::{App, Job, Step, Versions, Workload};
 pub(super) use self::{
     container::{Container, Role, State},
     records::LastExit,
     selection::Selection,
 };
-use super::target::Target;
+use super::{responses::Member, target::Target};
 pub(super) use crate::commands::responses::decode;
 use crate::{output::Outcome, session::Whose};
 
@@ -50,12 +50,12 @@ struct Part {
 
 impl Snapshot {
     pub async fn read(client: &Client, target: &Target) -> Outcome<Self> {
-        Self::of(client, target.find(client).await?.unwrap_or_default()).await
+        Self::of(client, target.find(client).await?.unwrap_or_default().json).await
     }
 
     /// Reads it again. That takes one request if the app has not changed.
     pub async fn refresh(&mut self, client: &Client, target: &Target) -> Outcome {
-        let record = target.find(client).await?.unwrap_or_default();
+        let record = target.find(client).await?.unwrap_or_default().json;
         let is_settled = self.incomplete.is_empty() && self.app.instances.len() < LISTED_MAX;
         if record != self.record || !is_settled {
             *self = Self::of(client, record).await?;
@@ -83,7 +83,7 @@ impl Snapshot {
 
     async fn part(&self, client: &Client, member: &Member) -> Outcome<Part> {
         match (member.kind.as_str(), &member.job) {
-            ("workload", _) if member.state != "missing" => self.workload(client, member).await,
+            ("workload", _) if !member.is_missing() => self.workload(client, member).await,
             ("step", Some(job)) => {
                 let steps = self.steps(client, job).await?;
                 let step = steps.into_iter().find(|step| step.name == member.service);
@@ -152,11 +152,11 @@ impl Snapshot {
 
     /// Adds the services that a running or failed deploy has not reached. They have no instance, and so no id.
     pub fn add_unstarted(&mut self) {
-        if !matches!(self.record["state"].as_str(), Some("deploying" | "failed")) {
+        if !matches!(self.app.state.as_str(), "deploying" | "failed") {
             return;
         }
         for member in &self.app.members {
-            if member.kind == "workload" && member.state == "missing" {
+            if member.is_workload() && member.is_missing() {
                 self.containers.push(Container {
                     service: member.service.clone(),
                     name: format!("{}-1", member.service),

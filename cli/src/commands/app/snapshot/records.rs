@@ -7,7 +7,7 @@ use palisade_contract::node::{InstancePhase, RestartMode, Wanted};
 use serde::{Deserialize, Deserializer, de::Error};
 use serde_json::Value;
 
-use crate::commands::responses::Volume;
+use crate::commands::{app::responses::Member, responses::Volume};
 
 fn time<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Timestamp>, D::Error> {
     let text = Option::<String>::deserialize(from)?;
@@ -18,6 +18,7 @@ fn time<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Timestamp>, D::Erro
 #[serde(default)]
 pub(in crate::commands::app) struct App {
     pub name: String,
+    pub state: String,
     pub deploy: Deploy,
     pub members: Vec<Member>,
     pub instances: Vec<Instance>,
@@ -30,18 +31,6 @@ pub(in crate::commands::app) struct Deploy {
     pub job: String,
     pub state: String,
     pub steps: Vec<Step>,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default)]
-pub(in crate::commands::app) struct Member {
-    pub kind: String,
-    pub service: String,
-    pub name: String,
-    pub image: Option<String>,
-    pub state: String,
-    /// The job that ran a step last.
-    pub job: Option<String>,
 }
 
 #[derive(Deserialize)]

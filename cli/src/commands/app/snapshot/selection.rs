@@ -56,7 +56,7 @@ impl Selection {
     pub async fn read(&self, client: &Client) -> Outcome<Snapshot> {
         let record = self.target.find(client).await?.unwrap_or_default();
         self.target.check_source(&record)?;
-        let snapshot = Snapshot::of(client, record).await?;
+        let snapshot = Snapshot::of(client, record.json).await?;
 
         // Without files, a service that is not deployed may still be one of the project.
         if !self.declared.is_empty() {
@@ -125,8 +125,9 @@ impl Selection {
 
     /// A command of `run` has no number, and does not get its service's `container_name`.
     fn given_name(&self, container: &Container) -> Option<String> {
-        let declared =
-            self.declared.get(&to_app_name(&container.service)).filter(|_| container.number > 0)?;
-        declared.container_name.clone()
+        if container.number == 0 {
+            return None;
+        }
+        self.declared.get(&to_app_name(&container.service))?.container_name.clone()
     }
 }

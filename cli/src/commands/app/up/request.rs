@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use palisade_client::{BASE, Call, Client, edge};
+use palisade_client::{Call, Client, edge};
 use palisade_contract::harms::HarmKind;
 use serde_json::{Value, json};
 
@@ -19,6 +19,7 @@ use crate::{
             images, items, lock,
             plan::{self, Detail},
             project::{Project, ProjectFlags, names},
+            responses::{Plan, printable},
             secrets::{self, Missing},
             source,
             target::Target,
@@ -26,7 +27,7 @@ use crate::{
         },
         uploads::{Build, ImageChoices, Mode, each_object},
     },
-    output::{self, Exit, Failure, Outcome, cell},
+    output::{self, Exit, Failure, Outcome},
 };
 
 const IGNORE_ORPHANS: &str = "COMPOSE_IGNORE_ORPHANS";
@@ -67,6 +68,7 @@ impl Request {
         project.services.extend(create.services.iter().cloned());
         let images = ImageChoices {
             build: if create.no_build { Build::Never } else { Build::Always },
+            build_on: up.build_on,
             quiet_build: up.quiet_build,
             with_registry_auth: create.with_registry_auth,
             ..ImageChoices::default()
@@ -95,7 +97,7 @@ impl Request {
         let following = Box::pin(deploy.follow(session, client, self.wait.no_wait));
         if let Some(seconds @ 1..) = self.up.wait_timeout {
             let Some(outcome) = edge::within(Duration::from_secs(seconds), following).await else {
-                let (app, job) = (&deploy.target.name, cell(&deploy.plan, "/job"));
+                let (app, job) = (&deploy.target.name, printable(&deploy.plan.job));
                 let detail =
                     format!("app {app} is not healthy after {seconds}s; its deploy continues");
                 return Err(Failure::new(Exit::TimedOut, detail).hint(format!(
@@ -107,7 +109,7 @@ impl Request {
             following.await?;
         }
 
-        if self.wait.no_wait && !plan::is_unchanged(&deploy.plan) {
+        if self.wait.no_wait && !deploy.plan.is_unchanged() {
             return Ok(());
         }
         secrets::report_outdated(client, &deploy.target).await
@@ -127,8 +129,7 @@ impl Request {
             selection.remove = self.orphans_to_remove(&project)?;
         }
         let chosen = selection.chosen(&project.document);
-        let exists = !project.current.is_null() && project.current["state"] != "down";
-        if exists && chosen.is_empty() && selection.remove.is_empty() {
+        if project.current.is_up() && chosen.is_empty() && selection.remove.is_empty() {
             return Ok(None);
         }
 
@@ -147,7 +148,8 @@ impl Request {
             Box::pin(self.remove_anonymous(session, &project)).await?;
         }
         if self.wait.dry_run {
-            return self.report.preview(session, &plan).map(|()| None);
+            self.report.preview(session, &plan)?;
+            return Ok(None);
         }
         secrets::store(client, missing).await?;
         if let Some(grace) = self.grace {
@@ -155,13 +157,13 @@ impl Request {
         }
 
         // The cluster records these even if nothing is deployed.
-        let has_notes = project.document["source"] != project.current["source"]
+        let has_notes = project.document["source"] != project.current.source
             || project.document["volumes"] != project.deployed["volumes"]
             || project.document.get("expires").is_some();
-        if !plan::is_unchanged(&plan) {
+        if !plan.is_unchanged() {
             project.print_notes();
         }
-        if !plan::is_unchanged(&plan) || has_notes {
+        if !plan.is_unchanged() || has_notes {
             plan =
                 send(client, &project, Call::put(project.target.path()), &project.document).await?;
         }
@@ -204,7 +206,7 @@ impl Request {
 
     /// Repeats a preview's lifetime even without the flag, so that one which expires during the build returns as a preview.
     async fn add_expiry(&self, client: &Client, project: &mut Project) -> Outcome {
-        let present = output::text(&project.current, "/preview/lifetime");
+        let present = project.current.preview.as_ref().map(|preview| preview.lifetime.as_str());
         let Some(lifetime) = self.expires.as_deref().or(present) else { return Ok(()) };
 
         // Previews and partial deploys need the same release.
@@ -224,7 +226,7 @@ impl Request {
                 "cannot combine {IGNORE_ORPHANS} and --remove-orphans"
             )));
         }
-        let others = &down::services_of(&project.current) - &members(&project.document);
+        let others = &project.current.services() - &members(&project.document);
         if is_ignored || others.is_empty() {
             return Ok(BTreeSet::new());
         }
@@ -256,7 +258,7 @@ impl Request {
         }
 
         let all = members(&project.document);
-        let dropped = &down::services_of(&project.current) - &all;
+        let dropped = &project.current.services() - &all;
         let is_whole =
             selection.only.as_ref().is_none_or(|only| *only == all && dropped == selection.remove);
         let forces = self.create.force_recreate
@@ -298,7 +300,7 @@ impl Request {
         project: &mut Project,
         missing: &[Missing],
         from_files: BTreeSet<String>,
-    ) -> Outcome<Value> {
+    ) -> Outcome<Plan> {
         let choices = ImageChoices { only: Some(from_files), ..self.images.clone() };
         let directories = self.create.directories;
         if self.wait.dry_run {
@@ -309,13 +311,13 @@ impl Request {
         // Before the build, so that a mistake in the files costs no time and changes nothing.
         let plan = preview(client, project, missing).await?;
         if !self.may_strand() && !project.is_checked_by_cluster() {
-            data::check_directories(&project.current, &project.deployed, &project.document)?;
-            data::check_renames(&plan, &project.deployed, &project.document)?;
+            data::check_directories(&project.current.json, &project.deployed, &project.document)?;
+            data::check_renames(&plan.json, &project.deployed, &project.document)?;
         }
         if self.wait.dry_run {
             return Ok(plan);
         }
-        self.report.lines(session, &plan::render(&plan, Detail::Removals))?;
+        self.report.lines(session, &plan::render(&plan.json, Detail::Removals))?;
 
         let written = project.document.clone();
         images::prepare(client, project, Mode::Send, directories, &choices).await?;
@@ -327,15 +329,16 @@ impl Request {
         &self,
         project: &mut Project,
         selection: &mut Selection,
-        plan: &Value,
+        plan: &Plan,
     ) -> Outcome<bool> {
         if self.up.no_start {
             selection.hold_back(&mut project.document, &project.current, plan);
             return Ok(true);
         }
+
         let before = selection.recreate.len();
         if project.document["after"].is_object()
-            && items(plan, "members").iter().any(plan::replaces)
+            && plan.members.iter().any(|member| member.replaces_instances())
             && let Some(model) = self.project.model()?
         {
             selection.add_restarts(&project.document, &model, plan);
@@ -346,8 +349,7 @@ impl Request {
     /// `-V`: an instance passes its volumes on to its successor, so the services that have any are removed first.
     async fn remove_anonymous(&self, session: &Session, project: &Project) -> Outcome {
         let mut services = self.named(&project.document)?;
-        services
-            .retain(|service| down::has_anonymous(&project.current, &project.document, service));
+        down::retain_with_anonymous(&mut services, &project.current, &project.document)?;
         if services.is_empty() {
             return Ok(());
         }
@@ -376,8 +378,7 @@ pub(in crate::commands::app) async fn takes_parts(
     client: &Client,
     target: &Target,
 ) -> Outcome<bool> {
-    let call = target.whose.say(Call::get(format!("{BASE}/app-defaults")));
-    Ok(client.call(call).await?.body["takesPart"] == true)
+    Ok(target.defaults(client).await?.takes_part)
 }
 
 pub(in crate::commands::app) fn parts_need_upgrade() -> Failure {
@@ -389,15 +390,15 @@ pub(super) async fn preview(
     client: &Client,
     project: &Project,
     missing: &[Missing],
-) -> Outcome<Value> {
+) -> Outcome<Plan> {
     let mut document = project.document.clone();
     document["assumeSecrets"] = json!(Vec::from_iter(missing.iter().map(|secret| &secret.name)));
     send(client, project, Call::put(project.target.path()).dry_run(true), &document).await
 }
 
-async fn send(client: &Client, project: &Project, call: Call, document: &Value) -> Outcome<Value> {
+async fn send(client: &Client, project: &Project, call: Call, document: &Value) -> Outcome<Plan> {
     match client.call(call.json(document.clone())).await {
-        Ok(answer) => Ok(answer.body),
+        Ok(answer) => Plan::new(answer.body),
         Err(error) => Err(project.explain(error.into())),
     }
 }

@@ -9,10 +9,11 @@ use serde_json::Value;
 use super::request::Request;
 use crate::{
     commands::app::{
-        items, plan, power,
+        items, power,
         project::{ProjectFlags, lacks_count, names},
+        responses::{AppRecord, Change, Member, Plan},
     },
-    output::{Failure, Outcome, cell, text},
+    output::{Failure, Outcome, cell},
 };
 
 /// The `part` of a request, which the reference of apps describes.
@@ -81,11 +82,9 @@ fn workload_mut<'a>(document: &'a mut Value, service: &str) -> Option<&'a mut Va
     workloads.iter_mut().find(|workload| workload["name"] == service)
 }
 
-/// The state of a service's workload in an app's record, if that exists.
-fn state_of<'a>(app: &'a Value, service: &str) -> Option<&'a str> {
-    let mut workloads = items(app, "members").iter().filter(|member| member["kind"] == "workload");
-    let state = text(workloads.find(|member| member["service"] == service)?, "/state")?;
-    Some(state).filter(|state| !matches!(*state, "missing" | "removing"))
+/// A service's workload, if that exists and is not being removed.
+fn live_workload<'a>(app: &'a AppRecord, service: &str) -> Option<&'a Member> {
+    app.workload(service).filter(|member| !member.is_missing() && member.state != "removing")
 }
 
 impl Request {
@@ -97,10 +96,10 @@ impl Request {
         self.create.services.iter().map(|service| member_of(document, service)).collect()
     }
 
-    /// `app` is the app's record, or null.
-    pub(super) fn select(&self, document: &Value, app: &Value) -> Outcome<Selection> {
-        let (workloads, steps) =
-            (listed(document, "workloads", "/name"), listed(document, "steps", "/spec/name"));
+    /// The app need not exist.
+    pub(super) fn select(&self, document: &Value, app: &AppRecord) -> Outcome<Selection> {
+        let workloads = listed(document, "workloads", "/name");
+        let steps = listed(document, "steps", "/spec/name");
         let named = self.named(document)?;
         let mut chosen =
             if self.up.no_deps { BTreeSet::new() } else { dependencies(document, &named) };
@@ -114,9 +113,10 @@ impl Request {
         let mut selection =
             Selection { fail_fast: self.is_compose || self.start_only, ..Selection::default() };
         for service in &chosen {
-            let is_forced = match named.contains(service) {
-                true => self.create.force_recreate || self.up.renew_anon_volumes,
-                false => self.up.always_recreate_deps,
+            let is_forced = if named.contains(service) {
+                self.create.force_recreate || self.up.renew_anon_volumes
+            } else {
+                self.up.always_recreate_deps
             };
             // Compose starts each container that has exited.
             let runs_again = steps.contains(service)
@@ -128,7 +128,7 @@ impl Request {
                 continue;
             }
 
-            if self.create.no_recreate && state_of(app, service).is_some() {
+            if self.create.no_recreate && live_workload(app, service).is_some() {
                 selection.keep.insert(service.clone());
             }
             let is_awaited = named.iter().any(|user| document["after"][user][service] == "healthy");
@@ -176,15 +176,16 @@ impl Selection {
     }
 
     /// `--no-start`: leaves out what a plan does not change, and keeps new instances stopped.
-    pub fn hold_back(&mut self, document: &mut Value, app: &Value, plan: &Value) {
+    pub fn hold_back(&mut self, document: &mut Value, app: &AppRecord, plan: &Plan) {
         let mut changed = BTreeSet::new();
-        for member in items(plan, "members") {
-            if member["change"] != "created" && member["change"] != "updated" {
+        for member in &plan.members {
+            if !matches!(member.change, Change::Created | Change::Updated) {
                 continue;
             }
-            let service = cell(member, "/service");
-            let is_running = state_of(app, &service).is_some_and(|state| state != "stopped");
-            if (!is_running || plan::replaces(member))
+            let service = member.service.clone();
+            let is_running =
+                live_workload(app, &service).is_some_and(|workload| !workload.is_stopped());
+            if (!is_running || member.replaces_instances())
                 && let Some(workload) = workload_mut(document, &service)
             {
                 workload["wanted"] = "offline".into();
@@ -199,9 +200,9 @@ impl Selection {
     }
 
     /// `depends_on.restart`: also replaces the deployed services that ask for it when a plan replaces their dependency.
-    pub fn add_restarts(&mut self, document: &Value, model: &Value, plan: &Value) {
-        let replaced = items(plan, "members").iter().filter(|member| plan::replaces(member));
-        let replaced = BTreeSet::from_iter(replaced.map(|member| cell(member, "/service")));
+    pub fn add_restarts(&mut self, document: &Value, model: &Value, plan: &Plan) {
+        let replaced = plan.members.iter().filter(|member| member.replaces_instances());
+        let replaced = BTreeSet::from_iter(replaced.map(|member| member.service.clone()));
         for service in &self.chosen(document) - &self.keep {
             let awaited = &model["services"][&service]["depends_on"];
             if !replaced.contains(&service)
@@ -237,7 +238,7 @@ mod tests {
     }
 
     fn part(request: &Request) -> Value {
-        json!(request.select(&shop(), &Value::Null).unwrap())
+        json!(request.select(&shop(), &AppRecord::default()).unwrap())
     }
 
     #[test]
@@ -253,7 +254,7 @@ mod tests {
         assert_eq!(part(&request)["recreate"], json!(["web"]));
         request.up.no_deps = true;
         assert_eq!(part(&request)["only"], json!(["web"]));
-        assert!(up("wbe").select(&shop(), &Value::Null).is_err());
+        assert!(up("wbe").select(&shop(), &AppRecord::default()).is_err());
     }
 
     #[test]
@@ -269,7 +270,8 @@ mod tests {
         let members =
             members.map(|(service, change)| json!({"service": service, "change": change}));
         let (mut selection, mut document) = (Selection::default(), shop());
-        selection.hold_back(&mut document, &Value::Null, &json!({ "members": members }));
+        let plan = Plan::new(json!({ "members": members })).unwrap();
+        selection.hold_back(&mut document, &AppRecord::default(), &plan);
         assert_eq!(json!(selection.only), json!(["web"]));
         assert_eq!(document["workloads"][1]["wanted"], "offline");
     }
@@ -280,7 +282,7 @@ mod tests {
         let model = json!({"services": {"web": asking(true), "worker": asking(false)}});
         let plan = json!({"members": [{"service": "db", "plan": {"restart": ["shop-db-1"]}}]});
         let mut selection = Selection::default();
-        selection.add_restarts(&shop(), &model, &plan);
+        selection.add_restarts(&shop(), &model, &Plan::new(plan).unwrap());
         assert_eq!(json!(selection.recreate), json!(["web"]));
     }
 
@@ -291,7 +293,8 @@ mod tests {
         request.set_counts(&mut deployed, &Selection::default()).unwrap();
 
         let members = json!([{"service": "db", "desired": 1}, {"service": "web", "desired": 3}]);
-        keep_single_counts(&mut document, &deployed, &json!({ "members": members }));
+        let app = AppRecord::new(json!({ "members": members })).unwrap();
+        keep_single_counts(&mut document, &deployed, &app);
         assert_eq!(document["workloads"][0], deployed["workloads"][0]);
         assert!(document["workloads"][1]["count"].is_null());
     }

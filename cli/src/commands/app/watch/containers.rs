@@ -3,18 +3,18 @@
 use palisade_client::{BASE, Call, Client, segment};
 use palisade_plan::access::Environment;
 use palisade_tunnel::{Channel, Control, Data, Message, Start, Tunnel};
-use serde_json::{Value, json};
+use serde_json::json;
 
 use super::rules::{Changes, Exec};
 use crate::{
     Session,
     commands::{
-        app::{items, target::Target},
+        app::{responses::Instance, target::Target},
         approval::is_held,
         tunnel::{self, copy},
         uploads::pack::pack_as,
     },
-    output::{Exit, Failure, Outcome, cell, say, text},
+    output::{Exit, Failure, Outcome, say},
     session::Whose,
 };
 
@@ -27,14 +27,13 @@ pub(super) struct Containers<'a> {
     service: &'a str,
     workload: String,
     whose: Whose,
-    instances: Vec<Value>,
+    instances: Vec<Instance>,
 }
 
 impl<'a> Containers<'a> {
     pub async fn of(client: &'a Client, target: &Target, service: &'a str) -> Outcome<Self> {
         let app = target.read(client).await?;
-        let is_it = |member: &&Value| member["service"] == service && member["kind"] == "workload";
-        let member = items(&app, "members").iter().find(is_it).ok_or_else(|| {
+        let member = app.workload(service).ok_or_else(|| {
             Failure::new(
                 Exit::NotFound,
                 format!("app {} has no long-running service {service}", target.name),
@@ -42,21 +41,9 @@ impl<'a> Containers<'a> {
             .hint("deploy it; a one-off step, a schedule or a sidecar can only be rebuilt")
         })?;
 
-        let is_running = |instance: &&Value| {
-            instance["workload"] == member["name"]
-                && matches!(
-                    text(instance, "/status/phase"),
-                    Some("healthy" | "unhealthy" | "starting")
-                )
-        };
-        let instances = items(&app, "instances").iter().filter(is_running).cloned().collect();
-        Ok(Self {
-            client,
-            service,
-            workload: cell(member, "/name"),
-            whose: Whose::of(&app),
-            instances,
-        })
+        let instances =
+            app.instances_of(member).filter(|instance| instance.is_running()).cloned().collect();
+        Ok(Self { client, service, workload: member.name.clone(), whose: app.whose(), instances })
     }
 
     pub async fn sync(&self, changes: &Changes) -> Outcome {
@@ -86,7 +73,7 @@ impl<'a> Containers<'a> {
             let archive = pack_as(&changes.copied)?;
             for instance in &self.instances {
                 copy::extract_at_root(
-                    &mut copy::Remote::new(self.client, instance, None),
+                    &mut copy::Remote::new(self.client, &instance.json, None),
                     &archive,
                 )
                 .await?;
@@ -109,23 +96,23 @@ impl<'a> Containers<'a> {
             let code = self.exec_in(instance, exec).await?;
             if code != 0 {
                 let program = exec.command.first().map_or("", String::as_str);
-                let detail =
-                    format!("{program} exited with code {code} in {}", cell(instance, "/name"));
+                let detail = format!("{program} exited with code {code} in {}", instance.name);
                 return Err(Failure::new(Exit::Error, detail));
             }
         }
         Ok(())
     }
 
-    async fn exec_in(&self, instance: &Value, exec: &Exec) -> Outcome<i32> {
+    async fn exec_in(&self, instance: &Instance, exec: &Exec) -> Outcome<i32> {
         let mut environment = Environment::default();
         environment.working_dir.clone_from(&exec.working_dir);
         for (name, value) in &exec.environment {
-            environment.env.extend(value.clone().map(|value| (name.clone(), value)));
+            if let Some(value) = value {
+                environment.env.insert(name.clone(), value.clone());
+            }
         }
 
-        let call =
-            Call::get(format!("{BASE}/instances/{}/exec-with", segment(&cell(instance, "/id"))));
+        let call = Call::get(format!("{BASE}/instances/{}/exec-with", segment(&instance.id)));
         let call = self.whose.say(call.query_some("user", exec.user.as_ref()));
         let Tunnel { sender, receiver } = &mut tunnel::open(self.client, call).await?;
         sender

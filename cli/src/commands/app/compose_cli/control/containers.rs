@@ -9,7 +9,6 @@ use crate::{
     commands::{
         app::{
             attach::{Index, Transfer, unknown},
-            instances_of, items,
             logs::{AppLogs, Style, Window},
             run::{Streams, service_and_command},
             snapshot::Selection,
@@ -96,19 +95,18 @@ impl Running {
     ) -> Outcome<Self> {
         let target = compose.project.target()?;
         let app = target.read(client).await?;
-        let member_named =
-            |name: &str| items(&app, "members").iter().find(|member| member["service"] == name);
 
-        let (mut member, mut task) = (member_named(service), None);
+        let (mut member, mut task) = (app.member(service), None);
         if member.is_none() {
             let call = target.whose.say(Call::get(format!("{}/document", target.path())));
             let document = client.call(call).await?.body;
-            member = main_of(&document, service).and_then(|main| member_named(&main));
+            member = main_of(&document, service).and_then(|main| app.member(&main));
             task = Some(palisade_compose::to_app_name(service));
         }
 
         let member = member.ok_or_else(|| unknown(&app, service))?;
-        let instances = index.running(service, instances_of(&app, member).cloned().collect())?;
+        let records = app.instances_of(member).map(|instance| instance.json.clone());
+        let instances = index.running(service, records.collect())?;
         Ok(Self { target, instances, task })
     }
 }

@@ -10,14 +10,13 @@ use crate::{
     commands::{
         app::{
             compose_cli::deploy::REMOVE_ORPHANS,
-            items,
             power::{self, Change, Operation, Until},
+            responses::{AppRecord, Workload, parse},
             target::Target,
         },
         workload::workload,
     },
-    output::{self, Exit, Failure, Outcome, cell},
-    session::Whose,
+    output::{self, Exit, Failure, Outcome},
 };
 
 /// The signals that an agent sends, with their numbers on Linux.
@@ -89,8 +88,8 @@ pub(super) fn signal_name(given: &str) -> Result<String, String> {
 /// A project, as the files and the cluster have it.
 pub(super) struct Services {
     pub target: Target,
-    /// Null if the app does not exist.
-    pub app: Value,
+    /// It may not exist.
+    pub app: AppRecord,
     /// The enabled services of the Compose files; null without files.
     pub declared: Value,
 }
@@ -111,9 +110,7 @@ impl Services {
     /// The deployed workloads that a command means. Without names, those of inactive profiles and orphans are left out.
     pub fn choose(&self, named: &[String]) -> Outcome<Vec<String>> {
         for name in named {
-            let is_member =
-                items(&self.app, "members").iter().any(|member| member["service"] == name.as_str());
-            if !is_member && self.declared.get(name).is_none() {
+            if self.app.member(name).is_none() && self.declared.get(name).is_none() {
                 return Err(Failure::new(Exit::NotFound, format!("no such service: {name}")));
             }
             let mode = self.declared[name]["network_mode"].as_str().unwrap_or_default();
@@ -150,13 +147,11 @@ impl Services {
 
     /// A step runs only as a part of a deploy.
     fn refuse_steps(&self, named: &[String]) -> Outcome {
-        for member in items(&self.app, "members") {
-            let name = cell(member, "/service");
-            if member["kind"] != "workload" && named.contains(&name) {
-                let detail = format!(
-                    "{name} is a {}, which keeps no container to start",
-                    cell(member, "/kind")
-                );
+        for member in &self.app.members {
+            let name = &member.service;
+            if !member.is_workload() && named.contains(name) {
+                let detail =
+                    format!("{name} is a {}, which keeps no container to start", member.kind);
                 return Err(
                     Failure::usage(detail).hint(format!("use `palisade compose run {name}`"))
                 );
@@ -176,11 +171,11 @@ impl Services {
             return Ok(());
         };
 
-        let (names, (verb, done)) = (names.join(", "), change.operation.words());
+        let names = names.join(", ");
         if compose.dry_run {
-            output::say(format!("would {verb} {names}"));
+            output::say(format!("would {} {names}", change.operation.verb()));
         } else if !compose.is_quiet {
-            output::say(format!("{done} {names}"));
+            output::say(format!("{} {names}", change.operation.participle()));
         }
         Ok(())
     }
@@ -213,8 +208,8 @@ impl Start {
 impl Stop {
     pub(super) async fn run(self, compose: &Invocation<'_>) -> Outcome {
         let project = Services::read(compose, &self.services).await?;
-        let (chosen, grace) =
-            (project.choose(&self.services)?, self.grace.map(Duration::from_secs));
+        let chosen = project.choose(&self.services)?;
+        let grace = self.grace.map(Duration::from_secs);
         project.apply(compose, Change { grace, ..Change::new(Operation::Stop, chosen) }).await?;
         if self.services.is_empty() {
             power::mention_schedules(&project.app);
@@ -274,15 +269,19 @@ impl Kill {
 }
 
 /// Docker leaves a container down that exits after any signal of a user.
-async fn warn_of_restarts(compose: &Invocation<'_>, app: &Value, services: &[String]) -> Outcome {
+async fn warn_of_restarts(
+    compose: &Invocation<'_>,
+    app: &AppRecord,
+    services: &[String],
+) -> Outcome {
     let client = compose.session.client()?;
-    for member in items(app, "members") {
-        let service = cell(member, "/service");
-        if !services.contains(&service) {
+    for member in &app.members {
+        let service = &member.service;
+        if !services.contains(service) {
             continue;
         }
-        let record = workload(&client, &cell(member, "/name"), &Whose::of(app)).await?;
-        if record["spec"]["restart"]["mode"] != "never" {
+        let record = workload(&client, &member.name, &app.whose()).await?;
+        if parse::<Workload>(&record)?.spec.restart.mode != "never" {
             output::say(format!(
                 "warning: if {service} exits, its restart policy applies; `palisade compose stop {service}` keeps it down"
             ));

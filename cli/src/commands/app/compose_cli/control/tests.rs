@@ -7,7 +7,7 @@ use super::{
     Command,
     power::{Services, signal_name},
 };
-use crate::commands::app::target::Target;
+use crate::commands::app::{responses::AppRecord, target::Target};
 
 fn parse(line: &str) -> Result<Command, clap::Error> {
     let root = Command::augment_subcommands(clap::Command::new("compose").no_binary_name(true));
@@ -55,7 +55,8 @@ fn shop() -> Services {
         "proxy": {"network_mode": "service:web"},
         "new": {},
     });
-    Services { target: Target::default(), app: json!({ "members": members }), declared }
+    let app = AppRecord::new(json!({ "members": members })).unwrap();
+    Services { target: Target::default(), app, declared }
 }
 
 #[test]

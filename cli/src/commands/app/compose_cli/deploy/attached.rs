@@ -14,6 +14,7 @@ use crate::{
             exits::{Container, containers},
             logs::{self, Attached},
             power,
+            responses::{Job, parse},
             target::Target,
             up::{Request, main_of, member_of, takes_parts},
             wait::Deploy,
@@ -21,7 +22,7 @@ use crate::{
         },
         job::{below, follow::pause},
     },
-    output::{self, Exit, Failure, Outcome, cell, text},
+    output::{self, Exit, Failure, Outcome},
     session::Whose,
 };
 
@@ -184,18 +185,15 @@ impl Foreground<'_> {
         &self.deploy.target
     }
 
-    async fn job(&self) -> Outcome<Option<Value>> {
-        let Some(id) = text(&self.deploy.plan, "/job") else { return Ok(None) };
-        let job = json!({ "id": id, "tenant": self.deploy.plan["tenant"] });
-        Ok(Some(self.client.call(below(&job, "")).await?.body))
+    async fn job(&self) -> Outcome<Option<Job>> {
+        let Some(job) = self.deploy.plan.job_reference() else { return Ok(None) };
+        Ok(Some(parse(&self.client.call(below(&job, "")).await?.body)?))
     }
 
     /// By the cluster's clock if possible, so that no output is lost if that of this machine is ahead.
     async fn began_at(&self) -> Outcome<Timestamp> {
         let job = self.job().await?.unwrap_or_default();
-        Ok(text(&job, "/createdAt")
-            .and_then(|time| time.parse().ok())
-            .unwrap_or_else(Timestamp::now))
+        Ok(job.created_at.parse::<Timestamp>().unwrap_or_else(|_| Timestamp::now()))
     }
 
     /// Returns the command's exit code.
@@ -234,7 +232,8 @@ impl Foreground<'_> {
             && let Some(code @ 1..) = self.flags.chosen_code(&all)
         {
             output::say(failure.to_string());
-            return self.stop(self.request.grace).await.map(|()| code);
+            self.stop(self.request.grace).await?;
+            return Ok(code);
         }
         Err(failure)
     }
@@ -278,13 +277,14 @@ impl Foreground<'_> {
     /// Ends a deploy that would start more services. It is not taken back, since that would start the earlier ones.
     async fn abandon_deploy(&self) -> Outcome {
         let begin = edge::now();
-        while let Some(job) = self.job().await?.filter(|job| job["finishedAt"].is_null()) {
-            if job["cancelledBy"].is_null() {
-                let mut call = Call::post(format!("{BASE}/jobs/{}/cancel", cell(&job, "/id")));
+        let plan = &self.deploy.plan;
+        while let Some(job) = self.job().await?.filter(|job| !job.has_ended()) {
+            if job.cancelled_by.is_none() {
+                let mut call = Call::post(format!("{BASE}/jobs/{}/cancel", plan.job));
                 if takes_parts(self.client, self.target()).await? {
                     call = call.json(json!({ "skipCleanup": true }));
                 }
-                match self.client.call(Whose::of(&job).say(call)).await {
+                match self.client.call(Whose::of(&plan.json).say(call)).await {
                     // It has just ended.
                     Err(error) if error.is("INVALID_STATE") => break,
                     answer => _ = answer?,

@@ -10,17 +10,17 @@ use crate::{
     commands::{
         app::{
             compose_cli::Invocation,
-            down::{Removal, Volumes, services_of},
+            down::{Removal, Volumes},
             exits::containers,
-            items,
             project::{ProjectFlags, names},
+            responses::AppRecord,
             target::Target,
             up::declared,
             wait::{Report, Wait},
         },
         uploads::engine::Engine,
     },
-    output::{self, Failure, Outcome, cell, text},
+    output::{self, Failure, Outcome, text},
 };
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
@@ -71,8 +71,8 @@ pub(in crate::commands::app::compose_cli) struct Rm {
 struct Chosen {
     project: ProjectFlags,
     target: Target,
-    /// Null if it does not exist.
-    app: Value,
+    /// It may not exist.
+    app: AppRecord,
     /// `None` without Compose files.
     model: Option<Value>,
     services: BTreeSet<String>,
@@ -85,10 +85,10 @@ impl Chosen {
         let app = match target.find(client).await? {
             // This refuses the app of another project.
             Some(_) => target.read(client).await?,
-            None => Value::Null,
+            None => AppRecord::default(),
         };
 
-        let deployed = services_of(&app);
+        let deployed = app.services();
         let mut services = deployed.clone();
         if let Some(model) = &model {
             let active = model["services"].as_object().into_iter().flatten();
@@ -105,7 +105,7 @@ impl Chosen {
 
     /// Adds the members that are in no Compose file: those of spec files if `is_whole`, and orphans on request.
     async fn add_others(&mut self, client: &Client, is_whole: bool, with_orphans: bool) -> Outcome {
-        let mut others = &services_of(&self.app) - &self.services;
+        let mut others = &self.app.services() - &self.services;
         if self.model.is_none() || others.is_empty() || !(is_whole || with_orphans) {
             return Ok(());
         }
@@ -139,7 +139,9 @@ impl Chosen {
                 images.insert(image.name.clone());
             }
         }
-        if let Some(model) = self.model.as_ref().filter(|_| which == Images::All) {
+        if which == Images::All
+            && let Some(model) = &self.model
+        {
             for service in &self.services {
                 images.extend(text(&model["services"][service], "/image").map(str::to_owned));
             }
@@ -170,7 +172,10 @@ impl Down {
         let mut chosen = Chosen::find(compose, &client, &self.services).await?;
         let with_orphans = self.remove_orphans || compose.project.is_on(REMOVE_ORPHANS)?;
         chosen.add_others(&client, is_whole, with_orphans).await?;
-        let images = self.rmi.map(|which| chosen.images(which)).transpose()?.unwrap_or_default();
+        let images = match self.rmi {
+            Some(which) => chosen.images(which)?,
+            None => BTreeSet::new(),
+        };
 
         let removal = Removal {
             volumes: if self.volumes { Volumes::All } else { Volumes::None },
@@ -179,14 +184,14 @@ impl Down {
             ..Removal::default()
         };
         let Chosen { project, target, app, model, services } = &chosen;
-        if app.is_null() {
+        if !app.exists() {
             Report::Progress
                 .lines(session, &format!("app/{} has nothing to remove", target.name))?;
-        } else if is_whole && services_of(app).is_subset(services) {
+        } else if is_whole && app.services().is_subset(services) {
             removal.of_app(session, target).await?;
         } else {
             let needs_files =
-                self.volumes && model.is_some() && !services.is_subset(&services_of(app));
+                self.volumes && model.is_some() && !services.is_subset(&app.services());
             let written = if needs_files { project.convert()?.document } else { Value::Null };
             removal.of_services(session, target, services, &written).await?;
         }
@@ -234,18 +239,19 @@ impl Rm {
 
     /// The chosen services of which no container runs, or with `--stop` all that are deployed.
     async fn removable(&self, client: &Client, chosen: &Chosen) -> Outcome<BTreeSet<String>> {
-        let mut services = &services_of(&chosen.app) & &chosen.services;
+        let mut services = &chosen.app.services() & &chosen.services;
         if self.stop || services.is_empty() {
             return Ok(services);
         }
+
         let all = containers(client, &chosen.target).await?;
-        for member in items(&chosen.app, "members") {
-            let service = cell(member, "/service");
-            let own = Vec::from_iter(all.iter().filter(|container| container.service == service));
+        for member in &chosen.app.members {
+            let service = &member.service;
+            let own = Vec::from_iter(all.iter().filter(|container| container.service == *service));
             let has_ended =
                 !own.is_empty() && own.iter().all(|container| container.exit_code.is_some());
-            if member["kind"] == "schedule" || !(has_ended || member["state"] == "stopped") {
-                services.remove(&service);
+            if member.is_schedule() || !(has_ended || member.is_stopped()) {
+                services.remove(service);
             }
         }
         Ok(services)

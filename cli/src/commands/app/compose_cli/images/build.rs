@@ -83,7 +83,9 @@ impl Build {
             );
         }
         if compose.dry_run {
-            builds.iter().for_each(|build| say(format!("would build {}", build.image)));
+            for build in &builds {
+                say(format!("would build {}", build.image));
+            }
             return Ok(());
         }
 
@@ -122,7 +124,10 @@ impl Build {
         } else {
             builder.load(build, None)?;
         }
-        pushed.iter().try_for_each(|name| builder.engine.push(name))
+        for name in &pushed {
+            builder.engine.push(name)?;
+        }
+        Ok(())
     }
 
     /// Applies the command line to a build and to its bases.
@@ -144,7 +149,9 @@ impl Build {
         for (flag, value) in
             [("builder", self.builder.as_deref()), ("memory", self.memory.as_deref()), ("ssh", ssh)]
         {
-            build.flags.extend(value.map(|value| format!("--{flag}={value}")));
+            if let Some(value) = value {
+                build.flags.push(format!("--{flag}={value}"));
+            }
         }
         for (prefix, value) in [("--provenance=", &self.provenance), ("--sbom=", &self.sbom)] {
             let Some(value) = value else { continue };

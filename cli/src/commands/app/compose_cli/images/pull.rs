@@ -12,6 +12,7 @@ use crate::{
             compose_cli::Invocation,
             images::{logins, selection::Selection},
             project::{Project, names},
+            responses::{Job, Step, parse, parse_all},
         },
         job::{below, follow},
         uploads::{self, builder::chosen_platform, counterpart, engine::Engine},
@@ -116,7 +117,9 @@ impl Pull {
         }
 
         if failures.is_empty() || self.ignore_pull_failures {
-            failures.iter().for_each(|failure| say(format!("warning: {failure}")));
+            for failure in &failures {
+                say(format!("warning: {failure}"));
+            }
             return Ok(());
         }
         Err(Failure {
@@ -225,7 +228,7 @@ impl Pull {
         };
         let ended = async {
             let begin = edge::now();
-            while client.call(below(&job, "")).await?.body["finishedAt"].is_null() {
+            while !parse::<Job>(&client.call(below(&job, "")).await?.body)?.has_ended() {
                 follow::pause(begin).await;
             }
             Outcome::Ok(())
@@ -233,10 +236,10 @@ impl Pull {
         follow::interruptible(session, &job, ended).await?;
 
         let mut failures = Vec::new();
-        for step in client.list(below(&job, "/steps")).await? {
-            let message = text(&step, "/message").or(text(&step, "/state")).unwrap_or_default();
-            let line = format!("{}: {message}", cell(&step, "/name"));
-            if step["state"] == "done" {
+        for step in parse_all::<Step>(&client.list(below(&job, "/steps")).await?)? {
+            let message = if step.message.is_empty() { &step.state } else { &step.message };
+            let line = format!("{}: {message}", step.name);
+            if step.state == "done" {
                 self.report(line);
             } else {
                 failures.push(line);

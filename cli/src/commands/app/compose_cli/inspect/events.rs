@@ -94,7 +94,9 @@ impl Events {
         if !container.image.is_empty() {
             attributes.insert("image", container.image.clone());
         }
-        if let Some(exit) = container.last_exit.filter(|_| *action == "die") {
+        if *action == "die"
+            && let Some(exit) = container.last_exit
+        {
             attributes.insert("exitCode", exit.code().to_string());
         }
 

@@ -149,7 +149,7 @@ impl Stats {
 async fn usage(Deployed { client, selection, snapshot }: &Deployed) -> Outcome<Usage> {
     let mut calls = Vec::new();
     for member in &snapshot.app.members {
-        if member.kind == "workload" && selection.includes(&member.service) {
+        if member.is_workload() && selection.includes(&member.service) {
             let call = Call::get(format!("{BASE}/usage")).query("workload", &member.name);
             calls.push(async move {
                 match client.call(snapshot.whose.say(call)).await {

@@ -1,0 +1,475 @@
+//! The parts of the API's responses that the commands for apps decide by.
+//!
+//! A replica may be older or newer than the CLI. So an unknown field is ignored, one that is null or absent has its
+//! default, and a state is kept as text. A field named `json` has the whole response, for printing and passing on.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use palisade_contract::scope;
+use serde::{Deserialize, de::DeserializeOwned};
+use serde_json::{Value, json};
+
+use super::items;
+use crate::{
+    commands::responses::decode,
+    output::{self, Outcome},
+    session::Whose,
+};
+
+/// As [`decode`], but null means the same as absent.
+pub(super) fn parse<T: DeserializeOwned + Default>(response: &Value) -> Outcome<T> {
+    if response.is_null() {
+        return Ok(T::default());
+    }
+    let mut response = response.clone();
+    remove_nulls(&mut response);
+    decode(&response)
+}
+
+/// As [`parse`], for each record of a list.
+pub(super) fn parse_all<T: DeserializeOwned + Default>(records: &[Value]) -> Outcome<Vec<T>> {
+    records.iter().map(parse::<T>).collect()
+}
+
+fn remove_nulls(value: &mut Value) {
+    match value {
+        Value::Object(fields) => {
+            fields.retain(|_, field| !field.is_null());
+            fields.values_mut().for_each(remove_nulls);
+        }
+        Value::Array(list) => list.iter_mut().for_each(remove_nulls),
+        _ => {}
+    }
+}
+
+/// Free text, as [`output::cell`] prints it.
+pub(super) fn printable(text: &str) -> String {
+    if text.is_empty() { "-".to_owned() } else { output::on_one_line(text.to_owned()) }
+}
+
+/// What identifies a record of any kind.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub(super) struct Identity {
+    pub id: String,
+    pub name: String,
+    pub tenant: Option<String>,
+}
+
+/// The settings that a new app would have, and what the cluster's releases can do.
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub(super) struct Defaults {
+    pub network: String,
+    /// All replicas run 0.4.0 or later.
+    pub takes_source: bool,
+    /// All replicas run 0.5.0 or later.
+    pub takes_part: bool,
+    /// All replicas and agents run 0.5.0 or later.
+    pub limits_restarts: bool,
+}
+
+/// An app. The default stands for one that does not exist.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub(super) struct AppRecord {
+    #[serde(skip)]
+    pub json: Value,
+    pub id: String,
+    pub name: String,
+    pub tenant: Option<String>,
+    pub version: u64,
+    pub state: String,
+    pub network: String,
+    /// Null if 0.3.0 deployed it last.
+    pub source: Value,
+    pub lock: Option<Lock>,
+    pub preview: Option<Preview>,
+    pub deploy: LatestDeploy,
+    pub members: Vec<Member>,
+    pub urls: Vec<Url>,
+    #[serde(skip)]
+    pub instances: Vec<Instance>,
+}
+
+impl AppRecord {
+    pub fn new(json: Value) -> Outcome<Self> {
+        let fields: Self = parse(&json)?;
+        let instances = Instance::all(items(&json, "instances").to_vec())?;
+        Ok(Self { json, instances, ..fields })
+    }
+
+    pub fn exists(&self) -> bool {
+        !self.json.is_null()
+    }
+
+    /// Whether it exists, and more than its volumes is left.
+    pub fn is_up(&self) -> bool {
+        self.exists() && self.state != "down"
+    }
+
+    pub fn whose(&self) -> Whose {
+        Whose { tenant: self.tenant.as_deref().map(scope::label).map(str::to_owned) }
+    }
+
+    /// The short names of its members.
+    pub fn services(&self) -> BTreeSet<String> {
+        self.members.iter().map(|member| member.service.clone()).collect()
+    }
+
+    pub fn member(&self, service: &str) -> Option<&Member> {
+        self.members.iter().find(|member| member.service == service)
+    }
+
+    pub fn workloads(&self) -> impl Iterator<Item = &Member> {
+        self.members.iter().filter(|member| member.is_workload())
+    }
+
+    pub fn workload(&self, service: &str) -> Option<&Member> {
+        self.workloads().find(|member| member.service == service)
+    }
+
+    pub fn instances_of<'a>(&'a self, member: &'a Member) -> impl Iterator<Item = &'a Instance> {
+        self.instances.iter().filter(move |instance| instance.workload == member.name)
+    }
+}
+
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub(super) struct Lock {
+    pub locked_by: String,
+    pub message: String,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub(super) struct Preview {
+    pub lifetime: String,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub(super) struct LatestDeploy {
+    pub job: String,
+    pub state: String,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub(super) struct Url {
+    pub service: String,
+    pub url: String,
+    pub problem: String,
+}
+
+/// A workload, a one-off step or a schedule of an app.
+#[derive(Clone, Default, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub(super) struct Member {
+    pub kind: String,
+    /// Its short name.
+    pub service: String,
+    pub name: String,
+    pub image: Option<String>,
+    pub state: String,
+    pub healthy: u32,
+    pub desired: u32,
+    pub message: String,
+    /// The job that ran a step last.
+    pub job: Option<String>,
+    pub has_image_data: bool,
+}
+
+impl Member {
+    pub fn is_workload(&self) -> bool {
+        self.kind == "workload"
+    }
+
+    pub fn is_step(&self) -> bool {
+        self.kind == "step"
+    }
+
+    pub fn is_schedule(&self) -> bool {
+        self.kind == "schedule"
+    }
+
+    /// Whether the app lists it although it does not exist.
+    pub fn is_missing(&self) -> bool {
+        self.state == "missing"
+    }
+
+    pub fn is_stopped(&self) -> bool {
+        self.state == "stopped"
+    }
+}
+
+#[derive(Clone, Default, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub(super) struct Instance {
+    #[serde(skip)]
+    pub json: Value,
+    pub id: String,
+    pub name: String,
+    pub workload: String,
+    pub node_name: String,
+    pub version: u64,
+    pub status: InstanceStatus,
+}
+
+#[derive(Clone, Default, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub(super) struct InstanceStatus {
+    pub phase: String,
+    pub code: String,
+    pub pid: Option<u32>,
+    pub started_at: String,
+    pub last_exit: Value,
+}
+
+impl Instance {
+    /// The phases in which its process can run, the best first.
+    pub const RUNNING_PHASES: [&'static str; 3] = ["healthy", "unhealthy", "starting"];
+
+    pub fn new(json: Value) -> Outcome<Self> {
+        let fields: Self = parse(&json)?;
+        Ok(Self { json, ..fields })
+    }
+
+    pub fn all(records: Vec<Value>) -> Outcome<Vec<Self>> {
+        records.into_iter().map(Self::new).collect()
+    }
+
+    pub fn whose(&self) -> Whose {
+        Whose::of(&self.json)
+    }
+
+    pub fn phase(&self) -> &str {
+        &self.status.phase
+    }
+
+    pub fn is_running(&self) -> bool {
+        Self::RUNNING_PHASES.contains(&self.phase())
+    }
+
+    pub fn has_process(&self) -> bool {
+        self.status.pid.is_some() && (self.is_running() || self.phase() == "stopping")
+    }
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub(super) struct Workload {
+    pub id: String,
+    pub name: String,
+    pub tenant: String,
+    pub count: u64,
+    pub spec: Spec,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub(super) struct Spec {
+    init: Vec<Identity>,
+    sidecars: Vec<Identity>,
+    pub labels: BTreeMap<String, String>,
+    pub health: Option<Value>,
+    pub restart: Restart,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub(super) struct Restart {
+    pub mode: String,
+}
+
+impl Workload {
+    /// Whether it has an init task or a sidecar of this name.
+    pub fn has_task(&self, name: &str) -> bool {
+        self.spec.init.iter().chain(&self.spec.sidecars).any(|task| task.name == name)
+    }
+}
+
+/// What a call does to an app, or to one of its members.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(super) enum Change {
+    Created,
+    Updated,
+    Unchanged,
+    Removed,
+    /// The volume stays, although nothing will mount it.
+    Kept,
+    /// A job is already doing the same.
+    Running,
+    /// It is unchanged, and what is down starts.
+    Started,
+    /// A step runs, or only a later release knows the change.
+    #[default]
+    #[serde(other)]
+    Other,
+}
+
+/// The response of `up`, `rollback` or `down`.
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub(super) struct Plan {
+    #[serde(skip)]
+    pub json: Value,
+    tenant: Option<String>,
+    pub change: Change,
+    pub version: u64,
+    /// Empty in a dry run, and if there is nothing to do.
+    pub job: String,
+    pub approvals: u64,
+    pub rollback_to: Option<u64>,
+    pub members: Vec<MemberChange>,
+    pub warnings: Vec<String>,
+    pub harms: Vec<Harm>,
+}
+
+impl Plan {
+    pub fn new(json: Value) -> Outcome<Self> {
+        let fields: Self = parse(&json)?;
+        Ok(Self { json, ..fields })
+    }
+
+    pub fn is_unchanged(&self) -> bool {
+        self.change == Change::Unchanged
+    }
+
+    pub fn has_member_with(&self, change: Change) -> bool {
+        self.members.iter().any(|member| member.change == change)
+    }
+
+    /// As much of its job's record as a request about that job needs.
+    pub fn job_reference(&self) -> Option<Value> {
+        if self.job.is_empty() {
+            return None;
+        }
+        Some(json!({ "id": self.job, "tenant": self.tenant }))
+    }
+
+    pub fn omit_kept_volumes(&mut self) {
+        self.members.retain(|member| member.change != Change::Kept);
+        if let Some(Value::Array(members)) = self.json.get_mut("members") {
+            members.retain(|member| member["change"] != "kept");
+        }
+    }
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub(super) struct Harm {
+    pub subject: String,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub(super) struct MemberChange {
+    pub service: String,
+    pub name: String,
+    pub change: Change,
+    pub plan: InstanceChanges,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub(super) struct InstanceChanges {
+    replace: Vec<String>,
+    restart: Vec<String>,
+    stop: Vec<String>,
+    pub warnings: Vec<String>,
+}
+
+impl MemberChange {
+    /// Whether it gets new instances in place of those that it has.
+    pub fn replaces_instances(&self) -> bool {
+        !self.plan.replace.is_empty() || !self.plan.restart.is_empty()
+    }
+
+    pub fn stops_instances(&self) -> bool {
+        self.replaces_instances() || !self.plan.stop.is_empty()
+    }
+}
+
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub(super) struct Job {
+    pub state: String,
+    pub error: String,
+    pub cancelled_by: Option<String>,
+    pub created_at: String,
+    finished_at: Option<String>,
+}
+
+impl Job {
+    pub fn has_ended(&self) -> bool {
+        self.finished_at.is_some()
+    }
+}
+
+/// A step of a job.
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub(super) struct Step {
+    pub name: String,
+    pub kind: String,
+    pub state: String,
+    pub message: String,
+    /// How many of its attempts have a log.
+    pub logs: u64,
+    /// Its fields depend on the kind.
+    pub output: Value,
+    pub finished_at: Option<String>,
+}
+
+impl Step {
+    /// The id of the approval that it has asked for.
+    pub fn approval(&self) -> Option<&str> {
+        output::text(&self.output, "/approval")
+    }
+
+    /// Whether it has found that its deploy changes nothing.
+    pub fn reports_no_change(&self) -> bool {
+        self.output["unchanged"] == true
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_app_can_have_null_absent_and_unknown_fields() {
+        let instance =
+            json!({"workload": "shop-web", "nodeName": null, "status": {"phase": "new"}});
+        let member =
+            json!({"kind": "workload", "service": "web", "name": "shop-web", "healthy": null});
+        let response =
+            json!({"members": [member], "instances": [instance], "urls": null, "new": 1});
+
+        let app = AppRecord::new(response.clone()).unwrap();
+        assert!(app.is_up() && app.lock.is_none());
+        assert_eq!(app.json, response);
+        assert_eq!(app.instances_of(app.workload("web").unwrap()).next().unwrap().json, instance);
+        assert!(!AppRecord::new(Value::Null).unwrap().exists());
+    }
+
+    #[test]
+    fn a_plan_can_have_no_job_and_an_unknown_change() {
+        let members = json!([{"change": "new", "plan": null}, {"change": "kept"}]);
+        let mut plan =
+            Plan::new(json!({"change": "unchanged", "job": null, "members": members})).unwrap();
+        assert!(plan.is_unchanged() && plan.job_reference().is_none());
+
+        plan.omit_kept_volumes();
+        assert!(plan.has_member_with(Change::Other) && !plan.has_member_with(Change::Kept));
+        assert_eq!(plan.json["members"], json!([members[0]]));
+    }
+
+    #[test]
+    fn a_replica_takes_only_what_it_announces() {
+        let defaults: Defaults = parse(&json!({"network": "node", "takesSource": true})).unwrap();
+        assert!(defaults.takes_source && !defaults.takes_part && !defaults.limits_restarts);
+    }
+}
