@@ -4,7 +4,9 @@
 use std::collections::BTreeSet;
 
 use palisade_contract::{Code, Context, Error, Result, upgrade::require_release};
-use palisade_plan::volumes::{from_docker_name, is_docker_name};
+use palisade_plan::volume_names::{
+    DIRECTORY_PREFIX, from_docker_name, is_docker_name, of_shared_mount,
+};
 use palisade_state::View;
 use palisade_workloads::{apps, shared, spec::WorkloadSpec};
 use serde_json::{Value, json};
@@ -46,13 +48,17 @@ fn each_shared(document: &mut Document, mut visit: impl FnMut(&mut Value)) {
                 visit(name);
             }
         };
+
         items(spec, "/backup/volumes").for_each(&mut visit);
         let mut mounts = |task: &mut Value, at| {
             items(task, at).filter_map(|mount| mount.get_mut("volume")).for_each(&mut visit);
         };
         mounts(spec, "/task/mounts");
-        items(spec, "/init").for_each(|task| mounts(task, "/mounts"));
-        items(spec, "/sidecars").for_each(|task| mounts(task, "/mounts"));
+        for companions in ["/init", "/sidecars"] {
+            for task in items(spec, companions) {
+                mounts(task, "/mounts");
+            }
+        }
     }
 }
 
@@ -66,8 +72,11 @@ pub fn each_shared_mount(document: &mut Document, mut visit: impl FnMut(&str, &s
             }
         };
         mounts(spec, "/task/mounts");
-        items(spec, "/init").for_each(|task| mounts(task, "/mounts"));
-        items(spec, "/sidecars").for_each(|task| mounts(task, "/mounts"));
+        for companions in ["/init", "/sidecars"] {
+            for task in items(spec, companions) {
+                mounts(task, "/mounts");
+            }
+        }
     }
 }
 
@@ -91,12 +100,12 @@ pub fn identify(view: &View, row: &mut AppRow, document: &mut Document) -> Resul
 
     let mut renamed = Vec::new();
     for key in keys {
-        let own = if key.contains('_') { key.clone() } else { format!("{}_{key}", row.name) };
+        let own = of_shared_mount(&row.name, key.as_str());
         let entry =
             document.volumes.iter().find(|entry| entry.volume == key && !entry.name.is_empty());
         let entry = match entry {
             Some(entry) => {
-                let volume = choose(view, row, (entry, &own), &existing, &mut warnings)?;
+                let volume = choose(view, row, entry, &own, &existing, &mut warnings)?;
                 VolumeEntry { volume, ..entry.clone() }
             }
             // `palisade volume cp` may have created it under Docker's name.
@@ -133,7 +142,8 @@ pub fn identify(view: &View, row: &mut AppRow, document: &mut Document) -> Resul
 fn choose(
     view: &View,
     row: &AppRow,
-    (entry, own): (&VolumeEntry, &String),
+    entry: &VolumeEntry,
+    own: &str,
     existing: &BTreeSet<String>,
     warnings: &mut Vec<String>,
 ) -> Result<String> {
@@ -145,9 +155,9 @@ fn choose(
 
     let recorded = row.named.iter().find(|named| named.name == *name).map(|named| &named.volume);
     // Before 0.4.0 a name had no effect, so the data is in the app's own volume. Such an app has no source.
-    let is_unnamed = row.named.iter().all(|named| named.volume != *own);
-    let earlier =
-        existing.get(own).filter(|_| is_unnamed && (found.is_none() || row.source.is_none()));
+    let is_unnamed = row.named.iter().all(|named| named.volume != own);
+    let may_have_data = is_unnamed && (found.is_none() || row.source.is_none());
+    let earlier = if may_have_data { existing.get(own) } else { None };
     if let Some(volume) = recorded.or(earlier) {
         if let Some(other) = found
             && other != volume
@@ -181,7 +191,7 @@ fn choose(
 pub fn reason_to_keep(view: &View, row: &AppRow, volume: &str) -> Result<Option<String>> {
     let volume = palisade_plan::disks::plain_name(volume);
     let short = volume.strip_prefix(&format!("{}_", row.name)).unwrap_or_default();
-    if row.preview.is_none() && (short == "dir" || short.starts_with("dir-")) {
+    if row.preview.is_none() && (short == "dir" || short.starts_with(DIRECTORY_PREFIX)) {
         return Ok(Some("it holds a directory of the project".to_owned()));
     } else if row.named.iter().any(|entry| entry.volume == volume && entry.external) {
         return Ok(Some("it is external".to_owned()));

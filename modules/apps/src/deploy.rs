@@ -28,7 +28,8 @@ const REASON_CHARS_MAX: usize = 600;
 pub fn approval(
     cx: &Context,
     tx: &mut Tx,
-    (row, cause): (&AppRow, Cause),
+    row: &AppRow,
+    cause: Cause,
     changes: &[MemberChange],
     lost_backups: &[Effect],
 ) -> Result<(u32, Option<StepSpec>)> {
@@ -43,10 +44,13 @@ pub fn approval(
     let gates = cx.service::<Gates>()?;
     let mut most = (0, gates::DEPLOY);
     for kind in [gates::DEPLOY, "workloads.remove", "volumes.remove"] {
-        let count = changes.iter().filter(|member| kind_of(member) == Some(kind)).count();
-        let count = count + lost_backups.iter().filter(|effect| effect.counts_as == kind).count();
+        let members = changes.iter().filter(|member| kind_of(member) == Some(kind)).count();
+        let backups = lost_backups.iter().filter(|effect| effect.counts_as == kind).count();
+        let mut count = members + backups;
         // A pull can change workloads that look unchanged.
-        let count = count.max(usize::from(kind == gates::DEPLOY && cause != Cause::Down));
+        if kind == gates::DEPLOY && cause != Cause::Down {
+            count = count.max(1);
+        }
         if count > 0 {
             let size = u32::try_from(count).unwrap_or(u32::MAX);
             most = most.max((gates.required(tx, &row.tenant, kind, size)?, kind));
@@ -54,11 +58,15 @@ pub fn approval(
     }
 
     let (least, kind) = most;
+    if least == 0 {
+        return Ok((0, None));
+    }
+
     let listed = changes.iter().filter(|member| kind_of(member).is_some()).map(describe);
     let listed: String = Vec::from_iter(listed).join(", ").chars().take(REASON_CHARS_MAX).collect();
     let scope = Scoped { subject: format!("app/{}", row.name), kind: kind.to_owned() };
     let reason = format!("{cause} of app {}, version {}: {listed}", row.name, row.version + 1);
-    Ok((least, (least > 0).then(|| approval_step("app:approve", &scope, &reason, least))))
+    Ok((least, Some(approval_step("app:approve", &scope, &reason, least))))
 }
 
 /// One change, in the summary for approvers.
@@ -149,9 +157,14 @@ impl Reconciler for Settle {
     }
 
     fn keys(&self, view: &View) -> Result<Vec<String>> {
-        let open = DEPLOYS.all(view)?.into_iter().filter(|(_, row)| row.value.result.is_none());
-        let mut keys: Vec<_> =
-            open.filter_map(|(key, _)| Some(key.rsplit_once('/')?.0.to_owned())).collect();
+        let mut keys = Vec::new();
+        for (key, deploy) in DEPLOYS.all(view)? {
+            if deploy.value.result.is_none()
+                && let Some((app, _)) = key.rsplit_once('/')
+            {
+                keys.push(app.to_owned());
+            }
+        }
         for (key, app) in APPS.all(view)? {
             if app.value.preview.is_some() && !keys.contains(&key) {
                 keys.push(key);
@@ -192,6 +205,7 @@ fn settle(cx: &Context, tx: &mut Tx, key: &str) -> Result<()> {
             (State::Done, Cause::Down) => None,
             (State::Done, _) => Some("app.deployed"),
         };
+
         if progress.state == State::Done {
             crate::pulled::forget_deployed(tx, &row.key(), &deploy.digests)?;
         }

@@ -36,7 +36,9 @@ pub fn between(before: &impl Serialize, after: &impl Serialize) -> Vec<Differenc
 pub fn limit(mut lists: Vec<&mut Vec<Difference>>) {
     lists.retain(|list| !list.is_empty());
     let most = ALL_DIFFERENCES_MAX / lists.len().max(1);
-    lists.into_iter().for_each(|list| list.truncate(most));
+    for list in lists {
+        list.truncate(most);
+    }
 }
 
 fn compare(path: &str, before: &Value, after: &Value, found: &mut Vec<Difference>) {
@@ -44,6 +46,7 @@ fn compare(path: &str, before: &Value, after: &Value, found: &mut Vec<Difference
     if before == after || found.len() >= DIFFERENCES_MAX || path.ends_with("/app/links") {
         return;
     }
+
     match (before, after) {
         (Value::Object(_), Value::Object(_) | Value::Null) | (Value::Null, Value::Object(_))
             if !is_empty(before) || !is_empty(after) =>

@@ -162,15 +162,17 @@ pub fn slug(short: &str) -> String {
 impl Document {
     /// The pointer and the short name of each member.
     pub fn members(&self) -> Vec<(String, &str)> {
-        let workloads = self.workloads.iter().enumerate();
-        let workloads =
-            workloads.map(|(at, workload)| (format!("/workloads/{at}"), workload.name()));
-        let steps = self.steps.iter().enumerate();
-        let steps = steps.map(|(at, step)| (format!("/steps/{at}/spec"), step.spec.name()));
-        let schedules = self.schedules.iter().enumerate();
-        let schedules =
-            schedules.map(|(at, schedule)| (format!("/schedules/{at}"), schedule.name()));
-        workloads.chain(steps).chain(schedules).collect()
+        let mut members = Vec::new();
+        for (position, workload) in self.workloads.iter().enumerate() {
+            members.push((format!("/workloads/{position}"), workload.name()));
+        }
+        for (position, step) in self.steps.iter().enumerate() {
+            members.push((format!("/steps/{position}/spec"), step.spec.name()));
+        }
+        for (position, schedule) in self.schedules.iter().enumerate() {
+            members.push((format!("/schedules/{position}"), schedule.name()));
+        }
+        members
     }
 
     /// The short name of each member.
@@ -225,27 +227,27 @@ impl Document {
 
     /// Checks the whole, without the specs in it.
     pub fn check(&self, app: &str, problems: &mut Problems) {
-        let (members, bytes) =
-            (self.members(), serde_json::to_vec(self).map_or(0, |all| all.len()));
-        let excess = match members.len() {
-            count if count > MEMBERS_MAX => {
-                Some(format!("the app has {count} members, but the limit is {MEMBERS_MAX}"))
-            }
-            _ if bytes > BYTES_MAX => {
-                Some(format!("the document is {bytes} bytes long, but the limit is {BYTES_MAX}"))
-            }
-            _ => None,
-        };
-        if let Some(message) = excess {
+        let members = self.members();
+        let count = members.len();
+        if count > MEMBERS_MAX {
+            let message = format!("the app has {count} members, but the limit is {MEMBERS_MAX}");
             return problems.add("", message);
         }
+        let bytes = serde_json::to_vec(self).map_or(0, |encoded| encoded.len());
+        if bytes > BYTES_MAX {
+            let message =
+                format!("the document is {bytes} bytes long, but the limit is {BYTES_MAX}");
+            return problems.add("", message);
+        }
+
         let (mut slugs, mut are_valid) = (BTreeMap::new(), true);
         for (at, name) in members {
             let problem = name_problem(app, name).or_else(|| {
                 let other = slugs.insert(slug(name), name)?;
-                Some(match other == name {
-                    true => "another member has this name".to_owned(),
-                    false => format!("{other:?} and {name:?} would both be {app}-{}", slug(name)),
+                Some(if other == name {
+                    "another member has this name".to_owned()
+                } else {
+                    format!("{other:?} and {name:?} would both be {app}-{}", slug(name))
                 })
             });
             if let Some(message) = problem {
@@ -253,18 +255,19 @@ impl Document {
                 are_valid = false;
             }
         }
+
         if self.volumes.len() > MEMBERS_MAX {
             problems.add("/volumes", format!("must have at most {MEMBERS_MAX} entries"));
         }
-        let is_allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-');
         let is_invalid =
-            |entry: &VolumeEntry| entry.name.len() > 126 || !entry.name.chars().all(is_allowed);
+            |entry: &VolumeEntry| entry.name.len() > 126 || !entry.name.chars().all(is_name_char);
         if let Some(at) = self.volumes.iter().position(is_invalid) {
             problems.add(
                 format!("/volumes/{at}/name"),
                 "must be up to 126 letters, digits, dots, underscores and hyphens",
             );
         }
+
         if are_valid {
             self.check_order(problems);
         }
@@ -274,6 +277,7 @@ impl Document {
         let workloads = self.workloads.iter().map(Written::name);
         let known: Vec<&str> =
             workloads.chain(self.steps.iter().map(|step| step.spec.name())).collect();
+
         let mut check = |at: &str, name: &str, condition: Option<Condition>| {
             if !known.contains(&name) {
                 let near = nearest(name, known.iter().copied());
@@ -293,6 +297,7 @@ impl Document {
                 check(&format!("{at}/{}", pointer_segment(other)), other, Some(*condition));
             }
         }
+
         let step = |name: &&str| {
             let others = self.after.get(*name).into_iter().flat_map(BTreeMap::keys);
             let others = others.filter(|other| known.contains(&other.as_str()));
@@ -308,13 +313,17 @@ impl Document {
     }
 }
 
+fn is_name_char(letter: char) -> bool {
+    letter.is_ascii_alphanumeric() || matches!(letter, '.' | '_' | '-')
+}
+
 fn name_problem(app: &str, name: &str) -> Option<String> {
-    let is_allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-');
     let full = format!("{app}-{}", slug(name));
-    if !name.chars().all(is_allowed) || slug(name).is_empty() || name.len() > 63 {
+    if !name.chars().all(is_name_char) || slug(name).is_empty() || name.len() > 63 {
         Some("must be 1 to 63 letters, digits, dots, underscores and hyphens".to_owned())
+    } else if full.len() > 63 {
+        Some(format!("{full} is longer than 63 characters; shorten this name or the app's"))
     } else {
-        (full.len() > 63)
-            .then(|| format!("{full} is longer than 63 characters; shorten this name or the app's"))
+        None
     }
 }

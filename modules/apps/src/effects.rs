@@ -33,10 +33,12 @@ pub fn plan(cx: &Context, tx: &mut Tx, job: &HeldJob) -> Result<Vec<Effect>> {
         let effect = run(&member.name, &spec, Some(&digest));
         return Ok(vec![effect.setting(&json!({ "terminal": terminal }))]);
     }
-    let running = Running::of_job(tx, (&job.tenant, &job.id), &job.data)?;
+
+    let running = Running::of_job(tx, &job.tenant, &job.id, &job.data)?;
     if running.deploy.cause != Cause::Down {
         return deploy(cx, tx, &running, job);
     }
+
     let removed = removals(tx, &running.app, &[])?;
     let mut plan = Vec::from_iter(removed.iter().filter_map(removal));
     plan.extend(lost_by_removal(cx, tx.view(), &removed)?);
@@ -48,9 +50,11 @@ pub fn plan(cx: &Context, tx: &mut Tx, job: &HeldJob) -> Result<Vec<Effect>> {
 }
 
 fn deploy(cx: &Context, tx: &mut Tx, running: &Running, job: &HeldJob) -> Result<Vec<Effect>> {
-    let (Running { app, deploy }, document) = (running, running.document(tx)?);
+    let Running { app, deploy } = running;
+    let document = running.document(tx)?;
     let mut resolved = running.resolver(&document).all()?;
     let changes = DeployPlan::new(tx, app, &mut resolved, &deploy.digests, &deploy.scope)?;
+
     let mut plan = Vec::from_iter(changes.removed.iter().filter_map(removal));
     for (planned, item) in changes.workloads.iter().zip(&resolved.workloads) {
         let (now, spec) = (planned.current.as_ref(), &item.spec.spec);
@@ -62,6 +66,7 @@ fn deploy(cx: &Context, tx: &mut Tx, running: &Running, job: &HeldJob) -> Result
         }
     }
     plan.extend(lost_by_deploy(cx, tx.view(), &changes, &resolved)?);
+
     for (item, entry) in resolved.steps.iter().zip(&document.steps) {
         let service = &item.member.service;
         if !deploy.is_tentative
@@ -73,6 +78,7 @@ fn deploy(cx: &Context, tx: &mut Tx, running: &Running, job: &HeldJob) -> Result
             );
         }
     }
+
     for item in &resolved.schedules {
         let now = claim_schedule(tx, &app.tenant, &app.name, &item.member.name)?;
         if deploy.scope.touches(&item.member.service) && now.as_ref() != Some(&item.spec) {

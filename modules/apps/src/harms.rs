@@ -40,12 +40,14 @@ fn find(cx: &Context, tx: &mut Tx, changes: &Changes) -> Result<Vec<Harm>> {
     if crate::data::require_upgraded(tx.view()).is_err() {
         return Ok(Vec::new());
     }
+
     let mut harms = Vec::new();
     for change in changes.of(&APPS)? {
         let (Some(before), Some(after)) = (change.before, change.after) else { continue };
         if after.version <= before.version {
             continue;
         }
+
         let key = numbered(&after.key(), after.version);
         let deploy = tx.get(&DEPLOYS, &key)?;
         let Some((deploy, mut document)) = deploy.zip(tx.get(&DOCUMENTS, &key)?) else { continue };
@@ -173,6 +175,7 @@ impl Update {
                 if self.workload_of(tx, &new.name)?.is_some() {
                     continue;
                 }
+
                 let mut own =
                     data_mounts(old).filter(|mount| mount.volume.is_some() && !mount.shared);
                 let data =
@@ -181,6 +184,7 @@ impl Update {
                         None if has_image_data => IMAGE_VOLUME_TEXT.to_owned(),
                         None => continue,
                     };
+
                 let message =
                     format!("{} would replace {}, and start without {data}", new.name, old.name);
                 let hint =

@@ -124,7 +124,7 @@ impl Steps {
             if palisade_state::planted::named("app-step-not-awaited") {
                 after.retain(|id| !running.contains(&id.as_str()));
             }
-            self.workload(document, plan, (position, planned), after);
+            self.workload(document, plan, position, planned, after);
         }
 
         for (position, step) in plan.steps.iter().enumerate() {
@@ -157,11 +157,12 @@ impl Steps {
         &mut self,
         document: &Document,
         plan: &DeployPlan,
-        (position, planned): (usize, &Planned),
+        position: usize,
+        planned: &Planned,
         mut after: BTreeSet<String>,
     ) {
         let MemberChange { service, name, .. } = &planned.change;
-        let (mut given_routes, mut takers) = handovers(plan, planned);
+        let Handovers { routes: mut given_routes, steps: mut takers } = handovers(plan, planned);
         // It is updated after its routes have moved, unless the move may depend on that update.
         if planned.taken_routes.is_empty()
             && planned.routes_above.is_empty()
@@ -216,9 +217,9 @@ impl Steps {
         if !takers.is_empty() {
             let last = if planned.taken_routes.is_empty() { "wait" } else { "routes" };
             takers.insert(format!("{last}:{service}"));
-            let (taken_routes, given_routes) = Default::default();
-            let input = json!(Applying { taken_routes, given_routes, ..applying });
-            self.add(format!("release:{service}"), steps::ROUTES, input, takers);
+            let released =
+                Applying { taken_routes: BTreeMap::new(), given_routes: Vec::new(), ..applying };
+            self.add(format!("release:{service}"), steps::ROUTES, json!(released), takers);
         }
     }
 
@@ -258,7 +259,12 @@ fn waits_below(plan: &DeployPlan, address: &str) -> Vec<String> {
 }
 
 /// The routes that a workload keeps as they are for the sake of other members, and the steps that end this.
-fn handovers(plan: &DeployPlan, planned: &Planned) -> (Vec<String>, BTreeSet<String>) {
+struct Handovers {
+    routes: Vec<String>,
+    steps: BTreeSet<String>,
+}
+
+fn handovers(plan: &DeployPlan, planned: &Planned) -> Handovers {
     let MemberChange { service, name, .. } = &planned.change;
     let (mut routes, mut steps) = (Vec::new(), BTreeSet::new());
     for other in &plan.workloads {
@@ -276,7 +282,7 @@ fn handovers(plan: &DeployPlan, planned: &Planned) -> (Vec<String>, BTreeSet<Str
         }
         steps.extend(waits);
     }
-    (routes, steps)
+    Handovers { routes, steps }
 }
 
 /// The ids of the job's steps that a member waits for. A member that is not deployed passes on what it would wait for.

@@ -116,6 +116,7 @@ impl<'a> Resolver<'a> {
                 item.spec.spec.check(&item.at, problems);
             }
         }
+
         for (at, StepEntry { timeout, .. }) in document.steps.iter().enumerate() {
             if let Some(item) = self.step(at, problems) {
                 OneOff::new(&item.spec).check(&item.at, problems);
@@ -128,6 +129,7 @@ impl<'a> Resolver<'a> {
                 _ => {}
             }
         }
+
         for at in 0..document.schedules.len() {
             if let Some(item) = self.schedule(at, problems) {
                 item.spec.check(&item.at, problems);
@@ -164,8 +166,8 @@ impl<'a> Resolver<'a> {
     }
 
     pub fn workload(&self, position: usize, problems: &mut Problems) -> Option<Item<Desired>> {
-        let (written, at) =
-            (self.document.workloads.get(position)?, format!("/workloads/{position}"));
+        let written = self.document.workloads.get(position)?;
+        let at = format!("/workloads/{position}");
         let (mut value, member) = self.begin(Kind::Workload, &written.value, &at, problems)?;
         self.localise(&mut value, &member.service);
         let spec = Desired::parse(&value).map_err(|error| problems.add(&at, error.to_string()));
@@ -173,7 +175,8 @@ impl<'a> Resolver<'a> {
     }
 
     pub fn step(&self, position: usize, problems: &mut Problems) -> Option<Item<WorkloadSpec>> {
-        let (entry, at) = (self.document.steps.get(position)?, format!("/steps/{position}/spec"));
+        let entry = self.document.steps.get(position)?;
+        let at = format!("/steps/{position}/spec");
         let (mut value, member) = self.begin(Kind::Step, &entry.spec.value, &at, problems)?;
         value.as_object_mut()?.retain(|field, _| !NOT_FOR_STEPS.contains(&field.as_str()));
         self.localise(&mut value, &member.service);
@@ -182,13 +185,14 @@ impl<'a> Resolver<'a> {
     }
 
     pub fn schedule(&self, position: usize, problems: &mut Problems) -> Option<Item<Pipeline>> {
-        let (written, at) =
-            (self.document.schedules.get(position)?, format!("/schedules/{position}"));
+        let written = self.document.schedules.get(position)?;
+        let at = format!("/schedules/{position}");
         let (mut value, member) = self.begin(Kind::Schedule, &written.value, &at, problems)?;
         if value["schedule"].is_null() {
             problems
                 .add(format!("{at}/schedule"), "is required; what runs in each deploy is a step");
         }
+
         let steps = value.get_mut("steps").and_then(Value::as_array_mut).into_iter().flatten();
         for (position, step) in steps.enumerate().filter(|(_, step)| step.is_object()) {
             if !step["app"].is_null() {
@@ -197,6 +201,7 @@ impl<'a> Resolver<'a> {
             }
             self.localise(step, &member.service);
         }
+
         let spec =
             from_value::<Pipeline>(&value).map_err(|error| problems.add(&at, error.to_string()));
         Some(Item { member, spec: spec.ok()?, at })
@@ -217,9 +222,12 @@ impl<'a> Resolver<'a> {
         for field in ["app", "workload"].into_iter().filter(|field| !written[field].is_null()) {
             problems.add(format!("{at}/{field}"), "is set by the server; remove it");
         }
-        let (mut value, name) = (written.clone(), self.full(&service));
-        (value["name"], value["tenant"]) = (json!(name), json!(self.tenant));
-        let image = written["task"]["image"].as_str().filter(|_| kind == Kind::Step);
+
+        let name = self.full(&service);
+        let mut value = written.clone();
+        value["name"] = json!(name);
+        value["tenant"] = json!(self.tenant);
+        let image = if kind == Kind::Step { written["task"]["image"].as_str() } else { None };
         Some((value, Member { kind, service, name, image: image.map(str::to_owned) }))
     }
 
@@ -240,29 +248,34 @@ impl<'a> Resolver<'a> {
         }
         if let Some(Value::Array(provides)) = spec.get_mut("provides") {
             let full: BTreeSet<_> =
-                provides.iter().filter_map(Value::as_str).map(|one| self.full(one)).collect();
+                provides.iter().filter_map(Value::as_str).map(|short| self.full(short)).collect();
             *provides = full.into_iter().map(Value::from).collect();
         }
+
         for field in ["receives", "contributes"] {
             let Some(Value::Object(named)) = spec.get_mut(field) else { continue };
             for (short, value) in std::mem::take(named) {
                 let full = self.mapped(&self.provided, &short);
-                if field == "contributes" {
-                    links.extend(full.clone().map(|full| (short.clone(), full)));
+                if field == "contributes"
+                    && let Some(full) = &full
+                {
+                    links.insert(short.clone(), full.clone());
                 }
                 named.insert(full.unwrap_or(short), value);
             }
         }
+
         let rules = spec.pointer_mut("/placement/affinity").and_then(Value::as_array_mut);
         for rule in rules.into_iter().flatten() {
             for field in ["near", "awayFrom"] {
-                if let Some(full) =
-                    rule[field].as_str().and_then(|one| self.mapped(&self.workloads, one))
+                if let Some(short) = rule[field].as_str()
+                    && let Some(full) = self.mapped(&self.workloads, short)
                 {
                     rule[field] = full.into();
                 }
             }
         }
+
         let can_join = spec["task"]["image"].is_string()
             && ["hostNetwork", "noNetwork"]
                 .iter()
@@ -277,10 +290,15 @@ impl<'a> Resolver<'a> {
     /// Several short names can stand for one provider, which is then required once.
     fn requirements(&self, written: &[Value], links: &mut BTreeMap<String, String>) -> Vec<Value> {
         let mut all: Vec<Value> = Vec::new();
-        for one in written {
-            let mut entry = if one.is_object() { one.clone() } else { json!({ "name": one }) };
+        for requirement in written {
+            let mut entry = if requirement.is_object() {
+                requirement.clone()
+            } else {
+                json!({ "name": requirement })
+            };
             let short = entry["name"].as_str().unwrap_or_default().to_owned();
             let from = entry["from"].as_str().and_then(|from| self.mapped(&self.workloads, from));
+
             // With `from`, a name that nothing provides is this consumer's own name for that workload.
             let full = self.mapped(&self.provided, &short).or_else(|| from.clone());
             if let Some(from) = from {
@@ -295,14 +313,15 @@ impl<'a> Resolver<'a> {
                 None if self.document.is_step(&short) => continue,
                 None => {}
             }
+
             let is_same =
                 |other: &&mut Value| other["name"] == entry["name"] && entry["file"].is_null();
             match all.iter_mut().find(is_same) {
                 Some(other) => {
-                    for flag in
-                        ["local", "credential"].into_iter().filter(|flag| entry[flag] == true)
-                    {
-                        other[flag] = true.into();
+                    for flag in ["local", "credential"] {
+                        if entry[flag] == true {
+                            other[flag] = true.into();
+                        }
                     }
                 }
                 None => all.push(entry),

@@ -39,6 +39,7 @@ pub fn compare(cx: &MethodContext, view: &View, input: CompareDirectory) -> Resu
     let row = super::found(APPS.get(view, &scoped(&tenant, &app))?, &app)?.value;
     let volume = row.volumes(&cx.context, view)?.into_iter().find(|volume| volume.name == name);
     let volume = volume.ok_or_else(|| Error::not_found("volume", &name))?;
+
     let home = &volume.node_name;
     let node = cx.context.ports.nodes.get()?.find(view, home)?;
     let Some(node) = node.filter(|node| node.session.is_some()) else {
@@ -49,6 +50,7 @@ pub fn compare(cx: &MethodContext, view: &View, input: CompareDirectory) -> Resu
         let detail = format!("the agent of {home} is too old to update the files of volume {name}");
         return Err(Error::new(Code::InvalidState, detail).hint("upgrade that agent"));
     }
+
     Ok(TransferTarget::new(
         node.id,
         Transfer::Compare { volume: volume.id, tenant, seed }.to_string(),

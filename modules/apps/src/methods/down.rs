@@ -91,7 +91,7 @@ pub fn down(cx: &MethodContext, tx: &mut Tx, input: RemoveApp) -> Result<Changed
         changed.warnings.push(cancel(cx, tx, &row.tenant, &latest)?);
     }
     let (approvals, approval) =
-        deploy::approval(&cx.context, tx, (&row, Cause::Down), &changed.members, &lost)?;
+        deploy::approval(&cx.context, tx, &row, Cause::Down, &changed.members, &lost)?;
     changed.warnings.extend(crate::steps::command::cancel_all(cx, tx, &row)?);
 
     let document = row.last_document(&view)?;
@@ -110,9 +110,14 @@ pub fn down(cx: &MethodContext, tx: &mut Tx, input: RemoveApp) -> Result<Changed
 
 /// Cancels a deploy that is running, and returns a warning.
 fn cancel(cx: &MethodContext, tx: &mut Tx, tenant: &str, deploy: &DeployRow) -> Result<String> {
-    let access = cx.context.ports.access.get()?;
     let job = Resource::of_tenant("job", &deploy.job, tenant);
-    access.authorize(tx.view(), &cx.principal, "compute:jobs:cancel", &job)?;
+    crate::access::authorize_part(
+        &cx.context,
+        tx.view(),
+        &cx.principal,
+        "compute:jobs:cancel",
+        &job,
+    )?;
     cx.context.service::<Jobs>()?.cancel(tx, &deploy.job, &cx.principal.name)?;
     Ok(format!("version {} ({}) is cancelled", deploy.version, deploy.cause))
 }

@@ -24,14 +24,11 @@ pub fn moved(
     Box::pin(async move {
         let AppSelector { app, tenant } = input;
         let row = super::found(APPS.get(&view, &scoped(&tenant, &app))?, &app)?.value;
+
         let mut workloads = Vec::new();
         for member in row.members.iter().filter(|member| member.kind == Kind::Workload) {
-            workloads.extend(own_workload(
-                &mut Tx::new(view.clone()),
-                &tenant,
-                &app,
-                &member.name,
-            )?);
+            let mut reading = Tx::new(view.clone());
+            workloads.extend(own_workload(&mut reading, &tenant, &app, &member.name)?);
         }
         apps::moved_tags(&cx.context, &view, &workloads).await
     })
@@ -60,9 +57,13 @@ pub fn by_service(
     images: &BTreeMap<String, String>,
     document: &Document,
 ) -> BTreeMap<String, String> {
-    let pinned = document.workloads.iter().filter_map(|workload| {
-        let digest = images.get(workload.value["task"]["image"].as_str()?)?;
-        Some((workload.name().to_owned(), digest.clone()))
-    });
-    pinned.collect()
+    let mut pinned = BTreeMap::new();
+    for workload in &document.workloads {
+        if let Some(tag) = workload.value["task"]["image"].as_str()
+            && let Some(digest) = images.get(tag)
+        {
+            pinned.insert(workload.name().to_owned(), digest.clone());
+        }
+    }
+    pinned
 }

@@ -113,7 +113,7 @@ pub fn get(cx: &MethodContext, view: &View, input: AppSelector) -> Result<AppRec
     }
 
     let deploys = row.deploys(view)?;
-    let member = |member| member_record(cx, view, (row, &deploys), &workloads, member);
+    let member = |member| member_record(cx, view, row, &deploys, &workloads, member);
     record.members = Some(row.members.iter().map(member).collect::<Result<_>>()?);
     let history = deploys.iter().rev().map(|deploy| deploy_record(cx, view, deploy));
     record.history = Some(history.collect::<Result<_>>()?);
@@ -172,7 +172,9 @@ pub(super) fn summary(
     found: &Versioned<AppRow>,
 ) -> Result<(AppRecord, Vec<Observed>)> {
     let row = &found.value;
-    let (mut workloads, mut urls, mut problem) = (Vec::new(), Vec::new(), None);
+    let mut workloads = Vec::new();
+    let mut urls = Vec::new();
+    let mut problem = None;
     for Member { service, name, .. } in
         row.members.iter().filter(|member| member.kind == Kind::Workload)
     {
@@ -272,7 +274,8 @@ fn word(value: impl Serialize) -> String {
 fn member_record(
     cx: &Context,
     view: &View,
-    (row, deploys): (&AppRow, &[DeployRow]),
+    row: &AppRow,
+    deploys: &[DeployRow],
     workloads: &[Observed],
     member: &Member,
 ) -> Result<MemberRecord> {
@@ -320,9 +323,11 @@ fn member_record(
                 workloads.iter().find(|workload| workload.spec.name == member.name)
             {
                 record.has_image_data = *has_image_data;
-                (record.image, record.message) = (spec.task.image.clone(), status.message.clone());
-                (record.state, record.healthy, record.desired) =
-                    (word(status.phase), status.healthy, status.desired);
+                record.image = spec.task.image.clone();
+                record.message = status.message.clone();
+                record.state = word(status.phase);
+                record.healthy = status.healthy;
+                record.desired = status.desired;
             }
         }
     }

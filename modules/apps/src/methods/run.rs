@@ -147,9 +147,15 @@ impl RunInApp {
 
         let words = Vec::from_iter(self.entrypoint.iter().flatten().chain(&self.command));
         let mut reason = format!("run {} of app {}: {words:?}", self.service, self.app);
-        reason.extend(self.user.iter().map(|user| format!(", as {user:?}")));
-        reason.extend(self.working_dir.iter().map(|dir| format!(", in {dir:?}")));
-        reason.extend(self.env.keys().map(|name| format!(", with {name:?} set")));
+        if let Some(user) = &self.user {
+            reason.push_str(&format!(", as {user:?}"));
+        }
+        if let Some(dir) = &self.working_dir {
+            reason.push_str(&format!(", in {dir:?}"));
+        }
+        for name in self.env.keys() {
+            reason.push_str(&format!(", with {name:?} set"));
+        }
         if reason.chars().count() > REASON_CHARS_MAX {
             let detail =
                 format!("approvers can read only {REASON_CHARS_MAX} characters of a command");
@@ -167,7 +173,7 @@ impl RunInApp {
 pub fn run(cx: &MethodContext, tx: &mut Tx, input: RunInApp) -> Result<JobRecord> {
     let (app, tenant) = (&input.app, &input.tenant);
     let row = super::found(tx.get_versioned(&APPS, &scoped(tenant, app))?, app)?.value;
-    command::authorize(&cx.context, tx.view(), &cx.principal, (tenant, app))?;
+    command::authorize(&cx.context, tx.view(), &cx.principal, tenant, app)?;
     cx.context.ports.tenant_open(tx, tenant)?;
     if input.detach || input.publish {
         require_release(tx.view(), 5, "commands that detach or publish ports")?;
@@ -193,13 +199,15 @@ pub fn run(cx: &MethodContext, tx: &mut Tx, input: RunInApp) -> Result<JobRecord
 
     preview::check_spec(&row, &spec)?;
     let spec = with_default_limits(tx.view(), spec)?;
+    crate::access::admit_command(cx, tx, &row, &spec)?;
     OneOff::new(&spec).admit(&cx.context, tx)?;
     let (mut trial, amounts) = (Tx::new(tx.view().clone()), OneOff::new(&spec).amounts());
     cx.context.ports.charge(&mut trial, tenant, "task/trial", amounts, Charging::Asked)?;
 
     let (terminal, detach) = (input.terminal, input.detach);
     let mut request = JobRequest::new(command::TEMPLATE, &member.name, input.steps(cx, tx)?)?;
-    (request.tenant, request.created_by) = (tenant.clone(), cx.principal.name.clone());
+    request.tenant.clone_from(tenant);
+    request.created_by.clone_from(&cx.principal.name);
     request.data = json!(Command { app: app.clone(), member, spec, digest, terminal, detach });
     cx.context.service::<Jobs>()?.submit(&cx.context, tx, request)
 }
@@ -218,12 +226,14 @@ fn deployed(
     member: &Member,
 ) -> Result<(WorkloadSpec, String)> {
     let (app, tenant) = (&input.app, &input.tenant);
-    Ok(if member.kind == Kind::Step {
+    if member.kind == Kind::Step {
         let (mut spec, digest) =
             deployed_step(cx, tx.view(), row, member)?.ok_or_else(|| not_deployed(input))?;
         input.apply(&mut spec)?;
-        (spec, digest)
-    } else if member.kind == Kind::Schedule {
+        return Ok((spec, digest));
+    }
+
+    if member.kind == Kind::Schedule {
         let found = palisade_batch::apps::schedule(tx, tenant, &member.name)?;
         let found = found
             .filter(|schedule| schedule.app() == Some(app.as_str()))
@@ -237,16 +247,16 @@ fn deployed(
             Error::new(Code::InvalidState, detail).hint("run the command in another service")
         })?;
         input.apply(&mut spec)?;
-        (spec, String::new())
-    } else {
-        let found =
-            own_workload(tx, tenant, app, &member.name)?.filter(|workload| !workload.is_removing);
-        let mut service = found.ok_or_else(|| not_deployed(input))?;
-        input.apply(&mut service.spec)?;
-        let chosen = service.spec.app.as_ref().map(|app| app.digest.clone()).unwrap_or_default();
-        let spec = apps::one_off(&cx.context, tx.view(), &service)?;
-        (spec, if service.digest.is_empty() { chosen } else { service.digest })
-    })
+        return Ok((spec, String::new()));
+    }
+
+    let found =
+        own_workload(tx, tenant, app, &member.name)?.filter(|workload| !workload.is_removing);
+    let mut service = found.ok_or_else(|| not_deployed(input))?;
+    input.apply(&mut service.spec)?;
+    let chosen = service.spec.app.as_ref().map(|app| app.digest.clone()).unwrap_or_default();
+    let spec = apps::one_off(&cx.context, tx.view(), &service)?;
+    Ok((spec, if service.digest.is_empty() { chosen } else { service.digest }))
 }
 
 /// Gives a command's spec the volumes and hosts that it would have in a deploy. The app's record stays as it is.
@@ -351,6 +361,7 @@ fn deployed_step(
         {
             continue;
         }
+
         let document = row.document(view, deploy.version)?.unwrap_or_default();
         let Some(position) = document.steps.iter().position(|step| step.spec.name() == service)
         else {

@@ -81,8 +81,10 @@ fn origin<'a>(
     member: &Member,
 ) -> Result<Option<&'a Earlier>> {
     let (exists, is_halted) = match member.kind {
-        Kind::Workload => own_workload(tx, &app.tenant, &app.name, &member.name)?
-            .map_or((false, false), |workload| (!workload.is_removing, workload.is_halted)),
+        Kind::Workload => match own_workload(tx, &app.tenant, &app.name, &member.name)? {
+            Some(workload) => (!workload.is_removing, workload.is_halted),
+            None => (false, false),
+        },
         Kind::Schedule => {
             let found = palisade_batch::apps::schedule(tx, &app.tenant, &member.name)?;
             (found.is_some_and(|schedule| schedule.app() == Some(app.name.as_str())), false)

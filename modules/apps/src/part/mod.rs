@@ -63,6 +63,7 @@ impl Part {
                 problems.add(format!("/part/{field}"), message);
             }
         }
+
         if self.remove.iter().any(|name| self.has(name)) {
             problems.add("/part/remove", "needs `only`, and must have none of its names");
         }

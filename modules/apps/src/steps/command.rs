@@ -33,11 +33,18 @@ pub fn authorize(
     cx: &Context,
     view: &View,
     caller: &Principal,
-    (tenant, app): (&str, &str),
+    tenant: &str,
+    app: &str,
 ) -> Result<()> {
     let access = cx.ports.access.get()?;
     access.authorize(view, caller, methods::DEPLOY, &Resource::of_tenant("app", app, tenant))?;
-    access.authorize(view, caller, "compute:jobs:run", &Resource::of_tenant("job", "", tenant))
+    crate::access::authorize_part(
+        cx,
+        view,
+        caller,
+        "compute:jobs:run",
+        &Resource::of_tenant("job", "", tenant),
+    )
 }
 
 pub fn run(step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
@@ -45,16 +52,19 @@ pub fn run(step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
         from_value::<Command>(step.data).map_err(Error::internal)?;
     if step.attempts() == 0 && !step.cancelling {
         let caller = step.creator(tx)?;
-        authorize(step.cx, tx.view(), &caller, (step.tenant, &app))?;
+        authorize(step.cx, tx.view(), &caller, step.tenant, &app)?;
     }
+
     // The name decides which volumes it gets of those that are not shared: a step's own, or new ones.
     let is_step = member.kind == Kind::Step;
     let suffix = if is_step { "step".to_owned() } else { step.reference.job.replace('_', "-") };
     let mut task = Task::new(spec, format!("{}.{suffix}", member.name));
-    (task.step, task.digest) = (member.service, digest);
+    task.step = member.service;
+    task.digest = digest;
     if !detach {
         task.attach(terminal);
     }
+
     let outcome = task.poll(step, tx)?;
     if detach && step.process(tx)?.is_some_and(|process| process.phase == Phase::Running) {
         step.output("started", true);
@@ -69,9 +79,14 @@ pub fn run(step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
 pub fn cancel_all(cx: &MethodContext, tx: &mut Tx, row: &AppRow) -> Result<Vec<String>> {
     let mut warnings = Vec::new();
     for job in unfinished(tx, row)? {
-        let access = cx.context.ports.access.get()?;
         let resource = Resource::of_tenant("job", &job.id, &row.tenant);
-        access.authorize(tx.view(), &cx.principal, "compute:jobs:cancel", &resource)?;
+        crate::access::authorize_part(
+            &cx.context,
+            tx.view(),
+            &cx.principal,
+            "compute:jobs:cancel",
+            &resource,
+        )?;
 
         job.abort(tx, &cx.principal.name)?;
         warnings.push(format!("job {} of `palisade app run` is cancelled", job.id));

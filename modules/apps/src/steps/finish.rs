@@ -146,11 +146,12 @@ pub fn run(step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
             let has_image = now.spec.task.image.as_deref() == image && !now.is_halted;
             has_image && image.is_some_and(|image| !image.contains('@'))
         };
-        let digest = workload
-            .filter(is_tag)
-            .map(|workload| workload.digest)
-            .filter(|digest| !digest.is_empty());
-        running.deploy.digests.extend(digest.map(|digest| (member.service.clone(), digest)));
+        if let Some(workload) = workload
+            && is_tag(&workload)
+            && !workload.digest.is_empty()
+        {
+            running.deploy.digests.insert(member.service.clone(), workload.digest);
+        }
     }
     running.save(tx)?;
 

@@ -92,10 +92,10 @@ pub struct Running {
 
 impl Running {
     fn of(step: &Step<'_>, tx: &mut Tx) -> Result<Self> {
-        Self::of_job(tx, (step.tenant, &step.reference.job), step.data)
+        Self::of_job(tx, step.tenant, &step.reference.job, step.data)
     }
 
-    pub fn of_job(tx: &mut Tx, (tenant, job): (&str, &str), data: &Value) -> Result<Self> {
+    pub fn of_job(tx: &mut Tx, tenant: &str, job: &str, data: &Value) -> Result<Self> {
         let JobData { app, version, .. } = JobData::of(data)?;
         let key = scoped(tenant, &app);
         let deploy = tx.get(&DEPLOYS, &numbered(&key, version))?;

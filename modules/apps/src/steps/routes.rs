@@ -36,7 +36,8 @@ fn holds(step: &Step<'_>, tx: &mut Tx, spec: &WorkloadSpec, address: &str) -> Re
 pub(super) fn leave_in_place(
     step: &Step<'_>,
     tx: &mut Tx,
-    (app, input): (&str, &Applying),
+    app: &str,
+    input: &Applying,
     current: Option<&Current>,
     spec: &mut WorkloadSpec,
 ) -> Result<()> {
@@ -140,6 +141,7 @@ pub fn take(step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
         step.poll_within(POLL_MS);
         return Ok(Outcome::Waiting);
     };
+
     step.poll_within(POLL_MS);
     if let Some(outcome) = await_move(step, tx, &input, &memo)? {
         return Ok(outcome);

@@ -26,18 +26,20 @@ pub struct Pulling {
 
 /// Resolves a member's tag, and records the image for the later steps.
 pub fn pull(step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
-    let (Pulling { service, kind, position }, mut running) =
-        (step.input()?, Running::of(step, tx)?);
+    let Pulling { service, kind, position } = step.input()?;
+    let mut running = Running::of(step, tx)?;
     let document = running.document(tx)?;
     let resolver = running.resolver(&document);
     let spec = match kind {
         Kind::Step => resolver.one(Resolver::step, position)?.spec,
         _ => resolver.one(Resolver::workload, position)?.spec.spec,
     };
+
     let (outcome, digest) = apps::pull(step, tx, &spec)?;
     if outcome != Outcome::Done {
         return Ok(outcome);
     }
+
     let before = match kind {
         Kind::Step => {
             let earlier = running.app.deploys(tx.view())?.into_iter().rev();
@@ -53,8 +55,11 @@ pub fn pull(step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
     } else {
         "the image is up to date".to_owned()
     });
+
     crate::pulled::forget(tx, &running.app.key(), &service)?;
-    running.deploy.is_tentative &= !has_moved;
+    if has_moved {
+        running.deploy.is_tentative = false;
+    }
     if !digest.is_empty() {
         running.deploy.digests.insert(service, digest);
     }
@@ -64,24 +69,29 @@ pub fn pull(step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
 
 /// `APP-2`: runs a one-off step.
 pub fn run(step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
-    let (position, mut running): (usize, _) = (step.input()?, Running::of(step, tx)?);
+    let position: usize = step.input()?;
+    let mut running = Running::of(step, tx)?;
     if running.deploy.is_tentative {
         step.say("skipped, because nothing has changed");
         return Ok(Outcome::Done);
     }
+
     let document = running.document(tx)?;
     let item = running.resolver(&document).one(Resolver::step, position)?;
     if step.attempts() == 0 && !step.cancelling {
         let caller = running.caller(step, tx)?;
         authorize(&caller, tx, step.tenant, &MemberChange::new(&item.member, Change::Run))?;
     }
+
     let (service, before) = (item.member.service, running.deploy.clone());
     let mut task = Task::new(item.spec, format!("{}.step", item.member.name));
     task.step.clone_from(&service);
     task.digest = running.deploy.digests.get(&service).cloned().unwrap_or_default();
     if let Some(entry) = document.steps.get(position) {
-        (task.retries, task.timeout) = (entry.retries.unwrap_or(0), entry.timeout.clone());
+        task.retries = entry.retries.unwrap_or(0);
+        task.timeout = entry.timeout.clone();
     }
+
     let (outcome, state) = match task.poll(step, tx)? {
         Outcome::Waiting => (Outcome::Waiting, State::Running),
         Outcome::Cancelled => (Outcome::Cancelled, State::Cancelled),
@@ -92,11 +102,16 @@ pub fn run(step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
         Outcome::Done => {
             let digest = step.process(tx)?.map(|process| process.image_digest);
             let is_tag = task.spec.task.image.as_ref().is_some_and(|image| !image.contains('@'));
-            let digest = digest.filter(|digest| is_tag && !digest.is_empty());
-            running.deploy.digests.extend(digest.map(|digest| (service.clone(), digest)));
+            if is_tag
+                && let Some(digest) = digest
+                && !digest.is_empty()
+            {
+                running.deploy.digests.insert(service.clone(), digest);
+            }
             (Outcome::Done, State::Done)
         }
     };
+
     running.deploy.steps.insert(service, state);
     if running.deploy != before {
         running.save(tx)?;

@@ -98,7 +98,8 @@ pub fn run(step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
         return Ok(Outcome::Done);
     }
 
-    if verdict.progress > memo.best.0 {
+    let (best_progress, _) = memo.best;
+    if verdict.progress > best_progress {
         memo.best = (verdict.progress, now_ms);
     }
     let deadline_ms = facts.spec().update.health_deadline.ms();
@@ -113,7 +114,8 @@ pub fn run(step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
 }
 
 fn instances(step: &Step<'_>, tx: &Tx, facts: &Facts) -> Result<Vec<InstanceRecord>> {
-    apps::instances(step.cx, tx.view(), &facts.template().0, usize::MAX)
+    let (workload, _) = facts.template();
+    apps::instances(step.cx, tx.view(), &workload, usize::MAX)
 }
 
 /// Whether a workload that is not ready has started its new instances, and no earlier one is left or can come back.
@@ -171,7 +173,7 @@ fn has_dependents(step: &Step<'_>, tx: &mut Tx, facts: &Facts) -> Result<bool> {
 impl Memo {
     /// When the step fails if nothing changes. Records the start of the first trouble.
     fn gives_up_at(&mut self, reason: Reason, deadline_ms: u64, now_ms: u64) -> Option<u64> {
-        let advanced_at_ms = self.best.1;
+        let (_, advanced_at_ms) = self.best;
         let mut after_trouble = |patience_ms: u64| {
             *self.troubled_since_ms.get_or_insert(now_ms) + patience_ms.min(deadline_ms)
         };

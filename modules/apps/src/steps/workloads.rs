@@ -45,7 +45,8 @@ pub fn apply(step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
         return Ok(Outcome::Cancelled);
     }
 
-    let (input, running): (Applying, _) = (step.input()?, Running::of(step, tx)?);
+    let input: Applying = step.input()?;
+    let running = Running::of(step, tx)?;
     let document = running.document(tx)?;
     let mut item = running.resolver(&document).one(Resolver::workload, input.position)?;
     let current = claim_workload(tx, step.tenant, &running.app.name, &item.member.name)?;
@@ -69,7 +70,8 @@ pub fn apply(step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
     super::routes::leave_in_place(
         step,
         tx,
-        (&running.app.name, &input),
+        &running.app.name,
+        &input,
         current.as_ref(),
         &mut item.spec.spec,
     )?;
@@ -163,7 +165,8 @@ pub(super) fn gone_within_ms(workload: &Current) -> u64 {
 
 /// Removes the workload that its input names, and waits until it is gone. Its memo is how long it waits.
 pub fn remove(step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
-    let (name, running): (String, _) = (step.input()?, Running::of(step, tx)?);
+    let name: String = step.input()?;
+    let running = Running::of(step, tx)?;
     let Some(workload) = own_workload(tx, step.tenant, &running.app.name, &name)? else {
         step.say("removed");
         return Ok(Outcome::Done);

@@ -84,6 +84,7 @@ fn compare(cx: &MethodContext, tx: &mut Tx, mut request: Request) -> Result<Comp
 
     let mut resolved = request.resolver(network).all()?;
     resolved.point_into(&sent);
+    crate::access::admit_deploy(cx, tx, &before.row, &resolved)?;
     let mut plan = request.plan(tx, &before.row, &mut resolved)?;
     let is_unchanged = before.has_deployed(document, &resolved.members(), network)
         && request.part.as_ref().is_none_or(|part| part.recreate.is_empty())
@@ -138,9 +139,10 @@ fn submit(cx: &MethodContext, tx: &mut Tx, compared: Compared) -> Result<Changed
 
     let lost = effects::lost_by_deploy(&cx.context, tx.view(), &plan, &resolved)?;
     let (approvals, approval) =
-        deploy::approval(&cx.context, tx, (&row, request.cause), &changed.members, &lost)?;
+        deploy::approval(&cx.context, tx, &row, request.cause, &changed.members, &lost)?;
     let steps = Steps::new(approval).deploy(document, &before.document, &plan, pulls);
     reserve_names(&mut row, resolved.members());
+    changed.warnings.extend(crate::access::record_deploy(cx, tx, &mut row, &resolved)?);
     let deploy = DeployRow {
         network: changed.network,
         is_tentative: is_unchanged,

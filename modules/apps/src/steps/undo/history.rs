@@ -4,6 +4,7 @@ use palisade_contract::{Context, Result};
 use palisade_state::View;
 
 use crate::{
+    document::{Document, Network},
     journal::{Entry, Fate},
     records::{AppRow, DeployRow, State},
     resolve::{Resolved, Resolver},
@@ -26,7 +27,9 @@ impl History {
         for deploy in all.filter(|deploy| deploy.version < running.deploy.version) {
             if deploy.progress(cx, view)?.state == State::Done {
                 let document = running.app.document(view, deploy.version)?.unwrap_or_default();
-                history.good = Some(deploy).filter(|_| !document.is_empty());
+                if !document.is_empty() {
+                    history.good = Some(deploy);
+                }
                 break;
             }
             history.failed.push(deploy);
@@ -49,10 +52,10 @@ impl History {
 
     /// The members of the last deploy that succeeded.
     pub fn members(&self, view: &View, app: &AppRow) -> Result<Resolved> {
-        let good = self.good.as_ref();
-        let document = good.map(|good| app.document(view, good.version)).transpose()?;
-        let document = document.flatten().unwrap_or_default();
-        let network = good.map(|good| good.network).unwrap_or_default();
+        let (document, network) = match &self.good {
+            Some(good) => (app.document(view, good.version)?.unwrap_or_default(), good.network),
+            None => (Document::default(), Network::default()),
+        };
         Resolver::new(&document, &app.tenant, &app.name, network).all()
     }
 }

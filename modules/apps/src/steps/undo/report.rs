@@ -36,7 +36,9 @@ impl Undo {
         unhealthy: &BTreeMap<String, String>,
     ) -> Result<()> {
         let mut groups: BTreeMap<String, Vec<&str>> = BTreeMap::new();
-        let (mut differs, mut downgraded, mut culprits) = (false, Vec::new(), Map::new());
+        let mut differs = false;
+        let mut downgraded = Vec::new();
+        let mut culprits = Map::new();
         for member in self.running.app.members.iter().filter(|member| member.kind == Kind::Workload)
         {
             let mut service = self.describe(tx, member)?;
@@ -66,7 +68,7 @@ impl Undo {
         }
         step.output("services", lines.clone());
         step.output("culprits", culprits);
-        if let Some(advice) = self.advice(&downgraded).filter(|_| differs) {
+        if differs && let Some(advice) = self.advice(&downgraded) {
             step.output("advice", advice.as_str());
             lines.push(advice);
         }
@@ -118,12 +120,17 @@ impl Undo {
     }
 
     fn advice(&self, downgraded: &[&str]) -> Option<String> {
-        let good = self.history.good.as_ref().filter(|_| !self.is_superseded())?.version;
+        if self.is_superseded() {
+            return None;
+        }
+        let good = self.history.good.as_ref()?.version;
+
         let app = &self.running.app;
         let mut command = format!("palisade app rollback {}", app.name);
         if !app.tenant.is_empty() {
             command = format!("{command} --tenant {}", app.tenant);
         }
+
         let advice = format!("`{command}` returns the whole app to deploy {good}");
         if downgraded.is_empty() {
             return Some(advice);
