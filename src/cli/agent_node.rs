@@ -105,6 +105,9 @@ struct Settings {
     /// Memory available to workloads, such as 4GiB [default: 80% of the memory]
     #[arg(long, value_name = "SIZE", value_parser = palisade_cli::args::size)]
     offer_memory: Option<u64>,
+    /// Capacity for a resource plugin, such as 'gpu={"prod_count_map":{"a100":2}}'; repeatable
+    #[arg(long, value_name = "PLUGIN=JSON", value_parser = palisade_cli::args::resource)]
+    offer_resource: Vec<(String, Value)>,
     /// A setting of a driver, such as docker.allowHostNetwork=true; the value is JSON or text
     #[arg(long = "driver-option", value_name = "DRIVER.KEY=VALUE", value_parser = driver_option)]
     driver_options: Vec<(String, String, Value)>,
@@ -226,6 +229,9 @@ impl Settings {
         }
         if let Some(address) = self.address {
             config.address = address;
+        }
+        for (plugin, capacity) in self.offer_resource {
+            config.offer_resource(plugin, capacity);
         }
         if let Some(milli) = self.offer_cpu {
             config.offered_cpu_milli = milli;

@@ -49,7 +49,7 @@ addr=$(cat "$work/addr")
 
 # Not called: what changes the cluster under the fuzzer, or its CA, what takes its token away, and what could
 # make a replica call a real provider, BMC, CA, store or webhook, or an agent run a program or download a file.
-never='^(cluster\.(addReplica|removeReplica|setAddress|drain|transferLeader|backup)|apiTokens\.revoke|providerPools\.adopt|providerAccounts\.apply|fleet\.(run|reboot)|agents\.upgrade|metal\.apply|images\.apply|ingress\.(enable|setAddress)|network\.enable|volumeStores\.set|backupSetting\.set|notifications\.set|pki\.(rotate|advance|abort|revoke))$'
+never='^(cluster\.(addReplica|removeReplica|setAddress|drain|transferLeader|backup)|apiTokens\.revoke|providerPools\.adopt|providerAccounts\.apply|fleet\.(run|reboot)|agents\.upgrade|metal\.apply|images\.apply|ingress\.(enable|setAddress)|network\.enable|uploads\.build|volumeStores\.set|backupSetting\.set|notifications\.set|pki\.(rotate|advance|abort|revoke))$'
 checks=not_a_server_error,status_code_conformance,content_type_conformance,response_headers_conformance,response_schema_conformance
 cases=0
 # Random examples of each operation.

@@ -115,6 +115,7 @@ fn only_the_trash_deletes_the_data_of_volumes() {
         ("features/failover/btrfs/roles.rs", 2, "an unfinished copy of unsent writes"),
         ("driver/content/seeds.rs", 1, "read-only copies of uploads"),
         ("driver/content/trash.rs", 1, "volumes"),
+        ("driver/docker/builds/workspace.rs", 1, "the context and the image of a build"),
         ("driver/docker/fill.rs", 1, "the engine's name for a directory, without its files"),
         ("driver/docker/mod.rs", 1, "a container's record"),
         ("driver/docker/volumes/compare.rs", 1, "a fresh copy of an image's VOLUME"),

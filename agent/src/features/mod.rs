@@ -1,6 +1,7 @@
 //! The agent's features, in the order of their hooks. `docs/internals/contributing.md` shows how to add one.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "real sockets and files")]
 
+mod builds;
 mod content;
 pub mod discovery;
 mod disks;
@@ -78,6 +79,7 @@ pub(crate) const FEATURES: &[Definition] = &[
     ("failover", failover::open, |_, _| vec![]),
     ("shipping", shipping::open, |_, _| vec![Capability::ShippingHeaders]),
     ("site", site::open, |config, _| config.site.iter().map(|_| Capability::Site).collect()),
+    ("builds", builds::open, |_, _| vec![]),
     ("usage", usage::open, |_, _| vec![]),
     ("telemetry", telemetry::open, |_, _| vec![]),
     ("disks", disks::open, |_, _| vec![]),

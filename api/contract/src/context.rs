@@ -21,6 +21,7 @@ use palisade_state::{
 };
 
 use crate::{
+    cause::Cause,
     error::{Code, Error, Result},
     extension::{self, Extension, Registered},
     harms::{self, Consent, HarmCheck, Review},
@@ -46,6 +47,7 @@ pub struct Context {
     /// Weak, because modules keep contexts.
     modules: Arc<[std::sync::Weak<dyn Module>]>,
     caller_address: Option<std::net::IpAddr>,
+    cause: Option<Arc<Cause>>,
     harm_checks: Arc<[HarmCheck]>,
     /// Absent where facts are recorded, which are never refused.
     review: Option<Arc<Review>>,
@@ -66,6 +68,7 @@ impl Context {
             extensions: Arc::default(),
             modules: Arc::default(),
             caller_address: None,
+            cause: None,
             harm_checks: Arc::default(),
             review: None,
         }
@@ -133,6 +136,18 @@ impl Context {
 
     pub(crate) fn modules(&self) -> impl Iterator<Item = Arc<dyn Module>> {
         self.modules.iter().filter_map(std::sync::Weak::upgrade)
+    }
+
+    /// The context for work that has this cause.
+    #[must_use]
+    pub fn caused_by(&self, cause: Cause) -> Self {
+        Self { cause: Some(Arc::new(cause)), ..self.clone() }
+    }
+
+    /// What [`Context::caused_by`] has set.
+    #[must_use]
+    pub fn cause(&self) -> Option<&Cause> {
+        self.cause.as_deref()
     }
 
     /// The context for a call that comes from this address.

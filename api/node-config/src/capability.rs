@@ -66,6 +66,8 @@ pub enum Capability {
     RemoteVolumes,
     /// It can keep a volume in a [pool](crate::volumes::Pool), and be either end of a pair.
     Failover,
+    /// It allows users to build images in its engine.
+    Builds,
 }
 
 impl Capability {
@@ -103,6 +105,7 @@ impl Capability {
             Self::DeviceRequests => "device-requests.v1",
             Self::RemoteVolumes => "remote-volumes.v1",
             Self::Failover => "failover.v1",
+            Self::Builds => "builds.v1",
         }
     }
 }

@@ -22,6 +22,7 @@ pub mod released_text;
 pub mod section;
 pub mod task;
 pub mod uploads;
+pub mod volume_names;
 pub mod volumes;
 pub mod wire;
 

@@ -80,7 +80,12 @@ fn carry_out(known: &Known, cx: &MethodContext, tx: &mut Tx, row: &BatchRow) -> 
         // The methods that added the commands were authorized at the time. Check here that the creator may still act in
         // the tenant.
         let about = resource(row);
-        access.authorize(tx.view(), &creator, "compute:quorum:request", &about)?;
+        let roles = access.app_roles(tx.view(), &creator, &row.tenant)?;
+        let app = row.scope.first().and_then(|scope| scope.subject.strip_prefix("app/"));
+        let is_job_of_own_app = row.wake.is_some() && app.is_some_and(|app| roles.covers(app));
+        if !is_job_of_own_app {
+            access.authorize(tx.view(), &creator, "compute:quorum:request", &about)?;
+        }
         let leave = whose_leave(&**access, tx.view(), &creator, "compute:quorum:request", &about);
         ports.tenant_writable(tx, &leave)?;
     }

@@ -14,6 +14,7 @@
 //! - `APP-8` A preview has no volume, host, fixed port or service in common with what existed outside it.
 //! - `APP-9` An app that was deployed without an expiry never gets one.
 
+mod access;
 mod admit;
 mod commit;
 mod data;
@@ -41,6 +42,7 @@ use std::{collections::BTreeSet, sync::Arc};
 use futures::future::{BoxFuture, ready};
 use palisade_contract::{
     Catalog, Context, Method, Module, Reconciler, Result, Sweep,
+    app_access::AppAccess,
     removal::{Loss, Removable},
 };
 use palisade_jobs::Jobs;
@@ -97,6 +99,7 @@ impl Module for AppsModule {
         Box::pin(ready(cx.service::<Jobs>().and_then(|jobs| {
             steps::register(&jobs);
             jobs.register_planner("app", effects::plan);
+            cx.provide::<dyn AppAccess>(Arc::new(access::Calls))?;
             cx.provide::<dyn Apps>(Arc::new(hooks::Hooks))
         })))
     }

@@ -96,6 +96,12 @@ pub struct AppRow {
     pub members: Vec<Member>,
     /// Members that were removed and left volumes.
     pub former: Vec<Member>,
+    /// Further full names that a credential for the app has made it provide or require.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub reserved: BTreeSet<String>,
+    /// A credential for the app has deployed it, so its containers on the cluster network may not connect to nodes.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_isolated: bool,
     /// The volumes that its files have identified by a name, with their full names in `volume`.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub named: Vec<VolumeEntry>,
@@ -115,6 +121,12 @@ pub struct AppRow {
 }
 
 impl AppRow {
+    /// The full names that nothing outside it can take.
+    pub fn names(&self) -> impl Iterator<Item = &String> {
+        let members = self.members.iter().chain(&self.former);
+        members.map(|member| &member.name).chain(&self.reserved)
+    }
+
     pub fn key(&self) -> String {
         scoped(&self.tenant, &self.name)
     }
@@ -309,9 +321,7 @@ pub const APPS: Table<String, AppRow> = Table::new(
     &[Index {
         name: BY_MEMBER,
         keys: |row: &AppRow| {
-            let all = row.members.iter().chain(&row.former);
-            let keys: BTreeSet<String> =
-                all.map(|member| scoped(&row.tenant, &member.name)).collect();
+            let keys = BTreeSet::from_iter(row.names().map(|name| scoped(&row.tenant, name)));
             keys.into_iter().collect()
         },
     }],

@@ -37,10 +37,6 @@ pub(crate) struct FindBuilders {
     /// The tenant.
     #[serde(default)]
     tenant: Option<String>,
-    /// The app. A credential for one app must name it.
-    #[serde(default)]
-    #[expect(dead_code, reason = "authorisation reads it")]
-    app: Option<String>,
     /// The name of the upload. The node that built the last one is preferred, because it has the cache.
     #[serde(default)]
     name: String,

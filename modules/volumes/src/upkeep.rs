@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use futures::future::BoxFuture;
-use palisade_contract::{Code, Context, ReconcileContext, Reconciler, Result, Run, ShardBy};
+use palisade_contract::{cause::{Cause, Source}, Code, Context, ReconcileContext, Reconciler, Result, Run, ShardBy};
 use palisade_instances::{
     disks::DISKS,
     pairs,
@@ -108,6 +108,7 @@ fn follow_schedule(cx: &Context, tx: &mut Tx, mut volume: VolumeRow) -> Result<O
     }
 
     let start = |tx: &mut Tx| {
+        let cx = &cx.caused_by(Cause::new(Source::Schedule, "a scheduled backup was due"));
         backup::prepare(cx, tx, std::slice::from_ref(&volume), (None, None))?.submit(cx, tx, "")
     };
     match tx.attempt(start) {

@@ -34,6 +34,7 @@ pub(crate) fn check_unchanged(
         Error::new(Code::InvalidState, format!("the name {name} belongs to app {app}"))
             .hint("change the app's files and run `palisade up`, or choose another name")
     };
+
     // A digest belongs to one image.
     let keeps_image = before.is_some_and(|before| before.task.image == spec.task.image);
     match (before.and_then(|before| before.app.as_ref()), &spec.app) {
@@ -47,6 +48,7 @@ pub(crate) fn check_unchanged(
         }
         (None, None) => {}
     }
+
     let Some(apps) = cx.optional_service::<dyn Apps>() else { return Ok(()) };
     if before.is_none()
         && let Some(app) = apps.owner(tx, tenant, name)?
@@ -54,14 +56,16 @@ pub(crate) fn check_unchanged(
         return Err(belongs_to(&app));
     }
     // Its shared volumes would have the names of the app's.
-    match !spec.shared_volumes().is_empty() && apps.exists(tx, tenant, name)? {
-        true => Err(belongs_to(name)),
-        false => Ok(()),
+    if !spec.shared_volumes().is_empty() && apps.exists(tx, tenant, name)? {
+        return Err(belongs_to(name));
     }
+    Ok(())
 }
 
 /// Tells the apps module of a run of a workload's reconciler.
 pub(crate) fn converged(cx: &Context, tx: &mut Tx, spec: &WorkloadSpec) -> Result<()> {
-    let apps = cx.optional_service::<dyn Apps>().filter(|_| spec.app.is_some());
-    apps.map_or(Ok(()), |apps| apps.workload_changed(cx, tx, spec))
+    match cx.optional_service::<dyn Apps>() {
+        Some(apps) if spec.app.is_some() => apps.workload_changed(cx, tx, spec),
+        _ => Ok(()),
+    }
 }

@@ -60,7 +60,8 @@ pub(crate) fn next_version(view: &View, mut workload: WorkloadRow) -> Result<Wor
         && let Some(mut good) = versions::get(view, &workload.id, number)?
     {
         good.spec.count = workload.spec.count;
-        (workload.version, workload.spec) = (number, good.spec);
+        workload.version = number;
+        workload.spec = good.spec;
     }
     Ok(workload)
 }
@@ -86,7 +87,7 @@ pub struct Group {
 /// The file system that has a node's volumes, if its agent reports that.
 fn disk(cx: &Context, view: &View, node: &NodeId) -> Result<Option<FileSystem>> {
     let all = cx.ports.nodes.get()?.file_systems(view, node)?;
-    Ok(all.iter().find(|one| one.path.ends_with("/volumes")).or(all.first()).cloned())
+    Ok(all.iter().find(|system| system.path.ends_with("/volumes")).or(all.first()).cloned())
 }
 
 /// Why a node cannot hold a volume that fails over.
@@ -116,35 +117,42 @@ impl Group {
         mut names: BTreeSet<String>,
         newest: Option<&WorkloadRow>,
     ) -> Result<Self> {
-        let (mut queue, mut users) = (Vec::from_iter(names.clone()), BTreeMap::new());
+        let mut queue = Vec::from_iter(names.clone());
+        let mut users = BTreeMap::new();
         while let Some(name) = queue.pop() {
             for stored in candidates(view, tenant, &name)? {
                 let workload = match newest.filter(|newest| newest.id == stored.id) {
                     Some(newest) => newest.clone(),
                     None => next_version(view, stored)?,
                 };
+
                 let spec = &workload.spec;
-                let of = |number| {
+                let volumes_of = |number| {
                     let instance = format!("{}-{number}", spec.name);
                     spec.volumes().into_iter().map(move |volume| volumes::name(&instance, &volume))
                 };
                 let numbers = owner(&name).map_or(1..=spec.count.max(1), |(_, own)| own..=own);
-                if !of(*numbers.start()).any(|other| other == name) {
+                if !volumes_of(*numbers.start()).any(|other| other == name) {
                     continue;
                 }
-                queue.extend(
-                    numbers.clone().flat_map(of).filter(|other| names.insert(other.clone())),
-                );
+
+                for other in numbers.clone().flat_map(volumes_of) {
+                    if names.insert(other.clone()) {
+                        queue.push(other);
+                    }
+                }
                 let wanted: Vec<u64> =
                     numbers.filter(|number| *number <= spec.count).map(u64::from).collect();
                 let user = users.entry(workload.id.key());
                 user.or_insert(User { workload, numbers: BTreeSet::new() }).numbers.extend(wanted);
             }
         }
+
         let mut found = Vec::new();
         for name in &names {
             found.extend(volumes::find(view, tenant, name)?.filter(|volume| volume.node.is_some()));
         }
+
         let mut with_image_data = None;
         for User { workload, numbers } in users.values() {
             let mut rows = crate::lookup::instances_of(view, &workload.id)?;
@@ -227,38 +235,44 @@ impl Group {
         {
             return vec![demand(&only.workload, InstanceId::mint(&*cx.rt), false)];
         }
+
         let mut total = [0, 0];
         for user in &wanted {
             let count = user.numbers.len() as u64;
-            shared::add(&mut total, user.workload.spec.size().map(|one| one.saturating_mul(count)));
+            shared::add(
+                &mut total,
+                user.workload.spec.size().map(|amount| amount.saturating_mul(count)),
+            );
         }
         wanted.iter().map(|user| shared::request(cx, &user.workload.spec, total)).collect()
     }
 
     /// Why a node cannot take the volumes and their instances now.
     pub fn objection(&self, cx: &Context, view: &View, node: &Node) -> Result<Option<String>> {
-        let is_home = self.volumes.iter().any(|volume| volume.node.as_ref() == Some(&node.id));
-        let why = match () {
-            () if node.session.is_none() || node.phase == NodePhase::Lost => {
-                "its agent is not connected"
-            }
-            () if !node.supports(Capability::VolumeWork) => "its agent is too old; upgrade it",
-            () if !node.tenant.is_empty() && node.tenant != self.tenant => {
-                "it belongs to another tenant"
-            }
-            () if self.failover().is_some() && !node.supports(Capability::Failover) => {
-                return Ok(failover_objection(node));
-            }
-            // The instances have their places there already.
-            () if is_home => return Ok(self.exclusion(node)),
-            () if !node.schedulable => "it is cordoned",
-            () => "",
-        };
-        if let Some(why) =
-            Some(why.to_owned()).filter(|why| !why.is_empty()).or(self.exclusion(node))
-        {
+        if node.session.is_none() || node.phase == NodePhase::Lost {
+            return Ok(Some("its agent is not connected".to_owned()));
+        }
+        if !node.supports(Capability::VolumeWork) {
+            return Ok(Some("its agent is too old; upgrade it".to_owned()));
+        }
+        if !node.tenant.is_empty() && node.tenant != self.tenant {
+            return Ok(Some("it belongs to another tenant".to_owned()));
+        }
+        if self.failover().is_some() && !node.supports(Capability::Failover) {
+            return Ok(failover_objection(node));
+        }
+
+        // The instances have their places there already.
+        if self.volumes.iter().any(|volume| volume.node.as_ref() == Some(&node.id)) {
+            return Ok(self.exclusion(node));
+        }
+        if !node.schedulable {
+            return Ok(Some("it is cordoned".to_owned()));
+        }
+        if let Some(why) = self.exclusion(node) {
             return Ok(Some(why));
         }
+
         if let Some(reservation) = self.reservation_on(view, node)? {
             return self.successor_misfit(cx, view, node, Some(&reservation));
         }
@@ -287,7 +301,7 @@ impl Group {
         let coming = self.volumes.iter().filter(|volume| {
             volume.node.as_ref() != Some(&node.id) || volume.needs_conversion(failover)
         });
-        let bytes = coming.filter_map(|one| one.upkeep.bytes).fold(0, u64::saturating_add);
+        let bytes = coming.filter_map(|volume| volume.upkeep.bytes).fold(0, u64::saturating_add);
         // An agent does not report a change of less than 2 %.
         let is_short =
             |disk: &FileSystem| bytes > disk.free_bytes.saturating_add(disk.size_bytes / 50);
@@ -300,7 +314,9 @@ impl Group {
     /// Whether the disk of a volume holds more than a node has free, so that only a measurement tells whether it fits.
     pub fn may_outgrow(&self, cx: &Context, view: &View, node: &NodeId) -> Result<bool> {
         let mut used = 0_u64;
-        for home in BTreeSet::from_iter(self.volumes.iter().filter_map(|one| one.node.as_ref())) {
+        for home in
+            BTreeSet::from_iter(self.volumes.iter().filter_map(|volume| volume.node.as_ref()))
+        {
             let own = disk(cx, view, home)?.unwrap_or_default();
             used = used.saturating_add(own.size_bytes.saturating_sub(own.free_bytes));
         }
@@ -326,6 +342,7 @@ impl Group {
             demand.excludes.extend(homes.clone());
             favourites = cx.ports.capacity.get()?.dry_run(cx, view, &demand, 1)?.0;
         }
+
         let mut nodes = cx.ports.nodes.get()?.list(view)?;
         nodes.retain(|node| {
             let is_open = node.tenant.is_empty() || node.tenant == self.tenant;
@@ -335,6 +352,7 @@ impl Group {
             let is_unfit = node.phase != NodePhase::Ready || self.exclusion(node).is_some();
             (!favourites.contains(&node.name), is_unfit, node.name.clone())
         });
+
         let (mut reasons, mut short) = (Vec::new(), None);
         for node in nodes.into_iter().take(TRIES_MAX) {
             match self.objection(cx, view, &node)? {
@@ -345,6 +363,7 @@ impl Group {
                 None => return Ok(Ok(node)),
             }
         }
+
         // The volumes may have shrunk since they were measured.
         if let Some(node) = short {
             return Ok(Ok(node));

@@ -178,16 +178,21 @@ impl Cluster for Snapshot<'_> {
         }
         let allocation = self.cx.ports.capacity.get()?.allocation(&self.view, &row.id)?;
         let Some(Allocation::Pending { misfits }) = allocation else { return Ok(Vec::new()) };
-        let home =
-            row.bound_to.as_ref().filter(|_| row.volumes.is_empty() && row.replaces.is_none());
-        let Some(node) = home.filter(|_| !misfits.is_empty()) else {
-            return Ok(volumes::explain(&volumes::of(&self.view, row)?, misfits));
+
+        let is_only_bound = row.volumes.is_empty() && row.replaces.is_none();
+        let node = match &row.bound_to {
+            Some(node) if is_only_bound && !misfits.is_empty() => node,
+            _ => return Ok(volumes::explain(&volumes::of(&self.view, row)?, misfits)),
         };
+
         // The other nodes are ruled out only because it is bound to this one.
         let own = misfits.into_iter().find(|misfit| misfit.node == *node);
         let why = own.map_or("see `palisade node ls`".to_owned(), |own| own.reason);
         let version = versions::get(&self.view, &row.workload, row.version)?;
-        let reason = match version.as_ref().and_then(|one| one.spec.task.written_host_path()) {
+        let reason = match version
+            .as_ref()
+            .and_then(|version| version.spec.task.written_host_path())
+        {
             Some(path) => format!("holds its files in {path}, but cannot take the instance: {why}"),
             None => why,
         };
@@ -284,7 +289,10 @@ impl Cluster for Snapshot<'_> {
     ) -> Result<Result<Node, String>> {
         let names = [volume.name.clone()].into();
         let group = Group::with(&self.view, &volume.tenant, names, Some(workload))?;
-        group.anchor().map_or_else(|| group.destination(self.cx, &self.view), |why| Ok(Err(why)))
+        match group.anchor() {
+            Some(why) => Ok(Err(why)),
+            None => group.destination(self.cx, &self.view),
+        }
     }
 
     fn has_jobs(&self) -> bool {
@@ -309,7 +317,8 @@ impl Cluster for Snapshot<'_> {
     }
 
     fn quota_refusal(&self, workload: &WorkloadRow, amounts: Amounts) -> Result<Option<String>> {
-        let (mut trial, tenant) = (Tx::new(self.view.clone()), &workload.spec.tenant);
+        let mut trial = Tx::new(self.view.clone());
+        let tenant = &workload.spec.tenant;
         match self.cx.ports.charge(
             &mut trial,
             tenant,

@@ -163,6 +163,9 @@ fn uploads(all: &mut BTreeMap<&'static str, Vec<Case>>) {
     for method in ["uploads.get", "uploads.send", "uploads.complete", "uploads.remove"] {
         all.insert(method, of("digest", &[&digest], &json!({})));
     }
+    all.insert("uploads.builders", refused([json!({"tenant": VICTIM}), json!({"tenant": ""})]));
+    let build = |tenant| json!({"app": "shop", "node": "vault-1", "tenant": tenant});
+    all.insert("uploads.build", refused([build(VICTIM), build("")]));
     all.insert("uploads.platforms", refused([json!({"tenant": VICTIM})]));
     let begin = |tenant| json!({"digest": digest, "name": "web", "tenant": tenant});
     all.insert("uploads.begin", refused([begin(VICTIM), begin("")]));
@@ -293,6 +296,8 @@ fn providers(all: &mut BTreeMap<&'static str, Vec<Case>>) {
     let pool =
         json!({"name": "p", "owner": INTRUDER, "account": "a", "max": 1, "flavors": flavors});
     all.insert("providerPools.apply", refused([pool]));
+    let server = json!({"machine": "m", "name": "p", "serverId": "1"});
+    all.insert("providerPools.adopt", refused([server]));
     all.insert("providerAccounts.apply", refused([json!({"name": "a", "provider": "none"})]));
     for name in ["providerAccounts.list", "providerPools.list"] {
         all.insert(name, refused([json!({})]));

@@ -15,6 +15,7 @@ mod activation;
 mod api;
 mod archive;
 mod attach;
+mod builds;
 mod connection;
 mod create;
 mod devices;
@@ -139,6 +140,7 @@ struct Inner {
     ledger: tokio::sync::Mutex<Ledger>,
     listed_images: Arc<std::sync::Mutex<Option<Problem>>>,
     starts: Semaphore,
+    builds: builds::Slots,
     clients: Clients,
     closed: Shared<oneshot::Receiver<()>>,
 }
@@ -174,6 +176,7 @@ impl DockerDriver {
             volumes: Volumes::load(&context.dir)?,
             sweeping: tokio::sync::Mutex::new(()),
             pulls: Mutex::default(),
+            builds: builds::Slots::default(),
             listed_images: ledger.listed.clone(),
             ledger: tokio::sync::Mutex::new(ledger),
             starts: Semaphore::new(STARTS_PER_CPU * cpus.clamp(2, 32)),
@@ -458,6 +461,14 @@ impl Driver for DockerDriver {
     ) -> BoxFuture<'static, Result<Option<String>, Problem>> {
         let (inner, tag, digest) = (self.inner.clone(), tag.to_owned(), digest.to_owned());
         Box::pin(async move { inner.moved_tag(&tag, &digest).await })
+    }
+
+    fn build_image<'a>(
+        &'a self,
+        grant: palisade_plan::builds::Grant,
+        tunnel: &'a mut palisade_tunnel::Tunnel,
+    ) -> BoxFuture<'a, Result<(), palisade_tunnel::Failure>> {
+        Box::pin(self.inner.build_image(grant, tunnel))
     }
 
     fn network_problem(&self) -> Option<String> {

@@ -33,6 +33,7 @@ pub(super) struct Settings {
     allow_runtimes: Vec<String>,
     allow_device_requests: bool,
     allow_remote_volumes: Vec<String>,
+    pub(super) allow_builds: bool,
     pub(super) pull_stall_seconds: u64,
     pub(super) image_keep_seconds: u64,
     pub(super) image_disk_percent: u64,
@@ -56,6 +57,7 @@ impl Default for Settings {
             allow_runtimes: Vec::new(),
             allow_device_requests: false,
             allow_remote_volumes: Vec::new(),
+            allow_builds: false,
             pull_stall_seconds: 120,
             image_keep_seconds: 72 * 3600,
             image_disk_percent: 85,
@@ -200,6 +202,9 @@ pub(crate) fn allowed_capabilities(config: &Config) -> Vec<Capability> {
     }
     if settings.get("allowRemoteVolumes").is_some_and(|kinds| kinds.get(0).is_some()) {
         allowed.push(Capability::RemoteVolumes);
+    }
+    if settings.get("allowBuilds").is_some_and(|value| *value == true) {
+        allowed.push(Capability::Builds);
     }
     allowed
 }

@@ -66,6 +66,7 @@ impl Inner {
             tracing::warn!(%problem, "cannot note the name of an image");
         }
         let settings = &crate::driver::settings::of(spec);
+        self.volumes.admit_pull(spec, image.config.as_ref())?;
         engine.add_health_check(&mut image, settings).await?;
         let joined = self.network_to_join(&engine, settings).await?;
         let container = &super::ports::with_exposed(container, settings, &image, joined.as_ref())?;

@@ -35,9 +35,11 @@ export async function jobs(target) {
   const login = `login --jwt ${job.where}`;
   const using = (token) => ({ env: { PALISADE_JWT: token } });
   const guide = readFileSync(new URL("../../../../docs/guides/deploy-from-ci.md", import.meta.url), "utf8");
-  const rules = [...guide.replaceAll(/\s*\\\n\s*/g, " ").matchAll(/^palisade (signin-rule .*)/gm)];
+  const rules = [...guide.replaceAll(/\s*\\\n\s*/g, " ").matchAll(/^palisade (signin-rule create deploy.*)/gm)];
   await admin(`identity-provider set ci --issuer ${issuer} --audience palisade-prod`);
-  for (const [, rule] of rules) await admin(rule.replace(/--provider \w+/, "--provider ci"));
+  // The jobs here run processes, and the later steps are about tenants.
+  const inTenant = "--provider ci --role operator --tenant shop";
+  for (const [, rule] of rules) await admin(rule.replace(/--provider \w+ --role \S+/, inTenant));
 
   await step("a rule for every repository, or for more than its writer has, is refused", async () => {
     const rule = "signin-rule create mine --provider ci --claim";

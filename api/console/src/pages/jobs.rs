@@ -94,6 +94,9 @@ pub(super) async fn job(visit: &Visit, id: &str) -> Fetched<Page> {
             html! { (time(visit, job.text("/createdAt"))) @if job["createdBy"] != "" { " by " (job.text("/createdBy")) } },
         ),
         ("Took", html! { (took(visit, &job)) }),
+        ("Source", html! { (job.text("/source")) }),
+        ("Reason", html! { (job.text("/reason")) }),
+        ("Approval", html! { (job.text("/approval")) }),
         ("Cancelled by", html! { (job.text("/cancelledBy")) }),
         (
             "Parent",

@@ -2,6 +2,7 @@
 //!
 //! Each function fails if a record cannot be read or written.
 
+pub mod access;
 mod change;
 mod hosts;
 mod observe;

@@ -2,7 +2,7 @@
 //!
 //! A volume changes only when all workloads that mount it agree. So a deploy, which updates them in turn, converts it once.
 
-use palisade_contract::{Code, Context, Error, Result, node_spec};
+use palisade_contract::{cause::Cause, Code, Context, Error, Result, node_spec};
 use palisade_instances::{
     upkeep::{UPKEEP_KIND, VolumeJobs},
     volumes::{VOLUMES, VolumeRow},
@@ -151,6 +151,7 @@ fn start(cx: &Context, tx: &mut Tx, volume: &VolumeRow) -> Result<()> {
             Error::new(Code::InvalidState, format!("no node can take it: {home}: {lack}; {why}"))
         })?;
     }
+    let cx = &cx.caused_by(Cause::controller("its `failover` setting has changed"));
     cx.service::<dyn VolumeJobs>()?.start_move(cx, tx, volume, &to.id)
 }
 

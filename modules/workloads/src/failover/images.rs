@@ -4,7 +4,7 @@
 
 use std::collections::BTreeSet;
 
-use palisade_contract::{Context, NodeId, Result, node::NodePhase};
+use palisade_contract::{cause::Cause, Context, NodeId, Result, node::NodePhase};
 use palisade_jobs::{JobRequest, Jobs, StepSpec};
 use palisade_plan::{images, wire::PULL_ONLY};
 use palisade_state::{Table, Tx, View};
@@ -108,6 +108,7 @@ pub(crate) fn tend(cx: &Context, tx: &mut Tx, workload: &WorkloadRow, rows: &Row
         return Ok(());
     }
 
+    let cx = &cx.caused_by(Cause::controller("other nodes need the image to take over"));
     let job = jobs.submit(cx, tx, request(workload, &nodes)?)?.id;
     Ok(tx.put(&PULLS, &key, &Pull { template_version, nodes, job: Some(job), ..last })?)
 }

@@ -219,6 +219,14 @@ fn exchange(step: &Step<'_>, row: &mut InstanceRow) {
     (row.trial, row.ops.downtime_ms, row.ops.paused) = (None, None, None);
 }
 
+/// Gives an instance the CPU and memory of its allocation, for its next run.
+fn renew_limits(tx: &mut Tx, row: &mut InstanceRow) -> Result<()> {
+    if let Some(limits) = realloc::renew_limits(tx, &row.id)? {
+        row.instance.resize(limits);
+    }
+    Ok(())
+}
+
 /// Whether another instance has proven the version of this one.
 fn is_proven(step: &Step<'_>, tx: &Tx, row: &InstanceRow, workload: &WorkloadRow) -> Result<bool> {
     if workload.spec.update.wave_size.is_none() || !workload.is_current(row) {
@@ -283,6 +291,7 @@ pub(super) fn swap(
     if let Some(old) = versions::get(tx.view(), &row.workload, row.version)? {
         // `REALLOC-1`: the allocation still holds them.
         realloc::switch(tx, &old.spec.demand(row.id.clone()))?;
+        renew_limits(tx, row)?;
     }
     Ok(outcome)
 }
@@ -311,6 +320,7 @@ fn begin_swap(
         )));
     }
     exchange(step, row);
+    renew_limits(tx, row)?;
     row.restarts = workload.restarts;
     row.ops.build_error.clear();
     if row.ops.stopped || !workload.is_up() {

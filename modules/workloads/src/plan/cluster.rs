@@ -144,7 +144,8 @@ pub(crate) trait Cluster {
 
     /// The node of an instance.
     fn node_of(&self, row: &InstanceRow) -> Result<Option<Rc<Node>>> {
-        row.node().map_or(Ok(None), |id| self.node(id.as_str()))
+        let Some(id) = row.node() else { return Ok(None) };
+        self.node(id.as_str())
     }
 
     /// The spec that an instance runs.

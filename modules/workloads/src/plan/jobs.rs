@@ -26,6 +26,17 @@ const NODE_POLL_MS: u64 = 5000;
 /// The most jobs that one transaction submits.
 const JOBS_MAX: usize = 50;
 
+/// The instances of older versions that are not to be replaced now.
+#[derive(Default)]
+struct Stale {
+    /// They are updated in place.
+    in_place: Vec<InstanceRow>,
+    /// They have data on their node, which has yet to pull the image of their replacement.
+    to_pull: Vec<InstanceRow>,
+    /// They wait for resource plugins.
+    asking: Vec<InstanceRow>,
+}
+
 /// Whether an instance cannot start before it is built.
 pub(crate) fn needs_build(
     cluster: &dyn Cluster,
@@ -40,7 +51,7 @@ pub(crate) fn needs_build(
 /// Whether a node's agent can run a spec.
 pub(crate) fn can_run(node: &Node, spec: &WorkloadSpec) -> bool {
     node.capabilities().has_driver(&spec.wanted_driver())
-        && spec.capabilities().into_iter().all(|one| node.supports(one))
+        && spec.capabilities().into_iter().all(|capability| node.supports(capability))
 }
 
 /// Whether a node has something to pull or build before it runs a spec.
@@ -88,16 +99,20 @@ impl ReconcilePlan<'_> {
         if !self.cluster.has_jobs() {
             return Ok(());
         }
+
         for before in self.rows.clone().values().filter(|row| row.is_live()) {
             let own = before.ops.job.iter().map(|own| &own.id);
-            let prepared = before.ops.prepared.iter().map(|one| &one.job);
+            let prepared = before.ops.prepared.iter().map(|prepared| &prepared.job);
             let mut ended = Vec::new();
             for id in before.lease.iter().chain(own).chain(prepared) {
-                ended.extend(self.cluster.job_end(id)?.map(|_| id));
+                if self.cluster.job_end(id)?.is_some() {
+                    ended.push(id);
+                }
             }
             if !ended.is_empty() {
                 self.release(before, &ended)?;
             }
+
             let has_drifted = |row: &&InstanceRow| {
                 let is_free = row.lease.is_none() && row.ops.job.is_none() && !row.has_finished();
                 is_free && (row.is_off != row.ops.stopped || row.is_unlisted())
@@ -105,12 +120,10 @@ impl ReconcilePlan<'_> {
             let Some(row) = self.rows.get(&before.id).filter(has_drifted).cloned() else {
                 continue;
             };
-            match needs_build(self.cluster, &row, &self.workload)? {
-                false => self.submit(&row, row.version, Job::Reconcile),
-                true if row.place.is_some() && row.ops.build_error.is_empty() => {
-                    self.submit(&row, row.version, Job::Spawn);
-                }
-                true => {}
+            if !needs_build(self.cluster, &row, &self.workload)? {
+                self.submit(&row, row.version, Job::Reconcile);
+            } else if row.place.is_some() && row.ops.build_error.is_empty() {
+                self.submit(&row, row.version, Job::Spawn);
             }
         }
         Ok(())
@@ -119,18 +132,23 @@ impl ReconcilePlan<'_> {
     /// Takes back what jobs that have ended held of an instance, and halts the rollout if its own job failed.
     fn release(&mut self, before: &InstanceRow, ended: &[&String]) -> Result<()> {
         let own = before.ops.job.clone().filter(|own| ended.contains(&&own.id));
-        let end = own.as_ref().map(|own| self.cluster.job_end(&own.id)).transpose()?.flatten();
+        let end = match &own {
+            Some(own) => self.cluster.job_end(&own.id)?,
+            None => None,
+        };
         let JobEnd { failure, template } = end.unwrap_or_default();
         let is_unbuilt = needs_build(self.cluster, before, &self.workload)?;
         let template_version = self.workload.template_version;
+
         let Some(row) = self.edit(&before.id) else { return Ok(()) };
         if row.lease.take_if(|id| ended.contains(&&*id)).is_some() {
             row.ops.waiter = None;
         }
-        row.ops.prepared.retain(|one| !ended.contains(&&one.job));
+        row.ops.prepared.retain(|prepared| !ended.contains(&&prepared.job));
         if row.ops.prepared.is_empty() {
             row.ops.preparing.clear();
         }
+
         let Some(own) = own else { return Ok(()) };
         row.ops.job = None;
         let Some(reason) = failure else {
@@ -139,6 +157,7 @@ impl ReconcilePlan<'_> {
             }
             return Ok(());
         };
+
         if is_unbuilt {
             row.ops.build_error.clone_from(&reason);
         }
@@ -158,6 +177,7 @@ impl ReconcilePlan<'_> {
         if rollout.halt.is_some() {
             return Ok(());
         }
+
         let rollout = RolloutRow { halt: Some(halt.clone()), ..rollout };
         self.save(rollout.clone(), Some("workload.rollout.halted"));
         self.revert(&rollout, halt)
@@ -181,6 +201,7 @@ impl ReconcilePlan<'_> {
         if !self.cluster.has_jobs() || self.workload.spec.updates_in_place() == Some(false) {
             return Ok(());
         }
+
         let in_place = is_in_place(self.cluster, (&self.workload, self.rows.values()), None)?;
         let surges = rollout.surges && !in_place;
         self.save(RolloutRow { in_place: Some(in_place), surges, ..rollout }, None);
@@ -189,10 +210,11 @@ impl ReconcilePlan<'_> {
 
     /// Submits the updates in place that may run now, and returns the step for all other instances.
     pub(super) fn next_step(&mut self) -> Result<Step> {
-        let [in_place, to_pull, asking] = self.stale()?;
+        let Stale { in_place, to_pull, asking } = self.stale()?;
         let kept = || in_place.iter().chain(&to_pull).chain(&asking);
         let has_running = kept().any(|row| !row.ops.stopped);
         let kept: BTreeSet<&str> = kept().map(|row| row.id.as_str()).collect();
+
         // Nothing is lost when a stopped instance goes before its successor exists.
         let is_old =
             |row: &InstanceRow| !self.workload.is_current(row) && !kept.contains(row.id.as_str());
@@ -200,7 +222,9 @@ impl ReconcilePlan<'_> {
             row.is_counted() && row.ops.stopped && row.lease.is_none() && is_old(row)
         });
         self.retire(&stopped)?;
-        let (goal, mut copies) = (self.paced_goal()?, copies(&self.workload, self.rows.values()));
+
+        let goal = self.paced_goal()?;
+        let mut copies = copies(&self.workload, self.rows.values());
         let successors =
             self.counted().filter(|row| row.is_good() && self.workload.is_current(row));
         let succeeded: BTreeSet<&str> =
@@ -213,10 +237,12 @@ impl ReconcilePlan<'_> {
                 copy.number = u64::MAX;
             }
         }
+
         let mut step = rollout::next(&goal, &copies);
         if has_running {
             step.restart.clear();
         }
+
         let is_available = |copy: &&rollout::Copy| copy.ready && !step.remove.contains(&copy.id);
         // An instance that needs what the updates free must not hold them up.
         let expected = match self.waiting_for(&in_place)? {
@@ -225,6 +251,7 @@ impl ReconcilePlan<'_> {
         };
         let missing = expected.saturating_sub(copies.iter().filter(is_available).count());
         let mut spare = goal.max_unavailable.max(1).saturating_sub(missing);
+
         let version = self.workload.version;
         let is_free = |row: &&InstanceRow| {
             !row.ops.stopped
@@ -254,19 +281,19 @@ impl ReconcilePlan<'_> {
         Ok(is_ready)
     }
 
-    /// The instances of older versions that are not to be replaced now: those that are updated in place, those with data
-    /// on their node, which has yet to pull the image of their replacement, and those that wait for resource plugins.
-    fn stale(&mut self) -> Result<[Vec<InstanceRow>; 3]> {
-        let [mut in_place, mut to_pull, mut asking]: [Vec<InstanceRow>; 3] = Default::default();
+    /// Finds the [`Stale`] instances, and asks the resource plugins for those that need it.
+    fn stale(&mut self) -> Result<Stale> {
         if !self.cluster.has_jobs() {
-            return Ok([in_place, to_pull, asking]);
+            return Ok(Stale::default());
         }
+
         let template = self.workload.template_version;
         let decided = self.rollout.as_ref().and_then(|rollout| rollout.in_place);
         let is_in_place = decided.or(self.workload.spec.updates_in_place()) == Some(true);
         let is_stale =
             |row: &InstanceRow| row.is_counted() && row.version < template && !row.has_finished();
-        let mut others = Vec::new();
+
+        let mut to_reallocate = Vec::new();
         let mut tried = std::collections::BTreeMap::new();
         for row in self.rows.values().filter(|row| is_stale(row)) {
             let is_tried = match tried.entry((row.version, row.node(), row.ops.stopped)) {
@@ -277,15 +304,20 @@ impl ReconcilePlan<'_> {
                     is_in_place,
                 )?),
             };
-            others.extend(is_tried.then(|| row.clone()));
+            if is_tried {
+                to_reallocate.push(row.clone());
+            }
         }
-        for row in others {
+
+        let Stale { mut in_place, mut to_pull, mut asking } = Stale::default();
+        for row in to_reallocate {
             match self.reallocate(&row.id) {
                 State::Granted => in_place.push(row),
                 State::Asked => asking.push(row),
                 _ => {}
             }
         }
+
         let taken: BTreeSet<_> = in_place.iter().chain(&asking).map(|row| row.id.clone()).collect();
         let spec = &self.workload.spec;
         let mut fitting = std::collections::BTreeMap::new();
@@ -308,7 +340,8 @@ impl ReconcilePlan<'_> {
                 to_pull.push(row.clone());
             }
         }
+
         in_place.sort_by_key(|row| row.number);
-        Ok([in_place, to_pull, asking])
+        Ok(Stale { in_place, to_pull, asking })
     }
 }

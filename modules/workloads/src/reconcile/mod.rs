@@ -9,7 +9,7 @@ mod revert;
 use futures::future::BoxFuture;
 use palisade_capacity::realloc;
 use palisade_capacity::service::Pools;
-use palisade_contract::{
+use palisade_contract::{cause::Cause, 
     Code, Context, Error, InstanceId, NodeId, ReconcileContext, Reconciler, Result, ShardBy,
     module::Run,
     node::NodePhase,
@@ -243,6 +243,7 @@ fn move_volume(
     version: u64,
 ) -> Result<()> {
     let Some(before) = tx.get(&VOLUMES, id)? else { return Ok(()) };
+    let cx = &cx.caused_by(Cause::controller(format!("version {version} needs it moved")));
     let jobs = cx.service::<dyn VolumeJobs>()?;
     let started = to.as_ref().map(|to| tx.attempt(|tx| jobs.start_move(cx, tx, &before, to)));
 
@@ -276,6 +277,11 @@ fn submit(
 
     let open = plan.rollout.as_ref().filter(|rollout| !rollout.complete);
     request.parent = open.and_then(|rollout| rollout.deploy.clone());
+    let cx = &cx.caused_by(Cause::controller(match job {
+        Job::Reconcile => "the instance is not in its wanted state".to_owned(),
+        Job::Spawn => "a new instance needs its build".to_owned(),
+        Job::Update | Job::Pull => format!("version {version} is rolling out"),
+    }));
     let submitted = cx.service::<Jobs>()?.submit(cx, tx, request)?.id;
     if let Some(own) = plan.rows.get_mut(id).and_then(|row| row.ops.job.as_mut()) {
         own.id = submitted;

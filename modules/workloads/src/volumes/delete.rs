@@ -136,19 +136,28 @@ pub(crate) fn of_tenant(cx: &Context, tx: &mut Tx, tenant: &str) -> Result<Sweep
             begin(tx, &mut volume, Deletion::default())?;
         }
     }
+
     let (left, _) = rows_of(&view, &VOLUMES, |row| row.tenant == tenant)?;
     // Without this, the teardown would sit out the reconciler's pauses as well as its own.
     for id in &left {
-        if let Some(volume) = VOLUMES.get(&view, id)?.filter(|_| !ids.contains(id)) {
+        if let Some(volume) = VOLUMES.get(&view, id)?
+            && !ids.contains(id)
+        {
             step(cx, tx, volume.value)?;
         }
     }
+
     let (keys, _) = rows_of(&view, &DISKS, |row| row.tenant == tenant)?;
     for key in &keys {
-        let Some(mut row) = tx.get(&DISKS, key)?.filter(|_| left.is_empty()) else { continue };
+        let Some(mut row) = tx.get(&DISKS, key)? else { continue };
+        if !left.is_empty() {
+            continue;
+        }
         row.orphan();
         tx.put(&DISKS, key, &row)?;
-        NodeId::parse(&row.node).map_or(Ok(()), |node| node_spec::invalidate(tx, &node))?;
+        if let Some(node) = NodeId::parse(&row.node) {
+            node_spec::invalidate(tx, &node)?;
+        }
     }
     Ok(if left.is_empty() && keys.is_empty() { Sweep::Done } else { Sweep::Again })
 }
@@ -163,6 +172,7 @@ fn step(cx: &Context, tx: &mut Tx, mut volume: VolumeRow) -> Result<Option<u64>>
     if may_be_paired(tx.view(), &volume)? {
         return Ok(Some(HOLDER_POLL_MS));
     }
+
     let node = super::status::node_of(cx, tx.view(), &volume)?;
     if let Some(node) = node.filter(|node| node.phase != NodePhase::Retired)
         && let Some(wait_ms) = remove_directory(cx, tx, (&volume, &node), &mut deletion)?
@@ -172,6 +182,7 @@ fn step(cx: &Context, tx: &mut Tx, mut volume: VolumeRow) -> Result<Option<u64>>
         }
         return Ok(Some(wait_ms));
     }
+
     tx.delete(&VOLUMES, &volume.id)?;
     publish(tx, "volume.removed", &volume);
     Ok(None)
@@ -179,9 +190,10 @@ fn step(cx: &Context, tx: &mut Tx, mut volume: VolumeRow) -> Result<Option<u64>>
 
 /// Whether its node's spec may still have a volume in a pair, for which the agent would create the directory again.
 fn may_be_paired(view: &View, volume: &VolumeRow) -> Result<bool> {
-    let Some(node) = volume.node.as_ref().filter(|_| volume.upkeep.failover.is_some()) else {
+    if volume.upkeep.failover.is_none() {
         return Ok(false);
-    };
+    }
+    let Some(node) = &volume.node else { return Ok(false) };
     Ok(pairs::of(view, &volume.id)?.is_some() || !NodeSpecs::new(view).is_settled(node))
 }
 
@@ -196,6 +208,7 @@ fn remove_directory(
     let is_checked = disks::is_capable(node)
         && disks::require_upgraded(&view).is_ok()
         && cx.optional_service::<dyn VolumeJobs>().is_some();
+
     // `VOL-12`
     if disks::UNREPORTED.get(&view, &node.id.key())?.is_some() {
         deletion.error =
@@ -208,15 +221,18 @@ fn remove_directory(
         );
         return Ok(Some(NODE_POLL_MS));
     }
+
     let reported = tx.get(&DISKS, &volume.disk_key())?.filter(|_| is_checked);
-    let (commands, now_ms) = (cx.ports.commands.get()?, view.clock().now_ms);
+    let commands = cx.ports.commands.get()?;
+    let now_ms = view.clock().now_ms;
     // This form of key wakes the reconciler when the command has finished.
     let key = format!("{KIND}:{}:{}", volume.id, deletion.revision + u64::from(deletion.failures));
     Ok(match commands.by_key(&view, &node.id, &key)? {
         None if now_ms < deletion.retry_at_ms => Some(deletion.retry_at_ms - now_ms),
         None => {
             let mut request = Removal::default();
-            (request.volume, request.purge) = (volume.id.clone(), deletion.purges);
+            request.volume = volume.id.clone();
+            request.purge = deletion.purges;
             request.generation =
                 is_checked.then(|| reported.unwrap_or_default().disk.generation().to_owned());
             commands.enqueue(
@@ -266,8 +282,10 @@ impl Reconciler for Delete {
         Box::pin(async move {
             let mut wait_ms = None;
             cx.commit(|tx| {
-                let volume = tx.get(&VOLUMES, &key.to_owned())?;
-                wait_ms = volume.map(|volume| step(&cx.context, tx, volume)).transpose()?.flatten();
+                wait_ms = match tx.get(&VOLUMES, &key.to_owned())? {
+                    Some(volume) => step(&cx.context, tx, volume)?,
+                    None => None,
+                };
                 Ok(())
             })
             .await?;

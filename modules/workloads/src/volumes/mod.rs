@@ -57,7 +57,8 @@ pub fn nodes_with_trash(view: &View) -> Result<BTreeSet<NodeId>> {
 pub fn nodes_with_host_data(view: &View) -> Result<BTreeSet<String>> {
     let vacancies = VACANCIES.all(view)?.into_iter().map(|(_, row)| row.value);
     let mut nodes: BTreeSet<String> =
-        vacancies.filter(|one| one.writes).filter_map(|one| one.node).collect();
+        vacancies.filter(|vacancy| vacancy.writes).filter_map(|vacancy| vacancy.node).collect();
+
     // A successor that is not placed yet has taken its vacancy, but occupies no node.
     for (_, workload) in WORKLOADS.all(view)? {
         let (spec, id) = (&workload.value.spec, &workload.value.id);

@@ -25,11 +25,15 @@ fn former(
     let node = cx.ports.nodes.get()?.find(view, &row.node)?;
     Ok(node.filter(|node| node.phase != NodePhase::Retired).map(|node| {
         let mut volume = VolumeRow::default();
-        (volume.id, volume.name, volume.tenant) =
-            (row.id.clone(), row.name.clone(), row.tenant.clone());
-        (volume.node, volume.node_name) = (NodeId::parse(&row.node), node.name);
-        (volume.used, volume.created_at_ms) = (true, row.created_at_ms);
-        (volume.upkeep.bytes, volume.upkeep.lineage) = (row.bytes, row.disk.label.lineage.clone());
+        volume.id = row.id.clone();
+        volume.name = row.name.clone();
+        volume.tenant = row.tenant.clone();
+        volume.node = NodeId::parse(&row.node);
+        volume.node_name = node.name;
+        volume.used = true;
+        volume.created_at_ms = row.created_at_ms;
+        volume.upkeep.bytes = row.bytes;
+        volume.upkeep.lineage = row.disk.label.lineage.clone();
         // The source of a move labels itself so. If it was deleted before its first report, that is all the row knows.
         if is_handed_over(&volume.name) {
             volume.set_aside(OLD);
@@ -48,10 +52,16 @@ pub(crate) fn named(
     let mut rows = DISKS.by_index(view, BY_NAME, plain_name(id_or_name))?;
     rows.extend(DISKS.by_index(view, BY_ID, id_or_name)?);
     rows.sort_by_key(|(_, row)| Reverse(row.value.disk.trash_ms));
-    let is_meant = |one: &VolumeRow| one.name == id_or_name || one.id == id_or_name;
-    let all =
-        rows.iter().map(|(_, row)| Ok(former(cx, view, &row.value, tenant)?.filter(is_meant)));
-    all.filter_map(Result::transpose).collect()
+
+    let mut found = Vec::new();
+    for (_, row) in &rows {
+        if let Some(volume) = former(cx, view, &row.value, tenant)?
+            && (volume.name == id_or_name || volume.id == id_or_name)
+        {
+            found.push(volume);
+        }
+    }
+    Ok(found)
 }
 
 /// The deleted standbys that have the data of a deleted volume.

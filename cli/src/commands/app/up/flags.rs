@@ -1,6 +1,6 @@
 //! The flags that `palisade up` shares with `palisade compose`.
 
-use crate::commands::{app::scale::Replicas, uploads::DirectoryFlags};
+use crate::commands::{app::scale::Replicas, uploads::{BuildOn, DirectoryFlags}};
 
 /// The flags of `up` that `compose create` has too.
 #[derive(Debug, Default, clap::Args)]
@@ -60,6 +60,9 @@ pub(in crate::commands::app) struct UpFlags {
     /// Take every service back if one fails, except those that have run on their volume with the new version
     #[arg(long)]
     pub atomic: bool,
+    /// Build images on this machine, which is the default, or on the most idle node that allows it
+    #[arg(long, value_name = "WHERE", conflicts_with_all = ["no_build", "watch"])]
+    pub build_on: Option<BuildOn>,
     /// Show the output of a build only if it fails
     #[arg(long)]
     pub quiet_build: bool,
