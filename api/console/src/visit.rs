@@ -12,7 +12,7 @@ use palisade_api::{
     site::{Api, http_method},
 };
 use palisade_client::segment;
-use palisade_contract::{Code, Context, Error, Principal, Result, Verb, scope};
+use palisade_contract::{Code, Context, Error, Principal, Result, Verb, app_access, scope};
 use palisade_state::{View, port::timeout};
 use serde_json::{Map, Value, json};
 
@@ -232,11 +232,20 @@ impl Visit {
     /// Whether the method exists and the user may call it with this input. The method checks again.
     pub(crate) fn may(&self, method: &str, input: &Value) -> bool {
         let route = self.api.envelope().routes().find(|route| route.id == method);
-        let (Some(route), Ok(access)) = (route, self.context().ports.access.get()) else {
-            return false;
-        };
-        let resource = (route.method.resource)(&self.input(method, input.clone()).into());
-        access.authorize(&self.view, &self.principal, &route.method.action, &resource).is_ok()
+        let Some(route) = route else { return false };
+
+        let mut input = Value::Object(self.input(method, input.clone()));
+        if input["tenant"] == scope::CLUSTER {
+            input["tenant"] = "".into();
+        }
+        app_access::authorize(
+            self.context(),
+            &self.view,
+            &self.principal,
+            &route.method,
+            &mut input,
+        )
+        .is_ok()
     }
 
     pub(crate) fn may_list(&self, method: &str) -> bool {

@@ -309,6 +309,32 @@ fn previews_need_a_pattern_which_covers_nothing_else() {
 }
 
 #[test]
+fn a_preview_gets_a_host_below_productions_and_expires_with_its_secret() {
+    let mut site = Site::new();
+    let previews = site.world.token("previews", "app:shop-pr-*", "").0;
+    let preview = |web: Value| {
+        let mut document = app("shop-pr-12", web);
+        document["expires"] = json!("1m");
+        document
+    };
+
+    let web = routed("shop.test", "/");
+    site.world.done(&site.ci, "apps.up", &app("shop", web.clone()));
+    site.world.done(&site.ci, "apps.lock", &json!({"app": "shop", "message": "sale"}));
+    site.world.call(&previews, "apps.up", &preview(web), true).unwrap();
+
+    site.world.done(&previews, "secrets.set", &json!({"secret": "shop-pr-12--key", "value": "v"}));
+    site.succeed(&previews, "apps.up", &preview(with_secret("shop-pr-12--key")));
+    // Each call lets 24 seconds pass.
+    for _ in 0..3 {
+        site.run(&previews, "apps.list", &json!({}));
+    }
+    for list in ["apps.list", "secrets.list"] {
+        assert_eq!(site.world.done(&previews, list, &json!({}))["items"], json!([]), "{list}");
+    }
+}
+
+#[test]
 fn the_role_needs_a_valid_pattern_and_upgraded_replicas() {
     let world = World::new();
     let refusal = |role: &str| {

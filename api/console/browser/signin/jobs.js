@@ -8,7 +8,7 @@ import { secrets, step, User } from "./user.js";
 
 const newKey = (kid) => ({ kid, ...generateKeyPairSync("rsa", { modulusLength: 2048 }) });
 const encode = (value) => Buffer.from(JSON.stringify(value)).toString("base64url");
-const MAIN = { repository: "acme/shop", repository_id: "123456789", ref: "refs/heads/main" };
+const MAIN = { repository: "acme/shop", repository_id: "123456789", ref: "refs/heads/main", event_name: "push" };
 
 export async function jobs(target) {
   const admin = (line) => target.cluster.cli(line);

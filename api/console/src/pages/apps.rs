@@ -123,12 +123,15 @@ fn actions(visit: &Visit, app: &Value) -> Markup {
     };
     let volumes: Vec<&str> =
         app.items("/volumes").iter().map(|volume| volume.text("/name")).collect();
+    let may_restart = restart::services(app).first().is_some_and(|service| {
+        visit.may(restart::METHOD, &json!({ "workload": service["name"], "tenant": tenant }))
+    });
     let cancel = json!({ "job": app.text("/deploy/job"), "tenant": tenant });
     html! {
         @if app.text("/deploy/state") == "running" {
             (visit.action("Cancel", "jobs.cancel", cancel).confirm(format!("Cancel this job of {name}? A deploy is taken back; a removal stops where it is.")))
         }
-        @if !restart::services(app).is_empty() && visit.may(restart::METHOD, &json!({ "tenant": tenant })) {
+        @if may_restart {
             form.action data-post=(restart::PATH) data-input=(selector(app))
                 data-confirm={ "Restart all services of " (name) " at the same time?" } { button { "Restart" } }
         }

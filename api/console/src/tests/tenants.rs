@@ -29,6 +29,20 @@ async fn a_tenant_sees_its_quota_and_no_link_to_what_is_gone() {
 }
 
 #[tokio::test]
+async fn a_role_for_one_app_opens_on_that_app() {
+    let world = World::start().await;
+    let workloads = json!([{ "name": "web", "task": { "command": ["true"] } }]);
+    for app in ["shop", "payroll"] {
+        world.call("apps.up", json!({ "app": app, "workloads": workloads })).await;
+    }
+
+    let user = world.user("app:shop", None).await;
+    let overview = user.page("/").await;
+    assert!(overview.contains("href=\"apps/shop") && !overview.contains("payroll"), "{overview}");
+    assert!(user.page("/apps/shop?tenant=_").await.contains("Take down"));
+}
+
+#[tokio::test]
 async fn an_app_without_services_is_not_reported_as_restarted() {
     let world = World::start().await;
     let workloads = json!([{ "name": "web", "task": { "command": ["true"] } }]);

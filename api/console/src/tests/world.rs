@@ -239,8 +239,7 @@ impl World {
     pub async fn user(&self, role: &str, tenant: Option<&str>) -> User<'_> {
         let secret = edge::random_bytes::<32>();
         let hash = hex::encode(ring::digest::digest(&ring::digest::SHA256, &secret));
-        let input =
-            json!({ "name": role, "roles": [role], "tenant": tenant, "secretSha256": hash });
+        let input = json!({ "name": role.replace(':', "-"), "roles": [role], "tenant": tenant, "secretSha256": hash });
         let record = self.call("apiTokens.create", input).await;
         let token = format!("pal_{}_{}", record.text("/id"), URL_SAFE_NO_PAD.encode(secret));
         let response = self.sign_in(&token).await;

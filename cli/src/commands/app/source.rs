@@ -176,7 +176,8 @@ pub(super) async fn check(client: &Client, project: &Project) -> Outcome {
     }
 
     let apps = client.list(target.whose.say(Call::get(format!("{BASE}/apps")))).await?;
-    for record in &apps {
+    // A preview comes from the same files, but is not the app that they name.
+    for record in apps.iter().filter(|record| record["preview"].is_null()) {
         if Source::of_app(record).and_then(|theirs| own.is_same(&theirs)) != Some(true) {
             continue;
         }

@@ -95,10 +95,13 @@ impl<'a> Outside<'a> {
             ),
             Need::NodeNetwork => (
                 !network::is_enabled(self.cx, &self.view)?,
-                "run a container outside the cluster network".to_owned(),
+                "run a container or a `task.build` outside the cluster network".to_owned(),
             ),
             Need::Resolver(address) => (false, format!("use the DNS server {address}")),
             Need::Priority(priority) => (false, format!("use the priority {priority}")),
+            Need::Resource { plugin, .. } => {
+                (false, format!("make a new request to the resource plugin {plugin}"))
+            }
             other => (false, format!("use {other:?}")),
         };
         Ok(if is_allowed { None } else { Some(what) })

@@ -1,5 +1,6 @@
 //! The module on a bench, with the real modules below it and simulated agents.
 
+mod access;
 mod admission;
 mod approvals;
 mod commands;

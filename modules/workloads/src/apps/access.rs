@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use palisade_contract::{Code, Context, Result};
+use palisade_scheduler::placement::cpumem;
 use palisade_state::View;
 
 use crate::{
@@ -44,6 +45,13 @@ pub enum Need {
     Resolver(std::net::IpAddr),
     /// A priority with which it can displace others.
     Priority(i64),
+    /// What a resource plugin gives, which can be a device or a path of the node.
+    Resource {
+        /// The plugin's name.
+        plugin: String,
+        /// The request as JSON. Only the plugin knows what another one would give.
+        request: String,
+    },
 }
 
 /// A spec, and one for each of its init tasks and sidecars.
@@ -122,11 +130,18 @@ pub fn needs(spec: &WorkloadSpec) -> BTreeSet<Need> {
 
     needs.extend(spec.ports.iter().filter_map(|port| port.port).map(Need::Port));
     needs.extend(spec.task.container.dns.iter().copied().map(Need::Resolver));
-    if !spec.is_on_network() && !spec.task.container.no_network {
+    // The build of an update in place runs outside the cluster network.
+    let leaves_network = !spec.is_on_network() || spec.task.build.is_some();
+    if leaves_network && !spec.task.container.no_network {
         needs.insert(Need::NodeNetwork);
     }
     if spec.priority > 0 {
         needs.insert(Need::Priority(spec.priority));
+    }
+    for (plugin, request) in &spec.resources {
+        if plugin != cpumem::NAME {
+            needs.insert(Need::Resource { plugin: plugin.clone(), request: request.to_string() });
+        }
     }
     needs
 }
