@@ -85,7 +85,7 @@ enum Noun {
     /// Run a control-plane replica
     Serve(serve::Serve),
     /// Join a cluster, run the node agent, and upgrade agents
-    Agent(agent::Agent),
+    Agent(Box<agent::Agent>),
     /// Run a small demo HTTP server that reports its identity
     Hello(hello::Hello),
     /// Supervise one instance; run by the agent

@@ -3,7 +3,10 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use futures::future::BoxFuture;
-use palisade_contract::{cause::{Cause, Source}, Code, Context, ReconcileContext, Reconciler, Result, Run, ShardBy};
+use palisade_contract::{
+    Code, Context, ReconcileContext, Reconciler, Result, Run, ShardBy,
+    cause::{Cause, Source},
+};
 use palisade_instances::{
     disks::DISKS,
     pairs,

@@ -112,11 +112,8 @@ impl Cluster<'_> {
         let chosen = chosen_platform(build)
             .and_then(|platform| platform.split('/').find(|part| *part != "linux"));
         let architecture = chosen.map(image_architecture).or(self.architecture.as_deref());
-        let call = self
-            .call("builders")
-            .query("app", &self.app)
-            .query("name", name)
-            .query_some("architecture", architecture);
+        let call =
+            self.call("builders").query("name", name).query_some("architecture", architecture);
         let found = match self.client.call(call).await {
             // Such a replica takes the end of the path for a digest.
             Err(error) if error.is("INVALID_INPUT") => {

@@ -100,7 +100,8 @@ pub fn remove_if_due(cx: &Context, tx: &mut Tx, mut row: AppRow) -> Result<()> {
     // The user who set the expiry has asked for these.
     let consent =
         Consent::allowing(&[HarmKind::DeleteData, HarmKind::StrandData, HarmKind::OpenRoute]);
-    let caller = system_caller(cx.clone().with_consent(consent));
+    let cause = palisade_contract::cause::Cause::controller("the preview expired");
+    let caller = system_caller(cx.caused_by(cause).with_consent(consent));
     deploy::submit(&caller, tx, &mut row, removal, steps)?;
     Ok(())
 }

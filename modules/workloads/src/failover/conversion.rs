@@ -2,7 +2,7 @@
 //!
 //! A volume changes only when all workloads that mount it agree. So a deploy, which updates them in turn, converts it once.
 
-use palisade_contract::{cause::Cause, Code, Context, Error, Result, node_spec};
+use palisade_contract::{Code, Context, Error, Result, cause::Cause, node_spec};
 use palisade_instances::{
     upkeep::{UPKEEP_KIND, VolumeJobs},
     volumes::{VOLUMES, VolumeRow},

@@ -4,7 +4,7 @@
 
 use std::collections::BTreeSet;
 
-use palisade_contract::{cause::Cause, Context, NodeId, Result, node::NodePhase};
+use palisade_contract::{Context, NodeId, Result, cause::Cause, node::NodePhase};
 use palisade_jobs::{JobRequest, Jobs, StepSpec};
 use palisade_plan::{images, wire::PULL_ONLY};
 use palisade_state::{Table, Tx, View};

@@ -9,8 +9,9 @@ mod revert;
 use futures::future::BoxFuture;
 use palisade_capacity::realloc;
 use palisade_capacity::service::Pools;
-use palisade_contract::{cause::Cause, 
+use palisade_contract::{
     Code, Context, Error, InstanceId, NodeId, ReconcileContext, Reconciler, Result, ShardBy,
+    cause::Cause,
     module::Run,
     node::NodePhase,
     tenants::{Amounts, Charging},

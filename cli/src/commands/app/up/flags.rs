@@ -1,6 +1,9 @@
 //! The flags that `palisade up` shares with `palisade compose`.
 
-use crate::commands::{app::scale::Replicas, uploads::{BuildOn, DirectoryFlags}};
+use crate::commands::{
+    app::scale::Replicas,
+    uploads::{BuildOn, DirectoryFlags},
+};
 
 /// The flags of `up` that `compose create` has too.
 #[derive(Debug, Default, clap::Args)]
