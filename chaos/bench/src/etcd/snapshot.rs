@@ -26,7 +26,8 @@ use crate::{Better, Meter};
 
 const VALUE: usize = 1024;
 const BASELINE: Duration = Duration::from_secs(10);
-const SNAPSHOT_LIMIT: Duration = Duration::from_secs(150);
+/// A snapshot is due only when the filler has written as much as the state holds, which takes minutes on a slow disk.
+const SNAPSHOT_LIMIT: Duration = Duration::from_secs(600);
 const AFTER: Duration = Duration::from_secs(1);
 /// Further time in which the old snapshot and log are freed. That can pause writes too.
 const AFTER_MS_PER_MIB: u64 = 10;
