@@ -29,6 +29,7 @@ fn rows(cluster: &Replicas) -> PathBuf {
 }
 
 fn deploy_without_backups(cluster: &Replicas) {
+    until("a ready node", || run(cluster, "node ls").ok().stdout.contains(" ready ").then_some(()));
     cluster.home.write("palisade.yaml", APP);
     run(cluster, "up").ok().says(&["new volume shop_data has one copy and no backup"]);
     cluster.home.write("palisade.yaml", APP.replace("600", "601"));

@@ -338,6 +338,7 @@ mod tests {
         };
         let mut bare = node("node-3", "joining", true);
         bare["capacity"] = json!({});
+        bare["used"] = json!({"cpumem": {"cpu": 0.0, "memory": 0}});
         bare["allocations"] = json!([]);
         vec![node("node-1", "ready", true), node("node-2", "ready", false), bare]
     }

@@ -298,10 +298,11 @@ fn previews_need_a_pattern_which_covers_nothing_else() {
     let mut site = Site::new();
     let mut preview = app("shop-pr-12", json!({}));
     preview["expires"] = json!("3d");
+    let previews = site.world.token("previews", "app:shop-pr-*", "").0;
+    site.succeed(&previews, "apps.up", &preview);
     site.assert_denied("apps.up", &preview, "app:shop");
 
-    site.ci = site.world.token("previews", "app:shop-pr-*", "").0;
-    site.succeed(&site.ci, "apps.up", &preview);
+    site.ci = previews;
     for other in ["shop", "shop-pr", "shop-prod", "shop-pr-1--x"] {
         site.assert_denied("apps.up", &app(other, json!({})), "app:shop-pr-*");
     }
