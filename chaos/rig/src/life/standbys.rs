@@ -133,7 +133,8 @@ impl Team<'_> {
         let link = format!("nsenter --net={} ip link set eth0", spaces::file(Host::Agent(node)));
 
         world.run(&format!("{link} down")).await?;
-        world.run(&format!("echo late >{}/agent/volumes/{}/data/late", disk(node), old.id)).await?;
+        let data = format!("{}/agent/volumes/{}/pool/live/data", disk(node), old.id);
+        world.run(&format!("echo late >{data}/late")).await?;
         eventually(async || {
             let instances = self.database_instances().await?;
             ensure!(self.runs_any(1 - node, &instances).await?, "the standby does not take over");
