@@ -44,7 +44,7 @@ const CHECKED: &str = "
     WorkloadSpec: requires resources routes sidecars task tenant workload
 ";
 
-/// Fields that name what all apps of a tenant may use. An upload is open to whoever knows its digest.
+/// Fields that name what all apps of a tenant may use. Any app can use an upload by its digest.
 const SHARED: &str = "
     AffinityRule: awayFrom near
     CompanionSpec: image
