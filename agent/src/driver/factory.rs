@@ -81,7 +81,7 @@ pub(crate) async fn create_all(
     let is_known = |name: &&String| {
         [crate::config::HOST_CONFIG, crate::config::FAILOVER].contains(&name.as_str())
             || name.as_str() == crate::config::RESOURCES
-            || factories.iter().any(|one| one.name() == *name)
+            || factories.iter().any(|factory| factory.name() == *name)
     };
     if let Some(name) = config.drivers.keys().find(|name| !is_known(name)) {
         return Err(invalid(name, "this agent has no driver of that name that takes settings"));

@@ -13,16 +13,29 @@ use crate::{Code, Error, Result};
 /// Stands for the volume of a read-only copy.
 const COPY: &str = "";
 
-/// The service, the path and the volume of each mount of a volume.
-fn mounts(document: &Value) -> Vec<(&str, &str, &str)> {
+/// A volume, or a copy of a directory, that a service mounts.
+struct Mount<'a> {
+    service: &'a str,
+    path: &'a str,
+    /// [`COPY`] for a copy.
+    volume: &'a str,
+}
+
+impl Mount<'_> {
+    fn is_at(&self, service: &str, path: &str) -> bool {
+        self.service == service && self.path == path
+    }
+}
+
+fn mounts(document: &Value) -> Vec<Mount<'_>> {
     let mut found = Vec::new();
     for workload in items(document, "workloads") {
         found.extend(items(&workload["task"], "mounts").iter().filter_map(|mount| {
-            Some((
-                text(workload, "/name")?,
-                text(mount, "/path")?,
-                text(mount, "/volume").or(mount.get("seed").map(|_| COPY))?,
-            ))
+            Some(Mount {
+                service: text(workload, "/name")?,
+                path: text(mount, "/path")?,
+                volume: text(mount, "/volume").or(mount.get("seed").map(|_| COPY))?,
+            })
         }));
     }
     found
@@ -35,12 +48,12 @@ fn mounts(document: &Value) -> Vec<(&str, &str, &str)> {
 pub fn check_directories(app: &Value, deployed: &Value, document: &Value) -> Result<()> {
     let (name, wanted) = (text(app, "/name").unwrap_or_default(), mounts(document));
     let exists = |volume: &str| {
-        let mut all = items(app, "volumes").iter();
-        all.any(|one| {
-            one["name"] == volume_names::shared(name, volume) && one["state"] != "deleting"
+        items(app, "volumes").iter().any(|record| {
+            record["name"] == volume_names::shared(name, volume) && record["state"] != "deleting"
         })
     };
-    for (service, path, old) in mounts(deployed) {
+
+    for Mount { service, path, volume: old } in mounts(deployed) {
         // This is what a read-only directory without files is converted to.
         if task(document, service)["container"]["tmpfs"][path] == "ro" {
             let detail = format!(
@@ -50,10 +63,16 @@ pub fn check_directories(app: &Value, deployed: &Value, document: &Value) -> Res
                 "build or restore the directory; to deploy it empty, pass --switch-volumes",
             ));
         }
-        let is_left = old.starts_with(DIRECTORY_PREFIX) && wanted.iter().all(|one| one.2 != old);
-        let new = wanted.iter().find(|one| (one.0, one.1) == (service, path));
-        if let Some((.., new)) = new.filter(|one| is_left && exists(old) && !exists(one.2)) {
-            let new = match *new {
+
+        let is_left =
+            old.starts_with(DIRECTORY_PREFIX) && wanted.iter().all(|mount| mount.volume != old);
+        let new = wanted.iter().find(|mount| mount.is_at(service, path)).map(|mount| mount.volume);
+        if let Some(new) = new
+            && is_left
+            && exists(old)
+            && !exists(new)
+        {
+            let new = match new {
                 COPY => "a read-only copy".to_owned(),
                 _ => format!("the new volume {name}_{new}"),
             };
@@ -70,8 +89,8 @@ pub fn check_directories(app: &Value, deployed: &Value, document: &Value) -> Res
 
 /// Null if the document has no such workload.
 fn task<'a>(document: &'a Value, service: &str) -> &'a Value {
-    let found = items(document, "workloads").iter().find(|one| one["name"] == service);
-    found.map_or(&Value::Null, |one| &one["task"])
+    let found = items(document, "workloads").iter().find(|workload| workload["name"] == service);
+    found.map_or(&Value::Null, |workload| &workload["task"])
 }
 
 /// Whether a member that a plan removes has data in its image's `VOLUME`.
@@ -88,7 +107,7 @@ pub fn leaves_data(member: &Value) -> bool {
 pub fn check_renames(plan: &Value, deployed: &Value, document: &Value) -> Result<()> {
     let members = |change: &'static str| {
         let all = items(plan, "members").iter();
-        all.filter(move |one| one["kind"] == "workload" && one["change"] == change)
+        all.filter(move |member| member["kind"] == "workload" && member["change"] == change)
     };
     let repository = |document: &Value, service: &str| {
         let image = text(task(document, service), "/image").unwrap_or_default();
@@ -99,16 +118,16 @@ pub fn check_renames(plan: &Value, deployed: &Value, document: &Value) -> Result
         let Some(old) = text(member, "/service") else { continue };
         let left = |new: &str| {
             let own = items(task(deployed, old), "mounts").iter();
-            own.filter(|one| text(one, "/volume").is_some() && one["shared"] != true)
-                .filter_map(|one| text(one, "/path"))
-                .find(|path| wanted.iter().any(|one| (one.0, one.1) == (new, *path)))
+            own.filter(|mount| text(mount, "/volume").is_some() && mount["shared"] != true)
+                .filter_map(|mount| text(mount, "/path"))
+                .find(|path| wanted.iter().any(|mount| mount.is_at(new, path)))
                 .map(|path| format!("its data at {path}"))
                 .or_else(|| leaves_data(member).then(|| IMAGE_VOLUME_TEXT.to_owned()))
         };
         // A built image is named after its service.
-        let is_built =
-            text(task(deployed, old), "/image").is_some_and(|one| one.starts_with(IMAGE_PREFIX));
-        let created = members("created").filter_map(|one| text(one, "/service"));
+        let is_built = text(task(deployed, old), "/image")
+            .is_some_and(|image| image.starts_with(IMAGE_PREFIX));
+        let created = members("created").filter_map(|member| text(member, "/service"));
         if let Some((new, data)) = created
             .filter(|new| is_built || repository(document, new) == repository(deployed, old))
             .find_map(|new| Some((new, left(new)?)))
