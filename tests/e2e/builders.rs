@@ -136,6 +136,12 @@ fn up_builds_on_a_node_without_a_local_engine() {
     };
     finish(&mut up("one")).says(&["docker.allowBuilds"]);
 
+    let no_engine = format!("unix://{}", home.path().join("none.sock").display());
+    finish(home.command(&["up"]).env("DOCKER_HOST", no_engine)).says(&["--build-on cluster"]);
+    dev.palisade(&["api-token", "create", "ci", "--role", "app:shop", "--out", "ci.token"]).ok();
+    finish(up("one").args(["--app", "shop", "--api-token-file", "ci.token"]))
+        .says(&["cannot build on a node"]);
+
     allow_builds(&dev);
     finish(&mut up("one")).ok().says(&["building web on node-1"]);
     let again = finish(&mut up("one")).ok();

@@ -595,6 +595,14 @@ pub trait Access: Send + Sync {
         Ok(principal.tenant.clone())
     }
 
+    /// The name of the API token behind a [`Principal::name`], if it is a token of `tenant` (empty for the cluster).
+    ///
+    /// # Errors
+    /// A record cannot be read.
+    fn token_name(&self, _view: &View, _principal: &str, _tenant: &str) -> Result<Option<String>> {
+        Ok(None)
+    }
+
     /// Looks up an earlier caller's current identity by its [`Principal::name`]. The principal and its permissions join
     /// the transaction's read set.
     ///

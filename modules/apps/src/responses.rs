@@ -267,6 +267,9 @@ pub struct DeployRecord {
     pub message: String,
     /// Who submitted it.
     pub created_by: String,
+    /// In `history`, the name of the API token that submitted it, while that token's record is kept.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub token_name: Option<String>,
     /// The commit that it comes from, if the client has reported one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub commit: Option<Commit>,

@@ -25,6 +25,13 @@ fn of_token(row: TokenRow) -> Principal {
     Principal { name: format!("{TOKEN}{}", row.id), roles: row.roles, tenant: row.tenant }
 }
 
+/// See [`palisade_contract::ports::Access::token_name`].
+pub(crate) fn token_name(view: &View, principal: &str, tenant: &str) -> Result<Option<String>> {
+    let Some(id) = principal.strip_prefix(TOKEN) else { return Ok(None) };
+    let row = API_TOKENS.get(view, &id.to_owned())?.map(|found| found.value);
+    Ok(row.filter(|row| row.tenant == tenant).map(|row| row.name))
+}
+
 /// See [`palisade_contract::ports::Access::standing`].
 pub(crate) fn standing(tx: &mut Tx, name: &str) -> Result<Principal> {
     if let Some(id) = name.strip_prefix(TOKEN) {

@@ -242,6 +242,10 @@ impl Access for Port {
         signin_scope::default_tenant(view, principal)
     }
 
+    fn token_name(&self, view: &View, principal: &str, tenant: &str) -> Result<Option<String>> {
+        caller_lookup::token_name(view, principal, tenant)
+    }
+
     fn standing(&self, tx: &mut Tx, name: &str) -> Result<Principal> {
         caller_lookup::standing(tx, name)
     }

@@ -294,6 +294,17 @@ fn it_keeps_what_an_operator_has_shared_but_never_the_node() {
 }
 
 #[test]
+fn the_history_and_the_lock_name_the_token() {
+    let site = Site::new();
+    site.succeed(&site.ci, "apps.up", &app("shop", json!({})));
+    site.run(&site.operator, "apps.lock", &json!({"app": "shop", "message": "sale"}));
+
+    let shop = site.world.done(&site.ci, "apps.get", &json!({"app": "shop"}));
+    assert_eq!(shop["history"][0]["tokenName"], "ci");
+    assert!(shop["lock"]["lockedBy"].as_str().unwrap().starts_with("operator (token/"), "{shop}");
+}
+
+#[test]
 fn previews_need_a_pattern_which_covers_nothing_else() {
     let mut site = Site::new();
     let mut preview = app("shop-pr-12", json!({}));

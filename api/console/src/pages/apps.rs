@@ -263,7 +263,10 @@ fn history(visit: &Visit, app: &Value, jobs: &Links, rollbacks: &BTreeMap<u64, S
             td { (progress(deploy.text("/state"))) }
             td { (deploy.text("/cause")) }
             td { (app_tiles::commit(deploy)) }
-            td { (deploy.text("/createdBy")) }
+            td {
+                @if let Some(name) = deploy["tokenName"].as_str() { (name) br; }
+                (deploy.text("/createdBy"))
+            }
             td { (time(visit, deploy.text("/createdAt"))) }
             td.wrap.muted { (prose(&abridged(deploy.text("/message"), 160))) }
             td {

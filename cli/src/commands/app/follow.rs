@@ -83,7 +83,10 @@ async fn watch(
             )));
         }
 
-        let lines = Vec::from_iter(running.filter_map(activity));
+        let mut lines = Vec::from_iter(running.filter_map(activity));
+        // Several steps can wait for the same service.
+        lines.sort();
+        lines.dedup();
         // Without a terminal each change is a line, so the passing states of a quick step are left out.
         if !lines.is_empty() && (output::is_live() || since.elapsed() > Duration::from_secs(2)) {
             progress.update(&lines.join("; "));

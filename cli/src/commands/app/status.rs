@@ -244,7 +244,13 @@ fn cells(record: &Value, pointers: &[&str]) -> Vec<String> {
 fn history_row(deploy: &Value, now: Timestamp) -> Vec<String> {
     let commit = Commit::deserialize(&deploy["commit"]).ok();
 
-    let mut row = cells(deploy, &["/version", "/cause", "/state", "/createdBy", "/job"]);
+    let mut row = cells(deploy, &["/version", "/cause", "/state"]);
+    let by = cell(deploy, "/createdBy");
+    row.push(match text(deploy, "/tokenName") {
+        Some(name) => format!("{name} ({by})"),
+        None => by,
+    });
+    row.push(cell(deploy, "/job"));
     row.push(human::age(text(deploy, "/createdAt"), now));
     row.push(commit.as_ref().map_or_else(|| "-".to_owned(), Commit::label));
     row.push(match commit {

@@ -123,6 +123,11 @@ impl Cluster<'_> {
                 )
                 .hint("upgrade the cluster, or leave out --build-on"));
             }
+            Err(error) if error.is("ACCESS_DENIED") => {
+                return Err(Failure::from(error).hint(
+                    "this credential cannot build on a node; leave out --build-on, or use an operator's credential",
+                ));
+            }
             response => response?.body,
         };
         from_value(&found["nodes"])

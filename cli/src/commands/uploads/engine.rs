@@ -121,7 +121,16 @@ impl Engine {
         command.envs(progress.map(|style| ("BUILDKIT_PROGRESS", style)));
         // An attestation would give an unchanged image a new id, and Podman's default format drops HEALTHCHECK.
         command.env("BUILDX_NO_DEFAULT_ATTESTATIONS", "1").env("BUILDAH_FORMAT", "docker");
-        self.run_with_progress(&mut command, &format!("the build of {what}"))
+
+        self.run_with_progress(&mut command, &format!("the build of {what}")).map_err(|failure| {
+            if self.run(&["version"], Stdio::null()).is_ok() {
+                return failure;
+            }
+            failure.hint(
+                "nothing on the cluster has changed; check that your container engine runs, \
+                 or build on a node with `palisade up --build-on cluster`",
+            )
+        })
     }
 
     /// Buildx, the legacy builder and Podman each refuse some flags of the others.

@@ -8,7 +8,7 @@ use schemars::JsonSchema;
 use serde::Deserialize;
 use serde_json::json;
 
-use super::read::{AppSelector, summary};
+use super::read::{AppSelector, summary, token_name};
 use crate::{
     deploy,
     records::{APPS, AppRow, Lock, scoped},
@@ -57,6 +57,11 @@ pub fn lock(cx: &MethodContext, tx: &mut Tx, input: LockApp) -> Result<AppRecord
     let by = cx.principal.name.clone();
     let event = json!({ "app": app, "message": message, "by": by });
     tx.publish("app.locked", &tenant, format!("app/{app}"), &event);
+
+    let by = match token_name(&cx.context, tx.view(), &by, &tenant)? {
+        Some(name) => format!("{name} ({by})"),
+        None => by,
+    };
     found.value.lock = Some(Lock { message, by, at_ms: tx.view().clock().wall_ms });
     store(cx, tx, &found)
 }

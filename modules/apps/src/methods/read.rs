@@ -115,7 +115,10 @@ pub fn get(cx: &MethodContext, view: &View, input: AppSelector) -> Result<AppRec
     let deploys = row.deploys(view)?;
     let member = |member| member_record(cx, view, row, &deploys, &workloads, member);
     record.members = Some(row.members.iter().map(member).collect::<Result<_>>()?);
-    let history = deploys.iter().rev().map(|deploy| deploy_record(cx, view, deploy));
+    let history = deploys.iter().rev().map(|deploy| -> Result<DeployRecord> {
+        let token_name = token_name(cx, view, &deploy.created_by, &row.tenant)?;
+        Ok(DeployRecord { token_name, ..deploy_record(cx, view, deploy)? })
+    });
     record.history = Some(history.collect::<Result<_>>()?);
     record.instances = Some(instances);
     record.volumes = Some(row.volumes(cx, view)?);
@@ -143,11 +146,22 @@ fn deploy_record(cx: &Context, view: &View, deploy: &DeployRow) -> Result<Deploy
         state: progress.state,
         message: progress.message,
         created_by: deploy.created_by.clone(),
+        token_name: None,
         commit: deploy.commit.clone(),
         created_at: rfc3339(deploy.created_at_ms),
         finished_at: progress.finished_at,
         steps: None,
     })
+}
+
+pub(super) fn token_name(
+    cx: &Context,
+    view: &View,
+    principal: &str,
+    tenant: &str,
+) -> Result<Option<String>> {
+    let Some(access) = cx.ports.access.filled() else { return Ok(None) };
+    access.token_name(view, principal, tenant)
 }
 
 fn lock_record(lock: &Lock) -> LockRecord {
