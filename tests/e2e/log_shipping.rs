@@ -21,10 +21,11 @@ task: {command: [tail, -n, '+1', -s, '0.1', -f, 'INPUT']}
 resources: {cpumem: {memory-request: 16MiB}}
 ";
 
+/// With the OpenSSL driver, because the GnuTLS driver searches for a prime at each start, which can take a minute on a busy machine.
 const CONFIG: &str = r#"
 global(workDirectory="DIR" defaultNetstreamDriverCAFile="DIR/ca.pem"
        defaultNetstreamDriverCertFile="DIR/cert.pem" defaultNetstreamDriverKeyFile="DIR/key.pem")
-module(load="imtcp" streamDriver.name="gtls" streamDriver.mode="1" streamDriver.authMode="anon")
+module(load="imtcp" streamDriver.name="ossl" streamDriver.mode="1" streamDriver.authMode="anon")
 input(type="imtcp" address="127.0.0.1" port="PORT" ruleset="shipped")
 template(name="fields" type="string" string="%hostname%|%app-name%|%procid%|%msgid%|%structured-data%|%msg%\n")
 ruleset(name="shipped") { action(type="omfile" file="DIR/received" template="fields") }
@@ -81,10 +82,10 @@ fn evidence(home: &Home) -> String {
 
 #[test]
 fn rsyslog_gets_every_line_despite_an_outage_and_a_restart_of_the_agent() {
-    let driver = format!("/usr/lib/{}-linux-gnu/rsyslog/lmnsd_gtls.so", std::env::consts::ARCH);
+    let driver = format!("/usr/lib/{}-linux-gnu/rsyslog/lmnsd_ossl.so", std::env::consts::ARCH);
     if !Path::new(RSYSLOG).exists() || !Path::new(&driver).exists() {
-        lacks_tool("rsyslog and rsyslog-gnutls");
-        return skipped("rsyslog or rsyslog-gnutls is not installed");
+        lacks_tool("rsyslog and rsyslog-openssl");
+        return skipped("rsyslog or rsyslog-openssl is not installed");
     }
     let cluster = Replicas::start(1);
     let (home, port) = (&cluster.home, cluster.spare_ports().0);
