@@ -9,6 +9,7 @@ use crate::{
     format::Fields as _,
     pages,
     respond::{self, Response},
+    responses::{Secret, parse},
     restart,
     session::CSRF_HEADER,
     visit::Visit,
@@ -93,8 +94,9 @@ pub(crate) async fn post(visit: &Visit, request: &Request<Bytes>) -> Result<Resp
 /// The control plane's secrets include signing keys, with which a stolen cookie could create a lasting credential.
 async fn refuse_restricted(visit: &Visit, input: &Value) -> Result<()> {
     let selector = json!({ "secret": input["secret"], "tenant": input["tenant"] });
-    let why = match visit.get("secrets.get", selector).await {
-        Ok(secret) if secret.is("/controlPlaneOnly") => "it is for the control plane only".into(),
+    let found = visit.get("secrets.get", selector).await;
+    let why = match found.and_then(|secret| parse::<Secret>(&secret)) {
+        Ok(secret) if secret.control_plane_only => "it is for the control plane only".into(),
         Err(problem) if problem.status() != StatusCode::NOT_FOUND => problem.0.cell("/detail"),
         _ => return Ok(()),
     };

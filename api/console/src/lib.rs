@@ -21,6 +21,7 @@ mod pages;
 mod providers;
 pub mod proxy;
 mod respond;
+mod responses;
 mod restart;
 mod session;
 #[cfg(test)]

@@ -7,18 +7,13 @@ use serde_json::{Value, json};
 use crate::{
     format::Fields as _,
     respond::{self, Response},
+    responses::{App, parse},
     visit::{Fetched, Problem, Visit},
 };
 
 /// The path to which the button posts.
 pub(crate) const PATH: &str = "restart-app";
 pub(crate) const METHOD: &str = "workloads.restart";
-
-/// The members that have a workload.
-pub(crate) fn services(app: &Value) -> Vec<&Value> {
-    let members = app.items("/members").iter();
-    members.filter(|one| one["kind"] == "workload" && one["state"] != "missing").collect()
-}
 
 pub(crate) async fn app(visit: &Visit, selector: Value) -> Response {
     let (status, body) = match each_service(visit, selector).await {
@@ -31,11 +26,12 @@ pub(crate) async fn app(visit: &Visit, selector: Value) -> Response {
 }
 
 async fn each_service(visit: &Visit, selector: Value) -> Fetched<Vec<String>> {
-    let app = visit.call("apps.get", selector, "").await?;
-    let tenant = palisade_contract::scope::label(app.text("/tenant"));
+    let app: App = parse(&visit.call("apps.get", selector, "").await?)?;
+    let tenant = palisade_contract::scope::label(&app.tenant);
+
     let mut restarted = vec![];
-    for service in services(&app) {
-        let input = json!({ "workload": service["name"], "tenant": tenant, "revive": true });
+    for service in app.services() {
+        let input = json!({ "workload": service.name, "tenant": tenant, "revive": true });
         if let Err(Problem(mut problem)) = visit.call(METHOD, input, "").await {
             if !restarted.is_empty() {
                 let (detail, done) = (problem.text("/detail"), restarted.join(", "));
@@ -43,8 +39,9 @@ async fn each_service(visit: &Visit, selector: Value) -> Fetched<Vec<String>> {
             }
             return Err(Problem(problem));
         }
-        restarted.push(service.cell("/service"));
+        restarted.push(service.service.clone());
     }
+
     if restarted.is_empty() {
         let error = Error::new(Code::InvalidState, "the app has no deployed services");
         return Err(error.hint("deploy it first").into());

@@ -10,6 +10,7 @@ use super::Page;
 use crate::{
     cache::Scan,
     format::{self, Fields as _, abridged, command},
+    responses::{Approval, parse},
     visit::{Fetched, PAGE_SIZE, Visit, url},
     widgets::{
         self, badge, card, card_with, facts, listed, notice, or_no_match, pager, scanned, search,
@@ -67,7 +68,8 @@ pub(super) async fn approvals(visit: &Visit) -> Fetched<Page> {
 
 pub(super) async fn approval(visit: &Visit, id: &str) -> Fetched<Page> {
     let approval = visit.get("approvals.get", json!({ "approval": id })).await?;
-    let (is_held, votes) = (approval.text("/state") == "held", approval.items("/approvals"));
+    let record: Approval = parse(&approval)?;
+    let (is_held, votes) = (record.state == "held", approval.items("/approvals"));
     let ended = html! {
         (time(visit, approval.text("/ended/at")))
         @if !approval.text("/ended/by").is_empty() { " by " (approval.text("/ended/by")) }
@@ -106,9 +108,8 @@ pub(super) async fn approval(visit: &Visit, id: &str) -> Fetched<Page> {
         @if is_held { (plan(&approval)) }
         (card("Approvers", approvers))
     };
-    let me = visit.principal.name.as_str();
-    let may_vote =
-        approval.text("/createdBy") != me && votes.iter().all(|vote| vote.text("/principal") != me);
+
+    let may_vote = record.may_vote(visit.principal.name.as_str());
     let (tenant, title) = (approval.text("/tenant"), request(&approval));
     // The digest ties the approval to the calls on this page.
     let approve = json!({ "approval": id, "tenant": tenant, "digest": approval["digest"] });

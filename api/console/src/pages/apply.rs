@@ -7,6 +7,7 @@ use serde_json::{Value, json};
 use super::{Page, editor, workload};
 use crate::{
     format::{self, Fields as _, abridged, command},
+    responses::{Workload, WorkloadPlan, parse},
     visit::{Fetched, Visit, url},
     widgets::{self, badge, card, card_with, facts, nothing, notice, prose},
 };
@@ -81,7 +82,8 @@ async fn plan(visit: &Visit, mut input: Value, base: &str) -> Fetched<Markup> {
     }
     input["workload"] = name.clone().into();
     let planned = visit.call("workloads.apply", input.clone(), "dryRun=true").await?;
-    let (change, tenant) = (planned.text("/change"), planned.text("/tenant"));
+    let plan: WorkloadPlan = parse(&planned)?;
+    let (change, tenant) = (plan.change.as_str(), planned.text("/tenant"));
     let current = match change {
         "created" => None,
         _ => Some(
@@ -97,13 +99,15 @@ async fn plan(visit: &Visit, mut input: Value, base: &str) -> Fetched<Markup> {
         let again = url(&["apply"], &[("workload", existing), ("tenant", scope::label(tenant))]);
         return Ok(editor::conflict(&name, base, text.as_deref(), &again));
     }
+
+    let before: Workload = parse(current.as_ref().unwrap_or(&Value::Null))?;
     // What is applied is what was planned: it fails if someone else changes or creates the workload first.
-    let revision = current.as_ref().map_or(0, |current| current.number("/revision"));
     let mut apply =
-        visit.action("Apply", "workloads.apply", input).primary().if_match(Some(revision));
-    if planned["count"] == 0 && current.as_ref().is_some_and(|current| current["count"] != 0) {
+        visit.action("Apply", "workloads.apply", input).primary().if_match(Some(before.revision));
+    if plan.count == Some(0) && before.count != 0 {
         apply = apply.confirm(workload::zero_question(&name));
     }
+
     let misfits = planned.items("/plan/misfits");
     let is_placed =
         planned.items("/plan/start").iter().any(|start| !start.text("/node").is_empty());

@@ -10,6 +10,7 @@ use super::{Page, app_tiles, history::Subject, instance, protections, routes};
 use crate::{
     format::{self, Fields as _, abridged, command},
     links::{Links, Target},
+    responses::{App, parse},
     restart,
     visit::{Fetched, PAGE_SIZE, Visit, url},
     widgets::{
@@ -70,14 +71,15 @@ pub(super) fn deploy_button(visit: &Visit) -> Markup {
 
 pub(super) async fn page(visit: &Visit, name: &str) -> Fetched<Page> {
     let app = visit.get("apps.get", json!({ "app": name })).await?;
+    let record: App = parse(&app)?;
     let (state, message, instances) =
         (state_of(&app), app.text("/message"), app.items("/instances"));
     let shows_steps = matches!(state, "deploying" | "removing" | "failed" | "cancelled")
         && app.has("/deploy/steps/0");
     let with_jobs = app.items("/history").iter().chain(app.items("/members"));
-    let jobs = with_jobs.map(|record| job_of(&app, record)).collect();
+    let jobs = with_jobs.map(|entry| job_of(&app, entry)).collect();
     let jobs = Links::check(visit, jobs).await;
-    let rollbacks = rollbacks(visit, &app).await;
+    let rollbacks = rollbacks(visit, &record).await;
     let subject = Subject::of("app", &app);
     let body = html! {
         @if !message.is_empty() { (notice(tone(state), prose(message))) }
@@ -92,13 +94,17 @@ pub(super) async fn page(visit: &Visit, name: &str) -> Fetched<Page> {
         (card("Deploys", history(visit, &app, &jobs, &rollbacks)))
     };
     let cli = command(&["app", "show", name], &[("--tenant", scope::label(app.text("/tenant")))]);
-    Ok(Page { badges: status(state), actions: actions(visit, &app), ..Page::new(name, cli, body) })
+    Ok(Page {
+        badges: status(state),
+        actions: actions(visit, &app, &record),
+        ..Page::new(name, cli, body)
+    })
 }
 
-fn removal_question(app: &Value) -> String {
-    let name = app.text("/name");
-    let losing = app.items("/members").iter().filter(|one| one["hasImageData"] == true);
-    let losing = Vec::from_iter(losing.map(|one| one.text("/service"))).join(", ");
+fn removal_question(app: &App) -> String {
+    let name = &app.name;
+    let losing = app.members.iter().filter(|member| member.has_image_data);
+    let losing = Vec::from_iter(losing.map(|member| member.service.as_str())).join(", ");
     if losing.is_empty() {
         return format!("Stop and remove all services of {name}? Its volumes are kept.");
     }
@@ -109,9 +115,9 @@ fn removal_question(app: &Value) -> String {
     )
 }
 
-fn actions(visit: &Visit, app: &Value) -> Markup {
+fn actions(visit: &Visit, app: &Value, record: &App) -> Markup {
     let (name, tenant, revision) =
-        (app.text("/name"), app.text("/tenant"), Some(app.number("/revision")));
+        (app.text("/name"), app.text("/tenant"), Some(record.revision.unwrap_or_default()));
     let down = |label, with_volumes: bool, question: String| {
         let mut input = selector(app);
         input["volumes"] = with_volumes.into();
@@ -123,12 +129,12 @@ fn actions(visit: &Visit, app: &Value) -> Markup {
     };
     let volumes: Vec<&str> =
         app.items("/volumes").iter().map(|volume| volume.text("/name")).collect();
-    let may_restart = restart::services(app).first().is_some_and(|service| {
-        visit.may(restart::METHOD, &json!({ "workload": service["name"], "tenant": tenant }))
+    let may_restart = record.services().first().is_some_and(|service| {
+        visit.may(restart::METHOD, &json!({ "workload": service.name, "tenant": tenant }))
     });
     let cancel = json!({ "job": app.text("/deploy/job"), "tenant": tenant });
     html! {
-        @if app.text("/deploy/state") == "running" {
+        @if record.deploy.state == "running" {
             (visit.action("Cancel", "jobs.cancel", cancel).confirm(format!("Cancel this job of {name}? A deploy is taken back; a removal stops where it is.")))
         }
         @if may_restart {
@@ -138,8 +144,8 @@ fn actions(visit: &Visit, app: &Value) -> Markup {
         @if visit.may("apps.up", &selector(app)) {
             a.button href=(url(&["up"], &[("app", name), ("tenant", tenant)])) { "Edit" }
         }
-        @if app.text("/state") != "down" {
-            (down("Take down", false, removal_question(app)))
+        @if record.state != "down" {
+            (down("Take down", false, removal_question(record)))
         } @else {
             (down("Delete with data", true, format!("Delete {name} and the data in {}?", abridged(&volumes.join(", "), 200))))
         }
@@ -220,23 +226,22 @@ fn volumes(visit: &Visit, app: &Value) -> Markup {
 }
 
 /// The versions that an app can return to, each with what to ask first.
-async fn rollbacks(visit: &Visit, app: &Value) -> BTreeMap<u64, String> {
-    let (name, tenant) = (app.text("/name"), scope::label(app.text("/tenant")));
+async fn rollbacks(visit: &Visit, app: &App) -> BTreeMap<u64, String> {
+    let (name, tenant) = (&app.name, scope::label(&app.tenant));
     let (mut now, mut questions) = (vec![], BTreeMap::new());
-    for member in restart::services(app) {
-        if app.items("/urls").iter().any(|route| route["service"] == member["service"]) {
-            let input = json!({ "workload": member["name"], "tenant": tenant });
+    for member in app.services() {
+        if app.urls.iter().any(|route| route.service == member.service) {
+            let input = json!({ "workload": member.name, "tenant": tenant });
             match visit.get("workloads.get", input).await {
                 Ok(workload) => now.extend(protections::of(&workload["spec"])),
-                Err(_) => {
-                    now.push(format!("any that {} has gained since", member.text("/service")))
-                }
+                Err(_) => now.push(format!("any that {} has gained since", member.service)),
             }
         }
     }
-    for deploy in app.items("/history") {
-        let version = deploy.number("/version");
-        if deploy["state"] != "done" || deploy["cause"] == "down" || app["version"] == version {
+
+    for deploy in &app.history {
+        let version = deploy.version;
+        if deploy.state != "done" || deploy.cause == "down" || app.version == version {
             continue;
         }
         let mut document = Value::Null;
@@ -285,7 +290,8 @@ mod tests {
     #[test]
     fn a_removal_names_the_data_that_it_leaves_behind() {
         let members = json!([{ "service": "web" }, { "service": "db", "hasImageData": true }]);
-        let question = removal_question(&json!({ "name": "shop", "members": members }));
+        let app: App = parse(&json!({ "name": "shop", "members": members })).ok().unwrap();
+        let question = removal_question(&app);
         assert!(question.contains("starts db without the data"), "{question}");
     }
 

@@ -9,6 +9,7 @@ use super::{Page, history, schedules};
 use crate::{
     format::{self, Fields as _, abridged, command},
     graph::{self, Edge, Node},
+    responses::{Job, parse},
     visit::{Fetched, Visit, url},
     widgets::{
         badge, bar, card, card_with, facts, listed, notice, or_no_match, pager, prose, search,
@@ -109,10 +110,12 @@ pub(super) async fn job(visit: &Visit, id: &str) -> Fetched<Page> {
         @if visit.may("jobs.logs", &selected) { (log(visit, &job, steps)) }
         (card("Steps", html! { (step_table(visit, steps)) (pager(visit, &list)) }))
     };
+
+    let record: Job = parse(&job)?;
     let actions = html! {
-        @if !job.has("/finishedAt") {
+        @if record.finished_at.is_none() {
             (visit.action("Cancel", "jobs.cancel", selected).confirm(format!("Cancel {}?", title(&job))))
-        } @else if job["state"] != "done" && matches!(job.text("/template"), "pipeline" | "schedule") {
+        } @else if record.state != "done" && matches!(record.template.as_str(), "pipeline" | "schedule") {
             (visit.action("Rerun", "jobs.rerun", selected).then(visit.link(&["jobs"], &[]))
                 .confirm(format!("Run the steps of {} that did not succeed?", title(&job))))
         }

@@ -6,6 +6,7 @@ use serde_json::{Value, json};
 use super::{Page, history::Subject, instance, jobs, load::Load, nodes, services};
 use crate::{
     format::{self, Fields as _, command},
+    responses::{Node, parse},
     visit::{Fetched, Visit},
     widgets::{
         card, card_with, facts, fetched, labels, notice, pager, problem, prose, search, status,
@@ -21,7 +22,8 @@ pub(super) async fn page(visit: &Visit, name: &str) -> Fetched<Page> {
         html! { (instance::table(visit, list.items("/items"), "Workload")) (pager(visit, list)) }
     });
     let plan = visit.get_if_allowed("plans.get", json!({ "node": id })).await;
-    let drain = if node.is("/schedulable") { None } else { drain(visit, &node).await };
+    let Node { schedulable } = parse::<Node>(&node)?;
+    let drain = if schedulable { None } else { drain(visit, &node).await };
     let load = Load::latest(visit).await;
     let without =
         html! { a href=(visit.link(&["services"], &[("without", name)])) { "What depends on it" } };
@@ -40,7 +42,7 @@ pub(super) async fn page(visit: &Visit, name: &str) -> Fetched<Page> {
     };
     let action = |label, method| visit.action(label, method, json!({ "node": name }));
     let actions = html! {
-        @if node.is("/schedulable") { (action("Cordon", "nodes.cordon")) } @else { (action("Uncordon", "nodes.uncordon")) }
+        @if schedulable { (action("Cordon", "nodes.cordon")) } @else { (action("Uncordon", "nodes.uncordon")) }
         (action("Drain", "nodes.drain").confirm(format!("Cordon {name} and move all its instances to other nodes?")))
     };
     let page = Page::new(name, command(&["node", "show", name], &[]), body);

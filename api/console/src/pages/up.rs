@@ -7,6 +7,7 @@ use serde_json::{Value, json};
 use super::{Page, apply, editor};
 use crate::{
     format::{self, Fields as _, command},
+    responses::{App, AppDefaults, AppPlan, MemberChange, parse},
     visit::{Fetched, Visit, url},
     widgets::{self, badge, card, card_with, facts, nothing, notice, prose, table},
 };
@@ -95,15 +96,17 @@ async fn conflict(visit: &Visit, name: &str, app: &Value, base: &str) -> Fetched
 }
 
 /// What to ask before a deploy that removes services or scales them to zero.
-fn question(name: &str, members: &[Value]) -> Option<String> {
-    let is_emptied = |member: &Value| {
-        member.items("/differences").iter().any(|one| one["path"] == "/count" && one["after"] == 0)
-    };
-    let effects = members.iter().filter_map(|member| match member.text("/service") {
-        service if member["change"] == "removed" => Some(format!("remove {service}")),
-        service => is_emptied(member).then(|| format!("scale {service} to 0")),
-    });
-    let effects = format::abridged(&effects.collect::<Vec<_>>().join(", "), 200);
+fn question(name: &str, members: &[MemberChange]) -> Option<String> {
+    let mut effects = Vec::new();
+    for member in members {
+        if member.change == "removed" {
+            effects.push(format!("remove {}", member.service));
+        } else if member.scales_to_zero() {
+            effects.push(format!("scale {} to 0", member.service));
+        }
+    }
+
+    let effects = format::abridged(&effects.join(", "), 200);
     (!effects.is_empty()).then(|| format!("Deploy {name}, and {effects}?"))
 }
 
@@ -150,29 +153,35 @@ async fn plan(visit: &Visit, name: &str, text: &str, base: &str) -> Fetched<Mark
     if let Some(conflict) = conflict(visit, name, &current, base).await? {
         return Ok(conflict);
     }
+
+    let app: App = parse(&current)?;
     // An app keeps its kind of network until it is down.
-    let has_network = match current.text("/state") {
-        "" | "down" => visit.get("apps.defaults", json!({})).await?["network"] == "cluster",
-        _ => current["network"] == "cluster",
+    let network = match app.state.as_str() {
+        "" | "down" => parse::<AppDefaults>(&visit.get("apps.defaults", json!({})).await?)?.network,
+        _ => app.network,
     };
+    let has_network = network == "cluster";
     let parsed = (visit.console.parse_app)(text, name, has_network, &current);
     let (mut input, notes) = parsed.map_err(|why| Error::new(Code::InvalidInput, why))?;
     if let Some(refusal) = misdirected(visit, &current, &input) {
         return Ok(refusal);
     }
+
     input["app"] = name.into();
     let planned = visit.call("apps.up", input.clone(), "dryRun=true").await?;
     check_data(visit, &current, &input, &planned).await?;
-    let (change, approvals) = (planned.text("/change"), planned.number("/approvals"));
+    let plan: AppPlan = parse(&planned)?;
+    let change = plan.change.as_str();
     let members = planned.items("/members");
+
     // What is deployed is what was shown: it fails if someone else deploys first.
-    let mut deploy =
-        visit.action("Deploy", "apps.up", input).primary().if_match(current["revision"].as_u64());
+    let mut deploy = visit.action("Deploy", "apps.up", input).primary().if_match(app.revision);
     let is_taken = base.is_empty() && !current.is_null();
     let replace = is_taken.then(|| format!("The app {name} exists already. Deploy over it?"));
-    if let Some(question) = question(name, members).or(replace) {
+    if let Some(question) = question(name, &plan.members).or(replace) {
         deploy = deploy.confirm(question);
     }
+
     let warnings = notes.iter().map(String::as_str).chain(planned.texts("/warnings"));
     let body = html! {
         (facts(&[("Tenant", html! { (planned.text("/tenant")) })]))
@@ -185,7 +194,7 @@ async fn plan(visit: &Visit, name: &str, text: &str, base: &str) -> Fetched<Mark
         @if change == "unchanged" { (nothing("Nothing would change.")) } @else {
             (table(&["Service", "Kind", "Change"], members, "", summary))
             @for member in members.iter().filter(|one| one["change"] == "updated" || one.has("/differences/0")) { (details(member)) }
-            @if approvals > 0 { (notice("warn", html! { "The deploy will wait for approval." })) }
+            @if plan.approvals > 0 { (notice("warn", html! { "The deploy will wait for approval." })) }
             (deploy.then(url(&["apps", name], &[("tenant", planned.text("/tenant"))])))
         }
     };

@@ -6,6 +6,7 @@ use serde_json::{Value, json};
 use super::{Page, history::Subject, instance, protections, routes, workloads};
 use crate::{
     format::{self, Fields as _, command},
+    responses::{Workload, parse},
     visit::{Fetched, PAGE_SIZE, Visit, url},
     widgets::{
         self, badge, bar, card, card_with, facts, fetched, labels, notice, pager, prose, search,
@@ -17,7 +18,8 @@ fn selector(workload: &Value) -> Value {
     json!({ "workload": workload["name"], "tenant": workload["tenant"] })
 }
 
-fn frame(visit: &Visit, workload: &Value, verb: &str, content: Markup) -> Page {
+fn frame(visit: &Visit, workload: &Value, verb: &str, content: Markup) -> Fetched<Page> {
+    let record: Workload = parse(workload)?;
     let (name, tenant) = (workload.text("/name"), [("tenant", workload.text("/tenant"))]);
     let tabs = widgets::tabs([
         ("Status".to_owned(), url(&["workloads", name], &tenant), verb == "show"),
@@ -25,7 +27,8 @@ fn frame(visit: &Visit, workload: &Value, verb: &str, content: Markup) -> Page {
     ]);
     let cli = command(&["workload", verb, name], &[("--tenant", visit.at.param("tenant"))]);
     let page = Page::new(name, cli, html! { (tabs) (content) });
-    Page { badges: workloads::badges(workload), actions: actions(visit, workload), ..page }
+    let actions = actions(visit, workload, &record);
+    Ok(Page { badges: workloads::badges(workload), actions, ..page })
 }
 
 pub(super) fn zero_question(name: &str) -> String {
@@ -41,8 +44,8 @@ fn delete_question(workload: &Value) -> String {
     }
 }
 
-fn actions(visit: &Visit, workload: &Value) -> Markup {
-    let (name, rollout) = (workload.text("/name"), workload.text("/status/rollout/state"));
+fn actions(visit: &Visit, workload: &Value, record: &Workload) -> Markup {
+    let (name, rollout) = (workload.text("/name"), record.status.rollout.state.as_str());
     let action = |label, method| visit.action(label, method, selector(workload));
     let count = html! {
         input.count type="number" name="count" min="0" value=(workload.number("/count")) aria-label="Instances"
@@ -50,15 +53,15 @@ fn actions(visit: &Visit, workload: &Value) -> Markup {
     };
     let edit = url(&["apply"], &[("workload", name), ("tenant", workload.text("/tenant"))]);
     let delete = action("Delete", "workloads.remove").confirm(delete_question(workload));
-    if workload.text("/status/phase") == "removing" {
+    if record.status.phase == "removing" {
         return html! {};
     }
     html! {
-        @if workload.text("/spec/mode") != "perNode" && !workload.has("/spec/autoscale") { (action("Scale", "workloads.scale").fields(count)) }
+        @if record.spec.mode != "perNode" && record.spec.autoscale.is_none() { (action("Scale", "workloads.scale").fields(count)) }
         @if rollout == "awaitingPromotion" { (action("Promote", "workloads.promote").primary()) }
         @if matches!(rollout, "progressing" | "blocked") { (action("Pause rollout", "workloads.pause")) }
         @if matches!(rollout, "paused" | "halted") { (action("Resume rollout", "workloads.resume")) }
-        @if workload.text("/wanted") == "offline" {
+        @if record.wanted == "offline" {
             (action("Start", "workloads.start").primary())
         } @else {
             (action("Restart", "workloads.restart").confirm(format!("Restart all instances of {name}?")))
@@ -98,7 +101,7 @@ pub(super) async fn page(visit: &Visit, name: &str) -> Fetched<Page> {
         (subject.logs(visit))
         (subject.events(visit))
     };
-    Ok(frame(visit, &workload, "show", content))
+    frame(visit, &workload, "show", content)
 }
 
 /// Why nodes did not fit.
@@ -204,7 +207,7 @@ pub(super) async fn versions(visit: &Visit, name: &str) -> Fetched<Page> {
             (version_card(visit, &workload, version, versions.get(position + 1).copied()))
         }
     };
-    Ok(frame(visit, &workload, "history", content))
+    frame(visit, &workload, "history", content)
 }
 
 fn version_card(visit: &Visit, workload: &Value, version: &Value, older: Option<&Value>) -> Markup {
