@@ -86,8 +86,14 @@ pub(super) struct Watch {
     is_change: bool,
     /// For [`released`]: the runs that are to be replaced, by instance.
     before: BTreeMap<String, String>,
-    /// The reason of the last verdict, and when it was first given.
-    standing: Option<(Reason, Duration)>,
+    standing: Option<Standing>,
+}
+
+/// The reason of the last verdict, and when it was first given.
+#[derive(Clone, Copy, Debug)]
+struct Standing {
+    reason: Reason,
+    since: Duration,
 }
 
 impl Watch {
@@ -160,10 +166,10 @@ impl Watch {
     /// The patience of a command. `now` is the time since the wait began.
     fn next(&mut self, verdict: &Verdict, now: Duration) -> Next {
         let since = match self.standing {
-            Some((reason, since)) if reason == verdict.reason => since,
+            Some(Standing { reason, since }) if reason == verdict.reason => since,
             _ => now,
         };
-        self.standing = Some((verdict.reason, since));
+        self.standing = Some(Standing { reason: verdict.reason, since });
 
         let (patience, exit) = match verdict.reason {
             _ if verdict.state == State::Done => return Next::Succeed,
@@ -212,18 +218,21 @@ fn failure(exit: Exit, verdict: Verdict) -> Failure {
 pub(super) async fn wait(client: &Client, mut watches: Vec<Watch>, session: &Session) -> Outcome {
     let limit = session.wait_limit();
     // Without --timeout, the limit counts from the last progress, because a large rollout takes long.
-    let (mut best, mut advanced) = (0, Duration::ZERO);
+    let mut best_progress = 0;
+    let mut advanced_at = Duration::ZERO;
     let mut log = Log::default();
     let begin = edge::now();
     let mut progress = Progress::new();
-    let (mut pause, mut route_polls) = (POLL_FIRST, 0..ROUTE_POLLS_MAX);
+    let mut pause = POLL_FIRST;
+    let mut route_polls = 0;
 
     while let Some(watch) = watches.first_mut() {
         let verdict = watch.verdict(client).await?;
         let (elapsed, summary) = (begin.elapsed(), on_one_line(verdict.summary.clone()));
-        let has_advanced = verdict.progress > best || verdict.reason == Reason::Converting;
+        let has_advanced = verdict.progress > best_progress || verdict.reason == Reason::Converting;
         if has_advanced && session.timeout().is_none() {
-            (best, advanced) = (verdict.progress, elapsed);
+            best_progress = verdict.progress;
+            advanced_at = elapsed;
         }
         // During a rollout, a revert may remove the suspect before the wait ends.
         if matches!(verdict.reason, Reason::Progressing | Reason::Stalled) {
@@ -232,7 +241,10 @@ pub(super) async fn wait(client: &Client, mut watches: Vec<Watch>, session: &Ses
 
         match watch.next(&verdict, elapsed) {
             Next::Succeed
-                if verdict.reason == Reason::RouteEmpty && route_polls.next().is_some() => {}
+                if verdict.reason == Reason::RouteEmpty && route_polls < ROUTE_POLLS_MAX =>
+            {
+                route_polls += 1;
+            }
             Next::Succeed => {
                 let mut lines = if watch.is_change { verdict.downtimes } else { Vec::new() };
                 lines.push(format!("{summary} after {:.1} s", elapsed.as_secs_f64()));
@@ -240,7 +252,8 @@ pub(super) async fn wait(client: &Client, mut watches: Vec<Watch>, session: &Ses
                     progress.line(&on_one_line(line));
                 }
                 watches.remove(0);
-                (best, log) = (0, Log::default());
+                best_progress = 0;
+                log = Log::default();
                 continue;
             }
             Next::Fail(exit) => {
@@ -248,8 +261,8 @@ pub(super) async fn wait(client: &Client, mut watches: Vec<Watch>, session: &Ses
                 log.read(client, watch, verdict.suspect.as_ref()).await;
                 return Err(log_notes(&log.tail, failure(exit, verdict)));
             }
-            Next::Poll if elapsed >= advanced.saturating_add(limit) => {
-                return Err(watch.late(&summary, advanced + limit));
+            Next::Poll if elapsed >= advanced_at.saturating_add(limit) => {
+                return Err(watch.late(&summary, advanced_at + limit));
             }
             Next::Poll => progress.update(&summary),
         }
@@ -276,8 +289,11 @@ pub(super) fn warn(workload: &Value) {
 }
 
 fn plan_warnings(workload: &Value) -> Vec<&str> {
-    let is_change = matches!(text(workload, "/change"), Some("created" | "updated"));
-    let all = workload.pointer("/plan/warnings").and_then(Value::as_array).filter(|_| is_change);
+    if !matches!(text(workload, "/change"), Some("created" | "updated")) {
+        return Vec::new();
+    }
+
+    let all = workload.pointer("/plan/warnings").and_then(Value::as_array);
     all.into_iter().flatten().filter_map(Value::as_str).filter(|text| !is_routine(text)).collect()
 }
 
@@ -336,17 +352,16 @@ async fn tail(client: &Client, watch: &Watch, suspect: &Suspect) -> Option<Strin
 }
 
 /// The log's last lines as notes, without what was said already.
-fn log_notes(log: &str, failure: Failure) -> Failure {
+fn log_notes(log: &str, mut failure: Failure) -> Failure {
     let mut lines: Vec<&str> = log.lines().collect();
     lines.dedup();
+
     let said = failure.notes.clone();
-    let is_new = |line: &&&str| {
-        let message = line.rsplit_once(": ").map_or(**line, |(_, message)| message);
-        !said.iter().any(|note| note.ends_with(message))
-    };
-    lines
-        .iter()
-        .skip(lines.len().saturating_sub(LOG_LINES))
-        .filter(is_new)
-        .fold(failure, |failure, line| failure.note(format!("| {line}")))
+    for &line in &lines[lines.len().saturating_sub(LOG_LINES)..] {
+        let message = line.rsplit_once(": ").map_or(line, |(_, message)| message);
+        if !said.iter().any(|note| note.ends_with(message)) {
+            failure = failure.note(format!("| {line}"));
+        }
+    }
+    failure
 }

@@ -46,11 +46,17 @@ pub(in crate::commands) struct DirectoryFlags {
     pub send_ignored: bool,
 }
 
-fn some(all: &[String]) -> String {
+fn abridged(all: &[String]) -> String {
     match all.split_at_checked(FILES_SHOWN) {
         Some((first, rest @ [_, ..])) => format!("{} and {} more", first.join(", "), rest.len()),
         _ => all.join(", "),
     }
+}
+
+/// A local directory, and the full name of its volume.
+struct Directory<'a> {
+    volume: &'a str,
+    path: &'a str,
 }
 
 /// What a document says about a directory's volume.
@@ -68,7 +74,8 @@ impl Contents {
 
     /// Whether another volume has taken the name, as after a restore. It may have the files of an earlier deploy.
     fn is_of_other_than(&self, id: &str) -> bool {
-        self.files.as_ref().and_then(|one| one.split_once('@')).is_some_and(|one| one.1 != id)
+        let compared = self.files.as_ref().and_then(|files| files.split_once('@'));
+        compared.is_some_and(|(_, volume_id)| volume_id != id)
     }
 }
 
@@ -95,11 +102,13 @@ fn is_placeholder(seed: &Value) -> bool {
 
 /// An app's deploys, newest first, without its removals.
 fn deploys(app: &Value) -> impl Iterator<Item = &Value> {
-    app["history"].as_array().into_iter().flatten().filter(|one| one["cause"] != "down")
+    app["history"].as_array().into_iter().flatten().filter(|deploy| deploy["cause"] != "down")
 }
 
 fn has_failed(app: &Value) -> bool {
-    deploys(app).next().is_some_and(|one| one["state"] == "failed" || one["state"] == "cancelled")
+    deploys(app)
+        .next()
+        .is_some_and(|deploy| deploy["state"] == "failed" || deploy["state"] == "cancelled")
 }
 
 fn read(document: &mut Value) -> BTreeMap<String, Contents> {
@@ -119,7 +128,7 @@ fn read(document: &mut Value) -> BTreeMap<String, Contents> {
 
 fn write(document: &mut Value, all: &BTreeMap<String, Contents>) {
     each_volume_mount(document, |volume, mount| {
-        match (all.get(volume).and_then(|one| one.seed.as_ref()), mount.as_object_mut()) {
+        match (all.get(volume).and_then(|contents| contents.seed.as_ref()), mount.as_object_mut()) {
             (Some(seed), Some(mount)) => _ = mount.insert("seed".to_owned(), json!(seed)),
             (None, Some(mount)) if mount.get("seed").is_some_and(is_placeholder) => {
                 _ = mount.remove("seed")
@@ -127,13 +136,14 @@ fn write(document: &mut Value, all: &BTreeMap<String, Contents>) {
             _ => {}
         }
     });
+
     let mut entries =
         document.get("volumes").and_then(Value::as_array).cloned().unwrap_or_default();
-    entries.extend(
-        all.iter().filter_map(|(volume, one)| {
-            Some(json!({"volume": volume, "files": one.files.as_ref()?}))
-        }),
-    );
+    for (volume, contents) in all {
+        if let Some(files) = &contents.files {
+            entries.push(json!({"volume": volume, "files": files}));
+        }
+    }
     // Replicas that take no source do not take these either.
     if document.get("source").is_some() && !entries.is_empty() {
         document["volumes"] = entries.into();
@@ -154,12 +164,13 @@ impl Directories<'_> {
         if all.is_empty() && paths.is_empty() {
             return Ok(uploads);
         }
+
         let call = Call::get(format!("{BASE}/apps/{}", segment(&app.name)));
         let record =
             get(self.client, call.query_some("tenant", self.tenant)).await?.unwrap_or_default();
         // The files of a deploy that failed must not arrive with a later one that sends nothing.
-        if let Some(good) =
-            deploys(&record).find(|one| one["state"] == "done").filter(|_| has_failed(&record))
+        if has_failed(&record)
+            && let Some(good) = deploys(&record).find(|deploy| deploy["state"] == "done")
         {
             let call = Call::get(format!("{BASE}/apps/{}/document", segment(&app.name)));
             let call = call.query("version", &good["version"]).query_some("tenant", self.tenant);
@@ -171,10 +182,11 @@ impl Directories<'_> {
         let is_used =
             |volume: &str| Volume::find(&volumes, &full(volume)).is_some_and(|found| found.used);
         all.retain(|volume, _| is_used(volume));
+
         for (volume, path) in paths {
             let (name, contents) = (full(volume), all.entry(volume.clone()).or_default());
             let archive = if is_used(volume) {
-                self.changes(&record, (&name, path), contents).await?
+                self.changes(&record, Directory { volume: &name, path }, contents).await?
             } else {
                 say(format!("note: {path} {} copied into the volume {name}", self.verb()));
                 // `pack` reports a file that cannot be read, and the next `up` a directory that cannot be compared.
@@ -186,6 +198,7 @@ impl Directories<'_> {
                 uploads.push((name_of(&name), Content::Files(archive)));
             }
         }
+
         write(&mut app.document, &all);
         Ok(uploads)
     }
@@ -198,7 +211,7 @@ impl Directories<'_> {
     async fn changes(
         &self,
         app: &Value,
-        (volume, path): (&str, &str),
+        Directory { volume, path }: Directory<'_>,
         contents: &mut Contents,
     ) -> Outcome<Option<Archive>> {
         let unsent = |why: &str| {
@@ -206,13 +219,14 @@ impl Directories<'_> {
             Ok(None)
         };
         let listing = match list(Path::new(path)) {
-            Ok(listing) if listing.keys().all(|one| PLACEHOLDERS.contains(&one.as_str())) => {
+            Ok(listing) if listing.keys().all(|file| PLACEHOLDERS.contains(&file.as_str())) => {
                 return Ok(None);
             }
             Ok(listing) => listing,
             // A database's directory often belongs to another user.
             Err(error) => return unsent(&format!("it cannot be read ({error})")),
         };
+
         let (hash, id) = (fingerprint(&listing), volume_id(app, volume)?);
         let is_same = match contents.fingerprint() {
             Some(before) => before == hash,
@@ -224,6 +238,7 @@ impl Directories<'_> {
             contents.files.get_or_insert(hash);
             return Ok(None);
         }
+
         let files = Some(format!("{hash}@{id}"));
         match self.compare(app, volume, contents, listing.clone()).await {
             Err(failure) if is_same || is_unknown => unsent(&failure.detail),
@@ -245,7 +260,7 @@ impl Directories<'_> {
                     .hint(format!("if it is your local data, move it out of the project; {hint}")))
             }
             Ok((None, merge)) => {
-                self.check_ignored(&merge, &listing, (volume, path))?;
+                self.check_ignored(&merge, &listing, Directory { volume, path })?;
                 self.check(&merge, volume, path)?;
                 let (changed, deleted, verb) =
                     (merge.puts.len(), merge.deletions.len(), self.verb());
@@ -288,18 +303,19 @@ impl Directories<'_> {
         &self,
         merge: &Merge,
         listing: &Listing,
-        (volume, path): (&str, &str),
+        Directory { volume, path }: Directory<'_>,
     ) -> Outcome {
         if self.flags.send_ignored {
             return Ok(());
         }
+
         let Ignored { missing, written, others } = Ignored::of(Path::new(path), listing, merge);
         let keeps_missing = self.flags.keep_written && merge.deletions.is_empty();
         let (detail, hint) = if !written.is_empty() {
             (
                 format!(
                     "both you and the service have written to {} in {path}, which Git ignores",
-                    some(&written)
+                    abridged(&written)
                 ),
                 "if it is your local data, move it out of the project and pass --keep-written; if it is build output, pass --send-ignored",
             )
@@ -307,7 +323,7 @@ impl Directories<'_> {
             (
                 format!(
                     "{path} lacks {}, which Git ignores and the volume {volume} has",
-                    some(&missing)
+                    abridged(&missing)
                 ),
                 if merge.deletions.is_empty() {
                     "build what is missing, or pass --keep-written to leave it in the volume"
@@ -319,11 +335,12 @@ impl Directories<'_> {
             if !others.is_empty() {
                 say(format!(
                     "note: the changes in {path} include {}, which Git ignores",
-                    some(&others)
+                    abridged(&others)
                 ));
             }
             return Ok(());
         };
+
         if self.mode == Mode::Build {
             say(format!("warning: {detail}"));
             return Ok(());
@@ -336,14 +353,15 @@ impl Directories<'_> {
         let detail = match (&merge.written, merge.conflicts.as_slice()) {
             (_, [_, ..]) => format!(
                 "both you and the service have changed {} in {path}",
-                some(&merge.conflicts)
+                abridged(&merge.conflicts)
             ),
             (Some(written), []) if !merge.kept.is_empty() => format!(
                 "{path} no longer has {}, but the service has written files that may need them, such as {written}",
-                some(&merge.kept)
+                abridged(&merge.kept)
             ),
             _ => return Ok(()),
         };
+
         if self.flags.keep_written {
             say(format!("warning: {detail}; they stay as they are in the volume {volume}"));
             return Ok(());

@@ -24,16 +24,18 @@ pub(super) fn is_ignored(path: &str) -> bool {
 /// Those of the paths that Git ignores. There are none outside a repository.
 fn ask_git(root: &Path, paths: &BTreeSet<String>) -> io::Result<BTreeSet<String>> {
     // Git gives up at a path below a link, and with the index at one in a submodule.
-    let paths = paths.iter().filter(|path| !parents(path).any(|one| root.join(one).is_symlink()));
+    let paths =
+        paths.iter().filter(|path| !parents(path).any(|parent| root.join(parent).is_symlink()));
     let mut input = tempfile::tempfile()?;
     input.write_all(
         String::from_iter(paths.flat_map(|path| ["./", path.as_str(), "\0"])).as_bytes(),
     )?;
     input.rewind()?;
+
     let mut git = Command::new("git");
     git.args(["check-ignore", "--no-index", "--stdin", "-z"]).current_dir(root).stdin(input);
     let found = String::from_utf8_lossy(&git.output()?.stdout).into_owned();
-    Ok(found.split('\0').filter_map(|one| one.strip_prefix("./")).map(str::to_owned).collect())
+    Ok(found.split('\0').filter_map(|path| path.strip_prefix("./")).map(str::to_owned).collect())
 }
 
 /// The directories above a path, outermost first.
@@ -58,20 +60,22 @@ impl Ignored {
         let changed = merge.puts.keys().chain(&merge.deletions).chain(&merge.kept);
         let changed = changed.filter(|path| !EDITOR_SUFFIXES.iter().any(|end| path.ends_with(end)));
         let changed = Vec::from_iter(changed.filter(is_file));
+
         let probe = |directory: &str| format!("{directory}/{PROBE}");
         let asked = changed.iter().flat_map(|&path| parents(path).map(probe).chain([path.clone()]));
         // Git need not be installed.
         let ignored = ask_git(root, &asked.collect()).unwrap_or_default();
         let outermost = changed.into_iter().filter(|path| ignored.contains(*path)).map(|path| {
-            parents(path).find(|one| ignored.contains(&probe(one))).unwrap_or(path.as_str())
+            parents(path).find(|parent| ignored.contains(&probe(parent))).unwrap_or(path.as_str())
         });
+
         let mut all = Self::default();
         for path in BTreeSet::from_iter(outermost) {
             // `0` follows `/`.
             let below = listing.range(format!("{path}/")..format!("{path}0"));
             let mut files =
-                below.chain(listing.get_key_value(path)).map(|one| one.0).filter(is_file);
-            if files.all(|file| PLACEHOLDERS.iter().any(|one| Path::new(file).ends_with(one))) {
+                below.chain(listing.get_key_value(path)).map(|(file, _)| file).filter(is_file);
+            if files.all(|file| PLACEHOLDERS.iter().any(|name| Path::new(file).ends_with(name))) {
                 all.missing.push(path.to_owned());
             } else if merge.written_in.contains(path) {
                 all.written.push(path.to_owned());
@@ -93,7 +97,7 @@ mod tests {
 
     fn tree(files: &str) -> tempfile::TempDir {
         let dir = tempfile::tempdir().unwrap();
-        for path in files.split(' ').map(|one| dir.path().join(one)) {
+        for path in files.split(' ').map(|file| dir.path().join(file)) {
             fs::create_dir_all(path.parent().unwrap()).unwrap();
             fs::write(path, "x").unwrap();
         }

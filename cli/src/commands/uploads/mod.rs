@@ -114,7 +114,9 @@ impl Upload {
             Verb::Ls { tenant, read } => {
                 let call = read.get(format!("{BASE}/uploads")).query_some("tenant", tenant);
                 let mut all = client.list(call).await?;
-                all.sort_by_key(|one| ["/tenant", "/name", "/createdAt"].map(|at| cell(one, at)));
+                all.sort_by_key(|upload| {
+                    ["/tenant", "/name", "/createdAt"].map(|field| cell(upload, field))
+                });
                 output::print_list::<Uploads>(session.format(), &all)
             }
             Verb::Rm { digests, tenant, force, dry_run } => {
@@ -146,7 +148,7 @@ async fn whole_digest(client: &Client, given: &str, tenant: Option<&str>) -> Out
     }
     let all =
         client.list(Call::get(format!("{BASE}/uploads")).query_some("tenant", tenant)).await?;
-    abbreviated::expand("digest", given, all.iter().filter_map(|one| text(one, "/digest")))
+    abbreviated::expand("digest", given, all.iter().filter_map(|upload| text(upload, "/digest")))
 }
 
 /// Prints the value for a spec's field.
@@ -184,7 +186,10 @@ impl View for Uploads {
 
     fn table(uploads: &[Value], wide: bool) -> Table {
         let mut heads = vec!["NAME", "TENANT", "DIGEST", "SIZE", "STATE", "NODES", "CREATED"];
-        heads.extend(wide.then_some("MESSAGE"));
+        if wide {
+            heads.push("MESSAGE");
+        }
+
         let mut table = Table::new(&heads);
         for upload in uploads {
             let unused = if upload["unused"] == true { ",unused" } else { "" };
@@ -197,7 +202,9 @@ impl View for Uploads {
                 words(upload, "/nodes"),
                 cell(upload, "/createdAt"),
             ];
-            row.extend(wide.then(|| cell(upload, "/message")));
+            if wide {
+                row.push(cell(upload, "/message"));
+            }
             table.row(row);
         }
         table

@@ -43,7 +43,11 @@ pub(in crate::commands) fn each_object(
 }
 
 fn set_all(document: &mut Value, pointers: &[String], set: impl Fn(&mut Value)) {
-    pointers.iter().for_each(|pointer| document.pointer_mut(pointer).into_iter().for_each(&set));
+    for pointer in pointers {
+        if let Some(value) = document.pointer_mut(pointer) {
+            set(value);
+        }
+    }
 }
 
 /// See the module documentation. All local builds come before the first upload, so a build that fails sends nothing.
@@ -70,6 +74,7 @@ pub(in crate::commands) async fn prepare(
     }
     let directories = Directories { client, tenant, mode, flags };
     let mut uploads = directories.prepare(app, &mut deployed).await?;
+
     let mut architectures = Vec::new();
     if mode != Mode::Skip && !app.builds.is_empty() {
         architectures = node_architectures(client, tenant).await?;
@@ -92,8 +97,11 @@ pub(in crate::commands) async fn prepare(
         uploads
             .push((name_of(&format!("{}-{}", app.name, last_part(path))), Content::Files(archive)));
     }
-    for (name, content) in uploads.into_iter().filter(|_| mode == Mode::Send) {
-        send(client, tenant, &name, content).await?;
+
+    if mode == Mode::Send {
+        for (name, content) in uploads {
+            send(client, tenant, &name, content).await?;
+        }
     }
     Ok(())
 }

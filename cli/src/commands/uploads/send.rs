@@ -57,11 +57,16 @@ pub(super) struct Sent {
     bytes: AtomicU64,
 }
 
-struct Counted<'a, R>(R, &'a AtomicU64);
+struct Counted<'a, R> {
+    reader: R,
+    bytes: &'a AtomicU64,
+}
 
 impl<R: Read> Read for Counted<'_, R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        self.0.read(buffer).inspect(|length| _ = self.1.fetch_add(*length as u64, Relaxed))
+        let length = self.reader.read(buffer)?;
+        self.bytes.fetch_add(length as u64, Relaxed);
+        Ok(length)
     }
 }
 
@@ -104,19 +109,24 @@ pub(super) async fn send(
             return Ok(());
         }
     }
+
     let architecture = match &content {
         Content::Image(image) => image.architecture.clone(),
         Content::Files(_) => String::new(),
     };
     let input = json!({ "tenant": tenant, "name": name, "architecture": architecture });
     let mut record = client.call(Call::put(&path).json(input)).await?.body;
+
     let mut sent = None;
     if !is_there(&record) {
         require_space(name, &content, &record)?;
         let data = Call::get(format!("{path}/data")).query_some("tenant", tenant);
         let complete = Call::post(format!("{path}/complete")).json(json!({ "tenant": tenant }));
         match transfer(client, data, name, content).await {
-            Ok(counts) => (record, sent) = (client.call(complete).await?.body, Some(counts)),
+            Ok(counts) => {
+                record = client.call(complete).await?.body;
+                sent = Some(counts);
+            }
             // Another client has completed the same upload in the meantime.
             Err(failure) if failure.exit == Exit::Conflict => {
                 record = client.call(show.clone()).await?.body;
@@ -132,6 +142,7 @@ pub(super) async fn send(
             }
         }
     }
+
     let record = stored(client, &show, name, record).await?;
     let Some(sent) = sent else { return Ok(()) };
     let mut amount = human::bytes(sent.bytes.load(Relaxed));
@@ -204,6 +215,7 @@ fn require_space(name: &str, content: &Content, record: &Value) -> Outcome {
              `palisade tenant set-limits {tenant} --upload-quota SIZE`"
         )));
     }
+
     let Some(most) = record["bytesMax"].as_u64().filter(|most| *most < bytes) else {
         return Ok(());
     };
@@ -243,14 +255,18 @@ pub(super) async fn serve(tunnel: &mut Tunnel, name: &str, content: Content) -> 
     let send_all = move |wanted: &[String], sink: &blobs::Sink| {
         let mut content = content.lock().unwrap_or_else(PoisonError::into_inner);
         for hash in wanted {
-            counts.layers.fetch_add((hex_of(content.digest()) != Some(hash)).into(), Relaxed);
-            let part =
-                content.part(hash).map_err(|one| tunnel::Failure::new("INTERNAL", one.detail))?;
-            let sent = sink.send(Counted(part, &counts.bytes), true);
+            if hex_of(content.digest()) != Some(hash) {
+                counts.layers.fetch_add(1, Relaxed);
+            }
+            let part = content
+                .part(hash)
+                .map_err(|failure| tunnel::Failure::new("INTERNAL", failure.detail))?;
+            let sent = sink.send(Counted { reader: part, bytes: &counts.bytes }, true);
             sent.map_err(|error| tunnel::Failure::new("INTERNAL", error.to_string()))?;
         }
         Ok(())
     };
+
     let show = async {
         let mut progress = Progress::new();
         // A log gets fewer lines than a terminal.
@@ -260,6 +276,7 @@ pub(super) async fn serve(tunnel: &mut Tunnel, name: &str, content: Content) -> 
             progress.update(&format!("sending {name}: {}", human::bytes(sent.bytes.load(Relaxed))));
         }
     };
+
     match select(pin!(blobs::serve(tunnel, send_all)), pin!(show)).await {
         Either::Left((ended, _)) => ended?,
         Either::Right((never, _)) => never,
