@@ -166,6 +166,9 @@ fn a_tip_names_the_current_command() {
     assert!(tip("run --rm web true").contains("'palisade compose run SERVICE COMMAND'"));
     assert_eq!(tip("workload aply"), "a similar subcommand exists: 'apply'");
     assert_eq!(tip("node scale"), "");
+    assert_eq!(tip("app show --app shop"), "pass the app's name without '--app'");
+    assert!(tip("api-token create ci --app shop").contains("--role app:APP"));
+    assert!(command().try_get_matches_from(["palisade", "app", "history", "shop"]).is_ok());
 }
 
 #[test]

@@ -56,6 +56,8 @@ struct Unknown<'a> {
     command: &'a Command,
     /// How far below the root of the tree the command is.
     depth: usize,
+    /// The command above it, or the root itself.
+    parent: &'a Command,
 }
 
 impl<'a> Unknown<'a> {
@@ -65,13 +67,30 @@ impl<'a> Unknown<'a> {
         }
         // clap names the command only in its usage line.
         let usage = error.get(ContextKind::Usage)?.to_string();
-        let (mut command, mut depth) = (root, 0);
+        let (mut parent, mut command, mut depth) = (root, root, 0);
         for name in usage.lines().next()?.split_whitespace().skip(2) {
             if let Some(below) = command.find_subcommand(name) {
-                (command, depth) = (below, depth + 1);
+                (parent, command, depth) = (command, below, depth + 1);
             }
         }
-        Some(Self { word: error.get(ContextKind::InvalidArg)?.to_string(), command, depth })
+        Some(Self { word: error.get(ContextKind::InvalidArg)?.to_string(), command, depth, parent })
+    }
+
+    /// What to write in place of `--app`, if the command takes an app in another way.
+    fn app_tip(&self) -> Option<String> {
+        if self.word != "--app" {
+            return None;
+        }
+        if self.command.get_positionals().any(|arg| arg.get_id().as_str() == "app") {
+            return Some("pass the app's name without '--app'".to_owned());
+        }
+
+        match (self.parent.get_name(), self.command.get_name()) {
+            ("api-token" | "join-token", "create") => {
+                Some("for one app, use 'palisade api-token create NAME --role app:APP'".to_owned())
+            }
+            _ => None,
+        }
     }
 
     /// Removes those of clap's tips that would mislead. If we have `tips`, they replace all of them.
@@ -105,7 +124,7 @@ pub(super) fn for_unknown_argument(error: Error, root: &Command) -> Error {
     let (name, word) = (unknown.command.get_name(), &unknown.word);
     let compose = super::compose::tree(root);
 
-    let mut tips = Vec::new();
+    let mut tips = Vec::from_iter(unknown.app_tip());
     if let Some(namesake) = compose
         .find_subcommand(name)
         .filter(|namesake| unknown.depth == 1 && namesake.get_name() == name)

@@ -72,6 +72,7 @@ fn compose_controls_it(dev: &Dev) {
         with_input(dev, "compose run --rm -v ./app:/x:ro web sh -c 'cat; ls /x; exit 3'", "in ");
     assert_eq!(ran.ends(3).stdout, "in cache\n");
 
+    palisade(dev, "compose exec -d web no-such-program").says(&["cannot start the command"]);
     let script = "until [ -e /tmp/go ]; do sleep 0.1; done; touch /tmp/done";
     prints(dev, &format!("compose exec -d --index 1 web sh -c '{script}'"), "");
     palisade(dev, "instance exec web -- touch /tmp/go").ok();

@@ -291,8 +291,10 @@ impl Driver for ProcessDriver {
         &self,
         id: &str,
         command: access::Command,
-        overrides: access::Overrides,
+        mut overrides: access::Overrides,
     ) -> BoxFuture<'static, Result<Execution, Problem>> {
+        // The shim of an earlier release would refuse the field.
+        overrides.environment.detach = false;
         Box::pin(spawn::spawn(self.inner.clone(), id.to_owned(), command, overrides))
     }
 

@@ -27,7 +27,11 @@ pub fn age(time: Option<&str>, now: Timestamp) -> String {
 pub fn until(time: Option<&str>, now: Timestamp) -> String {
     match time.and_then(|text| text.parse::<Timestamp>().ok()) {
         Some(then) if then <= now => "expired".to_owned(),
-        Some(then) => span(then.as_second() - now.as_second()),
+        Some(then) => {
+            // `span` rounds down. With 1% more, three days do not become `2d` in their first second.
+            let seconds = then.as_second() - now.as_second();
+            span(seconds + (seconds / 100).min(3_600))
+        }
         None => "-".to_owned(),
     }
 }
@@ -62,5 +66,14 @@ mod tests {
         assert_eq!(age(None, now), "-");
         assert_eq!(until(Some("2026-01-01T00:00:00Z"), now), "expired");
         assert_eq!([0.5, 2.0, 1.25].map(cpus), ["0.5", "2", "1.25"]);
+    }
+
+    #[test]
+    fn a_lifetime_that_has_just_begun_is_shown_whole() {
+        let left = |time| until(Some(time), "2026-01-01T00:00:45Z".parse().unwrap());
+        assert_eq!(left("2026-01-04T00:00:00Z"), "3d");
+        assert_eq!(left("2027-01-01T00:00:00Z"), "365d");
+        assert_eq!(left("2026-01-03T18:00:00Z"), "2d");
+        assert_eq!(left("2026-01-01T00:01:00Z"), "15s");
     }
 }

@@ -82,7 +82,7 @@ impl Known {
             return Err(match nearest(name, names) {
                 Some(near) => error.hint(format!("did you mean {near}?")),
                 None => error
-                    .hint("docs/guides/approvals.md lists the methods that can require approval"),
+                    .hint("see docs/guides/approvals.md for the methods that can require approval"),
             });
         };
         Ok(method)

@@ -18,7 +18,7 @@ use palisade_contract::{
 pub use palisade_plan::disks::Disk;
 use palisade_plan::{
     disks::{CHECKED_LABEL, WAIT_LABEL, plain_name},
-    volume_names::{ORPHAN, with_suffix},
+    volume_names::{ORPHAN, is_aside, with_suffix},
 };
 use palisade_state::{Index, Table, View, planted};
 use serde::{Deserialize, Serialize};
@@ -90,6 +90,12 @@ impl DiskRow {
     #[must_use]
     pub fn is_deleted(&self) -> bool {
         self.disk.trash_ms.is_some()
+    }
+
+    /// Whether it is in the trash, and not just a copy. The name of a removed tenant's volume only looks like a copy's.
+    #[must_use]
+    pub fn is_deleted_original(&self) -> bool {
+        self.is_deleted() && (self.is_orphan || !is_aside(&self.name))
     }
 
     /// Takes it from a tenant that is being removed, under a name that no instance asks for.
@@ -182,4 +188,23 @@ pub fn hold(view: &View, instance: &mut InstanceSpec, mounts: &[Mount]) -> Resul
         instance.labels.insert(CHECKED_LABEL.to_owned(), Vec::from_iter(incarnations).join(","));
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_trash_of_a_removed_tenant_is_not_taken_for_a_copy() {
+        let mut row =
+            DiskRow { tenant: "lab".to_owned(), name: "data".to_owned(), ..DiskRow::default() };
+        assert!(!row.is_deleted_original());
+
+        row.disk.trash_ms = Some((1, 2));
+        let copy = DiskRow { name: with_suffix("data", "old"), ..row.clone() };
+        assert!(row.is_deleted_original() && !copy.is_deleted_original());
+
+        row.orphan();
+        assert!(row.is_deleted_original());
+    }
 }

@@ -53,7 +53,6 @@ use palisade_instances::{
     volumes::{VOLUMES, VolumeRow},
 };
 use palisade_jobs::Jobs;
-use palisade_plan::volume_names::is_aside;
 use palisade_state::{Declared, Tx, View};
 pub use palisade_workloads::backup_setting;
 pub use risks::NodeData;
@@ -121,7 +120,7 @@ impl NodeVolumes for VolumesModule {
             }
         }
         for (_, row) in DISKS.with_prefix(view, format!("{}/", node.id).as_bytes())? {
-            if row.value.is_deleted() && !is_aside(&row.value.name) {
+            if row.value.is_deleted_original() {
                 add(&row.value.tenant, &row.value.name, " (in the trash)");
             }
         }

@@ -84,6 +84,9 @@ impl Inner {
         let running = Running { inner: self, container, exec: Some(exec.clone()) };
         let started = timeout(START_LIMIT, start(&engine.socket, &exec, terminal)).await;
         let stream = started.map_err(|_| api::unavailable("it does not start the command"))??;
+        if environment.detach {
+            check_start(&await_start(&engine, &exec).await?)?;
+        }
         if let Some(size) = terminal
             && let Err(error) = set_first_size(&engine, &exec, size).await
         {
@@ -248,11 +251,22 @@ async fn repeat_sizes(
 /// Docker before 23 ignores the size in the start request. Podman can lose it, and answers that request before the
 /// command has a terminal to resize.
 async fn set_first_size(engine: &Connection, exec: &str, size: Size) -> Result<(), Problem> {
+    await_start(engine, exec).await?;
+    timeout(START_LIMIT, resize(engine, exec, size))
+        .await
+        .map_err(|_| api::unavailable("it does not resize the terminal"))?
+}
+
+/// The state of an exec, once it has a process or has ended.
+async fn await_start(engine: &Connection, exec: &str) -> Result<Value, Problem> {
     let started = async {
-        while !has_started(&engine.exec_state(exec).await?) {
+        loop {
+            let state = engine.exec_state(exec).await?;
+            if has_started(&state) {
+                return Ok::<_, Problem>(state);
+            }
             sleep(START_POLL).await;
         }
-        resize(engine, exec, size).await
     };
     timeout(START_LIMIT, started)
         .await
@@ -263,6 +277,16 @@ async fn set_first_size(engine: &Connection, exec: &str, size: Size) -> Result<(
 fn has_started(state: &Value) -> bool {
     let is_set = |field: &str| state[field].as_i64().is_some_and(|number| number != 0);
     is_set("Pid") || is_set("ExitCode") || state["CanRemove"] == true || state.is_null()
+}
+
+/// Fails if an exec got no process. Docker says so in the output, which nobody reads for a detached command.
+fn check_start(state: &Value) -> Result<(), Problem> {
+    let code = match (state["Pid"].as_i64(), state["ExitCode"].as_i64()) {
+        (Some(0), Some(126)) => "COMMAND_NOT_EXECUTABLE",
+        (Some(0), Some(127)) => "COMMAND_NOT_FOUND",
+        _ => return Ok(()),
+    };
+    Err(Problem::new(code, "cannot start the command; run it without --detach to see why"))
 }
 
 pub(super) type Output = BoxStream<'static, io::Result<Data>>;
@@ -352,5 +376,14 @@ mod tests {
         assert!(state(0, Some(0), true), "Podman, exited");
         assert!(state(0, Some(126), false), "Docker, failed to start");
         assert!(has_started(&Value::Null), "removed");
+    }
+
+    #[test]
+    fn a_detached_command_fails_only_if_it_cannot_start() {
+        let check =
+            |pid: u32, code: Option<u8>| check_start(&json!({ "Pid": pid, "ExitCode": code }));
+        assert!(check(0, Some(126)).is_err() && check(0, Some(127)).is_err());
+        assert!(check(7, None).is_ok() && check(7, Some(127)).is_ok());
+        assert!(check(0, Some(1)).is_ok(), "Podman, exited");
     }
 }

@@ -37,9 +37,8 @@ pub(super) async fn run(
         None => driver.spawn(id, command),
         Some(Transfer::Exec { user, .. }) => {
             let Some(message) = tunnel.next().await? else { return Ok(None) };
-            let mut environment = environment(&message).map_err(invalid)?;
-            // The shim of an earlier release would refuse the field.
-            detaches = std::mem::take(&mut environment.detach);
+            let environment = environment(&message).map_err(invalid)?;
+            detaches = environment.detach;
             driver.spawn_with(id, command, Overrides { user: user.to_owned(), environment })
         }
         Some(Transfer::Files(_)) => {

@@ -279,7 +279,7 @@ fn advice(warning: &str) -> (Severity, &'static str) {
         let fix = "check the other replicas' disks, and that large packets pass between the replicas (MTU)";
         return (Severity::Error, fix);
     }
-    let fix = "docs/internals/storage.md explains each warning; the replica is still serving";
+    let fix = "the replica is still serving; docs/internals/storage.md explains each warning";
     (Severity::Warning, fix)
 }
 
@@ -370,5 +370,11 @@ mod tests {
         assert!(found.message.contains("3 idempotency keys were evicted"), "{}", found.message);
         assert!(forgotten_early((IDEMPOTENCY_MAX - 1_000, 3)).is_some(), "a tick lets some go");
         assert!(forgotten_early((IDEMPOTENCY_MAX / 2, 3)).is_none());
+    }
+
+    #[test]
+    fn the_advice_for_a_warning_starts_with_a_word_that_can_be_capitalized() {
+        let (_, fix) = advice("the disk is slow");
+        assert!(fix.split(' ').next().unwrap().chars().all(char::is_alphabetic), "{fix}");
     }
 }

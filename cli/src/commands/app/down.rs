@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 
 pub(super) use self::volumes::{Volumes, retain_with_anonymous};
 use super::{
-    data, follow,
+    data, follow, lock,
     plan::{self, Detail},
     power,
     responses::{Change, Plan, printable},
@@ -164,6 +164,9 @@ impl Removal {
         if let Some(grace) = self.grace
             && !self.wait.dry_run
         {
+            // A lock does not refuse the dry run.
+            lock::check(&target.find(client).await?.unwrap_or_default())?;
+
             // The user has not asked what would happen, and the real call reports its own harms.
             let silent = self.client(session)?.observing_writes(|_, _| {});
             let plan = Plan::new(silent.call(call.clone().dry_run(true)).await?.body)?;
@@ -216,4 +219,30 @@ pub(super) async fn limit_grace(
         return Ok(());
     }
     power::set_grace(session, target, &services, grace).await
+}
+
+#[cfg(test)]
+mod tests {
+    use palisade_client::stub::{Stub, client};
+
+    use super::*;
+    use crate::Global;
+
+    #[test]
+    fn a_locked_app_keeps_its_grace_period() {
+        let app = json!({"name": "shop", "tenant": "lab", "lock": {"message": "sale"}});
+        let stub = Stub::new(vec![(200, app)]);
+        let client = client(vec![stub.address()], Duration::from_secs(30));
+        let dir = tempfile::tempdir().unwrap();
+        let context_file = Some(dir.path().join("none"));
+        let session = Session::new(Global { context_file, ..Global::default() });
+
+        let target = Target { name: "shop".to_owned(), ..Target::default() };
+        let removal = Removal { grace: Some(Duration::ZERO), ..Removal::default() };
+        let sent = removal.send(&session, &client, &target, Call::delete(target.path()), "is down");
+        let failure = crate::small_runtime().unwrap().block_on(Box::pin(sent)).unwrap_err();
+
+        assert!(failure.hint.unwrap().ends_with("`palisade app unlock shop --tenant lab`"));
+        assert!(stub.seen().iter().all(|request| request.line.starts_with("GET ")));
+    }
 }

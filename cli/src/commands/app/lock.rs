@@ -58,6 +58,11 @@ pub(super) fn check(app: &AppRecord) -> Outcome {
     let Some(Lock { locked_by, message }) = &app.lock else { return Ok(()) };
     let name = &app.name;
     let tenant = scope::label(app.tenant.as_deref().unwrap_or_default());
+    let is_implied = tenant == scope::CLUSTER
+        && crate::tenant::flag().is_none()
+        && crate::tenant::default().is_none();
+    let flag = if is_implied { String::new() } else { format!(" --tenant {tenant}") };
+
     Err(Failure::new(Exit::Conflict, format!("app {name} is locked by {locked_by}: {message}"))
-        .hint(format!("when that is over, run `palisade app unlock {name} --tenant {tenant}`")))
+        .hint(format!("when that is over, run `palisade app unlock {name}{flag}`")))
 }

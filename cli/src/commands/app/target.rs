@@ -206,16 +206,18 @@ impl Target {
         }
     }
 
-    /// As [`Self::find`], for a command that also works without an app. Another project's app is ignored.
+    /// As [`Self::find`], for a command that also works without an app. It ignores another project's app, and one
+    /// that the caller may not read, as with a credential for its previews.
     pub async fn find_own(&self, client: &Client) -> Outcome<AppRecord> {
-        let app = match &self.yields_to {
-            None => self.find(client).await?.unwrap_or_default(),
-            Some(whose) => match self.find_unambiguous(client, whose).await {
-                Err(failure) if matches!(failure.exit, Exit::Denied | Exit::NotFound) => {
-                    AppRecord::default()
-                }
-                found => found?,
-            },
+        let found = match &self.yields_to {
+            None => self.find(client).await.map(Option::unwrap_or_default),
+            Some(whose) => self.find_unambiguous(client, whose).await,
+        };
+        let app = match found {
+            Err(failure) if matches!(failure.exit, Exit::Denied | Exit::NotFound) => {
+                AppRecord::default()
+            }
+            found => found?,
         };
 
         let Err(other) = self.check_source(&app) else { return Ok(app) };
@@ -255,5 +257,27 @@ impl Target {
         };
         self.check_source(&app)?;
         Ok(app)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use palisade_client::stub::{Stub, client};
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn an_app_that_may_not_be_read_blocks_only_the_commands_that_need_it() {
+        let stub = Stub::new(vec![(403, json!({"code": "ACCESS_DENIED", "detail": "denied"}))]);
+        let client = client(vec![stub.address()], Duration::from_secs(30));
+        let target = Target { name: "shop".to_owned(), ..Target::default() };
+
+        let runtime = crate::small_runtime().unwrap();
+        assert!(!runtime.block_on(target.find_own(&client)).unwrap().exists());
+        let read = runtime.block_on(target.read(&client));
+        assert!(read.is_err_and(|failure| failure.exit == Exit::Denied));
     }
 }

@@ -1,7 +1,7 @@
 //! `apps.lock` and `apps.unlock`.
 
 use palisade_contract::{
-    Check, Code, Error, MethodContext, Problems, Result, scope, upgrade::require_release,
+    Check, Code, Error, MethodContext, Problems, Result, upgrade::require_release,
 };
 use palisade_state::{Tx, Versioned, planted};
 use schemars::JsonSchema;
@@ -98,9 +98,10 @@ pub fn check(cx: &MethodContext, row: &AppRow) -> Result<Option<String>> {
 }
 
 fn refusal(row: &AppRow, lock: &Lock) -> Error {
-    let (app, tenant) = (&row.name, scope::label(&row.tenant));
+    let (app, tenant) = (&row.name, &row.tenant);
+    let flag = if tenant.is_empty() { String::new() } else { format!(" --tenant {tenant}") };
     let detail = format!("app {app} is locked by {}: {}", lock.by, lock.message);
-    let hint = format!("when that is over, run `palisade app unlock {app} --tenant {tenant}`");
+    let hint = format!("when that is over, run `palisade app unlock {app}{flag}`");
 
     let mut error = Error::new(Code::Conflict, detail).hint(hint);
     error.retryable = false;

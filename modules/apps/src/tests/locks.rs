@@ -20,6 +20,9 @@ fn a_locked_app_is_neither_deployed_nor_rolled_back_nor_removed() {
         let refusal = world.refusal(method, input);
         assert!(refusal.ends_with(": sale until six"), "{method}: {refusal}");
     }
+    let error = world.bench.call("apps.down", json!({"app": "shop"})).unwrap_err();
+    assert!(error.hint.unwrap().ends_with("`palisade app unlock shop`"));
+
     let plan = world.bench.request("apps.up", shop("v3", "true")).dry_run(true).send().unwrap();
     assert!(plan["warnings"].to_string().contains("sale until six"));
 

@@ -15,10 +15,9 @@ use std::collections::BTreeSet;
 
 use palisade_contract::{NodeId, Result};
 use palisade_instances::{
-    disks::{DISKS, UNREPORTED},
+    disks::{DISKS, DiskRow, UNREPORTED},
     volumes::{Deletion, VOLUMES, VolumeRow},
 };
-use palisade_plan::volume_names::is_aside;
 use palisade_state::View;
 
 use crate::{
@@ -46,7 +45,7 @@ pub fn nodes_with_volumes(view: &View) -> Result<BTreeSet<NodeId>> {
 /// A record cannot be read.
 pub fn nodes_with_trash(view: &View) -> Result<BTreeSet<NodeId>> {
     let rows = DISKS.all(view)?.into_iter().map(|(_, row)| row.value);
-    let deleted = rows.filter(|row| row.is_deleted() && (row.is_orphan || !is_aside(&row.name)));
+    let deleted = rows.filter(DiskRow::is_deleted_original);
     Ok(deleted.filter_map(|row| NodeId::parse(&row.node)).collect())
 }
 
