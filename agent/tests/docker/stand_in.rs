@@ -81,6 +81,22 @@ async fn a_pull_that_repeats_its_progress_has_stalled() {
     assert_eq!(launch(&node.open().await, &start).await.unwrap_err().code, "IMAGE_PULL_STALLED");
 }
 
+#[tokio::test]
+async fn an_image_that_the_engine_does_not_describe_keeps_its_entrypoint() {
+    let Some(engine) = palisade_test_engine::docker() else { return };
+    let name = "127.0.0.1:5000/undescribed:1";
+    let image = palisade_test_engine::Image::busybox().change(r#"ENTRYPOINT ["echo", "entry"]"#);
+    engine.import(name, &image);
+    let empty = r#"{"Id": "127.0.0.1:5000/undescribed:1", "Os": "", "Config": {}}"#;
+    let node = node(&engine, "undescribed", "GET /images/", move || stream::iter([empty]).boxed());
+
+    let mut start = run_of("undescribed", name, "");
+    start.spec.command = vec!["true".to_owned()];
+    super::container(&mut start).entrypoint_len = 0;
+    assert_eq!(super::finish(&node.open().await, &start).await, "entry true\n");
+    assert!(!engine.run(&["ps", "-a"]).contains("palisade-inspect-undescribed"));
+}
+
 /// The real engine has no such plugin, and creates an ordinary volume of that name.
 async fn a_plugins_volume_is_mounted_and_never_deleted(engine: &Engine) {
     let found = || stream::iter([r#"{"Driver": "cloud:latest"}"#]).boxed();

@@ -164,6 +164,7 @@ pub(super) struct Listed {
 pub(super) struct Image {
     pub(super) id: String,
     pub(super) created: Option<String>,
+    pub(super) os: Option<String>,
     pub(super) repo_tags: Option<Vec<String>>,
     pub(super) repo_digests: Option<Vec<String>>,
     pub(super) config: Option<Config>,

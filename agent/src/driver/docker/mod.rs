@@ -25,6 +25,7 @@ mod exec;
 mod fill;
 mod hooks;
 mod idle;
+mod image_config;
 mod images;
 mod links;
 mod load;

@@ -62,6 +62,7 @@ impl Inner {
         self.settings.admit(spec)?;
         let engine = self.engine()?;
         let (mut image, digest) = self.resolve(&engine, start, container).await?;
+        Box::pin(engine.complete_config(&mut image, &spec.id)).await?;
         if let Err(problem) = self.ledger.lock().await.runs_as(&image.id, &container.image).await {
             tracing::warn!(%problem, "cannot note the name of an image");
         }
