@@ -77,9 +77,10 @@ pub(crate) fn convert(service: &Node, task: &mut Value) {
             continue;
         }
         if let Some((_, key, option)) = PRIVILEGES.iter().find(|one| one.0 == field) {
-            service
-                .child(key)
-                .warn(format!("needs a node whose agent has the option docker.{option}"));
+            service.child(key).warn(format!(
+                "needs a node whose agent has the option docker.{option}; set it on all nodes with \
+                 `--driver-option`, or choose the node in `deploy.placement.constraints`"
+            ));
         }
         task["container"][field] = value;
     }

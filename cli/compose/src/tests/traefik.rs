@@ -55,6 +55,19 @@ fn middlewares_become_settings() {
 }
 
 #[test]
+fn a_protection_that_no_router_uses_is_reported() {
+    let warns = |services: Value| lines(&routes_among(&services).1.notes).contains("open to all");
+    let mut own = service(&["middlewares.pw.basicauth.users=ann:x"]);
+    own["expose"] = json!(["80"]);
+    own["x-palisade"] = json!({"routes": [{"host": "a.test"}]});
+    assert!(warns(json!({"a": own})));
+    assert!(warns(json!({"a": service(&[RULE, LAN])})));
+
+    let user = service(&["routers.b.rule=Host(`b.test`)", "routers.b.middlewares=lan@docker"]);
+    assert!(!warns(json!({"a": service(&[RULE, LAN]), "b": user})));
+}
+
+#[test]
 fn redirects_become_routes() {
     let all = routes(&[
         "routers.r.rule=Host(`a.test`) || Host(`www.a.test`)",

@@ -23,6 +23,8 @@ pub(crate) const PREFIX: &str = "traefik.";
 const ROUTES_MAX: usize = 100;
 /// The settings of a route that restrict access.
 const GUARDS: [&str; 3] = ["allow", "basicAuth", "forwardAuth"];
+/// The middlewares that restrict access, except `forwardauth`, which an open sign-in service defines for others.
+const GUARD_KINDS: [&str; 4] = ["basicauth", "digestauth", "ipallowlist", "ipwhitelist"];
 
 /// Labels by their key in lower case, without `traefik.http.`.
 type Labels = BTreeMap<String, String>;
@@ -38,6 +40,16 @@ struct Project {
     entry_points: Vec<(String, String)>,
     /// Entry points with their TLS options.
     tls_options: Vec<(String, String)>,
+}
+
+impl Project {
+    /// Whether a router, a chain or an entry point names a middleware.
+    fn uses(&self, middleware: &str) -> bool {
+        let is_in = |names: &str| names.split(',').any(|name| bare(name) == middleware);
+        let mut labels = self.labels.iter().flatten();
+        labels.any(|(key, names)| key.contains(".middlewares") && is_in(names))
+            || self.entry_points.iter().any(|(_, names)| is_in(names))
+    }
 }
 
 pub(crate) fn add_routes(context: &Context, options: &Options, services: &mut [Service]) {
@@ -72,6 +84,7 @@ pub(crate) fn add_routes(context: &Context, options: &Options, services: &mut [S
     }
     for (at, service) in services.iter_mut().enumerate() {
         add_to(service, at, &all);
+        warn_of_unused_guards(&project, at, service);
     }
     served::check(&options.served, &all, services);
     let has_routes = all.iter().any(|router| !router.routes.is_empty());
@@ -117,6 +130,23 @@ fn routers(project: &Project, at: usize, service: &Service) -> Vec<Converted> {
         );
     }
     all
+}
+
+/// Coolify applies a service's middlewares by itself, so files that were written for it name them in no router.
+fn warn_of_unused_guards(project: &Project, at: usize, service: &Service) {
+    if service.routes.is_empty() || service.routes.iter().any(is_guarded) {
+        return;
+    }
+
+    for (key, _) in below(&project.labels[at], "middlewares.") {
+        let Some((name, option)) = key.split_once('.') else { continue };
+        if GUARD_KINDS.iter().any(|kind| option.starts_with(*kind)) && !project.uses(name) {
+            service.node.child("labels").warn(format!(
+                "no router uses the middleware {name}, so this service's routes are open to all; \
+                 set `basicAuth` or `allow` in `x-palisade.routes`"
+            ));
+        }
+    }
 }
 
 fn text<'a>(route: &'a Value, key: &str) -> &'a str {

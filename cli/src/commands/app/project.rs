@@ -195,9 +195,10 @@ impl ProjectFlags {
     fn find(&self, settings: &Settings) -> Outcome<(Files, Options)> {
         let (files, options) = self.search(settings)?;
         if files.is_empty() {
-            return Err(
-                Files::none().hint("change to the app's directory, or name its files with -f")
-            );
+            return Err(Files::none().hint(
+                "change to the app's directory, or name its files with -f; for only a Dockerfile \
+                 or a static site, see docs/guides/apps.md",
+            ));
         }
         if files.compose.is_empty() && !(options.env_files.is_empty() && self.profiles.is_empty()) {
             return Err(Failure::usage("--env-file and --profile apply only to Compose files")
