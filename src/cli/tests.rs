@@ -166,6 +166,10 @@ fn a_tip_names_the_current_command() {
     assert!(tip("run --rm web true").contains("'palisade compose run SERVICE COMMAND'"));
     assert_eq!(tip("workload aply"), "a similar subcommand exists: 'apply'");
     assert_eq!(tip("node scale"), "");
+    assert!(tip("node add root@a").contains("'palisade cluster install'"));
+    assert_eq!(tip("volume-store add s3"), "did you mean 'volume-store set'?");
+    assert_eq!(tip("port-forward db 5432"), "did you mean 'instance port-forward'?");
+    assert!(tip("system prune").contains("unused images"));
     assert_eq!(tip("app show --app shop"), "pass the app's name without '--app'");
     assert!(tip("api-token create ci --app shop").contains("--role app:APP"));
     assert!(command().try_get_matches_from(["palisade", "app", "history", "shop"]).is_ok());

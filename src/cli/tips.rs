@@ -9,6 +9,25 @@ use palisade_cli::usage;
 /// The command whose verbs people often type without it, as in `palisade apply`.
 const IMPLIED: &str = "workload";
 
+/// What to do in place of a command that other tools have. `parent` is empty at the top level.
+fn counterpart(root: &Command, parent: &str, word: &str) -> Option<String> {
+    let tip = match (parent, word) {
+        ("", "port-forward") => "did you mean 'instance port-forward'?",
+        ("", "prune" | "system") => "nodes remove unused images by themselves",
+        ("node", "add" | "create" | "join") => {
+            "use 'palisade cluster install' with '--node', or 'palisade join-token create'"
+        }
+        (_, "add" | "create") => {
+            let command = root.find_subcommand(parent)?;
+            let mut verbs = ["create", "add", "apply", "set"].into_iter();
+            let verb = verbs.find_map(|verb| command.find_subcommand(verb))?;
+            return Some(format!("did you mean '{parent} {}'?", verb.get_name()));
+        }
+        _ => return None,
+    };
+    Some(tip.to_owned())
+}
+
 /// Corrects the suggestions for an unknown top-level command: a verb of `workload` is shown with it, and a command is
 /// shown by its current name, not by an alias.
 pub(super) fn for_unknown_command(mut error: Error, root: &Command) -> Error {
@@ -18,6 +37,12 @@ pub(super) fn for_unknown_command(mut error: Error, root: &Command) -> Error {
     };
     // The word may be an unknown verb of another command, whose usage line clap then shows.
     let usage = error.get(ContextKind::Usage).map(ToString::to_string).unwrap_or_default();
+    let path = usage.split_whitespace().skip(2).take_while(|name| !name.starts_with(['[', '<']));
+    if let Some(tip) = counterpart(root, &Vec::from_iter(path).join(" "), &word) {
+        error.remove(ContextKind::SuggestedSubcommand);
+        error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![tip.into()]));
+        return error;
+    }
     if usage.split_whitespace().skip(2).any(|name| root.find_subcommand(name).is_some()) {
         return error;
     }
