@@ -60,7 +60,10 @@ fn a_protection_that_no_router_uses_is_reported() {
     let mut own = service(&["middlewares.pw.basicauth.users=ann:x"]);
     own["expose"] = json!(["80"]);
     own["x-palisade"] = json!({"routes": [{"host": "a.test"}]});
-    assert!(warns(json!({"a": own})));
+    let file = json!({"name": "shop", "services": {"a": own}}).to_string();
+    let converted = app_of(&["compose.yaml"], &[("compose.yaml", &file)], &on_network());
+    assert!(converted.is_err_and(|refusal| refusal.contains("open to all")));
+
     assert!(warns(json!({"a": service(&[RULE, LAN])})));
 
     let user = service(&["routers.b.rule=Host(`b.test`)", "routers.b.middlewares=lan@docker"]);

@@ -84,7 +84,7 @@ pub(crate) fn add_routes(context: &Context, options: &Options, services: &mut [S
     }
     for (at, service) in services.iter_mut().enumerate() {
         add_to(service, at, &all);
-        warn_of_unused_guards(&project, at, service);
+        check_unused_guards(&project, at, service);
     }
     served::check(&options.served, &all, services);
     let has_routes = all.iter().any(|router| !router.routes.is_empty());
@@ -133,18 +133,26 @@ fn routers(project: &Project, at: usize, service: &Service) -> Vec<Converted> {
 }
 
 /// Coolify applies a service's middlewares by itself, so files that were written for it name them in no router.
-fn warn_of_unused_guards(project: &Project, at: usize, service: &Service) {
+/// A service with a router is open under Traefik too, and may define the middleware for another project.
+fn check_unused_guards(project: &Project, at: usize, service: &Service) {
     if service.routes.is_empty() || service.routes.iter().any(is_guarded) {
         return;
     }
 
+    let labels = service.node.child("labels");
+    let has_router = project.labels[at].keys().any(|key| key.starts_with("routers."));
     for (key, _) in below(&project.labels[at], "middlewares.") {
         let Some((name, option)) = key.split_once('.') else { continue };
         if GUARD_KINDS.iter().any(|kind| option.starts_with(*kind)) && !project.uses(name) {
-            service.node.child("labels").warn(format!(
+            let message = format!(
                 "no router uses the middleware {name}, so this service's routes are open to all; \
-                 set `basicAuth` or `allow` in `x-palisade.routes`"
-            ));
+                 set `basicAuth` or `allow` in `x-palisade.routes`, or remove the label"
+            );
+            if has_router {
+                labels.warn(message);
+            } else {
+                labels.refuse(message);
+            }
         }
     }
 }
