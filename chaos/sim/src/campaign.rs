@@ -1,4 +1,4 @@
-//! Runs many seeds on several threads.
+//! Runs many seeds, several at a time.
 
 use std::{
     collections::BTreeSet,
@@ -11,7 +11,7 @@ use std::{
 
 use palisade_chaos_common::clock::Clock;
 
-use super::{Options, Ran, nodes::lock, run};
+use super::{Ran, child::Assignment, nodes::lock, planted::Plant};
 
 /// The minimum and maximum interval between progress reports.
 const PROGRESS_INTERVAL: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(60));
@@ -27,8 +27,7 @@ pub(crate) struct Campaign<'a> {
     pub(crate) jobs: u64,
     /// A seed counts as failed only if one of these checks fails. Empty means any check.
     pub(crate) wanted: &'a [&'static str],
-    /// Derives a run's options from its seed.
-    pub(crate) options: &'a (dyn Fn(u64) -> Options + Sync),
+    pub(crate) plant: Option<Plant>,
 }
 
 /// Totals over all runs.
@@ -63,7 +62,7 @@ impl Campaign<'_> {
                     return;
                 }
                 let seed = self.first.saturating_add(nth);
-                let ran = run(&(self.options)(seed));
+                let ran = Assignment { seed, plant: self.plant }.run();
                 let mut sum = lock(&sum);
                 if let Some(told) = told
                     && !ran.breaches.is_empty()

@@ -8,6 +8,7 @@ use super::{
     Options, Ran,
     agents::failover::Episode,
     campaign::{Campaign, report_speed, summary},
+    child::{self, Assignment},
     faults::Fault,
     planted::{Load, Plant},
     run,
@@ -76,7 +77,7 @@ pub struct Sim {
     /// Defect to plant in the product, in a build with the `planted` feature; `all` tries each in turn
     #[arg(long, value_name = "DEFECT", hide = !cfg!(feature = "planted"))]
     plant: Option<String>,
-    /// Number of threads [default: one per processor]
+    /// Number of seeds to run at a time [default: one per processor]
     #[arg(long)]
     jobs: Option<u64>,
     /// Corrupt the clients' history once a replica has stopped, to test how failures are reported
@@ -184,14 +185,19 @@ impl Sim {
         }
         // A panic in a task is reported as a violation instead.
         std::panic::set_hook(Box::new(|_| {}));
+        if let Some(Assignment { seed, plant }) = Assignment::own() {
+            child::report(&run(&self.options(seed, &allowed, plant)))?;
+            return Ok(0);
+        }
+
         let begun = Clock::start();
         if self.plant.as_deref() == Some("all") {
-            return Ok(self.plants(&allowed));
+            return Ok(self.plants());
         }
         if self.seeds.unwrap_or(1) == 1 && self.hours.is_none() {
             return Ok(self.one(&allowed, plant, &begun));
         }
-        Ok(self.many(&allowed, plant, &begun))
+        Ok(self.many(plant, &begun))
     }
 
     fn one(&self, allowed: &[Fault], plant: Option<Plant>, begun: &Clock) -> u8 {
@@ -266,7 +272,7 @@ impl Sim {
         );
     }
 
-    fn campaign<'a>(&'a self, options: &'a (dyn Fn(u64) -> Options + Sync)) -> Campaign<'a> {
+    fn campaign(&self, plant: Option<Plant>) -> Campaign<'static> {
         let processors = std::thread::available_parallelism().map_or(1, |n| n.get() as u64);
         Campaign {
             first: self.seed,
@@ -275,14 +281,13 @@ impl Sim {
             stops: self.stop,
             jobs: self.jobs.unwrap_or(processors).max(1),
             wanted: &[],
-            options,
+            plant,
         }
     }
 
-    fn many(&self, allowed: &[Fault], plant: Option<Plant>, begun: &Clock) -> u8 {
-        let options = |seed| self.options(seed, allowed, plant);
+    fn many(&self, plant: Option<Plant>, begun: &Clock) -> u8 {
         let told = |seed, ran: &Ran| print!("{}", self.shown(seed, ran, false));
-        let sum = self.campaign(&options).run(begun, Some(&told));
+        let sum = self.campaign(plant).run(begun, Some(&told));
         print!("{}", summary(&sum.ran));
         report_speed(sum.runs, sum.ran.time, begun.elapsed().as_secs_f64());
         println!("{} of {} seeds failed", sum.failed, sum.runs);
@@ -290,13 +295,12 @@ impl Sim {
     }
 
     /// Plants each defect and reports which check caught it.
-    fn plants(&self, allowed: &[Fault]) -> u8 {
+    fn plants(&self) -> u8 {
         let mut missed = 0;
         for defect in Plant::all().filter(|one| one.is_harmful()) {
             let begun = Clock::start();
-            let options = |seed| self.options(seed, allowed, Some(defect));
             let wanted = defect.aim().checks;
-            let sum = Campaign { wanted, ..self.campaign(&options) }.run(&begun, None);
+            let sum = Campaign { wanted, ..self.campaign(Some(defect)) }.run(&begun, None);
             let (name, seconds) = (defect.name(), begun.elapsed().as_secs_f64());
             match sum.caught {
                 Some((seed, checks)) => {

@@ -16,6 +16,7 @@
 
 mod agents;
 mod campaign;
+mod child;
 mod chores;
 mod cli;
 mod clients;
@@ -246,7 +247,8 @@ impl Options {
 }
 
 /// The result of a run.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug, Default, serde::Serialize, serde::Deserialize)]
+#[serde(bound(deserialize = "'de: 'static"))]
 pub(crate) struct Ran {
     pub(crate) hash: u64,
     /// Events in the hash.

@@ -24,7 +24,7 @@ const EVENTS: u64 = 256;
 const BREACHES_MAX: usize = 5;
 
 /// A violation of a check.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub(crate) struct Breach {
     /// The ID of the check.
     pub(crate) check: &'static str,

@@ -21,7 +21,7 @@ const ROWS_MAX: usize = 1_000;
 pub(crate) struct Past(Mutex<BTreeMap<u64, View>>);
 
 /// The results of querying the histories.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub(crate) struct Recalled {
     /// States that were compared.
     pub(crate) right: u64,
