@@ -130,11 +130,14 @@ impl Team<'_> {
         let old = self.until_sent().await?;
         let (world, node) = (self.world, old.node()?);
         let old_instances = self.database_instances().await?;
+        let filter = |instance| format!("--filter name={}", text(instance, "id"));
+        let filters = Vec::from_iter(old_instances.iter().map(filter)).join(" ");
         let link = format!("nsenter --net={} ip link set eth0", spaces::file(Host::Agent(node)));
 
         world.run(&format!("{link} down")).await?;
-        let data = format!("{}/agent/volumes/{}/pool/live/data", disk(node), old.id);
-        world.run(&format!("echo late >{data}/late")).await?;
+        let docker = format!("docker --host unix://{}/socket", disk(node));
+        let database = format!("$({docker} ps --quiet {filters})");
+        world.run(&format!("{docker} exec {database} sh -c 'echo late >/data/late'")).await?;
         eventually(async || {
             let instances = self.database_instances().await?;
             ensure!(self.runs_any(1 - node, &instances).await?, "the standby does not take over");
