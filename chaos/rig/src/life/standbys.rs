@@ -137,7 +137,9 @@ impl Team<'_> {
         world.run(&format!("{link} down")).await?;
         let docker = format!("docker --host unix://{}/socket", disk(node));
         let database = format!("$({docker} ps --quiet {filters})");
-        world.run(&format!("{docker} exec {database} sh -c 'echo late >/data/late'")).await?;
+        world
+            .run(&format!("{docker} exec {database} /busybox sh -c 'echo late >/data/late'"))
+            .await?;
         eventually(async || {
             let instances = self.database_instances().await?;
             ensure!(self.runs_any(1 - node, &instances).await?, "the standby does not take over");
