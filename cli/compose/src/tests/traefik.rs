@@ -71,6 +71,28 @@ fn a_protection_that_no_router_uses_is_reported() {
 }
 
 #[test]
+fn a_route_that_opens_what_a_router_protects_is_refused() {
+    let is_refused = |more: &[&str], routes: &str| {
+        let rule = "routers.admin.rule=Host(`a.test`) && PathPrefix(`/admin`)";
+        let mut own = service(&[&[rule, "routers.admin.middlewares=lan", LAN], more].concat());
+        own["expose"] = json!(["80"]);
+        own["x-palisade"] = json!({"routes": yaml(routes)});
+        let file = json!({"name": "shop", "services": {"a": own}}).to_string();
+        let refusal = app_of(&["compose.yaml"], &[("compose.yaml", &file)], &on_network()).err();
+        refusal.inspect(|text| assert!(text.contains("protects a.test/admin"), "{text}")).is_some()
+    };
+    assert!(is_refused(&[], "[{host: a.test}]"));
+    assert!(is_refused(&[], "[{host: a.test, path: /admin/}, {host: a.test, allow: ['::1']}]"));
+
+    assert!(!is_refused(&[], "[{host: a.test}, {host: a.test, path: /admin, allow: ['::1']}]"));
+    assert!(!is_refused(&[], "[{host: a.test, path: /adm}, {host: b.test}]"));
+    assert!(!is_refused(&[], "[]"));
+
+    let open = "routers.open.rule=Host(`a.test`) && PathPrefix(`/admin`)";
+    assert!(!is_refused(&[open], "[{host: a.test}]"));
+}
+
+#[test]
 fn redirects_become_routes() {
     let all = routes(&[
         "routers.r.rule=Host(`a.test`) || Host(`www.a.test`)",

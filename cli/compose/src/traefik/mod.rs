@@ -4,6 +4,7 @@
 
 mod headers;
 mod middlewares;
+mod own_routes;
 mod redirect;
 mod router;
 mod rule;
@@ -109,11 +110,14 @@ fn routers(project: &Project, at: usize, service: &Service) -> Vec<Converted> {
     let mut all = Vec::from_iter(names.take(ROUTES_MAX + 1).map(convert));
     // The routes of `x-palisade` are the way to correct these.
     let has_own = service.node.child(crate::extension::KEY).has("routes");
-    if has_own
-        || labels
-            .get("traefik.enable")
-            .is_some_and(|value| ["false", "f", "0"].contains(&&*value.to_ascii_lowercase()))
-    {
+    let is_disabled = labels
+        .get("traefik.enable")
+        .is_some_and(|value| ["false", "f", "0"].contains(&&*value.to_ascii_lowercase()));
+    if !is_disabled {
+        own_routes::check(service, &all);
+    }
+
+    if has_own || is_disabled {
         for router in &mut all {
             (router.routes, router.notes, router.has_failed) = (vec![], vec![], true);
             router.why = None;
