@@ -16,7 +16,7 @@ use super::{
 };
 
 /// Increase this whenever a seed produces a different plan. Product changes also alter runs.
-const VERSION: &str = concat!(env!("CARGO_PKG_VERSION"), "-19");
+const VERSION: &str = concat!(env!("CARGO_PKG_VERSION"), "-20");
 /// The number of machines for a run that needs them, unless `--agents` is given.
 const AGENTS: u64 = 4;
 

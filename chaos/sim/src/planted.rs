@@ -38,7 +38,7 @@ pub(crate) enum Load {
     Failover(Episode),
 }
 
-static NAMED: [Named; 57] = [
+static NAMED: [Named; 58] = [
     ("clock-stays-ahead", &["CLOCK"], Load::Clients),
     ("second-writer", &["SAFE-1"], Load::Operator(Some(Kind::HostPath))),
     ("forget-node", &["SAFE-2"], Load::Operator(Some(Kind::HostPath))),
@@ -77,6 +77,7 @@ static NAMED: [Named; 57] = [
     ("heartbeats-ignored", &["DEAD-2"], Load::Deaths),
     ("unanswered-port-trusted", &["DEAD-2"], Load::Deaths),
     ("mass-silence-trusted", &["DEAD-2"], Load::Deaths),
+    ("disconnected-suspect-ignored", &["DEAD-2"], Load::Deaths),
     ("sealed-without-wait", &["HA-1"], Load::Failover(Episode::Unplugged)),
     (
         "promise-during-takeover",

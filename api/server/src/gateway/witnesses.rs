@@ -4,14 +4,17 @@
 //!
 //! # Invariants
 //! - `GATE-12` A node is lost before its grace period only if its machine fell silent to its witnesses while its agent
-//!   was connected, its heartbeats have stopped too, and no other connected node of its pool is suspected.
+//!   was connected, its heartbeats have stopped too, and every other suspected node of its pool is lost already.
 
 use std::{
     collections::{BTreeMap, btree_map::Entry},
     time::Duration,
 };
 
-use palisade_contract::{NodeId, Result, SessionId, node::Node};
+use palisade_contract::{
+    NodeId, Result, SessionId,
+    node::{Node, NodePhase},
+};
 use palisade_proto::agent::{
     WatchedMachine, WitnessOrders, WitnessReport, witnesses_server::Witnesses,
 };
@@ -224,14 +227,19 @@ impl Core {
     }
 
     /// Several silent machines may be the visible edge of a network fault. The guard against a mass loss counts only
-    /// disconnected nodes, so it needs the ordinary timers to see the whole fault.
+    /// disconnected nodes, so it needs the ordinary timers to see the whole fault. A suspect still counts once its
+    /// session has timed out, because witnesses repeat their reports for longer than that takes.
     fn suspects_others(&self, view: &View, node: &Node) -> Result<bool> {
         let nodes = self.context.ports.nodes.get()?;
         for (id, suspect) in lock(&self.sessions.suspects).iter() {
-            if *id != node.id
-                && suspect.pool == node.pool
-                && nodes.find(view, id.as_str())?.is_some_and(|other| other.session.is_some())
-            {
+            if *id == node.id || suspect.pool != node.pool {
+                continue;
+            }
+            let Some(other) = nodes.find(view, id.as_str())? else { continue };
+            if other.session.is_none() && planted::named("disconnected-suspect-ignored") {
+                continue;
+            }
+            if other.phase != NodePhase::Lost {
                 return Ok(!planted::named("mass-silence-trusted"));
             }
         }

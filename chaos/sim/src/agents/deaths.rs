@@ -140,6 +140,15 @@ impl Scenario {
         self.fleet.machines().filter(|machine| machine.number != victim.number).cloned().collect()
     }
 
+    /// The other machines in the order in which they watch each other, from the first that the victim watches.
+    fn ring_after(&self, victim: &Machine) -> Vec<Arc<Machine>> {
+        let mut ring = self.others(victim);
+        ring.sort_by_key(|machine| machine.node_id());
+        let earlier = ring.partition_point(|machine| machine.node_id() < victim.node_id());
+        ring.rotate_left(earlier);
+        ring
+    }
+
     fn is_whole(&self) -> bool {
         self.fleet.machines().all(|machine| self.is_in_phase(machine, "ready"))
             && self.fleet.machines().map(|machine| instances_on(machine)).sum::<usize>()
@@ -213,8 +222,9 @@ impl Scenario {
                 self.fleet.nodes.freeze(life, true);
             }
             Episode::MassCut => {
+                // Of five machines, the victim's two witnesses remain, and agree that it is silent.
                 self.world.unplug(victim.number);
-                for other in others.iter().take(2) {
+                for other in self.ring_after(victim).iter().take(2) {
                     self.world.unplug(other.number);
                 }
             }
