@@ -169,7 +169,7 @@ fn update(cx: &Context, tx: &mut Tx, key: &str) -> Result<bool> {
     if is_unproven {
         hold_back(tx, &workload, before.as_ref(), &mut reserved)?;
     }
-    add_targets(&workload, listed, &reserved, &in_force, &mut row);
+    add_targets(&workload, listed, &reserved, &in_force, before.as_ref(), &mut row);
     if is_unproven && let Some(before) = &before {
         keep_ports(&workload, before, &mut row);
         keep_protocols(before, &mut row);
@@ -432,6 +432,7 @@ fn add_targets(
     mut listed: Vec<Listed>,
     reserved: &owners::Reserved,
     in_force: &BTreeMap<String, InForce>,
+    before: Option<&BackendRow>,
     row: &mut BackendRow,
 ) {
     // A version gets no requests, and its routes do not apply, until it has been reached, unless no other has been.
@@ -454,7 +455,8 @@ fn add_targets(
     for healthy in &listed {
         *serving.entry(healthy.instance.version).or_default() += 1;
     }
-    let merged = versions::merge(workload, &serving, reserved, in_force);
+    let published = before.map(|before| before.backend.routes.as_slice()).unwrap_or_default();
+    let merged = versions::merge(workload, &serving, reserved, in_force, published);
 
     for healthy in listed {
         let mut target = Target::default();

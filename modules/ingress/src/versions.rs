@@ -9,7 +9,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use palisade_plan::ingress::Route;
 use palisade_workloads::{routing::RoutedWorkload, spec::RouteEntry};
 
-use crate::{backends::to_route, owners::Reserved, protections::InForce};
+use crate::{
+    backends::{same_address, to_route},
+    owners::Reserved,
+    protections::InForce,
+};
 
 /// The name of a port in each of some versions.
 type Names<'a> = BTreeMap<u64, &'a str>;
@@ -67,11 +71,13 @@ fn has(routes: &[RouteEntry], address: &str) -> bool {
 }
 
 /// The routes at the `held` addresses. `serving` has the number of targets of each version that has any.
+/// `published` has the routes that routers have got so far.
 pub fn merge<'a>(
     workload: &'a RoutedWorkload,
     serving: &BTreeMap<u64, usize>,
     Reserved { held, inherited, .. }: &Reserved,
     in_force: &BTreeMap<String, InForce>,
+    published: &[Route],
 ) -> Merged<'a> {
     let mut versions = Vec::from_iter(&workload.routes);
     // Without targets all routes stay, so that their requests get 503 and do not go to a shorter path.
@@ -107,11 +113,15 @@ pub fn merge<'a>(
         merged.routes.push(route);
     }
 
-    // A protected route that was taken over stays even if no version that serves has it. No target has its port.
-    for entry in workload.spec.routes.iter().filter(|entry| inherited.contains(&entry.address())) {
+    // `ING-9`: once a protected route applies, it stays even if no version that serves has it. Otherwise a shorter path
+    // would get its requests. No target has its port.
+    for entry in workload.spec.routes.iter().filter(|entry| held.contains(&entry.address())) {
         let address = entry.address();
         let mut route = settings(workload, entry, true, in_force);
-        if route.rules.is_guarded() && !versions.iter().any(|(_, routes)| has(routes, &address)) {
+        let applies =
+            inherited.contains(&address) || published.iter().any(|old| same_address(old, &route));
+        let is_served = versions.iter().any(|(_, routes)| has(routes, &address));
+        if route.rules.is_guarded() && applies && !is_served {
             route.port = "@none".to_owned();
             merged.routes.push(route);
         }

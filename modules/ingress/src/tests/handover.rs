@@ -147,6 +147,37 @@ fn a_protection_that_is_added_during_a_move_outlives_its_workload() {
     assert_eq!(guards(&world), ["/store 1"]);
 }
 
+/// `ING-9`
+#[test]
+fn a_protected_path_stays_closed_while_the_only_version_that_has_it_is_down() {
+    let world = World::with_ingress(json!({"localCa": true}));
+    let targets = || {
+        BTreeSet::from_iter(
+            world.table().backends["/web"].targets.iter().map(|one| one.instance.clone()),
+        )
+    };
+    world.apply("web", &version(1, &json!({}))).unwrap();
+    let old = targets();
+    let routes =
+        json!([{"host": "a.test"}, {"host": "a.test", "path": "/admin", "allow": ["::1"]}]);
+    let more = json!({"routes": routes, "update": {"canary": 1, "minHealthy": "0s"}});
+    world.apply("web", &version(2, &more)).unwrap();
+    assert_eq!(guards(&world), ["/web 1"]);
+
+    world.unhealthy.replace(&targets() - &old);
+    world.advance(1000);
+    assert_eq!(targets(), old);
+    assert_eq!(guards(&world), ["/web 0"]);
+
+    world.unhealthy.take();
+    world.advance(1000);
+    assert_eq!(guards(&world), ["/web 1"]);
+
+    world.apply("web", &version(1, &json!({}))).unwrap();
+    world.advance(3000);
+    assert!(guards(&world).is_empty());
+}
+
 #[test]
 fn an_automatic_revert_keeps_a_protected_path_below_its_wildcard() {
     let (world, all) = (World::with_ingress(json!({"localCa": true})), json!({"host": "*.a.test"}));

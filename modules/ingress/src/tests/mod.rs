@@ -46,6 +46,8 @@ struct World {
     blocked: RefCell<BTreeSet<&'static str>>,
     /// Ingress nodes that cannot take a public IP address.
     unplugged: RefCell<BTreeSet<&'static str>>,
+    /// The ids of instances that fail their health check.
+    unhealthy: RefCell<BTreeSet<String>>,
 }
 
 impl World {
@@ -98,6 +100,7 @@ impl World {
             busy: RefCell::default(),
             blocked: RefCell::default(),
             unplugged: RefCell::default(),
+            unhealthy: RefCell::default(),
         }
     }
 
@@ -164,7 +167,13 @@ impl World {
     fn report(&self, name: &str) -> bool {
         let (cx, id, spec) = (&self.bench.context, self.id(name), self.spec(name));
         let instances = spec.spec.instances.values().map(|one| {
-            let status = json!({"id": one.id, "phase": "healthy", "pid": 1, "specVersion": one.spec_version});
+            let phase = if self.unhealthy.borrow().contains(one.id.as_str()) {
+                "unhealthy"
+            } else {
+                "healthy"
+            };
+            let status =
+                json!({"id": one.id, "phase": phase, "pid": 1, "specVersion": one.spec_version});
             serde_json::from_value::<InstanceStatus>(status).unwrap()
         });
         let (generation, instances) = (spec.generation, instances.collect());
