@@ -97,6 +97,26 @@ fn an_unfinished_rollout_frees_no_quota() {
 }
 
 #[test]
+fn an_automatic_revert_does_not_take_a_tenant_over_its_quota() {
+    let world = of_tenant(json!({"cpu": 0.3}));
+    let sized = |count, cpu| {
+        json!({"tenant": "acme", "count": count, "resources": {"cpumem": {"cpu-request": cpu}},
+            "update": {"autoRevert": true, "minHealthy": "1s", "healthDeadline": "5s"}})
+    };
+    let healthy = || world.instances().iter().filter(|one| one.ends_with(" healthy")).count();
+    world.apply("v1", &sized(1, 0.2));
+    world.pass(3);
+    world.apply("sick", &sized(1, 0.1));
+    world.call("workloads.scale", json!({"workload": "web", "tenant": "acme", "count": 3}));
+    world.pass(20);
+    assert_eq!(healthy(), 1, "SAFE-6: {:?}", world.instances());
+
+    world.call("tenants.update", json!({"tenant": "acme", "quotas": {"cpu": 0.6}}));
+    world.pass(10);
+    assert_eq!(healthy(), 3, "{:?}", world.instances());
+}
+
+#[test]
 fn a_node_that_joins_does_not_take_a_tenant_over_its_quota() {
     let world = of_tenant(json!({"instances": 1}));
     let cordon = |on: bool| {

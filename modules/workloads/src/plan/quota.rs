@@ -25,6 +25,17 @@ pub(super) fn size_of(limits: &palisade_contract::node::InstanceResources) -> Si
     [limits.cpu_request_milli, limits.memory_request_bytes]
 }
 
+/// How many instances of the newest spec the quota has room for in advance: all or none. Nobody has asked for the nodes
+/// that joined after a `perNode` workload was applied, or for the size that an automatic revert brings back.
+fn admitted(cluster: &dyn Cluster, workload: &WorkloadRow) -> Result<u64> {
+    let count = u64::from(workload.count());
+    let wanted = Usage::of(workload, []).charge(count);
+    if workload.spec.is_per_node() || cluster.quota_refusal(workload, wanted)?.is_some() {
+        return Ok(0);
+    }
+    Ok(count)
+}
+
 /// The instances of a workload that may run.
 pub(crate) struct Usage {
     /// For CPU and for memory, how many instances have each amount.
@@ -32,13 +43,15 @@ pub(crate) struct Usage {
     count: u64,
     surge: u64,
     need: Size,
+    /// The result of [`admitted`], once it was needed.
+    admitted: Option<u64>,
 }
 
 impl Usage {
     pub fn of<'a>(workload: &WorkloadRow, rows: impl IntoIterator<Item = &'a InstanceRow>) -> Self {
         let count = u64::from(workload.count());
         let need = workload.spec.size();
-        let mut usage = Self { sizes: Default::default(), count, surge: 0, need };
+        let mut usage = Self { sizes: Default::default(), count, surge: 0, need, admitted: None };
         let declared = target(workload).max_surge as u64;
         let declared = declared.max(workload.spec.canaries().into());
 
@@ -99,8 +112,10 @@ impl Usage {
         from: Option<Size>,
         to: Size,
     ) -> Result<Option<String>> {
-        // Nobody has admitted the nodes that joined after a `perNode` workload was applied.
-        let wanted = if workload.spec.is_per_node() { 0 } else { self.count };
+        let wanted = match self.admitted {
+            Some(count) => count,
+            None => *self.admitted.insert(admitted(cluster, workload)?),
+        };
         let before = self.charge(wanted);
         if let Some(size) = from {
             self.remove(size);
@@ -128,8 +143,8 @@ impl ReconcilePlan<'_> {
 
         let usage = Usage::of(&self.workload, self.rows.values());
         let full = usage.charge(usage.count);
-        let is_short = self.workload.spec.is_per_node()
-            && self.cluster.quota_refusal(&self.workload, full)?.is_some();
+        let is_short = self.cluster.quota_refusal(&self.workload, full)?.is_some()
+            && admitted(self.cluster, &self.workload)? == 0;
         Ok(Some(if is_short { usage.charge(0) } else { full }))
     }
 }
