@@ -206,6 +206,7 @@ impl Fleet {
             checks.read_events(&view);
             checks.losses.observe(&snapshot);
             checks.moves.observe(&snapshot);
+            checks.moves.observe_drains(&before, &snapshot);
             checks.snapshot = snapshot.clone();
         }
         let running = self.processes();

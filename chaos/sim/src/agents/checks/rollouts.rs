@@ -39,6 +39,15 @@ impl Moves {
         }
     }
 
+    /// A drain can cordon a node and move its instance between two snapshots.
+    pub(super) fn observe_drains(&mut self, before: &Snapshot, after: &Snapshot) {
+        for instance in &before.instances {
+            if after.nodes.get(&instance.node).is_some_and(|node| node.is_cordoned) {
+                self.last.insert(instance.key.clone(), now());
+            }
+        }
+    }
+
     pub(super) fn is_possible(&self, key: &Key) -> bool {
         is_recent(self.last.get(key), LINGER)
     }
@@ -55,12 +64,7 @@ pub(super) fn check(eyes: &Observer, moves: &Moves, before: &Snapshot, after: &S
             && before.workloads.get(key).is_some_and(|earlier| {
                 earlier.rollout == workload.rollout && earlier.untried == workload.untried
             });
-        // A drain can cordon a node and move its instance between two snapshots.
-        let is_drained = before
-            .instances_of(key)
-            .into_iter()
-            .any(|instance| after.nodes.get(&instance.node).is_some_and(|node| node.is_cordoned));
-        let may_move = is_drained || moves.is_possible(key);
+        let may_move = moves.is_possible(key);
         let Some(version) = workload.untried.filter(|_| is_held && !may_move) else {
             continue;
         };
