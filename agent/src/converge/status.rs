@@ -8,7 +8,8 @@ use palisade_plan::{
     released_text::Remark,
 };
 use palisade_proto::agent::{
-    Exit, InstancePhase, InstanceSpec, InstanceStatus, NodeSpec, Wanted, health_check::Kind,
+    Exit, InstancePhase, InstanceSpec, InstanceStatus, NodeSpec, RestartMode, Wanted,
+    health_check::Kind,
 };
 
 use super::{Observed, Policy, Seen};
@@ -191,6 +192,7 @@ pub fn phase(
     if let Some(problem) = problem.filter(|_| up || (spec.is_none() && !runs)) {
         let phase = match instance.process {
             Process::Running { .. } => running(health, settled).0,
+            _ if spec.is_some_and(|spec| reruns_after_reboot(spec, seen)) => InstancePhase::Pending,
             _ => InstancePhase::Failed,
         };
         return (phase, problem.code.clone(), problem.message.clone());
@@ -210,6 +212,19 @@ pub fn phase(
         (_, Some(spec)) if awaits_first_run(spec, seen) => plain(InstancePhase::Pending),
         (Process::Ended(end), Some(spec)) => ended(spec, seen, end, instance.stop_asked.is_some()),
     }
+}
+
+/// Whether an instance that is otherwise never restarted is to run again, because a reboot ended it. It must not be
+/// reported as failed meanwhile: the control plane would take that for its end, and start a retry beside it (`JOB-5`).
+fn reruns_after_reboot(spec: &InstanceSpec, seen: &Seen) -> bool {
+    let Some(instance) = &seen.instance else { return false };
+    let last_end = match &instance.process {
+        Process::Ended(end) => Some(end),
+        _ => seen.track.details.previous_end.as_ref(),
+    };
+    last_end.is_some_and(|end| end.cause == Cause::Rebooted)
+        && !awaits_first_run(spec, seen)
+        && Policy::after(spec, instance.restarts).mode == RestartMode::Never
 }
 
 /// The phase of an instance whose last observation cannot be relied on (`SAFE-8`, `CONV-3`).

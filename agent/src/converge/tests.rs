@@ -243,6 +243,24 @@ fn a_reboot_brings_back_what_ran_under_every_policy_at_once() {
     assert_eq!(actions, [Action::Start { id: "a".into(), run: 2 }]);
 }
 
+/// `JOB-5`
+#[test]
+fn a_task_that_waits_to_start_after_a_reboot_is_not_reported_as_ended() {
+    let Process::Ended(end) = exited(-1) else { unreachable!() };
+    let mut seen = seen(instance("a", Process::Ended(End { cause: Cause::Rebooted, ..end })));
+    seen.track.problem = Some(Problem::new("SECRET_AWAITED", "no replica"));
+
+    for (mode, phase) in
+        [(RestartMode::Never, InstancePhase::Pending), (RestartMode::Always, InstancePhase::Failed)]
+    {
+        let mut spec = wanted("a");
+        spec.restart.as_mut().unwrap().set_mode(mode);
+        let status = instance_status("a", Some(&spec), &seen, None, at(0)).unwrap();
+        assert_eq!((status.phase(), status.code.as_str()), (phase, "SECRET_AWAITED"));
+        assert!(status.last_exit.is_some(), "it has run, so its volumes may have data");
+    }
+}
+
 #[test]
 fn back_off_doubles_and_becomes_a_crash_loop_that_is_visible() {
     let spec = node(vec![wanted("a")]);
