@@ -54,7 +54,8 @@ impl Machines {
     pub fn start(engines: &[Option<&Engine>]) -> Self {
         let (_slot, home, hub) = (Slot::take(), Home::new(), Network::create());
         let mut all = Self { home, hub, nodes: vec![], replica: None, agents: vec![], _slot };
-        ip("link add hub up type bridge");
+        // Without a fixed address, a bridge takes its ports' lowest, and a new port can make the nodes' ARP entries stale.
+        ip("link add hub address 02:00:00:00:00:01 up type bridge");
         ip(&format!("addr add {HUB}/24 dev hub"));
         all.run(&format!("init --as test --dir cluster --replica 1={HUB}:7001,7002")).ok();
         all.start_replica();

@@ -71,8 +71,6 @@ impl<'a> Machines<'a> {
     pub async fn start(binary: &'a Binary, folder: &'a Folder, layout: Layout) -> Result<Self> {
         if !Path::new(&spaces::file(Host::Agent(LAPTOP))).exists() {
             spaces::make(&[Host::Agent(LAPTOP)]).await?;
-            // Otherwise a bridge changes its address when a port comes or goes.
-            tool::run("ip", &[&"link", &"set", &"hub", &"address", &"02:00:00:00:01:00"]).await?;
         }
         let shell = Shell::create(binary, folder.path(), COMMAND_LIMIT)?;
         let mut cluster = Self { binary, folder, layout, shell, powered: Vec::new() };

@@ -63,8 +63,10 @@ pub(crate) fn within(host: Host) -> Vec<OsString> {
 pub(crate) async fn make(hosts: &[Host]) -> Result<()> {
     // Named namespaces are files in `/run`. A private mount hides ours from the host.
     tool::run("mount", &[&"-t", &"tmpfs", &"tmpfs", &"/run"]).await?;
+    // Without a fixed address, a bridge changes its own when a port comes or goes.
     let mut text = format!(
-        "link set lo up\nlink add hub type bridge\naddr add {HUB}/24 dev hub\nlink set hub up\n"
+        "link set lo up\nlink add hub address 02:00:00:00:01:00 type bridge\n\
+         addr add {HUB}/24 dev hub\nlink set hub up\n"
     );
     for host in hosts {
         let (n, address) = (number(*host), address(*host));
