@@ -62,11 +62,7 @@ fn lose_all_machines(cluster: &mut Replicas, agent: Agent) {
     cluster.kill(0);
 
     let node = cluster.home.path().join("node");
-    until("the end of the node's processes", || {
-        let left = procs::naming(&node);
-        left.iter().copied().for_each(procs::kill);
-        left.is_empty().then_some(())
-    });
+    procs::kill_all(&node);
     fs::rename(node, cluster.home.path().join("lost")).unwrap();
     fs::remove_dir_all(cluster.dir(0)).unwrap();
     fs::remove_file(cluster.home.context_file()).unwrap();

@@ -13,13 +13,14 @@ use sha2::{Digest, Sha256};
 use crate::support::{Replicas, Slot, example, list, number, text, until};
 
 /// The backup of each release, without its ending.
-const BACKUPS: [&str; 4] = [FIRST, "cluster-0.2.0", "cluster-0.3.0", "cluster-0.4.0"];
+const BACKUPS: [&str; 5] =
+    [FIRST, "cluster-0.2.0", "cluster-0.3.0", "cluster-0.4.0", "cluster-0.5.0"];
 /// This release did not encrypt backups or isolate tenants.
 const FIRST: &str = "cluster-0.1.0";
 /// What each of them holds.
 const TOKENS: [&str; 3] = ["golden-0", "golden-1", "golden-2"];
 
-fn golden(name: &str) -> PathBuf {
+pub fn golden(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden").join(name)
 }
 

@@ -41,6 +41,7 @@ mod fleet;
 mod footprint;
 mod full_disk;
 mod golden;
+mod golden_servers;
 mod hosts;
 mod identity;
 mod install;

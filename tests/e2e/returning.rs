@@ -2,7 +2,7 @@
 
 use std::{
     fs,
-    path::{Path, PathBuf},
+    path::Path,
     time::{SystemTime, UNIX_EPOCH},
 };
 
@@ -14,10 +14,7 @@ use rcgen::{CertificateParams, KeyPair};
 use serde_json::{Value, json};
 
 use crate::{
-    support::{
-        Dev, Home, Out, Replicas, Slot, agents::Agent, example, lacks_tool, list, skipped, text,
-        until,
-    },
+    support::{Dev, Home, Out, Replicas, Slot, agents::Agent, clock, example, list, text, until},
     tokens::{create, join},
 };
 
@@ -68,17 +65,9 @@ fn readmissions(cluster: &Replicas) -> usize {
     audit.iter().filter(|record| text(record, "/method") == "gateway.readmit").count()
 }
 
-fn faketime() -> Option<PathBuf> {
-    let dirs = fs::read_dir("/usr/lib").ok()?.flatten();
-    dirs.map(|dir| dir.path().join("faketime/libfaketimeMT.so.1")).find(|file| file.exists())
-}
-
 #[test]
 fn dev_keeps_its_volumes_after_400_days_off_and_after_its_nodes_are_removed() {
-    let Some(library) = faketime() else {
-        lacks_tool("libfaketime");
-        return skipped("it needs libfaketime");
-    };
+    let Some(later) = clock::shifted("+400d") else { return };
     let started = |dev: &Dev, number: u32| {
         let line = format!("start number {number}");
         until(&line, || {
@@ -89,13 +78,7 @@ fn dev_keeps_its_volumes_after_400_days_off_and_after_its_nodes_are_removed() {
     dev.palisade(&["workload", "apply", "-f", example("counter.yaml").to_str().unwrap()]).ok();
     started(&dev, 1);
     dev.dev("stop", &[]).ok();
-    dev.home.environment.extend([
-        ("LD_PRELOAD", library.display().to_string()),
-        ("FAKETIME", "+400d".into()),
-        ("DONT_FAKE_MONOTONIC", "1".into()),
-        ("FAKETIME_FORCE_MONOTONIC_FIX", "0".into()),
-        ("NO_FAKE_STAT", "1".into()),
-    ]);
+    dev.home.environment.extend(later);
     dev.up(&[]).ok();
     run(&dev.home, "node ping node-1 node-2").ok();
     started(&dev, 2);

@@ -1,6 +1,7 @@
 //! What all tests use: a home of their own, the binary, and patience with an end.
 
 pub mod agents;
+pub mod clock;
 pub mod dev;
 pub mod http;
 pub mod machines;

@@ -60,3 +60,12 @@ pub fn naming(dir: &Path) -> Vec<u64> {
     }
     found
 }
+
+/// Kills the processes of a test's directory, as a power cut would.
+pub fn kill_all(dir: &Path) {
+    super::until("the end of the directory's processes", || {
+        let left = naming(dir);
+        left.iter().copied().for_each(kill);
+        left.is_empty().then_some(())
+    });
+}
