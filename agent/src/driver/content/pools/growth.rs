@@ -124,12 +124,24 @@ impl Pool {
             return Ok(false);
         }
 
-        allocate(&image, size_bytes)?;
+        self.grow(device, size_bytes)?;
+        Ok(true)
+    }
+
+    /// Grows by one step, even past its size limit. Nothing may write to the pool, or data could take the new space.
+    pub(super) fn grow_for_metadata(&self) -> io::Result<()> {
+        let mut device = lock(&self.device);
+        let device = device.as_mut().ok_or_else(|| io::Error::other("the pool is not mounted"))?;
+        self.grow(device, device.size_bytes + STEP_BYTES)
+    }
+
+    fn grow(&self, device: &mut Device, size_bytes: u64) -> io::Result<()> {
+        allocate(&self.home.join(IMAGE), size_bytes)?;
         run(command("losetup --set-capacity").arg(&device.path))?;
         run(command("btrfs -q filesystem resize max").arg(&self.top))?;
         device.size_bytes = size_bytes;
         tracing::info!(volume = self.id, size_bytes, "a volume has grown");
-        Ok(true)
+        Ok(())
     }
 
     /// Says that it lacks space, and why it does not grow.

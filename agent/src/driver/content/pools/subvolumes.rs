@@ -183,7 +183,15 @@ impl Pool {
     pub(crate) fn make_live(&self, name: &str) -> io::Result<()> {
         passable(&self.home)?;
         let paths = [self.top.join(name), self.top.join(LIVE)];
-        run(command("btrfs -q subvolume snapshot").args(paths)).map(drop)
+        let create = || run(command("btrfs -q subvolume snapshot").args(&paths)).map(drop);
+        match create() {
+            // Data has taken all chunks. On Linux 6.18, a snapshot reserves more than the first chunk of metadata has free.
+            Err(error) if error.kind() == io::ErrorKind::StorageFull => {
+                self.grow_for_metadata()?;
+                create()
+            }
+            other => other,
+        }
     }
 
     /// Takes a durable, read-only snapshot of the live subvolume, in place of any with this name.
