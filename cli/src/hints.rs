@@ -1,6 +1,6 @@
 //! Keeps a suggested command from going to the context's default tenant, after a command for another one.
 
-use std::sync::OnceLock;
+use std::sync::{LazyLock, OnceLock};
 
 use clap::Command;
 
@@ -9,15 +9,22 @@ use crate::{output::Failure, qualified::is_id, tenant};
 /// Stands for a tenant that the command line does not tell, such as an id's owner. No tenant can have this name.
 pub(crate) const UNKNOWN: &str = "TENANT";
 
-static COMMANDS: OnceLock<Command> = OnceLock::new();
+type BuildTree = Box<dyn FnOnce() -> Command + Send>;
+
+static COMMANDS: OnceLock<LazyLock<Command, BuildTree>> = OnceLock::new();
 /// The first tenant that the command has named.
 static NAMED: OnceLock<String> = OnceLock::new();
 static HAS_SEVERAL: OnceLock<()> = OnceLock::new();
 
 /// Keeps the command tree, which says what commands take `--tenant`. Call it after [`tenant::note`].
 pub fn keep(root: Command) {
+    keep_lazily(|| root);
+}
+
+/// As [`keep`], for a tree that is built only if a hint needs it.
+pub fn keep_lazily(root: impl FnOnce() -> Command + Send + 'static) {
     if tenant::is_taken() {
-        COMMANDS.get_or_init(|| root);
+        COMMANDS.get_or_init(|| LazyLock::new(Box::new(root)));
     }
 }
 

@@ -32,6 +32,7 @@ use palisade_cli::{
     output::{self, Exit, Failure, Format, Outcome},
     usage,
 };
+use palisade_contract::cli::CliGroup;
 
 #[cfg(not(server))]
 use self::linux_only::{agent_node, dev, serve};
@@ -196,8 +197,17 @@ fn parse(mut root: clap::Command, args: &[OsString]) -> Result<clap::ArgMatches,
         .map_err(|error| tips::for_unknown_command(usage::near(error), &root))
         .map_err(|error| tips::for_unknown_argument(error, &root))?;
     palisade_cli::harms::note(&line);
-    palisade_cli::hints::keep(root);
     Ok(line)
+}
+
+/// The commands of the modules that a command line mentions.
+fn mentioned(builder: &Builder, args: &[OsString]) -> Declared {
+    let is_mentioned = |group: &CliGroup| {
+        group.aliases.iter().chain([&group.name]).any(|name| args.iter().any(|arg| arg == name))
+    };
+    let mut modules = builder.unchecked();
+    modules.retain(|module| module.cli_groups().iter().any(is_mentioned));
+    Declared::of(&modules)
 }
 
 /// A server has its own proxy setting, and ignores the variables of other programs.
@@ -216,12 +226,21 @@ fn parse_and_run(args: &[OsString], builder: Builder) -> Result<(Format, Outcome
         };
         return Ok((global.output, outcome));
     }
-    let declared = Declared::of(&builder.unchecked());
-    let root = help::shortened(command(&declared));
-    let (mut line, args) = match compose::respell(&root, args) {
-        compose::Line::Own(args) => (parse(root, &args)?, args),
-        compose::Line::Compose(args) => return compose::run(root, &args),
+
+    // Building all commands and their help takes longer than most calls, so that is left to help and to mistakes.
+    let whole_tree = || help::shortened(builder.command());
+    let mut declared = mentioned(&builder, args);
+    let root = command(&declared);
+    let args = match compose::respell(&root, args) {
+        compose::Line::Own(args) => args,
+        compose::Line::Compose(args) => return compose::run(whole_tree(), &args),
     };
+    let mut line = parse(root, &args).or_else(|_| {
+        declared = Declared::of(&builder.unchecked());
+        parse(help::shortened(command(&declared)), &args)
+    })?;
+    let for_hints = builder.clone();
+    palisade_cli::hints::keep_lazily(move || for_hints.command());
     if !is_server(&line) {
         palisade_https::proxy::use_environment();
     }
@@ -258,9 +277,9 @@ fn parse_and_run(args: &[OsString], builder: Builder) -> Result<(Format, Outcome
             let session = Session::new(global.clone());
             session.run(cluster.run(&session))
         }
-        Noun::Completion(completion) => completion.run(command(&declared)),
-        Noun::Help(help) => return Err(help.answer(command(&declared))),
-        Noun::Man(man) => man.run(help::lay_out(command(&declared))),
+        Noun::Completion(completion) => completion.run(builder.command()),
+        Noun::Help(help) => return Err(help.answer(builder.command())),
+        Noun::Man(man) => man.run(help::lay_out(builder.command())),
         Noun::Init(init) => init.run(&global),
         Noun::Serve(serve) => serve.run(builder),
         Noun::Agent(agent) => agent.run(&global, &builder),
@@ -289,7 +308,7 @@ pub(crate) fn large_runtime() -> Outcome<tokio::runtime::Runtime> {
         .map_err(|error| output::Failure::caused("cannot start the runtime", &error))
 }
 
-/// The whole command tree.
+/// The command tree with these declared commands.
 fn command(declared: &Declared) -> clap::Command {
     let root =
         declared.extend(kinds::accepted(Cli::command(), "")).arg(palisade_cli::harms::flag());
