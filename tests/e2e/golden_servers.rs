@@ -150,6 +150,7 @@ fn the_recovery_file_and_the_store_bring_the_app_back() {
     }
     servers.start_agents();
 
+    servers.run("app restore shop").ends(4).says(&["is locked"]);
     servers.run("app unlock shop").ok();
     servers.run("app restore shop").ok();
     servers.assert_app_has("backed up");

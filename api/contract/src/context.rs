@@ -284,8 +284,9 @@ impl MethodContext {
 
     /// Adds the consent that comes with a method and its input.
     pub(crate) fn for_method(mut self, method: &str, input: &serde_json::Value) -> Self {
-        let consent = self.context.consent().for_call(method, input);
-        self.context = self.context.with_consent(consent);
+        let mut review = Review::new(self.context.consent().for_call(method, input));
+        review.is_real_call = !self.dry_run;
+        self.context.review = Some(Arc::new(review));
         self
     }
 

@@ -298,6 +298,7 @@ fn update(config: &Node, spec: &mut Value) {
     let action = config.child("failure_action");
     match action.choice(&["pause", "rollback", "continue"].map(|one| (one, one))) {
         Some("rollback") => spec["update"]["autoRevert"] = json!(true),
+        Some("pause") => spec["update"]["autoRevert"] = json!(false),
         Some("continue") => action.warn("has no effect: the first failure halts a rollout"),
         _ => {}
     }

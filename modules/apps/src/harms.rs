@@ -1,4 +1,5 @@
-//! The data that a new document of an app leaves behind, although the same change would keep it under Compose.
+//! The harms of a deploy: returning to one that failed, and leaving data behind that the same change would keep under
+//! Compose.
 //!
 //! It compares documents, not workloads, because an app that is down has data and no workloads.
 
@@ -21,7 +22,7 @@ use crate::{
     admit::own_workload,
     document::Document,
     journal::{Fate, Journal},
-    records::{APPS, AppRow, Cause, DEPLOYS, DOCUMENTS, Kind, numbered},
+    records::{APPS, AppRow, Cause, DEPLOYS, DOCUMENTS, Kind, State, numbered},
 };
 
 pub fn checks() -> Vec<HarmCheck> {
@@ -51,6 +52,10 @@ fn find(cx: &Context, tx: &mut Tx, changes: &Changes) -> Result<Vec<Harm>> {
         let key = numbered(&after.key(), after.version);
         let deploy = tx.get(&DEPLOYS, &key)?;
         let Some((deploy, mut document)) = deploy.zip(tx.get(&DOCUMENTS, &key)?) else { continue };
+        if let Cause::Rollback(target) = deploy.cause {
+            harms.extend(failed_target(cx, tx.view(), &before, target)?);
+        }
+
         let Some(mut deployed) = last_document(tx.view(), &before)? else { continue };
         document.retain(|service| deploy.scope.touches(service));
         deployed.retain(|service| deploy.scope.touches(service));
@@ -65,6 +70,20 @@ fn find(cx: &Context, tx: &mut Tx, changes: &Changes) -> Result<Vec<Harm>> {
         }
     }
     Ok(harms)
+}
+
+/// A rollback skips one-off steps, so it would put a release live that its own migration has stopped.
+fn failed_target(cx: &Context, view: &View, app: &AppRow, target: u64) -> Result<Option<Harm>> {
+    let Some(deploy) = DEPLOYS.get(view, &numbered(&app.key(), target))? else { return Ok(None) };
+    let has_succeeded = deploy.value.progress(cx, view)?.state == State::Done;
+    if has_succeeded || !HarmKind::FailedDeploy.is_supported(view) {
+        return Ok(None);
+    }
+
+    let name = &app.name;
+    let message = format!("deploy {target} of app {name} did not succeed");
+    let harm = Harm::new(HarmKind::FailedDeploy, format!("app/{name}"), message);
+    Ok(Some(harm.hint(format!("`palisade app show {name}` lists the deploys and their results"))))
 }
 
 /// The document that the app's data was last used under, with the workloads that partial deploys have left out since.

@@ -34,6 +34,10 @@ impl Apps for Hooks {
         Ok(APPS.get(view, &scoped(tenant, app))?.is_some_and(|row| row.value.is_isolated))
     }
 
+    fn check_restore(&self, tx: &mut Tx, tenant: &str, volume: &str) -> Result<()> {
+        crate::lock::check_volume(tx, tenant, volume)
+    }
+
     fn workload_changed(&self, cx: &Context, tx: &mut Tx, spec: &WorkloadSpec) -> Result<()> {
         let app = spec.app.as_ref().map_or("", |app| &app.name);
         let Some(row) = APPS.get(tx.view(), &scoped(&spec.tenant, app))? else { return Ok(()) };

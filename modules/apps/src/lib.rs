@@ -10,9 +10,10 @@
 //! - `APP-4` A deploy that is cancelled, or is atomic and fails, takes each change back or says why it stays.
 //! - `APP-5` Taking a deploy back starts no older version on a volume that the new version had last.
 //! - `APP-6` A deploy of a part of an app changes no other member.
-//! - `APP-7` No deploy, rollback or removal of a locked app starts.
+//! - `APP-7` No deploy, rollback, restore or removal of a locked app, or of one of its members, starts.
 //! - `APP-8` A preview has no volume, host, fixed port or service in common with what existed outside it.
 //! - `APP-9` An app that was deployed without an expiry never gets one.
+//! - `APP-10` A failed deploy takes back each update that has not completed and has a good version to return to.
 
 mod access;
 mod admit;
@@ -25,6 +26,7 @@ mod effects;
 mod harms;
 mod hooks;
 mod journal;
+mod lock;
 mod methods;
 mod order;
 mod part;
@@ -34,6 +36,7 @@ mod records;
 mod resolve;
 mod responses;
 mod steps;
+mod summary;
 #[cfg(test)]
 mod tests;
 
@@ -77,7 +80,7 @@ impl Module for AppsModule {
     }
 
     fn harms(&self) -> Vec<palisade_contract::harms::HarmCheck> {
-        harms::checks()
+        lock::checks().into_iter().chain(harms::checks()).collect()
     }
 
     fn methods(&self) -> Vec<Method> {

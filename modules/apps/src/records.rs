@@ -133,15 +133,16 @@ impl AppRow {
 
     /// Its volumes, whether anything mounts them or not.
     pub fn volumes(&self, cx: &Context, view: &View) -> Result<Vec<VolumeStatus>> {
-        apps::volumes(cx, view, &self.tenant, |volume| {
-            (apps::volume_owner(volume) == (self.name.as_str(), true)
-                && volume.matches('_').count() == 1)
-                || self
-                    .named
-                    .iter()
-                    .any(|entry| entry.volume == plain_name(volume) && !entry.external)
-                || self.members.iter().chain(&self.former).any(|member| member.owns(volume))
-        })
+        apps::volumes(cx, view, &self.tenant, |volume| self.owns(volume))
+    }
+
+    /// Whether the volume with this name is one of its own.
+    pub fn owns(&self, volume: &str) -> bool {
+        let is_shared = apps::volume_owner(volume) == (self.name.as_str(), true)
+            && volume.matches('_').count() == 1;
+        is_shared
+            || self.named.iter().any(|entry| entry.volume == plain_name(volume) && !entry.external)
+            || self.members.iter().chain(&self.former).any(|member| member.owns(volume))
     }
 
     /// The deploys that are kept, oldest first.

@@ -50,6 +50,9 @@ pub struct MemberChange {
     pub change: Change,
     /// The fields that change: at most 40, and fewer if many members change.
     pub differences: Vec<Difference>,
+    /// For people: the image, variables and routes that change, and the edits that are undone. Absent if there are none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub summary: Vec<String>,
     /// The effect on a workload's instances. Absent if the workload does not change.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub plan: Option<Plan>,
@@ -58,7 +61,15 @@ pub struct MemberChange {
 impl MemberChange {
     pub fn new(member: &Member, change: Change) -> Self {
         let (service, name) = (member.service.clone(), member.name.clone());
-        Self { kind: member.kind, service, name, change, differences: Vec::new(), plan: None }
+        Self {
+            kind: member.kind,
+            service,
+            name,
+            change,
+            differences: Vec::new(),
+            summary: Vec::new(),
+            plan: None,
+        }
     }
 
     pub fn of_volume(volume: &VolumeStatus, change: Change) -> Self {

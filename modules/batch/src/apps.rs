@@ -2,8 +2,11 @@
 //!
 //! Each function fails if a record cannot be read or written.
 
-use palisade_contract::{Code, Error, MethodContext, Result};
-use palisade_state::Tx;
+use palisade_contract::{
+    Code, Error, MethodContext, Result,
+    harms::{FindHarms, HarmCheck},
+};
+use palisade_state::{Changes, Tx};
 use palisade_workloads::spec::WorkloadSpec;
 
 pub use crate::task::Task;
@@ -25,6 +28,25 @@ pub fn apply(cx: &MethodContext, tx: &mut Tx, pipeline: Pipeline) -> Result<()> 
 /// Removes a schedule. Jobs that it has started continue.
 pub fn remove(tx: &mut Tx, tenant: &str, name: &str) -> Result<()> {
     schedule::remove(tx, tenant, name)
+}
+
+/// A check that runs whenever a schedule has changed. It reads the changes with [`replaced_pipelines`].
+#[must_use]
+pub fn check_schedules(find: FindHarms) -> HarmCheck {
+    HarmCheck::new(SCHEDULES.name(), find)
+}
+
+/// The former pipelines of the schedules that were updated or removed.
+pub fn replaced_pipelines(changes: &Changes) -> Result<Vec<Pipeline>> {
+    let mut replaced = Vec::new();
+    for change in changes.of(&SCHEDULES)? {
+        if let Some(before) = change.before
+            && change.after.is_none_or(|after| after.pipeline != before.pipeline)
+        {
+            replaced.push(before.pipeline);
+        }
+    }
+    Ok(replaced)
 }
 
 impl Pipeline {

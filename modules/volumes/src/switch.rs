@@ -8,7 +8,10 @@ use palisade_instances::{
 use palisade_jobs::{Jobs, Outcome, Step, StepSpec};
 use palisade_plan::volume_names::OLD;
 use palisade_state::{Tx, View};
-use palisade_workloads::volume_users::{Group, Users};
+use palisade_workloads::{
+    apps::Apps,
+    volume_users::{Group, Users},
+};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
@@ -66,6 +69,10 @@ pub(crate) fn steps(
 ) -> Result<(Vec<StepSpec>, Vec<VolumeRow>)> {
     let mut old = Vec::new();
     for copy in copies {
+        // The rows that a restore writes at its start are like those of a move, so the harm check cannot tell.
+        if let Some(apps) = cx.optional_service::<dyn Apps>() {
+            apps.check_restore(tx, &copy.tenant, copy.plain_name())?;
+        }
         if let Some(found) = volumes::find_in(tx, &copy.tenant, copy.plain_name())? {
             old.push(claims::take(cx, tx, &found)?);
         }

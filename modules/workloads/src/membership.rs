@@ -18,6 +18,11 @@ pub trait Apps: Send + Sync {
         Ok(false)
     }
 
+    /// Refuses to replace the data in the volume with this name, if an app that has it is locked.
+    fn check_restore(&self, _: &mut Tx, _tenant: &str, _volume: &str) -> Result<()> {
+        Ok(())
+    }
+
     /// A workload of an app, or its instances, may have changed.
     fn workload_changed(&self, cx: &Context, tx: &mut Tx, spec: &WorkloadSpec) -> Result<()>;
 }

@@ -2,10 +2,11 @@
 
 use std::{fmt, str::FromStr};
 
+use palisade_state::View;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::{Code, Error, abridged, effects::Effect};
+use crate::{Code, Error, abridged, effects::Effect, upgrade::require_release};
 
 /// A kind of harm, by the name under which a user allows it.
 #[derive(
@@ -24,12 +25,20 @@ pub enum HarmKind {
     BreakAuth,
     /// No ingress node is left to serve the routes.
     StopIngress,
+    /// An app returns to a deploy that did not succeed.
+    FailedDeploy,
 }
 
 impl HarmKind {
     /// Every kind.
-    pub const ALL: &'static [Self] =
-        &[Self::StrandData, Self::DeleteData, Self::OpenRoute, Self::BreakAuth, Self::StopIngress];
+    pub const ALL: &'static [Self] = &[
+        Self::StrandData,
+        Self::DeleteData,
+        Self::OpenRoute,
+        Self::BreakAuth,
+        Self::StopIngress,
+        Self::FailedDeploy,
+    ];
 
     /// Its name in `--allow` and in responses.
     #[must_use]
@@ -40,6 +49,7 @@ impl HarmKind {
             Self::OpenRoute => "open-route",
             Self::BreakAuth => "break-auth",
             Self::StopIngress => "stop-ingress",
+            Self::FailedDeploy => "failed-deploy",
         }
     }
 
@@ -48,8 +58,14 @@ impl HarmKind {
     pub fn is_severe(self) -> bool {
         match self {
             Self::DeleteData | Self::OpenRoute => true,
-            Self::StrandData | Self::BreakAuth | Self::StopIngress => false,
+            Self::StrandData | Self::BreakAuth | Self::StopIngress | Self::FailedDeploy => false,
         }
+    }
+
+    /// Whether all replicas know it. An older one could not read a job or an approval that has consent to it.
+    #[must_use]
+    pub fn is_supported(self, view: &View) -> bool {
+        self != Self::FailedDeploy || require_release(view, 6, self.name()).is_ok()
     }
 }
 

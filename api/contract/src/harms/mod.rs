@@ -70,12 +70,14 @@ impl HarmCheck {
 /// The consent of one call, step or run, and the harms that have passed under it.
 pub(crate) struct Review {
     pub consent: Consent,
+    /// See [`is_real_call`].
+    pub is_real_call: bool,
     passed: Mutex<Vec<ReportedHarm>>,
 }
 
 impl Review {
     pub(crate) fn new(consent: Consent) -> Self {
-        Self { consent, passed: Mutex::default() }
+        Self { consent, is_real_call: false, passed: Mutex::default() }
     }
 
     fn note(&self, harm: ReportedHarm) {
@@ -114,6 +116,12 @@ pub fn check(cx: &Context, tx: &mut Tx) -> Result<()> {
         review.note(harm.reported(decision == Decision::Allow));
     }
     refuse(&refused)
+}
+
+/// Whether the changes under review are those of a method, and not of its dry run, a job or a reconciler.
+#[must_use]
+pub fn is_real_call(cx: &Context) -> bool {
+    cx.review().is_some_and(|review| review.is_real_call)
 }
 
 /// Exempts what a transaction has changed so far, because it carries out a change that was allowed earlier. An example

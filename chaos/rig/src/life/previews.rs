@@ -27,6 +27,7 @@ impl Team<'_> {
         self.cli("app lock --message stocktaking").await?;
         self.check_refused("up --force-recreate", "stocktaking").await?;
         self.check_refused("down", "stocktaking").await?;
+        self.check_refused("workload rm shop-db", "stocktaking").await?;
 
         self.world.run(&format!("echo '{EXTERNAL}' >{tenant}/compose.external.yaml")).await?;
         let up = format!("up -f compose.yaml -f compose.external.yaml --app {app} --expires");

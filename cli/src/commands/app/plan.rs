@@ -34,7 +34,7 @@ const CHANGES: [(&str, &str); 7] = [
     ("unchanged", "same"),
 ];
 
-/// One line for each member, with removals first.
+/// A line and a summary for each member, with removals first.
 pub(super) fn render(plan: &Value, detail: Detail) -> String {
     let changes = match detail {
         Detail::Removals => &CHANGES[..2],
@@ -47,6 +47,9 @@ pub(super) fn render(plan: &Value, detail: Detail) -> String {
         for member in items(plan, "members").iter().filter(|member| member["change"] == *change) {
             let (kind, name) = (cell(member, "/kind"), cell(member, "/name"));
             page.push_str(&format!("{verb:<6}  {kind}/{name}\n"));
+            for line in items(member, "summary").iter().filter_map(Value::as_str) {
+                page.push_str(&format!("  {line}\n"));
+            }
             if detail == Detail::All && *change != "unchanged" {
                 page.push_str(&details(member));
             }

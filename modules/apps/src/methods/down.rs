@@ -36,7 +36,7 @@ pub fn down(cx: &MethodContext, tx: &mut Tx, input: RemoveApp) -> Result<Changed
     let RemoveApp { app, tenant, volumes: with_volumes } = input;
     let found = super::found(tx.get_versioned(&APPS, &scoped(&tenant, &app))?, &app)?;
     cx.check_if_match(found.stamp.modified_rev)?;
-    let mut warnings = Vec::from_iter(super::lock::check(cx, &found.value)?);
+    let mut warnings = Vec::from_iter(crate::lock::check(cx, &found.value)?);
     let view = tx.view().clone();
     let mut row = found.value;
 

@@ -1,16 +1,15 @@
 //! `apps.lock` and `apps.unlock`.
 
-use palisade_contract::{
-    Check, Code, Error, MethodContext, Problems, Result, upgrade::require_release,
-};
-use palisade_state::{Tx, Versioned, planted};
+use palisade_contract::{Check, MethodContext, Problems, Result, upgrade::require_release};
+use palisade_state::{Tx, Versioned};
 use schemars::JsonSchema;
 use serde::Deserialize;
 use serde_json::json;
 
-use super::read::{AppSelector, summary, token_name};
+use super::read::{AppSelector, display_name, summary};
 use crate::{
     deploy,
+    lock::refusal,
     records::{APPS, AppRow, Lock, scoped},
     responses::AppRecord,
 };
@@ -58,10 +57,7 @@ pub fn lock(cx: &MethodContext, tx: &mut Tx, input: LockApp) -> Result<AppRecord
     let event = json!({ "app": app, "message": message, "by": by });
     tx.publish("app.locked", &tenant, format!("app/{app}"), &event);
 
-    let by = match token_name(&cx.context, tx.view(), &by, &tenant)? {
-        Some(name) => format!("{name} ({by})"),
-        None => by,
-    };
+    let by = display_name(&cx.context, tx.view(), &by, &tenant)?;
     found.value.lock = Some(Lock { message, by, at_ms: tx.view().clock().wall_ms });
     store(cx, tx, &found)
 }
@@ -85,25 +81,4 @@ fn store(cx: &MethodContext, tx: &mut Tx, found: &Versioned<AppRow>) -> Result<A
     tx.put(&APPS, &found.value.key(), &found.value)?;
     let (record, _) = summary(&cx.context, tx.view(), found)?;
     Ok(AppRecord { revision: 0, ..record })
-}
-
-/// `APP-7`: refuses to change a locked app. A dry run gets a warning instead, so that `diff` works.
-pub fn check(cx: &MethodContext, row: &AppRow) -> Result<Option<String>> {
-    match &row.lock {
-        None => Ok(None),
-        Some(_) if planted::named("app-lock-ignored") => Ok(None),
-        Some(lock) if cx.dry_run => Ok(Some(refusal(row, lock).detail)),
-        Some(lock) => Err(refusal(row, lock)),
-    }
-}
-
-fn refusal(row: &AppRow, lock: &Lock) -> Error {
-    let (app, tenant) = (&row.name, &row.tenant);
-    let flag = if tenant.is_empty() { String::new() } else { format!(" --tenant {tenant}") };
-    let detail = format!("app {app} is locked by {}: {}", lock.by, lock.message);
-    let hint = format!("when that is over, run `palisade app unlock {app}{flag}`");
-
-    let mut error = Error::new(Code::Conflict, detail).hint(hint);
-    error.retryable = false;
-    error
 }

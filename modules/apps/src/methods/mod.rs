@@ -14,6 +14,7 @@ use palisade_contract::{Error, Method, Resource, Result, Verb, Watched};
 use palisade_state::Versioned;
 use serde_json::Value;
 
+pub use self::read::display_name;
 use crate::records::AppRow;
 
 pub const READ: &str = "compute:apps:read";

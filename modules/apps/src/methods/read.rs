@@ -154,12 +154,15 @@ fn deploy_record(cx: &Context, view: &View, deploy: &DeployRow) -> Result<Deploy
     })
 }
 
-pub(super) fn token_name(
-    cx: &Context,
-    view: &View,
-    principal: &str,
-    tenant: &str,
-) -> Result<Option<String>> {
+/// A principal, with the name of its token if it is one.
+pub fn display_name(cx: &Context, view: &View, principal: &str, tenant: &str) -> Result<String> {
+    Ok(match token_name(cx, view, principal, tenant)? {
+        Some(name) => format!("{name} ({principal})"),
+        None => principal.to_owned(),
+    })
+}
+
+fn token_name(cx: &Context, view: &View, principal: &str, tenant: &str) -> Result<Option<String>> {
     let Some(access) = cx.ports.access.filled() else { return Ok(None) };
     access.token_name(view, principal, tenant)
 }

@@ -187,7 +187,7 @@ fn a_service_that_exits_with_success_neither_fails_nor_holds_a_deploy() {
 fn a_halted_rollout_fails_the_deploy_and_a_rollback_restores_the_whole() {
     let world = World::with_shop();
     let mut bad = shop("v2", "true");
-    bad["workloads"][0] = spec("web", "false", &json!({}));
+    bad["workloads"][0] = spec("web", "false", &json!({"update": {"autoRevert": false}}));
     bad["workloads"].as_array_mut().unwrap().push(spec("cache", "v2", &json!({})));
     world.up(bad);
     world.pass(4);
@@ -205,7 +205,7 @@ fn a_halted_rollout_fails_the_deploy_and_a_rollback_restores_the_whole() {
     assert_eq!(changes(&response), expected);
     assert_eq!(
         lines(&response["members"][1]["differences"], &["/path", "/after"]),
-        [r#"/task/command ["v1"]"#]
+        [r#"/task/command ["v1"]"#, "/update/autoRevert null"]
     );
     assert_eq!(world.state(), "running");
     assert!(world.effects().iter().all(|effect| !effect.contains("migrate")));

@@ -2,7 +2,7 @@
 
 use serde_json::json;
 
-use super::world::{World, lines, shop};
+use super::world::{World, lines, shop, spec};
 
 #[test]
 fn a_locked_app_is_neither_deployed_nor_rolled_back_nor_removed() {
@@ -28,6 +28,50 @@ fn a_locked_app_is_neither_deployed_nor_rolled_back_nor_removed() {
 
     world.call("apps.unlock", json!({"app": "shop"}));
     assert_eq!(world.up(shop("v3", "true"))["change"], "updated");
+}
+
+#[test]
+fn the_members_of_a_locked_app_can_only_be_scaled_stopped_and_restarted() {
+    let (world, mut document) = (World::with_shop(), shop("v2", "true"));
+    let step = json!({"name": "dump", "task": {"command": ["true"]}});
+    document["schedules"] =
+        json!([{"name": "dump", "schedule": {"cron": "@daily"}, "steps": [step]}]);
+    world.up(document);
+    world.call("apps.lock", json!({"app": "shop", "message": "sale"}));
+
+    let (web, dump) = (json!({"workload": "shop-web"}), json!({"name": "shop-dump"}));
+    let mut edited = world.call("workloads.get", web.clone())["spec"].take();
+    edited["task"]["env"] = json!({"MODE": "debug"});
+    for (method, input) in [
+        ("workloads.apply", edited.clone()),
+        ("workloads.deploy", json!({"workload": "shop-web", "spec": edited})),
+        ("workloads.rollback", web.clone()),
+        ("workloads.remove", web.clone()),
+        ("schedules.remove", dump.clone()),
+    ] {
+        let refusal = world.refusal(method, input);
+        assert!(refusal.starts_with("CONFLICT app shop is locked"), "{method}: {refusal}");
+    }
+
+    world.run("workloads.scale", json!({"workload": "shop-web", "count": 2}));
+    for method in ["workloads.restart", "workloads.stop", "workloads.start"] {
+        world.run(method, web.clone());
+    }
+    world.run("schedules.pause", dump);
+    assert_eq!(world.app()["healthy"], 4);
+}
+
+#[test]
+fn a_lock_does_not_keep_a_failed_update_from_going_back() {
+    for update in [json!({}), json!({"autoRevert": true})] {
+        let (world, mut document) = (World::with_shop(), shop("v2", "true"));
+        document["workloads"][0] = spec("web", "false", &json!({ "update": update }));
+        world.call("apps.up", document);
+        world.call("apps.lock", json!({"app": "shop", "message": "sale"}));
+
+        world.pass(10);
+        assert!(world.state().contains("web: taken back, on deploy 1"), "{}", world.state());
+    }
 }
 
 #[test]

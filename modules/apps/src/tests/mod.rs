@@ -12,5 +12,6 @@ mod parts;
 mod previews;
 mod removal;
 mod starts;
+mod summaries;
 mod undo;
 mod world;

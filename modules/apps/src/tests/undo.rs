@@ -1,4 +1,4 @@
-//! `APP-4` and `APP-5`: deploys that are cancelled or fail.
+//! `APP-4`, `APP-5` and `APP-10`: deploys that are cancelled or fail.
 
 use serde_json::{Value, json};
 
@@ -93,7 +93,10 @@ fn a_failed_deploy_says_what_runs_and_its_advice_works() {
     let world = World::with_shop();
     world.up(release("false"));
     world.pass(6);
-    assert_says(&world, "web, db: on deploy 1; worker, cache: on deploy 2");
+    assert_says(
+        &world,
+        "db: on deploy 1; worker, cache: on deploy 2; web: taken back, on deploy 1",
+    );
     assert_says(&world, "; `palisade app rollback shop` returns the whole app to deploy 1");
 
     // The broken spec of version 2 is no place to go back to.
@@ -232,4 +235,56 @@ fn a_service_that_has_reverted_by_itself_needs_no_rollback() {
     world.pass(8);
     assert_says(&world, "web: taken back, on deploy 1");
     assert!(!world.state().contains("app rollback"), "{}", world.state());
+}
+
+fn only_web(program: &str, more: &Value) -> Value {
+    json!({"app": "shop", "workloads": [spec("web", program, more)]})
+}
+
+#[test]
+fn all_instances_of_a_failed_update_go_back_unless_the_spec_forbids_it() {
+    for (auto_revert, left) in [(Value::Null, "shop-web v1"), (json!(false), "shop-web v2")] {
+        let world = World::new();
+        let more = json!({"count": 3, "update": {"minHealthy": "3s", "autoRevert": auto_revert}});
+        world.up(only_web("v1", &more));
+        world.up(only_web("v2", &more));
+        world.pass(3);
+
+        let mut starts = world.effects();
+        starts.retain(|effect| effect.ends_with(" v2"));
+        assert_eq!(starts.len(), 2, "one instance is updated, and the next is on trial");
+        world.crash(starts[1].split(' ').nth(1).unwrap());
+        world.pass(20);
+
+        assert_eq!(programs(&world), [left]);
+        let status = world.call("workloads.get", json!({"workload": "shop-web"}))["status"].take();
+        assert_eq!(status["upToDate"] == 3, auto_revert.is_null(), "{status}");
+    }
+}
+
+#[test]
+fn an_update_that_did_not_fit_does_not_start_after_its_deploy_has_failed() {
+    let world = World::new();
+    let large =
+        json!({"resources": {"cpumem": {"cpu-request": 3}}, "update": {"healthDeadline": "3s"}});
+    world.run("workloads.apply", spec("other", "other", &large));
+    world.up(only_web("v1", &large));
+    world.up(only_web("v2", &large));
+    world.pass(8);
+    world.effects();
+
+    world.run("workloads.remove", json!({"workload": "other"}));
+    world.pass(8);
+    assert_eq!(world.effects(), ["stop other-1"]);
+    assert_says(&world, "web: taken back, on deploy 1");
+}
+
+#[test]
+fn a_rollback_to_a_deploy_whose_migration_failed_is_refused() {
+    let world = World::with_shop();
+    world.up(shop("v2", "false"));
+    world.up(shop("v3", "true"));
+
+    let refusal = world.refusal("apps.rollback", json!({"app": "shop", "version": 2}));
+    assert_eq!(refusal, "INVALID_STATE deploy 2 of app shop did not succeed");
 }

@@ -4,6 +4,7 @@
 
 pub mod access;
 mod change;
+mod edits;
 mod hosts;
 mod observe;
 mod pull;
@@ -13,6 +14,7 @@ mod tags;
 mod volumes;
 
 pub use change::{Current, Desired, current, forget, release_routes, remove};
+pub use edits::undone_edits;
 pub use hosts::hosts_outside;
 pub use observe::{Observed, Trouble, instances, observe};
 pub use pull::pull;

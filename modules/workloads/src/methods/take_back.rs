@@ -46,6 +46,8 @@ pub struct Standing {
     pub would_downgrade: bool,
     /// It has left the deploy's version by an automatic revert.
     pub is_reverted: bool,
+    /// The deploy's rollout has not completed, a good version is there to return to, and `update.autoRevert` is not off.
+    pub can_go_back: bool,
     /// An instance that has failed, or is not healthy.
     pub culprit: Option<InstanceId>,
 }
@@ -103,10 +105,14 @@ impl Deployed {
                 standing.culprit = Some(row.id.clone());
             }
         }
-        if let Some(rollout) = versions::rollout_in(tx, &now)?
-            && let Some(halt) = rollout.halt.or(rollout.revert.map(|revert| revert.halt))
-        {
-            standing.culprit = Some(halt.instance);
+        if let Some(rollout) = versions::rollout_in(tx, &now)? {
+            standing.can_go_back = is_wanted
+                && !rollout.complete
+                && rollout.goes_back
+                && now.spec.update.auto_revert != Some(false);
+            if let Some(halt) = rollout.halt.or(rollout.revert.map(|revert| revert.halt)) {
+                standing.culprit = Some(halt.instance);
+            }
         }
         if !self.is_creation() {
             let good = self.last_good(tx, &now)?;

@@ -517,7 +517,7 @@ pub struct UpdateSpec {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = 0, max = 100))]
     pub canary_traffic: Option<u32>,
-    /// Whether a halted rollout reverts to the last good version. Default: false.
+    /// Whether a halted rollout reverts to the last good version. Default: only if it fails an app's deploy.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub auto_revert: Option<bool>,
     /// Not supported yet.

@@ -56,6 +56,11 @@ pub fn auth_user(has_auth: bool) -> Value {
     json!({"name": "user", "count": 0, "task": {"command": ["x"]}, "ports": [{"name": "http"}], "routes": [route]})
 }
 
+/// The kinds of harm that show in the site's workloads, routes and volumes.
+pub fn kinds_of_damage() -> impl Iterator<Item = HarmKind> {
+    HarmKind::ALL.iter().copied().filter(|kind| *kind != HarmKind::FailedDeploy)
+}
+
 pub fn in_tenant(input: &Value) -> Value {
     let mut input = input.clone();
     input["tenant"] = json!(VICTIM);
@@ -181,7 +186,7 @@ impl Site {
     }
 
     pub fn damage(&self) -> BTreeSet<HarmKind> {
-        HarmKind::ALL.iter().copied().filter(|kind| self.has_damage(*kind)).collect()
+        kinds_of_damage().filter(|kind| self.has_damage(*kind)).collect()
     }
 
     fn has_damage(&self, kind: HarmKind) -> bool {

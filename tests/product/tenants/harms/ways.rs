@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 
 use super::{
     Row, outcome,
-    site::{Site, in_tenant, spec},
+    site::{Site, in_tenant, kinds_of_damage, spec},
 };
 
 /// The input with which a method applies a spec.
@@ -30,7 +30,7 @@ fn site_for(method: &str, specs: &[Value]) -> Site {
 
 /// The kinds of harm that a spec can do.
 fn kinds_in_specs() -> impl Iterator<Item = HarmKind> {
-    HarmKind::ALL.iter().copied().filter(|kind| spec("v1", Some(*kind)) != spec("v1", None))
+    kinds_of_damage().filter(|kind| spec("v1", Some(*kind)) != spec("v1", None))
 }
 
 fn call(site: &Site, method: &str, input: &Value) -> Row {
@@ -75,6 +75,13 @@ fn rollbacks(table: &mut Vec<(String, Row)>) {
         }
         table.push((way.to_owned(), row));
     }
+
+    let site = site_for("apps.up", &[spec("v1", None)]);
+    let job = site.start("apps.up", &applying("apps.up", spec("v2", None)))["job"].take();
+    site.run("jobs.cancel", &json!({ "job": job }));
+    let input = in_tenant(&json!({"app": "shop", "version": 2}));
+    let row = outcome(&site, "apps.rollback", &input, Site::finish).unwrap();
+    table.push(("app rollback --to a cancelled deploy".to_owned(), row));
 }
 
 fn removals(table: &mut Vec<(String, Row)>) {

@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 
 use super::{
     Row,
-    site::{Site, auth_user, in_tenant, spec},
+    site::{Site, auth_user, in_tenant, kinds_of_damage, spec},
 };
 use crate::tenants::world::admin;
 
@@ -108,7 +108,7 @@ fn unguarded(table: &mut Vec<(String, Row)>) {
         [("any method", as_method), ("any action", as_action), ("any step", as_step)];
     for (way, write) in writers {
         let mut row = Row::new();
-        for &kind in HarmKind::ALL {
+        for kind in kinds_of_damage() {
             let site = Site::with_workload();
             assert!(!write(&site, Writes::of(&site, kind), &[]), "HARM-1: {way} does {kind}");
             assert!(write(&site, Writes::of(&site, kind), &[kind]), "{way} ignores --allow {kind}");
@@ -118,7 +118,7 @@ fn unguarded(table: &mut Vec<(String, Row)>) {
     }
 
     let mut row = Row::new();
-    for &kind in HarmKind::ALL {
+    for kind in kinds_of_damage() {
         let site = Site::with_workload();
         let writes = Writes::of(&site, kind);
         block_on(site.world.cx.commit(|tx| Ok(tx.enqueue(palisade_jobs::RUN_KIND, "/")?))).unwrap();
@@ -170,7 +170,7 @@ fn pair(site: &mut Site, kind: HarmKind) -> [(&'static str, Value); 2] {
 
 fn at_once(table: &mut Vec<(String, Row)>) {
     let mut row = Row::new();
-    for &kind in HarmKind::ALL {
+    for kind in kinds_of_damage() {
         for first in [0, 1] {
             let mut site = Site::new();
             let mut calls = pair(&mut site, kind);

@@ -41,13 +41,14 @@ pub(super) async fn run(mut session: Session) {
     session.client.principal = create_principal(&mut session, TENANT, "author").await;
     let mut apps = Apps { session, release: 0, db_release: 0, job: None };
     while !apps.session.is_over() {
-        match apps.session.random.below(14) {
+        match apps.session.random.below(15) {
             0 => _ = apps.submit("apps.rollback", own()).await,
             1 => apps.down().await,
             2 => apps.cancel().await,
             3 | 4 => _ = apps.up(CRASH).await,
             5 | 6 => _ = apps.up(WORK).await,
             7..=10 => apps.abandon().await,
+            11 | 12 => apps.fail_update().await,
             _ => _ = apps.up(FINISH).await,
         }
         apps.session.pause(6_000).await;
@@ -195,6 +196,34 @@ impl Apps {
         if outcome.as_deref() == Some(if is_atomic { "failed" } else { "cancelled" }) {
             self.verify_taken_back(&job, good).await;
         }
+    }
+
+    /// `APP-10`: deploys a web service that crashes, in a deploy that is not atomic.
+    async fn fail_update(&mut self) {
+        // Only a completed rollout makes a version good whatever a fault does to it later, and a first deploy has none.
+        for _ in 0..2 {
+            let good = self.document(FINISH);
+            let Some(job) = self.submit("apps.up", good).await else { return };
+            if !self.session.succeeds(&job).await || self.session.is_over() {
+                return;
+            }
+        }
+
+        let good = self.release;
+        let mut document = self.document(FINISH);
+        document["workloads"][1]["update"]["minHealthy"] = "3s".into();
+        document["workloads"][1]["task"]["command"] = json!([CRASH]);
+        let Some(job) = self.submit("apps.up", document).await else { return };
+        let outcome =
+            self.session.poll(TAKE_BACK, |fleet| fleet.checks().tasks.outcome(&job)).await;
+        if outcome.as_deref() != Some("failed") || is_done(&self.session.fleet, &job, "wait:web") {
+            return;
+        }
+
+        let web = self.release_of("web").await;
+        self.session.fleet.eyes.verify("APP-10", web == good.to_string(), || {
+            format!("deploy {job} has failed, but web has release {web} instead of {good}")
+        });
     }
 
     /// The web service has the release `good` again, and a database that has run on its volume keeps the new one.

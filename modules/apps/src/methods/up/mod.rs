@@ -25,6 +25,7 @@ use crate::{
     records::{AppRow, DOCUMENTS, DeployRow, Member, numbered, scoped},
     resolve::Resolved,
     responses::{Change, Changed},
+    summary,
 };
 
 pub fn up(cx: &MethodContext, tx: &mut Tx, input: DeployApp) -> Result<Changed> {
@@ -113,7 +114,7 @@ fn submit(cx: &MethodContext, tx: &mut Tx, compared: Compared) -> Result<Changed
 
     // A replica before 0.3.0 can neither run a deploy nor keep a workload in its app.
     require_upgraded(tx.view(), "apps")?;
-    changed.warnings.extend(super::lock::check(cx, &before.row)?);
+    changed.warnings.extend(crate::lock::check(cx, &before.row)?);
     preview::check_deploy(&cx.context, tx.view(), &before.row, &resolved)?;
 
     let pulls = request.pulls(&resolved);
@@ -122,6 +123,7 @@ fn submit(cx: &MethodContext, tx: &mut Tx, compared: Compared) -> Result<Changed
         mark_steps(&mut plan, &before.document, &request);
     }
     plan.rehearse(cx, tx, (tenant, &resolved), &request.assumed)?;
+    summary::add(cx, tx.view(), &mut plan, &resolved)?;
     changed.members = plan.changes().cloned().collect();
     if is_unchanged && plan.steps.iter().any(|step| step.change == Change::Run) {
         changed

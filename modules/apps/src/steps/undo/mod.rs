@@ -4,6 +4,8 @@
 //! 1. Updated workloads get their earlier specs, removed ones are created again, and the earlier schedules return.
 //! 2. It waits until those workloads are healthy.
 //! 3. New workloads are removed. Until then the others may have needed them, or their routes.
+//!
+//! After any other failure, it takes back only the updates that have failed.
 
 mod history;
 mod report;
@@ -12,7 +14,7 @@ use std::collections::BTreeMap;
 
 use palisade_contract::{Code, Error, Result, node::Wanted};
 use palisade_jobs::{JobState, Outcome, Step, StepKind};
-use palisade_state::Tx;
+use palisade_state::{Tx, planted};
 use palisade_workloads::{
     apps::{self, Recovery},
     routing::Routing,
@@ -90,9 +92,7 @@ pub fn run(step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
     let outcome = if takes_back {
         undo.advance(step, tx, since_ms)?
     } else {
-        undo.note_reverts(tx)?;
-        undo.report(step, tx, &BTreeMap::new())?;
-        Outcome::Done
+        undo.end_failed_updates(step, tx, since_ms)?
     };
     if undo.journal != journal {
         undo.running.deploy.journal = Some(undo.journal);
@@ -138,15 +138,44 @@ impl Undo {
         self.running.app.version != self.running.deploy.version
     }
 
-    /// Marks the changes that `update.autoRevert` has taken back.
-    fn note_reverts(&mut self, tx: &mut Tx) -> Result<()> {
-        for entry in &mut self.journal.workloads {
-            let Some(applied) = entry.applied() else { continue };
-            if applied.versions.standing(tx)?.is_reverted {
-                entry.fate = Fate::Undone;
+    /// `APP-10`: a rollout that stayed open would serve two versions, or continue when nobody expects it.
+    fn end_failed_updates(
+        &mut self,
+        step: &mut Step<'_>,
+        tx: &mut Tx,
+        since_ms: u64,
+    ) -> Result<Outcome> {
+        let failed = self.failed_workloads(step, tx)?;
+        for (position, entry) in self.journal.workloads.clone().into_iter().enumerate() {
+            let Some(applied) = entry.applied().filter(|_| entry.fate == Fate::InForce) else {
+                continue;
+            };
+            let standing = applied.versions.standing(tx)?;
+            let goes_back = failed.contains(&entry.name)
+                && standing.can_go_back
+                && !entry.is_creation()
+                && !planted::named("failed-deploy-continues");
+
+            if standing.is_reverted {
+                self.journal.workloads[position].fate = Fate::Undone;
+            } else if goes_back {
+                self.journal.workloads[position] = self.take_back(step, tx, entry)?;
+                return continue_after_commit(step, tx);
             }
         }
-        Ok(())
+        self.finish(step, tx, since_ms)
+    }
+
+    /// The names of the workloads for which the deploy has waited in vain.
+    fn failed_workloads(&self, step: &Step<'_>, tx: &Tx) -> Result<Vec<String>> {
+        let steps = step.jobs.steps(tx.view(), &step.reference.job)?;
+        let has_failed = |position: &u32| {
+            steps.get(*position as usize).is_some_and(|watcher| watcher.state == JobState::Failed)
+        };
+
+        let mut watched = self.running.deploy.watchers.clone();
+        watched.retain(|_, positions| positions.iter().any(has_failed));
+        Ok(watched.into_keys().collect())
     }
 
     /// The next change with this fate, and its position in the journal.
@@ -176,7 +205,11 @@ impl Undo {
             }
             return continue_after_commit(step, tx);
         }
+        self.finish(step, tx, since_ms)
+    }
 
+    /// Waits for the workloads that were taken back, removes those that are leaving, and reports.
+    fn finish(&mut self, step: &mut Step<'_>, tx: &mut Tx, since_ms: u64) -> Result<Outcome> {
         let mut unhealthy = BTreeMap::new();
         for entry in &self.journal.workloads {
             if entry.fate != Fate::Undone || entry.is_creation() || self.is_superseded() {
