@@ -158,7 +158,8 @@ fn a_tip_names_the_current_command() {
     assert_eq!(tip("tokn ls"), "did you mean 'join-token'?");
     assert_eq!(tip("-o json imag ls"), "did you mean 'disk-image'?");
     assert_eq!(tip("apply -f web.yaml"), "did you mean 'workload apply'?");
-    assert_eq!(tip("rollback web"), "did you mean 'workload rollback'?");
+    assert_eq!(tip("rollback web"), "did you mean 'app rollback' or 'workload rollback'?");
+    assert_eq!(tip("lock"), "did you mean 'app lock'?");
     assert_eq!(tip("workload rm web --wait"), "");
     assert_eq!(tip("workload rm web -x"), "");
     assert_eq!(tip("workload rm web --dryrun"), "a similar argument exists: '--dry-run'");

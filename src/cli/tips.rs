@@ -13,6 +13,8 @@ const IMPLIED: &str = "workload";
 fn counterpart(root: &Command, parent: &str, word: &str) -> Option<String> {
     let tip = match (parent, word) {
         ("", "port-forward") => "did you mean 'instance port-forward'?",
+        ("", "rollback") => "did you mean 'app rollback' or 'workload rollback'?",
+        ("", "lock" | "unlock") => return Some(format!("did you mean 'app {word}'?")),
         ("", "prune" | "system") => "nodes remove unused images by themselves",
         ("node", "add" | "create" | "join") => {
             "use 'palisade cluster install' with '--node', or 'palisade join-token create'"

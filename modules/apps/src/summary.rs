@@ -10,7 +10,13 @@ use palisade_workloads::{
     spec::{RouteEntry, WorkloadSpec},
 };
 
-use crate::{admit::DeployPlan, methods::display_name, resolve::Resolved, responses::Change};
+use crate::{
+    admit::DeployPlan,
+    differences::{self, Difference},
+    methods::display_name,
+    resolve::Resolved,
+    responses::Change,
+};
 
 /// A response is stored with its request's idempotency key, so each list of names has a limit.
 const LIST_BYTES_MAX: usize = 1000;
@@ -63,6 +69,7 @@ impl Summary {
         self.image(old, new);
         self.variables(old, new);
         self.routes(&old.routes, &new.routes);
+        self.other_fields(old, new);
 
         for (author, fields) in apps::undone_edits(view, now, new, &cx.principal.name)? {
             let author = display_name(&cx.context, view, &author, &old.tenant)?;
@@ -94,11 +101,30 @@ impl Summary {
     }
 
     fn routes(&mut self, old: &[RouteEntry], new: &[RouteEntry]) {
+        let differing = new.iter().filter(|route| !old.contains(route));
+        let differing = BTreeSet::from_iter(differing.map(RouteEntry::address));
         let old = BTreeSet::from_iter(old.iter().map(RouteEntry::address));
         let new = BTreeSet::from_iter(new.iter().map(RouteEntry::address));
 
         self.list("routes added", new.difference(&old));
+        self.list("routes changed", differing.intersection(&old));
         self.list("routes removed", old.difference(&new));
+    }
+
+    /// Names the other fields that differ, such as `health` or `task.args`.
+    fn other_fields(&mut self, old: &WorkloadSpec, new: &WorkloadSpec) {
+        let mut rest = new.clone();
+        rest.task.image.clone_from(&old.task.image);
+        rest.task.env.clone_from(&old.task.env);
+        rest.app.clone_from(&old.app);
+        rest.routes.clone_from(&old.routes);
+
+        let mut names = BTreeSet::new();
+        for Difference { path, .. } in differences::between(old, &rest) {
+            let depth = if path.starts_with("/task/") { 2 } else { 1 };
+            names.insert(Vec::from_iter(path.split('/').skip(1).take(depth)).join("."));
+        }
+        self.list("settings changed", names.iter());
     }
 
     /// Adds a line, unless there are no names.

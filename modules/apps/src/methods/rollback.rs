@@ -11,7 +11,7 @@ use crate::{
     admit::own_workload,
     document::Document,
     records::{APPS, AppRow, Cause, DeployRow, State, scoped},
-    responses::Changed,
+    responses::{Change, Changed},
 };
 
 /// Input of `apps.rollback`.
@@ -58,6 +58,14 @@ pub fn rollback(cx: &MethodContext, tx: &mut Tx, input: RollBackApp) -> Result<C
     };
     let mut changed = start(cx, tx, request)?;
     changed.warnings.extend(warnings);
+    let changes_nothing = changed.members.iter().all(|member| member.change == Change::Unchanged);
+    if version.is_none() && changes_nothing && changed.change != Change::Running {
+        changed.warnings.push(format!(
+            "no service changes, because all run as in deploy {}; to go further back, pass --to with a number from \
+             `palisade app show {}`",
+            target.version, row.name
+        ));
+    }
     changed.rollback_to = Some(target.version);
     Ok(changed)
 }

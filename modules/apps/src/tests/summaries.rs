@@ -51,5 +51,8 @@ fn a_deploy_names_the_edits_that_it_undoes_but_not_its_authors_own_deploys() {
 
     let by = world.app()["deploy"]["createdBy"].take();
     let undone = format!("undoes a change by {}: count", by.as_str().unwrap());
-    assert_eq!(summaries(&world.up(with_mode("plain"))), ["variables changed: MODE", &undone]);
+    assert_eq!(
+        summaries(&world.up(with_mode("plain"))),
+        ["variables changed: MODE", "settings changed: count", &undone]
+    );
 }

@@ -277,6 +277,9 @@ fn an_update_that_did_not_fit_does_not_start_after_its_deploy_has_failed() {
     world.pass(8);
     assert_eq!(world.effects(), ["stop other-1"]);
     assert_says(&world, "web: taken back, on deploy 1");
+
+    let warnings = world.run("apps.rollback", json!({"app": "shop"}))["warnings"].to_string();
+    assert!(warnings.contains("all run as in deploy 1; to go further back"), "{warnings}");
 }
 
 #[test]
