@@ -78,12 +78,12 @@ fn a_workload_has_its_own_postgres_user_until_it_is_removed() {
 
 #[test]
 fn a_container_issues_a_credential_again_after_it_has_lost_its_users() {
-    let Some(engine) = palisade_test_engine::docker_alone() else { return };
+    let Some(engine) = palisade_test_engine::docker() else { return };
     if which("redis-server").is_none() {
         lacks_tool("redis-server");
         return skipped("it needs redis-server");
     }
-    let image = format!("{REGISTRY}/redis:7");
+    let image = format!("{REGISTRY}/redis-with-client:7");
     engine.push(&image, &Image::busybox().program("redis-server").program("redis-cli"));
     let dev = Dev::with_engine(&engine.socket());
     let send = |line: &str| {

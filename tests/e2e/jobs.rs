@@ -175,7 +175,7 @@ fn schedule_across_a_failover(dev: &Dev) {
 
 #[test]
 fn containers_pull_before_they_stop_and_run_as_tasks() {
-    let Some(engine) = palisade_test_engine::docker_alone() else { return };
+    let Some(engine) = palisade_test_engine::docker() else { return };
     let image = |tag: &str| format!("{REGISTRY}/app:{tag}");
     for tag in ["1", "2"] {
         engine.push(&image(tag), &Image::busybox().change(&format!("ENV TAG={tag}")));

@@ -16,10 +16,13 @@ use crate::support::{
 const ROUNDS: usize = 20;
 const WRITERS: usize = 2;
 const PAUSE: Duration = Duration::from_millis(10);
+/// Between writes while a replica starts. At full speed they take the CPU time that it needs to catch up.
+const RESTART_PAUSE: Duration = Duration::from_millis(100);
 
 #[derive(Default)]
 struct Ledger {
     stop: AtomicBool,
+    is_restarting: AtomicBool,
     acknowledged: AtomicU64,
     tries: AtomicU64,
 }
@@ -63,6 +66,9 @@ fn write(api: &Api, writer: usize, ledger: &Ledger) -> BTreeMap<String, String> 
         acknowledged.insert(name, id);
         ledger.acknowledged.fetch_add(1, Ordering::SeqCst);
         replica += 1;
+        if ledger.is_restarting.load(Ordering::SeqCst) {
+            thread::sleep(RESTART_PAUSE);
+        }
     }
     acknowledged
 }
@@ -90,8 +96,10 @@ fn twenty_kills_lose_no_acknowledged_write_and_apply_none_twice() {
             until("writes without the killed replica", || {
                 (ledger.acknowledged.load(Ordering::SeqCst) >= then + 5).then_some(())
             });
+            ledger.is_restarting.store(true, Ordering::SeqCst);
             replicas.spawn(victim);
             replicas.ready(victim);
+            ledger.is_restarting.store(false, Ordering::SeqCst);
         }
         drop(stop);
         let mut all = BTreeMap::new();

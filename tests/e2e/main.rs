@@ -1,7 +1,7 @@
 //! End-to-end tests: the real binary, real processes, real sockets, real signals.
 //!
 //! # Invariants
-//! - `E2E-1` A test owns its directory, its ports and its processes, and at most four clusters run
+//! - `E2E-1` A test owns its directory, its ports and its processes, and at most eight clusters run
 //!   at once.
 //! - `E2E-2` Nothing is waited for by sleeping: a condition is polled until a generous deadline.
 //! - `E2E-3` When a test ends, however it ends, no process that names its directory is left.

@@ -4,7 +4,7 @@ use std::{fs, path::PathBuf, process::Command};
 
 use crate::{
     disks::Site,
-    support::{Replicas, agents::Agent, procs, skipped, until},
+    support::{Replicas, Slot, agents::Agent, procs, skipped, until},
 };
 
 struct Mounted(PathBuf);
@@ -102,7 +102,14 @@ fn a_volume_that_cannot_fit_is_not_copied() {
 
 #[test]
 fn a_read_only_disk_is_named_and_the_advice_rescues_its_volume() {
-    let site = Site(Replicas::start(1));
+    // The switch waits until the first node is lost.
+    let mut cluster = Replicas::prepare(1, Some(Slot::take()));
+    let path = cluster.dir(0).join("replica.toml");
+    let config = fs::read_to_string(&path).unwrap();
+    fs::write(path, config.replace("nodeLostMs = 30000", "nodeLostMs = 10000")).unwrap();
+    cluster.start_all();
+
+    let site = Site(cluster);
     let shell = |script: &str| {
         let out = Command::new("sh").args(["-ec", script]).current_dir(site.0.home.path()).output();
         out.is_ok_and(|out| out.status.success())

@@ -39,7 +39,7 @@ fn a_stop_that_keeps_instances_is_resumed_with_the_same_processes() {
 
 #[test]
 fn a_cluster_that_starts_during_a_stop_leaves_the_stopped_one_its_ports() {
-    let dev = Dev::start();
+    let dev = Dev::small();
     dev.dev("stop", &[]).ok();
     let other = Home::new();
     other.palisade(&["dev", "--detach"]).ok();
@@ -50,7 +50,7 @@ fn a_cluster_that_starts_during_a_stop_leaves_the_stopped_one_its_ports() {
 
 #[test]
 fn a_stop_ends_all_and_the_next_start_brings_back_the_same_workloads() {
-    let dev = Dev::start();
+    let dev = Dev::small();
     let instances = dev.hello(2);
     let before = cluster(&dev);
     dev.dev("stop", &[]).ok();
@@ -93,7 +93,7 @@ fn foreground(dev: &Dev) -> std::process::Child {
 
 #[test]
 fn ctrl_c_stops_all_in_order_and_the_next_start_resumes() {
-    let dev = Dev::start();
+    let dev = Dev::small();
     let before = cluster(&dev);
     let instances = dev.hello(2);
     dev.dev("stop", &["--keep-instances"]).ok();

@@ -12,11 +12,11 @@ use std::{
 
 /// Replaces the number of shares.
 const SHARES_VARIABLE: &str = "PALISADE_TEST_SHARES";
-const SHARES_PER_CORE: usize = 5;
+const SHARES_PER_CORE: usize = 8;
 const WAIT_LIMIT: Duration = Duration::from_secs(900);
 const POLL: Duration = Duration::from_millis(20);
 
-/// What a test runs. The value is its number of shares.
+/// What a test runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Weight {
@@ -30,6 +30,17 @@ pub enum Weight {
     Traffic = 7,
 }
 
+impl Weight {
+    fn shares(self) -> usize {
+        match self {
+            Self::Agent => 1,
+            Self::Machine => 2,
+            Self::Cluster => 3,
+            Self::Traffic => 13,
+        }
+    }
+}
+
 /// Waits until the machine can take this test. The calling thread keeps its shares until it ends.
 ///
 /// Only a thread's first call counts, since waiting with shares in hand could deadlock. Fixtures call this, so a test
@@ -39,7 +50,7 @@ pub fn admit(weight: Weight) {
         static HELD: OnceCell<Vec<File>> = const { OnceCell::new() };
     }
     HELD.with(|held| {
-        held.get_or_init(|| Shares::of_machine().wait_for(weight as usize));
+        held.get_or_init(|| Shares::of_machine().wait_for(weight.shares()));
     });
 }
 

@@ -64,7 +64,8 @@ pub fn until<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> T {
     }
 }
 
-static TAKEN_SLOTS: Mutex<[bool; 4]> = Mutex::new([false; 4]);
+const SLOTS: usize = 8;
+static TAKEN_SLOTS: Mutex<[bool; SLOTS]> = Mutex::new([false; SLOTS]);
 static SLOT_FREED: Condvar = Condvar::new();
 
 /// The right to run a cluster.
@@ -91,7 +92,7 @@ impl Slot {
     /// Each slot has its own ports for `palisade dev`, so that no other test takes those of a stopped cluster. Lower ports
     /// are left to scripts that run it with its default.
     pub fn first_dev_port(&self) -> usize {
-        7480 + 60 * self.0
+        7480 + 20 * self.0
     }
 }
 
