@@ -18,8 +18,8 @@ const GROUPS: &[(&str, &[&str])] = &[
     (
         "Deploy apps",
         &[
-            "up", "diff", "ps", "logs", "exec", "cp", "restart", "stop", "start", "scale", "down",
-            "app", "compose",
+            "up", "diff", "ps", "logs", "exec", "cp", "restart", "stop", "start", "scale", "env",
+            "down", "app", "compose",
         ],
     ),
     (
@@ -129,6 +129,10 @@ pub(super) const EXAMPLES: &[(&str, &[&str])] = &[
     ("start", &["", "--app shop worker"]),
     ("down", &["", "--app shop-staging --volumes"]),
     ("scale", &["web=3 worker=2"]),
+    ("env ls", &["--app shop"]),
+    ("env set", &["LOG_LEVEL=debug"]),
+    ("env unset", &["LOG_LEVEL"]),
+    ("env import", &[".env"]),
     (
         "compose",
         &["up -d --build", "--context prod -f compose.prod.yaml run --rm web ./migrate", "config"],

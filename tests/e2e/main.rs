@@ -92,6 +92,7 @@ mod transcript;
 mod tunnels;
 mod upgrade;
 mod uploads;
+mod variables;
 mod volume_data;
 mod volumes;
 mod webhooks;

@@ -20,8 +20,10 @@ const CHANGES: &[&str] = &[
     "apiTokens.revoke",
     "approvals.approve",
     "approvals.reject",
+    "apps.deploy",
     "apps.down",
     "apps.rollback",
+    "apps.setVariables",
     "apps.up",
     "instances.restart",
     "jobs.cancel",
@@ -78,6 +80,14 @@ pub(crate) async fn post(visit: &Visit, request: &Request<Bytes>) -> Result<Resp
             let changes = pages::up::changes(visit, &input).await;
             Ok(respond::html(StatusCode::OK, changes))
         }
+        [pages::variables::PATH] => Ok(match pages::variables::set(visit, input()?).await {
+            Ok(result) => respond::html(StatusCode::OK, result),
+            Err(problem) => {
+                let mut response = respond::json(&problem.0);
+                *response.status_mut() = problem.status();
+                response
+            }
+        }),
         [restart::PATH] => Ok(restart::app(visit, input()?).await),
         ["call", method] if CHANGES.contains(method) => {
             if *method == "secrets.set" {

@@ -197,6 +197,40 @@ pub trait UnusedSecrets: Send + Sync {
     ) -> Result<()>;
 }
 
+/// What the names of the secrets begin with that hold the values of apps' variables. A spec's `env` can name them.
+pub const APP_VALUE_PREFIX: &str = "app-value.";
+/// What the names of the secrets begin with that hold apps' files. No spec can name them.
+pub const APP_FILES_PREFIX: &str = "app-files.";
+
+/// What the apps module needs of secrets, besides [`Secrets`].
+pub trait AppSecrets: Send + Sync {
+    /// The names of a tenant's secrets that have a prefix, each with when it was set, in wall-clock milliseconds.
+    ///
+    /// # Errors
+    /// A record cannot be read.
+    fn with_prefix(&self, view: &View, tenant: &str, prefix: &str) -> Result<Vec<(String, u64)>>;
+
+    /// Whether anything uses a secret, or will need it.
+    ///
+    /// # Errors
+    /// A record cannot be read.
+    fn is_needed(&self, cx: &crate::Context, tx: &mut Tx, tenant: &str, name: &str)
+    -> Result<bool>;
+
+    /// Creates a secret as `secrets.set` does. It does not authorize the caller.
+    ///
+    /// # Errors
+    /// It exists, is invalid, or exceeds the tenant's limit.
+    fn create(
+        &self,
+        cx: &crate::MethodContext,
+        tx: &mut Tx,
+        tenant: &str,
+        name: &str,
+        content: &SecretBytes,
+    ) -> Result<()>;
+}
+
 /// A secret that a module owns.
 pub struct KeptSecret<'a> {
     /// Its tenant. Empty for the cluster.

@@ -114,7 +114,7 @@ pub const CHECKS: [(&str, &str); 26] = [
 ];
 
 /// The checks of workloads, jobs and services, by id.
-const LIFECYCLE_CHECKS: [(&str, &str); 45] = [
+const LIFECYCLE_CHECKS: [(&str, &str); 47] = [
     ("SAFE-1", "a writer or a stop-first instance starts only after its predecessor is gone"),
     ("SAFE-2", "an instance stays on the node of its volume or host path"),
     ("SAFE-3", "no volume or machine is deleted with data, unless it was named or forced"),
@@ -150,6 +150,8 @@ const LIFECYCLE_CHECKS: [(&str, &str); 45] = [
     ("APP-4", "a deploy that is cancelled, or is atomic and fails, is taken back"),
     ("APP-5", "taking a deploy back downgrades no service that has run on its volume"),
     ("APP-10", "an update that fails a deploy is taken back"),
+    ("APP-11", "the variables of a failed deploy are not kept"),
+    ("APP-12", "no environment in a spec has the value of an app's variable"),
     ("IAM-13", "a role for an app deploys nothing that reaches a node"),
     ("APP-6", "a deploy of a part of an app changes no other service"),
     ("SPEC-4", "a node spec names only templates that exist"),

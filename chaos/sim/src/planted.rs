@@ -38,7 +38,7 @@ pub(crate) enum Load {
     Failover(Episode),
 }
 
-static NAMED: [Named; 59] = [
+static NAMED: [Named; 61] = [
     ("clock-stays-ahead", &["CLOCK"], Load::Clients),
     ("second-writer", &["SAFE-1"], Load::Operator(Some(Kind::HostPath))),
     ("forget-node", &["SAFE-2"], Load::Operator(Some(Kind::HostPath))),
@@ -61,6 +61,8 @@ static NAMED: [Named; 59] = [
     ("step-repeated", &["JOB-5"], Load::Operator(None)),
     ("due-time-kept", &["CRON-1"], Load::Operator(None)),
     ("deploy-not-taken-back", &["APP-4"], Load::Operator(None)),
+    ("failed-variables-stay", &["APP-11"], Load::Operator(None)),
+    ("app-values-in-specs", &["APP-12"], Load::Operator(None)),
     ("failed-deploy-continues", &["APP-10"], Load::Operator(None)),
     ("take-back-downgrades", &["APP-5"], Load::Operator(None)),
     ("app-role-unconfined", &["IAM-13"], Load::Operator(None)),

@@ -1,7 +1,11 @@
 //! The document of an app, and what must be stored, built and uploaded before it is sent.
 
-use std::{collections::BTreeMap, fmt};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt,
+};
 
+use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 
 use crate::{
@@ -53,6 +57,16 @@ pub struct Options {
     pub one_off: Option<String>,
     /// What the command line changes in a service that is to run a command.
     pub run_changes: Option<crate::RunChanges>,
+    /// The app's variables. They win over `.env` and `env_file`, and lose to the command line and the environment.
+    pub app_variables: BTreeMap<String, String>,
+    /// Those of the app's variables that were set after this command line, and so win over it.
+    pub changed_later: BTreeSet<String>,
+    /// The values of secrets whose files are missing, under their names without the app's.
+    pub deployed_secrets: Vec<Secret>,
+    /// The app is a preview or a staging copy, so `--var` and `--env-file` also replace the values of `env_file`.
+    pub is_copy: bool,
+    /// The addresses that `x-palisade.routes` may open although a Traefik middleware may protect them. `None` allows all.
+    pub open_addresses: Option<BTreeSet<String>>,
 }
 
 /// A converted project.
@@ -71,6 +85,8 @@ pub struct App {
     pub builds: Vec<Build>,
     /// The files and directories to upload first.
     pub seeds: Vec<Seed>,
+    /// The JSON pointers of the environment variables that have a value of [`Options::app_variables`].
+    pub confidential: Vec<String>,
 }
 
 /// A secret whose value is in a file or a variable of the user.
@@ -83,6 +99,14 @@ pub struct Secret {
     pub value: Vec<u8>,
 }
 
+impl Secret {
+    /// A secret.
+    #[must_use]
+    pub fn new(name: String, value: Vec<u8>) -> Self {
+        Self { name, value }
+    }
+}
+
 impl fmt::Debug for Secret {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Secret").field("name", &self.name).finish_non_exhaustive()
@@ -90,7 +114,7 @@ impl fmt::Debug for Secret {
 }
 
 /// A file, or a directory that is not empty.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Seed {
     /// The volume that it fills once. Without one, it is mounted read-only.
@@ -139,6 +163,7 @@ pub(crate) fn assemble(context: &Context, services: Vec<Service>) -> App {
             app.document["after"][service.key] = json!(service.after);
         }
     }
+    crate::marks::take(&mut app.document, "", &mut app.confidential);
     app
 }
 

@@ -67,7 +67,9 @@ pub struct LocalImage {
 }
 
 impl Build {
-    pub(crate) fn is_same(&self, other: &Self) -> bool {
+    /// Whether two builds have the same inputs.
+    #[must_use]
+    pub fn is_same(&self, other: &Self) -> bool {
         (&self.context, &self.dockerfile, &self.dockerfile_inline)
             == (&other.context, &other.dockerfile, &other.dockerfile_inline)
             && (&self.args, &self.target, &self.flags) == (&other.args, &other.target, &other.flags)
@@ -245,7 +247,11 @@ fn build(node: &Node, context: &Context) -> Option<Build> {
     let text =
         |key: &str| settings.child(key).text().filter(|text| !text.is_empty()).map(str::to_owned);
     let argument = |(name, value, node): (&str, Option<&str>, Node)| {
-        let value = value.map(str::to_owned).or_else(|| context.variables.pass(&node.path, name));
+        let value = value.map(str::to_owned).or_else(|| {
+            let passed = context.variables.pass(&node.path, name)?;
+            context.variables.note_for_client(name, &passed);
+            Some(passed)
+        });
         Some((name.to_owned(), value?))
     };
     let mut build = Build {

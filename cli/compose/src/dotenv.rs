@@ -28,7 +28,7 @@ pub(crate) fn read_raw(file: &str, text: &str, variables: &Variables, values: &m
         }
         let (name, value) = match line.split_once('=') {
             Some((name, value)) => (name, Some(value.to_owned())),
-            None => (line, variables.pass(file, line)),
+            None => (line, variables.pass_marked(file, line)),
         };
         if name.is_empty() || name.contains([' ', '\t']) || line.contains('\0') {
             return variables.report.refuse(&format!("{file}:{number}"), NOT_A_VARIABLE);
@@ -69,7 +69,7 @@ fn statement<'a>(
         return Err(NOT_A_VARIABLE);
     }
     let Some(value) = rest.strip_prefix(['=', ':']) else {
-        values.extend(variables.pass(place, name).map(|value| (name.to_owned(), value)));
+        values.extend(variables.pass_marked(place, name).map(|value| (name.to_owned(), value)));
         return Ok(rest);
     };
     let start = skip_blanks(value);

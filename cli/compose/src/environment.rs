@@ -8,6 +8,7 @@ use serde_json::{Value, json};
 use crate::{
     Finding, dotenv,
     node::Node,
+    paths,
     variables::{Values, Variables},
 };
 
@@ -30,7 +31,7 @@ impl<'a> Environment<'a> {
             if name.is_empty() || name.contains(['=', '\0']) {
                 node.refuse("must have a variable name, without \"=\"");
             }
-            match value.map(str::to_owned).or_else(|| variables.pass(&node.path, name)) {
+            match value.map(str::to_owned).or_else(|| variables.pass_marked(&node.path, name)) {
                 Some(value) => _ = values.insert(name.to_owned(), value),
                 None => {
                     values.remove(name);
@@ -46,7 +47,22 @@ impl<'a> Environment<'a> {
     pub fn with_files(mut self, service: &Node, variables: &Variables) -> Self {
         let (visible, mut values) = (variables.or(&self.values), Values::new());
         for file in service.child("env_file").one_or_more() {
-            read_file(&file, &visible, &mut values);
+            let Some(path) = read_file(&file, &visible, &mut values) else { continue };
+            variables.uses.borrow_mut().in_files.extend(values.keys().cloned());
+            variables.note_shared(path, &values);
+            if is_dotenv(path) {
+                values.extend(variables.options.app_variables.clone());
+            }
+        }
+
+        for (name, value) in &mut values {
+            if variables.options.app_variables.contains_key(name) {
+                *value = variables.pass_marked(&service.path, name).unwrap_or_default();
+            } else if variables.options.is_copy
+                && let Some(own) = variables.of_command_line(name)
+            {
+                *value = own;
+            }
         }
         for name in &self.unset {
             values.remove(*name);
@@ -79,19 +95,29 @@ pub(crate) fn convert(service: &Node, variables: &Variables, task: &mut Value) {
     }
 }
 
-/// Adds the values of an entry of `env_file` or `label_file`.
-pub(crate) fn read_file(file: &Node, variables: &Variables, env: &mut Values) {
+/// The app's variables extend this file, so a service that reads it gets them all.
+fn is_dotenv(path: &str) -> bool {
+    paths::clean(path) == paths::clean(".env")
+}
+
+/// Adds the values of an entry of `env_file` or `label_file`, and returns its path.
+pub(crate) fn read_file<'a>(
+    file: &Node<'a>,
+    variables: &Variables,
+    env: &mut Values,
+) -> Option<&'a str> {
     let path = if file.value.is_object() {
         file.keys("path required format", &[], &[]);
         file.child("path").required()
     } else {
         file.text()
     };
-    let Some(path) = path else { return };
-    let is_required = file.child("required").flag().unwrap_or(true);
+    let path = path?;
+    let is_replaced = is_dotenv(path) && !variables.options.app_variables.is_empty();
+    let is_required = file.child("required").flag().unwrap_or(true) && !is_replaced;
     let is_raw = file.child("format").choice(&[("raw", ())]).is_some();
     // Once the limit is reached, no more files are read.
-    let read = variables.charge(0).and_then(|()| variables.host.text(path));
+    let read = variables.charge(0).and_then(|()| variables.read_file(path));
     let charged = |text: Option<String>| {
         variables.charge(text.as_ref().map_or(0, String::len)).map(|()| text)
     };
@@ -104,6 +130,7 @@ pub(crate) fn read_file(file: &Node, variables: &Variables, env: &mut Values) {
         Ok(None) => {}
         Err(why) => file.refuse(why),
     }
+    Some(path)
 }
 
 /// Notes for the variables that Compose reads as a number or a boolean and then spells differently, such as `1.10`.

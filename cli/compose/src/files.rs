@@ -1,11 +1,11 @@
 //! Mounted files, `configs` and `secrets`, as `task.files`.
 
-use std::path::Path;
+use std::{io, path::Path};
 
 use serde_json::{Value, json};
 
 use crate::{
-    Entry, Secret,
+    Entry, Secret, marks,
     node::Node,
     paths,
     service::{Context, Service},
@@ -17,7 +17,7 @@ const FILES_MAX: usize = 100;
 /// Of a service's files together, and of one secret.
 const BYTES_MAX: usize = 64 * 1024;
 /// Of a file that an app keeps in its document. A larger one is uploaded.
-const SMALL_BYTES_MAX: usize = 16 * 1024;
+pub(crate) const SMALL_BYTES_MAX: usize = 16 * 1024;
 /// Files and directories that are read for one service. This also ends a loop of symbolic links.
 const ENTRIES_MAX: usize = 2 * FILES_MAX;
 /// Of a name or a path in the definition of a config or a secret.
@@ -196,6 +196,9 @@ impl<'a, 's> Files<'a, 's> {
             }
             [None, Some(content), None] => self.add_text(&target, content.to_owned(), mode),
             [None, None, Some(name)] => {
+                if self.context.variables.options.app_variables.contains_key(name) {
+                    definition.warn(marks::VISIBLE);
+                }
                 self.add_text(&target, self.variable(&definition, name)?, mode)
             }
             _ => Err(format!("{} needs one of file, content and environment", definition.path)),
@@ -209,13 +212,35 @@ impl<'a, 's> Files<'a, 's> {
             .ok_or_else(|| format!("the variable {name} is not set"))
     }
 
+    /// The content of a secret's file, or the deployed value if there is no such file.
+    fn secret_file(&self, key: &str, definition: &Node, path: &str) -> Result<Vec<u8>, String> {
+        let variables = self.context.variables;
+        variables.charge(0)?;
+        if variables.options.is_copy {
+            definition.warn(format!(
+                "this copy gets the secret in {path}; the original may have the same"
+            ));
+        }
+
+        let deployed =
+            variables.options.deployed_secrets.iter().find(|secret| secret.name == to_name(key));
+        match (variables.host.secret_file(path, BYTES_MAX + 1), deployed) {
+            (Ok(Entry::File { bytes, .. }), _) => variables.charge(bytes.len()).map(|()| bytes),
+            (Ok(Entry::Directory(_)), _) => Err(format!("{path} is a directory, not a file")),
+            (Err(error), Some(deployed)) if error.kind() == io::ErrorKind::NotFound => {
+                variables.charge(deployed.value.len()).map(|()| deployed.value.clone())
+            }
+            (Err(error), _) => Err(format!("cannot read {path}: {error}")),
+        }
+    }
+
     /// The name of the cluster's secret. Its value never ends up in a spec.
     fn secret(&mut self, key: &str, definition: &Node) -> Result<String, String> {
         let value = match ["file", "environment"].map(|key| definition.child(key).text()) {
             _ if !self.context.target.is_app() || !definition.child("external").is_off() => {
                 return stored_secret(key, definition);
             }
-            [Some(path), None] => self.read_file(path)?,
+            [Some(path), None] => self.secret_file(key, definition, path)?,
             [None, Some(name)] => self.variable(definition, name)?.into_bytes(),
             _ => {
                 return Err(format!(

@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 
 use crate::{
     app::push,
-    command, environment, extension,
+    command, environment, extension, marks,
     node::Node,
     service::{self, Context, Kind, Service},
 };
@@ -62,6 +62,11 @@ fn in_container(hook: &Node, context: &Context) -> Value {
     }
 
     let mut converted = common_fields(hook, context);
+    let mut visible = Vec::new();
+    marks::take(&mut converted, "", &mut visible);
+    if !visible.is_empty() {
+        hook.warn(marks::VISIBLE);
+    }
     converted["command"] = json!(words);
     if is_privileged(hook) {
         converted["privileged"] = json!(true);

@@ -5,6 +5,7 @@
 
 mod app;
 mod build;
+mod bundle;
 mod command;
 mod container;
 mod deploy;
@@ -17,6 +18,7 @@ mod health;
 mod hooks;
 mod keys;
 mod load;
+mod marks;
 mod merge;
 mod model;
 mod network;
@@ -42,6 +44,7 @@ use std::{collections::BTreeMap, io};
 
 pub use app::{App, Options, Secret, Seed};
 pub use build::{Build, LocalImage};
+pub use bundle::{Bundle, Conversion, parse_variables};
 pub use environment::unquoted_values;
 pub use model::{Model, ModelOptions, VariableUse, model};
 pub use run_changes::RunChanges;
@@ -84,6 +87,22 @@ pub trait Host {
     /// # Errors
     /// It cannot be read, or is neither.
     fn entry(&self, path: &str, limit: usize) -> io::Result<Entry>;
+
+    /// As [`Host::text`], for a file of variables.
+    ///
+    /// # Errors
+    /// Why it cannot be read.
+    fn variables_file(&self, path: &str) -> Result<Option<String>, String> {
+        self.text(path)
+    }
+
+    /// As [`Host::entry`], for the file of a secret.
+    ///
+    /// # Errors
+    /// It cannot be read.
+    fn secret_file(&self, path: &str, limit: usize) -> io::Result<Entry> {
+        self.entry(path, limit)
+    }
 
     /// The path under which the caller opens a file or a directory of a [`Build`] or a [`Seed`].
     fn locate(&self, path: &str) -> String {
@@ -153,6 +172,13 @@ pub fn is_compose(document: &Value) -> bool {
     (has("services") || has("include")) && !has("task")
 }
 
+/// As [`is_compose`], for a text that a user has sent.
+#[must_use]
+pub fn is_compose_text(text: &str) -> bool {
+    let parsed = palisade_document::parse_compose(text, palisade_document::Limits::REQUEST);
+    parsed.is_ok_and(|all| all.iter().any(|document| is_compose(&document.written)))
+}
+
 /// Converts a document whose merge keys are applied, and whose scalars are the strings that the user wrote.
 ///
 /// # Errors
@@ -177,6 +203,7 @@ pub fn workloads(
             spec["labels"][PROJECT_LABEL] = json!(name);
             extension::apply(&service.node, &mut spec);
             extension::apply_failover(&context.root, &mut spec);
+            marks::take(&mut spec, "", &mut Vec::new());
             let after = service.after.keys().map(|key| to_name(key)).collect();
             Workload { service: service.key.to_owned(), spec, after }
         };
@@ -196,8 +223,7 @@ pub fn app(
     host: &dyn Host,
     options: &Options,
 ) -> Result<App, Vec<Finding>> {
-    let target = if options.has_network { Target::AppOnNetwork } else { Target::AppOnNodePorts };
-    let (mut app, notes) = run(files, host, (options, target), app::assemble)?;
+    let (mut app, notes) = run(files, host, (options, Target::of_app(options)), app::assemble)?;
     app.notes = notes;
     Ok(app)
 }
@@ -282,14 +308,32 @@ fn run<T>(
 ) -> Result<(T, Vec<Finding>), Vec<Finding>> {
     let report = Report::default();
     let mut variables = Variables::new(host, &report, options);
-    variables.project = project_name(&files, options, &variables);
-    let mut document = load::project(files, &variables);
-    if let Some(changes) = &options.run_changes {
-        changes.apply(&mut document, &variables);
-    }
+    let document = load_document(files, &mut variables);
     report.check()?;
 
-    let root = Node::at(&document, String::new(), &report);
+    let converted = convert_document(&document, &variables, target, finish);
+    report.check()?;
+    Ok((converted, report.warnings()))
+}
+
+fn load_document(files: Vec<Source>, variables: &mut Variables) -> Value {
+    variables.project = project_name(&files, variables.options, variables);
+    let mut document = load::project(files, variables);
+    if let Some(changes) = &variables.options.run_changes {
+        changes.apply(&mut document, variables);
+    }
+    document
+}
+
+/// It continues after a refusal, so the caller must check the report.
+fn convert_document<T>(
+    document: &Value,
+    variables: &Variables,
+    target: Target,
+    finish: impl FnOnce(&Context, Vec<Service>) -> T,
+) -> T {
+    let (report, options) = (variables.report, variables.options);
+    let root = Node::at(document, String::new(), report);
     keys::check_top_level(&root, target);
     if target.is_app() && variables.is_on("COMPOSE_IGNORE_ORPHANS") == Some(true) {
         report.warn(
@@ -297,8 +341,8 @@ fn run<T>(
             "has no effect: `up` removes the services that are not in its files",
         );
     }
-    let enabled = enabled(&root, options, &variables);
-    let mut context = Context::new(root, &variables, target, &enabled);
+    let enabled = enabled(&root, options, variables);
+    let mut context = Context::new(root, variables, target, &enabled);
     context.one_off = options.one_off.as_deref();
     context.omits_restart_limits = options.omits_restart_limits;
     let mut services: Vec<Service> =
@@ -318,9 +362,7 @@ fn run<T>(
             deploy::add_waves(&service.node, &mut service.spec);
         }
     }
-    let converted = finish(&context, order::sorted(services));
-    report.check()?;
-    Ok((converted, report.warnings()))
+    finish(&context, order::sorted(services))
 }
 
 fn project_name(files: &[Source], options: &Options, variables: &Variables) -> String {

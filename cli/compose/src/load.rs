@@ -236,7 +236,7 @@ fn pass_variables(project: &mut Value, variables: &Variables) {
         merge::pairs_as_mapping(environment);
         for (name, value) in environment.as_object_mut().into_iter().flatten() {
             if value.is_null() {
-                *value = json!(variables.pass("include", name));
+                *value = json!(variables.pass_marked("include", name));
             }
         }
     }

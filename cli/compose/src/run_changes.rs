@@ -2,6 +2,7 @@
 
 use std::path::Path;
 
+use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use crate::{
@@ -12,7 +13,8 @@ use crate::{
 };
 
 /// Changes to one service. No variables are expanded in them, and their paths start in the working directory.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
 #[non_exhaustive]
 pub struct RunChanges {
     /// The service.
@@ -73,14 +75,14 @@ impl RunChanges {
     fn environment(&self, variables: &Variables) -> Values {
         let mut values = Values::new();
         for file in self.env_files.iter().rev() {
-            match variables.host.text(&variables.host.in_working_directory(file)) {
+            match variables.host.variables_file(&variables.host.in_working_directory(file)) {
                 Ok(Some(text)) => dotenv::read(file, &text, variables, &mut values),
                 Ok(None) => variables.report.refuse(file, "there is no such file of variables"),
                 Err(why) => variables.report.refuse(file, why),
             }
         }
         for name in &self.passed {
-            if let Some(value) = variables.get(name) {
+            if let Some(value) = variables.pass_marked("--env", name) {
                 values.insert(name.clone(), value);
             }
         }

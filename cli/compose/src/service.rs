@@ -37,6 +37,10 @@ pub(crate) enum Target {
 }
 
 impl Target {
+    pub fn of_app(options: &crate::Options) -> Self {
+        if options.has_network { Self::AppOnNetwork } else { Self::AppOnNodePorts }
+    }
+
     pub fn is_app(self) -> bool {
         self != Self::Workloads
     }

@@ -2,14 +2,16 @@
 
 use std::{
     cell::{Cell, RefCell},
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     rc::Rc,
 };
 
+use palisade_document::{OVERRIDE_TAG, RESET_TAG};
 use serde_json::Value;
 
 use crate::{
     Host, Options, dotenv, extension,
+    marks::{self, Purpose},
     node::{Node, Report, join},
     paths, version1,
 };
@@ -17,6 +19,9 @@ use crate::{
 const DEPTH_MAX: usize = 16;
 /// Bytes that all variables and files of variables together may insert.
 const INSERTED_MAX: usize = 16 << 20;
+pub(crate) const CLIENT_SETTINGS: [&str; 3] =
+    ["COMPOSE_FILE", "COMPOSE_PROFILES", "DOCKER_DEFAULT_PLATFORM"];
+const HAS_NUL: &str = "must not contain a NUL byte";
 
 pub(crate) type Values = BTreeMap<String, String>;
 /// Finds the end of what follows `${`.
@@ -31,6 +36,17 @@ pub(crate) enum Interpolation {
     Off,
 }
 
+/// What a conversion finds out about variables, even if it fails.
+#[derive(Default)]
+pub(crate) struct Uses {
+    /// The values that decide what the client reads and builds. `None` if included projects disagree.
+    pub of_client: BTreeMap<String, Option<String>>,
+    /// The names that files of variables define.
+    pub in_files: BTreeSet<String>,
+    /// The app's variables that something has asked for.
+    pub of_app: BTreeSet<String>,
+}
+
 #[derive(Clone)]
 pub(crate) struct Variables<'a> {
     pub host: &'a dyn Host,
@@ -42,10 +58,17 @@ pub(crate) struct Variables<'a> {
     /// See [`Options::unsets_variables`].
     pub can_unset: bool,
     pub interpolation: Interpolation,
+    /// Whether a required variable may be missing, because the cluster can have it.
+    pub tolerates_unset: bool,
     /// Whether only `dotenv` counts.
     is_isolated: bool,
-    /// Those of the command line.
-    given: &'a Values,
+    pub options: &'a Options,
+    pub uses: Rc<RefCell<Uses>>,
+    /// Whether the place that is being expanded is one of [`Purpose::Client`].
+    is_for_client: Cell<bool>,
+    /// Those of `--env-file`. `None` while it is being read.
+    explicit: Option<Values>,
+    /// Those of all files, with their [`marks`].
     dotenv: Values,
     /// What included projects pass to their secrets and configs, by the path of the definition.
     included: Rc<RefCell<BTreeMap<String, Values>>>,
@@ -62,21 +85,27 @@ impl<'a> Variables<'a> {
             is_version1: options.is_version1,
             can_unset: options.unsets_variables,
             interpolation: Interpolation::Used,
+            tolerates_unset: false,
             is_isolated: false,
-            given: &options.variables,
+            options,
+            uses: Rc::default(),
+            is_for_client: Cell::new(false),
+            explicit: Some(Values::new()),
             dotenv: Values::new(),
             included: Rc::default(),
             inserted: Rc::default(),
             uses_working_directory: Rc::default(),
         };
-        if options.is_version1 || !options.env_files.is_empty() {
-            return variables.with_files(&options.env_files, ".env");
+        if !options.env_files.is_empty() {
+            return variables.with_explicit_files(&options.env_files);
+        } else if options.is_version1 {
+            return variables.with_files(&[], ".env");
         }
         let listed = variables.get("COMPOSE_ENV_FILES").unwrap_or_default();
         let listed = listed.split(',').filter(|file| !file.is_empty());
         let listed: Vec<String> = listed.map(|file| host.in_working_directory(file)).collect();
         if !listed.is_empty() {
-            return variables.with_files(&listed, ".env");
+            return variables.with_explicit_files(&listed);
         } else if variables.is_dotenv_disabled() {
             return variables;
         }
@@ -90,6 +119,11 @@ impl<'a> Variables<'a> {
             variables.dotenv.retain(|name, _| name.starts_with("COMPOSE_"));
         }
         variables
+    }
+
+    fn with_explicit_files(self, files: &[String]) -> Self {
+        let read = Self { explicit: None, ..self }.with_files(files, ".env");
+        Self { explicit: Some(read.dotenv.clone()), ..read }
     }
 
     fn is_dotenv_disabled(&self) -> bool {
@@ -125,11 +159,16 @@ impl<'a> Variables<'a> {
         Self { is_isolated: true, dotenv: labels.clone(), ..self.clone() }
     }
 
+    /// An `env_file`, or after [`Self::only`] a `label_file`, whose content is no secret.
+    pub fn read_file(&self, path: &str) -> Result<Option<String>, String> {
+        if self.is_isolated { self.host.text(path) } else { self.host.variables_file(path) }
+    }
+
     /// Adds the variables of `files` that have no value yet. Without files, those of `optional` if it exists.
     pub fn with_files(&self, files: &[String], optional: &str) -> Self {
         let mut values = Values::new();
         for file in files.iter().map(String::as_str).chain(files.is_empty().then_some(optional)) {
-            match self.charge(0).and_then(|()| self.host.text(file)) {
+            match self.charge(0).and_then(|()| self.host.variables_file(file)) {
                 Ok(Some(text)) => match self.charge(text.len()) {
                     Ok(()) => dotenv::read(file, &text, self, &mut values),
                     Err(why) => self.report.refuse(file, why),
@@ -139,25 +178,96 @@ impl<'a> Variables<'a> {
                 Err(why) => self.report.refuse(file, why),
             }
         }
+        if self.explicit.is_some() {
+            self.note_shared(optional, &values);
+        }
+        self.uses.borrow_mut().in_files.extend(values.keys().cloned());
         values.extend(self.dotenv.clone());
         Self { dotenv: values, ..self.clone() }
     }
 
-    pub fn get(&self, name: &str) -> Option<String> {
+    /// Tells the user of a preview or a staging copy which values it takes from a file that the original reads too.
+    pub fn note_shared(&self, file: &str, values: &Values) {
+        let is_shared = |name: &&str| {
+            !name.starts_with("COMPOSE_")
+                && !self.options.app_variables.contains_key(*name)
+                && self.of_command_line(name).is_none()
+        };
+        let names = Vec::from_iter(values.keys().map(String::as_str).filter(is_shared));
+        if self.options.is_copy && !names.is_empty() {
+            let message = format!(
+                "this copy gets the same values as the original, unless --env-file or `palisade env set` replaces them: {}",
+                names.join(", ")
+            );
+            self.report.warn(paths::clean(file).trim_start_matches("./"), message);
+        }
+    }
+
+    /// The value from `--var` or `--env-file`.
+    pub fn of_command_line(&self, name: &str) -> Option<String> {
+        self.options.variables.get(name).or_else(|| self.explicit.as_ref()?.get(name)).cloned()
+    }
+
+    /// A value that wins over the app's, and where it comes from.
+    pub fn overriding(&self, name: &str, so_far: &Values) -> Option<(&'static str, String)> {
+        if self.options.changed_later.contains(name)
+            && self.options.app_variables.contains_key(name)
+        {
+            None
+        } else if let Some(value) = self.options.variables.get(name) {
+            Some(("--var", self.checked(name, value)))
+        } else if let Some(value) = self.host.variable(name) {
+            Some(("the shell", self.checked(name, &value)))
+        } else {
+            Some(("--env-file", self.explicit.as_ref().unwrap_or(so_far).get(name)?.clone()))
+        }
+    }
+
+    fn checked(&self, name: &str, value: &str) -> String {
+        if marks::is_marked(value) {
+            self.report.refuse(name, HAS_NUL);
+        }
+        marks::plain(value)
+    }
+
+    /// A value with its [`marks`]. `so_far` has what the file that is being read has set.
+    fn find(&self, name: &str, so_far: &Values) -> Option<String> {
+        let of_files = || self.dotenv.get(name).or(so_far.get(name)).cloned();
         if self.is_isolated {
-            return self.dotenv.get(name).cloned();
+            return of_files();
         } else if name == "COMPOSE_PROJECT_NAME" && !self.project.is_empty() {
             return Some(self.project.clone());
         } else if name == "PWD" {
             self.uses_working_directory.set(true);
         }
-        let given = self.given.get(name).cloned();
-        given.or_else(|| self.host.variable(name)).or_else(|| self.dotenv.get(name).cloned())
+
+        let overriding = self.overriding(name, so_far).map(|(_, value)| value);
+        let value = match self.options.app_variables.get(name) {
+            Some(own) => {
+                self.uses.borrow_mut().of_app.insert(name.to_owned());
+                marks::marked(overriding.unwrap_or_else(|| own.clone()))
+            }
+            None => overriding.or_else(of_files)?,
+        };
+        if self.is_for_client.get() || CLIENT_SETTINGS.contains(&name) {
+            self.note_for_client(name, &marks::plain(&value));
+        }
+        Some(value)
+    }
+
+    pub fn note_for_client(&self, name: &str, value: &str) {
+        let mut uses = self.uses.borrow_mut();
+        let known = uses.of_client.entry(name.to_owned()).or_insert_with(|| Some(value.to_owned()));
+        known.take_if(|known| known != value);
+    }
+
+    pub fn get(&self, name: &str) -> Option<String> {
+        self.find(name, &Values::new()).as_deref().map(marks::plain)
     }
 
     /// The values of the variables that the command line and the files of variables set, and the project's name.
     pub fn listed(&self) -> Values {
-        let names = self.given.keys().chain(self.dotenv.keys()).map(String::as_str);
+        let names = self.options.variables.keys().chain(self.dotenv.keys()).map(String::as_str);
         let names = names.chain(["COMPOSE_PROJECT_NAME"]);
         names.filter_map(|name| Some((name.to_owned(), self.get(name)?))).collect()
     }
@@ -195,7 +305,12 @@ impl<'a> Variables<'a> {
 
     /// The value of a variable that is passed on by its name alone.
     pub fn pass(&self, path: &str, name: &str) -> Option<String> {
-        let value = self.get(name)?;
+        self.pass_marked(path, name).as_deref().map(marks::plain)
+    }
+
+    /// As [`Self::pass`], for an environment or a file of variables.
+    pub fn pass_marked(&self, path: &str, name: &str) -> Option<String> {
+        let value = self.find(name, &Values::new())?;
         let charged = self.charge(value.len()).map_err(|why| self.report.refuse(path, why));
         Some(charged.map(|()| value).unwrap_or_default())
     }
@@ -223,38 +338,52 @@ impl<'a> Variables<'a> {
                 Interpolation::Off => false,
             };
             if is_expanded {
-                self.walk(&format!("{origin}{}", join("", key)), value);
+                self.walk(&format!("{origin}{}", join("", key)), &[key], value);
             }
         }
     }
 
-    fn walk(&self, path: &str, value: &mut Value) {
+    /// `keys` are those of `path`, without positions and tags.
+    fn walk(&self, path: &str, keys: &[&str], value: &mut Value) {
         match value {
-            Value::String(text) => *text = self.expand(path, text, &Values::new()),
+            Value::String(text) => {
+                let purpose = Purpose::of(keys);
+                self.is_for_client.set(purpose == Purpose::Client);
+                *text = self.expand(path, text, &Values::new());
+                self.is_for_client.set(false);
+
+                if purpose == Purpose::Text && marks::is_marked(text) {
+                    self.report.warn(path, marks::VISIBLE);
+                }
+                if purpose != Purpose::Environment {
+                    *text = marks::plain(text);
+                }
+            }
             Value::Array(items) => {
                 for (position, item) in items.iter_mut().enumerate() {
-                    self.walk(&format!("{path}[{position}]"), item);
+                    self.walk(&format!("{path}[{position}]"), keys, item);
                 }
             }
             Value::Object(map) => {
-                map.iter_mut().for_each(|(key, value)| self.walk(&join(path, key), value));
+                for (key, value) in map {
+                    let mut keys = keys.to_vec();
+                    if key != OVERRIDE_TAG && key != RESET_TAG {
+                        keys.push(key);
+                    }
+                    self.walk(&join(path, key), &keys, value);
+                }
             }
             _ => {}
         }
     }
 
-    /// Expands one text. `fallback` has the variables that an env file has set so far.
+    /// Expands one text, and keeps its [`marks`]. `fallback` has the variables that an env file has set so far.
     pub fn expand(&self, path: &str, text: &str, fallback: &Values) -> String {
+        let text = &self.checked(path, text);
         let with = |brace: FindBrace| self.substitute(path, text, (fallback, brace), 0);
         // Compose rejects some balanced braces, as in `${A:-{}} ${B}`.
         let current = if self.is_version1 { None } else { with(closing_brace).ok() };
-        let expanded = current.map_or_else(|| with(version1::closing_brace), Ok).and_then(|text| {
-            if text.contains('\0') {
-                Err("must not contain a NUL byte".to_owned())
-            } else {
-                Ok(text)
-            }
-        });
+        let expanded = current.map_or_else(|| with(version1::closing_brace), Ok);
         expanded.map_err(|why| self.report.refuse(path, why)).unwrap_or_default()
     }
 
@@ -288,10 +417,12 @@ impl<'a> Variables<'a> {
                     continue;
                 }
             }
-            let value = self.get(name).or_else(|| fallback.get(name).cloned());
+            let value = self.find(name, fallback);
             self.charge(value.as_ref().map_or(0, String::len))?;
             let (value, operation) = match modifier.strip_prefix(':') {
-                Some(operation) => (value.filter(|value| !value.is_empty()), operation),
+                Some(operation) => {
+                    (value.filter(|value| !marks::plain(value).is_empty()), operation)
+                }
                 None => (value, modifier),
             };
             let nested = |text| self.substitute(path, text, (fallback, brace), depth + 1);
@@ -303,9 +434,13 @@ impl<'a> Variables<'a> {
                 (Some(("-" | "?", _)), Some(value)) => out.push_str(&value),
                 (Some(("-", text)), None) | (Some(("+", text)), Some(_)) => out += &nested(text)?,
                 (Some(("+", _)), None) => {}
+                (Some(("?", _)), None) if self.tolerates_unset => {}
                 (Some(("?", text)), None) => {
                     let why = if text.is_empty() { "set it, or add it to .env" } else { text };
-                    return Err(format!("the variable {name} is required: {}", nested(why)?));
+                    return Err(format!(
+                        "the variable {name} is required: {}",
+                        marks::plain(&nested(why)?)
+                    ));
                 }
                 _ => return Err(invalid()),
             }

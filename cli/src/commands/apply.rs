@@ -214,8 +214,10 @@ pub(super) async fn send(client: &Client, origin: &str, call: Call) -> Outcome<A
 fn announce(session: &Session, name: &str, record: &Value, dry: bool) -> Outcome {
     let change = text(record, "/change").unwrap_or("accepted");
     let dry_note = if dry { " (dry run)" } else { "" };
-    let line = format!("workload/{name} {change}, version {}{dry_note}", cell(record, "/version"))
-        + &output::tenant_note(record);
+    let line = format!(
+        "workload/{name} {change}, version {}{dry_note}",
+        super::workload::shown_version(record)
+    ) + &output::tenant_note(record);
     match session.format() {
         Format::Table | Format::Wide => {
             output::data(format!("{line}\n").as_bytes())?;

@@ -9,7 +9,8 @@ use std::{
 
 use palisade_client::{BASE, Call, Client, edge};
 use palisade_compose::{
-    App, Entry, Finding, Host, Model, ModelOptions, Options, PROJECT_LABEL, Project, to_app_name,
+    App, Bundle, Conversion, Entry, Finding, Host, Model, ModelOptions, Options, PROJECT_LABEL,
+    Project, to_app_name,
 };
 use palisade_document::{Document, Language, Limits};
 use serde_json::{Value, json};
@@ -202,6 +203,26 @@ pub(super) fn project(files: &[PathBuf], options: &Options) -> Outcome<App> {
     Ok(app)
 }
 
+/// Converts Compose files as far as this machine can, and records what that reads. `None` if a replica would not parse them.
+pub(super) fn gather(files: &[PathBuf], options: &Options) -> Outcome<Option<Conversion>> {
+    let (directory, _, options) = read(files, options)?;
+    let mut texts = Vec::new();
+    for file in files {
+        let text = document::read(file)?;
+        let parsed = palisade_document::parse_compose(&text, Limits::REQUEST);
+        if !parsed.is_ok_and(|all| all.iter().all(|document| document.written.is_object())) {
+            return Ok(None);
+        }
+        texts.push((directory.name_of(file), text));
+    }
+    Ok(Some(Bundle::gather(&texts, &directory, &options)))
+}
+
+/// Where a path of a project is on this machine.
+pub(super) fn locate(files: &[PathBuf], options: &Options, path: &str) -> String {
+    Directory(directory_of(files, options)).locate(path)
+}
+
 /// The canonical form of Compose files.
 pub(super) fn model(files: &[PathBuf], options: &Options, wanted: &ModelOptions) -> Outcome<Model> {
     let (directory, documents, options) = read(files, options)?;
@@ -241,7 +262,7 @@ pub(super) fn is_named(files: &[PathBuf], options: &Options) -> Outcome<bool> {
     Ok(palisade_compose::is_named(&documents, &directory, &options))
 }
 
-fn origin(files: &[PathBuf]) -> String {
+pub(super) fn origin(files: &[PathBuf]) -> String {
     files.iter().map(|file| document::origin(file)).collect::<Vec<_>>().join(" with ")
 }
 
@@ -289,7 +310,7 @@ fn not_compose(origin: &str) -> Failure {
     Failure::usage(format!("{origin} is not a Compose file")).hint(HAS_SERVICES)
 }
 
-fn refused(origin: &str, refusals: Vec<Finding>) -> Failure {
+pub(super) fn refused(origin: &str, refusals: Vec<Finding>) -> Failure {
     let mut failure = Failure::usage(format!("{origin} cannot be converted"))
         .hint("nothing was sent; docs/guides/compose.md lists what is supported");
     if let Some(more @ 1..) = refusals.len().checked_sub(LISTED_MAX) {

@@ -185,7 +185,7 @@ impl Instances {
             }),
             computed("ADDRESS", Self::address),
             Column::text("RESTARTS", "/status/restarts"),
-            Column::text("VERSION", "/version"),
+            computed("VERSION", super::workload::shown_version),
             Column::new("AGE", Cell::Age("/createdAt")),
             match wide {
                 true => Column::text("MESSAGE", "/status/message"),

@@ -296,6 +296,15 @@ async fn show(session: &Session, name: &str, whose: &Whose, read: &Read) -> Outc
     output::data(page(&record, &instances, wide)?.as_bytes())
 }
 
+fn is_in_app(record: &Value) -> bool {
+    record["spec"]["app"].is_object() || record["deploy"].is_number()
+}
+
+/// The number that people see for a workload or an instance. In an app, it is that of its deploy.
+pub(super) fn shown_version(record: &Value) -> String {
+    cell(record, if is_in_app(record) { "/deploy" } else { "/version" })
+}
+
 /// What the autoscaler is doing, and what it did last.
 fn autoscale_lines(record: &Value) -> String {
     if record.get("autoscale").is_none() {
@@ -322,7 +331,7 @@ fn page(record: &Value, instances: &[Value], wide: bool) -> Outcome<String> {
         ("Status", Workloads::status(record)),
         ("Message", cell(record, "/status/message")),
         ("Healthy", Workloads::healthy(record)),
-        ("Version", cell(record, "/version")),
+        (if is_in_app(record) { "Deploy" } else { "Version" }, shown_version(record)),
         ("Wanted", cell(record, "/wanted")),
         ("Pool", cell(record, "/pool")),
         ("Created", cell(record, "/createdAt")),
@@ -339,12 +348,14 @@ fn page(record: &Value, instances: &[Value], wide: bool) -> Outcome<String> {
     page.push_str(&autoscale_lines(record));
     if let Some(state) = text(record, "/status/rollout/state") {
         let version = cell(record, "/status/rollout/version");
-        page.push_str(&format!("Rollout   {state} (version {version})\n"));
+        let which = if is_in_app(record) { String::new() } else { format!(" (version {version})") };
+        page.push_str(&format!("Rollout   {state}{which}\n"));
     }
     if let Some(reason) = text(record, "/status/rollout/revert/halt/reason") {
         let version = cell(record, "/status/rollout/revert/from");
         let reason = output::on_one_line(reason.to_owned());
-        page.push_str(&format!("Reverted  version {version}: {reason}\n"));
+        let which = if is_in_app(record) { String::new() } else { format!("version {version}: ") };
+        page.push_str(&format!("Reverted  {which}{reason}\n"));
     }
     if let Some(Value::Array(misfits)) = record.pointer("/status/misfits")
         && !misfits.is_empty()
@@ -415,7 +426,7 @@ impl Workloads {
             computed("STATUS", Self::status),
             computed("HEALTHY", Self::healthy),
             Column::text("UP-TO-DATE", "/status/upToDate"),
-            Column::text("VERSION", "/version"),
+            computed("VERSION", shown_version),
             Column::new("AGE", Cell::Age("/createdAt")),
             Column::text("WANTED", "/wanted").wide(),
             Column::text("POOL", "/pool").wide(),

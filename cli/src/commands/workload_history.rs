@@ -39,7 +39,12 @@ impl View for Versions {
     const KIND: &'static str = "workload";
 
     fn table(versions: &[Value], wide: bool) -> Table {
-        let mut table = Table::new(&["VERSION", "TIME", "BY", "REASON", "ROLLOUT", "DIFFERENCES"]);
+        // `workload rollback --to` takes the first number, and `app rollback --to` the deploy's.
+        let is_in_app = versions.iter().any(|version| version["deploy"].is_number());
+        let mut header = vec!["VERSION", "TIME", "BY", "REASON", "ROLLOUT"];
+        header.extend(if is_in_app { &["DEPLOY", "DIFFERENCES"][..] } else { &["DIFFERENCES"] });
+
+        let mut table = Table::new(&header);
         for version in versions {
             let rollout = match text(version, "/halt/reason").filter(|_| wide) {
                 Some(reason) => format!("halted: {reason}"),
@@ -47,7 +52,11 @@ impl View for Versions {
             };
             let mut row =
                 ["/version", "/createdAt", "/by", "/reason"].map(|at| cell(version, at)).to_vec();
-            row.extend([rollout, Changes::differences(version, wide)]);
+            row.push(rollout);
+            if is_in_app {
+                row.push(cell(version, "/deploy"));
+            }
+            row.push(Changes::differences(version, wide));
             table.row(row);
         }
         table

@@ -20,6 +20,13 @@ pub struct Commit {
     pub dirty: bool,
 }
 
+impl Commit {
+    /// As `git describe --always --dirty` prints it.
+    pub fn abbreviated(&self) -> String {
+        format!("{:.7}{}", self.id, if self.dirty { "-dirty" } else { "" })
+    }
+}
+
 impl Check for Commit {
     fn check(&self, at: &str, problems: &mut Problems) {
         let is_hexadecimal = self.id.bytes().all(|byte| byte.is_ascii_hexdigit());

@@ -38,6 +38,16 @@ pub fn items<'a>(value: &'a mut Value, at: &str) -> impl Iterator<Item = &'a mut
     value.pointer_mut(at).and_then(Value::as_array_mut).into_iter().flatten()
 }
 
+/// Visits the main task of a spec, its init tasks and its sidecars.
+pub fn each_task(spec: &mut Value, mut visit: impl FnMut(&mut Value)) {
+    if let Some(task) = spec.get_mut("task") {
+        visit(task);
+    }
+    for companions in ["/init", "/sidecars"] {
+        items(spec, companions).for_each(&mut visit);
+    }
+}
+
 /// Visits each place that names a shared volume.
 fn each_shared(document: &mut Document, mut visit: impl FnMut(&mut Value)) {
     for (_, spec) in specs(document) {
@@ -133,6 +143,13 @@ pub fn identify(view: &View, row: &mut AppRow, document: &mut Document) -> Resul
             if entry.volume == key {
                 entry.volume.clone_from(&full);
             }
+        }
+    }
+
+    // An entry can have come under both names.
+    for entry in std::mem::take(&mut document.volumes) {
+        if !document.volumes.contains(&entry) {
+            document.volumes.push(entry);
         }
     }
     Ok(warnings)

@@ -13,6 +13,7 @@ use serde_json::{Value, json};
 use crate::{
     order::Steps,
     preview,
+    project::vault,
     records::{APPS, AppRow, Cause, DEPLOYS, DeployRow, Kind, State, numbered},
     responses::{Change, MemberChange},
     steps::JobData,
@@ -229,5 +230,6 @@ fn settle(cx: &Context, tx: &mut Tx, key: &str) -> Result<()> {
         }
     }
 
+    vault::collect(cx, tx, &row, vault::UNUSED_MS)?;
     preview::remove_if_due(cx, tx, row)
 }

@@ -25,6 +25,30 @@ pub struct Difference {
     pub after: Value,
 }
 
+impl Difference {
+    /// `APP-12`: leaves only the path of a field into which people put variables with passwords.
+    pub fn hide_values(&mut self) {
+        const FIELDS: [&str; 9] = [
+            "env",
+            "command",
+            "args",
+            "health",
+            "init",
+            "sidecars",
+            "postStart",
+            "preStop",
+            "remote",
+        ];
+        if self.path.split('/').any(|part| FIELDS.contains(&part)) {
+            for value in
+                [&mut self.before, &mut self.after].into_iter().filter(|value| !value.is_null())
+            {
+                *value = json!("(hidden)");
+            }
+        }
+    }
+}
+
 /// The first differences, by path.
 pub fn between(before: &impl Serialize, after: &impl Serialize) -> Vec<Difference> {
     let mut found = Vec::new();

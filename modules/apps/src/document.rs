@@ -209,6 +209,12 @@ impl Document {
         self.together.retain(|name| stays(name));
     }
 
+    /// The image of a workload or a step.
+    pub fn image_of(&self, name: &str) -> Option<&str> {
+        let mut specs = self.workloads.iter().chain(self.steps.iter().map(|step| &step.spec));
+        specs.find(|spec| spec.name() == name)?.value["task"]["image"].as_str()
+    }
+
     pub fn is_step(&self, name: &str) -> bool {
         self.steps.iter().any(|step| step.spec.name() == name)
     }

@@ -11,6 +11,7 @@ use palisade_workloads::{
 };
 
 use crate::{
+    project::record::RECORDS,
     records::{APPS, AppRow, BY_MEMBER, State, scoped},
     resolve::Resolver,
 };
@@ -80,8 +81,13 @@ pub fn tenant_deleted(tx: &mut Tx, tenant: &str) -> Result<Sweep> {
     let rows = tx.scan(&APPS, format!("{tenant}/").as_bytes())?;
     rows.iter().take(SWEPT_MAX).try_for_each(|(_, row)| row.delete(tx))?;
     if rows.len() > SWEPT_MAX {
-        Ok(Sweep::Again)
-    } else {
-        crate::pulled::tenant_deleted(tx, tenant)
+        return Ok(Sweep::Again);
     }
+
+    let records = tx.scan(&RECORDS, format!("{tenant}/").as_bytes())?;
+    records.iter().take(SWEPT_MAX).try_for_each(|(key, _)| tx.delete(&RECORDS, key))?;
+    if records.len() > SWEPT_MAX {
+        return Ok(Sweep::Again);
+    }
+    crate::pulled::tenant_deleted(tx, tenant)
 }

@@ -14,6 +14,8 @@
 //! - `APP-8` A preview has no volume, host, fixed port or service in common with what existed outside it.
 //! - `APP-9` An app that was deployed without an expiry never gets one.
 //! - `APP-10` A failed deploy takes back each update that has not completed and has a good version to return to.
+//! - `APP-11` The files and variables of a deploy that fails reach no later deploy of a running app.
+//! - `APP-12` No environment in a spec, and no event, has the value of an app's variable.
 
 mod access;
 mod admit;
@@ -31,10 +33,12 @@ mod methods;
 mod order;
 mod part;
 mod preview;
+mod project;
 mod pulled;
 mod records;
 mod resolve;
 mod responses;
+mod stalled;
 mod steps;
 mod summary;
 #[cfg(test)]
@@ -44,7 +48,7 @@ use std::{collections::BTreeSet, sync::Arc};
 
 use futures::future::{BoxFuture, ready};
 use palisade_contract::{
-    Catalog, Context, Method, Module, Reconciler, Result, Sweep,
+    Catalog, Context, Finding, Method, Module, Reconciler, Result, Sweep,
     app_access::AppAccess,
     removal::{Loss, Removable},
 };
@@ -67,7 +71,13 @@ impl Module for AppsModule {
     }
 
     fn tables(&self) -> Vec<Declared> {
-        vec![APPS.declared(), DEPLOYS.declared(), DOCUMENTS.declared(), pulled::PULLED.declared()]
+        vec![
+            APPS.declared(),
+            DEPLOYS.declared(),
+            DOCUMENTS.declared(),
+            pulled::PULLED.declared(),
+            project::record::RECORDS.declared(),
+        ]
     }
 
     fn spec_tables(&self) -> Vec<Declared> {
@@ -80,7 +90,11 @@ impl Module for AppsModule {
     }
 
     fn harms(&self) -> Vec<palisade_contract::harms::HarmCheck> {
-        lock::checks().into_iter().chain(harms::checks()).collect()
+        lock::checks()
+            .into_iter()
+            .chain(harms::checks())
+            .chain([preview::shared_data_check()])
+            .collect()
     }
 
     fn methods(&self) -> Vec<Method> {
@@ -89,6 +103,10 @@ impl Module for AppsModule {
 
     fn reconcilers(&self) -> Vec<Arc<dyn Reconciler>> {
         vec![Arc::new(deploy::Settle)]
+    }
+
+    fn self_check(&self, cx: &Context, view: &View) -> Result<Vec<Finding>> {
+        stalled::findings(cx, view)
     }
 
     fn catalog(&self) -> Catalog {

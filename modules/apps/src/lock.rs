@@ -8,15 +8,22 @@ use palisade_contract::{
 };
 use palisade_state::{Changes, Tx, planted};
 use palisade_workloads::{
-    harms::{SpecChange, changed_specs, check_specs},
+    harms::{SpecChange, changed_specs, check_specs, retried_specs},
     spec::WorkloadSpec,
 };
 
-use crate::records::{APPS, AppRow, Lock, scoped};
+use crate::{
+    project::record::RECORDS,
+    records::{APPS, AppRow, Lock, scoped},
+};
 
 /// The checks of members' rows. They fail instead of reporting a harm, because no consent overrides a lock.
-pub fn checks() -> [HarmCheck; 2] {
-    [check_specs(check_workloads), palisade_batch::apps::check_schedules(check_schedules)]
+pub fn checks() -> [HarmCheck; 3] {
+    [
+        check_specs(check_workloads),
+        palisade_batch::apps::check_schedules(check_schedules),
+        HarmCheck::new(RECORDS.name(), check_records),
+    ]
 }
 
 /// Refuses to change a locked app. A dry run gets a warning instead, so that `diff` works.
@@ -50,6 +57,11 @@ fn check_workloads(cx: &Context, tx: &mut Tx, changes: &Changes) -> Result<Vec<H
             check_app(tx, &before.tenant, &app.name)?;
         }
     }
+    for spec in retried_specs(changes)? {
+        if let Some(app) = &spec.app {
+            check_app(tx, &spec.tenant, &app.name)?;
+        }
+    }
     Ok(Vec::new())
 }
 
@@ -67,6 +79,22 @@ fn check_schedules(cx: &Context, tx: &mut Tx, changes: &Changes) -> Result<Vec<H
     for pipeline in palisade_batch::apps::replaced_pipelines(changes)? {
         if let Some(app) = pipeline.app() {
             check_app(tx, &pipeline.tenant, app)?;
+        }
+    }
+    Ok(Vec::new())
+}
+
+fn check_records(cx: &Context, tx: &mut Tx, changes: &Changes) -> Result<Vec<Harm>> {
+    if !harms::is_real_call(cx) {
+        return Ok(Vec::new());
+    }
+
+    for change in changes.of(&RECORDS)? {
+        let Some(row) = change.before.clone().or(change.after.clone()) else { continue };
+        let [before, after] =
+            [change.before, change.after].map(|row| row.unwrap_or_default().record.variables);
+        if before != after {
+            check_app(tx, &row.tenant, &row.app)?;
         }
     }
     Ok(Vec::new())

@@ -18,6 +18,8 @@ use crate::{
     document::{Document, Network, Source, VolumeEntry},
     journal::Journal,
     part::Scope,
+    preview::Claim,
+    project::record::Record,
 };
 
 /// What a member of an app is.
@@ -84,6 +86,15 @@ pub struct Preview {
     pub replaced_hosts: BTreeSet<String>,
 }
 
+/// The app of which another is a preview or a staging copy.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct Original {
+    pub name: String,
+    /// What both have asked for. The copy keeps its own in their place, even if the original gives one up.
+    pub contested: BTreeSet<Claim>,
+}
+
 /// An app.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
@@ -114,6 +125,8 @@ pub struct AppRow {
     pub lock: Option<Lock>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub preview: Option<Preview>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub original: Option<Original>,
     /// Wall-clock milliseconds.
     pub created_at_ms: u64,
     /// Wall-clock milliseconds.
@@ -121,6 +134,31 @@ pub struct AppRow {
 }
 
 impl AppRow {
+    /// An app as it is stored, or a new one.
+    pub fn read_or_new(tx: &mut Tx, tenant: &str, app: &str) -> Result<Self> {
+        let new = || Self { tenant: tenant.to_owned(), name: app.to_owned(), ..Self::default() };
+        Ok(tx.get(&APPS, &scoped(tenant, app))?.unwrap_or_else(new))
+    }
+
+    /// Whether it has been deployed, and not removed since.
+    pub fn is_up(&self, cx: &Context, view: &View) -> Result<bool> {
+        if self.version == 0 {
+            return Ok(false);
+        }
+        let latest = self.latest(view)?;
+        Ok(latest.cause != Cause::Down || latest.progress(cx, view)?.state != State::Done)
+    }
+
+    /// Its last deploy that succeeded, unless it was removed after that.
+    pub fn last_good(&self, cx: &Context, view: &View) -> Result<Option<DeployRow>> {
+        for deploy in self.deploys(view)?.into_iter().rev() {
+            if deploy.progress(cx, view)?.state == State::Done {
+                return Ok((deploy.cause != Cause::Down).then_some(deploy));
+            }
+        }
+        Ok(None)
+    }
+
     /// The full names that nothing outside it can take.
     pub fn names(&self) -> impl Iterator<Item = &String> {
         let members = self.members.iter().chain(&self.former);
@@ -174,6 +212,7 @@ impl AppRow {
     /// Deletes a deploy from its history.
     pub fn forget(&self, tx: &mut Tx, version: u64) -> Result<()> {
         let key = numbered(&self.key(), version);
+        Record::default().write(tx, self, version)?;
         tx.delete(&DOCUMENTS, &key)?;
         Ok(tx.delete(&DEPLOYS, &key)?)
     }

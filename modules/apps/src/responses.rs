@@ -1,7 +1,7 @@
 //! The response types.
 
 use palisade_jobs::StepRecord;
-use palisade_workloads::{InstanceRecord, Plan, VolumeStatus};
+use palisade_workloads::{InstanceResponse, Plan, VolumeStatus};
 use schemars::JsonSchema;
 use serde::Serialize;
 
@@ -148,6 +148,9 @@ pub struct AppRecord {
     /// Its expiry, if it is a preview.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub preview: Option<PreviewRecord>,
+    /// The app of which it is a preview or a staging copy.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub copy_of: Option<String>,
     /// Where its containers are.
     pub network: Network,
     /// Its state.
@@ -170,7 +173,7 @@ pub struct AppRecord {
     pub members: Option<Vec<MemberRecord>>,
     /// The first 1,000 instances of its workloads.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub instances: Option<Vec<InstanceRecord>>,
+    pub instances: Option<Vec<InstanceResponse>>,
     /// Its volumes, including those that nothing mounts any more.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub volumes: Option<Vec<VolumeStatus>>,

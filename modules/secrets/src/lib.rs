@@ -6,6 +6,7 @@
 //!   `methods.rs`, `SEC-7` to `SEC-9` in `rotation.rs`.
 //! - `SEC-11` is in the gateway, `SEC-12` and `SEC-13` in the agent.
 
+mod apps;
 mod check;
 mod key_sync;
 pub mod keyring;
@@ -30,7 +31,7 @@ use palisade_contract::{
     Catalog, Context, Error, Finding, Method, Module, Reconciler, Registry, Result, SecretRef,
     Sweep,
     removal::Loss,
-    secrets::{SecretUsers, UnusedSecrets, is_kept},
+    secrets::{AppSecrets, SecretUsers, UnusedSecrets, is_kept},
     tenants::sweep,
 };
 use palisade_state::{Declared, Tx, View};
@@ -89,6 +90,16 @@ pub struct SecretsModule {
 }
 
 impl SecretsModule {
+    /// Installs the `secrets` port and the module's services.
+    ///
+    /// # Errors
+    /// As [`fill`].
+    pub fn provide(&self, cx: &Context) -> Result<()> {
+        fill(cx)?;
+        cx.provide::<dyn UnusedSecrets>(self.modules.clone())?;
+        cx.provide::<dyn AppSecrets>(self.modules.clone())
+    }
+
     /// Sets the modules to ask. Later calls have no effect.
     pub fn bind(&self, registry: &Registry) {
         let _ = self.modules.0.set(registry.modules().to_vec());
@@ -139,8 +150,7 @@ impl Module for SecretsModule {
             if cx.ports.secrets.filled().is_some() {
                 return Ok(());
             }
-            fill(cx)?;
-            cx.provide::<dyn UnusedSecrets>(self.modules.clone())?;
+            self.provide(cx)?;
             let (cx, keys, keeper) = (cx.clone(), keys.clone(), self.keeper.clone());
             let rt = cx.rt.clone();
             let keep = async move { keeper.keep(&cx, &keys).await };

@@ -27,6 +27,7 @@ use serde_json::{Value, json};
 
 use crate::{
     Modules,
+    apps::is_of_app,
     port::{Port, current, keys, not_found},
     records::{RingRow, SECRETS, SecretRow, count_of},
     rotation,
@@ -73,6 +74,17 @@ pub(crate) struct SetRequest {
 }
 
 impl SetRequest {
+    pub(crate) fn new(tenant: &str, name: &str, content: &SecretBytes) -> Self {
+        Self {
+            secret: name.to_owned(),
+            tenant: tenant.to_owned(),
+            value: None,
+            base64: Some(STANDARD.encode(content.reveal())),
+            control_plane_only: false,
+            only_if_changed: false,
+        }
+    }
+
     /// The value to store. `None` if it is missing, ambiguous or malformed.
     fn content(&self) -> Option<Vec<u8>> {
         match (&self.value, &self.base64) {
@@ -181,7 +193,7 @@ pub struct SecretRecord {
 #[derive(Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(rename = "SecretRecord")]
-struct Response {
+pub(crate) struct Response {
     #[serde(flatten)]
     record: SecretRecord,
     /// Whether only the control plane can use the secret.
@@ -260,7 +272,12 @@ fn users(modules: &Modules, tx: &mut Tx, row: &SecretRow) -> Result<SecretUsers>
     modules.users(tx, &row.tenant, &SecretRef { secret: row.name.clone() })
 }
 
-fn set(modules: &Modules, cx: &MethodContext, tx: &mut Tx, input: SetRequest) -> Result<Response> {
+pub(crate) fn set(
+    modules: &Modules,
+    cx: &MethodContext,
+    tx: &mut Tx,
+    input: SetRequest,
+) -> Result<Response> {
     let content = SecretBytes::new(input.content().unwrap_or_default());
     let key = SecretRow::key_of(&input.tenant, &input.secret);
     let before = tx.get_versioned(&SECRETS, &key)?;
@@ -376,7 +393,9 @@ fn list<'a>(
     input: ListSecrets,
     after: &str,
 ) -> Result<Records<'a, Response>> {
-    let wanted = move |row: &SecretRow| input.tenant.as_ref().is_none_or(|t| *t == row.tenant);
+    let wanted = move |row: &SecretRow| {
+        !is_of_app(&row.name) && input.tenant.as_ref().is_none_or(|tenant| *tenant == row.tenant)
+    };
     Ok(Box::new(SECRETS.behind(view, after).filter_map(move |found| match found {
         Ok((_, Versioned { value, stamp })) => {
             wanted(&value).then(|| record(&modules, view, &value, stamp.modified_rev))
@@ -387,7 +406,8 @@ fn list<'a>(
 
 fn get(modules: &Modules, view: &View, input: OneSecret) -> Result<Response> {
     let found = SECRETS.get(view, &SecretRow::key_of(&input.tenant, &input.secret))?;
-    let found = found.ok_or_else(|| not_found(&input.secret))?;
+    let found =
+        found.filter(|_| !is_of_app(&input.secret)).ok_or_else(|| not_found(&input.secret))?;
     record(modules, view, &found.value, found.stamp.modified_rev)
 }
 
@@ -398,7 +418,8 @@ fn remove(
     input: RemoveSecret,
 ) -> Result<Response> {
     let key = SecretRow::key_of(&input.tenant, &input.secret);
-    let found = tx.get_versioned(&SECRETS, &key)?.ok_or_else(|| not_found(&input.secret))?;
+    let found = tx.get_versioned(&SECRETS, &key)?.filter(|_| !is_of_app(&input.secret));
+    let found = found.ok_or_else(|| not_found(&input.secret))?;
     authorize_change(cx, tx.view(), &found.value)?;
     cx.check_if_match(found.stamp.modified_rev)?;
     if !palisade_state::planted::named("secret-rm-unchecked") {

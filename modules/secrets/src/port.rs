@@ -10,8 +10,11 @@ use palisade_contract::{
 use palisade_state::{Tx, View};
 
 use crate::{
+    apps::{OF_APPS_MAX, is_of_app},
     methods::{SECRETS_MAX, too_many},
-    records::{KeyState, RING, RING_KEY, RingRow, SECRETS, SecretRow, count_kept, count_of},
+    records::{
+        KeyState, RING, RING_KEY, RingRow, SECRETS, SecretRow, count_kept, count_of, count_of_apps,
+    },
 };
 
 /// The most secrets that modules keep for the cluster.
@@ -123,6 +126,12 @@ impl Secrets for Port {
         let (before, view) = (tx.get(&SECRETS, &key)?, tx.view().clone());
         match secret.tenant {
             _ if before.is_some() => {}
+            tenant if is_of_app(secret.name) && count_of_apps(&view, tenant) >= OF_APPS_MAX => {
+                let detail = format!("the apps already keep {OF_APPS_MAX} variables and projects");
+                return Err(Error::new(Code::QuotaExceeded, detail)
+                    .hint("remove unused apps, and their variables with `palisade env unset`"));
+            }
+            _ if is_of_app(secret.name) => {}
             "" if count_kept(&view) >= KEPT_MAX => {
                 let detail = format!("modules already keep {KEPT_MAX} secrets for the cluster");
                 return Err(Error::new(Code::QuotaExceeded, detail));

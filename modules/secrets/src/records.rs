@@ -7,6 +7,8 @@ use palisade_contract::{Error, Result, secrets::Sealed};
 use palisade_state::{Table, View};
 use serde::{Deserialize, Serialize};
 
+use crate::apps::is_of_app;
+
 /// How many dropped keys the ring remembers, so that replicas that were offline delete their files.
 const DROPPED_MAX: usize = 32;
 
@@ -209,18 +211,25 @@ pub(crate) fn sealed_with(view: &View) -> Result<BTreeMap<String, u64>> {
 /// How many secrets a tenant has.
 pub(crate) fn count_of(view: &View, tenant: &str) -> usize {
     // The cluster's modules keep a key for each certificate, so theirs have a limit of their own.
-    count_keys(view, tenant, |key| !tenant.is_empty() || !key.contains(&b'.'))
+    count_keys(view, tenant, |name| {
+        !is_of_app(name) && (!tenant.is_empty() || !name.contains(&b'.'))
+    })
 }
 
 /// How many secrets modules keep for the cluster.
 pub(crate) fn count_kept(view: &View) -> usize {
-    count_keys(view, "", |key| key.contains(&b'.'))
+    count_keys(view, "", |name| !is_of_app(name) && name.contains(&b'.'))
+}
+
+/// How many secrets hold the files and variables of a tenant's apps.
+pub(crate) fn count_of_apps(view: &View, tenant: &str) -> usize {
+    count_keys(view, tenant, |name| is_of_app(name))
 }
 
 fn count_keys(view: &View, tenant: &str, counts: impl Fn(&[u8]) -> bool) -> usize {
     // '0' is the byte after '/'.
     let (start, end) = (format!("{tenant}/"), format!("{tenant}0"));
     view.rows(SECRETS.name(), start.as_bytes(), Some(end.as_bytes()))
-        .filter(|(key, _)| counts(key))
+        .filter(|(key, _)| key.get(start.len()..).is_some_and(&counts))
         .count()
 }

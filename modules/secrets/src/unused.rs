@@ -1,9 +1,8 @@
 //! Deletes the secrets of something that is gone, such as a preview.
 
 use palisade_contract::{
-    Context, Result, SecretRef,
-    removal::Removable,
-    secrets::{UnusedSecrets, is_kept},
+    Context, Result,
+    secrets::{AppSecrets, UnusedSecrets, is_kept},
 };
 use palisade_state::Tx;
 use serde_json::json;
@@ -28,9 +27,7 @@ impl UnusedSecrets for Modules {
             }
 
             // SEC-6
-            let users = self.users(tx, tenant, &SecretRef { secret: row.name.clone() })?;
-            let dependents = cx.dependents(tx, Removable::Secret { tenant, name: &row.name })?;
-            if !users.by.is_empty() || !dependents.is_empty() {
+            if self.is_needed(cx, tx, tenant, &row.name)? {
                 continue;
             }
 

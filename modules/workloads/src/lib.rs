@@ -83,14 +83,14 @@ use palisade_state::{Declared, Tx, View, past::Kept};
 
 pub use failover::standby_status;
 pub use methods::{Plan, Start};
-pub use records::{Halt, NODES_KIND, Phase, RECONCILE_KIND, Revert, TIMER_KIND};
+pub use records::{Halt, NODES_KIND, Origin, Phase, RECONCILE_KIND, Revert, TIMER_KIND};
 #[expect(deprecated, reason = "released names")]
 pub use released::{Applied, VolumeRecord, WorkloadRecord, tasks};
 pub use removal::{refuse_protected_volumes, volumes_lost_with};
 pub use status::{
     WorkloadStatus,
     progress::{RolloutState, RolloutStatus},
-    responses::{ExitRecord, InstanceCondition, InstanceRecord},
+    responses::{ExitRecord, InstanceCondition, InstanceRecord, InstanceResponse},
 };
 pub use versions::Change;
 pub use volumes::{

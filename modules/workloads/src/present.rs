@@ -55,7 +55,8 @@ pub fn workloads(cx: &Context, view: &View, name: &str, of: Option<&str>) -> Res
         let healthy = status.healthy;
         let desired = status.desired;
         let state = format!(
-            "is {phase} at version {version}, with {healthy} of {desired} instances healthy"
+            "is {phase} at {}, with {healthy} of {desired} instances healthy",
+            row.value.label(version)
         );
         let state = with_message(state, &facts.judge(Some(version), Goal::Ready).message);
         found.push(Present { name: spec.name.clone(), tenant: spec.tenant.clone(), state });

@@ -7,7 +7,7 @@ use palisade_contract::{Error, Result, WorkloadId, changes::differences, node_sp
 use palisade_state::{Tx, View};
 use schemars::JsonSchema;
 use serde::Serialize;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::{
     records::{
@@ -58,6 +58,11 @@ impl Cause {
             Self::Revert(revert) => format!("autoRevert to {}", revert.to),
         }
     }
+}
+
+/// The version that a rollback has restored, if this version is one.
+pub(crate) fn rollback_target(version: &VersionRow) -> Option<u64> {
+    version.reason.strip_prefix("rollback to ")?.parse().ok()
 }
 
 /// One version, if it is still kept.
@@ -174,7 +179,7 @@ pub fn save_rollout(
             "workload": workload.id, "name": workload.spec.name, "version": workload.template_version,
             "message": rollout.halt.as_ref().map_or("", |halt| &halt.reason),
         });
-        tx.publish(kind, &workload.spec.tenant, format!("workload/{}", workload.id), &data);
+        publish(tx, kind, workload, workload.template_version, data);
     }
     Ok(())
 }
@@ -200,8 +205,17 @@ pub(crate) fn store(
         "reason": reason, "count": row.spec.count, "wanted": row.spec.wanted, "by": by,
         "changed": changed, "image": row.spec.task.image,
     });
-    tx.publish("workload.applied", &row.spec.tenant, format!("workload/{}", row.id), &data);
+    publish(tx, "workload.applied", row, row.version, data);
     Ok(())
+}
+
+/// Publishes an event about a version. In an app, it names the version's deploy too.
+fn publish(tx: &mut Tx, kind: &str, row: &WorkloadRow, version: u64, mut data: Value) {
+    if let Some(app) = &row.spec.app {
+        data["app"] = json!(app.name);
+        data["deploy"] = json!(row.origins.of(version).deploy);
+    }
+    tx.publish(kind, &row.spec.tenant, format!("workload/{}", row.id), &data);
 }
 
 /// The names of the fields that differ, such as `task.env`. Their values may be confidential.
@@ -239,7 +253,12 @@ pub fn advance(
 ) -> Result<(WorkloadRow, Option<RolloutRow>)> {
     let version = before.version + 1;
     let keeps_template = before.spec.same_template(&spec) && !matches!(cause, Cause::Retry);
+    let mut origins = before.origins.clone();
+    if let Cause::Rollback(to) | Cause::Revert(Revert { to, .. }) = &cause {
+        origins.set(version, before.origins.of(*to));
+    }
     let after = WorkloadRow {
+        origins,
         version,
         template_version: if keeps_template { before.template_version } else { version },
         updated_at_ms: tx.view().clock().wall_ms,

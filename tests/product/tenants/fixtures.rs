@@ -364,6 +364,18 @@ fn jobs(victim: &Things, all: &mut BTreeMap<&'static str, Vec<Case>>) {
     all.insert("apps.lock", of("app", &["books"], &json!({"message": "closed"})));
     all.insert("apps.unlock", of("app", &["books"], &json!({})));
     all.insert("apps.list", list(Expect::Own, []));
+    for (name, input) in [
+        ("apps.deploy", json!({})),
+        ("apps.setVariables", json!({"set": {"A": "1"}})),
+        ("apps.convert", json!({"project": {}})),
+        ("apps.stage", json!({"project": {}, "record": "", "secrets": []})),
+    ] {
+        // Without a tenant, these are about a new app of the caller's.
+        all.insert(name, of("app", &["books"], &input).split_off(1));
+    }
+    for name in ["apps.project", "apps.variables"] {
+        all.insert(name, of("app", &["books"], &json!({})));
+    }
     for name in ["apps.get", "apps.document", "apps.images", "apps.rollback", "apps.down"] {
         all.insert(name, of("app", &["books"], &json!({})));
     }

@@ -80,6 +80,7 @@ pub(super) async fn page(visit: &Visit, name: &str) -> Fetched<Page> {
     let jobs = with_jobs.map(|entry| job_of(&app, entry)).collect();
     let jobs = Links::check(visit, jobs).await;
     let rollbacks = rollbacks(visit, &record).await;
+    let variables = super::variables::section(visit, &app).await;
     let subject = Subject::of("app", &app);
     let body = html! {
         @if !message.is_empty() { (notice(tone(state), prose(message))) }
@@ -91,6 +92,7 @@ pub(super) async fn page(visit: &Visit, name: &str) -> Fetched<Page> {
         (subject.usage(visit))
         (subject.logs(visit))
         @if app.has("/volumes/0") { (card("Volumes", volumes(visit, &app))) }
+        (variables)
         (card("Deploys", history(visit, &app, &jobs, &rollbacks)))
     };
     let cli = command(&["app", "show", name], &[("--tenant", scope::label(app.text("/tenant")))]);

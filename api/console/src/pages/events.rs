@@ -130,11 +130,18 @@ fn predicate(kind: &str, data: &Value) -> String {
     match kind.split_once('.').unwrap_or_default() {
         ("app", "deploying") => format!("began to deploy version {version}"),
         ("app", "deployed") => format!("was deployed as version {version}"),
+        ("app", "variables.changed") => "got other variables".to_owned(),
         ("app", "failed") => format!("failed at version {version}"),
         ("app", "cancelled") => format!("had version {version} cancelled"),
-        ("workload", "rollout.completed") => format!("completed the rollout of version {version}"),
+        ("workload", "rollout.completed") => {
+            format!("completed the rollout of {}", wording::version(data))
+        }
         ("workload", step) if step.starts_with("rollout.") => {
-            format!("had the rollout of version {version} {}", step.trim_start_matches("rollout."))
+            format!(
+                "had the rollout of {} {}",
+                wording::version(data),
+                step.trim_start_matches("rollout.")
+            )
         }
         ("ingress", "address-moved") => {
             format!("moved {} to {}", data.text("/address"), data.text("/name"))

@@ -31,7 +31,7 @@ pub(super) fn table(visit: &Visit, instances: &[Value], column: &str) -> Markup 
         html! {
             td.name { (link("instances", instance.text("/name"), tenant)) }
             td { (status(instance.text("/status/phase"))) }
-            td { (instance.number("/version")) }
+            td { (crate::format::version_cell(instance)) }
             td { @if column == "Node" { (node(visit, instance)) } @else { (link("workloads", instance.text("/workload"), tenant)) } }
             td { (instance.number("/status/restarts")) }
             td { (time(visit, instance.text("/status/startedAt"))) }
@@ -96,7 +96,7 @@ fn details(visit: &Visit, instance: &Value) -> Markup {
         ("Node", node(visit, instance)),
         ("Address", html! { (instance.text("/address")) }),
         ("Ports", widgets::labels(instance, "/ports")),
-        ("Version", html! { (instance.number("/version")) }),
+        ("Version", html! { (crate::format::version_cell(instance)) }),
         ("Started", time(visit, instance.text("/status/startedAt"))),
         ("Restarts", html! { (instance.number("/status/restarts")) }),
         (

@@ -25,6 +25,7 @@ mod secrets;
 mod services;
 mod totals;
 pub(crate) mod up;
+pub(crate) mod variables;
 mod volumes;
 mod workload;
 mod workloads;

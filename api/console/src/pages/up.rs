@@ -22,20 +22,71 @@ pub(crate) fn check_permission(visit: &Visit, app: &str) -> Result<(), Error> {
     Err(Error::new(Code::AccessDenied, "you may not deploy apps"))
 }
 
+/// What the editor begins with.
+#[derive(Default)]
+struct Source {
+    text: String,
+    /// Its path, if it is one of the app's Compose files.
+    file: Option<String>,
+    others: Vec<String>,
+}
+
+impl Source {
+    /// An app's Compose file with this path, or its first. For an app without any, its specs.
+    async fn of(visit: &Visit, name: &str, path: &str) -> Fetched<Self> {
+        if name.is_empty() {
+            return Ok(Self { text: EXAMPLE.to_owned(), ..Self::default() });
+        }
+        let Some(project) = project(visit, name).await? else {
+            let text = as_specs(&visit.get("apps.document", json!({ "app": name })).await?);
+            return Ok(Self { text, ..Self::default() });
+        };
+
+        let path = if path.is_empty() { project.text("/compose/0") } else { path };
+        let text = project["files"][path].as_str().ok_or_else(|| Error::not_found("file", path))?;
+        let all = project["files"].as_object().into_iter().flat_map(|files| files.keys());
+        let others = all.filter(|other| *other != path).cloned().collect();
+        Ok(Self { text: text.to_owned(), file: Some(path.to_owned()), others })
+    }
+}
+
+async fn defaults(visit: &Visit) -> Fetched<AppDefaults> {
+    parse(&visit.get("apps.defaults", json!({})).await?)
+}
+
+async fn project(visit: &Visit, name: &str) -> Fetched<Option<Value>> {
+    if !defaults(visit).await?.takes_project {
+        return Ok(None);
+    }
+    match visit.get("apps.project", json!({ "app": name })).await {
+        Err(problem) if problem.status() == http::StatusCode::NOT_FOUND => Ok(None),
+        found => found.map(Some),
+    }
+}
+
 pub(super) async fn page(visit: &Visit) -> Fetched<Page> {
     let name = visit.at.param("app");
     check_permission(visit, name)?;
-    let text = match name {
-        "" => EXAMPLE.to_owned(),
-        _ => as_specs(&visit.get("apps.document", json!({ "app": name })).await?),
-    };
+    let source = Source::of(visit, name, visit.at.param("file")).await?;
+    let text = &source.text;
     let editor = html! {
         form.editor data-post=(url(&["diff"], &[("tenant", &visit.tenant)])) data-into="plans" {
             label.muted for="app" { "Name" }
             input #app name="app" value=(name) readonly[!name.is_empty()] pattern="[a-z0-9]([a-z0-9\\-]*[a-z0-9])?" required;
-            label.muted for="text" { "A Compose file, or specs separated by ---. Nothing changes until you deploy." }
+            @if !source.others.is_empty() {
+                p.muted {
+                    "Other files:"
+                    @for file in &source.others {
+                        " " a href=(url(&["up"], &[("app", name), ("tenant", &visit.tenant), ("file", file)])) { (file) }
+                    }
+                }
+            }
+            label.muted for="text" {
+                (source.file.as_deref().unwrap_or("A Compose file, or specs separated by ---")) ". Nothing changes until you deploy."
+            }
             textarea #text name="text" rows="22" spellcheck="false" required { (text) }
-            @if !name.is_empty() { (editor::base(&text)) }
+            @if !name.is_empty() { (editor::base(text)) }
+            @if let Some(file) = &source.file { input type="hidden" name="file" value=(file); }
             button.primary { "Show changes" }
         }
     };
@@ -73,12 +124,13 @@ fn as_specs(document: &Value) -> String {
 
 /// What deploying the editor's text would do.
 pub(crate) async fn changes(visit: &Visit, form: &Value) -> Markup {
-    let planned = plan(visit, form.text("/app"), form.text("/text"), form.text("/base")).await;
+    let planned = plan(visit, form).await;
     planned.unwrap_or_else(|problem| widgets::problem(&problem))
 }
 
 /// The conflict, if the app is no longer as it was when the editor was opened.
-async fn conflict(visit: &Visit, name: &str, app: &Value, base: &str) -> Fetched<Option<Markup>> {
+async fn conflict(visit: &Visit, app: &Value, form: &Value) -> Fetched<Option<Markup>> {
+    let [name, base, file] = ["/app", "/base", "/file"].map(|field| form.text(field));
     if base.is_empty() {
         return Ok(None);
     }
@@ -90,7 +142,7 @@ async fn conflict(visit: &Visit, name: &str, app: &Value, base: &str) -> Fetched
             &url(&["up"], &[("tenant", &visit.tenant)]),
         )));
     }
-    let text = as_specs(&visit.get("apps.document", json!({ "app": name })).await?);
+    let text = Source::of(visit, name, file).await?.text;
     let again = url(&["up"], &[("app", name), ("tenant", app.text("/tenant"))]);
     Ok((text != base).then(|| editor::conflict(name, base, Some(&text), &again)))
 }
@@ -145,37 +197,68 @@ async fn check_data(visit: &Visit, current: &Value, document: &Value, plan: &Val
     })
 }
 
-async fn plan(visit: &Visit, name: &str, text: &str, base: &str) -> Fetched<Markup> {
+/// The call that deploys the editor's text.
+struct Deploy {
+    method: &'static str,
+    input: Value,
+    notes: Vec<String>,
+}
+
+impl Deploy {
+    /// The cluster converts a Compose file, once all its replicas can.
+    async fn of(visit: &Visit, current: &Value, form: &Value) -> Fetched<Self> {
+        let [name, text, file] = ["/app", "/text", "/file"].map(|field| form.text(field));
+        let defaults = defaults(visit).await?;
+        if !file.is_empty() {
+            return Ok(Self {
+                method: "apps.deploy",
+                input: json!({ "files": { file: text } }),
+                notes: Vec::new(),
+            });
+        }
+        if defaults.takes_project && palisade_compose::is_compose_text(text) {
+            let input = json!({ "files": { "compose.yaml": text }, "compose": ["compose.yaml"] });
+            return Ok(Self { method: "apps.deploy", input, notes: Vec::new() });
+        }
+
+        // An app keeps its kind of network until it is down.
+        let network = match current.text("/state") {
+            "" | "down" => &defaults.network,
+            _ => current.text("/network"),
+        };
+        let parsed = (visit.console.parse_app)(text, name, network == "cluster", current);
+        let (input, notes) = parsed.map_err(|why| Error::new(Code::InvalidInput, why))?;
+        Ok(Self { method: "apps.up", input, notes })
+    }
+}
+
+async fn plan(visit: &Visit, form: &Value) -> Fetched<Markup> {
+    let (name, base) = (form.text("/app"), form.text("/base"));
     let current = match visit.get("apps.get", json!({ "app": name })).await {
         Err(problem) if problem.status() == http::StatusCode::NOT_FOUND => Value::Null,
         found => found?,
     };
-    if let Some(conflict) = conflict(visit, name, &current, base).await? {
+    if let Some(conflict) = conflict(visit, &current, form).await? {
         return Ok(conflict);
     }
 
     let app: App = parse(&current)?;
-    // An app keeps its kind of network until it is down.
-    let network = match app.state.as_str() {
-        "" | "down" => parse::<AppDefaults>(&visit.get("apps.defaults", json!({})).await?)?.network,
-        _ => app.network,
-    };
-    let has_network = network == "cluster";
-    let parsed = (visit.console.parse_app)(text, name, has_network, &current);
-    let (mut input, notes) = parsed.map_err(|why| Error::new(Code::InvalidInput, why))?;
+    let Deploy { method, mut input, notes } = Deploy::of(visit, &current, form).await?;
     if let Some(refusal) = misdirected(visit, &current, &input) {
         return Ok(refusal);
     }
 
     input["app"] = name.into();
-    let planned = visit.call("apps.up", input.clone(), "dryRun=true").await?;
-    check_data(visit, &current, &input, &planned).await?;
+    let planned = visit.call(method, input.clone(), "dryRun=true").await?;
+    if method == "apps.up" {
+        check_data(visit, &current, &input, &planned).await?;
+    }
     let plan: AppPlan = parse(&planned)?;
     let change = plan.change.as_str();
     let members = planned.items("/members");
 
     // What is deployed is what was shown: it fails if someone else deploys first.
-    let mut deploy = visit.action("Deploy", "apps.up", input).primary().if_match(app.revision);
+    let mut deploy = visit.action("Deploy", method, input).primary().if_match(app.revision);
     let is_taken = base.is_empty() && !current.is_null();
     let replace = is_taken.then(|| format!("The app {name} exists already. Deploy over it?"));
     if let Some(question) = question(name, &plan.members).or(replace) {

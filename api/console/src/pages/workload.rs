@@ -114,7 +114,8 @@ pub(super) fn reasons(misfits: &[Value]) -> Markup {
 fn rollout(workload: &Value) -> Markup {
     let [desired, all, current, healthy] = ["desired", "instances", "upToDate", "healthy"]
         .map(|field| workload.number(&format!("/status/{field}")));
-    let (version, rollout) = (workload.number("/version"), workload.at("/status/rollout"));
+    let (version, rollout) = (format::version(workload), workload.at("/status/rollout"));
+    let is_in_app = workload.has("/spec/app");
     let row = |label: String, tone, count: u64| {
         html! {
             div.meter {
@@ -124,16 +125,21 @@ fn rollout(workload: &Value) -> Markup {
         }
     };
     html! {
-        (row(format!("Up to date with version {version}"), "busy", current))
+        (row(format!("Up to date with {version}"), "busy", current))
         @if all > current { (row("Earlier versions, or being removed".to_owned(), "idle", all - current)) }
         (row("Healthy".to_owned(), "ok", healthy))
         @if !rollout.is_null() {
-            p.legend { "Rollout of version " (rollout.number("/version")) " " (status(rollout.text("/state"))) }
+            p.legend {
+                "Rollout of " @if is_in_app { (version) } @else { "version " (rollout.number("/version")) }
+                " " (status(rollout.text("/state")))
+            }
         }
         @if rollout.has("/halt") { (notice("bad", prose(rollout.text("/halt/reason")))) }
         @if rollout.has("/revert") {
             (notice("warn", html! {
-                "Version " (rollout.number("/revert/from")) " was rolled back to " (rollout.number("/revert/to")) ": "
+                @if is_in_app { "An update was rolled back: " } @else {
+                    "Version " (rollout.number("/revert/from")) " was rolled back to " (rollout.number("/revert/to")) ": "
+                }
                 (prose(rollout.text("/revert/halt/reason")))
             }))
         }
@@ -215,7 +221,7 @@ fn version_card(visit: &Visit, workload: &Value, version: &Value, older: Option<
     let mut input = selector(workload);
     input["to"] = number.into();
     let question = protections::question(
-        format!("Roll {name} back to version {number}?"),
+        format!("Roll {name} back to {}?", format::version(version)),
         &protections::of(&workload["spec"]),
         std::slice::from_ref(&version["spec"]),
     );
@@ -236,5 +242,5 @@ fn version_card(visit: &Visit, workload: &Value, version: &Value, older: Option<
         @if let Some(older) = older { (widgets::diff(&older["spec"], &version["spec"])) }
         details { summary { "Whole spec" } (widgets::code(&format::yaml(&version["spec"]))) }
     };
-    card_with(&format!("Version {number}"), aside, body)
+    card_with(&format::capitalized(&format::version(version)), aside, body)
 }

@@ -54,7 +54,7 @@ pub(super) async fn page(visit: &Visit) -> Fetched<Page> {
             td.name { (link("workloads", workload.text("/name"), workload.text("/tenant"))) }
             td { (badges(workload)) }
             td { div.ratio { (bar(&[("ok", healthy as f64)], desired as f64)) (healthy) " / " (desired) } }
-            td { (workload.number("/version")) }
+            td { (crate::format::version_cell(workload)) }
             td { (workload.text("/tenant")) }
             td { (time(visit, workload.text("/updatedAt"))) }
             td.wrap.muted { (abridged(workload.text("/status/message"), 160)) }

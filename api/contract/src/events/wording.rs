@@ -39,10 +39,21 @@ pub fn predicate(kind: &str, data: &Value) -> Option<&'static str> {
     })
 }
 
+/// What people call the version in the data of a workload's event. In an app, that is its deploy.
+#[must_use]
+pub fn version(data: &Value) -> String {
+    match data["deploy"].as_u64() {
+        Some(deploy) => format!("deploy {deploy}"),
+        None if data["app"].is_string() => "an earlier deploy".to_owned(),
+        None => format!("version {}", data["version"]),
+    }
+}
+
 /// Who did what to a workload, from the data of `workload.applied`.
 #[must_use]
 pub fn applied(data: &Value) -> String {
-    let (name, version, count) = (text(data, "name"), &data["version"], &data["count"]);
+    let (name, version, count) = (text(data, "name"), version(data), &data["count"]);
+    let is_in_app = data["app"].is_string();
     // Events of 0.2.0 name no author.
     let by = match text(data, "by") {
         "" => "Someone",
@@ -52,16 +63,22 @@ pub fn applied(data: &Value) -> String {
     let reason = text(data, "reason");
     match reason.split_once(" to ").unwrap_or((reason, "")) {
         _ if text(data, "change") == "created" => format!("{by} created {name}"),
-        ("scale", _) => format!("{by} scaled {name} to {count} (version {version})"),
+        ("scale", _) if is_in_app => format!("{by} scaled {name} to {count}"),
+        ("scale", _) => format!("{by} scaled {name} to {count} ({version})"),
         ("start", _) => format!("{by} started {name}"),
         ("stop", _) => format!("{by} stopped {name}"),
         ("restart", _) => format!("{by} restarted {name}"),
         ("remove", _) => format!("{by} asked to remove {name}"),
         ("tenant deleted", _) => format!("The deletion of its tenant began to remove {name}"),
-        ("resume", _) => format!("{by} retried the halted rollout as version {version}"),
-        ("rollback" | "autoRevert", to) => {
-            format!("{by} rolled {name} back to version {to}, as version {version}")
+        ("resume", _) => format!("{by} retried the halted rollout as {version}"),
+        ("rollback" | "autoRevert", _) if is_in_app => {
+            format!("{by} rolled {name} back to {version}")
         }
-        _ => format!("{by} deployed version {version} of {name}"),
+        ("rollback" | "autoRevert", to) => {
+            format!("{by} rolled {name} back to version {to}, as {version}")
+        }
+        ("up", _) if is_in_app => format!("{by} updated {name} in {version}"),
+        _ if is_in_app => format!("{by} changed {name} outside the app's deploys"),
+        _ => format!("{by} deployed {version} of {name}"),
     }
 }

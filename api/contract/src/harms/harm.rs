@@ -27,6 +27,8 @@ pub enum HarmKind {
     StopIngress,
     /// An app returns to a deploy that did not succeed.
     FailedDeploy,
+    /// A preview or a staging copy gets access to the data of the app that it copies.
+    ShareData,
 }
 
 impl HarmKind {
@@ -38,6 +40,7 @@ impl HarmKind {
         Self::BreakAuth,
         Self::StopIngress,
         Self::FailedDeploy,
+        Self::ShareData,
     ];
 
     /// Its name in `--allow` and in responses.
@@ -50,6 +53,7 @@ impl HarmKind {
             Self::BreakAuth => "break-auth",
             Self::StopIngress => "stop-ingress",
             Self::FailedDeploy => "failed-deploy",
+            Self::ShareData => "share-data",
         }
     }
 
@@ -58,14 +62,19 @@ impl HarmKind {
     pub fn is_severe(self) -> bool {
         match self {
             Self::DeleteData | Self::OpenRoute => true,
-            Self::StrandData | Self::BreakAuth | Self::StopIngress | Self::FailedDeploy => false,
+            Self::StrandData
+            | Self::BreakAuth
+            | Self::StopIngress
+            | Self::FailedDeploy
+            | Self::ShareData => false,
         }
     }
 
     /// Whether all replicas know it. An older one could not read a job or an approval that has consent to it.
     #[must_use]
     pub fn is_supported(self, view: &View) -> bool {
-        self != Self::FailedDeploy || require_release(view, 6, self.name()).is_ok()
+        !matches!(self, Self::FailedDeploy | Self::ShareData)
+            || require_release(view, 6, self.name()).is_ok()
     }
 }
 

@@ -18,6 +18,7 @@ enum Grant {
 }
 
 const GRANTS: &[(&str, Grant, &[HarmKind])] = &[
+    ("apps.deploy", Implies, &[DeleteData, OpenRoute]),
     ("apps.down", Implies, &[OpenRoute]),
     ("apps.down", Flag("volumes"), &[DeleteData, StrandData]),
     ("apps.down", Tolerates, &[StrandData]),

@@ -418,14 +418,15 @@ impl Envelope {
     fn blinded<'a>(&self, call: &Call<'_>, input: &'a Value) -> Result<Cow<'a, Value>> {
         let mut input = Cow::Borrowed(input);
         for field in call.route.method.secret {
-            if let Some(Value::String(text)) = input.to_mut().get_mut(*field) {
+            if let Some(value) = input.to_mut().get_mut(*field).filter(|value| !value.is_null()) {
                 let secrets = self.context.ports.secrets.filled().ok_or_else(|| {
                     Error::new(
                         Code::Unsupported,
                         "this process does not accept secrets; use a replica",
                     )
                 })?;
-                *text = secrets.blind(&call.view, text)?;
+                let text = value.as_str().map_or_else(|| value.to_string(), str::to_owned);
+                *value = secrets.blind(&call.view, &text)?.into();
             }
         }
         Ok(input)

@@ -86,6 +86,7 @@ pub fn model(
     } else if !wanted.is_unchecked {
         variables.interpolation = Interpolation::All;
     }
+    variables.tolerates_unset = wanted.is_unchecked;
     let written = load::project(files, &variables);
     report.check()?;
 

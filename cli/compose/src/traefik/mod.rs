@@ -67,7 +67,7 @@ pub(crate) fn add_routes(context: &Context, options: &Options, services: &mut [S
     };
     let mut all = Vec::new();
     for (at, service) in services.iter().enumerate() {
-        all.extend(routers(&project, at, service));
+        all.extend(routers(&project, at, service, options));
     }
     for at in 0..all.len() {
         match auth_route(&all[at], &all, services) {
@@ -103,7 +103,7 @@ pub(crate) fn add_routes(context: &Context, options: &Options, services: &mut [S
     }
 }
 
-fn routers(project: &Project, at: usize, service: &Service) -> Vec<Converted> {
+fn routers(project: &Project, at: usize, service: &Service, options: &Options) -> Vec<Converted> {
     let (labels, node) = (&project.labels[at], service.node.child("labels"));
     let names = below(labels, "routers.").filter_map(|(key, _)| key.strip_suffix(".rule"));
     let convert = |name| Router { name, service: at, project }.convert();
@@ -115,6 +115,9 @@ fn routers(project: &Project, at: usize, service: &Service) -> Vec<Converted> {
         .is_some_and(|value| ["false", "f", "0"].contains(&&*value.to_ascii_lowercase()));
     if !is_disabled {
         own_routes::check(service, &all);
+        if let Some(allowed) = &options.open_addresses {
+            own_routes::check_unconverted(service, &all, allowed);
+        }
     }
 
     if has_own || is_disabled {

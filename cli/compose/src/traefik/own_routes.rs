@@ -1,8 +1,10 @@
 //! Refuses a route in `x-palisade.routes` that opens an address which the service's Traefik labels protect.
 
-use serde_json::Value;
+use std::collections::BTreeSet;
 
-use super::{Converted, address, is_guarded};
+use serde_json::{Value, json};
+
+use super::{Converted, address, is_guarded, rule, text};
 use crate::service::Service;
 
 /// Call it before the routes of the service's `routers` are added to its own.
@@ -18,6 +20,40 @@ pub(super) fn check(service: &Service, routers: &[Converted]) {
                     "Traefik's router {} protects {address}, but `x-palisade.routes` opens it to all; \
                      set `basicAuth`, `allow` or `forwardAuth` there, or remove the router's labels",
                     router.name
+                ));
+            }
+        }
+    }
+}
+
+/// As [`check`], for routers whose middlewares are unknown. Only the user can say that those protect nothing.
+pub(super) fn check_unconverted(
+    service: &Service,
+    routers: &[Converted],
+    allowed: &BTreeSet<String>,
+) {
+    let has_tls = routers.iter().any(|router| !router.is_plain);
+    // Beside a router with TLS, the middleware of one without is its redirect.
+    let may_protect = |router: &&Converted| {
+        router.has_failed && router.may_restrict && !(router.is_plain && has_tls)
+    };
+
+    for router in routers.iter().filter(may_protect) {
+        for route in service.routes.iter().filter(|route| is_open(route)) {
+            let overlaps = match rule::parse(&router.rule) {
+                Some(matches) => matches.iter().any(|matched| {
+                    let protected = json!({ "host": matched.0, "path": matched.1 });
+                    serving(service, &protected) == Some(route)
+                        || prefix(route).starts_with(&prefix(&protected))
+                }),
+                None => router.names(text(route, "host")),
+            };
+            if overlaps && !allowed.contains(&address(route)) {
+                service.node.child("labels").refuse(format!(
+                    "a middleware of Traefik's router {} may protect {}, but `x-palisade.routes` opens it to all; \
+                     set `basicAuth`, `allow` or `forwardAuth` there, or pass --allow open-route",
+                    router.name,
+                    address(route)
                 ));
             }
         }

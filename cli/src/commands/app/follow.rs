@@ -24,6 +24,8 @@ use crate::{
 
 /// How much of a failed step's or instance's output is shown.
 const LOG_LINES: usize = 30;
+/// When a deploy without progress is first reported.
+const SLOW_STEP: Duration = Duration::from_secs(60);
 const LOG_LIMIT: Duration = Duration::from_secs(5);
 const CERTIFICATE_LIMIT: Duration = Duration::from_secs(60);
 /// A route problem that resolves itself, usually within seconds.
@@ -53,6 +55,7 @@ async fn watch(
 ) -> Outcome<(Job, Vec<Step>)> {
     let (mut progress, mut reported) = (Progress::new(), BTreeSet::new());
     let mut since = edge::now();
+    let mut next_report = SLOW_STEP;
     loop {
         let now: Job = parse(&client.call(below(job, "")).await?.body)?;
         let mut steps: Vec<Step> = parse_all(&client.list(below(job, "/steps")).await?)?;
@@ -61,6 +64,7 @@ async fn watch(
         for step in steps.iter().filter(|step| step.state == "done") {
             if reported.insert(step.name.clone()) {
                 since = edge::now();
+                next_report = SLOW_STEP;
                 if let Some(line) = result(step)
                     && !Style::current().is_quiet
                 {
@@ -83,6 +87,13 @@ async fn watch(
             )));
         }
 
+        if since.elapsed() >= next_report {
+            for line in running.clone().filter_map(|step| slow(job, step, next_report)) {
+                progress.line(&line);
+            }
+            next_report *= 2;
+        }
+
         let mut lines = Vec::from_iter(running.filter_map(activity));
         // Several steps can wait for the same service.
         lines.sort();
@@ -93,6 +104,21 @@ async fn watch(
         }
         pause(since).await;
     }
+}
+
+/// What to say about a step that may hang.
+fn slow(job: &Value, step: &Step, time: Duration) -> Option<String> {
+    let (id, time) = (cell(job, "/id"), output::human::limit(time));
+    let state = match split(step) {
+        ("", name) => format!(
+            "{name} still runs after {time}; `palisade job logs {id} {name}` shows its output"
+        ),
+        ("wait", name) => format!(
+            "{name} is not ready after {time}; the deploy waits until its update.healthDeadline"
+        ),
+        _ => return None,
+    };
+    Some(format!("warning: {state}, and `palisade job cancel {id}` takes the deploy back"))
 }
 
 /// What a step does, and to which service. A one-off step has only the service's name.

@@ -4,7 +4,10 @@ pub(super) mod docker_login;
 pub(super) mod logins;
 pub(super) mod selection;
 
+use std::{fs, path::Path};
+
 use palisade_client::{Call, Client};
+use palisade_compose::{App, to_app_name};
 use serde::Deserialize;
 use serde_json::{Map, Value};
 
@@ -13,7 +16,7 @@ use super::{
     responses::{AppRecord, parse},
 };
 use crate::{
-    commands::uploads::{self, DirectoryFlags, ImageChoices, Mode, Pull, counterpart},
+    commands::uploads::{self, Build, DirectoryFlags, ImageChoices, Mode, Pull, counterpart},
     output::{self, Outcome},
 };
 
@@ -29,6 +32,9 @@ pub(super) async fn prepare(
     choices: &ImageChoices,
 ) -> Outcome {
     if let Some(app) = &mut project.compose {
+        if project.is_copy && choices.build == Build::Always {
+            use_own_tags(app);
+        }
         let tenant = project.target.whose.tenant.as_deref();
         app.document = project.document.take();
         let prepared =
@@ -51,6 +57,31 @@ pub(super) async fn prepare(
 
     // After the builds, which can move a tag that another service uses.
     add_rebuilt(client, project).await
+}
+
+/// Keeps the builds of a preview or a staging copy from moving the local tags that the original is deployed from. A tag
+/// that a Dockerfile of the project builds on has to move.
+fn use_own_tags(app: &mut App) {
+    let mut dockerfiles = String::new();
+    for build in &app.builds {
+        let path =
+            Path::new(&build.context).join(build.dockerfile.as_deref().unwrap_or("Dockerfile"));
+        // The build reports a Dockerfile that cannot be read.
+        dockerfiles
+            .extend(build.dockerfile_inline.clone().or_else(|| fs::read_to_string(path).ok()));
+        dockerfiles.push('\n');
+    }
+    let bases = dockerfiles.lines().filter(|line| line.to_ascii_lowercase().contains("from"));
+    let bases = Vec::from_iter(
+        bases.flat_map(|line| line.split([' ', '='])).map(|word| word.trim_end_matches(":latest")),
+    );
+
+    for (service, image) in app.builds.iter_mut().flat_map(|build| &mut build.images) {
+        image.tags.clear();
+        if !bases.contains(&image.name.trim_end_matches(":latest")) {
+            image.name = format!("{}-{}", app.name, to_app_name(service));
+        }
+    }
 }
 
 /// The pointers of the tasks whose image is not an upload. A sidecar with its main task's image follows that task.

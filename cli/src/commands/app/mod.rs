@@ -4,8 +4,10 @@ mod aftermath;
 mod attach;
 mod commit;
 mod compose_cli;
+mod conversion;
 mod data;
 mod down;
+mod env;
 mod exits;
 mod files;
 mod follow;
@@ -93,6 +95,8 @@ pub enum AppCommand {
     Cp(attach::Cp),
     /// Set the number of instances of an app's services
     Scale(scale::Scale),
+    /// Set, remove and list an app's variables
+    Env(env::Env),
 }
 
 impl AppCommand {
@@ -114,6 +118,7 @@ impl AppCommand {
             Self::Cp(cp) => session.run(cp.run(session)),
             Self::Down(down) => session.run(down.run(session)),
             Self::Scale(scale) => session.run(scale.run(session)),
+            Self::Env(env) => session.run(env.run(session)),
             Self::App(app) => session.run(app.run(session)),
             Self::Upload(upload) => session.run(upload.run(session)),
             Self::Why(why) => session.run(why.run(session)),

@@ -8,10 +8,11 @@ use serde_json::{Value, json};
 
 use super::{
     commit::Commit,
+    conversion::{self, Record},
     files::{Files, Rules},
     responses::{AppRecord, Defaults},
     source::Source,
-    specs::Specs,
+    specs::{Header, Specs},
     target::{AppFlags, Target},
 };
 use crate::{
@@ -46,6 +47,9 @@ pub(super) struct ProjectFlags {
     /// The services that the command line names. Their profiles become active.
     #[arg(skip)]
     pub services: Vec<String>,
+    /// Whether the command creates a preview.
+    #[arg(skip)]
+    pub is_preview: bool,
 }
 
 /// An app as its files describe it.
@@ -58,6 +62,10 @@ pub(super) struct Project {
     pub deployed: Value,
     /// The converted Compose project, with its document moved out.
     pub compose: Option<palisade_compose::App>,
+    /// What the cluster is to keep of it, unless the project was converted here.
+    pub record: Option<Record>,
+    /// Whether it is a Compose project's preview or staging copy.
+    pub is_copy: bool,
     /// The file of each member that is not a Compose service.
     origins: BTreeMap<String, String>,
 }
@@ -71,28 +79,19 @@ impl ProjectFlags {
         let current = target.find(client).await?.unwrap_or_default();
         let defaults = target.defaults(client).await?;
 
+        let original = self
+            .original(&files, &specs.header, &options, &target)
+            .filter(|_| defaults.takes_project);
+
         let mut document = json!({});
-        let mut compose = None;
+        let (mut compose, mut record) = (None, None);
         let mut own = settings.clone();
         if !files.compose.is_empty() {
-            options.name = Some(target.name.clone());
-            options.has_network = has_network(&defaults, &current);
-            options.omits_restart_limits = !defaults.limits_restarts;
-            // The release that limits restarts is also the first to unset variables.
-            options.unsets_variables = defaults.limits_restarts;
-            // Waves and partial deploys need the same release of the replicas.
-            options.updates_in_waves = defaults.takes_part;
-            options.served = served(&current).collect();
-
-            let changed = self.run_changes.as_ref().map(|changes| &changes.service);
-            if let Some(service) = self.one_off.as_ref().or(changed) {
-                let deployed = current.members.iter().map(|member| member.service.clone());
-                options.services = deployed.chain([service.clone()]).collect();
-                options.one_off.clone_from(&self.one_off);
-                options.run_changes.clone_from(&self.run_changes);
-            }
-
-            let mut app = compose::project(&files.compose, &options)?;
+            self.complete(&mut options, &target, &current, &defaults);
+            options.is_copy = self.is_copy(client, &current, original.as_ref()).await?;
+            let mut app;
+            (app, record) =
+                self.convert_for(client, &target, (&files, &options), &defaults).await?;
             super::upgrade::check(client, self, &specs.header, &options, &target, &current, &app)
                 .await?;
             if self.app.rules == Rules::Compose {
@@ -114,6 +113,12 @@ impl ProjectFlags {
             document["tenant"] = json!(palisade_contract::scope::stored(tenant));
         }
         add_source(&mut document, &files, &current, &defaults);
+        if let Some(original) = original {
+            document["copyOf"] = json!(original.name);
+        }
+        if let Some(record) = &record {
+            document["record"] = json!(record.id);
+        }
 
         let mut deployed = Value::Null;
         if compose.is_some() && current.exists() {
@@ -124,7 +129,108 @@ impl ProjectFlags {
             };
         }
         keep_single_counts(&mut document, &deployed, &current);
-        Ok(Project { target, document, current, deployed, compose, origins })
+        Ok(Project {
+            target,
+            document,
+            current,
+            deployed,
+            compose,
+            record,
+            is_copy: options.is_copy,
+            origins,
+        })
+    }
+
+    /// Adds to the options what follows from the cluster, and from a command that runs a service once.
+    fn complete(
+        &self,
+        options: &mut Options,
+        target: &Target,
+        current: &AppRecord,
+        defaults: &Defaults,
+    ) {
+        options.name = Some(target.name.clone());
+        options.has_network = has_network(defaults, current);
+        options.omits_restart_limits = !defaults.limits_restarts;
+        // The release that limits restarts is also the first to unset variables.
+        options.unsets_variables = defaults.limits_restarts;
+        // Waves and partial deploys need the same release of the replicas.
+        options.updates_in_waves = defaults.takes_part;
+        options.served = served(current).collect();
+
+        let changed = self.run_changes.as_ref().map(|changes| &changes.service);
+        if let Some(service) = self.one_off.as_ref().or(changed) {
+            let deployed = current.members.iter().map(|member| member.service.clone());
+            options.services = deployed.chain([service.clone()]).collect();
+            options.one_off.clone_from(&self.one_off);
+            options.run_changes.clone_from(&self.run_changes);
+        }
+    }
+
+    async fn convert_for(
+        &self,
+        client: &Client,
+        target: &Target,
+        (files, options): (&Files, &Options),
+        defaults: &Defaults,
+    ) -> Outcome<(palisade_compose::App, Option<Record>)> {
+        let mut converted = None;
+        if defaults.takes_project {
+            converted =
+                Box::pin(conversion::in_cluster(client, target, &files.compose, options)).await?;
+        }
+        let (app, record) = match converted {
+            Some((app, record)) => (app, Some(record)),
+            None => (compose::project(&files.compose, options)?, None),
+        };
+
+        if let Some(listed) = record.as_ref().and_then(|record| record.listed_files.as_ref())
+            && self.files.is_empty()
+            && !listed.is_empty()
+            && compose::setting(&files.compose, options, "COMPOSE_FILE").as_ref() != Some(listed)
+        {
+            return Err(Failure::usage(format!(
+                "the app's COMPOSE_FILE is {listed}, which this checkout does not set"
+            ))
+            .hint("set it in the shell, or name the files with -f"));
+        }
+        Ok((app, record))
+    }
+
+    /// The app that the files name, if `--app` names another. Under `compose`, projects share what Compose lets them share.
+    fn original(
+        &self,
+        files: &Files,
+        header: &Header,
+        options: &Options,
+        target: &Target,
+    ) -> Option<Target> {
+        if self.app.app.is_none() || self.app.rules == Rules::Compose {
+            return None;
+        }
+        // Files need no valid name of their own when `--app` gives one.
+        let named =
+            AppFlags { app: None, ..self.app.clone() }.of_files(files, header, options).ok()?;
+        (named.name != target.name).then(|| Target { name: named.name, ..target.clone() })
+    }
+
+    /// Whether the app is a preview or a staging copy, or is about to become one.
+    async fn is_copy(
+        &self,
+        client: &Client,
+        current: &AppRecord,
+        original: Option<&Target>,
+    ) -> Outcome<bool> {
+        if self.is_preview || current.preview.is_some() || current.json["copyOf"].is_string() {
+            return Ok(true);
+        }
+        let Some(original) = original.filter(|_| !current.exists()) else { return Ok(false) };
+        match client.call(original.whose.say(Call::get(original.path()))).await {
+            Err(error) if error.is("NOT_FOUND") => Ok(false),
+            // A token for the copy alone cannot tell.
+            Err(error) if error.is("ACCESS_DENIED") => Ok(true),
+            found => Ok(found.map(|_| true)?),
+        }
     }
 
     /// The app that the flags mean. It needs no files if they name it.
@@ -313,6 +419,23 @@ impl Project {
     pub fn allow_switch(&mut self) {
         if self.is_checked_by_cluster() {
             self.document["switchVolumes"] = true.into();
+        }
+    }
+
+    /// Says where the deploy does not have the values that the user may expect.
+    pub fn print_warnings(&self) {
+        for warning in self.record.iter().flat_map(|record| &record.warnings) {
+            output::say(format!("note: {warning}"));
+        }
+    }
+
+    /// Drops the secrets that are not among these.
+    pub fn retain_secrets(&mut self, used: &[Value]) {
+        if let Some(app) = &mut self.compose {
+            app.secrets.retain(|secret| used.contains(&json!(secret.name)));
+        }
+        if let Some(record) = &mut self.record {
+            record.retain_used(used);
         }
     }
 

@@ -67,6 +67,8 @@ pub(super) struct Defaults {
     pub takes_part: bool,
     /// All replicas and agents run 0.5.0 or later.
     pub limits_restarts: bool,
+    /// All replicas run 0.6.0 or later.
+    pub takes_project: bool,
 }
 
 /// An app. The default stands for one that does not exist.

@@ -1,4 +1,4 @@
-//! Stores the secrets that a Compose file takes from files and variables.
+//! Stores the secrets that a Compose file takes from files and variables. Only before 0.6.0 does the client name them.
 //!
 //! A new value gets a new name, such as `shop--key--4`. So it is rolled out like any other change, a deploy that fails
 //! leaves the running instances their value, and a rollback finds the old one.
@@ -98,7 +98,10 @@ pub(super) async fn choose(client: &Client, project: &mut Project) -> Outcome<Ve
 }
 
 /// Creates secrets. It fails if another `up` has just taken a name.
-pub(super) async fn store(client: &Client, missing: Vec<Missing>) -> Outcome {
+pub(super) async fn store(client: &Client, project: &Project, missing: Vec<Missing>) -> Outcome {
+    if let Some(record) = &project.record {
+        record.stage(client, &project.target).await?;
+    }
     for Missing { name, input } in missing {
         client.call(Call::put(path(&name)).json(input).if_match(0)).await?;
         output::say(format!("secret/{name} created"));

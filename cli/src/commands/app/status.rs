@@ -100,12 +100,14 @@ fn narrow(app: &mut Value, flags: &PsFlags, selection: &Selection, snapshot: &Sn
 
 /// A row for each instance, and one for each member that has none.
 fn instances(app: &Value, wide: bool, now: Timestamp) -> Table {
-    let mut header = vec!["SERVICE", "INSTANCE", "STATUS", "NODE", "ADDRESS", "RESTARTS", "AGE"];
+    let mut header = vec![
+        "SERVICE", "INSTANCE", "STATUS", "NODE", "ADDRESS", "RESTARTS", "AGE", "DEPLOY", "COMMIT",
+    ];
     header.extend(if wide { &["IMAGE", "MESSAGE"][..] } else { &["MESSAGE"] });
 
     let mut table = Table::new(&header);
     for member in items(app, "members") {
-        let mut row = |cells: [String; 6], message: String| {
+        let mut row = |cells: [String; 8], message: String| {
             let image = wide.then(|| cell(member, "/image"));
             let cells = [cell(member, "/service")].into_iter().chain(cells);
             table.row(cells.chain(image).chain([message]).collect());
@@ -116,16 +118,17 @@ fn instances(app: &Value, wide: bool, now: Timestamp) -> Table {
             .filter(|instance| instance["workload"] == member["name"]);
         let own = output::by_name(own.cloned().collect());
         if own.is_empty() {
-            let mut cells: [String; 6] = Default::default();
+            let mut cells: [String; 8] = Default::default();
             cells[1] = cell(member, "/state");
             row(cells, cell(member, "/message"));
         }
         for instance in &own {
-            let [name, phase, node, restarts] =
-                ["/name", "/status/phase", "/nodeName", "/status/restarts"]
+            let [name, phase, node, restarts, deploy, commit] =
+                ["/name", "/status/phase", "/nodeName", "/status/restarts", "/deploy", "/commit"]
                     .map(|at| cell(instance, at));
             let age = human::age(text(instance, "/createdAt"), now);
-            let cells = [name, phase, node, Instances::address(instance), restarts, age];
+            let cells =
+                [name, phase, node, Instances::address(instance), restarts, age, deploy, commit];
             row(cells, cell(instance, "/status/message"));
         }
     }
@@ -161,7 +164,6 @@ impl Standing {
 pub(super) fn summary(app: &Value) -> String {
     let Standing { state, version, message } = Standing::of(app);
     let note = text(app, "/message").map(|_| format!(" ({message})")).unwrap_or_default();
-    // The message of an app that is not simply running can name versions of a workload.
     let counter = if note.is_empty() || app["restored"].is_object() { "version" } else { "deploy" };
     format!("app/{} {state}, {counter} {version}{note}", cell(app, "/name"))
         + &crate::output::tenant_note(app)

@@ -95,6 +95,7 @@ impl Up {
 
         let mut request = Request::new(self.project, create, self.up);
         request.images.pull = pull;
+        request.project.is_preview = self.expires.is_some();
         request.expires = self.expires;
         request.grace = self.grace.map(Duration::from_secs);
         Request { replace_all: self.replace_all, wait: self.wait, report: Report::Data, ..request }
@@ -106,6 +107,7 @@ impl Diff {
         let client = session.client()?;
         let mut project = self.project.read(&client).await?;
         project.allow_switch();
+        project.print_warnings();
         let missing = secrets::choose(&client, &mut project).await?;
         let directories = DirectoryFlags { keep_written: true, send_ignored: false };
         let choices = ImageChoices { build_on: self.build_on, ..ImageChoices::default() };

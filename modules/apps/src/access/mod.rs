@@ -16,7 +16,9 @@ use palisade_contract::{
 };
 use palisade_state::View;
 use palisade_workloads::apps::access::{live_specs, node_access};
-pub use specs::{admit_command, admit_deploy, admit_pull, record_deploy};
+pub use specs::{
+    admit_command, admit_deploy, admit_pull, admit_record, authorize_secret, record_deploy,
+};
 
 use crate::{
     methods::{DEPLOY, REMOVE},

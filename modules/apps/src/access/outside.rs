@@ -13,6 +13,7 @@ use palisade_workloads::{
 };
 
 use super::{Limited, app_of_secret, resolve_deploy};
+use crate::project::vault;
 use crate::records::{APPS, AppRow, scoped};
 
 const UNPRIVILEGED_PORT_MIN: u16 = 1024;
@@ -71,7 +72,12 @@ impl<'a> Outside<'a> {
         let app = &self.own.name;
         let (is_allowed, what) = match need {
             Need::Secret(name) => (
-                self.caller.roles.covers(&app_of_secret(&self.view, self.caller.tenant, name)?),
+                vault::is_value_of(app, name)
+                    || self.caller.roles.covers(&app_of_secret(
+                        &self.view,
+                        self.caller.tenant,
+                        name,
+                    )?),
                 format!("use the secret {name}; the app's own are named {app}--NAME"),
             ),
             Need::Volume(name) | Need::WritableVolume(name) => (

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use palisade_contract::{Code, Context, Error, MethodContext, Result, app_access};
+use palisade_contract::{Code, Context, Error, MethodContext, Resource, Result, app_access};
 use palisade_state::{Tx, View, planted};
 use palisade_workloads::{
     apps::access::{Need, needs, node_access},
@@ -12,10 +12,10 @@ use palisade_workloads::{
     spec::WorkloadSpec,
 };
 
-use super::{Limited, if_found, outside::Outside, resolve_deploy};
+use super::{Limited, app_of_secret, if_found, outside::Outside, resolve_deploy};
 use crate::{
     methods::DEPLOY,
-    records::{APPS, AppRow, Cause, State, scoped},
+    records::{APPS, AppRow, Cause, State},
     resolve::Resolved,
 };
 
@@ -30,10 +30,23 @@ fn limited<'a>(cx: &'a MethodContext, view: &View, tenant: &'a str) -> Result<Op
     Ok(roles.map(|roles| Limited { principal: &cx.principal, roles, tenant }))
 }
 
-/// An app as it is stored, or a new one.
-fn stored(tx: &mut Tx, tenant: &str, app: &str) -> Result<AppRow> {
-    let new = || AppRow { tenant: tenant.to_owned(), name: app.to_owned(), ..AppRow::default() };
-    Ok(tx.get(&APPS, &scoped(tenant, app))?.unwrap_or_else(new))
+/// Refuses the files and variables of an app that the caller may not deploy, because it reaches its node.
+pub fn admit_record(cx: &MethodContext, view: &View, row: &AppRow) -> Result<()> {
+    match limited(cx, view, &row.tenant)? {
+        Some(caller) => caller.refuse_privileged(view, row),
+        None => Ok(()),
+    }
+}
+
+/// Refuses a caller who may not set a secret.
+pub fn authorize_secret(cx: &MethodContext, view: &View, tenant: &str, name: &str) -> Result<()> {
+    if let Some(caller) = limited(cx, view, tenant)?
+        && caller.roles.covers(&app_of_secret(view, tenant, name)?)
+    {
+        return Ok(());
+    }
+    let secret = Resource::of_tenant("secret", name, tenant);
+    cx.context.ports.access.get()?.authorize(view, &cx.principal, "compute:secrets:write", &secret)
 }
 
 fn needs_of(resolved: &Resolved) -> BTreeSet<Need> {
@@ -128,7 +141,7 @@ pub fn admit_deploy(
     resolved: &Resolved,
 ) -> Result<()> {
     let Some(caller) = limited(cx, tx.view(), &row.tenant)? else { return Ok(()) };
-    let before = stored(tx, &row.tenant, &row.name)?;
+    let before = AppRow::read_or_new(tx, &row.tenant, &row.name)?;
     caller.refuse_privileged(tx.view(), &before)?;
     for spec in resolved.specs() {
         caller.refuse_node_access(&spec)?;
@@ -197,7 +210,7 @@ pub fn admit_command(
 /// As [`admit_deploy`], for a spec whose image is only pulled.
 pub fn admit_pull(cx: &MethodContext, tx: &mut Tx, app: &str, spec: &WorkloadSpec) -> Result<()> {
     let Some(caller) = limited(cx, tx.view(), &spec.tenant)? else { return Ok(()) };
-    let row = stored(tx, &spec.tenant, app)?;
+    let row = AppRow::read_or_new(tx, &spec.tenant, app)?;
     caller.refuse_privileged(tx.view(), &row)?;
     caller.refuse_node_access(spec)?;
 

@@ -1,16 +1,22 @@
 //! The methods `apps.*`.
 
 mod compare;
+mod convert;
 mod down;
 mod images;
 mod lock;
+mod project;
 mod pull;
 mod read;
 mod rollback;
 mod run;
 mod up;
+mod variables;
 
-use palisade_contract::{Error, Method, Resource, Result, Verb, Watched};
+use palisade_contract::{
+    Error, Method, Problems, Resource, Result, Verb, Watched,
+    id::{NAME_RULE, is_name},
+};
 use palisade_state::Versioned;
 use serde_json::Value;
 
@@ -21,11 +27,49 @@ pub const READ: &str = "compute:apps:read";
 pub const DEPLOY: &str = "compute:apps:deploy";
 pub const REMOVE: &str = "compute:apps:remove";
 
+fn on(value: &Value) -> Resource {
+    let text = |field| value[field].as_str().unwrap_or_default();
+    Resource::of_tenant("app", text("app"), text("tenant"))
+}
+
 pub fn all() -> Vec<Method> {
-    let on = |value: &Value| {
-        let text = |field| value[field].as_str().unwrap_or_default();
-        Resource::of_tenant("app", text("app"), text("tenant"))
-    };
+    of_documents().into_iter().chain(of_projects()).collect()
+}
+
+fn of_projects() -> Vec<Method> {
+    vec![
+        Method::mutation("apps", "deploy", DEPLOY, project::deploy)
+            .summary("Deploy Compose files, with the app's variables and the images that the cluster has.")
+            .rest(Verb::Post, "/apps/{app}/deploy")
+            .secret(&["files"])
+            .on(on),
+        Method::query("apps", "project", DEPLOY, project::get)
+            .summary("Get the Compose files of an app, or of one of its deploys.")
+            .rest(Verb::Get, "/apps/{app}/project")
+            .on(on),
+        Method::query("apps", "variables", READ, variables::list)
+            .summary("List an app's variables, without their values.")
+            .rest(Verb::Get, "/apps/{app}/variables")
+            .on(on),
+        Method::mutation("apps", "setVariables", DEPLOY, variables::set)
+            .summary("Set or remove variables of an app, and deploy the services that use them.")
+            .rest(Verb::Post, "/apps/{app}/variables")
+            .secret(&["set", "text"])
+            .on(on),
+        Method::query("apps", "convert", DEPLOY, convert::convert)
+            .summary("Convert a Compose project to a document, for a client that builds its images.")
+            .rest(Verb::Post, "/apps/{app}/convert")
+            .secret(&["project"])
+            .on(on),
+        Method::mutation("apps", "stage", DEPLOY, convert::stage)
+            .summary("Store the files and secrets of a converted project, before it is deployed.")
+            .rest(Verb::Post, "/apps/{app}/stage")
+            .secret(&["project"])
+            .on(on),
+    ]
+}
+
+fn of_documents() -> Vec<Method> {
     vec![
         Method::mutation("apps", "up", DEPLOY, up::up)
             .summary(
@@ -85,6 +129,15 @@ pub fn all() -> Vec<Method> {
             .rest(Verb::Delete, "/apps/{app}")
             .on(on),
     ]
+}
+
+fn check_names(tenant: &str, app: &str, problems: &mut Problems) {
+    if !tenant.is_empty() && !is_name(tenant) {
+        problems.add("/tenant", format!("must be {NAME_RULE}"));
+    }
+    if !is_name(app) {
+        problems.add("/app", format!("must be {NAME_RULE}"));
+    }
 }
 
 fn found(row: Option<Versioned<AppRow>>, name: &str) -> Result<Versioned<AppRow>> {

@@ -44,18 +44,18 @@ pub struct AppSelector {
     pub(super) tenant: String,
 }
 
-/// Input of `apps.document`.
+/// Input of `apps.document` and `apps.project`.
 #[derive(Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct GetAppDocument {
     /// The app's name.
-    app: String,
+    pub(super) app: String,
     /// The owning tenant. Default: the caller's tenant, or the cluster.
     #[serde(default)]
-    tenant: String,
-    /// The deploy. Default: the newest that has a document.
+    pub(super) tenant: String,
+    /// The deploy. Default: the newest that has a document; for a project, the last that succeeded.
     #[serde(default)]
-    version: Option<u64>,
+    pub(super) version: Option<u64>,
 }
 
 /// The settings that a new app would have.
@@ -72,6 +72,9 @@ pub struct AppDefaults {
     /// Whether `maxRestarts` works on every ready node. It does once all replicas and agents run 0.5.0 or later.
     #[serde(rename = "limitsRestarts")]
     pub limits_restarts: bool,
+    /// Whether the cluster converts and keeps Compose projects. It does once all replicas run 0.6.0 or later.
+    #[serde(rename = "takesProject")]
+    pub takes_project: bool,
 }
 
 /// A tenant may not read the cluster network, but its Compose files are converted differently for it.
@@ -81,6 +84,7 @@ pub fn defaults(cx: &MethodContext, view: &View, _: ListApps) -> Result<AppDefau
         network: if is_enabled { Network::Cluster } else { Network::Node },
         takes_source: crate::data::require_upgraded(view).is_ok(),
         takes_part: palisade_contract::upgrade::require_release(view, 5, "partial deploys").is_ok(),
+        takes_project: crate::project::vault::Vault::is_available(&cx.context, view),
         limits_restarts: palisade_workloads::apps::limits_restarts(&cx.context, view)?,
     })
 }
@@ -120,7 +124,7 @@ pub fn get(cx: &MethodContext, view: &View, input: AppSelector) -> Result<AppRec
         Ok(DeployRecord { token_name, ..deploy_record(cx, view, deploy)? })
     });
     record.history = Some(history.collect::<Result<_>>()?);
-    record.instances = Some(instances);
+    record.instances = Some(apps::with_origins(view, instances)?);
     record.volumes = Some(row.volumes(cx, view)?);
     record.deploy.steps = Some(cx.service::<Jobs>()?.steps(view, &record.deploy.job)?);
     Ok(record)
@@ -237,6 +241,7 @@ pub(super) fn summary(
         source: row.source.clone(),
         lock: row.lock.as_ref().map(lock_record),
         preview: row.preview.as_ref().map(preview_record),
+        copy_of: row.original.as_ref().map(|original| original.name.clone()),
         state,
         restored,
         message,

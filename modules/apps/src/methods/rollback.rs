@@ -10,6 +10,7 @@ use super::up::{Request, start};
 use crate::{
     admit::own_workload,
     document::Document,
+    project::record::{CURRENT, Record},
     records::{APPS, AppRow, Cause, DeployRow, State, scoped},
     responses::{Change, Changed},
 };
@@ -40,12 +41,20 @@ pub fn rollback(cx: &MethodContext, tx: &mut Tx, input: RollBackApp) -> Result<C
     let missing = || no_target(&app, version);
     let target = find_target(&cx.context, tx.view(), &row, version)?.ok_or_else(missing)?;
     let mut document = row.document(tx.view(), target.version)?.ok_or_else(missing)?;
-    let warnings = match version {
+    let mut warnings = match version {
         Some(_) => Vec::new(),
         None => keep_maintenance(tx, &row, target.version, &mut document)?,
     };
 
+    let (record, current) =
+        (Record::read(tx, &row, target.version)?, Record::read(tx, &row, CURRENT)?);
+    let variables = record.differences(&current).join(", ");
+    if !variables.is_empty() {
+        warnings.push(format!("these variables of the app go back too: {variables}"));
+    }
+
     let request = Request {
+        record: Some(record),
         tenant,
         app,
         cause: Cause::Rollback(target.version),

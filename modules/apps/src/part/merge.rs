@@ -161,6 +161,12 @@ pub fn merge(
     Ok(merged)
 }
 
+/// The document of what runs now, in which each member is as its own last deploy left it.
+pub fn as_deployed(cx: &Context, tx: &mut Tx, app: &AppRow) -> Result<Merged> {
+    let nothing = Part { only: Some(BTreeSet::new()), ..Part::default() };
+    merge(cx, tx, app, &nothing, &Document::default())
+}
+
 fn title(part: &Part, removed: &BTreeSet<String>) -> String {
     let (verb, services) = match &part.only {
         Some(only) if !only.is_empty() => ("up", only),

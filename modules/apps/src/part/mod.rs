@@ -7,7 +7,7 @@ mod merge;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-pub use merge::{Merged, merge};
+pub use merge::{Merged, as_deployed, merge};
 use palisade_contract::{Problems, abridged};
 use palisade_workloads::{
     apps::Current,

@@ -40,7 +40,7 @@ pub fn replace_in(setting: &mut Value, app: &str, hosts: &BTreeSet<String>) {
     }
 }
 
-fn replaced(text: &str, app: &str, hosts: &BTreeSet<String>) -> String {
+pub fn replaced(text: &str, app: &str, hosts: &BTreeSet<String>) -> String {
     let is_separator = |letter: char| !letter.is_ascii_alphanumeric() && !"-._".contains(letter);
 
     let mut result = String::new();

@@ -8,10 +8,16 @@ use serde_json::{Map, Value, json};
 
 use super::hosts;
 use crate::{
-    data::{items, specs},
+    data::{each_task, items, specs},
     document::Document,
+    project::vault,
     records::AppRow,
 };
+
+/// The settings of a spec, and of a task, that can have a host's name.
+pub(super) const SPEC_TEXTS: [&str; 3] = ["/routes", "/health", "/networks"];
+pub(super) const TASK_TEXTS: [&str; 6] =
+    ["/command", "/args", "/env", "/files", "/container/postStart", "/container/preStop"];
 
 /// Rewrites the document of a preview, and leaves that of any other app as it is. Returns warnings.
 pub fn isolate(row: &mut AppRow, document: &mut Document) -> Vec<String> {
@@ -64,26 +70,18 @@ impl Isolation<'_> {
                 *host = hosts::of_route(self.app, host);
             }
         }
-        self.replace_hosts(spec, &["/routes", "/health", "/networks"]);
+        self.replace_hosts(spec, &SPEC_TEXTS);
 
         let can_share = spec["mode"] != "perNode";
-        if let Some(task) = spec.get_mut("task") {
-            self.task(task, can_share);
-        }
-        for companions in ["/init", "/sidecars"] {
-            for task in items(spec, companions) {
-                self.task(task, can_share);
-            }
-        }
+        each_task(spec, |task| self.task(task, can_share));
     }
 
     fn task(&mut self, task: &mut Value, can_share: bool) {
-        self.replace_hosts(
-            task,
-            &["/command", "/args", "/env", "/files", "/container/postStart", "/container/preStop"],
-        );
+        self.replace_hosts(task, &TASK_TEXTS);
         for mount in items(task, "/mounts").filter_map(Value::as_object_mut) {
-            self.mount(mount, can_share);
+            if let Some(outside) = Outside::of(mount) {
+                self.warnings.insert(format!("the preview {}", outside.replace(mount, can_share)));
+            }
         }
 
         // A proxy that watches the engine would take the container for one of production's backends.
@@ -96,6 +94,7 @@ impl Isolation<'_> {
             for value in task[field].as_object().into_iter().flat_map(Map::values) {
                 if let Some(secret) = value["secret"].as_str()
                     && !secret.starts_with(&own_prefix)
+                    && !vault::is_value_of(self.app, secret)
                 {
                     self.warnings.insert(format!(
                         "the preview gets the shared secret {secret}, and can reach whatever that opens"
@@ -105,38 +104,48 @@ impl Isolation<'_> {
         }
     }
 
-    /// Replaces data from outside the app with an empty volume.
-    fn mount(&mut self, mount: &mut Map<String, Value>, can_share: bool) {
-        let text = |field: &str| mount.get(field).and_then(Value::as_str);
-        let (volume, replaced) = if let Some(path) = text("hostPath") {
-            // No volume can stand in for these, so the checks refuse them.
-            if path.ends_with(".sock") || path.starts_with("/dev/") {
-                return;
-            }
-            (stand_in(path), format!("the node's {path}"))
-        } else if let Some(remote) = mount.get("remote").filter(|remote| !remote.is_null()) {
-            let identity = json!([remote["driver"], remote["name"], remote["options"]]);
-            (stand_in(&identity.to_string()), "a remote volume".to_owned())
-        } else if let Some(full_name) = text("volume").filter(|name| name.contains('_')) {
-            (stand_in(full_name), full_name.to_owned())
-        } else {
-            return;
-        };
-
-        self.warnings
-            .insert(format!("the preview has its own volume {volume} in place of {replaced}"));
-        mount.remove("hostPath");
-        mount.remove("remote");
-        mount.insert("volume".to_owned(), volume.into());
-        mount.insert("shared".to_owned(), can_share.into());
-    }
-
     fn replace_hosts(&self, value: &mut Value, pointers: &[&str]) {
         for pointer in pointers {
             if let Some(setting) = value.pointer_mut(pointer) {
                 hosts::replace_in(setting, self.app, self.hosts);
             }
         }
+    }
+}
+
+/// Data from outside an app.
+pub(super) struct Outside {
+    /// The name of the volume that can stand in for it.
+    pub volume: String,
+    description: String,
+}
+
+impl Outside {
+    pub fn of(mount: &Map<String, Value>) -> Option<Self> {
+        let text = |field: &str| mount.get(field).and_then(Value::as_str);
+        let (source, description) = if let Some(path) = text("hostPath") {
+            // No volume can stand in for these, so the checks refuse them in a preview.
+            if path.ends_with(".sock") || path.starts_with("/dev/") {
+                return None;
+            }
+            (path.to_owned(), format!("the node's {path}"))
+        } else if let Some(remote) = mount.get("remote").filter(|remote| !remote.is_null()) {
+            let identity = json!([remote["driver"], remote["name"], remote["options"]]);
+            (identity.to_string(), "a remote volume".to_owned())
+        } else {
+            let full_name = text("volume").filter(|name| name.contains('_'))?;
+            (full_name.to_owned(), full_name.to_owned())
+        };
+        Some(Self { volume: stand_in(&source), description })
+    }
+
+    /// Mounts an empty volume in its place, and says so.
+    pub fn replace(self, mount: &mut Map<String, Value>, can_share: bool) -> String {
+        mount.remove("hostPath");
+        mount.remove("remote");
+        mount.insert("volume".to_owned(), self.volume.as_str().into());
+        mount.insert("shared".to_owned(), can_share.into());
+        format!("has its own volume {} in place of {}", self.volume, self.description)
     }
 }
 
@@ -150,7 +159,7 @@ fn stand_in(source: &str) -> String {
 }
 
 /// Publishes each fixed port under a free number instead.
-fn free_fixed_ports(spec: &mut Value) {
+pub(super) fn free_fixed_ports(spec: &mut Value) {
     let task = &spec["task"];
     let has_own_ports = task["image"].is_string() && task["container"]["hostNetwork"] != true;
 
@@ -175,7 +184,7 @@ fn free_fixed_ports(spec: &mut Value) {
 }
 
 /// A TCP port of the ingress has one owner. The preview publishes a free port instead, unless the route has `allow`.
-fn replace_tcp_routes(spec: &mut Value) {
+pub(super) fn replace_tcp_routes(spec: &mut Value) {
     let Some(routes) = spec.get_mut("routes").and_then(Value::as_array_mut) else { return };
     let open = routes.iter().filter(|route| route["tcp"].is_number() && route["allow"].is_null());
     let port_names = Vec::from_iter(open.map(|route| route["port"].clone()));

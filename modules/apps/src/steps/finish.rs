@@ -17,7 +17,11 @@ use crate::{
     data::reason_to_keep,
     deploy::publish,
     preview,
-    records::{APPS, Cause, Kind, Member},
+    project::{
+        record::{CURRENT, Record},
+        vault,
+    },
+    records::{APPS, AppRow, Cause, Kind, Member},
     resolve::Resolved,
     responses::{Change, MemberChange},
 };
@@ -115,10 +119,15 @@ pub fn run(step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
     if running.app.version != running.deploy.version {
         return Ok(Outcome::Cancelled);
     }
+    let inputs = Record::read(tx, &running.app, running.deploy.version)?;
     if running.deploy.is_tentative {
         let Running { mut app, deploy } = running;
         app.forget(tx, deploy.version)?;
         app.version -= 1;
+        if inputs.files.is_some() {
+            inputs.write(tx, &app, app.version)?;
+            inputs.write(tx, &app, CURRENT)?;
+        }
         tx.put(&APPS, &app.key(), &app)?;
         publish(tx, "app.unchanged", &app, &deploy);
         step.say("nothing has changed");
@@ -154,6 +163,9 @@ pub fn run(step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
         }
     }
     running.save(tx)?;
+    if running.deploy.cause != Cause::Down {
+        inputs.write(tx, &running.app, CURRENT)?;
+    }
 
     record_members(step, tx, running, members)?;
     Ok(Outcome::Done)
@@ -184,7 +196,20 @@ fn record_members(
     // Its node may have its files in a host path.
     if is_down && volumes.is_empty() && (app.node.is_empty() || deploy.removes_volumes) {
         preview::remove_secrets(step.cx, tx, &app)?;
-        return app.delete(tx);
+        app.delete(tx)?;
+        return forget_inputs(step, tx, &app, deploy.removes_volumes);
     }
     Ok(tx.put(&APPS, &app.key(), &app)?)
+}
+
+/// The variables outlast an app as its secrets do, because the cluster may have their only copy. Its files go with its data.
+fn forget_inputs(step: &Step<'_>, tx: &mut Tx, app: &AppRow, with_data: bool) -> Result<()> {
+    let mut inputs = Record::read(tx, app, CURRENT)?;
+    if app.preview.is_some() {
+        inputs = Record::default();
+    } else if with_data {
+        inputs.files = None;
+    }
+    inputs.write(tx, app, CURRENT)?;
+    vault::collect(step.cx, tx, app, 0)
 }

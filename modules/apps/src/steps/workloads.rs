@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 use super::{Running, record};
 use crate::{
     admit::{change_of, claim_workload, own_workload, pin},
+    commit::Commit,
     journal::{Action, Applied, Removed},
     records::{Kind, Member},
     resolve::{Item, Resolver},
@@ -108,6 +109,8 @@ pub(super) fn store(
     if change != Change::Unchanged {
         let caller = running.caller(step, tx)?;
         running.authorize(&caller, tx, &MemberChange::new(member, change))?;
+        desired.origin.deploy = Some(running.deploy.version);
+        desired.origin.commit = running.deploy.commit.as_ref().map(Commit::abbreviated);
         desired.apply(&caller, tx, &[]).map_err(with_problems)?;
         if let Some(versions) = Deployed::written(tx, step.tenant, &member.name)? {
             let Applying { displaced, taken_routes, .. } = step.input()?;

@@ -77,7 +77,32 @@ pub fn shop(release: &str, migration: &str) -> Value {
 
 impl World {
     pub fn new() -> Self {
+        let world = Self::with(stub("secrets"));
+        world.bench.context.ports.secrets.fill(world.secrets.clone()).unwrap();
+        world
+    }
+
+    /// With the real module of secrets, which keeps its keys in the directory.
+    pub fn with_keys() -> (Self, tempfile::TempDir) {
+        let module = Arc::new(palisade_secrets::SecretsModule::default());
+        let (world, keys) = (Self::with(module.clone()), tempfile::tempdir().unwrap());
+        let cx = &world.bench.context;
+        let ring = palisade_secrets::keyring::KeyRing::open(
+            keys.path().to_owned(),
+            Arc::new(|| Box::pin(std::future::ready(vec![]))),
+        );
+        cx.ports.secret_keys.fill(Arc::new(ring.unwrap())).unwrap();
+        module.provide(cx).unwrap();
+        for _ in 0..3 {
+            futures::executor::block_on(palisade_secrets::look(cx)).unwrap();
+            world.settle();
+        }
+        (world, keys)
+    }
+
+    fn with(secrets: Arc<dyn Module>) -> Self {
         let registry = Registry::new(vec![
+            secrets,
             Arc::new(palisade_scheduler::NodeControllers::default()),
             stub("inventory"),
             Arc::new(palisade_capacity::CapacityModule),
@@ -98,7 +123,6 @@ impl World {
         let (mut bench, secrets) = (Bench::new(&modules), Arc::new(FakeSecrets::default()));
         bench.context = bench.context.clone().with_registry(&registry);
         bench.context.ports.access.fill(Arc::new(OpenAccess)).unwrap();
-        bench.context.ports.secrets.fill(secrets.clone()).unwrap();
         let node = |name| {
             bench.node(name, 4000, 4 << 30);
             bench.nodes.change(name, |node| {

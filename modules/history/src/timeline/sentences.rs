@@ -81,8 +81,8 @@ fn of_instance_or_node(event: &Decoded) -> (Level, String) {
 }
 
 fn of_workload(event: &Decoded) -> (Level, String) {
-    let (name, version) = (event.text("name"), &event.data["version"]);
-    let rollout = |what: &str| format!("The rollout of version {version} {what}");
+    let (name, version) = (event.text("name"), wording::version(&event.data));
+    let rollout = |what: &str| format!("The rollout of {version} {what}");
     match event.kind.as_str() {
         "workload.applied" => (Info, wording::applied(&event.data)),
         "workload.running" => (Info, format!("All instances of {name} were healthy")),

@@ -17,7 +17,7 @@ use crate::{
         change,
     },
     plan::quota::Usage,
-    records::{WORKLOADS, WorkloadRow},
+    records::{Origin, WORKLOADS, WorkloadRow},
     routing::Routing,
     snapshot::Snapshot,
     spec::{RouteEntry, WorkloadSpec},
@@ -66,6 +66,8 @@ pub fn current(tx: &mut Tx, tenant: &str, name: &str) -> Result<Option<Current>>
 pub struct Desired {
     /// The spec, under its full name.
     pub spec: WorkloadSpec,
+    /// The deploy that applies it.
+    pub origin: Origin,
     has_count: bool,
 }
 
@@ -76,7 +78,7 @@ impl Desired {
     /// The value is not a spec.
     pub fn parse(value: &Value) -> Result<Self, serde_json::Error> {
         let Submitted { spec, has_count } = Submitted::deserialize(value)?;
-        Ok(Self { spec, has_count })
+        Ok(Self { spec, origin: Origin::default(), has_count })
     }
 
     /// Fills in what the spec leaves to the cluster: the tenant's default limits, and the count of a workload that exists.
@@ -101,7 +103,7 @@ impl Desired {
         let is_retry = before.is_some_and(|old| old.is_halted && old.spec.same_process(&self.spec));
         let cause = if is_retry { Cause::Retry } else { Cause::Edit("up") };
         let submitted = Submitted { spec: self.spec.clone(), has_count: self.has_count };
-        Ok(apply::apply_as(cx, tx, submitted, cause, assumed)?.plan)
+        Ok(apply::apply_as(cx, tx, submitted, cause, Some(self.origin.clone()), assumed)?.plan)
     }
 
     /// Starts the instances of the workload that are down, if this spec wants them to run, and tries failed conversions

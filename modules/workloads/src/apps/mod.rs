@@ -16,7 +16,7 @@ mod volumes;
 pub use change::{Current, Desired, current, forget, release_routes, remove};
 pub use edits::undone_edits;
 pub use hosts::hosts_outside;
-pub use observe::{Observed, Trouble, instances, observe};
+pub use observe::{Observed, Trouble, instances, observe, with_origins};
 pub use pull::pull;
 pub use restarts::limits_restarts;
 pub use run::{delete_own_volumes, one_off, one_off_from};

@@ -15,7 +15,7 @@ use crate::{
         WorkloadStatus,
         progress::returns_to,
         resize,
-        responses::{self, InstanceRecord},
+        responses::{self, InstanceRecord, InstanceResponse, OriginReader},
     },
     versions,
 };
@@ -144,4 +144,10 @@ pub fn instances(
         responses::instance(cx, view, row, stored.map_or(0, |record| record.stamp.modified_rev))
     };
     instances_of(view, workload)?.iter().take(most).map(record).collect()
+}
+
+/// Adds to instances the deploys that they run.
+pub fn with_origins(view: &View, instances: Vec<InstanceRecord>) -> Result<Vec<InstanceResponse>> {
+    let mut origins = OriginReader::default();
+    instances.into_iter().map(|instance| origins.add_to(view, instance)).collect()
 }

@@ -1,6 +1,7 @@
 //! The harms to data that a change of workloads or volumes does, and those changes for other modules' checks.
 
 mod deleted;
+mod failed;
 pub(crate) mod stranded;
 pub(crate) mod unasked;
 
@@ -54,6 +55,23 @@ pub fn changed_specs(changes: &Changes) -> Result<Vec<SpecChange>> {
     Ok(found)
 }
 
+/// The specs of the workloads whose halted rollouts a transaction starts again.
+///
+/// # Errors
+/// A record cannot be read.
+pub fn retried_specs(changes: &Changes) -> Result<Vec<WorkloadSpec>> {
+    let mut found = Vec::new();
+    for change in changes.of(&WORKLOADS)? {
+        if let (Some(before), Some(after)) = (change.before, change.after)
+            && before.template_version != after.template_version
+            && before.spec == after.spec
+        {
+            found.push(after.spec);
+        }
+    }
+    Ok(found)
+}
+
 /// Checks that the routes which stay do not need the workloads `before`, if those give way to the specs `after`.
 ///
 /// # Errors
@@ -83,7 +101,11 @@ pub fn rehearse(
 }
 
 pub(crate) fn checks() -> Vec<HarmCheck> {
-    vec![check_specs(of_specs), HarmCheck::new(VOLUMES.name(), deleted::volumes)]
+    vec![
+        check_specs(of_specs),
+        check_specs(failed::targets),
+        HarmCheck::new(VOLUMES.name(), deleted::volumes),
+    ]
 }
 
 fn of_specs(cx: &Context, tx: &mut Tx, changes: &Changes) -> Result<Vec<Harm>> {

@@ -15,7 +15,7 @@ use crate::{
     failover,
     lookup::{self, instances_of},
     membership,
-    records::{BY_NAME, InstanceRow, RolloutRow, WORKLOADS, WorkloadRow},
+    records::{BY_NAME, InstanceRow, Origin, Origins, RolloutRow, WORKLOADS, WorkloadRow},
     secrets,
     snapshot::Snapshot,
     spec::{DOCKER, WorkloadSpec},
@@ -80,7 +80,7 @@ pub(super) fn apply(cx: &MethodContext, tx: &mut Tx, input: Submitted) -> Result
     let before = find(tx, &input.spec.tenant, &input.spec.name)?.map(|row| row.value.spec);
     membership::check_unchanged(&cx.context, tx, before.as_ref(), &input.spec)?;
     let warnings = crate::routing::warnings(&cx.context, tx.view(), &[&input.spec])?;
-    let mut response = apply_as(cx, tx, input, Cause::Edit("apply"), &[])?;
+    let mut response = apply_as(cx, tx, input, Cause::Edit("apply"), None, &[])?;
     response.plan.warnings.extend(warnings);
     Ok(response)
 }
@@ -91,6 +91,7 @@ pub(crate) fn apply_as(
     tx: &mut Tx,
     input: Submitted,
     cause: Cause,
+    origin: Option<Origin>,
     assumed: &[String],
 ) -> Result<ChangeResponse> {
     let Submitted { mut spec, has_count } = input;
@@ -132,11 +133,14 @@ pub(crate) fn apply_as(
     spec.keep_autoscaled_count(now);
 
     match found {
-        Some(found) => {
+        Some(mut found) => {
             failover::conversion::retry(tx, &found.value)?;
+            if let Some(origin) = origin {
+                found.value.origins.set(found.value.version + 1, origin);
+            }
             accept(cx, tx, &found, spec, cause)
         }
-        None => create(cx, tx, spec),
+        None => create(cx, tx, spec, origin.unwrap_or_default()),
     }
 }
 
@@ -170,16 +174,23 @@ pub(crate) fn new_row(cx: &Context, view: &View, spec: WorkloadSpec) -> Workload
         updated_at_ms: now_ms,
         removing: false,
         nodes: None,
+        origins: Origins::default(),
     }
 }
 
-fn create(cx: &MethodContext, tx: &mut Tx, spec: WorkloadSpec) -> Result<ChangeResponse> {
+fn create(
+    cx: &MethodContext,
+    tx: &mut Tx,
+    spec: WorkloadSpec,
+    origin: Origin,
+) -> Result<ChangeResponse> {
     cx.check_if_match(0)?;
     crate::placement::check_policy(&cx.context, tx.view(), &spec)?;
     crate::tenant_limits::admit_volumes(tx.view(), &spec)?;
     failover::admit::workload(&cx.context, tx.view(), &spec, &[])?;
 
-    let row = new_row(&cx.context, tx.view(), spec);
+    let mut row = new_row(&cx.context, tx.view(), spec);
+    row.origins.set(row.version, origin);
     tenancy::ask(&cx.context, tx, &row, &[])?;
     crate::routing::admit(&cx.context, tx, &row.spec)?;
     crate::routing::request_protections(&cx.context, tx, None, Some(&row.spec))?;

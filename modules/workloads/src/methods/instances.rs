@@ -11,7 +11,7 @@ use super::{ListInstances, Logs, OneInstance};
 use crate::{
     lookup,
     records::{BY_NODE, BY_WORKLOAD, INSTANCES, InstanceRow},
-    status::responses::{self, InstanceRecord},
+    status::responses::{self, InstanceResponse, OriginReader},
 };
 
 type Rows<'a> = Box<dyn Iterator<Item = Result<(String, Versioned<InstanceRow>), Corrupt>> + 'a>;
@@ -21,7 +21,7 @@ pub(super) fn list<'a>(
     view: &'a View,
     input: ListInstances,
     after: &str,
-) -> Result<Records<'a, InstanceRecord>> {
+) -> Result<Records<'a, InstanceResponse>> {
     let ListInstances { workload, node, tenant } = input;
     let node = match &node {
         Some(name) => Some(find_node(cx, view, name, tenant.as_ref())?),
@@ -43,13 +43,14 @@ pub(super) fn list<'a>(
         tenant.as_ref().is_none_or(|tenant| *tenant == row.tenant)
             && node.as_ref().is_none_or(|node| row.node() == Some(node))
     };
-    Ok(Box::new(rows.filter_map(move |row| {
-        match row {
-            Ok((_, row)) => wanted(&row.value).then(|| {
-                responses::instance(&cx.context, view, &row.value, row.stamp.modified_rev)
-            }),
-            Err(corrupt) => Some(Err(corrupt.into())),
-        }
+    let mut origins = OriginReader::default();
+    Ok(Box::new(rows.filter_map(move |row| match row {
+        Ok((_, row)) => wanted(&row.value).then(|| {
+            let record =
+                responses::instance(&cx.context, view, &row.value, row.stamp.modified_rev)?;
+            origins.add_to(view, record)
+        }),
+        Err(corrupt) => Some(Err(corrupt.into())),
     })))
 }
 
@@ -74,9 +75,10 @@ fn find_node(
         .ok_or_else(|| Error::not_found("node", name).hint("run `palisade node ls` to list nodes"))
 }
 
-pub(super) fn get(cx: &MethodContext, view: &View, input: OneInstance) -> Result<InstanceRecord> {
+pub(super) fn get(cx: &MethodContext, view: &View, input: OneInstance) -> Result<InstanceResponse> {
     let found = lookup::instance(view, &input.instance, input.tenant.as_ref())?;
-    responses::instance(&cx.context, view, &found.value, found.stamp.modified_rev)
+    let record = responses::instance(&cx.context, view, &found.value, found.stamp.modified_rev)?;
+    OriginReader::default().add_to(view, record)
 }
 
 pub(super) fn logs(

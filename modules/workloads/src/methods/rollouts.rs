@@ -12,7 +12,7 @@ use super::{
 use crate::{
     lookup::{self, instances_of},
     plan::hold,
-    records::{Halt, RolloutRow, VersionRow, WorkloadRow, rfc3339},
+    records::{Halt, Origin, RolloutRow, VersionRow, WorkloadRow, rfc3339},
     secrets,
     snapshot::Snapshot,
     spec::WorkloadSpec,
@@ -52,6 +52,8 @@ pub struct WorkloadVersions {
 pub struct WorkloadVersion {
     /// The version number.
     pub version: u64,
+    #[serde(flatten)]
+    pub origin: Origin,
     /// Creation time.
     pub created_at: String,
     /// The creator.
@@ -79,6 +81,7 @@ pub(super) fn list_versions(
 
     let item = |(version, row): (u64, VersionRow)| WorkloadVersion {
         version,
+        origin: workload.origins.of(version),
         created_at: rfc3339(row.at_ms),
         by: row.by,
         reason: row.reason,

@@ -42,6 +42,8 @@ pub struct Standing {
     pub runs_new: bool,
     /// A healthy instance runs another version.
     pub runs_old: bool,
+    /// The program of some instance has started.
+    pub has_started: bool,
     /// Going back would start an older version on data that the deploy's version may have written.
     pub would_downgrade: bool,
     /// It has left the deploy's version by an automatic revert.
@@ -99,6 +101,8 @@ impl Deployed {
             Standing { is_reverted: self.is_reverted(tx, &now)?, ..Standing::default() };
         for row in rows.iter().filter(|row| row.is_counted()) {
             let is_new = is_wanted && now.is_current(row);
+            standing.has_started |=
+                row.is_ready() || !row.seen.image_digest.is_empty() || row.seen.pid != 0;
             standing.runs_new |= row.is_ready() && is_new;
             standing.runs_old |= row.is_ready() && !is_new;
             if is_new && !row.is_ready() {

@@ -234,8 +234,11 @@ fn version_to_start(
 fn rebuild(cx: &Context, view: &View, row: &InstanceRow) -> Result<JobRequest> {
     let workload = workload_of(view, row)?;
     if !fits(&Snapshot::new(cx, view), (&workload, row), &workload.spec)? {
-        let detail =
-            format!("{} cannot be rebuilt in place on version {}", row.name, workload.version);
+        let detail = format!(
+            "{} cannot be rebuilt in place on {}",
+            row.name,
+            workload.label(workload.version)
+        );
         return Err(refused(
             detail,
             "it needs a node, and the same resources, ports, volumes and placement as that version",

@@ -224,7 +224,7 @@ fn start(
         }
         InstancePhase::Healthy | InstancePhase::Exited if row.is_reported() && !row.unreachable => {
             let downtime = downtime(back_up(step, row));
-            step.say(format!("running version {}{downtime}", row.version));
+            step.say(format!("running {}{downtime}", workload.label(row.version)));
             return Outcome::Done;
         }
         InstancePhase::Failed | InstancePhase::CrashLoop => row.seen.message.clone(),

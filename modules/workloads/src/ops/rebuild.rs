@@ -11,7 +11,7 @@ use palisade_jobs::{
     Outcome, Step,
     process::{Phase, Process, Site},
 };
-use palisade_plan::{failover::ImageCheck, wire::PULL_ONLY};
+use palisade_plan::{failover::ImageCheck, uploads::UploadId, wire::PULL_ONLY};
 use palisade_state::{Tx, json::from_value};
 use palisade_units::template::port_variable;
 
@@ -20,7 +20,7 @@ use crate::{
     cache::Cache,
     plan::reach::{self, Doubt},
     plan::realloc::needs_plugins,
-    plan::{can_run, fits, has_work, trial, waves},
+    plan::{adopt::allows, can_run, fits, has_work, trial, waves},
     records::{InstanceRow, Prepared, Trial, VERSIONS, VersionRow, WorkloadRow, version_key},
     snapshot::Snapshot,
     spec::{PREPARE_MS, PULL_SECRET, Span, WorkloadSpec},
@@ -96,7 +96,11 @@ pub(super) fn prepare(
         as_build(&mut run, row, &spec, &id);
         entry(step, row).build = id;
     } else {
+        let successor = run.1.clone();
         as_pull(&mut run);
+        if allows(&spec, &node) {
+            ask_for_consent(&mut run.1, &successor);
+        }
         // `failover` is not part of the template, so an earlier version may differ in it.
         let latest = if number == 0 { &spec } else { &workload.spec };
         if latest.failover_limits().is_some() && spec.task.container.keep_image_volumes {
@@ -156,6 +160,29 @@ pub(crate) fn as_pull((run, options): &mut (InstanceSpec, Task)) {
     let mut only_image = Task::default();
     only_image.container = options.container.take();
     *options = only_image;
+}
+
+/// `OPS-1`: gives a pull what its node must allow, so that a refusal comes while the old instance still runs. A pull
+/// creates no container.
+fn ask_for_consent(pull: &mut Task, successor: &Task) {
+    let companions = successor.companions.iter().map(|companion| &companion.options);
+    for task in companions.chain([successor]) {
+        for mount in task.mounts.iter().filter(|mount| mount.volume.is_empty()) {
+            if UploadId::of_wire_seed(&mount.host_path).is_none() {
+                let mut mount = mount.clone();
+                mount.read_only = true;
+                pull.mounts.push(mount);
+            }
+        }
+
+        let (asked, wanted) = (&mut pull.settings.container, &task.settings.container);
+        asked.host_pid |= wanted.host_pid;
+        asked.host_ipc |= wanted.host_ipc;
+        asked.security_opt.extend(wanted.security_opt.clone());
+        asked.sysctls.extend(wanted.sysctls.clone());
+        asked.ulimits.extend(wanted.ulimits.clone());
+    }
+    pull.settings.container.runtime.clone_from(&successor.settings.container.runtime);
 }
 
 fn supervise(
@@ -248,7 +275,11 @@ pub(super) fn swap(
     let Some(deadline_ms) = step.memo::<u64>()? else { return begin_swap(step, tx, row, workload) };
     if row.is_ready() {
         row.ops.downtime_ms = back_up(step, row).or(row.ops.downtime_ms);
-        step.say(format!("running version {}{}", row.version, downtime(row.ops.downtime_ms)));
+        step.say(format!(
+            "running {}{}",
+            workload.label(row.version),
+            downtime(row.ops.downtime_ms)
+        ));
     }
     let has_exited = row.seen.phase == InstancePhase::Exited && row.is_reported();
     let passes_at = trial::passes_at(row, update, is_proven(step, tx, row, workload)?);
@@ -304,7 +335,7 @@ fn begin_swap(
 ) -> Result<Outcome> {
     let Prepared { version: number, build, .. } = entry(step, row).clone();
     if number < row.version {
-        step.say(format!("it already has the newer version {}", row.version));
+        step.say(format!("it already has the newer {}", workload.label(row.version)));
         return Ok(Outcome::Done);
     }
     let spec = version(tx, row, number)?.spec;
@@ -315,7 +346,8 @@ fn begin_swap(
                 && realloc::switch(tx, &spec.demand(row.id.clone()))?));
     if !can_run {
         return Ok(Outcome::Failed(format!(
-            "version {number} cannot run in the place of {}",
+            "{} cannot run in the place of {}",
+            workload.label(number),
             row.name
         )));
     }
@@ -324,12 +356,12 @@ fn begin_swap(
     row.restarts = workload.restarts;
     row.ops.build_error.clear();
     if row.ops.stopped || !workload.is_up() {
-        step.say(format!("it has version {number}, and stays stopped"));
+        step.say(format!("it has {}, and stays stopped", workload.label(number)));
         return Ok(Outcome::Done);
     }
     row.instance.apply(Event::SwitchOn, step.now_ms);
     row.trial = Some(Trial::default());
     step.remember(&(step.now_ms + workload.spec.update.health_deadline.ms()))?;
-    step.say(format!("starting version {number}"));
+    step.say(format!("starting {}", workload.label(number)));
     Ok(Outcome::Waiting)
 }

@@ -81,7 +81,9 @@ pub(crate) fn is_in_place<'a>(
         _ if !cluster.has_jobs() => Ok(false),
         Some(known) => Ok(known),
         None if workload.spec.task.container.keep_image_volumes && has_image_data(rows) => Ok(true),
-        None if !workload.spec.has_fixed_port() => Ok(false),
+        None if !workload.spec.has_fixed_port() && !workload.spec.has_implied_request() => {
+            Ok(false)
+        }
         None => Ok(cluster.try_place(&demand(workload, cluster.new_id(), false))?.0.is_none()),
     }
 }
@@ -331,7 +333,7 @@ impl ReconcilePlan<'_> {
             let can_pull = |node: &Node| node.phase == NodePhase::Ready && has_work(node, spec);
             if may_stay && fitting[&(row.version, node)] {
                 in_place.push(row.clone());
-            } else if (spec.task.writes() || row.keeps_image_data(spec))
+            } else if (is_in_place || spec.task.writes() || row.keeps_image_data(spec))
                 && row.is_ready()
                 && row.ops.pulled < Some(template)
                 && spec.task.build.is_none()

@@ -1,4 +1,5 @@
-//! Unblocks a rollout whose next instance waits for a fixed port that an old instance or its TCP route holds.
+//! Unblocks a rollout whose next instance waits for a fixed port that an old instance or its TCP route holds, or for
+//! capacity that only a limit has reserved.
 
 use std::collections::BTreeMap;
 
@@ -31,7 +32,8 @@ pub(super) fn choose(
     let fixed: Vec<u16> = workload.spec.ports.iter().filter_map(|port| port.port).collect();
     let target = target(workload);
     let good = || rows.values().filter(|row| row.is_good() && row.is_counted()).count();
-    if fixed.is_empty() || good() + target.max_unavailable.max(1) <= target.count {
+    let is_implied = workload.spec.has_implied_request();
+    if (fixed.is_empty() && !is_implied) || good() + target.max_unavailable.max(1) <= target.count {
         return Ok(None);
     }
 
@@ -53,7 +55,7 @@ pub(super) fn choose(
             freed.ports.extend(&ports);
             routed.extend(ports);
         }
-        if freed.ports.is_empty() || row.has_finished() {
+        if (freed.ports.is_empty() && !is_implied) || row.has_finished() {
             continue;
         }
 

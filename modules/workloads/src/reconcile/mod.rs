@@ -244,7 +244,7 @@ fn move_volume(
     version: u64,
 ) -> Result<()> {
     let Some(before) = tx.get(&VOLUMES, id)? else { return Ok(()) };
-    let cx = &cx.caused_by(Cause::controller(format!("version {version} needs it moved")));
+    let cx = &cx.caused_by(Cause::controller("an update needs it moved"));
     let jobs = cx.service::<dyn VolumeJobs>()?;
     let started = to.as_ref().map(|to| tx.attempt(|tx| jobs.start_move(cx, tx, &before, to)));
 
@@ -281,7 +281,7 @@ fn submit(
     let cx = &cx.caused_by(Cause::controller(match job {
         Job::Reconcile => "the instance is not in its wanted state".to_owned(),
         Job::Spawn => "a new instance needs its build".to_owned(),
-        Job::Update | Job::Pull => format!("version {version} is rolling out"),
+        Job::Update | Job::Pull => format!("{} is rolling out", plan.workload.label(version)),
     }));
     let submitted = cx.service::<Jobs>()?.submit(cx, tx, request)?.id;
     if let Some(own) = plan.rows.get_mut(id).and_then(|row| row.ops.job.as_mut()) {

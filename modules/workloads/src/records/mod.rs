@@ -1,6 +1,7 @@
 //! The tables, and the keys of the reconcilers that keep them.
 
 mod instance;
+mod origins;
 mod rows;
 mod stored;
 
@@ -13,6 +14,7 @@ pub(crate) use rows::{Entry, Rows};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+pub use self::origins::{Origin, Origins};
 use crate::spec::WorkloadSpec;
 
 /// The reconciler that converges workloads; its keys are their ids.
@@ -52,9 +54,17 @@ pub struct WorkloadRow {
     /// With `mode: perNode`, the number of its nodes in the current view.
     #[serde(skip)]
     pub nodes: Option<u32>,
+    /// In an app, the deploys that its versions come from.
+    #[serde(default, skip_serializing_if = "Origins::is_empty")]
+    pub origins: Origins,
 }
 
 impl WorkloadRow {
+    /// What messages call one of its versions.
+    pub fn label(&self, version: u64) -> String {
+        self.origins.label(&self.spec, version)
+    }
+
     /// The desired number of instances.
     pub fn count(&self) -> u32 {
         self.nodes.unwrap_or(self.spec.count)

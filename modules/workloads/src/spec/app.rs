@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use palisade_scheduler::placement::cpumem;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -33,6 +34,19 @@ impl AppMember {
 }
 
 impl WorkloadSpec {
+    /// Whether it is a Compose service with a limit and no request. Under Compose that reserves nothing, so it must not
+    /// block an update.
+    pub(crate) fn has_implied_request(&self) -> bool {
+        let Some(amounts) = self.resources.get(cpumem::NAME) else { return false };
+        let is_implied = |resource: &str| {
+            amounts.get(format!("{resource}-limit")).is_some()
+                && amounts.get(format!("{resource}-request")).is_none()
+        };
+        self.app.is_some()
+            && self.task.container.keep_image_volumes
+            && (is_implied("cpu") || is_implied("memory"))
+    }
+
     /// The names under which its programs know a requirement: its short names in an app, or else its own.
     #[must_use]
     pub fn link_names<'a>(&'a self, requirement: &'a str) -> Vec<&'a str> {

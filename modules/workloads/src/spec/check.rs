@@ -6,6 +6,7 @@ use palisade_contract::{
     Check, Problems,
     id::{NAME_RULE, is_name},
     input::{nearest, pointer_segment},
+    secrets::{APP_VALUE_PREFIX, is_kept},
 };
 use palisade_scheduler::placement::strategy::Strategy;
 
@@ -212,6 +213,7 @@ impl Check for TaskSpec {
             }
             match value {
                 EnvValue::Text(text) => no_zero_byte(problems, here, text),
+                EnvValue::Secret(secret) if is_app_value(&secret.secret) => {}
                 EnvValue::Secret(secret) => {
                     name(problems, format!("{here}/secret"), &secret.secret);
                 }
@@ -225,6 +227,10 @@ impl Check for TaskSpec {
         let fields = [("secrets", &self.secrets)];
         later(problems, at, &fields);
     }
+}
+
+fn is_app_value(secret: &str) -> bool {
+    secret.starts_with(APP_VALUE_PREFIX) && is_kept(secret)
 }
 
 impl Check for Placement {

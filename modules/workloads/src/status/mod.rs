@@ -176,7 +176,7 @@ pub fn of<'a>(
         message = format!("{message}; {wait}");
     }
     if let Some(version) = returns_to {
-        message = format!("{message}; going back to version {version}");
+        message = format!("{message}; going back to {}", workload.label(version));
     }
 
     if let Some(rollout) = rollout.as_mut().filter(|rollout| rollout.state == RolloutState::Blocked)
@@ -225,12 +225,12 @@ fn rolling(
     rollout: &RolloutStatus,
     live: &[&InstanceRow],
 ) -> Option<(Phase, String)> {
-    let (version, desired) = (rollout.version, workload.count());
+    let (version, desired) = (workload.label(rollout.version), workload.count());
     let progress = format!("{} of {desired} instances are up to date and healthy", rollout.good);
     let message = match (rollout.state, &rollout.halt) {
         (RolloutState::Complete | RolloutState::Superseded, _) => return None,
         (_, Some(halt)) => {
-            let message = format!("the rollout of version {version} halted: {}", halt.reason);
+            let message = format!("the rollout of {version} halted: {}", halt.reason);
             return Some((Phase::Degraded, message));
         }
         (RolloutState::Blocked, _) => {
@@ -239,14 +239,14 @@ fn rolling(
                 return None;
             }
             let message = format!(
-                "no node can take a new instance of version {version} while the old ones run; \
+                "no node can take a new instance of {version} while the old ones run; \
                  if it needs their resources, set update.maxUnavailable to 1"
             );
             return Some((Phase::Degraded, message));
         }
         (RolloutState::Paused, _) => format!("the rollout is paused; {progress}"),
         (RolloutState::AwaitingPromotion, _) => {
-            format!("the canaries of version {version} are healthy and wait for promotion")
+            format!("the canaries of {version} are healthy and wait for promotion")
         }
         _ => progress,
     };
@@ -254,7 +254,8 @@ fn rolling(
     let (new, old): (Vec<&InstanceRow>, Vec<&InstanceRow>) =
         live.iter().filter(|row| !ended_well(row)).partition(|row| workload.is_current(row));
     let of_old = |row: &InstanceRow| {
-        Some(format!("{} (on the earlier version {})", trouble(&[row])?, row.version))
+        let age = if workload.spec.app.is_some() { "still on" } else { "on the earlier" };
+        Some(format!("{} ({age} {})", trouble(&[row])?, workload.label(row.version)))
     };
     // An instance that has just gone back still has the failure of the new version as its last report.
     let mut reported =

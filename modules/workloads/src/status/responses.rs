@@ -1,6 +1,6 @@
 //! Response types for workloads and instances.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, btree_map::Entry};
 
 use palisade_contract::{
     Context, InstanceId, NodeId, Result, WorkloadId,
@@ -20,7 +20,7 @@ use super::{
 use crate::{
     discovery,
     plan::Cluster,
-    records::{InstanceRow, RolloutRow, WorkloadRow, rfc3339},
+    records::{InstanceRow, Origin, Origins, RolloutRow, WORKLOADS, WorkloadRow, rfc3339},
     routing::{self, RouteStatus},
     snapshot::Snapshot,
     spec::WorkloadSpec,
@@ -43,6 +43,10 @@ pub struct WorkloadResponse {
     pub pool: String,
     /// The version number of the latest spec.
     pub version: u64,
+    #[serde(flatten)]
+    pub origin: Origin,
+    #[serde(skip)]
+    pub origins: Origins,
     /// The desired run state.
     pub wanted: Wanted,
     /// The desired number of instances.
@@ -211,6 +215,8 @@ pub fn workload_with<'a>(
         tenant: row.spec.tenant.clone(),
         pool: row.spec.pool.clone(),
         version: row.version,
+        origin: row.origins.of(row.version),
+        origins: row.origins.clone(),
         wanted: row.spec.wanted,
         count: row.count(),
         spec: row.spec.clone(),
@@ -221,6 +227,36 @@ pub fn workload_with<'a>(
         autoscale: autoscale::of(view, row)?,
         revision,
     })
+}
+
+/// One copy of a workload.
+#[derive(Clone, Debug, PartialEq, Serialize, JsonSchema)]
+#[schemars(rename = "InstanceRecord")]
+#[non_exhaustive]
+pub struct InstanceResponse {
+    /// The instance.
+    #[serde(flatten)]
+    pub record: InstanceRecord,
+    /// The deploy that it runs.
+    #[serde(flatten)]
+    pub origin: Origin,
+}
+
+/// Gives instances their origins. It reads each workload once.
+#[derive(Default)]
+pub struct OriginReader(BTreeMap<WorkloadId, Origins>);
+
+impl OriginReader {
+    pub fn add_to(&mut self, view: &View, record: InstanceRecord) -> Result<InstanceResponse> {
+        let origins = match self.0.entry(record.workload_id.clone()) {
+            Entry::Occupied(known) => known.into_mut(),
+            Entry::Vacant(new) => {
+                let workload = WORKLOADS.get(view, &record.workload_id.key())?;
+                new.insert(workload.map(|row| row.value.origins).unwrap_or_default())
+            }
+        };
+        Ok(InstanceResponse { origin: origins.of(record.version), record })
+    }
 }
 
 /// An instance as REST shows it.

@@ -138,13 +138,21 @@ impl Judge<'_> {
         verdict.explained(detail, Vec::new(), hint)
     }
 
+    /// What messages call a version.
+    pub fn label(&self, version: u64) -> String {
+        self.facts.record.origins.label(&self.facts.record.spec, version)
+    }
+
     pub fn superseded(&self, asked: u64) -> Verdict {
-        let (name, newest) = (self.name(), self.facts.record.version);
-        let line = format!("version {asked} was superseded by version {newest}");
+        let (name, asked) = (self.name(), self.label(asked));
+        let mut newest = self.label(self.facts.record.version);
+        if newest == asked {
+            "an edit".clone_into(&mut newest);
+        }
+        let line = format!("{asked} was superseded by {newest}");
         let mut verdict = self.say(Reason::Superseded, &line);
-        verdict.message = format!(
-            "workload {name} was changed during the deploy: version {newest} has superseded it"
-        );
+        verdict.message =
+            format!("workload {name} was changed during the deploy: {newest} has superseded it");
         verdict.explained(
             format!("{name}: {line}, which someone else applied in the meantime"),
             Vec::new(),
@@ -160,15 +168,15 @@ impl Judge<'_> {
         revert: &Revert,
         restored: Verdict,
     ) -> Verdict {
-        let (name, to) = (self.name(), revert.to);
+        let (name, asked, to) = (self.name(), self.label(asked), self.label(revert.to));
         let mut verdict = Verdict::new(reason, format!("{}; reverting", restored.summary));
-        verdict.message = format!("reverted to version {to}: {}", revert.halt.reason);
+        verdict.message = format!("reverted to {to}: {}", revert.halt.reason);
         verdict.suspect = self.culprit(&revert.halt);
 
         let mut notes = halt_notes(&revert.halt);
         notes.extend(restored.explanation.map(|also| also.detail));
         verdict.explained(
-            format!("{name}: version {asked} failed and was reverted to version {to}"),
+            format!("{name}: {asked} failed and was reverted to {to}"),
             notes,
             format!(
                 "apply a corrected spec; `palisade workload versions {name}` shows what changed"
@@ -177,11 +185,11 @@ impl Judge<'_> {
     }
 
     pub fn halted(&self, mut verdict: Verdict, rollout: &RolloutStatus) -> Verdict {
-        let (name, version) = (self.name(), rollout.version);
+        let (name, version) = (self.name(), self.label(rollout.version));
         let serving = self.count(|instance| instance.is_serving && !instance.is_current);
         verdict.suspect = rollout.halt.as_ref().and_then(|halt| self.culprit(halt));
         verdict.explained(
-            format!("{name}: the rollout of version {version} halted; healthy instances of earlier versions: {serving}"),
+            format!("{name}: the rollout of {version} halted; healthy instances of earlier versions: {serving}"),
             rollout.halt.as_ref().map(halt_notes).unwrap_or_default(),
             format!(
                 "apply a corrected spec, roll back with `palisade workload rollback {name}`, \
@@ -191,16 +199,16 @@ impl Judge<'_> {
     }
 
     pub fn paused(&self, rollout: &RolloutStatus) -> Verdict {
-        let line = format!("the rollout of version {} is paused", rollout.version);
+        let line = format!("the rollout of {} is paused", self.label(rollout.version));
         let name = self.name();
         let hint = format!("`palisade workload resume {name}` continues it");
         self.say(Reason::Paused, &line).explained(format!("{name}: {line}"), Vec::new(), hint)
     }
 
     pub fn awaiting_promotion(&self, rollout: &RolloutStatus) -> Verdict {
-        let (name, version) = (self.name(), rollout.version);
+        let (name, version) = (self.name(), self.label(rollout.version));
         let line = format!(
-            "waiting for `palisade workload promote {name}`; the canaries of version {version} are healthy"
+            "waiting for `palisade workload promote {name}`; the canaries of {version} are healthy"
         );
         self.say(Reason::AwaitingPromotion, &line)
     }

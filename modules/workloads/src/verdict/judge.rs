@@ -156,8 +156,10 @@ impl Judge<'_> {
         use RolloutState::{AwaitingPromotion, Blocked, Halted, Paused};
         match rollout.state {
             Halted | Paused | AwaitingPromotion if self.version.is_none() => self.held(rollout),
-            Halted if self.facts.goes_back => self
-                .say(Reason::GoingBack, &format!("version {} failed; going back", rollout.version)),
+            Halted if self.facts.goes_back => self.say(
+                Reason::GoingBack,
+                &format!("{} failed; going back", self.label(rollout.version)),
+            ),
             Halted if self.facts.lacks_capacity => {
                 self.halted(self.say(Reason::HaltedForCapacity, "the rollout has halted"), rollout)
             }

@@ -41,7 +41,7 @@ pub(super) async fn run(mut session: Session) {
     session.client.principal = create_principal(&mut session, TENANT, "author").await;
     let mut apps = Apps { session, release: 0, db_release: 0, job: None };
     while !apps.session.is_over() {
-        match apps.session.random.below(15) {
+        match apps.session.random.below(17) {
             0 => _ = apps.submit("apps.rollback", own()).await,
             1 => apps.down().await,
             2 => apps.cancel().await,
@@ -49,6 +49,7 @@ pub(super) async fn run(mut session: Session) {
             5 | 6 => _ = apps.up(WORK).await,
             7..=10 => apps.abandon().await,
             11 | 12 => apps.fail_update().await,
+            13 | 14 => super::variables::change(&mut apps.session, TENANT).await,
             _ => _ = apps.up(FINISH).await,
         }
         apps.session.pause(6_000).await;

@@ -13,6 +13,7 @@ mod pipelines;
 mod routes;
 mod setup;
 mod specs;
+mod variables;
 mod volumes;
 mod workloads;
 

@@ -123,7 +123,7 @@ impl Local {
         let directories = DirectoryFlags { keep_written: false, send_ignored: false };
         choices.only = Some([service.clone()].into());
         Box::pin(images::prepare(client, &mut project, Mode::Send, directories, &choices)).await?;
-        secrets::store(client, missing).await?;
+        secrets::store(client, &project, missing).await?;
 
         let (app, document) = (&project.current, &project.document);
         let mut spec = document.pointer(&at).cloned().unwrap_or_default();
@@ -162,13 +162,18 @@ fn values_of(mut document: Value, field: &str) -> Vec<Value> {
 
 /// Drops the secrets and files that the member at a pointer does not need. Only `up` changes a deployed directory.
 fn keep_needs_of(project: &mut Project, at: &str) {
+    let secrets = values_of(project.document.pointer(at).cloned().unwrap_or_default(), "secret");
+    project.retain_secrets(&secrets);
+    if let Some(record) = &mut project.record {
+        // A command leaves no record.
+        record.missing.retain(|name| secrets.contains(&json!(name)));
+    }
+
     let Some(app) = &mut project.compose else { return };
     let below = format!("{at}/");
     let is_needed =
         |pointers: &[String]| pointers.iter().any(|pointer| pointer.starts_with(&below));
-    let secrets = values_of(project.document.pointer(at).cloned().unwrap_or_default(), "secret");
     let deployed = values_of(project.deployed.clone(), "volume");
-    app.secrets.retain(|secret| secrets.contains(&json!(secret.name)));
     app.seeds.retain(|seed| is_needed(&seed.pointers) && !deployed.contains(&json!(seed.volume)));
 }
 

@@ -151,7 +151,7 @@ impl Request {
             self.report.preview(session, &plan)?;
             return Ok(None);
         }
-        secrets::store(client, missing).await?;
+        secrets::store(client, &project, missing).await?;
         if let Some(grace) = self.grace {
             down::limit_grace(session, &project.target, &plan, grace).await?;
         }
@@ -159,6 +159,10 @@ impl Request {
         // The cluster records these even if nothing is deployed.
         let has_notes = project.document["source"] != project.current.source
             || project.document["volumes"] != project.deployed["volumes"]
+            || project
+                .record
+                .as_ref()
+                .is_some_and(|record| !record.is_current && !self.only_dependencies)
             || project.document.get("expires").is_some();
         if !plan.is_unchanged() {
             project.print_notes();
@@ -186,6 +190,7 @@ impl Request {
             project.check_keeps_a_service()?;
         }
 
+        project.print_warnings();
         self.add_expiry(client, project).await?;
         if self.up.atomic {
             project.document["atomic"] = true.into();
@@ -277,14 +282,18 @@ impl Request {
 
     /// Drops the secrets and notes of other members, and the notes that are true only of a plain `palisade up`.
     fn drop_needs_of_others(&self, project: &mut Project, from_files: &BTreeSet<String>) {
-        let Some(app) = &mut project.compose else { return };
         let mut used = Vec::new();
         for (at, _) in names(&project.document).filter(|(_, name)| from_files.contains(*name)) {
             let mut spec = project.document.pointer(&at).cloned().unwrap_or_default();
             each_object(&mut spec, &mut |fields| used.extend(fields.get("secret").cloned()));
         }
-        if *from_files != members(&project.document) {
-            app.secrets.retain(|secret| used.contains(&json!(secret.name)));
+        let is_whole = *from_files == members(&project.document);
+        if !is_whole {
+            project.retain_secrets(&used);
+        }
+
+        let Some(app) = &mut project.compose else { return };
+        if !is_whole {
             app.notes.retain(|note| concerns(&note.path, &project.document, from_files));
         }
         if self.is_partial {
@@ -392,7 +401,9 @@ pub(super) async fn preview(
     missing: &[Missing],
 ) -> Outcome<Plan> {
     let mut document = project.document.clone();
-    document["assumeSecrets"] = json!(Vec::from_iter(missing.iter().map(|secret| &secret.name)));
+    let unstaged = project.record.iter().flat_map(|record| &record.missing);
+    document["assumeSecrets"] =
+        json!(Vec::from_iter(missing.iter().map(|secret| &secret.name).chain(unstaged)));
     send(client, project, Call::put(project.target.path()).dry_run(true), &document).await
 }
 

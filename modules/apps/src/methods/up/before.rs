@@ -83,6 +83,16 @@ impl Before {
         Err(self.busy(deploy))
     }
 
+    /// Refuses while a deploy or a removal runs.
+    pub fn check_idle(&self) -> Result<()> {
+        match &self.latest {
+            Some(latest) if latest.progress.state == State::Running => {
+                Err(self.busy(&latest.deploy))
+            }
+            _ => Ok(()),
+        }
+    }
+
     /// Refuses to leave members as they are if they are being taken back, or if the app changes its network.
     pub fn check_can_stay(&self, network: Option<Network>) -> Result<()> {
         let Some(Latest { deploy, progress }) = &self.latest else { return Ok(()) };

@@ -69,6 +69,12 @@ pub struct DeployApp {
     /// Makes a new app a preview, which is removed with its volumes this long after its last `up`.
     #[serde(default)]
     expires: Option<Span>,
+    /// The app of which a new app is a preview or a staging copy. It gets other hosts, ports and data than that has.
+    #[serde(default)]
+    copy_of: Option<String>,
+    /// The project that the document comes from, as `apps.stage` returns it.
+    #[serde(default)]
+    pub(super) record: Option<String>,
     /// Resolve all tags again, and update what has moved.
     #[serde(default)]
     pull: bool,
@@ -115,6 +121,7 @@ impl DeployApp {
             document,
             source: self.source,
             commit: self.commit,
+            copy_of: self.copy_of,
             lifetime_ms: self.expires.as_ref().map(Span::ms),
             network: self.network,
             pull: self.pull,

@@ -6,9 +6,12 @@ mod marks;
 mod request;
 mod volumes;
 
-use palisade_contract::{Code, Error, MethodContext, Result, upgrade::require_upgraded};
-use palisade_state::Tx;
+use palisade_contract::{
+    Code, Error, MethodContext, Result, input::decode, upgrade::require_upgraded,
+};
+use palisade_state::{Tx, planted};
 use palisade_workloads::{routing, shared};
+use serde_json::{Value, json};
 
 pub use self::request::Request;
 use self::{
@@ -19,20 +22,37 @@ use self::{
 };
 use crate::{
     admit::DeployPlan,
-    deploy, differences, effects,
+    deploy,
+    differences::{self, Difference},
+    effects,
     order::Steps,
-    preview, pulled,
-    records::{AppRow, DOCUMENTS, DeployRow, Member, numbered, scoped},
+    preview,
+    project::{
+        record::{CURRENT, Record},
+        vault::{self, Vault},
+    },
+    pulled,
+    records::{AppRow, Cause, DOCUMENTS, DeployRow, Member, numbered, scoped},
     resolve::Resolved,
     responses::{Change, Changed},
     summary,
 };
 
-pub fn up(cx: &MethodContext, tx: &mut Tx, input: DeployApp) -> Result<Changed> {
+pub fn up(cx: &MethodContext, tx: &mut Tx, mut input: DeployApp) -> Result<Changed> {
+    let record_id = input.record.take();
     let mut request = input.into_request();
     if !cx.dry_run && !request.assumed.is_empty() {
         return Err(Error::new(Code::InvalidInput, "assumeSecrets is only for a dry run")
             .hint("create the secrets, and omit the field"));
+    }
+
+    if let Some(id) = record_id {
+        let row = AppRow::read_or_new(tx, &request.tenant, &request.app)?;
+        let record = Record::read(tx, &row, CURRENT)?.with_id(&id)?;
+        if !cx.dry_run {
+            Vault::new(&cx.context, tx.view(), &row)?.require_files(tx, &record)?;
+        }
+        request.record = Some(record);
     }
 
     let key = scoped(&request.tenant, &request.app);
@@ -40,8 +60,21 @@ pub fn up(cx: &MethodContext, tx: &mut Tx, input: DeployApp) -> Result<Changed> 
     start(cx, tx, request)
 }
 
+/// Reads a document that the cluster has converted, with the checks of one that a client sends.
+pub fn parse(app: &AppRow, mut document: Value) -> Result<Request> {
+    document["app"] = json!(app.name);
+    document["tenant"] = json!(app.tenant);
+    Ok(decode::<DeployApp>(&document)?.into_request())
+}
+
+/// Refuses while a deploy or a removal of an app runs.
+pub fn check_idle(cx: &MethodContext, tx: &mut Tx, app: &AppRow) -> Result<()> {
+    Before::read(cx, tx, &app.tenant, &app.name)?.check_idle()
+}
+
 /// A request, compared with the cluster.
 struct Compared {
+    record: Record,
     request: Request,
     before: Before,
     resolved: Resolved,
@@ -57,6 +90,9 @@ struct Compared {
 /// Submits the job of a request, unless it is running already or would do nothing.
 pub fn start(cx: &MethodContext, tx: &mut Tx, request: Request) -> Result<Changed> {
     let compared = compare(cx, tx, request)?;
+    let row = &compared.before.row;
+    let has_variables = !compared.record.variables.is_empty()
+        || !Record::read(tx, row, CURRENT)?.variables.is_empty();
 
     let has_work = !compared.is_unchanged
         || compared.has_starts
@@ -64,10 +100,25 @@ pub fn start(cx: &MethodContext, tx: &mut Tx, request: Request) -> Result<Change
     let mut changed = if has_work && compared.changed.change != Change::Running {
         submit(cx, tx, compared)?
     } else {
+        // A document that changes nothing still matches the recorded files.
+        if let Some(record) = &compared.request.record
+            && compared.changed.change != Change::Running
+        {
+            record.write(tx, row, row.version)?;
+            record.write(tx, row, CURRENT)?;
+            vault::collect(&cx.context, tx, row, vault::UNUSED_MS)?;
+        }
         compared.before.save_notes(tx, &compared.request.document)?;
         compared.changed
     };
 
+    if has_variables {
+        changed
+            .members
+            .iter_mut()
+            .flat_map(|member| &mut member.differences)
+            .for_each(Difference::hide_values);
+    }
     differences::limit(changed.members.iter_mut().map(|member| &mut member.differences).collect());
     Ok(changed)
 }
@@ -78,6 +129,7 @@ fn compare(cx: &MethodContext, tx: &mut Tx, mut request: Request) -> Result<Comp
     let mut warnings = request.interpret(cx, tx, &mut before.row, network)?;
     let sent = request.document.clone();
     warnings.extend(request.merge(cx, tx, &before)?);
+    let record = request.choose_record(cx, tx, &before.row)?;
 
     let Request { tenant, app, document, .. } = &request;
     cx.context.ports.tenant_open(tx, tenant)?;
@@ -89,6 +141,8 @@ fn compare(cx: &MethodContext, tx: &mut Tx, mut request: Request) -> Result<Comp
     let mut plan = request.plan(tx, &before.row, &mut resolved)?;
     let is_unchanged = before.has_deployed(document, &resolved.members(), network)
         && request.part.as_ref().is_none_or(|part| part.recreate.is_empty())
+        // The history must keep the variables that a rollback leaves.
+        && (request.cause == Cause::Up || record.variables == Record::read(tx, &before.row, CURRENT)?.variables)
         && plan.changes().all(|member| member.change == Change::Unchanged);
     let has_starts = mark_starts(cx, tx.view(), tenant, &mut plan)?;
 
@@ -104,12 +158,13 @@ fn compare(cx: &MethodContext, tx: &mut Tx, mut request: Request) -> Result<Comp
         warnings,
         rollback_to: None,
     };
-    Ok(Compared { request, before, resolved, plan, is_unchanged, has_starts, changed })
+    Ok(Compared { record, request, before, resolved, plan, is_unchanged, has_starts, changed })
 }
 
 /// Admits a deploy, and stores it with its job.
 fn submit(cx: &MethodContext, tx: &mut Tx, compared: Compared) -> Result<Changed> {
-    let Compared { request, before, resolved, mut plan, is_unchanged, mut changed, .. } = compared;
+    let Compared { record, request, before, resolved, mut plan, is_unchanged, mut changed, .. } =
+        compared;
     let Request { tenant, document, .. } = &request;
 
     // A replica before 0.3.0 can neither run a deploy nor keep a workload in its app.
@@ -150,8 +205,12 @@ fn submit(cx: &MethodContext, tx: &mut Tx, compared: Compared) -> Result<Changed
         is_tentative: is_unchanged,
         ..request.to_row(tx.view())?
     };
+    if row.last_good(&cx.context, tx.view())?.is_none() || planted::named("failed-variables-stay") {
+        record.write(tx, &row, CURRENT)?;
+    }
     let job = deploy::submit(cx, tx, &mut row, deploy, steps)?;
     tx.put(&DOCUMENTS, &numbered(&row.key(), row.version), document)?;
+    record.write(tx, &row, row.version)?;
 
     changed.change = match before.latest {
         Some(_) if only_starts => Change::Started,

@@ -17,6 +17,7 @@ use crate::{
     journal::Journal,
     part::{self, Merged, Part, Scope},
     preview,
+    project::record::{self, CURRENT, Record},
     records::{AppRow, Cause, DeployRow, Kind, Member},
     resolve::{Resolved, Resolver},
     steps::Pulling,
@@ -39,6 +40,13 @@ pub struct Request {
     pub commit: Option<Commit>,
     /// The lifetime of a preview, if the request names one.
     pub lifetime_ms: Option<u64>,
+    pub copy_of: Option<String>,
+    /// Its files and variables. A plain document has none.
+    pub record: Option<Record>,
+    /// What the history calls it, unless that follows from its cause and its part.
+    pub title: Option<String>,
+    /// No pull policy moves its tags.
+    pub keeps_images: bool,
     pub part: Option<Part>,
     /// What follows from `part`, once the document is merged.
     pub scope: Scope,
@@ -85,7 +93,8 @@ impl Request {
 
         preview::renew(tx, row, self.lifetime_ms)?;
         let mut warnings = preview::isolate(row, &mut self.document);
-        if row.preview.is_some() {
+        warnings.extend(preview::separate(tx, row, self.copy_of.as_deref(), &mut self.document)?);
+        if row.preview.is_some() || row.original.is_some() {
             self.check_specs(network)?;
         }
 
@@ -137,6 +146,32 @@ impl Request {
         Ok(warnings)
     }
 
+    /// The record to store. A plain document keeps the app's variables, and its files only if it deploys no member.
+    pub(super) fn choose_record(
+        &self,
+        cx: &MethodContext,
+        tx: &mut Tx,
+        row: &AppRow,
+    ) -> Result<Record> {
+        if let Some(record) = &self.record {
+            return Ok(record.clone());
+        }
+
+        let mut record = Record::read(tx, row, CURRENT)?;
+        if !record.variables.is_empty() {
+            let good = row.last_good(&cx.context, tx.view())?;
+            let old = match good {
+                Some(good) => row.document(tx.view(), good.version)?.unwrap_or_default(),
+                None => row.last_document(tx.view())?,
+            };
+            record::check_keeps_variables(&old, &self.document)?;
+        }
+        if self.document.services().iter().any(|service| self.scope.touches(service)) {
+            record.files = None;
+        }
+        Ok(record)
+    }
+
     /// Compares its members with the cluster.
     pub(super) fn plan(
         &self,
@@ -167,7 +202,10 @@ impl Request {
             commit: self.commit.clone(),
             digests: self.digests.clone(),
             journal,
-            scope: self.scope.clone(),
+            scope: Scope {
+                title: self.title.as_ref().unwrap_or(&self.scope.title).clone(),
+                ..self.scope.clone()
+            },
             ..DeployRow::default()
         })
     }
@@ -179,7 +217,7 @@ impl Request {
         let steps = resolved.steps.iter().map(|item| (&item.member, &item.spec)).enumerate();
         let is_pulled = |spec: &WorkloadSpec| {
             let is_wanted = match spec.task.container.pull {
-                PullPolicy::Always => self.cause == Cause::Up,
+                PullPolicy::Always => self.cause == Cause::Up && !self.keeps_images,
                 PullPolicy::IfMissing => self.pull,
                 PullPolicy::Never => false,
             };

@@ -57,6 +57,9 @@ struct Memo {
     index: u64,
 }
 
+/// The author of a change that nobody has asked for.
+const CONTROL_PLANE: &str = "(control plane)";
+
 /// One poll of the step.
 struct Undo {
     running: Running,
@@ -85,7 +88,7 @@ pub fn run(step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
     let job = step.jobs.get(tx.view(), &step.reference.job)?;
     let cancelled_by = job.and_then(|job| job.cancelled_by);
     let takes_back = journal.is_atomic || cancelled_by.is_some();
-    let by = cancelled_by.unwrap_or_else(|| step.created_by.to_owned());
+    let by = cancelled_by.unwrap_or_else(|| CONTROL_PLANE.to_owned());
     let history = History::before(step.cx, tx.view(), &running)?;
     let mut undo = Undo { running, journal: journal.clone(), history, by };
 
@@ -151,9 +154,14 @@ impl Undo {
                 continue;
             };
             let standing = applied.versions.standing(tx)?;
+            // A new app has nothing to protect, and its waiting instances show what they lack.
+            let is_pending = if entry.is_creation() {
+                !standing.has_started && self.history.good.is_some() && applied.displaced.is_empty()
+            } else {
+                standing.can_go_back
+            };
             let goes_back = failed.contains(&entry.name)
-                && standing.can_go_back
-                && !entry.is_creation()
+                && is_pending
                 && !planted::named("failed-deploy-continues");
 
             if standing.is_reverted {

@@ -1,6 +1,4 @@
 //! Says which version each service runs after a deploy that has not succeeded, and how to go back.
-//!
-//! These lines follow messages about the versions of workloads, so they call a version of the app a deploy.
 
 use std::collections::BTreeMap;
 

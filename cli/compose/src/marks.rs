@@ -1,0 +1,79 @@
+//! Follows the values of the app's variables into the environments of tasks, where the cluster then hides them.
+//!
+//! A text that has such a value carries a NUL byte through `extends`, merges and files of variables. No input can have one.
+
+use serde_json::Value;
+
+const MARK: char = '\0';
+
+pub(crate) fn marked(mut text: String) -> String {
+    text.push(MARK);
+    text
+}
+
+pub(crate) fn is_marked(text: &str) -> bool {
+    text.contains(MARK)
+}
+
+pub(crate) fn plain(text: &str) -> String {
+    text.replace(MARK, "")
+}
+
+/// Removes the marks below a pointer, and adds the pointers of the texts that had one.
+pub(crate) fn take(value: &mut Value, pointer: &str, found: &mut Vec<String>) {
+    match value {
+        Value::String(text) if is_marked(text) => {
+            *text = plain(text);
+            found.push(pointer.to_owned());
+        }
+        Value::Array(items) => {
+            for (position, item) in items.iter_mut().enumerate() {
+                take(item, &format!("{pointer}/{position}"), found);
+            }
+        }
+        Value::Object(fields) => {
+            for (key, field) in fields {
+                let segment = key.replace('~', "~0").replace('/', "~1");
+                take(field, &format!("{pointer}/{segment}"), found);
+            }
+        }
+        _ => {}
+    }
+}
+
+/// What becomes of the variables at a place in a Compose file.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Purpose {
+    /// They go into an environment, and keep their marks.
+    Environment,
+    /// They decide what the client reads and builds.
+    Client,
+    /// They go into a command or a file, where people put passwords too.
+    Text,
+    Other,
+}
+
+impl Purpose {
+    pub fn of(keys: &[&str]) -> Self {
+        match keys {
+            ["services", _, "environment", ..]
+            | ["services", _, "pre_start", "environment", ..] => Self::Environment,
+            ["services", _, key, ..] => match *key {
+                "build" | "image" | "platform" | "pull_policy" | "profiles" | "extends"
+                | "volumes" | "env_file" | "label_file" | "configs" | "secrets" => Self::Client,
+                "command" | "entrypoint" | "healthcheck" | "pre_start" | "post_start"
+                | "pre_stop" => Self::Text,
+                _ => Self::Other,
+            },
+            ["configs", _, "content"] | ["volumes", _, "driver_opts", "o" | "password"] => {
+                Self::Text
+            }
+            ["include" | "configs" | "secrets" | "volumes", ..] => Self::Client,
+            _ => Self::Other,
+        }
+    }
+}
+
+/// The note for a text that cannot be hidden.
+pub(crate) const VISIBLE: &str = "has the value of one of the app's variables, which viewers of the app can read there; \
+     pass a password in the service's `environment` or `secrets`";

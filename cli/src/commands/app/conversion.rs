@@ -1,0 +1,212 @@
+//! Has the cluster convert a Compose project, because it holds the app's variables and the files that a checkout lacks.
+//!
+//! What this machine reads, builds and sends is decided here. The cluster supplies only the variables that it depends on.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    path::PathBuf,
+};
+
+use palisade_client::{Call, Client};
+use palisade_compose::{App, Conversion, Finding, Options, Seed};
+use palisade_contract::{
+    harms::HarmKind,
+    secrets::{APP_FILES_PREFIX, is_kept},
+};
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+use super::{responses::parse, target::Target};
+use crate::{
+    commands::compose,
+    output::{self, Exit, Failure, Outcome},
+};
+
+/// A variable can name a file, whose variables name another.
+const ROUNDS_MAX: usize = 5;
+
+#[derive(Deserialize)]
+struct Message {
+    path: String,
+    message: String,
+}
+
+/// The response of `apps.convert`.
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+struct Response {
+    refusals: Vec<Message>,
+    notes: Vec<Message>,
+    warnings: Vec<String>,
+    variables: Vec<String>,
+    client_variables: BTreeMap<String, String>,
+    document: Value,
+    builds: BTreeMap<String, String>,
+    seeds: Option<Vec<Seed>>,
+    record: String,
+    is_current: bool,
+    missing: Vec<String>,
+}
+
+/// The record that the cluster is to keep of a converted project.
+pub(super) struct Record {
+    pub id: String,
+    /// The cluster has these files and variables already.
+    pub is_current: bool,
+    /// The secrets that the cluster has yet to store.
+    pub missing: Vec<String>,
+    pub warnings: Vec<String>,
+    /// The `COMPOSE_FILE` of the cluster's variables.
+    pub listed_files: Option<String>,
+    project: Value,
+}
+
+impl Record {
+    /// Leaves out the secrets that are not among those of a document.
+    pub fn retain_used(&mut self, used: &[Value]) {
+        self.missing
+            .retain(|name| name.starts_with(APP_FILES_PREFIX) || used.contains(&json!(name)));
+    }
+
+    /// Has the cluster store the files and the secrets.
+    pub async fn stage(&self, client: &Client, target: &Target) -> Outcome {
+        if self.missing.is_empty() {
+            return Ok(());
+        }
+
+        let input = json!({ "project": self.project, "record": self.id, "secrets": self.missing });
+        client
+            .call(target.whose.say(Call::post(format!("{}/stage", target.path())).json(input)))
+            .await?;
+        for name in self.missing.iter().filter(|name| !is_kept(name)) {
+            output::say(format!("secret/{name} created"));
+        }
+        Ok(())
+    }
+}
+
+/// `None` if the cluster cannot keep this project, so that it must be converted here.
+pub(super) async fn in_cluster(
+    client: &Client,
+    target: &Target,
+    files: &[PathBuf],
+    options: &Options,
+) -> Outcome<Option<(App, Record)>> {
+    let Some(mut local) = compose::gather(files, options)? else {
+        return Ok(not_kept("it is too large, or is not YAML"));
+    };
+    let own_paths =
+        BTreeSet::from_iter(local.bundle.outside_paths().into_iter().map(str::to_owned));
+    let mut options = options.clone();
+
+    for _ in 0..ROUNDS_MAX {
+        let project = json!(local.bundle);
+        let input = json!({ "project": project, "openRoutes": crate::harms::is_allowed(HarmKind::OpenRoute) });
+        let call = target.whose.say(Call::post(format!("{}/convert", target.path())).json(input));
+        let mut response: Response = match client.call(call).await {
+            Err(error) if error.is("TOO_LARGE") => return Ok(not_kept("its files are too large")),
+            // Commands such as `compose down` read the files without the permission to deploy them.
+            Err(error) if error.is("ACCESS_DENIED") => return Ok(None),
+            response => parse(&response?.body)?,
+        };
+
+        if response.client_variables != local.client_variables {
+            options.app_variables.clone_from(&response.client_variables);
+            local = compose::gather(files, &options)?.ok_or_else(disagreement)?;
+        }
+        if let Some(path) =
+            local.bundle.outside_paths().into_iter().find(|path| !own_paths.contains(*path))
+        {
+            let detail = format!(
+                "a variable from the cluster leads to {path}, which is outside the project"
+            );
+            return Err(
+                Failure::usage(detail).hint("if that may be sent, pass the variable with --var")
+            );
+        }
+        offer_shell(&mut local, &mut response);
+
+        if json!(local.bundle) == project {
+            return response.into_app(local.app, project, (files, &options)).map(Some);
+        }
+    }
+    Err(disagreement())
+}
+
+fn not_kept<T>(why: &str) -> Option<T> {
+    output::say(format!(
+        "warning: the cluster cannot keep this project or apply `palisade env` to it, because {why}"
+    ));
+    None
+}
+
+fn disagreement() -> Failure {
+    Failure::new(Exit::Conflict, "the cluster and this machine read the project differently")
+        .hint("run the command again, with a `palisade` of the cluster's release")
+}
+
+/// Sends those of the shell's variables that override the cluster's.
+fn offer_shell(local: &mut Conversion, response: &mut Response) {
+    for name in
+        BTreeSet::from_iter(response.variables.iter().chain(response.client_variables.keys()))
+    {
+        if let Ok(value) = std::env::var(name)
+            && !local.bundle.offer_variable(name, value)
+        {
+            response.warnings.push(format!(
+                "the shell's {name} is ignored, because no file here mentions it; --var overrides the app's variable"
+            ));
+        }
+    }
+}
+
+fn findings(messages: Vec<Message>) -> Vec<Finding> {
+    messages.into_iter().map(|Message { path, message }| Finding { path, message }).collect()
+}
+
+impl Response {
+    /// The cluster's document, with the builds and the paths of the local conversion.
+    fn into_app(
+        mut self,
+        mut app: App,
+        project: Value,
+        (files, options): (&[PathBuf], &Options),
+    ) -> Outcome<(App, Record)> {
+        if !self.refusals.is_empty() {
+            return Err(compose::refused(&compose::origin(files), findings(self.refusals)));
+        }
+
+        for build in &mut app.builds {
+            let pointers = build.services.iter().map(|service| self.builds.remove(service));
+            build.pointers = pointers.collect::<Option<_>>().ok_or_else(disagreement)?;
+        }
+        let mut seeds = self.seeds.unwrap_or_default();
+        for seed in &mut seeds {
+            seed.path = compose::locate(files, options, &seed.path);
+        }
+        if !self.builds.is_empty()
+            || !seeds.iter().all(|seed| app.seeds.iter().any(|own| own.path == seed.path))
+        {
+            return Err(disagreement());
+        }
+
+        // The secrets of a build come only from this machine.
+        app.notes.retain(|note| note.path.contains(".build.secrets"));
+        app.notes.extend(findings(self.notes));
+        app.notes.sort();
+        app.notes.dedup();
+        app.secrets.clear();
+        app.seeds = seeds;
+        app.document = self.document;
+
+        let record = Record {
+            id: self.record,
+            is_current: self.is_current,
+            missing: self.missing,
+            warnings: self.warnings,
+            listed_files: self.client_variables.remove("COMPOSE_FILE"),
+            project,
+        };
+        Ok((app, record))
+    }
+}

@@ -1,0 +1,227 @@
+//! `palisade env`: the variables that the cluster keeps for an app.
+
+use std::{
+    collections::BTreeMap,
+    io::IsTerminal,
+    path::{Path, PathBuf},
+};
+
+use clap::Subcommand;
+use jiff::Timestamp;
+use palisade_client::{Call, Client};
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+use super::{
+    is_for_people, items,
+    responses::{Plan, parse},
+    target::{AppFlags, Target},
+    wait::{Deploy, Report, Wait},
+};
+use crate::{
+    Session, document,
+    output::{self, Exit, Failure, Format, Outcome, Table, View, cell, human, text},
+    session::Whose,
+};
+
+/// Flags of `env`.
+#[derive(Debug, clap::Args)]
+pub struct Env {
+    #[command(subcommand)]
+    verb: Verb,
+}
+
+#[derive(Debug, Subcommand)]
+enum Verb {
+    /// List an app's variables, without their values
+    #[command(visible_alias = "list")]
+    Ls(Which),
+    /// Set variables, and deploy the services that use them with their running images
+    Set {
+        /// The variables; a single NAME takes its value from standard input
+        #[arg(required = true, value_name = "NAME=VALUE")]
+        variables: Vec<String>,
+        #[command(flatten)]
+        flags: ChangeFlags,
+    },
+    /// Remove variables, and deploy the services that used them
+    #[command(visible_alias = "rm")]
+    Unset {
+        /// The variables
+        #[arg(required = true, value_name = "NAME")]
+        names: Vec<String>,
+        #[command(flatten)]
+        flags: ChangeFlags,
+    },
+    /// Set all variables of a file such as .env
+    Import {
+        /// The file, or - for standard input
+        #[arg(default_value = "-", value_name = "FILE")]
+        file: PathBuf,
+        #[command(flatten)]
+        flags: ChangeFlags,
+    },
+}
+
+#[derive(Debug, clap::Args)]
+struct Which {
+    /// Name of the app [default: the one in this directory]
+    #[arg(short = 'p', long, env = "PALISADE_APP", value_name = "NAME", hide_env_values = true)]
+    app: Option<String>,
+    #[command(flatten)]
+    whose: Whose,
+}
+
+#[derive(Debug, clap::Args)]
+struct ChangeFlags {
+    #[command(flatten)]
+    which: Which,
+    #[command(flatten)]
+    wait: Wait,
+}
+
+/// The response of `apps.setVariables`.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Changed {
+    changed: Vec<String>,
+    services: Vec<String>,
+    deploy: Option<Value>,
+    warnings: Vec<String>,
+}
+
+impl Env {
+    pub(super) async fn run(self, session: &Session) -> Outcome {
+        let (flags, input) = match self.verb {
+            Verb::Ls(which) => return list(session, which).await,
+            Verb::Set { variables, flags } => (flags, json!({ "set": assignments(&variables)? })),
+            Verb::Unset { names, flags } => (flags, json!({ "unset": names })),
+            Verb::Import { file, flags } => {
+                (flags, json!({ "text": read(&file, "name a file, such as .env")? }))
+            }
+        };
+        Box::pin(flags.change(session, input)).await
+    }
+}
+
+/// A terminal would show the values as they are typed.
+fn read(file: &Path, instead: &str) -> Outcome<String> {
+    if file.as_os_str() == "-" && std::io::stdin().is_terminal() {
+        return Err(Failure::usage("standard input is a terminal")
+            .hint(format!("use a pipe, or {instead}")));
+    }
+    document::read(file)
+}
+
+fn assignments(words: &[String]) -> Outcome<BTreeMap<String, String>> {
+    let mut values = BTreeMap::new();
+    for (position, word) in (1..).zip(words) {
+        // The message must not repeat the word, which can be a value.
+        let invalid = || {
+            Failure::usage(format!("argument {position} is not NAME=VALUE"))
+                .hint("put a value with spaces in quotes; NAME= sets an empty value")
+        };
+        let (name, value) = match word.split_once('=') {
+            Some((name, value)) => (name, value.to_owned()),
+            None if words.len() > 1 => return Err(invalid()),
+            None => match read(Path::new("-"), "write NAME=VALUE")?.as_str() {
+                "" => return Err(invalid()),
+                piped => (word.as_str(), piped.strip_suffix('\n').unwrap_or(piped).to_owned()),
+            },
+        };
+        values.insert(name.to_owned(), value);
+    }
+    Ok(values)
+}
+
+impl Which {
+    /// The app, and the path of its variables.
+    async fn find(self, client: &Client) -> Outcome<(Target, String)> {
+        let target =
+            AppFlags { app: self.app, whose: self.whose, ..AppFlags::default() }.require(&[])?;
+        if !target.defaults(client).await?.takes_project {
+            return Err(Failure::new(Exit::Conflict, "the cluster cannot keep an app's variables yet")
+                .hint("upgrade all replicas to 0.6.0; `palisade doctor` shows whether one lacks the encryption key"));
+        }
+        let path = format!("{}/variables", target.own_path(client).await?);
+        Ok((target, path))
+    }
+}
+
+async fn list(session: &Session, which: Which) -> Outcome {
+    let client = session.client()?;
+    let (target, path) = which.find(&client).await?;
+    let response = client.call(target.whose.say(Call::get(path))).await?.body;
+    output::print_list::<Variables>(session.format(), items(&response, "items"))
+}
+
+impl ChangeFlags {
+    async fn change(self, session: &Session, input: Value) -> Outcome {
+        let (client, wait) = (session.client()?, self.wait);
+        let (target, path) = self.which.find(&client).await?;
+        let call = target.whose.say(Call::post(path).json(input)).dry_run(wait.dry_run);
+        let body = client.call(call).await?.body;
+        let response: Changed = parse(&body)?;
+
+        for warning in &response.warnings {
+            output::say(format!("warning: {warning}"));
+        }
+        let report = if is_for_people(session) { Report::Data } else { Report::Progress };
+        report.lines(session, &response.summary(wait.dry_run))?;
+
+        match response.deploy.map(Plan::new).transpose()? {
+            Some(plan) if wait.dry_run => report.preview(session, &plan)?,
+            Some(plan) => {
+                let app = target.name.clone();
+                let deploy = Deploy {
+                    target,
+                    plan,
+                    report,
+                    healthy: Some(response.services.into_iter().collect()),
+                };
+                let hint =
+                    format!("`palisade env ls --app {app}` shows which variables are in force");
+                deploy.follow(session, &client, wait.no_wait).await.map_err(|failure| {
+                    failure.note(format!(
+                        "a running app keeps a change only if its deploy succeeds; {hint}"
+                    ))
+                })?;
+            }
+            None => {}
+        }
+        match session.format() {
+            format @ (Format::Json | Format::Yaml) => {
+                output::data(output::render_value(format, &body)?.as_bytes())
+            }
+            _ => Ok(()),
+        }
+    }
+}
+
+impl Changed {
+    fn summary(&self, is_dry_run: bool) -> String {
+        let verb = if is_dry_run { "would change" } else { "changed" };
+        match (self.changed.join(", "), self.services.join(", ")) {
+            (names, _) if names.is_empty() => {
+                "the variables have these values already\n".to_owned()
+            }
+            (names, services) if services.is_empty() => format!("{names} {verb}\n"),
+            (names, services) => format!("{names}: used by {services}\n"),
+        }
+    }
+}
+
+struct Variables;
+
+impl View for Variables {
+    const KIND: &'static str = "variable";
+
+    fn table(variables: &[Value], _: bool) -> Table {
+        let mut table = Table::new(&["NAME", "AGE", "BY"]);
+        for variable in variables {
+            let age = human::age(text(variable, "/setAt"), Timestamp::now());
+            table.row(vec![cell(variable, "/name"), age, cell(variable, "/setBy")]);
+        }
+        table
+    }
+}

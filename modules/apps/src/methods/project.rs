@@ -1,0 +1,262 @@
+//! `apps.project` and `apps.deploy`: read a deploy's Compose files, and deploy files without a client.
+
+use std::collections::BTreeMap;
+
+use palisade_compose::{App, Bundle};
+use palisade_contract::{
+    Check, Code, Error, MethodContext, Problems, Resource, Result, abridged, harms::HarmKind,
+    id::is_name,
+};
+use palisade_state::{Tx, View};
+use palisade_workloads::spec::Span;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+
+use super::{
+    DEPLOY,
+    read::GetAppDocument,
+    up::{self, Request},
+};
+use crate::{
+    part, preview,
+    project::{
+        carry::Carry,
+        convert::{Held, refuse},
+        record::{CURRENT, Record, Variable},
+        secrets_in,
+    },
+    responses::Changed,
+};
+
+const FILES_MAX: usize = 200;
+pub(super) const NOTES_MAX: usize = 50;
+
+/// The Compose project of a deploy. Its files of variables and its secrets are never returned.
+#[derive(Serialize, JsonSchema)]
+pub struct AppProject {
+    /// The paths of its Compose files, in the order in which they are merged.
+    compose: Vec<String>,
+    /// By path, those files and the ones that they include, as they were written.
+    files: BTreeMap<String, String>,
+    /// The profiles that its command line named.
+    profiles: Vec<String>,
+}
+
+/// Input of `apps.deploy`.
+#[derive(Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+pub struct DeployProject {
+    /// The app's name: lower-case letters, digits and hyphens.
+    app: String,
+    /// The owning tenant. Default: the caller's tenant, or the cluster.
+    #[serde(default)]
+    tenant: String,
+    /// By path, the text of files such as `compose.yaml` and `.env`. Other files keep their deployed content.
+    #[serde(default)]
+    #[schemars(extend("writeOnly" = true))]
+    files: BTreeMap<String, String>,
+    /// The paths of the Compose files, in the order in which they are merged. Default: as before, or `compose.yaml`.
+    #[serde(default)]
+    compose: Vec<String>,
+    /// The active profiles. Default: as before.
+    #[serde(default)]
+    profiles: Option<Vec<String>>,
+    /// Another app of the tenant, whose files, variables, secrets and images a new app starts with. It gets none of its data.
+    #[serde(default)]
+    from: Option<String>,
+    /// Makes a new app a preview, which is removed with its volumes this long after its last deploy.
+    #[serde(default)]
+    expires: Option<Span>,
+}
+
+impl Check for DeployProject {
+    fn check(&self, _: &str, problems: &mut Problems) {
+        super::check_names(&self.tenant, &self.app, problems);
+        if self.from.as_ref().is_some_and(|from| !is_name(from) || *from == self.app) {
+            problems.add("/from", "must be the name of another app");
+        }
+        if self.files.len() > FILES_MAX {
+            problems.add("/files", format!("must have at most {FILES_MAX} entries"));
+        }
+    }
+}
+
+fn no_project(app: &str) -> Error {
+    Error::new(Code::NotFound, format!("the cluster has no Compose files of app {app}"))
+        .hint("`palisade up` of release 0.6.0 or later stores them")
+}
+
+pub fn get(cx: &MethodContext, view: &View, input: GetAppDocument) -> Result<AppProject> {
+    let mut tx = Tx::new(view.clone());
+    let held = Held::read(cx, &mut tx, &input.tenant, &input.app)?;
+    let record = Record::read(&mut tx, &held.row, input.version.unwrap_or(CURRENT))?;
+    let bundle = held.vault.files(&record)?.ok_or_else(|| no_project(&input.app))?.bundle;
+    Ok(AppProject {
+        files: bundle.compose_texts(),
+        compose: bundle.compose,
+        profiles: bundle.profiles,
+    })
+}
+
+/// What a deploy without a client starts from.
+#[derive(Default)]
+pub(super) struct Basis {
+    pub bundle: Bundle,
+    pub carry: Carry,
+    /// It has the digests and the commit of what runs.
+    pub request: Request,
+}
+
+impl Basis {
+    /// `None` if the cluster has no files of the app.
+    pub fn of(cx: &MethodContext, tx: &mut Tx, held: &mut Held) -> Result<Option<Self>> {
+        let converted = held.convert_recorded(cx, tx.view())?;
+        let Some((converted, files)) = converted.zip(held.files.as_ref()) else { return Ok(None) };
+
+        let mut request = Request::default();
+        let document = if let Some(good) = held.row.last_good(&cx.context, tx.view())? {
+            let running = part::as_deployed(&cx.context, tx, &held.row)?;
+            request.digests = running.digests;
+            request.commit = good.commit;
+            running.document
+        } else {
+            held.row.last_document(tx.view())?
+        };
+        let carry = Carry { converted, deployed: json!(document) };
+        Ok(Some(Self {
+            bundle: files.bundle.clone(),
+            carry,
+            request: Request { document, ..request },
+        }))
+    }
+}
+
+/// Stores the secrets that a request needs, and starts it. Its unchanged tags keep the images that `running` has.
+pub(super) fn start(
+    cx: &MethodContext,
+    tx: &mut Tx,
+    held: &Held,
+    mut request: Request,
+    running: Request,
+) -> Result<Changed> {
+    let mut needed = secrets_in(json!(request.document));
+    needed.extend(request.record.clone().into_iter().flat_map(Record::secrets));
+    held.vault.store(cx, tx, &needed)?;
+
+    request.assumed = held.vault.pending();
+    request.commit = running.commit;
+    request.digests = running.digests;
+    request.digests.retain(|service, _| {
+        request.document.image_of(service) == running.document.image_of(service)
+    });
+    request.keeps_images = true;
+    up::start(cx, tx, request)
+}
+
+pub(super) fn stale_builds(carry: &Carry, app: &App) -> Option<String> {
+    let services = carry.stale_builds(app).join(", ");
+    (!services.is_empty())
+        .then(|| format!("this changes the build of {services}; `palisade up` builds it again"))
+}
+
+/// Gives a new app the secrets and variables of another. Variables that it has already stay.
+fn copy(cx: &MethodContext, tx: &mut Tx, held: &mut Held, from: &str) -> Result<Basis> {
+    let (tenant, app) = (held.row.tenant.clone(), held.row.name.clone());
+    let source = Resource::of_tenant("app", from, &tenant);
+    cx.context.ports.access.get()?.authorize(tx.view(), &cx.principal, DEPLOY, &source)?;
+    if held.row.version > 0 {
+        return Err(Error::new(Code::InvalidState, format!("app {app} exists already"))
+            .hint("give the copy a new name"));
+    }
+
+    let mut source = Held::read(cx, tx, &tenant, from)?;
+    let mut basis = Basis::of(cx, tx, &mut source)?.ok_or_else(|| no_project(from))?;
+    basis.bundle.is_copy = true;
+    basis.bundle.changed_later.extend(held.record.variables.keys().cloned());
+    held.options.deployed_secrets = source.options.deployed_secrets;
+    held.options.open_addresses = source.options.open_addresses;
+
+    for (name, value) in source.vault.variables(&source.record)? {
+        let secret = held.vault.add_value(&preview::with_own_hosts(
+            &value,
+            &app,
+            &basis.request.document,
+        ))?;
+        let variable = Variable {
+            secret,
+            set_by: cx.principal.name.clone(),
+            set_at_ms: tx.view().clock().wall_ms,
+        };
+        held.record.variables.entry(name).or_insert(variable);
+    }
+    Ok(basis)
+}
+
+impl DeployProject {
+    fn apply_to(&self, bundle: &mut Bundle) -> Result<()> {
+        for (path, text) in &self.files {
+            bundle.set_file(path, text);
+        }
+        if !self.compose.is_empty() {
+            bundle.compose.clone_from(&self.compose);
+        } else if bundle.compose.is_empty() {
+            bundle.compose.push("compose.yaml".to_owned());
+        }
+        if let Some(profiles) = &self.profiles {
+            bundle.profiles.clone_from(profiles);
+        }
+
+        match bundle.compose.iter().find(|path| !bundle.has(path)) {
+            Some(path) => {
+                Err(Error::new(Code::InvalidInput, format!("the project has no file {path}"))
+                    .hint("add it to `files`, or name the Compose files in `compose`"))
+            }
+            None => Ok(()),
+        }
+    }
+}
+
+pub fn deploy(cx: &MethodContext, tx: &mut Tx, input: DeployProject) -> Result<Changed> {
+    let mut held = Held::read(cx, tx, &input.tenant, &input.app)?;
+    let basis = match &input.from {
+        Some(from) => Some(copy(cx, tx, &mut held, from)?),
+        None => Basis::of(cx, tx, &mut held)?,
+    };
+    let Basis { mut bundle, carry, request: mut running } = basis.unwrap_or_default();
+    let before = bundle.compose_texts();
+    input.apply_to(&mut bundle)?;
+    if cx.context.consent().explicit_kinds().contains(&HarmKind::OpenRoute) {
+        held.options.open_addresses = None;
+    }
+
+    let mut record = held.record.clone();
+    let conversion = held.convert(cx, tx.view(), &bundle, &record)?;
+    refuse(&conversion.refusals)?;
+    let app = &conversion.app;
+    let mut completed = carry.complete(app);
+    completed.check(|_| true)?;
+
+    let mut warnings = Vec::from_iter(stale_builds(&carry, app));
+    for path in input.files.keys().filter(|path| !conversion.bundle.has(path)).take(NOTES_MAX) {
+        let compose = bundle.compose.join(", ");
+        warnings.push(format!(
+            "nothing reads the file {}; the Compose files are {compose}",
+            abridged(path)
+        ));
+    }
+    warnings.extend(
+        app.notes.iter().take(NOTES_MAX).map(|note| format!("{}: {}", note.path, note.message)),
+    );
+    if let Some(commit) = &mut running.commit {
+        commit.dirty |= before != conversion.bundle.compose_texts();
+    }
+
+    held.add_files(&mut record, conversion.bundle, app)?;
+    completed.document["expires"] = json!(input.expires);
+    completed.document["copyOf"] = json!(input.from);
+    let request = Request { record: Some(record), ..up::parse(&held.row, completed.document)? };
+    let mut changed = start(cx, tx, &held, request, running)?;
+    changed.warnings.extend(warnings);
+    Ok(changed)
+}

@@ -1,0 +1,334 @@
+//! `apps.variables` and `apps.setVariables`.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use palisade_compose::Conversion;
+use palisade_contract::{
+    Check, Code, Error, MethodContext, Problems, Result, abridged, secrets::SECRET_BYTES_MAX,
+    time::rfc3339,
+};
+use palisade_state::{Tx, View};
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+
+use super::{
+    project::{self, Basis, NOTES_MAX},
+    read::AppSelector,
+    up::{self, Request},
+};
+use crate::{
+    admit::own_workload,
+    document::slug,
+    project::{
+        carry::Carry,
+        convert::{Held, refuse},
+        patch::{self, Patched},
+        record::{CURRENT, Record, Variable},
+        vault,
+    },
+    records::AppRow,
+    responses::Changed,
+};
+
+const VARIABLES_MAX: usize = 500;
+const NAME_BYTES_MAX: usize = 200;
+/// Of the values in one call.
+const BYTES_MAX: usize = 256 * 1024;
+const TITLE_CHARS_MAX: usize = 60;
+
+/// A variable of an app. Its value is never returned.
+#[derive(Serialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct AppVariable {
+    /// Its name.
+    name: String,
+    /// Who set it.
+    set_by: String,
+    /// When it was set.
+    set_at: String,
+}
+
+/// The variables of an app.
+#[derive(Serialize, JsonSchema)]
+pub struct AppVariables {
+    /// In the order of their names.
+    items: Vec<AppVariable>,
+}
+
+/// Input of `apps.setVariables`.
+#[derive(Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+pub struct SetAppVariables {
+    /// The app's name. It need not be deployed yet.
+    app: String,
+    /// The owning tenant. Default: the caller's tenant, or the cluster.
+    #[serde(default)]
+    tenant: String,
+    /// The values to set, by name.
+    #[serde(default)]
+    #[schemars(extend("writeOnly" = true))]
+    set: BTreeMap<String, String>,
+    /// More values to set, in the format of `.env`.
+    #[serde(default)]
+    #[schemars(extend("writeOnly" = true))]
+    text: String,
+    /// The variables to remove.
+    #[serde(default)]
+    unset: BTreeSet<String>,
+}
+
+impl Check for SetAppVariables {
+    fn check(&self, _: &str, problems: &mut Problems) {
+        super::check_names(&self.tenant, &self.app, problems);
+    }
+}
+
+/// The response of `apps.setVariables`.
+#[derive(Default, Serialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct AppVariablesChange {
+    /// The variables that change.
+    changed: Vec<String>,
+    /// The services that use them.
+    services: BTreeSet<String>,
+    /// The deploy of those services. The change holds only if it succeeds. Null if nothing has to be deployed.
+    deploy: Option<Changed>,
+    /// What else the user should know.
+    warnings: Vec<String>,
+}
+
+pub fn list(cx: &MethodContext, view: &View, input: AppSelector) -> Result<AppVariables> {
+    let mut tx = Tx::new(view.clone());
+    let row = AppRow::read_or_new(&mut tx, &input.tenant, &input.app)?;
+    let record = Record::read(&mut tx, &row, CURRENT)?;
+    if row.version == 0 && record == Record::default() {
+        super::found(None, &row.name)?;
+    }
+
+    let mut items = Vec::new();
+    for (name, variable) in record.variables {
+        let set_by = super::display_name(&cx.context, view, &variable.set_by, &row.tenant)?;
+        items.push(AppVariable { name, set_by, set_at: rfc3339(variable.set_at_ms) });
+    }
+    Ok(AppVariables { items })
+}
+
+fn invalid(detail: impl Into<String>) -> Error {
+    Error::new(Code::InvalidInput, detail.into())
+}
+
+impl SetAppVariables {
+    /// No message has a name that is invalid, because that can be a value.
+    fn values(&self) -> Result<BTreeMap<String, String>> {
+        let mut values = BTreeMap::new();
+        match palisade_compose::parse_variables(&self.text) {
+            Ok(parsed) => values = parsed,
+            Err(refusals) => refuse(&refusals)?,
+        }
+        values.extend(self.set.clone());
+
+        if values.is_empty() && self.unset.is_empty() {
+            return Err(invalid("there is no variable to set or remove")
+                .hint("write one NAME=VALUE on each line"));
+        }
+        if values.len() > VARIABLES_MAX
+            || values.values().map(String::len).sum::<usize>() > BYTES_MAX
+        {
+            return Err(invalid(format!(
+                "one call can set at most {VARIABLES_MAX} variables and {BYTES_MAX} bytes"
+            )));
+        }
+        for (name, value) in &values {
+            let is_letter = |letter: char| letter.is_alphanumeric() || "_.-[]".contains(letter);
+            if !(1..=NAME_BYTES_MAX).contains(&name.len()) || !name.chars().all(is_letter) {
+                return Err(invalid(format!(
+                    "a variable's name must have 1 to {NAME_BYTES_MAX} letters, digits, underscores, dots and hyphens"
+                )));
+            }
+            if value.len() > SECRET_BYTES_MAX || value.contains('\0') {
+                return Err(invalid(format!(
+                    "{name} must have at most {SECRET_BYTES_MAX} bytes, and no NUL byte"
+                )));
+            }
+        }
+        Ok(values)
+    }
+
+    /// The app's record with these changes.
+    fn apply(
+        &self,
+        cx: &MethodContext,
+        view: &View,
+        held: &mut Held,
+        values: &BTreeMap<String, String>,
+    ) -> Result<Record> {
+        let mut record = held.record.clone();
+        for name in &self.unset {
+            if record.variables.remove(name).is_none() {
+                let name = abridged(name.split('=').next().unwrap_or_default());
+                return Err(Error::new(Code::NotFound, format!("app {} has no variable {name}", self.app))
+                    .hint("`palisade env ls` lists its variables; to drop one of a file, edit that and run `palisade up`"));
+            }
+        }
+
+        for (name, value) in values {
+            let secret = held.vault.add_value(value)?;
+            if record.variables.get(name).is_none_or(|variable| variable.secret != secret) {
+                let variable = Variable {
+                    secret,
+                    set_by: cx.principal.name.clone(),
+                    set_at_ms: view.clock().wall_ms,
+                };
+                record.variables.insert(name.clone(), variable);
+            }
+        }
+        if record.variables.len() > VARIABLES_MAX {
+            return Err(invalid(format!("an app can have at most {VARIABLES_MAX} variables")));
+        }
+        Ok(record)
+    }
+}
+
+pub fn set(cx: &MethodContext, tx: &mut Tx, input: SetAppVariables) -> Result<AppVariablesChange> {
+    let values = input.values()?;
+    let mut held = Held::read(cx, tx, &input.tenant, &input.app)?;
+    up::check_idle(cx, tx, &held.row)?;
+    let mut record = input.apply(cx, tx.view(), &mut held, &values)?;
+    let changed = Vec::from_iter(held.record.differences(&record).into_iter().map(str::to_owned));
+    let mut response = AppVariablesChange { changed, ..AppVariablesChange::default() };
+
+    let is_up = held.row.is_up(&cx.context, tx.view())?;
+    let basis = if is_up { Basis::of(cx, tx, &mut held)? } else { None };
+    let Some(Basis { mut bundle, carry, request: running }) = basis else {
+        let why =
+            if is_up { "the cluster has no Compose files of it" } else { "it is not deployed" };
+        response.warnings.push(format!(
+            "app {} gets its variables with the next `palisade up` of a Compose file, because {why}",
+            input.app
+        ));
+        return save(cx, tx, &held, record, response);
+    };
+
+    bundle.changed_later.extend(values.keys().cloned());
+    let conversion = held.convert(cx, tx.view(), &bundle, &record)?;
+    refuse(&conversion.refusals)?;
+    let app = &conversion.app;
+    held.add_files(&mut record, bundle, app)?;
+
+    let new = carry.complete(app);
+    let patched =
+        patch::apply(&carry.deployed, &carry.complete(&carry.converted).document, &new.document);
+    new.check(|service| patched.changed.contains(service))?;
+    response.services = &patched.changed | &patched.removed;
+    response.add_warnings(&carry, &conversion, &input, &values);
+    if response.services.is_empty() {
+        return save(cx, tx, &held, record, response);
+    }
+
+    let names = Vec::from_iter(values.keys().chain(&input.unset).map(String::as_str)).join(", ");
+    let request = Request {
+        record: Some(record),
+        title: Some(format!("env {names:.TITLE_CHARS_MAX$}")),
+        ..to_request(cx, tx, &held.row, (&carry.deployed, patched))?
+    };
+    response.deploy = Some(project::start(cx, tx, &held, request, running)?);
+    Ok(response)
+}
+
+impl AppVariablesChange {
+    fn add_warnings(
+        &mut self,
+        carry: &Carry,
+        conversion: &Conversion,
+        input: &SetAppVariables,
+        set: &BTreeMap<String, String>,
+    ) {
+        let app = &conversion.app;
+        self.warnings.extend(project::stale_builds(carry, app));
+        for note in
+            app.notes.iter().filter(|note| !carry.converted.notes.contains(note)).take(NOTES_MAX)
+        {
+            self.warnings.push(format!("{}: {}", note.path, note.message));
+        }
+        for name in input.unset.intersection(&conversion.names_in_files) {
+            self.warnings.push(format!("{name} now has the value from the project's files"));
+        }
+
+        let unused = set.keys().filter(|name| !conversion.names_used.contains(*name));
+        let unused = Vec::from_iter(unused.map(String::as_str));
+        if let Some(first) = unused.first() {
+            self.warnings.push(format!(
+                "no service uses {}; write `{first}: ${{{first}}}` under a service's `environment`, and run `palisade up`",
+                unused.join(", ")
+            ));
+        }
+    }
+}
+
+/// Stores a change that needs no deploy. A rollback to what runs now keeps it.
+fn save(
+    cx: &MethodContext,
+    tx: &mut Tx,
+    held: &Held,
+    record: Record,
+    response: AppVariablesChange,
+) -> Result<AppVariablesChange> {
+    let row = &held.row;
+    record.write(tx, row, CURRENT)?;
+    if let Some(good) = row.last_good(&cx.context, tx.view())? {
+        record.write(tx, row, good.version)?;
+    }
+    held.vault.store(cx, tx, &record.secrets().collect())?;
+    vault::collect(&cx.context, tx, row, vault::UNUSED_MS)?;
+
+    if !response.changed.is_empty() {
+        let data =
+            json!({ "app": row.name, "variables": response.changed, "by": cx.principal.name });
+        tx.publish("app.variables.changed", &row.tenant, format!("app/{}", row.name), &data);
+    }
+    Ok(response)
+}
+
+/// Deploys only the changed services, and takes them all back if one fails. An app that has never run is deployed whole.
+fn to_request(
+    cx: &MethodContext,
+    tx: &mut Tx,
+    row: &AppRow,
+    (deployed, patched): (&Value, Patched),
+) -> Result<Request> {
+    let Patched { mut document, changed, removed } = patched;
+    if row.last_good(&cx.context, tx.view())?.is_some() {
+        document["part"] = json!({ "only": changed, "remove": removed });
+        document["atomic"] = true.into();
+        for spec in crate::data::items(&mut document, "/workloads") {
+            let mut before = deployed["workloads"].as_array().into_iter().flatten();
+            if let Some(before) = before.find(|before| before["name"] == spec["name"]) {
+                keep_edits(tx, row, before, spec)?;
+            }
+        }
+    }
+    up::parse(row, document)
+}
+
+/// A service that was scaled, stopped or given another image since its deploy stays so, unless the variable decides that.
+fn keep_edits(tx: &mut Tx, row: &AppRow, before: &Value, spec: &mut Value) -> Result<()> {
+    let name = format!("{}-{}", row.name, slug(spec["name"].as_str().unwrap_or_default()));
+    let Some(workload) = own_workload(tx, &row.tenant, &row.name, &name)? else { return Ok(()) };
+    let now = &workload.spec;
+
+    let has_own_count = now.autoscale.is_none() && spec["mode"] != "perNode";
+    if has_own_count
+        && spec["count"] == before["count"]
+        && (now.count == 0 || !spec["count"].is_null())
+    {
+        spec["count"] = json!(now.count);
+    }
+    if spec["wanted"] == before["wanted"] {
+        spec["wanted"] = json!(now.wanted);
+    }
+    if !workload.is_halted && spec["task"]["image"] == before["task"]["image"] {
+        spec["task"]["image"] = json!(now.task.image);
+    }
+    Ok(())
+}

@@ -1,0 +1,205 @@
+//! Converts a Compose project with what the cluster knows of its app.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use palisade_compose::{App, Bundle, Conversion, Finding, Options, Secret};
+use palisade_contract::{MethodContext, Problems, Result, app_access::SECRET_SEPARATOR};
+use palisade_state::{Tx, View, json::from_value};
+use palisade_workloads::{apps, network, spec::RouteEntry};
+use serde_json::json;
+
+use super::{
+    each_secret,
+    record::{CURRENT, Record},
+    secrets_in,
+    vault::{Files, Vault},
+};
+use crate::{
+    access,
+    document::{Document, Network},
+    records::{AppRow, Kind},
+};
+
+/// What the cluster holds of an app, which need not exist.
+pub struct Held {
+    pub row: AppRow,
+    pub record: Record,
+    pub files: Option<Files>,
+    pub vault: Vault,
+    /// The options of a conversion, without the variables.
+    pub options: Options,
+    /// By the name of a Compose secret, the cluster's secret that has its value.
+    secrets: BTreeMap<String, String>,
+}
+
+impl Held {
+    pub fn read(cx: &MethodContext, tx: &mut Tx, tenant: &str, app: &str) -> Result<Self> {
+        let row = AppRow::read_or_new(tx, tenant, app)?;
+        let view = tx.view().clone();
+        access::admit_record(cx, &view, &row)?;
+
+        let vault = Vault::new(&cx.context, &view, &row)?;
+        let record = Record::read(tx, &row, CURRENT)?;
+        let files = vault.files(&record)?;
+        let document = match row.last_good(&cx.context, &view)? {
+            Some(good) => row.document(&view, good.version)?.unwrap_or_default(),
+            None => row.last_document(&view)?,
+        };
+
+        let mut options = options_of(cx, &view, &row)?;
+        options.open_addresses = Some(open_addresses(app, &document));
+        let mut held = Self { row, record, files, vault, options, secrets: BTreeMap::new() };
+        held.find_secrets(cx, &view, &document)?;
+        Ok(held)
+    }
+
+    /// Finds the newest value of each Compose secret. After a partial deploy, some services can have an earlier one.
+    fn find_secrets(&mut self, cx: &MethodContext, view: &View, deployed: &Document) -> Result<()> {
+        let mut names = Vec::from_iter(secrets_in(json!(deployed)));
+        names.sort_by_key(String::len);
+        let recorded = self.files.iter().flat_map(|files| files.secrets.clone());
+        let prefix = format!("{}{SECRET_SEPARATOR}", self.row.name);
+
+        for name in names.into_iter().rev().chain(recorded) {
+            let Some(rest) = name.strip_prefix(&prefix) else { continue };
+            let numbered = rest
+                .rsplit_once(SECRET_SEPARATOR)
+                .filter(|(_, number)| number.parse::<u64>().is_ok());
+            let key = numbered.map_or(rest, |(key, _)| key);
+            let base = format!("{prefix}{key}");
+            if !self.secrets.contains_key(&base)
+                && access::authorize_secret(cx, view, &self.row.tenant, &name).is_ok()
+                && let Some(value) = self.vault.open(&name)?
+            {
+                self.options.deployed_secrets.push(Secret::new(key.to_owned(), value));
+                self.secrets.insert(base, name);
+            }
+        }
+        Ok(())
+    }
+
+    /// Converts a project with the variables of a record. The document then names secrets that are in the vault.
+    pub fn convert(
+        &mut self,
+        cx: &MethodContext,
+        view: &View,
+        bundle: &Bundle,
+        record: &Record,
+    ) -> Result<Conversion> {
+        let mut options = self.options.clone();
+        options.app_variables = self.vault.variables(record)?;
+        let deployed = self.files.as_ref().map(|files| &files.bundle);
+
+        let mut conversion = bundle.convert(deployed, &options);
+        if conversion.refusals.is_empty() {
+            self.name_secrets(cx, view, &mut conversion.app)?;
+            self.hide_values(&mut conversion.app)?;
+        }
+        Ok(conversion)
+    }
+
+    /// Converts the project as it is recorded. The checks of changes do not apply to it.
+    pub fn convert_recorded(&mut self, cx: &MethodContext, view: &View) -> Result<Option<App>> {
+        let Some(files) = self.files.clone() else { return Ok(None) };
+        let strict = self.options.clone();
+        self.options.served.clear();
+        self.options.open_addresses = None;
+        let conversion = self.convert(cx, view, &files.bundle, &self.record.clone());
+        self.options = strict;
+
+        let conversion = conversion?;
+        refuse(&conversion.refusals)
+            .map_err(|error| error.hint("that is in the deployed files; run `palisade up`"))?;
+        Ok(Some(conversion.app))
+    }
+
+    /// A new value gets a new name, such as `shop--key--4`, so a deploy that fails leaves the running instances theirs.
+    fn name_secrets(&mut self, cx: &MethodContext, view: &View, app: &mut App) -> Result<()> {
+        for secret in &mut app.secrets {
+            let mut name = self.secrets.get(&secret.name).unwrap_or(&secret.name).clone();
+            for number in self.row.version + 1.. {
+                access::authorize_secret(cx, view, &self.row.tenant, &name)?;
+                if self.vault.claim(&name, &secret.value)? {
+                    break;
+                }
+                name = format!("{}{SECRET_SEPARATOR}{number}", secret.name);
+            }
+
+            each_secret(&mut app.document, &mut |used| {
+                if *used == secret.name {
+                    used.clone_from(&name);
+                }
+            });
+            secret.name = name;
+        }
+        Ok(())
+    }
+
+    /// `APP-12`
+    fn hide_values(&mut self, app: &mut App) -> Result<()> {
+        for pointer in &app.confidential {
+            if let Some(value) = app.document.pointer_mut(pointer)
+                && let Some(text) = value.as_str().filter(|text| !text.is_empty())
+                && !palisade_state::planted::named("app-values-in-specs")
+            {
+                *value = json!({ "secret": self.vault.add_value(text)? });
+            }
+        }
+        Ok(())
+    }
+
+    /// Puts a converted project into a record.
+    pub fn add_files(&mut self, record: &mut Record, bundle: Bundle, app: &App) -> Result<()> {
+        let secrets = app.secrets.iter().map(|secret| secret.name.clone()).collect();
+        record.files = Some(self.vault.add_files(&Files { bundle, secrets })?);
+        Ok(())
+    }
+}
+
+fn options_of(cx: &MethodContext, view: &View, row: &AppRow) -> Result<Options> {
+    let mut options = Options::default();
+    options.name = Some(row.name.clone());
+    options.updates_in_waves = true;
+    // The release that limits restarts is also the first to unset variables.
+    options.unsets_variables = apps::limits_restarts(&cx.context, view)?;
+    options.omits_restart_limits = !options.unsets_variables;
+    options.has_network = if row.is_up(&cx.context, view)? {
+        row.latest(view)?.network == Network::Cluster
+    } else {
+        network::is_enabled(&cx.context, view)?
+    };
+
+    for member in row.members.iter().filter(|member| member.kind == Kind::Workload) {
+        let observed = apps::observe(&cx.context, view, &row.tenant, &member.name)?;
+        for route in observed.into_iter().flat_map(|workload| workload.routes) {
+            options.served.insert(route.url, member.service.clone());
+        }
+    }
+    Ok(options)
+}
+
+/// The addresses that are open already, as the files write them.
+fn open_addresses(app: &str, deployed: &Document) -> BTreeSet<String> {
+    let mut addresses = BTreeSet::new();
+    for route in
+        deployed.workloads.iter().filter_map(|spec| spec.value["routes"].as_array()).flatten()
+    {
+        if from_value::<RouteEntry>(route).is_ok_and(|route| !route.is_guarded()) {
+            let address =
+                ["host", "path"].map(|field| route[field].as_str().unwrap_or_default()).concat();
+            // A copy has its name in front.
+            addresses.extend(address.strip_prefix(&format!("{app}.")).map(str::to_owned));
+            addresses.insert(address);
+        }
+    }
+    addresses
+}
+
+/// Fails if a conversion has refusals.
+pub fn refuse(refusals: &[Finding]) -> Result<()> {
+    let mut problems = Problems::default();
+    for Finding { path, message } in refusals {
+        problems.add(path, message);
+    }
+    problems.into_result()
+}

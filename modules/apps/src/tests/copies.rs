@@ -1,0 +1,86 @@
+//! Staging copies, and routes that a copy of Traefik's labels would open.
+
+use serde_json::{Value, json};
+
+use super::world::{World, spec};
+
+fn app(name: &str, more: &Value) -> Value {
+    json!({"app": name, "copyOf": "shop", "workloads": [spec("web", "serve", more)]})
+}
+
+#[test]
+fn a_staging_copy_gives_up_only_what_its_original_has() {
+    let (world, _keys) = World::with_keys();
+    let settings = |own_path: &str| {
+        json!({
+            "ports": [{"name": "http", "port": 8080}],
+            "routes": [{"host": "shop.test"}],
+            "task": {
+                "image": "web",
+                "env": {"SITE": "https://shop.test/"},
+                "mounts": [{"hostPath": "/srv/shop", "path": "/a"}, {"hostPath": own_path, "path": "/b"}],
+            },
+        })
+    };
+    world.up(app("shop", &settings("/srv/one")));
+    world.up(app("staging", &settings("/srv/two")));
+
+    let document = || world.call("apps.document", json!({"app": "staging"}))["workloads"][0].take();
+    let web = document();
+    assert_eq!(web["routes"][0]["host"], "staging.shop.test");
+    assert_eq!(web["task"]["env"]["SITE"], "https://staging.shop.test/");
+    assert!(
+        web["ports"][0]["port"].is_null() && web["task"]["mounts"][0]["hostPath"].is_null(),
+        "{web}"
+    );
+    assert_eq!(web["task"]["mounts"][1]["hostPath"], "/srv/two");
+
+    world.run("apps.down", json!({"app": "shop"}));
+    world.pass(30);
+    world.up(app("staging", &settings("/srv/two")));
+    assert_eq!(document(), web);
+}
+
+#[test]
+fn neither_app_gets_the_others_database_without_consent() {
+    let (world, _keys) = World::with_keys();
+    let with = |name: &str, database: &str| {
+        app(
+            name,
+            &json!({"task": {"env": {"DATABASE_URL": format!("postgres://db.example.test/{database}")}}}),
+        )
+    };
+    world.up(with("shop", "production"));
+    let mut preview = with("pr", "production");
+    preview["expires"] = json!("1h");
+    world.up(with("staging", "scratch"));
+
+    for document in [preview, with("staging", "production"), with("shop", "scratch")] {
+        let refusal = world.refusal("apps.up", document);
+        assert!(
+            refusal.contains("both have the same DATABASE_URL") && !refusal.contains("postgres:"),
+            "{refusal}"
+        );
+    }
+}
+
+#[test]
+fn an_open_route_over_an_unknown_middleware_needs_consent() {
+    let (world, _keys) = World::with_keys();
+    let deploy = |route: Value| {
+        let labels = ["rule=Host(`a.test`)", "middlewares=auth@file"]
+            .map(|label| format!("traefik.http.routers.r.{label}"));
+        let web = json!({"image": "web", "expose": [80], "labels": labels, "x-palisade": {"routes": [route]}});
+        json!({"app": "shop", "files": {"compose.yaml": json!({"services": {"web": web}}).to_string()}})
+    };
+
+    assert!(
+        world
+            .refusal("apps.deploy", deploy(json!({"host": "a.test"})))
+            .contains("--allow open-route")
+    );
+    assert_eq!(
+        world.call("apps.deploy", deploy(json!({"host": "other.test"})))["change"],
+        "created"
+    );
+}

@@ -1,0 +1,75 @@
+//! The number that people see is the deploy's, and what a failed deploy leaves behind.
+
+use serde_json::json;
+
+use super::world::{World, lines, shop, spec};
+
+#[test]
+fn instances_have_the_deploy_and_the_commit_that_last_changed_them() {
+    let world = World::with_shop();
+    for count in [2, 1] {
+        world.run("workloads.scale", json!({"workload": "shop-web", "count": count}));
+    }
+    let mut second = shop("v2", "true");
+    second["commit"] = json!({"id": "ab".repeat(20)});
+    world.up(second);
+    world.up(shop("false", "true"));
+    world.pass(90);
+
+    let app = world.app();
+    let mut shown = Vec::new();
+    for instance in app["instances"].as_array().unwrap() {
+        shown.push(json!([instance["workload"], instance["deploy"], instance["commit"]]));
+    }
+    assert_eq!(
+        json!(shown),
+        json!([["shop-web", 2, "abababa"], ["shop-db", 1, null], ["shop-worker", 2, "abababa"]])
+    );
+    assert!(!world.state().contains("version"), "{}", world.state());
+
+    let refusal = world.refusal("workloads.rollback", json!({"workload": "shop-web", "to": 5}));
+    assert!(refusal.contains("to deploy 3, which did not complete"), "{refusal}");
+}
+
+#[test]
+fn a_new_service_of_a_failed_deploy_does_not_start_later() {
+    let world = World::with_shop();
+    let waiting =
+        json!({"placement": {"labels": {"zone": "later"}}, "update": {"healthDeadline": "5s"}});
+    let mut document = shop("v1", "true");
+    document["workloads"].as_array_mut().unwrap().push(spec("mailer", "v1", &waiting));
+    world.up(document);
+    world.pass(30);
+
+    assert!(world.state().starts_with("failed"), "{}", world.state());
+    assert_eq!(world.names("workloads.list"), ["shop-db", "shop-web", "shop-worker"]);
+}
+
+#[test]
+fn a_limit_alone_does_not_block_an_update() {
+    let world = World::new();
+    for (release, limit) in [("v1", "3GiB"), ("v2", "3GiB"), ("v3", "2500MiB")] {
+        let web = json!({
+            "task": {"image": "web", "container": {"keepImageVolumes": true}},
+            "resources": {"cpumem": {"memory-limit": limit}},
+            "placement": {"includes": ["a"]},
+        });
+        world.up(json!({"app": "shop", "workloads": [spec("web", release, &web)]}));
+        world.pass(10);
+        assert_eq!(world.state(), "running", "{release}");
+    }
+    assert_eq!(lines(&world.app()["instances"], &["/status/phase"]), ["healthy"]);
+}
+
+#[test]
+fn a_step_that_runs_for_long_is_reported() {
+    let world = World::with_shop();
+    world.up(shop("v2", "slow"));
+    let findings = || crate::stalled::findings(&world.bench.context, &world.bench.view()).unwrap();
+    assert!(findings().is_empty());
+
+    for _ in 0..200 {
+        world.bench.advance(5000);
+    }
+    assert!(findings()[0].message.contains("its step migrate still runs"));
+}
