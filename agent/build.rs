@@ -24,7 +24,9 @@ mod fence {
 mod system {
     mod basics;
     pub(crate) mod cgroup;
+    pub(crate) mod descendants;
     pub(crate) mod durable;
+    pub(crate) mod files;
     pub(crate) mod pid;
     pub(crate) mod space;
 

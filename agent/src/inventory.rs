@@ -15,8 +15,9 @@ use palisade_proto::agent::{Disk, Interface, Inventory};
 
 use crate::{
     config::{Config, split_server},
-    driver::{SharedDriver, boot_id_or_empty, content::pools, docker},
+    driver::{SharedDriver, boot_id_or_empty, docker},
     features::FEATURES,
+    storage::pools,
     system::links::{interface_addresses, is_public_address},
 };
 

@@ -48,6 +48,7 @@ pub mod sections;
 pub mod session;
 pub mod shim;
 pub mod spec;
+mod storage;
 mod system;
 mod tls;
 mod token;

@@ -111,10 +111,10 @@ fn only_the_trash_deletes_the_data_of_volumes() {
         ("driver/content/directory.rs", 1, "an upload's files on their way into a volume"),
         ("driver/content/filling.rs", 2, "an image's files on their way into an empty volume"),
         ("driver/content/generated.rs", 1, "the files of a spec"),
-        ("driver/content/pools/subvolumes.rs", 1, "a temporary snapshot, or one that was copied"),
+        ("storage/pools/subvolumes.rs", 1, "a temporary snapshot, or one that was copied"),
         ("features/failover/btrfs/roles.rs", 2, "an unfinished copy of unsent writes"),
         ("driver/content/seeds.rs", 1, "read-only copies of uploads"),
-        ("driver/content/trash.rs", 1, "volumes"),
+        ("storage/trash.rs", 1, "volumes"),
         ("driver/docker/builds/workspace.rs", 1, "the context and the image of a build"),
         ("driver/docker/fill.rs", 1, "the engine's name for a directory, without its files"),
         ("driver/docker/mod.rs", 1, "a container's record"),
@@ -172,8 +172,8 @@ fn top_level_names(code: &str, root: &str) -> BTreeSet<String> {
 fn the_agents_modules_import_each_other_one_way() {
     // Each may import only earlier ones. So there is no circle, `driver` knows neither the engine nor a feature, and
     // `router` and `session` know no feature.
-    let layers = "port fence system config environment identity tls token readmission mask sections uploads driver \
-                  router watchdog shim spec health converge commands error engine session features inventory join \
+    let layers = "port fence system config environment identity tls token readmission mask sections uploads storage \
+                  driver router watchdog shim spec health converge commands error engine session features inventory join \
                   plan daemon released";
     let layers = Vec::from_iter(layers.split(' '));
     assert_eq!(

@@ -23,23 +23,20 @@ use super::{Problem, Start, prepare::io_problem};
 use crate::{
     config::Config,
     driver::Drivers,
+    storage::{Disks, pools},
     system::{absolute, blocking, if_found},
     uploads::Uploads,
 };
 
 pub(crate) mod directory;
-mod disks;
 mod expand;
 mod filling;
 mod generated;
 mod host_path;
 mod owner;
-pub(crate) mod pools;
 mod seeds;
-mod trash;
 mod volumes;
 
-pub(crate) use disks::Disks;
 use expand::Expander;
 pub(super) use filling::Filling;
 pub(crate) use generated::Generated;

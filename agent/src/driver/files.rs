@@ -22,9 +22,11 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use serde::{Serialize, de::DeserializeOwned};
+use serde::de::DeserializeOwned;
 
 use super::{Cause, End, SignalName, user::User};
+use crate::system::files::parse;
+pub(crate) use crate::system::files::{read_json, write_json};
 use crate::system::{cgroup::Bases, pid::ProcessId};
 use crate::{
     fence::Fence,
@@ -282,23 +284,6 @@ impl InstanceDir {
 fn read_unsynced<T: DeserializeOwned>(path: &Path) -> io::Result<Option<T>> {
     let bytes = durable::read(path)?.filter(|bytes| !bytes.is_empty() && !bytes.contains(&0));
     bytes.map(|bytes| parse(path, &bytes)).transpose()
-}
-
-fn parse<T: DeserializeOwned>(path: &Path, bytes: &[u8]) -> io::Result<T> {
-    serde_json::from_slice(bytes).map_err(|error| {
-        let message = format!("{} is corrupt: {error}", path.display());
-        io::Error::new(io::ErrorKind::InvalidData, message)
-    })
-}
-
-/// A file's content, or `None` when it is not there.
-pub(crate) fn read_json<T: DeserializeOwned>(path: &Path) -> io::Result<Option<T>> {
-    durable::read(path)?.map(|bytes| parse(path, &bytes)).transpose()
-}
-
-/// Writes a file durably.
-pub(crate) fn write_json<T: Serialize>(path: &Path, value: &T) -> io::Result<()> {
-    durable::write(path, &serde_json::to_vec_pretty(value)?, 0o600)
 }
 
 #[cfg(test)]

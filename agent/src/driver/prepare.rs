@@ -4,7 +4,7 @@ use std::{
     collections::BTreeMap,
     fs, io,
     net::{Ipv4Addr, TcpListener, UdpSocket},
-    os::unix::fs::{DirBuilderExt, PermissionsExt},
+    os::unix::fs::DirBuilderExt,
     path::Path,
 };
 
@@ -19,10 +19,10 @@ use super::{
 };
 use crate::system::cgroup::Bases;
 use crate::system::cgroup::Limits;
+pub(crate) use crate::system::files::{id_is_sound, io_problem, passable};
 use crate::{config::ConfigError, environment, fence::Fence};
 
 pub(super) const STOP_GRACE_MS_DEFAULT: u64 = 10_000;
-const PASSABLE: u32 = 0o711;
 pub(crate) const PATH_DEFAULT: &str =
     "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
@@ -110,34 +110,6 @@ impl LogLimits {
             restarts_after_stop: !super::settings::runs_once(spec),
         })
     }
-}
-
-/// Makes a directory that all may pass through and only its owner may list, whatever the umask:
-/// instances run as other users than the agent, and their directories are below it.
-pub(crate) fn passable(path: &Path) -> io::Result<()> {
-    fs::DirBuilder::new().recursive(true).mode(PASSABLE).create(path)?;
-    if fs::metadata(path)?.permissions().mode() & 0o7777 == PASSABLE {
-        return Ok(());
-    }
-    fs::set_permissions(path, fs::Permissions::from_mode(PASSABLE))
-}
-
-pub(crate) fn io_problem(what: &str, error: &io::Error) -> Problem {
-    let code = match error.kind() {
-        io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => "DISK_FULL",
-        io::ErrorKind::PermissionDenied => "PERMISSION_DENIED",
-        io::ErrorKind::InvalidData => "STATE_DAMAGED",
-        _ => "IO_ERROR",
-    };
-    Problem::new(code, format!("{what}: {error}"))
-}
-
-/// Whether an id can be the name of a directory and of a control group.
-pub(crate) fn id_is_sound(id: &str) -> bool {
-    !id.is_empty()
-        && id.len() <= 128
-        && !id.starts_with(['.', '-'])
-        && id.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte))
 }
 
 /// Detects a port conflict before the start, where the error is clearer.

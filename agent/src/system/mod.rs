@@ -2,8 +2,10 @@
 
 mod basics;
 pub(crate) mod cgroup;
+pub(crate) mod descendants;
 pub(crate) mod dir_lock;
 pub(crate) mod durable;
+pub(crate) mod files;
 pub(crate) mod links;
 pub(crate) mod oom;
 pub(crate) mod pid;

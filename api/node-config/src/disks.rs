@@ -5,7 +5,7 @@ use std::{cmp::Ordering, collections::BTreeMap, time::Duration};
 use serde::{Deserialize, Serialize};
 
 pub use crate::volume_names::plain_name;
-use crate::volume_names::{OLD, STANDBY, has_suffix, is_aside, with_suffix};
+use crate::volume_names::{Role, is_aside};
 
 /// The entry of a node's `drivers` that says that its agent reports its volumes, checks deletions and has a trash.
 pub const CAPABILITY: &str = crate::Capability::Disks.name();
@@ -92,7 +92,7 @@ impl Disk {
     /// Records that a move takes its last pass, and returns the generations of the copy. From here on, the copy may be
     /// the newer one, whatever becomes of this node or of the cluster's records.
     pub fn hand_over(&mut self) -> Vec<String> {
-        self.label.name = with_suffix(&self.label.name, OLD);
+        self.label.name = Role::HandedOver.name(&self.label.name, "");
         self.generations[self.generations.len().saturating_sub(INHERITED)..].to_vec()
     }
 
@@ -106,13 +106,13 @@ impl Disk {
     /// Whether it says that another copy has taken its place.
     #[must_use]
     pub fn is_replaced(&self) -> bool {
-        has_suffix(&self.label.name, OLD)
+        matches!(Role::of(&self.label.name), Role::Replaced | Role::HandedOver)
     }
 
     /// Whether it says that it is the standby of another copy.
     #[must_use]
     pub fn is_standby(&self) -> bool {
-        has_suffix(&self.label.name, STANDBY)
+        Role::of(&self.label.name) == Role::Standby
     }
 
     /// Whether it lists the newest generation of `other`.

@@ -20,6 +20,78 @@ pub const UNSENT: &str = "unsent";
 /// The suffix of a removed tenant's volume. The tenant's name follows it.
 pub const ORPHAN: &str = "of-";
 
+/// What a copy of a volume is for. Its name is where that is stored.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Role {
+    /// Instances get it.
+    Live,
+    /// It follows the live copy, and can take over.
+    Standby,
+    /// A move fills it.
+    MoveTarget,
+    /// It is the source of a move, and has given itself this role in the last pass.
+    HandedOver,
+    /// It is filled from a backup or a snapshot.
+    Restored,
+    /// It is filled with a user's files.
+    Imported,
+    /// Another copy has taken its place.
+    Replaced,
+    /// It has the writes that a former primary never sent.
+    Unsent,
+    /// A node has reported it, and another copy has its name.
+    Found,
+    /// It has come out of the trash, and another copy has its name.
+    Undeleted,
+    /// Its tenant was removed.
+    Orphaned,
+    /// A later release has set it aside.
+    Other,
+}
+
+impl Role {
+    const SUFFIXES: [(Self, &str); 9] = [
+        (Self::Standby, STANDBY),
+        (Self::MoveTarget, COPY),
+        (Self::Restored, "restored"),
+        (Self::Imported, "imported"),
+        (Self::Replaced, OLD),
+        (Self::Unsent, UNSENT),
+        (Self::Found, "found"),
+        (Self::Undeleted, "undeleted"),
+        (Self::Orphaned, ORPHAN),
+    ];
+
+    /// The role of the copy with this name.
+    #[must_use]
+    pub fn of(name: &str) -> Self {
+        if !is_aside(name) {
+            return Self::Live;
+        } else if is_handed_over(name) {
+            return Self::HandedOver;
+        }
+        Self::SUFFIXES
+            .iter()
+            .find(|(_, suffix)| has_suffix(name, suffix))
+            .map_or(Self::Other, |(role, _)| *role)
+    }
+
+    /// The name of a copy in this role. `tail` tells it from others: a part of its id, or an orphan's tenant.
+    #[must_use]
+    pub fn name(self, volume: &str, tail: &str) -> String {
+        let suffix = Self::SUFFIXES
+            .iter()
+            .find(|(role, _)| *role == self)
+            .map_or("other", |(_, suffix)| suffix);
+        match self {
+            Self::Live => plain_name(volume).to_owned(),
+            Self::HandedOver => with_suffix(volume, OLD),
+            _ => with_suffix(volume, &format!("{}-{tail}", suffix.trim_end_matches('-'))),
+        }
+    }
+}
+
 /// Whether a user has given a volume's id, and not its name.
 #[must_use]
 pub fn is_id(given: &str) -> bool {
@@ -107,6 +179,18 @@ pub fn is_docker_name(name: &str, volume: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn each_role_has_its_released_spelling() {
+        for suffix in "standby copy restored imported old unsent found undeleted of".split(' ') {
+            let name = format!("shop_db~{suffix}-3x");
+            assert_eq!(Role::of(&name).name("shop_db~old-1", "3x"), name);
+        }
+        assert_eq!(
+            ["db", "db~old", "db~later-1"].map(Role::of),
+            [Role::Live, Role::HandedOver, Role::Other]
+        );
+    }
 
     #[test]
     fn a_name_says_whose_volume_it_is() {

@@ -18,7 +18,7 @@ use palisade_contract::{
 pub use palisade_plan::disks::Disk;
 use palisade_plan::{
     disks::{CHECKED_LABEL, WAIT_LABEL, plain_name},
-    volume_names::{ORPHAN, is_aside, with_suffix},
+    volume_names::{Role, is_aside},
 };
 use palisade_state::{Index, Table, View, planted};
 use serde::{Deserialize, Serialize};
@@ -101,7 +101,7 @@ impl DiskRow {
     /// Takes it from a tenant that is being removed, under a name that no instance asks for.
     pub fn orphan(&mut self) {
         let tenant = std::mem::take(&mut self.tenant);
-        self.name = with_suffix(&self.name, &format!("{ORPHAN}{tenant}"));
+        self.name = Role::Orphaned.name(&self.name, &tenant);
         self.is_orphan = true;
     }
 }
@@ -201,7 +201,7 @@ mod tests {
         assert!(!row.is_deleted_original());
 
         row.disk.trash_ms = Some((1, 2));
-        let copy = DiskRow { name: with_suffix("data", "old"), ..row.clone() };
+        let copy = DiskRow { name: Role::HandedOver.name("data", ""), ..row.clone() };
         assert!(row.is_deleted_original() && !copy.is_deleted_original());
 
         row.orphan();

@@ -7,7 +7,7 @@ mod status;
 use palisade_contract::{InstanceId, NodeId, Result, node::Node};
 use palisade_plan::{
     failover::{Problem, Progress},
-    volume_names::{STANDBY, UNSENT, has_suffix},
+    volume_names::Role,
 };
 use palisade_state::{Index, Table, Tx, View};
 use serde::{Deserialize, Serialize};
@@ -340,13 +340,13 @@ impl VolumeRow {
     /// Whether it receives the writes of another volume.
     #[must_use]
     pub fn is_standby(&self) -> bool {
-        has_suffix(&self.name, STANDBY)
+        self.role() == Role::Standby
     }
 
     /// Whether it keeps the writes that a former primary never sent.
     #[must_use]
     pub fn is_unsent(&self) -> bool {
-        has_suffix(&self.name, UNSENT)
+        self.role() == Role::Unsent
     }
 }
 

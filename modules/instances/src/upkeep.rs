@@ -4,7 +4,10 @@
 
 use palisade_contract::{Context, InstanceId, NodeId, Result};
 pub use palisade_plan::volumes::Backup;
-use palisade_plan::{volume_names, volumes::Pool};
+use palisade_plan::{
+    volume_names::{self, Role},
+    volumes::Pool,
+};
 use palisade_state::{Tx, View};
 use serde::{Deserialize, Serialize};
 
@@ -184,10 +187,24 @@ impl VolumeRow {
         volume_names::plain_name(&self.name)
     }
 
-    /// Gives it a name such as `db-1.data~old-3x9f2k`.
+    /// What it is for.
+    #[must_use]
+    pub fn role(&self) -> Role {
+        Role::of(&self.name)
+    }
+
+    /// Gives it a role, and so a name such as `db-1.data~old-3x9f2k`.
+    pub fn set_role(&mut self, role: Role) {
+        self.name = role.name(&self.name, self.id_tail());
+    }
+
+    /// As [`Self::set_role`], with the role's suffix.
     pub fn set_aside(&mut self, why: &str) {
-        let tail = self.id.get(self.id.len().saturating_sub(6)..).unwrap_or_default();
-        self.name = volume_names::with_suffix(&self.name, &format!("{why}-{tail}"));
+        self.name = volume_names::with_suffix(&self.name, &format!("{why}-{}", self.id_tail()));
+    }
+
+    fn id_tail(&self) -> &str {
+        self.id.get(self.id.len().saturating_sub(6)..).unwrap_or_default()
     }
 }
 

@@ -12,6 +12,7 @@ use palisade_instances::{
     volumes::{VOLUMES, VolumeRow},
 };
 use palisade_jobs::{Edge, JobRecord, JobRequest, Jobs, Step, StepSpec};
+use palisade_plan::volume_names::Role;
 use palisade_state::{Tx, View, json::from_value};
 use palisade_workloads::volume_users::discard_volume;
 use serde::{Serialize, de::DeserializeOwned};
@@ -204,11 +205,11 @@ pub(crate) fn new_copy(
     cx: &Context,
     view: &View,
     (tenant, name): (&str, &str),
-    why: &str,
+    role: Role,
     node: &Node,
 ) -> VolumeRow {
     let mut copy = VolumeRow::new(cx, view, tenant, name.to_owned());
-    copy.set_aside(why);
+    copy.set_role(role);
     copy.node = Some(node.id.clone());
     copy.node_name = node.name.clone();
     copy.upkeep.is_incomplete = true;

@@ -8,7 +8,7 @@ use palisade_instances::{
     volumes::{VOLUMES, VolumeRow},
 };
 use palisade_jobs::{JobRecord, JobState, Outcome, Step};
-use palisade_plan::volume_names::{OLD, has_suffix, is_handed_over};
+use palisade_plan::volume_names::Role;
 use palisade_state::{Tx, View};
 use serde::{Deserialize, Serialize};
 
@@ -68,7 +68,7 @@ fn poll(step: &mut Step<'_>, tx: &mut Tx, scope: Scope, deadline_ms: u64) -> Res
 /// The volumes that have yet to leave the node with this id.
 fn remaining(view: &View, node: &str, scope: Scope) -> Result<Vec<VolumeRow>> {
     let is_left = |volume: &VolumeRow| {
-        let was_replaced = has_suffix(&volume.name, OLD) && !is_handed_over(&volume.name);
+        let was_replaced = volume.role() == Role::Replaced;
         // Nothing needs what a move has left, and an unfinished copy is its job's. The source of a move that did not
         // end well stays where it is.
         volume.node.as_ref().is_some_and(|home| home.as_str() == node)

@@ -9,7 +9,10 @@ use palisade_contract::{
 };
 use palisade_instances::volumes::{self, VOLUMES, VolumeRow};
 use palisade_jobs::{Jobs, Outcome, Step, StepSpec};
-use palisade_plan::volumes::{Backup, Work};
+use palisade_plan::{
+    volume_names::Role,
+    volumes::{Backup, Work},
+};
 use palisade_state::{Tx, View};
 use palisade_workloads::volume_users::{Group, require_volume_quota};
 use serde::{Deserialize, Serialize};
@@ -175,11 +178,11 @@ pub(crate) fn prepare(cx: &Context, tx: &mut Tx, request: Request<'_>) -> Result
         None => 0,
     };
 
-    let (template, why) =
-        if origin.is_some() { ("restore", "restored") } else { (IMPORT, "imported") };
+    let (template, role) =
+        if origin.is_some() { ("restore", Role::Restored) } else { (IMPORT, Role::Imported) };
     let mut copies = Vec::new();
     for name in &names {
-        let mut copy = claims::new_copy(cx, &view, (tenant, name), why, &node);
+        let mut copy = claims::new_copy(cx, &view, (tenant, name), role, &node);
         if node.supports(Capability::Failover) {
             copy.upkeep.failover = Group::of(&view, tenant, [name.clone()])?.failover();
         }

@@ -132,8 +132,13 @@ pub(crate) fn prepare(
     }
 
     let copy = |source: &VolumeRow| {
-        let mut copy =
-            claims::new_copy(cx, &view, (&source.tenant, &source.name), volume_names::COPY, &node);
+        let mut copy = claims::new_copy(
+            cx,
+            &view,
+            (&source.tenant, &source.name),
+            volume_names::Role::MoveTarget,
+            &node,
+        );
         source.lineage().clone_into(&mut copy.upkeep.lineage);
         copy.upkeep.failover = failover;
         copy.upkeep.is_converting = source.upkeep.is_converting;

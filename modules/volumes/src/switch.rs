@@ -6,7 +6,7 @@ use palisade_instances::{
     volumes::{self, VolumeRow},
 };
 use palisade_jobs::{Jobs, Outcome, Step, StepSpec};
-use palisade_plan::volume_names::OLD;
+use palisade_plan::volume_names::Role;
 use palisade_state::{Tx, View};
 use palisade_workloads::{
     apps::Apps,
@@ -265,7 +265,7 @@ pub(crate) fn rename(
     if let Some(replaced) = replaced {
         let users = Users::of(tx, std::slice::from_ref(replaced))?;
         users.release(cx, tx, replaced)?;
-        replaced.set_aside(OLD);
+        replaced.set_role(Role::Replaced);
         replaced.upkeep.moment = None;
         replaced.upkeep.replaced_ms = Some(tx.view().clock().wall_ms);
         if replaced.upkeep.has_gone_back() {

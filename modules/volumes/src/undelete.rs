@@ -9,10 +9,7 @@ use palisade_instances::{
     volumes::{self, VOLUMES, VolumeRow},
 };
 use palisade_jobs::{Outcome, Step, StepSpec};
-use palisade_plan::{
-    volume_names::{ORPHAN, STANDBY, has_suffix},
-    volumes::Work,
-};
+use palisade_plan::{volume_names::Role, volumes::Work};
 use palisade_state::Tx;
 use palisade_workloads::volume_users::require_volume_quota;
 
@@ -39,7 +36,7 @@ pub(crate) fn prepare(cx: &Context, tx: &mut Tx, former: &VolumeRow) -> Result<P
     };
     let mut claimed = volume.clone();
     if claimed.upkeep.is_incomplete {
-        claimed.set_aside("undeleted");
+        claimed.set_role(Role::Undeleted);
     }
     let (steps, data) =
         (vec![StepSpec::new("undelete", UNDELETE)], (node.id, &volume.id, &volume.name));
@@ -59,7 +56,7 @@ pub(crate) fn step(step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
 
     volume.upkeep.is_incomplete = false;
     volume.upkeep.is_missing = false;
-    if volumes::find_in(tx, step.tenant, &name)?.is_none() && !has_suffix(&name, STANDBY) {
+    if volumes::find_in(tx, step.tenant, &name)?.is_none() && Role::of(&name) != Role::Standby {
         volume.name = name;
     }
     if let Some(mut row) = tx.get(&DISKS, &volume.disk_key())? {
@@ -70,7 +67,7 @@ pub(crate) fn step(step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
 
     let (name, flag) = (&volume.name, claims::tenant_flag(step.tenant));
     step.say(match volume.is_aside() {
-        true if has_suffix(name, ORPHAN) => format!(
+        true if Role::of(name) == Role::Orphaned => format!(
             "it is back as a copy that nothing uses; download its files with `palisade volume cp {name}: DIRECTORY`"
         ),
         true => format!("it is back as a copy that nothing uses; switch to it with `palisade volume switch {name}{flag}`"),

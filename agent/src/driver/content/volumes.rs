@@ -30,12 +30,12 @@ use palisade_plan::{
 use palisade_proto::agent::{InstanceSpec, Mount};
 use tokio::sync::Notify;
 
-use super::{Disks, disks::PREFIX, pools};
 use crate::{
     driver::{
         Drivers, Problem, Process, id_is_sound, passable, prepare::io_problem, read_json, settings,
         write_json,
     },
+    storage::{Disks, disks::PREFIX, pools},
     system::{TokioRuntime, blocking, lock, pid::ProcessId},
 };
 
@@ -58,7 +58,7 @@ pub(crate) fn is_shared(mount: &Mount) -> bool {
     mount.volume_name.contains('_') && !mount.volume_name.contains('.')
 }
 
-pub(super) fn random() -> u64 {
+fn random() -> u64 {
     TokioRuntime::shared().random()
 }
 

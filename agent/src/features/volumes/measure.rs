@@ -6,11 +6,8 @@ use palisade_plan::volumes::MEASURED_MAX;
 use serde_json::{Value, json};
 
 use crate::{
-    driver::{
-        Problem,
-        content::{Volumes, pools::files_dir},
-        prepare::io_problem,
-    },
+    driver::{Problem, content::Volumes, prepare::io_problem},
+    storage::pools::files_dir,
     system::{blocking, space::Space},
 };
 

@@ -7,15 +7,12 @@ use palisade_units::size::rounded;
 use super::{Agent, backup};
 use crate::{
     commands::Executors,
-    driver::{
-        Problem,
-        content::{
-            Disks, Volumes,
-            pools::{Hold, LIVE, SCRATCH, is_pool, snapshot_group},
-        },
-        prepare::io_problem,
-    },
+    driver::{Problem, content::Volumes, prepare::io_problem},
     engine::Handle,
+    storage::{
+        Disks,
+        pools::{Hold, LIVE, SCRATCH, is_pool, snapshot_group},
+    },
     system::{blocking, space::Space, unavailable},
 };
 

@@ -5,12 +5,7 @@ use std::{sync::Arc, time::Duration};
 use palisade_plan::section::{Section, VolumeLabels};
 use tokio::time::{sleep, timeout};
 
-use crate::{
-    driver::{content::Disks, id_is_sound},
-    port::Rt,
-    sections::Feed,
-    system::blocking,
-};
+use crate::{driver::id_is_sound, port::Rt, sections::Feed, storage::Disks, system::blocking};
 
 const CHECK_EVERY: Duration = Duration::from_secs(10);
 /// A shortage of space is left to images and logs for so many checks.

@@ -10,7 +10,7 @@ use palisade_instances::{
     upkeep::{Failover, UPKEEP_KIND},
     volumes::{self, VOLUMES, VolumeRow},
 };
-use palisade_plan::volume_names::UNSENT;
+use palisade_plan::volume_names::Role;
 use palisade_state::{Tx, planted};
 use palisade_workloads::volume_users::{Users, discard_volume, wake_deletion};
 use serde_json::json;
@@ -101,7 +101,7 @@ fn catch_up(tx: &mut Tx, volume: &mut VolumeRow, before: Option<&Disk>, disk: &D
         (upkeep.is_incomplete, upkeep.expires_ms) = (false, None);
         (upkeep.is_found, upkeep.is_contested) = (true, disk.is_current());
         volume.deletion = None;
-        volume.set_aside("found");
+        volume.set_role(Role::Found);
     } else if let Some(deletion) = &mut volume.deletion {
         // The result of an earlier command no longer describes the disk.
         deletion.revision = tx.view().revision();
@@ -131,7 +131,7 @@ fn found(cx: &Context, tx: &mut Tx, (node, is_first): (&Node, bool), row: &DiskR
         return record_unsent(tx, volume);
     }
     if !row.is_orphan {
-        volume.set_aside("found");
+        volume.set_role(Role::Found);
     }
     if disk.generations.is_empty() {
         tx.put(&VOLUMES, &volume.id, &volume)?;
@@ -161,7 +161,7 @@ fn found(cx: &Context, tx: &mut Tx, (node, is_first): (&Node, bool), row: &DiskR
 
 /// `PAIR-3`: a directory has the writes that a former primary never sent.
 fn record_unsent(tx: &mut Tx, mut volume: VolumeRow) -> Result<()> {
-    volume.set_aside(UNSENT);
+    volume.set_role(Role::Unsent);
     volume.upkeep.is_found = false;
     let data = json!({ "volume": volume.id, "name": volume.name, "node": volume.node });
     tx.publish("volume.unsent", &volume.tenant, format!("volume/{}", volume.id), &data);

@@ -10,7 +10,7 @@ use palisade_instances::{
     disks::{self, DISKS, Disk},
     volumes::{self, BY_NAME, CONTESTED, VOLUMES, VolumeRow},
 };
-use palisade_plan::volume_names::{COPY, has_suffix, is_handed_over};
+use palisade_plan::volume_names::Role;
 use palisade_state::Tx;
 use palisade_workloads::volume_users::{Users, discard_volume};
 
@@ -109,9 +109,9 @@ pub(crate) fn settle(cx: &Context, tx: &mut Tx, of: &VolumeRow) -> Result<()> {
 fn has_unused_copy(tx: &mut Tx, volume: &VolumeRow, own: &Disk) -> Result<bool> {
     for (_, row) in tx.by_index(&DISKS, BY_NAME, &volume.name)? {
         if row.tenant == volume.tenant
-            && is_handed_over(&own.label.name)
+            && Role::of(&own.label.name) == Role::HandedOver
             && !row.is_deleted()
-            && has_suffix(&row.disk.label.name, COPY)
+            && Role::of(&row.disk.label.name) == Role::MoveTarget
             && row.disk.compare(own) == Some(Equal)
             && tx.get(&disks::UNREPORTED, &row.node)?.is_none()
         {

@@ -6,7 +6,7 @@ use palisade_contract::{
 };
 use palisade_instances::{pairs::PairRow, volumes::VolumeRow};
 use palisade_jobs::Jobs;
-use palisade_plan::volume_names::STANDBY;
+use palisade_plan::volume_names::Role;
 use palisade_state::Tx;
 use palisade_workloads::volume_users::{Group, Users};
 use serde_json::json;
@@ -88,7 +88,7 @@ pub(super) fn promote(
             older::begin_lineage(cx, copy);
         }
         switch::rename(cx, tx, Some(&mut *primary), copy)?;
-        primary.set_aside(STANDBY);
+        primary.set_role(Role::Standby);
     }
     claims::save(tx, &[old, new].concat())?;
     bring_unused(tx, pair)?;

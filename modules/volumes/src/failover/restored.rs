@@ -9,7 +9,7 @@ use palisade_instances::{
     pairs::{self, PAIRS, PAIRS_KIND, PairRow, Restored},
     volumes::VolumeRow,
 };
-use palisade_plan::volume_names::STANDBY;
+use palisade_plan::volume_names::Role;
 use palisade_state::{Tx, planted};
 
 use super::{members, promotion, records, reservation};
@@ -62,7 +62,7 @@ pub(super) fn settle(cx: &Context, tx: &mut Tx, pair: &mut PairRow) -> Result<()
         return records::begin_term(cx, tx, pair);
     }
     for volume in &mut primaries {
-        volume.set_aside(STANDBY);
+        volume.set_role(Role::Standby);
     }
     claims::save(tx, &primaries)?;
     promotion::reverse(cx, tx, pair)

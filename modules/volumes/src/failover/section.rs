@@ -9,7 +9,7 @@ use palisade_plan::{
     disks::Label,
     failover::{Member, Pair, Pairs, Peer, Phase, Role, Unsent},
     section::{Failover, Section},
-    volume_names::UNSENT,
+    volume_names,
 };
 use palisade_state::View;
 
@@ -74,7 +74,7 @@ fn member(view: &View, recorded: &pairs::Member, role: Role) -> Result<Member> {
     {
         volume.upkeep.lineage = volume.lineage().to_owned();
         volume.id = id.clone();
-        volume.set_aside(UNSENT);
+        volume.set_role(volume_names::Role::Unsent);
 
         let mut unsent = Unsent::default();
         unsent.volume = id.clone();

@@ -9,10 +9,7 @@ use palisade_instances::{
     upkeep::UPKEEP_KIND,
     volumes::VolumeRow,
 };
-use palisade_plan::{
-    failover::ProblemKind,
-    volume_names::{OLD, STANDBY, UNSENT},
-};
+use palisade_plan::{failover::ProblemKind, volume_names::Role};
 use palisade_state::{Tx, View, planted};
 use palisade_workloads::volume_users::{Destination, Group, discard_volume};
 use serde_json::json;
@@ -231,7 +228,7 @@ pub(super) fn create_copies(cx: &Context, tx: &mut Tx, pair: &mut PairRow) -> Re
             continue;
         }
         let mut copy = VolumeRow::new(cx, tx.view(), &volume.tenant, volume.name.clone());
-        copy.set_aside(STANDBY);
+        copy.set_role(Role::Standby);
         copy.node = Some(end.node.clone());
         copy.node_name = end.node_name.clone();
         copy.upkeep.failover = volume.upkeep.failover;
@@ -279,7 +276,7 @@ pub(super) fn retire_copy(tx: &mut Tx, member: &mut Member, is_spare: bool) -> R
         return discard_volume(tx, &id);
     }
 
-    copy.set_aside(if may_hold_unsent { UNSENT } else { OLD });
+    copy.set_role(if may_hold_unsent { Role::Unsent } else { Role::Replaced });
     copy.used = true;
     claims::save(tx, &[copy])
 }

@@ -7,7 +7,7 @@ use palisade_instances::{
     disks::{BY_ID, DISKS, DiskRow},
     volumes::{BY_NAME, VolumeRow},
 };
-use palisade_plan::volume_names::{OLD, is_handed_over, plain_name};
+use palisade_plan::volume_names::{Role, plain_name};
 use palisade_state::View;
 
 use super::status::{VolumePhase, VolumeState, VolumeStatus, record};
@@ -35,8 +35,8 @@ fn former(
         volume.upkeep.bytes = row.bytes;
         volume.upkeep.lineage = row.disk.label.lineage.clone();
         // The source of a move labels itself so. If it was deleted before its first report, that is all the row knows.
-        if is_handed_over(&volume.name) {
-            volume.set_aside(OLD);
+        if volume.role() == Role::HandedOver {
+            volume.set_role(Role::Replaced);
         }
         volume
     }))

@@ -17,13 +17,8 @@ use futures::{StreamExt, TryFutureExt};
 
 use super::storage::{Chunks, Error, ErrorKind, Pending, Round, Storage, Stored, Takeover, Volume};
 use crate::{
-    driver::{
-        Problem,
-        content::{
-            Volumes,
-            pools::{Hold, Pool, ROUND},
-        },
-    },
+    driver::{Problem, content::Volumes},
+    storage::pools::{Hold, Pool, ROUND},
     system::{blocking, lock, space::reserve::is_full},
 };
 

@@ -14,7 +14,7 @@ use super::{
     Btrfs, DESCRIPTION, Error, ErrorKind, Round, Volume, rounds, snapshot_name, whole_rounds,
 };
 use crate::{
-    driver::content::pools::{LIVE, Pool, Record, SCRATCH, UNSENT, command, run},
+    storage::pools::{LIVE, Pool, Record, SCRATCH, UNSENT, command, run},
     system::{
         TokioRuntime, if_found, lock,
         space::{Level, Space},

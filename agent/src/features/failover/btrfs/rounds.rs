@@ -9,10 +9,8 @@ use super::{
     whole_rounds,
 };
 use crate::{
-    driver::{
-        content::pools::{LIVE, Pool, ROUND, Record, snapshot_group},
-        read_json, write_json,
-    },
+    driver::{read_json, write_json},
+    storage::pools::{LIVE, Pool, ROUND, Record, snapshot_group},
     system::{durable, lock, pid::ProcessId},
 };
 

@@ -15,7 +15,7 @@ use tokio::{
 
 use super::{Btrfs, Chunks, Error, ErrorKind, Round, Volume, rounds, snapshot_name, whole_rounds};
 use crate::{
-    driver::content::pools::{Hold, command, require_success, run},
+    storage::pools::{Hold, command, require_success, run},
     system::{lock, space::reserve::is_full},
 };
 

@@ -10,7 +10,7 @@ use palisade_plan::{
 };
 
 use super::*;
-use crate::driver::content::{pools, unmount_volumes};
+use crate::{driver::content::unmount_volumes, storage::pools};
 
 const SIZE_BYTES: u64 = Settings::SIZE_BYTES_MIN;
 

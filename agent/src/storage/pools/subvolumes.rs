@@ -9,10 +9,7 @@ use std::{
 };
 
 use super::{Pool, command, run};
-use crate::{
-    driver::passable,
-    system::{if_found, lock},
-};
+use crate::system::{files::passable, if_found, lock};
 
 /// The only writable subvolume.
 pub(crate) const LIVE: &str = "live";

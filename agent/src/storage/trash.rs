@@ -14,12 +14,11 @@ use super::{
     disks::{Changes, Disks, PREFIX, describe},
     pools::Record,
 };
-use crate::{
-    driver::{Problem, prepare::io_problem},
-    system::{
-        if_found, lock,
-        space::{Level, Space},
-    },
+use crate::system::{
+    Problem,
+    files::io_problem,
+    if_found, lock,
+    space::{Level, Space},
 };
 
 const DELETED: &str = "deleted-";
@@ -32,7 +31,7 @@ const RECENT_MS: u64 = 3_600_000;
 const STEADY_MS: u64 = 6 * 3_600_000;
 
 /// When a directory entered the trash, and its volume's id.
-pub(super) fn parse(name: &str) -> Option<(u64, &str)> {
+pub(crate) fn parse(name: &str) -> Option<(u64, &str)> {
     let (at_ms, id) = name.strip_prefix(DELETED)?.split_once('-')?;
     Some((at_ms.parse().ok()?, id))
 }
@@ -53,7 +52,7 @@ impl Disks {
     }
 
     /// Moves a volume that nothing runs with to the trash, or purges it.
-    pub(super) fn remove(&self, request: &Removal, wall_ms: u64) -> Result<(), Problem> {
+    pub(crate) fn remove(&self, request: &Removal, wall_ms: u64) -> Result<(), Problem> {
         let (mut changes, id) = (self.lock(), &request.volume);
         let fail = |error| io_problem(&format!("cannot delete volume {id}"), &error);
         self.note(&mut changes, id, "requested");

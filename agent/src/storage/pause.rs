@@ -9,8 +9,8 @@ use std::{
 
 use rustix::process::Signal;
 
-use super::command;
-use crate::{driver::tree, system::pid::ProcessId};
+use super::pools::command;
+use crate::system::{descendants::descendants, pid::ProcessId};
 
 /// Continues the processes that it was sent, if the agent dies or hangs for five seconds.
 const GUARD: &str = "kill -CONT $(timeout 5 cat)";
@@ -35,7 +35,7 @@ impl Paused {
         for root in roots.iter().filter(|root| root.alive()) {
             paused.stop(root.clone())?;
             for _ in 0..PASSES {
-                let members = tree::descendants(root.pid).into_iter();
+                let members = descendants(root.pid).into_iter();
                 let mut descendants = Vec::from_iter(members.map(|member| member.id));
                 descendants.sort_by_key(|process| (process.start_ticks, process.pid));
                 descendants.into_iter().try_for_each(|process| paused.stop(process))?;

@@ -5,7 +5,8 @@
 
 use std::{io, sync::Arc};
 
-use super::{Hold, Pool, pause::Paused};
+use super::{Hold, Pool};
+use crate::storage::pause::Paused;
 use crate::system::{lock, pid::ProcessId};
 
 /// Gives each pool a snapshot with this name, and returns them in the pools' order. `writers` are the main processes of

@@ -17,19 +17,18 @@ use super::{
     trash,
 };
 use crate::{
-    driver::read_json,
     environment,
-    system::{durable, if_found, lock},
+    system::{durable, files::read_json, if_found, lock},
 };
 
 const FILE: &str = "volume.json";
 /// The file is padded to this size, so that it can be rewritten in place on a full disk.
 const FILE_BYTES: usize = 1024;
 /// What the id of a user's volume begins with. Other directories hold builds.
-pub(super) const PREFIX: &str = "vol_";
+pub(crate) const PREFIX: &str = "vol_";
 
 /// The volumes that changed since the last report, each with the reason to give if it no longer exists.
-pub(super) type Changes = BTreeMap<String, &'static str>;
+pub(crate) type Changes = BTreeMap<String, &'static str>;
 
 /// What shows that a directory was exchanged while the agent ran.
 #[derive(Default)]
@@ -44,21 +43,21 @@ struct Known {
 
 /// The directories of a node's volumes.
 pub(crate) struct Disks {
-    pub(super) root: PathBuf,
+    pub(crate) root: PathBuf,
     pub(crate) pools: Pools,
     /// How long the trash keeps a volume.
-    pub(super) keep_ms: u64,
+    pub(crate) keep_ms: u64,
     /// Also held while a description is written or a directory is renamed.
     changes: Mutex<Changes>,
     pub(crate) changed: Notify,
     /// Locked only while `changes` is.
     known: Mutex<Known>,
     /// Held while files are deleted.
-    pub(super) purging: Mutex<()>,
+    pub(crate) purging: Mutex<()>,
 }
 
 /// A directory of an earlier release has no description. Its first generation follows from its id.
-pub(super) fn describe(dir: &Path, id: &str) -> io::Result<Disk> {
+pub(crate) fn describe(dir: &Path, id: &str) -> io::Result<Disk> {
     match read_json(&dir.join(FILE)) {
         Ok(Some(disk)) => return Ok(disk),
         Err(error) if error.kind() != io::ErrorKind::InvalidData => return Err(error),
@@ -85,7 +84,7 @@ fn write(dir: &Path, disk: &Disk) -> io::Result<()> {
 }
 
 impl Disks {
-    pub(super) fn new(root: PathBuf) -> Self {
+    pub(crate) fn new(root: PathBuf) -> Self {
         // The daemon does not start with an invalid value.
         let keep_ms = environment::trash_keep_ms().unwrap_or(environment::TRASH_KEEP_MS);
         let (changes, changed, purging) = Default::default();
@@ -93,12 +92,12 @@ impl Disks {
         Self { root, pools, keep_ms, changes, changed, known: Mutex::default(), purging }
     }
 
-    pub(super) fn lock(&self) -> MutexGuard<'_, Changes> {
+    pub(crate) fn lock(&self) -> MutexGuard<'_, Changes> {
         lock(&self.changes)
     }
 
     /// Has a volume reported.
-    pub(super) fn note(&self, changes: &mut Changes, id: &str, reason: &'static str) {
+    pub(crate) fn note(&self, changes: &mut Changes, id: &str, reason: &'static str) {
         if id.starts_with(PREFIX) {
             changes.insert(id.to_owned(), reason);
             self.changed.notify_one();
@@ -106,7 +105,7 @@ impl Disks {
     }
 
     /// The names of all directories.
-    pub(super) fn names(&self) -> io::Result<Vec<String>> {
+    pub(crate) fn names(&self) -> io::Result<Vec<String>> {
         let all = if_found(fs::read_dir(&self.root))?.into_iter().flatten();
         all.map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned())).collect()
     }
@@ -153,7 +152,7 @@ impl Disks {
     }
 
     /// The id and the description of a directory, if it holds a user's volume.
-    pub(super) fn read(&self, name: &str) -> io::Result<Option<(String, Disk)>> {
+    pub(crate) fn read(&self, name: &str) -> io::Result<Option<(String, Disk)>> {
         let (dir, trashed) = (self.root.join(name), trash::parse(name));
         let id = trashed.map_or(name, |(_, id)| id);
         if !id.starts_with(PREFIX) || !dir.is_dir() {
@@ -188,7 +187,7 @@ impl Disks {
 
     /// `VOL-15`: whether a start must wait for the control plane, because the volume's directory is not the one that
     /// was reported. It has the directory reported again.
-    pub(super) fn awaits_check(&self, id: &str, wall_ms: u64) -> io::Result<bool> {
+    pub(crate) fn awaits_check(&self, id: &str, wall_ms: u64) -> io::Result<bool> {
         let mut changes = self.lock();
         let Some((_, disk)) = self.read(id)? else { return Ok(false) };
         let mut known = lock(&self.known);
@@ -212,7 +211,7 @@ impl Disks {
         self.change(id, |disk| {
             disk.generations = generations;
             if disk.generations.is_empty() {
-                disk.add_generation(super::volumes::random());
+                disk.add_generation(rand::random());
             }
         })
     }

@@ -10,7 +10,6 @@
 
 mod group;
 mod growth;
-mod pause;
 mod subvolumes;
 
 use std::{
@@ -30,9 +29,10 @@ use serde::{Deserialize, Serialize};
 pub(crate) use subvolumes::{Hold, LIVE, ROUND, SCRATCH, UNSENT};
 use tokio::sync::Notify;
 
-use crate::{
-    driver::{passable, read_json, write_json},
-    system::{SYSTEM_PATH, if_found, lock, program},
+use crate::system::{
+    SYSTEM_PATH,
+    files::{passable, read_json, write_json},
+    if_found, lock, program,
 };
 
 const IMAGE: &str = "image";
@@ -159,7 +159,7 @@ fn is_mounted(home: &Path) -> io::Result<bool> {
 }
 
 /// The kernel frees the loop device once the last open file is closed.
-pub(super) fn unmount(home: &Path) -> io::Result<()> {
+pub(crate) fn unmount(home: &Path) -> io::Result<()> {
     if home.is_dir() && is_mounted(home)? {
         run(command("umount --lazy").arg(home.join(MOUNT_POINT)))?;
     }
@@ -228,7 +228,7 @@ impl Pool {
 }
 
 impl Pools {
-    pub(super) fn new(root: PathBuf) -> Self {
+    pub(crate) fn new(root: PathBuf) -> Self {
         Self {
             root,
             mounted: Mutex::default(),
@@ -304,7 +304,7 @@ impl Pools {
     }
 
     /// Renames the directory of a volume of either kind. A pool is unmounted first.
-    pub(super) fn rename(&self, from: &str, to: &str) -> io::Result<()> {
+    pub(crate) fn rename(&self, from: &str, to: &str) -> io::Result<()> {
         let home = self.root.join(from);
         let mut mounted = lock(&self.mounted);
         if let Some(pool) = mounted.remove(from) {
