@@ -80,6 +80,7 @@ const LISTS: &[(&str, Names)] = &[
     // No command takes these kinds.
     ("audit ls", Exempt),
     ("audit tail", Exempt),
+    ("env ls", Exempt),
     ("event ls", Exempt),
     ("event tail", Exempt),
     ("network addresses", Exempt),

@@ -1,10 +1,10 @@
 //! An app's variables and files in the cluster, with two checkouts and a real engine.
 
-use std::fs;
+use std::{fs, path::Path};
 
 use palisade_test_engine::Image;
 
-use crate::support::{Dev, finish};
+use crate::support::{Dev, Out, finish};
 
 const COMPOSE: &str = "
 name: shop
@@ -85,15 +85,25 @@ fn a_fresh_checkout_deploys_with_the_clusters_values() {
         assert!(!run(&[], &[command, &["-o", "json"]].concat()).ok().stdout.contains("canary"));
     }
 
-    // The node refuses these, so the instance that has the volume must not stop.
-    let pid = || run(&[], &["ps", "-o", "json"]).ok().json()[0]["status"]["pid"].as_u64().unwrap();
+    run(&[], &["up", "--env-file", "other.env"]).ok();
+    fs::remove_file(project.join("other.env")).unwrap();
+    assert!(run(&[], &["up", "--env-file", "other.env"]).ok().stdout.contains("unchanged"));
+    assert!(run(&[], &["up", "--env-file", "typo.env"]).stderr.contains("no such file"));
+    assert!(run(&[], &["diff"]).ok().stderr.contains("was deployed with --env-file"));
+
+    assert_refusals_stop_nothing(&project, |args| run(&[], args));
+}
+
+/// The node refuses these, so the instance that has the volume must not stop.
+fn assert_refusals_stop_nothing(project: &Path, run: impl Fn(&[&str]) -> Out) {
+    let pid = || run(&["ps", "-o", "json"]).ok().json()[0]["status"]["pid"].as_u64().unwrap();
     let before = pid();
     for refused in [
         COMPOSE.replace("'data:/data'", "'data:/data', '/srv:/srv'"),
         COMPOSE.replace("    secrets:", "    pid: host\n    secrets:"),
     ] {
-        write("compose.yaml", &refused);
-        let out = run(&[], &["up"]);
+        fs::write(project.join("compose.yaml"), refused).unwrap();
+        let out = run(&["up"]);
         assert!(out.stderr.contains("error:") && out.stderr.contains("allow"), "{}", out.stderr);
         assert_eq!(pid(), before);
     }

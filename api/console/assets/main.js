@@ -33,7 +33,8 @@ document.addEventListener("submit", (event) => {
 // A plan is for the text that it was made from.
 document.addEventListener("input", ({ target }) => {
   const into = target instanceof HTMLTextAreaElement && target.form?.dataset.into;
-  if (into) document.getElementById(into)?.replaceChildren();
+  const result = into ? document.getElementById(into) : null;
+  if (target instanceof Node && !result?.contains(target)) result?.replaceChildren();
 });
 
 document.addEventListener("click", async ({ target }) => {

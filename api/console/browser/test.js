@@ -282,6 +282,9 @@ async function tenant(root) {
     const pid = async () => JSON.parse(await cluster.cli("instance ls -o json", token))[0]?.status.pid;
     const before = await pid();
     await page.goto(`${root}apps/blog`);
+    await page.locator("#values").pressSequentially("MODE=test");
+    await press(page, "Set variables");
+    await shows(page, "#variables-form", "MODE changed");
     await press(page, "Restart");
     await press(page, "Confirm");
     await shows(page, "#toasts", "accepted");

@@ -49,7 +49,7 @@ impl<'a> Environment<'a> {
         for file in service.child("env_file").one_or_more() {
             let Some(path) = read_file(&file, &visible, &mut values) else { continue };
             variables.uses.borrow_mut().in_files.extend(values.keys().cloned());
-            variables.note_shared(path, &values);
+            variables.note_file(path, &values);
             if is_dotenv(path) {
                 values.extend(variables.options.app_variables.clone());
             }

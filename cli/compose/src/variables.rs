@@ -43,6 +43,8 @@ pub(crate) struct Uses {
     pub of_client: BTreeMap<String, Option<String>>,
     /// The names that files of variables define.
     pub in_files: BTreeSet<String>,
+    /// Those of them for which the app has another value.
+    pub shadowed: BTreeSet<String>,
     /// The app's variables that something has asked for.
     pub of_app: BTreeSet<String>,
 }
@@ -179,15 +181,25 @@ impl<'a> Variables<'a> {
             }
         }
         if self.explicit.is_some() {
-            self.note_shared(optional, &values);
+            self.note_file(optional, &values);
         }
         self.uses.borrow_mut().in_files.extend(values.keys().cloned());
         values.extend(self.dotenv.clone());
         Self { dotenv: values, ..self.clone() }
     }
 
+    /// Notes the values of a file that ranks below the app's variables.
+    pub fn note_file(&self, file: &str, values: &Values) {
+        for (name, value) in values {
+            if self.options.app_variables.get(name).is_some_and(|own| *own != marks::plain(value)) {
+                self.uses.borrow_mut().shadowed.insert(name.clone());
+            }
+        }
+        self.note_shared(file, values);
+    }
+
     /// Tells the user of a preview or a staging copy which values it takes from a file that the original reads too.
-    pub fn note_shared(&self, file: &str, values: &Values) {
+    fn note_shared(&self, file: &str, values: &Values) {
         let is_shared = |name: &&str| {
             !name.starts_with("COMPOSE_")
                 && !self.options.app_variables.contains_key(*name)

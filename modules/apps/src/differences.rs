@@ -40,10 +40,12 @@ impl Difference {
             "remote",
         ];
         if self.path.split('/').any(|part| FIELDS.contains(&part)) {
-            for value in
-                [&mut self.before, &mut self.after].into_iter().filter(|value| !value.is_null())
+            for (value, text) in
+                [(&mut self.before, "(hidden)"), (&mut self.after, "(new, hidden)")]
             {
-                *value = json!("(hidden)");
+                if !value.is_null() {
+                    *value = json!(text);
+                }
             }
         }
     }

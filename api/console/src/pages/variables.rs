@@ -21,28 +21,34 @@ pub(super) async fn section(visit: &Visit, app: &Value) -> Markup {
         Err(problem) => return card("Variables", widgets::problem(&problem)),
     };
 
-    let rows =
-        table(&["Name", "Set", "Action"], listed.items("/items"), "No variables.", |variable| {
+    let rows = table(
+        &["Name", "Set", "Action"],
+        listed.items("/items"),
+        "No variables.",
+        |variable| {
             let name = variable.text("/name");
             let mut input = selector.clone();
             input["unset"] = json!([name]);
-            let question = format!("Remove {name}, and deploy the services that use it?");
+            let question = format!(
+                "Remove {name}, and deploy the services that use it? If the project's files have a value, they get that, and viewers can read it."
+            );
             html! {
                 td.name { (name) }
                 td.text { (time(visit, variable.text("/setAt"))) " by " (variable.text("/setBy")) }
                 td { (visit.action("Remove", METHOD, input).confirm(question)) }
             }
-        });
+        },
+    );
     let body = html! {
         (rows)
-        @if visit.may(METHOD, &selector) { div #variables data-keep aria-live="polite" { (form(&selector)) } }
+        @if visit.may(METHOD, &selector) { div #variables-form data-keep aria-live="polite" { (form(&selector)) } }
     };
     card("Variables", body)
 }
 
 fn form(selector: &Value) -> Markup {
     html! {
-        form.editor data-post=(PATH) data-into="variables" data-input=(selector) autocomplete="off" {
+        form.editor data-post=(PATH) data-into="variables-form" data-input=(selector) autocomplete="off" {
             label.muted for="values" { "One NAME=VALUE on each line. The services that use them are deployed again." }
             textarea #values name="text" rows="3" spellcheck="false" autocapitalize="off" required {}
             button.primary { "Set variables" }

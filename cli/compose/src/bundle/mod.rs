@@ -94,10 +94,35 @@ pub struct Conversion {
     pub client_variables: BTreeMap<String, String>,
     /// The names that files of variables define.
     pub names_in_files: BTreeSet<String>,
+    /// Those of them for which the app has another value.
+    pub names_shadowed: BTreeSet<String>,
+    /// The warning about those, if the files of variables differ from the deployed ones.
+    pub ignored_edit: Option<String>,
     /// The app's variables that the files use.
     pub names_used: BTreeSet<String>,
     /// The app's variables that something else overrides, and the files whose deployed values are used.
     pub warnings: Vec<String>,
+}
+
+impl Conversion {
+    /// Warns of files of variables that do not have the effect that the user may expect.
+    fn compare_variables(&mut self, deployed: &Bundle) {
+        let is_edited =
+            self.bundle.files.get(&Role::Variables) != deployed.files.get(&Role::Variables);
+        if is_edited && !self.names_shadowed.is_empty() {
+            let names = Vec::from_iter(self.names_shadowed.iter().map(String::as_str)).join(", ");
+            self.ignored_edit = Some(format!(
+                "the app's variables override the files' values of {names}; `palisade env set` changes them"
+            ));
+            self.warnings.extend(self.ignored_edit.clone());
+        }
+
+        for file in deployed.env_files.iter().filter(|_| self.bundle.env_files.is_empty()) {
+            self.warnings.push(format!(
+                "the app was deployed with --env-file {file}; pass that again to keep its values, even if the file is not here"
+            ));
+        }
+    }
 }
 
 /// The key of a path.
@@ -161,7 +186,19 @@ impl Bundle {
         for path in replay.into_kept() {
             conversion.warnings.push(format!("{path} is not here, so its deployed content stays"));
         }
+        conversion.compare_variables(deployed.unwrap_or(&Self::default()));
         conversion
+    }
+
+    /// The names that a file defines, if it was read as a file of variables.
+    #[must_use]
+    pub fn names_in(&self, path: &str) -> Vec<String> {
+        match self.file(Role::Variables, path) {
+            Some(File::Text(text)) => {
+                read_variables(text, &Report::default()).into_keys().collect()
+            }
+            _ => Vec::new(),
+        }
     }
 
     /// The texts of the Compose files, and of those that they include, by path.
@@ -280,6 +317,8 @@ fn convert(compose: &[(String, String)], host: &dyn Host, options: &Options) -> 
         refusals: loaded.and(report.check()).err().unwrap_or_default(),
         client_variables: agreed.collect(),
         names_in_files: uses.in_files,
+        names_shadowed: uses.shadowed,
+        ignored_edit: None,
         names_used: uses.of_app,
         warnings,
         bundle: Bundle::default(),
@@ -291,20 +330,26 @@ fn convert(compose: &[(String, String)], host: &dyn Host, options: &Options) -> 
 /// # Errors
 /// The lines that are invalid or ambiguous. No message quotes them.
 pub fn parse_variables(text: &str) -> Result<BTreeMap<String, String>, Vec<Finding>> {
-    let (report, nothing, options) = (Report::default(), Bundle::default(), Options::default());
+    let report = Report::default();
+    let values = read_variables(text, &report);
+
+    // The name of a variable that is not set can be the rest of a password.
+    for warning in report.warnings() {
+        let message = "has a $, a # or a quote that may not mean what you intend; write the final value in single quotes";
+        report.refuse(&warning.path, message);
+    }
+    report.check().map(|()| values)
+}
+
+fn read_variables(text: &str, report: &Report) -> Values {
+    let (nothing, options) = (Bundle::default(), Options::default());
     let host = Replay::new(&nothing, None);
     let mut values = Values::new();
     dotenv::read(
         "line",
         &with_plain_lines(text),
-        &Variables::new(&host, &report, &options),
+        &Variables::new(&host, report, &options),
         &mut values,
     );
-
-    // The name of a variable that is not set can be the rest of a password.
-    for warning in report.warnings() {
-        let message = "has a $, a # or a quote that may not mean what you intend; put the whole value in single quotes";
-        report.refuse(&warning.path, message);
-    }
-    report.check().map(|()| values)
+    values
 }

@@ -133,7 +133,7 @@ pub(super) async fn in_cluster(
     Err(disagreement())
 }
 
-fn not_kept<T>(why: &str) -> Option<T> {
+pub(super) fn not_kept<T>(why: &str) -> Option<T> {
     output::say(format!(
         "warning: the cluster cannot keep this project or apply `palisade env` to it, because {why}"
     ));

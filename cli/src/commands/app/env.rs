@@ -139,7 +139,7 @@ impl Which {
     async fn find(self, client: &Client) -> Outcome<(Target, String)> {
         let target =
             AppFlags { app: self.app, whose: self.whose, ..AppFlags::default() }.require(&[])?;
-        if !target.defaults(client).await?.takes_project {
+        if !target.defaults_with_key(client).await?.takes_project {
             return Err(Failure::new(Exit::Conflict, "the cluster cannot keep an app's variables yet")
                 .hint("upgrade all replicas to 0.6.0; `palisade doctor` shows whether one lacks the encryption key"));
         }
@@ -202,6 +202,9 @@ impl Changed {
     fn summary(&self, is_dry_run: bool) -> String {
         let verb = if is_dry_run { "would change" } else { "changed" };
         match (self.changed.join(", "), self.services.join(", ")) {
+            (names, services) if names.is_empty() && !services.is_empty() => {
+                format!("the app's values replace those that overrode them in {services}\n")
+            }
             (names, _) if names.is_empty() => {
                 "the variables have these values already\n".to_owned()
             }

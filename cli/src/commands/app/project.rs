@@ -75,12 +75,19 @@ impl ProjectFlags {
         let settings = self.variables.read()?;
         let (files, mut options) = self.find(&settings)?;
         let specs = Specs::load(&files.specs)?;
-        let target = self.app.of_files(&files, &specs.header, &options)?;
+        // The conversion refuses a missing `--env-file`, unless this app was deployed with it.
+        let mut naming = options.clone();
+        naming.env_files.retain(|file| std::path::Path::new(file).exists());
+        let target = self.app.of_files(&files, &specs.header, &naming)?;
         let current = target.find(client).await?.unwrap_or_default();
-        let defaults = target.defaults(client).await?;
+        let defaults = if files.compose.is_empty() {
+            target.defaults(client).await?
+        } else {
+            target.defaults_with_key(client).await?
+        };
 
         let original = self
-            .original(&files, &specs.header, &options, &target)
+            .original(&files, &specs.header, &naming, &target)
             .filter(|_| defaults.takes_project);
 
         let mut document = json!({});
@@ -178,6 +185,9 @@ impl ProjectFlags {
         if defaults.takes_project {
             converted =
                 Box::pin(conversion::in_cluster(client, target, &files.compose, options)).await?;
+        } else if defaults.awaits_key {
+            converted =
+                conversion::not_kept("a replica lacks the encryption key; see `palisade doctor`");
         }
         let (app, record) = match converted {
             Some((app, record)) => (app, Some(record)),

@@ -69,6 +69,8 @@ pub(super) struct Defaults {
     pub limits_restarts: bool,
     /// All replicas run 0.6.0 or later.
     pub takes_project: bool,
+    /// Only the encryption key is missing for that.
+    pub awaits_key: bool,
 }
 
 /// An app. The default stands for one that does not exist.

@@ -198,6 +198,18 @@ impl Target {
         parse(&client.call(call).await?.body)
     }
 
+    /// As [`Self::defaults`], but gives a new cluster ten seconds to create its encryption key.
+    pub async fn defaults_with_key(&self, client: &Client) -> Outcome<Defaults> {
+        for _ in 0..100 {
+            let defaults = self.defaults(client).await?;
+            if !defaults.awaits_key {
+                return Ok(defaults);
+            }
+            palisade_client::edge::sleep(std::time::Duration::from_millis(100)).await;
+        }
+        self.defaults(client).await
+    }
+
     /// The app's record, if it exists.
     pub async fn find(&self, client: &Client) -> Outcome<Option<AppRecord>> {
         match client.call(self.whose.say(Call::get(self.path()))).await {

@@ -83,8 +83,9 @@ impl Check for DeployProject {
 }
 
 fn no_project(app: &str) -> Error {
-    Error::new(Code::NotFound, format!("the cluster has no Compose files of app {app}"))
-        .hint("`palisade up` of release 0.6.0 or later stores them")
+    Error::new(Code::NotFound, format!("the cluster has no Compose files of app {app}")).hint(
+        "check the name with `palisade app ls`; `palisade up` of 0.6.0 or later stores the files",
+    )
 }
 
 pub fn get(cx: &MethodContext, view: &View, input: GetAppDocument) -> Result<AppProject> {
@@ -219,6 +220,7 @@ impl DeployProject {
 
 pub fn deploy(cx: &MethodContext, tx: &mut Tx, input: DeployProject) -> Result<Changed> {
     let mut held = Held::read(cx, tx, &input.tenant, &input.app)?;
+    let own = held.record.clone();
     let basis = match &input.from {
         Some(from) => Some(copy(cx, tx, &mut held, from)?),
         None => Basis::of(cx, tx, &mut held)?,
@@ -231,13 +233,27 @@ pub fn deploy(cx: &MethodContext, tx: &mut Tx, input: DeployProject) -> Result<C
     }
 
     let mut record = held.record.clone();
-    let conversion = held.convert(cx, tx.view(), &bundle, &record)?;
+    let mut conversion = held.convert(cx, tx.view(), &bundle, &record)?;
+    if input.from.is_some() {
+        // The values that were sent for a copy replace the original's.
+        let sent = input.files.keys().flat_map(|path| conversion.bundle.names_in(path));
+        for name in sent.filter(|name| !own.variables.contains_key(name)) {
+            record.variables.remove(&name);
+        }
+        conversion = held.convert(cx, tx.view(), &bundle, &record)?;
+    }
     refuse(&conversion.refusals)?;
     let app = &conversion.app;
     let mut completed = carry.complete(app);
     completed.check(|_| true)?;
 
     let mut warnings = Vec::from_iter(stale_builds(&carry, app));
+    let copied = own.differences(&record).join(", ");
+    if copied.is_empty() {
+        warnings.extend(conversion.ignored_edit.clone());
+    } else {
+        warnings.push(format!("this copy gets the original's variables: {copied}"));
+    }
     for path in input.files.keys().filter(|path| !conversion.bundle.has(path)).take(NOTES_MAX) {
         let compose = bundle.compose.join(", ");
         warnings.push(format!(

@@ -75,16 +75,21 @@ pub struct AppDefaults {
     /// Whether the cluster converts and keeps Compose projects. It does once all replicas run 0.6.0 or later.
     #[serde(rename = "takesProject")]
     pub takes_project: bool,
+    /// Whether only the encryption key is missing for that, as it is in a cluster's first seconds.
+    #[serde(rename = "awaitsKey")]
+    pub awaits_key: bool,
 }
 
 /// A tenant may not read the cluster network, but its Compose files are converted differently for it.
 pub fn defaults(cx: &MethodContext, view: &View, _: ListApps) -> Result<AppDefaults> {
     let is_enabled = palisade_workloads::network::is_enabled(&cx.context, view)?;
+    let can_encrypt = crate::project::vault::Vault::can_encrypt(&cx.context, view);
     Ok(AppDefaults {
         network: if is_enabled { Network::Cluster } else { Network::Node },
         takes_source: crate::data::require_upgraded(view).is_ok(),
         takes_part: palisade_contract::upgrade::require_release(view, 5, "partial deploys").is_ok(),
-        takes_project: crate::project::vault::Vault::is_available(&cx.context, view),
+        takes_project: can_encrypt == Some(true),
+        awaits_key: can_encrypt == Some(false),
         limits_restarts: palisade_workloads::apps::limits_restarts(&cx.context, view)?,
     })
 }

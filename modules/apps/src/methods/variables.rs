@@ -222,6 +222,7 @@ pub fn set(cx: &MethodContext, tx: &mut Tx, input: SetAppVariables) -> Result<Ap
     new.check(|service| patched.changed.contains(service))?;
     response.services = &patched.changed | &patched.removed;
     response.add_warnings(&carry, &conversion, &input, &values);
+    response.warnings.extend(once_readable(&held.record, &record, &conversion));
     if response.services.is_empty() {
         return save(cx, tx, &held, record, response);
     }
@@ -234,6 +235,18 @@ pub fn set(cx: &MethodContext, tx: &mut Tx, input: SetAppVariables) -> Result<Ap
     };
     response.deploy = Some(project::start(cx, tx, &held, request, running)?);
     Ok(response)
+}
+
+/// Warns of new variables whose values were deployed from a file, and so are in the app's earlier specs.
+fn once_readable(before: &Record, after: &Record, conversion: &Conversion) -> Option<String> {
+    let same = conversion.names_in_files.difference(&conversion.names_shadowed);
+    let new = same.filter(|name| {
+        after.variables.contains_key(*name) && !before.variables.contains_key(*name)
+    });
+    let names = Vec::from_iter(new.map(String::as_str)).join(", ");
+    (!names.is_empty()).then(|| {
+        format!("viewers can read the values of {names} in earlier deploys; replace those that they must not know")
+    })
 }
 
 impl AppVariablesChange {
@@ -252,7 +265,9 @@ impl AppVariablesChange {
             self.warnings.push(format!("{}: {}", note.path, note.message));
         }
         for name in input.unset.intersection(&conversion.names_in_files) {
-            self.warnings.push(format!("{name} now has the value from the project's files"));
+            self.warnings.push(format!(
+                "{name} now has the value from the project's files, which viewers can read"
+            ));
         }
 
         let unused = set.keys().filter(|name| !conversion.names_used.contains(*name));

@@ -79,10 +79,11 @@ impl Vault {
         })
     }
 
-    /// Whether all replicas are upgraded, and this one can encrypt.
-    pub fn is_available(cx: &Context, view: &View) -> bool {
+    /// Whether this replica has the key. `None` until all replicas are upgraded.
+    pub fn can_encrypt(cx: &Context, view: &View) -> Option<bool> {
         Self::new(cx, view, &AppRow::default())
-            .is_ok_and(|vault| vault.secrets.blind(view, "").is_ok())
+            .ok()
+            .map(|vault| vault.secrets.blind(view, "").is_ok())
     }
 
     /// `None` if there is no such secret, it is the control plane's, or its key is lost.

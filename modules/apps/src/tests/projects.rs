@@ -210,6 +210,21 @@ fn a_copy_has_its_own_secrets_and_variables() {
 }
 
 #[test]
+fn a_sent_file_replaces_copied_variables_but_not_the_apps_own() {
+    let (world, _keys) = deployed();
+    let imported = world.set(json!({"PASSWORD": "first", "OTHER": "1"}));
+    assert!(imported["warnings"].to_string().contains("values of PASSWORD in earlier deploys"));
+
+    let files = json!({".env": "PASSWORD=test"});
+    let copy = world.run("apps.deploy", json!({"app": "trial", "from": "shop", "files": files}));
+    assert_eq!(world.task_of("trial-web")["env"]["URL"], "db://app:test@db");
+    assert!(copy["warnings"].to_string().contains("original's variables: OTHER"));
+
+    let edit = world.call("apps.deploy", json!({"app": "shop", "files": files}));
+    assert!(edit["warnings"].to_string().contains("override the files' values of PASSWORD"));
+}
+
+#[test]
 fn an_invalid_file_of_variables_is_refused_without_its_values() {
     let (world, _keys) = World::with_keys();
     for text in ["A=pa$canary", "canary value", "A='canary", ""] {
