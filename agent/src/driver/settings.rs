@@ -18,6 +18,17 @@ pub(crate) fn of(spec: &InstanceSpec) -> Settings {
     read(spec).unwrap_or_default()
 }
 
+/// The settings that the node must allow. A pull carries those of the instance that it prepares, and applies none.
+pub(crate) fn to_admit(spec: &InstanceSpec) -> Settings {
+    match spec.labels.get(wire::LABEL) {
+        // If this agent cannot read them, the instance's start says so.
+        Some(text) if spec.driver == wire::PULL_ONLY => {
+            serde_json::from_str(text).unwrap_or_default()
+        }
+        _ => of(spec),
+    }
+}
+
 pub(crate) fn read(spec: &InstanceSpec) -> Result<Settings, Problem> {
     wire::settings(&spec.driver, |key| spec.labels.get(key))
         .map_err(|why| Problem::new("UNSUPPORTED", why))

@@ -113,7 +113,7 @@ impl Settings {
                 self.allow_capabilities.iter().any(|one| one.trim_start_matches("CAP_") == bare);
             check(is_allowed, &format!("the capability {name}"), "allowCapabilities")?;
         }
-        for (is_allowed, what, setting) in self.asked(&crate::driver::settings::of(spec)) {
+        for (is_allowed, what, setting) in self.asked(&crate::driver::settings::to_admit(spec)) {
             check(is_allowed, &what, setting)?;
         }
         for (path, ..) in container.devices.iter().map(|text| instance::device(text)) {
