@@ -28,6 +28,8 @@ use super::{
     relations,
 };
 
+/// A simulated secret contains its tenant and its name. An app's variable has this in place of the name, which is a hash.
+pub(super) const APP_PASSWORD: &str = "canary-of-a-variable";
 /// An agent must know about a process that has run this long.
 const SETTLED: Duration = Duration::from_secs(3);
 
@@ -83,7 +85,9 @@ impl Rig {
             if relations::is_credential(&secret.name) {
                 continue;
             }
-            let own = format!("{}/{}", variable(&start.spec, TENANT), secret.name);
+            let is_variable = secret.name.starts_with(palisade_contract::secrets::APP_VALUE_PREFIX);
+            let content = if is_variable { APP_PASSWORD } else { secret.name.as_str() };
+            let own = format!("{}/{content}", variable(&start.spec, TENANT));
             let has_it =
                 start.secrets.get(name).is_some_and(|value| value.reveal() == own.as_bytes());
             self.fleet

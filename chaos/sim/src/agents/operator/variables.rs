@@ -5,13 +5,15 @@ use std::time::Duration;
 use serde_json::{Value, json};
 
 use super::{
-    super::programs::{CRASH, SERVE},
+    super::{
+        driver::APP_PASSWORD,
+        programs::{CRASH, SERVE},
+    },
     Session,
     specs::{CPU_MILLI, resources, task},
 };
 
 const APP: &str = "site";
-const PASSWORD: &str = "canary-of-a-variable";
 const FAILURE_LIMIT: Duration = Duration::from_secs(25);
 
 /// A process, whose program a variable chooses.
@@ -41,7 +43,8 @@ async fn submit(
 }
 
 pub(super) async fn change(session: &mut Session, tenant: &str) {
-    submit(session, "apps.setVariables", tenant, json!({ "set": { "PASSWORD": PASSWORD } })).await;
+    let password = json!({ "set": { "PASSWORD": format!("{tenant}/{APP_PASSWORD}") } });
+    submit(session, "apps.setVariables", tenant, password).await;
     let files = json!({ "files": { "compose.yaml": compose_file(tenant) } });
     if let Some(job) = submit(session, "apps.deploy", tenant, files).await
         && session.succeeds(&job).await
@@ -55,7 +58,7 @@ async fn verify(session: &mut Session, tenant: &str) {
     let web = session
         .require("workloads.get", json!({ "workload": format!("{APP}-web"), "tenant": tenant }))
         .await;
-    session.fleet.eyes.verify("APP-12", !web.to_string().contains(PASSWORD), || {
+    session.fleet.eyes.verify("APP-12", !web.to_string().contains(APP_PASSWORD), || {
         format!("a spec has the value of a variable: {}", web["spec"])
     });
 
