@@ -68,6 +68,8 @@ pub enum Capability {
     Failover,
     /// It allows users to build images in its engine.
     Builds,
+    /// It takes [snapshots](crate::snapshots) of volumes, and backs up uploads.
+    Snapshots,
 }
 
 impl Capability {
@@ -106,6 +108,7 @@ impl Capability {
             Self::RemoteVolumes => "remote-volumes.v1",
             Self::Failover => "failover.v1",
             Self::Builds => "builds.v1",
+            Self::Snapshots => "snapshots.v1",
         }
     }
 }

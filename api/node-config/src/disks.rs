@@ -71,6 +71,9 @@ pub struct Disk {
     /// In a report: that pool may hold writes that it never sent as a primary. The generations do not describe them.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub has_unsent: bool,
+    /// The ids of the last snapshots that the agent deleted on its own, because of their age or for space.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub dropped_snapshots: Vec<String>,
 }
 
 impl Disk {

@@ -20,6 +20,7 @@ pub mod instance;
 pub mod network;
 pub mod released_text;
 pub mod section;
+pub mod snapshots;
 pub mod task;
 pub mod uploads;
 pub mod volume_names;

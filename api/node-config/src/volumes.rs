@@ -8,6 +8,7 @@ use std::{
 
 use serde::{Deserialize, Serialize};
 
+use crate::snapshots::{Capture, Captured};
 pub use crate::volume_names::{from_docker_name, is_docker_name};
 
 /// The entry of a node's `drivers` that says that its agent does this work.
@@ -109,6 +110,13 @@ pub enum Work {
     /// Looks for the `expected` backups, and writes, reads and deletes a small object. `expected` maps a
     /// [`Repository::path`] to the id of a backup, or to nothing for any. It needs [`crate::Capability::Stores`].
     CheckStore { store: String, expected: BTreeMap<String, Option<String>> },
+    /// One stage of a capture. This and the next two need [`crate::Capability::Snapshots`].
+    Capture(Capture),
+    /// Fills a new volume from a snapshot of `source`, which is on the same node. Without a snapshot, it reads `source`
+    /// itself, with which nothing may run.
+    Fill { volume: String, source: String, snapshot: Option<String> },
+    /// Deletes these snapshots of all the node's volumes. That ends their captures and pauses, if any are under way.
+    Discard { snapshots: Vec<String> },
 }
 
 impl Work {
@@ -140,6 +148,8 @@ pub enum Consistency {
     Commands { instance: String, before: Vec<String>, after: Vec<String>, timeout_ms: u64 },
     /// One btrfs snapshot of the whole group. Each volume must have a [`Pool`].
     Snapshot,
+    /// The files come from a finished [`Capture`].
+    Captured { snapshot: String },
 }
 
 /// A backup of one volume.
@@ -156,7 +166,7 @@ pub struct Backup {
     /// The space that its files took, if that is less, as with sparse files.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub disk_bytes: Option<u64>,
-    /// `stop`, `commands`, `snapshot` or `live`.
+    /// `pause`, `stop`, `commands`, `snapshot` or `live`.
     pub consistency: String,
     /// Another cluster made it.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
@@ -237,6 +247,9 @@ pub struct Report {
     /// The paths of the repositories in which a check did not find the expected backup.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub lacking: Vec<String>,
+    /// What a capture has kept.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub captured: Option<Captured>,
 }
 
 /// The backups of one volume's name in a store.
@@ -292,6 +305,8 @@ pub enum Transfer {
     Compare { volume: String, tenant: String, seed: String },
     /// As `Receive`, for a volume with a pool.
     ReceiveIntoPool { volume: String, work: String, is_trusted: bool, pool: Pool },
+    /// As `Export`, from a snapshot of the volume.
+    ExportSnapshot { volume: String, snapshot: String, path: String },
 }
 
 impl Transfer {
