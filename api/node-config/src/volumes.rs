@@ -23,6 +23,9 @@ pub const MEASURE_COMMAND: &str = "volume.measure";
 /// See [`MEASURE_COMMAND`].
 pub const MEASURED_MAX: usize = 200;
 
+/// The repository of a tenant's built images and sent files, beside those of its volumes. No volume can have this name.
+pub const UPLOADS_REPOSITORY: &str = "_uploads";
+
 /// The most backups in a [`Report`]. They are the newest.
 pub const LISTED_MAX: usize = 100;
 
@@ -117,6 +120,14 @@ pub enum Work {
     Fill { volume: String, source: String, snapshot: Option<String> },
     /// Deletes these snapshots of all the node's volumes. That ends their captures and pauses, if any are under way.
     Discard { snapshots: Vec<String> },
+    /// Adds the tenant's uploads with these digests to its [`UPLOADS_REPOSITORY`], unless they are there. This and the
+    /// next two need [`crate::Capability::Snapshots`].
+    SaveUploads { store: String, digests: Vec<String> },
+    /// Notes which of this cluster's saved uploads are no longer `needed`, and deletes those of which that was noted before
+    /// `before_ms`. Each entry of `needed` is the start of a digest's hexadecimal part.
+    PruneUploads { store: String, needed: Vec<String>, before_ms: u64 },
+    /// Brings saved uploads back to the node.
+    RestoreUploads { store: String, digests: Vec<String> },
 }
 
 impl Work {
@@ -129,6 +140,8 @@ impl Work {
                 | Self::Verify { .. }
                 | Self::Prune { .. }
                 | Self::PruneLineage { .. }
+                | Self::SaveUploads { .. }
+                | Self::PruneUploads { .. }
         )
     }
 }
@@ -244,7 +257,8 @@ pub struct Report {
     /// The store still has snapshots that a prune has deleted, or the object of a check.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_unpruned: bool,
-    /// The paths of the repositories in which a check did not find the expected backup.
+    /// The paths of the repositories in which a check did not find the expected backup, or the digests of the uploads that
+    /// neither the node nor the store has.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub lacking: Vec<String>,
     /// What a capture has kept.
