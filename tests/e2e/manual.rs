@@ -43,7 +43,7 @@ fn run(home: &Home, page: &Page) {
 /// Follows the page for a new cluster, with another URL for its store.
 pub fn rebuild(home: &Home, url: &str) {
     let pages = markdown::pages();
-    let page = pages.iter().find(|page| page.path == "docs/guides/rebuild.md").unwrap();
+    let page = pages.iter().find(|page| page.path == "docs/guides/recovery.md").unwrap();
     for block in page.blocks.iter().filter(|block| block.info == "sh rebuild") {
         let script = block.text.replace("s3:https://s3.example.com/backups/volumes", url);
         assert!(!script.contains("https:"), "{script}");
