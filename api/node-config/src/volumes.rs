@@ -23,8 +23,9 @@ pub const MEASURE_COMMAND: &str = "volume.measure";
 /// See [`MEASURE_COMMAND`].
 pub const MEASURED_MAX: usize = 200;
 
-/// The repository of a tenant's built images and sent files, beside those of its volumes. No volume can have this name.
-pub const UPLOADS_REPOSITORY: &str = "_uploads";
+/// The repository of a tenant's built images and sent files, beside those of its volumes. No volume can have this name:
+/// a shared one has no dot, and an instance's name has no underscore.
+pub const UPLOADS_REPOSITORY: &str = "_palisade.uploads";
 
 /// The most backups in a [`Report`]. They are the newest.
 pub const LISTED_MAX: usize = 100;
