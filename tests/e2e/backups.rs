@@ -122,3 +122,47 @@ fn the_recovery_file_brings_back_the_cluster_and_its_app() {
     assert_eq!(fs::read_to_string(rows(&cluster)).unwrap(), "precious");
     run(&cluster, "down").ok();
 }
+
+/// Deploys an app that has no volume, and mounts sent files with this content. Returns their blob on the node.
+fn deploy_files(cluster: &Replicas, content: &str) -> PathBuf {
+    cluster.home.write("index.html", content);
+    let digest = run(cluster, "upload files index.html").ok().stdout.trim().to_owned();
+    let mount = format!("{{path: /index.html, seed: '{digest}', readOnly: true}}");
+    let task = format!("{{image: 'web:1', mounts: [{mount}]}}");
+    let app = format!("app: site\n---\nname: web\ncount: 0\ndriver: docker\ntask: {task}\n");
+    cluster.home.write("palisade.yaml", app);
+    run(cluster, "up").ok();
+    cluster.home.path().join("node/uploads/.blobs").join(digest.trim_start_matches("sha256:"))
+}
+
+#[test]
+fn a_restore_brings_back_sent_files_or_fails() {
+    if !has_restic() {
+        return;
+    }
+    let cluster = Replicas::start(1);
+    let _agent = Agent::start(&cluster);
+    until("a ready node", || {
+        run(&cluster, "node ls").ok().stdout.contains(" ready ").then_some(())
+    });
+    let store = cluster.home.path().join("store");
+    fs::create_dir(&store).unwrap();
+    run(&cluster, &format!("cluster backups set {}", store.display())).ok();
+
+    let blob = deploy_files(&cluster, "saved");
+    for _ in 0..2 {
+        run(&cluster, "cluster backups now").ok();
+    }
+    let snapshots = fs::read_dir(store.join("_cluster/_palisade.uploads/snapshots")).unwrap();
+    assert_eq!(snapshots.count(), 1);
+    assert!(!run(&cluster, "volume-store show default").ok().stdout.contains(".uploads"));
+
+    let content = fs::read(&blob).unwrap();
+    fs::remove_file(&blob).unwrap();
+    run(&cluster, "app restore site").ok();
+    assert_eq!(fs::read(&blob).unwrap(), content);
+
+    fs::remove_file(deploy_files(&cluster, "never saved")).unwrap();
+    run(&cluster, "app restore site").ends(1).says(&["not in a backup", "palisade up"]);
+    run(&cluster, "cluster backups now").ends(1).says(&["sent files failed"]);
+}

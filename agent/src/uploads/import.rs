@@ -29,16 +29,10 @@ impl Uploads {
         let upload = UploadId::new(&grant.tenant, saved.digest()).ok_or_else(invalid)?;
 
         // The layers are known only in the second pass, once the configuration is stored.
-        let mut buffer = vec![0; CHUNK_BYTES];
         for _pass in 0..2 {
             let (missing, _) = self.find_missing(&upload)?;
             for hash in missing {
-                let mut content = saved.part(&hash)?;
-                let mut partial = self.store().begin(&upload, &hash, Some(grant.bytes_max))?;
-                while let length @ 1.. = content.read(&mut buffer)? {
-                    self.append(&upload, &mut partial, &buffer[..length])?;
-                }
-                partial.finish()?;
+                self.copy_blob(&upload, &hash, Some(grant.bytes_max), saved.part(&hash)?)?;
             }
         }
 
@@ -46,5 +40,21 @@ impl Uploads {
         built.architecture = self.store().config(&upload)?.ok_or_else(invalid)?.architecture;
         built.digest = upload.digest();
         Ok(built)
+    }
+
+    /// Stores one blob. This blocks.
+    pub(super) fn copy_blob(
+        &self,
+        upload: &UploadId,
+        hash: &str,
+        limit: Option<u64>,
+        mut content: impl Read,
+    ) -> io::Result<()> {
+        let mut buffer = vec![0; CHUNK_BYTES];
+        let mut partial = self.store().begin(upload, hash, limit)?;
+        while let length @ 1.. = content.read(&mut buffer)? {
+            self.append(upload, &mut partial, &buffer[..length])?;
+        }
+        partial.finish()
     }
 }

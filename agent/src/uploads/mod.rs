@@ -4,6 +4,7 @@
 //! another node through a replica, when an instance needs them. `docs/internals/uploads.md` describes the design.
 #![allow(clippy::disallowed_methods, reason = "uploads are real files, and never simulated")]
 
+mod backup;
 mod collect;
 mod import;
 mod store;

@@ -3,6 +3,7 @@
 //! ```text
 //! uploads/<tenant>.blobs/<hash>             an image's configuration, one of its layers, or an archive of files
 //! uploads/partial/<tenant>.blobs.<number>   a blob that is arriving
+//! uploads/partial/restored.<number>/        blobs from a backup, until they have been checked
 //! ```
 //!
 //! # Invariants
@@ -180,7 +181,7 @@ fn size(path: &Path) -> Option<u64> {
 
 impl Store {
     /// `UPL-4`
-    fn dir(&self, upload: &UploadId) -> PathBuf {
+    pub(super) fn dir(&self, upload: &UploadId) -> PathBuf {
         self.root.join(format!("{}.blobs", upload.tenant()))
     }
 
@@ -246,7 +247,16 @@ impl Store {
 
     /// Deletes what an earlier run of the agent was receiving.
     pub(super) fn remove_partials(&self) -> io::Result<()> {
-        entries(&self.root.join(PARTIAL))?.iter().try_for_each(fs::remove_file)
+        entries(&self.root.join(PARTIAL))?.iter().try_for_each(|path| {
+            if path.is_dir() { fs::remove_dir_all(path) } else { fs::remove_file(path) }
+        })
+    }
+
+    /// Creates a directory for blobs from a backup.
+    pub(super) fn create_staging(&self) -> io::Result<PathBuf> {
+        let dir = self.root.join(PARTIAL).join(format!("restored.{}", rand::random::<u64>()));
+        fs::DirBuilder::new().recursive(true).mode(0o700).create(&dir)?;
+        Ok(dir)
     }
 
     /// The paths of the blobs of these uploads.

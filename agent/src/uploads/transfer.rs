@@ -64,7 +64,7 @@ impl Uploads {
     }
 
     /// The parts of an upload that this node lacks, and the size of the others.
-    pub(super) async fn missing(&self, upload: &UploadId) -> Result<(Vec<String>, u64), Failure> {
+    pub(crate) async fn missing(&self, upload: &UploadId) -> Result<(Vec<String>, u64), Failure> {
         let (uploads, upload) = (self.clone(), upload.clone());
         on_disk(move || uploads.find_missing(&upload)).await
     }

@@ -10,6 +10,7 @@
 mod builds;
 mod collect;
 mod copies;
+mod inventory;
 mod methods;
 mod quota;
 mod records;
@@ -30,6 +31,10 @@ use crate::{
     collect::SpecTables,
     methods::UploadState,
     records::{BY_NODE, UPLOADS},
+};
+pub use crate::{
+    inventory::{Adoption, Inventory, UsedUpload},
+    methods::check_name,
 };
 
 /// The module.
@@ -116,7 +121,10 @@ impl Module for UploadsModule {
     fn start<'a>(&'a self, cx: &'a Context) -> BoxFuture<'a, Result<()>> {
         let changes = copies::NodeChanges::new(cx, &self.spec_tables);
         self.watching.begin(cx, "watch the nodes of uploads", changes);
-        Box::pin(ready(cx.provide::<dyn UploadSources>(Arc::new(sources::Sources))))
+        Box::pin(async move {
+            cx.provide(Arc::new(Inventory(self.spec_tables.clone())))?;
+            cx.provide::<dyn UploadSources>(Arc::new(sources::Sources))
+        })
     }
 
     fn stop(&self) -> BoxFuture<'_, Result<()>> {

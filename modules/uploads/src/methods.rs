@@ -187,7 +187,8 @@ impl Check for BeginUpload {
     }
 }
 
-pub(crate) fn check_name(name: &str, at: String, problems: &mut Problems) {
+/// Adds a problem unless an upload can have this name.
+pub fn check_name(name: &str, at: String, problems: &mut Problems) {
     let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
     if name.len() > NAME_BYTES_MAX || !name.bytes().all(is_plain) {
         let rule = "letters, digits, dots, dashes and underscores";
@@ -254,7 +255,7 @@ fn not_found(id: &UploadId) -> Error {
     Error::not_found("upload", &id.digest()).hint("`palisade upload ls` shows all uploads")
 }
 
-fn holders(cx: &Context, view: &View, row: &UploadRow) -> Result<Vec<Node>> {
+pub(crate) fn holders(cx: &Context, view: &View, row: &UploadRow) -> Result<Vec<Node>> {
     let nodes = cx.ports.nodes.get()?;
     row.stored.iter().filter_map(|id| nodes.find(view, id.as_str()).transpose()).collect()
 }
@@ -343,7 +344,7 @@ fn begin(
         },
         None => {
             tx.enqueue_after(collect::KIND, collect::KEY, collect::EVERY_MS)?;
-            new_row(cx, &view, &id, input)?
+            new_row(cx, &view, &id, input.name, input.architecture)?
         }
     };
     let others = UPLOADS.by_index(&view, BY_TENANT, &format!("{}/", id.tenant()))?;
@@ -388,8 +389,13 @@ fn platforms(cx: &MethodContext, view: &View, input: GetPlatforms) -> Result<Pla
     Ok(Platforms { architectures: architectures(&cx.context, view, &tenant)? })
 }
 
-fn new_row(cx: &Context, view: &View, id: &UploadId, input: BeginUpload) -> Result<UploadRow> {
-    let BeginUpload { digest, name, architecture, .. } = input;
+pub(crate) fn new_row(
+    cx: &Context,
+    view: &View,
+    id: &UploadId,
+    name: String,
+    architecture: String,
+) -> Result<UploadRow> {
     if UPLOADS.by_index(view, BY_TENANT, &format!("{}/", id.tenant()))?.len() >= UPLOADS_MAX {
         let detail = format!("a tenant can have at most {UPLOADS_MAX} uploads");
         return Err(Error::new(Code::QuotaExceeded, detail)
@@ -408,6 +414,7 @@ fn new_row(cx: &Context, view: &View, id: &UploadId, input: BeginUpload) -> Resu
         return Err(Error::new(Code::InvalidState, detail).hint(hint));
     }
     let (tenant, created_at_ms) = (id.tenant().to_owned(), view.clock().wall_ms);
+    let digest = id.digest();
     Ok(UploadRow { tenant, digest, name, architecture, created_at_ms, ..UploadRow::default() })
 }
 

@@ -46,7 +46,7 @@ struct BackupGroup {
 struct OmittedData {
     /// Its tenant; empty for the cluster's own.
     tenant: String,
-    /// The name of its volume or instance.
+    /// The name of its volume, instance or upload.
     name: String,
     /// Why.
     reason: String,
@@ -78,6 +78,10 @@ pub(crate) fn of(cx: &Context, view: &View) -> Result<BackupCoverage> {
             let reason = "the data in its image's VOLUME is in no named volume".to_owned();
             coverage.omitted.push(OmittedData { tenant, name, reason });
         }
+    }
+    for (tenant, name) in crate::uploads::findings::omitted(cx, view)? {
+        let reason = crate::uploads::findings::NO_ROUTE.to_owned();
+        coverage.omitted.push(OmittedData { tenant, name, reason });
     }
     Ok(coverage)
 }

@@ -7,7 +7,7 @@ use palisade_contract::{
 };
 use palisade_instances::volumes::VOLUMES;
 use palisade_jobs::Jobs;
-use palisade_plan::volumes::{Order, Transfer, WORK_COMMAND, Work};
+use palisade_plan::volumes::{Order, Transfer, UPLOADS_REPOSITORY, WORK_COMMAND, Work};
 use palisade_state::{View, json::from_value};
 
 use crate::{claims, history, stores};
@@ -28,6 +28,7 @@ impl VolumeGrants for Grants {
             return Err(denied());
         }
 
+        let uploads = UPLOADS_REPOSITORY.to_owned();
         let (store, names) = match &order.work {
             Work::Copy { source, is_last, .. } => {
                 let source = VOLUMES.get(view, source)?.ok_or_else(denied)?.value;
@@ -45,6 +46,9 @@ impl VolumeGrants for Grants {
             | Work::PruneLineage { store, name, .. }
             | Work::List { store, name }
             | Work::Restore { store, name, .. } => (store, vec![name]),
+            Work::SaveUploads { store, .. }
+            | Work::PruneUploads { store, .. }
+            | Work::RestoreUploads { store, .. } => (store, vec![&uploads]),
             Work::Survey { store, .. }
             | Work::TryPassword { store }
             | Work::CheckStore { store, .. } => (store, Vec::new()),

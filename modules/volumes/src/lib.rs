@@ -30,6 +30,7 @@ mod stores;
 mod switch;
 mod undelete;
 mod upkeep;
+mod uploads;
 
 use std::sync::Arc;
 
@@ -148,7 +149,7 @@ impl Module for VolumesModule {
     }
 
     fn requires(&self) -> &[&'static str] {
-        &["inventory", "commands", "jobs", "workloads"]
+        &["inventory", "commands", "jobs", "uploads", "workloads"]
     }
 
     fn tables(&self) -> Vec<Declared> {
@@ -159,6 +160,7 @@ impl Module for VolumesModule {
             sizes::SURVEYS.declared(),
             disks::empty::FOUND_BACKUPS.declared(),
             PAIRS.declared(),
+            uploads::UPLOAD_BACKUPS.declared(),
         ]
     }
 
@@ -180,6 +182,7 @@ impl Module for VolumesModule {
             .into_iter()
             .chain(stores::methods::all())
             .chain(stores::setting::methods())
+            .chain(uploads::methods::all())
             .collect()
     }
 
@@ -191,6 +194,7 @@ impl Module for VolumesModule {
         vec![
             Arc::new(upkeep::Upkeep),
             Arc::new(sizes::Sizes),
+            Arc::new(uploads::schedule::Schedule),
             Arc::new(disks::restored::Nodes),
             Arc::new(failover::reconcile::Pairs),
         ]
@@ -221,6 +225,7 @@ impl Module for VolumesModule {
             observe::findings(view)?,
             Vec::from_iter(risks::finding(cx, view)?),
             stores::checks::findings(cx, view)?,
+            uploads::findings::all(cx, view)?,
             Vec::from_iter(stores::setting::finding(view)?),
         ]
         .concat())
@@ -239,6 +244,7 @@ impl Module for VolumesModule {
             failover::planned::register(&jobs);
             jobs.register(undelete::UNDELETE, undelete::step);
             stores::jobs::register(&jobs);
+            uploads::register(&jobs);
             observe::register(cx);
             failover::observe::register(cx);
             cx.provide::<dyn PairReports>(Arc::new(failover::reports::Reports))?;
@@ -260,6 +266,7 @@ impl Module for VolumesModule {
     }
 
     fn tenant_deleted(&self, _: &Context, tx: &mut Tx, tenant: &str) -> Result<Sweep> {
+        uploads::close(tx, tenant)?;
         history::close(tx, tenant)
     }
 }

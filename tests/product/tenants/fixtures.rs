@@ -169,6 +169,9 @@ fn uploads(all: &mut BTreeMap<&'static str, Vec<Case>>) {
     all.insert("uploads.platforms", refused([json!({"tenant": VICTIM})]));
     let begin = |tenant| json!({"digest": digest, "name": "web", "tenant": tenant});
     all.insert("uploads.begin", refused([begin(VICTIM), begin("")]));
+    let restore =
+        |tenant| json!({"uploads": [{"digest": digest, "name": "web"}], "tenant": tenant});
+    all.insert("uploads.restore", refused([restore(VICTIM), restore("")]));
 }
 
 fn services(all: &mut BTreeMap<&'static str, Vec<Case>>) {
@@ -434,6 +437,7 @@ fn cluster(all: &mut BTreeMap<&'static str, Vec<Case>>) {
         ("backupSetting.coverage", json!({})),
         ("backupSetting.set", json!({})),
         ("backupSetting.disable", json!({})),
+        ("backupSetting.saveUploads", json!({})),
         ("cluster.drain", json!({"replica": 1})),
         ("cluster.removeReplica", json!({"replica": 1})),
         ("cluster.setAddress", json!({"replica": 1, "apiAddr": address})),

@@ -21,6 +21,7 @@ use super::{
     VolumeWork, check, hooks,
     pools::{self, Snapshots},
     restic::{Reading, Restic},
+    saved_uploads::SavedUploads,
     snapshot::{self, COMPLETE, Snapshot, UNFINISHED},
     transfer::{problem, require_directory},
     unavailable,
@@ -35,7 +36,7 @@ use crate::{
 };
 
 /// Each check reads this part of the data, so that damage is found over time.
-const CHECKED: &str = "--read-data-subset=5%";
+pub(super) const CHECKED: &str = "--read-data-subset=5%";
 /// The file beside a volume's `data` whose change time is the start of the last pass beside a running instance.
 const LIVE_PASS: &str = "live-pass";
 /// What a restore leaves free.
@@ -81,6 +82,7 @@ pub(super) async fn carry_out(
         access.ok_or_else(|| unavailable("the replica did not send the store's settings"))?;
     let is_confined = !order.tenant.is_empty() && rustix::process::geteuid().is_root();
     let store = Store { work, access, granted_at: Instant::now(), meter, is_confined };
+    let saved = SavedUploads::new(work, &store, &order.tenant);
     let mut report = Report::default();
     report.backups = match &order.work {
         Work::Snapshot { volumes, consistency, .. } => {
@@ -102,6 +104,11 @@ pub(super) async fn carry_out(
         Work::CheckStore { expected, .. } => {
             return check::run(&store.access, &order.id, expected).await;
         }
+        Work::SaveUploads { digests, .. } => return saved.save(digests).await,
+        Work::PruneUploads { needed, before_ms, .. } => {
+            return saved.prune(needed, *before_ms).await;
+        }
+        Work::RestoreUploads { digests, .. } => return saved.restore(digests).await,
         Work::List { name, .. } => store.backups(name).await?,
         Work::Restore { name, backup, volume, .. } => {
             store.restore(name, backup.as_deref(), volume, order.pool).await?
@@ -146,7 +153,7 @@ fn require_space(needed: u64, free: u64) -> Result<(), Problem> {
 }
 
 impl Store<'_> {
-    fn restic(&self, name: &str) -> Restic {
+    pub(super) fn restic(&self, name: &str) -> Restic {
         let (access, cache) = (self.access.clone(), self.work.cache.clone());
         Restic {
             access,
@@ -251,7 +258,7 @@ impl Store<'_> {
     }
 
     /// Creates a repository unless it exists, and removes the locks of processes that have died.
-    async fn open(&self, name: &str) -> Result<(), Problem> {
+    pub(super) async fn open(&self, name: &str) -> Result<(), Problem> {
         let restic = self.restic(name);
         match restic.run(&["unlock", "--cleanup-cache"], None).await {
             Err(problem) if problem.code == "NO_REPOSITORY" => {
@@ -302,7 +309,7 @@ impl Store<'_> {
         Ok(backup)
     }
 
-    async fn snapshots(&self, name: &str) -> Result<Vec<Snapshot>, Problem> {
+    pub(super) async fn snapshots(&self, name: &str) -> Result<Vec<Snapshot>, Problem> {
         let listed = self.restic(name).run(&["snapshots", "--json", "--no-lock"], None).await?;
         let listed: Option<Vec<Snapshot>> = from_value(&listed.result).map_err(|error| {
             Problem::new("STORE_FAILED", format!("cannot read restic's list: {error}"))

@@ -13,6 +13,7 @@ mod objects;
 mod pools;
 mod report;
 mod restic;
+mod saved_uploads;
 mod snapshot;
 mod survey;
 mod transfer;

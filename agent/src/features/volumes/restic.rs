@@ -12,7 +12,7 @@ use std::{
 use futures::{StreamExt, stream};
 use palisade_https::proxy;
 use palisade_mirror::Meter;
-use palisade_plan::volumes::StoreAccess;
+use palisade_plan::volumes::{StoreAccess, UPLOADS_REPOSITORY};
 use serde_json::Value;
 use tokio::{
     io::{AsyncBufReadExt, AsyncRead, BufReader},
@@ -305,6 +305,13 @@ impl Restic {
         Err(self.failure(subcommand, code, &printed.reason()))
     }
 
+    fn command_to_start_over(&self) -> &'static str {
+        match self.name.as_str() {
+            UPLOADS_REPOSITORY => "cluster backups now",
+            _ => "volume backup --new-repository",
+        }
+    }
+
     fn failure(&self, subcommand: &str, code: Option<i32>, reason: &str) -> Problem {
         let repository = self.repository();
         let is_absent = code == Some(NO_REPOSITORY)
@@ -346,7 +353,8 @@ impl Restic {
                 "STORE_FAILED",
                 format!(
                     "the repository {repository} fails its check; see `restic check --read-data`: {reason}; if it is \
-                     damaged, rename it in the store, and run `palisade volume backup --new-repository`"
+                     damaged, rename it in the store, and run `palisade {}`",
+                    self.command_to_start_over()
                 ),
             ),
             _ => {

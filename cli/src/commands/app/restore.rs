@@ -1,11 +1,14 @@
 //! `palisade app restore`.
 
+mod uploads;
+
 use std::collections::BTreeMap;
 
 use palisade_client::{Call, Client};
 use palisade_plan::volume_names::is_aside;
 use serde_json::json;
 
+use self::uploads::Uploads;
 use super::{Named, status::Apps};
 use crate::{
     Session,
@@ -60,12 +63,10 @@ impl Restore {
         let client = &session.client()?;
         let app = self.named.target()?.read(client).await?;
         let stores = Stores { session, client, whose: app.whose(), wanted: self.store };
-        let batches = stores.batches(Volume::of_app(&app.json)?).await?;
-        if batches.is_empty() {
-            let detail = format!("no volume of app {} has a backup", app.name);
-            return Err(Failure::new(Exit::NotFound, detail)
-                .hint("`palisade volume-store show NAME` lists what a store has"));
-        }
+        let volumes = Volume::of_app(&app.json)?;
+        let uploads = Uploads::of_app(client, &stores.whose, &app.name, &app.json).await?;
+        let has_only_uploads = volumes.is_empty() && !uploads.is_empty();
+        let batches = stores.batches(volumes).await?;
 
         // Nothing starts unless the cluster accepts each job.
         let mut calls = Vec::new();
@@ -80,7 +81,15 @@ impl Restore {
             calls.push(call);
         }
 
-        if !self.dry_run {
+        if self.dry_run {
+            uploads.preview(client, &stores.whose).await?;
+        } else {
+            // The data comes back even if an image does not, because `up` can build that again.
+            let lack = uploads.restore(session, client, &stores.whose).await?;
+            if let Some(lack) = &lack {
+                output::say(format!("warning: {}", lack.detail));
+            }
+
             // A job waits for its instances to be healthy, and those may need another job's.
             let mut jobs = Vec::new();
             for call in calls {
@@ -90,6 +99,17 @@ impl Restore {
                 follow::wait(session, client, job).await?;
                 say_outputs(client, job).await?;
             }
+            if lack.is_some() {
+                let data = if jobs.is_empty() { "" } else { " has its data back, but" };
+                let detail = format!("app {}{data} lacks built images or sent files", app.name);
+                return Err(Failure::new(Exit::Error, detail)
+                    .hint("run `palisade up` in the app's project to send them again"));
+            }
+        }
+        if batches.is_empty() && !has_only_uploads {
+            let detail = format!("no volume of app {} has a backup", app.name);
+            return Err(Failure::new(Exit::NotFound, detail)
+                .hint("`palisade volume-store show NAME` lists what a store has"));
         }
 
         let volumes = Vec::from_iter(batches.into_values().flatten());

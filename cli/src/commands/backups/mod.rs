@@ -18,7 +18,7 @@ use self::{
     report::{Group, Report, Setting, fetch, path},
     set::{Set, WAIT_LIMIT},
 };
-use super::job::{below, follow, volumes};
+use super::job::{follow, volumes};
 use crate::{
     Session,
     output::{self, Exit, Failure, Format, Outcome},
@@ -37,7 +37,7 @@ enum Verb {
     Set(Set),
     /// Show what is backed up, when, and which instances that stops
     Show,
-    /// Back up all volumes and the cluster's state now, and wait
+    /// Back up all volumes, built images, sent files and the cluster's state now, and wait
     Now,
     /// Turn backups off; those that exist and the schedules in specs stay
     Off,
@@ -87,23 +87,20 @@ async fn back_up_everything(session: &Session, client: &Client, limit: Duration)
 
     let mut failed = Vec::new();
     for group in &report.coverage.groups {
-        let outcome = match start_backup(session, client, group).await {
-            Ok(job) => {
-                let ended = follow::wait(session, client, &job).await;
-                // Ctrl-C or --timeout has ended the wait.
-                if ended.is_err()
-                    && client.call(below(&job, "")).await?.body["finishedAt"].is_null()
-                {
-                    return ended;
-                }
-                ended
-            }
-            Err(refusal) => Err(refusal),
+        let failure = match start_backup(session, client, group).await {
+            Ok(job) => follow::failure_at_end(session, client, &job).await?,
+            Err(refusal) => Some(refusal),
         };
-        if let Err(failure) = outcome {
+        if let Some(failure) = failure {
             output::say(format!("warning: {}", failure.detail));
             failed.push(group.volumes.join(", "));
         }
+    }
+
+    let mut retry = "volume backup VOLUME";
+    if !back_up_uploads(session, client).await? {
+        failed.push("built images and sent files".to_owned());
+        retry = "cluster backups now";
     }
 
     Set::default().apply(client, limit).await?;
@@ -111,7 +108,35 @@ async fn back_up_everything(session: &Session, client: &Client, limit: Duration)
         return Ok(());
     }
     Err(Failure::new(Exit::Error, format!("the backup of {} failed", failed.join(", ")))
-        .hint("fix the cause, then run `palisade volume backup VOLUME`"))
+        .hint(format!("fix the cause, then run `palisade {retry}`")))
+}
+
+/// Returns whether nothing has failed.
+async fn back_up_uploads(session: &Session, client: &Client) -> Outcome<bool> {
+    let started = match client.call(Call::post(path("/uploads")).json(json!({}))).await {
+        Err(error) if error.is("NOT_FOUND") || error.is("UNSUPPORTED") => {
+            output::say(
+                "warning: backups lack built images and sent files until all replicas run 0.6.0",
+            );
+            return Ok(true);
+        }
+        Err(error) => Err(Failure::from(error)),
+        Ok(response) => follow::submitted(session, response),
+    };
+
+    let mut failures = Vec::new();
+    match started {
+        Ok(body) => {
+            for job in body["jobs"].as_array().into_iter().flatten() {
+                failures.extend(follow::failure_at_end(session, client, job).await?);
+            }
+        }
+        Err(refusal) => failures.push(refusal),
+    }
+    for failure in &failures {
+        output::say(format!("warning: {}", failure.detail));
+    }
+    Ok(failures.is_empty())
 }
 
 async fn start_backup(session: &Session, client: &Client, group: &Group) -> Outcome<Value> {

@@ -134,11 +134,17 @@ pub(super) async fn to_end(session: &Session, client: &Client, job: &Value) -> O
 
 /// Waits for a job that only prepares a command's output, and so prints nothing on standard output.
 pub(crate) async fn wait(session: &Session, client: &Client, job: &Value) -> Outcome {
+    failure_at_end(session, client, job).await?.map_or(Ok(()), Err)
+}
+
+/// As [`wait`], for a command that continues after a failed job. It fails only if the wait does, as with Ctrl-C.
+pub(crate) async fn failure_at_end(
+    session: &Session,
+    client: &Client,
+    job: &Value,
+) -> Outcome<Option<Failure>> {
     let ended = interruptible(session, job, watch(client, job, false)).await?;
-    ended
-        .iter()
-        .find(|one| text(one, "/state") != Some("done"))
-        .map_or(Ok(()), |one| Err(failure(one)))
+    Ok(ended.iter().find(|one| text(one, "/state") != Some("done")).map(failure))
 }
 
 pub(super) fn failure(job: &Value) -> Failure {

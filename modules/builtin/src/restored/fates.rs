@@ -58,7 +58,7 @@ const TABLES: &[(TableFate, &[&str])] = &[
     (TableFate::Rewound, &[
         "bundle_states", "capacity_images", "hosts_reports", "machines", "network_applied", "network_reports",
         "palisade.clock_reports", "pki_nodes", "refused_machines", "volume_backups", "volume_disks",
-        "volume_found_backups",
+        "volume_found_backups", "upload_backups",
         "volume_surveys",
     ]),
     // Keys, certificates and secrets. Those from after the backup are lost.
@@ -132,6 +132,7 @@ const STEPS: &[(StepFate, &[&str])] = &[
     // They act on what a store has now.
     (StepFate::Continues, &[
         "volume.checkStore", "volume.listBackups", "volume.listStore", "volume.tryPassword",
+        "volume.pruneUploads", "volume.restoreUploads", "volume.saveUploads",
     ]),
     // They only wait.
     (StepFate::Continues, &[

@@ -25,7 +25,7 @@ use crate::{
 
 // Areas of their own, so that no existing role gains them through `compute:volumes:*`.
 const MOVE: &str = "compute:volume-data:move";
-const REPLACE: &str = "compute:volume-data:replace";
+pub(crate) const REPLACE: &str = "compute:volume-data:replace";
 const EXPORT: &str = "compute:volume-data:export";
 pub(crate) const BACKUPS_READ: &str = "compute:volume-backups:read";
 const BACKUPS_WRITE: &str = "compute:volume-backups:write";

@@ -10,7 +10,7 @@ use palisade_contract::{
 };
 use palisade_instances::disks;
 use palisade_jobs::{JobRecord, JobRequest, Jobs, Outcome, Step, StepSpec};
-use palisade_plan::volumes::{Repository, Work};
+use palisade_plan::volumes::{Repository, UPLOADS_REPOSITORY, Work};
 use palisade_state::Tx;
 use serde_json::{Value, json};
 
@@ -99,7 +99,8 @@ fn survey(step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
             }
             Continue(page) => {
                 for repository in page.repositories {
-                    if repository.count > 0 || !repository.error.is_empty() {
+                    let is_volume = repository.path.rsplit('/').next() != Some(UPLOADS_REPOSITORY);
+                    if is_volume && (repository.count > 0 || !repository.error.is_empty()) {
                         step.output(&repository.path, describe(&repository));
                     }
                     if repository.chosen.as_ref().is_some_and(|backup| !backup.is_empty)

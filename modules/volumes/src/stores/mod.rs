@@ -47,6 +47,11 @@ pub(crate) struct StoreRow {
 }
 
 impl StoreRow {
+    /// Whether a node may get its credentials.
+    pub fn is_open_to(&self, node: &Node) -> bool {
+        self.nodes_of == node.tenant
+    }
+
     pub fn is_directory(&self) -> bool {
         self.url.starts_with('/')
     }
@@ -118,7 +123,7 @@ pub(crate) fn choose(view: &View, name: Option<&str>, node: &Node) -> Result<Sto
     require(view, name)?;
     let mut usable: Vec<StoreRow> =
         STORES.all(view)?.into_iter().map(|(_, row)| row.value).collect();
-    usable.retain(|store| store.nodes_of == node.tenant);
+    usable.retain(|store| store.is_open_to(node));
     let names = Vec::from_iter(usable.iter().map(|store| store.name.clone())).join(", ");
     let is_only = name.is_none() && usable.len() == 1;
     let found = usable.into_iter().find(|store| is_only || store.name == name.unwrap_or(DEFAULT));

@@ -331,6 +331,7 @@ pub(super) fn wake(tx: &mut Tx) -> Result<()> {
     for (id, _) in VOLUMES.all(tx.view())?.iter().take(WOKEN_MAX) {
         tx.enqueue(UPKEEP_KIND, id)?;
     }
+    crate::uploads::schedule::wake(tx)?;
     Ok(tx.enqueue(STATE_BACKUP_KIND, KEY)?)
 }
 

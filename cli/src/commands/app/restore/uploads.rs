@@ -1,0 +1,155 @@
+//! Brings back the built images and sent files of an app that no node has.
+
+use std::collections::BTreeMap;
+
+use palisade_client::{BASE, Call, Client, segment};
+use palisade_plan::uploads::{IMAGE_PREFIX, hex_of};
+use serde::Serialize;
+use serde_json::{Value, json};
+
+use crate::{
+    Session,
+    commands::job::{follow, volumes::say_outputs},
+    output::{self, Exit, Failure, Outcome},
+    session::Whose,
+};
+
+const NAME_CHARS_MAX: usize = 128;
+
+#[derive(Serialize)]
+struct Wanted {
+    digest: String,
+    name: String,
+    /// It only fills a new volume, so a restored app can run without it.
+    optional: bool,
+}
+
+/// The uploads that an app names, by digest.
+#[derive(Default)]
+pub(super) struct Uploads(BTreeMap<String, Wanted>);
+
+impl Uploads {
+    /// Those of the newest deploy, and of the last successful one, which may be what runs.
+    pub async fn of_app(client: &Client, whose: &Whose, name: &str, app: &Value) -> Outcome<Self> {
+        let mut uploads = Self::default();
+        let history = app["history"].as_array().into_iter().flatten();
+        let mut deploys = history.take_while(|deploy| deploy["cause"] != "down");
+        let newest = deploys.clone().next();
+        let good = deploys.find(|deploy| deploy["state"] == "done");
+
+        for deploy in newest.into_iter().chain(good.filter(|_| good != newest)) {
+            let call = Call::get(format!("{BASE}/apps/{}/document", segment(name)));
+            let call = whose.say(call.query("version", &deploy["version"]));
+            uploads.collect(&client.call(call).await?.body);
+        }
+        Ok(uploads)
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    fn collect(&mut self, value: &Value) {
+        let image = value["image"].as_str().and_then(|image| image.strip_prefix(IMAGE_PREFIX));
+        if let Some((name, digest)) = image.and_then(|image| image.split_once('@')) {
+            self.add(digest, name, false);
+        }
+        if let (Some(digest), Some(path)) = (value["seed"].as_str(), value["path"].as_str()) {
+            let is_of_volume = value["volume"].as_str().is_some_and(|name| !name.is_empty());
+            self.add(digest, &format!("files-for{path}"), is_of_volume);
+        }
+
+        match value {
+            Value::Array(items) => items.iter().for_each(|item| self.collect(item)),
+            Value::Object(fields) => fields.values().for_each(|field| self.collect(field)),
+            _ => {}
+        }
+    }
+
+    fn add(&mut self, digest: &str, name: &str, optional: bool) {
+        if hex_of(digest).is_none() {
+            return;
+        }
+        let mut name = name.replace(|c: char| !c.is_ascii_alphanumeric() && !"._".contains(c), "-");
+        name.truncate(NAME_CHARS_MAX);
+        let new = Wanted { digest: digest.to_owned(), name, optional };
+        self.0.entry(digest.to_owned()).or_insert(new).optional &= optional;
+    }
+
+    /// Returns why the app still lacks some, if it does.
+    pub async fn restore(
+        &self,
+        session: &Session,
+        client: &Client,
+        whose: &Whose,
+    ) -> Outcome<Option<Failure>> {
+        if self.is_empty() {
+            return Ok(None);
+        }
+
+        let input = json!({ "uploads": Vec::from_iter(self.0.values()) });
+        let call = whose.say(Call::post(format!("{BASE}/upload-restores")).json(input));
+        let job = match client.call(call).await {
+            // The cluster has no store, or a replica of an earlier release.
+            Err(error) if error.is("NOT_FOUND") || error.is("INVALID_STATE") => {
+                let mut lost = self.lost(client, whose).await?;
+                lost.retain(|upload| !upload.optional);
+                let reason = Failure::from(error).detail;
+                return Ok(lost.first().map(|upload| {
+                    Failure::new(Exit::Error, format!("cannot restore {}: {reason}", upload.name))
+                }));
+            }
+            response => match follow::submitted(session, response?) {
+                Ok(job) => job,
+                Err(held) => return Ok(Some(held)),
+            },
+        };
+
+        let failure = follow::failure_at_end(session, client, &job).await?;
+        say_outputs(client, &job).await?;
+        Ok(failure)
+    }
+
+    /// Says what [`Uploads::restore`] would look for in the stores.
+    pub async fn preview(&self, client: &Client, whose: &Whose) -> Outcome {
+        for upload in self.lost(client, whose).await? {
+            output::say(format!("would restore upload {}, if a backup has it", upload.name));
+        }
+        Ok(())
+    }
+
+    /// Those that no connected node has, according to the cluster's records.
+    async fn lost(&self, client: &Client, whose: &Whose) -> Outcome<Vec<&Wanted>> {
+        let mut lost = Vec::new();
+        for upload in self.0.values() {
+            let call = whose.say(Call::get(format!("{BASE}/uploads/{}", segment(&upload.digest))));
+            let record = match client.call(call).await {
+                Err(error) if error.is("NOT_FOUND") => Value::Null,
+                response => response?.body,
+            };
+            if !matches!(record["state"].as_str(), Some("ready" | "copying")) {
+                lost.push(upload);
+            }
+        }
+        Ok(lost)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_app_needs_its_built_images_and_mounted_files_but_not_the_seeds_of_volumes() {
+        let [a, b, c, d] = ["a", "b", "c", "d"].map(|digit| format!("sha256:{}", digit.repeat(64)));
+        let mut uploads = Uploads::default();
+        uploads.collect(&json!({"workloads": [{
+            "task": {"image": format!("{IMAGE_PREFIX}web@{a}"), "mounts": [
+                {"path": "/static", "seed": b}, {"volume": "data", "path": "/data", "seed": c},
+            ]},
+            "sidecars": [{"image": format!("redis@{d}")}],
+        }]}));
+        let found = Vec::from_iter(uploads.0.values().map(|one| (&*one.name, one.optional)));
+        assert_eq!(found, [("web", false), ("files-for-static", false), ("files-for-data", true)]);
+    }
+}

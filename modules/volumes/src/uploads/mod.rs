@@ -1,0 +1,59 @@
+//! Backups of uploads: the built images and sent files without which an app cannot start.
+//!
+//! Each tenant has one repository for them, with one snapshot for each upload. The cluster does not record which are
+//! there: each job asks the store. `docs/internals/uploads.md` describes the design.
+
+pub(crate) mod findings;
+pub(crate) mod methods;
+mod prune;
+mod routes;
+pub(crate) mod schedule;
+mod transfer;
+
+use std::collections::BTreeMap;
+
+use palisade_contract::{NodeId, Result, upgrade::require_release};
+use palisade_jobs::Jobs;
+use palisade_state::{Table, Tx, View};
+use serde::{Deserialize, Serialize};
+
+/// How the backups of one tenant's uploads have gone. Times are wall-clock milliseconds.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub(crate) struct UploadBackups {
+    tenant: String,
+    /// The latest job, until its outcome is recorded here.
+    job: Option<String>,
+    started_at_ms: u64,
+    /// Why the last job failed; empty if it did not.
+    error: String,
+    /// When the latest successful jobs started, oldest first. There is at most one for each interval of the schedule.
+    good_at_ms: Vec<u64>,
+    /// The stores that have been used, each with the last node that could.
+    stores: BTreeMap<String, NodeId>,
+}
+
+/// By [`key`].
+pub(crate) const UPLOAD_BACKUPS: Table<String, UploadBackups> = Table::new("upload_backups", &[]);
+
+fn key(tenant: &str) -> String {
+    format!("{tenant}/")
+}
+
+fn require_upgraded(view: &View) -> Result<()> {
+    require_release(view, 6, "backups of uploads")
+}
+
+pub(crate) fn register(jobs: &Jobs) {
+    jobs.register(transfer::SAVE, transfer::save);
+    jobs.register(transfer::RESTORE, transfer::restore);
+    jobs.register(prune::PRUNE, prune::step);
+}
+
+/// Forgets a deleted tenant. Its repository stays, as those of its volumes do.
+pub(crate) fn close(tx: &mut Tx, tenant: &str) -> Result<()> {
+    if tx.get(&UPLOAD_BACKUPS, &key(tenant))?.is_some() {
+        tx.delete(&UPLOAD_BACKUPS, &key(tenant))?;
+    }
+    Ok(())
+}
