@@ -1,6 +1,6 @@
 //! Takes a volume out of its node's trash.
 
-use std::ops::ControlFlow::Break;
+use std::{collections::BTreeSet, ops::ControlFlow::Break};
 
 use palisade_contract::{Context, NodeId, Result};
 use palisade_instances::{
@@ -9,8 +9,11 @@ use palisade_instances::{
     volumes::{self, VOLUMES, VolumeRow},
 };
 use palisade_jobs::{Outcome, Step, StepSpec};
-use palisade_plan::{volume_names::Role, volumes::Work};
-use palisade_state::Tx;
+use palisade_plan::{
+    volume_names::{Role, owner, shared_scope},
+    volumes::Work,
+};
+use palisade_state::{Tx, View};
 use palisade_workloads::volume_users::require_volume_quota;
 
 use crate::{
@@ -43,6 +46,27 @@ pub(crate) fn prepare(cx: &Context, tx: &mut Tx, former: &VolumeRow) -> Result<P
     Prepared::new(("undelete", &volume.name), steps, &data, vec![claimed])
 }
 
+/// The deleted volumes of the same instance or app, unless their names are in use again.
+fn related_in_trash(view: &View, volume: &VolumeRow) -> Result<BTreeSet<String>> {
+    let name = volume.plain_name();
+    let mut related = BTreeSet::new();
+    for (_, row) in DISKS.all(view)? {
+        let other = row.value;
+        let is_related = other.tenant == volume.tenant
+            && other.name != name
+            && owner(&other.name) == owner(name)
+            && shared_scope(&other.name) == shared_scope(name);
+        if is_related
+            && other.is_deleted_original()
+            && !other.is_orphan
+            && volumes::find(view, &other.tenant, &other.name)?.is_none()
+        {
+            related.insert(other.name);
+        }
+    }
+    Ok(related)
+}
+
 pub(crate) fn step(step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
     let (node, id, name): (NodeId, String, String) = claims::data(step)?;
     let mut volume = claims::claimed(tx, &step.reference.job, [&id])?.pop().unwrap_or_default();
@@ -73,6 +97,14 @@ pub(crate) fn step(step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
         true => format!("it is back as a copy that nothing uses; switch to it with `palisade volume switch {name}{flag}`"),
         false => format!("{name} is back on {}", volume.node_name),
     });
+    let left = Vec::from_iter(related_in_trash(tx.view(), &volume)?).join(" ");
+    if !left.is_empty() {
+        let warning = format!(
+            "related volumes are still in the trash, and would start empty beside {name}; to bring them back too, run \
+             `palisade volume undelete {left}{flag}`"
+        );
+        step.output("warning", warning);
+    }
     claims::save(tx, &[volume])?;
     Ok(Outcome::Done)
 }

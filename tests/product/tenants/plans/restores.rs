@@ -2,6 +2,8 @@
 
 mod risks;
 mod setting;
+mod undelete;
+mod uploads;
 
 use std::collections::BTreeMap;
 
