@@ -137,6 +137,7 @@ async fn a_spec_becomes_healthy_instances_and_logs_quickly() {
             "host.v1",
             "stores.v1",
             "lifecycle.v1",
+            "snapshots.v1",
             "spec-deltas.v1",
         ]
     );

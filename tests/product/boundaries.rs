@@ -114,6 +114,7 @@ fn only_the_trash_deletes_the_data_of_volumes() {
         ("storage/pools/subvolumes.rs", 1, "a temporary snapshot, or one that was copied"),
         ("features/failover/btrfs/roles.rs", 2, "an unfinished copy of unsent writes"),
         ("driver/content/seeds.rs", 1, "read-only copies of uploads"),
+        ("storage/snapshots/mod.rs", 1, "snapshots, which share no file with their volume"),
         ("storage/trash.rs", 1, "volumes"),
         ("driver/docker/builds/workspace.rs", 1, "the context and the image of a build"),
         ("driver/docker/fill.rs", 1, "the engine's name for a directory, without its files"),

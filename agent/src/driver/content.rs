@@ -44,8 +44,7 @@ pub(crate) use owner::IMPORTED;
 pub use owner::set_owner;
 pub(super) use owner::{give_seeds, mounts_to_own, set_process_owner};
 pub(crate) use seeds::SEEDED;
-use volumes::Lock;
-pub(crate) use volumes::{OWNER, Volumes, is_shared};
+pub(crate) use volumes::{Lock, OWNER, Volumes, is_shared};
 
 /// Where a container finds the files of the plan. A file that is mounted by itself could not be replaced atomically.
 pub(crate) const MOUNT_PATH: &str = "/.palisade";

@@ -55,6 +55,11 @@ impl Meter {
         Some(Self { network: has_network.then(|| format!("/proc/{pid}/net/dev").into()), ..meter })
     }
 
+    /// A cgroup that has all processes of the run.
+    pub(super) fn cgroup(&self) -> Option<&Path> {
+        self.memory.parent()
+    }
+
     /// The counters, and the most memory that the run has ever used. `None` once its cgroups are gone.
     pub(crate) fn read(&self, buffer: &mut Vec<u8>) -> Option<(Counters, Option<u64>)> {
         let number = |text: &str| text.trim().parse::<u64>().ok();

@@ -57,6 +57,11 @@ pub trait Feature: Send + Sync + 'static {
     /// An instance has left the node. `spec` is the node's, unless the agent is suspended.
     fn forget(&self, _id: &str, _spec: Option<&NodeSpec>) {}
 
+    /// How long ago the feature last kept an instance's processes from running. It is zero while it does.
+    fn since_pause(&self, _id: &str) -> Option<Duration> {
+        None
+    }
+
     /// What is wrong now, for the node's conditions.
     fn conditions(&self) -> Vec<Problem> {
         Vec::new()

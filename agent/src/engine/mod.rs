@@ -334,10 +334,12 @@ impl Engine {
             Input::Probed(id, run, result) => {
                 let has_driver = self.driver(&id).is_some_and(|driver| driver.is_available());
                 let result = result.map_err(|output| self.summarise(&id, &output));
+                let since_pause = self.since_pause(&id);
                 if let Some(monitor) = self.monitors.get_mut(&id)
                     && monitor.run() == run
                 {
-                    if has_driver || !monitor.skip_without_driver(now) {
+                    let is_excused = result.is_err() && monitor.excuse_failure(since_pause, now);
+                    if !is_excused && (has_driver || !monitor.skip_without_driver(now)) {
                         monitor.finish(result, now);
                     }
                     self.agenda.now(&id);
@@ -557,6 +559,10 @@ impl Engine {
         }
     }
 
+    fn since_pause(&self, id: &str) -> Option<Duration> {
+        self.features.values().filter_map(|feature| feature.since_pause(id)).min()
+    }
+
     /// Begins the instance's probe if one is due. Only a run that is to continue is probed.
     fn probe(&mut self, id: &str, now: Duration) {
         let spec = self.positions.get(id).and_then(|at| self.spec.as_ref()?.instances.get(*at));
@@ -578,7 +584,11 @@ impl Engine {
                 None => self.monitors.remove(id),
             };
         }
+        let is_paused = self.since_pause(id) == Some(Duration::ZERO);
         let Some(monitor) = self.monitors.get_mut(id) else { return };
+        if is_paused {
+            return monitor.postpone(now);
+        }
         let Some(kind) = monitor.begin(now) else { return };
         let probe = Probe { id: id.to_owned(), driver: driver_name(spec), kind };
         let (run, limit) = (monitor.run(), monitor.timeout());

@@ -73,7 +73,12 @@ pub(crate) const FEATURES: &[Definition] = &[
     }),
     ("uploads", uploads::open, |_, _| vec![section::Uploads::CAPABILITY, Capability::UploadLimit]),
     ("volumes", volumes::open, |_, _| {
-        vec![Capability::VolumeWork, Capability::Directories, Capability::Stores]
+        vec![
+            Capability::VolumeWork,
+            Capability::Directories,
+            Capability::Stores,
+            Capability::Snapshots,
+        ]
     }),
     // The inventory offers its capability, which depends on the machine.
     ("failover", failover::open, |_, _| vec![]),

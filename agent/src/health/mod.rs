@@ -27,6 +27,8 @@ const QUICK_INITIAL_EXEC: Duration = Duration::from_millis(40);
 const QUICK_MAX: Duration = Duration::from_secs(1);
 /// How often the output of a check that keeps failing is updated. Each change is a write to the replicated log.
 const OUTPUT_EVERY: Duration = Duration::from_secs(10);
+/// How often a probe that is due checks whether its instance is still paused.
+const PAUSE_POLL: Duration = Duration::from_millis(100);
 
 /// How long a run stays healthy while nobody can confirm that it continues. A quick restart of an engine fits in it.
 pub(crate) const UNCONFIRMED_GRACE: Duration = Duration::from_secs(5);
@@ -87,6 +89,8 @@ pub struct Monitor {
     output_at: Duration,
     /// Since when probes have been discarded for lack of the driver.
     skipped_since: Option<Duration>,
+    /// The last probe failed, and was discarded because of a pause.
+    was_excused: bool,
 }
 
 impl Monitor {
@@ -136,6 +140,7 @@ impl Monitor {
             unhealthy_since: None,
             output_at: now,
             skipped_since: None,
+            was_excused: false,
         })
     }
 
@@ -206,9 +211,27 @@ impl Monitor {
         needs_driver
     }
 
+    /// Holds back the next probe for a moment, because the run is paused.
+    pub(crate) fn postpone(&mut self, now: Duration) {
+        self.next_at = self.next_at.max(now + PAUSE_POLL);
+    }
+
+    /// Discards a failed probe that a pause may have overlapped, and returns whether it did. The next result counts in any
+    /// case, so that frequent pauses cannot hide a failure.
+    pub(crate) fn excuse_failure(&mut self, since_pause: Option<Duration>, now: Duration) -> bool {
+        if self.was_excused || since_pause.is_none_or(|since| since > self.timeout) {
+            return false;
+        }
+        self.was_excused = true;
+        self.probing = false;
+        self.postpone(now);
+        true
+    }
+
     /// Takes the result of the probe under way.
     pub fn finish(&mut self, result: Result<(), String>, now: Duration) {
         (self.probing, self.skipped_since) = (false, None);
+        self.was_excused = false;
         match result {
             Ok(()) => {
                 self.failed = 0;
@@ -366,6 +389,17 @@ mod tests {
         assert_eq!(monitor.restart_at(), None);
         monitor.finish(Ok(()), at(9000));
         assert_eq!(monitor.health(), &Health::Healthy);
+    }
+
+    #[test]
+    fn a_pause_excuses_one_failure_at_a_time() {
+        let mut monitor = monitor(1);
+        monitor.begin(at(0));
+        assert!(!monitor.excuse_failure(None, at(0)));
+        assert!(!monitor.excuse_failure(Some(at(60_000)), at(0)));
+        assert!(monitor.excuse_failure(Some(at(5)), at(0)));
+        assert!(monitor.begin(PAUSE_POLL).is_some());
+        assert!(!monitor.excuse_failure(Some(at(5)), PAUSE_POLL));
     }
 
     #[test]

@@ -5,7 +5,7 @@ use std::{
     fs::{self, OpenOptions},
     io::{self, Write},
     path::{Path, PathBuf},
-    sync::{Mutex, MutexGuard},
+    sync::{Arc, Mutex, MutexGuard},
 };
 
 use palisade_plan::disks::{CHECK_WAIT, Disk, PAGE_MAX, Report};
@@ -13,8 +13,9 @@ use serde_json::Value;
 use tokio::sync::Notify;
 
 use super::{
+    pause::Pauses,
     pools::{Pools, Record, is_pool},
-    trash,
+    snapshots, trash,
 };
 use crate::{
     environment,
@@ -45,6 +46,8 @@ struct Known {
 pub(crate) struct Disks {
     pub(crate) root: PathBuf,
     pub(crate) pools: Pools,
+    pub(crate) pauses: Arc<Pauses>,
+    pub(super) snapshots: Arc<snapshots::Uses>,
     /// How long the trash keeps a volume.
     pub(crate) keep_ms: u64,
     /// Also held while a description is written or a directory is renamed.
@@ -87,9 +90,19 @@ impl Disks {
     pub(crate) fn new(root: PathBuf) -> Self {
         // The daemon does not start with an invalid value.
         let keep_ms = environment::trash_keep_ms().unwrap_or(environment::TRASH_KEEP_MS);
-        let (changes, changed, purging) = Default::default();
+        let (changes, changed, purging, pauses, snapshots) = Default::default();
         let pools = Pools::new(root.clone());
-        Self { root, pools, keep_ms, changes, changed, known: Mutex::default(), purging }
+        Self {
+            root,
+            pools,
+            pauses,
+            snapshots,
+            keep_ms,
+            changes,
+            changed,
+            known: Mutex::default(),
+            purging,
+        }
     }
 
     pub(crate) fn lock(&self) -> MutexGuard<'_, Changes> {
@@ -160,6 +173,7 @@ impl Disks {
         }
         let mut disk = describe(&dir, id)?;
         disk.trash_ms = trashed.map(|(at_ms, _)| (at_ms, at_ms.saturating_add(self.keep_ms)));
+        disk.dropped_snapshots = snapshots::dropped(&dir);
         disk.is_pool = is_pool(&dir);
         // A record that cannot be read must not hide the volume.
         disk.has_unsent =

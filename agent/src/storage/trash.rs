@@ -28,7 +28,7 @@ const PURGING: &str = "purging-";
 const RECENT_MS: u64 = 3_600_000;
 /// Nothing expires for this long after a start or a jump of the clock: the clock may be wrong, and while the node was
 /// off, nobody could undelete.
-const STEADY_MS: u64 = 6 * 3_600_000;
+pub(super) const STEADY_MS: u64 = 6 * 3_600_000;
 
 /// When a directory entered the trash, and its volume's id.
 pub(crate) fn parse(name: &str) -> Option<(u64, &str)> {

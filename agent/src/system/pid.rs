@@ -106,6 +106,16 @@ impl Stat {
         matches!(self.state, b'Z' | b'X' | b'x')
     }
 
+    /// Whether a signal has stopped it.
+    pub(crate) fn is_stopped(&self) -> bool {
+        self.state == b'T'
+    }
+
+    /// Whether it has ended, or a signal or a debugger has stopped it.
+    pub(crate) fn is_still(&self) -> bool {
+        self.over() || matches!(self.state, b'T' | b't')
+    }
+
     /// The name in parentheses may hold anything, also parentheses: fields begin after the last.
     fn parse(text: &str) -> Option<Self> {
         let rest = text.get(text.rfind(')')? + 1..)?;

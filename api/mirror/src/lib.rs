@@ -11,6 +11,7 @@ mod attributes;
 mod blocks;
 mod link;
 pub mod listing;
+pub mod local;
 pub mod merge;
 mod receive;
 mod send;

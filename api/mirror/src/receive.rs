@@ -28,7 +28,7 @@ use crate::{
 
 /// A pass fails before it leaves less than this for the other users of the disk.
 const RESERVE_BYTES: u64 = 32 << 20;
-const CHECK_SPACE_EVERY: u64 = 8 << 20;
+pub(crate) const CHECK_SPACE_EVERY: u64 = 8 << 20;
 
 /// The error for two names, such as `Makefile` and `makefile`, that are one on the target's file system.
 pub const SAME_NAME: &str = "this file system ignores case, and so takes it for another name in the same directory; \
@@ -226,10 +226,7 @@ impl<R: Read> Receiver<'_, R> {
     fn write_block(&mut self, file: &File, offset: u64, length: u64) -> io::Result<()> {
         if self.summary.sent >= self.check_space_at {
             self.check_space_at = self.summary.sent + CHECK_SPACE_EVERY;
-            let disk = fstatvfs(file)?;
-            if disk.f_bavail.saturating_mul(disk.f_frsize) < RESERVE_BYTES {
-                return Err(io::Error::new(io::ErrorKind::StorageFull, "the disk is full"));
-            }
+            require_reserve(file)?;
         }
         self.summary.sent += length;
         self.buffer.resize(length as usize, 0);
@@ -253,8 +250,16 @@ impl<R: Read> Receiver<'_, R> {
     }
 }
 
+pub(crate) fn require_reserve(file: &File) -> io::Result<()> {
+    let disk = fstatvfs(file)?;
+    if disk.f_bavail.saturating_mul(disk.f_frsize) < RESERVE_BYTES {
+        return Err(io::Error::new(io::ErrorKind::StorageFull, "the disk is full"));
+    }
+    Ok(())
+}
+
 /// Makes `count` blocks a hole. The file needs `length` bytes of them.
-fn punch(file: &File, offset: u64, count: u64, length: u64) -> io::Result<()> {
+pub(crate) fn punch(file: &File, offset: u64, count: u64, length: u64) -> io::Result<()> {
     match punch_hole(file, offset, length) {
         Err(Errno::NOTSUP) => (0..count.min(length.div_ceil(BLOCK))).try_for_each(|number| {
             file.write_all_at(&[0; BLOCK as usize], offset + number * BLOCK)

@@ -107,11 +107,11 @@ struct Sender<'a, R, W> {
     changed: u64,
 }
 
-fn stamp_of(status: &Status) -> Stamp {
+pub(crate) fn stamp_of(status: &Status) -> Stamp {
     [status.identity.1, status.changed.0.cast_unsigned(), status.changed.1.into()]
 }
 
-fn entry_of(found: &Found<'_>, status: &Status) -> Entry {
+pub(crate) fn entry_of(found: &Found<'_>, status: &Status) -> Entry {
     Entry {
         path: found.path.to_owned(),
         mode: status.mode,

@@ -32,10 +32,16 @@ use tokio::sync::Notify;
 
 use crate::{
     driver::{
-        Drivers, Problem, Process, id_is_sound, passable, prepare::io_problem, read_json, settings,
-        write_json,
+        Drivers, InstanceDir, Problem, Process, Target, id_is_sound, passable, prepare::io_problem,
+        read_json, settings, write_json,
     },
-    storage::{Disks, disks::PREFIX, pools},
+    storage::{
+        Disks,
+        disks::PREFIX,
+        pause::{Writer, Writers},
+        pools,
+        snapshots::{Part, Pin},
+    },
     system::{TokioRuntime, blocking, lock, pid::ProcessId},
 };
 
@@ -213,13 +219,22 @@ impl Volumes {
         }
     }
 
-    /// The main processes to pause for a snapshot of these volumes. That of a single volume needs no pause.
-    pub(crate) async fn writers(&self, ids: &[String]) -> Result<Vec<ProcessId>, Problem> {
-        let mut writers = Vec::new();
-        if ids.len() < 2 {
-            return Ok(writers);
+    /// Keeps instances from starting with these volumes. It locks them in the order in which starts do.
+    pub(crate) async fn hold_back_starts(&self, ids: &[String]) -> Result<Vec<Lock>, Problem> {
+        let mut locks = Vec::new();
+        for id in BTreeSet::from_iter(ids) {
+            locks.push(self.lock(id, None, true).await?);
         }
+        Ok(locks)
+    }
 
+    /// The instances to pause for btrfs snapshots of these volumes. That of a single volume needs no pause.
+    pub(crate) async fn writers_of_pools(&self, ids: &[String]) -> Result<Writers, Problem> {
+        if ids.len() < 2 { Ok(Writers::default()) } else { self.writers(ids).await }
+    }
+
+    /// The instances that run with these volumes.
+    pub(crate) async fn writers(&self, ids: &[String]) -> Result<Writers, Problem> {
         let mut users: BTreeMap<String, String> = BTreeMap::new();
         for id in ids {
             let Some(last) = self.last_user(id).await? else { continue };
@@ -227,18 +242,44 @@ impl Volumes {
             users.insert(last.instance, last.driver);
         }
 
+        let mut all = Vec::new();
         for (instance, name) in users {
             let Some(driver) = self.drivers.get(&name) else { continue };
+            // An instance that ends meanwhile must not look like one whose processes are hidden.
+            let meter = driver.meter(&instance).await;
             let Some(run) = driver.inspect(&instance).await? else { continue };
             let Process::Running { pid, .. } = run.process else { continue };
-            // It may have ended just now.
-            let Ok(process) = ProcessId::of(pid) else { continue };
-            // `AGENT-2`: a container has a meter only if the agent sees it under the engine's process id.
-            if name == "process" || driver.meter(&instance).await.is_some() {
-                writers.push(process);
+
+            let spec = InstanceSpec { id: instance.clone(), ..InstanceSpec::default() };
+            let mut writer = Writer { instance, ..Writer::default() };
+            if let Some(Target::Process(dir)) = driver.kill_target(&spec) {
+                let state = blocking(move || InstanceDir::new(dir).read_state()).await.flatten();
+                let state =
+                    state.map_err(|error| io_problem("cannot inspect an instance", &error))?;
+                let Some(state) = state else { continue };
+                writer.main = Some(state.process);
+                writer.shim = Some(state.shim);
+                writer.cgroups = state.cgroups;
+            } else if let Some(meter) = meter {
+                // `AGENT-2`: a container has a meter only if the agent sees it under the engine's process id. It may
+                // have ended just now.
+                let Ok(main) = ProcessId::of(pid) else { continue };
+                writer.main = Some(main);
+                writer.cgroups.extend(meter.cgroup().map(PathBuf::from));
             }
+            all.push(writer);
         }
-        Ok(writers)
+        Ok(Writers { pauses: self.disks.pauses.clone(), all })
+    }
+
+    /// Opens a snapshot of a volume, which stays for as long as the pin does.
+    pub(crate) async fn snapshot(&self, id: &str, snapshot: &str) -> Result<(Part, Pin), Problem> {
+        self.home(id)?;
+        let what = format!("snapshot {snapshot} of volume {id}");
+        let (disks, id, snapshot) = (self.disks.clone(), id.to_owned(), snapshot.to_owned());
+        let found = blocking(move || disks.open_snapshot(&id, &snapshot)).await.flatten();
+        let found = found.map_err(|error| io_problem(&format!("cannot read {what}"), &error))?;
+        found.ok_or_else(|| Problem::new("NOT_FOUND", format!("{what} is no longer on its node")))
     }
 
     /// The instances that may still run with a volume.

@@ -9,7 +9,7 @@ use std::{
 };
 
 use futures::future::BoxFuture;
-use palisade_mirror::Meter;
+use palisade_mirror::{Meter, local::Stamps};
 use palisade_plan::volumes::{
     Backup, Consistency, LISTED_MAX, Order, Pool, Report, StoreAccess, Work,
 };
@@ -19,6 +19,7 @@ use tokio::time::Instant;
 
 use super::{
     VolumeWork, check, hooks,
+    incremental::{LastBackup, based_on},
     pools::{self, Snapshots},
     restic::{Reading, Restic},
     saved_uploads::SavedUploads,
@@ -32,6 +33,7 @@ use crate::{
         content::{IMPORTED, OWNER, SEEDED, directory::SENT},
         prepare::io_problem,
     },
+    storage::snapshots::Part,
     system::{blocking, durable, if_found},
 };
 
@@ -40,7 +42,7 @@ pub(super) const CHECKED: &str = "--read-data-subset=5%";
 /// The file beside a volume's `data` whose change time is the start of the last pass beside a running instance.
 const LIVE_PASS: &str = "live-pass";
 /// What a restore leaves free.
-const SPARE_BYTES: u64 = 32 << 20;
+pub(super) const SPARE_BYTES: u64 = 32 << 20;
 /// How many other backups a restore mentions.
 const OTHERS_MAX: usize = 3;
 /// Longer than a tick of the file system's clock.
@@ -214,6 +216,9 @@ impl Store<'_> {
                 let snapshots = Snapshots::take(&self.work.volumes, volumes).await?;
                 Box::pin(self.read_all(snapshots, volumes)).await
             }
+            Consistency::Captured { snapshot } => {
+                Box::pin(self.read_captured(snapshot, volumes)).await
+            }
             _ => Err(Problem::new("UNSUPPORTED", "the agent is too old for this consistency")),
         }
     }
@@ -252,9 +257,81 @@ impl Store<'_> {
         let mut all = Vec::new();
         for (dir, (_, name)) in snapshots.dirs().into_iter().zip(volumes) {
             self.open(name).await?;
-            all.push(self.read(&dir, name, None).await?);
+            all.push(self.read(&dir, name, None, &[]).await?);
         }
         Ok(all)
+    }
+
+    async fn read_captured(
+        &self,
+        snapshot: &str,
+        volumes: &[(String, String)],
+    ) -> Result<Vec<Backup>, Problem> {
+        let mut parts = Vec::new();
+        for (id, _) in volumes {
+            parts.push(self.work.volumes.snapshot(id, snapshot).await?);
+        }
+
+        let mut all = Vec::new();
+        for ((part, _pin), (id, name)) in parts.into_iter().zip(volumes) {
+            self.work.volumes.checkpoint(id).await;
+            all.push(self.read_part(part, id, name).await?);
+        }
+        Ok(all)
+    }
+
+    /// Backs up one volume of a snapshot. Without a [`LastBackup`], that only takes longer.
+    async fn read_part(&self, part: Part, id: &str, name: &str) -> Result<Backup, Problem> {
+        let cannot =
+            |error| io_problem(&format!("cannot read the snapshot of volume {name}"), &error);
+        let (dir, home) = (part.dir.clone(), self.work.volumes.home(id)?);
+        let stamps = blocking(move || part.stamps()).await.flatten().map_err(cannot)?;
+        let own = home.clone();
+        let last =
+            blocking(move || LastBackup::read(&own)).await.flatten().unwrap_or_else(|error| {
+                tracing::warn!(volume = id, %error, "ignoring the record of the last backup");
+                None
+            });
+
+        self.open(name).await?;
+        let parent = match last {
+            Some(last) => self.parent(&dir, name, &last, &stamps).await?,
+            None => None,
+        };
+        let flags = parent.map_or_else(|| vec!["--force".to_owned()], |parent| based_on(&parent));
+        let backup = self.read(&dir, name, None, &flags).await?;
+        // Its volume may have been purged meanwhile.
+        require_directory(&dir).map_err(cannot)?;
+
+        let last = LastBackup { id: backup.id.clone(), stamps };
+        if let Err(error) = blocking(move || last.write(&home)).await.flatten() {
+            tracing::warn!(volume = id, %error, "cannot record the last backup");
+        }
+        Ok(backup)
+    }
+
+    /// A restic snapshot in which each file that looks like the one in `dir` also has its content.
+    async fn parent(
+        &self,
+        dir: &Path,
+        name: &str,
+        last: &LastBackup,
+        stamps: &Stamps,
+    ) -> Result<Option<String>, Problem> {
+        let Some(exclusions) = last.exclusions(stamps) else { return Ok(None) };
+        let is_last =
+            |one: &Snapshot| one.id.starts_with(&last.id) || one.original.starts_with(&last.id);
+        let Some(found) = self.snapshots(name).await?.into_iter().find(is_last) else {
+            return Ok(None);
+        };
+        if exclusions.is_empty() {
+            return Ok(Some(found.id));
+        }
+
+        // restic cannot be told to read certain files again, but it reads those that the parent lacks. This one stays
+        // unfinished, so the next prune deletes it.
+        let flags = [based_on(&found.id), exclusions].concat();
+        Ok(Some(self.read(dir, name, None, &flags).await?.id))
     }
 
     /// Creates a repository unless it exists, and removes the locks of processes that have died.
@@ -279,7 +356,7 @@ impl Store<'_> {
             .await
             .flatten()
             .map_err(|error| io_problem(&format!("cannot read volume {name}"), &error))?;
-        self.read(&dir, name, live_since).await
+        self.read(&dir, name, live_since, &[]).await
     }
 
     /// Has restic read a directory with a volume's `data` and notes.
@@ -288,12 +365,14 @@ impl Store<'_> {
         dir: &Path,
         name: &str,
         live_since: Option<i64>,
+        flags: &[String],
     ) -> Result<Backup, Problem> {
         let mut args =
             vec!["backup", "--json", "--host", &self.work.cluster, "--tag", UNFINISHED, "data"];
         args.extend(
             [OWNER, SEEDED, IMPORTED, SENT].into_iter().filter(|file| dir.join(file).exists()),
         );
+        args.extend(flags.iter().map(String::as_str));
         let reading = Reading { dir, is_confined: self.is_confined, live_since };
         let summary = self.restic(name).run(&args, Some(reading)).await?.result;
         let mut backup = Backup::default();
@@ -414,7 +493,13 @@ impl Store<'_> {
         let is_sparse = restic.run(&["restore", "--sparse", "--help"], None).await.is_ok();
         args.extend(is_sparse.then_some("--sparse"));
         let needed = backup.disk_bytes.filter(|_| is_sparse).unwrap_or(backup.bytes);
-        pools::require_room(&self.work.volumes, volume, needed.saturating_add(SPARE_BYTES)).await?;
+        pools::require_room(
+            &self.work.volumes,
+            volume,
+            "the backup",
+            needed.saturating_add(SPARE_BYTES),
+        )
+        .await?;
         let disk = rustix::fs::statvfs(&dir).map_err(|error| cannot(error.into()))?;
         require_space(needed, disk.f_bavail * disk.f_frsize)?;
         restic.run(&args, None).await?;
@@ -428,5 +513,64 @@ impl Store<'_> {
         let mut lineages = BTreeSet::new();
         let others = all.iter().filter(|one| lineages.insert(&one.lineage) && one.id != backup.id);
         Ok(others.take(OTHERS_MAX).chain([backup]).cloned().collect())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::{super::capture::Captures, *};
+    use crate::{driver::content::Volumes, system::program, uploads::Uploads};
+
+    fn work(dir: &Path) -> VolumeWork {
+        let volumes = Volumes::new(dir.join("volumes"), Arc::default());
+        VolumeWork {
+            captures: Captures::new(volumes.clone()),
+            volumes,
+            drivers: Arc::default(),
+            uploads: Uploads::new(dir),
+            cache: dir.join("cache"),
+            cluster: "lab".to_owned(),
+            incarnation: String::new(),
+            owed: hooks::Owed::open(dir.join("owed"), Arc::default()),
+            running: Arc::default(),
+        }
+    }
+
+    #[tokio::test]
+    async fn a_backup_of_a_snapshot_has_a_change_that_kept_the_size_and_the_time() {
+        if program::find("restic").is_none() {
+            return assert!(std::env::var_os("CI").is_none(), "restic is not installed");
+        }
+        let dir = tempfile::tempdir().unwrap();
+        let work = work(dir.path());
+        let access = json!({"url": dir.path(), "directory": "store", "env": [["RESTIC_PASSWORD", "test"]], "timeoutSeconds": 600});
+        let access = from_value(&access).unwrap();
+        let store = Store {
+            work: &work,
+            access,
+            granted_at: Instant::now(),
+            meter: Arc::default(),
+            is_confined: false,
+        };
+        let file = |volume: &str| work.volumes.root.join(volume).join("data/rows [é]");
+        fs::create_dir_all(file("vol_a").parent().unwrap()).unwrap();
+
+        let mut made = Vec::new();
+        for snapshot in ["00000001", "00000002"] {
+            fs::write(file("vol_a"), snapshot).unwrap();
+            fs::File::open(file("vol_a")).unwrap().set_modified(std::time::UNIX_EPOCH).unwrap();
+            for stage in ["copy", "pauseAndFinish"] {
+                let order = json!({"snapshot": snapshot, "volumes": ["vol_a"], "stage": stage, "pauseMsMax": 600_000});
+                work.captures.advance(&from_value(&order).unwrap(), &store.meter).await.unwrap();
+            }
+            made = store.read_captured(snapshot, &[("vol_a".into(), "db".into())]).await.unwrap();
+        }
+
+        assert_eq!(store.snapshots("db").await.unwrap().len(), 3, "one served as the parent");
+        let target = format!("--target={}/vol_b", work.volumes.root.display());
+        store.restic("db").run(&["restore", &target, &made[0].id], None).await.unwrap();
+        assert_eq!(fs::read_to_string(file("vol_b")).unwrap(), "00000002");
     }
 }

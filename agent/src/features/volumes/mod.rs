@@ -1,12 +1,15 @@
-//! Work on the data of volumes: copies between nodes, backups and restores.
+//! Work on the data of volumes: copies between nodes, snapshots, backups and restores.
 //!
 //! Work runs in the background. Each command starts it unless it is under way, and waits a while for its end, so the
 //! control plane sees progress, and work survives a lost session. `docs/internals/volumes.md` describes the design.
 
 mod backup;
 mod cache;
+mod capture;
 mod check;
+mod fill;
 mod hooks;
+mod incremental;
 mod locks;
 mod measure;
 mod objects;
@@ -72,6 +75,7 @@ pub struct VolumeWork {
     cluster: String,
     /// Names this start of the agent in reports.
     incarnation: String,
+    captures: capture::Captures,
     owed: Arc<hooks::Owed>,
     running: Arc<Mutex<BTreeMap<String, Running>>>,
 }
@@ -85,6 +89,7 @@ pub(super) fn open(agent: &mut Agent) -> Hooks {
         cache: absolute(&agent.config.data_dir).join("restic-cache"),
         cluster: agent.identity.lineage.clone(),
         owed: hooks::Owed::open(agent.config.data_dir.join("backup-after"), agent.drivers.clone()),
+        captures: capture::Captures::new(agent.content.volumes()),
         running: Arc::default(),
     });
     agent.rt.spawn("finish interrupted backups", Box::pin(work.owed.clone().catch_up()));
@@ -102,6 +107,10 @@ pub(super) fn open(agent: &mut Agent) -> Hooks {
 }
 
 impl Feature for VolumeWork {
+    fn since_pause(&self, id: &str) -> Option<Duration> {
+        self.volumes.disks.pauses.since(id)
+    }
+
     fn connected<'a>(&'a self, session: &'a Connection) -> BoxFuture<'a, ()> {
         Box::pin(report::report(session.channel.clone(), &session.id, self))
     }
@@ -203,6 +212,12 @@ impl VolumeWork {
                 let (disks, id) = (self.volumes.disks.clone(), volume.clone());
                 let done = crate::system::blocking(move || disks.undelete(&id)).await;
                 done.map_err(|error| unavailable(error.to_string()))?.map(|()| Report::default())
+            }
+            Work::Capture(capture) => self.captures.advance(capture, &meter).await,
+            Work::Discard { snapshots } => self.captures.discard(snapshots).await,
+            Work::Fill { volume, source, snapshot } => {
+                fill::run(&self.volumes, (volume, order.pool), (source, snapshot.as_deref()), meter)
+                    .await
             }
             _ => backup::carry_out(self, &order, meter).await,
         }

@@ -58,8 +58,13 @@ pub(super) async fn readable_dir(volumes: &Volumes, id: &str) -> Result<PathBuf,
     found.await.flatten().map_err(|error| io_problem("cannot read the volume", &error))
 }
 
-/// Grows a volume's pool for a restore, if it has one.
-pub(super) async fn require_room(volumes: &Volumes, id: &str, bytes: u64) -> Result<(), Problem> {
+/// Grows a volume's pool for `what` is to fill it, if it has one.
+pub(super) async fn require_room(
+    volumes: &Volumes,
+    id: &str,
+    what: &str,
+    bytes: u64,
+) -> Result<(), Problem> {
     let (disks, id) = (volumes.disks.clone(), id.to_owned());
     let shortage = blocking(move || -> io::Result<Option<String>> {
         let Some(pool) = disks.pools.get(&id)? else { return Ok(None) };
@@ -73,8 +78,7 @@ pub(super) async fn require_room(volumes: &Volumes, id: &str, bytes: u64) -> Res
     match shortage.await.flatten() {
         Ok(None) => Ok(()),
         Ok(Some(why)) => {
-            let message =
-                format!("not enough space: the backup needs {}, and {why}", rounded(bytes));
+            let message = format!("not enough space: {what} needs {}, and {why}", rounded(bytes));
             Err(Problem::new("NO_SPACE", message))
         }
         Err(error) => Err(io_problem("cannot grow the volume", &error)),
@@ -96,7 +100,7 @@ impl Snapshots {
             volumes.checkpoint(id).await;
             ids.push(id.clone());
         }
-        let writers = volumes.writers(&ids).await?;
+        let writers = volumes.writers_of_pools(&ids).await?;
 
         let disks = volumes.disks.clone();
         let taken = blocking(move || -> io::Result<Vec<Hold>> {

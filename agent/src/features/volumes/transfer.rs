@@ -31,7 +31,7 @@ const CLOSE_LIMIT: Duration = Duration::from_secs(2);
 /// What the agent knows about a volume. It travels with the files.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
-struct Note {
+pub(super) struct Note {
     owner: Option<(u32, u32)>,
     is_seeded: bool,
     is_imported: bool,
@@ -40,7 +40,7 @@ struct Note {
 }
 
 impl Note {
-    fn read(dir: &Path) -> io::Result<Self> {
+    pub(super) fn read(dir: &Path) -> io::Result<Self> {
         Ok(Self {
             owner: read_json(&dir.join(OWNER))?,
             is_seeded: dir.join(SEEDED).try_exists()?,
@@ -50,7 +50,7 @@ impl Note {
         })
     }
 
-    fn write(&self, dir: &Path) -> io::Result<()> {
+    pub(super) fn write(&self, dir: &Path) -> io::Result<()> {
         if self.is_seeded {
             fs::write(dir.join(SEEDED), "")?;
         }
@@ -146,6 +146,14 @@ impl VolumeWork {
             Transfer::Export { volume, path } => {
                 source.below = path.into();
                 self.send(&volume, true, source, tunnel).await?;
+            }
+            Transfer::ExportSnapshot { volume, snapshot, path } => {
+                let (part, _pin) = self.volumes.snapshot(&volume, &snapshot).await?;
+                source.base = part.dir.join("data");
+                source.below = path.into();
+                // Its volume may have been purged meanwhile.
+                let confirm = move || require_directory(&part.dir).map(drop);
+                over(tunnel, move |link| send(link, &source, &Meter::default(), confirm)).await?;
             }
             Transfer::Receive { volume, work, is_trusted }
             | Transfer::ReceiveIntoPool { volume, work, is_trusted, .. } => {

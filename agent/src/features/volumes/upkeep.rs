@@ -1,11 +1,20 @@
-//! Writes the labels that the control plane sends into the volumes' descriptions, and empties the trash.
+//! Writes the labels that the control plane sends into the volumes' descriptions, expires snapshots and empties the trash.
 
 use std::{sync::Arc, time::Duration};
 
 use palisade_plan::section::{Section, VolumeLabels};
 use tokio::time::{sleep, timeout};
 
-use crate::{driver::id_is_sound, port::Rt, sections::Feed, storage::Disks, system::blocking};
+use crate::{
+    driver::id_is_sound,
+    port::Rt,
+    sections::Feed,
+    storage::Disks,
+    system::{
+        blocking,
+        space::{Level, Space},
+    },
+};
 
 const CHECK_EVERY: Duration = Duration::from_secs(10);
 /// A shortage of space is left to images and logs for so many checks.
@@ -44,6 +53,11 @@ async fn empty_trash(rt: Rt, disks: Arc<Disks>) {
             (steady, steady_ms) = ((rt.now(), wall_ms), 0);
         }
         let emptied = blocking(move || {
+            let is_low = || Ok(Space::of(&disks.root)?.is_below(Level::Low));
+            if let Err(error) = disks.expire_snapshots((wall_ms, steady_ms), is_low) {
+                tracing::warn!(%error, "cannot delete a snapshot");
+            }
+
             let mut is_short = false;
             let outcome = disks.empty_trash((wall_ms, steady_ms), |is_recent| {
                 let is_short_now = disks.is_space_short(is_recent)?;

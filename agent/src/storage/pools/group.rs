@@ -3,18 +3,18 @@
 //! Each pool is a file system of its own, so its snapshot has its own moment. They fit if no pool was written between its
 //! snapshot and the last one. Usually one volume is busy, and it suffices to take that last. Otherwise the writers pause.
 
-use std::{io, sync::Arc};
+use std::{io, sync::Arc, time::Duration};
 
 use super::{Hold, Pool};
-use crate::storage::pause::Paused;
-use crate::system::{lock, pid::ProcessId};
+use crate::{storage::pause::Writers, system::lock};
 
-/// Gives each pool a snapshot with this name, and returns them in the pools' order. `writers` are the main processes of
-/// the instances that use them. It blocks.
+const PAUSE_MAX: Duration = Duration::from_secs(5);
+
+/// Gives each pool a snapshot with this name, and returns them in the pools' order. It blocks.
 pub(crate) fn snapshot_group(
     pools: &[Arc<Pool>],
     name: &str,
-    writers: &[ProcessId],
+    writers: &Writers,
 ) -> io::Result<Vec<Hold>> {
     let mut by_id: Vec<&Pool> = pools.iter().map(Arc::as_ref).collect();
     by_id.sort_by(|left, right| left.id.cmp(&right.id));
@@ -44,12 +44,29 @@ pub(crate) fn snapshot_group(
     Ok(pools.iter().map(|pool| pool.hold(name)).collect())
 }
 
-fn take_fitting(pools: &[&Pool], name: &str, writers: &[ProcessId]) -> io::Result<()> {
+/// As [`snapshot_group`], for a caller that has paused the writers.
+pub(crate) fn snapshot_paused(pools: &[Arc<Pool>], name: &str) -> io::Result<Vec<Hold>> {
+    let snapshot = || snapshot_group(pools, name, &Writers::default());
+    match snapshot() {
+        Err(error) if error.kind() == io::ErrorKind::StorageFull => {
+            for pool in pools {
+                if !pool.make_room(0)? {
+                    pool.grow_for_metadata()?;
+                }
+            }
+            snapshot()
+        }
+        other => other,
+    }
+}
+
+fn take_fitting(pools: &[&Pool], name: &str, writers: &Writers) -> io::Result<()> {
     if take(pools, name)? {
         return Ok(());
     }
 
-    let _paused = Paused::begin(writers)?;
+    // If a capture has paused them, that serves as well. Waiting for its end would deadlock, because it needs the pools.
+    let _paused = writers.pause(PAUSE_MAX, Duration::ZERO)?;
     pools.iter().try_for_each(|pool| pool.sync())?;
     if take(pools, name)? {
         return Ok(());

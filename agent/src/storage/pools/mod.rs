@@ -22,7 +22,7 @@ use std::{
     sync::{Arc, Mutex},
 };
 
-pub(crate) use group::snapshot_group;
+pub(crate) use group::{snapshot_group, snapshot_paused};
 use palisade_plan::disks::Disk;
 use rustix::fs::{Access, IFlags};
 use serde::{Deserialize, Serialize};

@@ -16,7 +16,7 @@ const BYTES_PER_PERCENT_MAX: u64 = 1 << 30;
 pub(crate) enum Level {
     /// A warning ends here.
     Recovered = 12,
-    /// The node warns, and deletes unused uploads and images.
+    /// The node warns, and deletes snapshots, and unused uploads and images.
     Low = 10,
     /// It deletes old logs.
     Logs = 5,

@@ -131,7 +131,7 @@ impl Storage for Btrfs {
     fn take_round<'a>(&'a self, group: &'a [Volume], new: Round) -> Pending<'a, Round> {
         Box::pin(async move {
             let ids: Vec<String> = group.iter().map(|volume| volume.id.clone()).collect();
-            let writers = self.volumes.writers(&ids).await?;
+            let writers = self.volumes.writers_of_pools(&ids).await?;
             self.with_group(group, move |this, group| rounds::take(this, group, new, &writers))
                 .await
         })

@@ -10,8 +10,11 @@ use super::{
 };
 use crate::{
     driver::{read_json, write_json},
-    storage::pools::{LIVE, Pool, ROUND, Record, snapshot_group},
-    system::{durable, lock, pid::ProcessId},
+    storage::{
+        pause::Writers,
+        pools::{LIVE, Pool, ROUND, Record, snapshot_group},
+    },
+    system::{durable, lock},
 };
 
 /// The file with a group's [`Takeover`], beside the pool of its first volume.
@@ -57,7 +60,7 @@ pub(super) fn take(
     btrfs: &Btrfs,
     group: &[Volume],
     new: Round,
-    writers: &[ProcessId],
+    writers: &Writers,
 ) -> Result<Round, Error> {
     let mut pools = Vec::new();
     for volume in group {

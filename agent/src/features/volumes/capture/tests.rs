@@ -1,0 +1,118 @@
+//! Takes snapshots through their orders, and reads them back.
+
+use std::{fs, path::PathBuf};
+
+use palisade_plan::volumes::Pool;
+use serde_json::{from_value, json};
+
+use super::{super::fill, *};
+use crate::{driver::content::unmount_volumes, storage::pools};
+
+const ID: &str = "abcd1234";
+
+struct Node {
+    dir: tempfile::TempDir,
+    captures: Captures,
+}
+
+impl Drop for Node {
+    fn drop(&mut self) {
+        unmount_volumes(self.dir.path()).unwrap();
+    }
+}
+
+/// A machine without btrfs tests plain volumes only.
+fn pool() -> Option<Pool> {
+    pools::lack().is_none().then(|| Pool::new(Some(Pool::SIZE_BYTES_MIN)))
+}
+
+impl Node {
+    async fn new(pool_of_b: Option<Pool>) -> Self {
+        let dir = tempfile::tempdir().unwrap();
+        let volumes = Volumes::new(dir.path().join("volumes"), Arc::default());
+        let node = Self { dir, captures: Captures::new(volumes.clone()) };
+        for (id, pool) in [("vol_a", None), ("vol_b", pool_of_b)] {
+            let (_lock, dir) = volumes.lock_new(id, false, pool).await.unwrap();
+            fs::create_dir(dir.join("data")).unwrap();
+            fs::write(dir.join(SEEDED), "").unwrap();
+        }
+        node.write("first");
+        node
+    }
+
+    fn path(&self, volume: &str, below: &str) -> PathBuf {
+        self.captures.volumes.dir(volume).unwrap().join(below)
+    }
+
+    fn write(&self, rows: &str) {
+        for volume in ["vol_a", "vol_b"] {
+            fs::write(self.path(volume, "data/rows"), rows).unwrap();
+        }
+    }
+
+    async fn order(&self, stage: Stage, pause_ms_max: u64) -> Result<Option<Captured>, Problem> {
+        let order = json!({"snapshot": ID, "volumes": ["vol_a", "vol_b"], "stage": stage, "pauseMsMax": pause_ms_max});
+        Ok(self.captures.advance(&from_value(order).unwrap(), &Meter::default()).await?.captured)
+    }
+
+    async fn twice(&self, stage: Stage) -> Option<Captured> {
+        let first = self.order(stage, 600_000).await.unwrap();
+        assert_eq!(self.order(stage, 600_000).await.unwrap(), first);
+        first
+    }
+
+    async fn is_locked(&self) -> bool {
+        self.captures.volumes.still("vol_a").await.is_err()
+    }
+}
+
+#[tokio::test]
+async fn stages_can_be_repeated_and_a_new_volume_gets_the_moment_of_the_pause() {
+    let mut node = Node::new(pool()).await;
+    node.twice(Stage::Copy).await;
+    node.write("second");
+    node.twice(Stage::Pause).await;
+    assert!(node.is_locked().await);
+    let captured = node.twice(Stage::Finish).await.unwrap();
+    assert_eq!(captured.bytes, [6, 6]);
+    node.write("third");
+
+    let volumes = node.captures.volumes.clone();
+    node.captures = Captures::new(volumes.clone());
+    assert_eq!(node.twice(Stage::Finish).await, Some(captured), "the next agent knows it too");
+
+    for (source, pool, rows) in [
+        (("vol_a", Some(ID)), pool(), "second"),
+        (("vol_b", Some(ID)), None, "second"),
+        (("vol_b", None), None, "third"),
+    ] {
+        let report = fill::run(&volumes, ("vol_new", pool), source, Arc::default()).await.unwrap();
+        assert_eq!(report.bytes, rows.len() as u64);
+        assert_eq!(fs::read_to_string(node.path("vol_new", "data/rows")).unwrap(), rows);
+        assert!(node.path("vol_new", SEEDED).exists());
+    }
+}
+
+#[tokio::test]
+async fn a_discard_ends_the_pause_and_leaves_nothing() {
+    let node = Node::new(None).await;
+    node.twice(Stage::Copy).await;
+    node.twice(Stage::Pause).await;
+    node.captures.discard(&[ID.to_owned()]).await.unwrap();
+
+    assert!(!node.is_locked().await);
+    assert_eq!(fs::read_dir(node.path("vol_a", "snapshots")).unwrap().count(), 0);
+    assert_eq!(node.order(Stage::Finish, 0).await, Err(interrupted()));
+}
+
+#[tokio::test]
+async fn a_pause_that_reaches_its_limit_fails_the_capture_for_good() {
+    let node = Node::new(None).await;
+    node.twice(Stage::Copy).await;
+    for limit_ms in [0, 600_000] {
+        let problem = node.order(Stage::PauseAndFinish, limit_ms).await.unwrap_err();
+        assert!(problem.message.contains("reached its limit of 0 s"), "{problem}");
+    }
+    assert!(!node.is_locked().await);
+    assert_eq!(node.captures.volumes.snapshot("vol_a", ID).await.err().unwrap().code, "NOT_FOUND");
+}

@@ -1,0 +1,258 @@
+//! Lists, opens and deletes the snapshots of this node's volumes. All functions block.
+//!
+//! ```text
+//! volumes/<id>/snapshots/<snapshot>/data           the files, with the volume's notes beside them
+//! volumes/<id>/snapshots/<snapshot>/stamps         which version of each file it has
+//! volumes/<id>/snapshots/<snapshot>/snapshot.json  a `Record`
+//! volumes/<id>/snapshots/<snapshot>.new            one that is being captured
+//! volumes/<id>/snapshots/<snapshot>.old            one that is being deleted
+//! volumes/<id>/dropped-snapshots.json              those that the agent deleted on its own
+//! ```
+
+mod capture;
+mod space;
+#[cfg(test)]
+mod tests;
+
+use std::{
+    collections::BTreeSet,
+    fs, io,
+    path::{Path, PathBuf},
+    sync::{Arc, Mutex},
+};
+
+pub(crate) use capture::Capturing;
+use palisade_mirror::local::Stamps;
+use palisade_plan::snapshots::{Capture, Captured, DROPPED_MAX, is_id};
+use serde::{Deserialize, Serialize};
+
+use super::{Disks, disks::PREFIX, trash};
+use crate::system::{
+    files::{read_json, write_json},
+    if_found, lock,
+};
+
+const SNAPSHOTS: &str = "snapshots";
+const STAMPS: &str = "stamps";
+const RECORD: &str = "snapshot.json";
+const DROPPED: &str = "dropped-snapshots.json";
+const UNFINISHED: &str = "new";
+const DELETED: &str = "old";
+
+#[derive(Clone, Copy, Default, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+struct Record {
+    at_ms: u64,
+    pause_ms: u64,
+    bytes: u64,
+    /// What its files would take if they were not shared.
+    disk_bytes: u64,
+}
+
+/// What the agent is doing with snapshots.
+#[derive(Default)]
+pub(super) struct Uses {
+    /// The snapshot of each [`Pin`]. Also held while a snapshot is renamed for its deletion.
+    pinned: Mutex<Vec<String>>,
+    /// Those that were discarded while they were pinned.
+    discarded: Mutex<BTreeSet<String>>,
+    /// Held while files are deleted.
+    deleting: Mutex<()>,
+}
+
+/// Keeps a snapshot of all its volumes from being deleted, whether it is finished or not.
+pub(crate) struct Pin {
+    uses: Arc<Uses>,
+    snapshot: String,
+}
+
+impl Drop for Pin {
+    fn drop(&mut self) {
+        let mut pinned = lock(&self.uses.pinned);
+        if let Some(position) = pinned.iter().position(|id| *id == self.snapshot) {
+            pinned.swap_remove(position);
+        }
+    }
+}
+
+/// One volume's part of a finished snapshot.
+pub(crate) struct Part {
+    volume: String,
+    snapshot: String,
+    /// It has `data` and the notes.
+    pub dir: PathBuf,
+    record: Record,
+}
+
+impl Part {
+    pub(crate) fn stamps(&self) -> io::Result<Stamps> {
+        Stamps::decode(&fs::read(self.dir.join(STAMPS))?)
+    }
+
+    /// A damaged snapshot must not prevent new ones.
+    fn stamps_or_none(&self) -> Stamps {
+        self.stamps().unwrap_or_else(|error| {
+            tracing::warn!(dir = %self.dir.display(), %error, "cannot read a snapshot's stamps");
+            Stamps::default()
+        })
+    }
+}
+
+/// The last snapshots of the volume in this directory that the agent deleted on its own.
+pub(super) fn dropped(home: &Path) -> Vec<String> {
+    read_json(&home.join(DROPPED)).map(Option::unwrap_or_default).unwrap_or_else(|error| {
+        tracing::warn!(%error, "ignoring a list of deleted snapshots");
+        Vec::new()
+    })
+}
+
+/// A directory in a volume's `snapshots`.
+struct Listed {
+    volume: String,
+    snapshot: String,
+    /// Empty, [`UNFINISHED`] or [`DELETED`].
+    suffix: String,
+    dir: PathBuf,
+}
+
+impl Disks {
+    fn pin(&self, snapshot: &str) -> Pin {
+        lock(&self.snapshots.pinned).push(snapshot.to_owned());
+        Pin { uses: self.snapshots.clone(), snapshot: snapshot.to_owned() }
+    }
+
+    /// It includes the volumes in the trash.
+    fn snapshot_dirs(&self) -> io::Result<Vec<Listed>> {
+        let mut all = Vec::new();
+        for name in self.names()? {
+            let volume = trash::parse(&name).map_or(name.as_str(), |(_, id)| id);
+            let parent = self.root.join(&name).join(SNAPSHOTS);
+            if !volume.starts_with(PREFIX) || !parent.is_dir() {
+                continue;
+            }
+            for entry in if_found(fs::read_dir(&parent))?.into_iter().flatten() {
+                let name = entry?.file_name().to_string_lossy().into_owned();
+                let (snapshot, suffix) = name.split_once('.').unwrap_or((&name, ""));
+                if is_id(snapshot) {
+                    let [volume, snapshot, suffix] = [volume, snapshot, suffix].map(str::to_owned);
+                    all.push(Listed { volume, snapshot, suffix, dir: parent.join(&name) });
+                }
+            }
+        }
+        Ok(all)
+    }
+
+    /// The oldest comes first. One whose record is damaged counts as the oldest.
+    fn snapshot_parts(&self) -> io::Result<Vec<Part>> {
+        let mut parts = Vec::new();
+        for Listed { volume, snapshot, suffix, dir } in self.snapshot_dirs()? {
+            if suffix.is_empty() {
+                let record = match read_json(&dir.join(RECORD)) {
+                    Err(error) if error.kind() == io::ErrorKind::InvalidData => {
+                        Some(Record::default())
+                    }
+                    read => read?,
+                };
+                parts.extend(record.map(|record| Part { volume, snapshot, dir, record }));
+            }
+        }
+        parts.sort_by_cached_key(|part| (part.record.at_ms, part.snapshot.clone()));
+        Ok(parts)
+    }
+
+    /// Finds a snapshot of a volume, which may be in the trash.
+    pub(crate) fn open_snapshot(
+        &self,
+        volume: &str,
+        snapshot: &str,
+    ) -> io::Result<Option<(Part, Pin)>> {
+        let pin = self.pin(snapshot);
+        let Some(name) = self.locate(volume)?.filter(|_| is_id(snapshot)) else { return Ok(None) };
+        let dir = self.root.join(name).join(SNAPSHOTS).join(snapshot);
+        let Some(record) = read_json(&dir.join(RECORD))? else { return Ok(None) };
+        Ok(Some((
+            Part { volume: volume.to_owned(), snapshot: snapshot.to_owned(), dir, record },
+            pin,
+        )))
+    }
+
+    /// The result of a capture, if it has finished.
+    pub(crate) fn captured(&self, capture: &Capture) -> io::Result<Option<Captured>> {
+        let mut captured = Captured::default();
+        for volume in &capture.volumes {
+            let Some((part, _)) = self.open_snapshot(volume, &capture.snapshot)? else {
+                return Ok(None);
+            };
+            captured.bytes.push(part.record.bytes);
+            captured.pause_ms = part.record.pause_ms;
+        }
+        Ok(Some(captured))
+    }
+
+    /// Deletes these snapshots, and what interrupted captures and deletions have left. One that is being read is
+    /// deleted by a later call.
+    pub(crate) fn discard_snapshots(&self, snapshots: &[String]) -> io::Result<()> {
+        lock(&self.snapshots.discarded).extend(snapshots.iter().cloned());
+        let discarded = lock(&self.snapshots.discarded).clone();
+        let mut outcome = Ok(());
+        let mut remaining = BTreeSet::new();
+        for listed in self.snapshot_dirs()? {
+            if discarded.contains(&listed.snapshot)
+                || [UNFINISHED, DELETED].contains(&listed.suffix.as_str())
+            {
+                let deleted = self.delete_unless_pinned(&listed.snapshot, &listed.dir);
+                if !matches!(deleted, Ok(true)) {
+                    remaining.insert(listed.snapshot);
+                }
+                // One that cannot be deleted must not keep the others.
+                outcome = outcome.and(deleted.map(drop));
+            }
+        }
+        lock(&self.snapshots.discarded)
+            .retain(|id| remaining.contains(id) || !discarded.contains(id));
+        outcome
+    }
+
+    /// It renames the directory first, so that half a snapshot is never restored.
+    fn delete_unless_pinned(&self, snapshot: &str, dir: &Path) -> io::Result<bool> {
+        let _deleting = lock(&self.snapshots.deleting);
+        let doomed = dir.with_extension(DELETED);
+        let pinned = lock(&self.snapshots.pinned);
+        if pinned.iter().any(|id| id == snapshot) {
+            return Ok(false);
+        }
+        let renamed = if_found(fs::rename(dir, &doomed))?;
+        drop(pinned);
+
+        if renamed.is_some() {
+            sync_parent(dir)?;
+            if_found(fs::remove_dir_all(doomed))?;
+        }
+        Ok(true)
+    }
+
+    /// Deletes a snapshot that the control plane has not discarded, and reports that. Returns whether it could.
+    fn drop_snapshot(&self, parts: &[Part], snapshot: &str, reason: &str) -> io::Result<bool> {
+        for part in parts.iter().filter(|part| part.snapshot == snapshot) {
+            // A full disk takes the record only afterwards.
+            if !self.delete_unless_pinned(snapshot, &part.dir)? {
+                return Ok(false);
+            }
+            tracing::info!(volume = part.volume, snapshot, reason, "deleted a snapshot");
+
+            let mut changes = self.lock();
+            let Some(name) = self.locate(&part.volume)? else { continue };
+            let home = self.root.join(name);
+            let mut ids = dropped(&home);
+            ids.push(snapshot.to_owned());
+            ids.drain(..ids.len().saturating_sub(DROPPED_MAX));
+            write_json(&home.join(DROPPED), &ids)?;
+            self.note(&mut changes, &part.volume, "");
+        }
+        Ok(true)
+    }
+}
+
+fn sync_parent(path: &Path) -> io::Result<()> {
+    fs::File::open(path.parent().unwrap_or(path))?.sync_all()
+}

@@ -1,0 +1,96 @@
+//! Keeps snapshots of two small volumes on a disk whose size the tests choose.
+
+use std::time::Duration;
+
+use palisade_mirror::Meter;
+use serde_json::{from_value, json};
+
+use super::*;
+use crate::{storage::pause::Writers, system::space::Space};
+
+const MIB: u64 = 1 << 20;
+const IDS: [&str; 3] = ["00000001", "00000002", "00000003"];
+
+fn disk(size_mib: u64, free_mib: u64) -> Space {
+    Space { size_bytes: size_mib * MIB, free_bytes: free_mib * MIB, ..Space::default() }
+}
+
+fn order(snapshot: &str) -> Capture {
+    from_value(json!({"snapshot": snapshot, "volumes": ["vol_a", "vol_b"]})).unwrap()
+}
+
+fn write_rows(disks: &Disks) {
+    for volume in ["vol_a/data", "vol_b/data"] {
+        fs::create_dir_all(disks.root.join(volume)).unwrap();
+        fs::write(disks.root.join(volume).join("rows"), vec![1; MIB as usize]).unwrap();
+    }
+}
+
+/// Each snapshot takes 2 MiB, and shares nothing.
+fn three_snapshots() -> (tempfile::TempDir, Disks) {
+    let dir = tempfile::tempdir().unwrap();
+    let (disks, meter) = (Disks::new(dir.path().into()), Meter::default());
+    write_rows(&disks);
+    for id in IDS {
+        let mut capturing = Capturing::begin(&disks, &order(id), disk(100, 100), &meter).unwrap();
+        capturing
+            .pause(&Writers::default(), Duration::from_secs(600), &[], || (), |_| Ok(()))
+            .unwrap();
+        assert_eq!(capturing.commit().unwrap().bytes, [MIB, MIB]);
+    }
+    (dir, disks)
+}
+
+fn left(disks: &Disks) -> Vec<String> {
+    let ids = disks.snapshot_dirs().unwrap().into_iter().map(|listed| listed.snapshot);
+    BTreeSet::from_iter(ids).into_iter().collect()
+}
+
+#[test]
+fn the_oldest_go_for_the_budget_for_space_and_for_age_and_are_reported() {
+    let (_dir, disks) = three_snapshots();
+    disks.limit_snapshots(5 * MIB).unwrap();
+    assert_eq!(left(&disks), IDS[1..]);
+
+    let mut is_low = true;
+    disks.expire_snapshots((u64::MAX, 0), || Ok(std::mem::take(&mut is_low))).unwrap();
+    assert_eq!(left(&disks), IDS[2..], "a clock that has just jumped expires nothing");
+
+    disks.expire_snapshots((u64::MAX, u64::MAX), || Ok(false)).unwrap();
+    assert_eq!(disks.report_changes().unwrap().unwrap().disks["vol_b"].dropped_snapshots, IDS);
+}
+
+#[test]
+fn one_that_is_being_read_stays_until_that_ends_even_in_the_trash() {
+    let (_dir, disks) = three_snapshots();
+    disks.remove(&from_value(json!({"volume": "vol_a"})).unwrap(), 1).unwrap();
+    let reading = disks.open_snapshot("vol_a", IDS[0]).unwrap().unwrap();
+    disks.discard_snapshots(&[IDS[0].to_owned()]).unwrap();
+    disks.expire_snapshots((0, 0), || Ok(true)).unwrap();
+    assert_eq!(left(&disks), IDS[..1]);
+
+    drop(reading);
+    disks.expire_snapshots((0, 0), || Ok(false)).unwrap();
+    assert!(left(&disks).is_empty());
+}
+
+#[test]
+fn old_snapshots_make_room_only_if_that_is_enough_and_an_unfinished_one_is_cleaned_up() {
+    let (_dir, disks) = three_snapshots();
+    let meter = Meter::default();
+    let begin = |space| Capturing::begin(&disks, &order("00000004"), space, &meter);
+    for space in [disk(7, 7), disk(100, 5)] {
+        assert_eq!(begin(space).err().unwrap().kind(), io::ErrorKind::StorageFull);
+    }
+    assert_eq!(left(&disks), IDS);
+
+    drop(begin(disk(100, 11)).unwrap());
+    let again = begin(disk(100, 100)).unwrap();
+    disks.discard_snapshots(&[]).unwrap();
+    assert_eq!(left(&disks), [IDS[1], IDS[2], "00000004"]);
+    assert!(disks.captured(&order("00000004")).unwrap().is_none());
+
+    drop(again);
+    disks.discard_snapshots(&[]).unwrap();
+    assert_eq!(left(&disks), IDS[1..]);
+}
