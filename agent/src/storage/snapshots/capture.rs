@@ -16,7 +16,7 @@ use palisade_mirror::{
 use palisade_plan::snapshots::{Capture, Captured};
 use palisade_units::size::rounded;
 
-use super::{Disks, Part, Pin, RECORD, Record, SNAPSHOTS, STAMPS, UNFINISHED, space, sync_parent};
+use super::{Disks, Part, Pin, RECORD, Record, SNAPSHOTS, STAMPS, UNFINISHED, sync_parent};
 use crate::{
     storage::{
         pause::Writers,
@@ -92,7 +92,6 @@ fn require_pausable(writers: &Writers) -> io::Result<()> {
 
 /// A capture that is under way. If it is dropped unfinished, [`Disks::discard_snapshots`] deletes its files.
 pub(crate) struct Capturing<'a> {
-    disks: &'a Disks,
     meter: &'a Meter,
     pin: Pin,
     sources: Vec<Source>,
@@ -105,7 +104,7 @@ pub(crate) struct Capturing<'a> {
 impl<'a> Capturing<'a> {
     /// Checks that the snapshot fits into `space`, and creates its directories.
     pub(crate) fn begin(
-        disks: &'a Disks,
+        disks: &Disks,
         order: &Capture,
         space: Space,
         meter: &'a Meter,
@@ -163,7 +162,6 @@ impl<'a> Capturing<'a> {
             source.create_dir().map_err(|error| cannot_copy(&source.name, &error))?;
         }
         Ok(Self {
-            disks,
             meter,
             pin,
             sources,
@@ -291,11 +289,6 @@ impl<'a> Capturing<'a> {
         for Source { unfinished, .. } in &self.sources {
             fs::rename(unfinished, unfinished.with_extension(""))?;
             sync_parent(unfinished)?;
-        }
-
-        let budget = Space::of(&self.disks.root).map(space::budget);
-        if let Err(error) = budget.and_then(|bytes| self.disks.limit_snapshots(bytes)) {
-            tracing::warn!(%error, "cannot delete the snapshots that exceed the budget");
         }
         Ok(captured)
     }

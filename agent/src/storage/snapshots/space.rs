@@ -18,7 +18,7 @@ use crate::{
 /// The share of the disk that all snapshots together may take.
 const BUDGET_PERCENT: u64 = 25;
 
-pub(super) fn budget(space: Space) -> u64 {
+fn budget(space: Space) -> u64 {
     space.size_bytes / 100 * BUDGET_PERCENT
 }
 
@@ -75,14 +75,20 @@ impl Disks {
         ))
     }
 
-    /// Deletes the oldest snapshots until the rest take no more than `budget_bytes`.
+    /// Deletes the snapshots that a new one has pushed out of the budget.
+    pub(crate) fn enforce_snapshot_budget(&self) -> io::Result<()> {
+        self.limit_snapshots(budget(Space::of(&self.root)?))
+    }
+
+    /// Deletes the oldest snapshots until the rest take no more than `budget_bytes`. The newest stays.
     pub(super) fn limit_snapshots(&self, budget_bytes: u64) -> io::Result<()> {
         let parts = self.snapshot_parts()?;
         if parts.iter().map(|part| part.record.disk_bytes).sum::<u64>() <= budget_bytes {
             return Ok(());
         }
-        let all = freed_bytes(&parts);
+        let mut all = freed_bytes(&parts);
         let used: u64 = all.iter().map(|(_, bytes)| bytes).sum();
+        all.pop();
         self.drop_oldest(&parts, &all, used.saturating_sub(budget_bytes), "budget")
     }
 

@@ -243,7 +243,15 @@ impl Captures {
             let enter = |phase| publisher.send_modify(|progress| progress.phase = phase);
             let outcome = run(&disks, &order, &writers, &meter, &received, enter)
                 .map_err(|error| problem(&error));
+            // A request that came too late may hold locks.
+            drop(received);
+            let is_taken = outcome.is_ok();
             publisher.send_replace(Progress { phase: Phase::Ended, outcome: Some(outcome) });
+
+            // Deleting many files can take minutes, so no order waits for it.
+            if is_taken && let Err(error) = disks.enforce_snapshot_budget() {
+                tracing::warn!(%error, "cannot delete the snapshots that exceed the budget");
+            }
         };
         tokio::spawn(async move {
             if let Err(error) = blocking(work).await {

@@ -3,10 +3,15 @@
 use std::{fs, path::PathBuf};
 
 use palisade_plan::volumes::Pool;
+use palisade_proto::agent::{Container, InstanceSpec};
+use palisade_test_engine::Image;
 use serde_json::{from_value, json};
 
 use super::{super::fill, *};
-use crate::{driver::content::unmount_volumes, storage::pools};
+use crate::{
+    driver::{DriverContext, SharedDriver, Start, content::unmount_volumes, docker::DockerDriver},
+    storage::pools,
+};
 
 const ID: &str = "abcd1234";
 
@@ -51,7 +56,10 @@ impl Node {
     }
 
     async fn order(&self, stage: Stage, pause_ms_max: u64) -> Result<Option<Captured>, Problem> {
-        let order = json!({"snapshot": ID, "volumes": ["vol_a", "vol_b"], "stage": stage, "pauseMsMax": pause_ms_max});
+        let order = json!({
+            "snapshot": ID, "volumes": ["vol_a", "vol_b"], "stage": stage,
+            "expectedPauseMsMax": 600_000, "pauseMsMax": pause_ms_max,
+        });
         Ok(self.captures.advance(&from_value(order).unwrap(), &Meter::default()).await?.captured)
     }
 
@@ -59,6 +67,24 @@ impl Node {
         let first = self.order(stage, 600_000).await.unwrap();
         assert_eq!(self.order(stage, 600_000).await.unwrap(), first);
         first
+    }
+
+    /// Starts an instance, and records it as the user of `vol_a`.
+    async fn run(&mut self, driver: SharedDriver, spec: InstanceSpec) {
+        let user = json!({"volume": "db-1.data", "instance": spec.id, "driver": spec.driver});
+        let root = self.captures.volumes.root.clone();
+        fs::write(root.join("vol_a/user.json"), user.to_string()).unwrap();
+        let drivers = Arc::new([(spec.driver.clone(), driver.clone())].into());
+        self.captures = Captures::new(Volumes::new(root, drivers));
+
+        let start = Start { spec, run: 1, restarts: 0, node: "node-1".into(), secrets: [].into() };
+        let started = async {
+            while let Err(problem) = driver.start(start.clone()).await {
+                assert!(driver.is_pending(&problem) || !driver.is_available(), "{problem}");
+                tokio::task::yield_now().await;
+            }
+        };
+        timeout(Duration::from_secs(120), started).await.unwrap();
     }
 
     async fn is_locked(&self) -> bool {
@@ -115,4 +141,45 @@ async fn a_pause_that_reaches_its_limit_fails_the_capture_for_good() {
     }
     assert!(!node.is_locked().await);
     assert_eq!(node.captures.volumes.snapshot("vol_a", ID).await.err().unwrap().code, "NOT_FOUND");
+}
+
+#[tokio::test]
+async fn a_container_is_paused_with_its_exec_sessions() {
+    const IMAGE: &str = "127.0.0.1:5000/paused:1";
+    let Some(engine) = palisade_test_engine::docker() else { return };
+    engine.import(IMAGE, &Image::busybox());
+    let mut node = Node::new(None).await;
+    let mut context = DriverContext {
+        dir: node.dir.path().join("docker"),
+        node_id: "paused".into(),
+        ..DriverContext::default()
+    };
+    context.settings.insert("socket".into(), json!(engine.socket()));
+    let spec = InstanceSpec {
+        id: "paused".into(),
+        name: "paused".into(),
+        driver: "docker".into(),
+        command: ["/bin/sh", "-c", "exec sleep 600"].map(str::to_owned).into(),
+        container: Some(Container {
+            image: IMAGE.into(),
+            entrypoint_len: 1,
+            ..Container::default()
+        }),
+        ..InstanceSpec::default()
+    };
+    node.run(Arc::new(DockerDriver::open(context).await.unwrap()), spec).await;
+    let container = engine.run(&["ps", "-q", "--filter", "label=palisade.node=paused"]);
+    let container = container.trim();
+    engine.run(&["exec", "--detach", container, "sleep", "600"]);
+    let stopped_count = || {
+        let states = engine.run(&["exec", container, "sh", "-c", "cat /proc/[0-9]*/stat"]);
+        states.matches(") T ").count()
+    };
+
+    node.twice(Stage::Copy).await;
+    node.twice(Stage::Pause).await;
+    assert!(stopped_count() >= 2);
+    node.twice(Stage::Finish).await;
+    assert_eq!(stopped_count(), 0);
+    engine.run(&["rm", "--force", container]);
 }
