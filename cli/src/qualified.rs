@@ -37,8 +37,14 @@ fn name_in<'a>(noun: &str, arg: &Arg, given: &'a str) -> Option<(&'a str, &'a st
             return None;
         }
         // The other argument of a copy is a local path.
-        "from" | "to" => Some(given.split_at(given.find(':')?))
-            .filter(|(name, _)| name.starts_with("volume/") || !name.contains('/'))?,
+        id @ ("from" | "to") => {
+            let (mut name, _) = given.split_once(':')?;
+            if (noun, id) == ("volume", "from") {
+                (name, _) = split_snapshot(name);
+            }
+            (name.starts_with("volume/") || !name.contains('/'))
+                .then(|| given.split_at(name.len()))?
+        }
         "name" | "digest" | "resource" | "rule" => (given, ""),
         id if is_per_tenant(id) => (given, ""),
         _ => return None,
@@ -92,6 +98,21 @@ pub fn check_kinds(root: &Command, line: &ArgMatches) -> Result<(), clap::Error>
 pub(crate) fn is_id(word: &str) -> bool {
     let is_ulid = |text: &str| text.len() == 26 && text.chars().all(|c| c.is_ascii_alphanumeric());
     word.split_once('_').is_some_and(|(_, rest)| is_ulid(rest))
+}
+
+/// Whether a word has the form of the id of an app's snapshot.
+pub(crate) fn is_snapshot_id(word: &str) -> bool {
+    let is_number =
+        |digits: &str| digits.len() == 7 && digits.bytes().all(|byte| byte.is_ascii_hexdigit());
+    word.strip_prefix('s').is_some_and(is_number)
+}
+
+/// Splits `VOLUME@SNAPSHOT`. The volume's name can have its tenant.
+pub(crate) fn split_snapshot(name: &str) -> (&str, Option<&str>) {
+    match name.rsplit_once('@') {
+        Some((volume, id)) if !volume.is_empty() && is_snapshot_id(id) => (volume, Some(id)),
+        _ => (name, None),
+    }
 }
 
 /// The tenant that a name states. Empty for a bare name.
@@ -207,6 +228,16 @@ mod tests {
             let words = Vec::from_iter(args.iter().skip(1).map(|one| one.to_str().unwrap()));
             assert_eq!(words.join(" "), expected);
         }
+    }
+
+    #[test]
+    fn a_snapshot_is_not_read_as_a_tenant() {
+        let from = Arg::new("from");
+        let parse =
+            |given| Qualified::parse("volume", &from, given).map(|name| (name.bare, name.tenant));
+        assert_eq!(parse("db@s01234af:/a"), None);
+        assert_eq!(parse("db@lab@s01234af:/a"), Some(("db@s01234af:/a".to_owned(), "lab")));
+        assert_eq!(parse("db@staging1:"), Some(("db:".to_owned(), "staging1")));
     }
 
     #[test]

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use super::responses::Step;
 use crate::{commands::logs::search::tail, output::Failure};
 
-/// The output of the step `app:undo`.
+/// The output of the step `app:undo`, or of `data:resume` in a restore.
 #[derive(Default, Deserialize)]
 #[serde(default)]
 pub(super) struct Aftermath {
@@ -30,7 +30,8 @@ struct Culprit {
 impl Aftermath {
     /// It is empty for a removal, and with replicas before 0.5.0.
     pub fn of(steps: &[Step]) -> Self {
-        let undo = steps.iter().find(|step| step.kind == "app.undo");
+        let undo =
+            steps.iter().find(|step| matches!(step.kind.as_str(), "app.undo" | "app.resume"));
         undo.and_then(|step| Self::deserialize(&step.output).ok()).unwrap_or_default()
     }
 

@@ -70,9 +70,13 @@ async fn watch(
                 {
                     progress.line(&line);
                 }
+                remarks(step).for_each(|line| progress.line(&line));
             }
         }
         if now.has_ended() {
+            // A switch that fails afterwards has still set data aside.
+            let unfinished = steps.iter().filter(|step| step.state != "done");
+            unfinished.flat_map(remarks).for_each(|line| progress.line(&line));
             return Ok((now, steps));
         }
 
@@ -131,17 +135,30 @@ fn result(step: &Step) -> Option<String> {
     match split(step) {
         ("", name) => Some(format!("{name}: completed")),
         ("remove", name) => Some(format!("{name}: removed")),
-        ("wait" | "pull", _) => activity(step),
+        ("data", "snapshot") if step.message == "skipped" => None,
+        ("wait" | "pull", _) | ("data", "snapshot" | "switch") => activity(step),
         _ => None,
     }
+}
+
+/// The warning and the note of a step that handles the app's data.
+fn remarks(step: &Step) -> impl Iterator<Item = String> {
+    let (phase, _) = split(step);
+    ["warning", "note"].into_iter().filter(move |_| phase == "data").filter_map(|kind| {
+        let text = step.output[kind].as_str()?;
+        Some(format!("{kind}: {}", printable(text)))
+    })
 }
 
 fn activity(step: &Step) -> Option<String> {
     if step.message.is_empty() {
         return None;
     }
-    let (_, service) = split(step);
-    Some(format!("{service}: {}", printable(&step.message)))
+    let subject = match split(step) {
+        ("data", "fill" | "switch" | "resume") => "restore",
+        (_, name) => name,
+    };
+    Some(format!("{subject}: {}", printable(&step.message)))
 }
 
 async fn failure(
@@ -264,6 +281,24 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn the_steps_for_data_report_their_results_and_remarks() {
+        for (name, message, output, expected) in [
+            ("data:snapshot", "took s1", json!({"snapshot": "s1"}), "snapshot: took s1"),
+            ("data:snapshot", "", Value::Null, ""),
+            ("data:snapshot", "skipped", json!({"warning": "no space"}), "warning: no space"),
+            ("data:fill", "copying", Value::Null, ""),
+            ("data:switch", "done", json!({"note": "kept"}), "restore: done|note: kept"),
+        ] {
+            let step =
+                Step { name: name.into(), message: message.into(), output, ..Step::default() };
+            assert_eq!(
+                Vec::from_iter(result(&step).into_iter().chain(remarks(&step))).join("|"),
+                expected
+            );
+        }
+    }
 
     #[test]
     fn the_approval_limit_ends_only_a_wait_for_approval() {

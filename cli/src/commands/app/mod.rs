@@ -2,6 +2,7 @@
 
 mod aftermath;
 mod attach;
+mod clone;
 mod commit;
 mod compose_cli;
 mod conversion;
@@ -21,10 +22,12 @@ mod power;
 mod project;
 mod responses;
 mod restore;
+mod rollback;
 mod run;
 mod scale;
 mod secrets;
 mod snapshot;
+mod snapshots;
 mod source;
 mod specs;
 mod standbys;
@@ -34,25 +37,23 @@ mod target;
 mod tests;
 mod up;
 mod upgrade;
+mod verify;
 mod wait;
 mod watch;
 
 use clap::Subcommand;
 use jiff::Timestamp;
 use palisade_client::{BASE, Call};
-use serde_json::{Value, json};
+use serde_json::Value;
 
 pub use self::{
     compose_cli::ComposeCommand,
     pasted::{check_app_update, parse_app, parse_app_update},
 };
 use self::{
-    plan::Detail,
     power::{Operation, Power},
-    responses::Plan,
     status::Apps,
     target::{AppFlags, Target},
-    wait::{Wait, print_preview},
 };
 use crate::{
     Global, Session,
@@ -83,7 +84,7 @@ pub enum AppCommand {
     Start(Power),
     /// Stop and remove an app, and keep its volumes
     Down(down::Down),
-    /// List, inspect, lock and roll back apps
+    /// List apps, take snapshots, roll back and restore
     #[command(visible_alias = "apps")]
     App(App),
     /// Send images and files to the nodes, without a registry
@@ -150,21 +151,22 @@ enum Verb {
     Show(Named),
     /// Run a command once with a service's image, variables, volumes and network
     Run(Box<run::Run>),
-    /// Restore all of an app's volumes from their newest backups, and keep the present data as copies
+    /// List an app's snapshots, or set when it takes them
+    Snapshots(snapshots::List),
+    /// Take a snapshot of an app's deploy and all its volumes
+    Snapshot(snapshots::Take),
+    /// Restore an app's volumes from their newest backups, or the whole app from a snapshot; the present data is kept
     Restore(restore::Restore),
-    /// Deploy an earlier version of an app again
-    Rollback {
-        #[command(flatten)]
-        named: Named,
-        /// The version [default: the last one that succeeded before the newest]
-        #[arg(long, value_name = "VERSION")]
-        to: Option<u64>,
-        /// Also run that version's one-off steps, such as migrations
-        #[arg(long)]
-        run_steps: bool,
-        #[command(flatten)]
-        wait: Wait,
-    },
+    /// Deploy an earlier version of an app again, with or without its data
+    Rollback(rollback::Rollback),
+    /// Copy an app with its data; the copy has no way out, no schedules and a password
+    Clone(clone::CloneApp),
+    /// Lift limits of a clone
+    Permit(clone::Permit),
+    /// Print the user and the password of a clone's routes
+    Password(Named),
+    /// Prove that an app's backup works, by running a temporary clone from it
+    Verify(verify::Verify),
     /// Refuse deploys, rollbacks and the removal of an app until it is unlocked
     Lock {
         #[command(flatten)]
@@ -203,23 +205,15 @@ impl App {
             }
             Verb::Lock { flags, message } => Box::pin(flags.set(session, Some(message))).await,
             Verb::Unlock(flags) => Box::pin(flags.set(session, None)).await,
+            Verb::Clone(clone) => Box::pin(clone.run(session)).await,
+            Verb::Permit(permit) => Box::pin(permit.run(session)).await,
+            Verb::Password(named) => Box::pin(clone::password(session, named)).await,
+            Verb::Verify(verify) => Box::pin(verify.run(session)).await,
             Verb::Run(run) => run.run(session).await,
             Verb::Restore(restore) => Box::pin(restore.run(session)).await,
-            Verb::Rollback { named, to, run_steps, wait } => {
-                let target = named.target()?;
-                let call = Call::post(format!("{}/rollback", target.own_path(&client).await?))
-                    .json(json!({ "version": to, "runSteps": run_steps }));
-                let call = target.whose.say(call).dry_run(wait.dry_run);
-                let plan = Plan::new(client.call(call).await?.body)?;
-                if wait.dry_run {
-                    return print_preview(session, &plan);
-                }
-
-                if is_for_people(session) {
-                    output::data(plan::render(&plan.json, Detail::Removals).as_bytes())?;
-                }
-                wait.deploy(session, &client, target, plan).await
-            }
+            Verb::Rollback(rollback) => Box::pin(rollback.run(session)).await,
+            Verb::Snapshots(list) => Box::pin(list.run(session)).await,
+            Verb::Snapshot(take) => Box::pin(take.run(session)).await,
         }
     }
 }

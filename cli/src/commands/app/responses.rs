@@ -9,7 +9,7 @@ use palisade_contract::scope;
 use serde::{Deserialize, de::DeserializeOwned};
 use serde_json::{Value, json};
 
-use super::items;
+use super::{items, snapshots::record::AppSnapshot};
 use crate::{
     commands::responses::decode,
     output::{self, Outcome},
@@ -326,6 +326,8 @@ pub(super) struct Plan {
     pub job: String,
     pub approvals: u64,
     pub rollback_to: Option<u64>,
+    /// The snapshot whose data the app gets.
+    pub snapshot: Option<AppSnapshot>,
     pub members: Vec<MemberChange>,
     pub warnings: Vec<String>,
     pub harms: Vec<Harm>,
@@ -351,6 +353,16 @@ impl Plan {
             return None;
         }
         Some(json!({ "id": self.job, "tenant": self.tenant }))
+    }
+
+    /// Drops the warnings that the user has seen in a dry run.
+    pub fn omit_warnings_of(&mut self, preview: &Self) {
+        self.warnings.retain(|warning| !preview.warnings.contains(warning));
+        for member in &mut self.members {
+            for seen in preview.members.iter().filter(|seen| seen.name == member.name) {
+                member.plan.warnings.retain(|warning| !seen.plan.warnings.contains(warning));
+            }
+        }
     }
 
     pub fn omit_kept_volumes(&mut self) {

@@ -1,5 +1,6 @@
 //! `palisade app restore`.
 
+mod moments;
 mod uploads;
 
 use std::collections::BTreeMap;
@@ -9,7 +10,13 @@ use palisade_plan::volume_names::is_aside;
 use serde_json::json;
 
 use self::uploads::Uploads;
-use super::{Named, status::Apps};
+use super::{
+    Named,
+    rollback::{Consent, WithData},
+    snapshots::selector::Selector,
+    status::Apps,
+    wait::Wait,
+};
 use crate::{
     Session,
     commands::{
@@ -29,6 +36,17 @@ use crate::{
 pub(super) struct Restore {
     #[command(flatten)]
     named: Named,
+    /// Return to a snapshot's deploy and data: its id, or the newest at or before a local time such as '2027-01-04 14:00'
+    #[arg(long, value_name = "ID|TIME", group = "data", conflicts_with_all = ["store", "node", "only"])]
+    to: Option<Selector>,
+    /// With --to, also run that deploy's one-off steps, such as migrations
+    #[arg(long, requires = "data")]
+    run_steps: bool,
+    /// With --to, return once the cluster has accepted the change
+    #[arg(long, requires = "data")]
+    no_wait: bool,
+    #[command(flatten)]
+    consent: Consent,
     /// The store [default: for each volume, the one with its last backup]
     #[arg(long, value_name = "NAME")]
     store: Option<String>,
@@ -61,12 +79,22 @@ struct Stores<'a> {
 impl Restore {
     pub async fn run(self, session: &Session) -> Outcome {
         let client = &session.client()?;
-        let app = self.named.target()?.read(client).await?;
+        let target = self.named.target()?;
+        if let Some(selector) = self.to {
+            let choice = json!({ "snapshot": selector.id(client, &target).await? });
+            let wait = Wait { no_wait: self.no_wait, dry_run: self.dry_run };
+            let request =
+                WithData { target, run_steps: self.run_steps, consent: self.consent, wait };
+            return request.run(session, client, choice).await;
+        }
+
+        let app = target.read(client).await?;
         let stores = Stores { session, client, whose: app.whose(), wanted: self.store };
         let volumes = Volume::of_app(&app.json)?;
         let uploads = Uploads::of_app(client, &stores.whose, &app.name, &app.json).await?;
         let has_only_uploads = volumes.is_empty() && !uploads.is_empty();
         let batches = stores.batches(volumes).await?;
+        moments::warn(&stores, &target, &batches).await?;
 
         // Nothing starts unless the cluster accepts each job.
         let mut calls = Vec::new();

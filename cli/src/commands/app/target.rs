@@ -193,6 +193,14 @@ impl Target {
         format!("{BASE}/apps/{}", segment(&self.name))
     }
 
+    /// What names it in a suggested command.
+    pub fn argument(&self) -> String {
+        match &self.whose.tenant {
+            Some(tenant) => format!("{} --tenant {tenant}", self.name),
+            None => self.name.clone(),
+        }
+    }
+
     pub async fn defaults(&self, client: &Client) -> Outcome<Defaults> {
         let call = self.whose.say(Call::get(format!("{BASE}/app-defaults")));
         parse(&client.call(call).await?.body)

@@ -7,10 +7,12 @@ use std::{
 };
 
 use clap::Parser;
+use serde_json::json;
 use tempfile::TempDir;
 
 use super::{
     files::{Files, Rules},
+    plan::Detail,
     project::ProjectFlags,
     responses::{AppRecord, Identity, parse},
     specs::Specs,

@@ -82,6 +82,12 @@ impl Report {
 
 /// What a dry run says about the app.
 fn prospect(plan: &Plan) -> String {
+    if let (Some(snapshot), Some(to)) = (&plan.snapshot, plan.rollback_to) {
+        return format!(
+            "would be rolled back to version {to}, with the data of snapshot {}",
+            snapshot.id
+        );
+    }
     let would = match (plan.change, plan.rollback_to) {
         (Change::Unchanged, Some(to)) => return format!("is unchanged since version {to}"),
         (_, Some(to)) => return format!("would be rolled back to version {to}"),

@@ -6,7 +6,7 @@ mod set;
 
 use std::time::Duration;
 
-use palisade_client::{Call, Client};
+use palisade_client::{BASE, Call, Client, segment};
 use palisade_contract::scope::label;
 use serde_json::{Value, json};
 
@@ -15,7 +15,7 @@ pub use self::{
     set::{check_url, turn_on},
 };
 use self::{
-    report::{Group, Report, Setting, fetch, path},
+    report::{Group, Report, Setting, by_job, fetch, path},
     set::{Set, WAIT_LIMIT},
 };
 use super::job::{follow, volumes};
@@ -76,7 +76,7 @@ impl Backups {
     }
 }
 
-/// Takes one group of volumes at a time, and continues after one that fails. The state comes last, so that it knows
+/// Takes one app or group of volumes at a time, and continues after one that fails. The state comes last, so that it knows
 /// their backups.
 async fn back_up_everything(session: &Session, client: &Client, limit: Duration) -> Outcome {
     let report = Report::read(client).await?;
@@ -86,18 +86,25 @@ async fn back_up_everything(session: &Session, client: &Client, limit: Duration)
     }
 
     let mut failed = Vec::new();
-    for group in &report.coverage.groups {
+    let mut retry = "volume backup VOLUME";
+    for group in &by_job(report.coverage.groups) {
         let failure = match start_backup(session, client, group).await {
-            Ok(job) => follow::failure_at_end(session, client, &job).await?,
+            Ok(job) => {
+                let failure = follow::failure_at_end(session, client, &job).await?;
+                follow::say_warnings(client, &job).await?;
+                failure
+            }
             Err(refusal) => Some(refusal),
         };
         if let Some(failure) = failure {
             output::say(format!("warning: {}", failure.detail));
             failed.push(group.volumes.join(", "));
+            if group.app.is_some() {
+                retry = "cluster backups now";
+            }
         }
     }
 
-    let mut retry = "volume backup VOLUME";
     if !back_up_uploads(session, client).await? {
         failed.push("built images and sent files".to_owned());
         retry = "cluster backups now";
@@ -148,6 +155,10 @@ async fn start_backup(session: &Session, client: &Client, group: &Group) -> Outc
         ));
     }
     let first = group.volumes.first().map_or("", String::as_str);
-    let call = Call::post(volumes::path(first, "backups")).query("tenant", label(&group.tenant));
-    follow::submitted(session, client.call(call.json(json!({}))).await?)
+    let call = match &group.app {
+        Some(app) => Call::post(format!("{BASE}/apps/{}/snapshots", segment(app)))
+            .json(json!({ "backup": true })),
+        None => Call::post(volumes::path(first, "backups")).json(json!({})),
+    };
+    follow::submitted(session, client.call(call.query("tenant", label(&group.tenant))).await?)
 }

@@ -7,7 +7,8 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use crate::output::{Failure, Outcome, Table, human};
 
 const STOPS: &str = "A backup copies the files while they are in use. It then stops the instances under STOPS, \
-                     until it has copied\nthe changed files again. To avoid that, set `backup.consistency` in their spec.\n";
+                     until it has copied\nthe changed files again.";
+const PAUSES: &str = "A backup pauses an app briefly, and takes all its volumes at that moment. Requests wait meanwhile.\n";
 
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -18,6 +19,11 @@ pub(super) struct Setting {
     pub region: String,
     pub schedule: String,
     pub time_zone: String,
+    /// A replica before 0.6.0 does not send it, and always stops instances.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    consistency: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    verify_bytes_max: Option<u64>,
     pub next_at: Option<String>,
     pub lineage: String,
     #[serde(default, skip_serializing)]
@@ -35,6 +41,9 @@ pub(super) struct Coverage {
 pub(super) struct Group {
     pub tenant: String,
     pub volumes: Vec<String>,
+    /// The app whose snapshot backs them up together with its other volumes.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub app: Option<String>,
     schedule: String,
     pub stops: Vec<String>,
     last_backup_at: Option<String>,
@@ -134,14 +143,36 @@ impl Report {
             }
         };
 
+        if let Some(bytes) = self.setting.verify_bytes_max.filter(|_| self.setting.enabled) {
+            let size = human::bytes(bytes);
+            page.push_str(&format!(
+                "Tests     weekly, in a closed clone of each app up to {size}; `--verify off` ends that\n"
+            ));
+        }
+
         let Coverage { groups, omitted } = &self.coverage;
+        let (effect, remedy) = match self.setting.consistency.as_deref() {
+            Some("pause") => (
+                "pause",
+                "remove `backup.consistency: stop` from their spec, or upgrade their agents",
+            ),
+            Some(_) if self.setting.enabled => {
+                ("stop", "run `palisade cluster backups set --consistency pause`")
+            }
+            _ => ("stop", "set `backup.consistency` in their spec"),
+        };
         if !groups.is_empty() {
             page.push_str(&format!("\n{}\n", table(groups)));
         } else if self.setting.enabled {
-            page.push_str("Each new volume is backed up too. Its instances stop for the last pass of each backup.\n");
+            page.push_str(&format!(
+                "Each new volume is backed up too. Its instances {effect} for the last pass of each backup.\n"
+            ));
+        }
+        if groups.iter().any(|group| group.app.is_some() && group.stops.is_empty()) {
+            page.push_str(PAUSES);
         }
         if groups.iter().any(|group| !group.stops.is_empty()) {
-            page.push_str(STOPS);
+            page.push_str(&format!("{STOPS} To avoid that, {remedy}.\n"));
         }
         if self.setting.enabled && groups.iter().any(|group| group.last_backup_at.is_none()) {
             page.push_str(
@@ -154,6 +185,24 @@ impl Report {
         }
         page
     }
+}
+
+/// Joins the groups of each app, which one job backs up.
+pub(super) fn by_job(groups: Vec<Group>) -> Vec<Group> {
+    let mut jobs: Vec<Group> = Vec::new();
+    for group in groups {
+        let same_app = jobs
+            .iter_mut()
+            .find(|job| job.app.is_some() && job.app == group.app && job.tenant == group.tenant);
+        match same_app {
+            Some(job) => {
+                job.volumes.extend(group.volumes);
+                job.stops.extend(group.stops);
+            }
+            None => jobs.push(group),
+        }
+    }
+    jobs
 }
 
 fn table(groups: &[Group]) -> String {
@@ -169,4 +218,31 @@ fn table(groups: &[Group]) -> String {
         ]);
     }
     table.render()
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn one_job_takes_all_groups_of_an_app() {
+        let shop = Some("shop");
+        let rows = [
+            ("", shop, "a"),
+            ("", None, "b"),
+            ("lab", shop, "c"),
+            ("", shop, "d"),
+            ("", None, "e"),
+        ];
+        let groups = rows.map(|(tenant, app, volume)| {
+            json!({"tenant": tenant, "app": app, "volumes": [volume], "schedule": "", "stops": []})
+        });
+        let jobs = by_job(palisade_state::json::from_value(&json!(groups)).unwrap());
+        assert_eq!(
+            Vec::from_iter(jobs.iter().map(|job| job.volumes.concat())),
+            ["ad", "b", "c", "e"]
+        );
+    }
 }

@@ -7,7 +7,7 @@ use std::{
 
 use palisade_client::{BASE, Call, Client, edge, segment};
 use serde::Deserialize;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::{
     recovery_file::{RecoveryFile, random_key},
@@ -35,6 +35,12 @@ pub(super) struct Set {
     /// The schedule's time zone, such as Europe/Berlin [default: unchanged; at first, UTC]
     #[arg(long, value_name = "ZONE")]
     time_zone: Option<String>,
+    /// `pause` holds an app briefly and takes its volumes at one moment; `stop` stops its instances [default: unchanged; at first, pause]
+    #[arg(long, value_parser = ["pause", "stop"])]
+    consistency: Option<String>,
+    /// Test the backup of each small app weekly, as `app verify` does [default: unchanged; at first, weekly]
+    #[arg(long, value_name = "WHEN", value_parser = ["weekly", "off"])]
+    verify: Option<String>,
     /// The file for the keys that a restore needs; one that exists keeps its keys [default: palisade-recovery.json]
     #[arg(long, value_name = "FILE", requires = "url")]
     recovery_file: Option<PathBuf>,
@@ -79,10 +85,24 @@ impl Set {
         if let Some(url) = &self.url {
             return self.connect(client, url, limit).await;
         }
-        let input = json!({ "schedule": self.schedule, "timeZone": self.time_zone });
+        let input = self.with_options(json!({}));
         let _: Setting =
             fetch(client, Call::put(path("")).json(input).dry_run(self.dry_run)).await?;
         if self.dry_run { Ok(()) } else { await_state(client, limit).await }
+    }
+
+    /// Adds the fields that need no URL.
+    fn with_options(&self, mut input: Value) -> Value {
+        input["schedule"] = json!(self.schedule);
+        input["timeZone"] = json!(self.time_zone);
+        // A replica before 0.6.0 would refuse the field.
+        if let Some(when) = &self.verify {
+            input["verify"] = json!(when == "weekly");
+        }
+        if let Some(consistency) = &self.consistency {
+            input["consistency"] = json!(consistency);
+        }
+        input
     }
 
     async fn connect(&self, client: &Client, url: &str, limit: Duration) -> Outcome {
@@ -98,11 +118,11 @@ impl Set {
         file.point_at(url, &variable)?;
 
         let password = file.password.clone().unwrap_or_else(random_key);
-        let input = json!({
+        let input = self.with_options(json!({
             "url": url, "region": file.region, "accessKeyId": file.access_key_id,
             "secretAccessKey": file.secret_access_key, "password": password, "stateKey": file.state_key,
-            "newKey": self.new_key, "schedule": self.schedule, "timeZone": self.time_zone,
-        });
+            "newKey": self.new_key,
+        }));
         let call = || Call::put(path("")).json(input.clone());
         let planned: Setting = fetch(client, call().dry_run(true)).await?;
         if self.dry_run {

@@ -8,7 +8,7 @@ use jiff::Timestamp;
 use palisade_client::{Answer, BASE, Call, Client, edge};
 use serde_json::Value;
 
-use super::{Jobs, duration, steps_done};
+use super::{Jobs, below, duration, steps_done};
 use crate::{
     Session,
     commands::{approval::is_held, node::print_change},
@@ -145,6 +145,17 @@ pub(crate) async fn failure_at_end(
 ) -> Outcome<Option<Failure>> {
     let ended = interruptible(session, job, watch(client, job, false)).await?;
     Ok(ended.iter().find(|one| text(one, "/state") != Some("done")).map(failure))
+}
+
+/// Prints the warnings among the outputs of a job's steps.
+pub(crate) async fn say_warnings(client: &Client, job: &Value) -> Outcome {
+    for step in client.list(below(job, "/steps")).await? {
+        let outputs = step["output"].as_object().into_iter().flatten();
+        for (name, value) in outputs.filter(|(name, _)| name.starts_with("warning")) {
+            output::say(format!("{name}: {}", cell(value, "")));
+        }
+    }
+    Ok(())
 }
 
 pub(super) fn failure(job: &Value) -> Failure {

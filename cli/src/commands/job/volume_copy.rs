@@ -20,6 +20,7 @@ use crate::{
     Session,
     commands::responses::{Volume, decode},
     output::{self, Exit, Failure, Outcome, Progress, cell, human, text},
+    qualified::split_snapshot,
     session::Whose,
 };
 
@@ -29,9 +30,9 @@ const CLOSE_LIMIT: Duration = Duration::from_secs(5);
 /// Flags of `volume cp`.
 #[derive(Debug, clap::Args)]
 pub struct Copy {
-    /// A local directory, or VOLUME:[PATH]
+    /// A local directory, VOLUME:[PATH], or VOLUME@SNAPSHOT:[PATH] with an id from `palisade app snapshots`
     from: String,
-    /// VOLUME:, or a local path that does not exist yet
+    /// VOLUME:, a local path that does not exist yet, or . for this directory
     to: String,
     /// The node of a new volume [default: the volume's, or else one that suits its instances]
     #[arg(long)]
@@ -50,7 +51,7 @@ fn remote(argument: &str) -> Option<(&str, &str)> {
 }
 
 impl Copy {
-    pub(super) async fn run(self, session: &Session) -> Outcome {
+    pub(super) async fn run(mut self, session: &Session) -> Outcome {
         match (remote(&self.from), remote(&self.to)) {
             (None, Some((volume, "" | "/" | "."))) => {
                 self.import(session, &self.resolve(session, volume).await?).await
@@ -63,11 +64,32 @@ impl Copy {
                 Err(Failure::usage("--node and --switch are for a copy into a volume"))
             }
             (Some((volume, below)), None) => {
-                self.export(session, &self.resolve(session, volume).await?, below).await
+                let (volume, mut snapshot) = split_snapshot(volume);
+                if let Some(word) = snapshot
+                    && self.is_tenant(session, word).await?
+                {
+                    self.whose.tenant = snapshot.take().map(str::to_owned);
+                }
+                self.export(session, &self.resolve(session, volume).await?, snapshot, below).await
             }
             _ => Err(Failure::usage("exactly one of the two arguments must name a volume").hint(
                 "end a volume's name with a colon, as in `palisade volume cp ./data db-1.data:`",
             )),
+        }
+    }
+
+    /// `VOLUME@TENANT` keeps its meaning for a tenant whose name looks like a snapshot's id.
+    async fn is_tenant(&self, session: &Session, word: &str) -> Outcome<bool> {
+        if let Some(tenant) = &self.whose.tenant {
+            return Ok(tenant == word);
+        }
+        match session
+            .client()?
+            .list(Call::get(format!("{BASE}/volumes")).query("tenant", word))
+            .await
+        {
+            Err(error) if error.is("NOT_FOUND") || error.is("ACCESS_DENIED") => Ok(false),
+            listed => Ok(listed?.iter().any(|volume| volume["tenant"] == word)),
         }
     }
 
@@ -118,15 +140,21 @@ impl Copy {
         to_end(session, &client, &job).await
     }
 
-    async fn export(&self, session: &Session, volume: &str, below: &str) -> Outcome {
-        let to = Path::new(&self.to);
+    async fn export(
+        &self,
+        session: &Session,
+        volume: &str,
+        snapshot: Option<&str>,
+        below: &str,
+    ) -> Outcome {
+        let to = &destination(&self.to, below);
         let cannot =
-            |error: io::Error| Failure::caused(format!("cannot write {}", self.to), &error);
+            |error: io::Error| Failure::caused(format!("cannot write {}", to.display()), &error);
         let is_empty = fs::read_dir(to).is_ok_and(|mut entries| entries.next().is_none());
         if to.file_name().is_none() || (fs::symlink_metadata(to).is_ok() && !is_empty) {
             return Err(Failure::new(
                 Exit::Conflict,
-                format!("{} exists, and is not overwritten", self.to),
+                format!("{} exists, and is not overwritten", to.display()),
             )
             .hint("name a new file or directory"));
         }
@@ -141,12 +169,22 @@ impl Copy {
         let call = self
             .whose
             .say(Call::get(path(volume, "files")))
+            .query_some("snapshot", snapshot)
             .query_some("path", Some(below).filter(|below| !below.is_empty()));
         let summary =
             transfer(&client, call, move |link, meter| receive(link, &target, meter)).await?;
         fs::rename(staged, to).map_err(cannot)?;
         say_summary(&summary);
         Ok(())
+    }
+}
+
+/// In `.` or `..`, which cannot be replaced, a file or directory of the volume keeps its name.
+fn destination(to: &str, below: &str) -> PathBuf {
+    let to = Path::new(to);
+    match (to.file_name(), Path::new(below).file_name()) {
+        (None, Some(name)) => to.join(name),
+        _ => to.to_owned(),
     }
 }
 

@@ -20,7 +20,7 @@ use crate::{
 #[derive(Debug, Subcommand)]
 #[non_exhaustive]
 pub enum VolumeCommand {
-    /// Back volumes up now; by default their instances stop for the last pass
+    /// Back volumes up now; by default their instances pause or stop for the last pass
     Backup(Backup),
     /// List the backups of a volume
     Backups(Backups),
@@ -69,8 +69,8 @@ pub struct Backup {
     /// The store [default: that of the workload's `backup`, or else the default one]
     #[arg(long, value_name = "NAME")]
     store: Option<String>,
-    /// What keeps the files consistent [default: that of the workload's `backup`, or else stop]
-    #[arg(long, value_parser = ["stop", "commands", "live"])]
+    /// What keeps the files consistent [default: that of the workload's `backup` or of the cluster's backups, or else stop]
+    #[arg(long, value_parser = ["pause", "stop", "commands", "live"])]
     consistency: Option<String>,
     /// Create the repository if it has gone from the store
     #[arg(long)]

@@ -1,0 +1,106 @@
+//! Warns if the newest backups of an app's volumes are from different moments.
+
+use std::collections::BTreeMap;
+
+use palisade_client::Call;
+use serde::Deserialize;
+
+use super::{Origin, Stores};
+use crate::{
+    commands::{
+        app::{
+            responses::parse,
+            snapshots::record::{AppSnapshot, AppSnapshots},
+            target::Target,
+        },
+        job::volumes::path,
+    },
+    output::{self, Exit, Outcome},
+};
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Listing {
+    store: String,
+    /// The newest first.
+    backups: Vec<Backup>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Backup {
+    id: String,
+    bytes: u64,
+    doubtful: bool,
+}
+
+pub(super) async fn warn(
+    stores: &Stores<'_>,
+    target: &Target,
+    batches: &BTreeMap<Origin, Vec<String>>,
+) -> Outcome {
+    let all = match AppSnapshots::read(stores.client, target).await {
+        // A replica before 0.6.0 has no snapshots.
+        Err(failure) if failure.exit == Exit::NotFound => return Ok(()),
+        read => read?.snapshots,
+    };
+    let is_stored =
+        |snapshot: &&AppSnapshot| snapshot.volumes.iter().any(|volume| volume.backup.is_some());
+    let Some(snapshot) = all.iter().find(is_stored) else { return Ok(()) };
+
+    let mut restored = BTreeMap::new();
+    for (origin, names) in batches {
+        for name in names {
+            let call = stores.whose.say(Call::get(path(name, "backups")));
+            let Listing { store, backups } = parse(&stores.client.call(call).await?.body)?;
+            // A restore prefers the newest that is neither doubtful nor empty.
+            let chosen =
+                backups.into_iter().min_by_key(|backup| (backup.bytes == 0, backup.doubtful));
+            if let Some(backup) = chosen.filter(|_| store == origin.store) {
+                restored.insert(name.as_str(), backup.id);
+            }
+        }
+    }
+
+    if let Some(names) = outliers(snapshot, &restored) {
+        let (app, id) = (target.argument(), &snapshot.id);
+        output::say(format!(
+            "warning: the backups are from different moments: snapshot {id} has all but that of {names}; \
+             `palisade app restore {app} --to {id}` returns to its moment, with its deploy"
+        ));
+    }
+    Ok(())
+}
+
+/// The volumes whose backups are not the snapshot's, if others are. `restored` has the id of a backup by volume.
+fn outliers(snapshot: &AppSnapshot, restored: &BTreeMap<&str, String>) -> Option<String> {
+    let mut names = Vec::new();
+    for (name, backup) in restored {
+        if !snapshot
+            .volumes
+            .iter()
+            .any(|volume| volume.name == *name && volume.backup.as_ref() == Some(backup))
+        {
+            names.push(*name);
+        }
+    }
+    (!names.is_empty() && names.len() < restored.len()).then(|| names.join(", "))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn only_a_mix_of_moments_is_reported() {
+        let volumes = json!([{"name": "db", "backup": "a"}, {"name": "media", "backup": "b"}]);
+        let snapshot = parse(&json!({ "volumes": volumes })).unwrap();
+        for (db, media, expected) in [("a", "b", None), ("x", "y", None), ("a", "y", Some("media"))]
+        {
+            let restored = BTreeMap::from([("db", db.to_owned()), ("media", media.to_owned())]);
+            assert_eq!(outliers(&snapshot, &restored).as_deref(), expected);
+        }
+    }
+}

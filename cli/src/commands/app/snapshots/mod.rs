@@ -1,0 +1,192 @@
+//! `palisade app snapshots` and `palisade app snapshot`.
+
+pub(super) mod record;
+pub(super) mod selector;
+
+use jiff::tz::TimeZone;
+use palisade_client::Call;
+use serde_json::json;
+
+use self::record::AppSnapshots;
+use super::{
+    Named, items,
+    responses::{Step, parse_all},
+    wait::print_result,
+};
+use crate::{
+    Session,
+    commands::job::{below, follow},
+    output::{self, Format, Outcome, Table, human, text},
+};
+
+/// Flags of `app snapshots`.
+#[derive(Debug, clap::Args)]
+pub(super) struct List {
+    #[command(flatten)]
+    named: Named,
+    /// Set whether a deploy that may change data takes one first; `auto` skips one that is slow or too large
+    #[arg(long, value_name = "WHEN", value_parser = ["auto", "required", "off"])]
+    before_deploy: Option<String>,
+    /// Set whether the app takes one every hour
+    #[arg(long, value_name = "STATE", value_parser = ["on", "off"])]
+    hourly: Option<String>,
+}
+
+impl List {
+    pub async fn run(self, session: &Session) -> Outcome {
+        let (client, target) = (session.client()?, self.named.target()?);
+        let all = if self.before_deploy.is_some() || self.hourly.is_some() {
+            let hourly = self.hourly.map(|state| state == "on");
+            let call = Call::put(format!("{}/snapshot-settings", target.own_path(&client).await?))
+                .json(json!({ "beforeDeploy": self.before_deploy, "hourly": hourly }));
+            AppSnapshots::new(follow::submitted(
+                session,
+                record::call(&client, &target, call).await?,
+            )?)?
+        } else {
+            AppSnapshots::read(&client, &target).await?
+        };
+
+        match session.format() {
+            format @ (Format::Json | Format::Yaml) => {
+                output::data(output::render_value(format, &all.json)?.as_bytes())
+            }
+            Format::Name => all.snapshots.iter().try_for_each(|snapshot| print_id(&snapshot.id)),
+            format => {
+                if all.snapshots.is_empty() {
+                    let hint = format!("`palisade app snapshot {}` takes one", target.argument());
+                    output::say(format!("no snapshots; {hint}"));
+                } else {
+                    output::data(
+                        table(&all, &TimeZone::system(), format == Format::Wide)
+                            .render()
+                            .as_bytes(),
+                    )?;
+                }
+                super::verify::summary(&all.json["tests"]).into_iter().for_each(output::say);
+                let hourly = if all.hourly { "on" } else { "off" };
+                output::say(format!("before deploys: {}; hourly: {hourly}", all.before_deploy));
+                Ok(())
+            }
+        }
+    }
+}
+
+/// An id has no kind before it, because it is passed back as the value of a flag or after a volume's name.
+fn print_id(id: &str) -> Outcome {
+    output::data(format!("{id}\n").as_bytes())
+}
+
+fn table(all: &AppSnapshots, zone: &TimeZone, is_wide: bool) -> Table {
+    let mut header = vec!["ID", "TIME", "DEPLOY", "SIZE", "WHERE"];
+    if is_wide {
+        header.extend(["PAUSE", "BY", "VOLUMES"]);
+    }
+    let has_tests = all.snapshots.iter().any(|snapshot| !snapshot.test.is_null());
+    if has_tests {
+        header.push("TEST");
+    }
+    header.push("CAUSE");
+
+    let mut table = Table::new(&header);
+    for snapshot in &all.snapshots {
+        let mut row = vec![
+            snapshot.id.clone(),
+            selector::time_of(snapshot, &all.snapshots, zone),
+            snapshot.deploy.to_string(),
+            human::bytes(snapshot.bytes),
+            snapshot.places(),
+        ];
+        if is_wide {
+            let volumes =
+                Vec::from_iter(snapshot.volumes.iter().map(|volume| volume.name.as_str()));
+            row.extend([
+                format!("{}ms", snapshot.pause_ms),
+                snapshot.created_by.clone(),
+                volumes.join(","),
+            ]);
+        }
+        if has_tests {
+            row.push(super::verify::result(&snapshot.test));
+        }
+        row.push(snapshot.occasion());
+        table.row(row);
+    }
+    table
+}
+
+/// Flags of `app snapshot`.
+#[derive(Debug, clap::Args)]
+pub(super) struct Take {
+    #[command(flatten)]
+    named: Named,
+    /// A note for the list of snapshots
+    #[arg(short, long, value_name = "TEXT")]
+    message: Option<String>,
+    /// Also send it to the backup store
+    #[arg(long)]
+    backup: bool,
+}
+
+impl Take {
+    pub async fn run(self, session: &Session) -> Outcome {
+        let (client, target) = (&session.client()?, self.named.target()?);
+        let call = Call::post(format!("{}/snapshots", target.own_path(client).await?))
+            .json(json!({ "message": self.message.unwrap_or_default(), "backup": self.backup }));
+        let job = follow::submitted(session, record::call(client, &target, call).await?)?;
+        let failure = follow::failure_at_end(session, client, &job).await?;
+        follow::say_warnings(client, &job).await?;
+
+        let steps: Vec<Step> = parse_all(&client.list(below(&job, "/steps")).await?)?;
+        let id = steps.iter().find_map(|step| text(&step.output, "/snapshot"));
+        if let Some(mut failure) = failure {
+            failure
+                .notes
+                .extend(id.map(|id| format!("snapshot {id} was taken, and is on the nodes")));
+            return Err(failure);
+        }
+
+        match session.format() {
+            Format::Name => id.map_or(Ok(()), print_id),
+            format @ (Format::Json | Format::Yaml) => {
+                let all = AppSnapshots::read(client, &target).await?.json;
+                let found =
+                    items(&all, "snapshots").iter().find(|record| text(record, "/id") == id);
+                let record = found.cloned().unwrap_or_else(|| json!({ "id": id }));
+                output::data(output::render_value(format, &record)?.as_bytes())
+            }
+            Format::Table | Format::Wide => {
+                let done = match id {
+                    Some(id) if self.backup => format!("backed up as snapshot {id}"),
+                    Some(id) => format!("saved as snapshot {id}"),
+                    None => "backed up without a snapshot".to_owned(),
+                };
+                print_result(
+                    session,
+                    &json!({ "name": target.name, "tenant": job["tenant"] }),
+                    &done,
+                )
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_table_says_why_each_snapshot_was_taken_and_where_it_is() {
+        let all = AppSnapshots::new(json!({"snapshots": [
+            {"id": "s0000002", "createdAt": "2027-01-04T14:00:05.120Z", "cause": "deploy", "deploy": 3, "beforeDeploy": 4,
+             "bytes": 2048, "volumes": [{"node": "a", "store": null}, {"node": "b"}]},
+            {"id": "s0000001", "createdAt": "2027-01-04T03:00:00.000Z", "cause": "backup", "deploy": 3, "message": "a\nb",
+             "volumes": [{"node": "a", "store": "s3"}, {"node": "a"}]},
+        ]}));
+        insta::assert_snapshot!(table(&all.unwrap(), &TimeZone::UTC, false).render(), @r"
+        ID        TIME                  DEPLOY  SIZE   WHERE                 CAUSE
+        s0000002  2027-01-04T14:00:05Z  3       2 KiB  a, b                  before deploy 4
+        s0000001  2027-01-04T03:00:00Z  3       0 B    a; store s3 (1 of 2)  backup: a\nb
+        ");
+    }
+}

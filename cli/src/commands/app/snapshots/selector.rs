@@ -1,0 +1,142 @@
+//! Chooses a snapshot by its id or by a time, and prints times that choose the same one again.
+
+use std::str::FromStr;
+
+use jiff::{Timestamp, civil::DateTime, tz::TimeZone};
+use palisade_client::Client;
+
+use super::record::{AppSnapshot, AppSnapshots};
+use crate::{
+    commands::app::target::Target,
+    output::{Exit, Failure, Outcome},
+    qualified::is_snapshot_id,
+};
+
+/// The value of a flag that names a snapshot.
+#[derive(Clone, Debug)]
+pub(in crate::commands::app) enum Selector {
+    Id(String),
+    /// The newest snapshot at or before this time.
+    Until(Timestamp),
+}
+
+impl FromStr for Selector {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        if is_snapshot_id(text) {
+            return Ok(Self::Id(text.to_owned()));
+        }
+        parse_time(text, TimeZone::system()).map(Self::Until).ok_or_else(|| {
+            "expected an id from `palisade app snapshots`, or a time such as '2027-01-04 14:00'"
+                .to_owned()
+        })
+    }
+}
+
+impl Selector {
+    /// The id of the snapshot that it means.
+    pub async fn id(self, client: &Client, target: &Target) -> Outcome<String> {
+        let time = match self {
+            Self::Id(id) => return Ok(id),
+            Self::Until(time) => time,
+        };
+        let all = AppSnapshots::read(client, target).await?.snapshots;
+        if let Some(snapshot) = newest_until(&all, time) {
+            return Ok(snapshot.id.clone());
+        }
+
+        let time = format_time(time, &TimeZone::system(), 0);
+        Err(Failure::new(
+            Exit::NotFound,
+            format!("app {} has no snapshot at or before {time}", target.name),
+        )
+        .hint(format!("`palisade app snapshots {}` lists those that it has", target.argument())))
+    }
+}
+
+/// A time without a fraction includes its whole second, because printed times are rounded down.
+fn parse_time(text: &str, zone: TimeZone) -> Option<Timestamp> {
+    let time = match text.parse::<Timestamp>() {
+        Ok(time) => time,
+        // A civil time would ignore a zone's name in brackets.
+        Err(_) if text.contains('[') => text.parse::<jiff::Zoned>().ok()?.timestamp(),
+        Err(_) => text.parse::<DateTime>().ok()?.to_zoned(zone).ok()?.timestamp(),
+    };
+    if text.contains(['.', ',']) {
+        return Some(time);
+    }
+    Timestamp::from_millisecond(time.as_millisecond() + 999).ok()
+}
+
+fn newest_until(all: &[AppSnapshot], time: Timestamp) -> Option<&AppSnapshot> {
+    all.iter()
+        .filter(|snapshot| snapshot.created_at <= time)
+        .max_by_key(|snapshot| snapshot.created_at)
+}
+
+/// It has an offset, because an hour occurs twice when the clocks go back.
+fn format_time(time: Timestamp, zone: &TimeZone, decimals: usize) -> String {
+    match zone.to_offset(time) {
+        offset if offset.is_zero() => format!("{time:.decimals$}"),
+        offset => format!("{:.decimals$}", time.display_with_offset(offset)),
+    }
+}
+
+/// A snapshot's time, with milliseconds only if another of `all` is from the same second.
+pub(in crate::commands::app) fn time_of(
+    snapshot: &AppSnapshot,
+    all: &[AppSnapshot],
+    zone: &TimeZone,
+) -> String {
+    let second = snapshot.created_at.as_second();
+    let is_shared =
+        all.iter().any(|other| other.id != snapshot.id && other.created_at.as_second() == second);
+    format_time(snapshot.created_at, zone, if is_shared { 3 } else { 0 })
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    fn berlin() -> TimeZone {
+        TimeZone::posix("CET-1CEST,M3.5.0,M10.5.0/3").unwrap()
+    }
+
+    /// The clocks go back at 01:00 UTC on that day.
+    fn snapshots() -> Vec<AppSnapshot> {
+        let records = ["13:00:00.900", "13:00:00.000", "01:30:00.700", "00:30:00.700"]
+            .map(|time| json!({"id": time, "createdAt": format!("2027-10-31T{time}Z")}));
+        AppSnapshots::new(json!({ "snapshots": records })).unwrap().snapshots
+    }
+
+    fn chosen(text: &str) -> Option<String> {
+        newest_until(&snapshots(), parse_time(text, berlin()).unwrap())
+            .map(|snapshot| snapshot.id.clone())
+    }
+
+    #[test]
+    fn a_printed_time_selects_its_row() {
+        let all = snapshots();
+        for snapshot in &all {
+            assert_eq!(chosen(&time_of(snapshot, &all, &berlin())).unwrap(), snapshot.id);
+        }
+    }
+
+    #[test]
+    fn a_time_is_local_unless_it_has_an_offset() {
+        assert_eq!(chosen("2027-10-31 13:59").unwrap(), "01:30:00.700");
+        assert_eq!(chosen("2027-10-31 14:00").unwrap(), "13:00:00.900");
+        assert_eq!(chosen("2027-10-31 13:59Z").unwrap(), "13:00:00.900");
+        assert_eq!(chosen("2027-10-31 05:00+05:00"), None);
+    }
+
+    #[test]
+    fn other_text_is_refused() {
+        for text in ["", "3", "yesterday", "14:00", "2027-13-01 10:00"] {
+            assert!(text.parse::<Selector>().is_err(), "{text}");
+        }
+    }
+}
