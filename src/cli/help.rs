@@ -6,8 +6,26 @@ use clap::{Arg, Command, error::ErrorKind};
 
 /// The commands that `palisade --help` describes. It only names the groups of the rest.
 const COMMON: &[&str] = &[
-    "dev", "login", "logout", "up", "diff", "ps", "logs", "exec", "down", "compose", "run",
-    "workload", "secret", "node", "cluster", "why", "doctor", "ui",
+    "dev",
+    "cluster install",
+    "login",
+    "up",
+    "diff",
+    "ps",
+    "logs",
+    "exec",
+    "restart",
+    "env",
+    "down",
+    "app",
+    "compose",
+    "volume",
+    "secret",
+    "node",
+    "cluster",
+    "why",
+    "doctor",
+    "ui",
 ];
 
 /// The global options that `palisade --help` describes.
@@ -141,7 +159,11 @@ pub(super) const EXAMPLES: &[(&str, &[&str])] = &[
     ("app run", &["web python manage.py migrate", "-e DEBUG=1 --entrypoint sh web"]),
     ("app lock", &["shop -m 'sale until Monday'"]),
     ("app show", &["shop"]),
-    ("app rollback", &["shop", "shop --to 3"]),
+    ("app rollback", &["shop", "shop --to 3", "shop --with-data"]),
+    ("app snapshot", &["shop -m 'before the import'", "shop --backup"]),
+    ("app snapshots", &["shop", "shop --hourly on"]),
+    ("app restore", &["shop --to '2027-01-04 14:00'", "shop"]),
+    ("volume cp", &["shop_media@s3f09a1c:/logo.png .", "./media shop_media:"]),
     ("login", &["--addr palisade.example.com:7401 --cacert ca.pem", "--device", "--jwt"]),
     ("logout", &[""]),
     (
@@ -260,9 +282,12 @@ impl Help {
 pub(super) fn shortened(root: Command) -> Command {
     let (header, literal) = (*root.get_styles().get_header(), *root.get_styles().get_literal());
     let mut text = format!("{header}Common commands:{header:#}");
-    for command in COMMON.iter().filter_map(|name| root.find_subcommand(name)) {
-        let (name, about) = (command.get_name(), command.get_about().cloned().unwrap_or_default());
-        let _ = write!(text, "\n  {literal}{name:8}{literal:#}  {about}");
+    let width = COMMON.iter().map(|path| path.len()).max().unwrap_or(0);
+    for path in COMMON {
+        let found = path.split(' ').try_fold(&root, |above, name| above.find_subcommand(name));
+        if let Some(about) = found.and_then(Command::get_about) {
+            let _ = write!(text, "\n  {literal}{path:width$}{literal:#}  {about}");
+        }
     }
     let _ = write!(text, "\n\n{header}More commands, in `palisade help --all`:{header:#}");
     let groups = GROUPS.iter().filter(|(_, names)| !names.is_empty());
