@@ -177,6 +177,24 @@ fn a_tip_names_the_current_command() {
 }
 
 #[test]
+fn a_word_from_another_tool_names_our_command() {
+    for (word, ours) in [
+        ("deploy", "palisade up"),
+        ("app deploy", "palisade up"),
+        ("rollback", "app rollback"),
+        ("status", "ps"),
+        ("backup", "cluster backups"),
+        ("restore", "app restore"),
+        ("snapshot", "app snapshot"),
+        ("shell", "palisade exec"),
+        ("install", "cluster install"),
+    ] {
+        let text = help_for(&format!("palisade {word}")).to_string();
+        assert!(text.contains(&format!("'{ours}")) && text.matches("tip:").count() == 1, "{text}");
+    }
+}
+
+#[test]
 fn a_join_token_is_accepted_with_either_kind() {
     for given in ["token/abc", "join-token/abc"] {
         let line = command().get_matches_from(["palisade", "join-token", "rm", given]);

@@ -13,8 +13,22 @@ const IMPLIED: &str = "workload";
 fn counterpart(root: &Command, parent: &str, word: &str) -> Option<String> {
     let tip = match (parent, word) {
         ("", "port-forward") => "did you mean 'instance port-forward'?",
-        ("", "rollback") => "did you mean 'app rollback' or 'workload rollback'?",
-        ("", "lock" | "unlock") => return Some(format!("did you mean 'app {word}'?")),
+        ("", "rollback" | "undo") => "did you mean 'app rollback' or 'workload rollback'?",
+        ("" | "app", "deploy") => "use 'palisade up'",
+        ("", "status") => "did you mean 'ps', 'app ls' or 'cluster status'?",
+        ("app", "status") => "did you mean 'app show'?",
+        ("" | "app", "backup" | "backups") => {
+            "did you mean 'cluster backups' or 'app snapshot --backup'?"
+        }
+        ("", "restore") => "did you mean 'app restore', 'volume restore' or 'cluster restore'?",
+        ("", "shell" | "sh" | "bash" | "ssh") => {
+            "use 'palisade exec SERVICE -- sh', or 'palisade node ssh NODE'"
+        }
+        ("", "install" | "setup") => "did you mean 'cluster install'?",
+        ("", "upgrade") => "did you mean 'cluster upgrade'?",
+        ("", "lock" | "unlock" | "snapshot" | "snapshots" | "clone") => {
+            return Some(format!("did you mean 'app {word}'?"));
+        }
         ("", "prune" | "system") => "nodes remove unused images by themselves",
         ("node", "add" | "create" | "join") => {
             "use 'palisade cluster install' with '--node', or 'palisade join-token create'"
