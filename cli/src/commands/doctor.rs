@@ -10,10 +10,11 @@ use serde_json::{Value, json};
 use super::survey::{ReplicaProbe, Survey, survey};
 use crate::{
     Session,
-    output::{self, Exit, Failure, Format, Outcome, Table, cell, failure::chain, number, text},
+    output::{self, Exit, Failure, Format, Outcome, cell, failure::chain, number, text},
     session,
 };
 
+mod layout;
 mod members;
 mod production;
 
@@ -263,7 +264,9 @@ fn print(session: &Session, findings: &[Value]) -> Outcome {
                 findings.iter().map(|one| format!("check/{}\n", cell(one, "/check"))).collect();
             output::data(names.as_bytes())?;
         }
-        Format::Table | Format::Wide => output::data(table(findings).render().as_bytes())?,
+        format @ (Format::Table | Format::Wide) => {
+            output::data(layout::findings(findings, layout::width(format)).as_bytes())?
+        }
     }
     judge(findings)
 }
@@ -278,18 +281,6 @@ fn judge(findings: &[Value]) -> Outcome {
 
 fn is_error(finding: &Value) -> bool {
     matches!(text(finding, "/severity"), Some("error" | "critical"))
-}
-
-fn table(findings: &[Value]) -> Table {
-    let mut table = Table::new(&["SEVERITY", "CHECK", "MESSAGE", "FIX"]);
-    for finding in findings {
-        table.row(
-            ["/severity", "/check", "/message", "/fix"]
-                .map(|pointer| cell(finding, pointer))
-                .to_vec(),
-        );
-    }
-    table
 }
 
 #[cfg(test)]

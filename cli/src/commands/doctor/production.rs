@@ -4,7 +4,7 @@ use palisade_client::{BASE, Call, Client};
 use palisade_contract::risks::RiskReport;
 use serde_json::{Value, json};
 
-use super::{finding, judge, print, table};
+use super::{finding, judge, layout, print};
 use crate::{
     Session,
     output::{self, Exit, Failure, Format, Outcome},
@@ -29,9 +29,12 @@ pub(super) async fn run(
     }
     merge(&mut findings, &report);
 
+    let width = layout::width(session.format());
     let page = match session.format() {
         Format::Name => return print(session, &findings),
-        Format::Table | Format::Wide => format!("{}{}", table(&findings).render(), render(&report)),
+        Format::Table | Format::Wide => {
+            layout::findings(&findings, width) + &render(&report, width)
+        }
         Format::Json | Format::Yaml => {
             let mut document = json!(report);
             document["findings"] = json!(findings);
@@ -67,12 +70,12 @@ fn merge(findings: &mut Vec<Value>, report: &RiskReport) {
     findings.extend(report.findings.iter().map(|risk| json!(risk)));
 }
 
-fn render(report: &RiskReport) -> String {
+fn render(report: &RiskReport, width: usize) -> String {
     let mut page = String::new();
     for machine in &report.machines {
         page.push_str(&format!("\nIf {} dies:\n", machine.name));
         for line in machine.consequences(report.state_backup_at.as_deref()) {
-            page.push_str(&format!("  {line}\n"));
+            page.push_str(&layout::wrap(&line, ["  ", "    "], width));
         }
     }
     if report.omitted_nodes > 0 {
