@@ -336,6 +336,11 @@ impl Layout {
     }
 }
 
+/// Says where an operator passes a flag that gives the agent a permission.
+pub(crate) fn how_to_allow(flag: &str) -> String {
+    format!("add {flag} to `palisade cluster install` or `palisade agent run`")
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -141,7 +141,8 @@ fn commands(fleet: &Fleet) {
     assert_eq!(
         out.stdout,
         "== 4 nodes succeeded (exit code 0): n1, n2, n3, n4\n   hello\n\
-         == 1 node failed (this node does not allow commands; start its agent with --allow-run): n5\n"
+         == 1 node failed (this node does not allow commands; add --allow-run \
+         to `palisade cluster install` or `palisade agent run`): n5\n"
     );
 }
 

@@ -11,7 +11,7 @@ use tokio::io::{AsyncRead, AsyncReadExt};
 
 use super::Executors;
 use crate::{
-    config::Config,
+    config::{Config, how_to_allow},
     driver::{PATH_DEFAULT, Problem, boot_id_or_empty},
     port::{Rt, timeout},
     system::pid::ProcessId,
@@ -33,7 +33,7 @@ pub(crate) fn require(is_allowed: bool, what: &str, flag: &str) -> Result<(), Pr
     let refusal = || {
         Problem::new(
             "NOT_ALLOWED",
-            format!("this node does not allow {what}; start its agent with {flag}"),
+            format!("this node does not allow {what}; {}", how_to_allow(flag)),
         )
     };
     is_allowed.then_some(()).ok_or_else(refusal)

@@ -77,10 +77,7 @@ pub(crate) fn convert(service: &Node, task: &mut Value) {
             continue;
         }
         if let Some((_, key, option)) = PRIVILEGES.iter().find(|one| one.0 == field) {
-            service.child(key).warn(format!(
-                "needs a node whose agent has the option docker.{option}; set it on all nodes with \
-                 `--driver-option`, or choose the node in `deploy.placement.constraints`"
-            ));
+            service.child(key).warn(needs_option(option));
         }
         task["container"][field] = value;
     }
@@ -156,7 +153,7 @@ fn check_security_options(options: &Node) {
             text if text.starts_with("seccomp") && !text.ends_with("unconfined") => {
                 item.refuse("cannot name a profile's file; set the profile in the nodes' engines");
             }
-            _ => item.warn("needs a node whose agent has the option docker.allowSecurityOptions"),
+            _ => item.warn(needs_option("allowSecurityOptions")),
         }
     }
 }
@@ -232,4 +229,12 @@ fn ulimits(node: &Node) -> Value {
         Some((name.to_owned(), json!({"soft": soft?, "hard": hard?})))
     };
     Value::Object(node.entries().into_iter().filter_map(limit).collect())
+}
+
+/// The warning about a key that needs a setting of the agents' Docker driver.
+pub(crate) fn needs_option(option: &str) -> String {
+    format!(
+        "needs a node whose agent has the option docker.{option}; set it on all nodes with \
+         `palisade cluster install --driver-option`, or choose the node in `deploy.placement.constraints`"
+    )
 }

@@ -6,7 +6,8 @@ use crate::node::Node;
 
 const GPU: &str = "gpu";
 const COUNT_MAX: u64 = 1024;
-const NEEDS_NODE: &str = "needs a node whose agent has the option docker.allowDeviceRequests";
+const NEEDS_NODE: &str = "needs a node whose agent has the option docker.allowDeviceRequests, which \
+                          `palisade cluster install --driver-option` sets";
 
 /// The CDI name in an entry of `devices`.
 pub(crate) fn cdi_name<'a>(item: &Node<'a>) -> Option<&'a str> {

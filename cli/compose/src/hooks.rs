@@ -49,7 +49,7 @@ fn is_privileged(hook: &Node) -> bool {
     let privileged = hook.child("privileged");
     let is_on = privileged.flag() == Some(true);
     if is_on {
-        privileged.warn("needs a node whose agent has the option docker.allowPrivileged");
+        privileged.warn(crate::container::needs_option("allowPrivileged"));
     }
     is_on
 }

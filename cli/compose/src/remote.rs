@@ -50,7 +50,8 @@ pub(crate) fn convert(key: &str, context: &Context, secrets: &mut Vec<Secret>) -
     }
     match volume.check() {
         Ok(()) => definition.warn(format!(
-            "needs a node whose agent has {} in the option docker.allowRemoteVolumes; it is not backed up",
+            "needs a node whose agent has {} in the option docker.allowRemoteVolumes, which \
+             `palisade cluster install --driver-option` sets; it is not backed up",
             volume.kind()
         )),
         Err(why) => definition.refuse(why),

@@ -397,7 +397,7 @@ impl<'a> Storage<'a, '_> {
                 "/" => "--driver-option docker.allowHostRoot=true",
                 _ => "--allow-host-path",
             };
-            item.warn(format!("is a path of the node, whose agent must allow it with {flag}"));
+            item.warn(format!("is a path of the node, whose agent must allow it: add {flag} to `palisade cluster install`"));
             return Ok(Some(
                 json!({"hostPath": if path == "/" { path } else { absolute(&path)? }}),
             ));

@@ -76,7 +76,7 @@ fn lack_of(missing: &str) -> String {
     let is = |capability: Capability| capability.name() == missing;
     if let Some((kind, _)) = host::KINDS.into_iter().zip(host::ALLOWED).find(|one| is(one.1)) {
         return format!(
-            "cannot apply the pool's host configuration: its agent needs --allow-host-config {kind}"
+            "cannot apply the pool's host configuration: its agent needs --allow-host-config {kind}, which `palisade cluster install` takes"
         );
     }
     match () {
@@ -89,10 +89,10 @@ fn lack_of(missing: &str) -> String {
             "needs a newer agent for hooks or `maxRestarts`".to_owned()
         }
         () if is(Capability::DeviceRequests) => {
-            "offers no GPU or CDI device: its agent needs docker.allowDeviceRequests".to_owned()
+            "offers no GPU or CDI device: its agent needs docker.allowDeviceRequests, which `palisade cluster install --driver-option` sets".to_owned()
         }
         () if is(Capability::RemoteVolumes) => {
-            "mounts no remote volume: its agent needs docker.allowRemoteVolumes".to_owned()
+            "mounts no remote volume: its agent needs docker.allowRemoteVolumes, which `palisade cluster install --driver-option` sets".to_owned()
         }
         () if is(Capability::Failover) => {
             "cannot take part in failover: it needs a current agent as root, and btrfs".to_owned()

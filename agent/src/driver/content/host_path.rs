@@ -7,12 +7,11 @@ use std::{
 
 use super::generated::may_reach_secrets;
 use crate::{
-    config::Config,
+    config::{Config, how_to_allow},
     driver::{Problem, docker},
 };
 
-const ROOT_HINT: &str = "start its agent with --driver-option docker.allowHostRoot=true, which gives every workload \
-                         that is not isolated root access to the node";
+const ROOT_RISK: &str = "gives every workload that is not isolated root access to the node";
 
 /// A setting of its own, because `--allow-host-path /` keeps the agent's data and secrets closed.
 pub(super) fn allows_root(config: &Config) -> bool {
@@ -32,7 +31,10 @@ pub(super) fn resolve(
         |why: &str| Problem::new("HOST_PATH_NOT_ALLOWED", format!("the host path {wanted} {why}"));
     if wanted == "/" {
         let refusal = || {
-            refuse(&format!("is not allowed on this node: mount a narrower path, or {ROOT_HINT}"))
+            let hint = how_to_allow("--driver-option docker.allowHostRoot=true");
+            refuse(&format!(
+                "is not allowed on this node: mount a narrower path, or {hint}, which {ROOT_RISK}"
+            ))
         };
         return allows_root.then(|| wanted.into()).ok_or_else(refusal);
     }
@@ -40,7 +42,8 @@ pub(super) fn resolve(
     let allowed: Vec<PathBuf> = allowed.iter().cloned().chain(real_allowed).collect();
     let is_allowed = |path: &Path| allowed.iter().any(|allowed| path.starts_with(allowed));
     if !is_allowed(Path::new(wanted)) {
-        return Err(refuse("is not allowed on this node: start its agent with --allow-host-path"));
+        let hint = how_to_allow("--allow-host-path PATH");
+        return Err(refuse(&format!("is not allowed on this node: {hint}")));
     }
     let real = fs::canonicalize(wanted).map_err(|error| {
         Problem::new("HOST_PATH_MISSING", format!("cannot use the host path {wanted}: {error}"))

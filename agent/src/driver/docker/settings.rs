@@ -97,7 +97,8 @@ impl Settings {
             (false, true) => Ok(()),
             (true, _) => Err(not_allowed(format!("an isolated tenant cannot use {what}"))),
             (false, false) => Err(not_allowed(format!(
-                "this node does not allow {what}; an operator can allow it with the agent setting docker.{setting}"
+                "this node does not allow {what}; {}",
+                how_to_set(setting)
             ))),
         };
         let container = spec.container.clone().unwrap_or_default();
@@ -130,7 +131,8 @@ impl Settings {
         };
         if let Some(path) = spec.assigned_devices.iter().find(|device| !is_allowed(device)) {
             return Err(not_allowed(format!(
-                "this node does not allow the assigned device {path}; an operator can allow it with the agent setting docker.allowDevices"
+                "this node does not allow the assigned device {path}; {}",
+                how_to_set("allowDevices")
             )));
         }
         if spec.mounts.iter().any(|mount| mount.volume.is_empty() && !mount.generated) {
@@ -191,6 +193,12 @@ impl Settings {
         }
         all
     }
+}
+
+fn how_to_set(setting: &str) -> String {
+    format!(
+        "an operator can set docker.{setting} with --driver-option of `palisade cluster install` or `palisade agent run`"
+    )
 }
 
 /// What a node offers only with its operator's consent, so that instances which need it are placed there.

@@ -53,10 +53,8 @@ impl Place {
             roots.iter().filter_map(|root| Some((root, Path::new(path).strip_prefix(root).ok()?)));
         let (root, relative) =
             below.max_by_key(|(root, _)| root.as_os_str().len()).ok_or_else(|| {
-                refused(
-                    "it is outside the allowed roots; start the agent with --allow-file-root DIR"
-                        .to_owned(),
-                )
+                let hint = crate::config::how_to_allow("--allow-file-root DIR");
+                refused(format!("it is outside the allowed roots; {hint}"))
             })?;
         let real = |dir: &Path| dir.canonicalize().unwrap_or_else(|_| dir.to_owned());
         if real(root).join(relative).starts_with(real(data_dir)) {

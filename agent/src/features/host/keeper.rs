@@ -172,7 +172,8 @@ impl Host {
             refused.extend(is_used.then_some(kind));
         }
         let why = |kinds: String| {
-            format!("this node does not allow {kinds}; its agent needs --allow-host-config {kinds}")
+            let hint = crate::config::how_to_allow(&format!("--allow-host-config {kinds}"));
+            format!("this node does not allow {kinds}; {hint}")
         };
         (own, Vec::from_iter((!refused.is_empty()).then(|| why(refused.join(",")))))
     }

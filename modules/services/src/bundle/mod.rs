@@ -168,7 +168,7 @@ fn outside_roots(node: &Node, resolved: &Resolved) -> Option<String> {
         let allowed = if roots.is_empty() { "none".to_owned() } else { crate::some_of(&roots, ", ") };
         Some(format!(
             "bundle {name} writes {path}, which is outside the directories that the agent allows ({allowed}); \
-             restart the agent with `--allow-file-root DIR`"
+             add `--allow-file-root DIR` to `palisade cluster install` or `palisade agent run`"
         ))
     })
 }

@@ -121,7 +121,7 @@ impl Inner {
     /// Whether a build may start or continue.
     async fn admit_build(&self, engine: &Connection, grant: &Grant) -> Result<(), Failure> {
         if !self.settings.allow_builds {
-            let hint = "an operator can allow them with the agent setting docker.allowBuilds";
+            let hint = &crate::config::how_to_allow("--driver-option docker.allowBuilds=true");
             return Err(not_allowed("this node does not allow builds", hint));
         }
         // `BUILD-2`: `FROM` can name any image of the engine.
