@@ -49,7 +49,7 @@ pub fn each_task(spec: &mut Value, mut visit: impl FnMut(&mut Value)) {
 }
 
 /// Visits each place that names a shared volume.
-fn each_shared(document: &mut Document, mut visit: impl FnMut(&mut Value)) {
+pub fn each_shared(document: &mut Document, mut visit: impl FnMut(&mut Value)) {
     for (_, spec) in specs(document) {
         let own = items(spec, "/task/mounts").filter(|mount| mount["shared"] == true);
         let shared = Vec::from_iter(own.map(|mount| mount["volume"].clone()));
@@ -93,7 +93,7 @@ pub fn each_shared_mount(document: &mut Document, mut visit: impl FnMut(&str, &s
 /// Replaces the name of each shared volume that is not called after the app, and records it. Returns warnings.
 pub fn identify(view: &View, row: &mut AppRow, document: &mut Document) -> Result<Vec<String>> {
     // `APP-8`: all volumes of a preview are called after it.
-    if row.preview.is_some() && !palisade_state::planted::named("preview-shares-volumes") {
+    if row.is_disposable() && !palisade_state::planted::named("preview-shares-volumes") {
         document.volumes.retain(|entry| entry.name.is_empty());
         return Ok(Vec::new());
     }
@@ -208,7 +208,7 @@ fn choose(
 pub fn reason_to_keep(view: &View, row: &AppRow, volume: &str) -> Result<Option<String>> {
     let volume = palisade_plan::disks::plain_name(volume);
     let short = volume.strip_prefix(&format!("{}_", row.name)).unwrap_or_default();
-    if row.preview.is_none() && (short == "dir" || short.starts_with(DIRECTORY_PREFIX)) {
+    if !row.is_disposable() && (short == "dir" || short.starts_with(DIRECTORY_PREFIX)) {
         return Ok(Some("it holds a directory of the project".to_owned()));
     } else if row.named.iter().any(|entry| entry.volume == volume && entry.external) {
         return Ok(Some("it is external".to_owned()));

@@ -16,7 +16,8 @@ use crate::{
     project::vault,
     records::{APPS, AppRow, Cause, DEPLOYS, DeployRow, Kind, State, numbered},
     responses::{Change, MemberChange},
-    steps::JobData,
+    snapshots::{jobs as snapshot_jobs, restore::RESUME},
+    steps::{JobData, UNDO},
 };
 
 /// The reconciler that records results and removes expired previews. Its keys are those of apps.
@@ -93,7 +94,9 @@ pub fn submit(
     mut steps: Steps,
 ) -> Result<String> {
     if deploy.journal.is_some() {
-        steps.end_with_undo();
+        steps.end_with("app:undo", UNDO);
+    } else if deploy.restore.is_some() {
+        steps.end_with("data:resume", RESUME);
     }
     let (key, now_ms) = (row.key(), tx.view().clock().wall_ms);
     if row.version == 0 {
@@ -111,7 +114,8 @@ pub fn submit(
     };
     let mut request = JobRequest::new(template, &row.name, leased.collect())?;
     request.tenant = row.tenant.clone();
-    if !deploy.is_expiry {
+    let is_unattended = deploy.is_expiry || (row.is_weekly_trial() && deploy.cause != Cause::Down);
+    if !is_unattended {
         request.created_by = cx.principal.name.clone();
     }
     request.data =
@@ -167,7 +171,9 @@ impl Reconciler for Settle {
             }
         }
         for (key, app) in APPS.all(view)? {
-            if app.value.preview.is_some() && !keys.contains(&key) {
+            let has_timer =
+                app.value.preview.is_some() || app.value.snapshots.next_hourly_ms.is_some();
+            if has_timer && !keys.contains(&key) {
                 keys.push(key);
             }
         }
@@ -179,7 +185,13 @@ impl Reconciler for Settle {
         Box::pin(async move {
             let view = cx.view();
             let due_in_ms = match APPS.get(&view, &key.to_owned())? {
-                Some(app) => preview::due_in_ms(&cx.context, &view, &app.value)?,
+                Some(app) => {
+                    let expiry_ms = preview::due_in_ms(&cx.context, &view, &app.value)?;
+                    expiry_ms
+                        .into_iter()
+                        .chain(snapshot_jobs::hourly_due_in_ms(&view, &app.value))
+                        .min()
+                }
                 None => None,
             };
 
@@ -194,7 +206,7 @@ impl Reconciler for Settle {
 }
 
 fn settle(cx: &Context, tx: &mut Tx, key: &str) -> Result<()> {
-    let Some(row) = tx.get(&APPS, &key.to_owned())? else { return Ok(()) };
+    let Some(mut row) = tx.get(&APPS, &key.to_owned())? else { return Ok(()) };
     let mut deploys = tx.scan(&DEPLOYS, format!("{key}/").as_bytes())?;
     for (key, deploy) in deploys.iter_mut().filter(|(_, deploy)| deploy.result.is_none()) {
         let progress = deploy.progress(cx, tx.view())?;
@@ -231,5 +243,6 @@ fn settle(cx: &Context, tx: &mut Tx, key: &str) -> Result<()> {
     }
 
     vault::collect(cx, tx, &row, vault::UNUSED_MS)?;
+    snapshot_jobs::take_hourly_if_due(cx, tx, &mut row)?;
     preview::remove_if_due(cx, tx, row)
 }

@@ -17,6 +17,8 @@ use schemars::{JsonSchema, Schema, SchemaGenerator};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
+use crate::clones::OnlyIn;
+
 /// A document is one record, and leaves room for its job in the transaction.
 const BYTES_MAX: usize = 448 * 1024;
 const MEMBERS_MAX: usize = 200;
@@ -65,6 +67,9 @@ pub struct StepEntry {
     /// The time limit of one attempt, from when it has a node. Default: none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub timeout: Option<Span>,
+    /// Run it only in a clone, or only in a test of a backup. Default: in each deploy.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub only_in: Option<OnlyIn>,
 }
 
 /// What a member waits for in another.
@@ -213,6 +218,10 @@ impl Document {
     pub fn image_of(&self, name: &str) -> Option<&str> {
         let mut specs = self.workloads.iter().chain(self.steps.iter().map(|step| &step.spec));
         specs.find(|spec| spec.name() == name)?.value["task"]["image"].as_str()
+    }
+
+    pub fn only_in(&self, name: &str) -> Option<OnlyIn> {
+        self.steps.iter().find(|step| step.spec.name() == name)?.only_in
     }
 
     pub fn is_step(&self, name: &str) -> bool {

@@ -66,6 +66,12 @@ fn deploy(cx: &Context, tx: &mut Tx, running: &Running, job: &HeldJob) -> Result
         }
     }
     plan.extend(lost_by_deploy(cx, tx.view(), &changes, &resolved)?);
+    if let Some(restore) = &deploy.restore {
+        let source = json!({ "snapshot": restore.snapshot, "takenAt": palisade_contract::time::rfc3339(restore.at_ms) });
+        for volume in &restore.volumes {
+            plan.push(Effect::new("restore", format!("volume/{}", volume.name)).setting(&source));
+        }
+    }
 
     for (item, entry) in resolved.steps.iter().zip(&document.steps) {
         let service = &item.member.service;

@@ -52,7 +52,10 @@ fn find(cx: &Context, tx: &mut Tx, changes: &Changes) -> Result<Vec<Harm>> {
         let key = numbered(&after.key(), after.version);
         let deploy = tx.get(&DEPLOYS, &key)?;
         let Some((deploy, mut document)) = deploy.zip(tx.get(&DOCUMENTS, &key)?) else { continue };
-        if let Cause::Rollback(target) = deploy.cause {
+        // A snapshot has the data that its deploy ran with.
+        if let Cause::Rollback(target) = deploy.cause
+            && deploy.restore.is_none()
+        {
             harms.extend(failed_target(cx, tx.view(), &before, target)?);
         }
 

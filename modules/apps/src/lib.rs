@@ -19,6 +19,7 @@
 
 mod access;
 mod admit;
+mod clones;
 mod commit;
 mod data;
 mod deploy;
@@ -38,11 +39,13 @@ mod pulled;
 mod records;
 mod resolve;
 mod responses;
+mod snapshots;
 mod stalled;
 mod steps;
 mod summary;
 #[cfg(test)]
 mod tests;
+mod verify;
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -77,11 +80,12 @@ impl Module for AppsModule {
             DOCUMENTS.declared(),
             pulled::PULLED.declared(),
             project::record::RECORDS.declared(),
+            snapshots::SNAPSHOTS.declared(),
         ]
     }
 
     fn spec_tables(&self) -> Vec<Declared> {
-        vec![DOCUMENTS.declared()]
+        vec![DOCUMENTS.declared(), snapshots::SNAPSHOTS.declared()]
     }
 
     /// What runs of an app is in the rows of its workloads, schedules and jobs.
@@ -102,11 +106,11 @@ impl Module for AppsModule {
     }
 
     fn reconcilers(&self) -> Vec<Arc<dyn Reconciler>> {
-        vec![Arc::new(deploy::Settle)]
+        vec![Arc::new(deploy::Settle), Arc::new(verify::weekly::Watch)]
     }
 
     fn self_check(&self, cx: &Context, view: &View) -> Result<Vec<Finding>> {
-        stalled::findings(cx, view)
+        Ok([stalled::findings(cx, view)?, verify::findings(view)?].concat())
     }
 
     fn catalog(&self) -> Catalog {
@@ -119,8 +123,12 @@ impl Module for AppsModule {
     fn start<'a>(&'a self, cx: &'a Context) -> BoxFuture<'a, Result<()>> {
         Box::pin(ready(cx.service::<Jobs>().and_then(|jobs| {
             steps::register(&jobs);
+            verify::job::register(&jobs);
             jobs.register_planner("app", effects::plan);
             cx.provide::<dyn AppAccess>(Arc::new(access::Calls))?;
+            cx.provide::<dyn palisade_volumes::snapshots::AppSnapshots>(Arc::new(
+                snapshots::jobs::ForVolumes,
+            ))?;
             cx.provide::<dyn Apps>(Arc::new(hooks::Hooks))
         })))
     }

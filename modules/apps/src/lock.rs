@@ -37,8 +37,7 @@ pub fn check(cx: &MethodContext, row: &AppRow) -> Result<Option<String>> {
 /// Refuses to replace the data in a volume of a locked app.
 pub fn check_volume(tx: &mut Tx, tenant: &str, volume: &str) -> Result<()> {
     for (_, row) in tx.scan(&APPS, scoped(tenant, "").as_bytes())? {
-        let is_mounted_by_name = row.named.iter().any(|entry| entry.volume == volume);
-        if row.owns(volume) || is_mounted_by_name {
+        if row.has_volume(volume) {
             require_unlocked(&row)?;
         }
     }
@@ -115,10 +114,8 @@ fn require_unlocked(row: &AppRow) -> Result<()> {
 }
 
 pub fn refusal(row: &AppRow, lock: &Lock) -> Error {
-    let (app, tenant) = (&row.name, &row.tenant);
-    let flag = if tenant.is_empty() { String::new() } else { format!(" --tenant {tenant}") };
-    let detail = format!("app {app} is locked by {}: {}", lock.by, lock.message);
-    let hint = format!("when that is over, run `palisade app unlock {app}{flag}`");
+    let detail = format!("app {} is locked by {}: {}", row.name, lock.by, lock.message);
+    let hint = format!("when that is over, run `palisade app unlock {}`", row.argument());
 
     let mut error = Error::new(Code::Conflict, detail).hint(hint);
     error.retryable = false;

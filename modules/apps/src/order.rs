@@ -2,7 +2,8 @@
 //!
 //! | job | steps |
 //! |---|---|
-//! | deploy | pulls, approve, then each member after what it waits for, then schedules, removals, finish and undo |
+//! | deploy | pulls, approve, snapshot, then each member after what it waits for, then schedules, removals, finish and undo |
+//! | restore | approve, fill, switch, then as a deploy, with resume in place of undo |
 //! | down | approve, schedules, removals in reverse order, finish |
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -12,11 +13,21 @@ use serde_json::{Value, json};
 
 use crate::{
     admit::{DeployPlan, Planned},
+    clones::{OnlyIn, checks::is_exposed},
     document::{Condition, Document},
     records::Kind,
     responses::{Change, MemberChange},
+    snapshots::{Occasion, restore, take},
     steps::{self, Applying, Pulling, Watching},
 };
+
+/// What a deploy does with the app's data before it changes any member.
+#[derive(Clone, Copy)]
+pub enum DataPhase {
+    Nothing,
+    Snapshot,
+    Restore,
+}
 
 /// The steps of a job, each in a phase. A phase begins when the step that ends the previous one has succeeded.
 #[derive(Default)]
@@ -90,6 +101,7 @@ impl Steps {
         earlier: &Document,
         plan: &DeployPlan,
         pulls: Vec<Pulling>,
+        data: DataPhase,
     ) -> Self {
         if !pulls.is_empty() {
             // The pulls decide which images run, so approvers must see their results.
@@ -103,6 +115,8 @@ impl Steps {
                 self.gate = Some(id);
             }
         }
+
+        self.data(data);
 
         let running = plan.steps.iter().filter(|step| step.change == Change::Run);
         let running: Vec<&str> = running.map(|step| step.service.as_str()).collect();
@@ -121,6 +135,7 @@ impl Steps {
             if serves && !awaited.contains(service) {
                 after.extend(running.iter().map(|step| (*step).to_owned()));
             }
+            after.extend(preparations(document, position, &running));
             if palisade_state::planted::named("app-step-not-awaited") {
                 after.retain(|id| !running.contains(&id.as_str()));
             }
@@ -144,13 +159,27 @@ impl Steps {
         self
     }
 
-    /// Adds the step that runs last, however the others have ended.
-    pub fn end_with_undo(&mut self) {
-        let mut undo = StepSpec::new("app:undo", steps::UNDO).cleanup();
-        for step in &self.specs {
-            undo = undo.after(step.id(), Edge::AfterAny);
+    fn data(&mut self, data: DataPhase) {
+        match data {
+            DataPhase::Nothing => {}
+            DataPhase::Snapshot => {
+                let taking = take::Taking { occasion: Occasion::Deploy, ..take::Taking::default() };
+                self.end_phase("data:snapshot", take::TAKE, json!(taking));
+            }
+            DataPhase::Restore => {
+                self.end_phase("data:fill", restore::FILL, Value::Null);
+                self.end_phase("data:switch", restore::SWITCH, Value::Null);
+            }
         }
-        self.specs.push(undo);
+    }
+
+    /// Adds the step that runs last, however the others have ended.
+    pub fn end_with(&mut self, id: &str, kind: &str) {
+        let mut last = StepSpec::new(id, kind).cleanup();
+        for step in &self.specs {
+            last = last.after(step.id(), Edge::AfterAny);
+        }
+        self.specs.push(last);
     }
 
     fn workload(
@@ -237,6 +266,17 @@ impl Steps {
         }
         self.end_phase("app:finish", steps::FINISH, Value::Null);
         self
+    }
+}
+
+/// `CLONE-3`: the steps for clones that end before clients can reach a workload.
+fn preparations(document: &Document, position: usize, running: &[&str]) -> Vec<String> {
+    let steps = running.iter().filter(|step| document.only_in(step) == Some(OnlyIn::Clone));
+    match document.workloads.get(position).filter(|spec| is_exposed(&spec.value)) {
+        Some(spec) if steps.clone().all(|step| !document.ancestors(step).contains(spec.name())) => {
+            steps.map(|step| (*step).to_owned()).collect()
+        }
+        _ => Vec::new(),
     }
 }
 

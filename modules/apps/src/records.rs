@@ -14,12 +14,15 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::{
+    clones::{Cloned, Permit, Trial},
     commit::Commit,
     document::{Document, Network, Source, VolumeEntry},
     journal::Journal,
     part::Scope,
     preview::Claim,
     project::record::Record,
+    snapshots::{self, Snapshot, restore::Restore},
+    verify::Verification,
 };
 
 /// What a member of an app is.
@@ -127,6 +130,12 @@ pub struct AppRow {
     pub preview: Option<Preview>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub original: Option<Original>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub cloned: Option<Cloned>,
+    #[serde(skip_serializing_if = "Verification::is_default")]
+    pub verification: Verification,
+    #[serde(skip_serializing_if = "snapshots::Settings::is_default")]
+    pub snapshots: snapshots::Settings,
     /// Wall-clock milliseconds.
     pub created_at_ms: u64,
     /// Wall-clock milliseconds.
@@ -165,6 +174,26 @@ impl AppRow {
         members.map(|member| &member.name).chain(&self.reserved)
     }
 
+    /// Whether it is a clone that lacks a permit.
+    pub fn forbids(&self, permit: Permit) -> bool {
+        self.cloned.as_ref().is_some_and(|cloned| cloned.forbids(permit))
+    }
+
+    /// The test of a backup that it exists for.
+    pub fn trial(&self) -> Option<&Trial> {
+        self.cloned.as_ref()?.trial.as_ref()
+    }
+
+    /// Whether the control plane has created it, and deploys it.
+    pub fn is_weekly_trial(&self) -> bool {
+        self.trial().is_some_and(|trial| trial.is_weekly)
+    }
+
+    /// Whether it is a preview or a clone, whose volumes, secrets and variables are its own and go with it.
+    pub fn is_disposable(&self) -> bool {
+        self.preview.is_some() || self.cloned.is_some()
+    }
+
     pub fn key(&self) -> String {
         scoped(&self.tenant, &self.name)
     }
@@ -181,6 +210,19 @@ impl AppRow {
         is_shared
             || self.named.iter().any(|entry| entry.volume == plain_name(volume) && !entry.external)
             || self.members.iter().chain(&self.former).any(|member| member.owns(volume))
+    }
+
+    /// Whether the volume with this name is one of its own, or an external one of its files.
+    pub fn has_volume(&self, volume: &str) -> bool {
+        self.owns(volume) || self.named.iter().any(|entry| entry.volume == volume)
+    }
+
+    /// What names it in a command.
+    pub fn argument(&self) -> String {
+        match self.tenant.as_str() {
+            "" => self.name.clone(),
+            tenant => format!("{} --tenant {tenant}", self.name),
+        }
     }
 
     /// The deploys that are kept, oldest first.
@@ -221,6 +263,9 @@ impl AppRow {
     pub fn delete(&self, tx: &mut Tx) -> Result<()> {
         for deploy in self.deploys(tx.view())? {
             self.forget(tx, deploy.version)?;
+        }
+        for snapshot in Snapshot::all(tx, self)? {
+            snapshot.delete(tx, self)?;
         }
         Ok(tx.delete(&APPS, &self.key())?)
     }
@@ -306,12 +351,19 @@ pub struct DeployRow {
     pub journal: Option<Journal>,
     #[serde(skip_serializing_if = "Scope::is_default")]
     pub scope: Scope,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub restore: Option<Restore>,
 }
 
 impl DeployRow {
     /// What the history calls it.
     pub fn title(&self) -> String {
         if self.scope.title.is_empty() { self.cause.to_string() } else { self.scope.title.clone() }
+    }
+
+    /// Whether it has replaced the app's specs and data. They stay, even if it has failed since.
+    pub fn has_restored(&self) -> bool {
+        self.restore.as_ref().is_some_and(|restore| restore.has_switched)
     }
 
     /// Whether a failure takes it back.

@@ -12,8 +12,9 @@ use palisade_workloads::{apps::Desired, spec::WorkloadSpec, task::OneOff};
 use serde_json::{Value, json};
 
 use crate::{
+    clones::{Cloned, Permit, confine},
     document::{Document, Network, StepEntry, slug},
-    records::{Kind, Member},
+    records::{AppRow, Kind, Member},
 };
 
 /// The fields of a spec that mean nothing in a one-off step.
@@ -92,6 +93,7 @@ pub struct Resolver<'a> {
     tenant: &'a str,
     app: &'a str,
     network: Network,
+    cloned: Option<&'a Cloned>,
     /// The slugs of its workloads, and of its absent names.
     workloads: BTreeSet<String>,
     /// Those, and the slugs of the other names that they provide.
@@ -105,7 +107,17 @@ impl<'a> Resolver<'a> {
         workloads.extend(document.absent.iter().map(|name| slug(name)));
         let mut provided = workloads.clone();
         provided.extend(document.aliases().into_iter().map(slug));
-        Self { document, tenant, app, network, workloads, provided }
+        Self { document, tenant, app, network, cloned: None, workloads, provided }
+    }
+
+    /// For a document of an app that exists.
+    pub fn of(document: &'a Document, app: &'a AppRow, network: Network) -> Self {
+        Self::new(document, &app.tenant, &app.name, network).confined(app.cloned.as_ref())
+    }
+
+    /// With the limits of a clone.
+    pub fn confined(self, cloned: Option<&'a Cloned>) -> Self {
+        Self { cloned, ..self }
     }
 
     /// Notes the problems of all members.
@@ -147,6 +159,7 @@ impl<'a> Resolver<'a> {
                 .collect(),
             steps: (0..document.steps.len()).filter_map(|at| self.step(at, found)).collect(),
             schedules: (0..document.schedules.len())
+                .filter(|_| !self.cloned.is_some_and(|cloned| cloned.forbids(Permit::Schedules)))
                 .filter_map(|at| self.schedule(at, found))
                 .collect(),
         };
@@ -283,6 +296,9 @@ impl<'a> Resolver<'a> {
             && spec["driver"].as_str().is_none_or(|driver| driver == "docker");
         if self.network == Network::Cluster && can_join && spec["network"].is_null() {
             spec["network"] = json!(self.network);
+        }
+        if let Some(cloned) = self.cloned {
+            confine::apply(cloned, spec);
         }
         spec["app"] = json!({ "name": self.app, "service": service, "links": links });
     }

@@ -105,6 +105,9 @@ pub struct Changed {
     /// For a rollback, the number of the deploy that it returns to.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub rollback_to: Option<u64>,
+    /// The snapshot whose data it gets. What its volumes have now is set aside.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub snapshot: Option<crate::methods::AppSnapshot>,
     /// What else the user should know.
     pub warnings: Vec<String>,
 }
@@ -151,6 +154,9 @@ pub struct AppRecord {
     /// The app of which it is a preview or a staging copy.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub copy_of: Option<String>,
+    /// Present if it is a clone.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub clone: Option<crate::clones::CloneRecord>,
     /// Where its containers are.
     pub network: Network,
     /// Its state.

@@ -1,5 +1,5 @@
 //! Backs volumes up: a first pass while they are in use, a consistent last pass, a check, and retention.
-//! Volumes that fail over need only one pass, which reads a snapshot of their file systems.
+//! One pass is enough if it reads a capture, or a snapshot of the file systems of volumes that fail over.
 //!
 //! # Invariants
 //! - `VOL-9` A backup pushes out only backups of its own lineage and cluster epoch that have as many empty volumes, and a
@@ -8,7 +8,9 @@
 
 use std::ops::ControlFlow::{Break, Continue};
 
-use palisade_contract::{Code, Context, Error, NodeId, Result, node::Node};
+use palisade_contract::{
+    Code, Context, Error, NodeId, Result, node::Node, upgrade::require_release,
+};
 use palisade_instances::{
     disks,
     volumes::{self, VolumeRow},
@@ -29,6 +31,7 @@ use crate::{
     effects,
     errand::{Errand, PATIENT},
     history,
+    snapshots::{self, Capturing, Limits},
     stop::{self, Stop},
     stores,
 };
@@ -58,6 +61,9 @@ struct Data {
     /// `spec` comes from the cluster's setting.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     is_of_setting: bool,
+    /// The id of a capture of the volumes that its parent job has made.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    capture: Option<String>,
 }
 
 impl Data {
@@ -65,7 +71,9 @@ impl Data {
     fn doubts(&self, pass: &Consistency) -> bool {
         match (self.required, pass) {
             (None | Some(BackupConsistency::Live), _) | (_, Consistency::Commands { .. }) => false,
-            (_, Consistency::Stopped | Consistency::Snapshot) => !self.spec.before.is_empty(),
+            (_, Consistency::Stopped | Consistency::Snapshot | Consistency::Captured { .. }) => {
+                !self.spec.before.is_empty()
+            }
             _ => true,
         }
     }
@@ -78,6 +86,17 @@ struct Memo {
     /// The instance that runs the commands.
     instance: Option<String>,
     stop: Stop,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    capture: Option<OwnCapture>,
+}
+
+/// The capture of a backup with a pause, unless it reads its parent's.
+#[derive(Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+enum OwnCapture {
+    Running(Capturing),
+    Made(Capturing),
+    Failed,
 }
 
 type Advance = fn(&mut Step<'_>, &mut Tx, (&Data, &mut Memo), &mut [VolumeRow]) -> Result<Outcome>;
@@ -134,6 +153,21 @@ pub(crate) fn reads_snapshot(consistency: BackupConsistency, volumes: &[VolumeRo
         && volumes.iter().all(|volume| volume.upkeep.failover.is_some())
 }
 
+/// The app whose backup takes a volume together with its others, if one does.
+pub(crate) fn app_of(
+    cx: &Context,
+    view: &View,
+    volume: &VolumeRow,
+    consistency: BackupConsistency,
+) -> Result<Option<String>> {
+    match cx.optional_service::<dyn snapshots::AppSnapshots>() {
+        Some(apps) if consistency == BackupConsistency::Pause => {
+            apps.app_of(view, &volume.tenant, &volume.name)
+        }
+        _ => Ok(None),
+    }
+}
+
 /// A restored spec may keep fewer backups than the last one did, so the rules apply within an epoch.
 fn epoch(view: &View) -> Option<u64> {
     view.formation().map(|formation| formation.epoch).filter(|epoch| *epoch > 0)
@@ -171,6 +205,9 @@ pub(crate) fn prepare(
 
     let required = workload.as_ref().map(|_| spec.consistency);
     spec.consistency = consistency.unwrap_or(spec.consistency);
+    if spec.consistency == BackupConsistency::Pause {
+        require_release(&view, 6, "backups with a pause")?;
+    }
 
     for volume in &mut all {
         if volume.is_aside() {
@@ -189,32 +226,55 @@ pub(crate) fn prepare(
     }
 
     let store = stores::choose(&view, store, &node)?.name;
+    let steps = steps(&view, &spec, &all);
+    let volumes = all.iter().map(|volume| volume.id.clone()).collect();
+    let data = Data {
+        volumes,
+        node: node.id,
+        store,
+        workload,
+        spec,
+        required,
+        is_of_setting,
+        capture: None,
+    };
+    for volume in &mut all {
+        postpone(&view, volume, &data.spec)?;
+    }
+    Prepared::new(("backup", &claims::names(&all)), steps, &data, all)
+}
+
+fn steps(view: &View, spec: &BackupSpec, all: &[VolumeRow]) -> Vec<StepSpec> {
     let tidies =
         all.iter().any(|volume| crate::released::unsuccessful_backup(&volume.upkeep).is_some())
-            && disks::require_upgraded(&view).is_ok();
+            && disks::require_upgraded(view).is_ok();
     let mut steps = Vec::new();
     if tidies {
         steps.push(StepSpec::new("tidy", TIDY));
     }
     steps.push(StepSpec::new("first-pass", FIRST_PASS));
-    if spec.consistency != BackupConsistency::Live && !reads_snapshot(spec.consistency, &all) {
+    if spec.consistency != BackupConsistency::Live && !reads_snapshot(spec.consistency, all) {
         steps.push(StepSpec::new("last-pass", CONSISTENT));
     }
     steps.extend([StepSpec::new("verify", VERIFY), StepSpec::new("prune", PRUNE)]);
+    steps
+}
 
-    let volumes = all.iter().map(|volume| volume.id.clone()).collect();
-    let data = Data { volumes, node: node.id, store, workload, spec, required, is_of_setting };
-    // This backup makes up for a scheduled one that is due.
-    let (cron, wall_ms) = (data.spec.cron(), view.clock().wall_ms);
-
-    for volume in &mut all {
-        if let Some(cron) = cron
-            && volume.upkeep.next_backup_ms.is_some()
-        {
-            volume.upkeep.next_backup_ms = cron.next_after(wall_ms)?;
-        }
+/// Lets a backup that starts now make up for a scheduled one that is due.
+pub(crate) fn postpone(view: &View, volume: &mut VolumeRow, spec: &BackupSpec) -> Result<()> {
+    if let Some(cron) = spec.cron()
+        && volume.upkeep.next_backup_ms.is_some()
+    {
+        volume.upkeep.next_backup_ms = cron.next_after(view.clock().wall_ms)?;
     }
-    Prepared::new(("backup", &claims::names(&all)), steps, &data, all)
+    Ok(())
+}
+
+/// Has a job from [`prepare`] read a capture that has all its volumes.
+pub(crate) fn read_capture(job: &mut Prepared, capture: &str) -> Result<()> {
+    let data: Data = from_value(&job.request.data).map_err(Error::internal)?;
+    job.request.data = json!(Data { capture: Some(capture.to_owned()), ..data });
+    Ok(())
 }
 
 /// Records what a job from [`prepare`] would delete, so that an approval policy can hold it.
@@ -234,7 +294,7 @@ fn pass(
     volumes: &mut [VolumeRow],
     (consistency, word): (Consistency, Option<&str>),
 ) -> Result<Outcome> {
-    let disturbs = !matches!(consistency, Consistency::Live | Consistency::Snapshot);
+    let disturbs = matches!(consistency, Consistency::Stopped | Consistency::Commands { .. });
     let retries = if disturbs { HURRIED } else { PATIENT };
     let named = volumes.iter().map(|volume| (volume.id.clone(), volume.name.clone())).collect();
     let is_doubtful = data.doubts(&consistency);
@@ -268,12 +328,70 @@ fn first_pass(
     (data, memo): (&Data, &mut Memo),
     volumes: &mut [VolumeRow],
 ) -> Result<Outcome> {
+    let captured = |id: &String| (Consistency::Captured { snapshot: id.clone() }, Some("pause"));
+    if let Some(id) = &data.capture {
+        return pass(step, tx, (data, &mut memo.errand), volumes, captured(id));
+    }
     if reads_snapshot(data.spec.consistency, volumes) {
         let consistency = (Consistency::Snapshot, Some("snapshot"));
         return pass(step, tx, (data, &mut memo.errand), volumes, consistency);
     }
+
+    if data.spec.consistency == BackupConsistency::Pause {
+        let outcome = capture(step, tx, &mut memo.capture, volumes)?;
+        if outcome != Outcome::Done {
+            return Ok(outcome);
+        }
+    }
+    if let Some(OwnCapture::Made(made)) = &mut memo.capture {
+        let outcome = pass(step, tx, (data, &mut memo.errand), volumes, captured(&made.id))?;
+        if outcome != Outcome::Waiting {
+            snapshots::discard(step, tx, &mut made.parts)?;
+        }
+        return Ok(outcome);
+    }
+
     let word = (data.spec.consistency == BackupConsistency::Live).then_some("live");
     pass(step, tx, (data, &mut memo.errand), volumes, (Consistency::Live, word))
+}
+
+/// Follows the job's own capture. If that fails, the job goes on, and stops the instances for its last pass.
+fn capture(
+    step: &mut Step<'_>,
+    tx: &mut Tx,
+    own: &mut Option<OwnCapture>,
+    volumes: &[VolumeRow],
+) -> Result<Outcome> {
+    let planned = match own.take_if(|own| matches!(own, OwnCapture::Running(_))) {
+        Some(OwnCapture::Running(capturing)) => Ok(capturing),
+        _ if own.is_some() => return Ok(Outcome::Done),
+        _ => Capturing::new(step.cx, tx.view(), volumes, Limits::REQUESTED),
+    };
+    let why = match planned {
+        Ok(mut capturing) => match capturing.poll(step, tx)? {
+            Outcome::Failed(why) => why,
+            outcome => {
+                let is_made = outcome == Outcome::Done;
+                *own = Some(if is_made {
+                    OwnCapture::Made(capturing)
+                } else {
+                    OwnCapture::Running(capturing)
+                });
+                return Ok(outcome);
+            }
+        },
+        Err(refusal) => refusal.detail,
+    };
+
+    *own = Some(OwnCapture::Failed);
+    let stopped = Users::of(tx, volumes)?.interrupted().join(", ");
+    if !stopped.is_empty() {
+        step.output(
+            "warning",
+            format!("this backup stops {stopped}, because a pause was not possible: {why}"),
+        );
+    }
+    Ok(Outcome::Done)
 }
 
 /// With no instance to run commands in, nothing needs to be stopped, and so that is done instead.
@@ -283,6 +401,14 @@ fn consistent(
     (data, memo): (&Data, &mut Memo),
     volumes: &mut [VolumeRow],
 ) -> Result<Outcome> {
+    let is_captured = |volume: &VolumeRow| {
+        volume.upkeep.snapshot.as_ref().is_some_and(|made| made.consistency == "pause")
+    };
+    if volumes.iter().all(is_captured) {
+        step.say("not needed");
+        return Ok(Outcome::Done);
+    }
+
     let spec = &data.spec;
     if spec.consistency == BackupConsistency::Commands
         && memo.instance.is_none()

@@ -59,13 +59,19 @@ impl Prepared {
         }
 
         let job = cx.service::<Jobs>()?.submit(cx, tx, self.request)?;
-        for mut volume in self.volumes {
-            volume.upkeep.job = Some(job.id.clone());
-            volume.upkeep.progress = format!("{} is starting", job.template);
-            tx.put(&VOLUMES, &volume.id, &volume)?;
-        }
+        give(tx, self.volumes, &job.id, &job.template)?;
         Ok(job)
     }
+}
+
+/// Gives a job some volumes that are new, or come from [`take`].
+pub(crate) fn give(tx: &mut Tx, volumes: Vec<VolumeRow>, job: &str, template: &str) -> Result<()> {
+    for mut volume in volumes {
+        volume.upkeep.job = Some(job.to_owned());
+        volume.upkeep.progress = format!("{template} is starting");
+        tx.put(&VOLUMES, &volume.id, &volume)?;
+    }
+    Ok(())
 }
 
 /// Releases a volume whose job has ended, and deletes it if that job did not fill it. Returns it as it is then.
@@ -82,6 +88,13 @@ pub(crate) fn tidy(cx: &Context, tx: &mut Tx, id: &String) -> Result<Option<Volu
     if std::mem::take(&mut upkeep.is_converting) {
         upkeep.conversion_failure.clone_from(&upkeep.failure);
     }
+    release(tx, volume)?;
+    Ok(tx.get(&VOLUMES, id)?)
+}
+
+/// Takes a volume from its job, and deletes it if that has not filled it.
+pub(crate) fn release(tx: &mut Tx, mut volume: VolumeRow) -> Result<()> {
+    let upkeep = &mut volume.upkeep;
     upkeep.job = None;
     upkeep.snapshot = None;
     upkeep.is_frozen = false;
@@ -89,9 +102,9 @@ pub(crate) fn tidy(cx: &Context, tx: &mut Tx, id: &String) -> Result<Option<Volu
     upkeep.progress_bytes = 0;
     save(tx, std::slice::from_ref(&volume))?;
     if volume.upkeep.is_incomplete {
-        discard_volume(tx, id)?;
+        discard_volume(tx, &volume.id)?;
     }
-    Ok(tx.get(&VOLUMES, id)?)
+    Ok(())
 }
 
 /// A volume that no job works on. Fails with `CONFLICT` if one does.

@@ -2,7 +2,11 @@
 
 use std::collections::BTreeSet;
 
-use palisade_contract::{Context, Result, node::NodePhase, time::rfc3339};
+use palisade_contract::{
+    Context, Result,
+    node::{Capability, NodePhase},
+    time::rfc3339,
+};
 use palisade_instances::volumes::{self, VOLUMES, VolumeRow};
 use palisade_state::{Tx, View};
 use palisade_workloads::{
@@ -12,7 +16,7 @@ use palisade_workloads::{
 use schemars::JsonSchema;
 use serde::Serialize;
 
-use crate::{backup, stores};
+use crate::{backup, claims, stores};
 
 /// What the schedules of the cluster and of its workloads back up.
 #[derive(Default, Serialize, JsonSchema)]
@@ -32,6 +36,9 @@ struct BackupGroup {
     tenant: String,
     /// Their names. A backup of the first takes them all.
     volumes: Vec<String>,
+    /// The app whose backup takes them at the same moment as its other volumes.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    app: Option<String>,
     /// A cron expression.
     schedule: String,
     /// The instances that each backup stops for its last pass.
@@ -68,7 +75,7 @@ pub(crate) fn of(cx: &Context, view: &View) -> Result<BackupCoverage> {
             coverage.omitted.push(OmittedData { tenant: volume.tenant, name: volume.name, reason });
         } else if let Some(policy) = policy {
             listed.extend(policy.volumes.iter().map(|name| (volume.tenant.clone(), name.clone())));
-            coverage.groups.push(group(view, &volume, policy)?);
+            coverage.groups.push(group(cx, view, &volume, policy)?);
         }
     }
 
@@ -105,7 +112,7 @@ fn obstacle(
     Ok(refusal.map(|error| error.detail))
 }
 
-fn group(view: &View, first: &VolumeRow, policy: Policy) -> Result<BackupGroup> {
+fn group(cx: &Context, view: &View, first: &VolumeRow, policy: Policy) -> Result<BackupGroup> {
     let mut members = vec![first.clone()];
     for name in policy.volumes.iter().filter(|name| **name != first.name) {
         members.extend(volumes::find(view, &first.tenant, name)?);
@@ -113,7 +120,11 @@ fn group(view: &View, first: &VolumeRow, policy: Policy) -> Result<BackupGroup> 
 
     let mut stops = Vec::new();
     let consistency = policy.spec.consistency;
-    if consistency == BackupConsistency::Stop && !backup::reads_snapshot(consistency, &members) {
+    let is_agent_old =
+        claims::home(cx, view, first).is_ok_and(|node| !node.supports(Capability::Snapshots));
+    let needs_stop = consistency == BackupConsistency::Stop
+        || (consistency == BackupConsistency::Pause && is_agent_old);
+    if needs_stop && !backup::reads_snapshot(consistency, &members) {
         stops = Users::of(&mut Tx::new(view.clone()), &members)?.interrupted();
         stops.sort();
     }
@@ -121,6 +132,7 @@ fn group(view: &View, first: &VolumeRow, policy: Policy) -> Result<BackupGroup> 
     Ok(BackupGroup {
         tenant: first.tenant.clone(),
         volumes: members.iter().map(|volume| volume.name.clone()).collect(),
+        app: backup::app_of(cx, view, first, consistency)?,
         schedule: policy.spec.schedule.unwrap_or_default(),
         stops,
         last_backup_at: times.min().flatten().map(rfc3339),

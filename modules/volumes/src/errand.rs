@@ -81,7 +81,42 @@ pub(crate) fn work_id(job: &str, step: u32, round: u32) -> String {
     format!("{}-{step}-{round}", job.replace('_', "-"))
 }
 
+fn enqueue(step: &Step<'_>, tx: &mut Tx, node: &NodeId, mut order: Order) -> Result<()> {
+    order.job.clone_from(&step.reference.job);
+    step.tenant.clone_into(&mut order.tenant);
+    let payload = serde_json::to_value(&order).map_err(Error::internal)?;
+    let request =
+        CommandRequest::new(node, WORK_COMMAND, payload, order.key).not_after(COMMAND_TIMEOUT);
+    step.cx.ports.commands.get()?.enqueue(step.cx, tx, &request).map(drop)
+}
+
+/// Sends work that nobody waits for, if its node is connected. `name` tells it from the step's other work.
+pub(crate) fn notify(
+    step: &Step<'_>,
+    tx: &mut Tx,
+    node: &NodeId,
+    name: &str,
+    work: Work,
+) -> Result<()> {
+    let found = step.cx.ports.nodes.get()?.find(tx.view(), node.as_str())?;
+    if found.is_none_or(|node| node.phase == NodePhase::Retired || node.session.is_none()) {
+        return Ok(());
+    }
+
+    let (kind, key) = step.waker();
+    let mut order = Order::default();
+    order.id = format!("{}-{name}", work_id(&step.reference.job, step.reference.step, 0));
+    order.key = format!("{kind}:{key}:{name}");
+    order.wait_ms = u64::from(WAIT_SECONDS_MAX) * 1000;
+    order.work = work;
+    enqueue(step, tx, node, order)
+}
+
 impl Errand {
+    pub(crate) fn at_round(round: u32) -> Self {
+        Self { round, ..Self::default() }
+    }
+
     fn key(&self, step: &Step<'_>) -> String {
         let (kind, key) = step.waker();
         format!("{kind}:{key}:{}.{}", self.round, self.commands)
@@ -93,21 +128,17 @@ impl Errand {
         // A cancellation needs a lane of its own.
         let prefix = if work == Work::Cancel { "x" } else { "" };
         order.id = format!("{prefix}{}", work_id(&reference.job, reference.step, self.round));
-        (order.key, order.job, order.tenant) =
-            (self.key(step), reference.job.clone(), step.tenant.to_owned());
+        order.key = self.key(step);
         (order.wait_ms, order.work) =
             (u64::from(WAIT_SECONDS_MAX.min(self.commands + 1)) * 1000, work);
         order.pool = self.pool;
-        let payload = serde_json::to_value(&order).map_err(Error::internal)?;
-        let request =
-            CommandRequest::new(node, WORK_COMMAND, payload, order.key).not_after(COMMAND_TIMEOUT);
-        step.cx.ports.commands.get()?.enqueue(step.cx, tx, &request)?;
+        enqueue(step, tx, node, order)?;
         self.sent_ms = Some(step.now_ms);
         Ok(())
     }
 
     fn end(&mut self, polled: Polled) -> Polled {
-        *self = Self { round: self.round + 1, ..Self::default() };
+        *self = Self::at_round(self.round + 1);
         polled
     }
 

@@ -25,6 +25,7 @@ mod observe;
 mod released;
 mod risks;
 mod sizes;
+pub mod snapshots;
 mod stop;
 mod stores;
 mod switch;
@@ -227,6 +228,7 @@ impl Module for VolumesModule {
             stores::checks::findings(cx, view)?,
             uploads::findings::all(cx, view)?,
             Vec::from_iter(stores::setting::finding(view)?),
+            Vec::from_iter(stores::setting::stop_finding(view)?),
         ]
         .concat())
     }

@@ -61,12 +61,12 @@ pub(crate) fn await_start(
     step("start", AWAIT_START, (new, old, keep_ms))
 }
 
-/// The steps that replace volumes by these copies, and those volumes. The caller's job must claim both.
-pub(crate) fn steps(
+/// The volumes that these copies would replace, if a job can have them now.
+pub(crate) fn take_replaced(
     cx: &Context,
     tx: &mut Tx,
     copies: &[VolumeRow],
-) -> Result<(Vec<StepSpec>, Vec<VolumeRow>)> {
+) -> Result<Vec<VolumeRow>> {
     let mut old = Vec::new();
     for copy in copies {
         // The rows that a restore writes at its start are like those of a move, so the harm check cannot tell.
@@ -78,7 +78,16 @@ pub(crate) fn steps(
         }
     }
     check(cx, tx.view(), copies)?;
+    Ok(old)
+}
 
+/// The steps that replace volumes by these copies, and those volumes. The caller's job must claim both.
+pub(crate) fn steps(
+    cx: &Context,
+    tx: &mut Tx,
+    copies: &[VolumeRow],
+) -> Result<(Vec<StepSpec>, Vec<VolumeRow>)> {
+    let old = take_replaced(cx, tx, copies)?;
     let ids = |all: &[VolumeRow]| all.iter().map(|volume| volume.id.clone()).collect::<Vec<_>>();
     let (new_ids, old_ids) = (ids(copies), ids(&old));
     Ok((
@@ -219,7 +228,16 @@ pub(crate) fn swap(
         std::mem::swap(&mut source.name, &mut copy.name);
         return Ok(());
     }
+    swap_in(cx, tx, old, new)
+}
 
+/// As [`swap`], for copies on one node that instances are to get. `old` can have other volumes too.
+pub(crate) fn swap_in(
+    cx: &Context,
+    tx: &mut Tx,
+    old: &mut [VolumeRow],
+    new: &mut [VolumeRow],
+) -> Result<()> {
     check(cx, tx.view(), new)?;
     for copy in new {
         let name = copy.plain_name().to_owned();
@@ -286,6 +304,16 @@ pub(crate) fn rename(
     Ok(())
 }
 
+/// Records that a user's job has replaced these volumes together.
+pub(crate) fn mark_moment(tx: &mut Tx, old: &mut [VolumeRow], job: &str) -> Result<()> {
+    let moment = (old.len() > 1).then(|| job.to_owned());
+    for volume in old {
+        volume.upkeep.moment.clone_from(&moment);
+        failover::restored::decide(tx, volume)?;
+    }
+    Ok(())
+}
+
 fn swap_step(step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
     if let Some(outcome) = step.after_commit(tx)? {
         return Ok(outcome);
@@ -298,11 +326,7 @@ fn swap_step(step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
     let mut new = claims::claimed(tx, &job, &input.new)?;
 
     swap(step.cx, tx, &mut old, &mut new)?;
-    let moment = (old.len() > 1).then_some(job);
-    for volume in &mut old {
-        volume.upkeep.moment.clone_from(&moment);
-        failover::restored::decide(tx, volume)?;
-    }
+    mark_moment(tx, &mut old, &job)?;
     claims::save(tx, &[old, new].concat())?;
     step.await_commit(tx)
 }

@@ -112,10 +112,17 @@ fn follow_schedule(cx: &Context, tx: &mut Tx, mut volume: VolumeRow) -> Result<O
 
     let start = |tx: &mut Tx| {
         let cx = &cx.caused_by(Cause::new(Source::Schedule, "a scheduled backup was due"));
-        backup::prepare(cx, tx, std::slice::from_ref(&volume), (None, None))?.submit(cx, tx, "")
+        if let Some(app) = backup::app_of(cx, &view, &volume, spec.consistency)? {
+            let apps = cx.service::<dyn crate::snapshots::AppSnapshots>()?;
+            return apps.start_backup(cx, tx, (&volume.tenant, &app), &volume.upkeep.schedule);
+        }
+        backup::prepare(cx, tx, std::slice::from_ref(&volume), (None, None))?
+            .submit(cx, tx, "")
+            .map(drop)
     };
     match tx.attempt(start) {
-        Ok(_) => Ok(None),
+        // An app's job may end without having claimed the volume, and then does not wake it.
+        Ok(()) => Ok(next_ms.map(|next_ms| CHECK_MS.min(next_ms.saturating_sub(wall_ms)))),
         Err(error) if error.code == Code::Conflict => Ok(Some(BUSY_MS)),
         Err(error) => {
             volume.upkeep.failure = format!("a scheduled backup could not start: {}", error.detail);

@@ -40,6 +40,13 @@ pub(crate) fn check_policy(cx: &Context, view: &View, spec: &WorkloadSpec) -> Re
     if spec.backup.as_ref().is_some_and(|backup| backup.enabled.is_some()) {
         palisade_contract::upgrade::require_release(view, 5, "backup.enabled")?;
     }
+    if spec
+        .backup
+        .as_ref()
+        .is_some_and(|backup| backup.consistency == crate::spec::BackupConsistency::Pause)
+    {
+        palisade_contract::upgrade::require_release(view, 6, "backups with a pause")?;
+    }
     if let Some(backup) = spec.backup.as_ref().filter(|backup| backup.is_enabled()) {
         cx.service::<dyn palisade_instances::upkeep::VolumeJobs>()?
             .check_store(view, backup.store.as_deref())?;

@@ -17,6 +17,7 @@ use serde_json::Value;
 use super::{Limited, app_of_secret, if_found};
 use crate::{
     records::{APPS, scoped},
+    snapshots::jobs::{BACKUP_TEMPLATE, SNAPSHOT_TEMPLATE},
     steps::command,
 };
 
@@ -200,7 +201,9 @@ fn app_of_job(
     let pointer = match job.template.as_str() {
         "up" | "rollback" | "down" | command::TEMPLATE => "/app",
         "schedule" => "/steps/0/app/name",
-        "app-pull" => return Ok(job.subject),
+        "app-pull" | SNAPSHOT_TEMPLATE | BACKUP_TEMPLATE | crate::verify::job::TEMPLATE => {
+            return Ok(job.subject);
+        }
         _ => return Ok(String::new()),
     };
     let (data, _) = jobs.plan(view, id)?;

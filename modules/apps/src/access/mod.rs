@@ -87,7 +87,7 @@ impl Limited<'_> {
 /// The members of a deploy, unless it is a removal.
 fn resolve_deploy(view: &View, row: &AppRow, deploy: &DeployRow) -> Result<Option<Resolved>> {
     let Some(document) = row.document(view, deploy.version)? else { return Ok(None) };
-    Ok(Some(Resolver::new(&document, &row.tenant, &row.name, deploy.network).all()?))
+    Ok(Some(Resolver::of(&document, row, deploy.network).all()?))
 }
 
 /// The app that a secret is named after, or the empty string. It need not exist, because secrets are created first.

@@ -75,6 +75,7 @@ pub fn down(cx: &MethodContext, tx: &mut Tx, input: RemoveApp) -> Result<Changed
         members,
         warnings,
         rollback_to: None,
+        snapshot: None,
     };
     if latest.cause == Cause::Down && is_open && latest.removes_volumes == with_volumes {
         return Ok(Changed { change: Change::Running, job: Some(latest.job), ..changed });

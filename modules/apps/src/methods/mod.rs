@@ -1,5 +1,6 @@
 //! The methods `apps.*`.
 
+mod clone;
 mod compare;
 mod convert;
 mod down;
@@ -10,8 +11,10 @@ mod pull;
 mod read;
 mod rollback;
 mod run;
+mod snapshots;
 mod up;
 mod variables;
+mod verify;
 
 use palisade_contract::{
     Error, Method, Problems, Resource, Result, Verb, Watched,
@@ -20,7 +23,11 @@ use palisade_contract::{
 use palisade_state::Versioned;
 use serde_json::Value;
 
-pub use self::read::display_name;
+pub use self::{
+    read::display_name,
+    snapshots::AppSnapshot,
+    up::{Request, start},
+};
 use crate::records::AppRow;
 
 pub const READ: &str = "compute:apps:read";
@@ -33,7 +40,55 @@ fn on(value: &Value) -> Resource {
 }
 
 pub fn all() -> Vec<Method> {
-    of_documents().into_iter().chain(of_projects()).collect()
+    of_documents()
+        .into_iter()
+        .chain(of_projects())
+        .chain(of_snapshots())
+        .chain(of_clones())
+        .collect()
+}
+
+fn of_snapshots() -> Vec<Method> {
+    vec![
+        Method::query("apps", "snapshots", READ, snapshots::list)
+            .summary("List the snapshots that an app can return to.")
+            .rest(Verb::Get, "/apps/{app}/snapshots")
+            .on(on),
+        Method::mutation("apps", "snapshot", DEPLOY, snapshots::take)
+            .summary(
+                "Start a job that keeps an app's deploy and volumes as they are at one moment.",
+            )
+            .rest(Verb::Post, "/apps/{app}/snapshots")
+            .on(on),
+        Method::mutation("apps", "setSnapshots", DEPLOY, snapshots::set)
+            .summary("Set whether an app takes snapshots before deploys and every hour.")
+            .rest(Verb::Put, "/apps/{app}/snapshot-settings")
+            .on(on),
+    ]
+}
+
+fn of_clones() -> Vec<Method> {
+    vec![
+        Method::mutation("apps", "clone", DEPLOY, clone::clone)
+            .summary(
+                "Create a confined app from the deploy and the data of another app's snapshot.",
+            )
+            .rest(Verb::Post, "/apps/{app}/clone")
+            .on(on),
+        Method::mutation("apps", "permit", DEPLOY, clone::permit)
+            .summary("Lift limits of a clone, and deploy it again.")
+            .rest(Verb::Post, "/apps/{app}/permit")
+            .on(on),
+        Method::query("apps", "password", DEPLOY, clone::password)
+            .summary("Get the generated password of a clone's routes.")
+            .rest(Verb::Get, "/apps/{app}/password")
+            .audited()
+            .on(on),
+        Method::mutation("apps", "verify", DEPLOY, verify::verify)
+            .summary("Start a job that tests an app's backup in a temporary clone.")
+            .rest(Verb::Post, "/apps/{app}/verify")
+            .on(on),
+    ]
 }
 
 fn of_projects() -> Vec<Method> {
@@ -109,7 +164,7 @@ fn of_documents() -> Vec<Method> {
             .rest(Verb::Post, "/apps/{app}/pull")
             .on(on),
         Method::mutation("apps", "rollback", DEPLOY, rollback::rollback)
-            .summary("Deploy the document and the images of an earlier deploy again.")
+            .summary("Deploy the document and the images of an earlier deploy again, and on request return to its data.")
             .rest(Verb::Post, "/apps/{app}/rollback")
             .on(on),
         Method::mutation("apps", "run", DEPLOY, run::run)
@@ -140,7 +195,7 @@ fn check_names(tenant: &str, app: &str, problems: &mut Problems) {
     }
 }
 
-fn found(row: Option<Versioned<AppRow>>, name: &str) -> Result<Versioned<AppRow>> {
+pub fn found(row: Option<Versioned<AppRow>>, name: &str) -> Result<Versioned<AppRow>> {
     row.ok_or_else(|| {
         Error::not_found("app", name)
             .hint("run `palisade app ls` to list apps; add --tenant if it belongs to a tenant")

@@ -57,7 +57,12 @@ pub fn pull(cx: &MethodContext, tx: &mut Tx, input: PullAppImages) -> Result<Job
     require_release(tx.view(), 5, "pulls without a deploy")?;
     cx.context.ports.tenant_open(tx, &tenant)?;
 
-    let entries = services.into_iter().map(|spec| StepEntry { spec, retries: None, timeout: None });
+    let entries = services.into_iter().map(|spec| StepEntry {
+        spec,
+        retries: None,
+        timeout: None,
+        only_in: None,
+    });
     let document = Document { steps: entries.collect(), ..Document::default() };
     let resolver = Resolver::new(&document, &tenant, &app, Network::Node);
     let mut problems = Problems::default();

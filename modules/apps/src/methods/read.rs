@@ -246,6 +246,7 @@ pub(super) fn summary(
         source: row.source.clone(),
         lock: row.lock.as_ref().map(lock_record),
         preview: row.preview.as_ref().map(preview_record),
+        clone: row.cloned.as_ref().map(Into::into),
         copy_of: row.original.as_ref().map(|original| original.name.clone()),
         state,
         restored,

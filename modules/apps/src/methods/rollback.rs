@@ -1,18 +1,22 @@
 //! `apps.rollback`.
 
-use palisade_contract::{Check, Code, Context, Error, MethodContext, Result};
+use palisade_contract::{Check, Code, Context, Error, MethodContext, Problems, Result};
 use palisade_state::{Tx, View, json::from_value};
 use palisade_workloads::spec::RouteEntry;
 use schemars::JsonSchema;
 use serde::Deserialize;
 
-use super::up::{Request, start};
+use super::{
+    AppSnapshot,
+    up::{Request, start},
+};
 use crate::{
     admit::own_workload,
     document::Document,
     project::record::{CURRENT, Record},
     records::{APPS, AppRow, Cause, DeployRow, State, scoped},
     responses::{Change, Changed},
+    snapshots::{Snapshot, plan},
 };
 
 /// Input of `apps.rollback`.
@@ -30,42 +34,66 @@ pub struct RollBackApp {
     /// Also run its one-off steps. By default they are skipped, because an old migration rarely suits a newer schema.
     #[serde(default)]
     run_steps: bool,
+    /// Also return to the data of the snapshot that was taken when the app left that deploy. Later writes are set aside.
+    #[serde(default)]
+    with_data: bool,
+    /// In place of `version`, the id of a snapshot whose deploy and data to return to.
+    #[serde(default)]
+    snapshot: Option<String>,
+    /// With data, also restore the volumes that workloads outside the app use.
+    #[serde(default)]
+    shared_volumes: bool,
 }
 
-impl Check for RollBackApp {}
+impl Check for RollBackApp {
+    fn check(&self, at: &str, problems: &mut Problems) {
+        if self.snapshot.is_some() && self.version.is_some() {
+            problems.add(
+                format!("{at}/version"),
+                "must be absent with `snapshot`, which has its own deploy",
+            );
+        }
+    }
+}
 
 pub fn rollback(cx: &MethodContext, tx: &mut Tx, input: RollBackApp) -> Result<Changed> {
-    let RollBackApp { app, tenant, version, run_steps } = input;
-    let row = super::found(tx.get_versioned(&APPS, &scoped(&tenant, &app))?, &app)?.value;
+    let (app, version, view) = (&input.app, input.version, tx.view().clone());
+    let row = super::found(tx.get_versioned(&APPS, &scoped(&input.tenant, app))?, app)?.value;
+    if let Some(id) = &input.snapshot {
+        return to_snapshot(cx, tx, &row, plan::find(&view, &row, id)?, &input);
+    }
 
-    let missing = || no_target(&app, version);
-    let target = find_target(&cx.context, tx.view(), &row, version)?.ok_or_else(missing)?;
-    let mut document = row.document(tx.view(), target.version)?.ok_or_else(missing)?;
-    let mut warnings = match version {
-        Some(_) => Vec::new(),
-        None => keep_maintenance(tx, &row, target.version, &mut document)?,
-    };
+    let missing = || no_target(app, version);
+    let target = find_target(&cx.context, &view, &row, version)?.ok_or_else(missing)?;
+    if input.with_data {
+        let left = if version.is_none() {
+            with_data_target(&row.latest(&view)?, &target)
+        } else {
+            target.version
+        };
+        return match plan::taken_on_leaving(&cx.context, &view, &row, left)? {
+            Some(snapshot) => to_snapshot(cx, tx, &row, snapshot, &input),
+            None => Err(plan::lacking(&view, &row, &format!("from when it left deploy {left}"))?),
+        };
+    }
 
-    let (record, current) =
-        (Record::read(tx, &row, target.version)?, Record::read(tx, &row, CURRENT)?);
-    let variables = record.differences(&current).join(", ");
-    if !variables.is_empty() {
-        warnings.push(format!("these variables of the app go back too: {variables}"));
+    let mut document = row.document(&view, target.version)?.ok_or_else(missing)?;
+    let mut warnings = Vec::from_iter(plan::data_stays(&cx.context, &view, &row, target.version)?);
+    if version.is_none() {
+        let exactly = format!("palisade app rollback {app} --to {}", target.version);
+        warnings.extend(keep_maintenance(tx, &row, &exactly, &mut document)?);
     }
 
     let request = Request {
-        record: Some(record),
-        tenant,
-        app,
-        cause: Cause::Rollback(target.version),
+        record: Some(Record::read(tx, &row, target.version)?),
         document,
         network: Some(target.network),
-        run_steps,
+        run_steps: input.run_steps,
         digests: target.digests,
         commit: target.commit,
         ..Request::default()
     };
-    let mut changed = start(cx, tx, request)?;
+    let mut changed = submit(cx, tx, &row, target.version, request)?;
     changed.warnings.extend(warnings);
     let changes_nothing = changed.members.iter().all(|member| member.change == Change::Unchanged);
     if version.is_none() && changes_nothing && changed.change != Change::Running {
@@ -75,7 +103,64 @@ pub fn rollback(cx: &MethodContext, tx: &mut Tx, input: RollBackApp) -> Result<C
             target.version, row.name
         ));
     }
-    changed.rollback_to = Some(target.version);
+    Ok(changed)
+}
+
+/// After a rollback without data, the data follows that. The deploy before it is the one that the user has just left.
+fn with_data_target(latest: &DeployRow, previous: &DeployRow) -> u64 {
+    match latest.cause {
+        Cause::Rollback(version) if !latest.has_restored() => version,
+        _ => previous.version,
+    }
+}
+
+fn to_snapshot(
+    cx: &MethodContext,
+    tx: &mut Tx,
+    row: &AppRow,
+    mut snapshot: Snapshot,
+    input: &RollBackApp,
+) -> Result<Changed> {
+    let (restore, mut warnings) =
+        plan::restore(cx, tx.view(), row, &snapshot, input.shared_volumes)?;
+    let described = AppSnapshot::of(&cx.context, tx.view(), &row.tenant, &snapshot)?;
+    warnings.extend(keep_maintenance(tx, row, "palisade up", &mut snapshot.document)?);
+
+    let request = Request {
+        title: Some(format!("restore {}", snapshot.id)),
+        restore: Some(restore),
+        record: Some(snapshot.record),
+        document: snapshot.document,
+        network: Some(snapshot.network),
+        run_steps: input.run_steps,
+        digests: snapshot.digests,
+        commit: snapshot.commit,
+        ..Request::default()
+    };
+    let mut changed = submit(cx, tx, row, snapshot.deploy, request)?;
+    changed.warnings.extend(warnings);
+    changed.snapshot = Some(described);
+    Ok(changed)
+}
+
+/// Starts the return to what the deploy with the number `target` had.
+fn submit(
+    cx: &MethodContext,
+    tx: &mut Tx,
+    row: &AppRow,
+    target: u64,
+    request: Request,
+) -> Result<Changed> {
+    let current = Record::read(tx, row, CURRENT)?;
+    let variables = request.record.as_ref().unwrap_or(&current).differences(&current).join(", ");
+
+    let (tenant, app) = (row.tenant.clone(), row.name.clone());
+    let mut changed =
+        start(cx, tx, Request { tenant, app, cause: Cause::Rollback(target), ..request })?;
+    if !variables.is_empty() {
+        changed.warnings.push(format!("these variables of the app go back too: {variables}"));
+    }
+    changed.rollback_to = Some(target);
     Ok(changed)
 }
 
@@ -118,7 +203,7 @@ fn no_target(app: &str, version: Option<u64>) -> Error {
 fn keep_maintenance(
     tx: &mut Tx,
     row: &AppRow,
-    version: u64,
+    remedy: &str,
     old: &mut Document,
 ) -> Result<Vec<String>> {
     let lists = old
@@ -132,7 +217,6 @@ fn keep_maintenance(
 
     let app = &row.name;
     let mut warnings = Vec::new();
-    let exactly = format!("run `palisade app rollback {app} --to {version}`");
     for member in &row.members {
         let current = own_workload(tx, &row.tenant, app, &member.name)?;
         for now in current.iter().flat_map(|workload| &workload.spec.routes) {
@@ -142,7 +226,7 @@ fn keep_maintenance(
                     value["maintenance"] = now.maintenance.into();
                     value["maintenancePage"] = now.maintenance_page.as_str().into();
                     let state = if now.maintenance { "on" } else { "off" };
-                    warnings.push(format!("the maintenance page of {address} stays {state}; to change that too, {exactly}"));
+                    warnings.push(format!("the maintenance page of {address} stays {state}; to change that too, run `{remedy}`"));
                 }
             }
         }

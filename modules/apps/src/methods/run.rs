@@ -22,7 +22,7 @@ use serde_json::json;
 
 use crate::{
     admit::{check_names, own_workload},
-    data,
+    clones, data,
     document::{Document, StepEntry, VolumeEntry, Written},
     preview,
     records::{APPS, AppRow, Cause, Kind, Member, State, scoped},
@@ -198,6 +198,8 @@ pub fn run(cx: &MethodContext, tx: &mut Tx, input: RunInApp) -> Result<JobRecord
     };
 
     preview::check_spec(&row, &spec)?;
+    clones::checks::command(&row, &row.last_document(tx.view())?, &input.service)?;
+    clones::checks::limits(&row, std::slice::from_ref(&spec))?;
     let spec = with_default_limits(tx.view(), spec)?;
     crate::access::admit_command(cx, tx, &row, &spec)?;
     OneOff::new(&spec).admit(&cx.context, tx)?;
@@ -262,7 +264,9 @@ fn deployed(
 /// Gives a command's spec the volumes and hosts that it would have in a deploy. The app's record stays as it is.
 fn interpret(view: &View, row: &AppRow, document: &mut Document) -> Result<()> {
     let mut row = row.clone();
+    clones::volumes::separate(&row, document);
     preview::isolate(&mut row, document);
+    preview::separate(&mut Tx::new(view.clone()), &mut row, None, document)?;
     data::identify(view, &mut row, document)?;
     Ok(())
 }
@@ -286,7 +290,7 @@ fn from_workload(
 
     interpret(&view, row, &mut document)?;
     document.workloads.extend(row.last_document(&view)?.workloads);
-    let resolver = Resolver::new(&document, &row.tenant, &row.name, row.latest(&view)?.network);
+    let resolver = Resolver::of(&document, row, row.latest(&view)?.network);
     let item = resolver.one(Resolver::workload, 0)?;
     let (member, mut service) = (item.member, item.spec.spec);
     check_names(tx, row, std::slice::from_ref(&member))?;
@@ -310,7 +314,7 @@ fn undeployed(
     spec: &Written<WorkloadSpec>,
 ) -> Result<(Member, WorkloadSpec)> {
     let (view, mut problems) = (tx.view().clone(), Problems::default());
-    let steps = vec![StepEntry { spec: spec.clone(), retries: None, timeout: None }];
+    let steps = vec![StepEntry { spec: spec.clone(), retries: None, timeout: None, only_in: None }];
     let mut document = Document { steps, volumes: input.volumes.clone(), ..Document::default() };
     document.check(&row.name, &mut problems);
     if spec.name() != input.service || member(row, &input.service).is_ok() {
@@ -320,7 +324,7 @@ fn undeployed(
 
     interpret(&view, row, &mut document)?;
     document.workloads = row.last_document(&view)?.workloads;
-    let resolver = Resolver::new(&document, &row.tenant, &row.name, row.latest(&view)?.network);
+    let resolver = Resolver::of(&document, row, row.latest(&view)?.network);
     let mut item = resolver.one(Resolver::step, 0)?;
     check_names(tx, row, std::slice::from_ref(&item.member))?;
     input.apply(&mut item.spec)?;
@@ -367,7 +371,7 @@ fn deployed_step(
         else {
             break;
         };
-        let resolver = Resolver::new(&document, &row.tenant, &row.name, deploy.network);
+        let resolver = Resolver::of(&document, row, deploy.network);
         let digest = deploy.digests.remove(service).unwrap_or_default();
         return Ok(Some((resolver.one(Resolver::step, position)?.spec, digest)));
     }

@@ -9,6 +9,7 @@ use serde_json::Value;
 use super::{Part, Scope};
 use crate::{
     admit::own_workload,
+    clones::Permit,
     data::each_shared_mount,
     document::{Condition, Document},
     journal::Fate,
@@ -39,7 +40,8 @@ impl Earlier {
     fn all(cx: &Context, view: &View, app: &AppRow) -> Result<Vec<Self>> {
         let mut all = Vec::new();
         for deploy in app.deploys(view)?.into_iter().rev() {
-            let has_succeeded = deploy.progress(cx, view)?.state == State::Done;
+            let has_succeeded =
+                deploy.has_restored() || deploy.progress(cx, view)?.state == State::Done;
             let document = app.document(view, deploy.version)?.unwrap_or_default();
             all.push(Self { deploy, has_succeeded, document });
             if has_succeeded {
@@ -138,6 +140,14 @@ pub fn merge(
             && merged.keep_spec(service, &origin.document)
         {
             kept.insert(service.clone());
+        }
+    }
+    // The schedules that a clone may not run yet are no members.
+    if let Some(origin) = history.last().filter(|_| app.forbids(Permit::Schedules)) {
+        for service in origin.document.schedules.iter().map(|spec| spec.name()) {
+            if !part.has(service) && !part.remove.contains(service) {
+                merged.leave_alone(service, origin);
+            }
         }
     }
     if let Some(service) = part.keep.difference(&kept).next() {

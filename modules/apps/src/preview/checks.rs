@@ -77,7 +77,7 @@ fn use_of_node(spec: &WorkloadSpec) -> Option<String> {
     Some(format!("mounts the node's {path}"))
 }
 
-fn outside_service(spec: &WorkloadSpec) -> Option<String> {
+pub fn outside_service(spec: &WorkloadSpec) -> Option<String> {
     let app = spec.app.as_ref()?;
     let prefix = format!("{}-", app.name);
     for requirement in spec.requirements() {

@@ -21,7 +21,7 @@ use crate::{
 };
 
 /// Who removes an expired preview, in the history and in events.
-const SYSTEM: &str = "system";
+pub const SYSTEM: &str = "system";
 /// When a removal that failed or was cancelled is tried again.
 const RETRY_MS: u64 = 10 * 60 * 1000;
 /// How long before an app exists its first `up` may have stored its secrets.
@@ -72,12 +72,6 @@ pub fn remove_if_due(cx: &Context, tx: &mut Tx, mut row: AppRow) -> Result<()> {
         return Ok(());
     }
 
-    let latest = row.latest(&view)?;
-    cx.service::<Jobs>()?.cancel(tx, &latest.job, SYSTEM)?;
-    for job in command::unfinished(tx, &row)? {
-        job.abort(tx, SYSTEM)?;
-    }
-
     if let Some(preview) = &mut row.preview {
         preview.deadline_ms = view.clock().now_ms.saturating_add(RETRY_MS);
     }
@@ -87,6 +81,17 @@ pub fn remove_if_due(cx: &Context, tx: &mut Tx, mut row: AppRow) -> Result<()> {
         format!("app/{}", row.name),
         &json!({ "app": row.name }),
     );
+    remove(cx, tx, row, "the preview expired")
+}
+
+/// Cancels what an app is doing, and submits the job of `down --volumes` without a user.
+pub fn remove(cx: &Context, tx: &mut Tx, mut row: AppRow, why: &'static str) -> Result<()> {
+    let view = tx.view().clone();
+    let latest = row.latest(&view)?;
+    cx.service::<Jobs>()?.cancel(tx, &latest.job, SYSTEM)?;
+    for job in command::unfinished(tx, &row)? {
+        job.abort(tx, SYSTEM)?;
+    }
 
     let members = Vec::from_iter(removals(tx, &row, &[])?.into_iter().map(|(member, _)| member));
     let steps = Steps::new(None).down(&row.last_document(&view)?, &members, true);
@@ -100,7 +105,7 @@ pub fn remove_if_due(cx: &Context, tx: &mut Tx, mut row: AppRow) -> Result<()> {
     // The user who set the expiry has asked for these.
     let consent =
         Consent::allowing(&[HarmKind::DeleteData, HarmKind::StrandData, HarmKind::OpenRoute]);
-    let cause = palisade_contract::cause::Cause::controller("the preview expired");
+    let cause = palisade_contract::cause::Cause::controller(why);
     let caller = system_caller(cx.caused_by(cause).with_consent(consent));
     deploy::submit(&caller, tx, &mut row, removal, steps)?;
     Ok(())
@@ -115,7 +120,7 @@ pub fn system_caller(context: Context) -> MethodContext {
 /// Deletes the secrets that were stored for a preview, which would otherwise use up the tenant's limit. Those of an earlier
 /// app of its name stay.
 pub fn remove_secrets(cx: &Context, tx: &mut Tx, row: &AppRow) -> Result<()> {
-    if row.preview.is_some()
+    if row.is_disposable()
         && let Some(secrets) = cx.optional_service::<dyn UnusedSecrets>()
     {
         let since_ms = row.created_at_ms.saturating_sub(SECRETS_LEAD_MS);

@@ -114,10 +114,10 @@ impl Isolation<'_> {
 }
 
 /// Data from outside an app.
-pub(super) struct Outside {
+pub struct Outside {
     /// The name of the volume that can stand in for it.
     pub volume: String,
-    description: String,
+    pub description: String,
 }
 
 impl Outside {
@@ -150,7 +150,7 @@ impl Outside {
 }
 
 /// A volume's name that is the same for each mount of a source, in every release. The hash is FNV-1a.
-fn stand_in(source: &str) -> String {
+pub fn stand_in(source: &str) -> String {
     let mut hash = 0x811c_9dc5_u32;
     for byte in source.bytes() {
         hash = (hash ^ u32::from(byte)).wrapping_mul(0x0100_0193);

@@ -11,8 +11,8 @@ mod isolation;
 mod shared_data;
 mod staging;
 
-pub use checks::{check_deploy, check_spec};
-pub use expiry::{due_in_ms, remove_if_due, remove_secrets, renew, system_caller};
-pub use isolation::isolate;
+pub use checks::{check_deploy, check_spec, outside_service};
+pub use expiry::{SYSTEM, due_in_ms, remove, remove_if_due, remove_secrets, renew, system_caller};
+pub use isolation::{Outside, isolate, stand_in};
 pub use shared_data::check as shared_data_check;
-pub use staging::{Claim, separate, with_own_hosts};
+pub use staging::{Claim, claims_of_clone, separate, with_own_hosts};

@@ -10,6 +10,7 @@ use palisade_state::{Changes, Tx};
 use serde_json::Value;
 
 use crate::{
+    clones::Permit,
     data::{each_task, items, specs},
     document::Document,
     project::vault::Vault,
@@ -72,6 +73,8 @@ impl Settings {
 fn find(cx: &Context, tx: &mut Tx, changes: &Changes) -> Result<Vec<Harm>> {
     let mut harms = Vec::new();
     for change in changes.of(&APPS)? {
+        let was_closed =
+            change.before.as_ref().is_some_and(|before| before.forbids(Permit::Network));
         let version = change.before.map_or(0, |before| before.version);
         let Some(app) = change.after.filter(|after| after.version > version) else { continue };
         let Some(document) = tx.get(&DOCUMENTS, &numbered(&app.key(), app.version))? else {
@@ -84,7 +87,8 @@ fn find(cx: &Context, tx: &mut Tx, changes: &Changes) -> Result<Vec<Harm>> {
                 continue;
             }
             let shared =
-                Vec::from_iter(newly_shared(cx, tx, (&app, &document), &other)?).join(", ");
+                Vec::from_iter(newly_shared(cx, tx, (&app, &document), &other, was_closed)?)
+                    .join(", ");
             if !shared.is_empty() {
                 let (name, other) = (&app.name, &other.name);
                 let message = format!(
@@ -112,6 +116,7 @@ fn newly_shared(
     tx: &Tx,
     (app, document): (&AppRow, &Document),
     other: &AppRow,
+    was_closed: bool,
 ) -> Result<BTreeSet<String>> {
     let view = tx.view();
     let new = Settings::of(document.clone());
@@ -120,6 +125,10 @@ fn newly_shared(
     let mut vault = Vault::new(cx, view, app)?;
 
     let mut shared = &(&new.written_paths & &theirs.written_paths) - &old.written_paths;
+    // A clone reaches no database outside it until its network is opened.
+    if app.forbids(Permit::Network) || other.forbids(Permit::Network) {
+        return Ok(shared);
+    }
     for (name, values) in &theirs.variables {
         for value in values {
             let text = match value["secret"].as_str() {
@@ -133,7 +142,7 @@ fn newly_shared(
                 serde_json::json!({ "secret": vault.add_value(&text)? }),
                 text.into(),
             ];
-            if new.has(name, &forms) && !old.has(name, &forms) {
+            if new.has(name, &forms) && (was_closed || !old.has(name, &forms)) {
                 shared.insert(name.clone());
             }
         }

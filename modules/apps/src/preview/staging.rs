@@ -14,6 +14,7 @@ use super::{
     isolation::{Outside, SPEC_TEXTS, TASK_TEXTS, free_fixed_ports, replace_tcp_routes},
 };
 use crate::{
+    clones::Permit,
     data::{each_task, items, specs},
     document::Document,
     records::{AppRow, Original},
@@ -69,6 +70,17 @@ fn claims(mut document: Document) -> BTreeSet<Claim> {
     all
 }
 
+/// What a clone gives up of a snapshot's document. That includes the routes which its source was handing over.
+pub fn claims_of_clone(document: &Document) -> BTreeSet<Claim> {
+    let mut document = document.clone();
+    for (_, spec) in specs(&mut document) {
+        for route in items(spec, "/routes").filter_map(Value::as_object_mut) {
+            route.remove("moveTo");
+        }
+    }
+    claims(document)
+}
+
 fn hosts_of(app: &str, claims: &BTreeSet<Claim>) -> BTreeSet<String> {
     let host = |claim: &Claim| match claim {
         Claim::Route { host, .. } => hosts::to_replace(app, host),
@@ -103,6 +115,7 @@ pub fn separate(
         return Ok(Vec::new());
     }
 
+    let publishes = !row.forbids(Permit::Ports);
     let had = claims(row.last_document(tx.view())?);
     let original = row.original.get_or_insert(Original { name: other.name, ..Original::default() });
     if row.preview.is_some() {
@@ -111,14 +124,19 @@ pub fn separate(
 
     let contested = &(&claims(theirs) & &claims(document.clone())) - &had;
     original.contested.extend(contested);
-    let warnings = rewrite(&row.name, &original.contested, document);
+    let warnings = rewrite(&row.name, &original.contested, publishes, document);
     Ok(warnings
         .into_iter()
         .map(|what| format!("as a copy of {}, it {what}", original.name))
         .collect())
 }
 
-fn rewrite(app: &str, contested: &BTreeSet<Claim>, document: &mut Document) -> BTreeSet<String> {
+fn rewrite(
+    app: &str,
+    contested: &BTreeSet<Claim>,
+    publishes: bool,
+    document: &mut Document,
+) -> BTreeSet<String> {
     let hosts = hosts_of(app, contested);
     let replace_hosts = |value: &mut Value, pointers: &[&str]| {
         for pointer in pointers {
@@ -140,9 +158,11 @@ fn rewrite(app: &str, contested: &BTreeSet<Claim>, document: &mut Document) -> B
         if let Some(port) =
             ports(spec).into_iter().find(|port| contested.contains(&Claim::Port(*port)))
         {
-            warnings.insert(format!(
-                "publishes a free port in place of {port}; `palisade ps` shows it"
-            ));
+            if publishes {
+                warnings.insert(format!(
+                    "publishes a free port in place of {port}; `palisade ps` shows it"
+                ));
+            }
             free_fixed_ports(spec);
             replace_tcp_routes(spec);
         }

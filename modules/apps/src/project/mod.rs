@@ -48,7 +48,7 @@ fn push(list: &mut Value, item: Value) {
 }
 
 /// Visits the name in each `{"secret": NAME}`.
-fn each_secret(value: &mut Value, visit: &mut impl FnMut(&mut String)) {
+pub fn each_secret(value: &mut Value, visit: &mut impl FnMut(&mut String)) {
     match value {
         Value::Array(items) => items.iter_mut().for_each(|item| each_secret(item, visit)),
         Value::Object(fields) => {

@@ -231,6 +231,10 @@ pub fn collect(cx: &Context, tx: &mut Tx, app: &AppRow, age_ms: u64) -> Result<(
     for (_, document) in tx.scan(&DOCUMENTS, of_app.as_bytes())? {
         named.extend(secrets_in(json!(document)));
     }
+    for snapshot in crate::snapshots::Snapshot::all(tx, app)? {
+        named.extend(secrets_in(json!(snapshot.document)));
+        named.extend(snapshot.record.secrets());
+    }
 
     for (name, _) in old {
         if !named.contains(&name) && !service.is_needed(cx, tx, &app.tenant, &name)? {

@@ -38,7 +38,7 @@ pub fn schedules(step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
     Ok(Outcome::Done)
 }
 
-pub(super) fn set_schedules(
+pub fn set_schedules(
     step: &Step<'_>,
     tx: &mut Tx,
     running: &Running,
@@ -86,6 +86,9 @@ pub fn volumes(step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
     for volume in volumes.iter().take(VOLUMES_MAX) {
         running.authorize(&caller, tx, &MemberChange::of_volume(volume, Change::Removed))?;
         apps::delete_volume(tx, &volume.id)?;
+        if running.app.trial().is_some() && running.deploy.is_expiry {
+            palisade_volumes::snapshots::skip_trash(tx, &volume.id)?;
+        }
     }
     step.poll_within(1);
     Ok(Outcome::Waiting)
@@ -205,7 +208,7 @@ fn record_members(
 /// The variables outlast an app as its secrets do, because the cluster may have their only copy. Its files go with its data.
 fn forget_inputs(step: &Step<'_>, tx: &mut Tx, app: &AppRow, with_data: bool) -> Result<()> {
     let mut inputs = Record::read(tx, app, CURRENT)?;
-    if app.preview.is_some() {
+    if app.is_disposable() {
         inputs = Record::default();
     } else if with_data {
         inputs.files = None;

@@ -8,6 +8,7 @@ mod undo;
 mod wait;
 mod workloads;
 
+pub use finish::set_schedules;
 use palisade_contract::{Code, Error, MethodContext, Resource, Result};
 use palisade_jobs::{Jobs, Outcome, Step};
 use palisade_state::{Tx, json::from_value};
@@ -16,7 +17,7 @@ use serde_json::Value;
 pub use tasks::Pulling;
 use undo::unless_doomed;
 pub use wait::Watching;
-pub use workloads::Applying;
+pub use workloads::{Applying, begin_removal, gone_within_ms, write as write_workload};
 
 use crate::{
     admit,
@@ -26,6 +27,7 @@ use crate::{
     records::{APPS, AppRow, Cause, DEPLOYS, DeployRow, numbered, scoped},
     resolve::Resolver,
     responses::MemberChange,
+    snapshots::{restore, take},
 };
 
 pub const JOIN: &str = "app.join";
@@ -54,6 +56,9 @@ pub fn register(jobs: &Jobs) {
     jobs.register(VOLUMES, finish::volumes);
     jobs.register(FINISH, finish::run);
     jobs.register(UNDO, undo::run);
+    jobs.register(take::TAKE, take::take);
+    jobs.register(take::UPLOAD, take::upload);
+    restore::register(jobs);
 }
 
 fn join(_: &mut Step<'_>, _: &mut Tx) -> Result<Outcome> {
@@ -91,7 +96,7 @@ pub struct Running {
 }
 
 impl Running {
-    fn of(step: &Step<'_>, tx: &mut Tx) -> Result<Self> {
+    pub fn of(step: &Step<'_>, tx: &mut Tx) -> Result<Self> {
         Self::of_job(tx, step.tenant, &step.reference.job, step.data)
     }
 
@@ -105,7 +110,7 @@ impl Running {
         }
     }
 
-    fn save(&self, tx: &mut Tx) -> Result<()> {
+    pub fn save(&self, tx: &mut Tx) -> Result<()> {
         Ok(tx.put(&DEPLOYS, &numbered(&self.app.key(), self.deploy.version), &self.deploy)?)
     }
 
@@ -121,7 +126,7 @@ impl Running {
     }
 
     pub fn resolver<'a>(&'a self, document: &'a Document) -> Resolver<'a> {
-        Resolver::new(document, &self.app.tenant, &self.app.name, self.deploy.network)
+        Resolver::of(document, &self.app, self.deploy.network)
     }
 
     /// Refuses a caller who may not make a change. An expiry needs no permission.
@@ -136,6 +141,8 @@ impl Running {
     fn caller(&self, step: &Step<'_>, tx: &mut Tx) -> Result<MethodContext> {
         if self.deploy.is_expiry {
             return Ok(preview::system_caller(step.cx.clone()));
+        } else if self.app.is_weekly_trial() && self.deploy.cause != Cause::Down {
+            return Ok(crate::verify::weekly::caller(step.cx.clone(), step.tenant));
         }
 
         let access = step.cx.ports.access.get()?;

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use super::Running;
 use crate::{
     admit::{authorize, own_workload},
-    records::{Kind, State},
+    records::{APPS, Kind, State},
     resolve::Resolver,
     responses::{Change, MemberChange},
 };
@@ -112,6 +112,12 @@ pub fn run(step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
         }
     };
 
+    if state == State::Done
+        && let Some(cloned) = &mut running.app.cloned
+        && cloned.pending_steps.remove(&service)
+    {
+        tx.put(&APPS, &running.app.key(), &running.app)?;
+    }
     running.deploy.steps.insert(service, state);
     if running.deploy != before {
         running.save(tx)?;

@@ -94,8 +94,9 @@ pub fn apply(step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
     }
 }
 
-pub(super) fn store(
-    step: &mut Step<'_>,
+/// Gives a workload the deploy's spec, unless it has that.
+pub fn write(
+    step: &Step<'_>,
     tx: &mut Tx,
     running: &Running,
     Item { member, spec: desired, .. }: &mut Item<Desired>,
@@ -112,11 +113,25 @@ pub(super) fn store(
         desired.origin.deploy = Some(running.deploy.version);
         desired.origin.commit = running.deploy.commit.as_ref().map(Commit::abbreviated);
         desired.apply(&caller, tx, &[]).map_err(with_problems)?;
-        if let Some(versions) = Deployed::written(tx, step.tenant, &member.name)? {
-            let Applying { displaced, taken_routes, .. } = step.input()?;
-            let applied = Action::Applied(Applied { versions, displaced, taken_routes });
-            record(step, tx, |journal| journal.add(&member.name, applied))?;
-        }
+    }
+    Ok(change)
+}
+
+/// As [`write()`], and notes the change in the journal.
+pub(super) fn store(
+    step: &mut Step<'_>,
+    tx: &mut Tx,
+    running: &Running,
+    item: &mut Item<Desired>,
+    current: Option<&Current>,
+) -> Result<Change> {
+    let change = write(step, tx, running, item, current)?;
+    if change != Change::Unchanged
+        && let Some(versions) = Deployed::written(tx, step.tenant, &item.member.name)?
+    {
+        let Applying { displaced, taken_routes, .. } = step.input()?;
+        let applied = Action::Applied(Applied { versions, displaced, taken_routes });
+        record(step, tx, |journal| journal.add(&item.member.name, applied))?;
     }
 
     step.say(match change {
@@ -137,7 +152,7 @@ pub(super) fn with_problems(mut error: Error) -> Error {
     error
 }
 
-fn begin_removal(
+pub fn begin_removal(
     step: &Step<'_>,
     tx: &mut Tx,
     running: &Running,
@@ -161,7 +176,7 @@ fn begin_removal(
 }
 
 /// How long a step waits for a workload that is being removed.
-pub(super) fn gone_within_ms(workload: &Current) -> u64 {
+pub fn gone_within_ms(workload: &Current) -> u64 {
     let stop_ms = workload.spec.stop_grace.ms().saturating_add(workload.spec.shutdown_delay_ms());
     stop_ms.saturating_add(GONE_SLACK_MS)
 }

@@ -3,6 +3,7 @@
 mod access;
 mod admission;
 mod approvals;
+mod clones;
 mod commands;
 mod copies;
 mod data;
@@ -14,7 +15,9 @@ mod parts;
 mod previews;
 mod projects;
 mod removal;
+mod snapshots;
 mod starts;
 mod summaries;
 mod undo;
+mod volume_work;
 mod world;

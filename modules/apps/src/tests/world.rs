@@ -37,7 +37,11 @@ pub struct World {
     nodes: Vec<NodeId>,
     runs: RefCell<BTreeMap<InstanceId, Started>>,
     /// What the agents did, in order.
-    effects: RefCell<Vec<String>>,
+    pub(super) effects: RefCell<Vec<String>>,
+    /// Work on volumes that does not end, such as `pause on b`.
+    pub slow_work: Cell<&'static str>,
+    /// Work on volumes that fails.
+    pub failing_work: Cell<&'static str>,
     /// What every tag resolves to.
     pub tag: Cell<u32>,
     /// Whether `slow` has finished its work.
@@ -82,6 +86,15 @@ impl World {
         world
     }
 
+    /// With agents that take snapshots.
+    pub fn with_volumes() -> Self {
+        let world = Self::new();
+        for node in ["a", "b"] {
+            world.connect(node, &["volumes.v1", "snapshots.v1"]);
+        }
+        world
+    }
+
     /// With the real module of secrets, which keeps its keys in the directory.
     pub fn with_keys() -> (Self, tempfile::TempDir) {
         let module = Arc::new(palisade_secrets::SecretsModule::default());
@@ -107,6 +120,7 @@ impl World {
             stub("inventory"),
             Arc::new(palisade_capacity::CapacityModule),
             stub("iam"),
+            stub("uploads"),
             Arc::new(palisade_tenancy::Tenancy::default()),
             Arc::new(palisade_commands::CommandsModule::default()),
             Arc::new(palisade_quorum::QuorumModule::default()),
@@ -115,6 +129,7 @@ impl World {
             Arc::new(palisade_batch::BatchModule),
             Arc::new(palisade_services::ServicesModule),
             Arc::new(palisade_ingress::IngressModule),
+            Arc::new(palisade_volumes::VolumesModule),
             Arc::new(crate::AppsModule),
         ])
         .unwrap();
@@ -137,6 +152,8 @@ impl World {
             registry,
             runs: RefCell::default(),
             effects: RefCell::default(),
+            slow_work: Cell::new(""),
+            failing_work: Cell::new(""),
             tag: Cell::new(1),
             is_slow_done: Cell::new(false),
             kills_leaders: Cell::new(false),
@@ -243,7 +260,8 @@ impl World {
             }
             let reports =
                 self.nodes.iter().zip(self.node_specs()).filter(|(id, told)| self.report(id, told));
-            if reports.count() + ran == 0 {
+            let orders: usize = self.nodes.iter().map(|id| self.answer_orders(id)).sum();
+            if reports.count() + orders + ran == 0 {
                 return;
             }
         }

@@ -95,7 +95,7 @@ const TABLES: &[(TableFate, &[&str])] = &[
         "provision_signers", "service_bindings", "signin_tenants", "subscriptions", "telemetry_rules",
         "tenant_isolation", "tenant_limits", "tenant_teardowns", "tenants", "uploads", "volume_stores",
         "workload_versions", "workloads", "app_pulled_images", "harm_policy", "backup_setting", "ingress_protections",
-        "app_records",
+        "app_records", "app_snapshots",
     ]),
 ];
 
@@ -110,7 +110,7 @@ const STEPS: &[(StepFate, &[&str])] = &[
         "volume.awaitStart", "volume.confirm", "volume.consistentSnapshot", "volume.copy", "volume.evacuate",
         "volume.fill", "volume.firstSnapshot", "volume.lastPass", "volume.pruneBackups", "volume.pull",
         "volume.stoppedSnapshot", "volume.swap", "volume.tidyBackups", "volume.undelete", "volume.verifyBackup",
-        "volume.handOver", "volume.lastRound", "volume.switchOver", "volume.takeOver",
+        "volume.handOver", "volume.lastRound", "volume.switchOver", "volume.takeOver", "app.backup",
     ]),
     // They empty, reboot or install machines, or could downgrade an agent.
     (StepFate::CancelsJob, &[
@@ -118,16 +118,16 @@ const STEPS: &[(StepFate, &[&str])] = &[
         "provision.join", "provision.network-boot", "provision.power-off", "provision.power-on",
         "provision.prepare", "provision.reboot", "provision.write",
     ]),
-    // A deploy must not repeat a migration or a removal.
+    // A deploy must not repeat a migration, a removal or a restore.
     (StepFate::CancelsJobUntilEnded, &[
-        "app.remove", "app.step", "app.volumes",
+        "app.remove", "app.step", "app.volumes", "app.snapshot", "app.fill", "app.switch",
     ]),
     // They bring instances to what the restored records ask for.
     (StepFate::Continues, &[
         "app.apply", "app.finish", "app.pull", "app.routes", "app.schedules", "app.wait", "instance.drain",
         "instance.fanOut", "instance.install", "instance.prepare", "instance.reconcile", "instance.setWanted",
         "instance.signal", "instance.stopForUpdate", "instance.swap", "instance.writeConfig", "workload.commit",
-        "workload.fanOut", "workload.pullAhead", "app.fetch", "app.undo", "workload.undo",
+        "workload.fanOut", "workload.pullAhead", "app.fetch", "app.undo", "workload.undo", "app.resume",
     ]),
     // They act on what a store has now.
     (StepFate::Continues, &[

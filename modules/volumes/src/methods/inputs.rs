@@ -192,6 +192,9 @@ pub(super) struct ExportVolume {
     /// A file or directory in it. Default: all of it.
     #[serde(default)]
     pub path: String,
+    /// The id of a snapshot of its app, to read in place of its present files.
+    #[serde(default)]
+    pub snapshot: Option<String>,
 }
 
 /// Such a name becomes a part of a repository's path.

@@ -25,10 +25,13 @@ use crate::{
 
 // Areas of their own, so that no existing role gains them through `compute:volumes:*`.
 const MOVE: &str = "compute:volume-data:move";
-pub(crate) const REPLACE: &str = "compute:volume-data:replace";
-const EXPORT: &str = "compute:volume-data:export";
+/// The action that replaces a volume's data.
+pub const REPLACE: &str = "compute:volume-data:replace";
+/// The action that reads a volume's data.
+pub const EXPORT: &str = "compute:volume-data:export";
 pub(crate) const BACKUPS_READ: &str = "compute:volume-backups:read";
-const BACKUPS_WRITE: &str = "compute:volume-backups:write";
+/// The action that backs a volume up.
+pub const BACKUPS_WRITE: &str = "compute:volume-backups:write";
 pub(crate) const ACTIONS: [&str; 5] = [MOVE, REPLACE, EXPORT, BACKUPS_READ, BACKUPS_WRITE];
 
 /// The backups that a volume's store had when it was last used.
@@ -53,7 +56,7 @@ struct VolumeBackup {
     created_at: String,
     /// The size of its files.
     bytes: u64,
-    /// `stop`, `commands`, `live` or `snapshot`.
+    /// `pause`, `stop`, `commands`, `live` or `snapshot`.
     consistency: String,
     /// Another cluster made it.
     foreign: bool,
@@ -307,6 +310,9 @@ fn send(cx: &MethodContext, view: &View, input: SendVolume) -> Result<TransferTa
 
 fn export(cx: &MethodContext, view: &View, input: ExportVolume) -> Result<TransferTarget> {
     let volume = find(view, &input.volume, input.tenant.as_ref())?.value;
+    if let Some(id) = &input.snapshot {
+        return export_snapshot(cx, view, &volume, id, input.path);
+    }
     failover::standby::refuse(&volume)?;
     if volume.upkeep.is_incomplete || volume.deletion.is_some() {
         return Err(Error::new(
@@ -320,4 +326,36 @@ fn export(cx: &MethodContext, view: &View, input: ExportVolume) -> Result<Transf
         node.id,
         Transfer::Export { volume: volume.id, path: input.path }.to_string(),
     ))
+}
+
+fn export_snapshot(
+    cx: &MethodContext,
+    view: &View,
+    volume: &VolumeRow,
+    id: &str,
+    path: String,
+) -> Result<TransferTarget> {
+    let apps = cx.context.service::<dyn crate::snapshots::AppSnapshots>()?;
+    let part = apps.part(view, &volume.tenant, &volume.name, id)?.ok_or_else(|| {
+        let detail =
+            format!("volume {} has no snapshot {}", volume.name, palisade_contract::abridged(id));
+        Error::new(Code::NotFound, detail).hint("`palisade app snapshots` lists them")
+    })?;
+
+    let stored = part.backup(view, &volume.tenant)?;
+    let node = part.reader(&cx.context, view).map_err(|error| match stored {
+        Some((_, backup)) => error.hint(format!(
+            "`palisade volume restore {} --backup {} --only{}` makes a copy from the store, which `palisade volume cp` can read",
+            volume.name,
+            backup.id,
+            claims::tenant_flag(&volume.tenant)
+        )),
+        None => error,
+    })?;
+    let volume = part.volume.clone();
+    let transfer = match part.capture() {
+        Some(snapshot) => Transfer::ExportSnapshot { volume, snapshot: snapshot.to_owned(), path },
+        None => Transfer::Export { volume, path },
+    };
+    Ok(TransferTarget::new(node.id, transfer.to_string()))
 }

@@ -11,7 +11,7 @@ use palisade_instances::{upkeep::UPKEEP_KIND, volumes::VOLUMES};
 use palisade_state::{Tx, View};
 use palisade_workloads::{
     backup_setting::{self, BackupSetting, KEY, SETTING},
-    spec::Cron,
+    spec::{BackupConsistency, Cron},
 };
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -85,6 +85,10 @@ struct BackupSettingRecord {
     schedule: String,
     /// Its time zone.
     time_zone: String,
+    /// What keeps the files of a backup consistent.
+    consistency: BackupConsistency,
+    /// Each week, a clone tests the backup of each app up to this size. Null if that is off.
+    verify_bytes_max: Option<u64>,
     /// When the next backups start.
     next_at: Option<String>,
     /// The cluster's lineage, which the names of the state's backups begin with.
@@ -126,6 +130,12 @@ struct SetBackups {
     /// The IANA time zone of the schedule. Default: UTC.
     #[serde(default)]
     time_zone: Option<String>,
+    /// `pause` or `stop`. Default: `pause`.
+    #[serde(default)]
+    consistency: Option<BackupConsistency>,
+    /// Whether to test the backup of each small app weekly. Default: true.
+    #[serde(default)]
+    verify: Option<bool>,
 }
 
 impl SetBackups {
@@ -147,6 +157,13 @@ impl Check for SetBackups {
         self.for_store(DEFAULT).check(at, problems);
         let schedule = self.schedule.as_deref().unwrap_or(NIGHTLY);
         Cron::new(schedule, self.time_zone.as_deref()).check(at, "schedule", problems);
+
+        if !matches!(
+            self.consistency,
+            None | Some(BackupConsistency::Pause | BackupConsistency::Stop)
+        ) {
+            problems.add(format!("{at}/consistency"), "must be `pause` or `stop`");
+        }
 
         let key = self.state_key.as_deref().unwrap_or_default();
         let is_key =
@@ -206,6 +223,8 @@ fn record(tx: &mut Tx) -> Result<BackupSettingRecord> {
         region: store.region,
         schedule: setting.schedule,
         time_zone: setting.time_zone.unwrap_or_else(|| "UTC".to_owned()),
+        consistency: setting.consistency.unwrap_or_default(),
+        verify_bytes_max: setting.verifies.then_some(backup_setting::VERIFIED_BYTES_MAX),
         next_at: next_ms.map(rfc3339),
         lineage: view.formation().map(|formation| formation.lineage.clone()).unwrap_or_default(),
         uses_password: None,
@@ -219,6 +238,20 @@ fn get(_: &MethodContext, view: &View, _: Nothing) -> Result<BackupSettingRecord
 fn set(cx: &MethodContext, tx: &mut Tx, input: SetBackups) -> Result<BackupSettingRecord> {
     require_release(tx.view(), 5, "backup setting")?;
     let mut setting = tx.get(&SETTING, &KEY.to_owned())?.unwrap_or_default();
+    let upgraded = require_release(tx.view(), 6, "backups with a pause");
+    if let Some(verifies) = input.verify {
+        require_release(tx.view(), 6, "tests of backups")?;
+        setting.verifies = verifies;
+    } else if setting.store.is_empty() {
+        setting.verifies = upgraded.is_ok();
+    }
+    if input.consistency.is_some() {
+        upgraded?;
+        setting.consistency = input.consistency;
+    } else if setting.store.is_empty() && upgraded.is_ok() {
+        setting.consistency = Some(BackupConsistency::Pause);
+    }
+
     let mut uses_password = None;
     if let (Some(url), Some(key)) = (&input.url, &input.state_key) {
         if !input.new_key {
@@ -354,6 +387,19 @@ pub(crate) fn finding(view: &View) -> Result<Option<Finding>> {
              and replace your copies of the file",
             store.url
         ),
+        count: None,
+    }))
+}
+
+/// Offers a pause to a setting that has stopped services since before there was a choice.
+pub(crate) fn stop_finding(view: &View) -> Result<Option<Finding>> {
+    let is_undecided =
+        backup_setting::read(view)?.is_some_and(|setting| setting.consistency.is_none());
+    Ok((is_undecided && require_release(view, 6, "backups with a pause").is_ok()).then(|| Finding {
+        check: "backup.consistency".to_owned(),
+        severity: Severity::Info,
+        message: "backups stop services, and take an app's volumes at different moments".to_owned(),
+        fix: "run `palisade cluster backups set --consistency pause`, or keep this with `--consistency stop`".to_owned(),
         count: None,
     }))
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use palisade_contract::{
-    Check, Code, Error, Method, MethodContext, Nothing, Problems, Resource, Result, Verb, scope,
+    Check, Code, Error, Method, MethodContext, Nothing, Problems, Resource, Result, Verb,
 };
 use palisade_jobs::{JobRecord, JobRequest, Jobs};
 use palisade_plan::uploads::{UploadId, hex_of};
@@ -13,7 +13,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    require_upgraded, schedule,
+    require_upgraded, schedule, subject,
     transfer::{self, Item, RESTORE},
 };
 use crate::{
@@ -109,7 +109,7 @@ fn restore(cx: &MethodContext, tx: &mut Tx, input: RestoreUploads) -> Result<Job
     }
 
     let steps = transfer::steps("restore", RESTORE, &items);
-    let mut request = JobRequest::new("restore-uploads", scope::label(&tenant), steps)?;
+    let mut request = JobRequest::new("restore-uploads", &subject(&tenant), steps)?;
     request.tenant = tenant;
     request.created_by.clone_from(&cx.principal.name);
     cx.context.service::<Jobs>()?.submit(&cx.context, tx, request)

@@ -40,6 +40,11 @@ fn key(tenant: &str) -> String {
     format!("{tenant}/")
 }
 
+/// What follows the template in the title of a tenant's job.
+fn subject(tenant: &str) -> String {
+    if tenant.is_empty() { "of the cluster".to_owned() } else { format!("of tenant {tenant}") }
+}
+
 fn require_upgraded(view: &View) -> Result<()> {
     require_release(view, 6, "backups of uploads")
 }

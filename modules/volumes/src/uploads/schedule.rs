@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use futures::future::BoxFuture;
-use palisade_contract::{Code, Context, ReconcileContext, Reconciler, Result, Run, ShardBy, scope};
+use palisade_contract::{Code, Context, ReconcileContext, Reconciler, Result, Run, ShardBy};
 use palisade_jobs::{Edge, JobRecord, JobRequest, JobState, Jobs, StepSpec};
 use palisade_state::{Tx, View};
 use palisade_uploads::{Inventory, UsedUpload};
@@ -12,7 +12,7 @@ use palisade_workloads::backup_setting::{self, BackupSetting, KEY};
 use super::{
     UPLOAD_BACKUPS, UploadBackups, key,
     prune::{BACKUPS_KEPT, PRUNE},
-    require_upgraded,
+    require_upgraded, subject,
     transfer::{self, Item, SAVE},
 };
 
@@ -88,7 +88,7 @@ fn request(tenant: &str, used: &[UsedUpload]) -> Result<JobRequest> {
     // A prune must not meet the unfinished snapshots of another job.
     let steps = steps.into_iter().map(|step| step.slot(format!("upload-backups/{tenant}"), 1));
 
-    let mut request = JobRequest::new("backup-uploads", scope::label(tenant), steps.collect())?;
+    let mut request = JobRequest::new("backup-uploads", &subject(tenant), steps.collect())?;
     tenant.clone_into(&mut request.tenant);
     request.wake = vec![(KIND.to_owned(), KEY.to_owned())];
     Ok(request)

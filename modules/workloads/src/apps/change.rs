@@ -41,7 +41,7 @@ pub struct Current {
     pub is_removing: bool,
     /// Its rollout has halted.
     pub is_halted: bool,
-    row: WorkloadRow,
+    pub(super) row: WorkloadRow,
 }
 
 /// A workload by name, as part of what the transaction has read.

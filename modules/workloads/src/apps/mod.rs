@@ -9,6 +9,7 @@ mod hosts;
 mod observe;
 mod pull;
 mod restarts;
+mod restore;
 mod run;
 mod tags;
 mod volumes;

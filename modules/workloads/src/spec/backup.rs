@@ -63,6 +63,9 @@ pub enum BackupConsistency {
     Commands,
     /// Nothing: files are read while they change. Such a copy of a database may be corrupt.
     Live,
+    /// The volumes of the whole app are copied on their nodes, with a short pause that stops no program. If that is not
+    /// possible, it is as `stop`.
+    Pause,
 }
 
 /// Which backups are kept. A backup stays if any rule keeps it.

@@ -4,12 +4,14 @@ use palisade_contract::Result;
 use palisade_state::{Table, View};
 use serde::{Deserialize, Serialize};
 
-use crate::spec::Cron;
+use crate::spec::{BackupConsistency, Cron};
 
 /// Its only row has the key [`KEY`].
 pub const SETTING: Table<String, BackupSetting> = Table::new("backup_setting", &[]);
 /// See [`SETTING`].
 pub const KEY: &str = "cluster";
+/// The size of the largest backup that is tested each week.
+pub const VERIFIED_BYTES_MAX: u64 = 5 << 30;
 
 /// When and where the cluster backs up its state, and each volume whose spec does not say otherwise.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -30,6 +32,12 @@ pub struct BackupSetting {
     pub saved_url: String,
     /// The id of the store's access key in the recovery file.
     pub saved_access_key_id: String,
+    /// What keeps the files of a backup consistent. A setting from before 0.6.0 has none, which means `stop`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub consistency: Option<BackupConsistency>,
+    /// Each week, a clone tests the backup of each small app.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub verifies: bool,
 }
 
 impl BackupSetting {

@@ -38,7 +38,11 @@ pub fn policy(view: &View, volume: &VolumeRow) -> Result<Option<Policy>> {
         Some(own) => own,
         None if follows_setting(&workloads, volume) => Policy {
             workload: owner(&volume.name).map_or("", |(workload, _)| workload).to_owned(),
-            spec: BackupSpec { store: Some(setting.store), ..BackupSpec::default() },
+            spec: BackupSpec {
+                store: Some(setting.store),
+                consistency: setting.consistency.unwrap_or_default(),
+                ..BackupSpec::default()
+            },
             volumes: group(view, volume, workloads)?,
             is_of_setting: true,
         },

@@ -73,7 +73,11 @@ impl Before {
         }
 
         let is_as_safe = deploy.is_atomic() || !request.is_atomic;
-        let is_alike = deploy.cause == request.cause && deploy.scope == request.scope;
+        let is_alike = match (&deploy.restore, &request.restore) {
+            (Some(running), Some(asked)) => running.volumes == asked.volumes,
+            (None, None) => deploy.cause == request.cause && deploy.scope == request.scope,
+            _ => false,
+        };
         if is_alike && self.document == request.document && is_as_safe {
             return Ok(Some(deploy));
         }

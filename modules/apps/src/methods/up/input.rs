@@ -13,6 +13,7 @@ use serde::Deserialize;
 
 use super::Request;
 use crate::{
+    clones::create::DataFrom,
     commit::Commit,
     document::{After, Document, Network, Source, StepEntry, VolumeEntry, Written},
     methods::images,
@@ -72,6 +73,9 @@ pub struct DeployApp {
     /// The app of which a new app is a preview or a staging copy. It gets other hosts, ports and data than that has.
     #[serde(default)]
     copy_of: Option<String>,
+    /// Makes a new app a clone that runs this document with another app's data.
+    #[serde(default)]
+    pub(super) data_from: Option<DataFrom>,
     /// The project that the document comes from, as `apps.stage` returns it.
     #[serde(default)]
     pub(super) record: Option<String>,

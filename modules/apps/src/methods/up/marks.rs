@@ -32,7 +32,15 @@ pub fn mark_steps(plan: &mut DeployPlan, before: &Document, request: &Request) {
         if !request.scope.touches(&change.service) {
             continue;
         }
-        change.change = if request.run_steps { Change::Run } else { Change::Unchanged };
+        // `CLONE-3`
+        let runs = match entry.only_in {
+            Some(_) => request
+                .cloned
+                .as_ref()
+                .is_some_and(|cloned| cloned.pending_steps.contains(&change.service)),
+            None => request.run_steps,
+        };
+        change.change = if runs { Change::Run } else { Change::Unchanged };
         if let Some(old) = before.steps.iter().find(|old| old.spec.name() == entry.spec.name()) {
             change.differences = differences::between(&old.spec, &entry.spec);
         }

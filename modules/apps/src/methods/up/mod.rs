@@ -25,7 +25,7 @@ use crate::{
     deploy,
     differences::{self, Difference},
     effects,
-    order::Steps,
+    order::{DataPhase, Steps},
     preview,
     project::{
         record::{CURRENT, Record},
@@ -35,11 +35,12 @@ use crate::{
     records::{AppRow, Cause, DOCUMENTS, DeployRow, Member, numbered, scoped},
     resolve::Resolved,
     responses::{Change, Changed},
+    snapshots::take,
     summary,
 };
 
 pub fn up(cx: &MethodContext, tx: &mut Tx, mut input: DeployApp) -> Result<Changed> {
-    let record_id = input.record.take();
+    let (record_id, data_from) = (input.record.take(), input.data_from.take());
     let mut request = input.into_request();
     if !cx.dry_run && !request.assumed.is_empty() {
         return Err(Error::new(Code::InvalidInput, "assumeSecrets is only for a dry run")
@@ -57,7 +58,10 @@ pub fn up(cx: &MethodContext, tx: &mut Tx, mut input: DeployApp) -> Result<Chang
 
     let key = scoped(&request.tenant, &request.app);
     request.digests.extend(pulled::waiting(tx.view(), &key, &request.document)?);
-    start(cx, tx, request)
+    match data_from {
+        Some(data) => data.deploy(cx, tx, request),
+        None => start(cx, tx, request),
+    }
 }
 
 /// Reads a document that the cluster has converted, with the checks of one that a client sends.
@@ -125,6 +129,7 @@ pub fn start(cx: &MethodContext, tx: &mut Tx, request: Request) -> Result<Change
 
 fn compare(cx: &MethodContext, tx: &mut Tx, mut request: Request) -> Result<Compared> {
     let mut before = Before::read(cx, tx, &request.tenant, &request.app)?;
+    let keeps_limits = request.cloned.is_none() || request.cloned == before.row.cloned;
     let network = request.choose_network(cx, tx.view(), &before)?;
     let mut warnings = request.interpret(cx, tx, &mut before.row, network)?;
     let sent = request.document.clone();
@@ -138,8 +143,13 @@ fn compare(cx: &MethodContext, tx: &mut Tx, mut request: Request) -> Result<Comp
     let mut resolved = request.resolver(network).all()?;
     resolved.point_into(&sent);
     crate::access::admit_deploy(cx, tx, &before.row, &resolved)?;
+    if running.is_none() {
+        crate::clones::checks::deploy(&cx.context, tx.view(), &before.row, &request, &resolved)?;
+    }
     let mut plan = request.plan(tx, &before.row, &mut resolved)?;
     let is_unchanged = before.has_deployed(document, &resolved.members(), network)
+        && request.restore.is_none()
+&& keeps_limits
         && request.part.as_ref().is_none_or(|part| part.recreate.is_empty())
         // The history must keep the variables that a rollback leaves.
         && (request.cause == Cause::Up || record.variables == Record::read(tx, &before.row, CURRENT)?.variables)
@@ -157,6 +167,7 @@ fn compare(cx: &MethodContext, tx: &mut Tx, mut request: Request) -> Result<Comp
         members: plan.changes().cloned().collect(),
         warnings,
         rollback_to: None,
+        snapshot: None,
     };
     Ok(Compared { record, request, before, resolved, plan, is_unchanged, has_starts, changed })
 }
@@ -189,7 +200,10 @@ fn submit(cx: &MethodContext, tx: &mut Tx, compared: Compared) -> Result<Changed
     before.cancel_tentative(cx, tx)?;
     let mut row = before.row;
     note_volumes(cx, tx.view(), &row, &resolved, &mut changed)?;
-    changed.warnings.extend(shared::reserve(&cx.context, tx, &resolved.specs())?);
+    // The job of a new clone creates its volumes, where the snapshot is.
+    if row.version > 0 || row.cloned.is_none() {
+        changed.warnings.extend(shared::reserve(&cx.context, tx, &resolved.specs())?);
+    }
     let applied = resolved.workloads.iter().filter(|item| plan.applies(&item.member.service));
     let specs = Vec::from_iter(applied.map(|item| &item.spec.spec));
     changed.warnings.extend(routing::warnings(&cx.context, tx.view(), &specs)?);
@@ -197,7 +211,14 @@ fn submit(cx: &MethodContext, tx: &mut Tx, compared: Compared) -> Result<Changed
     let lost = effects::lost_by_deploy(&cx.context, tx.view(), &plan, &resolved)?;
     let (approvals, approval) =
         deploy::approval(&cx.context, tx, &row, request.cause, &changed.members, &lost)?;
-    let steps = Steps::new(approval).deploy(document, &before.document, &plan, pulls);
+    let data = match request.restore {
+        Some(_) => DataPhase::Restore,
+        None if take::precedes_deploy(tx.view(), &row, &plan, !pulls.is_empty())? => {
+            DataPhase::Snapshot
+        }
+        None => DataPhase::Nothing,
+    };
+    let steps = Steps::new(approval).deploy(document, &before.document, &plan, pulls, data);
     reserve_names(&mut row, resolved.members());
     changed.warnings.extend(crate::access::record_deploy(cx, tx, &mut row, &resolved)?);
     let deploy = DeployRow {

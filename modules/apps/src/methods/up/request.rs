@@ -11,6 +11,7 @@ use palisade_workloads::{network, spec::WorkloadSpec};
 use super::before::Before;
 use crate::{
     admit::DeployPlan,
+    clones::{self, Cloned},
     commit::Commit,
     data,
     document::{Document, Network, Source},
@@ -20,6 +21,7 @@ use crate::{
     project::record::{self, CURRENT, Record},
     records::{AppRow, Cause, DeployRow, Kind, Member},
     resolve::{Resolved, Resolver},
+    snapshots::restore::Restore,
     steps::Pulling,
 };
 
@@ -47,6 +49,12 @@ pub struct Request {
     pub title: Option<String>,
     /// No pull policy moves its tags.
     pub keeps_images: bool,
+    /// The data that the app gets first.
+    pub restore: Option<Restore>,
+    /// What makes the app a clone from now on. Default: as before.
+    pub cloned: Option<Cloned>,
+    /// The record that a new clone starts with.
+    pub new_row: Option<AppRow>,
     pub part: Option<Part>,
     /// What follows from `part`, once the document is merged.
     pub scope: Scope,
@@ -70,6 +78,7 @@ impl Request {
 
     pub(super) fn resolver(&self, network: Network) -> Resolver<'_> {
         Resolver::new(&self.document, &self.tenant, &self.app, network)
+            .confined(self.cloned.as_ref())
     }
 
     fn check_specs(&self, network: Network) -> Result<()> {
@@ -86,12 +95,22 @@ impl Request {
         row: &mut AppRow,
         network: Network,
     ) -> Result<Vec<String>> {
+        if let Some(new) = self.new_row.take() {
+            *row = new;
+        }
+        row.cloned = self.cloned.take().or(row.cloned.take());
+        self.cloned.clone_from(&row.cloned);
+        if self.document.steps.iter().any(|step| step.only_in.is_some()) {
+            require_release(tx.view(), 6, "steps with onlyIn")?;
+        }
+
         self.check_specs(network)?;
         if self.cause != Cause::Up {
             return Ok(Vec::new());
         }
 
         preview::renew(tx, row, self.lifetime_ms)?;
+        clones::volumes::separate(row, &mut self.document);
         let mut warnings = preview::isolate(row, &mut self.document);
         warnings.extend(preview::separate(tx, row, self.copy_of.as_deref(), &mut self.document)?);
         if row.preview.is_some() || row.original.is_some() {
@@ -187,12 +206,21 @@ impl Request {
                 member.kind != Kind::Step || part.has(service) || part.remove.contains(service)
             });
         }
+        if self.restore.is_some() {
+            // All routes change at once, while nothing serves them.
+            for planned in &mut plan.workloads {
+                planned.taken_routes.clear();
+                planned.routes_above.clear();
+                planned.reguarded_routes.clear();
+            }
+        }
         Ok(plan)
     }
 
     /// Its record. A replica before 0.5.0 would drop a journal, and cannot take a deploy back.
     pub(super) fn to_row(&self, view: &View) -> Result<DeployRow> {
         let journal = match require_release(view, 5, "atomic deploys") {
+            Ok(()) if self.restore.is_some() => None,
             Ok(()) => Some(Journal { is_atomic: self.is_atomic, ..Journal::default() }),
             Err(refusal) if self.is_atomic => return Err(refusal),
             Err(_) => None,
@@ -202,6 +230,7 @@ impl Request {
             commit: self.commit.clone(),
             digests: self.digests.clone(),
             journal,
+            restore: self.restore.clone(),
             scope: Scope {
                 title: self.title.as_ref().unwrap_or(&self.scope.title).clone(),
                 ..self.scope.clone()

@@ -1,6 +1,7 @@
 //! What the response of a deploy says about the app's volumes.
 
 use palisade_contract::{MethodContext, Result};
+use palisade_plan::volume_names::is_aside;
 use palisade_state::View;
 use palisade_workloads::{apps, spec::WorkloadSpec};
 
@@ -53,7 +54,7 @@ pub fn note_volumes(
         }
     };
 
-    let kept = own.iter().filter(|volume| !is_mounted(&volume.name) && !volume.is_standby);
+    let kept = own.iter().filter(|volume| !is_mounted(&volume.name) && !is_aside(&volume.name));
     let position =
         changed.members.iter().take_while(|member| member.change == Change::Removed).count();
     let kept = kept.map(|volume| MemberChange::of_volume(volume, Change::Kept));

@@ -56,6 +56,6 @@ impl History {
             Some(good) => (app.document(view, good.version)?.unwrap_or_default(), good.network),
             None => (Document::default(), Network::default()),
         };
-        Resolver::new(&document, &app.tenant, &app.name, network).all()
+        Resolver::of(&document, app, network).all()
     }
 }

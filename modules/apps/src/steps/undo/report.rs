@@ -12,6 +12,7 @@ use crate::{
     admit::own_workload,
     journal::Fate,
     records::{Kind, Member},
+    snapshots::{Snapshot, plan::taken_on_leaving},
 };
 
 const SUMMARY_CHARS_MAX: usize = 600;
@@ -64,6 +65,7 @@ impl Undo {
             let why = &self.journal.schedules_problem;
             lines.push(format!("the schedules are not taken back, because {why}"));
         }
+        lines.extend(self.data_advice(step, tx)?);
         step.output("services", lines.clone());
         step.output("culprits", culprits);
         if differs && let Some(advice) = self.advice(&downgraded) {
@@ -77,6 +79,32 @@ impl Undo {
             self.journal.summary = summary.chars().take(SUMMARY_CHARS_MAX).collect();
         }
         Ok(())
+    }
+
+    /// How to get the data back, if a step has run or a service was updated.
+    fn data_advice(&self, step: &Step<'_>, tx: &mut Tx) -> Result<Option<String>> {
+        let (app, deploy) = (&self.running.app, &self.running.deploy);
+        let Some(good) = self.history.good.as_ref().filter(|_| !self.is_superseded()) else {
+            return Ok(None);
+        };
+        if deploy.steps.is_empty() && self.journal.workloads.is_empty() {
+            return Ok(None);
+        }
+
+        let own = Snapshot::usable(tx.view(), app)?
+            .into_iter()
+            .find(|taken| taken.before == Some(deploy.version));
+        let snapshot = match own {
+            Some(own) => Some(own),
+            None => taken_on_leaving(step.cx, tx.view(), app, good.version)?,
+        };
+        Ok(snapshot.map(|snapshot| {
+            format!(
+                "if the deploy has damaged any data, `{}` returns the app and its data to {}",
+                snapshot.restore_command(app),
+                snapshot.time()
+            )
+        }))
     }
 
     fn describe(&self, tx: &mut Tx, member: &Member) -> Result<Service> {
@@ -123,12 +151,7 @@ impl Undo {
         }
         let good = self.history.good.as_ref()?.version;
 
-        let app = &self.running.app;
-        let mut command = format!("palisade app rollback {}", app.name);
-        if !app.tenant.is_empty() {
-            command = format!("{command} --tenant {}", app.tenant);
-        }
-
+        let command = format!("palisade app rollback {}", self.running.app.argument());
         let advice = format!("`{command}` returns the whole app to deploy {good}");
         if downgraded.is_empty() {
             return Some(advice);

@@ -1,0 +1,79 @@
+//! `CLONE-2`: applies a clone's limits to a spec. Stored documents lack them, so that each can be lifted later.
+
+use serde_json::{Value, json};
+
+use super::{Cloned, Permit};
+use crate::data::items;
+
+/// Changes a workload's spec or a scheduled step, whose `network` is set.
+pub fn apply(cloned: &Cloned, spec: &mut Value) {
+    let Some(fields) = spec.as_object_mut() else { return };
+    // A test needs no host, and would use up the certificates that a domain may order.
+    if cloned.trial.is_some() {
+        fields.remove("routes");
+    }
+    if cloned.forbids(Permit::Ports)
+        && let Some(Value::Array(routes)) = fields.get_mut("routes")
+    {
+        routes.retain(|route| route["tcp"].is_null());
+    }
+    if cloned.forbids(Permit::Routes) {
+        for route in items(spec, "/routes").filter(|route| route["host"].is_string()) {
+            route["basicAuth"] = json!({ "secret": cloned.users_secret, "stripHeader": true });
+        }
+    }
+
+    if spec["network"] != "cluster" {
+        return;
+    }
+    if cloned.forbids(Permit::Network) {
+        close_networks(&mut spec["networks"]);
+    }
+    if cloned.forbids(Permit::Ports) {
+        items(spec, "/ports").for_each(close_port);
+    }
+}
+
+fn close_networks(networks: &mut Value) {
+    if networks.is_null() || *networks == json!({}) {
+        *networks = json!({ "default": {} });
+    }
+    for (_, entry) in networks.as_object_mut().into_iter().flatten() {
+        if entry.is_object() || entry.is_null() {
+            entry["internal"] = true.into();
+        }
+    }
+}
+
+fn close_port(port: &mut Value) {
+    let Some(fields) = port.as_object_mut() else { return };
+    if fields.contains_key("containerPort") && !fields.contains_key("port") {
+        fields.retain(|field, _| !["publish", "private", "address"].contains(&field.as_str()));
+    } else {
+        // The container or its health check may rely on the number on the node.
+        fields.insert("private".to_owned(), true.into());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_permit_lifts_only_its_own_limit() {
+        let written = json!({
+            "network": "cluster", "networks": {"front": {"aliases": ["www"]}},
+            "ports": [{"name": "http", "containerPort": 80, "publish": true}],
+            "routes": [{"host": "shop.test"}],
+        });
+        let limits =
+            [(Permit::Network, "networks"), (Permit::Ports, "ports"), (Permit::Routes, "routes")];
+        for (permit, lifted) in limits {
+            let mut spec = written.clone();
+            apply(&Cloned { permits: [permit].into(), ..Cloned::default() }, &mut spec);
+            for (_, field) in limits {
+                assert_eq!(spec[field] == written[field], field == lifted, "{permit:?}: {spec}");
+            }
+        }
+    }
+}

@@ -1,0 +1,225 @@
+//! `apps.snapshots`, `apps.snapshot` and `apps.setSnapshots`.
+
+use std::collections::BTreeSet;
+
+use palisade_contract::{
+    Check, Context, MethodContext, Problems, Resource, Result, time::rfc3339,
+    upgrade::require_release,
+};
+use palisade_jobs::JobRecord;
+use palisade_state::{Tx, View};
+use palisade_volumes::snapshots::BACKUPS_WRITE;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use super::read::{AppSelector, display_name};
+use crate::{
+    deploy,
+    records::{APPS, AppRow, scoped},
+    snapshots::{
+        BeforeDeploy, Occasion, Snapshot, jobs,
+        take::{self, Taking},
+    },
+};
+
+const MESSAGE_CHARS_MAX: usize = 200;
+
+/// An app's snapshots, and when it takes them.
+#[derive(Serialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct AppSnapshots {
+    /// Whether a deploy that may change data begins with one.
+    before_deploy: BeforeDeploy,
+    /// Whether it takes one every hour.
+    hourly: bool,
+    /// Whether its backups are known to work.
+    tests: crate::verify::Tests,
+    /// Those that it can return to, the newest first.
+    snapshots: Vec<AppSnapshot>,
+}
+
+/// One deploy of an app and its volumes, at one moment.
+#[derive(Clone, Debug, Serialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct AppSnapshot {
+    /// Its id.
+    id: String,
+    /// Its moment.
+    created_at: String,
+    /// Who started its job. Empty for a schedule.
+    created_by: String,
+    /// Why it was taken.
+    cause: Occasion,
+    /// What its creator has noted.
+    message: String,
+    /// The number of the deploy that ran.
+    deploy: u64,
+    /// The number of the deploy that took it before its first change.
+    before_deploy: Option<u64>,
+    /// The size of its files. Snapshots share those that have not changed.
+    bytes: u64,
+    /// How long the app was paused for it.
+    pause_ms: u64,
+    /// Its volumes.
+    volumes: Vec<AppSnapshotVolume>,
+    /// The app's data that is in no volume, and so not in the snapshot.
+    left_out: BTreeSet<String>,
+    /// The last test of its backup.
+    test: Option<crate::verify::Test>,
+}
+
+/// One volume in a snapshot.
+#[derive(Clone, Debug, Serialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+struct AppSnapshotVolume {
+    /// Its name.
+    name: String,
+    /// The size of its files.
+    bytes: u64,
+    /// The name of the node that has it.
+    node: Option<String>,
+    /// The name of the store that has it.
+    store: Option<String>,
+    /// The id of its backup there.
+    backup: Option<String>,
+}
+
+impl AppSnapshot {
+    pub fn of(cx: &Context, view: &View, tenant: &str, snapshot: &Snapshot) -> Result<Self> {
+        let mut volumes = Vec::new();
+        for part in &snapshot.parts {
+            let (store, backup) =
+                part.backup(view, tenant)?.map(|(store, backup)| (store, backup.id)).unzip();
+            let node = part.node_name(view)?;
+            volumes.push(AppSnapshotVolume {
+                name: part.name.clone(),
+                bytes: part.bytes,
+                node,
+                store,
+                backup,
+            });
+        }
+        Ok(Self {
+            id: snapshot.id.clone(),
+            created_at: rfc3339(snapshot.at_ms),
+            created_by: display_name(cx, view, &snapshot.created_by, tenant)?,
+            cause: snapshot.occasion,
+            message: snapshot.message.clone(),
+            deploy: snapshot.deploy,
+            before_deploy: snapshot.before,
+            bytes: volumes.iter().map(|volume| volume.bytes).fold(0, u64::saturating_add),
+            pause_ms: snapshot.pause_ms,
+            volumes,
+            left_out: snapshot.left_out.clone(),
+            test: snapshot.test.clone(),
+        })
+    }
+}
+
+/// Input of `apps.snapshot`.
+#[derive(Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+pub struct TakeAppSnapshot {
+    /// The app's name.
+    app: String,
+    /// The owning tenant. Default: the caller's tenant, or the cluster.
+    #[serde(default)]
+    tenant: String,
+    /// A note for the list of snapshots, in one line of at most 200 characters.
+    #[serde(default)]
+    message: String,
+    /// Also send it to the store. It then has the volumes that are backed up with `consistency: pause`.
+    #[serde(default)]
+    backup: bool,
+}
+
+impl Check for TakeAppSnapshot {
+    fn check(&self, at: &str, problems: &mut Problems) {
+        if self.message.chars().count() > MESSAGE_CHARS_MAX
+            || self.message.contains(char::is_control)
+        {
+            problems.add(
+                format!("{at}/message"),
+                format!("must be one line of at most {MESSAGE_CHARS_MAX} characters"),
+            );
+        }
+    }
+}
+
+/// Input of `apps.setSnapshots`. An omitted field is unchanged.
+#[derive(Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+pub struct SetAppSnapshots {
+    /// The app's name.
+    app: String,
+    /// The owning tenant. Default: the caller's tenant, or the cluster.
+    #[serde(default)]
+    tenant: String,
+    /// Whether a deploy that may change data begins with a snapshot.
+    #[serde(default)]
+    before_deploy: Option<BeforeDeploy>,
+    /// Whether to take one every hour.
+    #[serde(default)]
+    hourly: Option<bool>,
+}
+
+impl Check for SetAppSnapshots {}
+
+fn describe(cx: &Context, view: &View, app: &AppRow) -> Result<AppSnapshots> {
+    let all = Snapshot::usable(view, app)?;
+    Ok(AppSnapshots {
+        before_deploy: app.snapshots.before_deploy,
+        tests: app.verification.tests.clone(),
+        hourly: app.snapshots.next_hourly_ms.is_some(),
+        snapshots: all
+            .iter()
+            .map(|snapshot| AppSnapshot::of(cx, view, &app.tenant, snapshot))
+            .collect::<Result<_>>()?,
+    })
+}
+
+pub fn list(cx: &MethodContext, view: &View, input: AppSelector) -> Result<AppSnapshots> {
+    let app = super::found(APPS.get(view, &scoped(&input.tenant, &input.app))?, &input.app)?.value;
+    describe(&cx.context, view, &app)
+}
+
+pub fn take(cx: &MethodContext, tx: &mut Tx, input: TakeAppSnapshot) -> Result<JobRecord> {
+    let app =
+        super::found(tx.get_versioned(&APPS, &scoped(&input.tenant, &input.app))?, &input.app)?
+            .value;
+    require_release(tx.view(), 6, "snapshots")?;
+
+    let mut taking = Taking::default();
+    if input.backup {
+        let volumes = Resource::of_tenant("volume", "", &app.tenant);
+        cx.context.ports.access.get()?.authorize(
+            tx.view(),
+            &cx.principal,
+            BACKUPS_WRITE,
+            &volumes,
+        )?;
+        taking = jobs::backup(tx, &app, None)?;
+    } else {
+        take::plan(&cx.context, tx.view(), &app, &taking)?;
+    }
+    taking.message = input.message;
+    jobs::submit(&cx.context, tx, &app, &taking, &cx.principal.name)
+}
+
+pub fn set(cx: &MethodContext, tx: &mut Tx, input: SetAppSnapshots) -> Result<AppSnapshots> {
+    let found =
+        super::found(tx.get_versioned(&APPS, &scoped(&input.tenant, &input.app))?, &input.app)?;
+    cx.check_if_match(found.stamp.modified_rev)?;
+    require_release(tx.view(), 6, "snapshots")?;
+
+    let mut app = found.value;
+    let settings = &mut app.snapshots;
+    settings.before_deploy = input.before_deploy.unwrap_or(settings.before_deploy);
+    if let Some(is_hourly) = input.hourly {
+        settings.next_hourly_ms =
+            is_hourly.then_some(settings.next_hourly_ms.unwrap_or(tx.view().clock().now_ms));
+    }
+    tx.put(&APPS, &app.key(), &app)?;
+    deploy::wake(tx, &app)?;
+    describe(&cx.context, tx.view(), &app)
+}

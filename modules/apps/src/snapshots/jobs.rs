@@ -1,0 +1,146 @@
+//! Starts the snapshots that are not a part of a deploy: by hand, every hour, and for backups.
+
+use palisade_contract::{Code, Context, Error, Result};
+use palisade_jobs::{Edge, JobRecord, JobRequest, Jobs, StepSpec, UnfinishedJob};
+use palisade_state::{Tx, View};
+use palisade_volumes::snapshots::{AppSnapshots, Part, live_volumes, plan_backup};
+use serde_json::json;
+
+use super::{
+    Occasion, SNAPSHOTS, key,
+    take::{TAKE, Taking, UPLOAD},
+};
+use crate::{
+    records::{APPS, AppRow, scoped},
+    steps::JobData,
+};
+
+pub const SNAPSHOT_TEMPLATE: &str = "app-snapshot";
+pub const BACKUP_TEMPLATE: &str = "app-backup";
+const HOUR_MS: u64 = 3_600_000;
+/// The cluster's setting makes all apps due at once. So many of a tenant are backed up at a time.
+const SCHEDULED_BACKUPS_MAX: usize = 4;
+
+/// Submits the job of a snapshot. Fails with `CONFLICT` while the app has another of its kind.
+pub fn submit(
+    cx: &Context,
+    tx: &mut Tx,
+    app: &AppRow,
+    taking: &Taking,
+    by: &str,
+) -> Result<JobRecord> {
+    let is_backup = taking.occasion == Occasion::Backup;
+    let template = if is_backup { BACKUP_TEMPLATE } else { SNAPSHOT_TEMPLATE };
+    for job in UnfinishedJob::all(tx, Some(&app.tenant))? {
+        if job.template == template && job.data(tx.view())?["app"] == app.name.as_str() {
+            return Err(Error::new(
+                Code::Conflict,
+                format!("job {} is working on app {}", job.id, app.name),
+            )
+            .hint(format!("wait for it with `palisade job watch {}`, or cancel it", job.id)));
+        }
+    }
+
+    let mut steps = vec![StepSpec::new("snapshot", TAKE).input(json!(taking))];
+    if is_backup {
+        steps.push(
+            StepSpec::new("backup", UPLOAD).input(json!(taking)).after("snapshot", Edge::AfterOk),
+        );
+    }
+    let mut request = JobRequest::new(template, &app.name, steps)?;
+    request.tenant.clone_from(&app.tenant);
+    by.clone_into(&mut request.created_by);
+    if is_backup && by.is_empty() {
+        request.wake.push((crate::verify::weekly::KIND.to_owned(), app.key()));
+    }
+    request.data = json!(JobData { app: app.name.clone(), version: app.version, volumes: None });
+    cx.service::<Jobs>()?.submit(cx, tx, request)
+}
+
+/// What a backup of an app takes: the volumes with this schedule, or else all that are backed up with a pause.
+pub fn backup(tx: &mut Tx, app: &AppRow, schedule: Option<&str>) -> Result<Taking> {
+    let volumes = live_volumes(tx.view(), &app.tenant, |name| app.has_volume(name))?;
+    let volumes = plan_backup(tx, volumes, schedule)?;
+    if volumes.is_empty() {
+        let detail =
+            format!("no volume of app {} is backed up with `consistency: pause`", app.name);
+        return Err(Error::new(Code::InvalidState, detail).hint(
+            "`palisade cluster backups set URL` turns backups on, and `--consistency pause` changes an earlier setting",
+        ));
+    }
+    Ok(Taking { occasion: Occasion::Backup, volumes: Some(volumes), ..Taking::default() })
+}
+
+/// The time until an app's next hourly snapshot, if it has them.
+pub fn hourly_due_in_ms(view: &View, app: &AppRow) -> Option<u64> {
+    Some(app.snapshots.next_hourly_ms?.saturating_sub(view.clock().now_ms))
+}
+
+pub fn take_hourly_if_due(cx: &Context, tx: &mut Tx, app: &mut AppRow) -> Result<()> {
+    if hourly_due_in_ms(tx.view(), app) != Some(0) {
+        return Ok(());
+    }
+    app.snapshots.next_hourly_ms = Some(tx.view().clock().now_ms + HOUR_MS);
+    tx.put(&APPS, &app.key(), app)?;
+    if !app.is_up(cx, tx.view())? {
+        return Ok(());
+    }
+
+    let taking = Taking { occasion: Occasion::Hourly, ..Taking::default() };
+    match tx.attempt(|tx| submit(cx, tx, app, &taking, "")) {
+        // The one that is being taken serves as well.
+        Err(error) if error.code == Code::Conflict => Ok(()),
+        other => other.map(drop),
+    }
+}
+
+/// Provides [`AppSnapshots`].
+pub struct ForVolumes;
+
+/// The apps that have a volume, its owner first.
+fn apps_with(view: &View, tenant: &str, volume: &str) -> Result<Vec<AppRow>> {
+    let rows = APPS.with_prefix(view, scoped(tenant, "").as_bytes())?.into_iter();
+    let mut apps =
+        Vec::from_iter(rows.map(|(_, row)| row.value).filter(|app| app.has_volume(volume)));
+    apps.sort_by_key(|app| !app.owns(volume));
+    Ok(apps)
+}
+
+impl AppSnapshots for ForVolumes {
+    fn app_of(&self, view: &View, tenant: &str, volume: &str) -> Result<Option<String>> {
+        Ok(apps_with(view, tenant, volume)?.into_iter().next().map(|app| app.name))
+    }
+
+    fn start_backup(
+        &self,
+        cx: &Context,
+        tx: &mut Tx,
+        (tenant, app): (&str, &str),
+        schedule: &str,
+    ) -> Result<()> {
+        let jobs = UnfinishedJob::all(tx, Some(tenant))?;
+        if jobs.iter().filter(|job| job.template == BACKUP_TEMPLATE).count()
+            >= SCHEDULED_BACKUPS_MAX
+        {
+            return Err(Error::new(Code::Conflict, "other apps are being backed up"));
+        }
+        let app = AppRow::read_or_new(tx, tenant, app)?;
+        let taking = backup(tx, &app, Some(schedule))?;
+        submit(cx, tx, &app, &taking, "").map(drop)
+    }
+
+    fn part(
+        &self,
+        view: &View,
+        tenant: &str,
+        volume: &str,
+        snapshot: &str,
+    ) -> Result<Option<Part>> {
+        for app in apps_with(view, tenant, volume)? {
+            if let Some(found) = SNAPSHOTS.get(view, &key(&app, snapshot))? {
+                return Ok(found.value.parts.into_iter().find(|part| part.name == volume));
+            }
+        }
+        Ok(None)
+    }
+}

@@ -1,0 +1,240 @@
+//! Snapshots: one deploy of an app and all its volumes, at one moment.
+//!
+//! `take` has the steps that make one, `jobs` starts them apart from deploys, and `retention` limits their number. `plan`
+//! decides what a return to one changes, and `restore` has its steps. The volumes module handles the data.
+//!
+//! # Invariants
+//! - `SNAP-2` A restore changes an app's specs and all its volumes in one transaction, or none of them.
+//! - `SNAP-3` However a restore ends, the workloads that it has stopped are started again.
+
+pub mod jobs;
+pub mod plan;
+pub mod restore;
+pub mod retention;
+pub mod take;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use palisade_contract::{Context, Result, time::rfc3339};
+use palisade_state::{Table, Tx, View};
+use palisade_volumes::snapshots::Part;
+use palisade_workloads::apps;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use crate::{
+    commit::Commit,
+    data::{each_task, items, specs},
+    document::{Document, Network},
+    part, preview,
+    project::record::{CURRENT, Record},
+    records::{AppRow, Cause, DeployRow, Kind, State},
+};
+
+/// Snapshots by `<app's key>/<id>`.
+pub const SNAPSHOTS: Table<String, Snapshot> = Table::new("app_snapshots", &[]);
+
+/// Why a snapshot was taken.
+#[derive(
+    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema,
+)]
+#[serde(rename_all = "camelCase")]
+#[schemars(rename = "AppSnapshotCause")]
+pub enum Occasion {
+    /// A user asked for it.
+    #[default]
+    Manual,
+    /// A deploy was about to make its first change.
+    Deploy,
+    /// The app has a snapshot every hour.
+    Hourly,
+    /// It was sent to a store.
+    Backup,
+    /// It is what a restore has replaced.
+    Restore,
+}
+
+/// Whether a deploy that may change data begins with a snapshot.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+#[schemars(rename = "AppSnapshotBeforeDeploy")]
+pub enum BeforeDeploy {
+    /// Unless that would pause the app for long, delay the deploy much, or crowd the disk.
+    #[default]
+    Auto,
+    /// Always. The deploy fails without one.
+    Required,
+    /// Never.
+    Off,
+}
+
+/// When an app has snapshots that nobody asks for.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct Settings {
+    pub before_deploy: BeforeDeploy,
+    /// When the next hourly snapshot is due, in logical milliseconds.
+    pub next_hourly_ms: Option<u64>,
+}
+
+impl Settings {
+    pub fn is_default(&self) -> bool {
+        *self == Self::default()
+    }
+}
+
+/// A snapshot. It has its own copy of the deploy, because it can outlast the app's history.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct Snapshot {
+    pub id: String,
+    pub occasion: Occasion,
+    pub message: String,
+    pub created_by: String,
+    /// The job that took it.
+    pub job: String,
+    /// Wall-clock milliseconds.
+    pub at_ms: u64,
+    pub pause_ms: u64,
+    /// The number of the last deploy that had succeeded.
+    pub deploy: u64,
+    /// The number of the deploy or the restore that took it.
+    pub before: Option<u64>,
+    /// What ran. A failed deploy may have left some of its members.
+    pub document: Document,
+    pub digests: BTreeMap<String, String>,
+    pub network: Network,
+    pub commit: Option<Commit>,
+    pub record: Record,
+    pub parts: Vec<Part>,
+    /// The app's data that is in no volume.
+    pub left_out: BTreeSet<String>,
+    /// The last test of its backup.
+    pub test: Option<crate::verify::Test>,
+}
+
+impl Snapshot {
+    /// What an app runs now, or ran before it was taken down. It has no id and no parts yet.
+    pub fn of_app(cx: &Context, tx: &mut Tx, app: &AppRow, before: Option<u64>) -> Result<Self> {
+        let deploy = last_in_force(cx, tx.view(), app, before)?.unwrap_or_default();
+        let running = part::as_deployed(cx, tx, app)?;
+        let (document, digests) = if running.document.is_empty() {
+            (app.document(tx.view(), deploy.version)?.unwrap_or_default(), deploy.digests)
+        } else {
+            (running.document, running.digests)
+        };
+
+        Ok(Self {
+            at_ms: tx.view().clock().wall_ms,
+            deploy: deploy.version,
+            before,
+            left_out: left_out(cx, tx.view(), app, document.clone())?,
+            document,
+            digests,
+            network: deploy.network,
+            commit: deploy.commit,
+            // A deploy of an app that is down has made its own record the current one.
+            record: match app.last_good(cx, tx.view())? {
+                Some(_) => Record::read(tx, app, CURRENT)?,
+                None => Record::read(tx, app, deploy.version)?,
+            },
+            ..Self::default()
+        })
+    }
+
+    /// An app's snapshots, the newest first.
+    pub fn all(tx: &mut Tx, app: &AppRow) -> Result<Vec<Self>> {
+        let rows = tx.scan(&SNAPSHOTS, key(app, "").as_bytes())?;
+        let mut all = Vec::from_iter(rows.into_iter().map(|(_, snapshot)| snapshot));
+        all.sort_by_key(|snapshot| std::cmp::Reverse(snapshot.at_ms));
+        Ok(all)
+    }
+
+    /// Those whose data is still on nodes or in stores.
+    pub fn usable(view: &View, app: &AppRow) -> Result<Vec<Self>> {
+        let mut usable = Vec::new();
+        for snapshot in Self::all(&mut Tx::new(view.clone()), app)? {
+            if snapshot.is_whole(view, &app.tenant)? {
+                usable.push(snapshot);
+            }
+        }
+        Ok(usable)
+    }
+
+    pub fn is_whole(&self, view: &View, tenant: &str) -> Result<bool> {
+        for part in &self.parts {
+            if part.node_name(view)?.is_none() && part.backup(view, tenant)?.is_none() {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
+    pub fn save(&self, tx: &mut Tx, app: &AppRow) -> Result<()> {
+        Ok(tx.put(&SNAPSHOTS, &key(app, &self.id), self)?)
+    }
+
+    pub fn delete(&self, tx: &mut Tx, app: &AppRow) -> Result<()> {
+        Ok(tx.delete(&SNAPSHOTS, &key(app, &self.id))?)
+    }
+
+    /// Its moment, for a message.
+    pub fn time(&self) -> String {
+        rfc3339(self.at_ms / 1000 * 1000).replace(".000", "")
+    }
+
+    /// The command that returns an app to it.
+    pub fn restore_command(&self, app: &AppRow) -> String {
+        format!("palisade app restore {} --to {}", app.argument(), self.id)
+    }
+}
+
+pub fn key(app: &AppRow, id: &str) -> String {
+    format!("{}/{id}", app.key())
+}
+
+/// The last deploy that succeeded, or else the last that was tried. `before` is one that has changed nothing yet.
+fn last_in_force(
+    cx: &Context,
+    view: &View,
+    app: &AppRow,
+    before: Option<u64>,
+) -> Result<Option<DeployRow>> {
+    let mut deploys = app.deploys(view)?;
+    deploys.retain(|deploy| deploy.cause != Cause::Down && Some(deploy.version) != before);
+    for deploy in deploys.iter().rev() {
+        if deploy.has_restored() || deploy.progress(cx, view)?.state == State::Done {
+            return Ok(Some(deploy.clone()));
+        }
+    }
+    Ok(deploys.pop())
+}
+
+/// Describes the data that an app keeps outside its volumes.
+fn left_out(
+    cx: &Context,
+    view: &View,
+    app: &AppRow,
+    mut document: Document,
+) -> Result<BTreeSet<String>> {
+    let mut all = BTreeSet::new();
+    for (_, spec) in specs(&mut document) {
+        each_task(spec, |task| {
+            for mount in items(task, "/mounts").filter(|mount| mount["readOnly"] != true) {
+                let is_captured = mount["remote"].is_null() && mount["volume"].is_string();
+                let outside =
+                    mount.as_object().filter(|_| !is_captured).and_then(preview::Outside::of);
+                all.extend(outside.map(|outside| outside.description));
+            }
+        });
+    }
+
+    for member in app.members.iter().filter(|member| member.kind == Kind::Workload) {
+        if apps::observe(cx, view, &app.tenant, &member.name)?
+            .is_some_and(|seen| seen.has_image_data)
+        {
+            all.insert(format!("what {} keeps in its image's VOLUME", member.service));
+        }
+    }
+    Ok(all)
+}

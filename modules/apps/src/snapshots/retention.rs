@@ -1,0 +1,54 @@
+//! Limits the number of an app's snapshots. Nodes also delete them by age and for space, and stores by their own rules.
+
+use std::collections::BTreeMap;
+
+use palisade_contract::Result;
+use palisade_jobs::Step;
+use palisade_plan::snapshots::AGE_MAX;
+use palisade_state::Tx;
+use palisade_volumes::snapshots::discard;
+
+use super::{Occasion, Snapshot, plan::taken_on_leaving};
+use crate::records::AppRow;
+
+/// How many the nodes keep. That of the last backup makes the next one quick.
+const fn kept_on_nodes(occasion: Occasion) -> usize {
+    match occasion {
+        Occasion::Manual => 20,
+        Occasion::Deploy => 5,
+        Occasion::Hourly => 24,
+        Occasion::Backup => 1,
+        Occasion::Restore => usize::MAX,
+    }
+}
+
+/// Discards the oldest snapshots of each kind, and forgets those that nothing has any more.
+pub fn apply(step: &Step<'_>, tx: &mut Tx, app: &AppRow) -> Result<()> {
+    let view = tx.view().clone();
+    let mut spared = Vec::from_iter(app.latest(&view)?.restore.map(|restore| restore.snapshot));
+    if let Some(good) = app.last_good(step.cx, &view)? {
+        spared.extend(
+            taken_on_leaving(step.cx, &view, app, good.version)?.map(|snapshot| snapshot.id),
+        );
+    }
+
+    let mut counts = BTreeMap::new();
+    for mut snapshot in Snapshot::all(tx, app)? {
+        let count = counts.entry(snapshot.occasion).or_insert(0);
+        *count += 1;
+        let is_surplus =
+            *count > kept_on_nodes(snapshot.occasion) && !spared.contains(&snapshot.id);
+        if is_surplus && snapshot.parts.iter().any(|part| part.capture().is_some()) {
+            discard(step, tx, &mut snapshot.parts)?;
+            snapshot.save(tx, app)?;
+        }
+
+        // Until then, its volumes may come back from the trash.
+        let is_old =
+            u128::from(view.clock().wall_ms.saturating_sub(snapshot.at_ms)) >= AGE_MAX.as_millis();
+        if (is_surplus || is_old) && !snapshot.is_whole(&view, &app.tenant)? {
+            snapshot.delete(tx, app)?;
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,181 @@
+//! The steps that take a snapshot, and send it to stores.
+
+use palisade_contract::{Code, Error, Result, upgrade::require_release};
+use palisade_jobs::{Outcome, Step};
+use palisade_state::{Tx, View};
+use palisade_volumes::snapshots::{Capturing, Limits, Uploading, live_volumes};
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+
+use super::{BeforeDeploy, Occasion, Snapshot, retention};
+use crate::{
+    admit::{DeployPlan, Planned},
+    records::{APPS, AppRow, scoped},
+    responses::Change,
+    steps::{JobData, Running},
+};
+
+pub const TAKE: &str = "app.snapshot";
+pub const UPLOAD: &str = "app.backup";
+
+/// The input of both steps.
+#[derive(Clone, Default, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct Taking {
+    pub occasion: Occasion,
+    pub message: String,
+    /// For a backup, the ids of its volumes.
+    pub volumes: Option<Vec<String>>,
+}
+
+/// Whether a deploy begins with a snapshot: it runs a step or other code, and there is data that this could change.
+pub fn precedes_deploy(
+    view: &View,
+    app: &AppRow,
+    plan: &DeployPlan,
+    has_pulls: bool,
+) -> Result<bool> {
+    let changes_code = |planned: &Planned| {
+        let paths = planned.change.differences.iter().map(|difference| difference.path.as_str());
+        let is_code =
+            |field: &str| ["image", "digest", "command", "args", "seed", "init"].contains(&field);
+        planned.change.change == Change::Created
+            || paths.flat_map(|path| path.split('/')).any(is_code)
+    };
+    let may_change_data = has_pulls
+        || plan.steps.iter().any(|step| step.change == Change::Run)
+        || plan.workloads.iter().any(changes_code);
+    let is_wanted = match app.snapshots.before_deploy {
+        BeforeDeploy::Auto => app.preview.is_none(),
+        BeforeDeploy::Required => true,
+        BeforeDeploy::Off => false,
+    };
+
+    Ok(may_change_data
+        && is_wanted
+        && app.version > 0
+        && require_release(view, 6, "snapshots").is_ok()
+        && !live_volumes(view, &app.tenant, |name| app.has_volume(name))?.is_empty())
+}
+
+/// Plans the capture of an app's volumes. The error says why there can be none.
+pub fn plan(
+    cx: &palisade_contract::Context,
+    view: &View,
+    app: &AppRow,
+    taking: &Taking,
+) -> Result<Capturing> {
+    let mut volumes = live_volumes(view, &app.tenant, |name| app.has_volume(name))?;
+    volumes.retain(|volume| taking.volumes.as_ref().is_none_or(|ids| ids.contains(&volume.id)));
+    if volumes.is_empty() {
+        return Err(Error::new(
+            Code::InvalidState,
+            format!("app {} has no volume with data", app.name),
+        )
+        .hint("a snapshot takes named volumes; `palisade app rollback` needs none"));
+    }
+
+    let is_automatic = taking.occasion == Occasion::Deploy
+        && app.snapshots.before_deploy != BeforeDeploy::Required;
+    Capturing::new(
+        cx,
+        view,
+        &volumes,
+        if is_automatic { Limits::AUTOMATIC } else { Limits::REQUESTED },
+    )
+}
+
+fn app_of(step: &Step<'_>, tx: &mut Tx) -> Result<AppRow> {
+    let name = JobData::of(step.data)?.app;
+    let found = tx.get(&APPS, &scoped(step.tenant, &name))?;
+    found.ok_or_else(|| Error::new(Code::NotFound, format!("app {name} was removed")))
+}
+
+pub fn take(step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
+    let (taking, app): (Taking, _) = (step.input()?, app_of(step, tx)?);
+    if taking.occasion == Occasion::Deploy && Running::of(step, tx)?.deploy.is_tentative {
+        return Ok(Outcome::Done);
+    }
+
+    let why = match tx.attempt(|tx| capture(step, tx, &app, &taking)) {
+        Ok(Outcome::Failed(why)) => why,
+        Err(refusal) if refusal.code != Code::Internal => refusal.detail,
+        other => return other,
+    };
+    let setting = format!("palisade app snapshots {} --before-deploy", app.argument());
+    let warning = match taking.occasion {
+        Occasion::Deploy if app.snapshots.before_deploy == BeforeDeploy::Required => {
+            return Ok(Outcome::Failed(format!(
+                "no snapshot was taken: {why}; `{setting} auto` allows deploys without one"
+            )));
+        }
+        Occasion::Deploy => format!(
+            "no snapshot was taken: {why}; `{setting} required` allows a longer copy and pause, and stops a deploy without one"
+        ),
+        Occasion::Backup => {
+            format!("the volumes are backed up separately, because no snapshot was taken: {why}")
+        }
+        _ => return Ok(Outcome::Failed(format!("no snapshot was taken: {why}"))),
+    };
+    step.say("skipped");
+    step.output("warning", warning);
+    Ok(Outcome::Done)
+}
+
+fn capture(step: &mut Step<'_>, tx: &mut Tx, app: &AppRow, taking: &Taking) -> Result<Outcome> {
+    let mut capturing = match step.memo()? {
+        Some(capturing) => capturing,
+        None => plan(step.cx, tx.view(), app, taking)?,
+    };
+    let outcome = capturing.poll(step, tx)?;
+    step.remember(&capturing)?;
+    if outcome != Outcome::Done {
+        return Ok(outcome);
+    }
+
+    let before = (taking.occasion == Occasion::Deploy).then_some(JobData::of(step.data)?.version);
+    let snapshot = Snapshot {
+        id: capturing.id,
+        occasion: taking.occasion,
+        message: taking.message.clone(),
+        created_by: step.created_by.to_owned(),
+        job: step.reference.job.clone(),
+        at_ms: capturing.parts.first().map_or(0, |part| part.at_ms),
+        pause_ms: capturing.pause_ms,
+        parts: capturing.parts,
+        ..Snapshot::of_app(step.cx, tx, app, before)?
+    };
+    snapshot.save(tx, app)?;
+    retention::apply(step, tx, app)?;
+
+    let event = json!({ "app": app.name, "snapshot": snapshot.id, "cause": snapshot.occasion });
+    tx.publish("app.snapshotTaken", &app.tenant, format!("app/{}", app.name), &event);
+    step.say(format!("took {}, with a pause of {} ms", snapshot.id, snapshot.pause_ms));
+    step.output("snapshot", snapshot.id);
+    if !snapshot.left_out.is_empty() {
+        step.output(
+            "warning",
+            format!("the snapshot lacks {}", Vec::from_iter(snapshot.left_out).join(", ")),
+        );
+    }
+    Ok(Outcome::Done)
+}
+
+pub fn upload(step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
+    let (taking, app): (Taking, _) = (step.input()?, app_of(step, tx)?);
+    let mut uploading =
+        step.memo()?.unwrap_or_else(|| Uploading::new(taking.volumes.unwrap_or_default()));
+    let taken =
+        Snapshot::all(tx, &app)?.into_iter().find(|snapshot| snapshot.job == step.reference.job);
+    let mut parts = taken.as_ref().map(|snapshot| snapshot.parts.clone()).unwrap_or_default();
+
+    let outcome = uploading.poll(step, tx, &mut parts)?;
+    step.remember(&uploading)?;
+    if let Some(snapshot) = taken.filter(|snapshot| snapshot.parts != parts) {
+        Snapshot { parts, ..snapshot }.save(tx, &app)?;
+    }
+    if outcome == Outcome::Done {
+        step.say(format!("backed up app {}", app.name));
+    }
+    Ok(outcome)
+}

@@ -1,0 +1,79 @@
+//! The simulated agents' work on volumes. They keep no data, and record each order among their effects.
+
+use palisade_contract::{CommandResult, NodeId, SessionId, command::Answer, node::NodeSession};
+use palisade_state::{Fence, Tx};
+use serde_json::{Value, json};
+
+use super::world::World;
+
+fn session() -> SessionId {
+    SessionId::parse(&format!("ss_{:026}", 1)).unwrap()
+}
+
+impl World {
+    /// Gives a node an agent that is connected, and has these further capabilities.
+    pub fn connect(&self, name: &str, capabilities: &[&str]) {
+        self.bench.nodes.change(name, |node| {
+            node.facts.drivers.extend(capabilities.iter().map(|name| (*name).to_owned()));
+            node.session =
+                Some(NodeSession { id: session(), replica: 1, agent_incarnation: String::new() });
+        });
+    }
+
+    /// An agent answers its orders. Returns how many there were.
+    pub(super) fn answer_orders(&self, id: &NodeId) -> usize {
+        let (ports, view) = (&self.bench.context.ports, self.bench.view());
+        let Some(node) = ports
+            .nodes
+            .get()
+            .unwrap()
+            .find(&view, id.as_str())
+            .unwrap()
+            .filter(|node| node.session.is_some())
+        else {
+            return 0;
+        };
+        let (commands, mut count) = (ports.deliveries.get().unwrap(), 0);
+        for command in commands.due(&view, id).unwrap() {
+            let work = &command.payload["work"];
+            let what = format!(
+                "{} on {}",
+                work["stage"].as_str().or(work["kind"].as_str()).unwrap_or_default(),
+                node.name
+            );
+            if what == self.slow_work.get() || command.kind == "volume.measure" {
+                continue;
+            }
+            let answer = if what == self.failing_work.get() {
+                Answer::Failed(CommandResult {
+                    code: "NO_SPACE".into(),
+                    message: "the disk is full".into(),
+                    data: Value::Null,
+                })
+            } else {
+                Answer::Succeeded(CommandResult {
+                    data: json!({"isDone": true}),
+                    ..CommandResult::default()
+                })
+            };
+
+            let mut tx = Tx::new(self.bench.view());
+            commands
+                .send(
+                    &mut tx,
+                    &command.id,
+                    (id, &session()),
+                    Fence { epoch: 0, term: 0, index: 1 },
+                    false,
+                )
+                .unwrap();
+            commands.answered(&mut tx, &command.id, (id, &session()), &answer).unwrap();
+            assert!(self.bench.store.apply(tx.build().unwrap().into()).unwrap().is_applied());
+            if !work.is_null() {
+                self.effects.borrow_mut().push(what);
+            }
+            count += 1;
+        }
+        count
+    }
+}

@@ -1,0 +1,208 @@
+//! Has nodes keep some volumes as they are at one moment.
+//!
+//! # Invariants
+//! - `SNAP-1` No node continues its writers until all nodes have paused theirs, or else the capture fails.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::ControlFlow::{Break, Continue},
+};
+
+use palisade_contract::{Code, Context, Error, NodeId, Result, upgrade::require_release};
+use palisade_instances::volumes::{VOLUMES, VolumeRow};
+use palisade_jobs::{Outcome, Step};
+use palisade_plan::{
+    snapshots::{Capture, Captured, Stage},
+    volumes::Work,
+};
+use palisade_state::{Tx, View, planted};
+use serde::{Deserialize, Serialize};
+
+use super::{Local, Part, capable_home};
+use crate::{
+    claims::VOLUMES_MAX,
+    errand::{self, Errand},
+};
+
+/// How often a stage is tried again. A deploy waits meanwhile, or writers are paused.
+const RETRIES: u32 = 1;
+/// How much longer than expected a pause may last. Across nodes, it includes two commands to each.
+const PAUSE_SLACK_MS: u64 = 3000;
+/// Keeps the ids of this work apart from those of its step's other work.
+const FIRST_ROUND: u32 = 1000;
+
+/// What a capture may cost.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Limits {
+    expected_pause_ms: u64,
+    copied_bytes: Option<u64>,
+}
+
+impl Limits {
+    /// For a capture that nobody has asked for.
+    pub const AUTOMATIC: Self = Self { expected_pause_ms: 2000, copied_bytes: Some(4 << 30) };
+    /// For one that a user or a setting asks for.
+    pub const REQUESTED: Self = Self { expected_pause_ms: 15_000, copied_bytes: None };
+}
+
+/// A new snapshot's id.
+#[must_use]
+pub fn new_id(cx: &Context) -> String {
+    format!("s{:07x}", cx.rt.random() >> 36)
+}
+
+/// A capture that is under way. It is a part of a step's memo.
+#[derive(Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Capturing {
+    /// The snapshot's id.
+    pub id: String,
+    /// Its volumes.
+    pub parts: Vec<Part>,
+    /// The longest pause of a node.
+    pub pause_ms: u64,
+    limits: Limits,
+    errands: BTreeMap<NodeId, Errand>,
+}
+
+impl Capturing {
+    /// Plans a capture. The error says why there can be none now.
+    pub fn new(cx: &Context, view: &View, volumes: &[VolumeRow], limits: Limits) -> Result<Self> {
+        require_release(view, 6, "snapshots")?;
+        if volumes.len() > VOLUMES_MAX {
+            return Err(Error::new(
+                Code::TooLarge,
+                format!("a snapshot takes at most {VOLUMES_MAX} volumes"),
+            ));
+        }
+
+        let mut errands = BTreeMap::new();
+        for volume in volumes {
+            if volume.upkeep.is_missing || volume.upkeep.is_in_conflict() {
+                let detail =
+                    format!("volume {} is missing, or in conflict with another copy", volume.name);
+                return Err(Error::new(Code::InvalidState, detail).hint("see `palisade doctor`"));
+            }
+            errands.insert(capable_home(cx, view, volume)?.id, Errand::at_round(FIRST_ROUND));
+        }
+
+        let id = new_id(cx);
+        let parts =
+            volumes.iter().map(|volume| Part::new(volume, Local::Captured(id.clone()))).collect();
+        Ok(Self { id, parts, pause_ms: 0, limits, errands })
+    }
+
+    /// Follows the capture. If it fails or is cancelled, the nodes continue their writers and delete what they have.
+    pub fn poll(&mut self, step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
+        let outcome = self.advance(step, tx)?;
+        if matches!(outcome, Outcome::Failed(_) | Outcome::Cancelled) {
+            discard(step, tx, &mut self.parts)?;
+        }
+        Ok(outcome)
+    }
+
+    fn advance(&mut self, step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
+        let stages: &[Stage] = if self.errands.len() == 1 || planted::named("nodes-pause-alone") {
+            &[Stage::Copy, Stage::PauseAndFinish]
+        } else {
+            &[Stage::Copy, Stage::Pause, Stage::Finish]
+        };
+        for (round, stage) in (FIRST_ROUND..).zip(stages) {
+            let outcome = self.poll_stage(step, tx, round, *stage)?;
+            if outcome != Outcome::Done {
+                return Ok(outcome);
+            }
+        }
+
+        // Its writers may have gone on with another copy, which was not paused.
+        for part in &self.parts {
+            if tx.get(&VOLUMES, &part.volume)?.is_none_or(|now| now.name != part.name) {
+                return Ok(Outcome::Failed(format!(
+                    "volume {} was moved or replaced meanwhile",
+                    part.name
+                )));
+            }
+        }
+        Ok(Outcome::Done)
+    }
+
+    /// Polls the nodes that have not completed a stage.
+    fn poll_stage(
+        &mut self,
+        step: &mut Step<'_>,
+        tx: &mut Tx,
+        round: u32,
+        stage: Stage,
+    ) -> Result<Outcome> {
+        let mut outcome = Outcome::Done;
+        let mut bytes = 0;
+        for (node, errand) in self.errands.iter_mut().filter(|(_, errand)| errand.round == round) {
+            let is_own = |part: &Part| part.node.as_ref() == Some(node);
+            let mut capture = Capture::default();
+            capture.snapshot.clone_from(&self.id);
+            capture.volumes = self
+                .parts
+                .iter()
+                .filter(|part| is_own(part))
+                .map(|part| part.volume.clone())
+                .collect();
+            capture.stage = stage;
+            capture.expected_pause_ms_max = self.limits.expected_pause_ms;
+            capture.pause_ms_max = self.limits.expected_pause_ms + PAUSE_SLACK_MS;
+            capture.copied_bytes_max = self.limits.copied_bytes;
+
+            let report = match errand.poll(step, tx, (node, RETRIES), Work::Capture(capture))? {
+                Continue(report) => report,
+                Break(Outcome::Waiting) => {
+                    outcome = Outcome::Waiting;
+                    bytes += errand.bytes;
+                    continue;
+                }
+                Break(ended) => return Ok(ended),
+            };
+            if let Some(Captured { bytes, pause_ms, .. }) = report.captured {
+                self.pause_ms = self.pause_ms.max(pause_ms);
+                for (part, bytes) in self.parts.iter_mut().filter(|part| is_own(part)).zip(bytes) {
+                    part.bytes = bytes;
+                }
+            }
+            // The pause follows the last node's copy.
+            if stage == Stage::Copy {
+                for part in &mut self.parts {
+                    part.at_ms = tx.view().clock().wall_ms;
+                }
+            }
+        }
+
+        step.say(match (stage, bytes) {
+            (Stage::Copy, 0) => "copying the volumes".to_owned(),
+            (Stage::Copy, _) => {
+                format!("copying the volumes: {}", palisade_units::size::rounded(bytes))
+            }
+            _ => "saving the last changes".to_owned(),
+        });
+        Ok(outcome)
+    }
+}
+
+/// Tells the nodes to delete the captures of some parts, and does not wait. A node that misses it deletes them by age.
+pub fn discard<'a>(
+    step: &Step<'_>,
+    tx: &mut Tx,
+    parts: impl IntoIterator<Item = &'a mut Part>,
+) -> Result<()> {
+    let mut by_node: BTreeMap<NodeId, BTreeSet<String>> = BTreeMap::new();
+    for part in parts {
+        if let Some((node, id)) = part.node.clone().zip(part.capture()) {
+            by_node.entry(node).or_default().insert(id.to_owned());
+            part.forget_node();
+        }
+    }
+
+    for (node, ids) in by_node {
+        let name = ids.first().cloned().unwrap_or_default();
+        errand::notify(step, tx, &node, &name, Work::Discard { snapshots: Vec::from_iter(ids) })?;
+    }
+    Ok(())
+}

@@ -1,0 +1,195 @@
+//! The data of snapshots, for the jobs of apps: `capture` keeps it, `upload` sends it to stores, and `replace` fills new
+//! volumes from it and switches to them. `docs/internals/snapshots.md` describes the design.
+#![expect(clippy::missing_errors_doc, reason = "each fails if a record cannot be read or written")]
+
+mod capture;
+mod replace;
+mod upload;
+
+pub use capture::{Capturing, Limits, discard, new_id};
+use palisade_contract::{
+    Code, Context, Error, NodeId, Result,
+    node::{Capability, Node},
+};
+use palisade_instances::{
+    disks::DISKS,
+    volumes::{VOLUMES, VolumeRow},
+};
+use palisade_plan::{snapshots::AGE_MAX, volumes::Backup};
+use palisade_state::{Tx, View};
+pub use replace::{Replacement, Replacing};
+use serde::{Deserialize, Serialize};
+pub use upload::{Uploading, plan_backup};
+
+pub use crate::methods::{BACKUPS_WRITE, EXPORT, REPLACE};
+use crate::{claims, history};
+
+/// What this module needs from the one that has apps.
+pub trait AppSnapshots: Send + Sync {
+    /// The app that has the volume of this name.
+    fn app_of(&self, view: &View, tenant: &str, volume: &str) -> Result<Option<String>>;
+
+    /// Starts a backup of an app's volumes that have this schedule. Fails with `CONFLICT` if that must wait.
+    fn start_backup(
+        &self,
+        cx: &Context,
+        tx: &mut Tx,
+        app: (&str, &str),
+        schedule: &str,
+    ) -> Result<()>;
+
+    /// What a snapshot has of the volume with this name.
+    fn part(&self, view: &View, tenant: &str, volume: &str, snapshot: &str)
+    -> Result<Option<Part>>;
+}
+
+/// One volume in a snapshot.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+#[non_exhaustive]
+pub struct Part {
+    /// The volume's name.
+    pub name: String,
+    /// Its id. The snapshot is in its directory.
+    pub volume: String,
+    /// The size of its files.
+    pub bytes: u64,
+    /// The snapshot's moment, in wall-clock milliseconds.
+    pub at_ms: u64,
+    /// The volume's node at that moment.
+    node: Option<NodeId>,
+    lineage: String,
+    local: Local,
+    stored: Option<Stored>,
+}
+
+/// Where a node has a part.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(tag = "kind", content = "id", rename_all = "camelCase")]
+enum Local {
+    #[default]
+    Nowhere,
+    /// In the capture with this id.
+    Captured(String),
+    /// In the volume itself, which a restore has set aside.
+    Replaced,
+}
+
+/// Where a store has a part.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct Stored {
+    store: String,
+    backup: String,
+}
+
+impl Part {
+    fn new(volume: &VolumeRow, local: Local) -> Self {
+        Self {
+            name: volume.plain_name().to_owned(),
+            volume: volume.id.clone(),
+            bytes: volume.upkeep.bytes.unwrap_or(0),
+            at_ms: volume.upkeep.replaced_ms.unwrap_or(0),
+            node: volume.node.clone(),
+            lineage: volume.lineage().to_owned(),
+            local,
+            stored: None,
+        }
+    }
+
+    /// The id of its capture, unless that was discarded or it never had one.
+    #[must_use]
+    pub fn capture(&self) -> Option<&str> {
+        match &self.local {
+            Local::Captured(id) => Some(id),
+            Local::Nowhere | Local::Replaced => None,
+        }
+    }
+
+    /// The volume whose directory still has it, as far as its node has reported.
+    fn holder(&self, view: &View) -> Result<Option<VolumeRow>> {
+        let Some(volume) = VOLUMES.get(view, &self.volume)?.map(|row| row.value) else {
+            return Ok(None);
+        };
+        let is_there = match &self.local {
+            Local::Nowhere => false,
+            // A user may have switched to it since.
+            Local::Replaced => volume.is_aside() && volume.upkeep.replaced_ms == Some(self.at_ms),
+            Local::Captured(id) => {
+                let age_ms = view.clock().wall_ms.saturating_sub(self.at_ms);
+                let disk = DISKS.get(view, &volume.disk_key())?;
+                u128::from(age_ms) < AGE_MAX.as_millis()
+                    && disk.is_none_or(|row| !row.value.disk.dropped_snapshots.contains(id))
+            }
+        };
+        Ok((is_there && volume.deletion.is_none() && !volume.upkeep.is_missing).then_some(volume))
+    }
+
+    /// The name of the node that still has it.
+    pub fn node_name(&self, view: &View) -> Result<Option<String>> {
+        Ok(self.holder(view)?.map(|volume| volume.node_name))
+    }
+
+    /// The node that can read it now. The error says why none can.
+    pub(crate) fn reader(&self, cx: &Context, view: &View) -> Result<Node> {
+        let gone = || {
+            Error::new(
+                Code::InvalidState,
+                format!("no node has this snapshot of volume {} any more", self.name),
+            )
+            .hint("`palisade app snapshots` lists the snapshots, and where they are")
+        };
+        capable_home(cx, view, &self.holder(view)?.ok_or_else(gone)?)
+    }
+
+    /// The name of the store that still has it, and the backup there.
+    pub fn backup(&self, view: &View, tenant: &str) -> Result<Option<(String, Backup)>> {
+        let Some(Stored { store, backup }) = &self.stored else { return Ok(None) };
+        let known = history::of(view, (tenant, &self.name))?.unwrap_or_default();
+        let found = known.usable(store).into_iter().find(|other| other.id == *backup);
+        Ok(found.map(|backup| (store.clone(), backup)))
+    }
+
+    /// Makes a restore read it from its store.
+    pub fn forget_node(&mut self) {
+        self.local = Local::Nowhere;
+    }
+}
+
+/// Makes a deletion that this transaction has begun permanent. It is for copies that were only made to test a backup.
+pub fn skip_trash(tx: &mut Tx, id: &String) -> Result<()> {
+    if let Some(mut volume) = tx.get(&VOLUMES, id)?
+        && let Some(deletion) = &mut volume.deletion
+    {
+        deletion.purges = true;
+        tx.put(&VOLUMES, id, &volume)?;
+    }
+    Ok(())
+}
+
+/// The node of a volume, if its agent can work with snapshots now.
+fn capable_home(cx: &Context, view: &View, volume: &VolumeRow) -> Result<Node> {
+    let node = claims::home(cx, view, volume)?;
+    if node.supports(Capability::Snapshots) {
+        return Ok(node);
+    }
+    Err(Error::new(
+        Code::InvalidState,
+        format!("the agent of node {} is too old for snapshots", node.name),
+    )
+    .hint("upgrade the agent; its instances keep running meanwhile"))
+}
+
+/// The volumes of a tenant that instances have used and still get, among those whose names pass a test.
+pub fn live_volumes(
+    view: &View,
+    tenant: &str,
+    is_wanted: impl Fn(&str) -> bool,
+) -> Result<Vec<VolumeRow>> {
+    let mut all = Vec::from_iter(VOLUMES.all(view)?.into_iter().map(|(_, row)| row.value));
+    all.retain(|volume| {
+        let is_live = volume.used && volume.deletion.is_none() && !volume.is_aside();
+        volume.tenant == tenant && is_live && is_wanted(&volume.name)
+    });
+    all.sort_by(|a, b| a.name.cmp(&b.name));
+    Ok(all)
+}

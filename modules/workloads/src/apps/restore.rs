@@ -1,0 +1,77 @@
+//! Holds the workloads of an app still while their specs and their data go back together.
+
+use palisade_contract::{
+    Context, Result,
+    node::{InstancePhase, Wanted},
+};
+use palisade_instances::volumes::{self, VolumeRow};
+use palisade_state::{Tx, View};
+
+use super::Current;
+use crate::{
+    lookup::instances_of,
+    records::RolloutRow,
+    store::invalidate_all,
+    tenancy,
+    versions::{self, Cause},
+};
+
+impl Current {
+    /// Stops it, or starts it again. No policy is checked, so a job can always undo its own stop.
+    pub fn set_wanted(&self, cx: &Context, tx: &mut Tx, wanted: Wanted, by: &str) -> Result<()> {
+        if self.spec.wanted == wanted || self.is_removing {
+            return Ok(());
+        }
+        let mut spec = self.spec.clone();
+        spec.wanted = wanted;
+        let cause = Cause::Edit(if wanted == Wanted::Up { "start" } else { "stop" });
+
+        let rows = instances_of(tx.view(), &self.id)?;
+        let (after, _) = versions::advance(tx, &self.row, &rows, spec, (cause, by))?;
+        tenancy::ask(cx, tx, &after, &rows)?;
+        invalidate_all(tx, &rows)
+    }
+
+    /// The name of an instance that may still run on a node which is not lost.
+    pub fn running_instance(&self, view: &View) -> Result<Option<String>> {
+        let running = instances_of(view, &self.id)?.into_iter().find(|row| {
+            row.place.is_some()
+                && !row.has_finished()
+                && !row.is_cut_off()
+                && row.seen.phase != InstancePhase::Stopped
+        });
+        Ok(running.map(|row| row.name))
+    }
+
+    /// The name of an instance that would start with an earlier spec, or with a volume that was replaced.
+    pub fn outdated_instance(&self, view: &View) -> Result<Option<String>> {
+        for row in instances_of(view, &self.id)? {
+            let would_start =
+                row.is_counted() && !row.ops.stopped && !row.has_finished() && !row.is_cut_off();
+            if would_start
+                && (!self.row.is_current(&row)
+                    || volumes::of(view, &row)?.iter().any(VolumeRow::is_aside))
+            {
+                return Ok(Some(row.name));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Keeps its update from going back to an earlier spec, which belongs to other data.
+    pub fn forget_fallback(&self, tx: &mut Tx) -> Result<()> {
+        let Some(rollout) =
+            versions::rollout_in(tx, &self.row)?.filter(|rollout| !rollout.complete)
+        else {
+            return Ok(());
+        };
+        let rollout = RolloutRow {
+            fallback: None,
+            goes_back: false,
+            paused: false,
+            promoted: true,
+            ..rollout
+        };
+        versions::save_rollout(tx, &self.row, &rollout, None)
+    }
+}

@@ -1,0 +1,110 @@
+//! Snapshots of an app on two nodes, with real agents and the program restic.
+
+use std::fs;
+
+use crate::{
+    support::{Dev, Out, list, text, until},
+    volume_data::has_restic,
+};
+
+/// `web` saves a number, and sends it to `db`, which saves it and answers. So their files differ by at most one line.
+const APP: &str = r#"
+app: shop
+---
+name: db
+placement: {includes: [node-1]}
+update: {minHealthy: 0s}
+task:
+  command: [sh, -c, 'exec 3<>HOME/ask 4<>HOME/answer; while read n <&3; do echo $n >>data/rows; echo >&4; done']
+  mounts: [{volume: db, path: data, shared: true}]
+---
+name: migrate
+oneOff: true
+after: [db]
+task: {command: [sh, -c, 'echo RELEASE >data/schema'], mounts: [{volume: db, path: data, shared: true}]}
+---
+name: web
+after: [migrate]
+placement: {includes: [node-2]}
+update: {minHealthy: 0s}
+task:
+  command: [sh, -c, 'exec 3<>HOME/ask 4<>HOME/answer; while sleep .01; do echo 1 >>data/rows; echo 1 >&3; read n <&4; done', RELEASE]
+  mounts: [{volume: media, path: data, shared: true}]
+"#;
+
+struct Shop(Dev);
+
+impl Shop {
+    fn run(&self, line: &str) -> Out {
+        self.0.palisade(&line.split(' ').collect::<Vec<_>>())
+    }
+
+    fn up(&self, release: &str) {
+        let home = &self.0.home;
+        home.write(
+            "palisade.yaml",
+            APP.replace("HOME", home.path().to_str().unwrap()).replace("RELEASE", release),
+        );
+        self.run("up").ok();
+    }
+
+    fn read(&self, volume: &str, file: &str) -> String {
+        let dir = tempfile::tempdir().unwrap();
+        self.run(&format!("volume cp {volume}: {}/out", dir.path().display())).ok();
+        fs::read_to_string(dir.path().join("out").join(file)).unwrap_or_default()
+    }
+
+    /// The id of the newest snapshot with this cause.
+    fn snapshot(&self, cause: &str) -> String {
+        let all = self.0.json(&["app", "snapshots"]);
+        let found = list(&all, "/snapshots").iter().find(|snapshot| snapshot["cause"] == cause);
+        text(found.unwrap_or_else(|| panic!("{all}")), "/id").to_owned()
+    }
+}
+
+#[test]
+fn an_app_on_two_nodes_goes_back_to_one_moment_from_its_nodes_and_from_the_store() {
+    if !has_restic() {
+        return;
+    }
+    let shop = Shop(Dev::start());
+    let home = shop.0.home.path();
+    let made = std::process::Command::new("mkfifo")
+        .args(["-m", "666", "ask", "answer"])
+        .current_dir(home)
+        .status();
+    assert!(made.unwrap().success());
+    fs::create_dir(home.join("store")).unwrap();
+    shop.run(&format!(
+        "cluster backups set {}/store --recovery-file recovery.json",
+        home.display()
+    ))
+    .ok();
+    shop.up("one");
+    until("the first row", || (!shop.read("shop_db", "rows").is_empty()).then_some(()));
+
+    let pid = shop.0.pid("shop-db-1").unwrap();
+    shop.run("cluster backups now").ok();
+    assert_eq!(shop.0.pid("shop-db-1"), Some(pid), "a backup stops nothing");
+    let backup = shop.snapshot("backup");
+    let [rows, files] = ["db", "media"]
+        .map(|name| shop.read(&format!("shop_{name}@{backup}"), "rows").lines().count());
+    assert!(rows > 0 && (rows..=rows + 1).contains(&files), "SNAP-1: {rows} rows, {files} files");
+
+    shop.up("two");
+    shop.run("app rollback --with-data --yes").ok().says(&["app restore shop --to"]);
+    assert_eq!(shop.read("shop_db", "schema"), "one\n");
+    shop.run(&format!("app restore --to {} --yes", shop.snapshot("restore"))).ok();
+    assert_eq!(shop.read("shop_db", "schema"), "two\n");
+
+    // The nodes have the backup's snapshot in the volumes that were replaced.
+    for volume in
+        list(&shop.0.json(&["volume", "ls"]), "").iter().map(|volume| text(volume, "/name"))
+    {
+        if volume.contains('~') {
+            shop.run(&format!("volume rm {volume}")).ok();
+        }
+    }
+    shop.run(&format!("app restore --to {backup} --yes")).ok();
+    assert_eq!(shop.read("shop_db", "schema"), "one\n");
+}
