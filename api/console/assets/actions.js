@@ -14,12 +14,16 @@ async function confirmed(question) {
   return dialog.returnValue === "yes";
 }
 
+/** @param {HTMLInputElement | HTMLTextAreaElement} field */
+function fieldValue(field) {
+  if (field instanceof HTMLInputElement && field.type === "checkbox") return field.checked;
+  return field.type === "number" ? Number(field.value) : field.value;
+}
+
 /** @param {HTMLFormElement} form */
 function bodyOf(form) {
   const fields = [...form.elements].flatMap((field) =>
-    field instanceof HTMLInputElement || field instanceof HTMLTextAreaElement
-      ? [[field.name, field.type === "number" ? Number(field.value) : field.value]]
-      : [],
+    field instanceof HTMLInputElement || field instanceof HTMLTextAreaElement ? [[field.name, fieldValue(field)]] : [],
   );
   const input = form.dataset.input ?? "{}";
   // Without fields it is sent unparsed, which keeps large integers exact.

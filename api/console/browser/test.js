@@ -325,6 +325,50 @@ async function volumes(page, root) {
   });
 }
 
+/**
+ * @param {Page} page
+ * @param {string} root
+ */
+async function snapshots(page, root) {
+  await step("take a snapshot of an app, and return to it", async () => {
+    const task = { command: ["sleep", "600"], mounts: [{ volume: "data", path: "data" }] };
+    await cluster.cli(`up --app wiki -f ${cluster.file({ name: "pages", task, update: { minHealthy: "0s" } })}`);
+    await cluster.cli("exec --app wiki pages -- touch data/early");
+    await page.goto(`${root}apps/wiki`);
+    await page.getByLabel("Note for the snapshot").fill(HOSTILE);
+    await press(page, "Take a snapshot");
+    await shows(page, "#timeline tr", HOSTILE);
+    await cluster.cli("exec --app wiki pages -- touch data/late");
+    await follow(page, "Restore or clone");
+    await press(page, "Show changes");
+    await shows(page, "#restore-plan", "pages");
+    await inspect(page, "snapshot");
+    await press(page, "Restore");
+    await shows(page, "#question", /deploy 1 and its data of .* Later writes are set aside/);
+    await press(page, "Confirm");
+    await shows(page, "#timeline", /Deploy 2done.*before a restore.*manual.*Deploy 1/);
+    assert.equal(await cluster.cli("exec --app wiki pages -- ls data/"), "early\n");
+    assert.equal(await page.locator("main .notice.bad").count(), 0);
+    await inspect(page, "timeline");
+    assert(await page.locator("#timeline .scroll").evaluate((table) => table.scrollWidth <= table.clientWidth));
+  });
+  await step("clone the data that the restore has set aside", async () => {
+    await follow(page, "Restore or clone");
+    await page.getByLabel("Name of the new app").fill("wiki-copy");
+    await press(page, "Clone");
+    // Nothing confines a plain process.
+    await shows(page, "#toasts", /Clone failed.*network/);
+    await page.getByLabel("network:").check();
+    await page.getByLabel("node:").check();
+    await press(page, "Clone");
+    await shows(page, "#clone-form dl", /Password\S+/);
+    await inspect(page, "clone");
+    await follow(page, "Open wiki-copy");
+    await shows(page, "#timeline", "Deploy 1done");
+    assert.equal(await cluster.cli("exec --app wiki-copy pages -- ls data/"), "early\nlate\n");
+  });
+}
+
 /** @param {string} root The console behind a reverse proxy. */
 async function access(root) {
   const [requester, approver, viewer] = await Promise.all([
@@ -409,6 +453,7 @@ async function main() {
   await jobs(page, root);
   await deletions(page, root);
   await volumes(page, root);
+  await snapshots(page, root);
   await step("inspect the other pages", async () => {
     const paths = ["", "workloads", "workloads/web/versions", "workloads/report", "nodes", "nodes/node-1", "jobs"];
     paths.push("services?without=node-1", "cluster", "approvals", "audit", "events", "lists", "lists/role/ls", "none");

@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use http::{Request, StatusCode, header};
+use maud::Markup;
 use palisade_contract::{Code, Error, Result};
 use serde_json::{Value, json};
 
@@ -12,7 +13,7 @@ use crate::{
     responses::{Secret, parse},
     restart,
     session::CSRF_HEADER,
-    visit::Visit,
+    visit::{Fetched, Visit},
 };
 
 /// The methods behind buttons. A session can call no others, so a stolen cookie cannot create a lasting credential.
@@ -24,6 +25,7 @@ const CHANGES: &[&str] = &[
     "apps.down",
     "apps.rollback",
     "apps.setVariables",
+    "apps.snapshot",
     "apps.up",
     "instances.restart",
     "jobs.cancel",
@@ -80,14 +82,9 @@ pub(crate) async fn post(visit: &Visit, request: &Request<Bytes>) -> Result<Resp
             let changes = pages::up::changes(visit, &input).await;
             Ok(respond::html(StatusCode::OK, changes))
         }
-        [pages::variables::PATH] => Ok(match pages::variables::set(visit, input()?).await {
-            Ok(result) => respond::html(StatusCode::OK, result),
-            Err(problem) => {
-                let mut response = respond::json(&problem.0);
-                *response.status_mut() = problem.status();
-                response
-            }
-        }),
+        [pages::variables::PATH] => Ok(result(pages::variables::set(visit, input()?).await)),
+        [pages::snapshot::PLAN_PATH] => Ok(result(pages::snapshot::plan(visit, input()?).await)),
+        [pages::clone::PATH] => Ok(result(pages::clone::create(visit, input()?).await)),
         [restart::PATH] => Ok(restart::app(visit, input()?).await),
         ["call", method] if CHANGES.contains(method) => {
             if *method == "secrets.set" {
@@ -98,6 +95,18 @@ pub(crate) async fn post(visit: &Visit, request: &Request<Bytes>) -> Result<Resp
             Ok(visit.send(call).await)
         }
         _ => Err(not_offered()),
+    }
+}
+
+/// What a form shows, or the problem for its error message.
+fn result(content: Fetched<Markup>) -> Response {
+    match content {
+        Ok(content) => respond::html(StatusCode::OK, content),
+        Err(problem) => {
+            let mut response = respond::json(&problem.0);
+            *response.status_mut() = problem.status();
+            response
+        }
     }
 }
 

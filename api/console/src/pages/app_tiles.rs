@@ -3,6 +3,7 @@
 use http::StatusCode;
 use maud::{Markup, html};
 use palisade_contract::scope;
+use palisade_plan::volume_names::is_aside;
 use serde_json::{Value, json};
 
 use super::{apps, routes, volumes};
@@ -69,6 +70,10 @@ pub(super) fn summary(visit: &Visit, app: &Value) -> Markup {
         ("Commit", commit(&app["deploy"])),
         ("Last backup", last_backup(&data, |at| time(visit, at))),
         ("Standby", standby(&data)),
+        (
+            "Clone of",
+            html! { @if app.has("/clone") { (app.text("/copyOf")) ", snapshot " (app.text("/clone/snapshot")) } },
+        ),
         ("Deploys", lock(visit, app)),
         ("Expires", time(visit, app.text("/preview/expiresAt"))),
     ])
@@ -108,7 +113,7 @@ fn data_volumes(app: &Value) -> Vec<&Value> {
         matches!(volume.text("/state"), "attached" | "unavailable") || volume.has("/nextBackupAt")
     };
     let mut data = Vec::from_iter(app.items("/volumes"));
-    data.retain(|volume| !volume.text("/name").contains('~'));
+    data.retain(|volume| !is_aside(volume.text("/name")));
     if data.iter().copied().any(is_in_use) {
         data.retain(|volume| is_in_use(volume));
     }

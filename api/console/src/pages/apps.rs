@@ -13,12 +13,10 @@ use crate::{
     responses::{App, parse},
     restart,
     visit::{Fetched, PAGE_SIZE, Visit, url},
-    widgets::{
-        badge, bar, card, card_with, notice, pager, prose, search, status, table, time, tone,
-    },
+    widgets::{badge, bar, card, card_with, notice, pager, prose, search, status, table, tone},
 };
 
-fn selector(app: &Value) -> Value {
+pub(super) fn selector(app: &Value) -> Value {
     json!({ "app": app["name"], "tenant": app["tenant"] })
 }
 
@@ -44,7 +42,7 @@ pub(super) fn progress(state: &str) -> Markup {
 }
 
 /// The job of a deploy or a member. Old jobs are deleted.
-fn job_of<'a>(app: &'a Value, record: &'a Value) -> Target<'a> {
+pub(super) fn job_of<'a>(app: &'a Value, record: &'a Value) -> Target<'a> {
     ("job", record.text("/job"), app.text("/tenant"))
 }
 
@@ -80,6 +78,7 @@ pub(super) async fn page(visit: &Visit, name: &str) -> Fetched<Page> {
     let jobs = with_jobs.map(|entry| job_of(&app, entry)).collect();
     let jobs = Links::check(visit, jobs).await;
     let rollbacks = rollbacks(visit, &record).await;
+    let timeline = super::timeline::section(visit, &app, &jobs, &rollbacks).await;
     let variables = super::variables::section(visit, &app).await;
     let subject = Subject::of("app", &app);
     let body = html! {
@@ -93,7 +92,7 @@ pub(super) async fn page(visit: &Visit, name: &str) -> Fetched<Page> {
         (subject.logs(visit))
         @if app.has("/volumes/0") { (card("Volumes", volumes(visit, &app))) }
         (variables)
-        (card("Deploys", history(visit, &app, &jobs, &rollbacks)))
+        (timeline)
     };
     let cli = command(&["app", "show", name], &[("--tenant", scope::label(app.text("/tenant")))]);
     Ok(Page {
@@ -252,37 +251,13 @@ async fn rollbacks(visit: &Visit, app: &App) -> BTreeMap<u64, String> {
             let input = json!({ "app": name, "tenant": tenant, "version": version });
             document = visit.get("apps.document", input).await.unwrap_or_default();
         }
-        let question = format!("Roll {name} back to version {version}? One-off steps do not run.");
+        let question = format!(
+            "Roll {name} back to version {version}? One-off steps do not run, and the data stays as it is."
+        );
         questions
             .insert(version, protections::question(question, &now, document.items("/workloads")));
     }
     questions
-}
-
-fn history(visit: &Visit, app: &Value, jobs: &Links, rollbacks: &BTreeMap<u64, String>) -> Markup {
-    let columns = ["Version", "State", "Cause", "Commit", "By", "When", "Message", "Action"];
-    table(&columns, app.items("/history"), "", |deploy| {
-        let version = deploy.number("/version");
-        let mut input = selector(app);
-        input["version"] = version.into();
-        html! {
-            td.name { (jobs.to(job_of(app, deploy), &version.to_string())) }
-            td { (progress(deploy.text("/state"))) }
-            td { (deploy.text("/cause")) }
-            td { (app_tiles::commit(deploy)) }
-            td {
-                @if let Some(name) = deploy["tokenName"].as_str() { (name) br; }
-                (deploy.text("/createdBy"))
-            }
-            td { (time(visit, deploy.text("/createdAt"))) }
-            td.wrap.muted { (prose(&abridged(deploy.text("/message"), 160))) }
-            td {
-                @if let Some(question) = rollbacks.get(&version) {
-                    (visit.action("Roll back", "apps.rollback", input).confirm(question.clone()))
-                }
-            }
-        }
-    })
 }
 
 #[cfg(test)]

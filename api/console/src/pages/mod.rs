@@ -4,6 +4,7 @@ mod access;
 mod app_tiles;
 pub(crate) mod apply;
 mod apps;
+pub(crate) mod clone;
 mod cluster;
 mod editor;
 mod events;
@@ -23,6 +24,8 @@ mod routes;
 mod schedules;
 mod secrets;
 mod services;
+pub(crate) mod snapshot;
+mod timeline;
 mod totals;
 pub(crate) mod up;
 pub(crate) mod variables;
@@ -70,6 +73,7 @@ fn find<'a>(visit: &'a Visit, path: &[&'a str]) -> Option<BoxFuture<'a, Fetched<
         [] => overview::page(visit).boxed(),
         ["apps"] => apps::list(visit).boxed(),
         ["apps", name] => apps::page(visit, name).boxed(),
+        ["apps", name, "snapshots", id] => snapshot::page(visit, name, id).boxed(),
         ["up"] => up::page(visit).boxed(),
         ["workloads"] => workloads::page(visit).boxed(),
         ["workloads", name] => workload::page(visit, name).boxed(),

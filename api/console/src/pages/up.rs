@@ -269,11 +269,7 @@ async fn plan(visit: &Visit, form: &Value) -> Fetched<Markup> {
     let body = html! {
         (facts(&[("Tenant", html! { (planned.text("/tenant")) })]))
         @for warning in warnings { (notice("warn", prose(warning))) }
-        @for member in members.iter().filter(|one| one["change"] != "unchanged") {
-            @for warning in member.texts("/plan/warnings") {
-                (notice("warn", html! { (member.text("/service")) ": " (prose(warning)) }))
-            }
-        }
+        (member_warnings(members))
         @if change == "unchanged" { (nothing("Nothing would change.")) } @else {
             (table(&["Service", "Kind", "Change"], members, "", summary))
             @for member in members.iter().filter(|one| one["change"] == "updated" || one.has("/differences/0")) { (details(member)) }
@@ -288,7 +284,17 @@ async fn plan(visit: &Visit, form: &Value) -> Fetched<Markup> {
     ))
 }
 
-fn summary(member: &Value) -> Markup {
+pub(super) fn member_warnings(members: &[Value]) -> Markup {
+    html! {
+        @for member in members.iter().filter(|one| one["change"] != "unchanged") {
+            @for warning in member.texts("/plan/warnings") {
+                (notice("warn", html! { (member.text("/service")) ": " (prose(warning)) }))
+            }
+        }
+    }
+}
+
+pub(super) fn summary(member: &Value) -> Markup {
     let change = member.text("/change");
     let tone = match change {
         "removed" => "warn",

@@ -2,6 +2,7 @@
 
 use maud::{Markup, html};
 use palisade_contract::scope;
+use palisade_plan::volume_names::is_aside;
 use serde_json::{Value, json};
 
 use super::{Page, instance};
@@ -105,7 +106,7 @@ fn backups(visit: &Visit, volume: &Value, known: &Value) -> Markup {
 pub(super) async fn one(visit: &Visit, id: &str) -> Fetched<Page> {
     let volume = visit.get("volumes.get", json!({ "volume": id })).await?;
     let (name, tenant) = (volume.text("/name"), volume.text("/tenant"));
-    let (is_copy, named) = (name.contains('~'), json!({ "volume": name, "tenant": tenant }));
+    let (is_copy, named) = (is_aside(name), json!({ "volume": name, "tenant": tenant }));
     let known = if is_copy { None } else { visit.get_if_allowed("volumes.backups", named).await };
     let known = known.map(|known| {
         known.or_else(|error| if error.status() == 404 { Ok(Value::Null) } else { Err(error) })
@@ -126,7 +127,7 @@ pub(super) async fn one(visit: &Visit, id: &str) -> Fetched<Page> {
     let effect = if volume.has("/standby/state") {
         "Its instances keep running."
     } else {
-        "By default its instances stop for the last pass."
+        "By default its instances pause or stop for the last pass."
     };
     let back_up = visit
         .action(
