@@ -197,7 +197,7 @@ impl Settings {
 
 fn how_to_set(setting: &str) -> String {
     format!(
-        "an operator can set docker.{setting} with --driver-option of `palisade cluster install` or `palisade agent run`"
+        "with --driver-option of `palisade cluster install` or `palisade agent run`, an operator can set docker.{setting}"
     )
 }
 
