@@ -125,6 +125,8 @@ fn only_the_trash_deletes_the_data_of_volumes() {
         ("features/logs/archive.rs", 1, "logs"),
         ("features/discovery/sync.rs", 1, "the files of service discovery"),
         ("features/upgrade/store.rs", 1, "binaries"),
+        ("uploads/backup.rs", 1, "a staging directory for restored uploads"),
+        ("uploads/store.rs", 1, "such a directory that an earlier run has left"),
         ("uploads/unpack.rs", 2, "a staging directory"),
         ("features/volumes/cache.rs", 1, "restic's cache"),
         ("watchdog.rs", 1, "a watchdog's record"),

@@ -197,7 +197,7 @@ fn the_newest_rows_are_of_every_table() {
 
 /// Where an object is a map by names of its own, in which what is added is another entry, and what gets no field in a minor
 /// release: a reference to a secret, which serde buffers, and the tag of a probe.
-const MAPS: [&str; 32] = [
+const MAPS: [&str; 33] = [
     "/record/variables",
     "/machineCost",
     "/sysctls",
@@ -229,6 +229,7 @@ const MAPS: [&str; 32] = [
     "/report/peers",
     "/ports",
     "/selector",
+    "/stores",
     "/volumes",
 ];
 
