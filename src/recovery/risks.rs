@@ -18,11 +18,12 @@ use super::{schedule, setting::Status};
 const NODES_MAX: usize = 100;
 
 /// Their warnings mean that backups are not made, or could not be restored.
-const STRICT_CHECKS: [&str; 8] = [
+const STRICT_CHECKS: [&str; 9] = [
     "backup.key",
     "backup.recovery-file",
     "backup.scheduled",
     "backup.state",
+    "backup.test-failed",
     "backup.uploads",
     "volumes.backup-failed",
     "volumes.backup-late",

@@ -14,6 +14,7 @@
 )]
 
 mod agent;
+mod app_clones;
 mod app_power;
 mod approvals;
 mod audit;
@@ -77,6 +78,7 @@ mod rollouts;
 mod scripts;
 mod secrets;
 #[cfg(feature = "otel")]
+mod snapshots;
 mod spans;
 mod specs;
 mod ssh;

@@ -184,7 +184,7 @@ fn member(kind: Kind, spec: Value) -> (&'static str, Value, &'static str) {
         Kind::Workload => ("workloads", spec.into(), ""),
         Kind::Step => {
             take(&["count", "health", "mode", "ports", "restart", "routes", "schedule", "update"]);
-            let mut step = Value::from(take(&["retries", "timeout"]));
+            let mut step = Value::from(take(&["retries", "timeout", "onlyIn"]));
             step["spec"] = spec.into();
             ("steps", step, "/spec")
         }

@@ -88,7 +88,9 @@ impl<'a> Context<'a> {
 
     fn kind_of(&self, key: &str, service: &Node) -> Kind {
         let schedule = service.child(extension::KEY).child("schedule");
-        let is_step = self.steps.contains(key) || service.value["deploy"]["mode"] == deploy::JOB;
+        let is_step = self.steps.contains(key)
+            || service.value["deploy"]["mode"] == deploy::JOB
+            || service.child(extension::KEY).child("onlyIn").is_set();
         if schedule.is_set() && !self.target.is_app() {
             schedule.refuse(keys::NEEDS_APP);
         }

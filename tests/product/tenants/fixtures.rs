@@ -355,33 +355,7 @@ fn jobs(victim: &Things, all: &mut BTreeMap<&'static str, Vec<Case>>) {
     for name in ["jobs.run", "schedules.apply"] {
         all.insert(name, refused([VICTIM, ""].map(pipeline)));
     }
-    let web = json!({"name": "web", "task": {"command": ["true"]}});
-    let app = |tenant| json!({"app": "books", "tenant": tenant, "workloads": [web]});
-    all.insert("apps.up", refused([VICTIM, ""].map(app)));
-    let image = json!({"name": "web", "task": {"image": "web"}});
-    let pull = |tenant| json!({"app": "books", "tenant": tenant, "services": [image]});
-    all.insert("apps.pull", refused([VICTIM, ""].map(pull)));
-    all.insert("apps.defaults", list(Expect::Own, []));
-    all.insert("apps.compare", of("app", &["books"], &json!({"volume": "books_dir"})));
-    all.insert("apps.run", of("app", &["books"], &json!({"service": "web"})));
-    all.insert("apps.lock", of("app", &["books"], &json!({"message": "closed"})));
-    all.insert("apps.unlock", of("app", &["books"], &json!({})));
-    all.insert("apps.list", list(Expect::Own, []));
-    for (name, input) in [
-        ("apps.deploy", json!({})),
-        ("apps.setVariables", json!({"set": {"A": "1"}})),
-        ("apps.convert", json!({"project": {}})),
-        ("apps.stage", json!({"project": {}, "record": "", "secrets": []})),
-    ] {
-        // Without a tenant, these are about a new app of the caller's.
-        all.insert(name, of("app", &["books"], &input).split_off(1));
-    }
-    for name in ["apps.project", "apps.variables"] {
-        all.insert(name, of("app", &["books"], &json!({})));
-    }
-    for name in ["apps.get", "apps.document", "apps.images", "apps.rollback", "apps.down"] {
-        all.insert(name, of("app", &["books"], &json!({})));
-    }
+    apps(all);
     all.insert("schedules.list", list(Expect::Own, []));
     for name in ["schedules.get", "schedules.pause", "schedules.resume", "schedules.remove"] {
         all.insert(name, of("name", &["nightly"], &json!({})));
@@ -409,6 +383,42 @@ fn jobs(victim: &Things, all: &mut BTreeMap<&'static str, Vec<Case>>) {
         ("agents.upgrade", upgrade),
     ] {
         all.insert(name, refused([input]));
+    }
+}
+
+fn apps(all: &mut BTreeMap<&'static str, Vec<Case>>) {
+    let web = json!({"name": "web", "task": {"command": ["true"]}});
+    let app = |tenant| json!({"app": "books", "tenant": tenant, "workloads": [web]});
+    all.insert("apps.up", refused([VICTIM, ""].map(app)));
+    let image = json!({"name": "web", "task": {"image": "web"}});
+    let pull = |tenant| json!({"app": "books", "tenant": tenant, "services": [image]});
+    all.insert("apps.pull", refused([VICTIM, ""].map(pull)));
+    all.insert("apps.defaults", list(Expect::Own, []));
+    all.insert("apps.compare", of("app", &["books"], &json!({"volume": "books_dir"})));
+    all.insert("apps.run", of("app", &["books"], &json!({"service": "web"})));
+    all.insert("apps.lock", of("app", &["books"], &json!({"message": "closed"})));
+    all.insert("apps.clone", of("from", &["books"], &json!({"app": "copy"})));
+    all.insert("apps.permit", of("app", &["books"], &json!({"permit": ["network"]})));
+    all.insert("apps.password", of("app", &["books"], &json!({})));
+    all.insert("apps.verify", of("app", &["books"], &json!({})));
+    all.insert("apps.unlock", of("app", &["books"], &json!({})));
+    all.insert("apps.list", list(Expect::Own, []));
+    for (name, input) in [
+        ("apps.deploy", json!({})),
+        ("apps.setVariables", json!({"set": {"A": "1"}})),
+        ("apps.convert", json!({"project": {}})),
+        ("apps.stage", json!({"project": {}, "record": "", "secrets": []})),
+    ] {
+        // Without a tenant, these are about a new app of the caller's.
+        all.insert(name, of("app", &["books"], &input).split_off(1));
+    }
+    for name in
+        ["apps.project", "apps.variables", "apps.snapshot", "apps.snapshots", "apps.setSnapshots"]
+    {
+        all.insert(name, of("app", &["books"], &json!({})));
+    }
+    for name in ["apps.get", "apps.document", "apps.images", "apps.rollback", "apps.down"] {
+        all.insert(name, of("app", &["books"], &json!({})));
     }
 }
 

@@ -218,6 +218,9 @@ pub(super) fn page(app: &Value, now: Timestamp) -> String {
         let age = human::age(text(app, "/lock/lockedAt"), now);
         page.push_str(&format!("Deploys  {lock} ({age} ago)\n"));
     }
+    if let Some(origin) = super::clone::describe(app) {
+        page.push_str(&format!("Clone    {origin}\n"));
+    }
     if let Some(time) = text(app, "/preview/expiresAt") {
         page.push_str(&format!("Expires  {time} ({})\n", human::until(Some(time), now)));
     }

@@ -42,6 +42,8 @@ pub struct Up {
     #[arg(long, value_name = "DURATION", requires = "app")]
     expires: Option<String>,
     #[command(flatten)]
+    data: Box<super::clone::DataFlags>,
+    #[command(flatten)]
     create: Box<CreateFlags>,
     #[command(flatten)]
     up: UpFlags,
@@ -95,7 +97,8 @@ impl Up {
 
         let mut request = Request::new(self.project, create, self.up);
         request.images.pull = pull;
-        request.project.is_preview = self.expires.is_some();
+        request.project.is_preview = self.expires.is_some() || self.data.data_from.is_some();
+        request.data = *self.data;
         request.expires = self.expires;
         request.grace = self.grace.map(Duration::from_secs);
         Request { replace_all: self.replace_all, wait: self.wait, report: Report::Data, ..request }

@@ -14,7 +14,7 @@ use crate::{
     Session,
     commands::{
         app::{
-            data,
+            clone, data,
             down::{self, Removal, Volumes},
             images, items, lock,
             plan::{self, Detail},
@@ -50,6 +50,7 @@ pub(in crate::commands::app) struct Request {
     pub replace_all: bool,
     /// The lifetime of a preview.
     pub expires: Option<String>,
+    pub data: clone::DataFlags,
     pub grace: Option<Duration>,
     pub wait: Wait,
     pub report: Report,
@@ -109,6 +110,9 @@ impl Request {
             following.await?;
         }
 
+        if self.data.data_from.is_some() {
+            clone::say_limits(client, &deploy.target).await?;
+        }
         if self.wait.no_wait && !deploy.plan.is_unchanged() {
             return Ok(());
         }
@@ -125,6 +129,7 @@ impl Request {
         let mut selection = self.select(&project.document, &project.current)?;
         self.set_counts(&mut project.document, &selection)?;
         self.check(client, &mut project).await?;
+        Box::pin(self.data.add_to(session, client, &mut project, self.wait.dry_run)).await?;
         if self.is_partial {
             selection.remove = self.orphans_to_remove(&project)?;
         }

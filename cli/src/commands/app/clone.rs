@@ -1,0 +1,205 @@
+//! `palisade app clone`, `app permit`, `app password`, and `up --data-from`.
+
+use palisade_client::{Call, Client};
+use serde_json::{Value, json};
+
+use super::{
+    Named, is_for_people, items,
+    responses::{Plan, Step, parse_all},
+    snapshots::selector::Selector,
+    target::Target,
+    wait::{Wait, print_preview},
+};
+use crate::{
+    Session,
+    commands::job::{below, follow},
+    output::{self, Exit, Failure, Format, Outcome, cell, text},
+    session::Whose,
+};
+
+const PERMITS: [&str; 5] = ["network", "schedules", "routes", "ports", "node"];
+
+/// Flags of `app clone`.
+#[derive(Debug, clap::Args)]
+pub(super) struct CloneApp {
+    /// The app to copy
+    source: String,
+    /// Name of the new app
+    new: String,
+    #[command(flatten)]
+    whose: Whose,
+    /// The snapshot's id, or the newest at or before a local time [default: take one now]
+    #[arg(long, value_name = "ID|TIME")]
+    snapshot: Option<Selector>,
+    /// Remove the clone with its data this long after its last deploy, such as 3d
+    #[arg(long, value_name = "DURATION")]
+    expires: Option<String>,
+    /// Start without these limits; see `palisade app permit --help`
+    #[arg(long, value_name = "LIST", value_delimiter = ',', value_parser = PERMITS)]
+    permit: Vec<String>,
+    #[command(flatten)]
+    wait: Wait,
+}
+
+impl CloneApp {
+    pub async fn run(self, session: &Session) -> Outcome {
+        let client = &session.client()?;
+        let source = Named { app: Some(self.source), whose: self.whose }.target()?;
+        let target = Target { name: self.new, ..source.clone() };
+        if target.find(client).await?.is_some() {
+            return Err(Failure::new(
+                Exit::Conflict,
+                format!("app {} exists already", target.name),
+            )
+            .hint("only a new app can become a clone; give it another name"));
+        }
+
+        let snapshot = match self.snapshot {
+            Some(selector) => Some(selector.id(client, &source).await?),
+            None if self.wait.dry_run => None,
+            None => Some(take_snapshot(session, client, &source, &target.name).await?),
+        };
+        let input = json!({ "from": source.name, "snapshot": snapshot, "expires": self.expires, "permit": self.permit });
+        let call = Call::post(format!("{}/clone", target.path())).json(input);
+        deploy(session, client, target, call, self.wait).await
+    }
+}
+
+async fn take_snapshot(
+    session: &Session,
+    client: &Client,
+    source: &Target,
+    clone: &str,
+) -> Outcome<String> {
+    let call = Call::post(format!("{}/snapshots", source.path()))
+        .json(json!({ "message": format!("for clone {clone}") }));
+    let job = follow::submitted(session, client.call(source.whose.say(call)).await?)?;
+    if let Some(failure) = follow::failure_at_end(session, client, &job).await? {
+        return Err(failure);
+    }
+    let steps: Vec<Step> = parse_all(&client.list(below(&job, "/steps")).await?)?;
+    let id = steps.iter().find_map(|step| text(&step.output, "/snapshot"));
+    id.map(str::to_owned)
+        .ok_or_else(|| Failure::new(Exit::Error, "the cluster has named no snapshot"))
+}
+
+async fn deploy(
+    session: &Session,
+    client: &Client,
+    target: Target,
+    call: Call,
+    wait: Wait,
+) -> Outcome {
+    let plan = Plan::new(client.call(target.whose.say(call).dry_run(wait.dry_run)).await?.body)?;
+    if wait.dry_run {
+        return print_preview(session, &plan);
+    }
+    // A limit may be why it has failed.
+    let outcome = wait.deploy(session, client, target.clone(), plan).await;
+    outcome.and(say_limits(client, &target).await)
+}
+
+/// The limits that an app has, each with the permit that lifts it.
+fn limits(app: &Value) -> Vec<(&'static str, &'static str)> {
+    let mut all = vec![
+        ("network", "no way out of its network"),
+        ("schedules", "no schedules"),
+        ("routes", "a password on its routes"),
+        ("ports", "no published ports"),
+    ];
+    all.retain(|(permit, _)| {
+        app["clone"].is_object() && !items(&app["clone"], "permits").contains(&json!(permit))
+    });
+    all
+}
+
+/// Where a clone comes from, and its limits.
+pub(super) fn describe(app: &Value) -> Option<String> {
+    let origin =
+        format!("of {} at snapshot {}", cell(app, "/copyOf"), text(app, "/clone/snapshot")?);
+    let limits = Vec::from_iter(limits(app).into_iter().map(|(_, limit)| limit)).join(", ");
+    Some(if limits.is_empty() { origin } else { format!("{origin}; it has {limits}") })
+}
+
+/// The password itself is left out, because this also goes to the logs of CI.
+pub(super) async fn say_limits(client: &Client, target: &Target) -> Outcome {
+    let (app, argument) = (target.read(client).await?.json, target.argument());
+    for (permit, limit) in limits(&app) {
+        output::say(format!(
+            "note: the clone has {limit} until `palisade app permit {argument} {permit}`"
+        ));
+        if permit == "routes" {
+            output::say(format!("note: `palisade app password {argument}` prints that password"));
+        }
+    }
+    Ok(())
+}
+
+/// Flags of `app permit`.
+#[derive(Debug, clap::Args)]
+pub(super) struct Permit {
+    /// Name of the clone
+    app: String,
+    /// `network` lets it connect out, `schedules` starts them, `routes` drops their password, `ports` publishes them, and
+    /// `node` allows privileges and the node's sockets
+    #[arg(required = true, value_name = "WHAT", value_delimiter = ',', value_parser = PERMITS)]
+    permit: Vec<String>,
+    #[command(flatten)]
+    whose: Whose,
+    #[command(flatten)]
+    wait: Wait,
+}
+
+impl Permit {
+    pub async fn run(self, session: &Session) -> Outcome {
+        let target = Named { app: Some(self.app), whose: self.whose }.target()?;
+        let call =
+            Call::post(format!("{}/permit", target.path())).json(json!({ "permit": self.permit }));
+        deploy(session, &session.client()?, target, call, self.wait).await
+    }
+}
+
+/// `app password`
+pub(super) async fn password(session: &Session, named: Named) -> Outcome {
+    let target = named.target()?;
+    let call = target.whose.say(Call::get(format!("{}/password", target.path())));
+    let login = session.client()?.call(call).await?.body;
+    if is_for_people(session) || session.format() == Format::Name {
+        return output::data(
+            format!("{}:{}\n", cell(&login, "/user"), cell(&login, "/password")).as_bytes(),
+        );
+    }
+    output::data(output::render_value(session.format(), &login)?.as_bytes())
+}
+
+/// The flags with which `up` creates a clone.
+#[derive(Debug, Default, clap::Args)]
+pub(super) struct DataFlags {
+    /// Start a new app as a clone, with a copy of this app's data and a clone's limits; needs --app
+    #[arg(long, value_name = "APP", requires = "app")]
+    pub data_from: Option<String>,
+    /// With --data-from, lift these limits; see `palisade app permit --help`
+    #[arg(long, value_name = "LIST", value_delimiter = ',', value_parser = PERMITS, requires = "data_from")]
+    permit: Vec<String>,
+}
+
+impl DataFlags {
+    /// Adds them to a project's document. A new app gets a new snapshot, except in a dry run.
+    pub async fn add_to(
+        &self,
+        session: &Session,
+        client: &Client,
+        project: &mut super::project::Project,
+        dry_run: bool,
+    ) -> Outcome {
+        let Some(name) = &self.data_from else { return Ok(()) };
+        let mut snapshot = None;
+        if !dry_run && !project.current.exists() {
+            let source = Target { name: name.clone(), ..project.target.clone() };
+            snapshot = Some(take_snapshot(session, client, &source, &project.target.name).await?);
+        }
+        project.document["dataFrom"] =
+            json!({ "app": name, "snapshot": snapshot, "permit": self.permit });
+        Ok(())
+    }
+}
