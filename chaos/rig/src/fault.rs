@@ -131,6 +131,8 @@ pub enum Fault {
     Prune,
     /// `down` keeps the data, and `down --volumes` keeps only `./data`.
     Down,
+    /// SIGSTOP of the backup store, and SIGCONT some time later.
+    HangStore,
 }
 
 /// Faults that do not overlap each other.
@@ -237,7 +239,7 @@ const TABLE: [About; 24] = [
 
 /// Faults that only the scenarios use. Scenarios plan their own steps, so these have no lane, target or duration.
 #[rustfmt::skip]
-const SCENARIOS: [(Fault, &str, &str); 37] = [
+const SCENARIOS: [(Fault, &str, &str); 38] = [
     (Fault::Update, "update", "one environment variable changes"),
     (Fault::Resize, "resize", "the memory limit falls, which replaces the instance"),
     (Fault::Restart, "restart", "the instance is restarted"),
@@ -269,6 +271,7 @@ const SCENARIOS: [(Fault, &str, &str); 37] = [
     (Fault::ChangeCode, "change-code", "one line of code changes; only its layer is sent, and the migration runs once"),
     (Fault::BadMigration, "bad-migration", "a migration fails, and nothing that serves changes"),
     (Fault::KillCli, "kill-cli", "SIGKILL of the CLI during the migration"),
+    (Fault::HangStore, "hang-store", "SIGSTOP of the backup store, and SIGCONT some time later"),
     (Fault::CutUpload, "cut-upload", "SIGKILL of the CLI while it sends an image"),
     (Fault::BadInput, "bad-input", "wrong variables, cycles, folders, names and placements, and two deploys at once"),
     (Fault::RollBack, "rollback", "the app is rolled back"),

@@ -17,6 +17,7 @@
 //! The scenarios [`App`], [`Database`], [`Ingress`], [`Life`] and [`Network`] each have a module with their own steps
 //! and checks. They share [`rig`] and `report`, and those with containers use the Docker engines in `database::engine`.
 //! [`Failover`] cuts the power of whole [`machines`], which `bench swarm` uses too.
+//! [`Snapshots`] takes an app back to its snapshots under faults.
 //! [`Soak`] runs `load` for a long time and checks for resource leaks.
 
 mod app;
@@ -42,6 +43,7 @@ pub mod rig;
 mod run;
 mod schedule;
 mod seed;
+mod snapshots;
 mod soak;
 mod watch;
 
@@ -53,4 +55,5 @@ pub use ingress::{Ingress, ingress_fault_list};
 pub use life::{Life, life_operation_list};
 pub use network::{Network, network_fault_list};
 pub use report::Latencies;
+pub use snapshots::Snapshots;
 pub use soak::Soak;

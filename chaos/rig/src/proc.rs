@@ -10,6 +10,8 @@ pub struct Stat {
     pub(crate) parent: u32,
     /// The process has exited but has not been reaped.
     pub(crate) over: bool,
+    /// A signal has stopped it.
+    pub(crate) is_stopped: bool,
     pub(crate) start_ticks: u64,
     /// CPU time of its own, and of children that it has waited for.
     pub cpu_ticks: u64,
@@ -29,6 +31,7 @@ impl Stat {
         Some(Self {
             parent: u32::try_from(number(4)?).ok()?,
             over: matches!(*fields.first()?, "Z" | "X" | "x"),
+            is_stopped: *fields.first()? == "T",
             start_ticks: number(22)?,
             cpu_ticks: (14..=17).filter_map(number).sum(),
         })
@@ -126,7 +129,10 @@ mod tests {
     fn stat_parsing_skips_a_name_with_parentheses() {
         let text = "7 (a) b) Z 3 7 7 0 -1 4 1 0 0 0 10 20 3 4 20 0 1 0 99 5 6";
         let stat = Stat::parse(text).unwrap();
-        assert_eq!(stat, Stat { parent: 3, over: true, start_ticks: 99, cpu_ticks: 37 });
+        assert_eq!(
+            stat,
+            Stat { parent: 3, over: true, is_stopped: false, start_ticks: 99, cpu_ticks: 37 }
+        );
     }
 
     #[test]

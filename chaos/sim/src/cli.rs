@@ -65,6 +65,9 @@ pub struct Sim {
     /// Put a database with a standby through one episode of faults for each seed, however long that takes; 126 seeds cover all
     #[arg(long, conflicts_with_all = ["operator", "data", "deaths", "writes", "faults", "agents", "clients", "until"])]
     failover: bool,
+    /// Let an operator take snapshots of an app on two of four machines, restore them, and cancel some of those jobs
+    #[arg(long, conflicts_with_all = ["operator", "data", "deaths", "failover", "writes", "agents"])]
+    snapshots: bool,
     /// Do not shrink a failure to a smaller plan
     #[arg(long)]
     no_shrink: bool,
@@ -125,7 +128,11 @@ impl Sim {
         // A planted defect shows only under its own kind of load.
         let load = plant.map_or(Load::Clients, |plant| plant.aim().load);
         let is_about_data = self.data || load == Load::Data;
-        let has_operator = self.operator || is_about_data || matches!(load, Load::Operator(_));
+        let is_about_snapshots = self.snapshots || load == Load::Snapshots;
+        let has_operator = self.operator
+            || is_about_snapshots
+            || is_about_data
+            || matches!(load, Load::Operator(_));
         let agents =
             self.agents.unwrap_or(if has_operator || load == Load::Users { AGENTS } else { 0 });
         let aimed = plant.and_then(Plant::faults).filter(|_| self.faults.is_none());
@@ -139,6 +146,13 @@ impl Sim {
         let length = Duration::from_secs(self.minutes * 60);
         let mut options = Options::with(seed, length, &allowed, agents);
         options.is_about_data = is_about_data;
+        options.is_about_snapshots = is_about_snapshots;
+        if is_about_snapshots {
+            // A job needs two given nodes for several seconds. At the usual rate of faults, few would even start.
+            options.plan.retain(|planned| {
+                planned.at >= Duration::from_secs(8) && planned.seed.is_multiple_of(3)
+            });
+        }
         options.plant = plant;
         options.is_spoiled = self.spoil;
         options.writes = self.writes;
@@ -175,8 +189,10 @@ impl Sim {
         if (self.operator || self.data) && self.agents == Some(0) {
             return Err("--operator requires agent machines: pass --agents 1 or more".to_owned());
         }
-        let only_machines =
-            !self.operator && !self.data && allowed.iter().all(|fault| fault.needs_machines());
+        let only_machines = !self.operator
+            && !self.data
+            && !self.snapshots
+            && allowed.iter().all(|fault| fault.needs_machines());
         if let (Some(fault), true, None, None) =
             (allowed.first(), only_machines, self.agents, &self.plant)
         {
@@ -242,6 +258,9 @@ impl Sim {
         }
         if self.failover {
             text.push_str(" --failover");
+        }
+        if self.snapshots {
+            text.push_str(" --snapshots");
         }
         if self.spoil {
             text.push_str(" --spoil");

@@ -114,7 +114,7 @@ pub const CHECKS: [(&str, &str); 26] = [
 ];
 
 /// The checks of workloads, jobs and services, by id.
-const LIFECYCLE_CHECKS: [(&str, &str); 47] = [
+const LIFECYCLE_CHECKS: [(&str, &str); 50] = [
     ("SAFE-1", "a writer or a stop-first instance starts only after its predecessor is gone"),
     ("SAFE-2", "an instance stays on the node of its volume or host path"),
     ("SAFE-3", "no volume or machine is deleted with data, unless it was named or forced"),
@@ -144,6 +144,12 @@ const LIFECYCLE_CHECKS: [(&str, &str); 47] = [
     ),
     ("VOL-15", "a disk that went back in time is reported, and served only with consent"),
     ("VOL-13", "each volume on a node's disk or in its trash is listed"),
+    ("SNAP-1", "an app's snapshot shows one moment, also across nodes"),
+    (
+        "SNAP-2",
+        "a restore changes the specs and all volumes at once, and no other code runs on them",
+    ),
+    ("SNAP-3", "no snapshot or restore leaves an app paused or stopped"),
     ("JOB-5", "no job step takes effect twice, or before it is stored"),
     ("CRON-1", "each due time of a schedule fires once"),
     ("APP-2", "a deploy runs its one-off step once, before what depends on it"),
@@ -204,6 +210,8 @@ pub(crate) struct Options {
     pub(crate) has_operator: bool,
     /// Whether the operator only looks after databases, and restores the cluster.
     pub(crate) is_about_data: bool,
+    /// Whether the operator only takes and restores the snapshots of one app.
+    pub(crate) is_about_snapshots: bool,
     /// Whether the scenario of dead machines takes the place of the users and the plan.
     pub(crate) is_about_deaths: bool,
     /// What happens to a database with a standby, in place of the operator and the plan.
@@ -239,6 +247,7 @@ impl Options {
             agents,
             has_operator: false,
             is_about_data: false,
+            is_about_snapshots: false,
             is_about_deaths: false,
             episode: None,
             plan,
@@ -402,8 +411,12 @@ fn settle(options: &Options, world: &Arc<World>, stop: &Arc<AtomicBool>, working
             Some(Load::Operator(kind)) => kind,
             _ => None,
         };
-        let plan =
-            agents::operator::OperatorOptions { seed: options.seed, length: options.length, kind };
+        let plan = agents::operator::OperatorOptions {
+            seed: options.seed,
+            length: options.length,
+            kind,
+            is_about_snapshots: options.is_about_snapshots,
+        };
         return agents::operator::start(world, &fleet, plan, stop, working);
     }
     let mut random = Random::part(options.seed, "users");

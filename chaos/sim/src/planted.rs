@@ -32,13 +32,15 @@ pub(crate) enum Load {
     Operator(Option<Kind>),
     /// Machines, and the operator who restores the cluster.
     Data,
+    /// Machines, and the operator who restores an app's snapshots.
+    Snapshots,
     /// Machines that die, or only seem to.
     Deaths,
     /// A database with a standby, in this episode.
     Failover(Episode),
 }
 
-static NAMED: [Named; 61] = [
+static NAMED: [Named; 64] = [
     ("clock-stays-ahead", &["CLOCK"], Load::Clients),
     ("second-writer", &["SAFE-1"], Load::Operator(Some(Kind::HostPath))),
     ("forget-node", &["SAFE-2"], Load::Operator(Some(Kind::HostPath))),
@@ -49,6 +51,9 @@ static NAMED: [Named; 61] = [
     ("older-disk-trusted", &["VOL-15"], Load::Data),
     ("stored-spec-trusted", &["VOL-15"], Load::Data),
     ("found-volume-ignored", &["VOL-13"], Load::Data),
+    ("nodes-pause-alone", &["SNAP-1"], Load::Snapshots),
+    ("restore-keeps-specs", &["SNAP-2"], Load::Snapshots),
+    ("restore-leaves-stopped", &["SNAP-3"], Load::Snapshots),
     ("shared-volume-splits", &["SAFE-2"], Load::Operator(Some(Kind::Shared))),
     ("tenant-rm-unchecked", &["SAFE-3"], Load::Operator(Some(Kind::Volume))),
     ("stop-not-inherited", &["SAFE-4"], Load::Operator(Some(Kind::Rolling))),

@@ -1,6 +1,6 @@
 //! Stand-ins for the public images of the example, made from this machine's Debian packages.
 
-use std::{fs, path::Path};
+use std::{ffi::OsStr, fs, path::Path};
 
 use anyhow::{Context, Result};
 use futures::future::try_join_all;
@@ -16,10 +16,30 @@ pub(super) const OLD_TABLE: &str = "from_the_laptop";
 
 /// Only the laptop gets the base of the application, so the nodes can get that only from `up`.
 pub(crate) async fn install(laptop: &Engine, nodes: &[&Engine]) -> Result<()> {
-    tool::run("bash", &[&"-c", &include_str!("images.sh"), &"images.sh", &STAGE]).await?;
+    create(laptop, nodes, &[], &[POSTGRES]).await
+}
+
+/// Gives all engines both images. That of Python also has these programs.
+pub(crate) async fn install_everywhere(engines: &[&Engine], programs: &[&Path]) -> Result<()> {
+    let (first, others) = engines.split_first().context("there is no engine")?;
+    create(first, others, programs, &[POSTGRES, PYTHON]).await
+}
+
+/// Creates the images in the first engine, and copies the `shared` ones to the others.
+async fn create(
+    first: &Engine,
+    others: &[&Engine],
+    programs: &[&Path],
+    shared: &[&str],
+) -> Result<()> {
+    let mut args: Vec<&dyn AsRef<OsStr>> =
+        vec![&"-c", &include_str!("images.sh"), &"images.sh", &STAGE];
+    args.extend(programs.iter().map(|program| program as &dyn AsRef<OsStr>));
+    tool::run("bash", &args).await?;
+
     let [python, postgres, saved] =
         ["python", "postgres", "saved"].map(|name| format!("{STAGE}/{name}.tar"));
-    laptop.docker(&["import", "--change=ENV PATH=/usr/bin:/bin", &python, PYTHON]).await?;
+    first.docker(&["import", "--change=ENV PATH=/usr/bin:/bin", &python, PYTHON]).await?;
     let import = [
         "import",
         "--change=ENV PATH=/usr/lib/postgresql/current/bin:/bin PGDATA=/var/lib/postgresql/data",
@@ -30,10 +50,10 @@ pub(crate) async fn install(laptop: &Engine, nodes: &[&Engine]) -> Result<()> {
         &postgres,
         POSTGRES,
     ];
-    laptop.docker(&import).await?;
-    laptop.docker(&["save", "--output", &saved, POSTGRES]).await?;
+    first.docker(&import).await?;
+    first.docker(&[&["save", "--output", &saved], shared].concat()).await?;
     let load = ["load", "--input", &saved];
-    try_join_all(nodes.iter().map(|engine| engine.docker(&load))).await?;
+    try_join_all(others.iter().map(|engine| engine.docker(&load))).await?;
     fs::remove_dir_all(STAGE).with_context(|| format!("cannot remove {STAGE}"))
 }
 

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Writes python.tar and postgres.tar into the directory $1: stand-ins for the example's two public images, made from the
-# files of this machine's Debian packages.
+# files of this machine's Debian packages. Further arguments are programs to add to the first.
 set -euo pipefail
 stage=$1
 
@@ -11,7 +11,7 @@ copy() {
     mkdir -p "$root"
     {
         printf '%s\n' "$@"
-        find -L "$@" -type f \( -name '*.so' -o -path '*/bin/*' \) -exec ldd {} + 2>/dev/null |
+        find -L "$@" -type f \( -name '*.so' -o -path '*bin/*' \) -exec ldd {} + 2>/dev/null |
             grep -o '[[:space:]]/[^ ]*' | tr -d ' \t' || true
     } | sort -u | tar -ch --exclude=man --exclude=test --exclude='config-3*' --exclude=EXTERNALLY-MANAGED \
         --files-from=- 2> >(grep -v 'Removing leading' >&2) | tar -x -C "$root"
@@ -36,7 +36,7 @@ for needed in pip pg8000; do
 done
 shopt -s nullglob
 copy python /usr/bin/{python3,pip} "/usr/lib/$(basename "$(realpath /usr/bin/python3)")" \
-    $packages/{pip,pg8000,six,scramp,asn1crypto,dateutil,python_dateutil}*
+    $packages/{pip,pg8000,six,scramp,asn1crypto,dateutil,python_dateutil}* "${@:2}"
 pack python
 
 home=$(printf '%s\n' /usr/lib/postgresql/*/bin/postgres | sort -V | tail -1)

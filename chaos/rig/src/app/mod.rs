@@ -6,7 +6,7 @@ mod cli;
 pub(crate) mod images;
 mod laptop;
 mod scenario;
-mod site;
+pub(crate) mod site;
 mod steps;
 
 use std::{

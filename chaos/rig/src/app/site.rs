@@ -22,10 +22,10 @@ const PAUSE: Duration = Duration::from_millis(50);
 
 /// Trusts only the cluster's CA, which exists once the first route has its certificate.
 #[derive(Default)]
-pub(super) struct Site(OnceLock<rustls::ClientConfig>);
+pub(crate) struct Site(OnceLock<rustls::ClientConfig>);
 
 /// Reaches one app through one node, and keeps its connection.
-pub(super) struct Visitor {
+pub(crate) struct Visitor {
     client: Client,
     url: String,
 }
@@ -51,7 +51,7 @@ impl Site {
     }
 
     /// Starts one client for each node, which alternates between a read and an upload.
-    pub fn load(&self, clock: Clock) -> Result<Load> {
+    pub(super) fn load(&self, clock: Clock) -> Result<Load> {
         let (stop, mut clients) = (Stop::default(), Vec::new());
         for (client, node) in (0..).zip(0..NODES) {
             let visits = self.visitor(APP, node)?.repeat(client, clock, stop.clone());

@@ -64,7 +64,7 @@ pub struct Failover {
 }
 
 /// Prints progress, with the time of day as the logs have it.
-fn say(clock: Clock, text: &str) {
+pub(crate) fn say(clock: Clock, text: &str) {
     let now = jiff::Timestamp::now();
     eprintln!("{} {:>6.1} s  {text}", now.strftime("%H:%M:%S"), clock.elapsed().as_secs_f64());
 }

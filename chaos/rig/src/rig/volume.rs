@@ -1,4 +1,4 @@
-//! One replica's file system: a loop-mounted ext4 image that can be filled, frozen or shut down as in a power cut.
+//! A replica's or an agent's file system: a loop-mounted ext4 image that can be filled, frozen or shut down as in a power cut.
 //!
 //! Mounts are made in the rig's own mount namespace alone (`ENC-1`).
 
@@ -33,10 +33,15 @@ pub(crate) struct Volume {
 impl Volume {
     /// Creates a file system under `dir` and mounts it.
     pub(crate) async fn make(dir: &Path) -> Result<Self> {
-        let volume = Self { image: dir.join("image"), mount: dir.join("mount") };
+        Self::create(dir.join("image"), dir.join("mount"), BYTES).await
+    }
+
+    /// Creates a file system of this size in a sparse file, and mounts it.
+    pub(crate) async fn create(image: PathBuf, mount: PathBuf, bytes: u64) -> Result<Self> {
+        let volume = Self { image, mount };
         std::fs::create_dir_all(&volume.mount).context("cannot create a mount point")?;
         let image = File::create(&volume.image).context("cannot create an image")?;
-        image.set_len(BYTES).context("cannot create an image")?;
+        image.set_len(bytes).context("cannot create an image")?;
         tool::run("mkfs.ext4", &[&"-q", &"-F", &"-m", &"0", &volume.image]).await?;
         volume.mount().await?;
         Ok(volume)

@@ -20,8 +20,10 @@ use super::{
         nodes::{lock, now},
         runtime::world_sleep,
     },
+    checks::RELEASE,
     driver::Rig,
     machine::Machine,
+    programs::variable,
 };
 
 const POLL: Duration = Duration::from_millis(40);
@@ -36,6 +38,7 @@ pub(crate) struct Directory {
     /// Its branch in the ledger, and the number of the last start whose writes it has. The product never sees this.
     pub(crate) data: (String, u64),
     pub(crate) contents: super::failover::Contents,
+    pub(crate) files: super::captures::Files,
 }
 
 fn now_ms() -> u64 {
@@ -82,6 +85,7 @@ impl Rig {
             label.tenant.get_or_insert_with(|| {
                 spec.labels.get("palisade.tenant").cloned().unwrap_or_default()
             });
+            variable(spec, RELEASE).clone_into(&mut one.files.release);
             one.data = self.fleet.ledger.write(self, spec, mount, &one);
             let mut state = self.machine.state();
             one.disk.add_generation(state.random.next());

@@ -148,6 +148,7 @@ impl Rig {
     async fn starts(self, start: Start) -> Result<(), Problem> {
         let (id, run) = (start.spec.id.clone(), start.run);
         world_sleep(self.takes(20)).await;
+        self.machine.await_unpaused(&start.spec).await;
         if self.is_gone() {
             return std::future::pending().await;
         }

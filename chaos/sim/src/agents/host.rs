@@ -60,6 +60,7 @@ impl Fleet {
         let life = {
             let mut state = machine.state();
             state.start_at = Some(now() + pause);
+            state.captures.clear();
             std::mem::take(&mut state.life)
         };
         if life != 0 {

@@ -135,6 +135,8 @@ pub(crate) struct State {
     pub(crate) procs: BTreeMap<String, Proc>,
     /// By id.
     pub(crate) volumes: BTreeMap<String, super::disks::Directory>,
+    /// By the snapshot's id.
+    pub(crate) captures: BTreeMap<String, super::captures::Unfinished>,
     /// What names the last start of its agent in reports of volumes.
     pub(crate) incarnation: String,
     /// The ids of the volumes that it has removed.
@@ -182,6 +184,7 @@ impl Machine {
         let state = State {
             tenure: Tenure::Owned,
             volumes: BTreeMap::new(),
+            captures: BTreeMap::new(),
             incarnation: String::new(),
             may_join: true,
             removed: Vec::new(),
@@ -268,6 +271,7 @@ impl Machine {
             Capability::VolumeWork,
             Capability::Assignments,
             Capability::Failover,
+            Capability::Snapshots,
         ];
         let capabilities = [PULL_ONLY].into_iter().chain(capabilities.map(Capability::name));
         let drivers = DRIVERS.into_iter().flat_map(variants);

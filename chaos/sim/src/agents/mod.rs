@@ -5,6 +5,7 @@
 //! workloads, placement and the workers are real. The streams between them, the driver's process
 //! table and the agent's disk are simulated.
 
+mod captures;
 mod checks;
 mod client;
 mod cloud;
@@ -216,6 +217,7 @@ impl Fleet {
             breaches.extend(book.orders.take_breaches());
             (breaches, std::mem::take(&mut book.news))
         };
+        self.follow_restores(view);
         for line in news {
             self.nodes.tell(|| line);
         }

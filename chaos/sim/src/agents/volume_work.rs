@@ -32,7 +32,19 @@ fn copy(rig: &Rig, (volume, source): (&str, &str), is_last: bool) -> Result<bool
 }
 
 fn carry_out(rig: &Rig, order: &Order) -> Result<Report, Problem> {
-    // A real agent asks a replica for its source or its store.
+    let mut report = Report::default();
+    match &order.work {
+        Work::Capture(capture) => report.captured = rig.capture(capture)?,
+        Work::Fill { volume, source, snapshot } => rig.fill((volume, source), snapshot.as_ref())?,
+        Work::Discard { snapshots } => rig.discard(snapshots),
+        _ => report = carry_out_with_replica(rig, order)?,
+    }
+    report.is_done = true;
+    Ok(report)
+}
+
+/// A real agent asks a replica for its source or its store.
+fn carry_out_with_replica(rig: &Rig, order: &Order) -> Result<Report, Problem> {
     let job = rig.fleet.read("jobs.get", json!({ "job": order.job })).and_then(Result::ok);
     if !job.ok_or_else(|| unavailable("no replica responds"))?["finishedAt"].is_null() {
         return Err(Problem::new("ACCESS_DENIED", "its job has ended"));
@@ -50,7 +62,6 @@ fn carry_out(rig: &Rig, order: &Order) -> Result<Report, Problem> {
         Work::Verify { backup, .. } => report.backups = vec![backup.clone()],
         _ => {}
     }
-    report.is_done = true;
     Ok(report)
 }
 

@@ -7,6 +7,7 @@ pub(super) mod ledger;
 mod losses;
 pub(super) mod protections;
 mod quota;
+pub(super) mod restores;
 mod rollouts;
 mod snapshot;
 mod status;
@@ -105,6 +106,7 @@ pub(super) struct Checks {
     pub(super) status: status::Status,
     pub(super) moves: rollouts::Moves,
     pub(super) protections: protections::Protections,
+    pub(super) restores: restores::Restores,
     proven: rollouts::Proven,
     losses: losses::Losses,
     migrations: apps::Migrations,
@@ -125,6 +127,7 @@ impl Checks {
             status: status::Status::new(eyes.clone()),
             moves: rollouts::Moves::default(),
             protections: protections::Protections::default(),
+            restores: restores::Restores::default(),
             proven: rollouts::Proven::default(),
             losses: losses::Losses::default(),
             migrations: apps::Migrations::default(),
@@ -234,6 +237,7 @@ impl Fleet {
         let is_new = |one: &&Process| one.spec.id == id && one.machine == machine.name;
         let Some(new) = running.iter().find(is_new) else { return };
         writers::check(&self.eyes, new, &running);
+        self.check_release(new);
         if !self.has_operator || variable(&new.spec, TENANT).is_empty() {
             return;
         }

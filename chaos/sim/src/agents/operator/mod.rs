@@ -12,6 +12,7 @@ mod nodes;
 mod pipelines;
 mod routes;
 mod setup;
+mod snapshots;
 mod specs;
 mod variables;
 mod volumes;
@@ -50,6 +51,8 @@ pub(crate) struct OperatorOptions {
     pub(crate) length: Duration,
     /// A kind of workload that it must have.
     pub(crate) kind: Option<Kind>,
+    /// Whether it only takes and restores the snapshots of one app.
+    pub(crate) is_about_snapshots: bool,
 }
 
 /// What the operator's tasks share.
@@ -85,6 +88,9 @@ pub(crate) fn start(
         return operator.spawn(data::run(operator.session("data", admin("admin"))));
     }
     world.nodes.spawn(0, fleet.clone().observe_always().boxed());
+    if operator.plan.is_about_snapshots {
+        return operator.spawn(snapshots::run(operator.session("snapshots", admin("admin"))));
+    }
     operator.spawn(setup::run(operator.session("setup", admin("admin"))));
 }
 

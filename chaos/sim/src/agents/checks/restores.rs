@@ -1,0 +1,168 @@
+//! The snapshots and restores of the only app of a run with `--snapshots`.
+//!
+//! `SNAP-1`: a snapshot shows one moment. `SNAP-2`: the specs and all volumes change together, and no other deploy's
+//! code runs with them. The operator checks `SNAP-3` after each job.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::Range,
+    time::Duration,
+};
+
+use palisade_plan::volume_names::is_aside;
+use palisade_state::View;
+
+use super::{
+    super::{
+        Fleet,
+        programs::variable,
+        rows::{self, text},
+    },
+    Process, RELEASE, names,
+};
+
+/// A snapshot to which the operator can return.
+#[derive(Clone, Debug)]
+pub(crate) struct Target {
+    pub(crate) id: String,
+    /// The release that served when it was taken.
+    pub(crate) release: String,
+    /// Otherwise it consists of the volumes that a restore has set aside.
+    pub(crate) is_captured: bool,
+}
+
+#[derive(Default)]
+pub(crate) struct Restores {
+    /// The releases that may run with the present volumes. Nothing is checked while there is none.
+    pub(crate) releases: BTreeSet<String>,
+    /// What the operator has asked for, until the app has switched to it.
+    pub(crate) target: Option<Target>,
+    /// The ids of the present volumes, by name.
+    volumes: BTreeMap<String, String>,
+    /// The last log index that was checked.
+    index: u64,
+}
+
+fn have_common_moment(pauses: &[Range<Duration>]) -> bool {
+    pauses.iter().map(|pause| pause.start).max() <= pauses.iter().map(|pause| pause.end).min()
+}
+
+fn live_volumes(view: &View) -> BTreeMap<String, String> {
+    let all = rows::all(view, "workload_volumes").into_iter();
+    all.map(|(id, row)| (text(&row, "/name").to_owned(), id))
+        .filter(|(name, _)| !is_aside(name))
+        .collect()
+}
+
+impl Fleet {
+    /// Checks a captured snapshot that the cluster lists.
+    pub(crate) fn check_moment(&self, id: &str) {
+        let mut pauses = Vec::new();
+        for machine in self.machines() {
+            let state = machine.state();
+            let images =
+                state.volumes.values().filter_map(|directory| directory.files.snapshots.get(id));
+            pauses.extend(images.map(|image| image.pause.clone()));
+        }
+
+        let volumes = self.checks().restores.volumes.len();
+        self.eyes.verify("SNAP-1", pauses.len() == volumes && have_common_moment(&pauses), || {
+            format!("snapshot {id} does not have {volumes} volumes at one moment: they were paused at {pauses:?}")
+        });
+    }
+
+    /// Checks the first state in which any volume has been replaced.
+    pub(crate) fn follow_restores(&self, view: &View) {
+        let (before, after) = {
+            let restores = &mut self.checks().restores;
+            if restores.releases.is_empty() || view.applied().index <= restores.index {
+                return;
+            }
+            restores.index = view.applied().index;
+            let after = live_volumes(view);
+            (std::mem::replace(&mut restores.volumes, after.clone()), after)
+        };
+        let unchanged = before.iter().filter(|(name, id)| after.get(*name) == Some(id)).count();
+        if unchanged == before.len() {
+            return;
+        }
+
+        let target = self.checks().restores.target.take();
+        let is_whole = unchanged == 0 && before.keys().eq(after.keys());
+        self.eyes.verify("SNAP-2", is_whole && target.is_some(), || {
+            format!("the volumes {before:?} became {after:?}, and the operator wanted {target:?}")
+        });
+        if let Some(target) = target {
+            self.nodes.tell(|| format!("the app has switched to {target:?}"));
+            self.check_switch(view, &target, &after);
+            self.checks().restores.releases = BTreeSet::from([target.release]);
+        }
+    }
+
+    fn check_switch(&self, view: &View, target: &Target, volumes: &BTreeMap<String, String>) {
+        let Target { id, release, is_captured } = target;
+        for (_, workload) in rows::all(view, "workloads") {
+            let (name, found) =
+                (text(&workload, "/spec/name"), &workload["spec"]["task"]["env"][RELEASE]);
+            self.eyes.verify("SNAP-2", found == release, || {
+                format!("the volumes have snapshot {id} of release {release}, but {name} has release {found}")
+            });
+        }
+
+        for (name, volume) in volumes {
+            let files = self.machines().find_map(|machine| machine.files(volume));
+            let is_right = files.as_ref().is_some_and(|files| {
+                files.release == *release && files.filled_from.as_ref() == is_captured.then_some(id)
+            });
+            self.eyes.verify("SNAP-2", is_right, || {
+                format!("{name} should have snapshot {id} of release {release}, but has {files:?}")
+            });
+        }
+
+        self.observe();
+        let mut running = self.processes();
+        running.retain(|process| !is_out_of_reach(process));
+        self.eyes.verify("SNAP-2", running.is_empty(), || {
+            format!("the app switched to snapshot {id} while these ran: {}", names(&running))
+        });
+    }
+
+    /// Checks a process that has just started.
+    pub(super) fn check_release(&self, new: &Process) {
+        let Restores { releases, volumes, .. } = &self.checks().restores;
+        if releases.is_empty() || is_out_of_reach(new) {
+            return;
+        }
+
+        let release = variable(&new.spec, RELEASE);
+        self.eyes.verify("SNAP-2", releases.contains(release), || {
+            format!("{new} runs release {release} with the data of {releases:?}")
+        });
+        for mount in &new.spec.mounts {
+            self.eyes.verify("SNAP-2", volumes.values().any(|id| *id == mount.volume), || {
+                format!(
+                    "{new} got {}, which is not the present {}",
+                    mount.volume, mount.volume_name
+                )
+            });
+        }
+    }
+}
+
+/// An instance without volumes is given up with its node, and nothing can stop it until that returns.
+fn is_out_of_reach(process: &Process) -> bool {
+    process.is_abandoned && process.spec.mounts.is_empty()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn pauses_show_one_moment_only_if_all_overlap() {
+        let pause = |start, end| Duration::from_millis(start)..Duration::from_millis(end);
+        assert!(have_common_moment(&[pause(1, 5), pause(4, 9), pause(4, 4)]));
+        assert!(!have_common_moment(&[pause(1, 5), pause(4, 9), pause(6, 7)]));
+        assert!(!have_common_moment(&[pause(1, 1), pause(2, 2)]));
+    }
+}

@@ -1,0 +1,281 @@
+//! The operator of `--snapshots`, who deploys an app with volumes on two nodes, takes snapshots, returns to them, and
+//! cancels some of those jobs. Each operation begins when one release serves, so the operator knows what a snapshot has.
+
+use std::{collections::BTreeSet, time::Duration};
+
+use serde_json::{Value, json};
+
+use super::{
+    super::{
+        super::runtime::world_sleep,
+        Fleet,
+        checks::{RELEASE, restores::Target},
+        programs::{SERVE, variable},
+        rows::text,
+        users::{join_token, token_request},
+    },
+    FOLLOW, Session,
+    specs::{CPU_MILLI, resources},
+    step_state,
+};
+
+const APP: &str = "shop";
+/// Each service and its volumes.
+const SERVICES: [(&str, &[&str]); 3] =
+    [("db", &["tables", "log"]), ("files", &["uploads"]), ("web", &[])];
+/// The steps of a restore at which it may be cancelled.
+const RESTORE_STEPS: [&str; 4] = ["data:fill", "data:switch", "data:switch", "apply:db"];
+/// Without faults, a pause ends this soon after its job. That is long before its time limit.
+const RESUME_LIMIT: Duration = Duration::from_secs(3);
+
+struct Owner {
+    session: Session,
+    deploys: u64,
+    /// The release that serves between operations.
+    release: String,
+    /// The ids of all snapshots that were ever listed.
+    seen: BTreeSet<String>,
+    targets: Vec<Target>,
+}
+
+pub(super) async fn run(mut session: Session) {
+    let machines = session.fleet.machines().count();
+    let created = session.require("joinTokens.create", token_request(machines)).await;
+    session.fleet.token.get_or_init(|| join_token(&created));
+    let have_joined = |fleet: &Fleet| fleet.machines().all(|machine| machine.node_id().is_some());
+    session.expect("quiet", "the machines to join", have_joined).await;
+
+    // A deploy looks up its creator at each step, so that must exist.
+    let token = json!({ "name": "owner", "roles": ["cluster-admin"], "secretSha256": session.random.hex64() });
+    let created = session.require("apiTokens.create", token).await;
+    session.client.principal.name = format!("token/{}", text(&created, "/id"));
+
+    let mut owner = Owner {
+        session,
+        deploys: 0,
+        release: String::new(),
+        seen: BTreeSet::new(),
+        targets: Vec::new(),
+    };
+    owner.deploy().await;
+    owner.deploy().await;
+    while !owner.session.is_over() {
+        match owner.session.random.below(10) {
+            0 => owner.deploy().await,
+            1 | 2 => owner.snapshot(false).await,
+            3 => owner.snapshot(true).await,
+            4..=6 => owner.restore(None).await,
+            _ => {
+                let step = RESTORE_STEPS[owner.session.random.index(RESTORE_STEPS.len())];
+                owner.restore(Some(step)).await;
+            }
+        }
+    }
+
+    // However little the faults have let through, each check gets a case.
+    owner.deploy().await;
+    owner.snapshot(true).await;
+    owner.restore(Some("data:switch")).await;
+    owner.restore(None).await;
+}
+
+fn is_paused(fleet: &Fleet) -> bool {
+    fleet.machines().any(|machine| !machine.paused_volumes().is_empty())
+}
+
+fn serves(fleet: &Fleet, release: &str) -> bool {
+    let (listed, running) = (fleet.observe(), fleet.processes());
+    let healthy = listed.instances.iter().filter(|instance| instance.phase == "healthy");
+    let serving = healthy.filter(|instance| {
+        running.iter().any(|process| {
+            process.spec.id == instance.id && variable(&process.spec, RELEASE) == release
+        })
+    });
+    serving.count() == SERVICES.len() && listed.instances.len() == SERVICES.len()
+}
+
+fn document(release: &str) -> Value {
+    let mut workloads = Vec::new();
+    for (number, (name, volumes)) in (1..).zip(SERVICES) {
+        let mounts = volumes
+            .iter()
+            .map(|volume| json!({ "volume": volume, "shared": true, "path": volume }));
+        let mut spec = json!({
+            "name": name,
+            // A deploy takes a snapshot only if it changes the code.
+            "task": { "command": [SERVE, release], "env": { RELEASE: release }, "mounts": Value::from_iter(mounts) },
+            "resources": resources(CPU_MILLI),
+            "stopGrace": "1s",
+            "update": { "minHealthy": "0s", "healthDeadline": "20s" },
+        });
+        if !volumes.is_empty() {
+            spec["placement"] = json!({ "includes": [format!("machine-{number}")] });
+        }
+        workloads.push(spec);
+    }
+    json!({ "app": APP, "workloads": workloads, "after": { "web": { "db": "healthy" } } })
+}
+
+impl Owner {
+    /// Deploys the next release, as often as it takes.
+    async fn deploy(&mut self) {
+        self.deploys += 1;
+        let release = self.deploys.to_string();
+        self.session.fleet.checks().restores.releases.insert(release.clone());
+
+        for attempt in 0..u32::MAX {
+            let Some(started) = self.request("apps.up", document(&release)).await else { continue };
+            let Some(job) = started["job"].as_str() else { break };
+            let has_succeeded = self.await_end(job).await;
+            let new = self.new_snapshots().await;
+            // After a failed attempt, the app is a mixture of two releases.
+            if attempt == 0 {
+                self.targets.extend(new);
+            }
+            if has_succeeded {
+                break;
+            }
+            self.session.pause(2_000).await;
+        }
+        self.release = release;
+        self.await_serving().await;
+    }
+
+    /// Takes a snapshot, or cancels one during its pause.
+    async fn snapshot(&mut self, is_cancelled: bool) {
+        let is_calm = self.session.is_over();
+        let Some(job) = self.request("apps.snapshot", json!({ "app": APP })).await else { return };
+        let job = text(&job, "/id");
+        if is_cancelled {
+            self.cancel_when(job, is_paused).await;
+        }
+        self.await_end(job).await;
+
+        if is_calm {
+            let has_resumed = self.session.wait(RESUME_LIMIT, |fleet| !is_paused(fleet)).await;
+            self.session
+                .fleet
+                .eyes
+                .verify("SNAP-3", has_resumed, || format!("job {job} has left the app paused"));
+        }
+        let new = self.new_snapshots().await;
+        self.targets.extend(new);
+    }
+
+    /// Returns to a snapshot, usually of another release.
+    async fn restore(&mut self, cancelled_at: Option<&str>) {
+        let (fleet, is_calm) = (self.session.fleet.clone(), self.session.is_over());
+        self.session.random.shuffle(&mut self.targets);
+        if is_calm || !self.session.one_in(4) {
+            self.targets.sort_by_key(|target| target.release == self.release);
+        }
+        let Some(target) = self.targets.first().cloned() else { return self.snapshot(false).await };
+
+        fleet.checks().restores.target = Some(target.clone());
+        let started =
+            self.request("apps.rollback", json!({ "app": APP, "snapshot": target.id })).await;
+        let mut has_succeeded = false;
+        if let Some(job) = started.as_ref().map(|started| text(started, "/job")) {
+            if let Some(step) = cancelled_at {
+                let has_begun = |state: String| state != "queued";
+                self.cancel_when(job, |fleet| step_state(fleet, job, step).is_some_and(has_begun))
+                    .await;
+            }
+            has_succeeded = self.await_end(job).await;
+        }
+
+        let has_switched = fleet.checks().restores.target.take().is_none();
+        fleet.eyes.verify("SNAP-2", has_switched || !has_succeeded, || {
+            format!("the restore of {} has succeeded without replacing the volumes", target.id)
+        });
+        if is_calm && cancelled_at.is_none() && !has_succeeded {
+            fleet
+                .eyes
+                .breach("quiet", format!("after the faults, {} cannot be restored", target.id));
+        }
+
+        let new = self.new_snapshots().await;
+        self.targets.extend(new);
+        if has_switched {
+            self.release = target.release;
+        }
+        self.verify_specs();
+        self.await_serving().await;
+    }
+
+    /// However a restore has ended, each workload is meant to run, with the release of its data.
+    fn verify_specs(&self) {
+        let fleet = &self.session.fleet;
+        for ((_, name), workload) in &fleet.observe().workloads {
+            fleet
+                .eyes
+                .verify("SNAP-3", workload.is_up, || format!("a restore has left {name} stopped"));
+            fleet.eyes.verify("SNAP-2", workload.release == self.release, || {
+                format!(
+                    "a restore has left {name} with release {} and the data of {}",
+                    workload.release, self.release
+                )
+            });
+        }
+    }
+
+    /// Returns `None`, after a while, if the call is refused. That happens while a node is away.
+    async fn request(&mut self, method: &'static str, input: Value) -> Option<Value> {
+        let response = self.session.call(method, input).await.ok();
+        if response.is_none() {
+            self.session.pause(2_000).await;
+        }
+        response
+    }
+
+    async fn cancel_when(&mut self, job: &str, is_due: impl Fn(&Fleet) -> bool) {
+        self.session
+            .wait(FOLLOW, |fleet| is_due(fleet) || fleet.checks().tasks.outcome(job).is_some())
+            .await;
+        if !self.session.is_over() && self.session.random.coin() {
+            world_sleep(Duration::from_millis(self.session.random.below(1_500))).await;
+        }
+        self.request("jobs.cancel", json!({ "job": job })).await;
+    }
+
+    /// Returns whether the job has succeeded.
+    async fn await_end(&self, job: &str) -> bool {
+        let outcome =
+            self.session.poll(Duration::MAX, |fleet| fleet.checks().tasks.outcome(job)).await;
+        let fleet = &self.session.fleet;
+        let record =
+            fleet.read("jobs.get", json!({ "job": job })).and_then(Result::ok).unwrap_or_default();
+        fleet
+            .nodes
+            .tell(|| format!("snapshots: job {job} is {outcome:?}: {}", text(&record, "/message")));
+        outcome.is_some_and(|state| state == "done")
+    }
+
+    async fn await_serving(&self) {
+        let what = format!("release {} to serve", self.release);
+        self.session.expect("SNAP-3", &what, |fleet| serves(fleet, &self.release)).await;
+        self.session.fleet.checks().restores.releases = BTreeSet::from([self.release.clone()]);
+    }
+
+    /// Checks and returns the snapshots of the last job, and forgets those that are no longer listed.
+    async fn new_snapshots(&mut self) -> Vec<Target> {
+        let response = self.session.require("apps.snapshots", json!({ "app": APP })).await;
+        let listed = response["snapshots"].as_array().cloned().unwrap_or_default();
+        self.targets.retain(|target| listed.iter().any(|snapshot| snapshot["id"] == target.id));
+
+        let mut new = Vec::new();
+        for snapshot in listed {
+            let (id, is_captured) =
+                (text(&snapshot, "/id").to_owned(), snapshot["cause"] != "restore");
+            // Until its first deploy is complete, the app may lack a volume.
+            if !self.seen.insert(id.clone()) || self.release.is_empty() {
+                continue;
+            }
+            if is_captured {
+                self.session.fleet.check_moment(&id);
+            }
+            new.push(Target { id, release: self.release.clone(), is_captured });
+        }
+        new
+    }
+}
