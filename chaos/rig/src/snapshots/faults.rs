@@ -189,6 +189,10 @@ impl Scenario<'_> {
     /// Lets a fault last. The app must serve meanwhile, unless its disk is full or a restore may have stopped it.
     async fn endure(&mut self, job: Job, fault: Fault) {
         clock::sleep(if fault == Fault::HangStore { 2 * HOLD } else { HOLD }).await;
+        // A service with a standby stops if its agent is away for as long as a pause may last.
+        if fault == Fault::KillAgent && self.site.options.pools {
+            return;
+        }
         if fault == Fault::HangStore || (job == Job::Capture && fault != Fault::FullDisk) {
             let written = self.writer.next_write(RESUME_LIMIT).await;
             self.record(RESUMED, written.map(drop).context("while the fault lasted"));

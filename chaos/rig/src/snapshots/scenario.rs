@@ -24,9 +24,9 @@ use crate::{
     report::Latencies,
 };
 
-const ONE_MOMENT: Check = ("SNAP-1", "a restored snapshot shows one moment in all volumes");
-const WHOLE: Check = ("SNAP-2", "the app's code and data are wholly old or wholly new");
-pub(super) const RESUMED: Check = ("SNAP-3", "the app is never left paused or stopped");
+const ONE_MOMENT: Check = ("UNDO-1", "a restored snapshot shows one moment in all volumes");
+const WHOLE: Check = ("UNDO-2", "the app's code and data are wholly old or wholly new");
+pub(super) const RESUMED: Check = ("UNDO-3", "the app is never left paused or stopped");
 const INTACT: Check =
     ("intact", "the databases pass their own checks, and the files have their contents");
 const REQUESTS: Check = ("requests", "no request fails during a snapshot or a backup");

@@ -131,7 +131,7 @@ impl Rig {
         let limit = Duration::from_millis(order.pause_ms_max);
         if limit > PAUSE_MAX {
             self.breach(
-                "SNAP-3",
+                "UNDO-3",
                 format!("snapshot {} may pause its writers for {limit:?}", order.snapshot),
             );
         }

@@ -1,7 +1,7 @@
 //! The snapshots and restores of the only app of a run with `--snapshots`.
 //!
-//! `SNAP-1`: a snapshot shows one moment. `SNAP-2`: the specs and all volumes change together, and no other deploy's
-//! code runs with them. The operator checks `SNAP-3` after each job.
+//! `UNDO-1`: a snapshot shows one moment. `UNDO-2`: the specs and all volumes change together, and no other deploy's
+//! code runs with them. The operator checks `UNDO-3` after each job.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -66,7 +66,7 @@ impl Fleet {
         }
 
         let volumes = self.checks().restores.volumes.len();
-        self.eyes.verify("SNAP-1", pauses.len() == volumes && have_common_moment(&pauses), || {
+        self.eyes.verify("UNDO-1", pauses.len() == volumes && have_common_moment(&pauses), || {
             format!("snapshot {id} does not have {volumes} volumes at one moment: they were paused at {pauses:?}")
         });
     }
@@ -89,7 +89,7 @@ impl Fleet {
 
         let target = self.checks().restores.target.take();
         let is_whole = unchanged == 0 && before.keys().eq(after.keys());
-        self.eyes.verify("SNAP-2", is_whole && target.is_some(), || {
+        self.eyes.verify("UNDO-2", is_whole && target.is_some(), || {
             format!("the volumes {before:?} became {after:?}, and the operator wanted {target:?}")
         });
         if let Some(target) = target {
@@ -104,7 +104,7 @@ impl Fleet {
         for (_, workload) in rows::all(view, "workloads") {
             let (name, found) =
                 (text(&workload, "/spec/name"), &workload["spec"]["task"]["env"][RELEASE]);
-            self.eyes.verify("SNAP-2", found == release, || {
+            self.eyes.verify("UNDO-2", found == release, || {
                 format!("the volumes have snapshot {id} of release {release}, but {name} has release {found}")
             });
         }
@@ -114,7 +114,7 @@ impl Fleet {
             let is_right = files.as_ref().is_some_and(|files| {
                 files.release == *release && files.filled_from.as_ref() == is_captured.then_some(id)
             });
-            self.eyes.verify("SNAP-2", is_right, || {
+            self.eyes.verify("UNDO-2", is_right, || {
                 format!("{name} should have snapshot {id} of release {release}, but has {files:?}")
             });
         }
@@ -122,7 +122,7 @@ impl Fleet {
         self.observe();
         let mut running = self.processes();
         running.retain(|process| !is_out_of_reach(process));
-        self.eyes.verify("SNAP-2", running.is_empty(), || {
+        self.eyes.verify("UNDO-2", running.is_empty(), || {
             format!("the app switched to snapshot {id} while these ran: {}", names(&running))
         });
     }
@@ -135,11 +135,11 @@ impl Fleet {
         }
 
         let release = variable(&new.spec, RELEASE);
-        self.eyes.verify("SNAP-2", releases.contains(release), || {
+        self.eyes.verify("UNDO-2", releases.contains(release), || {
             format!("{new} runs release {release} with the data of {releases:?}")
         });
         for mount in &new.spec.mounts {
-            self.eyes.verify("SNAP-2", volumes.values().any(|id| *id == mount.volume), || {
+            self.eyes.verify("UNDO-2", volumes.values().any(|id| *id == mount.volume), || {
                 format!(
                     "{new} got {}, which is not the present {}",
                     mount.volume, mount.volume_name

@@ -156,7 +156,7 @@ impl Owner {
             self.session
                 .fleet
                 .eyes
-                .verify("SNAP-3", has_resumed, || format!("job {job} has left the app paused"));
+                .verify("UNDO-3", has_resumed, || format!("job {job} has left the app paused"));
         }
         let new = self.new_snapshots().await;
         self.targets.extend(new);
@@ -185,7 +185,7 @@ impl Owner {
         }
 
         let has_switched = fleet.checks().restores.target.take().is_none();
-        fleet.eyes.verify("SNAP-2", has_switched || !has_succeeded, || {
+        fleet.eyes.verify("UNDO-2", has_switched || !has_succeeded, || {
             format!("the restore of {} has succeeded without replacing the volumes", target.id)
         });
         if is_calm && cancelled_at.is_none() && !has_succeeded {
@@ -209,8 +209,8 @@ impl Owner {
         for ((_, name), workload) in &fleet.observe().workloads {
             fleet
                 .eyes
-                .verify("SNAP-3", workload.is_up, || format!("a restore has left {name} stopped"));
-            fleet.eyes.verify("SNAP-2", workload.release == self.release, || {
+                .verify("UNDO-3", workload.is_up, || format!("a restore has left {name} stopped"));
+            fleet.eyes.verify("UNDO-2", workload.release == self.release, || {
                 format!(
                     "a restore has left {name} with release {} and the data of {}",
                     workload.release, self.release
@@ -253,7 +253,7 @@ impl Owner {
 
     async fn await_serving(&self) {
         let what = format!("release {} to serve", self.release);
-        self.session.expect("SNAP-3", &what, |fleet| serves(fleet, &self.release)).await;
+        self.session.expect("UNDO-3", &what, |fleet| serves(fleet, &self.release)).await;
         self.session.fleet.checks().restores.releases = BTreeSet::from([self.release.clone()]);
     }
 
