@@ -124,12 +124,12 @@ fn the_recovery_file_brings_back_the_cluster_and_its_app() {
 }
 
 /// Deploys an app that has no volume, and mounts sent files with this content. Returns their blob on the node.
-fn deploy_files(cluster: &Replicas, content: &str) -> PathBuf {
+fn deploy_files(cluster: &Replicas, content: &str, more: &str) -> PathBuf {
     cluster.home.write("index.html", content);
     let digest = run(cluster, "upload files index.html").ok().stdout.trim().to_owned();
     let mount = format!("{{path: /index.html, seed: '{digest}', readOnly: true}}");
     let task = format!("{{image: 'web:1', mounts: [{mount}]}}");
-    let app = format!("app: site\n---\nname: web\ncount: 0\ndriver: docker\ntask: {task}\n");
+    let app = format!("app: site\n---\nname: web\ncount: 0\ndriver: docker\ntask: {task}\n{more}");
     cluster.home.write("palisade.yaml", app);
     run(cluster, "up").ok();
     cluster.home.path().join("node/uploads/.blobs").join(digest.trim_start_matches("sha256:"))
@@ -149,7 +149,7 @@ fn a_restore_brings_back_sent_files_or_fails() {
     fs::create_dir(&store).unwrap();
     run(&cluster, &format!("cluster backups set {}", store.display())).ok();
 
-    let blob = deploy_files(&cluster, "saved");
+    let blob = deploy_files(&cluster, "saved", "");
     for _ in 0..2 {
         run(&cluster, "cluster backups now").ok();
     }
@@ -162,7 +162,15 @@ fn a_restore_brings_back_sent_files_or_fails() {
     run(&cluster, "app restore site").ok();
     assert_eq!(fs::read(&blob).unwrap(), content);
 
-    fs::remove_file(deploy_files(&cluster, "never saved")).unwrap();
+    fs::remove_file(deploy_files(&cluster, "never saved", "")).unwrap();
     run(&cluster, "app restore site").ends(1).says(&["not in a backup", "palisade up"]);
     run(&cluster, "cluster backups now").ends(1).says(&["sent files failed"]);
+
+    let db = "---\n{name: db, task: {command: [sleep, '600'], mounts: [{volume: data, path: data}]}, update: {minHealthy: 0s}}";
+    let blob = deploy_files(&cluster, "of a snapshot", db);
+    let id = run(&cluster, "app snapshot --backup -o name").ok().stdout;
+    let digest = format!("sha256:{}", blob.file_name().unwrap().display());
+    run(&cluster, &format!("upload rm {digest} --force")).ok();
+    run(&cluster, &format!("app restore --to {}", id.trim())).ok();
+    assert!(run(&cluster, "upload ls -o json").ok().stdout.contains(&digest));
 }

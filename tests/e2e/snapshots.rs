@@ -83,13 +83,14 @@ fn an_app_on_two_nodes_goes_back_to_one_moment_from_its_nodes_and_from_the_store
     shop.up("one");
     until("the first row", || (!shop.read("shop_db", "rows").is_empty()).then_some(()));
 
-    let pid = shop.0.pid("shop-db-1").unwrap();
+    let pid = || shop.0.json(&["instance", "show", "shop-db-1"])["status"]["pid"].as_u64().unwrap();
+    let before = pid();
     shop.run("cluster backups now").ok();
-    assert_eq!(shop.0.pid("shop-db-1"), Some(pid), "a backup stops nothing");
+    assert_eq!(pid(), before, "a backup stops nothing");
     let backup = shop.snapshot("backup");
     let [rows, files] = ["db", "media"]
         .map(|name| shop.read(&format!("shop_{name}@{backup}"), "rows").lines().count());
-    assert!(rows > 0 && (rows..=rows + 1).contains(&files), "SNAP-1: {rows} rows, {files} files");
+    assert!(rows > 0 && (rows..=rows + 1).contains(&files), "UNDO-1: {rows} rows, {files} files");
 
     shop.up("two");
     shop.run("app rollback --with-data --yes").ok().says(&["app restore shop --to"]);

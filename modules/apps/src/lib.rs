@@ -97,7 +97,7 @@ impl Module for AppsModule {
         lock::checks()
             .into_iter()
             .chain(harms::checks())
-            .chain([preview::shared_data_check()])
+            .chain([preview::shared_data_check(), snapshots::harms::check()])
             .collect()
     }
 

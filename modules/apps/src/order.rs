@@ -22,11 +22,11 @@ use crate::{
 };
 
 /// What a deploy does with the app's data before it changes any member.
-#[derive(Clone, Copy)]
 pub enum DataPhase {
     Nothing,
     Snapshot,
-    Restore,
+    /// It begins with these steps, which bring back images and files.
+    Restore(Vec<StepSpec>),
 }
 
 /// The steps of a job, each in a phase. A phase begins when the step that ends the previous one has succeeded.
@@ -56,7 +56,11 @@ impl Steps {
         input: Value,
         after: impl IntoIterator<Item = String>,
     ) {
-        let mut step = StepSpec::new(&id, kind).input(input);
+        self.push(StepSpec::new(id, kind).input(input), after);
+    }
+
+    fn push(&mut self, mut step: StepSpec, after: impl IntoIterator<Item = String>) {
+        let id = step.id().to_owned();
         for earlier in after.into_iter().chain(self.gate.clone()) {
             step = step.after(earlier, Edge::AfterOk);
         }
@@ -166,7 +170,10 @@ impl Steps {
                 let taking = take::Taking { occasion: Occasion::Deploy, ..take::Taking::default() };
                 self.end_phase("data:snapshot", take::TAKE, json!(taking));
             }
-            DataPhase::Restore => {
+            DataPhase::Restore(uploads) => {
+                for step in uploads {
+                    self.push(step, []);
+                }
                 self.end_phase("data:fill", restore::FILL, Value::Null);
                 self.end_phase("data:switch", restore::SWITCH, Value::Null);
             }

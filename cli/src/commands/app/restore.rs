@@ -94,7 +94,9 @@ impl Restore {
         let uploads = Uploads::of_app(client, &stores.whose, &app.name, &app.json).await?;
         let has_only_uploads = volumes.is_empty() && !uploads.is_empty();
         let batches = stores.batches(volumes).await?;
-        moments::warn(&stores, &target, &batches).await?;
+        if moments::warn(&stores, &target, app.version, &batches).await? && !self.dry_run {
+            self.consent.confirm().await?;
+        }
 
         // Nothing starts unless the cluster accepts each job.
         let mut calls = Vec::new();

@@ -48,6 +48,16 @@ pub(super) struct Consent {
     yes: bool,
 }
 
+impl Consent {
+    /// Asks on a terminal.
+    pub async fn confirm(&self) -> Outcome {
+        if !self.yes && edge::asked("Continue?").await == Some(false) {
+            return Err(Failure::new(Exit::Error, "not confirmed; nothing was changed"));
+        }
+        Ok(())
+    }
+}
+
 impl Rollback {
     pub async fn run(self, session: &Session) -> Outcome {
         let Self { named, to, run_steps, with_data, consent, wait } = self;
@@ -99,9 +109,7 @@ impl WithData {
 
         Report::Data.lines(session, &plan::render(&preview.json, Detail::Removals))?;
         plan::warn(&preview, Detail::Others);
-        if !self.consent.yes && edge::asked("Continue?").await == Some(false) {
-            return Err(Failure::new(Exit::Error, "not confirmed; nothing was changed"));
-        }
+        self.consent.confirm().await?;
 
         // With the id, a deploy that ends meanwhile cannot change which moment returns.
         let input = self.input(json!({ "snapshot": snapshot.id }));

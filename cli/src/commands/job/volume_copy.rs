@@ -59,7 +59,9 @@ impl Copy {
             (None, Some((volume, _))) => Err(Failure::usage(
                 "a directory becomes a whole new volume, so there can be no path after the colon",
             )
-            .hint(format!("write `{volume}:`"))),
+            .hint(format!(
+                "write `{volume}:`; to add one file, use `palisade cp FILE SERVICE:PATH`"
+            ))),
             (Some(_), None) if self.switch || self.node.is_some() => {
                 Err(Failure::usage("--node and --switch are for a copy into a volume"))
             }

@@ -45,7 +45,13 @@ impl DataFrom {
         {
             request.cloned =
                 Some(Cloned { permits: &cloned.permits | &self.permit, ..cloned.clone() });
-            return methods::start(cx, tx, request);
+            let mut changed = methods::start(cx, tx, request)?;
+            changed.warnings.push(format!(
+                "it keeps its data, which began as snapshot {}; {}",
+                cloned.snapshot,
+                refresh_advice(&held.row)
+            ));
+            return Ok(changed);
         }
 
         let origin = Origin::find(cx, tx, &request.tenant, &self.app, self.snapshot.as_deref())?;
@@ -69,6 +75,13 @@ impl DataFrom {
         }
         Ok(changed)
     }
+}
+
+fn refresh_advice(clone: &AppRow) -> String {
+    format!(
+        "for new data, first delete it with `palisade down --volumes --app {}`",
+        clone.argument()
+    )
 }
 
 /// What a clone is made from.
@@ -153,7 +166,10 @@ impl Origin {
 
         if new.version > 0 {
             return Err(Error::new(Code::InvalidState, format!("app {} exists already", new.name))
-                .hint("only a new app can become a clone; give it another name"));
+                .hint(match new.cloned {
+                    Some(_) => refresh_advice(new),
+                    None => "only a new app can become a clone; give it another name".to_owned(),
+                }));
         }
         // Its secrets are found by the prefix `APP--`, which must not match those of another app.
         if new.name.contains(SECRET_SEPARATOR) {

@@ -3,15 +3,16 @@
 use palisade_contract::{Code, Context, Error, Result};
 use palisade_jobs::{Edge, JobRecord, JobRequest, Jobs, StepSpec, UnfinishedJob};
 use palisade_state::{Tx, View};
-use palisade_volumes::snapshots::{AppSnapshots, Part, live_volumes, plan_backup};
+use palisade_volumes::snapshots::{AppSnapshots, Part, live_volumes, plan_backup, save_uploads};
 use serde_json::json;
 
 use super::{
-    Occasion, SNAPSHOTS, key,
+    Occasion, SNAPSHOTS, Snapshot, key,
     take::{TAKE, Taking, UPLOAD},
 };
 use crate::{
     records::{APPS, AppRow, scoped},
+    resolve::Resolver,
     steps::JobData,
 };
 
@@ -45,6 +46,16 @@ pub fn submit(
     if is_backup {
         steps.push(
             StepSpec::new("backup", UPLOAD).input(json!(taking)).after("snapshot", Edge::AfterOk),
+        );
+    }
+    // The schedule saves the uploads of all apps at once.
+    if is_backup && !by.is_empty() {
+        let running = Snapshot::of_app(cx, tx, app, None)?;
+        let specs = Resolver::of(&running.document, app, running.network).all()?.specs();
+        steps.extend(
+            save_uploads(tx.view(), &specs)?
+                .into_iter()
+                .map(|step| step.after("backup", Edge::AfterOk)),
         );
     }
     let mut request = JobRequest::new(template, &app.name, steps)?;

@@ -4,9 +4,10 @@
 //! decides what a return to one changes, and `restore` has its steps. The volumes module handles the data.
 //!
 //! # Invariants
-//! - `SNAP-2` A restore changes an app's specs and all its volumes in one transaction, or none of them.
-//! - `SNAP-3` However a restore ends, the workloads that it has stopped are started again.
+//! - `UNDO-2` A restore changes an app's specs and all its volumes in one transaction, or none of them.
+//! - `UNDO-3` However a restore ends, the workloads that it has stopped are started again.
 
+pub mod harms;
 pub mod jobs;
 pub mod plan;
 pub mod restore;

@@ -204,7 +204,7 @@ fn stop(
     Ok((!names.is_empty()).then(|| format!("not everything ({}) has stopped", names.join(", "))))
 }
 
-/// `SNAP-2`
+/// `UNDO-2`
 fn switch(
     step: &mut Step<'_>,
     tx: &mut Tx,
@@ -276,7 +276,7 @@ fn apply_stopped(step: &Step<'_>, tx: &mut Tx, running: &Running) -> Result<()> 
     steps::set_schedules(step, tx, running, resolved)
 }
 
-/// `SNAP-3`: the last step, which runs however the others have ended.
+/// `UNDO-3`: the last step, which runs however the others have ended.
 fn resume(
     step: &mut Step<'_>,
     tx: &mut Tx,

@@ -60,7 +60,7 @@ const SHARED: &str = "
 const OWN: &str = "
     AffinityRule: by nodes preferred
     AppDocument: absent after together
-    AppStep: retries timeout
+    AppStep: onlyIn retries timeout
     AppVolume: files
     AttachSpec: stdin
     AutoscaleSpec: cpu max min requests scaleDownDelay

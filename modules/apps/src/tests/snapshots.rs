@@ -54,7 +54,7 @@ fn no_node_continues_and_no_migration_runs_until_all_nodes_have_paused() {
     let world = world();
     world.slow_work.set("pause on b");
     world.up(shop("v2", "true"));
-    assert_eq!(world.effects(), ["copy on a", "copy on b", "pause on a"], "SNAP-1");
+    assert_eq!(world.effects(), ["copy on a", "copy on b", "pause on a"], "UNDO-1");
 
     world.slow_work.set("");
     world.pass(3);
@@ -104,7 +104,7 @@ fn code_and_data_go_back_together_whenever_the_leader_changes() {
             "start shop-web-1 v1",
         ],
     );
-    assert!(effects.iter().all(|effect| !effect.ends_with("v2")), "SNAP-2: {effects:#?}");
+    assert!(effects.iter().all(|effect| !effect.ends_with("v2")), "UNDO-2: {effects:#?}");
     assert!(live_volumes(&world).iter().all(|volume| !before.contains(volume)));
     assert_eq!(snapshots(&world, &["/cause", "/deploy"]), ["restore 2", "deploy 1"]);
 
@@ -136,10 +136,10 @@ fn a_restore_that_is_cancelled_at_any_time_leaves_the_app_whole_and_running() {
         assert_eq!(
             lines(&world.app()["instances"], &["/status/phase"]),
             ["healthy"; 4],
-            "SNAP-3: {ticks}"
+            "UNDO-3: {ticks}"
         );
     }
-    assert_eq!(Vec::from_iter(outcomes), ["0 v1", "2 v2"], "SNAP-2");
+    assert_eq!(Vec::from_iter(outcomes), ["0 v1", "2 v2"], "UNDO-2");
 }
 
 #[test]
@@ -163,7 +163,8 @@ fn the_snapshot_from_before_a_bad_migration_outlives_the_attempts_to_fix_it() {
     let first = snapshots(&world, &["/id"]).remove(0);
     assert!(steps(&world, &failed).contains(&format!("palisade app restore shop --to {first}")));
     for attempt in 3..15 {
-        world.up(shop(&format!("v{attempt}"), "false"));
+        let retry = world.up(shop(&format!("v{attempt}"), "false"));
+        assert!(steps(&world, &retry).contains(&format!("--to {first}")));
     }
 
     assert_eq!(snapshots(&world, &["/beforeDeploy"]), ["14", "13", "12", "11", "10", "2"]);
@@ -219,4 +220,27 @@ fn a_locked_app_takes_hourly_snapshots_and_is_not_restored() {
 
     let back = json!({"app": "shop", "snapshot": snapshots(&world, &["/id"])[0]});
     assert!(world.refusal("apps.rollback", back).contains("is locked"));
+}
+
+#[test]
+fn a_pause_ends_when_another_node_loses_its_agent() {
+    let world = world();
+    world.slow_work.set("pause on b");
+    world.run("apps.snapshot", json!({"app": "shop"}));
+    world.bench.nodes.change("b", |node| node.session = None);
+    world.pass(3);
+    assert_order(&world.effects(), &["pause on a", "discard on a"]);
+}
+
+#[test]
+fn a_replaced_volume_does_not_take_a_users_snapshot_with_it_unasked() {
+    let world = world();
+    world.run("apps.snapshot", json!({"app": "shop"}));
+    let id = snapshots(&world, &["/id"]).remove(0);
+    world.run("apps.rollback", json!({"app": "shop", "snapshot": id}));
+    world.pass(8);
+
+    let old = world.names("volumes.list").into_iter().find(|name| name.contains('~')).unwrap();
+    assert!(world.refusal("volumes.remove", json!({"volume": old})).contains(&id));
+    world.run("apps.down", json!({"app": "shop", "volumes": true}));
 }

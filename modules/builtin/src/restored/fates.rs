@@ -110,7 +110,7 @@ const STEPS: &[(StepFate, &[&str])] = &[
         "volume.awaitStart", "volume.confirm", "volume.consistentSnapshot", "volume.copy", "volume.evacuate",
         "volume.fill", "volume.firstSnapshot", "volume.lastPass", "volume.pruneBackups", "volume.pull",
         "volume.stoppedSnapshot", "volume.swap", "volume.tidyBackups", "volume.undelete", "volume.verifyBackup",
-        "volume.handOver", "volume.lastRound", "volume.switchOver", "volume.takeOver", "app.backup",
+        "volume.handOver", "volume.lastRound", "volume.switchOver", "volume.takeOver", "app.backup", "app.verify", "app.removeClone",
     ]),
     // They empty, reboot or install machines, or could downgrade an agent.
     (StepFate::CancelsJob, &[

@@ -1,7 +1,7 @@
 //! Has nodes keep some volumes as they are at one moment.
 //!
 //! # Invariants
-//! - `SNAP-1` No node continues its writers until all nodes have paused theirs, or else the capture fails.
+//! - `UNDO-1` No node continues its writers until all nodes have paused theirs, or else the capture fails.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -138,6 +138,17 @@ impl Capturing {
         let mut outcome = Outcome::Done;
         let mut bytes = 0;
         for (node, errand) in self.errands.iter_mut().filter(|(_, errand)| errand.round == round) {
+            // The other nodes would stay paused for it.
+            if stage == Stage::Pause
+                && let Some(found) = step.cx.ports.nodes.get()?.find(tx.view(), node.as_str())?
+                && found.session.is_none()
+            {
+                return Ok(Outcome::Failed(format!(
+                    "node {}: its agent is not connected",
+                    found.name
+                )));
+            }
+
             let is_own = |part: &Part| part.node.as_ref() == Some(node);
             let mut capture = Capture::default();
             capture.snapshot.clone_from(&self.id);

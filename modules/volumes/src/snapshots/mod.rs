@@ -9,19 +9,21 @@ mod upload;
 pub use capture::{Capturing, Limits, discard, new_id};
 use palisade_contract::{
     Code, Context, Error, NodeId, Result,
+    harms::{FindHarms, HarmCheck},
     node::{Capability, Node},
 };
 use palisade_instances::{
     disks::DISKS,
-    volumes::{VOLUMES, VolumeRow},
+    volumes::{self, VOLUMES, VolumeRow},
 };
 use palisade_plan::{snapshots::AGE_MAX, volumes::Backup};
-use palisade_state::{Tx, View};
+use palisade_state::{Changes, Tx, View};
 pub use replace::{Replacement, Replacing};
 use serde::{Deserialize, Serialize};
 pub use upload::{Uploading, plan_backup};
 
 pub use crate::methods::{BACKUPS_WRITE, EXPORT, REPLACE};
+pub use crate::uploads::of_app::{restore_uploads, save_uploads};
 use crate::{claims, history};
 
 /// What this module needs from the one that has apps.
@@ -192,4 +194,25 @@ pub fn live_volumes(
     });
     all.sort_by(|a, b| a.name.cmp(&b.name));
     Ok(all)
+}
+
+/// A check that runs whenever a volume has changed. It reads the changes with [`removed_copies`].
+#[must_use]
+pub fn check_volumes(find: FindHarms) -> HarmCheck {
+    HarmCheck::new(VOLUMES.name(), find)
+}
+
+/// The copies whose deletion begins, although the volumes that have replaced them stay.
+pub fn removed_copies(tx: &mut Tx, changes: &Changes) -> Result<Vec<VolumeRow>> {
+    let mut copies = Vec::new();
+    for change in changes.of(&VOLUMES)? {
+        if change.before.is_some_and(|before| before.deletion.is_none())
+            && let Some(copy) =
+                change.after.filter(|after| after.deletion.is_some() && after.is_aside())
+            && volumes::find_in(tx, &copy.tenant, copy.plain_name())?.is_some()
+        {
+            copies.push(copy);
+        }
+    }
+    Ok(copies)
 }

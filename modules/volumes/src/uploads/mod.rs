@@ -5,6 +5,7 @@
 
 pub(crate) mod findings;
 pub(crate) mod methods;
+pub(crate) mod of_app;
 mod prune;
 mod routes;
 pub(crate) mod schedule;

@@ -1,4 +1,4 @@
-//! Warns if the newest backups of an app's volumes are from different moments.
+//! Warns if the newest backups of an app's volumes are from different moments, or from another deploy.
 
 use std::collections::BTreeMap;
 
@@ -34,19 +34,21 @@ struct Backup {
     doubtful: bool,
 }
 
+/// `version` is that of the app's newest deploy. Returns whether there was a warning.
 pub(super) async fn warn(
     stores: &Stores<'_>,
     target: &Target,
+    version: u64,
     batches: &BTreeMap<Origin, Vec<String>>,
-) -> Outcome {
+) -> Outcome<bool> {
     let all = match AppSnapshots::read(stores.client, target).await {
         // A replica before 0.6.0 has no snapshots.
-        Err(failure) if failure.exit == Exit::NotFound => return Ok(()),
+        Err(failure) if failure.exit == Exit::NotFound => return Ok(false),
         read => read?.snapshots,
     };
     let is_stored =
         |snapshot: &&AppSnapshot| snapshot.volumes.iter().any(|volume| volume.backup.is_some());
-    let Some(snapshot) = all.iter().find(is_stored) else { return Ok(()) };
+    let Some(snapshot) = all.iter().find(is_stored) else { return Ok(false) };
 
     let mut restored = BTreeMap::new();
     for (origin, names) in batches {
@@ -62,14 +64,28 @@ pub(super) async fn warn(
         }
     }
 
+    let (app, id) = (target.argument(), &snapshot.id);
     if let Some(names) = outliers(snapshot, &restored) {
-        let (app, id) = (target.argument(), &snapshot.id);
         output::say(format!(
             "warning: the backups are from different moments: snapshot {id} has all but that of {names}; \
              `palisade app restore {app} --to {id}` returns to its moment, with its deploy"
         ));
+        return Ok(true);
     }
-    Ok(())
+
+    let mut backups = snapshot.volumes.iter().flat_map(|volume| &volume.backup);
+    if !backups.any(|backup| restored.values().any(|chosen| chosen == backup)) {
+        return Ok(false);
+    }
+    output::say(format!("the newest backup is snapshot {id}, from {:.0}", snapshot.created_at));
+    if snapshot.deploy != version {
+        output::say(format!(
+            "warning: it has the data of deploy {}, which deploy {version} may be unable to use; \
+             `palisade app restore {app} --to {id}` takes the deploy back too",
+            snapshot.deploy
+        ));
+    }
+    Ok(snapshot.deploy != version)
 }
 
 /// The volumes whose backups are not the snapshot's, if others are. `restored` has the id of a backup by volume.

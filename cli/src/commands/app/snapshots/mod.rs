@@ -146,12 +146,15 @@ impl Take {
             return Err(failure);
         }
 
+        // A node that has dropped its part for space backs that volume up by itself.
+        let all = AppSnapshots::read(client, &target).await?;
+        let id =
+            id.filter(|id| !self.backup || all.snapshots.iter().any(|listed| listed.id == *id));
         match session.format() {
             Format::Name => id.map_or(Ok(()), print_id),
             format @ (Format::Json | Format::Yaml) => {
-                let all = AppSnapshots::read(client, &target).await?.json;
                 let found =
-                    items(&all, "snapshots").iter().find(|record| text(record, "/id") == id);
+                    items(&all.json, "snapshots").iter().find(|record| text(record, "/id") == id);
                 let record = found.cloned().unwrap_or_else(|| json!({ "id": id }));
                 output::data(output::render_value(format, &record)?.as_bytes())
             }

@@ -10,6 +10,7 @@ use palisade_contract::{
     Code, Error, MethodContext, Result, input::decode, upgrade::require_upgraded,
 };
 use palisade_state::{Tx, planted};
+use palisade_volumes::snapshots::restore_uploads;
 use palisade_workloads::{routing, shared};
 use serde_json::{Value, json};
 
@@ -212,7 +213,7 @@ fn submit(cx: &MethodContext, tx: &mut Tx, compared: Compared) -> Result<Changed
     let (approvals, approval) =
         deploy::approval(&cx.context, tx, &row, request.cause, &changed.members, &lost)?;
     let data = match request.restore {
-        Some(_) => DataPhase::Restore,
+        Some(_) => DataPhase::Restore(restore_uploads(&cx.context, tx.view(), &resolved.specs())?),
         None if take::precedes_deploy(tx.view(), &row, &plan, !pulls.is_empty())? => {
             DataPhase::Snapshot
         }

@@ -94,10 +94,8 @@ impl Undo {
         let own = Snapshot::usable(tx.view(), app)?
             .into_iter()
             .find(|taken| taken.before == Some(deploy.version));
-        let snapshot = match own {
-            Some(own) => Some(own),
-            None => taken_on_leaving(step.cx, tx.view(), app, good.version)?,
-        };
+        // Its own has what an earlier attempt may have damaged.
+        let snapshot = taken_on_leaving(step.cx, tx.view(), app, good.version)?.or(own);
         Ok(snapshot.map(|snapshot| {
             format!(
                 "if the deploy has damaged any data, `{}` returns the app and its data to {}",

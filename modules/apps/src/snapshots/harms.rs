@@ -1,0 +1,43 @@
+//! Notices when the removal of a replaced volume would take a user's snapshots with it.
+
+use palisade_contract::{
+    Context, Result,
+    harms::{self, Harm, HarmCheck, HarmKind},
+};
+use palisade_state::{Changes, Tx};
+use palisade_volumes::snapshots::{check_volumes, removed_copies};
+
+use super::{Occasion, SNAPSHOTS};
+use crate::records::scoped;
+
+pub fn check() -> HarmCheck {
+    check_volumes(find)
+}
+
+fn find(cx: &Context, tx: &mut Tx, changes: &Changes) -> Result<Vec<Harm>> {
+    let mut harms = Vec::new();
+    if !harms::is_real_call(cx) {
+        return Ok(harms);
+    }
+
+    for copy in removed_copies(tx, changes)? {
+        let mut lost = Vec::new();
+        for (_, row) in SNAPSHOTS.with_prefix(tx.view(), scoped(&copy.tenant, "").as_bytes())? {
+            let snapshot = row.value;
+            if snapshot.occasion == Occasion::Manual
+                && snapshot.parts.iter().any(|part| part.volume == copy.id)
+                && snapshot.is_whole(tx.view(), &copy.tenant)?
+            {
+                lost.push(snapshot.id);
+            }
+        }
+        if !lost.is_empty() {
+            let message =
+                format!("{} also holds these snapshots of its app: {}", copy.name, lost.join(", "));
+            let harm = Harm::new(HarmKind::DeleteData, format!("volume/{}", copy.name), message);
+            harms
+                .push(harm.hint("keep it for as long as you need them").needing_explicit_consent());
+        }
+    }
+    Ok(harms)
+}
