@@ -29,6 +29,7 @@ mod effects;
 mod harms;
 mod hooks;
 mod journal;
+mod left_data;
 mod lock;
 mod methods;
 mod order;
@@ -110,7 +111,8 @@ impl Module for AppsModule {
     }
 
     fn self_check(&self, cx: &Context, view: &View) -> Result<Vec<Finding>> {
-        Ok([stalled::findings(cx, view)?, verify::findings(view)?].concat())
+        Ok([stalled::findings(cx, view)?, left_data::findings(view)?, verify::findings(view)?]
+            .concat())
     }
 
     fn catalog(&self) -> Catalog {

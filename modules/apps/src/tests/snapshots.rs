@@ -153,7 +153,8 @@ fn a_copy_that_cannot_be_filled_stops_nothing() {
 
     assert!(world.state().contains("the disk is full"), "{}", world.state());
     assert!(world.effects().iter().all(|effect| effect.starts_with("fill")));
-    assert_eq!(lines(&world.call("volumes.list", json!({})), &["/name", "/id"]), before);
+    assert_eq!(live_volumes(&world), before);
+    assert_eq!(lines(&world.call("volumes.list", json!({})), &["/state"])[2..], ["deleting"; 2]);
 }
 
 #[test]
@@ -243,4 +244,18 @@ fn a_replaced_volume_does_not_take_a_users_snapshot_with_it_unasked() {
     let old = world.names("volumes.list").into_iter().find(|name| name.contains('~')).unwrap();
     assert!(world.refusal("volumes.remove", json!({"volume": old})).contains(&id));
     world.run("apps.down", json!({"app": "shop", "volumes": true}));
+}
+
+#[test]
+fn the_data_of_a_service_that_has_left_is_reported() {
+    let world = world();
+    let findings = || crate::left_data::findings(&world.bench.view()).unwrap();
+    assert!(findings().is_empty());
+
+    let mut smaller = shop("v1", "true");
+    smaller["workloads"].as_array_mut().unwrap().remove(0);
+    smaller["after"] = json!({});
+    world.up(smaller);
+    world.pass(3);
+    assert!(findings()[0].message.ends_with("used shop-web-1.data"));
 }

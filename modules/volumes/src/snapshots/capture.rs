@@ -49,7 +49,7 @@ impl Limits {
 /// A new snapshot's id.
 #[must_use]
 pub fn new_id(cx: &Context) -> String {
-    format!("s{:07x}", cx.rt.random() >> 36)
+    format!("s{:07x}", cx.rt.random() & 0xfff_ffff)
 }
 
 /// A capture that is under way. It is a part of a step's memo.
