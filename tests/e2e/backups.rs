@@ -89,6 +89,7 @@ fn the_recovery_file_brings_back_the_cluster_and_its_app() {
     fs::write(rows(&cluster), "precious").unwrap();
     fs::write(cluster.dir(0).join("pki/backup.key"), [7; 32]).unwrap();
     run(&cluster, "secret rotate-key").ok();
+    run(&cluster, "cluster backups set --consistency stop").ok();
     run(&cluster, "cluster backups now").ok().says(&["stops shop-db-1"]);
     assert!(run(&cluster, "doctor --production").ok().stdout.contains("changes since the backup"));
 
@@ -173,4 +174,5 @@ fn a_restore_brings_back_sent_files_or_fails() {
     run(&cluster, &format!("upload rm {digest} --force")).ok();
     run(&cluster, &format!("app restore --to {}", id.trim())).ok();
     assert!(run(&cluster, "upload ls -o json").ok().stdout.contains(&digest));
+    run(&cluster, "down").ok();
 }
