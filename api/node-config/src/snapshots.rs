@@ -34,6 +34,9 @@ pub struct Capture {
     pub pause_ms_max: u64,
     /// The capture fails at its start if it would have to copy more.
     pub copied_bytes_max: Option<u64>,
+    /// The ids of the snapshots that are not deleted to make room for this one.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub spared: Vec<String>,
 }
 
 /// A part of a capture. With several nodes, none gets a stage until all have completed the one before.

@@ -157,6 +157,7 @@ impl<'a> Capturing<'a> {
                 "it would have to copy {copied}, and the limit is {limit}"
             )));
         }
+        let _spared = disks.pin_all(&order.spared);
         disks.make_room_for_snapshot(space, needed)?;
         for source in &sources {
             source.create_dir().map_err(|error| cannot_copy(&source.name, &error))?;

@@ -121,6 +121,10 @@ impl Disks {
         Pin { uses: self.snapshots.clone(), snapshot: snapshot.to_owned() }
     }
 
+    fn pin_all(&self, snapshots: &[String]) -> Vec<Pin> {
+        snapshots.iter().map(|snapshot| self.pin(snapshot)).collect()
+    }
+
     /// It includes the volumes in the trash.
     fn snapshot_dirs(&self) -> io::Result<Vec<Listed>> {
         let mut all = Vec::new();

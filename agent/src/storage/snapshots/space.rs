@@ -76,7 +76,8 @@ impl Disks {
     }
 
     /// Deletes the snapshots that a new one has pushed out of the budget.
-    pub(crate) fn enforce_snapshot_budget(&self) -> io::Result<()> {
+    pub(crate) fn enforce_snapshot_budget(&self, spared: &[String]) -> io::Result<()> {
+        let _spared = self.pin_all(spared);
         self.limit_snapshots(budget(Space::of(&self.root)?))
     }
 

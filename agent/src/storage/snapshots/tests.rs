@@ -94,3 +94,14 @@ fn old_snapshots_make_room_only_if_that_is_enough_and_an_unfinished_one_is_clean
     disks.discard_snapshots(&[]).unwrap();
     assert_eq!(left(&disks), IDS[1..]);
 }
+
+#[test]
+fn a_spared_snapshot_makes_no_room_for_a_new_one() {
+    let (_dir, disks) = three_snapshots();
+    let mut order = order("00000004");
+    order.spared = vec![IDS[0].to_owned()];
+
+    drop(Capturing::begin(&disks, &order, disk(100, 11), &Meter::default()).unwrap());
+    disks.discard_snapshots(&[]).unwrap();
+    assert_eq!(left(&disks), [IDS[0], IDS[2]]);
+}

@@ -77,12 +77,10 @@ pub fn plan(
 
     let is_automatic = taking.occasion == Occasion::Deploy
         && app.snapshots.before_deploy != BeforeDeploy::Required;
-    Capturing::new(
-        cx,
-        view,
-        &volumes,
-        if is_automatic { Limits::AUTOMATIC } else { Limits::REQUESTED },
-    )
+    let limits = if is_automatic { Limits::AUTOMATIC } else { Limits::REQUESTED };
+    let mut capturing = Capturing::new(cx, view, &volumes, limits)?;
+    capturing.spared = retention::spared_for_space(cx, view, app)?;
+    Ok(capturing)
 }
 
 fn app_of(step: &Step<'_>, tx: &mut Tx) -> Result<AppRow> {

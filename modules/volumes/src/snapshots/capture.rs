@@ -62,6 +62,9 @@ pub struct Capturing {
     pub parts: Vec<Part>,
     /// The longest pause of a node.
     pub pause_ms: u64,
+    /// The ids of the snapshots that nodes must not delete to make room for it.
+    #[serde(default)]
+    pub spared: Vec<String>,
     limits: Limits,
     errands: BTreeMap<NodeId, Errand>,
 }
@@ -90,7 +93,7 @@ impl Capturing {
         let id = new_id(cx);
         let parts =
             volumes.iter().map(|volume| Part::new(volume, Local::Captured(id.clone()))).collect();
-        Ok(Self { id, parts, pause_ms: 0, limits, errands })
+        Ok(Self { id, parts, pause_ms: 0, spared: Vec::new(), limits, errands })
     }
 
     /// Follows the capture. If it fails or is cancelled, the nodes continue their writers and delete what they have.
@@ -159,6 +162,7 @@ impl Capturing {
                 .map(|part| part.volume.clone())
                 .collect();
             capture.stage = stage;
+            capture.spared.clone_from(&self.spared);
             capture.expected_pause_ms_max = self.limits.expected_pause_ms;
             capture.pause_ms_max = self.limits.expected_pause_ms + PAUSE_SLACK_MS;
             capture.copied_bytes_max = self.limits.copied_bytes;
