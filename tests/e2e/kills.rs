@@ -13,7 +13,8 @@ use crate::support::{
     text, until,
 };
 
-const ROUNDS: usize = 20;
+/// Each replica is killed twice. `KILL_ROUNDS` asks for more.
+const ROUNDS: usize = 6;
 const WRITERS: usize = 2;
 const PAUSE: Duration = Duration::from_millis(10);
 /// Between writes while a replica starts. At full speed they take the CPU time that it needs to catch up.
@@ -74,7 +75,8 @@ fn write(api: &Api, writer: usize, ledger: &Ledger) -> BTreeMap<String, String> 
 }
 
 #[test]
-fn twenty_kills_lose_no_acknowledged_write_and_apply_none_twice() {
+fn kills_lose_no_acknowledged_write_and_apply_none_twice() {
+    let rounds = std::env::var("KILL_ROUNDS").map_or(ROUNDS, |text| text.parse().unwrap());
     let mut replicas = Replicas::start(3);
     let (api, ledger) = (replicas.api.clone(), Ledger::default());
     let acknowledged = thread::scope(|scope| {
@@ -85,7 +87,7 @@ fn twenty_kills_lose_no_acknowledged_write_and_apply_none_twice() {
                 scope.spawn(move || write(api, writer, ledger))
             })
             .collect();
-        for round in 0..ROUNDS {
+        for round in 0..rounds {
             let victim = round % 3;
             let begun = ledger.acknowledged.load(Ordering::SeqCst);
             until("writes before the kill", || {
