@@ -13,6 +13,9 @@ pub(crate) const TENANT: Setting<String> =
 /// The SSH servers through which the cluster is reached.
 pub const SSH: Setting<Route> =
     Setting { extension: "ssh", command: "set-ssh", value: PhantomData };
+/// When a command last checked for new replicas, in Unix milliseconds.
+pub(crate) const CHECKED: Setting<u64> =
+    Setting { extension: "checked", command: "refresh", value: PhantomData };
 
 /// A JSON file beside the context file, with a value for some of the contexts.
 #[derive(Debug)]

@@ -23,6 +23,7 @@
 mod abbreviated;
 pub mod args;
 pub mod commands;
+mod context_replicas;
 pub mod context_setting;
 pub mod declared;
 mod document;
@@ -32,6 +33,7 @@ pub mod hints;
 pub mod kinds;
 pub mod output;
 pub mod qualified;
+pub mod server_login;
 mod session;
 pub mod tenant;
 pub mod usage;

@@ -119,13 +119,21 @@ pub struct Session {
     position: AtomicUsize,
     /// A JSON array is begun on stdout.
     is_open: AtomicBool,
+    /// The command talks to the selected cluster.
+    has_client: AtomicBool,
 }
 
 impl Session {
     /// A session with these flags.
     #[must_use]
     pub fn new(global: Global) -> Self {
-        Self { global, count: 0.into(), position: 0.into(), is_open: AtomicBool::default() }
+        Self {
+            global,
+            count: 0.into(),
+            position: 0.into(),
+            is_open: false.into(),
+            has_client: false.into(),
+        }
     }
 
     /// Runs a command. Its output is one complete document, even if it fails halfway.
@@ -138,7 +146,12 @@ impl Session {
 
     /// Not generic, because tokio's executor is compiled again for each type of future.
     fn run_pinned(&self, verb: std::pin::Pin<&mut dyn Future<Output = Outcome>>) -> Outcome {
-        let ended = super::small_runtime()?.block_on(verb).map_err(|error| self.locate(error));
+        let runtime = super::small_runtime()?;
+        let ended = runtime.block_on(verb).map_err(|error| self.locate(error));
+        if ended.is_ok() && self.has_client.load(Ordering::Relaxed) {
+            runtime.block_on(crate::context_replicas::learn(self, None));
+        }
+
         if self.is_open.load(Ordering::Relaxed) { ended.and(output::data(b"\n]\n")) } else { ended }
     }
 
@@ -300,6 +313,7 @@ impl Session {
     /// # Errors
     /// See [`Self::resolve`].
     pub fn client(&self) -> Outcome<Client> {
+        self.has_client.store(true, Ordering::Relaxed);
         let client = self.client_within(self.global.timeout.unwrap_or(BUDGET_DEFAULT))?;
         Ok(client.waiting_up_to(self.global.timeout.unwrap_or(WAIT_DEFAULT)))
     }

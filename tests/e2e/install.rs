@@ -16,7 +16,7 @@ use std::{
 use serde_json::{Value, json};
 
 use self::site::{Site, with_site};
-use crate::support::{BINARY, DEADLINE, Home, Out, finish, list, number, text};
+use crate::support::{BINARY, DEADLINE, Home, Out, finish, list, text, until};
 
 const HOSTS: &str = "root@10.79.0.1 root@10.79.0.2 root@10.79.0.3";
 /// Nothing listens at this directory, and no route needs a certificate.
@@ -179,14 +179,20 @@ fn a_cluster_is_installed_and_upgraded_and_an_interrupted_run_continues() {
         let commands = site.take_commands();
         assert_eq!(commands.matches("docker.io").count(), 4, "{commands}");
         assert_eq!(commands.matches("enable docker").count(), 4, "{commands}");
-        install(site, "--as other").ends(4).says(&["holds other data"]);
-        site.run("cluster install 10.79.0.1").ends(4).says(&["whose replicas are"]);
+        site.run("cluster install 10.79.0.1 --dry-run").ok().says(&["found cluster"]);
+        site.run("cluster install 10.79.0.1 10.79.0.2 10.79.0.4")
+            .ends(4)
+            .says(&["replica 3", "is not listed"]);
 
         without_a_failed_request(site, an_upgrade_halts_and_continues);
 
         // INSTALL-1
         fs::rename(site.path("10.79.0.3/lib/palisade"), site.path("10.79.0.3/lost")).unwrap();
-        install(site, "").ends(4).says(&["cluster join --replace 3"]);
+        site.on(3, r#"kill -KILL "$(cat "$MACHINE/palisade.pid")" || true"#);
+        let plan = until("replica 3 to be silent", || {
+            Some(install(site, "--dry-run")).filter(|out| !out.stderr.contains("still responds"))
+        });
+        plan.ok().says(&["remove replica 3"]);
     });
 }
 
@@ -232,15 +238,22 @@ fn a_bare_server_gets_this_program_and_backups_and_grows_to_three() {
         a_second_run_changes_the_agents_permissions(site);
 
         site.take_commands();
-        let grown = install(site, "-o json").json();
-        assert_eq!(grown["recoveryFile"], result["recoveryFile"]);
+        // A teammate has neither the context nor the directory.
+        let teammate =
+            format!("--context-file teammate.toml --dir teammate --backups {}", store.display());
+        install(site, &format!("{teammate} --dry-run")).ok();
+        assert!(!site.has("teammate.toml"));
+        install(site, &teammate)
+            .ok()
+            .says(&["created the cluster-admin token", "already backs up"]);
         assert!(!site.take_commands().contains("restart"));
         assert_eq!(members(site).iter().filter(|member| member["voter"] == true).count(), 3);
         assert_eq!(of_nodes(site, "/name"), ["host-1", "host-2", "host-3"]);
 
-        // INSTALL-1, for a replica whose id the cluster has chosen.
-        let advice = format!("cluster join --replace {} ", number(&grown, "/machines/2/replica"));
-        fs::rename(site.path("10.79.0.3/lib/palisade"), site.path("10.79.0.3/lost")).unwrap();
-        install(site, "").ends(4).says(&[advice.as_str()]);
+        // `cluster status` has told the first context about the new replicas.
+        assert_eq!(list(&site.run("context show -o json").json(), "/addrs").len(), 3);
+        let audit = site.run("audit ls -o json").json();
+        let join = list(&audit, "").iter().rfind(|record| record["method"] == "joinTokens.create");
+        assert!(join.unwrap()["tokenName"].is_string(), "{audit}");
     });
 }

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use clap::Subcommand;
 use palisade_client::{
-    BASE, Call,
+    Address, BASE, Call, Client, Options,
     context_file::{Context as Stored, ContextError, Contexts},
     ssh::Route,
 };
@@ -15,9 +15,10 @@ use palisade_contract::{
 use serde_json::{Value, json};
 
 use crate::{
-    Global, Session,
+    Global, Session, context_replicas,
     context_setting::SSH,
     output::{self, Cell, Column, Exit, Failure, Format, Outcome, Table, View, computed, text},
+    server_login::{self, Login},
     session, tenant,
 };
 
@@ -44,6 +45,9 @@ enum Verb {
         /// SSH configuration file [default: that of ssh]
         #[arg(long, value_name = "FILE", requires = "ssh")]
         ssh_config: Option<PathBuf>,
+        /// Read the cluster from the --ssh server, as root on a replica's machine, and create an admin token with this name
+        #[arg(long, value_name = "YOUR_NAME", requires = "ssh", value_parser = token_name)]
+        admin: Option<String>,
     },
     /// Switch to a context
     Use {
@@ -113,8 +117,8 @@ impl Context {
                 let record = record(contexts.named(&name, &path)?);
                 output::print_one::<Stores>(global.output, &record)
             }
-            Verb::Add { name, ssh, ssh_config } => {
-                add(global, &path, &name, route(ssh, ssh_config)?)
+            Verb::Add { name, ssh, ssh_config, admin } => {
+                add(global, &path, &name, route(ssh, ssh_config)?, admin.as_deref())
             }
             Verb::Use { name } => {
                 let (mut contexts, _lock) = Contexts::hold(&path)?;
@@ -150,6 +154,10 @@ fn destination(text: &str) -> Result<String, String> {
     Ok(text.to_owned())
 }
 
+fn token_name(text: &str) -> Result<String, String> {
+    if is_name(text) { Ok(text.to_owned()) } else { Err(format!("must have {NAME_RULE}")) }
+}
+
 fn route(destinations: Vec<String>, config: Option<PathBuf>) -> Outcome<Option<Route>> {
     if destinations.is_empty() {
         return Ok(None);
@@ -159,12 +167,55 @@ fn route(destinations: Vec<String>, config: Option<PathBuf>) -> Outcome<Option<R
     Ok(Some(Route::new(destinations, config)))
 }
 
-/// Saves a context from the flags and the environment, if the cluster accepts its credentials.
-fn add(global: &Global, path: &Path, name: &str, mut route: Option<Route>) -> Outcome {
+/// Saves a new context, if the cluster accepts its credentials.
+fn add(
+    global: &Global,
+    path: &Path,
+    name: &str,
+    route: Option<Route>,
+    admin: Option<&str>,
+) -> Outcome {
     if !is_name(name) {
         return Err(Failure::usage("invalid context name")
             .hint("use lower-case letters, digits and hyphens, such as prod-eu"));
     }
+
+    let (context, route) = match (admin, route) {
+        (Some(admin), Some(route)) => {
+            refuse_taken(&Contexts::load(path)?, name)?;
+            let context =
+                crate::small_runtime()?.block_on(from_server(global, name, &route, admin))?;
+            (context, Some(route))
+        }
+        (_, route) => from_flags(global, name, route)?,
+    };
+
+    // Read the file again: it may have changed during the request.
+    let (mut contexts, _lock) = Contexts::hold(path)?;
+    refuse_taken(&contexts, name)?;
+    tenant::set_default(path, name, None)?;
+    SSH.set(path, name, route)?;
+    let note = contexts.put_new(context);
+    contexts.save(path)?;
+    say_done(global, name, "added")?;
+    note.into_iter().for_each(output::say);
+    Ok(())
+}
+
+fn refuse_taken(contexts: &Contexts, name: &str) -> Outcome {
+    if contexts.get(name).is_some() {
+        return Err(Failure::new(Exit::Conflict, format!("context {name:?} already exists"))
+            .hint(format!("choose another name, or run: palisade context rm {name}")));
+    }
+    Ok(())
+}
+
+/// A context and its route, from the flags, the environment and the current context.
+fn from_flags(
+    global: &Global,
+    name: &str,
+    mut route: Option<Route>,
+) -> Outcome<(Stored, Option<Route>)> {
     let resolved = global.overrides().resolve()?;
     if route.is_none() {
         route = Session::new(global.clone()).ssh_route(&resolved)?;
@@ -173,25 +224,44 @@ fn add(global: &Global, path: &Path, name: &str, mut route: Option<Route>) -> Ou
     let client = session::client(resolved.clone(), route.as_ref(), budget)?;
     crate::small_runtime()?.block_on(client.call(Call::get(format!("{BASE}/auth/whoami"))))?;
 
-    // Read the file again: it may have changed during the request.
-    let (mut contexts, _lock) = Contexts::hold(path)?;
-    if contexts.get(name).is_some() {
-        return Err(Failure::new(Exit::Conflict, format!("context {name:?} already exists"))
-            .hint(format!("choose another name, or run: palisade context rm {name}")));
-    }
-    tenant::set_default(path, name, None)?;
-    SSH.set(path, name, route)?;
-    let note = contexts.put_new(Stored {
+    let context = Stored {
         name: name.to_owned(),
         addrs: resolved.addresses.iter().map(ToString::to_string).collect(),
         ca_pem: resolved.ca_pem,
         token: resolved.token.unwrap_or_default(),
         identity_pem: resolved.identity_pem,
-    });
-    contexts.save(path)?;
-    say_done(global, name, "added")?;
-    note.into_iter().for_each(output::say);
-    Ok(())
+    };
+    Ok((context, route))
+}
+
+/// A context with a new token, for the cluster whose replica is on one of the route's servers.
+async fn from_server(global: &Global, name: &str, route: &Route, admin: &str) -> Outcome<Stored> {
+    let mut logins = Vec::new();
+    for destination in &route.destinations {
+        logins.push(Login::new(destination, route.config.as_deref()));
+    }
+    let (login, replica) = server_login::ask_any(&logins, Login::replica).map_err(|failure| {
+        failure.hint("--admin needs a replica's machine, and root or sudo without a password")
+    })?;
+
+    let options = Options {
+        addresses: vec![Address::parse(&replica.api_addr).map_err(ContextError::from)?],
+        ca_pem: replica.ca_pem.clone(),
+        token: None,
+        identity_pem: Some(login.certify_admin()?),
+        budget: global.timeout.unwrap_or(session::BUDGET_DEFAULT),
+    };
+    let client = Client::through(options, Some(route))?;
+    let status = super::cluster::view::status(&client, false).await;
+    let status = status.map_err(server_login::explain_refusal)?;
+
+    Ok(Stored {
+        name: name.to_owned(),
+        addrs: context_replicas::voters(&status),
+        ca_pem: replica.ca_pem,
+        token: server_login::create_admin_token(&client, admin).await?,
+        identity_pem: None,
+    })
 }
 
 /// Saves a route once a replica has responded on it. That needs neither a quorum nor valid credentials.

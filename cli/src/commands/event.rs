@@ -275,7 +275,10 @@ impl View for Records {
         let columns = [
             Column::text("SEQ", "/seq"),
             Column::text("TIME", "/at"),
-            Column::text("ACTOR", "/actor"),
+            computed("ACTOR", |record| match text(record, "/tokenName") {
+                Some(name) => format!("{name} ({})", cell(record, "/actor")),
+                None => cell(record, "/actor"),
+            }),
             Column::text("METHOD", "/method"),
             Column::text("RESOURCE", "/resource"),
             Column::text("OUTCOME", "/outcome"),

@@ -176,11 +176,11 @@ pub(super) async fn audit(visit: &Visit) -> Fetched<Page> {
     let chain = if may_verify { CHAIN.latest(visit).await } else { None };
     let columns = ["Number", "When", "Actor", "Method", "Resource", "Outcome"];
     let rows = table(&columns, records.iter().rev(), "No records here.", |record| {
-        let outcome = record.text("/outcome");
+        let (actor, outcome) = (record.text("/actor"), record.text("/outcome"));
         html! {
             td.muted { (record.number("/seq")) }
             td { (time(visit, record.text("/at"))) }
-            td { (record.text("/actor")) }
+            td { @if let Some(name) = record["tokenName"].as_str() { (name) " (" (actor) ")" } @else { (actor) } }
             td { (record.text("/method")) }
             td.wrap { (record.text("/resource")) }
             td { @if matches!(outcome, "ok" | "held") { (status(outcome)) } @else { (badge("bad", outcome)) } }

@@ -24,6 +24,10 @@ impl Status {
     pub async fn run(self, session: &Session) -> Outcome {
         let client = session.client()?;
         let Look { mut status, shards, backups } = look(&client, self.local).await?;
+        if !self.local && leader(&status).is_some() {
+            crate::context_replicas::learn(session, Some(&status)).await;
+        }
+
         match session.format() {
             Format::Table | Format::Wide => {
                 output::data(page(&status, &shards, &backups).as_bytes())

@@ -6,7 +6,7 @@ use palisade_cli::{
     commands::token,
     output::{self, Exit, Failure, Outcome, text},
 };
-use palisade_client::Client;
+use palisade_client::{Address, BASE, Call, Client, segment};
 use palisade_provider::bootstrap::quote;
 use serde_json::{Value, json};
 
@@ -33,9 +33,15 @@ pub(super) async fn start(
 ) -> Outcome<String> {
     let machine = &target.machine;
     output::say(format!("{}: starting the agent", machine.address));
+    if let Some(dead) = &target.replaces_node {
+        remove(dead, client).await?;
+    }
     let node = join(target, client).await?;
 
-    if configure(machine, permissions).await? {
+    // After a restore at other addresses, an agent knows none of the replicas.
+    let is_connected = Node::read(client, &node).await?.status.replica.is_some();
+    let replicas = if is_connected { &[] } else { client.addresses() };
+    if configure(machine, permissions, replicas).await? {
         if let Err(failure) = restart(machine, &node, client, limit).await {
             let undo = format!("mv {PREVIOUS} {CONFIG}; systemctl restart {AGENT_UNIT}");
             return Err(match machine.run("restore the agent's settings", &undo, &[]).await {
@@ -51,6 +57,23 @@ pub(super) async fn start(
     machine.enable(AGENT_UNIT).await?;
     until_connected(machine, &node, None, client, limit).await?;
     Ok(node)
+}
+
+/// Frees the name of a dead node. The records and backups of its volumes stay.
+async fn remove(dead: &Node, client: &Client) -> Outcome {
+    let call = Call::delete(format!("{BASE}/nodes/{}", segment(&dead.id))).query("force", true);
+    let removed = Box::pin(client.call(call)).await?.body;
+    output::say(format!("removed the dead node {}", dead.name));
+
+    let volumes = removed["volumesLeft"].as_array().into_iter().flatten();
+    let volumes: Vec<&str> = volumes.filter_map(Value::as_str).collect();
+    if !volumes.is_empty() {
+        output::say(format!(
+            "warning: it had the volumes {}; bring each back with `palisade volume restore VOLUME --switch`",
+            volumes.join(", ")
+        ));
+    }
+    Ok(())
 }
 
 /// Restarts an agent, and waits until the new process has connected.
@@ -92,7 +115,13 @@ async fn join(target: &Target, client: &Client) -> Outcome<String> {
     let token = if target.facts.agent.is_some() {
         String::new()
     } else {
-        let input = json!({"pool": "default", "ttlSeconds": TOKEN_TTL_SECONDS, "uses": 1});
+        let mut input = json!({"pool": "default", "ttlSeconds": TOKEN_TTL_SECONDS, "uses": 1});
+        if let Some(dead) = &target.replaces_node {
+            input["pool"] = json!(dead.pool);
+            if !dead.tenant.is_empty() {
+                input["tenant"] = json!(dead.tenant);
+            }
+        }
         token::create(client, input).await?.text
     };
 
@@ -108,7 +137,11 @@ async fn join(target: &Target, client: &Client) -> Outcome<String> {
 }
 
 /// Stores the agent's settings. Returns whether it has yet to start with them, also after an interrupted run.
-async fn configure(machine: &Machine, permissions: &Permissions) -> Outcome<bool> {
+async fn configure(
+    machine: &Machine,
+    permissions: &Permissions,
+    replicas: &[Address],
+) -> Outcome<bool> {
     let read =
         format!(r"[ ! -e {PREVIOUS} ] || echo untried=yes; printf config=; tr -d '\n' <{CONFIG}");
     let printed = machine.run("read the agent's settings", &read, &[]).await?;
@@ -121,6 +154,13 @@ async fn configure(machine: &Machine, permissions: &Permissions) -> Outcome<bool
     permissions.apply(&mut config);
     if machine.is_private {
         permissions::set(&mut config, &["address"], json!(machine.address));
+    }
+    if let Some(Value::Array(servers)) = config.get_mut("servers") {
+        let replicas: Vec<Value> =
+            replicas.iter().map(|address| json!(address.host_port())).collect();
+        if !replicas.iter().any(|replica| servers.contains(replica)) {
+            servers.splice(..0, replicas);
+        }
     }
     if config == before {
         return Ok(value_of(&printed, "untried").is_some());

@@ -7,62 +7,31 @@ use palisade_cli::{
     output::{Exit, Failure, Outcome},
 };
 
-use super::{
-    QUESTION_LIMIT, host::Facts, package::Package, records::Cluster, ssh::Machine, state::State,
-    tools::Tool,
-};
+use super::{host::Facts, package::Package, records::Node, ssh::Machine, tools::Tool};
 use crate::replica::init::NewReplica;
 
 /// The replica that a machine should run.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug)]
 pub(super) struct Replica {
-    /// Its place among the context's addresses, from 1. `None` if it has yet to be added to a cluster that exists.
-    pub position: Option<u64>,
-    pub id: Option<u64>,
+    /// Its host and ports, and the id that it would have in a new cluster.
+    pub address: NewReplica,
     pub api_addr: String,
-    /// `HOST:PEERPORT,APIPORT`.
-    pub advertise: String,
-    /// It may have run, and neither its machine nor this one has its directory.
-    is_lost: bool,
+    /// `None` if it has yet to join.
+    pub id: Option<u64>,
+    /// The CA in its directory, if the machine has that.
+    pub ca_pem: Option<String>,
+    /// The dead member, or the unused enrolment, whose place it takes.
+    pub replaces: Option<u64>,
 }
 
 impl Replica {
-    pub async fn find(
-        wanted: &NewReplica,
-        facts: &Facts,
-        earlier: Option<&State>,
-    ) -> Outcome<Self> {
-        let member = wanted.member();
-        let position = earlier.map_or(Some(wanted.id), |state| state.position(&member.api_addr));
-        let mut replica = Self {
-            position,
-            id: facts.replica_id.or(position),
-            advertise: format!("{},{}", member.peer_addr, wanted.api_port),
-            api_addr: member.api_addr,
-            is_lost: false,
-        };
-
-        if let (Some(state), Some(position)) = (earlier, position)
-            && facts.replica.is_none()
-            && !state.has_replica(position)
-        {
-            replica.is_lost = true;
-            // Only the cluster knows the id of a replica that joined later. If it is down, the advice differs.
-            let cluster = Cluster::read(&state.client(QUESTION_LIMIT)?).await.ok();
-            let member = cluster.as_ref().and_then(|cluster| cluster.member_at(&replica.api_addr));
-            replica.id = member.map(|member| member.id);
-        }
-        Ok(replica)
-    }
-
-    fn loss(&self) -> String {
-        match self.id {
-            Some(id) => format!(
-                "it has lost the data of replica {id}, which must not start again without it; \
-                 run `palisade cluster join --replace {id} --advertise {} /var/lib/palisade` there",
-                self.advertise
-            ),
-            None => "it has lost its replica's data, and the cluster is down or does not list it; run `palisade doctor`".to_owned(),
+    pub fn at(address: NewReplica) -> Self {
+        Self {
+            api_addr: address.member().api_addr,
+            address,
+            id: None,
+            ca_pem: None,
+            replaces: None,
         }
     }
 }
@@ -76,9 +45,16 @@ pub(super) struct Target {
     pub runs_agent: bool,
     /// This run has installed something that its agent looks for when it starts.
     pub has_new_tools: bool,
+    /// The dead node whose name its agent takes.
+    pub replaces_node: Option<Node>,
 }
 
 impl Target {
+    /// Whether it is listed as a replica's machine, and has that replica's directory.
+    pub fn holds_replica(&self) -> bool {
+        self.replica.is_some() && self.facts.replica_id.is_some()
+    }
+
     /// A machine that already belongs to the cluster is left to `cluster upgrade`.
     pub fn needs_package(&self, package: &Package) -> bool {
         self.facts.version.is_none() || (!package.is_own() && !self.facts.is_member())
@@ -90,29 +66,35 @@ impl Target {
         missing
     }
 
-    fn problem(&self, package: &Package, state: Option<&State>) -> Option<String> {
+    fn problem(&self, package: &Package, lineage: Option<&str>) -> Option<String> {
         let facts = &self.facts;
-        let is_foreign = |lineage: &Option<String>| {
-            lineage.is_some() && lineage.as_ref() != state.map(|state| &state.record.lineage)
-        };
+        let is_foreign = |found: &Option<String>| found.is_some() && found.as_deref() != lineage;
         if !facts.has_systemd {
             return Some("it does not run systemd".into());
         }
         if is_foreign(&facts.replica) {
-            return Some(
-                "/var/lib/palisade holds other data; use another machine, or move it away".into(),
-            );
+            return Some(match &facts.cluster {
+                Some(cluster) => format!(
+                    "it has a replica of another cluster, {cluster}; leave it out, or list only that cluster's machines"
+                ),
+                None => "/var/lib/palisade holds other data; use another machine".into(),
+            });
         }
         if is_foreign(&facts.agent) {
             return Some(
-                "its agent has joined another cluster; see /var/lib/palisade-agent".into(),
+                "its agent has joined another cluster; leave it out, or list that cluster's replicas".into(),
             );
         }
         if let Some(problem) = package.problem(facts).filter(|_| self.needs_package(package)) {
             return Some(problem);
         }
-        if let Some(replica) = self.replica.as_ref().filter(|replica| replica.is_lost) {
-            return Some(replica.loss());
+        if let Some(replica) = &self.replica
+            && replica.address.host != self.machine.address
+        {
+            return Some(format!(
+                "its replica has the address {}, and this command does not move a replica; omit =IP",
+                replica.address.host
+            ));
         }
 
         let ip: IpAddr = self.machine.address.parse().ok()?;
@@ -147,6 +129,11 @@ impl Target {
             if other.machine.address == self.machine.address {
                 return Some(format!("it is the same machine as {other_name}"));
             }
+            if self.holds_replica() && other.holds_replica() && self.facts.cluster != other.facts.cluster {
+                return Some(format!(
+                    "its replica and that of {other_name} are of different clusters, as after a restore; list only one of them"
+                ));
+            }
             (self.runs_agent && other.runs_agent && *name == other.facts.hostname).then(|| {
                 format!("its host name {name:?} is also that of {other_name}; nodes need different names")
             })
@@ -155,12 +142,12 @@ impl Target {
 }
 
 /// Reports the first problem of each machine.
-pub(super) fn check(targets: &[Target], package: &Package, state: Option<&State>) -> Outcome {
+pub(super) fn check(targets: &[Target], package: &Package, lineage: Option<&str>) -> Outcome {
     let mut failure =
         Failure::new(Exit::Conflict, "cannot install the cluster; nothing was changed");
     for (index, target) in targets.iter().enumerate() {
         let problem = target
-            .problem(package, state)
+            .problem(package, lineage)
             .or_else(|| target.clash(&targets[..index]))
             .or_else(|| target.mixed_release(package, targets));
         if let Some(problem) = problem {
@@ -171,10 +158,10 @@ pub(super) fn check(targets: &[Target], package: &Package, state: Option<&State>
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use super::*;
 
-    fn target(id: u8) -> Target {
+    pub fn target(id: u8) -> Target {
         let address = format!("10.0.0.{id}");
         let facts = Facts {
             hostname: format!("host-{id}"),
@@ -183,6 +170,7 @@ mod tests {
             addresses: vec![address.parse().unwrap()],
             ..Facts::default()
         };
+        let replica = NewReplica::parse(&format!("{id}={address}:7411,7401")).unwrap();
         let machine = Machine {
             destination: format!("root@{address}"),
             address,
@@ -192,7 +180,8 @@ mod tests {
         Target {
             machine,
             facts,
-            replica: Some(Replica::default()),
+            replica: Some(Replica::at(replica)),
+            replaces_node: None,
             runs_agent: true,
             has_new_tools: false,
         }
@@ -216,10 +205,16 @@ mod tests {
         says(|one| one.facts.replica = Some("ln_1".into()), "holds other data");
         says(|one| one.facts.agent = Some("ln_1".into()), "another cluster");
         says(|one| one.facts.hostname = "host-1".into(), "different names");
-        says(|one| one.machine.address = "192.0.2.1".into(), "cannot listen");
+        says(|target| target.facts.addresses = vec![[192, 0, 2, 1].into()], "cannot listen");
+        says(|target| target.machine.address = "192.0.2.1".into(), "does not move");
         says(|one| (one.replica, one.machine.address) = (None, "10.0.0.1".into()), "same machine");
         assert_eq!(problems(|_| ()), None);
-        assert_eq!(problems(|one| one.machine.address = "host-2.test".into()), None);
+
+        let by_name = |target: &mut Target| {
+            target.machine.address = "host-2.test".into();
+            target.replica = Some(Replica::at(NewReplica::parse("2=host-2.test:1,2").unwrap()));
+        };
+        assert_eq!(problems(by_name), None);
     }
 
     #[test]

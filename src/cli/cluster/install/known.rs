@@ -12,7 +12,7 @@ use palisade_cli::output::Outcome;
 use palisade_client::segment;
 use serde::{Deserialize, Serialize};
 
-use super::{ssh::Machine, state::failed};
+use super::{records::Cluster, ssh::Machine, state::failed};
 use crate::replica::files;
 
 const FILE: &str = "machines.json";
@@ -53,6 +53,13 @@ impl KnownMachines {
         if let Some(id) = node {
             self.nodes.insert(id, machine.destination.clone());
         }
+    }
+
+    /// Whether the machine had a replica, and no longer has one.
+    pub fn has_left(&self, destination: &str, cluster: &Cluster) -> bool {
+        let mut replicas =
+            self.replicas.iter().filter(|(_, known)| *known == destination).peekable();
+        replicas.peek().is_some() && replicas.all(|(id, _)| cluster.member(*id).is_none())
     }
 
     pub fn save(&self) -> Outcome {

@@ -1,9 +1,11 @@
-//! `palisade cluster install`: creates a cluster on machines with systemd over SSH, or changes one that it has created.
+//! `palisade cluster install`: creates a cluster on machines with systemd over SSH, or changes the one that they have.
 //!
 //! It inspects and checks every machine, shows its plan, and then takes steps that can all be repeated.
 
+mod adopt;
 mod agents;
 mod check;
+mod download;
 mod firewall;
 mod host;
 mod ingress;
@@ -14,11 +16,14 @@ mod permissions;
 mod plan;
 mod ports;
 pub(super) mod probe;
+mod rebuild;
 mod records;
+mod replace;
 mod replicas;
 mod ssh;
 mod state;
 mod tools;
+pub(super) mod uninstall;
 pub(super) mod upgrade;
 mod wait;
 
@@ -29,7 +34,7 @@ use palisade_cli::{
     commands::backups,
     output::{self, Exit, Failure, Outcome},
 };
-use palisade_client::ssh::Route;
+use palisade_client::{BASE, Call, Client, ssh::Route};
 use palisade_contract::id::{NAME_RULE, is_name};
 
 use self::{
@@ -39,13 +44,17 @@ use self::{
     package::Package,
     permissions::Permissions,
     ports::Ports,
-    records::Cluster,
-    ssh::{Machine, MachineArg},
+    records::{Cluster, Node},
+    ssh::MachineArg,
     state::State,
-    tools::{Packages, Tool},
 };
-use crate::replica::init::{self, HEARTBEAT_MS, InitOptions, NODE_LOST_MS, NewReplica};
+use crate::replica::{
+    init::{self, HEARTBEAT_MS, InitOptions, NODE_LOST_MS, NewReplica},
+    join::advertised,
+};
 
+const PEER_PORT: u16 = 7411;
+const API_PORT: u16 = 7401;
 const WAIT_DEFAULT: Duration = Duration::from_mins(1);
 /// The time for a question to a cluster that may be down.
 const QUESTION_LIMIT: Duration = Duration::from_secs(10);
@@ -68,24 +77,26 @@ pub(super) struct Install {
     /// Back up the cluster and all volumes nightly to s3:https://HOST/BUCKET; reads AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY
     #[arg(long, value_name = "URL")]
     backups: Option<String>,
-    /// The .deb, .tar.gz or binary to install [default: this program, unless Palisade is installed]
+    #[command(flatten)]
+    rebuild: rebuild::Rebuild,
+    /// The .deb, .tar.gz or binary to install [default: this program's release, unless Palisade is installed]
     #[arg(long, value_name = "FILE")]
     package: Option<PathBuf>,
     /// Install none of the distribution's packages, such as Docker and restic
     #[arg(long)]
     no_distro_packages: bool,
-    /// Name of the context to create
-    #[arg(long = "as", value_name = "NAME", default_value = "default", value_parser = name)]
-    name: String,
+    /// Name of the context [default: the one that you have for this cluster, or default]
+    #[arg(long = "as", value_name = "NAME", value_parser = name)]
+    name: Option<String>,
     /// Local directory for the backup key and the state of the installation [default: ./palisade-NAME]
     #[arg(long, value_name = "DIR")]
     dir: Option<PathBuf>,
-    /// Port for traffic between replicas
-    #[arg(long, value_name = "PORT", default_value_t = 7411, value_parser = clap::value_parser!(u16).range(1..))]
-    peer_port: u16,
-    /// Port for agents and users
-    #[arg(long, value_name = "PORT", default_value_t = 7401, value_parser = clap::value_parser!(u16).range(1..))]
-    api_port: u16,
+    /// Port for traffic between replicas [default: the cluster's, or 7411]
+    #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..))]
+    peer_port: Option<u16>,
+    /// Port for agents and users [default: the cluster's, or 7401]
+    #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..))]
+    api_port: Option<u16>,
     /// Addresses of the cluster network [default: 10.208.0.0/12, unless that is in use]
     #[arg(long, value_name = "CIDR")]
     network_range: Option<String>,
@@ -100,7 +111,7 @@ pub(super) struct Install {
     /// SSH configuration file [default: that of ssh]
     #[arg(long, value_name = "FILE")]
     ssh_config: Option<PathBuf>,
-    /// Do not ask before installing the distribution's packages
+    /// Do not ask before installing the distribution's packages, or replacing a dead server
     #[arg(short, long)]
     yes: bool,
     /// Check the machines and show the plan without changing anything
@@ -113,8 +124,10 @@ fn name(text: &str) -> Result<String, String> {
 }
 
 /// The SSH route to the API, if one is asked for, needed or already in use. It includes every replica's machine.
-fn api_route(replicas: &[Machine], over_ssh: bool, saved: Option<Route>) -> Option<Route> {
-    if !over_ssh && saved.is_none() && !replicas.iter().any(|machine| machine.is_private) {
+fn api_route(targets: &[Target], over_ssh: bool, saved: Option<Route>) -> Option<Route> {
+    let replicas =
+        targets.iter().filter(|target| target.replica.is_some()).map(|target| &target.machine);
+    if !over_ssh && saved.is_none() && !replicas.clone().any(|machine| machine.is_private) {
         return None;
     }
 
@@ -130,89 +143,186 @@ fn api_route(replicas: &[Machine], over_ssh: bool, saved: Option<Route>) -> Opti
     Some(route)
 }
 
+/// Reads the replica that a machine has. Its address may differ from the one that SSH connects to.
+fn read_replica(target: &mut Target) -> Outcome {
+    let machine = &mut target.machine;
+    let stored = machine.login().replica()?;
+    let address = advertised(&stored.advertise).map_err(|why| {
+        Failure::new(Exit::Error, format!("replica.toml on {}: {why}", machine.destination))
+    })?;
+
+    if !machine.is_private {
+        machine.address.clone_from(&address.host);
+    }
+    target.replica = Some(Replica {
+        address,
+        api_addr: stored.api_addr,
+        id: target.facts.replica_id,
+        ca_pem: Some(stored.ca_pem),
+        replaces: None,
+    });
+    Ok(())
+}
+
+/// Starts, adds and replaces replicas, and saves them in the context.
+async fn start_replicas(
+    targets: &mut [Target],
+    state: &mut State,
+    limit: Duration,
+) -> Outcome<Cluster> {
+    Box::pin(replicas::start(targets, state, &state.client(limit)?, limit)).await?;
+    state.delete_founders()?;
+    Box::pin(adopt::sign_in(state, targets, limit)).await?;
+
+    // The cluster may have been down for the plan, or a dead server may have returned since.
+    let client = state.client(limit)?;
+    let cluster = Box::pin(adopt::read(state, &client)).await?;
+    replace::assign(targets, &cluster, &Node::list(&client).await?)?;
+    Box::pin(replicas::grow(targets, state, &client, limit)).await?;
+
+    let cluster = Cluster::read(&client).await?;
+    state.save_replicas(&cluster)?;
+    Ok(cluster)
+}
+
+/// Backups that another admin has turned on stay as they are, because only that admin has their recovery file.
+async fn set_up_backups(client: &Client, state: &State, url: &str) -> Outcome {
+    if !state.recovery_file().exists() {
+        let setting = client.call(Call::get(format!("{BASE}/backup-setting"))).await?.body;
+        if setting["enabled"] == true {
+            let present = output::cell(&setting, "/url");
+            let detail = format!("the cluster already backs up to {present}");
+            if present.trim_end_matches('/') != url.trim_end_matches('/') {
+                return Err(Failure::new(Exit::Conflict, detail)
+                    .hint("omit --backups, and run `palisade cluster backups set URL --recovery-file FILE`"));
+            }
+            output::say(format!("{detail}, and keeps its access key"));
+            return Ok(());
+        }
+        state.create_dir()?;
+    }
+    Box::pin(backups::turn_on(client, url, &state.recovery_file())).await
+}
+
 impl Install {
     pub(super) async fn run(self, session: &Session) -> Outcome {
         let package = Package::open(self.package.as_deref())?;
         if let Some(url) = &self.backups {
             backups::check_url(url)?;
         }
-        let mut machines = Vec::new();
-        for given in self.replicas.iter().chain(&self.nodes) {
-            machines.push(given.resolve(self.ssh_config.as_deref()).await?);
+        if let Some(file) = self.rebuild.recovery_file.clone() {
+            return Box::pin(self.rebuild(session, &package, &file)).await;
         }
-        let options = self.options(&machines);
-        init::check(&options.replicas)?;
-        let context_file = session.context_path()?;
-        let mut earlier = State::load(&options, &context_file)?;
-        let saved_route = earlier.as_ref().and_then(|state| state.route.clone());
-        let route = api_route(&machines[..self.replicas.len()], self.over_ssh, saved_route);
-        if let Some(state) = &mut earlier {
-            state.route.clone_from(&route);
-        }
+        let (targets, state) = Box::pin(self.converge(session, &package)).await?;
+        self.report(session.format(), &targets, state.as_ref())
+    }
 
-        let mut targets = Box::pin(self.inspect(machines, &options, earlier.as_ref())).await?;
-        check(&targets, &package, earlier.as_ref())?;
-        self.show_plan(&targets, &package);
+    /// Gives the machines what the command line asks for. A dry run returns no state.
+    async fn converge(
+        &self,
+        session: &Session,
+        package: &Package,
+    ) -> Outcome<(Vec<Target>, Option<State>)> {
+        let mut targets = Box::pin(self.inspect()).await?;
+        let (options, context_file) = (self.options(&targets), session.context_path()?);
+        let mut earlier = State::find(&options, self.name.is_some(), &context_file, &targets)?;
+        check(&targets, package, earlier.as_ref().map(|state| state.record.lineage.as_str()))?;
+
+        let limit = session.timeout().unwrap_or(WAIT_DEFAULT);
+        if let Some(state) = &mut earlier {
+            output::say(format!("found cluster {}", state.record.cluster));
+            state.route = api_route(&targets, self.over_ssh, state.route.take());
+            Box::pin(adopt::survey(state, &mut targets, limit)).await?;
+        } else {
+            for replica in targets.iter_mut().filter_map(|target| target.replica.as_mut()) {
+                replica.id = Some(replica.address.id);
+            }
+        }
+        self.show_plan(&targets, package);
         if self.dry_run {
-            return self.report(session.format(), &targets, None);
+            return Ok((targets, None));
         }
         self.confirm(&targets).await?;
 
         let resumable = |failure: Failure| failure.note(CONTINUE);
         // The addresses can still change if this fails, because no certificate has them yet.
-        Box::pin(self.prepare(&mut targets, &package, earlier.as_ref()))
-            .await
-            .map_err(resumable)?;
-        let mut state =
-            earlier.map_or_else(|| State::create(&options, &context_file, route), Ok)?;
+        Box::pin(self.prepare(&mut targets, package, earlier.as_ref())).await.map_err(resumable)?;
+        let mut state = match earlier {
+            Some(state) => state,
+            None => {
+                State::create(&options, &context_file, api_route(&targets, self.over_ssh, None))?
+            }
+        };
         state.save_route().map_err(resumable)?;
-        let limit = session.timeout().unwrap_or(WAIT_DEFAULT);
         Box::pin(self.start(&mut targets, &mut state, limit)).await.map_err(resumable)?;
-        self.report(session.format(), &targets, Some(&state))
+        Ok((targets, Some(state)))
     }
 
-    fn options(&self, machines: &[Machine]) -> InitOptions {
-        let replica = |(id, machine): (u64, &Machine)| NewReplica {
-            id,
-            host: machine.address.clone(),
-            peer_port: self.peer_port,
-            api_port: self.api_port,
-        };
+    fn options(&self, targets: &[Target]) -> InitOptions {
+        let name = self.name.as_deref().unwrap_or("default");
+        let replicas = targets.iter().filter_map(|target| target.replica.as_ref());
         InitOptions {
-            dir: self.dir.clone().unwrap_or_else(|| format!("palisade-{}", self.name).into()),
-            replicas: (1..).zip(machines).take(self.replicas.len()).map(replica).collect(),
-            context: self.name.clone(),
+            dir: self.dir.clone().unwrap_or_else(|| format!("palisade-{name}").into()),
+            replicas: replicas.map(|replica| replica.address.clone()).collect(),
+            context: name.to_owned(),
             heartbeat_ms: HEARTBEAT_MS,
             node_lost_ms: NODE_LOST_MS,
         }
     }
 
-    async fn inspect(
-        &self,
-        machines: Vec<Machine>,
-        options: &InitOptions,
-        earlier: Option<&State>,
-    ) -> Outcome<Vec<Target>> {
-        let mut targets = Vec::new();
-        // One at a time, because ssh may ask about a host key or for a passphrase.
-        for (index, machine) in machines.into_iter().enumerate() {
-            let facts = machine.inspect().await?;
-            let replica = match options.replicas.get(index) {
-                Some(wanted) => Some(Replica::find(wanted, &facts, earlier).await?),
-                None => None,
-            };
-            let runs_agent = replica.is_none() || !self.dedicated;
-            targets.push(Target { machine, facts, replica, runs_agent, has_new_tools: false });
+    /// The ports of a new replica: those of the flags, or of a replica that exists.
+    fn ports(&self, targets: &[Target]) -> Ports {
+        let holder = targets.iter().find(|target| target.holds_replica());
+        let (peer, api) = match holder.and_then(|target| target.replica.as_ref()) {
+            Some(replica) => (replica.address.peer_port, replica.address.api_port),
+            None => (PEER_PORT, API_PORT),
+        };
+        Ports {
+            peer: self.peer_port.unwrap_or(peer),
+            api: self.api_port.unwrap_or(api),
+            wireguard: None,
         }
-        Ok(targets)
     }
 
-    /// The distribution's packages that a machine gets.
-    fn packages(&self, target: &Target) -> Option<Packages> {
-        if self.no_distro_packages {
-            return None;
+    async fn inspect(&self) -> Outcome<Vec<Target>> {
+        let mut machines = Vec::new();
+        for given in self.replicas.iter().chain(&self.nodes) {
+            machines.push(given.resolve(self.ssh_config.as_deref()).await?);
         }
-        Packages::providing(&target.missing_tools(), &target.facts)
+        let addresses = |ports: Ports| -> Vec<NewReplica> {
+            let hosts =
+                machines.iter().take(self.replicas.len()).map(|machine| machine.address.clone());
+            let address =
+                |(id, host)| NewReplica { id, host, peer_port: ports.peer, api_port: ports.api };
+            (1..).zip(hosts).map(address).collect()
+        };
+        init::check(&addresses(self.ports(&[])))?;
+
+        let mut targets = Vec::new();
+        // One at a time, because ssh may ask about a host key or for a passphrase.
+        for (index, machine) in machines.iter().enumerate() {
+            let runs_replica = index < self.replicas.len();
+            let mut target = Target {
+                machine: machine.clone(),
+                facts: machine.inspect().await?,
+                replica: None,
+                runs_agent: !runs_replica || !self.dedicated,
+                has_new_tools: false,
+                replaces_node: None,
+            };
+            if runs_replica && target.facts.replica_id.is_some() {
+                read_replica(&mut target)?;
+            }
+            targets.push(target);
+        }
+
+        for (address, target) in addresses(self.ports(&targets)).into_iter().zip(&mut targets) {
+            match &mut target.replica {
+                Some(stored) => stored.address.id = address.id,
+                None => target.replica = Some(Replica::at(address)),
+            }
+        }
+        Ok(targets)
     }
 
     /// Installs the software, and checks the ports.
@@ -225,7 +335,7 @@ impl Install {
         for target in targets.iter_mut() {
             let needs_package = target.needs_package(package);
             if needs_package {
-                target.machine.stage(package).await?;
+                target.machine.stage(package, &target.facts).await?;
                 target.machine.activate().await?;
             }
             let missed = target.missing_tools();
@@ -247,56 +357,27 @@ impl Install {
         }
 
         let wireguard = if self.no_network { None } else { network::port(earlier).await? };
-        Box::pin(ports::check(
-            targets,
-            Ports { peer: self.peer_port, api: self.api_port, wireguard },
-        ))
-        .await
-    }
-
-    fn report_missing_tools(&self, target: &Target) -> Outcome {
-        let (name, missing) = (&target.machine.destination, target.missing_tools());
-        if self.backups.is_some() && missing.contains(&Tool::Restic) {
-            return Err(Failure::new(
-                Exit::Conflict,
-                format!("{name} lacks restic, which backs up its volumes"),
-            )
-            .hint("install it there; RHEL and its relatives have it in EPEL"));
-        }
-        if !missing.is_empty() {
-            let names: Vec<&str> = missing.into_iter().map(Tool::name).collect();
-            output::say(format!("warning: {name} lacks {}", names.join(", ")));
-        }
-        Ok(())
+        Box::pin(ports::check(targets, Ports { wireguard, ..self.ports(targets) })).await
     }
 
     /// Starts the replicas and the agents, and applies the cluster's settings.
     async fn start(&self, targets: &mut [Target], state: &mut State, limit: Duration) -> Outcome {
         for target in targets.iter() {
             if state.route.is_none() && target.replica.is_some() && target.facts.replica.is_none() {
-                ports::advise_public(target, "the API's users", &[self.api_port]);
+                ports::advise_public(target, "the API's users", &[self.ports(targets).api]);
             }
         }
 
-        let mut client = state.client(limit)?;
-        Box::pin(replicas::start(targets, state, &client, limit)).await?;
-        let added = Box::pin(replicas::grow(targets, state, &client, limit)).await?;
-        if !added.is_empty() {
-            state.add_replicas(&added)?;
-            client = state.client(limit)?;
-        }
-
-        let cluster = Cluster::read(&client).await?;
+        let cluster = Box::pin(start_replicas(targets, state, limit)).await?;
+        let client = state.client(limit)?;
         let mut known = KnownMachines::load(&state.context_file, &cluster.id)?;
         for target in targets.iter_mut() {
-            if let Some(replica) = &mut target.replica {
-                replica.id = cluster.member_at(&replica.api_addr).map(|member| member.id);
-            }
             let mut node = None;
             if target.runs_agent {
                 node =
                     Some(Box::pin(agents::start(target, &self.permissions, &client, limit)).await?);
             }
+            target.facts.node.clone_from(&node);
             known.add(
                 &target.machine,
                 target.replica.as_ref().and_then(|replica| replica.id),
@@ -304,14 +385,20 @@ impl Install {
             );
             known.save()?;
         }
+        if let Some(route) = &mut state.route {
+            route.destinations.retain(|destination| !known.has_left(destination, &cluster));
+            state.save_route()?;
+        }
+        plan::report_others(targets, &cluster, &Node::list(&client).await?);
 
         if self.no_network {
             state.settle_network()?;
         } else {
             Box::pin(network::set_up(&client, state, self.network_range.as_deref())).await?;
+            Box::pin(network::check(&client, targets)).await?;
         }
         if let Some(url) = &self.backups {
-            Box::pin(backups::turn_on(&client, url, &state.recovery_file())).await?;
+            Box::pin(set_up_backups(&client, state, url)).await?;
         }
         Box::pin(self.acme.set_up(targets, &client, limit)).await
     }
@@ -319,23 +406,20 @@ impl Install {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
+    use super::{check::tests::target, *};
 
     #[test]
     fn the_route_to_the_api_is_kept_and_grows_with_the_cluster() {
-        let machine = |name: &str| Machine {
-            destination: name.into(),
-            address: name.into(),
-            is_private: false,
-            config: None,
-        };
-        assert_eq!(api_route(&[machine("a")], false, None), None);
-        assert!(api_route(&[Machine { is_private: true, ..machine("a") }], false, None).is_some());
+        assert_eq!(api_route(&[target(1)], false, None), None);
+        let mut private = target(1);
+        private.machine.is_private = true;
+        assert!(api_route(&[private], false, None).is_some());
 
-        let configured = Machine { config: Some("/config".into()), ..machine("a") };
+        let mut configured = target(1);
+        configured.machine.config = Some("/config".into());
         let first = api_route(&[configured], true, None);
-        let grown = api_route(&["a", "b", "c"].map(machine), false, first).unwrap();
-        assert_eq!(grown.destinations, ["a", "b", "c"]);
+        let grown = api_route(&[1, 2].map(target), false, first).unwrap();
+        assert_eq!(grown.destinations, ["root@10.0.0.1", "root@10.0.0.2"]);
         assert_eq!(grown.config, Some(PathBuf::from("/config")));
     }
 }

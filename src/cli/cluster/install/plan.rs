@@ -4,7 +4,34 @@ use palisade_cli::output::{self, Exit, Failure, Format, Outcome};
 use palisade_client::edge;
 use serde_json::json;
 
-use super::{Install, check::Target, package::Package, state::State};
+use super::{
+    Install,
+    check::Target,
+    package::Package,
+    records::{Cluster, Node},
+    state::State,
+};
+
+/// Names what the command has left as it is: replicas that are not listed, and nodes that are away.
+pub(super) fn report_others(targets: &[Target], cluster: &Cluster, nodes: &[Node]) {
+    let listed: Vec<u64> =
+        targets.iter().filter_map(|target| target.replica.as_ref()?.id).collect();
+    for member in cluster.voters().filter(|member| !listed.contains(&member.id)) {
+        output::say(format!(
+            "note: replica {} at {} is not listed, and stays as it is",
+            member.id, member.api_addr
+        ));
+    }
+    for Node { name, .. } in nodes.iter().filter(|node| node.status.replica.is_none()) {
+        output::say(format!(
+            "note: node {name} is not connected; if it is gone for good, run `palisade node rm --force {name}`"
+        ));
+    }
+}
+
+fn replaced_replica(target: &Target) -> Option<u64> {
+    target.replica.as_ref()?.replaces
+}
 
 impl Install {
     pub(super) fn show_plan(&self, targets: &[Target], package: &Package) {
@@ -35,6 +62,12 @@ impl Install {
         if target.replica.is_some() && target.facts.replica.is_none() {
             steps.push(format!("start a replica on {}", target.machine.address));
         }
+        if let Some(id) = replaced_replica(target) {
+            steps.push(format!("remove replica {id}, which does not respond"));
+        }
+        if let Some(node) = &target.replaces_node {
+            steps.push(format!("remove the dead node {}", node.name));
+        }
         if target.runs_agent && target.facts.agent.is_none() {
             steps.push("start an agent".to_owned());
         }
@@ -44,12 +77,18 @@ impl Install {
         steps
     }
 
-    /// Asks before it installs what the command line does not name. Without a terminal, it continues.
+    /// Asks before it installs or removes what the command line does not name. Without a terminal, it continues.
     pub(super) async fn confirm(&self, targets: &[Target]) -> Outcome {
-        let must_ask = !self.yes && targets.iter().any(|target| self.packages(target).is_some());
-        if must_ask && edge::asked("Continue?").await == Some(false) {
-            return Err(Failure::new(Exit::Error, "cancelled; nothing was changed")
-                .hint("to install only Palisade, pass --no-distro-packages"));
+        let installs = targets.iter().any(|target| self.packages(target).is_some());
+        let removes = targets
+            .iter()
+            .any(|target| replaced_replica(target).is_some() || target.replaces_node.is_some());
+        if !self.yes && (installs || removes) && edge::asked("Continue?").await == Some(false) {
+            let mut failure = Failure::new(Exit::Error, "cancelled; nothing was changed");
+            if installs {
+                failure = failure.hint("to install only Palisade, pass --no-distro-packages");
+            }
+            return Err(failure);
         }
         Ok(())
     }
@@ -65,13 +104,18 @@ impl Install {
             let mut machines = Vec::new();
             for target in targets {
                 let replica = target.replica.as_ref().and_then(|replica| replica.id);
-                machines.push(json!({"address": target.machine.address, "replica": replica, "agent": target.runs_agent}));
+                machines.push(json!({
+                    "address": target.machine.address, "replica": replica, "agent": target.runs_agent,
+                    "networkProblem": target.facts.network_problem,
+                }));
             }
             let mut value = json!({ "machines": machines });
             if let Some(state) = state {
                 value["cluster"] = json!(state.record.cluster);
                 value["context"] = json!(state.context.name);
-                value["backupKey"] = json!(state.backup_key().display().to_string());
+                if state.backup_key().exists() {
+                    value["backupKey"] = json!(state.backup_key().display().to_string());
+                }
                 if state.recovery_file().exists() {
                     value["recoveryFile"] = json!(state.recovery_file().display().to_string());
                 }
@@ -88,11 +132,14 @@ impl Install {
             );
         };
         let name = &state.context.name;
-        output::data(format!("cluster {name} is ready on these machines; {size}\n").as_bytes())?;
-        output::say(format!(
-            "store {} safely: it opens the files of `cluster backup` and `cluster upgrade`",
-            state.backup_key().display()
-        ));
+        let readiness = super::network::readiness(targets);
+        output::data(format!("cluster {name} is {readiness}; {size}\n").as_bytes())?;
+        if state.backup_key().exists() {
+            output::say(format!(
+                "store {} safely: it opens the files of `cluster backup` and `cluster upgrade`",
+                state.backup_key().display()
+            ));
+        }
         if state.recovery_file().exists() {
             output::say(format!(
                 "store {} safely: only it opens the scheduled backups",

@@ -33,11 +33,30 @@ pub(super) struct Member {
     #[serde(default)]
     pub voter: bool,
     pub version: Option<String>,
+    /// For how long it has not responded to the leader. Only the leader reports it.
+    pub last_ack_ms: Option<u64>,
+    /// The member whose place a pending replica takes.
+    pub replaces: Option<u64>,
+}
+
+impl Member {
+    pub fn host(&self) -> &str {
+        let (host, _) = self.api_addr.rsplit_once(':').unwrap_or_default();
+        host.trim_matches(['[', ']'])
+    }
 }
 
 impl Cluster {
     pub async fn read(client: &Client) -> Outcome<Self> {
         decode(&Box::pin(view::status(client, false)).await?)
+    }
+
+    pub async fn read_from_leader(client: &Client) -> Outcome<Self> {
+        decode(&Box::pin(view::of_leader(client)).await?)
+    }
+
+    pub fn voters(&self) -> impl Iterator<Item = &Member> {
+        self.members.iter().filter(|member| member.voter)
     }
 
     pub fn member(&self, id: u64) -> Option<&Member> {
@@ -49,21 +68,24 @@ impl Cluster {
     }
 }
 
-#[derive(Clone, Deserialize)]
+#[derive(Clone, Debug, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct Node {
     pub id: String,
     pub name: String,
+    pub pool: String,
+    pub tenant: String,
     pub agent_version: String,
     pub status: NodeStatus,
     pub revision: u64,
 }
 
-#[derive(Clone, Deserialize)]
+#[derive(Clone, Debug, Deserialize)]
 pub(super) struct NodeStatus {
     phase: NodePhase,
     /// The replica that its agent is connected to.
     pub replica: Option<u64>,
+    pub address: String,
     message: String,
 }
 

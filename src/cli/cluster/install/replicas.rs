@@ -24,23 +24,22 @@ umask 077; mkdir -p /var/lib/palisade; cd /var/lib/palisade
 chown -R palisade:palisade .; sync -f .; mv .installing identity.json; sync -f .
 "#;
 
-/// Starts the replicas that the context lists, and waits until they serve.
+/// Starts the replicas that have a directory, there or here, and waits until they serve.
 pub(super) async fn start(
-    targets: &[Target],
+    targets: &mut [Target],
     state: &State,
     client: &Client,
     limit: Duration,
 ) -> Outcome {
     let mut started = Vec::new();
     for Target { machine, facts, replica, .. } in targets {
-        let Some(Replica { position: Some(position), api_addr, .. }) = replica else { continue };
+        let Some(Replica { id: Some(id), api_addr, .. }) = replica else { continue };
         if facts.replica.is_none() {
             output::say(format!("{}: starting the replica", machine.address));
-            let dir = state.replica(*position);
-            let archive = archive(&dir).map_err(|error| failed("read", &dir, &error))?;
-            machine.run("copy the replica's directory", UNPACK, &archive).await?;
+            copy(machine, &state.replica(*id)).await?;
+            facts.replica_id = Some(*id);
         }
-        state.delete_replica(*position)?;
+        state.delete_replica(*id)?;
         machine.enable(REPLICA_UNIT).await?;
         started.push((machine, Address::parse(api_addr).map_err(ContextError::from)?));
     }
@@ -55,56 +54,54 @@ pub(super) async fn start(
     Ok(())
 }
 
-/// Adds the replicas that the context does not list, and waits until they vote. Returns their API addresses.
+/// Copies a replica's directory to a machine that has none.
+pub(super) async fn copy(machine: &Machine, dir: &Path) -> Outcome {
+    let archive = archive(dir).map_err(|error| failed("read", dir, &error))?;
+    machine.run("copy the replica's directory", UNPACK, &archive).await.map(drop)
+}
+
+/// Adds the replicas that have yet to join, and waits until all vote and those that they replace do not.
 pub(super) async fn grow(
-    targets: &[Target],
+    targets: &mut [Target],
     state: &State,
     client: &Client,
     limit: Duration,
-) -> Outcome<Vec<String>> {
-    let mut joining = Vec::new();
-    for Target { machine, facts, replica, .. } in targets {
-        let Some(replica) = replica.as_ref().filter(|replica| replica.position.is_none()) else {
+) -> Outcome {
+    for Target { machine, replica, .. } in targets.iter_mut() {
+        let Some(replica) = replica.as_mut().filter(|replica| replica.id.is_none()) else {
             continue;
         };
-        output::say(format!(
-            "{}: adding a replica, with the default replica.toml",
-            machine.address
-        ));
-        if facts.replica.is_none() {
-            enrol(machine, replica, state, client).await?;
-        }
+        let step = match replica.replaces {
+            Some(old) => format!("replacing replica {old}"),
+            None => "adding a replica".to_owned(),
+        };
+        output::say(format!("{}: {step}, with the default replica.toml", machine.address));
+        enrol(machine, replica, state).await?;
         machine.enable(REPLICA_UNIT).await?;
-        joining.push((machine, replica.api_addr.as_str()));
+        replica.id = machine.inspect().await?.replica_id;
     }
 
-    let mut added = Vec::new();
-    for (machine, api_addr) in joining {
+    for Target { machine, replica, .. } in targets.iter() {
+        let Some(replica) = replica else { continue };
         let obstacle = async || -> Outcome<Option<String>> {
             let cluster = Cluster::read(client).await?;
-            let votes = cluster.member_at(api_addr).is_some_and(|member| member.voter);
-            Ok(if votes { None } else { Some("it is not a voter yet".to_owned()) })
+            let votes = |id| cluster.voters().any(|member| Some(member.id) == id);
+            let is_done = votes(replica.id) && !votes(replica.replaces);
+            Ok(if is_done { None } else { Some("it is not a voter yet".to_owned()) })
         };
         until_ready(machine, REPLICA_UNIT, limit, obstacle).await?;
-        added.push(api_addr.to_owned());
     }
-    Ok(added)
+    Ok(())
 }
 
 /// Runs `cluster join` on the machine, where the replica's key must stay (`JOIN-1`). The token is never written there.
-async fn enrol(machine: &Machine, replica: &Replica, state: &State, client: &Client) -> Outcome {
+async fn enrol(machine: &Machine, replica: &Replica, state: &State) -> Outcome {
     let context = &state.context;
-    let mut flags = format!(
-        "--advertise={} --addr={}",
-        quote(&replica.advertise),
-        quote(&context.addrs.join(","))
-    );
-    // An interrupted run may have reserved the address.
-    let cluster = Cluster::read(client).await?;
-    if let Some(pending) =
-        cluster.pending.iter().find(|pending| pending.api_addr == replica.api_addr)
-    {
-        flags.push_str(&format!(" --replace={}", pending.id));
+    let advertise = format!("{},{}", replica.address.member().peer_addr, replica.address.api_port);
+    let mut flags =
+        format!("--advertise={} --addr={}", quote(&advertise), quote(&context.addrs.join(",")));
+    if let Some(old) = replica.replaces {
+        flags.push_str(&format!(" --replace={old}"));
     }
 
     let script = format!(

@@ -4,26 +4,21 @@ use std::{
     io,
     net::IpAddr,
     path::{Path, PathBuf},
-    process::{Output, Stdio},
+    process::Stdio,
 };
 
-use palisade_cli::output::{Exit, Failure, Outcome};
+pub(super) use palisade_cli::server_login::with_tail;
+use palisade_cli::{
+    output::{Failure, Outcome},
+    server_login::Login,
+};
 use palisade_contract::host::is_host;
-use palisade_provider::bootstrap::quote;
 use tokio::{
     io::{AsyncBufReadExt, AsyncWriteExt, BufReader},
     process::{Child, Command},
 };
 
 use super::host::value_of;
-
-/// Runs the script in `$0` as root.
-const AS_ROOT: &str = r#"[ "$(id -u)" = 0 ] && exec sh -c "$0"; command -v sudo >/dev/null || { echo "sudo is missing; install it, or log in as root" >&2; exit 1; }; exec sudo -n sh -c "$0""#;
-/// Some distributions leave `/usr/local/bin` out of sudo's `PATH`.
-const PREAMBLE: &str = "set -eu; PATH=$PATH:/usr/local/bin:/usr/sbin:/sbin; cd /";
-/// The exit status of `ssh` when the connection failed.
-const CONNECTION_FAILED: i32 = 255;
-const ERROR_LINES: usize = 15;
 
 /// A machine that is reached over SSH.
 #[derive(Clone, Debug)]
@@ -103,7 +98,7 @@ impl Machine {
             is_private: false,
             config: config.map(std::path::absolute).transpose().map_err(broken)?,
         };
-        let child = machine.spawn(&["-G", destination])?;
+        let child = spawn(machine.login().ssh(&["-G"]))?;
         let settings = Box::pin(machine.finish("read the SSH configuration", child, &[])).await?;
         let host = settings.lines().find_map(|line| line.strip_prefix("hostname "));
         let is_valid = |host: &&str| is_host(host) || host.parse::<IpAddr>().is_ok();
@@ -116,12 +111,12 @@ impl Machine {
 
     /// Runs a script and returns its output. Secrets belong in `input`: other users can see the script.
     pub async fn run(&self, action: &str, script: &str, input: &[u8]) -> Outcome<String> {
-        Box::pin(self.finish(action, self.spawn_script(script)?, input)).await
+        Box::pin(self.finish(action, spawn(self.login().as_root(script))?, input)).await
     }
 
     /// Starts a script, and returns as soon as it prints `key=VALUE`.
     pub async fn start(&self, action: &str, script: &str, key: &str) -> Outcome<(Running, String)> {
-        let mut child = self.spawn_script(script)?;
+        let mut child = spawn(self.login().as_root(script))?;
         if let Some(stdout) = child.stdout.take() {
             let mut lines = BufReader::new(stdout).lines();
             while let Some(line) = lines.next_line().await.map_err(broken)? {
@@ -130,24 +125,11 @@ impl Machine {
                 }
             }
         }
-        Err(self.failure(action, &child.wait_with_output().await.map_err(broken)?))
+        Err(self.login().failure(action, &child.wait_with_output().await.map_err(broken)?))
     }
 
-    fn spawn_script(&self, script: &str) -> Outcome<Child> {
-        let command =
-            format!("sh -c {} {}", quote(AS_ROOT), quote(&format!("{PREAMBLE}\n{script}")));
-        let (connect, alive) = ("-oConnectTimeout=30", "-oServerAliveInterval=30");
-        self.spawn(&["-T", connect, alive, &self.destination, &command])
-    }
-
-    fn spawn(&self, args: &[&str]) -> Outcome<Child> {
-        let mut command = Command::new("ssh");
-        if let Some(config) = &self.config {
-            command.arg("-F").arg(config);
-        }
-        command.args(args).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
-        let spawned = command.kill_on_drop(true).spawn();
-        spawned.map_err(|error| broken(error).hint("install the OpenSSH client"))
+    pub fn login(&self) -> Login<'_> {
+        Login::new(&self.destination, self.config.as_deref())
     }
 
     async fn finish(&self, action: &str, mut child: Child, input: &[u8]) -> Outcome<String> {
@@ -162,19 +144,13 @@ impl Machine {
             sent.map_err(broken)?;
             return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
         }
-        Err(self.failure(action, &output))
-    }
-
-    fn failure(&self, action: &str, output: &Output) -> Failure {
-        let is_offline = output.status.code() == Some(CONNECTION_FAILED);
-        let exit = if is_offline { Exit::Unavailable } else { Exit::Error };
-        let failure = Failure::new(exit, format!("cannot {action} on {}", self.destination));
-        with_tail(failure, &String::from_utf8_lossy(&output.stderr))
+        Err(self.login().failure(action, &output))
     }
 }
 
-/// Adds the last lines of a program's output to a failure.
-pub(super) fn with_tail(failure: Failure, text: &str) -> Failure {
-    let lines = text.lines().skip(text.lines().count().saturating_sub(ERROR_LINES));
-    lines.fold(failure, |failure, line| failure.note(format!("  | {line}")))
+fn spawn(ssh: std::process::Command) -> Outcome<Child> {
+    let mut command = Command::from(ssh);
+    command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
+    let spawned = command.kill_on_drop(true).spawn();
+    spawned.map_err(|error| broken(error).hint("install the OpenSSH client"))
 }

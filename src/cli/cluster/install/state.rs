@@ -1,4 +1,6 @@
-//! The local directory of `cluster install`, from which an interrupted run continues.
+//! The cluster that `cluster install` works on, its context, and its local directory.
+//!
+//! The machines say which cluster it is. Only an interrupted first run needs the directory to continue.
 //!
 //! ```text
 //! install.json             which cluster this is
@@ -24,13 +26,14 @@ use palisade_cli::{
 };
 use palisade_client::{
     Address, Client, Options,
-    context_file::{Context, ContextError, Contexts, write_private},
+    context_file::{Context, ContextError, Contexts, Secret, write_private},
     ssh::Route,
 };
 use serde::{Deserialize, Serialize};
 
+use super::{adopt, check::Target, records::Cluster};
 use crate::replica::{
-    dir::IDENTITY,
+    dir::{IDENTITY, ReplicaDir},
     files::sync_dir,
     init::{InitOptions, init},
 };
@@ -46,6 +49,52 @@ pub(super) struct Record {
     ca_pem: String,
 }
 
+impl Record {
+    fn read(dir: &Path) -> Outcome<Option<Self>> {
+        let path = dir.join(RECORD);
+        match fs::read(&path) {
+            Ok(bytes) => {
+                serde_json::from_slice(&bytes).map_err(|error| failed("read", &path, &error))
+            }
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+            Err(error) => Err(failed("read", &path, &error)),
+        }
+    }
+
+    fn on_machine(target: &Target) -> Option<Self> {
+        Some(Self {
+            cluster: target.facts.cluster.clone()?,
+            lineage: target.facts.replica.clone()?,
+            ca_pem: target.replica.as_ref()?.ca_pem.clone()?,
+        })
+    }
+}
+
+/// One of a new cluster's first replicas, whose directory is still here.
+#[derive(Debug)]
+pub(super) struct Founder {
+    id: u64,
+    api_addr: String,
+}
+
+impl Founder {
+    fn all(dir: &Path, cluster: &str) -> Outcome<Vec<Self>> {
+        let mut founders = Vec::new();
+        for entry in fs::read_dir(dir).map_err(|error| failed("read", dir, &error))? {
+            let path = entry.map_err(|error| failed("read", dir, &error))?.path();
+            if !path.join(IDENTITY).exists() {
+                continue;
+            }
+            let replica = ReplicaDir::read(&path).map_err(|error| failed("read", &path, &error))?;
+            if replica.identity.cluster == cluster && !replica.has_started() {
+                let member = replica.member().map_err(|error| failed("read", &path, &error))?;
+                founders.push(Self { id: replica.identity.replica.0, api_addr: member.api_addr });
+            }
+        }
+        Ok(founders)
+    }
+}
+
 /// A cluster that is being installed.
 #[derive(Debug)]
 pub(super) struct State {
@@ -55,6 +104,7 @@ pub(super) struct State {
     pub context_file: PathBuf,
     /// The SSH servers through which the API is reached.
     pub route: Option<Route>,
+    pub founders: Vec<Founder>,
 }
 
 pub(super) fn failed(
@@ -71,49 +121,78 @@ fn url(api_addr: &str) -> String {
 
 fn context_taken(name: &str, file: &Path) -> Failure {
     Failure::new(Exit::Conflict, format!("context {name:?} already exists in {}", file.display())).hint(
-        "to continue its installation, pass the same --dir; for a new cluster, choose another name with --as NAME",
+        "to change its cluster, list that cluster's replicas; otherwise choose another name with --as NAME",
     )
 }
 
 impl State {
-    /// The state of an earlier run, if there was one. Its replicas must be among these.
-    pub fn load(options: &InitOptions, context_file: &Path) -> Outcome<Option<Self>> {
-        let contexts = Contexts::load(context_file)?;
-        let (name, path) = (&options.context, options.dir.join(RECORD));
-        let record: Record = match fs::read(&path) {
-            Ok(bytes) => {
-                serde_json::from_slice(&bytes).map_err(|error| failed("read", &path, &error))?
-            }
-            Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                return Err(failed("read", &path, &error));
-            }
-            Err(_) if contexts.get(name).is_some() => {
-                return Err(context_taken(name, context_file));
-            }
-            Err(_) => return Ok(None),
-        };
-        let conflict = |why: String| {
-            let detail =
-                format!("{} belongs to cluster {}, {why}", options.dir.display(), record.cluster);
+    /// The cluster that the machines have, or that an interrupted run has created for them. `is_named` says that the
+    /// user has chosen the context.
+    pub fn find(
+        options: &InitOptions,
+        is_named: bool,
+        context_file: &Path,
+        targets: &[Target],
+    ) -> Outcome<Option<Self>> {
+        let (contexts, name) = (Contexts::load(context_file)?, &options.context);
+        let conflict = |record: &Record| {
+            let detail = format!(
+                "{} belongs to cluster {}, and none of these machines has one of its replicas",
+                options.dir.display(),
+                record.cluster
+            );
             Failure::new(Exit::Conflict, detail).hint(
-                "repeat the earlier command; for a new cluster, choose another --as and --dir",
+                "list a machine that has one; if all are lost, add --recovery-file FILE; for another cluster, choose \
+                 another --as and --dir",
             )
         };
-        let context = contexts.get(name).filter(|context| context.ca_pem == record.ca_pem);
-        let context =
-            context.ok_or_else(|| conflict(format!("but context {name:?} does not")))?.clone();
-        let listed: Vec<String> =
-            options.replicas.iter().map(|replica| url(&replica.member().api_addr)).collect();
-        if !context.addrs.iter().all(|address| listed.contains(address)) {
-            return Err(conflict(format!("whose replicas are {}", context.addrs.join(", "))));
+        let local = Record::read(&options.dir)?;
+        let was_created_here = local.is_some();
+        let record = match (targets.iter().find_map(Record::on_machine), local) {
+            (Some(found), Some(local)) if found.lineage != local.lineage => {
+                return Err(conflict(&local));
+            }
+            (Some(record), _) | (None, Some(record)) => record,
+            (None, None) if contexts.get(name).is_some() => {
+                return Err(context_taken(name, context_file));
+            }
+            (None, None) => return Ok(None),
+        };
+
+        // A directory from `init` or `cluster restore` may hold copies of replicas that have run.
+        let founders = if was_created_here {
+            Founder::all(&options.dir, &record.cluster)?
+        } else {
+            Vec::new()
+        };
+        let mut addrs = Vec::new();
+        for replica in targets.iter().filter_map(|target| target.replica.as_ref()) {
+            if replica.ca_pem.is_some()
+                || founders.iter().any(|founder| founder.api_addr == replica.api_addr)
+            {
+                addrs.push(url(&replica.api_addr));
+            }
         }
-        Ok(Some(Self {
-            dir: options.dir.clone(),
-            record,
-            context,
-            context_file: context_file.to_owned(),
-            route: SSH.get(context_file, name)?,
-        }))
+        if addrs.is_empty() {
+            return Err(conflict(&record));
+        }
+
+        let is_usable = |context: &Context| adopt::leads_to(context, &record.lineage, &addrs);
+        let saved = if is_named {
+            contexts.get(name).filter(|context| is_usable(context))
+        } else {
+            adopt::choose_context(&contexts, name, is_usable)
+        };
+        let (name, token, route) = match saved {
+            Some(saved) => (&saved.name, saved.token.clone(), SSH.get(context_file, &saved.name)?),
+            None if contexts.get(name).is_some() => return Err(context_taken(name, context_file)),
+            None => (name, Secret::default(), None),
+        };
+
+        let ca_pem = record.ca_pem.clone();
+        let context = Context { name: name.clone(), addrs, ca_pem, token, identity_pem: None };
+        let (dir, context_file) = (options.dir.clone(), context_file.to_owned());
+        Ok(Some(Self { dir, record, context, context_file, route, founders }))
     }
 
     /// Creates the cluster's CA, its replicas' directories and its context.
@@ -130,6 +209,7 @@ impl State {
         let ca_pem = created.context.ca_pem.clone();
         let record = Record { cluster: created.cluster, lineage: created.lineage, ca_pem };
         let state = Self {
+            founders: Founder::all(&options.dir, &record.cluster)?,
             dir: options.dir.clone(),
             record,
             context: created.context,
@@ -170,11 +250,15 @@ impl State {
         let options = Options {
             addresses,
             ca_pem: self.context.ca_pem.clone(),
-            token: Some(self.context.token.reveal().to_owned()),
-            identity_pem: None,
+            token: self.has_token().then(|| self.context.token.reveal().to_owned()),
+            identity_pem: self.context.identity_pem.clone(),
             budget,
         };
         Ok(Client::through(options, self.route.as_ref())?)
+    }
+
+    pub fn has_token(&self) -> bool {
+        !self.context.token.reveal().is_empty()
     }
 
     /// Makes the context reach the API as this installation does.
@@ -183,18 +267,57 @@ impl State {
         SSH.set(&self.context_file, &self.context.name, self.route.clone())
     }
 
-    /// A replica's place among the context's addresses, from 1. In a new cluster, that is its id.
-    pub fn position(&self, api_addr: &str) -> Option<u64> {
-        let index = self.context.addrs.iter().position(|address| *address == url(api_addr))?;
-        Some(index as u64 + 1)
+    pub fn save_context(&self) -> Outcome {
+        let (mut contexts, _lock) = Contexts::hold(&self.context_file)?;
+        if contexts.get(&self.context.name).is_some() {
+            contexts.put(self.context.clone());
+        } else if let Some(note) = contexts.put_new(self.context.clone()) {
+            output::say(note);
+        }
+        Ok(contexts.save(&self.context_file)?)
     }
 
-    /// Adds the API addresses of new voters to the context.
-    pub fn add_replicas(&mut self, api_addrs: &[String]) -> Outcome {
-        self.context.addrs.extend(api_addrs.iter().map(|address| url(address)));
-        let (mut contexts, _lock) = Contexts::hold(&self.context_file)?;
-        contexts.put(self.context.clone());
-        Ok(contexts.save(&self.context_file)?)
+    /// Saves the voters' addresses in the context.
+    pub fn save_replicas(&mut self, cluster: &Cluster) -> Outcome {
+        self.context.addrs = cluster.voters().map(|member| url(&member.api_addr)).collect();
+        self.save_context()
+    }
+
+    /// Gives bare machines the ids of the directories that wait for them. `cluster` is `None` while it is down.
+    pub fn place_founders(&self, targets: &mut [Target], cluster: Option<&Cluster>) -> Outcome {
+        for Founder { id, api_addr } in &self.founders {
+            // Another admin may have started or replaced it since (`INSTALL-1`).
+            let is_awaited = |cluster: &Cluster| {
+                cluster.member(*id).is_some_and(|member| member.version.is_none())
+            };
+            if !cluster.is_none_or(is_awaited) {
+                continue;
+            }
+
+            let mut replicas = targets.iter_mut().filter_map(|target| target.replica.as_mut());
+            if let Some(replica) = replicas.find(|replica| replica.api_addr == *api_addr) {
+                replica.id.get_or_insert(*id);
+            } else if cluster.is_none() {
+                let detail = format!("an unfinished installation has a replica for {api_addr}");
+                return Err(Failure::new(Exit::Conflict, detail).hint("repeat the earlier command"));
+            }
+        }
+        Ok(())
+    }
+
+    /// Deletes the directories that no machine has taken. Once the cluster runs, a replica can join it instead.
+    pub fn delete_founders(&self) -> Outcome {
+        self.founders.iter().try_for_each(|founder| self.delete_replica(founder.id))
+    }
+
+    /// Creates the directory on a workstation that has not installed the cluster.
+    pub fn create_dir(&self) -> Outcome {
+        if self.dir.exists() {
+            return Ok(());
+        }
+        fs::create_dir_all(&self.dir)
+            .and_then(|()| write_private(&self.dir.join(".gitignore"), b"*\n"))
+            .map_err(|error| failed("create", &self.dir, &error))
     }
 
     pub fn recovery_file(&self) -> PathBuf {
@@ -221,13 +344,11 @@ impl State {
         self.dir.join(format!("replica-{id}"))
     }
 
-    /// Whether the replica has yet to be copied to its machine.
-    pub fn has_replica(&self, id: u64) -> bool {
-        self.replica(id).join(IDENTITY).exists()
-    }
-
     /// Deletes the local copy of a replica, which also holds the CA's key.
     pub fn delete_replica(&self, id: u64) -> Outcome {
+        if !self.founders.iter().any(|founder| founder.id == id) {
+            return Ok(());
+        }
         let dir = self.replica(id);
         let deleted = if dir.exists() { fs::remove_dir_all(&dir) } else { Ok(()) };
         deleted.and_then(|()| sync_dir(&self.dir)).map_err(|error| failed("delete", &dir, &error))

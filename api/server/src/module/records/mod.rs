@@ -91,6 +91,9 @@ pub(super) struct AuditEntry {
     revision: u64,
     at: String,
     actor: String,
+    /// The name of the actor's API token, while the cluster has its record. The hash does not cover it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    token_name: Option<String>,
     method: String,
     resource: String,
     tenant: String,
@@ -132,7 +135,20 @@ pub(super) fn audit(
     view: View,
     input: From,
 ) -> BoxFuture<'static, Result<Records<AuditEntry>>> {
-    Box::pin(list::list(cx, view, input))
+    Box::pin(async move {
+        let (context, is_cluster_wide) = (cx.context.clone(), input.tenant.is_none());
+        let mut records: Records<AuditEntry> = list::list(cx, view.clone(), input).await?;
+        let Some(access) = context.ports.access.filled() else { return Ok(records) };
+
+        for entry in &mut records.items {
+            entry.token_name = access.token_name(&view, &entry.actor, &entry.tenant)?;
+            // A tenant does not learn the names of the cluster's tokens.
+            if entry.token_name.is_none() && is_cluster_wide {
+                entry.token_name = access.token_name(&view, &entry.actor, "")?;
+            }
+        }
+        Ok(records)
+    })
 }
 
 impl Numbered for EventRecord {
@@ -208,6 +224,7 @@ impl Numbered for AuditEntry {
             revision: record.revision,
             at: time(record.at_ms),
             actor: body.actor,
+            token_name: None,
             method: body.method,
             resource: body.resource,
             tenant: body.tenant,

@@ -1,10 +1,14 @@
 //! Finds the machines of a cluster's replicas and nodes. The identity on a machine's disk says which it has.
 
+use std::collections::BTreeSet;
+
 use palisade_cli::{
     commands::cluster::upgrade::is_older,
     output::{self, Exit, Failure, Outcome},
 };
+use palisade_client::ssh::Route;
 
+use super::offline::Offline;
 use crate::cli::cluster::install::{
     host::Facts,
     known::KnownMachines,
@@ -15,11 +19,12 @@ use crate::cli::cluster::install::{
 
 const NAME_THEM: &str =
     "name the machines, as in `palisade cluster upgrade --apply admin@10.0.0.1`";
+const SKIP_IT: &str = "if the machine is off, leave it out with --skip-offline";
 
 /// A machine of the cluster, as it was when the command began.
 pub(super) struct Host {
     pub machine: Machine,
-    facts: Facts,
+    pub facts: Facts,
     pub replica: Option<u64>,
     replica_version: Option<String>,
     pub node: Option<Node>,
@@ -74,7 +79,7 @@ impl Host {
         if let Some(node) = &self.node {
             output::say(format!("{name}: the agent of {} runs {}", node.name, node.agent_version));
         }
-        if self.facts.uses_deb && !package.is_deb() {
+        if self.facts.uses_deb && !package.is_deb_for(&self.facts) {
             output::say(format!(
                 "{name}: without a .deb as --package, a new release goes to /usr/local and overrides the Debian package"
             ));
@@ -110,13 +115,29 @@ fn add(hosts: &mut Vec<Host>, host: Host) {
     }
 }
 
+/// Remembers which replicas the context's SSH servers have, on a workstation that knows no machine yet.
+pub(super) async fn learn_from_route(known: &mut KnownMachines, route: Route, cluster: &Cluster) {
+    let ssh_config = known.ssh_config.clone().or(route.config);
+    let settings = KnownMachines { ssh_config, ..KnownMachines::default() };
+    for destination in &route.destinations {
+        // A server may be only a jump host. `find` reports each replica that stays out of reach.
+        if let Ok(host) = Host::inspect(destination, &settings, cluster, &[]).await {
+            known.add(&host.machine, host.replica, None);
+        }
+    }
+}
+
 /// The machines that the user names, those of all replicas, and those of the known nodes.
+///
+/// It takes those that respond to SSH out of `offline`: the new release may be why their services are down.
 pub(super) async fn find(
     named: &[String],
     known: &KnownMachines,
     cluster: &Cluster,
     nodes: &[Node],
+    offline: &mut Offline,
 ) -> Outcome<Vec<Host>> {
+    let mut unreachable = BTreeSet::new();
     let mut hosts: Vec<Host> = Vec::new();
     for destination in named {
         let host = Host::inspect(destination, known, cluster, nodes).await?;
@@ -127,12 +148,21 @@ pub(super) async fn find(
         if hosts.iter().any(|host| host.replica == Some(member.id)) {
             continue;
         }
-        let destination = known.replicas.get(&member.id).cloned().unwrap_or_else(|| {
-            let (host, _) = member.api_addr.rsplit_once(':').unwrap_or_default();
-            format!("root@{}", host.trim_matches(['[', ']']))
-        });
-        let inspected = Host::inspect(&destination, known, cluster, nodes).await;
-        let host = inspected.map_err(|failure| failure.hint(NAME_THEM))?;
+        let destination = known
+            .replicas
+            .get(&member.id)
+            .cloned()
+            .unwrap_or_else(|| format!("root@{}", member.host()));
+        let host = match Host::inspect(&destination, known, cluster, nodes).await {
+            Ok(host) => host,
+            Err(failure)
+                if failure.exit == Exit::Unavailable && offline.replicas.contains(&member.id) =>
+            {
+                unreachable.insert(destination);
+                continue;
+            }
+            Err(failure) => return Err(failure.hint(format!("{NAME_THEM}; {SKIP_IT}"))),
+        };
         if host.replica != Some(member.id) {
             let detail = format!("{destination} does not have replica {}", member.id);
             return Err(Failure::new(Exit::Conflict, detail).hint(NAME_THEM));
@@ -143,14 +173,22 @@ pub(super) async fn find(
     for node in nodes {
         let is_found = hosts.iter().any(|host| host.facts.node.as_ref() == Some(&node.id));
         let Some(destination) = known.nodes.get(&node.id).filter(|_| !is_found) else { continue };
-        let host = Host::inspect(destination, known, cluster, nodes).await.map_err(|failure| {
-            failure.hint(format!(
-                "bring node {} back or remove it; if it has moved, {NAME_THEM}",
-                node.name
-            ))
-        })?;
-        add(&mut hosts, host);
+        if unreachable.contains(destination) {
+            continue;
+        }
+        match Host::inspect(destination, known, cluster, nodes).await {
+            Ok(host) => add(&mut hosts, host),
+            Err(failure)
+                if failure.exit == Exit::Unavailable && offline.nodes.contains(&node.id) => {}
+            Err(failure) => {
+                let hint = format!("if node {} has moved, {NAME_THEM}; {SKIP_IT}", node.name);
+                return Err(failure.hint(hint));
+            }
+        }
     }
+
+    offline.replicas.retain(|id| hosts.iter().all(|host| host.replica != Some(*id)));
+    offline.nodes.retain(|id| hosts.iter().all(|host| host.facts.node.as_ref() != Some(id)));
 
     // A node that failed in an earlier run comes first, so that a release that breaks agents breaks only one.
     hosts.sort_by_key(|host| host.node.as_ref().and_then(Node::problem).is_none());

@@ -3,6 +3,7 @@
 //! Each step follows from the versions that the cluster reports, so a second run continues an interrupted one.
 
 mod hosts;
+mod offline;
 mod rollout;
 
 use std::path::PathBuf;
@@ -10,7 +11,10 @@ use std::path::PathBuf;
 use palisade_cli::{
     Session,
     commands::{
-        cluster::upgrade::{Upgrade, is_older},
+        cluster::{
+            upgrade::{Upgrade, is_older},
+            view,
+        },
         version::VERSION,
     },
     output::{self, Exit, Failure, Format, Outcome},
@@ -18,7 +22,7 @@ use palisade_cli::{
 use palisade_client::Client;
 use serde_json::json;
 
-use self::{hosts::Host, rollout::Rollout};
+use self::{hosts::Host, offline::Offline, rollout::Rollout};
 use super::{
     CONTINUE,
     known::KnownMachines,
@@ -38,12 +42,15 @@ pub(crate) struct UpgradeCluster {
     /// How to reach the machines [default: as the last time, or root at each replica's address]
     #[arg(value_name = "[USER@]HOST", value_parser = ssh::destination, requires = "apply")]
     machines: Vec<String>,
-    /// The .deb, .tar.gz or binary to install [default: this program]
+    /// The .deb, .tar.gz or binary to install [default: this program's release]
     #[arg(long, value_name = "FILE", requires = "apply")]
     package: Option<PathBuf>,
     /// SSH configuration file [default: as the last time, or that of ssh]
     #[arg(long, value_name = "FILE", requires = "apply")]
     ssh_config: Option<PathBuf>,
+    /// Leave out the machines that neither the cluster nor SSH can reach
+    #[arg(long, requires = "apply")]
+    skip_offline: bool,
     /// Check and list the machines without changing anything
     #[arg(long, requires = "apply")]
     dry_run: bool,
@@ -67,23 +74,48 @@ impl UpgradeCluster {
         if self.ssh_config.is_some() {
             known.ssh_config.clone_from(&self.ssh_config);
         }
+        if known.replicas.is_empty()
+            && let Some(route) = session.ssh_route(&session.resolve()?)?
+        {
+            Box::pin(hosts::learn_from_route(&mut known, route, &cluster)).await;
+        }
 
-        let mut hosts = Box::pin(hosts::find(&self.machines, &known, &cluster, &nodes)).await?;
+        let mut offline = Offline::default();
+        if self.skip_offline {
+            offline = Offline::of(&Box::pin(view::of_leader(&client)).await?, &nodes);
+        }
+        let mut hosts =
+            Box::pin(hosts::find(&self.machines, &known, &cluster, &nodes, &mut offline)).await?;
+        let skipped = offline.names(&nodes);
+        for name in &skipped {
+            output::say(format!(
+                "warning: {name} is left out; run this command again when it is back"
+            ));
+        }
+        if !offline.replicas.is_empty() {
+            output::say("the new release's features stay off until all replicas run it");
+        }
+
         for host in &hosts {
             host.check(&package)?;
             known.add(&host.machine, host.replica, host.node.as_ref().map(|node| node.id.clone()));
         }
         if self.dry_run {
-            return report(session.format(), &hosts, None);
+            return report(session.format(), &hosts, &skipped, None);
         }
         known.save()?;
 
         let version = Box::pin(stage(&mut hosts, &package)).await?;
-        let mut rollout =
-            Rollout { client: &client, known, version: &version, limit: session.wait_limit() };
+        let mut rollout = Rollout {
+            client: &client,
+            known,
+            offline: &offline,
+            version: &version,
+            limit: session.wait_limit(),
+        };
         Box::pin(rollout.run(&mut hosts)).await.map_err(|failure| failure.note(CONTINUE))?;
-        refuse_old_nodes(&client, &version).await?;
-        report(session.format(), &hosts, Some(version.as_str()))
+        refuse_old_nodes(&client, &version, &offline).await?;
+        report(session.format(), &hosts, &skipped, Some(version.as_str()))
     }
 }
 
@@ -94,7 +126,7 @@ async fn stage(hosts: &mut [Host], package: &Package) -> Outcome<String> {
         // Only a machine can run a file to learn its version.
         let is_unknown = index == 0 && !package.is_own();
         if is_unknown || host.is_older_than(&version) {
-            version = host.machine.stage(package).await?;
+            version = host.machine.stage(package, &host.facts).await?;
             host.is_staged = host.is_older_than(&version);
             if !host.is_staged {
                 host.machine.unstage().await?;
@@ -105,10 +137,10 @@ async fn stage(hosts: &mut [Host], package: &Package) -> Outcome<String> {
 }
 
 /// A node reports its own address, so no SSH destination is guessed from that.
-async fn refuse_old_nodes(client: &Client, version: &str) -> Outcome {
+async fn refuse_old_nodes(client: &Client, version: &str, offline: &Offline) -> Outcome {
     let mut names = Vec::new();
     for node in Node::list(client).await? {
-        if is_older(&node.agent_version, version) {
+        if is_older(&node.agent_version, version) && !offline.nodes.contains(&node.id) {
             names.push(node.name);
         }
     }
@@ -124,16 +156,20 @@ async fn refuse_old_nodes(client: &Client, version: &str) -> Outcome {
 }
 
 /// Prints the result. A dry run has no version.
-fn report(format: Format, hosts: &[Host], version: Option<&str>) -> Outcome {
+fn report(format: Format, hosts: &[Host], skipped: &[String], version: Option<&str>) -> Outcome {
     let text = if matches!(format, Format::Json | Format::Yaml) {
         let mut machines = Vec::new();
         for host in hosts {
             let node = host.node.as_ref().map(|node| &node.name);
             machines.push(json!({"destination": host.machine.destination, "replica": host.replica, "node": node}));
         }
-        output::render_value(format, &json!({"target": version, "machines": machines}))?
+        let result = json!({"target": version, "machines": machines, "skipped": skipped});
+        output::render_value(format, &result)?
     } else if let Some(version) = version {
-        format!("every replica and agent runs {version}\n")
+        match skipped {
+            [] => format!("every replica and agent runs {version}\n"),
+            _ => format!("every replica and agent runs {version}, except {}\n", skipped.join(", ")),
+        }
     } else {
         "all machines passed the checks (dry run)\n".to_owned()
     };
