@@ -18,6 +18,7 @@ use palisade_contract::{
         self, HEADS, Head, NODE_SPEC_KIND, NODE_SPECS, NodeSpecPart, NodeSpecRecord, PAGES,
         TEMPLATE_KIND, TEMPLATES,
     },
+    rebuild::Rebuild,
 };
 use palisade_state::{Declared, Tx, View};
 
@@ -67,7 +68,11 @@ impl Merge {
         let modules = modules.iter().filter_map(Weak::upgrade);
         let parts: Result<Vec<_>> =
             modules.map(|module| module.node_spec(cx, view, node)).collect();
-        Ok(NodeSpecPart::merged(parts?))
+        let mut spec = NodeSpecPart::merged(parts?);
+        if Rebuild::is_rehearsal(view)? {
+            crate::rehearsal::confine(&mut spec);
+        }
+        Ok(spec)
     }
 }
 

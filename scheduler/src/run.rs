@@ -5,6 +5,7 @@ use std::{panic::AssertUnwindSafe, sync::Arc, time::Duration};
 use futures::{FutureExt, future::BoxFuture};
 use palisade_contract::{
     Cancelled, Code, Context, Error, ReconcileContext, Reconciler, Result, module::Run,
+    rebuild::Rebuild,
 };
 use palisade_state::{
     Name,
@@ -22,6 +23,8 @@ const BACKOFF_FIRST: Duration = Duration::from_millis(200);
 const BACKOFF_MAX: Duration = Duration::from_secs(60);
 /// Delay of a run that only asked to run again.
 const AGAIN: Duration = Duration::from_millis(50);
+/// How often a reconciler that acts outside the cluster checks whether the cluster is still passive.
+const PASSIVE_POLL: Duration = Duration::from_secs(5);
 
 /// A run before it begins.
 pub struct Job {
@@ -122,10 +125,17 @@ async fn is_still_due(cx: &ReconcileContext) -> Result<bool> {
     Ok(row.generation == cx.work.generation && row.due_ms <= view.clock().now_ms)
 }
 
+/// `REBUILD-1`
+async fn run_unless_passive(reconciler: &dyn Reconciler, cx: &ReconcileContext) -> Result<Run> {
+    if reconciler.acts_outside() && Rebuild::is_passive(&cx.view())? {
+        let is_for_good = Rebuild::is_rehearsal(&cx.view())?;
+        return Ok(if is_for_good { Run::Done } else { Run::After(PASSIVE_POLL) });
+    }
+    reconciler.run(cx, &cx.work.key).await
+}
+
 async fn run(reconciler: Arc<dyn Reconciler>, cx: &ReconcileContext, attempts: u32) -> Result<Run> {
-    let key = cx.work.key.clone();
-    let outcome = reconciler.run(cx, &key).await;
-    match outcome {
+    match run_unless_passive(&*reconciler, cx).await {
         outcome if cx.is_finished() => outcome,
         Ok(Run::Done) => cx.finish(|_| Ok(())).await.map(|_| Run::Done),
         Ok(Run::Again) => cx.put_off(millis(AGAIN), "").await.map(|_| Run::Again),

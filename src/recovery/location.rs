@@ -14,7 +14,7 @@ use rusty_s3::Credentials;
 
 use super::{
     s3::{S3Error, Store},
-    schedule::{END, failed_with, is_scheduled, listed, write_one},
+    schedule::{END, failed_with, is_scheduled, write_one},
     source::Draft,
 };
 use crate::replica::dir::S3Config;
@@ -86,45 +86,102 @@ impl Location<'_> {
         Ok((path.display().to_string(), info))
     }
 
-    /// Whether another lineage has backups of its state here.
-    pub(super) async fn is_shared(&self, lineage: &str) -> Result<bool> {
+    /// The names of all clusters' backups.
+    async fn names(&self) -> Result<Vec<String>> {
         let bucket = self.bucket()?;
         if let Some(bucket) = bucket {
-            let others = bucket.list_where("", &|name| is_foreign(name, lineage)).await;
-            return Ok(!others.map_err(|error| failed_with(chain(&error)))?.is_empty());
+            let objects = bucket.list_where("", &|name| !name.contains('/')).await;
+            let objects = objects.map_err(|error| failed_with(chain(&error)))?;
+            return Ok(objects
+                .iter()
+                .filter_map(|(key, _)| key.rsplit('/').next())
+                .map(str::to_owned)
+                .collect());
         }
 
-        let (directory, lineage) = (Path::new(self.url).join(DIRECTORY), lineage.to_owned());
-        let found = edge::blocking(move || has_foreign(&directory, &lineage)).await;
+        let directory = Path::new(self.url).join(DIRECTORY);
+        let found = edge::blocking(move || file_names(&directory)).await;
         found
             .ok_or_else(|| failed_with("the thread that lists the backups panicked"))?
             .map_err(|error| failed_with(format!("cannot list {}: {error}", self.url)))
     }
 
+    /// Whether another lineage has backups of its state here.
+    pub(super) async fn is_shared(&self, lineage: &str) -> Result<bool> {
+        let names = self.names().await?;
+        Ok(names.iter().filter_map(|name| Name::parse(name)).any(|name| name.lineage() != lineage))
+    }
+
     /// The file with the newest backup of a lineage, if there is one. One in a bucket is saved in `downloads`.
     pub(crate) async fn newest(&self, lineage: &str, downloads: &Path) -> Result<Option<PathBuf>> {
-        if let Some(bucket) = self.bucket()? {
-            let saved = bucket.download_newest(lineage, downloads).await;
-            return saved.map_err(|error| failed_with(chain(&error)));
-        }
-        match listed(&Path::new(self.url).join(DIRECTORY), lineage, END) {
-            Ok(mut all) => Ok(all.pop()),
-            Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
-            Err(error) => Err(failed_with(format!("cannot list {}: {error}", self.url))),
+        let names = self.names().await?;
+        let Some(name) = newest_of(&names, lineage)? else { return Ok(None) };
+        let Some(bucket) = self.bucket()? else {
+            return Ok(Some(Path::new(self.url).join(DIRECTORY).join(name)));
+        };
+        bucket.save(name, downloads).await.map(Some).map_err(|error| failed_with(chain(&error)))
+    }
+}
+
+/// The name of a scheduled backup.
+struct Name<'a> {
+    whole: &'a str,
+    /// See [`Draft::series`]. That of a later rebuild sorts later.
+    series: &'a str,
+    time: &'a str,
+}
+
+impl<'a> Name<'a> {
+    fn parse(whole: &'a str) -> Option<Self> {
+        let (series, time) = whole.rsplit_once('-')?;
+        is_scheduled(whole, series, END).then_some(Self { whole, series, time })
+    }
+
+    fn lineage(&self) -> &str {
+        self.series.split_once('-').map_or(self.series, |(lineage, _)| lineage)
+    }
+}
+
+/// It fails if a cluster has written after the one that was to replace it, because either may be the real one.
+fn newest_of<'a>(names: &'a [String], lineage: &str) -> Result<Option<&'a str>> {
+    let own = || {
+        names.iter().filter_map(|name| Name::parse(name)).filter(|name| name.lineage() == lineage)
+    };
+    let Some(newest) = own().max_by_key(|name| name.time) else { return Ok(None) };
+    let rebuilt = own().filter(|name| name.series > newest.series).max_by_key(|name| name.time);
+    let Some(rebuilt) = rebuilt else { return Ok(Some(newest.whole)) };
+
+    let detail = format!(
+        "two clusters have backed up here: a rebuilt one wrote {}, and the one that it replaced later wrote {}",
+        rebuilt.whole, newest.whole
+    );
+    Err(failed_with(detail).hint(format!(
+        "move the backups of the one that you do not want out of the store's {DIRECTORY}"
+    )))
+}
+
+fn file_names(directory: &Path) -> io::Result<Vec<String>> {
+    match fs::read_dir(directory) {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(Vec::new()),
+        entries => {
+            entries?.map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned())).collect()
         }
     }
 }
 
-fn is_foreign(name: &str, lineage: &str) -> bool {
-    name.rsplit_once('-')
-        .is_some_and(|(owner, _)| owner != lineage && is_scheduled(name, owner, END))
-}
+#[cfg(test)]
+mod tests {
+    use super::{super::schedule::file_name, *};
 
-fn has_foreign(directory: &Path, lineage: &str) -> io::Result<bool> {
-    for entry in fs::read_dir(directory)? {
-        if is_foreign(&entry?.file_name().to_string_lossy(), lineage) {
-            return Ok(true);
-        }
+    #[test]
+    fn a_rebuilt_cluster_has_its_own_series_and_a_restore_does_not_guess_between_two() {
+        let rebuilt = "ln_a-r1700000000";
+        let names = [("ln_a", 1), (rebuilt, 2), ("ln_b", 3), ("ln_a", 4)]
+            .map(|(series, ms)| file_name(series, ms));
+        assert!(!is_scheduled(&names[0], rebuilt, END), "REBUILD-3");
+        assert!(!is_scheduled(&names[1], "ln_a", END), "REBUILD-3");
+
+        assert_eq!(newest_of(&names[..3], "ln_a").unwrap(), Some(&*names[1]));
+        assert!(newest_of(&names, "ln_a").is_err());
     }
-    Ok(false)
 }

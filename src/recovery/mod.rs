@@ -18,6 +18,7 @@ mod unencrypted;
 pub use module::Backups;
 pub use reach::{Reach, reach};
 pub use recover::{Plan, RecoverError, RecoverOptions, Recovery, abandon, survey};
+pub(crate) use renew::NewMachines;
 pub use repair::{
     Finding, Known, Repair, RepairError, RepairJournal, Repaired, Wanted, survey_damage,
 };

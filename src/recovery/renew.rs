@@ -1,9 +1,18 @@
 //! Has the modules prepare the state of a new epoch.
 
+use std::collections::BTreeMap;
+
 use palisade_client::edge;
-use palisade_contract::{Error, Result, restored::Trust};
+use palisade_contract::{Error, Result, rebuild::Rebuild, restored::Trust};
 use palisade_raft::offline::Reborn;
 use palisade_state::View;
+
+/// The machines that take the place of all of a cluster's nodes.
+pub(crate) struct NewMachines {
+    pub hostnames: Vec<String>,
+    /// See [`Rebuild::rehearsal_users`].
+    pub rehearsal_users: Option<BTreeMap<String, String>>,
+}
 
 /// See [`palisade_modules::restored::prepare`].
 pub(super) fn prepare(reborn: &mut Reborn, awaits_agents: bool) -> Result<()> {
@@ -18,6 +27,23 @@ pub(super) fn prepare(reborn: &mut Reborn, awaits_agents: bool) -> Result<()> {
 pub(super) fn revoke(reborn: &mut Reborn, backup: &View, trust: Trust<'_>) -> Result<Vec<String>> {
     let views = (backup, reborn.view());
     palisade_modules::restored::revoke(views, trust, edge::wall_ms(), &mut |tx| {
+        reborn.commit(edge::wall_ms(), tx).map_err(Error::internal)?;
+        Ok(reborn.view())
+    })
+}
+
+/// See [`palisade_modules::restored::rebuild`].
+pub(super) fn rebuild(
+    reborn: &mut Reborn,
+    epoch: u64,
+    machines: &NewMachines,
+) -> Result<Vec<String>> {
+    let mut rebuild = Rebuild::default();
+    rebuild.epoch = epoch;
+    rebuild.as_of_ms = reborn.as_of_ms();
+    rebuild.rehearsal_users.clone_from(&machines.rehearsal_users);
+
+    palisade_modules::restored::rebuild(reborn.view(), rebuild, &machines.hostnames, &mut |tx| {
         reborn.commit(edge::wall_ms(), tx).map_err(Error::internal)?;
         Ok(reborn.view())
     })

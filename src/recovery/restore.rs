@@ -167,7 +167,7 @@ pub fn restore<E: std::error::Error + Send + Sync + 'static>(
     options: &RestoreOptions,
     keep: impl FnOnce(&Context) -> Result<(), E>,
 ) -> Result<Restored, RestoreError> {
-    Ok(restore_from(BackupReader::open(&options.file)?, options, Trust::Backup, keep)?.0)
+    Ok(restore_from(BackupReader::open(&options.file)?, options, Trust::Backup, None, keep)?.0)
 }
 
 /// Reads a later state of a backup's cluster, from a stopped replica's directory or from another backup.
@@ -214,11 +214,12 @@ fn unlock<'a>(
     Ok(Some((key, file)))
 }
 
-/// [`restore`], from a backup that is already open. It also returns what it has revoked.
+/// [`restore`], from a backup that is already open. It also returns what it has revoked or changed.
 pub(crate) fn restore_from<E: std::error::Error + Send + Sync + 'static>(
     mut reader: BackupReader,
     options: &RestoreOptions,
     trust: Trust<'_>,
+    machines: Option<&renew::NewMachines>,
     keep: impl FnOnce(&Context) -> Result<(), E>,
 ) -> Result<(Restored, Vec<String>), RestoreError> {
     check(&options.replicas)?;
@@ -241,7 +242,10 @@ pub(crate) fn restore_from<E: std::error::Error + Send + Sync + 'static>(
     let admin = Bootstrap { token_id: token.clone(), secret_sha256: secret.sha256() };
     let backup = reborn.view();
     first_entry(&mut reborn, &admin, &head.cluster, options.fork)?;
-    let revoked = renew::revoke(&mut reborn, &backup, trust).map_err(RestoreError::First)?;
+    let mut notes = renew::revoke(&mut reborn, &backup, trust).map_err(RestoreError::First)?;
+    if let Some(machines) = machines {
+        notes.extend(renew::rebuild(&mut reborn, epoch, machines).map_err(RestoreError::First)?);
+    }
     claim(&options.dir)?;
     let life = Life {
         cluster: cluster.clone(),
@@ -272,7 +276,7 @@ pub(crate) fn restore_from<E: std::error::Error + Send + Sync + 'static>(
     }
     let info = reader.info().clone();
     let pin = authority.pin();
-    Ok((Restored { cluster, lineage, epoch, pin, replicas, context, info }, revoked))
+    Ok((Restored { cluster, lineage, epoch, pin, replicas, context, info }, notes))
 }
 
 /// An epoch above that of every earlier restore or recovery, which the backup cannot know of: the time in seconds.

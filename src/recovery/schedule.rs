@@ -176,16 +176,16 @@ pub(super) fn write_one(directory: &Path, keep: u32, draft: Draft) -> Result<(Pa
     let failed = |what: &str, error: &io::Error| {
         failed_with(format!("cannot {what} {}: {}", directory.display(), chain(error)))
     };
-    let lineage = draft.head.lineage.clone();
+    let series = draft.series().map_err(|error| failed_with(chain(&error)))?;
     fs::create_dir_all(directory).map_err(|error| failed("create", &error))?;
-    let left = listed(directory, &lineage, &format!("{END}.part"));
+    let left = listed(directory, &series, &format!("{END}.part"));
     for part in left.map_err(|error| failed("list", &error))? {
         // A partial file from an interrupted backup.
         let _ = fs::remove_file(part);
     }
-    let path = directory.join(file_name(&lineage, draft.head.created_ms));
+    let path = directory.join(file_name(&series, draft.head.created_ms));
     let info = draft.write(&path).map_err(|error| failed_with(chain(&error)))?;
-    let mut all = listed(directory, &lineage, END).map_err(|error| failed("list", &error))?;
+    let mut all = listed(directory, &series, END).map_err(|error| failed("list", &error))?;
     // Later names were given by a clock that was ahead, and must not displace newer backups.
     all.retain(|other| *other <= path);
     let surplus = all.len().saturating_sub(usize::try_from(keep).unwrap_or(usize::MAX));
@@ -243,6 +243,10 @@ impl Schedule {
 impl Reconciler for Schedule {
     fn name(&self) -> &'static str {
         "backup.scheduled"
+    }
+
+    fn acts_outside(&self) -> bool {
+        true
     }
 
     fn shard_by(&self) -> ShardBy {

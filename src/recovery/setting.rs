@@ -156,6 +156,10 @@ impl Reconciler for StateBackups {
         STATE_BACKUP_KIND
     }
 
+    fn acts_outside(&self) -> bool {
+        true
+    }
+
     fn shard_by(&self) -> ShardBy {
         ShardBy::None
     }

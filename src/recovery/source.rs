@@ -44,6 +44,14 @@ pub(super) struct Draft {
 }
 
 impl Draft {
+    /// What the names of this cluster's scheduled backups begin with (`REBUILD-3`).
+    pub fn series(&self) -> Result<String, BackupError> {
+        let rebuild = palisade_contract::rebuild::Rebuild::read(&self.view);
+        let rebuild = rebuild.map_err(|error| BackupError::Unfit(error.to_string()))?;
+        let suffix = rebuild.map(|rebuild| rebuild.backup_suffix()).unwrap_or_default();
+        Ok(format!("{}{suffix}", self.head.lineage))
+    }
+
     /// Writes it to a file. It blocks.
     pub fn write(self, path: &Path) -> Result<Info, BackupError> {
         write_encrypted_backup(path, self.head, &self.view, self.encryption)

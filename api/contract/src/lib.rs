@@ -48,6 +48,7 @@ pub mod node_spec;
 pub mod past;
 pub mod pki;
 pub mod ports;
+pub mod rebuild;
 pub mod registry;
 pub mod released_text;
 pub mod removal;

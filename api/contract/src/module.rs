@@ -336,6 +336,12 @@ pub trait Reconciler: Send + Sync {
         Role::Controllers
     }
 
+    /// Whether it acts on something outside the cluster, such as a provider, a store or a webhook, or starts scheduled
+    /// work that may. It then waits while the cluster is [passive](crate::rebuild).
+    fn acts_outside(&self) -> bool {
+        false
+    }
+
     /// Its periodic keys.
     fn periodic(&self) -> Vec<Periodic> {
         vec![]

@@ -27,6 +27,9 @@ pub const MEASURED_MAX: usize = 200;
 /// a shared one has no dot, and an instance's name has no underscore.
 pub const UPLOADS_REPOSITORY: &str = "_palisade.uploads";
 
+/// What the name of the repository with an app's manifests begins with. The app's name follows.
+pub const MANIFESTS_PREFIX: &str = "_palisade.app.";
+
 /// The most backups in a [`Report`]. They are the newest.
 pub const LISTED_MAX: usize = 100;
 
@@ -34,6 +37,19 @@ pub const LISTED_MAX: usize = 100;
 pub const WORK_LEASE: Duration = Duration::from_secs(600);
 /// With [`crate::Capability::Stores`], it stops work that [locks a repository](Work::locks_repository) after this long.
 pub const LOCK_LEASE: Duration = Duration::from_secs(90);
+
+/// What the owner of a store must set up at its provider, judging by the store's URL.
+#[must_use]
+pub fn provider_warning(url: &str) -> Option<&'static str> {
+    let location = url.strip_prefix("s3:")?;
+    let location = location.split_once("://").map_or(location, |(_, rest)| rest);
+    let host = location.split(['/', ':']).next()?.to_ascii_lowercase();
+
+    host.ends_with(".backblazeb2.com").then_some(
+        "by default, Backblaze B2 only hides deleted backups, so the bucket keeps growing; in its lifecycle \
+         settings, choose \"Keep only the last version of the file\"",
+    )
+}
 
 /// Starts some work unless it is under way, and waits a while for its end.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -129,6 +145,33 @@ pub enum Work {
     PruneUploads { store: String, needed: Vec<String>, before_ms: u64 },
     /// Brings saved uploads back to the node.
     RestoreUploads { store: String, digests: Vec<String> },
+    /// As `PruneLineage`, but it keeps the backups with the ids in `spared`. It looks for unused data only if it deletes
+    /// something, or `is_thorough`. This and the next two need [`crate::Capability::Snapshots`].
+    Expire {
+        store: String,
+        name: String,
+        keep: Vec<(String, u32)>,
+        like: Backup,
+        spared: Vec<String>,
+        is_thorough: bool,
+    },
+    /// Saves [`StoreAccess::manifest`], and deletes this cluster's manifests of the app whose backups have all gone. `parts`
+    /// has the id of each volume's backup in this store.
+    SaveManifest {
+        store: String,
+        app: String,
+        snapshot: String,
+        at_ms: u64,
+        parts: BTreeMap<String, String>,
+    },
+    /// Sends a replica the newest matching manifest of a cluster's app whose backups all exist. It writes nothing.
+    ReadManifest {
+        store: String,
+        app: String,
+        cluster: String,
+        snapshot: Option<String>,
+        until_ms: Option<u64>,
+    },
 }
 
 impl Work {
@@ -142,6 +185,8 @@ impl Work {
                 | Self::Prune { .. }
                 | Self::PruneLineage { .. }
                 | Self::SaveUploads { .. }
+                | Self::Expire { .. }
+                | Self::SaveManifest { .. }
                 | Self::PruneUploads { .. }
         )
     }
@@ -265,6 +310,9 @@ pub struct Report {
     /// What a capture has kept.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub captured: Option<Captured>,
+    /// The ids of the backups that are only left because they were spared.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub expired: Vec<String>,
 }
 
 /// The backups of one volume's name in a store.
@@ -300,6 +348,12 @@ pub struct StoreAccess {
     /// For the host name of each lost or removed node, the seconds until it has certainly stopped its restic processes.
     /// The number is negative if that time has passed.
     pub fenced_in_seconds: BTreeMap<String, i64>,
+    /// What follows the lineage in the host name of a rebuilt cluster's snapshots. An agent before 0.6.0 ignores it.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub cluster_suffix: String,
+    /// What [`Work::SaveManifest`] saves.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub manifest: String,
 }
 
 const TRANSFER_PREFIX: &str = "volume-";

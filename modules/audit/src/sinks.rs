@@ -199,6 +199,10 @@ impl Reconciler for Filling {
         KIND
     }
 
+    fn acts_outside(&self) -> bool {
+        true
+    }
+
     fn shard_by(&self) -> ShardBy {
         ShardBy::None
     }

@@ -9,6 +9,7 @@ pub use fates::{TableFate, undeclared_steps};
 use palisade_contract::{
     Result,
     node_spec::{self, NODE_SPEC_KIND},
+    rebuild::Rebuild,
     restored::Trust,
 };
 use palisade_jobs::{Jobs, UnfinishedJob};
@@ -108,6 +109,29 @@ pub fn prepare(
     each(&node_spec::nodes(&view), (&mut view, commit), |tx, node| {
         Ok(tx.enqueue(NODE_SPEC_KIND, node)?)
     })
+}
+
+/// Runs after [`prepare`] if no node is left. It records the rebuild, and keeps the places of the former nodes for the
+/// machines with these host names. Returns a line for each setting that it changes.
+///
+/// # Errors
+/// A record cannot be read, or a commit fails.
+pub fn rebuild(
+    mut view: View,
+    mut rebuild: Rebuild,
+    hostnames: &[String],
+    commit: Commit<'_>,
+) -> Result<Vec<String>> {
+    let with_data = palisade_workloads::nodes_with_volumes(&view)?;
+    rebuild.successors = palisade_inventory::successors(&view, hostnames, &with_data)?;
+    let former = palisade_inventory::remaining_nodes(&view)?;
+    each(&former, (&mut view, commit), palisade_inventory::remove_former)?;
+
+    let mut tx = Tx::new(view);
+    let notes = palisade_ingress::fit_to_successors(&mut tx, &rebuild.successors)?;
+    rebuild.write(&mut tx)?;
+    commit(tx)?;
+    Ok(notes)
 }
 
 /// Ends the access in `backup` that `trust` does not cover at the wall-clock time `now_ms`. `view` is the restored state,

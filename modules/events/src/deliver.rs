@@ -428,6 +428,10 @@ impl Reconciler for Subscribers {
         SUBSCRIBERS
     }
 
+    fn acts_outside(&self) -> bool {
+        true
+    }
+
     fn shard_by(&self) -> ShardBy {
         ShardBy::Key
     }

@@ -2,7 +2,9 @@
 
 use std::{collections::BTreeSet, sync::Arc};
 
-use palisade_contract::{Code, Context, Error, NodeId, Result, SecretBytes, feed::IngressFeed};
+use palisade_contract::{
+    Code, Context, Error, NodeId, Result, SecretBytes, feed::IngressFeed, rebuild::Rebuild,
+};
 use palisade_plan::ingress::{Certificate, Report, Update};
 use palisade_state::{ChangeSet, Tx, View};
 use palisade_workloads::routing;
@@ -117,6 +119,7 @@ impl IngressFeed for Feed {
         let mut messages = Messages::default();
         messages.next.reset = changes.is_none();
         let sample = SettingsRow::read(view)?.sample;
+        let rehearsal_users = Rebuild::read(view)?.and_then(|rebuild| rebuild.rehearsal_users);
         for key in backends {
             let mut backend = get(&BACKENDS, view, &key)?.map(|row| row.backend);
             let mut added = 0;
@@ -126,6 +129,9 @@ impl IngressFeed for Feed {
                     backend.candidates.extend(tests);
                 }
                 added = rules::add_passwords(cx, view, &key, backend)?;
+                if let Some(users) = &rehearsal_users {
+                    crate::rebuilt::confine(backend, users);
+                }
             }
             messages.for_row(view, BACKENDS.name(), &key)?.backends.insert(key, backend);
             messages.bytes += added;

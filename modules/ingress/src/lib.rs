@@ -21,6 +21,7 @@ mod plain;
 mod ports;
 mod protections;
 mod reach;
+mod rebuilt;
 mod records;
 mod reports;
 mod restored;
@@ -51,7 +52,9 @@ use palisade_state::{Declared, Tx, View};
 use palisade_workloads::routing::Routing;
 
 use crate::records::{ADDRESSES, CERTIFICATES, GRANTS, SettingsRow};
-pub use crate::{certificates::dns::hook::DnsHooks, restored::await_protections};
+pub use crate::{
+    certificates::dns::hook::DnsHooks, rebuilt::fit_to_successors, restored::await_protections,
+};
 
 /// The ingress nodes that are not lost, if there are routes to serve.
 ///

@@ -7,6 +7,8 @@
 //! - `PKI-11` A join takes over an existing node only between a restore and that node's first session, once, and after
 //!   an admin has readmitted it.
 
+use std::collections::BTreeMap;
+
 use palisade_contract::{
     Code, Context, Error, NodeId, Problems, Result,
     id::{NAME_RULE, is_name},
@@ -109,7 +111,11 @@ fn redeem(
         .hint("start it with `palisade agent run`; to join as another node, use a new token and add --new-identity"));
     }
     let id = NodeId::mint(&*cx.rt);
-    let name = choose_name(&id, request);
+    let place = crate::rebuilt::place_of(tx, &request.facts.hostname)?;
+    let (name, pool, inherited_labels) = match place.filter(|_| token.tenant.is_empty()) {
+        Some(place) => (place.name, place.pool, place.labels),
+        None => (choose_name(&id, request), token.pool.clone(), BTreeMap::new()),
+    };
     if let Some((_, taken)) = tx.by_index(&NODES, "name", &name)?.into_iter().next() {
         check_takeover(cx, tx, &token, &taken)?;
         let mut after = NodeRow { keys_as_of_ms: None, ..taken.clone() };
@@ -122,7 +128,7 @@ fn redeem(
     let node = Node {
         id: id.clone(),
         name,
-        pool: token.pool.clone(),
+        pool,
         tenant: token.tenant.clone(),
         labels: request.facts.labels.clone(),
         phase: NodePhase::Joining,
@@ -135,7 +141,17 @@ fn redeem(
         agent_version: request.agent_version.clone(),
     };
     spend(tx, &mut token, (&node, &request.key), attestors)?;
-    tx.put(&NODES, &id.key(), &NodeRow::new(node.clone()))?;
+
+    let mut row = NodeRow::new(node);
+    for (key, value) in inherited_labels {
+        if !request.facts.labels.contains_key(&key) {
+            row.label_overrides.insert(key, Some(value));
+        }
+    }
+    row.relabel();
+    tx.put(&NODES, &id.key(), &row)?;
+
+    let node = row.node;
     node_spec::invalidate(tx, &id)?;
     crate::refused::joined(tx, &node)?;
     let data = json!({"node": id, "name": node.name, "pool": node.pool, "token": token.id});

@@ -24,6 +24,7 @@ mod metrics;
 mod node_methods;
 mod problems;
 mod provisioning;
+mod rebuilt;
 mod reconcilers;
 mod records;
 mod refused;
@@ -64,6 +65,7 @@ pub use join_token_methods::{CreateToken, ListTokens, RevokeToken, TokenRecord};
 pub use labels::{Departures, LabelGuard};
 pub use node_methods::{ListNodes, NodeCondition, NodeRecord, OneNode, RemoveNode};
 pub use provisioning::{Grant, Provisioning};
+pub use rebuilt::{remove_former, successors};
 pub use records::Expect;
 pub use restored::{
     RESTORE_GRACE, await_agent, expect_newer_key, nodes_to_await, remaining_nodes, revocations,

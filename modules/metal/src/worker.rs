@@ -46,6 +46,10 @@ impl Reconciler for Worker {
         KIND
     }
 
+    fn acts_outside(&self) -> bool {
+        true
+    }
+
     fn shard_by(&self) -> ShardBy {
         ShardBy::Key
     }

@@ -10,6 +10,7 @@ use palisade_contract::{
     Context, NodeId, ReconcileContext, Reconciler, Result, Run, ShardBy,
     node::{Capability, Node, NodePhase},
     node_spec::invalidate,
+    rebuild::Rebuild,
 };
 use palisade_state::{Tx, View, planted};
 use palisade_workloads::{
@@ -63,7 +64,8 @@ fn policy(cx: &Context, view: &View, node: &NodeId, occupant: &Occupant) -> Resu
         let routed = spec.routes.iter().filter_map(|route| ports.get(spec.port_of(route)));
         policy.routed_ports = routed.copied().collect();
         policy.ports = ports.into_values().collect();
-        policy.internal = spec.is_internal();
+        // `REBUILD-2`
+        policy.internal = spec.is_internal() || Rebuild::is_rehearsal(view)?;
         policy.is_isolated = is_in_isolated_app(cx, view, spec)?;
         let networks = spec.memberships().into_keys();
         policy.networks = networks.map(|name| service::network_topic(spec, &name)).collect();

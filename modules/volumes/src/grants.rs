@@ -2,32 +2,65 @@
 
 use palisade_contract::{
     Code, Context, Error, NodeId, Result, SecretBytes,
+    rebuild::Rebuild,
     uploads::TransferTarget,
     volumes::{Grant, VolumeGrants},
 };
 use palisade_instances::volumes::VOLUMES;
 use palisade_jobs::Jobs;
-use palisade_plan::volumes::{Order, Transfer, UPLOADS_REPOSITORY, WORK_COMMAND, Work};
-use palisade_state::{View, json::from_value};
+use palisade_plan::volumes::{
+    Order, StoreAccess, Transfer, UPLOADS_REPOSITORY, WORK_COMMAND, Work,
+};
+use palisade_state::{Tx, View, json::from_value};
 
-use crate::{claims, history, stores};
+use crate::{
+    claims, history,
+    snapshots::AppSnapshots,
+    stores::{self, sources},
+};
 
 pub(crate) struct Grants;
 
+fn denied() -> Error {
+    Error::new(Code::AccessDenied, "the command is not part of an unfinished job")
+}
+
+/// The order in a node's command, if its job is unfinished.
+fn open_order(cx: &Context, view: &View, node: &NodeId, key: &str) -> Result<Order> {
+    // The agent may have connected to a replica that is behind.
+    let unknown = || Error::new(Code::Unavailable, "this replica does not know the command");
+
+    let command = cx.ports.commands.get()?.by_key(view, node, key)?;
+    let command = command.filter(|command| command.kind == WORK_COMMAND).ok_or_else(unknown)?;
+    let order: Order = from_value(&command.payload).map_err(Error::internal)?;
+    if cx.service::<Jobs>()?.is_open(view, &order.job)? { Ok(order) } else { Err(denied()) }
+}
+
+fn store_grant(access: &StoreAccess, work: &Work) -> Result<Grant> {
+    let message = SecretBytes::new(serde_json::to_vec(access).map_err(Error::internal)?);
+    Ok(match work {
+        Work::ReadManifest { .. } => Grant::StoreWithReply(message),
+        _ => Grant::Store(message),
+    })
+}
+
 impl VolumeGrants for Grants {
-    fn grant(&self, cx: &Context, view: &View, node: &NodeId, key: &str) -> Result<Grant> {
-        let denied =
-            || Error::new(Code::AccessDenied, "the command is not part of an unfinished job");
-        // The agent may have connected to a replica that is behind.
-        let unknown = || Error::new(Code::Unavailable, "this replica does not know the command");
-
-        let command = cx.ports.commands.get()?.by_key(view, node, key)?;
-        let command = command.filter(|command| command.kind == WORK_COMMAND).ok_or_else(unknown)?;
-        let order: Order = from_value(&command.payload).map_err(Error::internal)?;
-        if !cx.service::<Jobs>()?.is_open(view, &order.job)? {
-            return Err(denied());
+    fn accept(
+        &self,
+        cx: &Context,
+        tx: &mut Tx,
+        node: &NodeId,
+        key: &str,
+        reply: &SecretBytes,
+    ) -> Result<()> {
+        match open_order(cx, tx.view(), node, key)?.work {
+            Work::ReadManifest { store, .. } => sources::keep_manifest(cx, tx, &store, reply),
+            _ => Err(denied()),
         }
+    }
 
+    fn grant(&self, cx: &Context, view: &View, node: &NodeId, key: &str) -> Result<Grant> {
+        let order = open_order(cx, view, node, key)?;
         let uploads = UPLOADS_REPOSITORY.to_owned();
         let (store, names) = match &order.work {
             Work::Copy { source, is_last, .. } => {
@@ -44,12 +77,15 @@ impl VolumeGrants for Grants {
             Work::Verify { store, name, .. }
             | Work::Prune { store, name, .. }
             | Work::PruneLineage { store, name, .. }
+            | Work::Expire { store, name, .. }
             | Work::List { store, name }
             | Work::Restore { store, name, .. } => (store, vec![name]),
             Work::SaveUploads { store, .. }
             | Work::PruneUploads { store, .. }
             | Work::RestoreUploads { store, .. } => (store, vec![&uploads]),
             Work::Survey { store, .. }
+            | Work::SaveManifest { store, .. }
+            | Work::ReadManifest { store, .. }
             | Work::TryPassword { store }
             | Work::CheckStore { store, .. } => (store, Vec::new()),
             _ => return Err(denied()),
@@ -59,9 +95,13 @@ impl VolumeGrants for Grants {
             true => cx.ports.nodes.get()?.find(view, node.as_str())?.ok_or_else(denied)?,
             false => claims::node(cx, view, &order.tenant, node.as_str())?,
         };
+        if sources::is_source(store) {
+            return store_grant(&sources::access(cx, view, store, &node, &order)?, &order.work);
+        }
         let store = stores::choose(view, Some(store), &node)?;
 
         let mut access = stores::access(cx, view, &store, &order)?;
+        crate::rebuild::limit_access(view, &node, &order.work, &mut access)?;
         for name in names {
             if history::expects(view, (&order.tenant, name), &store)? {
                 access.known.push(name.clone());
@@ -70,12 +110,20 @@ impl VolumeGrants for Grants {
         if matches!(order.work, Work::TryPassword { .. }) {
             access.known.extend(history::any_expected(view, &store)?);
         }
+        if let Work::SaveManifest { app, snapshot, .. } = &order.work {
+            let apps = cx.service::<dyn AppSnapshots>()?;
+            access.manifest = apps.manifest(cx, view, (&order.tenant, app), snapshot)?;
+        }
         if order.work.locks_repository() {
             let mut peers = cx.ports.nodes.get()?.list(view)?;
             peers.retain(|peer| peer.tenant == node.tenant);
+            // The old cluster may still renew the leases of its nodes.
+            if let Some(rebuild) = Rebuild::read(view)? {
+                peers.retain(|peer| !rebuild.is_former(peer));
+            }
             access.fenced_in_seconds = stores::fences::by_host(&peers, view.clock().now_ms);
         }
 
-        serde_json::to_vec(&access).map(SecretBytes::new).map(Grant::Store).map_err(Error::internal)
+        store_grant(&access, &order.work)
     }
 }

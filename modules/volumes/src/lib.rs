@@ -10,6 +10,7 @@
 
 mod backup;
 mod claims;
+mod copies;
 mod coverage;
 mod disks;
 mod effects;
@@ -22,6 +23,8 @@ mod history;
 mod methods;
 mod moving;
 mod observe;
+mod origin;
+mod rebuild;
 mod released;
 mod risks;
 mod sizes;
@@ -161,6 +164,7 @@ impl Module for VolumesModule {
             sizes::SURVEYS.declared(),
             disks::empty::FOUND_BACKUPS.declared(),
             PAIRS.declared(),
+            palisade_contract::rebuild::REBUILDS.declared(),
             uploads::UPLOAD_BACKUPS.declared(),
         ]
     }
@@ -184,6 +188,7 @@ impl Module for VolumesModule {
             .chain(stores::methods::all())
             .chain(stores::setting::methods())
             .chain(uploads::methods::all())
+            .chain(rebuild::methods())
             .collect()
     }
 
@@ -224,6 +229,7 @@ impl Module for VolumesModule {
         Ok([
             disks::findings::all(cx, view)?,
             observe::findings(view)?,
+            Vec::from_iter(rebuild::finding(view)?),
             Vec::from_iter(risks::finding(cx, view)?),
             stores::checks::findings(cx, view)?,
             uploads::findings::all(cx, view)?,

@@ -6,6 +6,7 @@ use futures::future::BoxFuture;
 use palisade_contract::{
     Code, Context, ReconcileContext, Reconciler, Result, Run, ShardBy,
     cause::{Cause, Source},
+    rebuild::Rebuild,
 };
 use palisade_instances::{
     disks::DISKS,
@@ -13,6 +14,7 @@ use palisade_instances::{
     upkeep::UPKEEP_KIND,
     volumes::{VOLUMES, VolumeRow, find_in},
 };
+use palisade_plan::volume_names::Role;
 use palisade_state::{Tx, View};
 use palisade_workloads::{
     backup_setting,
@@ -20,7 +22,11 @@ use palisade_workloads::{
     volume_users::{Policy, discard_volume, has_user_with_backup, policy},
 };
 
-use crate::{backup, claims, disks::conflict, failover, sizes};
+use crate::{
+    backup, claims,
+    disks::{conflict, offers},
+    failover, history, sizes,
+};
 
 /// Timers use the cluster's clock, which stands still without a leader. So the wall clock is checked this often.
 const CHECK_MS: u64 = 600_000;
@@ -28,6 +34,8 @@ const CHECK_MS: u64 = 600_000;
 const BUSY_MS: u64 = 10_000;
 /// The cluster's setting makes all volumes due at once. It starts no backup on a node that has so many jobs.
 const NODE_JOBS_MAX: usize = 4;
+/// How long a volume counts as new.
+const NEW_MS: u64 = 24 * 3_600_000;
 
 /// Takes one step. Returns in how many milliseconds the next is due, if any is.
 fn step(cx: &Context, tx: &mut Tx, id: &String) -> Result<Option<u64>> {
@@ -46,6 +54,14 @@ fn step(cx: &Context, tx: &mut Tx, id: &String) -> Result<Option<u64>> {
         return Ok(None);
     };
 
+    if volume.role() == Role::Offered {
+        offers::settle(cx, tx, volume)?;
+        return Ok(Some(BUSY_MS));
+    }
+
+    if volume.is_aside() && crate::rebuild::is_lost(cx, tx.view(), &volume)? {
+        return discard_volume(tx, id).map(|()| None);
+    }
     // The copy was deleted after the backup from which the cluster was restored.
     if volume.is_aside()
         && volume.upkeep.is_missing
@@ -65,6 +81,9 @@ fn step(cx: &Context, tx: &mut Tx, id: &String) -> Result<Option<u64>> {
 
     if volume.used && volume.upkeep.bytes.is_none() {
         sizes::request(cx, tx, &volume)?;
+    }
+    if Rebuild::is_passive(tx.view())? {
+        return Ok(Some(BUSY_MS));
     }
     follow_schedule(cx, tx, volume)
 }
@@ -90,11 +109,12 @@ fn follow_schedule(cx: &Context, tx: &mut Tx, mut volume: VolumeRow) -> Result<O
     let next_ms = spec.cron().map(|cron| cron.next_after(wall_ms)).transpose()?.flatten();
     let schedule = Vec::from_iter(spec.schedule.iter().chain(&spec.time_zone).cloned()).join(" ");
 
+    let starts_early = next_ms.is_some() && starts_early(&view, &volume, spec.consistency)?;
     let upkeep = &mut volume.upkeep;
     // The second happens when the cluster's clock is set back.
     if upkeep.schedule != schedule || upkeep.next_backup_ms > next_ms || !volume.used {
         upkeep.schedule = schedule;
-        upkeep.next_backup_ms = next_ms;
+        upkeep.next_backup_ms = if starts_early { Some(volume.created_at_ms) } else { next_ms };
         upkeep.backup_due_ms = next_ms;
     }
     upkeep.store = spec.store.filter(|_| next_ms.is_some());
@@ -103,6 +123,10 @@ fn follow_schedule(cx: &Context, tx: &mut Tx, mut volume: VolumeRow) -> Result<O
     let Some(due_ms) = volume.upkeep.next_backup_ms else { return Ok(None) };
     if due_ms > wall_ms {
         return Ok(Some(CHECK_MS.min(due_ms - wall_ms)));
+    }
+    if !volume.used {
+        let is_new = wall_ms < volume.created_at_ms + NEW_MS;
+        return Ok(Some(if is_new { BUSY_MS } else { CHECK_MS }));
     }
     if let Some(policy) = &policy
         && must_wait(tx, &volume, policy)?
@@ -114,7 +138,14 @@ fn follow_schedule(cx: &Context, tx: &mut Tx, mut volume: VolumeRow) -> Result<O
         let cx = &cx.caused_by(Cause::new(Source::Schedule, "a scheduled backup was due"));
         if let Some(app) = backup::app_of(cx, &view, &volume, spec.consistency)? {
             let apps = cx.service::<dyn crate::snapshots::AppSnapshots>()?;
-            return apps.start_backup(cx, tx, (&volume.tenant, &app), &volume.upkeep.schedule);
+            let is_early = volume.upkeep.backup_due_ms > Some(wall_ms);
+            return apps.start_backup(
+                cx,
+                tx,
+                (&volume.tenant, &app),
+                &volume.upkeep.schedule,
+                is_early,
+            );
         }
         backup::prepare(cx, tx, std::slice::from_ref(&volume), (None, None))?
             .submit(cx, tx, "")
@@ -133,14 +164,27 @@ fn follow_schedule(cx: &Context, tx: &mut Tx, mut volume: VolumeRow) -> Result<O
     }
 }
 
+/// Whether a volume's first backup is due at once. One that stops instances or runs commands keeps to its schedule.
+/// So does one that would become the default of a restore, in place of earlier data of that name.
+fn starts_early(view: &View, volume: &VolumeRow, consistency: BackupConsistency) -> Result<bool> {
+    let is_new = !volume.used || view.clock().wall_ms < volume.created_at_ms + NEW_MS;
+    Ok(is_new
+        && consistency == BackupConsistency::Pause
+        && !volume.upkeep.has_predecessor
+        && history::of(view, (&volume.tenant, &volume.name))?.is_none())
+}
+
+/// Whether a volume's node has so many jobs that a backup should wait.
+pub(crate) fn is_node_busy(view: &View, volume: &VolumeRow) -> Result<bool> {
+    let volumes = VOLUMES.all(view)?.into_iter().map(|(_, row)| row.value);
+    let jobs =
+        volumes.filter(|other| other.node == volume.node).filter_map(|other| other.upkeep.job);
+    Ok(BTreeSet::from_iter(jobs).len() >= NODE_JOBS_MAX)
+}
+
 fn must_wait(tx: &mut Tx, volume: &VolumeRow, policy: &Policy) -> Result<bool> {
-    if policy.is_of_setting {
-        let volumes = VOLUMES.all(tx.view())?.into_iter().map(|(_, row)| row.value);
-        let jobs =
-            volumes.filter(|other| other.node == volume.node).filter_map(|other| other.upkeep.job);
-        if BTreeSet::from_iter(jobs).len() >= NODE_JOBS_MAX {
-            return Ok(true);
-        }
+    if policy.is_of_setting && is_node_busy(tx.view(), volume)? {
+        return Ok(true);
     }
     Ok(policy.spec.consistency != BackupConsistency::Live
         && !policy.workload.is_empty()
@@ -167,7 +211,7 @@ fn has_turn_taken(tx: &mut Tx, volume: &VolumeRow, workload: &str) -> Result<boo
         tx.get(&VOLUMES, &id)?;
         let is_first =
             upkeep.next_backup_ms.is_some() && upkeep.next_backup_ms < own.next_backup_ms;
-        if upkeep.job.is_some() || is_first {
+        if upkeep.job.is_some() || (is_first && other.used) {
             return Ok(true);
         }
     }

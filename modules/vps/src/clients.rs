@@ -6,7 +6,7 @@ use std::{
     time::Duration,
 };
 
-use palisade_contract::{Code, Context, Error, Result, SecretRef};
+use palisade_contract::{Code, Context, Error, Result, SecretRef, rebuild::Rebuild};
 use palisade_provider::{
     self as provider, Budget, Class, Client, Config, Definition, EXTENSION_KIND, Provider,
     ProviderContext, Secrets, Transport,
@@ -118,6 +118,7 @@ impl Clients {
 
     /// Checks an account's settings and builds its client. It sends nothing.
     pub fn connect(&self, cx: &Context, spec: &AccountSpec, generation: u64) -> Result<Connection> {
+        Rebuild::require_active(&cx.store.view(), "call a provider")?;
         let providers = self.providers(cx)?;
         let invalid = |pointer: &str, message| {
             Error::invalid(vec![palisade_contract::Problem {

@@ -71,6 +71,10 @@ impl Reconciler for Worker {
         KIND
     }
 
+    fn acts_outside(&self) -> bool {
+        true
+    }
+
     fn shard_by(&self) -> ShardBy {
         ShardBy::None
     }

@@ -26,8 +26,8 @@ use crate::{
 const ACCESS_IS_BACK: &str = "warning: tokens, keys, principals and roles that were revoked after the backup \
     work again; to prevent that, restore again with --revocations-from OLD_REPLICA_DIR or with --revoke-access \
     before you start the cluster";
-const NODES_ARE_GONE: &str = "if the nodes are gone too, run `palisade node readmit NAME` for each, join a new \
-    machine under that name, and run `palisade app restore APP` for each app";
+const NODES_ARE_GONE: &str = "if the nodes are gone too, do not start these replicas: `palisade cluster install \
+    --recovery-file FILE root@HOST` also brings back the nodes and the apps";
 const NO_SOURCE: &str = "give --revocations-from a stopped replica's directory or a newer backup, or use --revoke-access";
 
 /// Flags of `restore`.
@@ -88,7 +88,7 @@ impl Restore {
         let recovery = self.recovery_file.as_deref().map(RecoveryFile::read).transpose()?;
         let file = match (&self.file, &recovery) {
             (Some(file), _) => file.clone(),
-            (None, Some(recovery)) => newest_backup(recovery).await?,
+            (None, Some(recovery)) => newest_backup(recovery, Path::new(".")).await?,
             (None, None) => return Err(Failure::usage("name a backup, or pass --recovery-file")),
         };
 
@@ -128,7 +128,7 @@ impl Restore {
         let newer = newer.transpose().map_err(|error| Failure::from(error).hint(NO_SOURCE))?;
         let otherwise = if self.revoke_access { Trust::Nothing } else { Trust::Backup };
         let trust = newer.as_ref().map_or(otherwise, Trust::Newer);
-        let (made, revoked) = restore_from(reader, &options, trust, |context| {
+        let (made, revoked) = restore_from(reader, &options, trust, None, |context| {
             other = contexts.put_new(context.clone());
             contexts.save(&path)
         })?;
@@ -157,21 +157,24 @@ impl Restore {
     }
 }
 
-/// Finds the newest backup in the store. It saves one from a bucket in the current directory.
-async fn newest_backup(recovery: &RecoveryFile) -> Outcome<PathBuf> {
+/// Finds the newest backup in the store. It saves one from a bucket in `downloads`.
+pub(super) async fn newest_backup(recovery: &RecoveryFile, downloads: &Path) -> Outcome<PathBuf> {
     let location = Location {
         url: &recovery.url,
         region: recovery.region.as_deref().unwrap_or_default(),
         access_key_id: recovery.access_key_id.as_deref().unwrap_or_default(),
         secret_access_key: recovery.secret_access_key.as_deref().unwrap_or_default(),
     };
-    let failure = match location.newest(&recovery.lineage, Path::new(".")).await {
+    let failure = match location.newest(&recovery.lineage, downloads).await {
         Ok(Some(file)) => return Ok(file),
         Ok(None) => Failure::new(
             Exit::NotFound,
             format!("{} has no backup of {}", recovery.url, recovery.lineage),
         ),
-        Err(error) => Failure::new(Exit::Error, error.detail),
+        Err(error) => match error.hint {
+            Some(hint) => return Err(Failure::new(Exit::Conflict, error.detail).hint(hint)),
+            None => Failure::new(Exit::Error, error.detail),
+        },
     };
     Err(failure.hint("if the store's URL or access key has changed, edit it in the recovery file"))
 }

@@ -11,19 +11,14 @@ use palisade_client::edge;
 use super::{Result, S3Error, Scratch, Store, code_of, file_error};
 
 impl Store {
-    /// Saves the newest backup of a lineage in a directory, and returns its path. There may be none.
-    pub(in crate::recovery) async fn download_newest(
-        &self,
-        lineage: &str,
-        directory: &Path,
-    ) -> Result<Option<PathBuf>> {
-        let Some((object, _)) = self.list(lineage).await?.pop() else { return Ok(None) };
-        let path = directory.join(object.rsplit('/').next().unwrap_or_default());
+    /// Saves a backup in a directory, and returns its path.
+    pub(in crate::recovery) async fn save(&self, name: &str, directory: &Path) -> Result<PathBuf> {
+        let (object, path) = (format!("{}{name}", self.prefix), directory.join(name));
 
         let part = Scratch(path.with_extension("backup.part"));
         self.download(&object, &part.0).await?;
         fs::rename(&part.0, &path).map_err(file_error("create", &path))?;
-        Ok(Some(path))
+        Ok(path)
     }
 
     async fn download(&self, object: &str, path: &Path) -> Result<()> {

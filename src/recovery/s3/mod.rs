@@ -397,17 +397,17 @@ impl Store {
         scratch: PathBuf,
         draft: Draft,
     ) -> Result<(String, Info)> {
-        let (lineage, created_ms) = (draft.head.lineage.clone(), draft.head.created_ms);
+        let (series, created_ms) = (draft.series()?, draft.head.created_ms);
         let scratch = Scratch(scratch);
         let path = scratch.0.clone();
         let info = edge::blocking(move || draft.write(&path)).await.ok_or(S3Error::Panicked)??;
         let bytes = info.file_bytes;
-        let object = format!("{}{}", self.prefix, file_name(&lineage, created_ms));
+        let object = format!("{}{}", self.prefix, file_name(&series, created_ms));
         if let Err(error) = self.upload(&object, &scratch.0, bytes).await {
             return Err(self.discard(&object, error).await);
         }
         let kept = |error| S3Error::Kept { object: object.clone(), source: Box::new(error) };
-        let all = self.list(&lineage).await.map_err(kept)?;
+        let all = self.list(&series).await.map_err(kept)?;
         // `S3-2`
         let not_whole = |found| S3Error::NotWhole { object: object.clone(), sent: bytes, found };
         match all.iter().find(|(name, _)| *name == object).map(|(_, found)| *found) {

@@ -1,7 +1,7 @@
-//! Makes, verifies, lists, prunes and restores backups.
+//! Makes, verifies, lists and restores backups.
 //!
 //! # Invariants
-//! - `VOL-7` A snapshot is a backup only with the tag [`COMPLETE`]. It gets that after its pass, its commands and a check
+//! - `VOL-7` A snapshot is a backup only with the tag [`snapshot::COMPLETE`]. It gets that after its pass, its commands and a check
 //!   of the repository have succeeded.
 
 use std::{
@@ -14,16 +14,18 @@ use palisade_plan::volumes::{
     Backup, Consistency, LISTED_MAX, Order, Pool, Report, StoreAccess, Work,
 };
 use palisade_state::json::from_value;
-use palisade_tunnel::{Control, Message};
+use palisade_tunnel::{Control, Data, Message, Tunnel};
 use tokio::time::Instant;
 
 use super::{
     VolumeWork, check, hooks,
     incremental::{LastBackup, based_on},
+    manifests::Manifests,
     pools::{self, Snapshots},
     restic::{Reading, Restic},
+    retention::Retention,
     saved_uploads::SavedUploads,
-    snapshot::{self, COMPLETE, Snapshot, UNFINISHED},
+    snapshot::{self, Snapshot, UNFINISHED},
     transfer::{problem, require_directory},
     unavailable,
 };
@@ -51,13 +53,15 @@ const CLOCK_TICK: Duration = Duration::from_millis(20);
 /// One tenant's part of a store, for one piece of work.
 #[derive(Clone)]
 pub(super) struct Store<'a> {
-    work: &'a VolumeWork,
+    pub work: &'a VolumeWork,
     pub access: StoreAccess,
     /// When `access` arrived.
     granted_at: Instant,
     meter: Arc<Meter>,
     /// A tenant's instance must not lead restic out of its volume.
     is_confined: bool,
+    /// A list may come from memory, because the rest of the work proves the password.
+    reuses_lists: bool,
 }
 
 /// See [`Consistency::Commands`].
@@ -68,22 +72,29 @@ struct Commands<'a> {
     limit: Duration,
 }
 
+/// The next message of a replica.
+pub(super) async fn receive(tunnel: &mut Tunnel) -> Result<Data, Problem> {
+    match tunnel.next().await.map_err(|error| problem(error.into()))? {
+        Some(Message::Data(data)) => Ok(data),
+        Some(Message::Control(Control::Error(failure))) => Err(problem(failure)),
+        _ => Err(unavailable("the replica did not answer")),
+    }
+}
+
 pub(super) async fn carry_out(
     work: &VolumeWork,
     order: &Order,
     meter: Arc<Meter>,
 ) -> Result<Report, Problem> {
-    let mut tunnel = work.connect(&order.key).await?;
-    let access = match tunnel.next().await.map_err(|error| problem(error.into()))? {
-        Some(Message::Data(data)) => serde_json::from_slice(data.payload()).ok(),
-        Some(Message::Control(Control::Error(failure))) => return Err(problem(failure)),
-        _ => None,
-    };
-    drop(tunnel);
-    let access =
-        access.ok_or_else(|| unavailable("the replica did not send the store's settings"))?;
+    let granted = receive(&mut work.connect(&order.key).await?).await?;
+    let access: StoreAccess = serde_json::from_slice(granted.payload())
+        .map_err(|_| unavailable("the replica did not send the store's settings"))?;
+    let cluster = format!("{}{}", work.cluster, access.cluster_suffix);
+    let work = &VolumeWork { cluster, ..work.clone() };
+    let reuses_lists = order.work.locks_repository();
     let is_confined = !order.tenant.is_empty() && rustix::process::geteuid().is_root();
-    let store = Store { work, access, granted_at: Instant::now(), meter, is_confined };
+    let store =
+        Store { work, access, granted_at: Instant::now(), meter, is_confined, reuses_lists };
     let saved = SavedUploads::new(work, &store, &order.tenant);
     let mut report = Report::default();
     report.backups = match &order.work {
@@ -94,12 +105,23 @@ pub(super) async fn carry_out(
             vec![store.verify(name, backup, *reads_all).await?]
         }
         Work::Prune { name, keep, .. } => {
-            store.prune(name, keep, COMPLETE).await?;
-            store.left_by_prune(name, &mut report.is_unpruned).await?
+            let retention = Retention { keep, like: None, spared: &[], is_thorough: true };
+            store.prune(name, retention, &mut report).await?
         }
         Work::PruneLineage { name, keep, like, .. } => {
-            store.prune(name, keep, &snapshot::retention_tags(like)).await?;
-            store.left_by_prune(name, &mut report.is_unpruned).await?
+            let retention = Retention { keep, like: Some(like), spared: &[], is_thorough: true };
+            store.prune(name, retention, &mut report).await?
+        }
+        Work::Expire { name, keep, like, spared, is_thorough, .. } => {
+            let retention = Retention { keep, like: Some(like), spared, is_thorough: *is_thorough };
+            store.prune(name, retention, &mut report).await?
+        }
+        Work::SaveManifest { app, snapshot, at_ms, parts, .. } => {
+            return Manifests::new(&store, app).save(snapshot, *at_ms, parts).await;
+        }
+        Work::ReadManifest { app, cluster, snapshot, until_ms, .. } => {
+            let manifests = Manifests::new(&store, app);
+            return manifests.send(&order.key, cluster, snapshot.as_deref(), *until_ms).await;
         }
         Work::Survey { after, .. } => return store.survey(after).await,
         Work::TryPassword { .. } => return store.try_password().await.map(|()| report),
@@ -163,6 +185,7 @@ impl Store<'_> {
             name: name.to_owned(),
             cache,
             meter: self.meter.clone(),
+            input: None,
         }
     }
 
@@ -334,14 +357,13 @@ impl Store<'_> {
         Ok(Some(self.read(dir, name, None, &flags).await?.id))
     }
 
-    /// Creates a repository unless it exists, and removes the locks of processes that have died.
-    pub(super) async fn open(&self, name: &str) -> Result<(), Problem> {
-        let restic = self.restic(name);
-        match restic.run(&["unlock", "--cleanup-cache"], None).await {
+    /// Creates a repository unless it exists. Returns its snapshots.
+    pub(super) async fn open(&self, name: &str) -> Result<Vec<Snapshot>, Problem> {
+        match self.snapshots(name).await {
             Err(problem) if problem.code == "NO_REPOSITORY" => {
-                restic.run(&["init"], None).await.map(drop)
+                self.restic(name).run(&["init"], None).await.map(|_| Vec::new())
             }
-            other => other.map(drop),
+            listed => listed,
         }
     }
 
@@ -350,7 +372,8 @@ impl Store<'_> {
         self.work.volumes.checkpoint(id).await;
         let own = dir.clone();
         let prepared = blocking(move || {
-            require_directory(&own.join("data")).and_then(|_| prepare(&own, is_live))
+            require_directory(&crate::storage::links::data_of(&own)?)
+                .and_then(|_| prepare(&own, is_live))
         });
         let live_since = prepared
             .await
@@ -389,11 +412,20 @@ impl Store<'_> {
     }
 
     pub(super) async fn snapshots(&self, name: &str) -> Result<Vec<Snapshot>, Problem> {
-        let listed = self.restic(name).run(&["snapshots", "--json", "--no-lock"], None).await?;
+        let restic = self.restic(name);
+        if self.reuses_lists
+            && let Some(known) = self.work.listings.current(&restic).await
+        {
+            return Ok(known);
+        }
+
+        let listed = restic.run(&["snapshots", "--json", "--no-lock"], None).await?;
         let listed: Option<Vec<Snapshot>> = from_value(&listed.result).map_err(|error| {
             Problem::new("STORE_FAILED", format!("cannot read restic's list: {error}"))
         })?;
-        Ok(listed.unwrap_or_default())
+        let listed = listed.unwrap_or_default();
+        self.work.listings.remember(&restic, &listed);
+        Ok(listed)
     }
 
     /// The backups, the newest first.
@@ -405,22 +437,7 @@ impl Store<'_> {
         Ok(self.complete(&snapshots))
     }
 
-    /// A prune also succeeds if the store refuses deletes. Each backup then leaves an unfinished snapshot.
-    async fn left_by_prune(
-        &self,
-        name: &str,
-        is_unpruned: &mut bool,
-    ) -> Result<Vec<Backup>, Problem> {
-        let left = self.snapshots(name).await?;
-        *is_unpruned = left.iter().any(|one| self.is_unfinished(one));
-        Ok(self.complete(&left))
-    }
-
-    fn is_unfinished(&self, snapshot: &Snapshot) -> bool {
-        snapshot.hostname == self.work.cluster && snapshot.tags == [UNFINISHED]
-    }
-
-    fn complete(&self, snapshots: &[Snapshot]) -> Vec<Backup> {
+    pub(super) fn complete(&self, snapshots: &[Snapshot]) -> Vec<Backup> {
         let complete = snapshots.iter().filter(|one| one.is_complete());
         let mut all: Vec<Backup> = complete.map(|one| one.backup(&self.work.cluster)).collect();
         all.sort_by_key(|backup| std::cmp::Reverse(backup.at_ms));
@@ -430,7 +447,6 @@ impl Store<'_> {
     /// `VOL-7`
     async fn verify(&self, name: &str, made: &Backup, reads_all: bool) -> Result<Backup, Problem> {
         let restic = self.restic(name);
-        self.open(name).await?;
         let check = ["check", "--quiet", if reads_all { "--read-data" } else { CHECKED }];
         restic.run(&check, None).await?;
         let tags = snapshot::tags(made);
@@ -446,28 +462,6 @@ impl Store<'_> {
             Problem::new("STORE_FAILED", format!("snapshot {} of {name} {why}", made.id))
         };
         Ok(found.ok_or_else(gone)?.backup(&self.work.cluster))
-    }
-
-    /// Applies the rules to this cluster's backups that have all of `tags`.
-    async fn prune(&self, name: &str, keep: &[(String, u32)], tags: &str) -> Result<(), Problem> {
-        let (restic, cluster) = (self.restic(name), self.work.cluster.as_str());
-        self.open(name).await?;
-        if !keep.is_empty() {
-            let rules: Vec<String> =
-                keep.iter().map(|(unit, count)| format!("--keep-{unit}={count}")).collect();
-            let mut args = vec!["forget", "--host", cluster, "--tag", tags, "--group-by", "host"];
-            args.extend(rules.iter().map(String::as_str));
-            restic.run(&args, None).await?;
-        }
-        let mut left = self.snapshots(name).await?;
-        left.retain(|one| self.is_unfinished(one));
-        let args: Vec<&str> = match left.is_empty() {
-            true => vec!["prune"],
-            false => {
-                ["forget", "--prune"].into_iter().chain(left.iter().map(|one| &*one.id)).collect()
-            }
-        };
-        restic.run(&args, None).await.map(drop)
     }
 
     /// See [`Work::Restore`].
@@ -534,6 +528,8 @@ mod tests {
             cluster: "lab".to_owned(),
             incarnation: String::new(),
             owed: hooks::Owed::open(dir.join("owed"), Arc::default()),
+            listings: Arc::default(),
+            offers: Arc::default(),
             running: Arc::default(),
         }
     }
@@ -553,6 +549,7 @@ mod tests {
             granted_at: Instant::now(),
             meter: Arc::default(),
             is_confined: false,
+            reuses_lists: true,
         };
         let file = |volume: &str| work.volumes.root.join(volume).join("data/rows [é]");
         fs::create_dir_all(file("vol_a").parent().unwrap()).unwrap();

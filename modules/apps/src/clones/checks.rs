@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use palisade_contract::{Code, Context, Error, Result};
+use palisade_plan::instance::opens_node;
 use palisade_state::View;
 use palisade_workloads::{
     apps,
@@ -130,19 +131,12 @@ fn reaches_node(spec: &WorkloadSpec) -> bool {
     let mut containers = companions().map(|task| &task.container).chain([&spec.task.container]);
     let mounts =
         companions().flat_map(|task| task.mounts.iter().flatten()).chain(&spec.task.mounts);
-    // A socket accepts connections through a read-only mount too.
-    let is_special = |path: &str| {
-        let is_in = |directory: &str| std::path::Path::new(path).starts_with(directory);
-        path.ends_with(".sock")
-            || ["", "/var"].contains(&path.trim_end_matches('/'))
-            || ["/dev", "/run", "/var/run"].into_iter().any(is_in)
-    };
     containers.any(|container| {
         container.privileged
             || container.host_pid
             || container.host_ipc
             || !container.devices.is_empty()
-    }) || mounts.filter_map(|mount| mount.host_path.as_deref()).any(is_special)
+    }) || mounts.filter_map(|mount| mount.host_path.as_deref()).any(opens_node)
 }
 
 /// Whether a workload's spec in a document lets clients outside the app connect to it.

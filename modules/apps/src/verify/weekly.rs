@@ -40,6 +40,10 @@ impl Reconciler for Watch {
         KIND
     }
 
+    fn acts_outside(&self) -> bool {
+        true
+    }
+
     fn shard_by(&self) -> ShardBy {
         ShardBy::Key
     }

@@ -165,6 +165,10 @@ impl Reconciler for Clock {
         KIND
     }
 
+    fn acts_outside(&self) -> bool {
+        true
+    }
+
     fn shard_by(&self) -> ShardBy {
         ShardBy::Key
     }

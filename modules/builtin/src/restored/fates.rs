@@ -48,6 +48,10 @@ const TABLES: &[(TableFate, &[&str])] = &[
     (TableFate::Changed, &[
         "batch_schedules", "commands", "job_cancels", "job_wakes", "metal_machines",
     ]),
+    // A rebuild records itself, and fits the ingress to its machines.
+    (TableFate::Changed, &[
+        "ingress_settings", "rebuilds",
+    ]),
     // Jobs, whose steps decide whether they continue.
     (TableFate::Rewound, &[
         "app_deploys", "fleet_operations", "fleet_pages", "fleet_result_nodes", "fleet_results", "job_lanes",
@@ -90,7 +94,7 @@ const TABLES: &[(TableFate, &[&str])] = &[
     (TableFate::Rewound, &[
         "app_documents", "approval_policies", "approvals", "apps", "bundle_assignments", "bundle_declarations",
         "bundles", "capacity_plugins", "capacity_pools", "capacity_reservations", "hosts_pools", "hosts_settings",
-        "identity_providers", "ingress_addresses", "ingress_grants", "ingress_settings", "inventory_allowlist", "network_settings",
+        "identity_providers", "ingress_addresses", "ingress_grants", "inventory_allowlist", "network_settings",
         "principal_identities", "provider_accounts", "provider_pools", "provision_images", "provision_profiles",
         "provision_signers", "service_bindings", "signin_tenants", "subscriptions", "telemetry_rules",
         "tenant_isolation", "tenant_limits", "tenant_teardowns", "tenants", "uploads", "volume_stores",
@@ -111,6 +115,7 @@ const STEPS: &[(StepFate, &[&str])] = &[
         "volume.fill", "volume.firstSnapshot", "volume.lastPass", "volume.pruneBackups", "volume.pull",
         "volume.stoppedSnapshot", "volume.swap", "volume.tidyBackups", "volume.undelete", "volume.verifyBackup",
         "volume.handOver", "volume.lastRound", "volume.switchOver", "volume.takeOver", "app.backup", "app.verify", "app.removeClone",
+        "app.manifest",
     ]),
     // They empty, reboot or install machines, or could downgrade an agent.
     (StepFate::CancelsJob, &[
@@ -132,7 +137,7 @@ const STEPS: &[(StepFate, &[&str])] = &[
     // They act on what a store has now.
     (StepFate::Continues, &[
         "volume.checkStore", "volume.listBackups", "volume.listStore", "volume.tryPassword",
-        "volume.pruneUploads", "volume.restoreUploads", "volume.saveUploads",
+        "volume.pruneUploads", "volume.restoreUploads", "volume.saveUploads", "volume.readManifest",
     ]),
     // They only wait.
     (StepFate::Continues, &[

@@ -10,7 +10,7 @@ use std::{
 };
 
 use futures::future::{AbortHandle, FutureExt, abortable, join_all};
-use palisade_contract::{Context, Finding, Module, Result, Severity, doctor};
+use palisade_contract::{Context, Finding, Module, Result, Severity, doctor, rebuild::Rebuild};
 use palisade_state::{Tx, View};
 use serde_json::json;
 
@@ -98,6 +98,10 @@ impl Monitor {
 
     pub async fn round(&self, cx: &Context, rounds: &mut Rounds) -> Result<()> {
         let view = cx.store.view();
+        // A heartbeat would say that the real cluster is well.
+        if Rebuild::is_passive(&view)? {
+            return Ok(());
+        }
         if notifiers(&view)?.is_empty() && view.count(ANNOUNCED.name()) == 0 {
             lock(&self.failed_heartbeats).clear();
             return Ok(());

@@ -34,6 +34,10 @@ impl Reconciler for Addresses {
         KIND
     }
 
+    fn acts_outside(&self) -> bool {
+        true
+    }
+
     fn shard_by(&self) -> ShardBy {
         ShardBy::Key
     }

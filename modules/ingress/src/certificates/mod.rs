@@ -313,6 +313,10 @@ impl Reconciler for Certificates {
         KIND
     }
 
+    fn acts_outside(&self) -> bool {
+        true
+    }
+
     fn shard_by(&self) -> ShardBy {
         ShardBy::None
     }

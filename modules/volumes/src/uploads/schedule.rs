@@ -85,10 +85,9 @@ fn request(tenant: &str, used: &[UsedUpload]) -> Result<JobRequest> {
     let mut steps = transfer::steps("save", SAVE, &items);
     let prune = StepSpec::new("prune", PRUNE);
     steps.push(steps.iter().fold(prune, |prune, save| prune.after(save.id(), Edge::AfterOk)));
-    // A prune must not meet the unfinished snapshots of another job.
-    let steps = steps.into_iter().map(|step| step.slot(format!("upload-backups/{tenant}"), 1));
 
-    let mut request = JobRequest::new("backup-uploads", &subject(tenant), steps.collect())?;
+    let mut request =
+        JobRequest::new("backup-uploads", &subject(tenant), super::in_turn(tenant, steps))?;
     tenant.clone_into(&mut request.tenant);
     request.wake = vec![(KIND.to_owned(), KEY.to_owned())];
     Ok(request)
@@ -152,6 +151,10 @@ pub(crate) struct Schedule;
 impl Reconciler for Schedule {
     fn name(&self) -> &'static str {
         KIND
+    }
+
+    fn acts_outside(&self) -> bool {
+        true
     }
 
     fn shard_by(&self) -> ShardBy {

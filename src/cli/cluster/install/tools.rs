@@ -1,12 +1,36 @@
 //! What a machine needs from its distribution.
 
-use palisade_cli::output::Outcome;
+use palisade_cli::{
+    commands::cluster::upgrade::is_older,
+    output::{self, Exit, Failure, Outcome},
+};
 
-use super::{host::Facts, ssh::Machine};
+use super::{Install, check::Target, host::Facts, ssh::Machine};
 
-/// It removes no package, and keeps Ubuntu's needrestart from restarting services.
-pub(super) const APT_INSTALL: &str = "DEBIAN_FRONTEND=noninteractive NEEDRESTART_SUSPEND=1 \
-    apt-get install -qy --no-install-recommends --no-remove -o DPkg::Lock::Timeout=300";
+/// Defines two shell functions.
+///
+/// `apt_get` waits up to ten minutes for APT's locks, which a new server often holds. APT's own `DPkg::Lock::Timeout`
+/// does not cover the package lists. `apt_install` removes no package, and keeps needrestart from restarting services.
+pub(super) const APT_FUNCTIONS: &str = r#"
+export LC_ALL=C DEBIAN_FRONTEND=noninteractive NEEDRESTART_SUSPEND=1
+apt_get() {
+    deadline=$(($(date +%s) + 600))
+    until printed=$(apt-get "$@" 2>&1); do
+        case $printed in
+        *'Could not get lock'*) ;;
+        *) printf '%s\n' "$printed" >&2; return 1 ;;
+        esac
+        [ "$(date +%s)" -lt $deadline ] || { printf '%s\n' "$printed" >&2; exit 1; }
+        sleep 2
+    done
+}
+apt_install() { apt_get install -qy --no-install-recommends --no-remove "$@"; }
+"#;
+
+/// The first restic that opens version 2 of its repositories, which it also creates by default.
+const RESTIC_MIN: &str = "0.14.0";
+/// The first Docker in which an agent builds.
+const BUILDS_DOCKER_MIN: &str = "23";
 
 /// A package manager.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -19,6 +43,7 @@ pub(super) enum Manager {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Tool {
     Engine,
+    Buildx,
     Restic,
     Nftables,
     Iptables,
@@ -28,8 +53,9 @@ pub(super) enum Tool {
 }
 
 impl Tool {
-    pub const ALL: [Self; 7] = [
+    pub const ALL: [Self; 8] = [
         Self::Engine,
+        Self::Buildx,
         Self::Restic,
         Self::Nftables,
         Self::Iptables,
@@ -38,10 +64,11 @@ impl Tool {
         Self::Certificates,
     ];
 
-    /// Except for the engine, this is also its package.
+    /// For most tools, this is also the package.
     pub fn name(self) -> &'static str {
         match self {
             Self::Engine => "a container engine",
+            Self::Buildx => "Docker's client with buildx",
             Self::Restic => "restic",
             Self::Nftables => "nftables",
             Self::Iptables => "iptables",
@@ -57,6 +84,7 @@ impl Tool {
             Self::Engine => {
                 "has dockerd || [ -S /run/docker.sock ] || [ -S /run/podman/podman.sock ]"
             }
+            Self::Buildx => "has dockerd && docker buildx version >/dev/null 2>&1",
             Self::Restic => "has restic",
             Self::Nftables => "has nft",
             Self::Iptables => "has iptables",
@@ -76,6 +104,8 @@ impl Tool {
 pub(super) struct Packages {
     manager: Manager,
     pub names: Vec<&'static str>,
+    /// Those of `names` that only some releases of Debian and Ubuntu have.
+    optional: &'static [&'static str],
     /// The unit of the new engine.
     engine: Option<&'static str>,
 }
@@ -83,34 +113,73 @@ pub(super) struct Packages {
 impl Packages {
     /// `None` if there is nothing to install, or no known package manager.
     pub fn providing(tools: &[Tool], facts: &Facts) -> Option<Self> {
-        let mut packages = Self { manager: facts.manager?, names: Vec::new(), engine: None };
+        let manager = facts.manager?;
+        let gets_podman = facts.has_podman || manager == Manager::Dnf;
+        let gets_docker = tools.contains(&Tool::Engine) && !gets_podman;
+
+        let mut packages = Self { manager, names: Vec::new(), optional: &[], engine: None };
         for tool in tools {
-            if *tool != Tool::Engine {
-                packages.names.push(tool.name());
-            } else if facts.has_podman || packages.manager == Manager::Dnf {
-                packages.names.push("podman");
-                packages.engine = Some("podman.socket");
-            } else {
-                // Docker only recommends AppArmor's parser, but needs it on a kernel with AppArmor.
-                packages.names.extend(["docker.io", "apparmor"]);
-                packages.engine = Some("docker");
+            match tool {
+                Tool::Engine if gets_docker => {
+                    // Docker only recommends AppArmor's parser, but needs it on a kernel with AppArmor.
+                    packages.names.extend(["docker.io", "apparmor"]);
+                    packages.engine = Some("docker");
+                }
+                Tool::Engine => {
+                    packages.names.push("podman");
+                    packages.engine = Some("podman.socket");
+                }
+                Tool::Buildx => {
+                    let engine = if gets_docker {
+                        Some("docker.io")
+                    } else {
+                        facts.docker_package.as_deref()
+                    };
+                    packages.optional = build_packages(engine);
+                    packages.names.extend(packages.optional);
+                }
+                Tool::Iptables if manager == Manager::Dnf => packages.names.push("iptables-nft"),
+                _ => packages.names.push(tool.name()),
             }
         }
         if packages.names.is_empty() { None } else { Some(packages) }
     }
 
-    fn script(&self) -> String {
+    /// One broken source fails the update, although the others may have the packages.
+    fn apt_script(&self) -> String {
+        let mut required = self.names.clone();
+        required.retain(|name| !self.optional.contains(name));
+        let (required, optional) = (required.join(" "), self.optional.join(" "));
+
+        format!(
+            r#"{APT_FUNCTIONS}
+            apt_get update -q || echo 'apt-get update failed'
+            set -- {required}
+            for name in {optional}; do
+                if apt_install --no-upgrade --simulate "$@" $name; then set -- "$@" $name; fi
+            done
+            apt_install --no-upgrade "$@""#
+        )
+    }
+
+    /// Not all of these distributions have restic and btrfs-progs. Older ones have `iptables` in place of `iptables-nft`.
+    fn dnf_script(&self) -> String {
         let names = self.names.join(" ");
+        format!(
+            "dnf -qy makecache
+            for name in {names}; do
+                if dnf -qy info $name >/dev/null; then dnf -qy install $name
+                elif [ $name = iptables-nft ]; then dnf -qy install iptables
+                fi
+            done"
+        )
+    }
+
+    /// It skips what the distribution may lack. The caller reports what is still missing.
+    fn script(&self) -> String {
         let install = match self.manager {
-            // One broken source fails the update, although the others may have the packages.
-            Manager::Apt => {
-                format!("apt-get update -q || echo 'apt-get update failed'\n{APT_INSTALL} {names}")
-            }
-            // Not all of these distributions have restic and btrfs-progs. The caller reports what is still missing.
-            Manager::Dnf => format!(
-                "dnf -qy makecache\n\
-                 for name in {names}; do if dnf -qy info $name >/dev/null; then dnf -qy install $name; fi; done"
-            ),
+            Manager::Apt => self.apt_script(),
+            Manager::Dnf => self.dnf_script(),
         };
         let enable = self.engine.map(|unit| format!("systemctl enable --now {unit}"));
         format!("exec >&2\n{install}\n{}", enable.unwrap_or_default())
@@ -122,6 +191,75 @@ impl Packages {
         installed
             .map(drop)
             .map_err(|failure| failure.hint("to continue without them, pass --no-distro-packages"))
+    }
+}
+
+/// The client and buildx for an engine's package. Those of Docker's repository conflict with the distribution's.
+fn build_packages(engine: Option<&str>) -> &'static [&'static str] {
+    match engine {
+        Some("docker-ce") => &["docker-ce-cli", "docker-buildx-plugin"],
+        Some(_) => &["docker-cli", "docker-buildx"],
+        None => &[],
+    }
+}
+
+fn restic_warning(facts: &Facts) -> Option<String> {
+    let version = facts.restic_version.as_ref().filter(|version| is_older(version, RESTIC_MIN))?;
+    Some(format!(
+        "has restic {version}, which cannot restore or continue the backups of a node with {RESTIC_MIN} or later; \
+         run `restic self-update --output /usr/local/bin/restic` there"
+    ))
+}
+
+fn build_warning(facts: &Facts) -> Option<String> {
+    let version = facts.docker_version.as_ref();
+    let is_old = version.is_some_and(|version| is_older(version, BUILDS_DOCKER_MIN));
+    if !is_old && !facts.missing.contains(&Tool::Buildx) {
+        return None;
+    }
+    Some(format!(
+        "cannot build images; install Docker {BUILDS_DOCKER_MIN} or later there, with its client and buildx"
+    ))
+}
+
+impl Install {
+    /// The distribution's packages that a machine gets.
+    pub(super) fn packages(&self, target: &Target) -> Option<Packages> {
+        if self.no_distro_packages {
+            return None;
+        }
+        let mut missing = target.missing_tools();
+        missing.retain(|tool| *tool != Tool::Buildx || self.permissions.allows_builds());
+        Packages::providing(&missing, &target.facts)
+    }
+
+    /// Reports what a machine still lacks, or has in a version that is too old.
+    pub(super) fn report_missing_tools(&self, target: &Target) -> Outcome {
+        let (name, mut missing) = (&target.machine.destination, target.missing_tools());
+        let needs_restic = self.backups.is_some() || self.rebuild.recovery_file.is_some();
+        if needs_restic && missing.contains(&Tool::Restic) {
+            let detail = format!("{name} lacks restic, which backs up its volumes");
+            return Err(Failure::new(Exit::Conflict, detail)
+                .hint("install it there; RHEL and its relatives have it in EPEL"));
+        }
+
+        let mut warnings = Vec::new();
+        missing.retain(|tool| *tool != Tool::Buildx);
+        if !missing.is_empty() {
+            let names: Vec<&str> = missing.into_iter().map(Tool::name).collect();
+            warnings.push(format!("lacks {}", names.join(", ")));
+        }
+        if target.runs_agent {
+            warnings.extend(restic_warning(&target.facts));
+        }
+        if target.runs_agent && self.permissions.allows_builds() {
+            warnings.extend(build_warning(&target.facts));
+        }
+
+        for warning in warnings {
+            output::say(format!("warning: {name} {warning}"));
+        }
+        Ok(())
     }
 }
 
@@ -140,5 +278,65 @@ mod tests {
         assert_eq!(names(Some(Manager::Apt), true).unwrap(), "podman restic");
         assert_eq!(names(Some(Manager::Dnf), false).unwrap(), "podman restic");
         assert_eq!(names(None, false), None);
+    }
+
+    /// Runs the script with a stand-in for the package manager, and returns what it has installed.
+    fn installed(tools: &[Tool], facts: &Facts, manager: &str) -> String {
+        let dir = tempfile::tempdir().unwrap();
+        let script = Packages::providing(tools, facts).unwrap().script();
+        let script = format!(
+            "manager() {{ {manager}; }}\nalias apt-get=manager dnf=manager sleep=: systemctl=:\n{script}"
+        );
+        let mut shell = std::process::Command::new("sh");
+        let output = shell.args(["-euc", &script]).current_dir(&dir).output().unwrap();
+        assert!(output.status.success(), "{output:?}");
+        std::fs::read_to_string(dir.path().join("installed")).unwrap()
+    }
+
+    #[test]
+    fn apt_waits_for_locks_and_adds_the_build_tools_that_fit_the_engine() {
+        let ubuntu = r#"[ -e "tried-$1" ] || { touch "tried-$1"; echo 'E: Could not get lock'; return 100; }
+            case $* in
+            update*) touch lists ;;
+            *docker-cli*) return 100 ;;
+            *--simulate*) ;;
+            *) shift 5; [ -e lists ] && echo "$*" >installed ;;
+            esac"#;
+        let mut facts = Facts { manager: Some(Manager::Apt), ..Facts::default() };
+        let both = [Tool::Engine, Tool::Buildx];
+        assert_eq!(installed(&both, &facts, ubuntu), "docker.io apparmor docker-buildx\n");
+
+        facts.has_podman = true;
+        assert_eq!(installed(&both, &facts, ubuntu), "podman\n");
+
+        facts.docker_package = Some("docker-ce".into());
+        assert_eq!(
+            installed(&[Tool::Buildx], &facts, ubuntu),
+            "docker-ce-cli docker-buildx-plugin\n"
+        );
+    }
+
+    #[test]
+    fn dnf_finds_iptables_under_either_name() {
+        let facts = Facts { manager: Some(Manager::Dnf), ..Facts::default() };
+        for name in ["iptables-nft", "iptables"] {
+            let dnf =
+                format!("case $2 in info) [ $3 = {name} ] ;; install) echo $3 >>installed ;; esac");
+            assert_eq!(installed(&[Tool::Restic, Tool::Iptables], &facts, &dnf).trim(), name);
+        }
+    }
+
+    #[test]
+    fn only_old_versions_get_a_warning() {
+        for (restic, docker, is_old) in [("0.12.1", "20.10.24", true), ("0.14.0", "23.0.0", false)]
+        {
+            let facts = Facts {
+                restic_version: Some(restic.into()),
+                docker_version: Some(docker.into()),
+                ..Facts::default()
+            };
+            assert_eq!(restic_warning(&facts).is_some(), is_old);
+            assert_eq!(build_warning(&facts).is_some(), is_old);
+        }
     }
 }

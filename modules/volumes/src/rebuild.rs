@@ -1,0 +1,201 @@
+//! The data of a rebuilt cluster: what it still lacks, and what it may do to the stores that it shares with the old one.
+
+use palisade_contract::{
+    Code, Context, Error, Finding, Method, MethodContext, Nothing, Resource, Result, Severity,
+    Verb,
+    node::{Capability, Node},
+    rebuild::Rebuild,
+    time::rfc3339,
+};
+use palisade_instances::volumes::{VOLUMES, VolumeRow};
+use palisade_plan::volumes::{StoreAccess, Work};
+use palisade_state::{Tx, View};
+use palisade_uploads::Inventory;
+use palisade_workloads::volume_users::Group;
+use schemars::JsonSchema;
+use serde::Serialize;
+
+use crate::stores::setting::WRITE;
+
+/// How far `palisade cluster install --recovery-file` has come.
+#[derive(Serialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+struct RebuildStatus {
+    /// The time of the restored records.
+    as_of: String,
+    /// Whether the cluster is only a rehearsal.
+    rehearsal: bool,
+    /// Whether it has finished. Backups, schedules, certificates, providers and notifications wait for that.
+    finished: bool,
+    /// The volumes that are still on nodes of the old cluster.
+    lost_volumes: Vec<LostVolumes>,
+    /// The built images and sent files that present specs name, and that no node has.
+    lost_uploads: Vec<LostUpload>,
+}
+
+/// Volumes that are mounted together, and so must be restored together.
+#[derive(Serialize, JsonSchema)]
+struct LostVolumes {
+    /// Their tenant.
+    tenant: String,
+    /// Their names.
+    names: Vec<String>,
+    /// The job that works on them.
+    job: Option<String>,
+}
+
+/// An upload that no node has.
+#[derive(Serialize, JsonSchema)]
+struct LostUpload {
+    /// Its tenant.
+    tenant: String,
+    /// Its digest.
+    digest: String,
+    /// Its name.
+    name: String,
+}
+
+pub(crate) fn methods() -> Vec<Method> {
+    vec![
+        Method::query("rebuild", "get", WRITE, get)
+            .summary("Gets the state of the cluster's rebuild from a recovery file.")
+            .rest(Verb::Get, "/rebuild")
+            .on(|_| Resource::cluster("volume-store", "")),
+        Method::mutation("rebuild", "finish", WRITE, finish)
+            .summary("Ends a rebuild. Unless it is a rehearsal, backups, schedules and providers resume.")
+            .rest(Verb::Post, "/rebuild/finish")
+            .on(|_| Resource::cluster("volume-store", "")),
+    ]
+}
+
+fn require(view: &View) -> Result<Rebuild> {
+    Rebuild::read(view)?.ok_or_else(|| {
+        Error::new(Code::NotFound, "this cluster was not rebuilt from a recovery file")
+    })
+}
+
+fn get(cx: &MethodContext, view: &View, _: Nothing) -> Result<RebuildStatus> {
+    status(&cx.context, view, &require(view)?)
+}
+
+fn finish(cx: &MethodContext, tx: &mut Tx, _: Nothing) -> Result<RebuildStatus> {
+    let mut rebuild = require(tx.view())?;
+    rebuild.is_finished = true;
+    rebuild.write(tx)?;
+    status(&cx.context, tx.view(), &rebuild)
+}
+
+fn status(cx: &Context, view: &View, rebuild: &Rebuild) -> Result<RebuildStatus> {
+    let inventory = cx.service::<Inventory>()?;
+    let mut lost_uploads = Vec::new();
+    for upload in inventory.used(view)? {
+        if !upload.is_past && inventory.holders(cx, view, &upload.id)?.is_empty() {
+            let tenant = upload.id.tenant().to_owned();
+            lost_uploads.push(LostUpload { tenant, digest: upload.id.digest(), name: upload.name });
+        }
+    }
+
+    Ok(RebuildStatus {
+        as_of: rfc3339(rebuild.as_of_ms),
+        rehearsal: rebuild.rehearsal_users.is_some(),
+        finished: rebuild.is_finished,
+        lost_volumes: lost_volumes(cx, view)?,
+        lost_uploads,
+    })
+}
+
+fn lost_volumes(cx: &Context, view: &View) -> Result<Vec<LostVolumes>> {
+    let mut groups: Vec<LostVolumes> = Vec::new();
+    for volume in VOLUMES.all(view)?.into_iter().map(|(_, row)| row.value) {
+        if volume.is_aside() || volume.deletion.is_some() || !is_lost(cx, view, &volume)? {
+            continue;
+        }
+
+        let together = Group::of(view, &volume.tenant, [volume.name.clone()])?.volumes;
+        let known = groups.iter_mut().find(|group| {
+            group.tenant == volume.tenant
+                && together.iter().any(|other| group.names.contains(&other.name))
+        });
+        match known {
+            Some(group) => group.names.push(volume.name),
+            None => groups.push(LostVolumes {
+                tenant: volume.tenant,
+                names: vec![volume.name],
+                job: volume.upkeep.job,
+            }),
+        }
+    }
+    Ok(groups)
+}
+
+/// Whether a volume is on a node of the cluster that this one was rebuilt from. Replacing it loses nothing.
+pub(crate) fn is_lost(cx: &Context, view: &View, volume: &VolumeRow) -> Result<bool> {
+    let (Some(rebuild), Some(id)) = (Rebuild::read(view)?, &volume.node) else { return Ok(false) };
+    Ok(match cx.ports.nodes.get()?.find(view, id.as_str())? {
+        Some(node) => rebuild.is_former(&node),
+        None => volume.created_at_ms <= rebuild.as_of_ms,
+    })
+}
+
+/// `REBUILD-1`, `REBUILD-3`: every use of a store by a node passes here.
+pub(crate) fn limit_access(
+    view: &View,
+    node: &Node,
+    work: &Work,
+    access: &mut StoreAccess,
+) -> Result<()> {
+    let Some(rebuild) = Rebuild::read(view)? else { return Ok(()) };
+    access.cluster_suffix = rebuild.backup_suffix();
+    if only_reads(work) {
+        return Ok(());
+    }
+
+    Rebuild::require_active(view, "write to a store")?;
+    if !node.supports(Capability::Snapshots) {
+        let detail = format!(
+            "the agent of node {} is too old for the backups of a rebuilt cluster; upgrade it",
+            node.name
+        );
+        return Err(Error::new(Code::InvalidState, detail));
+    }
+    Ok(())
+}
+
+/// Such work does not even lock a repository.
+fn only_reads(work: &Work) -> bool {
+    matches!(
+        work,
+        Work::List { .. }
+            | Work::Restore { .. }
+            | Work::RestoreUploads { .. }
+            | Work::Survey { .. }
+    )
+}
+
+/// Says that the cluster is passive, if it is.
+pub(crate) fn finding(view: &View) -> Result<Option<Finding>> {
+    let (severity, state, fix) = if Rebuild::is_rehearsal(view)? {
+        (
+            Severity::Warning,
+            "is a rehearsal",
+            "erase its servers when you are done: they have your data and keys",
+        )
+    } else if Rebuild::is_passive(view)? {
+        (
+            Severity::Error,
+            "has not finished its rebuild",
+            "run the same `palisade cluster install` again",
+        )
+    } else {
+        return Ok(None);
+    };
+    Ok(Some(Finding {
+        check: "cluster.rebuild".to_owned(),
+        severity,
+        message: format!(
+            "this cluster {state}: it makes no backups, runs no schedules and calls no providers"
+        ),
+        fix: fix.to_owned(),
+        count: None,
+    }))
+}

@@ -1,0 +1,78 @@
+//! `REBUILD-2`: gives everything in a node's spec the limits of a clone, whichever module has put it there.
+//!
+//! The network module closes the cluster network, and the ingress asks for the password.
+
+use palisade_contract::{instance_options::Task, node_spec::NodeSpecPart, rebuild::NOT_STARTED};
+use palisade_plan::{disks::WAIT_LABEL, instance::opens_node, wire::PULL_ONLY};
+
+/// Makes all ports private, and keeps the instances from starting that the cluster network cannot confine.
+pub(crate) fn confine(spec: &mut NodeSpecPart) {
+    // Logs and metrics would arrive under the names of the real cluster's nodes.
+    spec.telemetry.clear();
+
+    for (id, instance) in &mut spec.instances {
+        if instance.driver == PULL_ONLY {
+            continue;
+        }
+
+        let mut plain = Task::default();
+        let task = spec.instance_options.get_mut(id).unwrap_or(&mut plain);
+        match escape(task) {
+            Some(reason) => {
+                let message = format!("{NOT_STARTED}, because it {reason}");
+                instance.labels.insert(WAIT_LABEL.to_owned(), message);
+            }
+            None => task.settings.private_ports.extend(instance.ports.keys().cloned()),
+        }
+    }
+}
+
+/// How an instance could reach something outside the cluster.
+fn escape(task: &Task) -> Option<&'static str> {
+    let tasks = || task.companions.iter().map(|companion| &companion.options).chain([task]);
+    let mut mounts = tasks().flat_map(|task| task.settings.mounts.values());
+
+    if !task.settings.cluster_network && !task.settings.host.no_network {
+        Some("is not a container on the cluster network")
+    } else if tasks().any(reaches_node) {
+        Some("has privileges, a socket, a device or a namespace of its node")
+    } else if mounts.any(|mount| mount.remote.is_some() && !mount.read_only) {
+        Some("writes to a remote volume")
+    } else {
+        None
+    }
+}
+
+fn reaches_node(task: &Task) -> bool {
+    let settings = &task.settings.container;
+    settings.host_pid
+        || settings.host_ipc
+        || task
+            .container
+            .iter()
+            .any(|container| container.privileged || !container.devices.is_empty())
+        || task.mounts.iter().any(|mount| opens_node(&mount.host_path))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn only_a_plain_container_on_the_cluster_network_starts() {
+        let network = json!({"clusterNetwork": true});
+        let socket = json!({"mounts": [{"hostPath": "/var/run/docker.sock", "path": "/engine"}]});
+        let cases = [
+            (json!({"settings": network, "mounts": [{"volume": "vol_a", "path": "/data"}]}), true),
+            (json!({}), false),
+            (json!({"settings": network, "container": {"image": "a", "privileged": true}}), false),
+            (json!({"settings": network, "companions": [{"options": socket}]}), false),
+        ];
+        for (task, starts) in cases {
+            let parsed = palisade_state::json::from_value(&task).unwrap();
+            assert_eq!(escape(&parsed).is_none(), starts, "REBUILD-2: {task}");
+        }
+    }
+}

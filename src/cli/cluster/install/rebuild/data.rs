@@ -1,0 +1,153 @@
+//! Restores the volumes and uploads that the rebuilt cluster lacks.
+//!
+//! Nothing runs with them yet, so this needs no deploy. It therefore also covers workloads outside apps, and changes no spec.
+
+use std::collections::BTreeMap;
+
+use futures::StreamExt;
+use palisade_cli::output::{self, Failure, Outcome, Progress, cell, text};
+use palisade_client::{BASE, Call, Client, edge, segment};
+use palisade_contract::scope;
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+use super::{super::wait::POLL, get, list, scoped};
+
+/// How many groups of volumes are restored at a time. Each has a restic process.
+const PARALLEL: usize = 4;
+const UPLOADS_MAX: usize = 1000;
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(super) struct Status {
+    pub as_of: String,
+    lost_volumes: Vec<Group>,
+    lost_uploads: Vec<Upload>,
+}
+
+/// Volumes that must share a node.
+#[derive(Deserialize)]
+struct Group {
+    tenant: String,
+    names: Vec<String>,
+    job: Option<String>,
+}
+
+#[derive(Deserialize)]
+struct Upload {
+    tenant: String,
+    digest: String,
+    name: String,
+}
+
+/// Returns a line for everything that it could not restore.
+pub(super) async fn restore(client: &Client) -> Outcome<Vec<String>> {
+    let status: Status = get(client, "rebuild").await?;
+    let mut problems = restore_uploads(client, &status.lost_uploads).await;
+
+    let restores = status.lost_volumes.iter().map(|group| async move {
+        let failure = Box::pin(group.restore(client)).await.err()?;
+        Some(format!("cannot restore {}: {}", group.title(), failure.detail))
+    });
+    let ended: Vec<_> = futures::stream::iter(restores).buffer_unordered(PARALLEL).collect().await;
+    problems.extend(ended.into_iter().flatten());
+    Ok(problems)
+}
+
+async fn restore_uploads(client: &Client, uploads: &[Upload]) -> Vec<String> {
+    let mut by_tenant: BTreeMap<&str, Vec<Value>> = BTreeMap::new();
+    for Upload { tenant, digest, name } in uploads {
+        // One that is in no backup must not stop the others. A workload that needs it says so.
+        by_tenant
+            .entry(tenant)
+            .or_default()
+            .push(json!({"digest": digest, "name": name, "optional": true}));
+    }
+
+    let mut problems = Vec::new();
+    for (tenant, wanted) in by_tenant {
+        for batch in wanted.chunks(UPLOADS_MAX) {
+            output::say(format!("restoring built images and sent files: {}", batch.len()));
+            let ended = run(client, tenant, "upload-restores", json!({ "uploads": batch })).await;
+            problems.extend(
+                ended.err().map(|failure| format!("cannot restore uploads: {}", failure.detail)),
+            );
+        }
+    }
+    problems
+}
+
+impl Group {
+    fn title(&self) -> String {
+        Vec::from_iter(self.names.iter().map(|name| scoped(&self.tenant, name))).join(", ")
+    }
+
+    async fn restore(&self, client: &Client) -> Outcome {
+        output::say(format!("restoring {}", self.title()));
+        if let Some(job) = &self.job {
+            return follow(client, job).await;
+        }
+
+        for name in &self.names {
+            self.require_backup(client, name).await?;
+        }
+        let Some((first, others)) = self.names.split_first() else { return Ok(()) };
+        let input = json!({"with": others, "only": true, "switch": true});
+        run(client, &self.tenant, &format!("volumes/{}/restore", segment(first)), input).await
+    }
+
+    /// Asks the store, because the restored records are older than the newest backups.
+    async fn require_backup(&self, client: &Client, name: &str) -> Outcome {
+        let (path, tenant) =
+            (format!("volumes/{}/backups", segment(name)), scope::label(&self.tenant));
+        run(client, &self.tenant, &format!("{path}/refresh"), json!({})).await?;
+
+        match client.call(Call::get(format!("{BASE}/{path}")).query("tenant", tenant)).await {
+            Err(error) if error.is("NOT_FOUND") => Err(failure(format!(
+                "{name} has no backup; to start it empty, run `palisade volume rm {name} --force --tenant {tenant}`"
+            ))),
+            response => Ok(response.map(drop)?),
+        }
+    }
+}
+
+fn failure(detail: String) -> Failure {
+    Failure::new(output::Exit::Error, detail)
+}
+
+/// Starts a job and follows it.
+async fn run(client: &Client, tenant: &str, path: &str, input: Value) -> Outcome {
+    let call =
+        Call::post(format!("{BASE}/{path}")).query("tenant", scope::label(tenant)).json(input);
+    follow(client, &cell(&client.call(call).await?.body, "/id")).await
+}
+
+/// Waits until a job has ended, or has switched its volumes. Their instances may need those of another job.
+async fn follow(client: &Client, id: &str) -> Outcome {
+    let mut progress = Progress::new();
+    loop {
+        let job: Value = get(client, &format!("jobs/{id}")).await?;
+        let steps: Vec<Value> = list(client, &format!("jobs/{id}/steps")).await?;
+        if has_switched(&steps) || job["state"] == "done" {
+            let outputs = steps.iter().filter_map(|step| step["output"].as_object()).flatten();
+            for (name, value) in outputs.filter(|(name, _)| name.starts_with("warning")) {
+                progress.line(&format!("{name}: {}", cell(value, "")));
+            }
+            return Ok(());
+        }
+        if !job["finishedAt"].is_null() {
+            return Err(failure(
+                text(&job, "/error").unwrap_or("its job was cancelled").to_owned(),
+            ));
+        }
+
+        if let Some(message) = text(&job, "/message").filter(|message| !message.is_empty()) {
+            progress.update(&format!("{}: {message}", cell(&job, "/subject")));
+        }
+        edge::sleep(POLL * 2).await;
+    }
+}
+
+pub(super) fn has_switched(steps: &[Value]) -> bool {
+    steps.iter().any(|step| step["kind"] == "volume.swap" && step["state"] == "done")
+}

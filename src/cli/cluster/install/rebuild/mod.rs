@@ -1,0 +1,95 @@
+//! `cluster install --recovery-file`: brings a lost cluster back on bare machines, or rehearses that.
+//!
+//! `replica` gives the first machine the restored state, and an ordinary installation adds the rest. `data` then restores
+//! what the cluster says it lacks, so a second run continues the first. `serving` waits for the workloads.
+
+mod data;
+mod replica;
+mod report;
+mod serving;
+
+use std::path::{Path, PathBuf};
+
+use palisade_cli::{
+    Session,
+    commands::backups::RecoveryFile,
+    output::{Exit, Failure, Outcome},
+};
+use palisade_client::{BASE, Call, Client};
+use serde::de::DeserializeOwned;
+
+use self::{replica::Marker, report::Report};
+use super::{CONTINUE, Install, WAIT_DEFAULT, package::Package, records::decode};
+
+/// The flags of `cluster install` for a rebuild.
+#[derive(Debug, clap::Args)]
+pub(super) struct Rebuild {
+    /// Bring back a lost cluster and its apps from their backups, with the file from `cluster backups set`
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["backups", "network_range", "no_network"])]
+    pub recovery_file: Option<PathBuf>,
+    /// Confirm that no server of the old cluster will run again; without that, the rebuild is a rehearsal
+    #[arg(long, requires = "recovery_file")]
+    old_cluster_is_gone: bool,
+}
+
+async fn get<T: DeserializeOwned>(client: &Client, path: &str) -> Outcome<T> {
+    decode(&client.call(Call::get(format!("{BASE}/{path}"))).await?.body)
+}
+
+async fn list<T: DeserializeOwned>(client: &Client, path: &str) -> Outcome<Vec<T>> {
+    client.list(Call::get(format!("{BASE}/{path}"))).await?.iter().map(decode).collect()
+}
+
+/// A name as commands take it.
+fn scoped(tenant: &str, name: &str) -> String {
+    if tenant.is_empty() { name.to_owned() } else { format!("{tenant}/{name}") }
+}
+
+impl Install {
+    pub(super) async fn rebuild(
+        mut self,
+        session: &Session,
+        package: &Package,
+        file: &Path,
+    ) -> Outcome {
+        let recovery = RecoveryFile::read(file)?;
+        let mut targets = Box::pin(self.inspect()).await?;
+        let marker = match Marker::find(&targets, &recovery.lineage).await? {
+            Some(marker) => self.resume(session, &targets, marker)?,
+            None => match Box::pin(self.begin(session, package, &mut targets, (file, &recovery)))
+                .await?
+            {
+                Some(marker) => marker,
+                None => return self.report(session.format(), &targets, None),
+            },
+        };
+
+        let (targets, state) = Box::pin(self.converge(session, package)).await?;
+        let Some(state) = state else { return self.report(session.format(), &targets, None) };
+        let client = state.client(session.timeout().unwrap_or(WAIT_DEFAULT))?;
+
+        let rest = async {
+            let mut problems = data::restore(&client).await?;
+            // One app that cannot come back must not leave the others without backups and certificates.
+            client.call(Call::post(format!("{BASE}/rebuild/finish"))).await?;
+            let workloads = serving::wait(&client, session.wait_limit()).await?;
+            problems.extend(workloads.problems);
+
+            let mut report = Report::read(&client, &state, &targets, &marker).await?;
+            report.not_started = workloads.not_started;
+            report.problems = problems;
+            Outcome::Ok(report)
+        };
+        let report = Box::pin(rest).await.map_err(|failure| failure.note(CONTINUE))?;
+        report.print(session.format())?;
+        if report.problems.is_empty() {
+            return Ok(());
+        }
+
+        let failure = Failure::new(Exit::Error, "the cluster runs, but not everything is back");
+        // The current context may still be that of the old cluster.
+        let palisade = format!("`palisade --context {} ", state.context.name);
+        let notes = report.problems.iter().map(|problem| problem.replace("`palisade ", &palisade));
+        Err(notes.fold(failure, Failure::note).hint(CONTINUE))
+    }
+}

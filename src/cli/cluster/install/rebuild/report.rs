@@ -1,0 +1,255 @@
+//! What a rebuild has brought back, and what is left for the user to do.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use palisade_cli::output::{self, Format, Outcome, cell, text};
+use palisade_client::{BASE, Call, Client};
+use palisade_contract::scope;
+use serde::Serialize;
+use serde_json::{Value, json};
+
+use super::{
+    super::{check::Target, state::State},
+    data::Status,
+    get, list,
+    replica::{Marker, REHEARSAL_USER},
+    scoped,
+};
+
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(super) struct Report {
+    cluster: String,
+    context: String,
+    /// `USER:PASSWORD` for the routes of a rehearsal.
+    rehearsal_login: Option<String>,
+    state_as_of: String,
+    /// The name of the node on each machine.
+    nodes: BTreeMap<String, String>,
+    apps: Vec<App>,
+    /// The restored backup of each volume outside the apps.
+    volumes: BTreeMap<String, String>,
+    /// The addresses at which each host is served.
+    dns: BTreeMap<String, Vec<String>>,
+    /// The credentials of the backup that work.
+    access: Vec<String>,
+    warnings: Vec<String>,
+    pub not_started: Vec<String>,
+    pub problems: Vec<String>,
+}
+
+#[derive(Serialize)]
+struct App {
+    name: String,
+    deploy: u64,
+    /// The restored backup of each volume.
+    volumes: BTreeMap<String, String>,
+}
+
+fn items(array: &Value) -> impl Iterator<Item = &Value> {
+    array.as_array().into_iter().flatten()
+}
+
+fn tenant(record: &Value) -> &str {
+    text(record, "/tenant").unwrap_or_default()
+}
+
+fn full_name(record: &Value) -> String {
+    scoped(tenant(record), &cell(record, "/name"))
+}
+
+/// Describes the backup that each volume got since `as_of`, also in an earlier run.
+async fn restored_backups(client: &Client, as_of: &str) -> Outcome<BTreeMap<String, String>> {
+    let mut jobs: Vec<Value> = list(client, "jobs").await?;
+    jobs.retain(|job| job["template"] == "restore" && text(job, "/createdAt") > Some(as_of));
+    jobs.sort_by_key(|job| cell(job, "/createdAt"));
+
+    let mut backups = BTreeMap::new();
+    for job in jobs {
+        let steps: Vec<Value> = list(client, &format!("jobs/{}/steps", cell(&job, "/id"))).await?;
+        if !super::data::has_switched(&steps) {
+            continue;
+        }
+        for (key, backup) in steps.iter().filter_map(|step| step["output"].as_object()).flatten() {
+            if let Some(volume) = key.strip_prefix("backup of ") {
+                backups.insert(scoped(tenant(&job), volume), cell(backup, ""));
+            }
+        }
+    }
+    Ok(backups)
+}
+
+async fn restored_access(client: &Client, as_of: &str) -> Outcome<Vec<String>> {
+    let kinds = [
+        ("api-tokens", "token"),
+        ("principals", "principal"),
+        ("join-tokens", "join token"),
+        ("signin-rules", "sign-in rule"),
+    ];
+    let mut all = Vec::new();
+    for (path, kind) in kinds {
+        for record in list::<Value>(client, path).await? {
+            let works = text(&record, "/status").is_none_or(|status| status == "active");
+            if works && text(&record, "/createdAt") < Some(as_of) {
+                let words = [Some(kind), text(&record, "/name"), text(&record, "/id")];
+                all.push(Vec::from_iter(words.into_iter().flatten()).join(" "));
+            }
+        }
+    }
+    Ok(all)
+}
+
+/// Names the data that is in no backup, because it was in a host path.
+async fn host_path_warnings(client: &Client) -> Outcome<Vec<String>> {
+    let mut warnings = Vec::new();
+    for workload in list::<Value>(client, "workloads").await? {
+        for mount in
+            items(&workload["spec"]["task"]["mounts"]).filter(|mount| mount["readOnly"] != true)
+        {
+            if let Some(path) = text(mount, "/hostPath").filter(|path| !path.ends_with(".sock")) {
+                warnings.push(format!(
+                    "{} writes to the host path {path}, which is in no backup",
+                    full_name(&workload)
+                ));
+            }
+        }
+    }
+    Ok(warnings)
+}
+
+impl Report {
+    pub async fn read(
+        client: &Client,
+        state: &State,
+        targets: &[Target],
+        marker: &Marker,
+    ) -> Outcome<Self> {
+        let Status { as_of, .. } = get(client, "rebuild").await?;
+        let mut report = Self {
+            cluster: state.record.cluster.clone(),
+            context: state.context.name.clone(),
+            rehearsal_login: marker
+                .password
+                .as_ref()
+                .map(|password| format!("{REHEARSAL_USER}:{password}")),
+            nodes: BTreeMap::new(),
+            apps: Vec::new(),
+            volumes: restored_backups(client, &as_of).await?,
+            dns: BTreeMap::new(),
+            access: restored_access(client, &as_of).await?,
+            warnings: host_path_warnings(client).await?,
+            not_started: Vec::new(),
+            problems: Vec::new(),
+            state_as_of: as_of,
+        };
+
+        for Target { machine, facts, .. } in targets {
+            let Some(id) = &facts.node else { continue };
+            // The world does not reach a machine at its private address.
+            let ssh_host = machine.destination.rsplit('@').next().filter(|_| machine.is_private);
+            let node = get(client, &format!("nodes/{id}")).await?;
+            report
+                .nodes
+                .insert(ssh_host.unwrap_or(&machine.address).to_owned(), cell(&node, "/name"));
+        }
+        report.add_apps(client).await?;
+        report.add_routes(client).await?;
+        Ok(report)
+    }
+
+    async fn add_apps(&mut self, client: &Client) -> Outcome {
+        for listed in list::<Value>(client, "apps").await? {
+            let call = Call::get(format!("{BASE}/apps/{}", cell(&listed, "/name")));
+            let app = client.call(call.query("tenant", scope::label(tenant(&listed)))).await?.body;
+            let volumes = items(&app["volumes"])
+                .filter_map(|volume| self.volumes.remove_entry(&full_name(volume)));
+            self.apps.push(App {
+                name: full_name(&app),
+                deploy: output::number(&app, "/version"),
+                volumes: volumes.collect(),
+            });
+        }
+        Ok(())
+    }
+
+    async fn add_routes(&mut self, client: &Client) -> Outcome {
+        let ingress: Value = get(client, "ingress").await?;
+        let names = BTreeSet::from_iter(items(&ingress["nodes"]).map(|node| cell(node, "/name")));
+        let serving = self.nodes.iter().filter(|(_, name)| names.contains(*name));
+        let addresses = Vec::from_iter(serving.map(|(address, _)| address.clone()));
+
+        for route in list::<Value>(client, "routes").await? {
+            let id = cell(&route, "/id");
+            if let Some((host, _)) = id.split_once('/').filter(|_| !addresses.is_empty()) {
+                self.dns.insert(host.to_owned(), addresses.clone());
+            }
+            if let Some(problem) = text(&route, "/problem").filter(|problem| !problem.is_empty()) {
+                self.warnings.push(format!("route {id}: {problem}"));
+            }
+        }
+        for address in items(&ingress["addresses"]).filter(|_| self.rehearsal_login.is_none()) {
+            self.warnings.push(format!(
+                "keep the DNS records that lead to {} if `palisade ingress addresses` says that it has moved here",
+                cell(address, "/address")
+            ));
+        }
+        Ok(())
+    }
+
+    pub fn print(&self, format: Format) -> Outcome {
+        if matches!(format, Format::Json | Format::Yaml) {
+            return output::data(output::render_value(format, &json!(self))?.as_bytes());
+        }
+
+        let Self { context, state_as_of, .. } = self;
+        let mut page =
+            format!("cluster {context} has the specs, secrets and settings of {state_as_of}\n");
+        let mut section = |title: &str, lines: Vec<String>| {
+            if !lines.is_empty() {
+                page.push_str(&format!("\n{title}:\n  {}\n", lines.join("\n  ")));
+            }
+        };
+        let backup = |(volume, backup)| format!("{volume} returned to backup {backup}");
+
+        section(
+            "nodes",
+            self.nodes.iter().map(|(address, name)| format!("{name} is now {address}")).collect(),
+        );
+        for app in &self.apps {
+            let deploy = [format!("deploy {}", app.deploy)];
+            section(
+                &format!("app {}", app.name),
+                deploy.into_iter().chain(app.volumes.iter().map(backup)).collect(),
+            );
+        }
+        section("other volumes", self.volumes.iter().map(backup).collect());
+        section("not started", self.not_started.clone());
+        section("warnings", self.warnings.clone());
+        section(
+            "this access works here, even if you revoked it after that time",
+            self.access.clone(),
+        );
+
+        let records =
+            self.dns.iter().map(|(host, addresses)| format!("{host} -> {}", addresses.join(", ")));
+        match &self.rehearsal_login {
+            None => section("change these DNS records", records.collect()),
+            Some(login) => {
+                section(
+                    "leave DNS as it is, and try the sites through your hosts file",
+                    records.collect(),
+                );
+                let limits = vec![
+                    format!(
+                        "routes ask for {login}, and published ports are open only on their server"
+                    ),
+                    "apps cannot connect out; no backup, schedule, notification or provider runs"
+                        .to_owned(),
+                    "erase the servers when you are done: they have your data and keys".to_owned(),
+                ];
+                section("this is a rehearsal", limits);
+            }
+        }
+        output::data(output::visible(&page).as_bytes())
+    }
+}

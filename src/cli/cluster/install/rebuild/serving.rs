@@ -1,0 +1,102 @@
+//! Waits until the workloads of a rebuilt cluster serve.
+
+use std::time::Duration;
+
+use palisade_cli::output::{Outcome, Progress, cell};
+use palisade_client::{Client, edge};
+use palisade_contract::{
+    rebuild::NOT_STARTED,
+    verdict::{Reason, State, Verdict},
+};
+use serde_json::Value;
+
+use super::{get, list, scoped};
+
+const POLL: Duration = Duration::from_secs(1);
+/// How long to wait once only the user can change anything.
+const STUCK_LIMIT: Duration = Duration::from_secs(30);
+
+/// The workloads that do not serve, each with the reason.
+#[derive(Default)]
+pub(super) struct Workloads {
+    pub problems: Vec<String>,
+    /// Those that a rehearsal cannot confine.
+    pub not_started: Vec<String>,
+    /// One of the problems may pass by itself.
+    is_moving: bool,
+}
+
+/// `limit` counts from the last workload that became ready.
+pub(super) async fn wait(client: &Client, limit: Duration) -> Outcome<Workloads> {
+    let mut progress = Progress::new();
+    let mut fewest = usize::MAX;
+    let (mut advanced_at, mut moved_at) = (edge::now(), edge::now());
+    loop {
+        let workloads = Workloads::read(client).await?;
+        if workloads.problems.len() < fewest {
+            fewest = workloads.problems.len();
+            advanced_at = edge::now();
+        }
+        if workloads.is_moving {
+            moved_at = edge::now();
+        }
+
+        let has_time = advanced_at.elapsed() < limit && moved_at.elapsed() < STUCK_LIMIT;
+        match workloads.problems.first() {
+            Some(problem) if has_time => progress.update(&format!("waiting for {problem}")),
+            _ => return Ok(workloads),
+        }
+        edge::sleep(POLL).await;
+    }
+}
+
+impl Workloads {
+    async fn read(client: &Client) -> Outcome<Self> {
+        let mut found = Self::default();
+        let instances: Vec<Value> = list(client, "instances").await?;
+        for workload in list::<Value>(client, "workloads").await? {
+            if workload["wanted"] == "offline" {
+                continue;
+            }
+
+            let name =
+                scoped(workload["tenant"].as_str().unwrap_or_default(), &cell(&workload, "/name"));
+            let own = instances.iter().filter(|instance| instance["workloadId"] == workload["id"]);
+            let mut messages = own.map(|instance| cell(instance, "/status/message"));
+            match messages.find(|message| message.contains(NOT_STARTED)) {
+                Some(message) => found.not_started.push(format!("{name}: {message}")),
+                None => found.judge(client, &name, &workload).await?,
+            }
+        }
+
+        let ingress: Value = get(client, "ingress").await?;
+        for node in ingress["nodes"].as_array().into_iter().flatten() {
+            if let Some(problem) = node["problems"][0].as_str() {
+                found.problems.push(format!("the ingress on {}: {problem}", cell(node, "/name")));
+            }
+        }
+        Ok(found)
+    }
+
+    async fn judge(&mut self, client: &Client, name: &str, workload: &Value) -> Outcome {
+        let verdict: Verdict =
+            get(client, &format!("workloads/{}/verdict", cell(workload, "/id"))).await?;
+        let status = &workload["status"];
+        // An update that failed before the backup still decides the verdict, although the earlier version serves.
+        let has_failed = verdict.state == State::Failed;
+        let serves_earlier =
+            matches!(verdict.reason, Reason::Halted | Reason::HaltedForCapacity | Reason::Reverted);
+        if verdict.state == State::Done
+            || (serves_earlier && status["healthy"] == status["desired"])
+        {
+            return Ok(());
+        }
+
+        let is_stuck = has_failed
+            || matches!(verdict.reason, Reason::NoRoom | Reason::NoNode | Reason::Blocked);
+        self.is_moving |= serves_earlier || !is_stuck;
+        let reason = if verdict.message.is_empty() { verdict.summary } else { verdict.message };
+        self.problems.push(format!("{name}: {reason}"));
+        Ok(())
+    }
+}
