@@ -74,6 +74,8 @@ enum Step {
     Backups,
     /// Deploy, and roll back with data
     Rollback,
+    /// Clone the app, and remove the clone
+    Clone,
     /// Kill an agent during a capture and during a restore
     KillAgent,
     /// The same with the leader

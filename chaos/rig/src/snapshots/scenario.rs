@@ -27,6 +27,7 @@ use crate::{
 const ONE_MOMENT: Check = ("UNDO-1", "a restored snapshot shows one moment in all volumes");
 const WHOLE: Check = ("UNDO-2", "the app's code and data are wholly old or wholly new");
 pub(super) const RESUMED: Check = ("UNDO-3", "the app is never left paused or stopped");
+const APART: Check = ("CLONE-1", "a clone and its removal change no data of its source");
 const INTACT: Check =
     ("intact", "the databases pass their own checks, and the files have their contents");
 const REQUESTS: Check = ("requests", "no request fails during a snapshot or a backup");
@@ -108,6 +109,7 @@ impl<'a> Scenario<'a> {
     async fn perform(&mut self, step: Step) -> Result<()> {
         let (kind, fault) = match step {
             Step::Rollback => return self.roll_back().await,
+            Step::Clone => return self.clone_app().await,
             Step::Snapshots => (Kind::Snapshot, None),
             Step::Backups => (Kind::Backup, None),
             Step::KillAgent => (Kind::Snapshot, Some(Fault::KillAgent)),
@@ -163,6 +165,51 @@ impl<'a> Scenario<'a> {
             .map(drop)
     }
 
+    async fn clone_app(&mut self) -> Result<()> {
+        const CLONE: &str = "staging";
+        let (site, began) = (self.site, self.site.clock.micros());
+        site.shell.run(&format!("palisade app clone {APP} {CLONE}")).await?;
+        let moment = Moment { release: self.release, during: began..site.clock.micros() };
+        self.measure("clone: command", moment.during.end - began);
+
+        self.writer.next_write(LIMIT).await?;
+        let (writes, contents) = (self.writer.acknowledged(), site.contents(CLONE).await?);
+        self.record(ONE_MOMENT, self.timeline.check_clone(&moment, &writes, &contents));
+        self.record(INTACT, site.check_integrity(CLONE).await);
+
+        site.shell.run(&format!("palisade down --app {CLONE} --volumes")).await?;
+        self.await_serving().await?;
+        self.judge_requests(began);
+        let (writes, contents) = (self.writer.acknowledged(), site.contents(APP).await?);
+        self.record(APART, self.timeline.check(&writes, &contents));
+        Ok(())
+    }
+
+    /// The peer of a backup: one run of restic on the same volumes, with no pause and no check.
+    async fn back_up_with_restic(&mut self) -> Result<()> {
+        const FIGURE: &str = "capture: restic alone";
+        let site = self.site;
+        // A pool is mounted only on its node.
+        if site.options.pools {
+            return Ok(());
+        }
+
+        let volumes: Vec<Value> = site.shell.json("volume ls").await?;
+        let live = volumes
+            .iter()
+            .filter(|volume| volume["name"].as_str().is_some_and(|name| !name.contains('~')));
+        let ids = live.filter_map(|volume| volume["id"].as_str());
+        let paths = Vec::from_iter(ids.map(|id| format!("agent-*/volumes/{id}/data")));
+
+        let began = site.clock.micros();
+        if !self.figures.contains_key(FIGURE) {
+            site.restic("init").await?;
+        }
+        site.restic(&format!("backup {}", paths.join(" "))).await?;
+        self.measure(FIGURE, site.clock.micros() - began);
+        Ok(())
+    }
+
     async fn deploy(&mut self) -> Result<()> {
         self.newest_release += 1;
         self.site.deploy(self.newest_release).await?;
@@ -216,6 +263,9 @@ impl<'a> Scenario<'a> {
             self.measure("capture: slowest request", slowest.unwrap_or_default());
             self.measure("capture: reported pause", listed.pause_ms * 1000);
             self.measure(&format!("capture: app snapshot{flag}"), moment.during.end - began);
+            if self.step == name(&Step::Backups) {
+                self.back_up_with_restic().await?;
+            }
         }
         Ok(Some(Snapshot { id: listed.id, moment }))
     }
@@ -236,13 +286,13 @@ impl<'a> Scenario<'a> {
         );
 
         let writes = self.writer.acknowledged();
-        let contents = site.contents().await?;
+        let contents = site.contents(APP).await?;
         if is_back {
             let result = self.timeline.go_back(moment, &writes, &contents);
             self.record(ONE_MOMENT, result);
         }
         self.record(WHOLE, self.timeline.check(&writes, &contents));
-        self.record(INTACT, site.check_integrity().await);
+        self.record(INTACT, site.check_integrity(APP).await);
 
         let operations = self.writer.operations();
         let failed = operations

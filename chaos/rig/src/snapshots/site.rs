@@ -156,16 +156,18 @@ impl<'a> Site<'a> {
         // The service pgbench must not find the tables before they are complete.
         self.say("creating PostgreSQL's tables");
         let scale = self.options.postgres_mib.div_ceil(SCALE_MIB);
-        self.sql("postgres", "CREATE DATABASE unfinished").await?;
+        self.sql(APP, "postgres", "CREATE DATABASE unfinished").await?;
         self.exec(
+            APP,
             "postgres",
             &format!("pgbench -U postgres --initialize --quiet --scale={scale} unfinished"),
         )
         .await?;
-        self.sql("postgres", "ALTER DATABASE unfinished RENAME TO bench").await?;
-        self.sql("postgres", "CHECKPOINT").await?;
+        self.sql(APP, "postgres", "ALTER DATABASE unfinished RENAME TO bench").await?;
+        self.sql(APP, "postgres", "CHECKPOINT").await?;
         until(async || {
-            let transactions = self.sql("bench", "SELECT count(*) FROM pgbench_history").await?;
+            let transactions =
+                self.sql(APP, "bench", "SELECT count(*) FROM pgbench_history").await?;
             ensure!(transactions != "0", "pgbench does not run");
             Ok(())
         })
@@ -189,14 +191,26 @@ impl<'a> Site<'a> {
             .map(drop)
     }
 
-    async fn exec(&self, service: &str, command: &str) -> Result<String> {
-        self.shell.run(&format!("palisade exec --app {APP} {service} -- {command}")).await
+    async fn exec(&self, app: &str, service: &str, command: &str) -> Result<String> {
+        self.shell.run(&format!("palisade exec --app {app} {service} -- {command}")).await
     }
 
-    async fn sql(&self, database: &str, sql: &str) -> Result<String> {
-        let printed =
-            self.exec("postgres", &format!("psql -U postgres -Atc '{sql}' {database}")).await?;
+    async fn sql(&self, app: &str, database: &str, sql: &str) -> Result<String> {
+        let printed = self
+            .exec(app, "postgres", &format!("psql -U postgres -Atc '{sql}' {database}"))
+            .await?;
         Ok(printed.trim().to_owned())
+    }
+
+    /// Runs restic with a repository of its own in the store.
+    pub async fn restic(&self, args: &str) -> Result<()> {
+        // Exit status 3 means that a file of the running app has vanished.
+        let line = format!(
+            "AWS_ACCESS_KEY_ID=chaos AWS_SECRET_ACCESS_KEY=example RESTIC_PASSWORD=example \
+             restic --cache-dir peer-cache --repo s3:http://{}:{STORE_PORT}/backups/peer {args} || [ $? = 3 ]",
+            spaces::HUB
+        );
+        self.shell.run(&line).await.map(drop)
     }
 
     /// The newest is first.
@@ -210,22 +224,22 @@ impl<'a> Site<'a> {
         Ok(response.snapshots)
     }
 
-    pub async fn contents(&self) -> Result<Contents> {
+    pub async fn contents(&self, app: &str) -> Result<Contents> {
         Ok(serde_json::from_str(
-            &until(async || self.exec("web", "python3 /web.py numbers").await).await?,
+            &until(async || self.exec(app, "web", "python3 /web.py numbers").await).await?,
         )?)
     }
 
     /// Runs the databases' own checks, and reads all files.
-    pub async fn check_integrity(&self) -> Result<()> {
+    pub async fn check_integrity(&self, app: &str) -> Result<()> {
         let amcheck =
             "pg_amcheck -U postgres --install-missing --heapallindexed -d postgres -d bench";
         let balances = "SELECT (SELECT sum(abalance) FROM pgbench_accounts) - (SELECT sum(delta) FROM pgbench_history)";
         // Corruption stays, so a repeat excuses only a broken connection.
         let difference = until(async || {
-            self.exec("web", "python3 /web.py check").await?;
-            self.exec("postgres", amcheck).await?;
-            self.sql("bench", balances).await
+            self.exec(app, "web", "python3 /web.py check").await?;
+            self.exec(app, "postgres", amcheck).await?;
+            self.sql(app, "bench", balances).await
         })
         .await?;
         ensure!(difference == "0", "pgbench's accounts differ from their history by {difference}");

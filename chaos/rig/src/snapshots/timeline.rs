@@ -30,7 +30,7 @@ pub(super) struct Moment {
     pub during: Range<Micros>,
 }
 
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(super) struct Timeline {
     /// The numbers that restores have set aside.
     undone: Contents,
@@ -48,12 +48,26 @@ impl Timeline {
             .iter()
             .rposition(|write| write.release != moment.release)
             .map_or(0, |last| last + 1);
+        self.set_aside(moment, &writes[..replaced], contents)
+    }
+
+    /// Fails unless a clone has the writes until one moment, and no later ones.
+    pub fn check_clone(
+        &self,
+        moment: &Moment,
+        writes: &[Write],
+        contents: &Contents,
+    ) -> Result<()> {
+        let mut of_clone = self.clone();
+        of_clone.set_aside(moment, writes, contents)?;
+        of_clone.check(writes, contents)
+    }
+
+    fn set_aside(&mut self, moment: &Moment, writes: &[Write], contents: &Contents) -> Result<()> {
         let mut first_missing = None;
         let mut contradiction = None;
 
-        for write in
-            writes[..replaced].iter().filter(|write| write.acknowledged >= moment.during.start)
-        {
+        for write in writes.iter().filter(|write| write.acknowledged >= moment.during.start) {
             let is_later = write.sent > moment.during.end || write.release != moment.release;
             for ((volume, found), undone) in VOLUMES.iter().zip(contents).zip(&mut self.undone) {
                 if is_later || !found.contains(&write.number) {
