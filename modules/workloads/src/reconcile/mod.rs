@@ -13,7 +13,8 @@ use palisade_contract::{
     Code, Context, Error, InstanceId, NodeId, ReconcileContext, Reconciler, Result, ShardBy,
     cause::Cause,
     module::Run,
-    node::NodePhase,
+    node::{NodePhase, Wanted},
+    node_spec,
     tenants::{Amounts, Charging},
 };
 use palisade_instances::{
@@ -186,6 +187,7 @@ fn act(cx: &Context, tx: &mut Tx, plan: &mut ReconcilePlan, action: Action) -> R
                 }
             }
             row.instance.set_volumes(ids);
+            crate::volumes::image_data::note_holder(tx, row)?;
             cx.ports.capacity.get()?.demand(tx, &request)?;
         }
         Action::Adopt(id) => {
@@ -347,15 +349,27 @@ fn publish(tx: &mut Tx, workload: &WorkloadRow, kind: &str, message: &str) {
     tx.publish(kind, &workload.spec.tenant, workload.subject(), &data);
 }
 
-/// Publishes the phase if it has changed.
+/// Publishes the phase if it has changed, and tells the nodes of a start or a stop.
 fn announce(cluster: &Snapshot, tx: &mut Tx, plan: &ReconcilePlan) -> Result<()> {
     let status = status::of(cluster, &plan.workload, plan.rollout.as_ref(), plan.rows.values())?;
     let id = plan.workload.id.key();
-    if ANNOUNCED.get(&cluster.view, &id)?.is_some_and(|row| row.value.phase == status.phase) {
-        return Ok(());
+    let is_offline = plan.workload.spec.wanted == Wanted::Offline;
+    let now = Announced { phase: status.phase, is_offline };
+    let before = ANNOUNCED.get(&cluster.view, &id)?.map(|row| row.value);
+    if before != Some(now) {
+        tx.put(&ANNOUNCED, &id, &now)?;
     }
 
-    tx.put(&ANNOUNCED, &id, &Announced { phase: status.phase })?;
+    // A start or a stop tells only the nodes that it has read. An instance can get its node before that commits.
+    if before.is_some_and(|before| before.is_offline != is_offline) {
+        for node in plan.rows.values().filter_map(|row| row.node()) {
+            node_spec::invalidate(tx, node)?;
+        }
+    }
+
+    if before.is_some_and(|before| before.phase == now.phase) {
+        return Ok(());
+    }
     let kind = match status.phase {
         Phase::Pending => "workload.pending",
         Phase::Running => "workload.running",

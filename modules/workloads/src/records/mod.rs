@@ -206,6 +206,9 @@ pub enum Phase {
 pub struct Announced {
     /// The phase.
     pub phase: Phase,
+    /// Its nodes were last told to stop its instances.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_offline: bool,
 }
 
 /// What the autoscaler last reported of a workload.

@@ -1,9 +1,10 @@
 use palisade_contract::{
     Code,
-    node::{InstancePhase, NodePhase, Probe},
+    node::{InstancePhase, NodePhase, Probe, Wanted},
     ports::Misfit,
 };
 use palisade_scheduler::placement::summarised;
+use palisade_state::Tx;
 use serde_json::json;
 
 use super::{World, web, with};
@@ -341,4 +342,23 @@ fn one_that_does_not_become_healthy_in_time_degrades_the_workload() {
     world.settle(&["a"]);
     assert_eq!(world.phase("web"), "degraded");
     assert!(world.events().contains(&"workload.degraded".to_owned()));
+}
+
+#[test]
+fn a_start_or_a_stop_reaches_an_instance_that_got_its_node_while_it_was_being_committed() {
+    for (before, after) in [(Wanted::Offline, Wanted::Up), (Wanted::Up, Wanted::Offline)] {
+        let world = World::new(&["a"]);
+        world.apply(with(web(1), &json!({ "wanted": before })));
+
+        let mut tx = Tx::new(world.bench.view());
+        let workload = crate::apps::current(&mut tx, "", "web").unwrap().unwrap();
+        workload.set_wanted(&world.bench.context, &mut tx, after, "test").unwrap();
+
+        world.settle(&["a"]);
+        assert!(world.bench.store.apply(tx.build().unwrap().into()).unwrap().is_applied());
+        world.settle(&["a"]);
+
+        let told = world.told("a").spec.instances;
+        assert_eq!(Vec::from_iter(told.values().map(|spec| spec.wanted)), [after]);
+    }
 }
