@@ -12,7 +12,6 @@ use palisade_instances::{
     volumes::{VOLUMES, VolumeRow},
 };
 use palisade_jobs::{Edge, JobRecord, JobRequest, Jobs, Step, StepSpec};
-use palisade_plan::volume_names::Role;
 use palisade_state::{Tx, View, json::from_value};
 use palisade_workloads::volume_users::discard_volume;
 use serde::{Serialize, de::DeserializeOwned};
@@ -92,8 +91,21 @@ pub(crate) fn tidy(cx: &Context, tx: &mut Tx, id: &String) -> Result<Option<Volu
     Ok(tx.get(&VOLUMES, id)?)
 }
 
+/// Releases those of these volumes that a job still has, before it ends.
+pub(crate) fn give_back(tx: &mut Tx, job: &str, ids: &[String]) -> Result<()> {
+    for id in ids {
+        if let Some(volume) = tx.get(&VOLUMES, id)?
+            && volume.upkeep.job.as_deref() == Some(job)
+        {
+            release(tx, volume)?;
+            tx.enqueue(UPKEEP_KIND, id)?;
+        }
+    }
+    Ok(())
+}
+
 /// Takes a volume from its job, and deletes it if that has not filled it.
-pub(crate) fn release(tx: &mut Tx, mut volume: VolumeRow) -> Result<()> {
+fn release(tx: &mut Tx, mut volume: VolumeRow) -> Result<()> {
     let upkeep = &mut volume.upkeep;
     upkeep.job = None;
     upkeep.snapshot = None;
@@ -213,22 +225,6 @@ pub(crate) fn data<T: DeserializeOwned>(step: &Step<'_>) -> Result<T> {
     from_value(step.data).map_err(Error::internal)
 }
 
-/// A volume that its job is to fill, on a node.
-pub(crate) fn new_copy(
-    cx: &Context,
-    view: &View,
-    (tenant, name): (&str, &str),
-    role: Role,
-    node: &Node,
-) -> VolumeRow {
-    let mut copy = VolumeRow::new(cx, view, tenant, name.to_owned());
-    copy.set_role(role);
-    copy.node = Some(node.id.clone());
-    copy.node_name = node.name.clone();
-    copy.upkeep.is_incomplete = true;
-    copy
-}
-
 /// The node of a volume, if its agent can work on it now.
 pub(crate) fn home(cx: &Context, view: &View, volume: &VolumeRow) -> Result<Node> {
     let (name, node) = (&volume.name, &volume.node_name);
@@ -263,6 +259,10 @@ pub(crate) fn node(cx: &Context, view: &View, tenant: &str, name: &str) -> Resul
     found
         .filter(is_open)
         .ok_or_else(|| Error::not_found("node", name).hint("run `palisade node ls` to list nodes"))
+}
+
+pub(crate) fn ids(volumes: &[VolumeRow]) -> Vec<String> {
+    volumes.iter().map(|volume| volume.id.clone()).collect()
 }
 
 /// The names of volumes, for a message.

@@ -53,6 +53,9 @@ pub(crate) struct History {
     /// The store kept what the last prune deleted.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_unpruned: bool,
+    /// The ids of the backups that the last prune kept only for other volumes (`UNDO-5`).
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub expired: Vec<String>,
 }
 
 impl History {
@@ -169,7 +172,7 @@ pub(crate) fn scopes_with(view: &View, lookup: Lookup<'_>) -> Result<Option<BTre
 }
 
 /// The other volumes that are known to have been backed up together with the backup that a restore would choose.
-pub(crate) fn taken_with(
+fn taken_with(
     view: &View,
     (tenant, name): (&str, &str),
     wanted: Option<&str>,
@@ -190,6 +193,21 @@ pub(crate) fn taken_with(
         }
     }
     Ok(names)
+}
+
+/// Adds the volumes that were backed up together with the named ones.
+pub(crate) fn add_companions(
+    view: &View,
+    tenant: &str,
+    names: &mut Vec<String>,
+    wanted: Option<&str>,
+) -> Result<()> {
+    for name in names.clone() {
+        let mut others = taken_with(view, (tenant, &name), wanted)?;
+        others.retain(|other| !names.contains(other));
+        names.extend(others);
+    }
+    Ok(())
 }
 
 /// Records what a store has. It becomes the default only if it has the last backup, preferring this cluster's.

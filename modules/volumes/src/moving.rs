@@ -13,9 +13,10 @@ use palisade_workloads::volume_users::{self, Group};
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    claims::{self, Prepared},
+    claims::{self, Prepared, ids},
+    copies::{self, Exchange},
     disks::older,
-    errand::{Errand, PATIENT},
+    errand::Errand,
     sizes,
     stop::{self, Stop},
     switch,
@@ -132,7 +133,7 @@ pub(crate) fn prepare(
     }
 
     let copy = |source: &VolumeRow| {
-        let mut copy = claims::new_copy(
+        let mut copy = copies::create(
             cx,
             &view,
             (&source.tenant, &source.name),
@@ -145,7 +146,6 @@ pub(crate) fn prepare(
         copy
     };
     let copies: Vec<VolumeRow> = sources.iter().map(copy).collect();
-    let ids = |all: &[VolumeRow]| all.iter().map(|row| row.id.clone()).collect::<Vec<_>>();
     let data =
         Data { sources: ids(&sources), copies: ids(&copies), to: node.id.clone(), is_trusted };
 
@@ -200,10 +200,10 @@ impl Memo {
         step: &mut Step<'_>,
         tx: &mut Tx,
         (data, is_last): (&Data, bool),
-        (sources, copies): (&mut [VolumeRow], &mut [VolumeRow]),
+        exchange: &mut Exchange,
     ) -> Result<Outcome> {
         while let Some((source, copy)) =
-            sources.get(self.position).zip(copies.get_mut(self.position))
+            exchange.old.get(self.position).zip(exchange.new.get_mut(self.position))
         {
             let work = Work::Copy {
                 volume: copy.id.clone(),
@@ -211,21 +211,12 @@ impl Memo {
                 is_last,
                 is_trusted: data.is_trusted,
             };
-            // After a failure the copy is read again, which is no work for a time when instances are stopped.
-            let retries = if is_last { 0 } else { PATIENT };
-            self.errand.pool = copy.pool();
-
-            match self.errand.poll(step, tx, (&data.to, retries), work)? {
-                Continue(report) => {
-                    copy.used = !report.is_unused;
-                    copy.upkeep.bytes = Some(report.bytes);
-                }
-                Break(outcome) => {
-                    let doing = if is_last { "last pass to" } else { "copying to" };
-                    let doing = format!("{doing} {}", copy.node_name);
-                    claims::tell(step, sources, &doing, self.errand.bytes);
-                    return Ok(outcome);
-                }
+            let polled = copies::fill(step, tx, &mut self.errand, (copy, &data.to), &work)?;
+            if let Break(outcome) = polled {
+                let doing = if is_last { "last pass to" } else { "copying to" };
+                let doing = format!("{doing} {}", copy.node_name);
+                claims::tell(step, &mut exchange.old, &doing, self.errand.bytes);
+                return Ok(outcome);
             }
             self.position += 1;
         }
@@ -239,10 +230,10 @@ impl Memo {
         step: &mut Step<'_>,
         tx: &mut Tx,
         data: &Data,
-        (sources, copies): (&mut [VolumeRow], &mut [VolumeRow]),
+        exchange: &mut Exchange,
     ) -> Result<Outcome> {
         if (self.began_ms, self.passes, self.stops) == (None, 0, 0) && !step.cancelling {
-            match self.check_space(step, tx, &data.to, sources)? {
+            match self.check_space(step, tx, &data.to, &exchange.old)? {
                 Outcome::Done => {}
                 other => return Ok(other),
             }
@@ -251,7 +242,7 @@ impl Memo {
         loop {
             while self.passes < PASSES_MAX {
                 let began_ms = *self.began_ms.get_or_insert(step.now_ms);
-                match self.pass(step, tx, (data, false), (sources, copies))? {
+                match self.pass(step, tx, (data, false), exchange)? {
                     Outcome::Done => {}
                     other => return Ok(other),
                 }
@@ -265,21 +256,21 @@ impl Memo {
                 let mut group = Group::of(
                     tx.view(),
                     step.tenant,
-                    sources.iter().map(|source| source.name.clone()),
+                    exchange.old.iter().map(|source| source.name.clone()),
                 )?;
                 group.volumes.retain(|source| {
                     source.node.as_ref() != Some(&node.id) || source.upkeep.is_converting
                 });
                 require_fit(step.cx, tx.view(), &group, &node)?;
             }
-            let error = match self.stop.poll(step, tx, sources, (LAST_PASS, false))? {
+            let error = match self.stop.poll(step, tx, &mut exchange.old, (LAST_PASS, false))? {
                 Break(outcome) => return Ok(outcome),
                 Continue(error) => error,
             };
 
             self.stops += 1;
             self.passes = 0;
-            if copies.iter().all(|copy| !copy.upkeep.is_incomplete) {
+            if exchange.new.iter().all(|copy| !copy.upkeep.is_incomplete) {
                 step.say("copied and verified");
                 return Ok(Outcome::Done);
             } else if step.cancelling {
@@ -295,13 +286,12 @@ impl Memo {
 fn copy(step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
     let data: Data = claims::data(step)?;
     let job = step.reference.job.clone();
-    let mut sources = claims::claimed(tx, &job, &data.sources)?;
-    let mut copies = claims::claimed(tx, &job, &data.copies)?;
+    let mut exchange = Exchange::claimed(tx, &job, &data.sources, &data.copies)?;
 
     let mut memo: Memo = step.memo()?.unwrap_or_default();
-    let outcome = memo.advance(step, tx, &data, (&mut sources, &mut copies))?;
+    let outcome = memo.advance(step, tx, &data, &mut exchange)?;
     step.remember(&memo)?;
-    claims::save(tx, &[sources, copies].concat())?;
+    exchange.save(tx)?;
     Ok(outcome)
 }
 
@@ -309,31 +299,30 @@ fn copy(step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
 fn last_pass(step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
     let data: Data = claims::data(step)?;
     let job = stop::parent(step)?;
-    let mut sources = claims::claimed(tx, &job, &data.sources)?;
-    let mut copies = claims::claimed(tx, &job, &data.copies)?;
-    if let Some(why) = older::objection(&sources) {
+    let mut exchange = Exchange::claimed(tx, &job, &data.sources, &data.copies)?;
+    if let Some(why) = older::objection(&exchange.old) {
         return Ok(Outcome::Failed(why));
     }
-    if !stop::holds(step, tx, &sources)? {
+    if !stop::holds(step, tx, &exchange.old)? {
         return Ok(Outcome::Failed("an instance is no longer known to be stopped".to_owned()));
     }
 
     let mut memo: Memo = step.memo()?.unwrap_or_default();
-    let outcome = memo.pass(step, tx, (&data, true), (&mut sources, &mut copies))?;
+    let outcome = memo.pass(step, tx, (&data, true), &mut exchange)?;
     step.remember(&memo)?;
 
     if outcome == Outcome::Done {
-        for copy in &mut copies {
-            copy.upkeep.is_incomplete = false;
-        }
-        for (source, copy) in sources.iter().zip(&mut copies) {
-            if source.is_aside() {
+        match (&mut *exchange.old, &mut *exchange.new) {
+            // A copy that moves stays a copy, and nothing mounts it.
+            ([source], [copy]) if source.is_aside() => {
+                copies::keep(tx, copy, None)?;
                 copy.upkeep.expires_ms = source.upkeep.expires_ms;
+                std::mem::swap(&mut source.name, &mut copy.name);
             }
+            _ => exchange.switch(step.cx, tx)?,
         }
-        switch::swap(step.cx, tx, &mut sources, &mut copies)?;
         step.say("copied and verified");
     }
-    claims::save(tx, &[sources, copies].concat())?;
+    exchange.save(tx)?;
     Ok(outcome)
 }

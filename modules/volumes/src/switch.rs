@@ -1,22 +1,18 @@
-//! Gives copies the names of the volumes that they replace, and waits for the instances.
+//! The job `switch`, and its steps that other jobs use too: switch to copies, and wait for the instances.
 
 use palisade_contract::{Code, Context, Error, Result};
 use palisade_instances::{
     pairs,
-    volumes::{self, VolumeRow},
+    volumes::{VOLUMES, VolumeRow},
 };
 use palisade_jobs::{Jobs, Outcome, Step, StepSpec};
-use palisade_plan::volume_names::Role;
 use palisade_state::{Tx, View};
-use palisade_workloads::{
-    apps::Apps,
-    volume_users::{Group, Users},
-};
+use palisade_workloads::volume_users::Group;
 use serde::{Deserialize, Serialize};
-use serde_json::json;
 
 use crate::{
-    claims::{self, Prepared},
+    claims::{self, Prepared, ids},
+    copies::{Exchange, take_replaced},
     disks::{conflict, older},
     failover, history,
 };
@@ -61,26 +57,6 @@ pub(crate) fn await_start(
     step("start", AWAIT_START, (new, old, keep_ms))
 }
 
-/// The volumes that these copies would replace, if a job can have them now.
-pub(crate) fn take_replaced(
-    cx: &Context,
-    tx: &mut Tx,
-    copies: &[VolumeRow],
-) -> Result<Vec<VolumeRow>> {
-    let mut old = Vec::new();
-    for copy in copies {
-        // The rows that a restore writes at its start are like those of a move, so the harm check cannot tell.
-        if let Some(apps) = cx.optional_service::<dyn Apps>() {
-            apps.check_restore(tx, &copy.tenant, copy.plain_name())?;
-        }
-        if let Some(found) = volumes::find_in(tx, &copy.tenant, copy.plain_name())? {
-            old.push(claims::take(cx, tx, &found)?);
-        }
-    }
-    check(cx, tx.view(), copies)?;
-    Ok(old)
-}
-
 /// The steps that replace volumes by these copies, and those volumes. The caller's job must claim both.
 pub(crate) fn steps(
     cx: &Context,
@@ -88,7 +64,6 @@ pub(crate) fn steps(
     copies: &[VolumeRow],
 ) -> Result<(Vec<StepSpec>, Vec<VolumeRow>)> {
     let old = take_replaced(cx, tx, copies)?;
-    let ids = |all: &[VolumeRow]| all.iter().map(|volume| volume.id.clone()).collect::<Vec<_>>();
     let (new_ids, old_ids) = (ids(copies), ids(&old));
     Ok((
         vec![
@@ -143,6 +118,38 @@ pub(crate) fn prepare(cx: &Context, tx: &mut Tx, named: &[VolumeRow]) -> Result<
     Prepared::new(("switch", &claims::names(&copies)), steps, &(), [old, copies].concat())
 }
 
+/// Refuses copies without those of the same moment that their instances need too, as a database needs its log.
+pub(crate) fn require_whole(view: &View, named: &[VolumeRow]) -> Result<()> {
+    let has_moment = |copy: &&VolumeRow| {
+        copy.is_aside() && !copy.upkeep.is_contested && copy.upkeep.moment.is_some()
+    };
+    let Some(first) = named.iter().find(has_moment) else { return Ok(()) };
+    let group = Group::of(view, &first.tenant, [first.plain_name().to_owned()])?;
+
+    let mut whole = named.to_vec();
+    for other in VOLUMES.all(view)?.into_iter().map(|(_, row)| row.value) {
+        if other.is_aside()
+            && other.deletion.is_none()
+            && (&other.tenant, &other.upkeep.moment) == (&first.tenant, &first.upkeep.moment)
+            && group.volumes.iter().any(|volume| volume.name == other.plain_name())
+            && whole.iter().all(|copy| copy.plain_name() != other.plain_name())
+        {
+            whole.push(other);
+        }
+    }
+    if whole.len() == named.len() {
+        return Ok(());
+    }
+
+    let (all, flag) = (claims::names(&whole), claims::tenant_flag(&first.tenant));
+    let detail = format!(
+        "{} has other copies from the same moment, which its instances need too",
+        first.name
+    );
+    Err(Error::new(Code::InvalidState, detail)
+        .hint(format!("run `palisade volume switch {all}{flag}`, or add --only")))
+}
+
 fn is_in_question(view: &View, volume: &VolumeRow) -> Result<bool> {
     let upkeep = &volume.upkeep;
     Ok(upkeep.is_found
@@ -156,11 +163,10 @@ fn is_in_question(view: &View, volume: &VolumeRow) -> Result<bool> {
 fn confirm(cx: &Context, tx: &mut Tx, named: &[VolumeRow]) -> Result<Prepared> {
     let chosen =
         named.iter().map(|volume| claims::take(cx, tx, volume)).collect::<Result<Vec<_>>>()?;
-    let ids = Vec::from_iter(chosen.iter().map(|volume| volume.id.clone()));
     Prepared::new(
         ("switch", &claims::names(&chosen)),
         vec![StepSpec::new("keep", CONFIRM)],
-        &ids,
+        &ids(&chosen),
         chosen,
     )
 }
@@ -180,140 +186,6 @@ fn confirm_step(step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
     Ok(Outcome::Done)
 }
 
-/// Refuses copies that would leave an instance with volumes on two nodes, or on one that it cannot use.
-fn check(cx: &Context, view: &View, copies: &[VolumeRow]) -> Result<()> {
-    let Some(first) = copies.first() else { return Ok(()) };
-    let Some(id) = &first.node else { return Ok(()) };
-    let node = claims::node(cx, view, &first.tenant, id.as_str())?;
-    let group =
-        Group::of(view, &first.tenant, copies.iter().map(|copy| copy.plain_name().to_owned()))?;
-
-    let stays = |volume: &&VolumeRow| copies.iter().all(|copy| copy.plain_name() != volume.name);
-    if let Some(other) =
-        group.volumes.iter().filter(stays).chain(copies).find(|volume| volume.node != first.node)
-    {
-        let detail = format!(
-            "volume {} is needed on {} too, but is on {}",
-            other.name, node.name, other.node_name
-        );
-        return Err(Error::new(Code::InvalidState, detail)
-            .hint("name it as well, or delete it with `palisade volume rm`"));
-    }
-
-    let leaves = group.volumes.iter().any(|volume| volume.node != first.node);
-    match group
-        .exclusion(&node)
-        .or(group.anchor().filter(|_| leaves))
-        .or(group.pool_refusal(cx, view)?)
-    {
-        Some(why) => Err(Error::new(
-            Code::InvalidState,
-            format!("the instances cannot run on {}: {why}", node.name),
-        )),
-        None => Ok(()),
-    }
-}
-
-/// Sets `old` aside, and gives `new` their names and schedules. Their instances are replaced. The caller saves both.
-pub(crate) fn swap(
-    cx: &Context,
-    tx: &mut Tx,
-    old: &mut [VolumeRow],
-    new: &mut [VolumeRow],
-) -> Result<()> {
-    // A copy that moves stays a copy, and nothing mounts it.
-    if let ([source], [copy]) = (&mut *old, &mut *new)
-        && source.is_aside()
-    {
-        std::mem::swap(&mut source.name, &mut copy.name);
-        return Ok(());
-    }
-    swap_in(cx, tx, old, new)
-}
-
-/// As [`swap`], for copies on one node that instances are to get. `old` can have other volumes too.
-pub(crate) fn swap_in(
-    cx: &Context,
-    tx: &mut Tx,
-    old: &mut [VolumeRow],
-    new: &mut [VolumeRow],
-) -> Result<()> {
-    check(cx, tx.view(), new)?;
-    for copy in new {
-        let name = copy.plain_name().to_owned();
-        let current = volumes::find_in(tx, &copy.tenant, &name)?.map(|volume| volume.id);
-        let replaced = old.iter_mut().find(|volume| volume.name == name);
-        if current.as_ref() != replaced.as_ref().map(|volume| &volume.id) {
-            return Err(Error::new(
-                Code::Conflict,
-                format!("volume {name} was created or deleted meanwhile"),
-            ));
-        }
-        replace(cx, tx, replaced, copy)?;
-    }
-    Ok(())
-}
-
-/// Gives one copy its plain name, and sets aside the volume that had it. The caller saves both.
-pub(crate) fn replace(
-    cx: &Context,
-    tx: &mut Tx,
-    replaced: Option<&mut VolumeRow>,
-    copy: &mut VolumeRow,
-) -> Result<()> {
-    if let Some(volume) = replaced.as_deref()
-        && Users::of(tx, std::slice::from_ref(volume))?.has_task()
-    {
-        return Err(Error::new(Code::Conflict, format!("a task uses volume {}", volume.name)));
-    }
-    rename(cx, tx, replaced, copy)
-}
-
-/// As [`replace`], for a caller who knows that no task can write to the replaced volume.
-pub(crate) fn rename(
-    cx: &Context,
-    tx: &mut Tx,
-    replaced: Option<&mut VolumeRow>,
-    copy: &mut VolumeRow,
-) -> Result<()> {
-    conflict::choose(tx, copy)?;
-    copy.name = copy.plain_name().to_owned();
-    copy.upkeep.expires_ms = None;
-
-    if let Some(replaced) = replaced {
-        let users = Users::of(tx, std::slice::from_ref(replaced))?;
-        users.release(cx, tx, replaced)?;
-        replaced.set_role(Role::Replaced);
-        replaced.upkeep.moment = None;
-        replaced.upkeep.replaced_ms = Some(tx.view().clock().wall_ms);
-        if replaced.upkeep.has_gone_back() {
-            older::begin_lineage(cx, replaced);
-        }
-        replaced.upkeep.end_conflict();
-
-        let (from, to) = (&mut replaced.upkeep, &mut copy.upkeep);
-        to.schedule = std::mem::take(&mut from.schedule);
-        to.store = from.store.take();
-        to.next_backup_ms = from.next_backup_ms.take();
-        to.backup_due_ms = from.backup_due_ms.take();
-        to.last_backup = from.last_backup.take().or(to.last_backup.take());
-    }
-
-    let data = json!({ "volume": copy.id, "name": copy.name, "node": copy.node });
-    tx.publish("volume.switched", &copy.tenant, format!("volume/{}", copy.id), &data);
-    Ok(())
-}
-
-/// Records that a user's job has replaced these volumes together.
-pub(crate) fn mark_moment(tx: &mut Tx, old: &mut [VolumeRow], job: &str) -> Result<()> {
-    let moment = (old.len() > 1).then(|| job.to_owned());
-    for volume in old {
-        volume.upkeep.moment.clone_from(&moment);
-        failover::restored::decide(tx, volume)?;
-    }
-    Ok(())
-}
-
 fn swap_step(step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
     if let Some(outcome) = step.after_commit(tx)? {
         return Ok(outcome);
@@ -321,13 +193,10 @@ fn swap_step(step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
         return Ok(Outcome::Cancelled);
     }
 
-    let (input, job): (Input, _) = (step.input()?, step.reference.job.clone());
-    let mut old = claims::claimed(tx, &job, &input.old)?;
-    let mut new = claims::claimed(tx, &job, &input.new)?;
-
-    swap(step.cx, tx, &mut old, &mut new)?;
-    mark_moment(tx, &mut old, &job)?;
-    claims::save(tx, &[old, new].concat())?;
+    let input: Input = step.input()?;
+    let mut exchange = Exchange::claimed(tx, &step.reference.job, &input.old, &input.new)?;
+    exchange.switch_data(step, tx)?;
+    exchange.save(tx)?;
     step.await_commit(tx)
 }
 

@@ -18,6 +18,7 @@ use palisade_workloads::volume_users::require_volume_quota;
 
 use crate::{
     claims::{self, Prepared},
+    copies,
     errand::{Errand, PATIENT},
 };
 
@@ -78,11 +79,8 @@ pub(crate) fn step(step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
         return Ok(outcome);
     }
 
-    volume.upkeep.is_incomplete = false;
     volume.upkeep.is_missing = false;
-    if volumes::find_in(tx, step.tenant, &name)?.is_none() && Role::of(&name) != Role::Standby {
-        volume.name = name;
-    }
+    copies::keep(tx, &mut volume, Some(name).filter(|name| Role::of(name) != Role::Standby))?;
     if let Some(mut row) = tx.get(&DISKS, &volume.disk_key())? {
         row.is_orphan = false;
         row.disk.trash_ms = None;

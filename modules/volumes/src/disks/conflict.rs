@@ -15,7 +15,7 @@ use palisade_state::Tx;
 use palisade_workloads::volume_users::{Users, discard_volume};
 
 use super::{empty, older};
-use crate::{claims, switch};
+use crate::{claims, copies};
 
 /// How many rivals a message names.
 const NAMED_MAX: usize = 3;
@@ -40,6 +40,7 @@ fn rivals(tx: &mut Tx, of: &VolumeRow) -> Result<Vec<VolumeRow>> {
 /// Ends a conflict in favour of `chosen`, which the caller saves. The others are kept as ordinary copies.
 pub(crate) fn choose(tx: &mut Tx, chosen: &mut VolumeRow) -> Result<()> {
     empty::claim(tx, chosen)?;
+    palisade_workloads::volume_users::give_to_next_instance(tx, chosen)?;
     let mut others = rivals(tx, chosen)?;
     for other in &mut others {
         other.upkeep.end_conflict();
@@ -92,7 +93,7 @@ pub(crate) fn settle(cx: &Context, tx: &mut Tx, of: &VolumeRow) -> Result<()> {
                 // Otherwise an instance may be starting with it right now.
                 let is_held =
                     current.node.is_none() || disks::doubt(tx.view(), &current)?.is_some();
-                switch::replace(cx, tx, Some(&mut current), rival)?;
+                copies::replace(cx, tx, Some(&mut current), rival)?;
                 rival.upkeep.is_found = is_found;
                 claims::save(tx, &[current.clone(), rival.clone()])?;
                 return if is_unused && is_held { discard_volume(tx, &current.id) } else { Ok(()) };

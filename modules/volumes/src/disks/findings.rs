@@ -6,6 +6,7 @@ use palisade_instances::{
     pairs,
     volumes::{self, VOLUMES, VolumeRow},
 };
+use palisade_plan::volume_names::Role;
 use palisade_state::{Tx, View};
 
 use super::{compare, empty};
@@ -18,7 +19,7 @@ fn finding(check: &str, severity: Severity, message: String, fix: String) -> Fin
     Finding { check: format!("volumes.{check}"), severity, message, fix, count: None }
 }
 
-pub(super) fn node_name(cx: &Context, view: &View, id: &str) -> Result<Option<String>> {
+pub(crate) fn node_name(cx: &Context, view: &View, id: &str) -> Result<Option<String>> {
     let node = cx.ports.nodes.get()?.find(view, id)?;
     Ok(node.filter(|node| node.phase != NodePhase::Retired).map(|node| node.name))
 }
@@ -44,6 +45,14 @@ pub(super) fn promotion(view: &View, volume: &VolumeRow) -> Result<Option<String
 
 fn missing(view: &View, volume: &VolumeRow, own: &DiskRow, what: &str) -> Result<Finding> {
     let (VolumeRow { id, node_name: node, .. }, run) = (volume, |verb| command(verb, volume));
+    let is_earlier = Role::of(&volume.name) == Role::Replaced && !volume.upkeep.is_contested;
+    if is_earlier && !own.is_deleted() {
+        let message =
+            format!("{what}, an earlier copy that nothing uses, is not on {node} any more");
+        let fix = format!("if its disk is gone for good, forget it with {}", run("rm --force"));
+        return Ok(finding("missing", Severity::Info, message, fix));
+    }
+
     let undelete = format!("`palisade volume undelete {id}`");
     let (state, back) = match (own.is_deleted(), own.disk.is_replaced()) {
         (true, true) => (

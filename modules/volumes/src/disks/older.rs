@@ -16,7 +16,7 @@ use super::{
     conflict,
     findings::{command, promotion},
 };
-use crate::{claims, fill, history};
+use crate::{claims, history, origin};
 
 /// Whether later reports must continue this one. A copy that is still being filled can begin again.
 pub(super) fn is_binding(disk: &Disk) -> bool {
@@ -58,7 +58,7 @@ pub(super) fn describe(view: &View, volume: &VolumeRow) -> Result<String> {
     choices.extend(promotion(view, volume)?);
     if let Some(backup) = Backup::choose(&backups, None) {
         let restore = command("restore --switch", volume);
-        choices.push(format!("restore backup {} with {restore}", fill::describe(backup)));
+        choices.push(format!("restore backup {} with {restore}", origin::describe(backup)));
     }
     choices.push(format!("keep the older data with {}", command("switch", volume)));
     Ok(format!(

@@ -20,7 +20,8 @@ use self::inputs::{
     PromoteVolume, RestoreVolume, SendVolume, SwitchVolume, UndeleteVolume,
 };
 use crate::{
-    backup, claims, errand::work_id, failover, fill, history, moving, stores, switch, undelete,
+    backup, claims, errand::work_id, failover, fill, history, moving, origin::Origin, stores,
+    switch, undelete,
 };
 
 // Areas of their own, so that no existing role gains them through `compute:volumes:*`.
@@ -222,11 +223,7 @@ fn restore(cx: &MethodContext, tx: &mut Tx, input: RestoreVolume) -> Result<JobR
         }
     }
     if needs_group {
-        for name in &from.clone() {
-            let mut others = history::taken_with(tx.view(), (tenant, name), backup.as_deref())?;
-            others.retain(|other| !from.contains(other));
-            from.extend(others);
-        }
+        history::add_companions(tx.view(), tenant, &mut from, backup.as_deref())?;
     }
 
     let into = input.into.map(|given| name_of(cx, tx.view(), tenant, given)).transpose()?;
@@ -237,7 +234,7 @@ fn restore(cx: &MethodContext, tx: &mut Tx, input: RestoreVolume) -> Result<JobR
             && !input.only
             && Group::of(tx.view(), tenant, names.clone())?.volumes.len() > 1);
 
-    let origin = Some(fill::Origin { store: input.store, names: from, backup, needs_group });
+    let origin = Some(Origin { store: input.store, names: from, backup, needs_group });
     let request = fill::Request {
         tenant,
         names,
@@ -251,7 +248,7 @@ fn restore(cx: &MethodContext, tx: &mut Tx, input: RestoreVolume) -> Result<JobR
 fn switch_to(cx: &MethodContext, tx: &mut Tx, input: SwitchVolume) -> Result<JobRecord> {
     let copies = named(tx.view(), (&input.volume, &input.with), input.tenant.as_ref())?;
     if !input.only {
-        fill::require_whole(tx.view(), &copies)?;
+        switch::require_whole(tx.view(), &copies)?;
     }
     switch::prepare(&cx.context, tx, &copies)?.submit(&cx.context, tx, &cx.principal.name)
 }

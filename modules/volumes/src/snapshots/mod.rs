@@ -3,10 +3,15 @@
 #![expect(clippy::missing_errors_doc, reason = "each fails if a record cannot be read or written")]
 
 mod capture;
+mod manifest;
+mod newest;
 mod replace;
+pub(crate) mod retention;
 mod upload;
 
 pub use capture::{Capturing, Limits, discard, new_id};
+pub use manifest::SavingManifest;
+pub use newest::{BackupChoice, NewestBackups};
 use palisade_contract::{
     Code, Context, Error, NodeId, Result,
     harms::{FindHarms, HarmCheck},
@@ -23,6 +28,7 @@ use serde::{Deserialize, Serialize};
 pub use upload::{Uploading, plan_backup};
 
 pub use crate::methods::{BACKUPS_WRITE, EXPORT, REPLACE};
+pub use crate::stores::sources::BackupSource;
 pub use crate::uploads::of_app::{restore_uploads, save_uploads};
 use crate::{claims, history};
 
@@ -32,13 +38,27 @@ pub trait AppSnapshots: Send + Sync {
     fn app_of(&self, view: &View, tenant: &str, volume: &str) -> Result<Option<String>>;
 
     /// Starts a backup of an app's volumes that have this schedule. Fails with `CONFLICT` if that must wait.
+    /// A new volume's first backup `is_early`: the schedule is not due.
     fn start_backup(
         &self,
         cx: &Context,
         tx: &mut Tx,
         app: (&str, &str),
         schedule: &str,
+        is_early: bool,
     ) -> Result<()>;
+
+    /// The manifest of a snapshot of a tenant's app. It has secrets.
+    fn manifest(
+        &self,
+        cx: &Context,
+        view: &View,
+        app: (&str, &str),
+        snapshot: &str,
+    ) -> Result<String>;
+
+    /// The parts of each snapshot of the apps that have a volume.
+    fn moments(&self, view: &View, tenant: &str, volume: &str) -> Result<Vec<Vec<Part>>>;
 
     /// What a snapshot has of the volume with this name.
     fn part(&self, view: &View, tenant: &str, volume: &str, snapshot: &str)
@@ -63,6 +83,9 @@ pub struct Part {
     lineage: String,
     local: Local,
     stored: Option<Stored>,
+    /// Another cluster made it, so this one has no list with its backup.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    is_foreign: bool,
 }
 
 /// Where a node has a part.
@@ -95,6 +118,7 @@ impl Part {
             lineage: volume.lineage().to_owned(),
             local,
             stored: None,
+            is_foreign: false,
         }
     }
 
@@ -131,6 +155,12 @@ impl Part {
         Ok(self.holder(view)?.map(|volume| volume.node_name))
     }
 
+    /// As [`Self::node_name`], unless that node was removed. The part is back if its machine joins again.
+    pub fn member_name(&self, cx: &Context, view: &View) -> Result<Option<String>> {
+        let Some(id) = self.holder(view)?.and_then(|volume| volume.node) else { return Ok(None) };
+        crate::disks::findings::node_name(cx, view, id.as_str())
+    }
+
     /// The node that can read it now. The error says why none can.
     pub(crate) fn reader(&self, cx: &Context, view: &View) -> Result<Node> {
         let gone = || {
@@ -146,6 +176,12 @@ impl Part {
     /// The name of the store that still has it, and the backup there.
     pub fn backup(&self, view: &View, tenant: &str) -> Result<Option<(String, Backup)>> {
         let Some(Stored { store, backup }) = &self.stored else { return Ok(None) };
+        if self.is_foreign {
+            let mut named = Backup::default();
+            named.id.clone_from(backup);
+            return Ok(Some((store.clone(), named)));
+        }
+
         let known = history::of(view, (tenant, &self.name))?.unwrap_or_default();
         let found = known.usable(store).into_iter().find(|other| other.id == *backup);
         Ok(found.map(|backup| (store.clone(), backup)))
@@ -193,7 +229,14 @@ pub fn live_volumes(
         volume.tenant == tenant && is_live && is_wanted(&volume.name)
     });
     all.sort_by(|a, b| a.name.cmp(&b.name));
-    Ok(all)
+
+    let mut live = Vec::new();
+    for volume in all {
+        if !palisade_workloads::volume_users::is_left_over(view, &volume)? {
+            live.push(volume);
+        }
+    }
+    Ok(live)
 }
 
 /// A check that runs whenever a volume has changed. It reads the changes with [`removed_copies`].

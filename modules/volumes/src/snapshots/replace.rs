@@ -1,27 +1,25 @@
-//! Fills new volumes from the parts of a snapshot, and gives them the names of the volumes that they replace.
+//! Replaces several volumes on several nodes for an app's job, by the parts of a snapshot or by their newest backups.
 
-use std::{
-    collections::BTreeMap,
-    ops::ControlFlow::{Break, Continue},
-};
+use std::collections::BTreeMap;
 
-use palisade_contract::{Code, Context, Error, NodeId, Result, node::Node};
+use palisade_contract::{Code, Context, Error, Result, node::Node};
 use palisade_instances::{
     upkeep::Failover,
-    volumes::{self, VOLUMES, VolumeRow},
+    volumes::{self, VolumeRow},
 };
 use palisade_jobs::{Outcome, Step};
 use palisade_plan::{volume_names::Role, volumes::Work};
 use palisade_state::{Tx, View};
-use palisade_workloads::volume_users::{Users, require_volume_quota};
+use palisade_workloads::volume_users::{Group, Users, require_volume_quota};
 use serde::{Deserialize, Serialize};
 
-use super::{Local, Part};
+use super::{Local, NewestBackups, Part};
 use crate::{
     claims,
+    copies::{self, Exchange},
     disks::older,
-    errand::{Errand, PATIENT},
-    fill, history, switch,
+    fill::{self, Batch},
+    history,
 };
 
 /// A volume that is to get the data of a part.
@@ -45,26 +43,37 @@ impl Replacement {
 /// The volumes that a job has claimed in order to replace some by others.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Replacing {
-    copies: Vec<NewCopy>,
+    batches: Vec<Batch>,
     /// The ids of the volumes that have their names.
     old: Vec<String>,
 }
 
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-struct NewCopy {
-    id: String,
-    node: NodeId,
-    /// What fills it.
-    work: Work,
+/// The node that has a part, if its instances can run there. They may have moved or failed over since.
+fn local_site(cx: &Context, view: &View, tenant: &str, wanted: &Replacement) -> Result<Node> {
+    let Replacement { name, part } = wanted;
+    let node = part.reader(cx, view)?;
+    let home = volumes::find(view, tenant, name)?.and_then(|volume| volume.node);
+    if home.is_some_and(|home| home != node.id)
+        && let Some(why) = Group::of(view, tenant, [name.clone()])?.objection(cx, view, &node)?
+    {
+        let detail = format!(
+            "this snapshot of {name} is on node {}, which cannot take its instances: {why}",
+            node.name
+        );
+        return Err(Error::new(Code::InvalidState, detail).hint(
+            "change that, or download its files with `palisade volume cp VOLUME@ID: DIRECTORY`",
+        ));
+    }
+    Ok(node)
 }
 
 /// The node for parts that were on one node. That is the same, unless they must all come from a store.
 fn site(cx: &Context, view: &View, tenant: &str, batch: &[&Replacement]) -> Result<Node> {
     let mut reader = None;
-    for Replacement { part, .. } in batch {
-        match part.reader(cx, view) {
+    for wanted in batch {
+        match local_site(cx, view, tenant, wanted) {
             Ok(node) => reader = Some(node),
-            Err(refusal) if part.backup(view, tenant)?.is_none() => return Err(refusal),
+            Err(refusal) if wanted.part.backup(view, tenant)?.is_none() => return Err(refusal),
             Err(_) => {}
         }
     }
@@ -80,7 +89,7 @@ fn new_copy(
     node: &Node,
 ) -> Result<(VolumeRow, Work)> {
     let Replacement { name, part } = wanted;
-    let mut copy = claims::new_copy(cx, view, (tenant, name), Role::Restored, node);
+    let mut copy = copies::create(cx, view, (tenant, name), Role::Restored, node);
     copy.upkeep.failover = failover_of(view, tenant, name)?;
     copy.upkeep.bytes = Some(part.bytes);
     if *name == part.name {
@@ -90,8 +99,9 @@ fn new_copy(
     }
 
     let volume = copy.id.clone();
+    let is_local = part.reader(cx, view).is_ok_and(|reader| reader.id == node.id);
     let work = match part.backup(view, tenant)? {
-        Some((store, backup)) if part.reader(cx, view).is_err() => {
+        Some((store, backup)) if !is_local => {
             Work::Restore { store, name: part.name.clone(), backup: Some(backup.id), volume }
         }
         _ => Work::Fill {
@@ -128,51 +138,52 @@ impl Replacing {
         }
 
         let mut replacing = Self::default();
-        let mut claimed = Vec::new();
         for batch in batches.values() {
             let node = site(cx, &view, tenant, batch)?;
-            let mut copies = Vec::new();
-            for replacement in batch {
-                let (copy, work) = new_copy(cx, &view, tenant, replacement, &node)?;
-                replacing.copies.push(NewCopy { id: copy.id.clone(), node: node.id.clone(), work });
-                copies.push(copy);
-            }
-            let old = switch::take_replaced(cx, tx, &copies)?;
-            replacing.old.extend(old.iter().map(|volume| volume.id.clone()));
-            claimed.extend(copies.into_iter().chain(old));
+            let planned = batch.iter().map(|wanted| new_copy(cx, &view, tenant, wanted, &node));
+            let (copies, work): (Vec<_>, Vec<_>) = planned.collect::<Result<_>>()?;
+            replacing.claim(cx, tx, job, Batch::of_snapshot(node.id, &copies, work), copies)?;
         }
-        claims::give(tx, claimed, job, "restore")?;
         Ok(replacing)
     }
 
-    fn claimed_copies(&self, tx: &mut Tx, job: &str) -> Result<Vec<VolumeRow>> {
-        claims::claimed(tx, job, self.copies.iter().map(|copy| &copy.id))
+    /// As [`Self::begin`], with the choices and the checks of `volumes.restore`.
+    pub fn begin_from_backups(
+        cx: &Context,
+        tx: &mut Tx,
+        job: &str,
+        tenant: &str,
+        backups: &NewestBackups,
+    ) -> Result<Self> {
+        let mut replacing = Self::default();
+        for request in backups.requests(tenant) {
+            let (batch, copies) = Batch::plan(cx, tx.view(), request)?;
+            replacing.claim(cx, tx, job, batch, copies)?;
+        }
+        Ok(replacing)
+    }
+
+    fn claim(
+        &mut self,
+        cx: &Context,
+        tx: &mut Tx,
+        job: &str,
+        batch: Batch,
+        copies: Vec<VolumeRow>,
+    ) -> Result<()> {
+        let old = copies::take_replaced(cx, tx, &copies)?;
+        self.old.extend(claims::ids(&old));
+        self.batches.push(batch);
+        claims::give(tx, [copies, old].concat(), job, "restore")
+    }
+
+    fn copy_ids(&self) -> Vec<String> {
+        self.batches.iter().flat_map(|batch| batch.copies.clone()).collect()
     }
 
     /// Fills one copy after another. It uses the step's memo.
     pub fn fill(&self, step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
-        let mut rows = self.claimed_copies(tx, &step.reference.job)?;
-        let mut errand: Errand = step.memo()?.unwrap_or_default();
-        let mut outcome = Outcome::Done;
-
-        for (copy, row) in self.copies.iter().zip(&mut rows).skip(errand.round as usize) {
-            errand.pool = row.pool();
-            match errand.poll(step, tx, (&copy.node, PATIENT), copy.work.clone())? {
-                Continue(_) => row.used = true,
-                Break(other) => {
-                    if let (Outcome::Failed(_), Work::Restore { name, .. }) = (&other, &copy.work) {
-                        history::set_suspect(tx, (step.tenant, name), true)?;
-                    }
-                    let doing = format!("filling a copy of {}", row.plain_name());
-                    claims::tell(step, std::slice::from_mut(row), &doing, errand.bytes);
-                    outcome = other;
-                    break;
-                }
-            }
-        }
-        step.remember(&errand)?;
-        claims::save(tx, &rows)?;
-        Ok(outcome)
+        fill::run(step, tx, &self.batches)
     }
 
     /// Whether a task has one of the volumes that are to be replaced.
@@ -184,44 +195,23 @@ impl Replacing {
     /// Gives all copies their names. Returns the volumes that they replace, as the parts of another snapshot.
     pub fn switch(&self, step: &Step<'_>, tx: &mut Tx) -> Result<Vec<Part>> {
         let job = &step.reference.job;
-        let mut old = claims::claimed(tx, job, &self.old)?;
-        let mut new = self.claimed_copies(tx, job)?;
-        for copy in &mut new {
-            if copy.upkeep.is_missing {
-                return Err(Error::new(
-                    Code::InvalidState,
-                    format!("{} is missing from its node", copy.name),
-                ));
-            }
-            copy.upkeep.is_incomplete = false;
+        let mut exchange = Exchange::claimed(tx, job, &self.old, &self.copy_ids())?;
+        if let Some(copy) = exchange.new.iter().find(|copy| copy.upkeep.is_missing) {
+            let detail = format!("{} is missing from its node", copy.name);
+            return Err(Error::new(Code::InvalidState, detail));
         }
 
-        new.sort_by(|a, b| a.node.cmp(&b.node));
-        for of_node in new.chunk_by_mut(|a, b| a.node == b.node) {
-            switch::swap_in(step.cx, tx, &mut old, of_node)?;
-        }
-        switch::mark_moment(tx, &mut old, job)?;
-
-        let parts = old
-            .iter()
-            .filter(|volume| volume.used)
-            .map(|volume| Part::new(volume, Local::Replaced))
-            .collect();
-        claims::save(tx, &[old, new].concat())?;
+        exchange.switch_data(step, tx)?;
+        exchange.save(tx)?;
         self.release(tx, job)?;
-        Ok(parts)
+
+        let kept = exchange.old.iter().filter(|volume| volume.used && !volume.upkeep.is_missing);
+        Ok(kept.map(|volume| Part::new(volume, Local::Replaced)).collect())
     }
 
     /// Ends the job's claims. Copies that have not been switched to are deleted.
     pub fn release(&self, tx: &mut Tx, job: &str) -> Result<()> {
-        for id in self.copies.iter().map(|copy| &copy.id).chain(&self.old) {
-            if let Some(volume) = tx.get(&VOLUMES, id)?
-                && volume.upkeep.job.as_deref() == Some(job)
-            {
-                claims::release(tx, volume)?;
-                tx.enqueue(palisade_instances::upkeep::UPKEEP_KIND, id)?;
-            }
-        }
-        Ok(())
+        claims::give_back(tx, job, &self.copy_ids())?;
+        claims::give_back(tx, job, &self.old)
     }
 }

@@ -1,0 +1,178 @@
+//! Chooses the backups that a restore reads, and checks those that an agent has returned.
+
+use palisade_contract::{Code, Error, Result, node::Node, time::rfc3339};
+use palisade_instances::volumes::VolumeRow;
+use palisade_jobs::Step;
+use palisade_plan::volumes::{Backup, Work};
+use palisade_state::{Tx, View};
+use serde::{Deserialize, Serialize};
+
+use crate::{
+    disks::older,
+    history::{self, History},
+    stores,
+};
+
+/// Where a restore reads.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct Origin {
+    pub store: Option<String>,
+    /// The name under which each volume was backed up.
+    pub names: Vec<String>,
+    /// The id of the first volume's backup.
+    pub backup: Option<String>,
+    /// Volumes that were backed up together must be restored together.
+    #[serde(default)]
+    pub needs_group: bool,
+}
+
+impl Origin {
+    /// Chooses the store, and refuses a switch that the known backups already rule out. Returns the time of the newest.
+    pub(crate) fn resolve(
+        &mut self,
+        view: &View,
+        tenant: &str,
+        node: &Node,
+        switches: bool,
+    ) -> Result<u64> {
+        let mut known_ms = 0_u64;
+        for name in &self.names {
+            let known = history::of(view, (tenant, name))?;
+            let usual = known.as_ref().map(|known| known.store_for(self.backup.as_deref()));
+            let store = stores::choose(view, self.store.as_deref().or(usual), node)?.name;
+            let all = known.unwrap_or_default().usable(&store);
+            let chosen = Backup::choose(&all, None).filter(|_| switches && self.backup.is_none());
+            if let Some(why) = chosen.and_then(|chosen| rivalry(name, &all, chosen)) {
+                return Err(Error::new(Code::InvalidState, why));
+            }
+            known_ms = known_ms.max(all.first().map_or(0, |backup| backup.at_ms));
+            self.store = Some(store);
+        }
+        Ok(known_ms)
+    }
+
+    /// The name under which the next copy's data was backed up, and its known backups.
+    pub(crate) fn next(
+        &self,
+        view: &View,
+        tenant: &str,
+        filled: &[VolumeRow],
+    ) -> Result<(&str, History)> {
+        let name = self.names.get(filled.len());
+        let name = name.ok_or_else(|| Error::internal("a restore has more copies than names"))?;
+        Ok((name, history::of(view, (tenant, name))?.unwrap_or_default()))
+    }
+
+    /// The work that fills the next copy.
+    pub(crate) fn work(&self, view: &View, filled: &[VolumeRow], copy: &VolumeRow) -> Result<Work> {
+        let (name, known) = self.next(view, &copy.tenant, filled)?;
+        let store = self.store.clone().unwrap_or_default();
+        let named = self.backup.clone().filter(|_| filled.is_empty());
+        let backup = named.or_else(|| wanted_group(filled)).or_else(|| known.substitute(&store));
+        Ok(Work::Restore { store, name: name.to_owned(), backup, volume: copy.id.clone() })
+    }
+
+    /// Records and reports the backup that a copy has. The agent has reported `others` too.
+    pub(crate) fn accept(
+        &self,
+        step: &mut Step<'_>,
+        tx: &mut Tx,
+        (name, known): (&str, &History),
+        (backup, mut others): (Backup, Vec<Backup>),
+        copy: &mut VolumeRow,
+    ) -> Result<()> {
+        let store = self.store.as_deref().unwrap_or_default();
+        history::add_restored(tx, (step.tenant, name), store, &backup)?;
+
+        others.retain(|other| !known.failed.contains(&other.id));
+        step.output(&format!("backup of {name}"), describe(&backup));
+        if self.backup.is_none() && !others.is_empty() {
+            let listed = Vec::from_iter(others.iter().map(describe)).join(", ");
+            step.output(&format!("other backups of {name}, for --backup"), listed);
+        }
+
+        copy.upkeep.lineage.clone_from(&backup.lineage);
+        others.extend(known.usable(store));
+        older::spare_newer_backups(step.cx, copy, backup.at_ms, &others);
+        copy.upkeep.moment = backup.group_selector();
+        copy.upkeep.snapshot = Some(backup);
+        Ok(())
+    }
+
+    /// `VOL-14`: why the backup that an agent chose may be the wrong one. It has reported `others` too.
+    pub(crate) fn objection(
+        &self,
+        (name, known, known_ms): (&str, &History, u64),
+        wanted: Option<&str>,
+        (chosen, others): (&Backup, &[Backup]),
+    ) -> Option<String> {
+        let store = self.store.as_deref().filter(|_| self.backup.is_none())?;
+        let mut all = known.usable(store);
+        all.retain(|backup| backup.at_ms <= known_ms);
+        all.extend(
+            others
+                .iter()
+                .filter(|backup| !known.failed.contains(&backup.id))
+                .chain([chosen])
+                .cloned(),
+        );
+        all.sort_by_key(|backup| std::cmp::Reverse(backup.at_ms));
+
+        let newer = Backup::choose(&all, wanted).filter(|backup| backup.at_ms > chosen.at_ms);
+        let Some(newer) = newer else { return rivalry(name, &all, chosen) };
+        Some(format!(
+            "store {store} returned {} for {name}, but should have the newer backup {}; check the store's URL and \
+             mount, or accept what it has with `palisade volume backups {name} --refresh`",
+            describe(chosen),
+            describe(newer)
+        ))
+    }
+}
+
+/// Explains that another cluster has backed up unrelated data under this name, as when a rebuilt cluster has backed up
+/// a new database before the old one was restored.
+fn rivalry(name: &str, all: &[Backup], chosen: &Backup) -> Option<String> {
+    let has = |of: &Backup, is_foreign: bool| {
+        all.iter().any(|backup| backup.lineage == of.lineage && backup.is_foreign == is_foreign)
+    };
+    let unrelated: Vec<Backup> =
+        all.iter().filter(|backup| !has(backup, false) && !backup.is_empty).cloned().collect();
+    let rival = Backup::choose(&unrelated, None).filter(|_| !has(chosen, true))?;
+    Some(format!(
+        "two volumes named {name} have backups: another cluster's has {}, and this cluster's has {}; name only this \
+         volume, and choose one with --backup",
+        describe(rival),
+        describe(chosen)
+    ))
+}
+
+pub(crate) fn describe(backup: &Backup) -> String {
+    let created = rfc3339(backup.at_ms / 1000 * 1000).replace(".000", "");
+    let (id, size) = (&backup.id, palisade_units::size::rounded(backup.bytes));
+    let empty = if backup.is_empty { ", no files" } else { "" };
+    let doubt = if backup.is_doubtful { ", doubtful" } else { "" };
+    format!("{id} ({created}, {size}{empty}{doubt}, consistency: {})", backup.consistency)
+}
+
+/// Explains that a volume was restored without others that were backed up with it, if one was. That happens if the
+/// cluster does not know their backups.
+pub(crate) fn incomplete_group(copies: &[VolumeRow]) -> Option<String> {
+    let group_of = |copy: &VolumeRow| copy.upkeep.snapshot.as_ref()?.group.clone();
+    copies.iter().find_map(|copy| {
+        let (_, size) = group_of(copy)?;
+        let restored = copies.iter().filter(|other| group_of(other) == group_of(copy)).count();
+        (restored < size).then(|| {
+            format!(
+                "{} is one of {size} volumes that were backed up together, but this restore has only {restored} from \
+                 that moment; name all of them, or restore each and switch to all at once, or add --only",
+                copy.plain_name()
+            )
+        })
+    })
+}
+
+/// The first volume's backup decides the moment of the others.
+pub(crate) fn wanted_group(filled: &[VolumeRow]) -> Option<String> {
+    filled.first()?.upkeep.snapshot.as_ref()?.group_selector()
+}
