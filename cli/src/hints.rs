@@ -4,7 +4,11 @@ use std::sync::{LazyLock, OnceLock};
 
 use clap::Command;
 
-use crate::{output::Failure, qualified::is_id, tenant};
+use crate::{
+    output::Failure,
+    qualified::{is_id, is_snapshot_id},
+    tenant,
+};
 
 /// Stands for a tenant that the command line does not tell, such as an id's owner. No tenant can have this name.
 pub(crate) const UNKNOWN: &str = "TENANT";
@@ -49,6 +53,13 @@ pub(crate) fn scoped(text: &str) -> String {
 }
 
 pub(crate) fn scoped_failure(failure: Failure) -> Failure {
+    if let Some(id) = NAMED.get().filter(|name| tenant::is_qualified() && is_snapshot_id(name)) {
+        return failure.hint(format!(
+            "@{id} names a tenant here; for a snapshot, use `palisade volume cp VOLUME@{id}: DIRECTORY` or \
+             `palisade app restore --to {id}`"
+));
+    }
+
     let hint = failure.hint.as_deref().map(|hint| scoped(hint).into());
     Failure { hint, notes: failure.notes.iter().map(|note| scoped(note)).collect(), ..failure }
 }

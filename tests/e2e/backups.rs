@@ -79,9 +79,15 @@ fn the_recovery_file_brings_back_the_cluster_and_its_app() {
 
     let home = cluster.home.path().to_owned();
     let set = format!("cluster backups set {}", home.join("store").display());
-    run(&cluster, &set).ends(1).says(&["wrote palisade-recovery.json", "has no directory"]);
+    run(&cluster, &set).ends(1).says(&["wrote ", "/recovery/ln_", "has no directory"]);
+    run(&cluster, "upload files recovery").ends(2).says(&["has a cluster's recovery keys"]);
     fs::create_dir(home.join("store")).unwrap();
     assert!(!run(&cluster, &set).ok().stderr.contains("another cluster"));
+
+    // A file where release 0.5.0 wrote it is still found.
+    let written = fs::read_dir(home.join("recovery")).unwrap().next().unwrap().unwrap().path();
+    fs::rename(written.join("palisade-recovery.json"), home.join("palisade-recovery.json"))
+        .unwrap();
     share_the_store(&cluster, &set);
     run(&cluster, &format!("{set} --recovery-file other.json")).ends(4).says(&["--new-key"]);
     assert!(!home.join("other.json").exists());
@@ -119,7 +125,7 @@ fn the_recovery_file_brings_back_the_cluster_and_its_app() {
     let _agent = Agent::run(&cluster, "node", &[]);
     Agent::comes_back(&cluster);
 
-    run(&cluster, "app restore shop").ok().says(&["backup of shop_data"]);
+    run(&cluster, "app restore shop").ok().says(&["backup of shop_data", "the newest backups"]);
     assert_eq!(fs::read_to_string(rows(&cluster)).unwrap(), "precious");
     run(&cluster, "down").ok();
 }

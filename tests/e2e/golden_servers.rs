@@ -152,6 +152,8 @@ fn the_recovery_file_and_the_store_bring_the_app_back() {
 
     servers.run("app restore shop").ends(4).says(&["is locked"]);
     servers.run("app unlock shop").ok();
-    servers.run("app restore shop").ok();
+    servers.run("workload stop shop-web").ok();
+    servers.run("app restore shop").ok().says(&["the newest backups", "web: not started"]);
+    servers.run("workload start shop-web").ok();
     servers.assert_app_has("backed up");
 }

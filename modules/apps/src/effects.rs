@@ -68,6 +68,10 @@ fn deploy(cx: &Context, tx: &mut Tx, running: &Running, job: &HeldJob) -> Result
     plan.extend(lost_by_deploy(cx, tx.view(), &changes, &resolved)?);
     if let Some(restore) = &deploy.restore {
         let source = json!({ "snapshot": restore.snapshot, "takenAt": palisade_contract::time::rfc3339(restore.at_ms) });
+        for name in restore.backups.iter().flat_map(|backups| backups.names()) {
+            let effect = Effect::new("restore", format!("volume/{name}"));
+            plan.push(effect.setting(&json!({ "backup": "the newest" })));
+        }
         for volume in &restore.volumes {
             plan.push(Effect::new("restore", format!("volume/{}", volume.name)).setting(&source));
         }

@@ -179,7 +179,7 @@ enum Verb {
     Unlock(lock::LockFlags),
 }
 
-#[derive(Debug, clap::Args)]
+#[derive(Clone, Debug, clap::Args)]
 struct Named {
     /// Name of the app [default: the one in this directory]
     #[arg(env = "PALISADE_APP", hide_env_values = true)]

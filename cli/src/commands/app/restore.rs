@@ -1,20 +1,23 @@
 //! `palisade app restore`.
 
+mod foreign;
 mod moments;
 mod uploads;
+mod whole;
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, path::PathBuf};
 
 use palisade_client::{Call, Client};
 use palisade_plan::volume_names::is_aside;
 use serde_json::json;
 
-use self::uploads::Uploads;
+use self::{uploads::Uploads, whole::Whole};
 use super::{
     Named,
     rollback::{Consent, WithData},
     snapshots::selector::Selector,
     status::Apps,
+    target::Target,
     wait::Wait,
 };
 use crate::{
@@ -33,16 +36,20 @@ use crate::{
 
 /// Flags of `app restore`.
 #[derive(Debug, clap::Args)]
+#[command(group(clap::ArgGroup::new("data").multiple(true)))]
 pub(super) struct Restore {
     #[command(flatten)]
     named: Named,
     /// Return to a snapshot's deploy and data: its id, or the newest at or before a local time such as '2027-01-04 14:00'
     #[arg(long, value_name = "ID|TIME", group = "data", conflicts_with_all = ["store", "node", "only"])]
     to: Option<Selector>,
-    /// With --to, also run that deploy's one-off steps, such as migrations
+    /// Bring the app from the backups of the cluster that has this recovery file; they are only read
+    #[arg(long, value_name = "FILE", group = "data", conflicts_with_all = ["store", "node", "only"])]
+    recovery_file: Option<PathBuf>,
+    /// With --to or --recovery-file, also run that deploy's one-off steps, such as migrations
     #[arg(long, requires = "data")]
     run_steps: bool,
-    /// With --to, return once the cluster has accepted the change
+    /// With --to or --recovery-file, return once the cluster has accepted the change
     #[arg(long, requires = "data")]
     no_wait: bool,
     #[command(flatten)]
@@ -79,36 +86,39 @@ struct Stores<'a> {
 impl Restore {
     pub async fn run(self, session: &Session) -> Outcome {
         let client = &session.client()?;
-        let target = self.named.target()?;
+        let target = self.named.clone().target()?;
+        let wait = Wait { no_wait: self.no_wait, dry_run: self.dry_run };
+        if let Some(file) = &self.recovery_file {
+            let request =
+                WithData { target, run_steps: self.run_steps, consent: self.consent, wait };
+            return foreign::restore(session, client, request, file, self.to).await;
+        }
         if let Some(selector) = self.to {
             let choice = json!({ "snapshot": selector.id(client, &target).await? });
-            let wait = Wait { no_wait: self.no_wait, dry_run: self.dry_run };
             let request =
                 WithData { target, run_steps: self.run_steps, consent: self.consent, wait };
             return request.run(session, client, choice).await;
         }
 
+        self.newest_backups(session, client, &target).await
+    }
+
+    /// Restores each volume's newest backup under the present deploy.
+    async fn newest_backups(self, session: &Session, client: &Client, target: &Target) -> Outcome {
         let app = target.read(client).await?;
-        let stores = Stores { session, client, whose: app.whose(), wanted: self.store };
+        let stores = Stores { session, client, whose: app.whose(), wanted: self.store.clone() };
         let volumes = Volume::of_app(&app.json)?;
         let uploads = Uploads::of_app(client, &stores.whose, &app.name, &app.json).await?;
         let has_only_uploads = volumes.is_empty() && !uploads.is_empty();
         let batches = stores.batches(volumes).await?;
-        if moments::warn(&stores, &target, app.version, &batches).await? && !self.dry_run {
-            self.consent.confirm().await?;
-        }
+        let calls = self.check(&stores, &batches).await?;
 
-        // Nothing starts unless the cluster accepts each job.
-        let mut calls = Vec::new();
-        for (origin, names) in &batches {
-            let Some((first, others)) = names.split_first() else { continue };
-            let input = json!({ "with": others, "store": origin.store, "node": self.node, "only": self.only, "switch": true });
-            let call = stores.whose.say(Call::post(path(first, "restore")).json(input));
-            let job = client.call(call.clone().dry_run(true)).await?.body;
-            if self.dry_run {
-                output::say(format!("would restore {}", cell(&job, "/subject")));
-            }
-            calls.push(call);
+        let choice = json!({ "store": self.store, "node": self.node, "only": self.only });
+        let whole =
+            if calls.is_empty() { None } else { Whole::prepare(client, target, choice).await? };
+        let version = whole.as_ref().and_then(Whole::deploy).unwrap_or(app.version);
+        if moments::warn(&stores, target, version, &batches).await? && !self.dry_run {
+            self.consent.confirm().await?;
         }
 
         if self.dry_run {
@@ -120,17 +130,12 @@ impl Restore {
                 output::say(format!("warning: {}", lack.detail));
             }
 
-            // A job waits for its instances to be healthy, and those may need another job's.
-            let mut jobs = Vec::new();
-            for call in calls {
-                jobs.push(follow::submitted(session, client.call(call).await?)?);
-            }
-            for job in &jobs {
-                follow::wait(session, client, job).await?;
-                say_outputs(client, job).await?;
+            match whole.filter(|_| lack.is_none()) {
+                Some(whole) => whole.run(session, client, target).await?,
+                None => restore_by_node(session, client, calls).await?,
             }
             if lack.is_some() {
-                let data = if jobs.is_empty() { "" } else { " has its data back, but" };
+                let data = if batches.is_empty() { "" } else { " has its data back, but" };
                 let detail = format!("app {}{data} lacks built images or sent files", app.name);
                 return Err(Failure::new(Exit::Error, detail)
                     .hint("run `palisade up` in the app's project to send them again"));
@@ -146,6 +151,40 @@ impl Restore {
         let result = json!({ "name": app.name, "tenant": app.tenant, "volumes": volumes });
         print_change::<Apps>(session, &result, "-", "restored", self.dry_run)
     }
+
+    /// Fails unless each batch can be restored. Returns the calls that restore them separately.
+    async fn check(
+        &self,
+        stores: &Stores<'_>,
+        batches: &BTreeMap<Origin, Vec<String>>,
+    ) -> Outcome<Vec<Call>> {
+        let mut calls = Vec::new();
+        for (origin, names) in batches {
+            let Some((first, others)) = names.split_first() else { continue };
+            let input = json!({ "with": others, "store": origin.store, "node": self.node, "only": self.only, "switch": true });
+            let call = stores.whose.say(Call::post(path(first, "restore")).json(input));
+            let job = stores.client.call(call.clone().dry_run(true)).await?.body;
+            if self.dry_run {
+                output::say(format!("would restore {}", cell(&job, "/subject")));
+            }
+            calls.push(call);
+        }
+        Ok(calls)
+    }
+}
+
+/// Restores the volumes of an app that cannot be deployed now.
+async fn restore_by_node(session: &Session, client: &Client, calls: Vec<Call>) -> Outcome {
+    // A job waits for its instances to be healthy, and those may need another job's.
+    let mut jobs = Vec::new();
+    for call in calls {
+        jobs.push(follow::submitted(session, client.call(call).await?)?);
+    }
+    for job in &jobs {
+        follow::wait(session, client, job).await?;
+        say_outputs(client, job).await?;
+    }
+    Ok(())
 }
 
 impl Stores<'_> {

@@ -79,7 +79,12 @@ impl Rollback {
     }
 }
 
-async fn submit(client: &Client, target: &Target, input: Value, dry_run: bool) -> Outcome<Plan> {
+pub(super) async fn submit(
+    client: &Client,
+    target: &Target,
+    input: Value,
+    dry_run: bool,
+) -> Outcome<Plan> {
     let call = Call::post(format!("{}/rollback", target.own_path(client).await?)).json(input);
     Plan::new(client.call(target.whose.say(call).dry_run(dry_run)).await?.body)
 }
@@ -118,7 +123,8 @@ impl WithData {
         self.wait.deploy(session, client, self.target, plan).await
     }
 
-    fn input(&self, mut choice: Value) -> Value {
+    /// Adds the flags to a request.
+    pub fn input(&self, mut choice: Value) -> Value {
         choice["runSteps"] = self.run_steps.into();
         if self.consent.shared_volumes {
             choice["sharedVolumes"] = true.into();

@@ -1,14 +1,17 @@
 //! `apps.rollback`.
 
-use palisade_contract::{Check, Code, Context, Error, MethodContext, Problems, Result};
+use palisade_contract::{
+    Check, Code, Context, Error, MethodContext, Problems, Result, upgrade::require_release,
+};
 use palisade_state::{Tx, View, json::from_value};
+use palisade_volumes::snapshots::BackupChoice;
 use palisade_workloads::spec::RouteEntry;
 use schemars::JsonSchema;
 use serde::Deserialize;
 
 use super::{
     AppSnapshot,
-    up::{Request, start},
+    up::{Request, check_idle, start},
 };
 use crate::{
     admit::own_workload,
@@ -16,7 +19,7 @@ use crate::{
     project::record::{CURRENT, Record},
     records::{APPS, AppRow, Cause, DeployRow, State, scoped},
     responses::{Change, Changed},
-    snapshots::{Snapshot, plan},
+    snapshots::{Snapshot, plan, restore::Restore},
 };
 
 /// Input of `apps.rollback`.
@@ -43,10 +46,17 @@ pub struct RollBackApp {
     /// With data, also restore the volumes that workloads outside the app use.
     #[serde(default)]
     shared_volumes: bool,
+    /// Keep the present deploy, and give each volume the data of its newest backup. It excludes the other choices.
+    #[serde(default)]
+    backups: Option<BackupChoice>,
 }
 
 impl Check for RollBackApp {
     fn check(&self, at: &str, problems: &mut Problems) {
+        let has_target = self.snapshot.is_some() || self.version.is_some() || self.with_data;
+        if self.backups.is_some() && (has_target || self.run_steps || self.shared_volumes) {
+            problems.add(format!("{at}/backups"), "allows no other fields than `app` and `tenant`");
+        }
         if self.snapshot.is_some() && self.version.is_some() {
             problems.add(
                 format!("{at}/version"),
@@ -59,6 +69,9 @@ impl Check for RollBackApp {
 pub fn rollback(cx: &MethodContext, tx: &mut Tx, input: RollBackApp) -> Result<Changed> {
     let (app, version, view) = (&input.app, input.version, tx.view().clone());
     let row = super::found(tx.get_versioned(&APPS, &scoped(&input.tenant, app))?, app)?.value;
+    if let Some(choice) = &input.backups {
+        return to_backups(cx, tx, &row, choice.clone());
+    }
     if let Some(id) = &input.snapshot {
         return to_snapshot(cx, tx, &row, plan::find(&view, &row, id)?, &input);
     }
@@ -67,7 +80,7 @@ pub fn rollback(cx: &MethodContext, tx: &mut Tx, input: RollBackApp) -> Result<C
     let target = find_target(&cx.context, &view, &row, version)?.ok_or_else(missing)?;
     if input.with_data {
         let left = if version.is_none() {
-            with_data_target(&row.latest(&view)?, &target)
+            with_data_target(&last_of_code(&view, &row)?, &target)
         } else {
             target.version
         };
@@ -126,21 +139,66 @@ fn to_snapshot(
     let described = AppSnapshot::of(&cx.context, tx.view(), &row.tenant, &snapshot)?;
     warnings.extend(keep_maintenance(tx, row, "palisade up", &mut snapshot.document)?);
 
-    let request = Request {
-        title: Some(format!("restore {}", snapshot.id)),
+    let (id, version) = (snapshot.id.clone(), snapshot.deploy);
+    let request = Request { run_steps: input.run_steps, ..restoring(snapshot, restore, &id) };
+    let mut changed = submit(cx, tx, row, version, request)?;
+    changed.warnings.extend(warnings);
+    changed.snapshot = Some(described);
+    Ok(changed)
+}
+
+/// The newest deploy that was more than a restore of backups. It is the one that a rollback leaves.
+fn last_of_code(view: &View, row: &AppRow) -> Result<DeployRow> {
+    let has_code =
+        |deploy: &DeployRow| deploy.restore.as_ref().is_none_or(|data| data.backups.is_none());
+    match row.deploys(view)?.into_iter().rfind(has_code) {
+        Some(deploy) => Ok(deploy),
+        None => row.latest(view),
+    }
+}
+
+/// Deploys what runs again, with the data of the newest backups.
+fn to_backups(
+    cx: &MethodContext,
+    tx: &mut Tx,
+    row: &AppRow,
+    choice: BackupChoice,
+) -> Result<Changed> {
+    require_release(tx.view(), 6, "restores of whole apps")?;
+    check_idle(cx, tx, row)?;
+    let Some(good) = row.last_good(&cx.context, tx.view())? else {
+        let detail = format!("app {} is down, or none of its deploys has succeeded", row.name);
+        return Err(Error::new(Code::InvalidState, detail)
+            .hint(format!("`palisade app restore {}` restores its volumes", row.argument())));
+    };
+
+    let (restore, mut warnings) = plan::restore_backups(cx, tx.view(), row, choice)?;
+    let mut present = Snapshot::of_app(&cx.context, tx, row, None)?;
+    warnings.extend(keep_maintenance(tx, row, "palisade up", &mut present.document)?);
+
+    let version = last_of_code(tx.view(), row)?.version.min(good.version);
+    let request = restoring(present, restore, "backups");
+    let mut changed = submit(cx, tx, row, version, request)?;
+    changed.warnings.extend(warnings);
+    for member in &mut changed.members {
+        // The job keeps these two as they are.
+        member.differences.retain(|field| !["/count", "/wanted"].contains(&field.path.as_str()));
+    }
+    Ok(changed)
+}
+
+/// The deploy of a snapshot, with this data. `source` names that in the history.
+fn restoring(snapshot: Snapshot, restore: Restore, source: &str) -> Request {
+    Request {
+        title: Some(format!("restore {source}")),
         restore: Some(restore),
         record: Some(snapshot.record),
         document: snapshot.document,
         network: Some(snapshot.network),
-        run_steps: input.run_steps,
         digests: snapshot.digests,
         commit: snapshot.commit,
         ..Request::default()
-    };
-    let mut changed = submit(cx, tx, row, snapshot.deploy, request)?;
-    changed.warnings.extend(warnings);
-    changed.snapshot = Some(described);
-    Ok(changed)
+    }
 }
 
 /// Starts the return to what the deploy with the number `target` had.
@@ -171,11 +229,12 @@ fn find_target(
     row: &AppRow,
     version: Option<u64>,
 ) -> Result<Option<DeployRow>> {
+    let newest = last_of_code(view, row)?.version;
     for deploy in row.deploys(view)?.into_iter().rev() {
         let is_wanted = match version {
             Some(version) => deploy.version == version,
             None => {
-                deploy.version < row.version
+                deploy.version < newest
                     && deploy.progress(cx, view)?.state == State::Done
                     && row.document(view, deploy.version)?.is_some_and(|old| !old.is_empty())
             }

@@ -90,7 +90,7 @@ impl AppSnapshot {
         for part in &snapshot.parts {
             let (store, backup) =
                 part.backup(view, tenant)?.map(|(store, backup)| (store, backup.id)).unzip();
-            let node = part.node_name(view)?;
+            let node = part.member_name(cx, view)?;
             volumes.push(AppSnapshotVolume {
                 name: part.name.clone(),
                 bytes: part.bytes,
@@ -166,15 +166,20 @@ pub struct SetAppSnapshots {
 impl Check for SetAppSnapshots {}
 
 fn describe(cx: &Context, view: &View, app: &AppRow) -> Result<AppSnapshots> {
-    let all = Snapshot::usable(view, app)?;
+    let mut snapshots = Vec::new();
+    for snapshot in Snapshot::usable(view, app)? {
+        let described = AppSnapshot::of(cx, view, &app.tenant, &snapshot)?;
+        // The only node with a part may have been removed.
+        if described.volumes.iter().all(|volume| volume.node.is_some() || volume.store.is_some()) {
+            snapshots.push(described);
+        }
+    }
+
     Ok(AppSnapshots {
         before_deploy: app.snapshots.before_deploy,
         tests: app.verification.tests.clone(),
         hourly: app.snapshots.next_hourly_ms.is_some(),
-        snapshots: all
-            .iter()
-            .map(|snapshot| AppSnapshot::of(cx, view, &app.tenant, snapshot))
-            .collect::<Result<_>>()?,
+        snapshots,
     })
 }
 

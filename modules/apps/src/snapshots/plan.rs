@@ -2,7 +2,9 @@
 
 use palisade_contract::{Code, Context, Error, MethodContext, Resource, Result, abridged};
 use palisade_state::{Tx, View};
-use palisade_volumes::snapshots::{REPLACE, Replacement, Replacing, live_volumes};
+use palisade_volumes::snapshots::{
+    BackupChoice, NewestBackups, REPLACE, Replacement, Replacing, live_volumes,
+};
 use palisade_workloads::shared;
 use serde_json::json;
 
@@ -96,7 +98,7 @@ pub fn data_stays(cx: &Context, view: &View, app: &AppRow, target: u64) -> Resul
 }
 
 /// Decides which volumes of an app go back, and refuses what the job would refuse. Returns warnings too.
-pub fn restore(
+pub fn volumes(
     cx: &MethodContext,
     view: &View,
     app: &AppRow,
@@ -107,8 +109,7 @@ pub fn restore(
     let mut volumes = Vec::new();
     for part in &snapshot.parts {
         let name = &part.name;
-        let volume = Resource::of_tenant("volume", name, &app.tenant);
-        cx.context.ports.access.get()?.authorize(view, &cx.principal, REPLACE, &volume)?;
+        authorize(cx, view, app, name)?;
 
         let others = shared::other_users(view, &app.tenant, &app.name, name)?.join(", ");
         if others.is_empty() || with_shared {
@@ -128,6 +129,12 @@ pub fn restore(
     rehearse(&cx.context, view, &app.tenant, &volumes)?;
 
     for volume in live_volumes(view, &app.tenant, |name| app.has_volume(name))? {
+        if let Some(wanted) = volumes.iter().find(|wanted| wanted.name == volume.name)
+            && let Some(node) = wanted.part.member_name(&cx.context, view)?
+            && node != volume.node_name
+        {
+            warnings.push(format!("the snapshot of {} is on node {node}, so its instances move back there if they can", volume.name));
+        }
         if snapshot.parts.iter().all(|part| part.name != volume.name) {
             warnings.push(format!(
                 "volume {} stays as it is, because the snapshot lacks it",
@@ -135,6 +142,18 @@ pub fn restore(
             ));
         }
     }
+    Ok((Restore::new(snapshot, volumes), warnings))
+}
+
+/// As [`volumes`], with the further warnings of a return to one of the app's own snapshots.
+pub fn restore(
+    cx: &MethodContext,
+    view: &View,
+    app: &AppRow,
+    snapshot: &Snapshot,
+    with_shared: bool,
+) -> Result<(Restore, Vec<String>)> {
+    let (restore, mut warnings) = volumes(cx, view, app, snapshot, with_shared)?;
     warnings.extend(
         snapshot
             .left_out
@@ -148,7 +167,40 @@ pub fn restore(
     if !secrets.is_empty() {
         warnings.push(format!("the app uses these secrets again: {}", secrets.join(", ")));
     }
-    Ok((Restore::new(snapshot, volumes), warnings))
+    Ok((restore, warnings))
+}
+
+fn authorize(cx: &MethodContext, view: &View, app: &AppRow, volume: &str) -> Result<()> {
+    let volume = Resource::of_tenant("volume", volume, &app.tenant);
+    cx.context.ports.access.get()?.authorize(view, &cx.principal, REPLACE, &volume)?;
+    Ok(())
+}
+
+/// As [`restore`], for the newest backups of an app's volumes.
+pub fn restore_backups(
+    cx: &MethodContext,
+    view: &View,
+    app: &AppRow,
+    choice: BackupChoice,
+) -> Result<(Restore, Vec<String>)> {
+    let backups = NewestBackups::find(view, &app.tenant, choice, |name| app.owns(name))?;
+    if backups.names().next().is_none() {
+        let detail = format!("no volume of app {} is known to have a backup", app.name);
+        return Err(Error::new(Code::NotFound, detail)
+            .hint("`palisade volume backups VOLUME --refresh` reads the store"));
+    }
+    for name in backups.names() {
+        authorize(cx, view, app, name)?;
+    }
+    let mut trial = Tx::new(view.clone());
+    Replacing::begin_from_backups(&cx.context, &mut trial, "", &app.tenant, &backups)?;
+
+    let is_left = |name: &str| app.owns(name) && backups.names().all(|other| other != name);
+    let mut warnings = Vec::new();
+    for volume in live_volumes(view, &app.tenant, is_left)? {
+        warnings.push(format!("volume {} has no backup, and stays as it is", volume.name));
+    }
+    Ok((Restore::of_backups(backups), warnings))
 }
 
 /// Refuses volumes that no node can fill. The job waits for one that another job has.

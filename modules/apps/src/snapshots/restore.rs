@@ -6,8 +6,11 @@
 use palisade_contract::{Code, Error, Result, node::Wanted};
 use palisade_jobs::{Outcome, Step, UnfinishedJob};
 use palisade_state::{Tx, planted};
-use palisade_volumes::snapshots::{Replacement, Replacing, new_id};
-use palisade_workloads::apps::{self, Current};
+use palisade_volumes::snapshots::{NewestBackups, Replacement, Replacing, new_id};
+use palisade_workloads::{
+    apps::{self, Current},
+    spec::WorkloadSpec,
+};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
@@ -36,6 +39,9 @@ pub struct Restore {
     /// Its moment, in wall-clock milliseconds.
     pub at_ms: u64,
     pub volumes: Vec<Replacement>,
+    /// In place of a snapshot and its volumes. The app then keeps its deploy.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub backups: Option<NewestBackups>,
     /// Present once the job has claimed the volumes.
     claims: Option<Replacing>,
     /// The names of the workloads that it has stopped.
@@ -44,6 +50,29 @@ pub struct Restore {
 }
 
 impl Restore {
+    pub fn of_backups(backups: NewestBackups) -> Self {
+        Self { backups: Some(backups), ..Self::default() }
+    }
+
+    /// Where its data comes from, for a message.
+    fn source(&self) -> String {
+        match self.backups {
+            Some(_) => "the newest backups".to_owned(),
+            None => format!("snapshot {}", self.snapshot),
+        }
+    }
+
+    /// A restore of data alone leaves a workload as its user has scaled or stopped it.
+    pub fn keep_scale(&self, spec: &mut WorkloadSpec, current: &Current) {
+        if self.backups.is_some() {
+            spec.count = current.spec.count;
+            if self.has_switched {
+                let has_run = self.stopped.contains(&spec.name);
+                spec.wanted = if has_run { Wanted::Up } else { current.spec.wanted };
+            }
+        }
+    }
+
     pub fn new(snapshot: &Snapshot, volumes: Vec<Replacement>) -> Self {
         Self { snapshot: snapshot.id.clone(), at_ms: snapshot.at_ms, volumes, ..Self::default() }
     }
@@ -80,7 +109,11 @@ fn fill(step: &mut Step<'_>, tx: &mut Tx, _: &Running, restore: &mut Restore) ->
     }
 
     match tx.attempt(|tx| {
-        Replacing::begin(step.cx, tx, &step.reference.job, step.tenant, &restore.volumes)
+        let job = &step.reference.job;
+        match &restore.backups {
+            Some(backups) => Replacing::begin_from_backups(step.cx, tx, job, step.tenant, backups),
+            None => Replacing::begin(step.cx, tx, job, step.tenant, &restore.volumes),
+        }
     }) {
         Err(error) if error.code == Code::Conflict => {
             step.say(format!("waiting, because {}", error.detail));
@@ -147,7 +180,7 @@ fn stop_and_switch(
         Some(why) if step.is_due(wait.until_ms) => return Ok(Outcome::Failed(why)),
         Some(why) => step.say(format!("{why} yet")),
         None if restore.has_switched => {
-            step.say(format!("the volumes have the data of snapshot {}", restore.snapshot));
+            step.say(format!("the volumes have the data of {}", restore.source()));
             return Ok(Outcome::Done);
         }
         None => {
@@ -292,6 +325,7 @@ fn resume(
     for workload in workloads(tx, &running.app)? {
         let name = &workload.spec.name;
         let should_run = !restore.has_switched
+            || restore.backups.is_some()
             || wanted
                 .iter()
                 .any(|item| item.member.name == *name && item.spec.spec.wanted == Wanted::Up);
@@ -303,6 +337,9 @@ fn resume(
     step.output(
         "services",
         vec![match restore.has_switched {
+            true if restore.backups.is_some() => {
+                format!("the app has the data of {}", restore.source())
+            }
             true => format!("the app has the deploy and the data of snapshot {}", restore.snapshot),
             false => "the app's deploy and data have not changed".to_owned(),
         }],

@@ -103,6 +103,9 @@ pub fn write(
     current: Option<&Current>,
 ) -> Result<Change> {
     desired.complete(tx.view(), current)?;
+    if let Some((restore, current)) = running.deploy.restore.as_ref().zip(current) {
+        restore.keep_scale(&mut desired.spec, current);
+    }
     running.deploy.scope.mark_recreation(&member.service, &mut desired.spec, current);
     pin(&mut desired.spec, current, running.deploy.digests.get(&member.service));
 

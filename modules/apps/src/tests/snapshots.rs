@@ -247,6 +247,31 @@ fn a_replaced_volume_does_not_take_a_users_snapshot_with_it_unasked() {
 }
 
 #[test]
+fn a_snapshot_that_a_move_leaves_behind_is_usable_only_while_its_node_is() {
+    let world = World::with_volumes();
+    world.up(super::world::shop("v1", "true"));
+    world.run("apps.snapshot", json!({"app": "shop"}));
+    let node = snapshots(&world, &["/volumes/0/node"]).remove(0);
+    let back = json!({"app": "shop", "snapshot": snapshots(&world, &["/id"])[0]});
+    world.run("volumes.move", json!({"volume": "shop-db-1.data"}));
+    world.pass(8);
+
+    world.bench.nodes.change(&node, |node| node.schedulable = false);
+    assert!(world.refusal("apps.rollback", back.clone()).contains("it is cordoned"));
+
+    world.bench.nodes.change(&node, |node| node.schedulable = true);
+    assert!(world.run("apps.rollback", back)["warnings"].to_string().contains("move back"));
+    world.pass(8);
+    assert_eq!(world.state(), "running");
+
+    world
+        .bench
+        .nodes
+        .change(&node, |node| node.phase = palisade_contract::node::NodePhase::Retired);
+    assert_eq!(snapshots(&world, &["/cause"]), ["restore"]);
+}
+
+#[test]
 fn the_data_of_a_service_that_has_left_is_reported() {
     let world = world();
     let findings = || crate::left_data::findings(&world.bench.view()).unwrap();

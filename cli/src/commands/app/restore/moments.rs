@@ -34,7 +34,7 @@ struct Backup {
     doubtful: bool,
 }
 
-/// `version` is that of the app's newest deploy. Returns whether there was a warning.
+/// `version` is that of the deploy that the app runs. Returns whether there was a warning.
 pub(super) async fn warn(
     stores: &Stores<'_>,
     target: &Target,
@@ -78,14 +78,14 @@ pub(super) async fn warn(
         return Ok(false);
     }
     output::say(format!("the newest backup is snapshot {id}, from {:.0}", snapshot.created_at));
-    if snapshot.deploy != version {
+    if snapshot.deploy < version {
         output::say(format!(
             "warning: it has the data of deploy {}, which deploy {version} may be unable to use; \
              `palisade app restore {app} --to {id}` takes the deploy back too",
             snapshot.deploy
         ));
     }
-    Ok(snapshot.deploy != version)
+    Ok(snapshot.deploy < version)
 }
 
 /// The volumes whose backups are not the snapshot's, if others are. `restored` has the id of a backup by volume.

@@ -74,7 +74,9 @@ impl Before {
 
         let is_as_safe = deploy.is_atomic() || !request.is_atomic;
         let is_alike = match (&deploy.restore, &request.restore) {
-            (Some(running), Some(asked)) => running.volumes == asked.volumes,
+            (Some(running), Some(asked)) => {
+                running.volumes == asked.volumes && running.backups == asked.backups
+            }
             (None, None) => deploy.cause == request.cause && deploy.scope == request.scope,
             _ => false,
         };

@@ -1,0 +1,76 @@
+//! Has the cluster restore the newest backups of all of an app's volumes in one deploy.
+
+use palisade_client::Client;
+use serde_json::{Value, json};
+
+use crate::{
+    Session,
+    commands::{
+        app::{follow, responses::Plan, rollback::submit, target::Target},
+        job::below,
+    },
+    output::{self, Exit, Outcome, cell},
+};
+
+/// A restore that the cluster would accept.
+pub(super) struct Whole {
+    input: Value,
+    preview: Plan,
+}
+
+impl Whole {
+    /// Returns `None`, and says why, if the caller cannot deploy the app now. Data must be recoverable even then.
+    pub async fn prepare(client: &Client, target: &Target, choice: Value) -> Outcome<Option<Self>> {
+        let input = json!({ "backups": choice });
+        let obstacle = match submit(client, target, input.clone(), true).await {
+            Ok(preview) if preview.approvals == 0 => {
+                warn_of_changes(&preview);
+                return Ok(Some(Self { input, preview }));
+            }
+            Ok(_) => "a deploy needs approval".to_owned(),
+            Err(failure) if matches!(failure.exit, Exit::Unavailable | Exit::TimedOut) => {
+                return Err(failure);
+            }
+            Err(failure) if failure.detail.contains("/backups") => {
+                "a replica is older than 0.6.0".to_owned()
+            }
+            Err(refusal) => refusal.detail,
+        };
+        output::say(format!(
+            "note: each node's volumes are switched separately, because {obstacle}"
+        ));
+        Ok(None)
+    }
+
+    /// The number of the deploy that the app keeps.
+    pub fn deploy(&self) -> Option<u64> {
+        self.preview.rollback_to
+    }
+
+    /// Returns when the app serves.
+    pub async fn run(self, session: &Session, client: &Client, target: &Target) -> Outcome {
+        let plan = submit(client, target, self.input, false).await?;
+        follow::to_end(session, client, target, &plan, None).await?;
+
+        let Some(job) = plan.job_reference() else { return Ok(()) };
+        let steps = client.list(below(&job, "/steps")).await?;
+        for step in steps.iter().filter(|step| step["name"] == "data:fill") {
+            for (name, value) in step["output"].as_object().into_iter().flatten() {
+                output::say(format!("{name}: {}", cell(value, "")));
+            }
+        }
+        Ok(())
+    }
+}
+
+/// A service differs from its deploy after a failed update, or an edit by hand.
+fn warn_of_changes(preview: &Plan) {
+    for member in preview.json["members"].as_array().into_iter().flatten() {
+        let differences = member["differences"].as_array().into_iter().flatten();
+        let paths = Vec::from_iter(differences.map(|field| cell(field, "/path"))).join(", ");
+        if member["change"] == "updated" && !paths.is_empty() {
+            let name = cell(member, "/name");
+            output::say(format!("warning: {name} returns to its deployed spec in {paths}"));
+        }
+    }
+}
