@@ -141,6 +141,11 @@ pub trait Webhooks: Send + Sync {
     /// Sends one request. A failure without a response is returned as a message that omits the URL.
     fn post(&self, post: Post) -> BoxFuture<'static, std::result::Result<Posted, String>>;
 
+    /// As [`post`](Self::post), with the method `GET`.
+    fn get(&self, _request: Post) -> BoxFuture<'static, std::result::Result<Posted, String>> {
+        Box::pin(std::future::ready(Err("this process cannot send a GET request".to_owned())))
+    }
+
     /// Sends one email. A failure is returned as a message that omits the password.
     fn mail(&self, _mail: Mail) -> BoxFuture<'_, std::result::Result<(), String>> {
         Box::pin(std::future::ready(Err("this process cannot send email".to_owned())))

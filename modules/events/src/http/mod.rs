@@ -25,7 +25,7 @@ use futures::{
     FutureExt,
     future::{BoxFuture, Either, ready, select},
 };
-use http::{Request, Response, StatusCode, Uri, header};
+use http::{Method, Request, Response, StatusCode, Uri, header};
 use http_body_util::{BodyExt, Full};
 use hyper::{body::Incoming, client::conn::http1};
 use hyper_util::rt::TokioIo;
@@ -173,20 +173,11 @@ impl Webhooks for Https {
     }
 
     fn post(&self, post: Post) -> BoxFuture<'static, Result<Posted, String>> {
-        let (rt, limit) = (self.rt.clone(), post.limit);
-        let sender = Self {
-            rt: self.rt.clone(),
-            tls: self.tls.clone(),
-            allow: self.allow.clone(),
-            plain_to_loopback: self.plain_to_loopback,
-        };
-        Box::pin(async move {
-            let sent = timeout(&*rt, limit, sender.send(post)).await;
-            let answer = sent.unwrap_or_else(|| {
-                Err(format!("the receiver did not respond within {} s", limit.as_secs()))
-            })?;
-            Ok(answer.posted(&*rt).await)
-        })
+        self.call(Method::POST, post)
+    }
+
+    fn get(&self, request: Post) -> BoxFuture<'static, Result<Posted, String>> {
+        self.call(Method::GET, request)
     }
 
     fn mail(&self, mail: Mail) -> BoxFuture<'_, Result<(), String>> {
@@ -205,7 +196,24 @@ fn host_of(url: &Uri) -> String {
 }
 
 impl Https {
-    async fn send(self, post: Post) -> Result<Answer, String> {
+    fn call(&self, method: Method, post: Post) -> BoxFuture<'static, Result<Posted, String>> {
+        let (rt, limit) = (self.rt.clone(), post.limit);
+        let sender = Self {
+            rt: self.rt.clone(),
+            tls: self.tls.clone(),
+            allow: self.allow.clone(),
+            plain_to_loopback: self.plain_to_loopback,
+        };
+        Box::pin(async move {
+            let sent = timeout(&*rt, limit, sender.send(method, post)).await;
+            let answer = sent.unwrap_or_else(|| {
+                Err(format!("the receiver did not respond within {} s", limit.as_secs()))
+            })?;
+            Ok(answer.posted(&*rt).await)
+        })
+    }
+
+    async fn send(self, method: Method, post: Post) -> Result<Answer, String> {
         let url: Uri = post.url.parse().map_err(|_| "the URL is invalid".to_owned())?;
         let is_plain = match url.scheme_str() {
             Some("https") => false,
@@ -215,7 +223,7 @@ impl Https {
         let host = host_of(&url);
         let port = url.port_u16().unwrap_or(if is_plain { 80 } else { 443 });
         let stream = self.connect(&host, port, is_plain).await?;
-        let request = request(&url, &post)?;
+        let request = request(method, &url, &post)?;
         if is_plain {
             return exchange(stream, request).await;
         }
@@ -244,10 +252,12 @@ impl Https {
     }
 }
 
-fn request(url: &Uri, post: &Post) -> Result<Request<Full<Bytes>>, String> {
+fn request(method: Method, url: &Uri, post: &Post) -> Result<Request<Full<Bytes>>, String> {
     let target = url.path_and_query().map_or("/", |path| path.as_str());
     let authority = url.authority().map_or("", |authority| authority.as_str());
-    let mut request = Request::post(target)
+    let mut request = Request::builder()
+        .method(method)
+        .uri(target)
         .header(header::HOST, authority)
         .header(header::USER_AGENT, concat!("palisade/", env!("CARGO_PKG_VERSION")))
         .header(header::CONNECTION, "close");

@@ -10,6 +10,10 @@ use tokio::{
 use tokio_rustls::TlsAcceptor;
 
 use super::*;
+use crate::{
+    notify::{Channel, destination::Destination, message::Message},
+    outcome::Attempt,
+};
 
 /// The system clock. With `true`, the wait for the rest of a body times out immediately.
 struct Tokio(bool);
@@ -49,6 +53,7 @@ struct Receiver {
 }
 
 const ENDLESS: &str = "and then nothing";
+const ONLY_GET: &str = "200 for GET, and otherwise 404";
 
 /// The TLS settings of a server, and the file that makes a client trust it.
 fn self_signed() -> (TlsAcceptor, tempfile::NamedTempFile) {
@@ -84,6 +89,11 @@ impl Receiver {
                     std::mem::forget(stream);
                     continue;
                 }
+                let answer = match answer {
+                    ONLY_GET if head.starts_with(b"GET ") => "HTTP/1.1 200 OK\r\n\r\n",
+                    ONLY_GET => "HTTP/1.1 404 Not Found\r\n\r\n",
+                    _ => answer,
+                };
                 let _ = stream.write_all(answer.as_bytes()).await;
                 if answer.ends_with(ENDLESS) {
                     std::mem::forget(stream);
@@ -113,6 +123,27 @@ impl Receiver {
 
 const LOOPBACK: &[&str] = &["127.0.0.0/8", "::1/128"];
 const LONG: Duration = Duration::from_secs(60);
+
+#[tokio::test]
+async fn only_a_refused_heartbeat_is_repeated_with_get() {
+    for (channel, answer, methods, is_delivered) in [
+        (Channel::Heartbeat, ONLY_GET, "POST GET", true),
+        (Channel::Heartbeat, "HTTP/1.1 200 OK\r\n\r\n", "POST", true),
+        (Channel::Heartbeat, "HTTP/1.1 404 Not Found\r\n\r\n", "POST GET", false),
+        (Channel::Ntfy, ONLY_GET, "POST", false),
+    ] {
+        let receiver = Receiver::start(answer).await;
+        let url = format!("https://localhost:{}/api/push/key", receiver.port);
+        let (user, password, from, to) = Default::default();
+        let destination = Destination { channel, url, user, password, from, to };
+
+        let attempt = destination.send(&receiver.sender(LOOPBACK), &Message::default()).await;
+        assert_eq!(matches!(attempt, Attempt::Delivered), is_delivered, "{answer}");
+        let heads = receiver.heads.lock().unwrap();
+        let used: Vec<&str> = heads.iter().filter_map(|head| head.split(' ').next()).collect();
+        assert_eq!(used.join(" "), methods);
+    }
+}
 
 #[tokio::test]
 async fn a_request_arrives_over_tls_and_its_answer_is_read() {

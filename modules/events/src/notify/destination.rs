@@ -68,7 +68,13 @@ impl Destination {
             }
         };
 
-        let response = port.post(post).await;
+        let mut response = port.post(post).await;
+        // Some monitors accept only GET. Uptime Kuma 1 responds to a POST with 404.
+        let is_refused = response.as_ref().is_ok_and(|posted| matches!(posted.status, 404 | 405));
+        if is_refused && self.channel == Channel::Heartbeat {
+            response = port.get(self.post(Vec::new(), String::new())).await;
+        }
+
         let status = response.as_ref().ok().map(|posted| posted.status);
         let mut attempt = Attempt::from(response);
         // SEC-1: an error page often repeats the URL's path.
