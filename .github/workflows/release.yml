@@ -7,6 +7,10 @@ on:
 permissions:
   contents: read
 
+env:
+  # Compiled into each program, so that `cluster install` can download the build for a server.
+  PALISADE_RELEASE_URL: ${{ github.server_url }}/${{ github.repository }}/releases/download/${{ github.ref_name }}
+
 jobs:
   packages:
     strategy:

@@ -2,13 +2,18 @@
 
 use std::{fs, path::Path};
 
-use palisade_cli::output::{self, Exit, Failure, Outcome};
+use bytes::Bytes;
+use palisade_cli::{
+    commands::version::VERSION,
+    output::{self, Exit, Failure, Outcome},
+};
 use palisade_provider::bootstrap::quote;
 
 use super::{
+    download::Release,
     host::{Facts, value_of},
     ssh::Machine,
-    tools::{APT_INSTALL, Manager},
+    tools::{APT_FUNCTIONS, Manager},
 };
 
 /// It has the layout of the tarball. Temporary directories may be mounted `noexec`.
@@ -30,25 +35,37 @@ const FILES: [(&str, &str); 5] = [
 ];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Kind {
+pub(super) enum Kind {
     Deb,
     Tarball,
     Binary,
-    /// The binary that is running.
-    Own,
 }
 
 /// A release to install.
-pub(super) struct Package {
-    kind: Kind,
-    /// Empty for [`Kind::Own`], which is read only if a machine needs it.
-    bytes: Vec<u8>,
+pub(super) enum Package {
+    /// The user's file.
+    File(Kind, Bytes),
+    /// This program. A machine where it cannot serve gets a file of its release, if that is published.
+    Own(Option<Release>),
+}
+
+fn can_serve_on(facts: &Facts) -> bool {
+    cfg!(server) && facts.arch == std::env::consts::ARCH
+}
+
+/// The file that `deploy/release` builds for a machine. One that has the Debian package keeps using it.
+fn published_file(facts: &Facts) -> (Kind, String) {
+    match facts.arch.as_str() {
+        "x86_64" if facts.uses_deb => (Kind::Deb, format!("palisade_{VERSION}_amd64.deb")),
+        "aarch64" if facts.uses_deb => (Kind::Deb, format!("palisade_{VERSION}_arm64.deb")),
+        arch => (Kind::Tarball, format!("palisade-{VERSION}-linux-{arch}.tar.gz")),
+    }
 }
 
 impl Package {
-    /// The file, or without one this program itself.
+    /// The file, or without one this program's release.
     pub fn open(path: Option<&Path>) -> Outcome<Self> {
-        let Some(path) = path else { return Ok(Self { kind: Kind::Own, bytes: Vec::new() }) };
+        let Some(path) = path else { return Ok(Self::Own(Release::own()?)) };
         let bytes = fs::read(path)
             .map_err(|error| Failure::usage(format!("cannot read {}: {error}", path.display())))?;
 
@@ -62,24 +79,27 @@ impl Package {
             return Err(Failure::usage(format!("{} is not a package", path.display()))
                 .hint("pass the .deb, the .tar.gz or the Linux binary of a release"));
         };
-        Ok(Self { kind, bytes })
+        Ok(Self::File(kind, bytes.into()))
     }
 
     pub fn is_own(&self) -> bool {
-        self.kind == Kind::Own
+        matches!(self, Self::Own(_))
     }
 
-    pub fn is_deb(&self) -> bool {
-        self.kind == Kind::Deb
+    pub fn is_deb_for(&self, facts: &Facts) -> bool {
+        match self {
+            Self::File(kind, _) => *kind == Kind::Deb,
+            Self::Own(_) => !can_serve_on(facts) && facts.uses_deb,
+        }
     }
 
     /// Why it cannot be installed on a machine.
     pub fn problem(&self, facts: &Facts) -> Option<String> {
-        match self.kind {
-            Kind::Deb if facts.manager != Some(Manager::Apt) => {
+        match self {
+            Self::File(Kind::Deb, _) if facts.manager != Some(Manager::Apt) => {
                 Some("it has no apt-get; pass the .tar.gz as --package".to_owned())
             }
-            Kind::Own if !cfg!(server) || facts.arch != std::env::consts::ARCH => Some(format!(
+            Self::Own(None) if !can_serve_on(facts) => Some(format!(
                 "this build of Palisade cannot serve there; pass a release for Linux on {} as --package FILE",
                 facts.arch
             )),
@@ -87,14 +107,32 @@ impl Package {
         }
     }
 
-    fn stage_script(&self) -> String {
-        let unpack = match self.kind {
-            Kind::Deb => {
+    async fn file_for(&self, facts: &Facts) -> Outcome<(Kind, Bytes)> {
+        match self {
+            Self::File(kind, bytes) => Ok((*kind, bytes.clone())),
+            Self::Own(Some(release)) if !can_serve_on(facts) => {
+                let (kind, name) = published_file(facts);
+                Ok((kind, release.file(&name).await?))
+            }
+            Self::Own(_) => {
+                let bytes = std::env::current_exe().and_then(fs::read).map_err(|error| {
+                    Failure::caused("cannot read this program's binary", &error)
+                })?;
+                Ok((Kind::Binary, bytes.into()))
+            }
+        }
+    }
+}
+
+impl Kind {
+    fn stage_script(self) -> String {
+        let unpack = match self {
+            Self::Deb => {
                 "mv received palisade.deb; dpkg-deb --extract palisade.deb .; mv usr/* .\n\
                  sed -i s,/usr/bin/palisade,/usr/local/bin/palisade,g lib/systemd/system/*"
             }
-            Kind::Tarball => "tar -xzf received --strip-components=1 --no-same-owner",
-            Kind::Binary | Kind::Own => "mkdir bin; chmod 755 received; mv received bin/palisade",
+            Self::Tarball => "tar -xzf received --strip-components=1 --no-same-owner",
+            Self::Binary => "mkdir bin; chmod 755 received; mv received bin/palisade",
         };
         let mut script = format!(
             "umask 022; rm -rf {STAGE}; mkdir -p {STAGE}; cd {STAGE}; trap 'rm -rf {STAGE}' EXIT\n\
@@ -112,19 +150,11 @@ impl Package {
 
 impl Machine {
     /// Copies the package, and returns its version. What is installed stays as it is.
-    pub async fn stage(&self, package: &Package) -> Outcome<String> {
-        output::say(format!("{}: copying Palisade", self.address));
-        let own;
-        let bytes = if package.is_own() {
-            own = std::env::current_exe()
-                .and_then(fs::read)
-                .map_err(|error| Failure::caused("cannot read this program's binary", &error))?;
-            &own
-        } else {
-            &package.bytes
-        };
+    pub async fn stage(&self, package: &Package, facts: &Facts) -> Outcome<String> {
+        let (kind, bytes) = package.file_for(facts).await?;
 
-        let staged = self.run("copy and run the new binary", &package.stage_script(), bytes).await;
+        output::say(format!("{}: copying Palisade", self.address));
+        let staged = self.run("copy and run the new binary", &kind.stage_script(), &bytes).await;
         let printed = staged.map_err(|failure| {
             failure
                 .hint("if it does not run there, pass a release for that machine as --package FILE")
@@ -140,9 +170,9 @@ impl Machine {
     /// Installs the staged package, and restarts nothing. Files in `/usr/local` would override those that apt installs.
     pub async fn activate(&self) -> Outcome {
         let script = format!(
-            "cd {STAGE}; export PALISADE_NO_RESTART=1\n\
+            "{APT_FUNCTIONS}\ncd {STAGE}; export PALISADE_NO_RESTART=1\n\
              if [ -e palisade.deb ] && [ ! -e /usr/local/bin/palisade ]\n\
-             then {APT_INSTALL} ./palisade.deb\n\
+             then apt_install ./palisade.deb\n\
              else sh ./install\n\
              fi >&2\n\
              rm -rf {STAGE}"
@@ -153,5 +183,24 @@ impl Machine {
     /// Deletes a staged package that is not needed.
     pub async fn unstage(&self) -> Outcome {
         self.run("delete the copy of the package", &format!("rm -rf {STAGE}"), &[]).await.map(drop)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_published_release_has_a_file_for_a_machine_where_this_program_cannot_serve() {
+        let mut facts = Facts { arch: "other".into(), ..Facts::default() };
+        let release = Release::at("https://releases.test").unwrap();
+        assert!(Package::Own(None).problem(&facts).unwrap().contains("--package"));
+        assert_eq!(Package::Own(Some(release)).problem(&facts), None);
+
+        facts.arch = "aarch64".into();
+        let tarball = format!("palisade-{VERSION}-linux-aarch64.tar.gz");
+        assert_eq!(published_file(&facts), (Kind::Tarball, tarball));
+        facts.uses_deb = true;
+        assert_eq!(published_file(&facts), (Kind::Deb, format!("palisade_{VERSION}_arm64.deb")));
     }
 }
