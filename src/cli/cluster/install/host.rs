@@ -25,6 +25,13 @@ echo "arch=$(uname -m)"
 [ ! -d /run/systemd/system ] || echo systemd=yes
 if has apt-get; then echo manager=apt; elif has dnf; then echo manager=dnf; fi
 ! has podman || echo podman=yes
+restic version 2>/dev/null | sed -n 's/^restic \([0-9.]*\).*/restic-version=\1/p'
+dockerd --version 2>/dev/null | sed -n 's/^Docker version \([0-9.]*\).*/docker-version=\1/p'
+for name in docker.io docker-ce moby-engine; do
+    if dpkg -s $name 2>/dev/null | grep -q '^Status:.* installed' || { has dnf && rpm --quiet -q $name; }; then
+        echo docker-package=$name
+    fi
+done
 if systemctl cat palisade palisade-agent >/dev/null 2>&1 && version=$(palisade --version 2>/dev/null); then
     echo "version=${version#* }"
     [ ! -e /usr/bin/palisade ] || [ -e /usr/local/bin/palisade ] || echo deb=yes
@@ -61,6 +68,12 @@ pub(super) struct Facts {
     pub has_systemd: bool,
     pub manager: Option<Manager>,
     pub has_podman: bool,
+    /// The package that its Docker engine came from.
+    pub docker_package: Option<String>,
+    pub docker_version: Option<String>,
+    pub restic_version: Option<String>,
+    /// Why its containers cannot use the cluster network. The checks of the ports and of the network set it.
+    pub network_problem: Option<String>,
     pub missing: Vec<Tool>,
     pub firewall: Option<Firewall>,
     /// The version of Palisade, if the binary and both units are there.
@@ -99,6 +112,10 @@ impl Facts {
                 _ => None,
             },
             has_podman: get("podman").is_some(),
+            docker_package: get("docker-package"),
+            docker_version: get("docker-version"),
+            restic_version: get("restic-version"),
+            network_problem: None,
             missing: Tool::ALL
                 .into_iter()
                 .filter(|tool| get(&format!("{tool:?}")).is_some())

@@ -1,4 +1,4 @@
-//! Turns the cluster network on in a new cluster.
+//! Turns the cluster network on in a new cluster, and checks that the nodes can use it.
 
 use std::time::Duration;
 
@@ -6,10 +6,10 @@ use palisade_cli::output::{self, Outcome, cell, number};
 use palisade_client::{BASE, Call, Client, edge};
 use serde_json::{Value, json};
 
-use super::{QUESTION_LIMIT, state::State, wait::POLL};
+use super::{QUESTION_LIMIT, check::Target, records::Node, state::State, wait::POLL};
 
 const WIREGUARD_PORT_DEFAULT: u16 = 51820;
-/// How long to wait for the nodes' routes, which the range must avoid.
+/// How long to wait for the nodes' reports, which have their problems and the routes that the range must avoid.
 const REPORTS_LIMIT: Duration = Duration::from_secs(10);
 
 fn nodes(network: &Value) -> impl Iterator<Item = &Value> {
@@ -46,9 +46,68 @@ pub(super) async fn set_up(client: &Client, state: &State, range: Option<&str>) 
     let network = client.call(Call::put(&path).json(json!({ "range": range }))).await?.body;
     let (range, port) = (cell(&network, "/range"), cell(&network, "/port"));
     output::say(format!("the cluster network is {range}, on UDP port {port}"));
-    for node in nodes(&network).filter(|node| node["usable"] != true) {
-        let (name, problem) = (cell(node, "/name"), cell(node, "/problems/0"));
-        output::say(format!("{name} cannot run containers on the network yet: {problem}"));
-    }
     state.settle_network()
+}
+
+/// Why a node cannot use the network, if that is on.
+fn problem_of(network: &Value, name: &str) -> Option<String> {
+    let node = nodes(network).find(|node| node["name"] == name)?;
+    let is_usable = node["reported"] == true && node["usable"] == true;
+    if is_usable || network["enabled"] != true {
+        return None;
+    }
+    Some(cell(node, "/problems/0"))
+}
+
+/// Notes the problem of each machine whose node cannot use the network.
+pub(super) async fn check(client: &Client, targets: &mut [Target]) -> Outcome {
+    let start = edge::now();
+    for target in targets {
+        let Some(id) = &target.facts.node else { continue };
+        let name = Node::read(client, id).await?.name;
+
+        // An agent that has just started may have no report yet, or an outdated one.
+        loop {
+            let network = client.call(Call::get(format!("{BASE}/network"))).await?.body;
+            let Some(problem) = problem_of(&network, &name) else { break };
+            if start.elapsed() >= REPORTS_LIMIT {
+                target.facts.network_problem = Some(problem);
+                break;
+            }
+            edge::sleep(POLL).await;
+        }
+
+        if let Some(problem) = &target.facts.network_problem {
+            output::say(format!("warning: the cluster network does not work on {name}: {problem}"));
+        }
+    }
+    Ok(())
+}
+
+/// Completes "the cluster is ...".
+pub(super) fn readiness(targets: &[Target]) -> String {
+    let broken = targets.iter().filter(|target| target.facts.network_problem.is_some());
+    let names: Vec<&str> = broken.map(|target| target.machine.destination.as_str()).collect();
+    if names.is_empty() {
+        return "ready on these machines".to_owned();
+    }
+    format!("installed, but its network does not work on {}", names.join(", "))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_node_must_report_that_it_can_use_a_network_that_is_on() {
+        let problem = |enabled, reported, usable| {
+            let node =
+                json!({"name": "a", "reported": reported, "usable": usable, "problems": ["why"]});
+            problem_of(&json!({"enabled": enabled, "nodes": [node]}), "a")
+        };
+        assert_eq!(problem(true, true, true), None);
+        assert_eq!(problem(false, true, false), None);
+        assert_eq!(problem(true, true, false).unwrap(), "why");
+        assert_eq!(problem(true, false, true).unwrap(), "why");
+    }
 }

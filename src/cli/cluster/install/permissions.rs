@@ -69,6 +69,12 @@ impl Permissions {
         *self == Self::default()
     }
 
+    pub fn allows_builds(&self) -> bool {
+        let mut config = json!({});
+        self.apply(&mut config);
+        config["drivers"]["docker"]["allowBuilds"] == true
+    }
+
     /// It edits JSON, because the client build has no agent, and the agent may be of another release.
     pub fn apply(&self, config: &mut Value) {
         for (key, switch) in [

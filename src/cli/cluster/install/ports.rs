@@ -88,8 +88,8 @@ fn findings(target: &Target, text: &str) -> Outcome<Vec<Finding>> {
     })
 }
 
-/// Fails if a replica cannot be reached, and warns if the cluster network or failover would not work.
-pub(super) async fn check(targets: &[Target], ports: Ports) -> Outcome {
+/// Fails if a replica cannot be reached, and notes where the cluster network or failover would not work.
+pub(super) async fn check(targets: &mut [Target], ports: Ports) -> Outcome {
     if targets.len() == 1 {
         return Ok(());
     }
@@ -108,8 +108,14 @@ pub(super) async fn check(targets: &[Target], ports: Ports) -> Outcome {
         let failure = Failure::new(Exit::Unavailable, "the machines cannot reach each other");
         return Err(Failure { notes, ..failure });
     }
-    if is_blocked(Purpose::Network) {
-        output::say("warning: containers on these machines will not reach each other");
+    for Attempt { from, to, .. } in &blocked {
+        if ports.purpose(to) == Purpose::Network
+            && let Some(target) =
+                targets.iter_mut().find(|target| target.machine.address == to.host)
+        {
+            target.facts.network_problem =
+                Some(format!("{from} cannot reach its port {}/udp", to.port));
+        }
     }
     if is_blocked(Purpose::Failover) {
         output::say(format!(
