@@ -23,6 +23,9 @@ use crate::{
 /// The maximum number of node names shown per group, unless the output is wide.
 const NAMES_MAX: usize = 12;
 
+/// How long a reboot may keep the API away, because the node also has the only replica.
+const OUTAGE_LIMIT: Duration = Duration::from_mins(15);
+
 /// Flags of `fleet`.
 #[derive(Debug, clap::Args)]
 pub struct Fleet {
@@ -43,7 +46,7 @@ enum Verb {
         #[arg(last = true, required = true, value_name = "COMMAND")]
         command: Vec<String>,
     },
-    /// Drain and reboot nodes, and make them schedulable again
+    /// Drain and reboot nodes; instances with volumes stay, and are down meanwhile
     Reboot {
         #[command(flatten)]
         flags: Flags,
@@ -110,7 +113,7 @@ struct Flags {
     /// Time between waves
     #[arg(long, value_name = "DURATION", value_parser = duration, default_value = "0s")]
     pause: Duration,
-    /// Do not ask when every node is selected
+    /// Do not ask when every node is selected, or when instances will be down
     #[arg(short, long)]
     yes: bool,
     /// Print the operation's ID and return, without waiting for its end
@@ -205,11 +208,16 @@ impl Flags {
         });
         let call = |input| Call::post(format!("{BASE}/fleet/{route}")).json(input);
         let plan = client.call(call(input.clone()).dry_run(true)).await?.body;
+        let has_downtime = announce_downtime(&plan);
         if self.dry_run {
             return print_change::<Operations>(session, &plan, "-", &outline(&plan), true);
         }
-        if plan["matchesAll"] == true && !self.yes {
-            confirm(&plan).await?;
+        if !self.yes {
+            confirm(&plan, has_downtime && input["force"] != true).await?;
+        }
+        // A replica before 0.6.0 would refuse the field.
+        if has_downtime {
+            input["inPlace"] = json!(true);
         }
         input["target"]["expectedCount"] = plan["nodes"]["total"].clone();
         let operation = client.call(call(input)).await?.body;
@@ -254,13 +262,57 @@ fn outline(operation: &Value) -> String {
     )
 }
 
-async fn confirm(plan: &Value) -> Outcome {
-    let scope = format!("every node of the cluster ({})", nodes(number(plan, "/nodes/total")));
-    match edge::asked(&format!("This selects {scope}. Continue?")).await {
+/// Says what a reboot takes down, and returns whether there is any.
+fn announce_downtime(plan: &Value) -> bool {
+    let Some(downtime) = plan["downtime"].as_array() else { return false };
+    for node in downtime {
+        let instances = node["instances"].as_array().into_iter().flatten();
+        let names: Vec<String> = instances.map(|name| cell(name, "")).collect();
+        output::say(format!(
+            "{} reboots in place. These cannot move, and will be down until it is back: {}",
+            cell(node, "/node"),
+            names.join(", ")
+        ));
+    }
+    !downtime.is_empty()
+}
+
+/// Asks if the operation selects every node, or causes downtime.
+async fn confirm(plan: &Value, causes_downtime: bool) -> Outcome {
+    let (effect, alternative) = if plan["matchesAll"] == true {
+        let total = nodes(number(plan, "/nodes/total"));
+        (
+            format!("selects every node of the cluster ({total})"),
+            "select fewer nodes with --selector",
+        )
+    } else if causes_downtime {
+        ("causes downtime".to_owned(), "first move those instances to another node")
+    } else {
+        return Ok(());
+    };
+
+    match edge::asked(&format!("This {effect}. Continue?")).await {
         Some(true) => Ok(()),
         Some(false) => Err(Failure::new(Exit::Error, "not confirmed; nothing was changed")),
-        None => Err(Failure::usage(format!("this selects {scope}"))
-            .hint("pass --yes to confirm, or select fewer nodes with --selector")),
+        None => Err(Failure::usage(format!("this {effect}"))
+            .hint(format!("pass --yes to confirm, or {alternative}"))),
+    }
+}
+
+/// Reads an operation again. During a reboot, it waits for an API that is away.
+async fn refresh(client: &Client, operation: &Value, progress: &mut Progress) -> Outcome<Value> {
+    let begin = edge::now();
+    loop {
+        let failure = match client.call(Call::get(path(&cell(operation, "/id")))).await {
+            Ok(response) => return Ok(response.body),
+            Err(error) => Failure::from(error),
+        };
+        let is_away = matches!(failure.exit, Exit::Unavailable | Exit::TimedOut);
+        if !is_away || operation["kind"] != "fleet-reboot" || begin.elapsed() >= OUTAGE_LIMIT {
+            return Err(failure);
+        }
+        progress.update("waiting for the API to come back");
+        pause(begin).await;
     }
 }
 
@@ -270,7 +322,7 @@ async fn follow(session: &Session, client: &Client, operation: &Value) -> Outcom
     let ended = async {
         let mut progress = Progress::new();
         loop {
-            let record = client.call(Call::get(path(&id))).await?.body;
+            let record = refresh(client, operation, &mut progress).await?;
             if text(&record, "/finishedAt").is_some() {
                 return Ok(record);
             }

@@ -124,6 +124,11 @@ pub trait Mover: Send + Sync {
         Ok(None)
     }
 
+    /// When an instance's process started, in milliseconds of its node's clock. `None` unless it is healthy.
+    fn healthy_run(&self, _view: &View, _instance: &InstanceId) -> Result<Option<u64>> {
+        Ok(None)
+    }
+
     /// How many more healthy instances of a workload may be evicted now. Evictions that are requested count as done.
     /// `workload` is the workload's id, which is the `group` of its demands. Other groups have an allowance of 0.
     fn allowance(&self, cx: &Context, view: &View, workload: &str) -> Result<usize>;

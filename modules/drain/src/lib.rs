@@ -2,7 +2,7 @@
 //!
 //! # Invariants
 //! - `DRAIN-1` A drain succeeds only when the node has no instance, task or allocation left. Each of them is kept until
-//!   the node's agent has confirmed that it is gone.
+//!   the node's agent has confirmed that it is gone. Only a reboot in place names instances that may stay.
 //! - `SAFE-5` A drain cordons its node only when it is submitted, and `nodes.uncordon` cancels it, so it never undoes a
 //!   later uncordon. A forced drain cancels the earlier drains of its node.
 
@@ -10,11 +10,16 @@ mod open;
 mod plan;
 mod steps;
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
 
 use futures::future::{BoxFuture, ready};
 use palisade_contract::{
-    Catalog, Check, Context, Error, Method, MethodContext, Module, Resource, Result, Verb,
+    Catalog, Check, Context, Error, InstanceId, Method, MethodContext, Module, Resource, Result,
+    Verb,
     node::{Node, NodePhase},
     volumes::{NodeVolumes, Switches},
 };
@@ -41,6 +46,8 @@ pub struct DrainOptions {
     pub force: bool,
     /// Move the node's volumes to other nodes, one instance's at a time.
     pub move_volumes: bool,
+    /// The instances to leave on the node. If there are any, those of `mode: perNode` stay too.
+    pub staying: BTreeSet<InstanceId>,
     /// The principal that asks for it; empty for a reconciler.
     pub created_by: String,
     /// The reconciler and key to wake when it ends.
@@ -50,7 +57,14 @@ pub struct DrainOptions {
 impl Default for DrainOptions {
     fn default() -> Self {
         let deadline = Duration::from_hours(1);
-        Self { deadline, force: false, move_volumes: false, created_by: String::new(), wake: None }
+        Self {
+            deadline,
+            force: false,
+            move_volumes: false,
+            staying: BTreeSet::new(),
+            created_by: String::new(),
+            wake: None,
+        }
     }
 }
 
@@ -74,6 +88,22 @@ impl Drains {
     ) -> Result<JobRecord> {
         submit(cx, tx, node, options, false)
     }
+
+    /// The names of the instances that a drain could not move now, by id. It omits those whose volumes have a standby.
+    ///
+    /// # Errors
+    /// A record cannot be read.
+    pub fn immovable(
+        &self,
+        cx: &Context,
+        view: &View,
+        node: &Node,
+    ) -> Result<BTreeMap<InstanceId, String>> {
+        let switches = switches(cx, view, node)?;
+        let mut blocked = plan::of(cx, view, node, (false, false))?.into_blocked();
+        blocked.retain(|id, _| !switches.contains_key(id));
+        Ok(blocked)
+    }
 }
 
 /// The instances of a node whose volumes have a standby.
@@ -95,8 +125,11 @@ fn submit(
     let limit_ms = u64::try_from(options.deadline.as_millis()).unwrap_or(u64::MAX);
     let deadline_ms = tx.view().clock().now_ms.saturating_add(limit_ms);
     let evict = |id, per_node: bool| {
-        let input =
+        let mut input =
             json!({ "deadlineMs": deadline_ms, "force": options.force, "perNode": per_node });
+        if !options.staying.is_empty() {
+            input["staying"] = json!(options.staying);
+        }
         StepSpec::new(id, steps::EVICT).on(node.id.as_str()).leased().input(input)
     };
     // Instances of `mode: perNode` go last, because the others may need them.
@@ -114,7 +147,11 @@ fn submit(
         steps.push(StepSpec::new("volumes", HAND_OVER).on(node.id.as_str()).leased().input(input));
         first = first.after("volumes", Edge::AfterOk);
     }
-    steps.extend([first, evict("empty", true).after("move", Edge::AfterOk)]);
+    steps.push(first);
+    if options.staying.is_empty() {
+        steps.push(evict("empty", true).after("move", Edge::AfterOk));
+    }
+
     let mut request = JobRequest::new(open::TEMPLATE, &node.name, steps)?;
     (request.tenant, request.created_by) = (node.tenant.clone(), options.created_by);
     request.wake.extend(options.wake);
@@ -176,7 +213,7 @@ fn drain(cx: &MethodContext, tx: &mut Tx, input: DrainNode) -> Result<JobRecord>
         force: input.force,
         move_volumes: input.move_volumes,
         created_by: cx.principal.name.clone(),
-        wake: None,
+        ..defaults
     };
     submit(&cx.context, tx, &node, options, true)
 }

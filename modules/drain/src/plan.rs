@@ -1,6 +1,6 @@
 //! `nodes.drainPlan`: what a drain would do.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use palisade_capacity::{
     moves::{Blocker, Mover, Occupant, Progress},
@@ -46,6 +46,15 @@ pub struct DrainPlan {
     items: Vec<DrainPlanItem>,
     /// What affects the whole drain, such as a disconnected agent or an earlier drain.
     notes: Vec<String>,
+}
+
+impl DrainPlan {
+    /// The names of the instances that would block the drain, by id.
+    pub fn into_blocked(self) -> BTreeMap<InstanceId, String> {
+        let blocked =
+            self.items.into_iter().filter(|item| matches!(item.action, DrainAction::Block));
+        blocked.map(|item| (item.id, item.name)).collect()
+    }
 }
 
 /// One instance or task in the plan of a drain.

@@ -1,5 +1,7 @@
 //! The steps of a drain.
 
+use std::collections::BTreeSet;
+
 use palisade_capacity::moves::{Move, Mover, Occupant, Progress};
 use palisade_contract::{
     Error, InstanceId, Result,
@@ -27,6 +29,8 @@ struct Input {
     force: bool,
     /// Whether it also takes the instances of `mode: perNode`.
     per_node: bool,
+    #[serde(default)]
+    staying: BTreeSet<InstanceId>,
 }
 
 #[derive(Default, Serialize, Deserialize)]
@@ -60,6 +64,7 @@ pub fn evict(step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
         (step.cx.service::<dyn Mover>()?, step.memo::<Memo>()?.unwrap_or_default());
     let mut occupants = mover.occupants(tx.view(), &node.id)?;
     occupants.retain(|one| input.per_node || !one.per_node);
+    occupants.retain(|occupant| !input.staying.contains(&occupant.id));
     if memo.failure.is_none() {
         let is_late = step.is_due(input.deadline_ms);
         let mut request = Move::default();
@@ -75,8 +80,10 @@ pub fn evict(step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
         let Some(left) = left else {
             step.say(if input.per_node {
                 "no instance is left"
-            } else {
+            } else if input.staying.is_empty() {
                 "all instances have moved"
+            } else {
+                "the instances that can leave have moved"
             });
             return Ok(Outcome::Done);
         };

@@ -8,7 +8,7 @@ use palisade_contract::{
     node::Node,
 };
 use palisade_jobs::Step;
-use palisade_state::Tx;
+use palisade_state::{Tx, View};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use serde_json::Value;
@@ -42,6 +42,14 @@ pub trait Action: Send + Sync + 'static {
         params: &Self::Params,
         state: &mut Self::State,
     ) -> Result<Option<NodeResult>>;
+
+    /// What a node is doing or waiting for, for the operation's message.
+    ///
+    /// # Errors
+    /// A record cannot be read.
+    fn activity(&self, _: &Turn<'_>, _: &View, _: &Self::State) -> Result<Option<String>> {
+        Ok(None)
+    }
 
     /// Cleans up after a node has ended in any way, including its removal.
     ///

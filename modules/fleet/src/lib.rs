@@ -11,6 +11,7 @@
 
 mod action;
 mod history;
+mod in_place;
 mod methods;
 mod plan;
 mod reboot;

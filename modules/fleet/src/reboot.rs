@@ -1,18 +1,22 @@
 //! `fleet.reboot`: drains each node, reboots it, waits for a new boot id, and uncordons it (`FLEET-3`).
 
-use std::time::Duration;
+use std::{collections::BTreeSet, time::Duration};
 
 use palisade_contract::{
     Check, Context, MethodContext, NodeId, Problems, Result, command::CommandKind, node::NodePhase,
+    released_text::split_step_line, upgrade::require_release,
 };
 use palisade_drain::{DrainOptions, Drains};
 use palisade_inventory::Uncordon;
 use palisade_jobs::JobState;
-use palisade_state::Tx;
+use palisade_state::{Tx, View};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::{Action, COMMAND_ROLES, NodeResult, OperationRecord, Pace, Request, Target, Turn};
+use crate::{
+    Action, COMMAND_ROLES, NodeResult, OperationRecord, Pace, Request, Target, Turn,
+    in_place::{self, Runs},
+};
 
 const CHECK: &str = "check";
 const REBOOT: &str = "reboot";
@@ -48,6 +52,10 @@ pub struct Input {
     /// At that deadline, stop the remaining instances and reboot. Otherwise the node fails then, and is not rebooted.
     #[serde(default)]
     force: bool,
+    /// Reboot a node that holds data, or is alone in its pool, with the instances that cannot leave it. Otherwise they
+    /// block its drain. A dry run lists them in `downtime`.
+    #[serde(default)]
+    in_place: bool,
     /// How long a node may take to come back, up to a day. Default: 900.
     #[serde(default)]
     #[schemars(range(min = 1, max = 86_400))]
@@ -68,20 +76,36 @@ impl Check for Input {
 }
 
 pub fn submit(cx: &MethodContext, tx: &mut Tx, input: Input) -> Result<OperationRecord> {
+    let nodes = input.target.select(cx, tx.view())?.nodes;
+    let downtime = in_place::downtime(&cx.context, tx.view(), &nodes)?;
+    let mut in_place = BTreeSet::new();
+    if input.in_place {
+        require_release(tx.view(), 6, "reboots in place")?;
+        in_place.extend(downtime.iter().map(|node| node.id.clone()));
+    }
+
     let params = Params {
+        in_place,
         drain_seconds: input.drain_deadline_seconds.unwrap_or(3600),
         force: input.force,
         boot_seconds: input.boot_timeout_seconds.unwrap_or(900),
     };
-    let description = match params.force {
+    let mut description = match params.force {
         true => format!(
             "reboot, stopping instances that have not moved after {} s",
             params.drain_seconds
         ),
         false => "reboot".to_owned(),
     };
+    if !params.in_place.is_empty() {
+        description.push_str(", with downtime for the instances that cannot move");
+    }
+
     let (target, pace) = (input.target, input.pace.or(&[], 1));
-    crate::submit(cx, tx, Request::<Reboot> { target, pace, description, params })
+    let mut operation =
+        crate::submit(cx, tx, Request::<Reboot> { target, pace, description, params })?;
+    operation.downtime = downtime;
+    Ok(operation)
 }
 
 #[derive(Serialize, Deserialize)]
@@ -90,6 +114,8 @@ pub struct Params {
     drain_seconds: u64,
     force: bool,
     boot_seconds: u64,
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    in_place: BTreeSet<NodeId>,
 }
 
 #[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
@@ -98,6 +124,9 @@ pub struct State {
     stage: Stage,
     /// Whether to uncordon the node at the end.
     uncordon: bool,
+    /// The healthy instances that went down with the node.
+    #[serde(default, skip_serializing_if = "Runs::is_empty")]
+    interrupted: Runs,
 }
 
 #[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
@@ -112,6 +141,10 @@ enum Stage {
     },
     Rebooting {
         boot_id: String,
+        deadline_ms: u64,
+    },
+    /// The next node may have the other copies of the interrupted instances, so it waits for them.
+    Resuming {
         deadline_ms: u64,
     },
 }
@@ -144,7 +177,24 @@ impl Action for Reboot {
             Stage::Rebooting { boot_id, deadline_ms } => {
                 rebooting(turn, tx, params, state, (&boot_id, deadline_ms))
             }
+            Stage::Resuming { deadline_ms } => resuming(turn, tx.view(), state, deadline_ms),
         }
+    }
+
+    fn activity(&self, turn: &Turn<'_>, view: &View, state: &State) -> Result<Option<String>> {
+        Ok(match &state.stage {
+            Stage::New | Stage::Checking => None,
+            Stage::Draining { job } => {
+                let message =
+                    turn.step.jobs.get(view, job)?.map(|drain| drain.message).unwrap_or_default();
+                Some(match split_step_line(&message) {
+                    Some((_, progress)) => format!("is draining: {progress}"),
+                    None => "is draining".to_owned(),
+                })
+            }
+            Stage::Rebooting { .. } => Some("is rebooting".to_owned()),
+            Stage::Resuming { .. } => Some("is starting its instances".to_owned()),
+        })
     }
 
     fn finish(&self, cx: &Context, tx: &mut Tx, node: &NodeId, state: &State) -> Result<()> {
@@ -169,8 +219,15 @@ fn checking(
     let mut options = DrainOptions::default();
     (options.deadline, options.force) = (Duration::from_secs(params.drain_seconds), params.force);
     (options.created_by, options.wake) = (turn.step.created_by.to_owned(), Some(turn.step.waker()));
-    let job = turn.step.cx.service::<Drains>()?.start(turn.step.cx, tx, turn.node, options)?.id;
-    *state = State { stage: Stage::Draining { job }, uncordon: turn.node.schedulable };
+    let drains = turn.step.cx.service::<Drains>()?;
+    if params.in_place.contains(&turn.node.id) {
+        options.staying =
+            drains.immovable(turn.step.cx, tx.view(), turn.node)?.into_keys().collect();
+    }
+
+    let job = drains.start(turn.step.cx, tx, turn.node, options)?.id;
+    state.stage = Stage::Draining { job };
+    state.uncordon = turn.node.schedulable;
     Ok(None)
 }
 
@@ -197,6 +254,7 @@ fn draining(
         None => "its job was deleted".to_owned(),
         Some(_) if turn.node.schedulable => "the node was uncordoned".to_owned(),
         Some(_) => {
+            state.interrupted = in_place::healthy_runs(step.cx, tx.view(), &turn.node.id)?;
             let boot_id = turn.node.facts.boot_id.clone();
             turn.send(tx, REBOOT, Reboot::KIND, &Payload { boot_id: Some(boot_id.clone()) })?;
             let deadline_ms = step.now_ms + params.boot_seconds * 1000;
@@ -219,7 +277,15 @@ fn rebooting(
 ) -> Result<Option<NodeResult>> {
     let has_rebooted = turn.node.facts.boot_id != boot_id;
     if has_rebooted && turn.node.phase == NodePhase::Ready {
-        return Ok(Some(NodeResult::succeeded("rebooted")));
+        if state.interrupted.is_empty() {
+            return Ok(Some(NodeResult::succeeded("rebooted")));
+        }
+
+        // They may depend on instances that wait for a place on this node.
+        Reboot.finish(turn.step.cx, tx, &turn.node.id, state)?;
+        state.uncordon = false;
+        state.stage = Stage::Resuming { deadline_ms };
+        return Ok(None);
     }
     if turn.step.cancelling && turn.withdraw(tx, REBOOT)? {
         return Ok(Some(NodeResult::cancelled()));
@@ -234,4 +300,22 @@ fn rebooting(
     // A machine that shuts down may never confirm the command, so other failures wait for the deadline.
     let failure = turn.reply(tx, REBOOT)?.and_then(Result::err);
     Ok(failure.filter(|failure| REFUSALS.contains(&failure.code.as_str())))
+}
+
+fn resuming(
+    turn: &Turn<'_>,
+    view: &View,
+    state: &State,
+    deadline_ms: u64,
+) -> Result<Option<NodeResult>> {
+    let down = in_place::still_down(turn.step.cx, view, &turn.node.id, &state.interrupted)?;
+    if down.is_empty() || turn.step.cancelling {
+        return Ok(Some(NodeResult::succeeded("rebooted")));
+    }
+    if turn.step.now_ms < deadline_ms {
+        return Ok(None);
+    }
+
+    let why = format!("rebooted, but these instances are not healthy again: {}", down.join(", "));
+    Ok(Some(NodeResult::failed("INSTANCES_DOWN", why)))
 }

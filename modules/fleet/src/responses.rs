@@ -4,7 +4,7 @@ use palisade_jobs::{JobRecord, JobState};
 use schemars::JsonSchema;
 use serde::Serialize;
 
-use crate::{NodeResult, records::OperationRow};
+use crate::{NodeResult, in_place::Downtime, records::OperationRow};
 
 /// A command, a reboot or an agent upgrade on many nodes.
 #[derive(Clone, Debug, Serialize, JsonSchema)]
@@ -43,6 +43,9 @@ pub struct OperationRecord {
     created_at: String,
     /// When it ended.
     finished_at: Option<String>,
+    /// Only in the response to `fleet.reboot`: the nodes that need `inPlace`, and what is down while each reboots.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) downtime: Vec<Downtime>,
 }
 
 /// How many nodes of an operation are in each state.
@@ -103,5 +106,6 @@ pub fn operation(job: JobRecord, row: OperationRow) -> OperationRecord {
         created_by: job.created_by,
         created_at: job.created_at,
         finished_at: job.finished_at,
+        downtime: Vec::new(),
     }
 }

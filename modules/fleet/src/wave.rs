@@ -70,7 +70,17 @@ impl<A: Action> StepKind for Wave<A> {
         if row != before {
             tx.put(&OPERATIONS, &job, &row)?;
         }
-        step.say(format!("{} of {} succeeded, {} failed", row.succeeded, row.total(), row.failed));
+
+        let mut message =
+            format!("{} of {} succeeded, {} failed", row.succeeded, row.total(), row.failed);
+        if let Some((id, state)) = memo.active.first()
+            && let Some(node) = step.cx.ports.nodes.get()?.find(tx.view(), id.as_str())?
+            && let Some(activity) =
+                self.0.activity(&Turn { step, node: &node }, tx.view(), state)?
+        {
+            message = format!("{message}; {} {activity}", node.name);
+        }
+        step.say(message);
         step.remember(&memo)?;
         Ok(if memo.active.is_empty() {
             outcome(&row, end, step.cancelling)

@@ -130,13 +130,19 @@ impl Mover for Service {
         instance: &InstanceId,
     ) -> Result<Option<std::result::Result<String, String>>> {
         let Some(row) = INSTANCES.get(view, &instance.key())? else { return Ok(None) };
-        let held = palisade_instances::volumes::of(view, &row.value)?;
+        let mut held = palisade_instances::volumes::of(view, &row.value)?;
+        held.retain(|volume| !volume.is_of_image());
         let Some(first) = held.first() else { return Ok(None) };
         let group = Group::of(view, &first.tenant, held.iter().map(|volume| volume.name.clone()))?;
         Ok(Some(match group.anchor() {
             Some(why) => Err(why),
             None => group.destination(cx, view)?.map(|node| node.name),
         }))
+    }
+
+    fn healthy_run(&self, view: &View, instance: &InstanceId) -> Result<Option<u64>> {
+        let row = INSTANCES.get(view, &instance.key())?.map(|row| row.value);
+        Ok(row.filter(|row| row.is_serving()).map(|row| row.seen.started_at_ms))
     }
 
     fn allowance(&self, cx: &Context, view: &View, workload: &str) -> Result<usize> {

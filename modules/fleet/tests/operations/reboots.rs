@@ -1,5 +1,6 @@
 //! `FLEET-3`: drain, reboot, uncordon.
 
+use palisade_contract::node::NodePhase;
 use serde_json::{Value, json};
 
 use crate::world::{Kills, World, failed, succeeded};
@@ -60,6 +61,9 @@ fn a_node_whose_drain_fails_or_is_cancelled_is_not_rebooted() {
         let id = world.submit("fleet.reboot", json!({"drainDeadlineSeconds": 3}));
         world.answer("n0", &succeeded(Value::Null));
         assert!(!world.node("n0").schedulable);
+        world.pass(1);
+        let message = world.get(&id)["message"].to_string();
+        assert!(message.contains("n0 is draining: 1 instance left; web-1"), "{message}");
         if is_cancelled {
             world.call("jobs.cancel", json!({ "job": id }));
             world.settle();
@@ -74,4 +78,29 @@ fn a_node_whose_drain_fails_or_is_cancelled_is_not_rebooted() {
         assert_eq!(world.ended(&id), ended);
         assert!(world.node("n0").schedulable);
     }
+}
+
+#[test]
+fn a_node_that_is_alone_reboots_in_place_only_with_consent() {
+    let world = World::new(1);
+    world.bench.nodes.change("other", |node| node.phase = NodePhase::Retired);
+    let spec =
+        json!({"name": "web", "task": {"command": ["server"]}, "placement": {"includes": ["n0"]}});
+    world.call("workloads.apply", spec);
+    world.pass(1);
+
+    let target = json!({"nodes": ["n0"]});
+    let blocked = world.call("fleet.reboot", json!({"drainDeadlineSeconds": 3, "target": target}));
+    assert_eq!(blocked["downtime"], json!([{"node": "n0", "instances": ["web-1"]}]));
+    world.settle();
+    world.answer("n0", &succeeded(Value::Null));
+    world.pass(3);
+    assert_eq!(world.ended(blocked["id"].as_str().unwrap()), ["failed", "n0 failed DRAIN_FAILED"]);
+
+    let id = world.submit("fleet.reboot", json!({"inPlace": true}));
+    world.answer("n0", &succeeded(Value::Null));
+    assert_eq!(world.answer("n0", &succeeded(Value::Null)).payload, json!({"bootId": ""}));
+    boot(&world, "n0");
+    assert_eq!(world.ended(&id), ["done", "n0 succeeded"]);
+    assert!(world.node("n0").schedulable);
 }

@@ -1,0 +1,84 @@
+//! A reboot in place: the instances that cannot leave a node are down until it is back.
+
+use std::collections::BTreeMap;
+
+use palisade_capacity::moves::Mover;
+use palisade_contract::{
+    Context, InstanceId, NodeId, Result,
+    node::{Node, NodePhase},
+};
+use palisade_drain::Drains;
+use palisade_state::View;
+use schemars::JsonSchema;
+use serde::Serialize;
+
+/// When the process of each instance started, by its node's clock.
+pub type Runs = BTreeMap<InstanceId, u64>;
+
+/// A node that can be rebooted only in place.
+#[derive(Clone, Debug, Serialize, JsonSchema)]
+#[schemars(rename = "FleetDowntime")]
+pub struct Downtime {
+    #[serde(skip)]
+    pub id: NodeId,
+    /// The node's name.
+    node: String,
+    /// The names of the instances that are down until it is back.
+    instances: Vec<String>,
+}
+
+/// Finds the nodes that no drain can empty, because they hold data or are alone in their pool.
+pub fn downtime(cx: &Context, view: &View, nodes: &[Node]) -> Result<Vec<Downtime>> {
+    let mover = cx.service::<dyn Mover>()?;
+    let drains = cx.service::<Drains>()?;
+    let mut pool_sizes = BTreeMap::<_, usize>::new();
+    for node in cx.ports.nodes.get()?.list(view)? {
+        if node.phase != NodePhase::Retired {
+            *pool_sizes.entry(node.pool).or_default() += 1;
+        }
+    }
+
+    let mut found = Vec::new();
+    for node in nodes {
+        let is_alone = pool_sizes.get(&node.pool) == Some(&1);
+        let mut tied = mover.occupants(view, &node.id)?;
+        tied.retain(|occupant| is_alone || occupant.has_volume);
+        if tied.is_empty() {
+            continue;
+        }
+
+        let immovable = drains.immovable(cx, view, node)?;
+        if tied.iter().any(|occupant| immovable.contains_key(&occupant.id)) {
+            let mut instances: Vec<String> = immovable.into_values().collect();
+            instances.sort();
+            found.push(Downtime { id: node.id.clone(), node: node.name.clone(), instances });
+        }
+    }
+    Ok(found)
+}
+
+/// The runs of a node's healthy instances.
+pub fn healthy_runs(cx: &Context, view: &View, node: &NodeId) -> Result<Runs> {
+    let mover = cx.service::<dyn Mover>()?;
+    let mut runs = Runs::new();
+    for occupant in mover.occupants(view, node)? {
+        if let Some(started_ms) = mover.healthy_run(view, &occupant.id)? {
+            runs.insert(occupant.id, started_ms);
+        }
+    }
+    Ok(runs)
+}
+
+/// The names of the instances in `before` that have no new, healthy run. A record can still show the old one.
+pub fn still_down(cx: &Context, view: &View, node: &NodeId, before: &Runs) -> Result<Vec<String>> {
+    let mover = cx.service::<dyn Mover>()?;
+    let mut names = Vec::new();
+    for occupant in mover.occupants(view, node)? {
+        let Some(old_run) = before.get(&occupant.id) else { continue };
+        if mover.healthy_run(view, &occupant.id)?.is_none_or(|run| run == *old_run) {
+            names.push(occupant.name);
+        }
+    }
+    names.sort();
+    Ok(names)
+}
