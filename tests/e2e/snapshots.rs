@@ -109,3 +109,79 @@ fn an_app_on_two_nodes_goes_back_to_one_moment_from_its_nodes_and_from_the_store
     shop.run(&format!("app restore --to {backup} --yes")).ok();
     assert_eq!(shop.read("shop_db", "schema"), "one\n");
 }
+
+/// The volume `db` keeps one backup, and `media` two.
+const RETAINED: &str = r"
+app: shop
+---
+name: db
+update: {minHealthy: 0s}
+backup: {consistency: pause, keep: {last: 1}}
+task:
+  command: [sh, -c, 'echo $WORD >>data/starts; exec sleep 3600']
+  env: {WORD: {secret: word}}
+  mounts: [{volume: db, path: data, shared: true}]
+---
+name: web
+update: {minHealthy: 0s}
+backup: {consistency: pause, keep: {last: 2}}
+task:
+  command: [sh, -c, 'echo >>data/starts; exec sleep 3600']
+  mounts: [{volume: media, path: data, shared: true}]
+";
+
+/// Each file and directory with its modification time, so that a lock which came and went shows too.
+fn listing(store: &std::path::Path) -> Vec<u8> {
+    std::process::Command::new("find")
+        .arg(store)
+        .args(["-printf", "%p %T@\n"])
+        .output()
+        .unwrap()
+        .stdout
+}
+
+#[test]
+#[ignore = "runs restic dozens of times; .ci/nightly runs it"]
+fn backups_start_at_once_expire_whole_and_bring_an_app_to_another_cluster() {
+    if !has_restic() {
+        return;
+    }
+    let outside = tempfile::tempdir().unwrap();
+    let (store, file) = (outside.path().join("store"), outside.path().join("recovery.json"));
+    fs::create_dir(&store).unwrap();
+    let cluster_with = |word: &str| {
+        let shop = Shop(Dev::small());
+        shop.0.home.write("word", word);
+        shop.run("secret set word --from-file word").ok();
+        shop
+    };
+
+    let old = cluster_with("old");
+    old.run(&format!("cluster backups set {} --recovery-file {}", store.display(), file.display()))
+        .ok();
+    old.0.home.write("palisade.yaml", RETAINED);
+    old.run("up").ok();
+    until("the first backup", || {
+        list(&old.0.json(&["app", "snapshots"]), "/snapshots").first().map(|_| ())
+    });
+    let first = old.snapshot("backup");
+    for _ in 0..2 {
+        old.run("app snapshot --backup").ok();
+        for volume in ["shop_db", "shop_media"] {
+            let kept = fs::read_dir(store.join("_cluster").join(volume).join("snapshots"));
+            assert_eq!(kept.unwrap().count(), 2, "UNDO-5: {volume}");
+        }
+    }
+    drop(old);
+
+    let (new, before) = (cluster_with("new"), listing(&store));
+    let restore = format!("app restore shop --recovery-file {}", file.display());
+    new.run(&format!("{restore} --to {first}")).ends(1).says(&["no such backup"]);
+    new.run(&restore).ok().says(&["secret word has another value"]);
+    until("the second start", || (new.read("shop_db", "starts") == "old\nold\n").then_some(()));
+    assert!(listing(&store) == before, "UNDO-4");
+    assert!(list(&new.0.json(&["volume-store", "ls"]), "").is_empty());
+    until("the end of the source", || {
+        (!new.run("secret ls").ok().stdout.contains("backup-")).then_some(())
+    });
+}

@@ -14,6 +14,8 @@ pub enum Grant {
     Source(TransferTarget),
     /// One message, with the store's location and credentials.
     Store(SecretBytes),
+    /// As `Store`. The agent may answer with one message for [`VolumeGrants::accept`], and gets an empty one in return.
+    StoreWithReply(SecretBytes),
 }
 
 /// Decides what an agent may reach for its work. The volumes module provides it, and the server calls it.
@@ -23,6 +25,21 @@ pub trait VolumeGrants: Send + Sync {
     /// # Errors
     /// `ACCESS_DENIED` unless the command is part of an unfinished job.
     fn grant(&self, cx: &Context, view: &View, node: &NodeId, key: &str) -> Result<Grant>;
+
+    /// Stores a node's answer to [`Grant::StoreWithReply`]. It has secrets, so it cannot be in the command's result.
+    ///
+    /// # Errors
+    /// `ACCESS_DENIED` unless the command is part of an unfinished job, and asks for an answer.
+    fn accept(
+        &self,
+        _cx: &Context,
+        _tx: &mut Tx,
+        _node: &NodeId,
+        _key: &str,
+        _reply: &SecretBytes,
+    ) -> Result<()> {
+        Err(crate::Error::new(crate::Code::AccessDenied, "the command expects no answer"))
+    }
 }
 
 /// Says which volumes a node holds. The volumes module provides it.

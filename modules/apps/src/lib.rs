@@ -107,7 +107,11 @@ impl Module for AppsModule {
     }
 
     fn reconcilers(&self) -> Vec<Arc<dyn Reconciler>> {
-        vec![Arc::new(deploy::Settle), Arc::new(verify::weekly::Watch)]
+        vec![
+            Arc::new(deploy::Settle),
+            Arc::new(verify::weekly::Watch),
+            Arc::new(snapshots::sources::Close),
+        ]
     }
 
     fn self_check(&self, cx: &Context, view: &View) -> Result<Vec<Finding>> {
@@ -117,7 +121,7 @@ impl Module for AppsModule {
 
     fn catalog(&self) -> Catalog {
         Catalog {
-            actions: vec![methods::READ, methods::DEPLOY, methods::REMOVE],
+            actions: vec![methods::READ, methods::DEPLOY, methods::REMOVE, methods::IMPORT],
             resource_types: vec!["app"],
         }
     }
@@ -126,6 +130,7 @@ impl Module for AppsModule {
         Box::pin(ready(cx.service::<Jobs>().and_then(|jobs| {
             steps::register(&jobs);
             verify::job::register(&jobs);
+            jobs.register(snapshots::manifest::SAVE, snapshots::manifest::save);
             jobs.register_planner("app", effects::plan);
             cx.provide::<dyn AppAccess>(Arc::new(access::Calls))?;
             cx.provide::<dyn palisade_volumes::snapshots::AppSnapshots>(Arc::new(

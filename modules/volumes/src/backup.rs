@@ -9,7 +9,9 @@
 use std::ops::ControlFlow::{Break, Continue};
 
 use palisade_contract::{
-    Code, Context, Error, NodeId, Result, node::Node, upgrade::require_release,
+    Code, Context, Error, NodeId, Result,
+    node::{Capability, Node},
+    upgrade::require_release,
 };
 use palisade_instances::{
     disks,
@@ -260,6 +262,23 @@ fn steps(view: &View, spec: &BackupSpec, all: &[VolumeRow]) -> Vec<StepSpec> {
     steps
 }
 
+/// The job that only deletes a volume's expired backups.
+pub(crate) fn prepare_prune(cx: &Context, tx: &mut Tx, volume: &VolumeRow) -> Result<Prepared> {
+    let volume = claims::take(cx, tx, volume)?;
+    let data = Data {
+        volumes: vec![volume.id.clone()],
+        node: claims::home(cx, tx.view(), &volume)?.id,
+        store: history::of(tx.view(), (&volume.tenant, &volume.name))?.unwrap_or_default().store,
+        workload: None,
+        spec: BackupSpec::default(),
+        required: None,
+        is_of_setting: false,
+        capture: None,
+    };
+    let name = volume.name.clone();
+    Prepared::new(("prune-backups", &name), vec![StepSpec::new("prune", TIDY)], &data, vec![volume])
+}
+
 /// Lets a backup that starts now make up for a scheduled one that is due.
 pub(crate) fn postpone(view: &View, volume: &mut VolumeRow, spec: &BackupSpec) -> Result<()> {
     if let Some(cron) = spec.cron()
@@ -297,7 +316,8 @@ fn pass(
     let disturbs = matches!(consistency, Consistency::Stopped | Consistency::Commands { .. });
     let retries = if disturbs { HURRIED } else { PATIENT };
     let named = volumes.iter().map(|volume| (volume.id.clone(), volume.name.clone())).collect();
-    let is_doubtful = data.doubts(&consistency);
+    let lacks_pause = consistency == Consistency::Live && never_stops(data, volumes);
+    let is_doubtful = lacks_pause || data.doubts(&consistency);
     let work = Work::Snapshot { store: data.store.clone(), volumes: named, consistency };
     let polled = errand.poll(step, tx, (&data.node, retries), work)?;
     claims::tell(step, volumes, &format!("backing up to store {}", data.store), errand.bytes);
@@ -351,8 +371,14 @@ fn first_pass(
         return Ok(outcome);
     }
 
-    let word = (data.spec.consistency == BackupConsistency::Live).then_some("live");
+    let is_last = data.spec.consistency == BackupConsistency::Live || never_stops(data, volumes);
+    let word = is_last.then_some("live");
     pass(step, tx, (data, &mut memo.errand), volumes, (Consistency::Live, word))
+}
+
+/// Whether a backup that cannot pause reads the live files. Nobody has agreed to a stop for the `VOLUME` of an image.
+fn never_stops(data: &Data, volumes: &[VolumeRow]) -> bool {
+    data.spec.consistency == BackupConsistency::Pause && volumes.iter().all(VolumeRow::is_of_image)
 }
 
 /// Follows the job's own capture. If that fails, the job goes on, and stops the instances for its last pass.
@@ -385,7 +411,14 @@ fn capture(
 
     *own = Some(OwnCapture::Failed);
     let stopped = Users::of(tx, volumes)?.interrupted().join(", ");
-    if !stopped.is_empty() {
+    if volumes.iter().all(VolumeRow::is_of_image) {
+        step.output(
+            "warning",
+            format!(
+                "this backup reads files that may change, because a pause was not possible: {why}"
+            ),
+        );
+    } else if !stopped.is_empty() {
         step.output(
             "warning",
             format!("this backup stops {stopped}, because a pause was not possible: {why}"),
@@ -404,7 +437,7 @@ fn consistent(
     let is_captured = |volume: &VolumeRow| {
         volume.upkeep.snapshot.as_ref().is_some_and(|made| made.consistency == "pause")
     };
-    if volumes.iter().all(is_captured) {
+    if volumes.iter().all(is_captured) || never_stops(data, volumes) {
         step.say("not needed");
         return Ok(Outcome::Done);
     }
@@ -538,6 +571,11 @@ fn delete_expired(
     volumes: &mut [VolumeRow],
 ) -> Result<Outcome> {
     claims::tell(step, volumes, "deleting expired backups", 0);
+    let (cx, is_thorough) = (step.cx, step.spec.kind == TIDY);
+    let node = cx.ports.nodes.get()?.find(tx.view(), data.node.as_str())?;
+    let can_spare = node.is_some_and(|node| node.supports(Capability::Snapshots))
+        && require_release(tx.view(), 6, "snapshots").is_ok();
+
     for volume in volumes.iter().skip(memo.errand.round as usize) {
         let (store, name) = (data.store.clone(), volume.name.clone());
         // VOL-9: an agent of 0.3.0 records no lineage, and would apply the rules to all backups of the name.
@@ -560,7 +598,11 @@ fn delete_expired(
             // VOL-9: without the mark, the setting's rules would also apply to the backups that a spec has kept.
             let own = policy(view, volume)?.filter(|own| like.is_of_setting || !own.is_of_setting);
             let keep = own.map(|own| own.spec.rules()).unwrap_or_default();
-            Ok(Work::PruneLineage { store, name, keep, like })
+            if !can_spare {
+                return Ok(Work::PruneLineage { store, name, keep, like });
+            }
+            let spared = snapshots::retention::spared(cx, view, volume)?;
+            Ok(Work::Expire { store, name, keep, like, spared, is_thorough })
         };
 
         match memo.errand.poll_with(step, tx, (&data.node, PATIENT), work)? {
@@ -568,7 +610,10 @@ fn delete_expired(
             Continue(report) => {
                 let (named, is_unpruned) = ((&*volume.tenant, &*volume.name), report.is_unpruned);
                 history::set(tx, named, &data.store, report.backups)?;
-                history::change(tx, named, |known| known.is_unpruned = is_unpruned)?;
+                history::change(tx, named, |known| {
+                    known.is_unpruned = is_unpruned;
+                    known.expired = report.expired;
+                })?;
                 if is_unpruned {
                     step.output(
                         "nothing was deleted",

@@ -19,6 +19,11 @@ pub(crate) fn failure_text(job: &JobRecord) -> String {
     }
 }
 
+/// [`Upkeep::failure`] after a backup whose manifest could not be written.
+pub(crate) fn manifest_failure(why: &str) -> String {
+    format!("backup failed: its app's manifest was not saved: {why}")
+}
+
 /// How the last job ended, if it was a backup that did not succeed.
 pub(crate) fn unsuccessful_backup(upkeep: &Upkeep) -> Option<Ending> {
     let rest = upkeep.failure.strip_prefix("backup")?;

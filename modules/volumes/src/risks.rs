@@ -60,7 +60,7 @@ const IN_PRODUCTION: [Rule; 6] = [
     },
     Rule {
         check: "volumes.first-backup",
-        severity: Severity::Warning,
+        severity: Severity::Error,
         applies: |data| {
             data.last_backup_at.is_none()
                 && matches!(
@@ -68,7 +68,7 @@ const IN_PRODUCTION: [Rule; 6] = [
                     DataProtection::Scheduled | DataProtection::ScheduledToDirectory
                 )
         },
-        what: "volumes wait for their first scheduled backup",
+        what: "volumes have no backup yet",
         fix: "run `palisade cluster backups now`, or `palisade volume backup NAME`",
     },
     Rule {

@@ -10,12 +10,16 @@ mod check;
 mod fill;
 mod hooks;
 mod incremental;
+mod listings;
 mod locks;
+mod manifests;
 mod measure;
 mod objects;
+mod offers;
 mod pools;
 mod report;
 mod restic;
+mod retention;
 mod saved_uploads;
 mod snapshot;
 mod survey;
@@ -47,7 +51,7 @@ use super::{Agent, Hooks};
 use crate::{
     commands::Executor,
     driver::{Drivers, Problem, content::Volumes},
-    engine::{Connection, Feature, Serving},
+    engine::{Assignment, Connection, Feature, Serving},
     system::{absolute, lock, unavailable},
     uploads::Uploads,
 };
@@ -76,7 +80,9 @@ pub struct VolumeWork {
     /// Names this start of the agent in reports.
     incarnation: String,
     captures: capture::Captures,
+    offers: Arc<offers::Offers>,
     owed: Arc<hooks::Owed>,
+    listings: Arc<listings::Listings>,
     running: Arc<Mutex<BTreeMap<String, Running>>>,
 }
 
@@ -90,8 +96,12 @@ pub(super) fn open(agent: &mut Agent) -> Hooks {
         cluster: agent.identity.lineage.clone(),
         owed: hooks::Owed::open(agent.config.data_dir.join("backup-after"), agent.drivers.clone()),
         captures: capture::Captures::new(agent.content.volumes()),
+        listings: Arc::default(),
+        offers: Arc::default(),
         running: Arc::default(),
     });
+    let offering = work.offers.clone().run(work.volumes.clone(), work.drivers.clone());
+    agent.rt.spawn("offer the volumes of images", Box::pin(offering));
     agent.rt.spawn("finish interrupted backups", Box::pin(work.owed.clone().catch_up()));
     upkeep::start(&agent.rt, &work.volumes.disks, agent.engine.sections());
     pools::start(agent);
@@ -107,6 +117,10 @@ pub(super) fn open(agent: &mut Agent) -> Hooks {
 }
 
 impl Feature for VolumeWork {
+    fn follow(&self, node: &Assignment<'_>) {
+        self.offers.follow(node.spec);
+    }
+
     fn since_pause(&self, id: &str) -> Option<Duration> {
         self.volumes.disks.pauses.since(id)
     }

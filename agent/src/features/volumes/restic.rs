@@ -15,7 +15,7 @@ use palisade_mirror::Meter;
 use palisade_plan::volumes::{StoreAccess, UPLOADS_REPOSITORY};
 use serde_json::Value;
 use tokio::{
-    io::{AsyncBufReadExt, AsyncRead, BufReader},
+    io::{AsyncBufReadExt, AsyncRead, AsyncWriteExt, BufReader},
     process::Command,
     time::{Instant, timeout},
 };
@@ -40,12 +40,15 @@ const CONFINED: &str = r#"mount --bind -o ro,nosymfollow data data || exit
 case $(findmnt --noheadings --output OPTIONS --mountpoint "$PWD/data") in *nosymfollow*) exec "$@" ;; esac
 echo "a tenant's backup needs the mount option nosymfollow; upgrade the kernel and util-linux" >&2
 exit 1"#;
+/// Mounts the files of a volume that is a link. restic would save only the link.
+const LINKED: &str = "mount --bind ../data/ data || exit\n";
 /// restic's exit code for a snapshot that lacks some files, and since 0.19 for one that `forget` could not delete.
 const INCOMPLETE: i32 = 3;
 /// Its exit codes since 0.17 for a repository that is missing or locked. Older releases say so only in words.
 const NO_REPOSITORY: i32 = 10;
 const LOCKED: i32 = 11;
 const WRONG_PASSWORD: i32 = 12;
+const UPDATE: &str = "run `restic self-update --output /usr/local/bin/restic` there";
 const LOCK_PAUSE: Duration = Duration::from_secs(2);
 const TICK: Duration = Duration::from_millis(500);
 /// Less input and output than this is no progress.
@@ -64,6 +67,8 @@ pub(super) struct Restic {
     pub name: String,
     pub cache: PathBuf,
     pub meter: Arc<Meter>,
+    /// Its standard input.
+    pub input: Option<String>,
 }
 
 /// The directory of a volume that is being read.
@@ -192,11 +197,16 @@ impl Restic {
         }
         let mut command = Command::new(&program);
         if let Some(reading) = reading {
-            if reading.is_confined {
+            let mount_dir = crate::storage::links::mount_dir(reading.dir);
+            if reading.is_confined || mount_dir.is_some() {
+                let first = if mount_dir.is_some() { LINKED } else { "" };
+                let then = if reading.is_confined { CONFINED } else { r#"exec "$@""# };
                 command = Command::new("unshare");
-                command.args(["--mount", "sh", "-c", CONFINED, "sh"]).arg(&program);
+                command
+                    .args(["--mount", "sh", "-c", &format!("{first}{then}"), "sh"])
+                    .arg(&program);
             }
-            command.current_dir(reading.dir);
+            command.current_dir(mount_dir.as_deref().unwrap_or(reading.dir));
         }
         command.args(args).env_clear().envs(self.access.env.iter().cloned());
         let names = inherited(proxy::outgoing().is_some());
@@ -212,7 +222,7 @@ impl Restic {
             command.env("TMPDIR", IN_MEMORY);
         }
         command
-            .stdin(Stdio::null())
+            .stdin(if self.input.is_some() { Stdio::piped() } else { Stdio::null() })
             .stdout(Stdio::piped())
             .stderr(Stdio::piped())
             .kill_on_drop(true);
@@ -228,11 +238,17 @@ impl Restic {
     ) -> Result<Printed, Problem> {
         let deadline = Instant::now() + Duration::from_secs(self.access.timeout_seconds);
         let mut removed = Vec::new();
+        let mut has_unlocked = false;
         loop {
             let locked = match self.run_once(args, reading).await {
                 Err(problem) if problem.code == "STORE_LOCKED" => problem,
                 ended => return ended,
             };
+            if !std::mem::replace(&mut has_unlocked, true) {
+                // This removes only the locks of processes that have died.
+                self.run_once(&["unlock"], None).await?;
+                continue;
+            }
             match Lock::of(&locked.message, &self.access, self.granted_at.elapsed()) {
                 Lock::Fencing => {}
                 Lock::Fenced { short_id } if !removed.contains(&short_id) => {
@@ -264,6 +280,10 @@ impl Restic {
         self.require_lease()?;
         let broken = |error: io::Error| io_problem("cannot run restic", &error);
         let mut child = self.command(args, reading)?.spawn().map_err(broken)?;
+        if let Some((mut pipe, input)) = child.stdin.take().zip(self.input.clone()) {
+            // The write fails only if restic has ended, and then that says why.
+            tokio::spawn(async move { pipe.write_all(input.as_bytes()).await });
+        }
         let mut output =
             stream::select(lines(child.stdout.take(), false), lines(child.stderr.take(), true));
         let (mut printed, limit) =
@@ -343,6 +363,10 @@ impl Restic {
             _ if is_absent => {
                 Problem::new("NO_REPOSITORY", format!("there is no repository at {repository}"))
             }
+            _ if reason.contains("unsupported repository version") => Problem::new(
+                "STORE_FAILED",
+                format!("the node's restic is too old to open {repository}; {UPDATE}"),
+            ),
             _ if code == Some(WRONG_PASSWORD) || reason.contains("wrong password") => Problem::new(
                 "WRONG_PASSWORD",
                 format!(
@@ -386,7 +410,7 @@ mod tests {
 
     fn restic() -> Restic {
         let (access, name, cache, meter) = Default::default();
-        Restic { access, granted_at: Instant::now(), name, cache, meter }
+        Restic { access, granted_at: Instant::now(), name, cache, meter, input: None }
     }
 
     #[test]
@@ -422,6 +446,12 @@ mod tests {
         assert!(printed.is_success("forget", Some(INCOMPLETE)));
         assert!(!printed.is_success("forget", Some(1)));
         assert!(!printed.is_success("backup", Some(INCOMPLETE)));
+    }
+
+    #[test]
+    fn an_old_restic_does_not_make_a_repository_look_damaged() {
+        let reason = "config cannot be loaded: unsupported repository version";
+        assert!(restic().failure("check", Some(1), reason).message.ends_with(UPDATE));
     }
 
     fn locked(age: &str) -> Problem {

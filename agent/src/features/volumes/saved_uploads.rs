@@ -176,7 +176,6 @@ impl<'a> SavedUploads<'a> {
             return Ok(Report::default());
         }
 
-        self.store.open(UPLOADS_REPOSITORY).await?;
         for (id, since_ms) in plan.unmark {
             self.run_on(&["tag", "--remove", &format!("{UNUSED_SINCE}{since_ms}")], &[id]).await?;
         }

@@ -28,7 +28,7 @@ pub(super) fn tags(backup: &Backup) -> String {
     )
 }
 
-#[derive(Default, Deserialize)]
+#[derive(Clone, Default, Deserialize)]
 #[serde(default)]
 pub(super) struct Snapshot {
     pub id: String,

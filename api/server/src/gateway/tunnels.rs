@@ -16,7 +16,7 @@ use std::{
 
 use futures::future::{Either, select};
 use palisade_contract::{
-    Code, Error, NodeId, Result,
+    Code, Error, NodeId, Result, SecretBytes,
     access::TunnelTarget,
     uploads::{TransferTarget, UploadSources},
     volumes::{Grant, VolumeGrants},
@@ -25,7 +25,7 @@ use palisade_proto::agent::{
     Down, ExecTunnel, PortTunnel, TunnelRequest, down::Msg, tunnel_request::Purpose,
 };
 use palisade_state::{Tx, port::timeout};
-use palisade_tunnel::{Channel, Control, Data, Failure, Tunnel};
+use palisade_tunnel::{Channel, Control, Data, Failure, Message, Tunnel};
 use serde::Deserialize;
 use tokio::sync::oneshot;
 
@@ -40,6 +40,8 @@ const OPEN_LIMIT: Duration = Duration::from_secs(10);
 const CHECK_EVERY: Duration = Duration::from_secs(1);
 /// How long a client whose tunnel was cut may take to read why.
 const LAST_WORDS: Duration = Duration::from_secs(5);
+/// How long an agent may take to answer a grant.
+const REPLY_LIMIT: Duration = Duration::from_secs(30);
 
 /// The tunnels that an agent has been asked for and has not opened yet.
 #[derive(Default)]
@@ -165,6 +167,12 @@ impl Core {
                     timeout(&*cx.rt, LAST_WORDS, agent.close(None)).await;
                 }
             }
+            Ok(Ok(Grant::StoreWithReply(access))) => {
+                let exchange = self.exchange(&mut agent, node, wanted, &access);
+                let error = timeout(&*cx.rt, REPLY_LIMIT, exchange).await.and_then(Result::err);
+                let last = error.map(|error| Control::Error(failure(error)));
+                timeout(&*cx.rt, LAST_WORDS, agent.close(last)).await;
+            }
             Ok(Ok(_)) => tracing::error!(%node, "a module has granted what the server cannot give"),
             Ok(Err(error)) => {
                 let last = Some(Control::Error(failure(error)));
@@ -172,6 +180,28 @@ impl Core {
             }
             Err(error) => tracing::debug!(%node, %error, "an agent's request broke off"),
         }
+    }
+
+    /// Serves a [`Grant::StoreWithReply`].
+    async fn exchange(
+        &self,
+        agent: &mut Tunnel,
+        node: &NodeId,
+        wanted: &Wanted,
+        access: &SecretBytes,
+    ) -> Result<()> {
+        let broken =
+            |error: palisade_tunnel::Error| Error::new(Code::Unavailable, error.to_string());
+        agent.sender.send(Data::new(Channel::Output, access.reveal())).await.map_err(broken)?;
+        let answer = agent.next().await.map_err(broken)?;
+        let (Some(Message::Data(data)), Wanted::Volume(command)) = (answer, wanted) else {
+            return Ok(());
+        };
+
+        let (cx, reply) = (&self.context, SecretBytes::new(data.payload().to_vec()));
+        let grants = cx.service::<dyn VolumeGrants>()?;
+        cx.commit(|tx| grants.accept(cx, tx, node, command, &reply)).await?;
+        agent.sender.send(Data::new(Channel::Output, &[])).await.map_err(broken)
     }
 
     /// Removes the pending request for tunnel `id` of a node that holds `key`.

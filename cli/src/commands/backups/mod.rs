@@ -6,7 +6,7 @@ mod set;
 
 use std::time::Duration;
 
-use palisade_client::{BASE, Call, Client, segment};
+use palisade_client::{BASE, Call, Client, edge, segment};
 use palisade_contract::scope::label;
 use serde_json::{Value, json};
 
@@ -23,6 +23,8 @@ use crate::{
     Session,
     output::{self, Exit, Failure, Format, Outcome},
 };
+
+const BUSY_POLL: Duration = Duration::from_secs(1);
 
 /// Flags of `cluster backups`.
 #[derive(Debug, clap::Args)]
@@ -52,7 +54,8 @@ impl Backups {
         let client = session.client()?;
         let limit = session.timeout().unwrap_or(WAIT_LIMIT);
         match self.verb {
-            Verb::Set(set) => {
+            Verb::Set(mut set) => {
+                set.context_file = session.context_path()?;
                 Box::pin(set.apply(&client, limit)).await?;
                 if set.dry_run {
                     output::say("the cluster would accept this; the present setting is:");
@@ -88,7 +91,7 @@ async fn back_up_everything(session: &Session, client: &Client, limit: Duration)
     let mut failed = Vec::new();
     let mut retry = "volume backup VOLUME";
     for group in &by_job(report.coverage.groups) {
-        let failure = match start_backup(session, client, group).await {
+        let failure = match start_backup(session, client, group, limit).await {
             Ok(job) => {
                 let failure = follow::failure_at_end(session, client, &job).await?;
                 follow::say_warnings(client, &job).await?;
@@ -146,7 +149,12 @@ async fn back_up_uploads(session: &Session, client: &Client) -> Outcome<bool> {
     Ok(failures.is_empty())
 }
 
-async fn start_backup(session: &Session, client: &Client, group: &Group) -> Outcome<Value> {
+async fn start_backup(
+    session: &Session,
+    client: &Client,
+    group: &Group,
+    limit: Duration,
+) -> Outcome<Value> {
     if !group.stops.is_empty() {
         output::say(format!(
             "the backup of {} stops {} for its last pass",
@@ -160,5 +168,20 @@ async fn start_backup(session: &Session, client: &Client, group: &Group) -> Outc
             .json(json!({ "backup": true })),
         None => Call::post(volumes::path(first, "backups")).json(json!({})),
     };
-    follow::submitted(session, client.call(call.query("tenant", label(&group.tenant))).await?)
+    let call = call.query("tenant", label(&group.tenant));
+
+    // A new volume's first backup may be under way.
+    let mut left = limit;
+    loop {
+        match client.call(call.clone()).await {
+            Err(error) if error.is("CONFLICT") && left >= BUSY_POLL => {
+                if left == limit {
+                    output::say(format!("waiting, because {}", Failure::from(error).detail));
+                }
+                left -= BUSY_POLL;
+                edge::sleep(BUSY_POLL).await;
+            }
+            response => return follow::submitted(session, response?),
+        }
+    }
 }

@@ -22,7 +22,7 @@ use crate::{
 };
 
 /// The name of an app's secret with this content. An earlier app of its name may have left one with another.
-pub(super) fn claim(vault: &mut Vault, app: &str, key: &str, content: &[u8]) -> Result<String> {
+pub fn claim(vault: &mut Vault, app: &str, key: &str, content: &[u8]) -> Result<String> {
     let base = format!("{app}{SECRET_SEPARATOR}{key}");
     let (mut name, mut number) = (base.clone(), 0);
     while !vault.claim(&name, content)? {

@@ -11,7 +11,7 @@
 pub mod checks;
 pub mod confine;
 pub mod create;
-mod inputs;
+pub mod inputs;
 pub mod password;
 pub mod volumes;
 

@@ -1,5 +1,6 @@
 //! The methods `apps.*`.
 
+mod backups;
 mod clone;
 mod compare;
 mod convert;
@@ -33,6 +34,8 @@ use crate::records::AppRow;
 pub const READ: &str = "compute:apps:read";
 pub const DEPLOY: &str = "compute:apps:deploy";
 pub const REMOVE: &str = "compute:apps:remove";
+/// It is for cluster admins, because agents reach the other cluster's store as root.
+pub const IMPORT: &str = "compute:cluster:restore-app";
 
 fn on(value: &Value) -> Resource {
     let text = |field| value[field].as_str().unwrap_or_default();
@@ -45,6 +48,7 @@ pub fn all() -> Vec<Method> {
         .chain(of_projects())
         .chain(of_snapshots())
         .chain(of_clones())
+        .chain(backups::methods())
         .collect()
 }
 

@@ -53,6 +53,11 @@ pub fn is_value_of(app: &str, secret: &str) -> bool {
     secret.starts_with(&prefix(APP_VALUE_PREFIX, app))
 }
 
+/// Whether a secret has a value of this app's variables, or its files.
+pub fn belongs_to(app: &str, secret: &str) -> bool {
+    is_value_of(app, secret) || secret.starts_with(&prefix(APP_FILES_PREFIX, app))
+}
+
 /// The secrets of one app at one view, and those that a call is about to add.
 pub struct Vault {
     secrets: Arc<dyn Secrets>,

@@ -8,10 +8,11 @@ use serde_json::json;
 
 use super::{
     Occasion, SNAPSHOTS, Snapshot, key,
+    manifest::{self, Manifest},
     take::{TAKE, Taking, UPLOAD},
 };
 use crate::{
-    records::{APPS, AppRow, scoped},
+    records::{APPS, AppRow, State, scoped},
     resolve::Resolver,
     steps::JobData,
 };
@@ -22,7 +23,8 @@ const HOUR_MS: u64 = 3_600_000;
 /// The cluster's setting makes all apps due at once. So many of a tenant are backed up at a time.
 const SCHEDULED_BACKUPS_MAX: usize = 4;
 
-/// Submits the job of a snapshot. Fails with `CONFLICT` while the app has another of its kind.
+/// Submits the job of a snapshot. Fails with `CONFLICT` while the app has another of its kind, except that a
+/// user's job waits for a scheduled one.
 pub fn submit(
     cx: &Context,
     tx: &mut Tx,
@@ -32,8 +34,14 @@ pub fn submit(
 ) -> Result<JobRecord> {
     let is_backup = taking.occasion == Occasion::Backup;
     let template = if is_backup { BACKUP_TEMPLATE } else { SNAPSHOT_TEMPLATE };
+    let mut taking = taking.clone();
     for job in UnfinishedJob::all(tx, Some(&app.tenant))? {
         if job.template == template && job.data(tx.view())?["app"] == app.name.as_str() {
+            let record = cx.service::<Jobs>()?.get(tx.view(), &job.id)?;
+            if !by.is_empty() && record.is_some_and(|record| record.created_by.is_empty()) {
+                taking.after = Some(job.id.clone());
+                continue;
+            }
             return Err(Error::new(
                 Code::Conflict,
                 format!("job {} is working on app {}", job.id, app.name),
@@ -47,9 +55,6 @@ pub fn submit(
         steps.push(
             StepSpec::new("backup", UPLOAD).input(json!(taking)).after("snapshot", Edge::AfterOk),
         );
-    }
-    // The schedule saves the uploads of all apps at once.
-    if is_backup && !by.is_empty() {
         let running = Snapshot::of_app(cx, tx, app, None)?;
         let specs = Resolver::of(&running.document, app, running.network).all()?.specs();
         steps.extend(
@@ -57,11 +62,13 @@ pub fn submit(
                 .into_iter()
                 .map(|step| step.after("backup", Edge::AfterOk)),
         );
+        let last = StepSpec::new("manifest", manifest::SAVE);
+        steps.push(steps.iter().fold(last, |last, step| last.after(step.id(), Edge::AfterOk)));
     }
     let mut request = JobRequest::new(template, &app.name, steps)?;
     request.tenant.clone_from(&app.tenant);
     by.clone_into(&mut request.created_by);
-    if is_backup && by.is_empty() {
+    if is_backup && by.is_empty() && !taking.is_early {
         request.wake.push((crate::verify::weekly::KIND.to_owned(), app.key()));
     }
     request.data = json!(JobData { app: app.name.clone(), version: app.version, volumes: None });
@@ -128,6 +135,7 @@ impl AppSnapshots for ForVolumes {
         tx: &mut Tx,
         (tenant, app): (&str, &str),
         schedule: &str,
+        is_early: bool,
     ) -> Result<()> {
         let jobs = UnfinishedJob::all(tx, Some(tenant))?;
         if jobs.iter().filter(|job| job.template == BACKUP_TEMPLATE).count()
@@ -136,8 +144,31 @@ impl AppSnapshots for ForVolumes {
             return Err(Error::new(Code::Conflict, "other apps are being backed up"));
         }
         let app = AppRow::read_or_new(tx, tenant, app)?;
-        let taking = backup(tx, &app, Some(schedule))?;
+        if is_early && app.latest(tx.view())?.progress(cx, tx.view())?.state == State::Running {
+            return Err(Error::new(Code::Conflict, "the app is being deployed"));
+        }
+        let taking = Taking { is_early, ..backup(tx, &app, Some(schedule))? };
         submit(cx, tx, &app, &taking, "").map(drop)
+    }
+
+    fn manifest(
+        &self,
+        cx: &Context,
+        view: &View,
+        (tenant, app): (&str, &str),
+        snapshot: &str,
+    ) -> Result<String> {
+        let app = crate::methods::found(APPS.get(view, &scoped(tenant, app))?, app)?.value;
+        Manifest::new(cx, view, &app, snapshot)?.encode()
+    }
+
+    fn moments(&self, view: &View, tenant: &str, volume: &str) -> Result<Vec<Vec<Part>>> {
+        let mut moments = Vec::new();
+        for app in apps_with(view, tenant, volume)? {
+            let rows = SNAPSHOTS.with_prefix(view, key(&app, "").as_bytes())?;
+            moments.extend(rows.into_iter().map(|(_, row)| row.value.parts));
+        }
+        Ok(moments)
     }
 
     fn part(

@@ -2,6 +2,7 @@
 //!
 //! `take` has the steps that make one, `jobs` starts them apart from deploys, and `retention` limits their number. `plan`
 //! decides what a return to one changes, and `restore` has its steps. The volumes module handles the data.
+//! A backup ends with a `manifest`, from which another cluster can restore the app.
 //!
 //! # Invariants
 //! - `UNDO-2` A restore changes an app's specs and all its volumes in one transaction, or none of them.
@@ -9,9 +10,11 @@
 
 pub mod harms;
 pub mod jobs;
+pub mod manifest;
 pub mod plan;
 pub mod restore;
 pub mod retention;
+pub mod sources;
 pub mod take;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -232,7 +235,7 @@ fn left_out(
 
     for member in app.members.iter().filter(|member| member.kind == Kind::Workload) {
         if apps::observe(cx, view, &app.tenant, &member.name)?
-            .is_some_and(|seen| seen.has_image_data)
+            .is_some_and(|seen| seen.has_loose_image_data)
         {
             all.insert(format!("what {} keeps in its image's VOLUME", member.service));
         }

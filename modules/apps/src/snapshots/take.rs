@@ -17,6 +17,7 @@ use crate::{
 
 pub const TAKE: &str = "app.snapshot";
 pub const UPLOAD: &str = "app.backup";
+const POLL_MS: u64 = 500;
 
 /// The input of both steps.
 #[derive(Clone, Default, Serialize, Deserialize)]
@@ -26,6 +27,10 @@ pub struct Taking {
     pub message: String,
     /// For a backup, the ids of its volumes.
     pub volumes: Option<Vec<String>>,
+    /// It is a new volume's first backup, which has too little data for a test.
+    pub is_early: bool,
+    /// The scheduled job that must end first.
+    pub after: Option<String>,
 }
 
 /// Whether a deploy begins with a snapshot: it runs a step or other code, and there is data that this could change.
@@ -83,7 +88,7 @@ pub fn plan(
     Ok(capturing)
 }
 
-fn app_of(step: &Step<'_>, tx: &mut Tx) -> Result<AppRow> {
+pub fn app_of(step: &Step<'_>, tx: &mut Tx) -> Result<AppRow> {
     let name = JobData::of(step.data)?.app;
     let found = tx.get(&APPS, &scoped(step.tenant, &name))?;
     found.ok_or_else(|| Error::new(Code::NotFound, format!("app {name} was removed")))
@@ -93,6 +98,14 @@ pub fn take(step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
     let (taking, app): (Taking, _) = (step.input()?, app_of(step, tx)?);
     if taking.occasion == Occasion::Deploy && Running::of(step, tx)?.deploy.is_tentative {
         return Ok(Outcome::Done);
+    }
+
+    if let Some(job) = &taking.after
+        && step.jobs.is_open(tx.view(), job)?
+    {
+        step.say(format!("waiting for job {job}"));
+        step.poll_within(POLL_MS);
+        return Ok(if step.cancelling { Outcome::Cancelled } else { Outcome::Waiting });
     }
 
     let why = match tx.attempt(|tx| capture(step, tx, &app, &taking)) {
@@ -173,7 +186,7 @@ pub fn upload(step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
         Snapshot { parts, ..snapshot }.save(tx, &app)?;
     }
     if outcome == Outcome::Done {
-        step.say(format!("backed up app {}", app.name));
+        step.say("saved the volumes");
     }
     Ok(outcome)
 }

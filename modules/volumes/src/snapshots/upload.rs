@@ -8,10 +8,12 @@ use palisade_state::Tx;
 use palisade_workloads::{spec::BackupConsistency, volume_users::policy};
 use serde::{Deserialize, Serialize};
 
-use super::{Part, Stored};
-use crate::{backup, claims, effects, history};
+use super::{Part, Stored, retention};
+use crate::{backup, claims, effects, history, upkeep::is_node_busy};
 
 const POLL_MS: u64 = 1000;
+/// How many of an app's jobs run at once.
+const CHILDREN_MAX: usize = 3;
 
 /// Chooses those of an app's volumes that are backed up with a pause, and have this schedule if one is given. Returns their
 /// ids. The caller's job makes up for their scheduled backups that are due.
@@ -42,13 +44,15 @@ pub fn plan_backup(
     Ok(ids)
 }
 
-/// The backups of an app, one after another. It is a step's memo.
+/// The backups of an app. It is a step's memo.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct Uploading {
     /// The ids of the volumes that have had no job yet.
     waiting: Vec<String>,
-    child: Option<Child>,
+    /// The ids of those that may need a second prune, once all have had their first.
+    unpruned: Vec<String>,
+    children: Vec<Child>,
     failures: Vec<String>,
 }
 
@@ -60,13 +64,23 @@ struct Child {
     submitted_ms: u64,
     /// The ids of the volumes that it reads from the snapshot.
     captured: Vec<String>,
+    /// It may stop instances, so no other starts beside it.
+    may_stop: bool,
+}
+
+impl Child {
+    fn submit(step: &Step<'_>, tx: &mut Tx, mut prepared: claims::Prepared) -> Result<Self> {
+        prepared.request.parent = Some(step.reference.clone());
+        let job = prepared.submit(step.cx, tx, step.created_by)?.id;
+        Ok(Self { job, submitted_ms: step.now_ms, captured: Vec::new(), may_stop: false })
+    }
 }
 
 impl Uploading {
     /// For the result of [`plan_backup`].
     #[must_use]
     pub fn new(volumes: Vec<String>) -> Self {
-        Self { waiting: volumes, ..Self::default() }
+        Self { unpruned: volumes.clone(), waiting: volumes, ..Self::default() }
     }
 
     /// Follows the backups, and records them in the parts. A volume without a part is backed up by itself.
@@ -77,19 +91,65 @@ impl Uploading {
         parts: &mut [Part],
     ) -> Result<Outcome> {
         step.poll_within(POLL_MS);
-        while self.has_child_ended(step, tx, parts)? {
-            if step.cancelling {
-                return Ok(Outcome::Cancelled);
+        for child in std::mem::take(&mut self.children) {
+            if !self.has_ended(step, tx, &child, parts)? {
+                self.children.push(child);
             }
-            let Some(id) = self.waiting.first().cloned() else {
-                let failures = self.failures.join("; ");
-                return Ok(if failures.is_empty() {
-                    Outcome::Done
-                } else {
-                    Outcome::Failed(failures)
-                });
-            };
+        }
+        if !step.cancelling {
+            self.start_backups(step, tx, parts)?;
+            let are_backups_done = self.waiting.is_empty() && self.children.is_empty();
+            if are_backups_done && self.failures.is_empty() {
+                self.start_prunes(step, tx)?;
+            }
+        }
 
+        Ok(if !self.children.is_empty() {
+            Outcome::Waiting
+        } else if step.cancelling {
+            Outcome::Cancelled
+        } else if !self.waiting.is_empty() {
+            Outcome::Waiting
+        } else if self.failures.is_empty() {
+            Outcome::Done
+        } else {
+            Outcome::Failed(self.failures.join("; "))
+        })
+    }
+
+    /// Deletes the rest of each snapshot whose last part has just expired.
+    fn start_prunes(&mut self, step: &mut Step<'_>, tx: &mut Tx) -> Result<()> {
+        while self.children.len() < CHILDREN_MAX
+            && let Some(id) = self.unpruned.pop()
+        {
+            let Some(volume) = tx.get(&VOLUMES, &id)? else { continue };
+            if !retention::has_leftovers(step.cx, tx.view(), &volume)? {
+                continue;
+            }
+
+            match tx.attempt(|tx| backup::prepare_prune(step.cx, tx, &volume)) {
+                Ok(prepared) => self.children.push(Child::submit(step, tx, prepared)?),
+                Err(refusal) => step.output(
+                    &format!("warning about {}", volume.name),
+                    format!("its expired backups stay until the next one: {}", refusal.detail),
+                ),
+            }
+        }
+        Ok(())
+    }
+
+    fn has_room_for(&self, tx: &mut Tx, id: &String) -> Result<bool> {
+        if self.children.len() >= CHILDREN_MAX || self.children.iter().any(|child| child.may_stop) {
+            return Ok(false);
+        }
+        let volume = tx.get(&VOLUMES, id)?.unwrap_or_default();
+        Ok(self.children.is_empty() || !is_node_busy(tx.view(), &volume)?)
+    }
+
+    fn start_backups(&mut self, step: &mut Step<'_>, tx: &mut Tx, parts: &[Part]) -> Result<()> {
+        while let Some(id) = self.waiting.first().cloned()
+            && self.has_room_for(tx, &id)?
+        {
             match tx.attempt(|tx| self.submit(step, tx, &id, parts)) {
                 Ok(()) => {}
                 Err(error) if error.code == Code::Conflict => {
@@ -107,7 +167,7 @@ impl Uploading {
                 }
             }
         }
-        Ok(Outcome::Waiting)
+        Ok(())
     }
 
     fn submit(
@@ -134,21 +194,20 @@ impl Uploading {
             ),
         }
 
-        prepared.request.parent = Some(step.reference.clone());
-        let job = prepared.submit(step.cx, tx, step.created_by)?.id;
+        let child = Child::submit(step, tx, prepared)?;
         self.waiting.retain(|id| !ids.contains(id));
         let captured = if capture.is_some() { ids } else { Vec::new() };
-        self.child = Some(Child { job, submitted_ms: step.now_ms, captured });
+        self.children.push(Child { captured, may_stop: capture.is_none(), ..child });
         Ok(())
     }
 
-    fn has_child_ended(
+    fn has_ended(
         &mut self,
         step: &mut Step<'_>,
         tx: &mut Tx,
+        child: &Child,
         parts: &mut [Part],
     ) -> Result<bool> {
-        let Some(child) = &self.child else { return Ok(true) };
         match step.jobs.get(tx.view(), &child.job)? {
             None if step.now_ms <= child.submitted_ms => return Ok(false),
             None => self.failures.push(format!("job {} no longer exists", child.job)),
@@ -180,7 +239,6 @@ impl Uploading {
                 crate::released::failure_text(&job)
             )),
         }
-        self.child = None;
         Ok(true)
     }
 }

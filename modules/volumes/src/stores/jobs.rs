@@ -10,7 +10,7 @@ use palisade_contract::{
 };
 use palisade_instances::disks;
 use palisade_jobs::{JobRecord, JobRequest, Jobs, Outcome, Step, StepSpec};
-use palisade_plan::volumes::{Repository, UPLOADS_REPOSITORY, Work};
+use palisade_plan::volumes::{MANIFESTS_PREFIX, Repository, UPLOADS_REPOSITORY, Work};
 use palisade_state::Tx;
 use serde_json::{Value, json};
 
@@ -29,6 +29,7 @@ const PAGES_MAX: u32 = 50;
 
 pub(crate) fn register(jobs: &Jobs) {
     jobs.register(SURVEY.1, survey);
+    jobs.register(super::sources::READ, super::sources::read);
     jobs.register(CHECK.1, checks::step);
     jobs.register(TRY_PASSWORD.1, try_password);
 }
@@ -99,7 +100,9 @@ fn survey(step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
             }
             Continue(page) => {
                 for repository in page.repositories {
-                    let is_volume = repository.path.rsplit('/').next() != Some(UPLOADS_REPOSITORY);
+                    let name = repository.path.rsplit('/').next().unwrap_or_default();
+                    let is_volume =
+                        name != UPLOADS_REPOSITORY && !name.starts_with(MANIFESTS_PREFIX);
                     if is_volume && (repository.count > 0 || !repository.error.is_empty()) {
                         step.output(&repository.path, describe(&repository));
                     }

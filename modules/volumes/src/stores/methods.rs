@@ -27,7 +27,7 @@ const READ: &str = "compute:volume-stores:read";
 const WRITE: &str = "compute:volume-stores:write";
 pub(crate) const ACTIONS: [&str; 2] = [READ, WRITE];
 pub(super) const SECRET_BYTES_MAX: usize = 1024;
-const STALL_SECONDS: u64 = 120;
+pub(super) const STALL_SECONDS: u64 = 120;
 const STORES_MAX: usize = 1000;
 
 /// A place that backups of volumes go to.

@@ -6,6 +6,7 @@ pub(crate) mod fences;
 pub(crate) mod jobs;
 pub(crate) mod methods;
 pub(crate) mod setting;
+pub(crate) mod sources;
 
 use palisade_contract::{Code, Context, Error, Result, SecretRef, node::Node};
 use palisade_plan::volumes::{Order, StoreAccess, Work};
@@ -54,6 +55,24 @@ impl StoreRow {
 
     pub fn is_directory(&self) -> bool {
         self.url.starts_with('/')
+    }
+
+    fn access(&self, tenant: &str, password: String, secret_key: Option<String>) -> StoreAccess {
+        let mut env = vec![("RESTIC_PASSWORD", password)];
+        if let Some(secret_key) = secret_key {
+            env.push(("AWS_ACCESS_KEY_ID", self.access_key_id.clone()));
+            env.push(("AWS_SECRET_ACCESS_KEY", secret_key));
+            if !self.region.is_empty() {
+                env.push(("AWS_DEFAULT_REGION", self.region.clone()));
+            }
+        }
+
+        let mut access = StoreAccess::default();
+        access.url.clone_from(&self.url);
+        access.timeout_seconds = self.timeout_seconds;
+        access.directory = directory(tenant).to_owned();
+        access.env = env.into_iter().map(|(name, value)| (name.to_owned(), value)).collect();
+        access
     }
 }
 
@@ -143,19 +162,6 @@ pub(crate) fn access(
 ) -> Result<StoreAccess> {
     let password = if matches!(work, Work::TryPassword { .. }) { CANDIDATE } else { PASSWORD };
     let secret = |which| open_secret(cx, view, &store.name, which);
-    let mut env = vec![("RESTIC_PASSWORD", secret(password)?)];
-    if !store.access_key_id.is_empty() {
-        env.extend([
-            ("AWS_ACCESS_KEY_ID", store.access_key_id.clone()),
-            ("AWS_SECRET_ACCESS_KEY", secret(SECRET_KEY)?),
-        ]);
-        env.extend(
-            (!store.region.is_empty()).then(|| ("AWS_DEFAULT_REGION", store.region.clone())),
-        );
-    }
-    let mut access = StoreAccess::default();
-    (access.url, access.timeout_seconds) = (store.url.clone(), store.timeout_seconds);
-    access.directory = directory(tenant).to_owned();
-    access.env = env.into_iter().map(|(name, value)| (name.to_owned(), value)).collect();
-    Ok(access)
+    let secret_key = if store.access_key_id.is_empty() { None } else { Some(secret(SECRET_KEY)?) };
+    Ok(store.access(tenant, secret(password)?, secret_key))
 }

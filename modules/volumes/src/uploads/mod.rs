@@ -7,14 +7,14 @@ pub(crate) mod findings;
 pub(crate) mod methods;
 pub(crate) mod of_app;
 mod prune;
-mod routes;
+pub(crate) mod routes;
 pub(crate) mod schedule;
 mod transfer;
 
 use std::collections::BTreeMap;
 
 use palisade_contract::{NodeId, Result, upgrade::require_release};
-use palisade_jobs::Jobs;
+use palisade_jobs::{Jobs, StepSpec};
 use palisade_state::{Table, Tx, View};
 use serde::{Deserialize, Serialize};
 
@@ -39,6 +39,11 @@ pub(crate) const UPLOAD_BACKUPS: Table<String, UploadBackups> = Table::new("uplo
 
 fn key(tenant: &str) -> String {
     format!("{tenant}/")
+}
+
+/// Lets a tenant's steps write one at a time. A prune must not meet the unfinished snapshots of another job.
+fn in_turn(tenant: &str, steps: Vec<StepSpec>) -> Vec<StepSpec> {
+    steps.into_iter().map(|step| step.slot(format!("upload-backups/{tenant}"), 1)).collect()
 }
 
 /// What follows the template in the title of a tenant's job.

@@ -39,8 +39,10 @@ fn items(specs: &[WorkloadSpec]) -> Vec<Item> {
 /// # Errors
 /// A record cannot be read.
 pub fn save_uploads(view: &View, specs: &[WorkloadSpec]) -> Result<Vec<StepSpec>> {
-    let is_on = backup_setting::read(view)?.is_some();
-    Ok(if is_on { transfer::steps("uploads", SAVE, &items(specs)) } else { Vec::new() })
+    Ok(match backup_setting::read(view)?.and(specs.first()) {
+        Some(spec) => super::in_turn(&spec.tenant, transfer::steps("uploads", SAVE, &items(specs))),
+        None => Vec::new(),
+    })
 }
 
 /// The steps that bring back those of some specs' uploads that no node has. They fail if no store has one either.

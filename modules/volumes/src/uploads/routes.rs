@@ -8,7 +8,7 @@ use palisade_state::View;
 use palisade_workloads::backup_setting::{KEY, SETTING};
 use serde::{Deserialize, Serialize};
 
-use crate::stores::{self, STORES};
+use crate::stores::{self, STORES, sources::BackupSource};
 
 /// A node, and a store that it may use.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -21,7 +21,7 @@ pub(super) struct Route {
 pub(super) struct Routes(Vec<Route>);
 
 /// The nodes that can do this work for a tenant now, the best first.
-fn able_nodes(cx: &Context, view: &View, tenant: &str) -> Result<Vec<Node>> {
+pub(crate) fn able_nodes(cx: &Context, view: &View, tenant: &str) -> Result<Vec<Node>> {
     let mut nodes = cx.ports.nodes.get()?.list(view)?;
     nodes.retain(|node| {
         node.session.is_some()
@@ -66,6 +66,10 @@ impl Routes {
         for (name, store) in stores {
             let users = nodes.iter().filter(|node| store.value.is_open_to(node));
             routes.extend(users.map(|node| Route { node: node.id.clone(), store: name.clone() }));
+        }
+        for (id, _) in BackupSource::all(cx, view)? {
+            let users = nodes.iter().filter(|node| node.tenant.is_empty());
+            routes.extend(users.map(|node| Route { node: node.id.clone(), store: id.clone() }));
         }
         Ok(Self(routes))
     }

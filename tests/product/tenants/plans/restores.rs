@@ -64,7 +64,8 @@ impl Site {
                 self.stored.entry((store, name)).or_default().insert(0, backup.clone());
                 json!([backup])
             }
-            Work::PruneLineage { store, name, like, .. } => {
+            Work::PruneLineage { store, name, like, .. }
+            | Work::Expire { store, name, like, .. } => {
                 let all = self.stored.entry((store, name)).or_default();
                 all.retain(|one| one.is_foreign || one.id == like.id);
                 json!(all)

@@ -53,7 +53,7 @@ pub struct Request {
     pub restore: Option<Restore>,
     /// What makes the app a clone from now on. Default: as before.
     pub cloned: Option<Cloned>,
-    /// The record that a new clone starts with.
+    /// The record that a new clone, or an app from another cluster, starts with.
     pub new_row: Option<AppRow>,
     pub part: Option<Part>,
     /// What follows from `part`, once the document is merged.
@@ -122,7 +122,10 @@ impl Request {
         if self.source.is_some() || !self.document.volumes.is_empty() || shares_node {
             data::require_upgraded(view)?;
         }
-        warnings.extend(data::identify(view, row, &mut self.document)?);
+        // A backup's document names its volumes already, although they may not exist yet.
+        if self.restore.is_none() || self.cloned.is_some() {
+            warnings.extend(data::identify(view, row, &mut self.document)?);
+        }
         if shares_node {
             let specs = self.resolver(network).all()?.specs();
             warnings.extend(data::keep_together(

@@ -43,7 +43,7 @@ fn a_volume_needs_a_schedule_or_must_opt_out() {
 #[test]
 fn a_schedule_is_not_yet_a_backup() {
     let mut site = Site::new();
-    assert_eq!(severity(&site, "volumes.first-backup"), "warning");
+    assert_eq!(severity(&site, "volumes.first-backup"), "error");
     site.ok("backup", json!({}));
     assert_eq!(severity(&site, "volumes.first-backup"), Value::Null);
 
