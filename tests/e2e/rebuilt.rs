@@ -42,5 +42,17 @@ fn up_runs_the_rebuilt_image_and_keeps_its_volume_and_the_files_of_a_crash() {
     up("PORT=20942");
     assert_eq!(inside("cat /own"), "mine\n");
 
+    // Only an agent that is root can read the engine's volume.
+    if rustix::process::geteuid().is_root() {
+        until("the volume", || {
+            (dev.json(&["volume", "ls"])[0]["name"] == "blog-web-1.VOLUME-site").then_some(())
+        });
+        dev.palisade(&["app", "snapshot"]).ok();
+        let id = dev.json(&["app", "snapshots"])[0]["id"].clone();
+        inside("echo later >/site/upload");
+        dev.palisade(&["app", "restore", "--to", id.as_str().unwrap(), "--yes"]).ok();
+        assert_eq!(inside("cat /site/upload"), "photo\n");
+    }
+
     dev.palisade(&["down"]).ok().says(&["VOLUME"]);
 }

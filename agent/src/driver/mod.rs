@@ -121,10 +121,22 @@ pub struct Details {
     pub image_volumes: Vec<String>,
     /// Updates keep the data at those paths.
     pub(crate) keeps_image_volumes: bool,
+    /// The engine's volumes at those paths; `None` until the driver has seen the container run.
+    pub(crate) engine_volumes: Option<Vec<EngineVolume>>,
     /// The health check of its image, if its spec asks for that.
     pub(crate) image_check: Option<ImageCheck>,
     /// Its `postStart` hooks have yet to finish.
     pub(crate) awaits_hooks: bool,
+}
+
+/// The volume that a container engine has made for a `VOLUME` of an image.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct EngineVolume {
+    pub(crate) name: String,
+    /// Where the container has it.
+    pub(crate) path: String,
+    /// Where the node has it.
+    pub(crate) source: PathBuf,
 }
 
 /// An image's `HEALTHCHECK`, with the defaults of container engines.

@@ -16,6 +16,9 @@ pub const WAIT_LABEL: &str = "palisade.volumeWait";
 /// The label of an instance with the [`Report::incarnation`] of the last reports of its volumes. If that is not its
 /// agent's own, the spec is from before the control plane saw the disk as it is now.
 pub const CHECKED_LABEL: &str = "palisade.volumeChecked";
+/// The label of an instance whose agent is to offer each `VOLUME` of its image as a volume. It has the id of the first
+/// instance with that data, which comes back in the volume's name.
+pub const OFFER_LABEL: &str = "palisade.offerImageVolumes";
 /// How long a start waits for the control plane to check a disk. It is longer than the start of a replica.
 pub const CHECK_WAIT: Duration = Duration::from_secs(10);
 /// The code of an instance that does not start, because it may get old data or none.

@@ -3,11 +3,17 @@
 //! | name | volume |
 //! |---|---|
 //! | `db-1.data` | That of the instance `db-1`. |
+//! | `db-1.VOLUME-var-lib` | What `db-1` has at `/var/lib`, which is a `VOLUME` of its image. |
 //! | `shop_uploads` | One that the app or workload `shop` shares. |
 //! | `db-1.data~old-3x9f2k` | One that is set aside. The suffix says why, and no instance asks for such a name. |
 
 /// Starts the name, within its app, of a volume that stands for a directory of a Compose project.
 pub const DIRECTORY_PREFIX: &str = "dir-";
+
+/// Starts the name, within its instance, of the volume for a `VOLUME` of an image. No name in a spec has capitals.
+const IMAGE_PREFIX: &str = "VOLUME";
+/// The longest such name. A volume's full name must fit in that of a directory.
+const IMAGE_BYTES_MAX: usize = 120;
 
 /// The suffix of a volume whose place another has taken.
 pub const OLD: &str = "old";
@@ -46,12 +52,14 @@ pub enum Role {
     Undeleted,
     /// Its tenant was removed.
     Orphaned,
+    /// An agent has made it of an image's `VOLUME`, and its instance does not hold it yet.
+    Offered,
     /// A later release has set it aside.
     Other,
 }
 
 impl Role {
-    const SUFFIXES: [(Self, &str); 9] = [
+    const SUFFIXES: [(Self, &str); 10] = [
         (Self::Standby, STANDBY),
         (Self::MoveTarget, COPY),
         (Self::Restored, "restored"),
@@ -61,6 +69,7 @@ impl Role {
         (Self::Found, "found"),
         (Self::Undeleted, "undeleted"),
         (Self::Orphaned, ORPHAN),
+        (Self::Offered, "offered"),
     ];
 
     /// The role of the copy with this name.
@@ -102,6 +111,46 @@ pub fn is_id(given: &str) -> bool {
 #[must_use]
 pub fn own(instance: &str, volume: &str) -> String {
     format!("{instance}.{volume}")
+}
+
+/// The name, within its instance, of the volume for the `VOLUME` at an absolute path, unless that is too long. It spells the
+/// path, so that a backup needs nothing else: `-` is a slash, and `X` starts a byte in hexadecimal.
+#[must_use]
+pub fn of_image_path(path: &str) -> Option<String> {
+    let spell = |byte: u8| match byte {
+        b'/' => "-".to_owned(),
+        b'a'..=b'z' | b'0'..=b'9' => char::from(byte).to_string(),
+        _ => format!("X{byte:02x}"),
+    };
+    let name = format!("{IMAGE_PREFIX}{}", String::from_iter(path.bytes().map(spell)));
+    (path.starts_with('/') && name.len() <= IMAGE_BYTES_MAX).then_some(name)
+}
+
+/// The path of the `VOLUME` that a volume or a copy is for, if it is for one. The name may lack its instance.
+#[must_use]
+pub fn image_path(name: &str) -> Option<String> {
+    let own = within_instance(name);
+    let mut parts = own.strip_prefix(IMAGE_PREFIX)?.split('X');
+    let mut bytes = parts.next()?.replace('-', "/").into_bytes();
+    for part in parts {
+        let (hex, rest) = part.split_at_checked(2)?;
+        bytes.push(u8::from_str_radix(hex, 16).ok()?);
+        bytes.extend(rest.replace('-', "/").bytes());
+    }
+    String::from_utf8(bytes).ok().filter(|path| of_image_path(path).as_deref() == Some(own))
+}
+
+/// `data`, for `db-1.data` and its copies.
+#[must_use]
+pub fn within_instance(name: &str) -> &str {
+    let plain = plain_name(name);
+    plain.split_once('.').map_or(plain, |(_, own)| own)
+}
+
+/// What [`Role::name`] has put after the role.
+#[must_use]
+pub fn tail(name: &str) -> Option<&str> {
+    Some(name.split_once('~')?.1.split_once('-')?.1)
 }
 
 /// The workload and the number of the instance that a volume such as `db-1.data` belongs to.
@@ -199,6 +248,18 @@ mod tests {
         assert_eq!(shared_scope(&of_shared_mount("shop", "data")), Some("shop"));
         assert_eq!(shared_scope(&of_shared_mount("shop", "blog_data")), Some("blog"));
         assert_eq!(shared_scope("db-1.my_data"), None);
+    }
+
+    #[test]
+    fn a_name_spells_the_path_of_an_images_volume() {
+        assert_eq!(of_image_path("/var/lib/mysql").unwrap(), "VOLUME-var-lib-mysql");
+        for path in ["/data", "/home/node/.n8n", "/a-b_c/X 1~é"] {
+            let name = own("db-1", &of_image_path(path).unwrap());
+            assert_eq!(image_path(&Role::Replaced.name(&name, "3x")).unwrap(), path);
+        }
+        for other in ["db-1.data", "db-1.VOLUMES", "db-1.VOLUME-X", "VOLUME-a_b"] {
+            assert_eq!(image_path(other), None, "{other}");
+        }
     }
 
     #[test]

@@ -96,6 +96,13 @@ pub struct Upkeep {
     /// Why such a move has failed. Each try stops the instances, so only a user starts the next.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub conversion_failure: String,
+    /// For an image's `VOLUME`: the instance that had it first. Only its successors get it. Without one, any instance of
+    /// its name does.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub first_holder: Option<InstanceId>,
+    /// Its directory only links to a volume of the node's container engine.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_linked: bool,
 }
 
 /// The limits of a volume that fails over.
@@ -175,16 +182,25 @@ impl VolumeRow {
         self.upkeep.failover.is_some() != wanted.is_some()
     }
 
-    /// A standby does not, nor does a copy that a move has left to expire.
+    /// A standby does not, nor does a copy that a move has left to expire, or a link that nobody has asked for.
     #[must_use]
     pub fn counts_against_quota(&self) -> bool {
-        self.deletion.is_none() && self.upkeep.expires_ms.is_none() && !self.is_standby()
+        self.deletion.is_none()
+            && self.upkeep.expires_ms.is_none()
+            && !self.is_standby()
+            && !self.upkeep.is_linked
     }
 
     /// The name under which instances would get it.
     #[must_use]
     pub fn plain_name(&self) -> &str {
         volume_names::plain_name(&self.name)
+    }
+
+    /// Whether it has the data at a `VOLUME` of an image.
+    #[must_use]
+    pub fn is_of_image(&self) -> bool {
+        volume_names::image_path(&self.name).is_some()
     }
 
     /// What it is for.

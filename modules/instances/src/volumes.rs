@@ -97,6 +97,8 @@ fn is_zero(number: &u64) -> bool {
 pub const BY_NAME: &str = "name";
 /// The index of [contested](Upkeep::is_contested) volumes by their plain names.
 pub const CONTESTED: &str = "contested";
+/// The index of the volumes [of images](VolumeRow::is_of_image) by the names of their workloads. It has no copies.
+pub const OF_IMAGE: &str = "image";
 
 /// Volumes by id.
 pub const VOLUMES: Table<String, VolumeRow> = Table::new(
@@ -107,6 +109,14 @@ pub const VOLUMES: Table<String, VolumeRow> = Table::new(
             name: CONTESTED,
             keys: |row: &VolumeRow| {
                 Vec::from_iter(row.upkeep.is_contested.then(|| row.plain_name().to_owned()))
+            },
+        },
+        Index {
+            name: OF_IMAGE,
+            keys: |row: &VolumeRow| {
+                let owner =
+                    volume_names::owner(&row.name).filter(|_| row.is_of_image() && !row.is_aside());
+                Vec::from_iter(owner.map(|(workload, _)| workload.to_owned()))
             },
         },
     ],

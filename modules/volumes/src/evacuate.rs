@@ -76,6 +76,7 @@ fn remaining(view: &View, node: &str, scope: Scope) -> Result<Vec<VolumeRow>> {
             && volume.upkeep.expires_ms.is_none()
             && !volume.upkeep.is_incomplete
             && !was_replaced
+            && !volume.is_of_image()
     };
     let mut left: Vec<VolumeRow> =
         VOLUMES.all(view)?.into_iter().map(|(_, row)| row.value).filter(is_left).collect();

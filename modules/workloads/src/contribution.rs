@@ -12,6 +12,7 @@ use palisade_contract::{
     node::{InstanceSpec, Node, Wanted},
     node_spec::NodeSpecPart,
     secrets::SecretUse,
+    upgrade::require_release,
 };
 use palisade_history_wire::{APP_LABEL, TENANT_LABEL};
 use palisade_instances::{
@@ -19,7 +20,7 @@ use palisade_instances::{
     volumes::{self, VolumeRow},
 };
 use palisade_plan::{
-    disks::PAUSED_LABEL,
+    disks::{OFFER_LABEL, PAUSED_LABEL},
     wire::{self, Level},
 };
 use palisade_state::View;
@@ -134,6 +135,9 @@ pub(crate) fn fitting(
         }
         add_builds(spec, row, &mut instance, &mut options);
         add_image_data(row, &mut instance, &mut options);
+        if workload.spec.offers_image_volumes() && require_release(view, 6, "snapshots").is_ok() {
+            instance.labels.insert(OFFER_LABEL.to_owned(), row.first_with_image_data().key());
+        }
 
         let options = (options != Task::default()).then_some(options);
         let size = match *each {
@@ -169,6 +173,7 @@ fn instance(
 
     let mut labels = spec.labels.clone();
     labels.remove(PAUSED_LABEL);
+    labels.remove(OFFER_LABEL);
     if workload.spec.failover_limits().is_some() && spec.task.container.keep_image_volumes {
         labels.insert(NO_IMAGE_VOLUMES_LABEL.to_owned(), "failover".to_owned());
     }

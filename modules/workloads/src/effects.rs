@@ -45,6 +45,12 @@ pub fn of_volume(name: &str, id: &str, purges: bool) -> Effect {
 
 /// How a spec backs a volume up. Its count is ignored, because scaling needs no approval.
 pub(crate) fn rules<'a>(spec: &'a WorkloadSpec, volume: &str) -> Option<&'a BackupSpec> {
+    if palisade_plan::volume_names::image_path(volume).is_some() {
+        return spec
+            .backup
+            .as_ref()
+            .filter(|backup| backup.is_enabled() && backup.volumes.is_empty());
+    }
     let instance = format!("{}-{}", spec.name, owner(volume).map_or(1, |(_, number)| number));
     let is_covered = spec.backed_up().any(|covered| volumes::name(&instance, &covered) == volume);
     if is_covered { spec.backup.as_ref() } else { None }

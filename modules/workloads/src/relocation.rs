@@ -25,6 +25,7 @@ use crate::{
     },
     records::{BY_NAME, WORKLOADS, WorkloadRow},
     shared, versions,
+    volumes::image_data,
 };
 
 /// How many nodes are tried.
@@ -117,6 +118,9 @@ impl Group {
         mut names: BTreeSet<String>,
         newest: Option<&WorkloadRow>,
     ) -> Result<Self> {
+        for name in names.clone() {
+            names.extend(image_data::kept_with(view, tenant, &name)?);
+        }
         let mut queue = Vec::from_iter(names.clone());
         let mut users = BTreeMap::new();
         while let Some(name) = queue.pop() {
@@ -132,7 +136,9 @@ impl Group {
                     spec.volumes().into_iter().map(move |volume| volumes::name(&instance, &volume))
                 };
                 let numbers = owner(&name).map_or(1..=spec.count.max(1), |(_, own)| own..=own);
-                if !volumes_of(*numbers.start()).any(|other| other == name) {
+                let is_of_image = spec.task.container.keep_image_volumes
+                    && spec.image_mount_path(&name).is_some();
+                if !is_of_image && !volumes_of(*numbers.start()).any(|other| other == name) {
                     continue;
                 }
 
@@ -157,6 +163,7 @@ impl Group {
         for User { workload, numbers } in users.values() {
             let mut rows = crate::lookup::instances_of(view, &workload.id)?;
             rows.retain(|row| row.is_live() && !row.is_cut_off() && numbers.contains(&row.number));
+            rows.retain(|row| !image_data::is_all_in(row, &names));
             let row = rows.into_iter().find(|row| row.keeps_image_data(&workload.spec));
             with_image_data = with_image_data.or(row.map(|row| row.name));
         }

@@ -128,7 +128,7 @@ fn obstacle(
 ) -> Result<Option<InstanceOutlook>> {
     let version = versions::get(view, &row.workload, row.version)?;
     let own = version.as_ref().map_or(spec, |version| &version.spec);
-    if !row.volumes.is_empty() || row.awaited_files(own, spec).is_some() {
+    if row.named_volumes().next().is_some() || row.awaited_files(own, spec).is_some() {
         return Ok(Some(InstanceOutlook::WaitsForData));
     }
     if spec.is_per_node() || spec.replace_after_ms() == Some(u64::MAX) {
@@ -159,7 +159,7 @@ pub fn data_outside_volumes(view: &View) -> Result<BTreeMap<NodeId, Vec<DataLoss
                 continue;
             }
             let Some(node) = row.node() else { continue };
-            let place = if row.keeps_image_data(spec) {
+            let place = if row.keeps_loose_image_data(spec) {
                 DataProtection::ImageVolume
             } else if has_host_path {
                 DataProtection::HostPath

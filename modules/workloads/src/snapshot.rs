@@ -270,6 +270,10 @@ impl Cluster for Snapshot<'_> {
         volumes::find(&self.view, tenant, name)
     }
 
+    fn image_volumes(&self, tenant: &str, workload: &str) -> Result<Vec<VolumeRow>> {
+        crate::volumes::image_data::of_workload(&self.view, tenant, workload)
+    }
+
     fn is_losing_volume(&self, row: &InstanceRow) -> Result<bool> {
         Ok(volumes::of(&self.view, row)?.iter().any(|volume| {
             volume.deletion.is_some()

@@ -18,6 +18,7 @@ use rustix::fs::{
 use super::seeds::{COPY_PREFIX, SEEDED};
 use crate::{
     driver::{Problem, isolated_uid, prepare::io_problem, read_json, write_json},
+    storage::links,
     system::if_found,
 };
 
@@ -156,7 +157,8 @@ fn each(
 ) -> Result<(), Problem> {
     for mount in mounts.iter().filter(|mount| mount.generated || !mount.volume.is_empty()) {
         let path = Path::new(&mount.host_path);
-        let Some(dir) = path.parent() else { continue };
+        // The owners in an engine's volume are the engine's to set.
+        let Some(dir) = path.parent().filter(|dir| !links::is_link(dir)) else { continue };
         change(mount, path, dir).map_err(|error| {
             io_problem(&format!("cannot give {} to the instance's user", mount.path), &error)
         })?;

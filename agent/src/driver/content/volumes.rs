@@ -23,7 +23,7 @@ use std::{
 
 use palisade_history_wire::{APP_LABEL, TENANT_LABEL};
 use palisade_plan::{
-    disks::{AWAITED, Removal},
+    disks::{AWAITED, Label, Removal},
     instance::instance_of,
     volumes::Pool,
 };
@@ -32,12 +32,13 @@ use tokio::sync::Notify;
 
 use crate::{
     driver::{
-        Drivers, InstanceDir, Problem, Process, Target, id_is_sound, passable, prepare::io_problem,
-        read_json, settings, write_json,
+        Drivers, EngineVolume, InstanceDir, Problem, Process, Target, id_is_sound, passable,
+        prepare::io_problem, read_json, settings, write_json,
     },
     storage::{
         Disks,
         disks::PREFIX,
+        links,
         pause::{Writer, Writers},
         pools,
         snapshots::{Part, Pin},
@@ -401,6 +402,37 @@ impl Volumes {
             write_json(&record, &user).map_err(fail)?;
         }
         Ok(data)
+    }
+
+    /// Makes a [link](links) to an engine's volume that a task runs with, unless the agent cannot see its files.
+    pub(crate) async fn link(
+        &self,
+        task: &InstanceSpec,
+        volume: EngineVolume,
+        label: Label,
+    ) -> Result<(), Problem> {
+        let id = links::id_for(&volume.name);
+        let _lock = self.lock(&id, Some(&task.id), false).await?;
+        let user = LastUser {
+            volume: label.name.clone(),
+            instance: task.id.clone(),
+            driver: settings::driver_name(task),
+            others: BTreeMap::new(),
+        };
+
+        let disks = self.disks.clone();
+        let work = move || {
+            if !volume.source.try_exists()? || disks.is_in_trash(&id)? {
+                return Ok(());
+            }
+            let home = disks.root.join(&id);
+            passable(&disks.root)?;
+            fs::DirBuilder::new().recursive(true).mode(0o700).create(&home)?;
+            // A capture must know whom to pause as soon as the volume is reported.
+            write_json(&home.join("user.json"), &user)?;
+            disks.link(&volume.name, &volume.source, label)
+        };
+        blocking(work).await.flatten().map_err(|error| io_problem("cannot link a volume", &error))
     }
 
     /// Gives the open volumes of an instance that starts their names, and a new generation if it can write to them.

@@ -19,7 +19,7 @@ use serde_json::Value;
 use tokio::{net::UnixStream, time::timeout};
 
 use super::{ENGINE_UNAVAILABLE, connection::Connection, record::Entry};
-use crate::driver::{ImageCheck, Problem, SignalName, Size, Usage};
+use crate::driver::{EngineVolume, ImageCheck, Problem, SignalName, Size, Usage};
 
 pub(super) const READ_LIMIT: Duration = Duration::from_secs(60);
 
@@ -54,6 +54,16 @@ pub(super) struct Mounted {
     pub(super) destination: String,
     #[serde(rename = "RW")]
     is_writable: bool,
+}
+
+impl From<&Mounted> for EngineVolume {
+    fn from(mount: &Mounted) -> Self {
+        Self {
+            name: mount.name.clone(),
+            path: mount.destination.clone(),
+            source: mount.source.clone(),
+        }
+    }
 }
 
 impl Inspected {

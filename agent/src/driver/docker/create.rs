@@ -12,6 +12,7 @@ use bollard::models::{
 use palisade_plan::{
     container::is_cdi_name,
     instance::{Role, Settings, device, instance_of},
+    volume_names::image_path,
 };
 use palisade_proto::agent::{Container, InstanceSpec};
 
@@ -269,7 +270,10 @@ impl Plan<'_> {
             ..Mount::default()
         };
         let mut mounts = Vec::new();
-        for mount in &spec.mounts {
+        // A volume for a `VOLUME` is mounted only as long as the image declares that.
+        let (of_image, named): (Vec<_>, Vec<_>) =
+            spec.mounts.iter().partition(|mount| image_path(&mount.volume_name).is_some());
+        for mount in named {
             mounts.push(bind(Path::new(&mount.host_path), Path::new(&mount.path), mount.read_only));
         }
         for (name, content) in &spec.files {
@@ -285,8 +289,16 @@ impl Plan<'_> {
                 && !is_remote
                 && !mounts.iter().any(|mount| mount.target.as_deref().map(Path::new) == Some(&path))
             {
-                volumes::admit(spec, &path, &self.volumes)?;
-                mounts.push(volumes::mount(&name(spec), &path, &self.volumes));
+                let Some(held) = of_image.iter().find(|mount| Path::new(&mount.path) == path)
+                else {
+                    volumes::admit(spec, &path, &self.volumes)?;
+                    mounts.push(volumes::mount(&name(spec), &path, &self.volumes));
+                    continue;
+                };
+                let data = Path::new(&held.host_path);
+                mounts.push(
+                    volumes::linked_mount(data, &path)?.unwrap_or_else(|| bind(data, &path, false)),
+                );
             }
         }
         Ok(mounts)

@@ -282,6 +282,7 @@ impl Inner {
             writable_host_paths: record.writable_host_paths,
             keeps_image_volumes: record.keeps_image_volumes && !record.image_volumes.is_empty(),
             image_volumes: record.image_volumes,
+            engine_volumes: record.engine_volumes,
             image_check: record.image_check,
             awaits_hooks: !record.post_start.is_empty(),
             previous_end: record.previous.map(super::Ended::end),

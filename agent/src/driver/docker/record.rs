@@ -78,6 +78,11 @@ pub(super) struct Record {
     pub(super) writable_host_paths: Option<Vec<PathBuf>>,
     /// Where the container has volumes of its image.
     pub(super) image_volumes: Vec<String>,
+    /// Those of them that are the engine's.
+    #[serde(skip)]
+    pub(super) engine_volumes: Option<Vec<crate::driver::EngineVolume>>,
+    /// The paths at which its spec has a volume for a `VOLUME`.
+    pub(super) held_image_paths: Vec<String>,
     pub(super) keeps_image_volumes: bool,
     /// The earlier task whose volumes those are.
     pub(super) volumes_of: Option<String>,

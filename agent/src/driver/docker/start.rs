@@ -4,7 +4,10 @@ use std::{fs, os::unix::fs::DirBuilderExt, sync::Arc};
 
 use bollard::{models::ContainerCreateBody, query_parameters::CreateContainerOptions};
 use futures::FutureExt;
-use palisade_plan::instance::{Role, Settings, instance_of};
+use palisade_plan::{
+    instance::{Role, Settings, instance_of},
+    volume_names::image_path,
+};
 use palisade_proto::agent::Container;
 use tokio::time::timeout;
 
@@ -381,6 +384,8 @@ fn with_settings(
     let config = image.config.as_ref().filter(|_| settings.container.image_health_check);
     record.image_check = config.and_then(api::Config::health_check);
     record.keeps_image_volumes = settings.container.keeps_image_volumes;
+    let held = start.spec.mounts.iter().filter_map(|mount| image_path(&mount.volume_name));
+    record.held_image_paths = held.collect();
     record.post_start.clone_from(&settings.container.post_start);
     record.pre_stop.clone_from(&settings.container.pre_stop);
     let task = &record.id[instance_of(&record.id).len()..];

@@ -131,8 +131,13 @@ impl Inner {
                 "its container is paused: run `docker unpause` or `podman unpause` on the node";
             record.unconfirmed =
                 found.state.is_paused().then(|| Problem::new("CONTAINER_PAUSED", paused));
-            record.image_volumes = found.volumes().map(|one| one.destination.clone()).collect();
+            let held =
+                found.mounts().filter(|mount| record.held_image_paths.contains(&mount.destination));
+            record.image_volumes =
+                found.volumes().chain(held).map(|mount| mount.destination.clone()).collect();
             record.image_volumes.sort();
+            record.image_volumes.dedup();
+            record.engine_volumes = Some(found.volumes().map(Into::into).collect());
             record.writable_host_paths.get_or_insert_with(|| found.writable_host_paths());
         };
         let is_new = entry.read(|record| (record.pid, record.address) != (pid, address));

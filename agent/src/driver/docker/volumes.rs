@@ -2,7 +2,8 @@
 //!
 //! An instance has one for each such path that its spec does not mount, and every run gets the same one. When the instance
 //! is gone, a volume that holds nothing of its own is deleted. Any other is kept and reported until an operator removes it
-//! (`DOCKER-4`). A successor inherits it if its spec names the instance that had it first.
+//! (`DOCKER-4`). A successor inherits it if its spec names the instance that had it first. A volume that one of
+//! the agent's own [links](links) to is left alone.
 //!
 //! `volumes/ID.json` in the driver's directory lists the volumes of an instance and of those successors.
 
@@ -39,6 +40,7 @@ use crate::{
     driver::{
         Problem, id_is_sound, passable, prepare::io_problem, read_json, settings, write_json,
     },
+    storage::{Disks, links},
     system::{blocking, durable, if_found},
 };
 
@@ -88,6 +90,13 @@ pub(super) fn mount(container: &str, path: &Path, earlier: &[Volume]) -> Mount {
     };
     let earlier = earlier.iter().find(|one| one.path == path);
     engine_mount(earlier.map_or_else(new, |one| one.name.clone()), path)
+}
+
+/// The mount of the engine's volume that a volume's `data` links to, if it does. A bind mount would let a prune delete it.
+pub(super) fn linked_mount(data: &Path, path: &Path) -> Result<Option<Mount>, Problem> {
+    let name =
+        links::engine_name(data).map_err(|error| io_problem("cannot read a volume", &error))?;
+    Ok(name.map(|name| engine_mount(name, path)))
 }
 
 pub(super) fn engine_mount(name: String, path: &Path) -> Mount {
@@ -303,7 +312,7 @@ impl Inner {
         for id in ids {
             for volume in self.volumes.of(&id) {
                 let exists = existing.contains(&volume.name);
-                if exists && volume.is_kept {
+                if exists && (volume.is_kept || self.is_linked(&volume).await?) {
                     continue;
                 }
                 let stays = exists && !self.delete_if_unchanged(engine, &id, &volume).await?;
@@ -319,6 +328,15 @@ impl Inner {
             }
         }
         Ok(())
+    }
+
+    /// Whether one of the agent's volumes links to it, also from the trash.
+    async fn is_linked(&self, volume: &Volume) -> Result<bool, Problem> {
+        // The driver's directory is `drivers/docker`.
+        let Some(drivers) = self.context.dir.parent() else { return Ok(false) };
+        let (root, id) = (drivers.with_file_name("volumes"), links::id_for(&volume.name));
+        let found = blocking(move || Disks::new(root).locate(&id)).await.flatten();
+        Ok(found.map_err(|error| io_problem("cannot list the node's volumes", &error))?.is_some())
     }
 
     /// Returns whether it deleted the volume. It fails only if the engine cannot be reached.

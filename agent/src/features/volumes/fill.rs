@@ -94,7 +94,7 @@ fn copy(from: &Path, to: &Path, meter: &Meter) -> io::Result<u64> {
         durable::write(&to.join(SENT), &sent, 0o600)?;
     }
     // A volume is renamed before it is purged, so nothing was deleted if this is still there.
-    require_directory(&from.join("data"))?;
+    require_directory(&crate::storage::links::data_of(from)?)?;
 
     let bytes = copier.finish()?.bytes();
     for dir in to.ancestors().take(3) {

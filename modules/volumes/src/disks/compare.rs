@@ -122,6 +122,11 @@ fn found(cx: &Context, tx: &mut Tx, (node, is_first): (&Node, bool), row: &DiskR
     volume.used = true;
     volume.node = Some(node.id.clone());
     volume.node_name = node.name.clone();
+    if volume.role() == Role::Offered && volume.is_of_image() {
+        volume.upkeep.is_linked = true;
+        return claims::save(tx, &[volume]);
+    }
+
     volume.upkeep.is_found = true;
     volume.upkeep.lineage = disk.label.lineage.clone();
     volume.upkeep.failover = disk.is_pool.then(Failover::default);

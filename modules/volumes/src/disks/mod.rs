@@ -10,6 +10,7 @@ pub(crate) mod conflict;
 pub(crate) mod empty;
 pub(crate) mod findings;
 pub(crate) mod labels;
+pub(crate) mod offers;
 pub(crate) mod older;
 pub(crate) mod reports;
 pub(crate) mod restored;

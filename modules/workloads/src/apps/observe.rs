@@ -56,6 +56,8 @@ pub struct Observed {
     pub awaits_conversion: bool,
     /// An instance keeps data in a `VOLUME` of its image.
     pub has_image_data: bool,
+    /// Some of that data is in no volume, and so in no snapshot.
+    pub has_loose_image_data: bool,
     /// How many instances a user has stopped, although the workload should run.
     pub stopped: usize,
     /// The status is about to change: finished instances run again, or a failed update goes back.
@@ -118,6 +120,9 @@ pub fn observe(cx: &Context, view: &View, tenant: &str, name: &str) -> Result<Op
         has_image_data: rows
             .iter()
             .any(|row| row.is_live() && row.keeps_image_data(&workload.spec)),
+        has_loose_image_data: rows
+            .iter()
+            .any(|row| row.is_live() && row.keeps_loose_image_data(&workload.spec)),
         stopped: counted.iter().filter(|row| row.ops.stopped && workload.is_up()).count(),
         is_settling,
         awaits_conversion: Conversion::of(view, &workload.spec)?

@@ -364,7 +364,7 @@ fn warnings(after: &WorkloadRow, replaced: &[&InstanceRow]) -> Vec<String> {
         )));
     }
 
-    let held: BTreeSet<&String> = replaced.iter().flat_map(|row| row.volumes.keys()).collect();
+    let held: BTreeSet<&String> = replaced.iter().flat_map(|row| row.named_volumes()).collect();
     for name in held.into_iter().filter(|name| !after.spec.volumes().contains(*name)) {
         warnings.push(palisade_contract::released_text::unmounts_volume(name));
     }

@@ -120,6 +120,11 @@ pub(crate) trait Cluster {
     /// The volume of this name, unless it is being deleted.
     fn volume(&self, tenant: &str, name: &str) -> Result<Option<VolumeRow>>;
 
+    /// The volumes for the `VOLUME` paths of a workload's instances, also those that are being deleted.
+    fn image_volumes(&self, _tenant: &str, _workload: &str) -> Result<Vec<VolumeRow>> {
+        Ok(Vec::new())
+    }
+
     /// Whether a volume that an instance holds is being deleted, or has been replaced by a copy.
     fn is_losing_volume(&self, row: &InstanceRow) -> Result<bool>;
 

@@ -5,7 +5,7 @@
 use std::path::Path;
 
 use palisade_contract::{
-    Code, Error, Result,
+    Code, Error, InstanceId, Result,
     node::{InstancePhase, Node, NodePhase},
 };
 use palisade_instances::volumes::{self, pin_to};
@@ -55,10 +55,17 @@ impl InstanceRow {
         self.recorded_image_data().filter(|data| data.first != self.id).map(|data| data.first.key())
     }
 
+    /// The instance that had its data first.
+    pub(crate) fn first_with_image_data(&self) -> &InstanceId {
+        self.recorded_image_data().map_or(&self.id, |data| &data.first)
+    }
+
     /// Whether it is known to have data.
     pub(crate) fn has_image_data(&self) -> bool {
         let was_reported = self.recorded_image_data().is_some_and(|data| data.reported);
-        self.reports_image_data() || (was_reported && !self.has_no_image_data())
+        self.reports_image_data()
+            || self.holds_image_volume()
+            || (was_reported && !self.has_no_image_data())
     }
 
     /// Whether it has data that a spec wants kept.
@@ -67,7 +74,7 @@ impl InstanceRow {
     }
 
     /// Where its data would be. Nothing if neither it nor a predecessor has had a container.
-    fn image_data(&self) -> Option<ImageData> {
+    pub(super) fn image_data(&self) -> Option<ImageData> {
         let reported = self.has_image_data();
         let here =
             self.node().cloned().zip(self.place.as_ref().map(|place| place.node_name.clone()));
@@ -180,12 +187,24 @@ pub(crate) fn covering<'a>(row: &InstanceRow, spec: &'a WorkloadSpec) -> Vec<&'a
     spec.task.mounts.iter().filter(covers).collect()
 }
 
+/// Where the data of an instance is once no instance gets it.
+fn resting_place(row: &InstanceRow) -> &'static str {
+    if row.has_loose_image_data() {
+        "a volume of its node's engine, which `palisade doctor` will list"
+    } else {
+        "a volume that `palisade volume ls` lists"
+    }
+}
+
 /// What to say if the workload of an instance is removed. A CLI before 0.5.0 looks for [`IMAGE_VOLUME_TEXT`] in it.
 pub(crate) fn removal_warning(row: &InstanceRow, spec: &WorkloadSpec) -> Option<String> {
-    row.keeps_image_data(spec).then(|| format!(
-        "no later instance gets {IMAGE_VOLUME_TEXT} of {}; it stays in a volume of its node's engine, which `palisade doctor` will list",
-        row.name
-    ))
+    row.keeps_image_data(spec).then(|| {
+        format!(
+            "no later instance gets {IMAGE_VOLUME_TEXT} of {}; it stays in {}",
+            row.name,
+            resting_place(row)
+        )
+    })
 }
 
 /// What to say if the successor of an instance does not use its data, because the spec asks for that.
@@ -199,7 +218,8 @@ pub(crate) fn warning(row: &InstanceRow, spec: &WorkloadSpec) -> Option<String> 
 
     let path = &covering(row, spec).first().copied()?.path;
     Some(format!(
-        "the new mount at {path} hides the data that {name} has there; that stays in a volume of its node's engine"
+        "the new mount at {path} hides the data that {name} has there; that stays in {}",
+        resting_place(row)
     ))
 }
 

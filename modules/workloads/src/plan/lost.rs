@@ -151,7 +151,7 @@ impl ReconcilePlan<'_> {
         let needs_grace = !is_replicated || spec.disconnect.is_some() && replace_after_ms.is_none();
         let grace_ends_ms = if needs_grace { self.cluster.grace_ends_at(node)? } else { None };
 
-        let reason = if let Some(volume) = row.volumes.keys().next() {
+        let reason = if let Some(volume) = row.named_volumes().next() {
             let volume = volumes::name(&row.name, volume);
             let held = self.cluster.volume(&row.tenant, &volume)?;
             if held.is_some_and(|held| held.upkeep.failover.is_some()) {
@@ -165,9 +165,14 @@ impl ReconcilePlan<'_> {
                 "waits for node {name}, which holds volume {volume}; if the node is gone for good, {advice}"
             )
         } else if let Some(path) = host_path {
+            let restore = if row.holds_image_volume() {
+                format!(", and {}", self.advice_on_lost(row)?)
+            } else {
+                String::new()
+            };
             format!(
                 "waits for node {name}, which holds its files in {path}; if the node is gone for good, `palisade node rm \
-                 {name}` starts it elsewhere without them"
+                 {name}` starts it elsewhere without them{restore}"
             )
         } else if replace_after_ms == Some(u64::MAX) {
             NEVER.to_owned()

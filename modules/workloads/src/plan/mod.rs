@@ -11,6 +11,7 @@ pub(crate) mod demand;
 mod go_back;
 pub(crate) mod hold;
 pub(crate) mod image_data;
+pub(crate) mod image_volumes;
 mod jobs;
 mod lost;
 pub(crate) mod moves;

@@ -45,7 +45,7 @@ pub(crate) fn anchor(
     workload: &WorkloadRow,
     row: &InstanceRow,
 ) -> Result<Option<String>> {
-    if let Some(volume) = row.volumes.keys().next() {
+    if let Some(volume) = row.named_volumes().next() {
         return Ok(Some(volumes::name(&row.name, volume)));
     }
 

@@ -285,30 +285,46 @@ impl ReconcilePlan<'_> {
         }))
     }
 
+    /// The node that a new instance must go to.
+    fn binding(
+        &self,
+        source: &WorkloadRow,
+        vacancy: &Vacancy,
+        is_move: bool,
+    ) -> Result<Option<String>> {
+        let Some(node) = &vacancy.node else { return Ok(None) };
+        let is_pinned = is_move || self.slots.is_some();
+        Ok((is_pinned || self.is_bound(source, node, vacancy.writes)?).then(|| node.clone()))
+    }
+
     /// The number of a new instance, if one is free. It is that of its vacancy where possible.
     fn number_for(
         &self,
         batch: &mut Batch,
         source: &WorkloadRow,
         vacancy: &Vacancy,
-    ) -> Option<u64> {
+    ) -> Result<Option<u64>> {
+        if let Some(number) = self.number_of_image_volume(&source.spec, vacancy)? {
+            return Ok((!batch.taken.contains(&number)).then_some(number));
+        }
+
         // `VOL-1`: another number would be another, empty volume.
         let highest = source.spec.task.has_volumes().then_some(u64::from(self.workload.spec.count));
         let is_usable = |number: u64| highest.is_none_or(|highest| number <= highest);
 
         let inherited = vacancy.number;
         if inherited > 0 && !batch.taken.contains(&inherited) && is_usable(inherited) {
-            return Some(inherited);
+            return Ok(Some(inherited));
         }
         let free = batch.free_number();
-        is_usable(free).then_some(free)
+        Ok(is_usable(free).then_some(free))
     }
 
     fn create(
         &mut self,
         batch: &mut Batch,
         source: &WorkloadRow,
-        Origin { old, vacancy, moves_from }: Origin,
+        Origin { old, mut vacancy, moves_from }: Origin,
         trial: Option<Trial>,
     ) -> Result<()> {
         if batch.bytes > self.batch_max * BYTES_EACH || !self.has_room() {
@@ -320,24 +336,22 @@ impl ReconcilePlan<'_> {
             return Ok(());
         }
 
-        let Some(number) = self.number_for(batch, source, &vacancy) else { return Ok(()) };
+        let Some(number) = self.number_for(batch, source, &vacancy)? else { return Ok(()) };
         let mut data = InstanceData::new(self.cluster.new_id());
         let name = format!("{}-{number}", spec.name);
         if self.is_frozen(spec, &name)? {
             return Ok(());
         }
 
+        let Some(mut volumes) = self.take_image_volumes(spec, (&data.id, &name), &mut vacancy)?
+        else {
+            return Ok(());
+        };
+
         let placed_as = self.placement_for(source, &name, vacancy.node.is_some())?;
         let mut request =
             demand(placed_as.as_ref().unwrap_or(source), data.id.clone(), trial.is_some());
-        let mut bound_to = vacancy.node;
-        let is_pinned = moves_from.is_some() || self.slots.is_some();
-        if !is_pinned
-            && let Some(node) = &bound_to
-            && !self.is_bound(source, node, vacancy.writes)?
-        {
-            bound_to = None;
-        }
+        let bound_to = self.binding(source, &vacancy, moves_from.is_some())?;
         request.excludes.extend(moves_from.clone());
         if let Some(node) = &bound_to {
             pin_to(&mut request, node);
@@ -346,7 +360,7 @@ impl ReconcilePlan<'_> {
         // A new instance stays off until it is built.
         data.is_off = vacancy.stopped || spec.task.build.is_some();
         data.stops_within_ms = spec.stops_within_ms();
-        let volumes: Vec<String> = spec.volumes().into_iter().collect();
+        volumes.extend(spec.volumes());
         batch.taken.insert(number);
         batch.bytes += ROW_BYTES * (1 + volumes.len());
         batch.bytes += serde_json::to_vec(&request).map_or(0, |bytes| bytes.len());

@@ -11,14 +11,14 @@ use crate::{
 };
 
 /// How soon to check again whether the first user of a shared volume has a node.
-const FIRST_USER_POLL_MS: u64 = 2000;
+pub(super) const FIRST_USER_POLL_MS: u64 = 2000;
 /// How often the age of a backup in a message is renewed.
 const AGE_POLL_MS: u64 = 60_000;
 
 /// With volumes, the instances are those numbered 1 to `count`, so scaling down removes the highest numbers.
 pub(crate) fn is_beyond_count(workload: &WorkloadRow, row: &InstanceRow) -> bool {
     row.is_live()
-        && !row.volumes.is_empty()
+        && row.named_volumes().next().is_some()
         && workload.spec.task.has_volumes()
         && row.number > u64::from(workload.spec.count)
 }
@@ -37,7 +37,7 @@ impl ReconcilePlan<'_> {
             self.replace(&row, cause)?;
             self.again = true;
         }
-        Ok(())
+        self.tend_image_volumes()
     }
 
     /// `VOL-1`: whether an instance may be created now. A shared volume gets its node from its first user, and the others

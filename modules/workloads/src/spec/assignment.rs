@@ -99,7 +99,15 @@ impl WorkloadSpec {
             }
             mount
         };
-        self.task.local_mounts().map(mount).collect()
+        let of_image = |(name, id): (&String, &String)| {
+            let mut mount = Mount::default();
+            mount.path = self.image_mount_path(name)?;
+            mount.volume = id.clone();
+            mount.volume_name = volumes::name(instance, name);
+            mount.must_exist = true;
+            Some(mount)
+        };
+        self.task.local_mounts().map(mount).chain(ids.iter().filter_map(of_image)).collect()
     }
 
     /// The mount of the volume that holds a build.

@@ -1,6 +1,7 @@
 //! The data at a `VOLUME` of an image follows its instance's successors.
 
 use palisade_contract::node::NodePhase;
+use palisade_instances::volumes::{VOLUMES, VolumeRow};
 use palisade_plan::{Capability, instance::IMAGE_VOLUME};
 
 use super::{volumes::set_phase, *};
@@ -157,4 +158,54 @@ fn an_empty_volume_does_not_hide_the_data() {
 fn a_removal_warns_of_the_data() {
     let removed = running(site(1)).call("workloads.remove", json!({"workload": "site"})).unwrap();
     assert!(removed["plan"]["warnings"].to_string().contains("VOLUME"), "{removed}");
+}
+
+/// Puts a volume for `/data` of `site-1` in place, as a restore does.
+fn restore(world: &World, node: &str) {
+    let name = "site-1.VOLUME-data~restored".to_owned();
+    let mut copy = VolumeRow::new(&world.bench.context, &world.bench.view(), "", name);
+    (copy.node, copy.node_name, copy.used) = (Some(world.node_id(node)), node.to_owned(), true);
+    world.bench.commit(|tx| {
+        let mut copy = copy.clone();
+        crate::volume_users::give_to_next_instance(tx, &mut copy)?;
+        copy.name = copy.plain_name().to_owned();
+        Ok(tx.put(&VOLUMES, &copy.id, &copy)?)
+    });
+    settle(world);
+}
+
+fn mounted_paths(world: &World, node: &str) -> Vec<String> {
+    let tasks = world.told(node).spec.instance_options.into_values();
+    tasks.flat_map(|task| task.mounts).map(|mount| mount.path).collect()
+}
+
+#[test]
+fn a_restored_volume_follows_the_successors_until_the_data_is_given_up() {
+    let world = running(site(1));
+    restore(&world, "a");
+    let scaled = |count| with(site(2), &json!({"count": count}));
+    for specs in [vec![], vec![site(2)], vec![site(0)], vec![scaled(0), scaled(1)]] {
+        for spec in specs {
+            assert_eq!(world.apply(spec)["plan"]["warnings"], Value::Null);
+            settle(&world);
+        }
+        assert_eq!(world.lines(), ["site-1 a healthy"]);
+        assert_eq!(mounted_paths(&world, "a"), ["/data"]);
+    }
+
+    let mut spec = with(site(2), &json!({"placement": {"excludes": ["a"]}}));
+    spec["task"]["container"]["keepImageVolumes"] = false.into();
+    world.apply(spec);
+    settle(&world);
+    assert_eq!(world.lines(), ["site-2 b healthy"]);
+}
+
+#[test]
+fn a_volume_on_a_removed_node_does_not_keep_its_instance_from_starting() {
+    let world = running(site(1));
+    restore(&world, "b");
+    set_phase(&world, "b", NodePhase::Retired);
+    world.settle(&["a"]);
+    assert_eq!(world.lines(), ["site-1 a healthy"]);
+    assert!(mounted_paths(&world, "a").is_empty());
 }

@@ -1,27 +1,161 @@
-//! The data that the users of a volume keep in a `VOLUME` of their image, where no backup reaches it.
+//! The records of the volumes that have the data at a `VOLUME` of an image. `docs/internals/volumes.md` has the design.
+#![expect(clippy::missing_errors_doc, reason = "each fails if a record cannot be read or written")]
 
-use palisade_contract::Result;
-use palisade_instances::volumes::VolumeRow;
+use std::collections::BTreeSet;
+
+use palisade_contract::{Context, Result};
+use palisade_instances::volumes::{self, OF_IMAGE, VOLUMES, VolumeRow};
+use palisade_plan::volume_names::{self, image_path, of_image_path, owner, within_instance};
 use palisade_state::{Tx, View};
 
 use super::{delete::holders, users::Users};
-use crate::records::InstanceRow;
+use crate::{
+    lookup::instances_of,
+    plan::image_volumes::lacks_volume,
+    records::{INSTANCES, InstanceRow, RECONCILE_KIND},
+    relocation::candidates,
+    snapshot::Snapshot,
+    store,
+};
+
+/// Those of a workload's instances, also if they are being deleted.
+pub(crate) fn of_workload(view: &View, tenant: &str, workload: &str) -> Result<Vec<VolumeRow>> {
+    let rows = VOLUMES.by_index(view, OF_IMAGE, workload)?.into_iter().map(|(_, row)| row.value);
+    Ok(rows.filter(|volume| volume.tenant == tenant).collect())
+}
+
+/// The names of those that an instance has together with the one of this name, which is among them if it exists.
+pub(crate) fn kept_with(view: &View, tenant: &str, name: &str) -> Result<BTreeSet<String>> {
+    let Some((workload, _)) = image_path(name).and(owner(name)) else { return Ok(BTreeSet::new()) };
+    let Some(own) = volumes::find(view, tenant, name)? else { return Ok(BTreeSet::new()) };
+
+    let mut all = of_workload(view, tenant, workload)?;
+    all.retain(|other| {
+        other.deletion.is_none()
+            && other.instance() == own.instance()
+            && other.node == own.node
+            && other.upkeep.first_holder == own.upkeep.first_holder
+    });
+    Ok(all.into_iter().map(|volume| volume.name).collect())
+}
+
+/// Whether the volumes of these names stand for all `VOLUME` data of an instance.
+pub(crate) fn is_all_in(row: &InstanceRow, names: &BTreeSet<String>) -> bool {
+    let is_named = |own: &str| names.contains(&volumes::name(&row.name, own));
+    let mut of_images = names.iter().filter(|name| image_path(name).is_some());
+    let remarks = row.seen.remarks();
+
+    of_images.any(|name| is_named(within_instance(name)))
+        && remarks.sidecar_image_paths.is_empty()
+        && remarks
+            .image_paths
+            .into_iter()
+            .all(|path| of_image_path(path).is_some_and(|own| is_named(&own)))
+}
+
+/// Reserves those that a new instance holds for its successors.
+pub(crate) fn note_holder(tx: &mut Tx, row: &InstanceRow) -> Result<()> {
+    for (_, id) in row.volumes.iter().filter(|(name, _)| image_path(name).is_some()) {
+        if let Some(mut volume) = tx.get(&VOLUMES, id)? {
+            volume.upkeep.first_holder = Some(row.first_with_image_data().clone());
+            tx.put(&VOLUMES, id, &volume)?;
+        }
+    }
+    Ok(())
+}
+
+/// Lets any instance of its name have a copy that is about to get that name. The caller saves it.
+pub fn give_to_next_instance(tx: &mut Tx, copy: &mut VolumeRow) -> Result<()> {
+    if copy.is_of_image() && copy.is_aside() {
+        copy.upkeep.first_holder = None;
+        for workload in candidates(tx.view(), &copy.tenant, &copy.name)? {
+            tx.enqueue(RECONCILE_KIND, workload.id.as_str())?;
+        }
+    }
+    Ok(())
+}
+
+/// Whether a volume is of an image, and all instances of its workload run without it. Snapshots and backups skip it.
+pub fn is_left_over(view: &View, volume: &VolumeRow) -> Result<bool> {
+    if volume.upkeep.first_holder.is_none() {
+        return Ok(false);
+    }
+    let Some(workload) = candidates(view, &volume.tenant, &volume.name)?.pop() else {
+        return Ok(false);
+    };
+
+    let rows = instances_of(view, &workload.id)?;
+    let placed = rows.iter().filter(|row| row.is_live() && row.place.is_some()).count();
+    Ok(placed >= workload.spec.count.max(1) as usize
+        && !rows.iter().any(|row| volume.is_held_by(row)))
+}
+
+/// What becomes of a volume that an agent has offered.
+#[non_exhaustive]
+pub enum Offer {
+    /// Its instance holds it now.
+    Taken,
+    /// An instance may take it later.
+    Open,
+    /// No instance will have its data.
+    Void,
+}
+
+impl Offer {
+    /// Gives a volume to the instance that runs with its data, which needs no restart. The caller saves the volume, and
+    /// sets aside any that has its new name.
+    pub fn decide(cx: &Context, tx: &mut Tx, volume: &mut VolumeRow) -> Result<Self> {
+        let view = tx.view().clone();
+        let Some(workload) = candidates(&view, &volume.tenant, &volume.name)?.pop() else {
+            return Ok(Self::Void);
+        };
+        let has_its_data = |row: &InstanceRow| {
+            row.is_live()
+                && row.node() == volume.node.as_ref()
+                && volume_names::tail(&volume.name) == Some(row.first_with_image_data().as_str())
+        };
+        let Some(found) = instances_of(&view, &workload.id)?.into_iter().find(has_its_data) else {
+            return Ok(Self::Open);
+        };
+        let Some(row) = tx.get(&INSTANCES, &found.id.key())? else { return Ok(Self::Open) };
+
+        let own = within_instance(&volume.name).to_owned();
+        if row.volumes.contains_key(&own) {
+            return Ok(Self::Void);
+        }
+
+        // A restore of that name comes first.
+        let name = volumes::name(&row.name, &own);
+        let current = volumes::find_in(tx, &volume.tenant, &name)?;
+        if current.is_some_and(|current| current.upkeep.job.is_some())
+            || lacks_volume(&Snapshot::new(cx, &view), &workload.spec, &row)?
+        {
+            return Ok(Self::Open);
+        }
+
+        let (mut after, mut held) = (row.clone(), row.volumes.clone());
+        held.insert(own, volume.id.clone());
+        after.instance.set_volumes(held);
+        after.note_image_data();
+        store::save(cx, tx, &row, Some(&after))?;
+
+        volume.name = name;
+        volume.upkeep.first_holder = Some(row.first_with_image_data().clone());
+        Ok(Self::Taken)
+    }
+}
 
 impl Users {
-    /// Each user of a volume that has such data, with the paths if its last report names them.
-    ///
-    /// # Errors
-    /// A record cannot be read.
+    /// Each user of a volume that has `VOLUME` data outside volumes, with the paths if its last report names them.
     pub fn image_volumes(view: &View, volume: &VolumeRow) -> Result<Vec<String>> {
         let describe = |row: &InstanceRow| {
-            let remarks = row.seen.remarks();
-            let paths = [remarks.image_paths, remarks.sidecar_image_paths].concat().join(" ");
+            let paths = row.loose_image_paths().join(" ");
             if paths.is_empty() { row.name.clone() } else { format!("{} ({paths})", row.name) }
         };
         let rows = holders(&mut Tx::new(view.clone()), volume)?;
         Ok(rows
             .iter()
-            .filter(|row| !row.has_finished() && row.has_image_data())
+            .filter(|row| !row.has_finished() && row.has_loose_image_data())
             .map(describe)
             .collect())
     }

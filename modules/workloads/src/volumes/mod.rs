@@ -3,7 +3,7 @@
 pub mod backup_setting;
 pub(crate) mod cli;
 pub(crate) mod delete;
-mod image_data;
+pub(crate) mod image_data;
 pub(crate) mod methods;
 mod policy;
 mod standby;

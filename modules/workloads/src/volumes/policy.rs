@@ -7,12 +7,12 @@ use palisade_contract::{Result, risks::abridged};
 use palisade_instances::volumes::{self, VolumeRow};
 use palisade_state::View;
 
-use super::backup_setting;
+use super::{backup_setting, image_data};
 use crate::{
     effects::rules,
     records::WorkloadRow,
     relocation::{candidates, owner},
-    spec::{BackupSpec, WorkloadSpec},
+    spec::{BackupConsistency, BackupSpec, WorkloadSpec},
 };
 
 /// How a volume is backed up.
@@ -30,6 +30,24 @@ pub struct Policy {
 
 /// How a volume is backed up, if it is. If several specs say so, the first workload by name decides.
 pub fn policy(view: &View, volume: &VolumeRow) -> Result<Option<Policy>> {
+    if image_data::is_left_over(view, volume)? {
+        return Ok(None);
+    }
+    let Some(mut policy) = as_written(view, volume)? else { return Ok(None) };
+
+    // Nobody has asked for such a volume, so its backup neither stops the instance nor runs commands in it.
+    if volume.is_of_image() {
+        policy.volumes = image_data::kept_with(view, &volume.tenant, &volume.name)?;
+        policy.spec.before.clear();
+        policy.spec.after.clear();
+        if policy.spec.consistency != BackupConsistency::Live {
+            policy.spec.consistency = BackupConsistency::Pause;
+        }
+    }
+    Ok(Some(policy))
+}
+
+fn as_written(view: &View, volume: &VolumeRow) -> Result<Option<Policy>> {
     let workloads = candidates(view, &volume.tenant, &volume.name)?;
     let own = workloads.iter().find_map(|row| of_spec(&row.spec, volume));
     let Some(setting) = backup_setting::read(view)? else { return Ok(own) };
@@ -57,6 +75,9 @@ pub fn policy(view: &View, volume: &VolumeRow) -> Result<Option<Policy>> {
 
 /// Whether a workload that writes to a volume has a `backup` that leaves it out, and no other has one that covers it.
 pub fn is_opted_out(view: &View, volume: &VolumeRow) -> Result<bool> {
+    if image_data::is_left_over(view, volume)? {
+        return Ok(true);
+    }
     let workloads = candidates(view, &volume.tenant, &volume.name)?;
     Ok(workloads.iter().any(|row| decides(&row.spec, volume))
         && workloads.iter().all(|row| rules(&row.spec, &volume.name).is_none()))
@@ -122,7 +143,7 @@ fn writes_to(spec: &WorkloadSpec, volume: &VolumeRow) -> bool {
 fn of_spec(spec: &WorkloadSpec, volume: &VolumeRow) -> Option<Policy> {
     let backup = rules(spec, &volume.name)?;
     let number = instance_number(volume);
-    if !volume.is_shared() && number > spec.count {
+    if !volume.is_shared() && !volume.is_of_image() && number > spec.count {
         return None;
     }
 
@@ -137,7 +158,8 @@ fn of_spec(spec: &WorkloadSpec, volume: &VolumeRow) -> Option<Policy> {
 
 /// Whether a spec covers a volume, or leaves it out.
 fn decides(spec: &WorkloadSpec, volume: &VolumeRow) -> bool {
-    spec.backup.is_some() && (writes_to(spec, volume) || rules(spec, &volume.name).is_some())
+    spec.backup.is_some()
+        && (volume.is_of_image() || writes_to(spec, volume) || rules(spec, &volume.name).is_some())
 }
 
 /// A found volume does not: it may be outdated, and its backup would be the one that a restore chooses.

@@ -24,6 +24,7 @@ use super::{
 };
 pub use super::{
     delete::{discard_volume, wake_deletion},
+    image_data::{Offer, give_to_next_instance, is_left_over},
     methods::find,
     policy::{Policy, is_opted_out, new_volume_warning, policy},
     trash::find_deleted,
@@ -222,7 +223,16 @@ impl Group {
                 }
                 let is_off = row.ops.stopped || !workload.is_up();
                 let is_fine = is_off || row.is_ready() || row.has_finished();
-                if !is_fine || volumes::of(view, &row)?.iter().any(VolumeRow::is_aside) {
+                let is_awaited = |volume: &VolumeRow| {
+                    volume.is_of_image()
+                        && volume.instance() == row.name
+                        && !volume.is_held_by(&row)
+                };
+                let lacks_volume = !row.has_finished() && self.volumes.iter().any(is_awaited);
+                if !is_fine
+                    || lacks_volume
+                    || volumes::of(view, &row)?.iter().any(VolumeRow::is_aside)
+                {
                     let why = Some(&row.seen.message).filter(|message| !message.is_empty());
                     let why = why.map(|why| format!(": {why}")).unwrap_or_default();
                     return Ok(Some(format!("{} is not healthy{why}", row.name)));
@@ -272,12 +282,12 @@ pub fn written_with(view: &View, volume: &VolumeRow) -> Result<Vec<VolumeRow>> {
     Ok(all)
 }
 
-/// The tenant and the name of each instance on a node that keeps data in a `VOLUME` of its image.
+/// The tenant and the name of each instance on a node that keeps data in a `VOLUME` of its image, and in no volume.
 pub fn with_image_data(view: &View, node: &NodeId) -> Result<Vec<(String, String)>> {
     let mut all = Vec::new();
     for (_, row) in INSTANCES.by_index(view, BY_NODE, node.as_str())? {
         let workload = WORKLOADS.get(view, &row.value.workload.key())?;
-        if workload.is_some_and(|own| row.value.keeps_image_data(&own.value.spec)) {
+        if workload.is_some_and(|own| row.value.keeps_loose_image_data(&own.value.spec)) {
             all.push((row.value.tenant, row.value.name));
         }
     }
