@@ -3,7 +3,7 @@
 //! An instance has one for each such path that its spec does not mount, and every run gets the same one. When the instance
 //! is gone, a volume that holds nothing of its own is deleted. Any other is kept and reported until an operator removes it
 //! (`DOCKER-4`). A successor inherits it if its spec names the instance that had it first. A volume that one of
-//! the agent's own [links](links) to is left alone.
+//! the agent's own [links] to is left alone.
 //!
 //! `volumes/ID.json` in the driver's directory lists the volumes of an instance and of those successors.
 

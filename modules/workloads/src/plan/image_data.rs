@@ -192,7 +192,7 @@ fn resting_place(row: &InstanceRow) -> &'static str {
     if row.has_loose_image_data() {
         "a volume of its node's engine, which `palisade doctor` will list"
     } else {
-        "a volume that `palisade volume ls` lists"
+        "a volume until you delete that"
     }
 }
 

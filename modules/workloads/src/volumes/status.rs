@@ -125,6 +125,10 @@ fn activity(volume: &VolumeRow, wall_ms: u64) -> String {
         _ if upkeep.is_found && !volume.is_aside() => {
             "the records lacked it; the next instance that asks for its name gets it".to_owned()
         }
+        Some((_, at_ms)) if upkeep.is_linked => format!(
+            "an earlier instance's data; listed until {}, and then left to the engine",
+            rfc3339(at_ms / 1000 * 1000).replace(".000", "")
+        ),
         Some((_, at_ms)) if at_ms < wall_ms => {
             "left by a move; kept while the moved volume is unavailable".to_owned()
         }

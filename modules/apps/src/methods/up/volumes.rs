@@ -1,7 +1,7 @@
 //! What the response of a deploy says about the app's volumes.
 
 use palisade_contract::{MethodContext, Result};
-use palisade_plan::volume_names::is_aside;
+use palisade_plan::volume_names::{image_path, is_aside};
 use palisade_state::View;
 use palisade_workloads::{apps, spec::WorkloadSpec};
 
@@ -54,7 +54,9 @@ pub fn note_volumes(
         }
     };
 
-    let kept = own.iter().filter(|volume| !is_mounted(&volume.name) && !is_aside(&volume.name));
+    // No spec mounts the volume for an image's `VOLUME`. Its workload's plan warns if that data is left behind.
+    let is_left = |name: &str| !is_mounted(name) && !is_aside(name) && image_path(name).is_none();
+    let kept = own.iter().filter(|volume| is_left(&volume.name));
     let position =
         changed.members.iter().take_while(|member| member.change == Change::Removed).count();
     let kept = kept.map(|volume| MemberChange::of_volume(volume, Change::Kept));
