@@ -21,7 +21,9 @@ use super::{
     workload::workload,
 };
 use crate::{
-    Session, document,
+    Session,
+    commands::uploads::keys::refuse_to_send,
+    document,
     output::{self, Failure, Format, Outcome},
     session::Whose,
 };
@@ -518,6 +520,21 @@ impl Host for Directory<'_> {
     }
 
     fn entry(&self, path: &str, limit: usize) -> io::Result<Entry> {
+        let entry = self.secret_file(path, limit)?;
+        if matches!(entry, Entry::File { .. }) {
+            refuse_to_send(&self.path(path)).map_err(|failure| {
+                io::Error::other(format!(
+                    "{}; {}",
+                    failure.detail,
+                    failure.hint.unwrap_or_default()
+                ))
+            })?;
+        }
+        Ok(entry)
+    }
+
+    /// A secret may hold a cluster's keys: the user has named it as one.
+    fn secret_file(&self, path: &str, limit: usize) -> io::Result<Entry> {
         let path = self.path(path);
         let metadata = fs::metadata(&path)?;
         if metadata.is_dir() {

@@ -118,6 +118,7 @@ impl RecoveryFile {
     fn write(&self, path: &Path, replaces: bool) -> io::Result<()> {
         let directory =
             path.parent().filter(|parent| *parent != Path::new("")).unwrap_or(Path::new("."));
+        fs::create_dir_all(directory)?;
         let mut file = tempfile::NamedTempFile::new_in(directory)?;
         writeln!(file, "{}", serde_json::to_string_pretty(self)?)?;
         file.as_file().sync_all()?;

@@ -6,6 +6,7 @@ use std::{
 };
 
 use palisade_client::{BASE, Call, Client, edge, segment};
+use palisade_plan::volumes::provider_warning;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
@@ -20,6 +21,7 @@ use crate::{
 
 /// How long a command waits for a backup of the state, unless it has `--timeout`.
 pub(super) const WAIT_LIMIT: Duration = Duration::from_secs(600);
+const FILE_NAME: &str = "palisade-recovery.json";
 const SHARED: &str = "warning: this store has backups of another cluster. This one never deletes or overwrites them, \
                       and cannot back up a volume of the same name unless it has the same password. Unless it replaces \
                       that cluster, run `palisade cluster backups set URL` with a prefix of its own";
@@ -41,7 +43,7 @@ pub(super) struct Set {
     /// Test the backup of each small app weekly, as `app verify` does [default: unchanged; at first, weekly]
     #[arg(long, value_name = "WHEN", value_parser = ["weekly", "off"])]
     verify: Option<String>,
-    /// The file for the keys that a restore needs; one that exists keeps its keys [default: palisade-recovery.json]
+    /// The file for the keys that a restore needs; one that exists keeps its keys [default: in recovery/ beside the context file]
     #[arg(long, value_name = "FILE", requires = "url")]
     recovery_file: Option<PathBuf>,
     /// Encrypt later backups of the state with the key of a new recovery file
@@ -50,6 +52,9 @@ pub(super) struct Set {
     /// Check the request without changing anything
     #[arg(long)]
     pub dry_run: bool,
+    /// The default recovery file is beside it.
+    #[arg(skip)]
+    pub context_file: PathBuf,
 }
 
 fn variable(name: &str) -> Option<String> {
@@ -106,9 +111,8 @@ impl Set {
     }
 
     async fn connect(&self, client: &Client, url: &str, limit: Duration) -> Outcome {
-        let file_path =
-            self.recovery_file.as_deref().unwrap_or(Path::new("palisade-recovery.json"));
         let present: Setting = fetch(client, Call::get(path(""))).await?;
+        let file_path = &self.file_path(&present.lineage);
         let saved = self.saved(file_path, &present.lineage)?;
         let mut file = saved.clone().unwrap_or_else(|| RecoveryFile {
             lineage: present.lineage,
@@ -125,6 +129,9 @@ impl Set {
         }));
         let call = || Call::put(path("")).json(input.clone());
         let planned: Setting = fetch(client, call().dry_run(true)).await?;
+        if let Some(warning) = provider_warning(url) {
+            output::say(format!("warning: {warning}"));
+        }
         if self.dry_run {
             return Ok(());
         }
@@ -138,7 +145,7 @@ impl Set {
         if saved.is_none() {
             file.save(file_path)?;
             output::say(format!(
-                "wrote {}. Keep it outside the cluster and out of Git, for example in a password manager: a restore \
+                "wrote {}. Keep a copy outside the cluster and your projects, for example in a password manager: a restore \
                  needs it, and it opens all data and secrets",
                 file_path.display()
             ));
@@ -153,6 +160,19 @@ impl Set {
             output::say(SHARED);
         }
         await_check(client, &planned.store, limit).await
+    }
+
+    fn file_path(&self, lineage: &str) -> PathBuf {
+        if let Some(named) = &self.recovery_file {
+            return named.clone();
+        }
+
+        // Release 0.5.0 wrote it into the working directory.
+        let here = Path::new(FILE_NAME);
+        if RecoveryFile::read(here).is_ok_and(|file| file.lineage == lineage) {
+            return here.to_owned();
+        }
+        self.context_file.with_file_name("recovery").join(segment(lineage)).join(FILE_NAME)
     }
 
     /// This cluster's recovery file, if it exists.

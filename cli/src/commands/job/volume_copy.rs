@@ -18,7 +18,10 @@ use serde_json::{Value, json};
 use super::{follow::to_end, volumes::path};
 use crate::{
     Session,
-    commands::responses::{Volume, decode},
+    commands::{
+        responses::{Volume, decode},
+        uploads::keys::refuse_to_send,
+    },
     output::{self, Exit, Failure, Outcome, Progress, cell, human, text},
     qualified::split_snapshot,
     session::Whose,
@@ -124,6 +127,8 @@ impl Copy {
         fs::read_dir(&self.from).map_err(|error| {
             Failure::caused(format!("cannot read the directory {}", self.from), &error)
         })?;
+        refuse_to_send(self.from.as_ref())?;
+
         let (client, path) = (session.client()?, path(volume, "import"));
         let call = Call::post(&path).json(json!({ "node": self.node, "switch": self.switch }));
         let job = client.call(self.whose.say(call)).await?.body;

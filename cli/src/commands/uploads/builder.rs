@@ -6,7 +6,9 @@ use palisade_compose::Build;
 
 use super::{
     engine::{Engine, no_temporary_file},
+    keys::refuse_to_build,
     name_of,
+    patterns::read_ignore_file,
 };
 use crate::output::{Failure, Outcome, say};
 
@@ -76,6 +78,33 @@ impl Builder {
         Ok(id.trim().to_owned())
     }
 
+    /// Checks each local directory that a build can read.
+    fn refuse_keys(&self, build: &Build, services: &str) -> Outcome {
+        let dockerfile = match build.dockerfile_inline {
+            Some(_) => "",
+            None => build.dockerfile.as_deref().unwrap_or("Dockerfile"),
+        };
+        let mut contexts = vec![(Path::new(&build.context), dockerfile)];
+        for flag in &build.flags {
+            if let Some(value) = flag.strip_prefix("--build-context=")
+                && let Some((_, path)) = value.split_once('=')
+            {
+                contexts.push((Path::new(path), ""));
+            }
+        }
+
+        for (context, dockerfile) in contexts.into_iter().filter(|(context, _)| context.is_dir()) {
+            let ignore = match fs::read_to_string(context.join(".containerignore")) {
+                Ok(text) if self.engine.is_podman() => text,
+                _ => read_ignore_file(context, dockerfile)
+                    .map_err(Failure::usage)?
+                    .unwrap_or_default(),
+            };
+            refuse_to_build(services, context, &ignore)?;
+        }
+        Ok(())
+    }
+
     /// Runs a build. `output` has the flags that say what becomes of its result.
     pub fn run(
         &mut self,
@@ -84,6 +113,8 @@ impl Builder {
         output: Vec<String>,
     ) -> Outcome {
         let services = build.services.join(", ");
+        self.refuse_keys(build, &services)?;
+
         let mut flags = [output, flags(build, default_platform)].concat();
         let inline = build.dockerfile_inline.as_ref().map(|text| {
             let mut file = tempfile::NamedTempFile::new()?;

@@ -6,7 +6,7 @@ use std::{
     fs,
     io::{self, Read},
     os::unix::ffi::OsStrExt,
-    path::{Path, PathBuf},
+    path::PathBuf,
     process::{Command, Stdio},
 };
 
@@ -18,8 +18,6 @@ use crate::output::{Exit, Failure, Outcome, say, style::Style};
 
 /// Names the program, if the first of `docker` and `podman` on the `PATH` is not the right one.
 const PROGRAM_VARIABLE: &str = "PALISADE_BUILDER";
-/// The default directory of `palisade dev`.
-const DEV_DIR: &str = ".palisade-dev";
 
 /// The local engine's program.
 #[derive(Clone, Default)]
@@ -73,6 +71,10 @@ impl Engine {
         Self { progress: progress.map(str::to_owned), ..self }
     }
 
+    pub(super) fn is_podman(&self) -> bool {
+        self.program.ends_with("podman")
+    }
+
     fn not_started(&self, error: &io::Error) -> Failure {
         Failure::caused(format!("cannot run {}", self.program.display()), error)
     }
@@ -113,7 +115,6 @@ impl Engine {
         secrets: &[Secret],
         context: &str,
     ) -> Outcome {
-        refuse_dev_cluster(what, Path::new(context))?;
         let mut command = Command::new(&self.program);
         command.arg("build").args(flags).args(["--", context]);
         command.envs(secrets.iter().map(|secret| (&secret.name, OsStr::from_bytes(&secret.value))));
@@ -232,22 +233,6 @@ impl Engine {
     }
 }
 
-/// A development cluster in a build's context would put its keys and volumes into the image, and change it at each build.
-pub(super) fn refuse_dev_cluster(what: &str, context: &Path) -> Outcome<()> {
-    let is_ignored = [".dockerignore", ".containerignore"].iter().any(|name| {
-        let patterns = fs::read_to_string(context.join(name)).unwrap_or_default();
-        let mut lines =
-            patterns.lines().map(str::trim).filter(|line| !line.starts_with(['#', '!']));
-        lines.any(|line| line.contains(DEV_DIR) || matches!(line, "*" | "**" | ".*"))
-    });
-    if is_ignored || !context.join(DEV_DIR).is_dir() {
-        return Ok(());
-    }
-    let detail = format!("the build of {what} would include {DEV_DIR}, which has a cluster's keys");
-    let ignore = context.join(".dockerignore");
-    Err(Failure::usage(detail).hint(format!("add the line {DEV_DIR} to {}", ignore.display())))
-}
-
 pub(super) fn no_temporary_file(error: &io::Error) -> Failure {
     Failure::caused("cannot create a temporary file", error).hint("check TMPDIR")
 }
@@ -268,28 +253,5 @@ impl Image {
         };
         let part = self.saved.insert(saved).part(hash);
         part.map_err(|error| Failure::caused("cannot read the saved image", &error))
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_development_cluster_stays_out_of_images() {
-        let project = tempfile::tempdir().unwrap();
-        let build = || {
-            let built = Engine { program: "false".into(), ..Engine::default() }.build(
-                "web",
-                &[],
-                &[],
-                project.path().to_str().unwrap(),
-            );
-            format!("{:?}", built.unwrap_err())
-        };
-        fs::create_dir(project.path().join(DEV_DIR)).unwrap();
-        assert!(build().contains("would include .palisade-dev"));
-        fs::write(project.path().join(".dockerignore"), "target\r\n.palisade-dev/\r\n").unwrap();
-        assert!(build().contains("the build of web failed"));
     }
 }

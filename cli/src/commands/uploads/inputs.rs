@@ -12,7 +12,7 @@ use serde_json::json;
 use sha2::{Digest, Sha256};
 
 use super::{
-    engine::refuse_dev_cluster,
+    keys::refuse_to_build,
     pack::{Archive, pack_context},
     patterns::{Patterns, read_ignore_file},
 };
@@ -41,7 +41,6 @@ impl Inputs {
         if !build.bases.is_empty() {
             return Err(unsupported(build, "`additional_contexts`"));
         }
-        refuse_dev_cluster(&build.services.join(", "), root)?;
 
         let mut request = settings(build)?;
         let usual = ["Dockerfile", "dockerfile"].into_iter().find(|name| root.join(name).exists());
@@ -52,6 +51,7 @@ impl Inputs {
         };
         let owner = if build.dockerfile_inline.is_some() { "" } else { name };
         request.ignore = read_ignore_file(root, owner).map_err(Failure::usage)?.unwrap_or_default();
+        refuse_to_build(&build.services.join(", "), root, &request.ignore)?;
 
         let context = pack_context(root, &Patterns::new(root, request.ignore.lines()))?;
         request.context.clone_from(&context.digest);

@@ -7,6 +7,7 @@ pub(super) mod engine;
 mod ignored;
 mod images;
 mod inputs;
+pub(super) mod keys;
 pub(super) mod pack;
 pub(super) mod patterns;
 mod prepare;

@@ -11,7 +11,7 @@ use std::{
 use sha2::{Digest, Sha256};
 use tar::{Builder, EntryType, Header};
 
-use super::{engine::no_temporary_file, patterns::Patterns};
+use super::{engine::no_temporary_file, keys::refuse_to_send, patterns::Patterns};
 use crate::output::{self, Failure, Outcome};
 
 /// The name of the archive's first entry.
@@ -32,6 +32,7 @@ struct Packer<'a> {
 
 /// Without times, the digest stays the same in a new checkout of the same files.
 pub(super) fn pack(path: &Path, keeps_times: bool) -> Outcome<Archive> {
+    refuse_to_send(path)?;
     let file = tempfile::tempfile().map_err(|error| no_temporary_file(&error))?;
     let found = fs::metadata(path).map_err(|error| unreadable(path, &error))?;
     if !found.is_dir() && !found.is_file() {
@@ -75,6 +76,9 @@ pub(in crate::commands) fn pack_as(entries: &[(PathBuf, PathBuf)]) -> Outcome<Fi
         let mut packer = Packer { archive, keeps_times: true, linked: BTreeMap::new() };
         for (path, name) in entries {
             let found = fs::symlink_metadata(path).map_err(|error| unreadable(path, &error))?;
+            if !found.is_symlink() {
+                refuse_to_send(path)?;
+            }
             packer.add(path, name, &found)?;
         }
         packer.archive.into_inner().and_then(|out| Ok(out.into_inner().map(drop)?))
