@@ -244,6 +244,7 @@ pub(super) const EXAMPLES: &[(&str, &[&str])] = &[
             "root@a=10.0.0.1 root@b=10.0.0.2 root@c=10.0.0.3",
         ],
     ),
+    ("cluster uninstall", &["root@203.0.113.1"]),
     ("cluster upgrade", &["", "--apply"]),
     ("cluster backup", &["cluster.backup"]),
     ("context use", &["dev"]),

@@ -28,6 +28,8 @@ enum Verb {
     Status(status::Status),
     /// Create, change or grow a cluster on machines with systemd, over SSH
     Install(Box<install::Install>),
+    /// Remove Palisade from machines over SSH, and keep their data
+    Uninstall(install::uninstall::Uninstall),
     /// Check the ports between machines; run by `cluster install`
     #[command(hide = true)]
     ProbePorts(install::probe::ProbePorts),
@@ -68,6 +70,7 @@ impl Cluster {
         match self.verb {
             Verb::Status(status) => status.run(session).await,
             Verb::Install(install) => Box::pin(install.run(session)).await,
+            Verb::Uninstall(uninstall) => Box::pin(uninstall.run(session)).await,
             Verb::ProbePorts(probe) => probe.run().await,
             Verb::Backup(backup) => backup.run(session).await,
             Verb::Backups(backups) => Box::pin(backups.run(session)).await,

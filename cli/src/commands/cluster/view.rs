@@ -19,7 +19,7 @@ const SLOW: Duration = Duration::from_secs(10);
 /// The timeout of a request to one replica.
 const LIMIT: Duration = Duration::from_secs(2);
 /// A follower counts as unreachable after this long without responding to the leader.
-pub(super) const SILENT_MS: u64 = 2_000;
+pub const SILENT_MS: u64 = 2_000;
 
 /// A change of the voter set that is in progress.
 pub(crate) struct Change {

@@ -12,7 +12,7 @@ use palisade_cli::{
 use palisade_client::{BASE, Call, Client, edge, segment};
 use serde_json::json;
 
-use super::hosts::Host;
+use super::{hosts::Host, offline::Offline};
 use crate::cli::cluster::{
     backup,
     install::{
@@ -30,6 +30,7 @@ const SETTLE_LIMIT: Duration = Duration::from_secs(15);
 pub(super) struct Rollout<'a> {
     pub client: &'a Client,
     pub known: KnownMachines,
+    pub offline: &'a Offline,
     /// The release to upgrade to.
     pub version: &'a str,
     /// How long each step may take.
@@ -62,7 +63,8 @@ impl Rollout<'_> {
     async fn next_when_safe(&self, limit: Duration) -> Outcome<Option<u64>> {
         let start = edge::now();
         loop {
-            let next = next_replica(&Box::pin(view::of_leader(self.client)).await?, self.version);
+            let status = Box::pin(view::of_leader(self.client)).await?;
+            let next = next_replica(&self.offline.omit_from(status), self.version);
             if next.is_ok() || start.elapsed() >= limit {
                 return next;
             }
@@ -92,9 +94,11 @@ impl Rollout<'_> {
         host.activate().await?;
 
         let cluster = Cluster::read(self.client).await?;
-        let others =
-            cluster.members.iter().filter(|member| member.voter && member.id != id).count();
-        if others < 2 {
+        let voters = || cluster.members.iter().filter(|member| member.voter);
+        let others = voters()
+            .filter(|member| member.id != id && !self.offline.replicas.contains(&member.id))
+            .count();
+        if others * 2 <= voters().count() {
             output::say("the API pauses until it is back; instances and the ingress keep serving");
         }
         if others > 0 {

@@ -1,0 +1,74 @@
+//! The replicas and nodes that an upgrade leaves out, because their machines are off.
+
+use std::collections::BTreeSet;
+
+use palisade_cli::{
+    commands::cluster::view::{self, SILENT_MS},
+    output::number,
+};
+use serde_json::Value;
+
+use crate::cli::cluster::install::records::Node;
+
+/// Their ids.
+#[derive(Default)]
+pub(super) struct Offline {
+    pub replicas: BTreeSet<u64>,
+    pub nodes: BTreeSet<String>,
+}
+
+impl Offline {
+    /// Those that the cluster does not hear from, by the leader's status.
+    pub fn of(status: &Value, nodes: &[Node]) -> Self {
+        let mut offline = Self::default();
+        for member in status["members"].as_array().into_iter().flatten() {
+            let id = number(member, "/id");
+            let is_silent = member["lastAckMs"].as_u64().is_none_or(|silence| silence > SILENT_MS);
+            if is_silent && view::leader(status) != Some(id) {
+                offline.replicas.insert(id);
+            }
+        }
+
+        for node in nodes.iter().filter(|node| node.problem().is_some()) {
+            offline.nodes.insert(node.id.clone());
+        }
+        offline
+    }
+
+    /// The leader's status without these replicas.
+    pub fn omit_from(&self, mut status: Value) -> Value {
+        if let Some(members) = status.get_mut("members").and_then(Value::as_array_mut) {
+            members.retain(|member| !self.replicas.contains(&number(member, "/id")));
+        }
+        status
+    }
+
+    pub fn names(&self, nodes: &[Node]) -> Vec<String> {
+        let replicas = self.replicas.iter().map(|id| format!("replica/{id}"));
+        let nodes = nodes.iter().filter(|node| self.nodes.contains(&node.id));
+        replicas.chain(nodes.map(|node| format!("node/{}", node.name))).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use palisade_cli::commands::cluster::upgrade::next_replica;
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_replica_that_was_off_is_left_out_and_one_that_fails_later_halts_the_upgrade() {
+        let member = |id: u64, silence: Option<u64>| json!({"id": id, "voter": true, "version": "0.5.0", "lastAckMs": silence, "lag": 0});
+        let members = [member(1, None), member(2, None), member(3, Some(5))];
+        let mut status = json!({"leader": 1, "members": members});
+        assert!(next_replica(&status, "0.6.0").is_err());
+
+        let offline = Offline::of(&status, &[]);
+        assert_eq!(offline.names(&[]), ["replica/2"]);
+        assert_eq!(next_replica(&offline.omit_from(status.clone()), "0.6.0").unwrap(), Some(3));
+
+        status["members"][2] = member(3, Some(60_000));
+        assert!(next_replica(&offline.omit_from(status), "0.6.0").is_err());
+    }
+}
