@@ -3,6 +3,7 @@
 use palisade_contract::cli::{
     CliArg, CliColumn, CliCommand, CliGroup, CliWait, Progress, text_file,
 };
+use palisade_plan::volumes::provider_warning;
 use serde_json::Value;
 
 use super::methods::SECRET_BYTES_MAX;
@@ -87,7 +88,7 @@ fn warning(store: &Value) -> Option<String> {
                     repository's locks directory";
         return Some(text.to_owned());
     }
-    None
+    provider_warning(store["url"].as_str()?).map(str::to_owned)
 }
 
 fn progress(store: &Value) -> Progress {
@@ -100,5 +101,20 @@ fn progress(store: &Value) -> Progress {
         )),
         None if store["passwordJob"].is_null() => Progress::Done,
         None => Progress::Waiting("a node is trying the new password".to_owned()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn only_a_bucket_at_backblaze_needs_a_lifecycle_rule() {
+        let of = |url: &str| warning(&json!({ "url": url }));
+        assert!(of("s3:https://s3.us-west-004.backblazeb2.com/b").unwrap().contains("lifecycle"));
+        assert_eq!(of("s3:https://s3.example.com/from.backblazeb2.com"), None);
+        assert_eq!(of("/mnt/backups"), None);
     }
 }
