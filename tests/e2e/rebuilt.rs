@@ -48,7 +48,7 @@ fn up_runs_the_rebuilt_image_and_keeps_its_volume_and_the_files_of_a_crash() {
             (dev.json(&["volume", "ls"])[0]["name"] == "blog-web-1.VOLUME-site").then_some(())
         });
         dev.palisade(&["app", "snapshot"]).ok();
-        let id = dev.json(&["app", "snapshots"])[0]["id"].clone();
+        let id = dev.json(&["app", "snapshots"])["snapshots"][0]["id"].clone();
         inside("echo later >/site/upload");
         dev.palisade(&["app", "restore", "--to", id.as_str().unwrap(), "--yes"]).ok();
         assert_eq!(inside("cat /site/upload"), "photo\n");
