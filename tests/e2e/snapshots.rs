@@ -177,10 +177,18 @@ fn backups_start_at_once_expire_whole_and_bring_an_app_to_another_cluster() {
     let (new, before) = (cluster_with("new"), listing(&store));
     let restore = format!("app restore shop --recovery-file {}", file.display());
     new.run(&format!("{restore} --to {first}")).ends(1).says(&["no such backup"]);
+    new.run(&format!(
+        "volume-store set own --url {} --password-file word",
+        new.0.home.path().display()
+    ))
+    .ok();
     new.run(&restore).ok().says(&["secret word has another value"]);
     until("the second start", || (new.read("shop_db", "starts") == "old\nold\n").then_some(()));
+    until("the end of the reserved volumes", || {
+        (!new.run("volume ls").ok().stdout.contains('~')).then_some(())
+    });
     assert!(listing(&store) == before, "UNDO-4");
-    assert!(list(&new.0.json(&["volume-store", "ls"]), "").is_empty());
+    assert_eq!(list(&new.0.json(&["volume-store", "ls"]), "").len(), 1);
     until("the end of the source", || {
         (!new.run("secret ls").ok().stdout.contains("backup-")).then_some(())
     });

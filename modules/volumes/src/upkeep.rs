@@ -18,7 +18,7 @@ use palisade_plan::volume_names::Role;
 use palisade_state::{Tx, View};
 use palisade_workloads::{
     backup_setting,
-    spec::BackupConsistency,
+    spec::{BackupConsistency, BackupSpec},
     volume_users::{Policy, discard_volume, has_user_with_backup, policy},
 };
 
@@ -98,6 +98,11 @@ fn may_be_last_copy(cx: &Context, tx: &mut Tx, copy: &VolumeRow) -> Result<bool>
         || node.is_none_or(|node| node.session.is_none()))
 }
 
+/// A schedule with its time zone, as a volume records it.
+pub(crate) fn schedule_of(spec: &BackupSpec) -> String {
+    Vec::from_iter(spec.schedule.iter().chain(&spec.time_zone).cloned()).join(" ")
+}
+
 fn follow_schedule(cx: &Context, tx: &mut Tx, mut volume: VolumeRow) -> Result<Option<u64>> {
     let (view, wall_ms) = (tx.view().clone(), tx.view().clock().wall_ms);
     let may_have_one = !volume.is_shared()
@@ -107,7 +112,7 @@ fn follow_schedule(cx: &Context, tx: &mut Tx, mut volume: VolumeRow) -> Result<O
     let policy = if may_have_one && !volume.is_aside() { policy(&view, &volume)? } else { None };
     let spec = policy.as_ref().map(|policy| policy.spec.clone()).unwrap_or_default();
     let next_ms = spec.cron().map(|cron| cron.next_after(wall_ms)).transpose()?.flatten();
-    let schedule = Vec::from_iter(spec.schedule.iter().chain(&spec.time_zone).cloned()).join(" ");
+    let schedule = schedule_of(&spec);
 
     let starts_early = next_ms.is_some() && starts_early(&view, &volume, spec.consistency)?;
     let upkeep = &mut volume.upkeep;

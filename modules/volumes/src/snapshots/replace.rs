@@ -10,7 +10,7 @@ use palisade_instances::{
 use palisade_jobs::{Outcome, Step};
 use palisade_plan::{volume_names::Role, volumes::Work};
 use palisade_state::{Tx, View};
-use palisade_workloads::volume_users::{Group, Users, require_volume_quota};
+use palisade_workloads::volume_users::{Group, Users, discard_volume, require_volume_quota};
 use serde::{Deserialize, Serialize};
 
 use super::{Local, NewestBackups, Part};
@@ -204,6 +204,14 @@ impl Replacing {
         exchange.switch_data(step, tx)?;
         exchange.save(tx)?;
         self.release(tx, job)?;
+
+        // A deploy reserves its volumes in advance. Those have no data to set aside.
+        for volume in &exchange.old {
+            let may_have_data = volume.used || volume.maybe_used || volume.upkeep.is_unconfirmed;
+            if !may_have_data && volume.is_shared() && volume.users.is_empty() {
+                discard_volume(tx, &volume.id)?;
+            }
+        }
 
         let kept = exchange.old.iter().filter(|volume| volume.used && !volume.upkeep.is_missing);
         Ok(kept.map(|volume| Part::new(volume, Local::Replaced)).collect())

@@ -9,7 +9,10 @@ use palisade_workloads::{spec::BackupConsistency, volume_users::policy};
 use serde::{Deserialize, Serialize};
 
 use super::{Part, Stored, retention};
-use crate::{backup, claims, effects, history, upkeep::is_node_busy};
+use crate::{
+    backup, claims, effects, history,
+    upkeep::{is_node_busy, schedule_of},
+};
 
 const POLL_MS: u64 = 1000;
 /// How many of an app's jobs run at once.
@@ -25,8 +28,9 @@ pub fn plan_backup(
     let mut ids = Vec::new();
     for mut volume in volumes {
         let Some(policy) = policy(tx.view(), &volume)? else { continue };
+        // A new volume may not have recorded its schedule yet.
         if policy.spec.consistency != BackupConsistency::Pause
-            || schedule.is_some_and(|schedule| schedule != volume.upkeep.schedule)
+            || schedule.is_some_and(|schedule| schedule != schedule_of(&policy.spec))
         {
             continue;
         }
