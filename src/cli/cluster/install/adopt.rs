@@ -48,10 +48,13 @@ pub(super) fn choose_context<'a>(
 /// decided afterwards.
 pub(super) async fn survey(state: &mut State, targets: &mut [Target], limit: Duration) -> Outcome {
     let (mut any_runs, mut will_start) = (false, !state.founders.is_empty());
-    for target in targets.iter().filter(|target| target.holds_replica()) {
+    for target in targets.iter_mut().filter(|target| target.holds_replica()) {
         let runs = target.machine.is_running(REPLICA_UNIT).await?;
         any_runs |= runs;
         will_start |= !runs;
+        if let Some(replica) = &mut target.replica {
+            replica.is_stopped = !runs;
+        }
     }
     if !any_runs {
         return state.place_founders(targets, None);

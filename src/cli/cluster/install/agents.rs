@@ -66,7 +66,9 @@ async fn remove(dead: &Node, client: &Client) -> Outcome {
     output::say(format!("removed the dead node {}", dead.name));
 
     let volumes = removed["volumesLeft"].as_array().into_iter().flatten();
-    let volumes: Vec<&str> = volumes.filter_map(Value::as_str).collect();
+    let is_copy = |name: &str| name.contains('~');
+    let volumes: Vec<&str> =
+        volumes.filter_map(Value::as_str).filter(|name| !is_copy(name)).collect();
     if !volumes.is_empty() {
         output::say(format!(
             "warning: it had the volumes {}; bring each back with `palisade volume restore VOLUME --switch`",

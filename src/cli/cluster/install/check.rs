@@ -22,6 +22,8 @@ pub(super) struct Replica {
     pub ca_pem: Option<String>,
     /// The dead member, or the unused enrolment, whose place it takes.
     pub replaces: Option<u64>,
+    /// The machine has it, and it does not run.
+    pub is_stopped: bool,
 }
 
 impl Replica {
@@ -32,6 +34,7 @@ impl Replica {
             id: None,
             ca_pem: None,
             replaces: None,
+            is_stopped: false,
         }
     }
 }

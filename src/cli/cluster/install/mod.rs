@@ -155,11 +155,10 @@ fn read_replica(target: &mut Target) -> Outcome {
         machine.address.clone_from(&address.host);
     }
     target.replica = Some(Replica {
-        address,
         api_addr: stored.api_addr,
         id: target.facts.replica_id,
         ca_pem: Some(stored.ca_pem),
-        replaces: None,
+        ..Replica::at(address)
     });
     Ok(())
 }

@@ -62,6 +62,9 @@ impl Install {
         if target.replica.is_some() && target.facts.replica.is_none() {
             steps.push(format!("start a replica on {}", target.machine.address));
         }
+        if target.replica.as_ref().is_some_and(|replica| replica.is_stopped) {
+            steps.push("start its stopped replica".to_owned());
+        }
         if let Some(id) = replaced_replica(target) {
             steps.push(format!("remove replica {id}, which does not respond"));
         }

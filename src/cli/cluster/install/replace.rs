@@ -65,7 +65,7 @@ fn replaced_replica(
         }
         return Err(format!(
             "the cluster has removed its replica {id}; list it with --node, or first run \
-             `palisade cluster repair /var/lib/palisade` there"
+             `palisade cluster repair /var/lib/palisade` there, with an admin's context"
         ));
     }
 
