@@ -1,6 +1,6 @@
 //! A reboot in place: the instances that cannot leave a node are down until it is back.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use palisade_capacity::moves::Mover;
 use palisade_contract::{
@@ -21,6 +21,9 @@ pub type Runs = BTreeMap<InstanceId, u64>;
 pub struct Downtime {
     #[serde(skip)]
     pub id: NodeId,
+    /// Those of its listed instances that hold no data.
+    #[serde(skip)]
+    pub stateless: BTreeSet<InstanceId>,
     /// The node's name.
     node: String,
     /// The names of the instances that are down until it is back.
@@ -49,12 +52,41 @@ pub fn downtime(cx: &Context, view: &View, nodes: &[Node]) -> Result<Vec<Downtim
 
         let immovable = drains.immovable(cx, view, node)?;
         if tied.iter().any(|occupant| immovable.contains_key(&occupant.id)) {
+            let mut stateless: BTreeSet<InstanceId> = immovable.keys().cloned().collect();
+            for occupant in tied.iter().filter(|occupant| occupant.has_volume) {
+                stateless.remove(&occupant.id);
+            }
+
             let mut instances: Vec<String> = immovable.into_values().collect();
             instances.sort();
-            found.push(Downtime { id: node.id.clone(), node: node.name.clone(), instances });
+            found.push(Downtime {
+                id: node.id.clone(),
+                stateless,
+                node: node.name.clone(),
+                instances,
+            });
         }
     }
     Ok(found)
+}
+
+/// The instances that stay when a node's turn comes. One without data must be in `announced`: it may lack a place only
+/// for a moment, because the previous node has just come back.
+pub fn staying(
+    cx: &Context,
+    view: &View,
+    node: &Node,
+    announced: &BTreeSet<InstanceId>,
+) -> Result<BTreeSet<InstanceId>> {
+    let immovable = cx.service::<Drains>()?.immovable(cx, view, node)?;
+    let mut staying = BTreeSet::new();
+    for occupant in cx.service::<dyn Mover>()?.occupants(view, &node.id)? {
+        let may_stay = occupant.has_volume || announced.contains(&occupant.id);
+        if may_stay && immovable.contains_key(&occupant.id) {
+            staying.insert(occupant.id);
+        }
+    }
+    Ok(staying)
 }
 
 /// The runs of a node's healthy instances.

@@ -1,10 +1,13 @@
 //! `fleet.reboot`: drains each node, reboots it, waits for a new boot id, and uncordons it (`FLEET-3`).
 
-use std::{collections::BTreeSet, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use palisade_contract::{
-    Check, Context, MethodContext, NodeId, Problems, Result, command::CommandKind, node::NodePhase,
-    released_text::split_step_line, upgrade::require_release,
+    Check, Context, InstanceId, MethodContext, NodeId, Problems, Result, command::CommandKind,
+    node::NodePhase, released_text::split_step_line, upgrade::require_release,
 };
 use palisade_drain::{DrainOptions, Drains};
 use palisade_inventory::Uncordon;
@@ -78,10 +81,10 @@ impl Check for Input {
 pub fn submit(cx: &MethodContext, tx: &mut Tx, input: Input) -> Result<OperationRecord> {
     let nodes = input.target.select(cx, tx.view())?.nodes;
     let downtime = in_place::downtime(&cx.context, tx.view(), &nodes)?;
-    let mut in_place = BTreeSet::new();
+    let mut in_place = BTreeMap::new();
     if input.in_place {
         require_release(tx.view(), 6, "reboots in place")?;
-        in_place.extend(downtime.iter().map(|node| node.id.clone()));
+        in_place.extend(downtime.iter().map(|node| (node.id.clone(), node.stateless.clone())));
     }
 
     let params = Params {
@@ -114,8 +117,9 @@ pub struct Params {
     drain_seconds: u64,
     force: bool,
     boot_seconds: u64,
-    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
-    in_place: BTreeSet<NodeId>,
+    /// The nodes to reboot in place, each with the instances that may stay although they hold no data.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    in_place: BTreeMap<NodeId, BTreeSet<InstanceId>>,
 }
 
 #[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
@@ -220,9 +224,8 @@ fn checking(
     (options.deadline, options.force) = (Duration::from_secs(params.drain_seconds), params.force);
     (options.created_by, options.wake) = (turn.step.created_by.to_owned(), Some(turn.step.waker()));
     let drains = turn.step.cx.service::<Drains>()?;
-    if params.in_place.contains(&turn.node.id) {
-        options.staying =
-            drains.immovable(turn.step.cx, tx.view(), turn.node)?.into_keys().collect();
+    if let Some(announced) = params.in_place.get(&turn.node.id) {
+        options.staying = in_place::staying(turn.step.cx, tx.view(), turn.node, announced)?;
     }
 
     let job = drains.start(turn.step.cx, tx, turn.node, options)?.id;

@@ -1,6 +1,5 @@
 //! `FLEET-3`: drain, reboot, uncordon.
 
-use palisade_contract::node::NodePhase;
 use serde_json::{Value, json};
 
 use crate::world::{Kills, World, failed, succeeded};
@@ -83,7 +82,7 @@ fn a_node_whose_drain_fails_or_is_cancelled_is_not_rebooted() {
 #[test]
 fn a_node_that_is_alone_reboots_in_place_only_with_consent() {
     let world = World::new(1);
-    world.bench.nodes.change("other", |node| node.phase = NodePhase::Retired);
+    world.bench.nodes.change("other", |node| node.pool = "spare".to_owned());
     let spec =
         json!({"name": "web", "task": {"command": ["server"]}, "placement": {"includes": ["n0"]}});
     world.call("workloads.apply", spec);
@@ -103,4 +102,25 @@ fn a_node_that_is_alone_reboots_in_place_only_with_consent() {
     boot(&world, "n0");
     assert_eq!(world.ended(&id), ["done", "n0 succeeded"]);
     assert!(world.node("n0").schedulable);
+}
+
+#[test]
+fn an_instance_without_data_stays_only_if_it_was_announced() {
+    let world = World::new(1);
+    world.bench.nodes.change("other", |node| node.pool = "spare".to_owned());
+    let deploy = |name: &str| {
+        let placement = json!({"includes": ["n0"]});
+        world.call(
+            "workloads.apply",
+            json!({"name": name, "task": {"command": ["server"]}, "placement": placement}),
+        );
+        world.pass(1);
+    };
+
+    deploy("announced");
+    let id = world.submit("fleet.reboot", json!({"inPlace": true, "drainDeadlineSeconds": 3}));
+    deploy("later");
+    world.answer("n0", &succeeded(Value::Null));
+    world.pass(3);
+    assert_eq!(world.ended(&id), ["failed", "n0 failed DRAIN_FAILED"]);
 }
