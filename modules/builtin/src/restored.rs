@@ -126,6 +126,7 @@ pub fn rebuild(
     rebuild.successors = palisade_inventory::successors(&view, hostnames, &with_data)?;
     let former = palisade_inventory::remaining_nodes(&view)?;
     each(&former, (&mut view, commit), palisade_inventory::remove_former)?;
+    each(&palisade_volumes::volume_ids(&view)?, (&mut view, commit), palisade_volumes::mark_lost)?;
 
     let mut tx = Tx::new(view);
     let notes = palisade_ingress::fit_to_successors(&mut tx, &rebuild.successors)?;

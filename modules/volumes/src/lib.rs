@@ -60,6 +60,7 @@ use palisade_instances::{
 use palisade_jobs::Jobs;
 use palisade_state::{Declared, Tx, View};
 pub use palisade_workloads::backup_setting;
+pub use rebuild::mark_lost;
 pub use risks::NodeData;
 pub use stores::setting::{STATE_BACKUP_KIND, StateStore};
 

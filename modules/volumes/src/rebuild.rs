@@ -7,7 +7,10 @@ use palisade_contract::{
     rebuild::Rebuild,
     time::rfc3339,
 };
-use palisade_instances::volumes::{VOLUMES, VolumeRow};
+use palisade_instances::{
+    upkeep::UPKEEP_KIND,
+    volumes::{VOLUMES, VolumeRow},
+};
 use palisade_plan::volumes::{StoreAccess, Work};
 use palisade_state::{Tx, View};
 use palisade_uploads::Inventory;
@@ -126,6 +129,19 @@ fn lost_volumes(cx: &Context, view: &View) -> Result<Vec<LostVolumes>> {
         }
     }
     Ok(groups)
+}
+
+/// Records in a rebuilt state that a volume's node is gone. A volume follows its node's name, which a machine without the
+/// data is about to inherit.
+///
+/// # Errors
+/// A record cannot be read or written.
+pub fn mark_lost(tx: &mut Tx, id: &String) -> Result<()> {
+    let found = tx.get(&VOLUMES, id)?.filter(|volume| volume.node.is_some());
+    let Some(mut volume) = found else { return Ok(()) };
+    volume.node_name.push_str("-before-rebuild");
+    tx.enqueue(UPKEEP_KIND, id)?;
+    Ok(tx.put(&VOLUMES, id, &volume)?)
 }
 
 /// Whether a volume is on a node of the cluster that this one was rebuilt from. Replacing it loses nothing.

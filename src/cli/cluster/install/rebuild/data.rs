@@ -142,7 +142,11 @@ async fn follow(client: &Client, id: &str) -> Outcome {
         }
 
         if let Some(message) = text(&job, "/message").filter(|message| !message.is_empty()) {
-            progress.update(&format!("{}: {message}", cell(&job, "/subject")));
+            progress.update(&format!(
+                "{} {}: {message}",
+                cell(&job, "/template"),
+                cell(&job, "/subject")
+            ));
         }
         edge::sleep(POLL * 2).await;
     }

@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 use palisade_cli::{
     Session,
     commands::backups::RecoveryFile,
-    output::{Exit, Failure, Outcome},
+    output::{self, Exit, Failure, Outcome},
 };
 use palisade_client::{BASE, Call, Client};
 use serde::de::DeserializeOwned;
@@ -70,6 +70,7 @@ impl Install {
 
         let rest = async {
             let mut problems = data::restore(&client).await?;
+            problems.iter().for_each(output::say);
             // One app that cannot come back must not leave the others without backups and certificates.
             client.call(Call::post(format!("{BASE}/rebuild/finish"))).await?;
             let workloads = serving::wait(&client, session.wait_limit()).await?;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use palisade_cli::output::{Outcome, Progress, cell};
+use palisade_cli::output::{Outcome, Progress, cell, text};
 use palisade_client::{Client, edge};
 use palisade_contract::{
     rebuild::NOT_STARTED,
@@ -62,10 +62,14 @@ impl Workloads {
             let name =
                 scoped(workload["tenant"].as_str().unwrap_or_default(), &cell(&workload, "/name"));
             let own = instances.iter().filter(|instance| instance["workloadId"] == workload["id"]);
-            let mut messages = own.map(|instance| cell(instance, "/status/message"));
-            match messages.find(|message| message.contains(NOT_STARTED)) {
-                Some(message) => found.not_started.push(format!("{name}: {message}")),
-                None => found.judge(client, &name, &workload).await?,
+            let mut unwell = own.filter(|instance| instance["status"]["phase"] != "healthy");
+            match unwell.find_map(|instance| {
+                text(instance, "/status/message").filter(|text| !text.is_empty())
+            }) {
+                Some(message) if message.contains(NOT_STARTED) => {
+                    found.not_started.push(format!("{name}: {message}"))
+                }
+                message => found.judge(client, &name, &workload, message).await?,
             }
         }
 
@@ -78,7 +82,13 @@ impl Workloads {
         Ok(found)
     }
 
-    async fn judge(&mut self, client: &Client, name: &str, workload: &Value) -> Outcome {
+    async fn judge(
+        &mut self,
+        client: &Client,
+        name: &str,
+        workload: &Value,
+        instance_message: Option<&str>,
+    ) -> Outcome {
         let verdict: Verdict =
             get(client, &format!("workloads/{}/verdict", cell(workload, "/id"))).await?;
         let status = &workload["status"];
@@ -96,7 +106,7 @@ impl Workloads {
             || matches!(verdict.reason, Reason::NoRoom | Reason::NoNode | Reason::Blocked);
         self.is_moving |= serves_earlier || !is_stuck;
         let reason = if verdict.message.is_empty() { verdict.summary } else { verdict.message };
-        self.problems.push(format!("{name}: {reason}"));
+        self.problems.push(format!("{name}: {}", instance_message.unwrap_or(&reason)));
         Ok(())
     }
 }
