@@ -366,8 +366,8 @@ impl Volumes {
             }
             if mount.must_exist || last.is_some() {
                 let message = format!(
-                    "volume {name} is missing from this node: restore {}, or run `palisade volume rm {name} \
-                     --force` to start with an empty one",
+                    "volume {name} is missing from this node: restore {}, or get its backup with `palisade volume restore \
+                     {name} --switch`, or run `palisade volume rm {name} --force` to start with an empty one",
                     data.display()
                 );
                 return Err(Problem::new("VOLUME_MISSING", message));

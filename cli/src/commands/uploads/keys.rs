@@ -8,6 +8,8 @@ use std::{
 use super::patterns::Patterns;
 use crate::output::{Failure, Outcome};
 
+/// `palisade dev` usually runs in the project, and its directory cannot be moved meanwhile.
+pub(super) const DEV_DIRECTORY: &str = ".palisade-dev";
 /// Larger files are not read.
 const FILE_BYTES_MAX: u64 = 64 << 10;
 const KEY_BYTES: usize = 32;
@@ -86,7 +88,16 @@ fn find(path: &Path, ignored: &Patterns) -> Option<Found> {
 
 /// Fails if a file or a directory that is about to be sent has keys.
 pub(in crate::commands) fn refuse_to_send(path: &Path) -> Outcome {
-    let Some(Found { path, what }) = find(path, &Patterns::new(path, [])) else { return Ok(()) };
+    refuse(path, &Patterns::new(path, []))
+}
+
+/// The same for an archive, which leaves out each [`DEV_DIRECTORY`] below `path`.
+pub(super) fn refuse_to_pack(path: &Path) -> Outcome {
+    refuse(path, &Patterns::new(path, [format!("**/{DEV_DIRECTORY}").as_str()]))
+}
+
+fn refuse(path: &Path, ignored: &Patterns) -> Outcome {
+    let Some(Found { path, what }) = find(path, ignored) else { return Ok(()) };
     Err(Failure::usage(format!("{} has {what}, and must not be sent", path.display()))
         .hint("move it out of the project; a service that needs it can get it as a secret"))
 }
@@ -98,10 +109,11 @@ pub(super) fn refuse_to_build(services: &str, context: &Path, ignore: &str) -> O
 
     let name = path.strip_prefix(context).unwrap_or(&path).display();
     let detail = format!("the build of {services} would include {name}, which has {what}");
-    Err(Failure::usage(detail).hint(format!(
-        "move {} out of the project, or add the line {name} to the build's .dockerignore",
-        path.display()
-    )))
+    let mut hint = format!("add the line {name} to the build's .dockerignore");
+    if !path.ends_with(DEV_DIRECTORY) {
+        hint = format!("move {} out of the project, or {hint}", path.display());
+    }
+    Err(Failure::usage(detail).hint(hint))
 }
 
 #[cfg(test)]
@@ -133,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cluster_s_directory_is_named_as_a_whole() {
+    fn a_cluster_s_directory_is_named_as_a_whole_and_left_out_of_a_mount() {
         let project = tempfile::tempdir().unwrap();
         let dev = project.path().join(".palisade-dev");
         fs::create_dir_all(dev.join("replica-1/pki")).unwrap();
@@ -142,6 +154,11 @@ mod tests {
 
         let failure = refuse_to_build("web", project.path(), "").unwrap_err();
         assert!(failure.detail.contains("would include .palisade-dev, which"), "{failure:?}");
+
+        let with_cluster = pack(project.path(), false).unwrap().digest;
+        assert!(pack(&dev, false).is_err());
+        fs::remove_dir_all(dev).unwrap();
+        assert_eq!(pack(project.path(), false).unwrap().digest, with_cluster);
     }
 
     #[test]

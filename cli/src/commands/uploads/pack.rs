@@ -11,7 +11,11 @@ use std::{
 use sha2::{Digest, Sha256};
 use tar::{Builder, EntryType, Header};
 
-use super::{engine::no_temporary_file, keys::refuse_to_send, patterns::Patterns};
+use super::{
+    engine::no_temporary_file,
+    keys::{DEV_DIRECTORY, refuse_to_pack},
+    patterns::Patterns,
+};
 use crate::output::{self, Failure, Outcome};
 
 /// The name of the archive's first entry.
@@ -32,7 +36,7 @@ struct Packer<'a> {
 
 /// Without times, the digest stays the same in a new checkout of the same files.
 pub(super) fn pack(path: &Path, keeps_times: bool) -> Outcome<Archive> {
-    refuse_to_send(path)?;
+    refuse_to_pack(path)?;
     let file = tempfile::tempfile().map_err(|error| no_temporary_file(&error))?;
     let found = fs::metadata(path).map_err(|error| unreadable(path, &error))?;
     if !found.is_dir() && !found.is_file() {
@@ -77,7 +81,7 @@ pub(in crate::commands) fn pack_as(entries: &[(PathBuf, PathBuf)]) -> Outcome<Fi
         for (path, name) in entries {
             let found = fs::symlink_metadata(path).map_err(|error| unreadable(path, &error))?;
             if !found.is_symlink() {
-                refuse_to_send(path)?;
+                refuse_to_pack(path)?;
             }
             packer.add(path, name, &found)?;
         }
@@ -174,6 +178,7 @@ impl Packer<'_> {
             self.archive.append_data(&mut header, name, io::empty())?;
             let mut children = fs::read_dir(path)?.collect::<io::Result<Vec<_>>>()?;
             children.retain(|child| !palisade_mirror::is_system_file(&child.file_name()));
+            children.retain(|child| child.file_name() != DEV_DIRECTORY);
             children.sort_by_cached_key(fs::DirEntry::file_name);
             return Ok(children);
         } else if found.is_symlink() {

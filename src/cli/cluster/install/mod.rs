@@ -27,7 +27,10 @@ pub(super) mod uninstall;
 pub(super) mod upgrade;
 mod wait;
 
-use std::{path::PathBuf, time::Duration};
+use std::{
+    path::{Path, PathBuf},
+    time::Duration,
+};
 
 use palisade_cli::{
     Session,
@@ -88,7 +91,7 @@ pub(super) struct Install {
     /// Name of the context [default: the one that you have for this cluster, or default]
     #[arg(long = "as", value_name = "NAME", value_parser = name)]
     name: Option<String>,
-    /// Local directory for the backup key and the state of the installation [default: ./palisade-NAME]
+    /// Local directory for the backup key and the state of the installation [default: ./palisade-NAME; in a project, beside the context file]
     #[arg(long, value_name = "DIR")]
     dir: Option<PathBuf>,
     /// Port for traffic between replicas [default: the cluster's, or 7411]
@@ -223,7 +226,8 @@ impl Install {
         package: &Package,
     ) -> Outcome<(Vec<Target>, Option<State>)> {
         let mut targets = Box::pin(self.inspect()).await?;
-        let (options, context_file) = (self.options(&targets), session.context_path()?);
+        let context_file = session.context_path()?;
+        let options = self.options(&targets, &context_file);
         let mut earlier = State::find(&options, self.name.is_some(), &context_file, &targets)?;
         check(&targets, package, earlier.as_ref().map(|state| state.record.lineage.as_str()))?;
 
@@ -257,11 +261,14 @@ impl Install {
         Ok((targets, Some(state)))
     }
 
-    fn options(&self, targets: &[Target]) -> InitOptions {
+    fn options(&self, targets: &[Target], context_file: &Path) -> InitOptions {
         let name = self.name.as_deref().unwrap_or("default");
         let replicas = targets.iter().filter_map(|target| target.replica.as_ref());
         InitOptions {
-            dir: self.dir.clone().unwrap_or_else(|| format!("palisade-{name}").into()),
+            dir: self
+                .dir
+                .clone()
+                .unwrap_or_else(|| state::default_dir(Path::new(""), name, context_file)),
             replicas: replicas.map(|replica| replica.address.clone()).collect(),
             context: name.to_owned(),
             heartbeat_ms: HEARTBEAT_MS,

@@ -354,3 +354,42 @@ impl State {
         deleted.and_then(|()| sync_dir(&self.dir)).map_err(|error| failed("delete", &dir, &error))
     }
 }
+
+/// Where a cluster's keys go without `--dir`: into the working directory, unless that is a project.
+pub fn default_dir(working_dir: &Path, name: &str, context_file: &Path) -> PathBuf {
+    const PROJECT_FILES: [&str; 6] = [
+        "compose.yaml",
+        "compose.yml",
+        "docker-compose.yaml",
+        "docker-compose.yml",
+        "palisade.yaml",
+        "Dockerfile",
+    ];
+
+    let dir = format!("palisade-{name}");
+    let is_project = PROJECT_FILES.iter().any(|file| working_dir.join(file).exists());
+    if is_project && !working_dir.join(&dir).exists() {
+        context_file.with_file_name(dir)
+    } else {
+        working_dir.join(dir)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn new_keys_stay_out_of_a_project_and_earlier_ones_are_found() {
+        let here = tempfile::tempdir().unwrap();
+        let dir = || default_dir(here.path(), "prod", Path::new("/config/contexts.toml"));
+        let inside = here.path().join("palisade-prod");
+        assert_eq!(dir(), inside);
+
+        std::fs::write(here.path().join("compose.yaml"), "").unwrap();
+        assert_eq!(dir(), Path::new("/config/palisade-prod"));
+
+        std::fs::create_dir(&inside).unwrap();
+        assert_eq!(dir(), inside);
+    }
+}

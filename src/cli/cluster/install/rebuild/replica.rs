@@ -207,7 +207,7 @@ impl Install {
         prepared.map_err(|failure| failure.note(CONTINUE))?;
         require_own_release(targets)?;
 
-        let mut new = self.options(targets);
+        let mut new = self.options(targets, &session.context_path()?);
         new.replicas.truncate(1);
         let options = RestoreOptions {
             file: backup,
