@@ -4,7 +4,7 @@
 
 use palisade_contract::{
     Check, Code, Context, Error, Finding, Method, MethodContext, Nothing, Problems, Resource,
-    Result, SecretBytes, Severity, Verb, secrets::KeptSecret, time::rfc3339,
+    Result, SecretBytes, Severity, Verb, rebuild::Rebuild, secrets::KeptSecret, time::rfc3339,
     upgrade::require_release,
 };
 use palisade_instances::{upkeep::UPKEEP_KIND, volumes::VOLUMES};
@@ -237,6 +237,8 @@ fn get(_: &MethodContext, view: &View, _: Nothing) -> Result<BackupSettingRecord
 
 fn set(cx: &MethodContext, tx: &mut Tx, input: SetBackups) -> Result<BackupSettingRecord> {
     require_release(tx.view(), 5, "backup setting")?;
+    // The caller waits for the backup of the state that follows.
+    Rebuild::require_active(tx.view(), "make backups")?;
     let mut setting = tx.get(&SETTING, &KEY.to_owned())?.unwrap_or_default();
     let upgraded = require_release(tx.view(), 6, "backups with a pause");
     if let Some(verifies) = input.verify {
