@@ -135,7 +135,7 @@ impl Manifest {
 }
 
 /// A volume that has its own schedule or consistency takes part with its last backup.
-fn add_other_volumes(view: &View, app: &AppRow, snapshot: &mut Snapshot) -> Result<()> {
+pub fn add_other_volumes(view: &View, app: &AppRow, snapshot: &mut Snapshot) -> Result<()> {
     snapshot.parts.retain(|part| part.store().is_some());
     for volume in live_volumes(view, &app.tenant, |name| app.has_volume(name))? {
         if snapshot.parts.iter().any(|part| part.name == volume.name) {

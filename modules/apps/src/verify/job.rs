@@ -62,6 +62,9 @@ pub fn submit(
         }
     }
 
+    // A database would also be healthy with an empty volume.
+    crate::snapshots::manifest::add_other_volumes(tx.view(), &origin.app, &mut origin.snapshot)?;
+
     let clone = format!("verify-{:06x}", cx.context.rt.random() >> 40);
     let mut request = Request { tenant: tenant.clone(), app: clone.clone(), ..Request::default() };
     request.scope.start_only = order_checks(&mut origin.snapshot.document);

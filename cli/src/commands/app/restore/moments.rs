@@ -66,9 +66,16 @@ pub(super) async fn warn(
 
     let (app, id) = (target.argument(), &snapshot.id);
     if let Some(names) = outliers(snapshot, &restored) {
+        let has_volume = |name: &&str| snapshot.volumes.iter().any(|volume| volume.name == *name);
+        let remedy = if restored.keys().all(has_volume) {
+            format!(
+                "; `palisade app restore {app} --to {id}` returns to its moment, with its deploy"
+            )
+        } else {
+            String::new()
+        };
         output::say(format!(
-            "warning: the backups are from different moments: snapshot {id} has all but that of {names}; \
-             `palisade app restore {app} --to {id}` returns to its moment, with its deploy"
+            "warning: the backups are from different moments: snapshot {id} has all but that of {names}{remedy}"
         ));
         return Ok(true);
     }
