@@ -4,9 +4,11 @@
 //! - `LOCK-1` A lock is removed before it expires only if its node is lost or removed, the lease of that node's work has
 //!   run out, and the lock was not renewed since. A prune that still ran could delete data that a new backup refers to.
 
-use std::{io, time::Duration};
+use std::{io, thread, time::Duration};
 
 use palisade_plan::volumes::StoreAccess;
+use rustix::{io::Errno, system, thread::UnshareFlags};
+use tokio::process::{Child, Command};
 
 use super::objects::Objects;
 use crate::{driver::Problem, system::if_found};
@@ -14,6 +16,7 @@ use crate::{driver::Problem, system::if_found};
 /// restic renews its lock every 5 minutes, and `unlock` removes another host's after this many.
 const EXPIRY_MINUTES: i64 = 30;
 const SHORT_ID_DIGITS: usize = 8;
+const HOST_NAME_BYTES_MAX: usize = 64;
 
 /// The state of the lock that keeps restic from running.
 #[derive(Debug, PartialEq, Eq)]
@@ -36,7 +39,8 @@ impl Lock {
             return Self::Expired;
         }
 
-        let fence = host(error).and_then(|host| access.fenced_in_seconds.get(host));
+        let own_host = host(error).and_then(|host| host.strip_suffix(&access.cluster_suffix));
+        let fence = own_host.and_then(|host| access.fenced_in_seconds.get(host));
         let (Some(fenced_in_seconds), Some(short_id)) = (fence, short_id(error)) else {
             return Self::Held;
         };
@@ -51,6 +55,39 @@ impl Lock {
             Self::Fenced { short_id: short_id.to_owned() }
         }
     }
+}
+
+/// `REBUILD-3`: starts restic with a suffix on its host name. restic removes a lock with its own host name if it does not
+/// find the process, and a rebuilt cluster's servers may have the names of old ones that still run.
+pub(super) fn spawn(mut restic: Command, suffix: &str) -> io::Result<Child> {
+    if suffix.is_empty() {
+        return restic.spawn();
+    }
+
+    let runtime = tokio::runtime::Handle::current();
+    let start = || {
+        let _entered = runtime.enter();
+        match extend_host_name(suffix) {
+            Err(Errno::PERM) => {
+                tracing::warn!("only root can tell this node's restic locks from the old cluster's")
+            }
+            other => other?,
+        }
+        restic.spawn()
+    };
+    let started = thread::scope(|scope| scope.spawn(start).join());
+    started.map_err(|_| io::Error::other("the thread that starts it has panicked"))?
+}
+
+/// It affects only this thread and its children.
+fn extend_host_name(suffix: &str) -> rustix::io::Result<()> {
+    let mut name = system::uname().nodename().to_bytes().to_vec();
+    name.truncate(HOST_NAME_BYTES_MAX.saturating_sub(suffix.len()));
+    name.extend(suffix.as_bytes());
+
+    #[expect(deprecated, reason = "only `FILES` makes it unsafe")]
+    rustix::thread::unshare(UnshareFlags::NEWUTS)?;
+    system::sethostname(&name)
 }
 
 /// From `by PID 5 on HOST by root`.
@@ -128,6 +165,17 @@ mod tests {
         assert_eq!(lock("lost", "2m3s", 99), Lock::Fencing, "LOCK-1");
         assert_eq!(lock("lost", "2m3s", 100), Lock::Fenced { short_id: "e3b33aff".to_owned() });
         assert_eq!(lock("lost", "2m3s", 400), Lock::Held, "LOCK-1");
+    }
+
+    #[tokio::test]
+    async fn only_the_process_of_a_rebuilt_cluster_gets_another_host_name() {
+        let before = system::uname();
+        let mut command = Command::new("uname");
+        command.arg("-n").stdout(std::process::Stdio::piped());
+
+        let printed = spawn(command, "-r2").unwrap().wait_with_output().await.unwrap().stdout;
+        assert_eq!(printed.ends_with(b"-r2\n"), rustix::process::geteuid().is_root(), "REBUILD-3");
+        assert_eq!(system::uname().nodename(), before.nodename());
     }
 
     #[tokio::test]

@@ -279,7 +279,8 @@ impl Restic {
     ) -> Result<Printed, Problem> {
         self.require_lease()?;
         let broken = |error: io::Error| io_problem("cannot run restic", &error);
-        let mut child = self.command(args, reading)?.spawn().map_err(broken)?;
+        let command = self.command(args, reading)?;
+        let mut child = locks::spawn(command, &self.access.cluster_suffix).map_err(broken)?;
         if let Some((mut pipe, input)) = child.stdin.take().zip(self.input.clone()) {
             // The write fails only if restic has ended, and then that says why.
             tokio::spawn(async move { pipe.write_all(input.as_bytes()).await });
