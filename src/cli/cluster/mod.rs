@@ -7,6 +7,7 @@ mod join;
 mod recover;
 mod repair;
 mod restore;
+mod service;
 
 use clap::Subcommand;
 use palisade_cli::{

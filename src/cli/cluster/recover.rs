@@ -5,7 +5,10 @@ use std::path::{Path, PathBuf};
 use palisade_cli::output::{self, Exit, Failure, Format, Outcome, Table, failure::chain};
 use serde_json::json;
 
-use super::Session;
+use super::{
+    Session,
+    service::{is_run_by_systemd, keep_owner, start_command},
+};
 use crate::recovery::{Plan, Reach, RecoverError, RecoverOptions, Recovery, abandon, survey};
 
 /// Flags of `recover`.
@@ -54,6 +57,10 @@ impl From<RecoverError> for Failure {
 
 impl Recover {
     pub(super) fn run(self, session: &Session) -> Outcome {
+        keep_owner(&self.dir, self.recover(session))
+    }
+
+    fn recover(&self, session: &Session) -> Outcome {
         if self.abandon {
             return give_up(&self.dir);
         }
@@ -65,11 +72,11 @@ impl Recover {
         let plan = recovery.plan().clone();
         if plan.is_alone() {
             output::say(format!(
-                "replica {} is the only member of cluster {}, epoch {}: there is nothing to recover. Run: palisade serve --dir {}",
+                "replica {} is the only member of cluster {}, epoch {}: there is nothing to recover. Run: {}",
                 plan.journal.replica,
                 plan.journal.from_cluster,
                 plan.journal.from_epoch,
-                self.dir.display()
+                start_command(&self.dir)
             ));
             return Ok(());
         }
@@ -112,11 +119,18 @@ impl Recover {
             false => String::new(),
         };
         output::say(format!("the old data is in {}{backup}", aside.display()));
-        output::say(
-            "start the replica, check it with `palisade doctor`, and add new replicas with `palisade cluster join`:",
-        );
-        output::data(format!("palisade serve --dir {}\n", self.dir.display()).as_bytes())
+        print_next_steps(&self.dir)
     }
+}
+
+fn print_next_steps(dir: &Path) -> Outcome {
+    output::say(if is_run_by_systemd(dir) {
+        "start the replica; then, on your workstation, check it with `palisade doctor`, and add replicas by \
+         listing this server and the others in `palisade cluster install`:"
+    } else {
+        "start the replica, check it with `palisade doctor`, and add new replicas with `palisade cluster join`:"
+    });
+    output::data(format!("{}\n", start_command(dir)).as_bytes())
 }
 
 fn give_up(dir: &Path) -> Outcome {
@@ -130,7 +144,7 @@ fn give_up(dir: &Path) -> Outcome {
                 "replica {} is a member of cluster {}, epoch {} again; the backup was kept",
                 journal.replica, journal.from_cluster, journal.from_epoch
             ));
-            output::data(format!("palisade serve --dir {}\n", dir.display()).as_bytes())?;
+            output::data(format!("{}\n", start_command(dir)).as_bytes())?;
         }
     }
     Ok(())

@@ -8,9 +8,13 @@ use palisade_cli::{
     output::{self, Exit, Failure, Format, Outcome, cell, failure::chain, number, text},
 };
 use palisade_client::{BASE, Call, Client, edge};
+use palisade_provider::bootstrap::quote;
 use serde_json::{Value, json};
 
-use super::join::enrolled;
+use super::{
+    join::enrolled,
+    service::{is_run_by_systemd, keep_owner, start_command},
+};
 use crate::{
     recovery::{Finding, Known, Repair, RepairError, Wanted, survey_damage},
     replica::{
@@ -64,6 +68,11 @@ impl From<RepairError> for Failure {
 
 impl RepairArgs {
     pub(super) async fn run(self, session: &Session) -> Outcome {
+        let outcome = Box::pin(self.repair(session)).await;
+        keep_owner(&self.dir, outcome)
+    }
+
+    async fn repair(&self, session: &Session) -> Outcome {
         let mut repair = survey_damage(&self.dir)?;
         if let Some(journal) = repair.resumed() {
             let (wanted, why) = (journal.wanted.clone(), journal.why.clone());
@@ -79,7 +88,7 @@ impl RepairArgs {
             return Ok(());
         }
         let why = repair.finding().why().to_owned();
-        let client = session.client()?;
+        let client = session.client().map_err(|failure| self.without_access(failure))?;
         let status = match view::of_leader(&client).await {
             Ok(status) => status,
             Err(failure) => {
@@ -110,11 +119,12 @@ impl RepairArgs {
     /// Returns `true` if there is nothing to repair, and an error if the repair needs `--force`.
     fn is_refused(&self, finding: &Finding) -> Outcome<bool> {
         let dir = self.dir.display();
+        let start = start_command(&self.dir);
         match finding {
             Finding::Damaged(_) | Finding::Removed(_) => Ok(false),
             Finding::Fresh => {
                 output::say(format!(
-                    "{dir} contains a replica that has never run: there is nothing to repair. Run: palisade serve --dir {dir}"
+                    "{dir} contains a replica that has never run: there is nothing to repair. Run: {start}"
                 ));
                 Ok(true)
             }
@@ -122,14 +132,32 @@ impl RepairArgs {
                 Exit::Conflict,
                 format!("nothing in {dir} is corrupt: it has all entries up to {last}"),
             )
-            .hint(format!(
-                "run `palisade serve --dir {dir}`, or add --force --yes to repair it anyway"
-            ))),
+            .hint(format!("run `{start}`, or add --force --yes to repair it anyway"))),
             Finding::Unable(why) => {
                 Err(Failure::new(Exit::Conflict, format!("this is not data corruption: {why}"))
                     .hint("fix the reported problem, or add --force --yes to repair it anyway"))
             }
         }
+    }
+
+    /// Explains how to reach the other replicas from a server, which usually has no context.
+    fn without_access(&self, failure: Failure) -> Failure {
+        if failure.exit != Exit::Usage {
+            return failure;
+        }
+
+        let dir = quote(&self.dir.display().to_string());
+        let mut hint = format!(
+            "run `palisade principal certify admin --no-enrol --ttl 1h --dir {dir} --out admin.crt`, and repeat \
+             this command with `--addr HOST:APIPORT --cacert {dir}/pki/ca.pem --client-cert admin.crt`, \
+             where HOST has a running replica"
+        );
+        if is_run_by_systemd(&self.dir) {
+            hint.push_str(
+                "; if the directory is empty, run `palisade cluster install` with all servers on your workstation",
+            );
+        }
+        failure.note("a repair needs an admin's access to the other replicas").hint(hint)
     }
 
     /// Explains a failure to reach the other replicas.
@@ -234,7 +262,7 @@ impl RepairArgs {
 
     fn end(&self, format: Format, repair: Repair) -> Outcome {
         let done = repair.carry_out()?;
-        let (dir, aside) = (self.dir.display(), done.aside.display());
+        let aside = done.aside.display();
         let place = done.replaces.map(|id| format!(" (replacing {id})")).unwrap_or_default();
         output::say(format!("replica {}{place} can join within a day", done.id));
         output::say(format!(
@@ -252,7 +280,7 @@ impl RepairArgs {
             }
             Format::Name => output::data(format!("replica/{}\n", done.id).as_bytes()),
             Format::Table | Format::Wide => {
-                output::data(format!("palisade serve --dir {dir}\n").as_bytes())
+                output::data(format!("{}\n", start_command(&self.dir)).as_bytes())
             }
         }
     }

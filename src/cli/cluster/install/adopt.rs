@@ -20,14 +20,18 @@ use super::{
     records::{Cluster, Node},
     replace,
     state::State,
+    wait::needing_quorum,
 };
+
+/// Whether a context has the CA of this lineage.
+pub(super) fn trusts(context: &Context, lineage: &str) -> bool {
+    let is_of_lineage = |der: &[u8]| pki::lineage_of_ca(der).is_ok_and(|found| found == lineage);
+    pki::certificates_of(&context.ca_pem).is_ok_and(|all| all.iter().any(|ca| is_of_lineage(ca)))
+}
 
 /// Whether a context has a token for this cluster. A restored copy has the same lineage, so an address must match too.
 pub(super) fn leads_to(context: &Context, lineage: &str, addrs: &[String]) -> bool {
-    let is_of_lineage = |der: &[u8]| pki::lineage_of_ca(der).is_ok_and(|found| found == lineage);
-    let trusts_it = pki::certificates_of(&context.ca_pem)
-        .is_ok_and(|all| all.iter().any(|ca| is_of_lineage(ca)));
-    trusts_it
+    trusts(context, lineage)
         && !context.token.reveal().is_empty()
         && context.addrs.iter().any(|address| addrs.contains(address))
 }
@@ -71,7 +75,9 @@ pub(super) async fn survey(state: &mut State, targets: &mut [Target], limit: Dur
     }
 
     let client = state.client(if will_start { QUESTION_LIMIT } else { limit })?;
-    match Box::pin(read(state, &client)).await {
+    let reading = Box::pin(read(state, &client));
+    let cluster = if will_start { reading.await } else { needing_quorum(&client, reading).await };
+    match cluster {
         Ok(cluster) => {
             state.place_founders(targets, Some(&cluster))?;
             replace::assign(targets, &cluster, &Node::list(&client).await?)

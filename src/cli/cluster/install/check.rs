@@ -126,16 +126,36 @@ impl Target {
         ))
     }
 
+    /// Compares its replica with the first that has the latest epoch of its lineage.
+    fn other_cluster(&self, targets: &[Self]) -> Option<String> {
+        let related = targets
+            .iter()
+            .filter(|other| other.holds_replica() && other.facts.replica == self.facts.replica);
+        let latest = related.rev().max_by_key(|other| other.facts.epoch)?;
+        if !self.holds_replica() || self.facts.cluster == latest.facts.cluster {
+            return None;
+        }
+
+        let name = &latest.machine.destination;
+        let mut problem = format!(
+            "its replica and that of {name} are of different clusters, as after a restore; list only one of them"
+        );
+        if let Some(epoch) = self.facts.epoch.filter(|_| self.facts.epoch < latest.facts.epoch) {
+            problem.push_str(&format!(
+                ". Its own is the earlier one: if you have recovered the cluster on {name}, run `systemctl stop \
+                 palisade && mv -T /var/lib/palisade /var/lib/palisade-epoch-{epoch}` as root on {}, and repeat \
+                 this command to give it a new replica",
+                self.machine.address
+            ));
+        }
+        Some(problem)
+    }
+
     fn clash(&self, earlier: &[Self]) -> Option<String> {
         earlier.iter().find_map(|other| {
             let (name, other_name) = (&self.facts.hostname, &other.machine.destination);
             if other.machine.address == self.machine.address {
                 return Some(format!("it is the same machine as {other_name}"));
-            }
-            if self.holds_replica() && other.holds_replica() && self.facts.cluster != other.facts.cluster {
-                return Some(format!(
-                    "its replica and that of {other_name} are of different clusters, as after a restore; list only one of them"
-                ));
             }
             (self.runs_agent && other.runs_agent && *name == other.facts.hostname).then(|| {
                 format!("its host name {name:?} is also that of {other_name}; nodes need different names")
@@ -152,6 +172,7 @@ pub(super) fn check(targets: &[Target], package: &Package, lineage: Option<&str>
         let problem = target
             .problem(package, lineage)
             .or_else(|| target.clash(&targets[..index]))
+            .or_else(|| target.other_cluster(targets))
             .or_else(|| target.mixed_release(package, targets));
         if let Some(problem) = problem {
             failure = failure.note(format!("{}: {problem}", target.machine.destination));
@@ -230,6 +251,21 @@ pub(super) mod tests {
 
         targets[0].facts.version = Some("0.4.0".into());
         assert!(targets[1].mixed_release(&package, &targets).unwrap().contains("has 0.4.0"));
+    }
+
+    #[test]
+    fn only_replicas_of_an_earlier_epoch_are_told_to_make_way() {
+        let targets = [(1, 1), (2, 2), (3, 1)].map(|(id, epoch)| {
+            let mut holder = target(id);
+            holder.facts.replica_id = Some(u64::from(id));
+            holder.facts.cluster = Some(format!("cl_{epoch}"));
+            holder.facts.epoch = Some(epoch);
+            holder
+        });
+        assert_eq!(targets[1].other_cluster(&targets), None);
+        for earlier in [&targets[0], &targets[2]] {
+            assert!(earlier.other_cluster(&targets).unwrap().contains("palisade-epoch-1"));
+        }
     }
 
     #[test]

@@ -51,6 +51,7 @@ if [ -e $dir/identity.json ]; then
     echo "replica=$(field $dir lineage)"
     echo "replica-id=$(field $dir replica)"
     echo "cluster=$(field $dir cluster)"
+    echo "epoch=$(field $dir epoch)"
 elif [ ! -e $dir/.installing ] && ls -A $dir 2>/dev/null | grep -qvx -e lost+found -e LOCK; then
     echo replica=unknown
 fi
@@ -87,6 +88,8 @@ pub(super) struct Facts {
     pub replica_id: Option<u64>,
     /// The id of its replica's cluster.
     pub cluster: Option<String>,
+    /// The epoch of that cluster.
+    pub epoch: Option<u64>,
     /// The lineage that its agent has joined.
     pub agent: Option<String>,
     /// The id of its node.
@@ -127,6 +130,7 @@ impl Facts {
             replica: get("replica"),
             replica_id: get("replica-id").and_then(|id| id.parse().ok()),
             cluster: get("cluster"),
+            epoch: get("epoch").and_then(|epoch| epoch.parse().ok()),
             agent: get("agent"),
             node: get("node"),
         }

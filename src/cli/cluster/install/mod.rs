@@ -362,7 +362,8 @@ impl Install {
             self.report_missing_tools(target)?;
         }
 
-        let wireguard = if self.no_network { None } else { network::port(earlier).await? };
+        let wireguard =
+            if self.no_network { None } else { network::port(earlier, targets).await? };
         Box::pin(ports::check(targets, Ports { wireguard, ..self.ports(targets) })).await
     }
 

@@ -17,12 +17,17 @@ fn nodes(network: &Value) -> impl Iterator<Item = &Value> {
 }
 
 /// The UDP port that the nodes use, or will use. `None` if the network is off, or the cluster cannot say.
-pub(super) async fn port(earlier: Option<&State>) -> Outcome<Option<u16>> {
+pub(super) async fn port(earlier: Option<&State>, targets: &[Target]) -> Outcome<Option<u16>> {
     let Some(state) = earlier.filter(|state| !state.owes_network()) else {
         return Ok(Some(WIREGUARD_PORT_DEFAULT));
     };
-    let client = state.client(QUESTION_LIMIT)?;
+
     // A later step starts the replicas that are down.
+    let holders = targets.iter().filter(|target| target.holds_replica());
+    if holders.filter_map(|target| target.replica.as_ref()).all(|replica| replica.is_stopped) {
+        return Ok(None);
+    }
+    let client = state.client(QUESTION_LIMIT)?;
     let Ok(network) = Box::pin(client.call(Call::get(format!("{BASE}/network")))).await else {
         return Ok(None);
     };

@@ -12,7 +12,7 @@ use super::{
     records::Cluster,
     ssh::Machine,
     state::{State, failed},
-    wait::until_ready,
+    wait::{needing_quorum, until_ready},
 };
 use crate::replica::dir::IDENTITY;
 
@@ -49,7 +49,8 @@ pub(super) async fn start(
             let (status, reason) = client.ask(&address, "/readyz").await.map_err(Failure::from)?;
             Ok(if status == 200 { None } else { Some(reason) })
         };
-        until_ready(machine, REPLICA_UNIT, limit, obstacle).await?;
+        let ready = Box::pin(until_ready(machine, REPLICA_UNIT, limit, obstacle));
+        needing_quorum(client, ready).await?;
     }
     Ok(())
 }

@@ -88,7 +88,7 @@ impl Install {
         }
 
         let failure = Failure::new(Exit::Error, "the cluster runs, but not everything is back");
-        // The current context may still be that of the old cluster.
+        // The current context may be that of another cluster.
         let palisade = format!("`palisade --context {} ", state.context.name);
         let notes = report.problems.iter().map(|problem| problem.replace("`palisade ", &palisade));
         Err(notes.fold(failure, Failure::note).hint(CONTINUE))

@@ -294,8 +294,15 @@ fn restore(
 
     let reader = BackupReader::open(&options.file).map_err(unusable)?;
     let (mut contexts, _lock) = Contexts::hold(context_file)?;
+    let current = contexts.current.as_deref().and_then(|name| contexts.get(name));
+    let replaces_current =
+        marker.password.is_none() && current.is_some_and(|old| adopt::trusts(old, &marker.lineage));
     let (restored, notes) =
         restore_from(reader, options, Trust::Backup, Some(&machines), |context| {
+            if replaces_current {
+                contexts.current = Some(context.name.clone());
+                output::say(format!("the current context is now {:?}", context.name));
+            }
             contexts.put_new(context.clone()).into_iter().for_each(output::say);
             contexts.save(context_file)
         })?;
