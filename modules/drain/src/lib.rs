@@ -9,6 +9,7 @@
 mod open;
 mod plan;
 mod steps;
+mod ties;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -89,7 +90,8 @@ impl Drains {
         submit(cx, tx, node, options, false)
     }
 
-    /// The names of the instances that a drain could not move now, by id. It omits those whose volumes have a standby.
+    /// The names of the instances that a drain could not move now, or that are [tied to the node's
+    /// address](Self::tied_to_address), by id. It omits those whose volumes have a standby.
     ///
     /// # Errors
     /// A record cannot be read.
@@ -100,9 +102,23 @@ impl Drains {
         node: &Node,
     ) -> Result<BTreeMap<InstanceId, String>> {
         let switches = switches(cx, view, node)?;
-        let mut blocked = plan::of(cx, view, node, (false, false))?.into_blocked();
-        blocked.retain(|id, _| !switches.contains_key(id));
-        Ok(blocked)
+        let tied = self.tied_to_address(cx, view, node)?;
+        let mut immovable = plan::of(cx, view, node, (false, false))?.into_immovable(&tied);
+        immovable.retain(|id, _| !switches.contains_key(id));
+        Ok(immovable)
+    }
+
+    /// The instances that publish a fixed port outside the cluster. Their clients would not find them on another node.
+    ///
+    /// # Errors
+    /// A record cannot be read.
+    pub fn tied_to_address(
+        &self,
+        cx: &Context,
+        view: &View,
+        node: &Node,
+    ) -> Result<BTreeSet<InstanceId>> {
+        Ok(ties::published_ports(cx, view, &node.id)?.into_keys().collect())
     }
 }
 

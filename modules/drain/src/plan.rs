@@ -15,7 +15,7 @@ use palisade_state::{Tx, View};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::{open, steps};
+use crate::{open, steps, ties};
 
 /// Input of `nodes.drainPlan`.
 #[derive(Deserialize, JsonSchema)]
@@ -49,11 +49,14 @@ pub struct DrainPlan {
 }
 
 impl DrainPlan {
-    /// The names of the instances that would block the drain, by id.
-    pub fn into_blocked(self) -> BTreeMap<InstanceId, String> {
-        let blocked =
-            self.items.into_iter().filter(|item| matches!(item.action, DrainAction::Block));
-        blocked.map(|item| (item.id, item.name)).collect()
+    /// The names of the instances that would block the drain, or would move although they are `tied`, by id.
+    pub fn into_immovable(self, tied: &BTreeSet<InstanceId>) -> BTreeMap<InstanceId, String> {
+        let immovable = self.items.into_iter().filter(|item| match item.action {
+            DrainAction::Block => true,
+            DrainAction::Move => tied.contains(&item.id),
+            DrainAction::Stop | DrainAction::Wait | DrainAction::Force => false,
+        });
+        immovable.map(|item| (item.id, item.name)).collect()
     }
 }
 
@@ -159,10 +162,44 @@ fn instance(
 fn notes(cx: &Context, view: &View, node: &Node, force: bool) -> Result<Vec<String>> {
     let recorded = cx.service::<dyn Cordon>()?.drains(&mut Tx::new(view.clone()), &node.id)?;
     let earlier = open::drains(cx, view, &node.id, &recorded)?.into_iter().map(|job| match force {
-        true => format!("it would take over from job {}", job.id),
-        false => format!("it would wait for job {}; a forced drain takes over", job.id),
+        true => format!("this drain will take over from job {}", job.id),
+        false => format!(
+            "this drain will wait for job {0}; end that one with `palisade job cancel {0}`",
+            job.id
+        ),
     });
     Ok(earlier.chain(steps::agent_blocker(node)).collect())
+}
+
+/// Warns of the ports that change their address, and of data that no drain can move.
+fn instance_notes(
+    cx: &Context,
+    view: &View,
+    node: &Node,
+    items: &[DrainPlanItem],
+) -> Result<Vec<String>> {
+    let mut notes = Vec::new();
+    let published = ties::published_ports(cx, view, &node.id)?;
+    for item in items {
+        let Some(ports) = published.get(&item.id) else { continue };
+        let ports: Vec<String> = ports.iter().map(u16::to_string).collect();
+        notes.push(format!(
+            "{} publishes port {} on {}; once it moves, clients must use another node's address, \
+             and it does not move back",
+            item.name,
+            ports.join(", "),
+            node.name
+        ));
+    }
+
+    for name in ties::with_image_data(cx, view, &node.id)? {
+        notes.push(format!(
+            "{name} has data in its image's VOLUME, which even --move-volumes cannot move; copy it to a \
+             named volume, or set task.container.keepImageVolumes to false to give it up. With --force, \
+             the instance stops at the deadline and waits for this node"
+        ));
+    }
+    Ok(notes)
 }
 
 pub fn of(
@@ -198,5 +235,8 @@ pub fn of(
             item.action = if force { DrainAction::Force } else { DrainAction::Block };
         }
     }
-    Ok(DrainPlan { node: node.name.clone(), items, notes: notes(cx, view, node, force)? })
+
+    let mut notes = notes(cx, view, node, force)?;
+    notes.extend(instance_notes(cx, view, node, &items)?);
+    Ok(DrainPlan { node: node.name.clone(), items, notes })
 }

@@ -30,7 +30,7 @@ pub struct Downtime {
     instances: Vec<String>,
 }
 
-/// Finds the nodes that no drain can empty, because they hold data or are alone in their pool.
+/// Finds the nodes that cannot be emptied, because they hold data, publish a fixed port or are alone in their pool.
 pub fn downtime(cx: &Context, view: &View, nodes: &[Node]) -> Result<Vec<Downtime>> {
     let mover = cx.service::<dyn Mover>()?;
     let drains = cx.service::<Drains>()?;
@@ -44,8 +44,9 @@ pub fn downtime(cx: &Context, view: &View, nodes: &[Node]) -> Result<Vec<Downtim
     let mut found = Vec::new();
     for node in nodes {
         let is_alone = pool_sizes.get(&node.pool) == Some(&1);
+        let published = drains.tied_to_address(cx, view, node)?;
         let mut tied = mover.occupants(view, &node.id)?;
-        tied.retain(|occupant| is_alone || occupant.has_volume);
+        tied.retain(|occupant| is_alone || occupant.has_volume || published.contains(&occupant.id));
         if tied.is_empty() {
             continue;
         }
@@ -70,18 +71,22 @@ pub fn downtime(cx: &Context, view: &View, nodes: &[Node]) -> Result<Vec<Downtim
     Ok(found)
 }
 
-/// The instances that stay when a node's turn comes. One without data must be in `announced`: it may lack a place only
-/// for a moment, because the previous node has just come back.
+/// The instances that stay when a node's turn comes. One without data or a published port must be in `announced`: it
+/// may lack a place only for a moment, because the previous node has just come back.
 pub fn staying(
     cx: &Context,
     view: &View,
     node: &Node,
     announced: &BTreeSet<InstanceId>,
 ) -> Result<BTreeSet<InstanceId>> {
-    let immovable = cx.service::<Drains>()?.immovable(cx, view, node)?;
+    let drains = cx.service::<Drains>()?;
+    let immovable = drains.immovable(cx, view, node)?;
+    let published = drains.tied_to_address(cx, view, node)?;
+
     let mut staying = BTreeSet::new();
     for occupant in cx.service::<dyn Mover>()?.occupants(view, &node.id)? {
-        let may_stay = occupant.has_volume || announced.contains(&occupant.id);
+        let is_tied = occupant.has_volume || published.contains(&occupant.id);
+        let may_stay = is_tied || announced.contains(&occupant.id);
         if may_stay && immovable.contains_key(&occupant.id) {
             staying.insert(occupant.id);
         }

@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use palisade_client::{BASE, Call, segment};
+use palisade_client::{BASE, Call, Client, segment};
 use serde_json::{Value, json};
 
-use super::follow::Submit;
+use super::follow::{Submit, submitted};
 use crate::{
     Session,
     args::duration,
@@ -40,14 +40,17 @@ impl Drain {
             input["moveVolumes"] = true.into();
         }
         let call = Call::post(path.clone()).json(input);
-        if !self.submit.dry_run {
-            return self.submit.send(session, call).await;
-        }
         let (client, whose) = (session.client()?, &self.submit.whose);
-        let mut job = client.call(whose.say(call).dry_run(true)).await?.body;
         let plan = Call::get(format!("{path}-plan"))
             .query_some("force", self.force.then_some("true"))
             .query_some("moveVolumes", self.move_volumes.then_some("true"));
+        if !self.submit.dry_run {
+            warn(&client, whose.say(plan)).await?;
+            let job = submitted(session, client.call(whose.say(call)).await?)?;
+            return self.submit.announce_and_wait(session, &client, &job).await;
+        }
+
+        let mut job = client.call(whose.say(call).dry_run(true)).await?.body;
         match client.call(whose.say(plan)).await.map_err(Failure::from) {
             Ok(plan) => job["plan"] = plan.body,
             // The node exists, so it is the route that is missing.
@@ -62,6 +65,24 @@ impl Drain {
             _ => Ok(()),
         }
     }
+}
+
+/// Prints the notes of the drain's plan. A cluster that gives no plan may still accept the drain.
+async fn warn(client: &Client, plan: Call) -> Outcome {
+    match client.call(plan).await.map_err(Failure::from) {
+        Ok(plan) => {
+            for note in plan.body["notes"].as_array().into_iter().flatten() {
+                output::say(format!("warning: {}", cell(note, "")));
+            }
+        }
+        Err(failure) => match failure.exit {
+            Exit::Unavailable | Exit::TimedOut => return Err(failure),
+            // The replica is too old, or the node is unknown, which the drain itself reports.
+            Exit::NotFound => {}
+            _ => output::say(format!("warning: cannot preview the drain: {}", failure.detail)),
+        },
+    }
+    Ok(())
 }
 
 fn render(plan: &Value) -> String {

@@ -124,3 +124,44 @@ fn an_instance_without_data_stays_only_if_it_was_announced() {
     world.pass(3);
     assert_eq!(world.ended(&id), ["failed", "n0 failed DRAIN_FAILED"]);
 }
+
+/// Runs `web-1` with this port on one of two nodes, and names that node.
+fn serving(port: &Value) -> (World, String) {
+    let world = World::new(1);
+    let spec = json!({"name": "web", "task": {"command": ["server"]}, "ports": [port]});
+    world.call("workloads.apply", spec);
+    world.pass(1);
+    let instance = palisade_workloads::placed::find(&world.bench.view(), "web-1", None).unwrap();
+    (world, instance.node_name)
+}
+
+#[test]
+fn an_instance_with_a_published_fixed_port_stays_at_its_address() {
+    let (world, node) = serving(&json!({"name": "http", "port": 8080}));
+    let plan = || world.call("nodes.drainPlan", json!({"node": node}));
+    let before = plan();
+    assert_eq!(before["items"][0]["action"], "move", "{before}");
+    assert!(before["notes"][0].to_string().contains("web-1 publishes port 8080"), "{before}");
+
+    let reboot = world.call("fleet.reboot", json!({"inPlace": true, "target": {"nodes": [node]}}));
+    assert_eq!(reboot["downtime"], json!([{"node": node, "instances": ["web-1"]}]));
+    world.settle();
+    world.answer(&node, &succeeded(Value::Null));
+    assert_eq!(world.answer(&node, &succeeded(Value::Null)).payload, json!({"bootId": ""}));
+    boot(&world, &node);
+    assert_eq!(world.ended(reboot["id"].as_str().unwrap())[1], format!("{node} succeeded"));
+    assert_eq!(
+        plan()["items"][0]["id"],
+        before["items"][0]["id"],
+        "the same instance is still there"
+    );
+}
+
+#[test]
+fn an_assigned_port_does_not_tie_an_instance_to_its_node() {
+    let (world, node) = serving(&json!({"name": "http"}));
+    assert_eq!(world.call("nodes.drainPlan", json!({"node": node}))["notes"], json!([]));
+
+    let reboot = world.call("fleet.reboot", json!({"inPlace": true, "target": {"nodes": [node]}}));
+    assert_eq!(reboot["downtime"], Value::Null);
+}

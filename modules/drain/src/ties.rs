@@ -1,0 +1,40 @@
+//! What the specs of a node's instances tie to that node.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use palisade_capacity::moves::{Blocker, Mover};
+use palisade_contract::{Context, InstanceId, NodeId, Result};
+use palisade_state::View;
+use palisade_workloads::directory::WorkloadDirectory;
+
+/// The fixed ports at which clients outside the cluster reach each instance. Those of `mode: perNode` are left out,
+/// because they return to their node.
+pub fn published_ports(
+    cx: &Context,
+    view: &View,
+    node: &NodeId,
+) -> Result<BTreeMap<InstanceId, BTreeSet<u16>>> {
+    let mut found = BTreeMap::new();
+    for group in cx.service::<dyn WorkloadDirectory>()?.on_node(view, node)? {
+        let open = group.spec.ports.iter().filter(|entry| !entry.private);
+        let ports: BTreeSet<u16> = open.filter_map(|entry| entry.port).collect();
+        if !ports.is_empty() && !group.spec.is_per_node() {
+            found.extend(group.instances.into_iter().map(|id| (id, ports.clone())));
+        }
+    }
+    Ok(found)
+}
+
+/// The names of the instances whose only data is in their image's `VOLUME`.
+pub fn with_image_data(cx: &Context, view: &View, node: &NodeId) -> Result<Vec<String>> {
+    let mover = cx.service::<dyn Mover>()?;
+    let image_data = Some(Blocker::Volume("its image's VOLUME".to_owned()));
+
+    let mut names = Vec::new();
+    for occupant in mover.occupants(view, node)? {
+        if occupant.has_volume && mover.preview(cx, view, &occupant.id)? == image_data {
+            names.push(occupant.name);
+        }
+    }
+    Ok(names)
+}
