@@ -197,7 +197,8 @@ fn the_newest_rows_are_of_every_table() {
 
 /// Where an object is a map by names of its own, in which what is added is another entry, and what gets no field in a minor
 /// release: a reference to a secret, which serde buffers, and the tag of a probe.
-const MAPS: [&str; 33] = [
+const MAPS: [&str; 34] = [
+    "/rehearsalUsers",
     "/record/variables",
     "/machineCost",
     "/sysctls",

@@ -27,6 +27,7 @@ mod discovery;
 pub mod effects;
 mod failover;
 pub mod harms;
+mod image_volumes;
 pub mod known;
 mod lookup;
 mod membership;

@@ -17,6 +17,7 @@ pub(crate) use palisade_plan::volume_names::owner;
 use palisade_state::View;
 
 use crate::{
+    image_volumes,
     plan::{
         adopt::allows,
         demand::demand,
@@ -25,7 +26,6 @@ use crate::{
     },
     records::{BY_NAME, WORKLOADS, WorkloadRow},
     shared, versions,
-    volumes::image_data,
 };
 
 /// How many nodes are tried.
@@ -119,7 +119,7 @@ impl Group {
         newest: Option<&WorkloadRow>,
     ) -> Result<Self> {
         for name in names.clone() {
-            names.extend(image_data::kept_with(view, tenant, &name)?);
+            names.extend(image_volumes::kept_with(view, tenant, &name)?);
         }
         let mut queue = Vec::from_iter(names.clone());
         let mut users = BTreeMap::new();
@@ -163,7 +163,7 @@ impl Group {
         for User { workload, numbers } in users.values() {
             let mut rows = crate::lookup::instances_of(view, &workload.id)?;
             rows.retain(|row| row.is_live() && !row.is_cut_off() && numbers.contains(&row.number));
-            rows.retain(|row| !image_data::is_all_in(row, &names));
+            rows.retain(|row| !image_volumes::is_all_in(row, &names));
             let row = rows.into_iter().find(|row| row.keeps_image_data(&workload.spec));
             with_image_data = with_image_data.or(row.map(|row| row.name));
         }

@@ -271,7 +271,7 @@ impl Cluster for Snapshot<'_> {
     }
 
     fn image_volumes(&self, tenant: &str, workload: &str) -> Result<Vec<VolumeRow>> {
-        crate::volumes::image_data::of_workload(&self.view, tenant, workload)
+        crate::image_volumes::of_workload(&self.view, tenant, workload)
     }
 
     fn is_losing_volume(&self, row: &InstanceRow) -> Result<bool> {

@@ -187,7 +187,7 @@ fn act(cx: &Context, tx: &mut Tx, plan: &mut ReconcilePlan, action: Action) -> R
                 }
             }
             row.instance.set_volumes(ids);
-            crate::volumes::image_data::note_holder(tx, row)?;
+            crate::image_volumes::note_holder(tx, row)?;
             cx.ports.capacity.get()?.demand(tx, &request)?;
         }
         Action::Adopt(id) => {

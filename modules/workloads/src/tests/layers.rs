@@ -10,6 +10,7 @@ const LAYERS: &[&str] = &[
     "plan",
     "cache",
     "lookup",
+    "image_volumes",
     "versions",
     "network",
     "known",

@@ -37,7 +37,7 @@ pub fn policy(view: &View, volume: &VolumeRow) -> Result<Option<Policy>> {
 
     // Nobody has asked for such a volume, so its backup neither stops the instance nor runs commands in it.
     if volume.is_of_image() {
-        policy.volumes = image_data::kept_with(view, &volume.tenant, &volume.name)?;
+        policy.volumes = crate::image_volumes::kept_with(view, &volume.tenant, &volume.name)?;
         policy.spec.before.clear();
         policy.spec.after.clear();
         if policy.spec.consistency != BackupConsistency::Live {
