@@ -253,7 +253,7 @@ mod tests {
     #[test]
     fn a_name_spells_the_path_of_an_images_volume() {
         assert_eq!(of_image_path("/var/lib/mysql").unwrap(), "VOLUME-var-lib-mysql");
-        for path in ["/data", "/home/node/.n8n", "/a-b_c/X 1~é"] {
+        for path in ["/data", "/var/app/.n8n", "/a-b_c/X 1~é"] {
             let name = own("db-1", &of_image_path(path).unwrap());
             assert_eq!(image_path(&Role::Replaced.name(&name, "3x")).unwrap(), path);
         }

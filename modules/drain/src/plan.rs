@@ -194,9 +194,9 @@ fn instance_notes(
 
     for name in ties::with_image_data(cx, view, &node.id)? {
         notes.push(format!(
-            "{name} has data in its image's VOLUME, which even --move-volumes cannot move; copy it to a \
-             named volume, or set task.container.keepImageVolumes to false to give it up. With --force, \
-             the instance stops at the deadline and waits for this node"
+            "{name} has data in its image's VOLUME, which --move-volumes leaves in place; if `palisade volume ls` \
+             lists it, use `palisade volume move`. Otherwise copy it to a named volume, or set \
+             task.container.keepImageVolumes to false to give it up"
         ));
     }
     Ok(notes)
