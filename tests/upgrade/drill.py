@@ -18,6 +18,8 @@ import machines
 import records
 from app import App
 from cluster import NODES, REPLICAS, Cluster, Failed, check, until
+from journal import Journal
+from ledger import Ledger
 from lifecycle import Lifecycle
 
 START = time.monotonic()
@@ -227,23 +229,40 @@ class Upgrade:
             self.verify(f"{node} runs the new binary")
 
 
-def upgrade_app(home: Path, old: Path, new: Path) -> None:
+def upgrade_apps(home: Path, old: Path, new: Path) -> None:
     """The second phase, in a cluster of its own."""
     home.mkdir()
     cluster = Cluster(home, old, new, machines.HOST)
     machines.form(cluster)
-    app = App(cluster)
-    Upgrade(cluster, lambda step: say(f"app: {step}: {app.verify()}")).run(machines.ADDRESSES)
+    machines.prepare_apps(cluster)
+    ledger = Ledger(cluster)
+    journal = None if cluster.old_version in ("0.3.0", "0.4.0") else Journal(cluster)
+    apps: list[App] = [ledger, journal] if journal else [ledger]
+    # The backup setting's first run has stopped and started the ledger's store.
+    ledger.until_stored("the ledger", ledger.acknowledged)
+    for app in apps:
+        app.start_load()
+
+    Upgrade(cluster, lambda step: say(f"{step}: {'; '.join(app.verify() for app in apps)}")).run(machines.ADDRESSES)
     # The agents replace their routers, and the load must cover that.
     find = "find -L /proc/[0-9]*/exe -samefile bin/old || true"
     until("the old binary's last process to exit", lambda: not cluster.run("sh", "-c", find))
-    app.deploy_again()
-    say("app: an unchanged `up` restarted nothing, and an update and a rollback failed no request")
-    app.use_volume()
-    say("app: the volume moved, and the backups of both releases were restored")
+    if journal:
+        journal.back_up_with_pause()
+        say("journal: an unchanged `up` and a backup of the cluster restarted nothing")
+    ledger.deploy_again()
+    say("ledger: an unchanged `up` restarted nothing, and an update and a rollback failed no request")
+    ledger.use_volume()
+    say("ledger: the volume moved, and the backups of both releases were restored")
     until("a doctor without errors", lambda: cluster.cli("new", "doctor"), 60)
-    cluster.cli("new", "down")
-    until("the containers to stop", lambda: not machines.containers(cluster))
+    ledger.remove()
+    if journal:
+        journal.fail_over()
+        journal.restore_old_backup()
+        say("journal: a switch and a takeover lost no write, and the old release's backup was restored")
+        journal.remove()
+    else:
+        say(f"not covered: release {cluster.old_version} has no fail-over or backup setting")
     for name in sorted(cluster.running):
         cluster.stop(name)
 
@@ -295,7 +314,7 @@ def run(home: Path, old: Path, new: Path) -> None:
     if cluster.old_version in ("0.1.0", "0.2.0"):
         say(f"not covered: release {cluster.old_version} has no apps, routes, cluster network or volume backups")
     else:
-        upgrade_app(home / "app", old, new)
+        upgrade_apps(home / "app", old, new)
     check(not drill.failed_steps, f"records changed at these steps: {drill.failed_steps}")
     errors = logged_errors(home)
     check(not errors, "errors were logged:\n" + "\n".join(errors[:20]))

@@ -1,7 +1,9 @@
 """Two nodes on a bridge, each with its own network namespace and Docker engine. They end with the drill's PID namespace."""
 
 import os
+import shutil
 import subprocess
+from pathlib import Path
 
 import records
 from cluster import Cluster, until
@@ -25,14 +27,15 @@ def docker(cluster: Cluster, node: str, *arguments: str) -> str:
     return cluster.run("docker", "--host", f"unix://{cluster.home}/{node}.sock", *arguments)
 
 
-def containers(cluster: Cluster) -> list[str]:
-    """Returns the node, workload, ID and start time of each running container."""
+def containers(cluster: Cluster, app: str) -> list[str]:
+    """Returns the node, workload, ID and start time of each running container of the app."""
     fields = '{{index .Config.Labels "palisade.workload"}} {{.Id}} {{.State.StartedAt}}'
-    return sorted(
+    found = (
         f"{node} {docker(cluster, node, 'inspect', '--format', fields, container).strip()}"
         for node in ADDRESSES
         for container in docker(cluster, node, "ps", "--quiet").split()
     )
+    return sorted(one for one in found if f" {app}-" in one)
 
 
 def add_node(cluster: Cluster, node: str) -> None:
@@ -64,3 +67,14 @@ def form(cluster: Cluster) -> None:
         add_node(cluster, node)
     until("the cluster network", lambda: cluster.cli("old", "network", "enable"))
     cluster.cli("old", "ingress", "enable", "--local-ca")
+
+
+def prepare_apps(cluster: Cluster) -> None:
+    """Copies the project, builds its image on the first node, and creates the store for backups."""
+    home = cluster.home
+    shutil.copytree(Path(__file__).parent / "project", home, dirs_exist_ok=True)
+    cluster.run("install", "-D", shutil.which("busybox") or "busybox", "image/bin/busybox")
+    docker(cluster, "node-1", "build", "--tag", "localhost/ledger:1", "image")
+    (home / "store").mkdir()
+    (home / "password").write_text("the password of the drill's backups")
+    cluster.cli("old", "volume-store", "set", "default", "--url", f"{home}/store", "--password-file", "password")
