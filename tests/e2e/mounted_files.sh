@@ -72,8 +72,10 @@ dc run --rm web sh -c 'echo 2 >/code/static/a.css'
 is "$(deployed proxy 'cat /static/a.css')" 2 collectstatic
 
 echo "a stop names the data that stays on the node"
-dc stop db 2>../said; says "./data lacks what its service has written"
-dc start db
+for command in stop kill; do
+    dc $command db 2>../said; says "./data lacks what its service has written"
+    dc start db
+done
 
 echo "links arrive only if they stay in the directory"
 dc run --rm certbot sh -c 'cd /certs; mkdir live all; echo pem >all/1; ln -s ../all/1 live/cert; ln -s ../src out'

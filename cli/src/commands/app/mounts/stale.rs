@@ -11,7 +11,7 @@ use crate::{
     output::{Outcome, say},
 };
 
-/// For `compose stop` and `down` of these services. It never keeps them from stopping.
+/// For the Compose commands that stop these services. It never keeps them from stopping.
 pub(in crate::commands::app) async fn warn_of_stale_data(
     client: &Client,
     project: &ProjectFlags,

@@ -167,6 +167,20 @@ impl Services {
         Mounts::of_services(&client, &compose.project, app, services).await?.send(&[]).await
     }
 
+    async fn stop(
+        &self,
+        compose: &Invocation<'_>,
+        services: &[String],
+        grace: Option<Duration>,
+    ) -> Outcome {
+        let change = Change { grace, ..Change::new(Operation::Stop, services.to_vec()) };
+        self.apply(compose, change).await?;
+
+        let (client, app) = (compose.session.client()?, (&self.target, &self.app));
+        Box::pin(warn_of_stale_data(&client, &compose.project, app, services)).await;
+        Ok(())
+    }
+
     /// Does nothing if the change has no services.
     async fn apply(&self, compose: &Invocation<'_>, change: Change) -> Outcome {
         if change.services.is_empty() {
@@ -224,12 +238,7 @@ impl Stop {
     pub(super) async fn run(self, compose: &Invocation<'_>) -> Outcome {
         let project = Services::read(compose, &self.services).await?;
         let chosen = project.choose(&self.services)?;
-        let grace = self.grace.map(Duration::from_secs);
-        let change = Change { grace, ..Change::new(Operation::Stop, chosen.clone()) };
-        project.apply(compose, change).await?;
-
-        let (client, app) = (compose.session.client()?, (&project.target, &project.app));
-        Box::pin(warn_of_stale_data(&client, &compose.project, app, &chosen)).await;
+        project.stop(compose, &chosen, self.grace.map(Duration::from_secs)).await?;
         if self.services.is_empty() {
             power::mention_schedules(&project.app);
         }
@@ -266,10 +275,7 @@ impl Kill {
 
         // This is a stop, so that no restart policy starts them again.
         if self.signal == "KILL" && !chosen.is_empty() {
-            let grace = Some(Duration::ZERO);
-            return project
-                .apply(compose, Change { grace, ..Change::new(Operation::Stop, chosen) })
-                .await;
+            return project.stop(compose, &chosen, Some(Duration::ZERO)).await;
         }
 
         let running = power::with_process(&project.app, &chosen);

@@ -232,6 +232,10 @@ impl Rm {
             output::say("nothing is removed; -f removes without asking");
             return Ok(());
         }
+        if self.stop {
+            let (app, stopping) = ((&chosen.target, &chosen.app), Vec::from_iter(services.clone()));
+            Box::pin(warn_of_stale_data(&client, &chosen.project, app, &stopping)).await;
+        }
         let removal = Removal {
             volumes: if self.volumes { Volumes::Anonymous } else { Volumes::None },
             wait: Wait { no_wait: false, dry_run: compose.dry_run },
