@@ -245,11 +245,17 @@ impl Loop {
         }
     }
 
-    /// A beat that was not applied is repeated soon.
+    /// All workers beat at the same times of day, so that an idle log syncs their beats together. A wrong clock only
+    /// costs those syncs. A beat that was not applied is repeated soon.
     fn beat_pause(&self, applied: bool) -> Duration {
-        let rt = &*self.worker.context.rt;
-        let pause = jittered(rt, self.worker.options.beat).min(self.worker.options.beat);
-        if applied { pause } else { pause / 12 }
+        let (rt, beat) = (&*self.worker.context.rt, self.worker.options.beat);
+        let shortest = beat / 12;
+        if !applied {
+            return jittered(rt, shortest).min(shortest);
+        }
+
+        let beat_ms = u64::try_from(beat.as_millis()).unwrap_or(u64::MAX).max(1);
+        Duration::from_millis(beat_ms - rt.wall_ms() % beat_ms).max(shortest)
     }
 
     fn view(&self) -> View {

@@ -141,6 +141,29 @@ fn a_worker_alone_holds_all_shards_and_runs_what_is_enqueued() {
 }
 
 #[test]
+fn workers_that_start_at_different_times_beat_at_the_same_times() {
+    let times_of_beats = |start_ms| {
+        let rig = Rig::done(ShardBy::Key);
+        rig.rt.advance(Duration::from_millis(start_ms));
+        let _stop = rig.start();
+        rig.rt.advance(Duration::from_millis(10_000 - start_ms));
+
+        let mut times = vec![];
+        for _ in 0..90 {
+            let before = rig.store.view().applied();
+            rig.rt.advance(Duration::from_millis(100));
+            if rig.store.view().applied() != before {
+                times.push(rig.rt.wall_ms());
+            }
+        }
+        times
+    };
+    let first = times_of_beats(0);
+    assert_eq!(first.len(), 3);
+    assert_eq!(times_of_beats(1300), first);
+}
+
+#[test]
 fn work_that_waited_for_a_worker_is_run() {
     let rig = Rig::done(ShardBy::None);
     rig.enqueue("early");
