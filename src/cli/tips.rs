@@ -18,7 +18,7 @@ fn counterpart(root: &Command, parent: &str, word: &str) -> Option<String> {
         ("", "status") => "did you mean 'ps', 'app ls' or 'cluster status'?",
         ("app", "status") => "did you mean 'app show'?",
         ("" | "app", "backup" | "backups") => {
-            "did you mean 'cluster backups' or 'app snapshot --backup'?"
+            "did you mean 'cluster backups now' or 'app snapshot --backup'?"
         }
         ("", "restore") => "did you mean 'app restore', 'volume restore' or 'cluster restore'?",
         ("", "shell" | "sh" | "bash" | "ssh") => {

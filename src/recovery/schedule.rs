@@ -44,6 +44,9 @@ pub(super) struct Scheduled {
     /// Its wall-clock time.
     #[serde(default)]
     pub good_at_ms: u64,
+    /// The wall clock of the state that it holds, if it followed the cluster's backup setting.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub state_at_ms: Option<u64>,
     /// The file, as the replica that wrote it names it.
     #[serde(default)]
     pub file: String,

@@ -80,6 +80,12 @@ impl Status {
         }
     }
 
+    /// Whether a volume's backup needs specs that the last backup lacks. A failed attempt has its own retries.
+    fn is_behind(&self, cluster_ms: u64) -> bool {
+        let state_at_ms = self.row.state_at_ms.unwrap_or(self.row.good_at_ms);
+        self.row.failed_ms.is_none() && self.setting.needs_newer_than(state_at_ms, cluster_ms)
+    }
+
     pub fn finding(&self, wall_ms: u64) -> Result<Option<Finding>> {
         let is_overdue = self.is_overdue(wall_ms)?;
         let problem = match self.row.failed_ms {
@@ -127,6 +133,7 @@ impl StateBackups {
         let started = Scheduled {
             good_ms: Some(view.clock().now_ms),
             good_at_ms: context.rt.wall_ms(),
+            state_at_ms: Some(view.clock().wall_ms),
             replica: context.store.replica().0,
             rotations: palisade_pki::rotations(&view)?,
             ..Scheduled::default()
@@ -172,7 +179,8 @@ impl Reconciler for StateBackups {
         Box::pin(async move {
             let view = cx.view();
             let Some(status) = Status::read(&view)? else { return Ok(Run::Done) };
-            if !status.is_due(cx.context.rt.wall_ms(), palisade_pki::rotations(&view)?)? {
+            let is_due = status.is_due(cx.context.rt.wall_ms(), palisade_pki::rotations(&view)?)?;
+            if !is_due && !status.is_behind(view.clock().wall_ms) {
                 return Ok(Run::After(CHECK_EVERY));
             }
 
@@ -213,6 +221,17 @@ mod tests {
         }
         status.setting.generation += 1;
         assert!(status.is_due(13 * HOUR_MS, 0).unwrap());
+    }
+
+    #[test]
+    fn a_backup_is_behind_a_needed_change_only_by_the_clusters_clock() {
+        let mut status = backed_up_at_noon();
+        status.setting.needed_change_ms = Some(13 * HOUR_MS);
+        assert!(status.is_behind(14 * HOUR_MS));
+        assert!(!status.is_behind(12 * HOUR_MS), "the clock was ahead at that change");
+
+        status.row.state_at_ms = Some(13 * HOUR_MS + 1);
+        assert!(!status.is_behind(14 * HOUR_MS), "the replica's own clock is slow");
     }
 
     #[test]

@@ -130,6 +130,36 @@ fn the_recovery_file_brings_back_the_cluster_and_its_app() {
     run(&cluster, "down").ok();
 }
 
+#[test]
+fn a_backup_outside_the_schedule_also_saves_the_specs_that_a_rebuild_needs() {
+    if !has_restic() {
+        return;
+    }
+    let cluster = Replicas::start(1);
+    let _agent = Agent::start(&cluster);
+    until("a ready node", || {
+        run(&cluster, "node ls").ok().stdout.contains(" ready ").then_some(())
+    });
+    let store = cluster.home.path().join("store");
+    fs::create_dir(&store).unwrap();
+    run(&cluster, &format!("cluster backups set {}", store.display())).ok();
+    let has_state_backups = |wanted: usize| {
+        let names = fs::read_dir(store.join("_state")).unwrap().map(|entry| entry.unwrap().path());
+        let backups = names.filter(|path| path.extension().is_some_and(|end| end == "backup"));
+        (backups.count() == wanted).then_some(())
+    };
+
+    cluster.home.write("palisade.yaml", APP);
+    run(&cluster, "up").ok();
+    until("the state to follow the volume's first backup", || has_state_backups(2));
+
+    cluster.home.write("palisade.yaml", APP.replace("600", "601"));
+    run(&cluster, "up").ok();
+    run(&cluster, "app snapshot shop --backup").ok();
+    until("the state to follow a backup by hand", || has_state_backups(3));
+    run(&cluster, "down").ok();
+}
+
 /// Deploys an app that has no volume, and mounts sent files with this content. Returns their blob on the node.
 fn deploy_files(cluster: &Replicas, content: &str, more: &str) -> PathBuf {
     cluster.home.write("index.html", content);
@@ -168,6 +198,12 @@ fn a_restore_brings_back_sent_files_or_fails() {
     fs::remove_file(&blob).unwrap();
     run(&cluster, "app restore site").ok();
     assert_eq!(fs::read(&blob).unwrap(), content);
+
+    deploy_files(&cluster, "later", "");
+    let digest = format!("sha256:{}", blob.file_name().unwrap().display());
+    run(&cluster, &format!("upload rm {digest} --force")).ok();
+    run(&cluster, "app rollback site --to 1").ok();
+    assert!(run(&cluster, "upload ls -o json").ok().stdout.contains(&digest));
 
     fs::remove_file(deploy_files(&cluster, "never saved", "")).unwrap();
     run(&cluster, "app restore site").ends(1).says(&["not in a backup", "palisade up"]);

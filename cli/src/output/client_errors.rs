@@ -81,7 +81,7 @@ impl From<ContextError> for Failure {
             }
             ContextError::NoneChosen { .. } => Self::usage(text).hint(
                 "start a cluster with `palisade dev` (Linux) or `palisade cluster install`, add one with `palisade login` or \
-                 `palisade context add`, select one with `palisade context use NAME`, or pass --addr and --cacert",
+                 `palisade context add NAME --ssh HOST --admin USER`, select one with `palisade context use NAME`, or pass --addr and --cacert",
             ),
             ContextError::NoCa => Self::usage(text).hint("pass --cacert FILE or set PALISADE_CACERT; for a certificate from a public CA, pass --cacert system"),
             _ => Self::usage(text),

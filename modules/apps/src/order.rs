@@ -26,6 +26,8 @@ use crate::{
 pub enum DataPhase {
     Nothing,
     Snapshot,
+    /// These steps bring back images and files, before the rest.
+    AfterUploads(Vec<StepSpec>, Box<Self>),
     /// It begins with these steps, which bring back images and files.
     Restore(Vec<StepSpec>),
     /// It begins with these steps, which get the images.
@@ -172,6 +174,15 @@ impl Steps {
             DataPhase::Snapshot => {
                 let taking = take::Taking { occasion: Occasion::Deploy, ..take::Taking::default() };
                 self.end_phase("data:snapshot", take::TAKE, json!(taking));
+            }
+            DataPhase::AfterUploads(uploads, rest) => {
+                if !uploads.is_empty() {
+                    for step in uploads {
+                        self.push(step, []);
+                    }
+                    self.end_phase("data:uploaded", steps::JOIN, Value::Null);
+                }
+                self.data(*rest);
             }
             DataPhase::TakeOver(images) => {
                 for step in images {

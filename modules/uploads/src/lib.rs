@@ -98,13 +98,20 @@ impl Module for UploadsModule {
     }
 
     fn self_check(&self, cx: &Context, view: &View) -> Result<Vec<Finding>> {
-        let mut names = Vec::new();
+        let mut lost = Vec::new();
         for (_, row) in UPLOADS.all(view)? {
             let is_lost = methods::state(cx, view, &row.value)? == UploadState::Unavailable;
             if is_lost && !row.value.is_spare && row.value.unused_since_ms.is_none() {
-                names.push(row.value.name);
+                lost.push(row.value);
             }
         }
+        if !lost.is_empty() {
+            // A rebuild does not restore those that only past specs name.
+            let is_past = self.spec_tables.digests(view)?;
+            lost.retain(|row| is_past.get(&row.digest) != Some(&true));
+        }
+
+        let names = Vec::from_iter(lost.into_iter().map(|row| row.name));
         Ok(Vec::from_iter(names.first().map(|name| {
             Finding {
                 check: "uploads.unavailable".to_owned(),

@@ -540,6 +540,11 @@ fn verify_each(
         let event = json!({ "volume": volume.id, "name": volume.name, "backup": made.id, "store": data.store });
         tx.publish("volume.backedUp", &volume.tenant, format!("volume/{}", volume.id), &event);
 
+        // The schedule backs up the state too. A first backup, or one by hand, is of no use to a rebuild without that.
+        if volume.upkeep.last_backup.is_none() || !step.created_by.is_empty() {
+            stores::setting::require_present_specs(tx)?;
+        }
+
         let (upkeep, wall_ms) = (&mut volume.upkeep, tx.view().clock().wall_ms);
         let cron = data.spec.cron().filter(|_| upkeep.backup_due_ms.is_some());
         upkeep.backup_due_ms = cron.map(|cron| cron.next_after(wall_ms)).transpose()?.flatten();

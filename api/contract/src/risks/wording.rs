@@ -24,7 +24,7 @@ impl MachineLoss {
         match self.other_ingress_nodes {
             Some(0) => lines.push("stops  all routes: it is the only ingress node".to_owned()),
             Some(_) => lines.push(
-                "stops  its ingress: visitors need the address of another ingress node".to_owned(),
+                "stops  its ingress: visitors need another ingress node, or a public address that moves".to_owned(),
             ),
             None => {}
         }

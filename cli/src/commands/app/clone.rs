@@ -124,12 +124,18 @@ pub(super) fn describe(app: &Value) -> Option<String> {
 /// The password itself is left out, because this also goes to the logs of CI.
 pub(super) async fn say_limits(client: &Client, target: &Target) -> Outcome {
     let (app, argument) = (target.read(client).await?.json, target.argument());
+    let has_routes = !items(&app, "urls").is_empty();
     for (permit, limit) in limits(&app) {
+        if permit == "routes" && !has_routes {
+            continue;
+        }
         output::say(format!(
             "note: the clone has {limit} until `palisade app permit {argument} {permit}`"
         ));
         if permit == "routes" {
             output::say(format!("note: `palisade app password {argument}` prints that password"));
+        } else if permit == "ports" && !has_routes {
+            output::say(format!("note: `palisade ps --app {argument}` then shows their addresses"));
         }
     }
     Ok(())

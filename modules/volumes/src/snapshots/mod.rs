@@ -31,7 +31,7 @@ pub use upload::{Uploading, plan_backup};
 
 pub use crate::methods::{BACKUPS_WRITE, EXPORT, REPLACE};
 pub use crate::stores::sources::BackupSource;
-pub use crate::uploads::of_app::{restore_uploads, save_uploads};
+pub use crate::uploads::of_app::{restore_uploads, save_uploads, try_restore_uploads};
 use crate::{claims, history};
 
 /// What this module needs from the one that has apps.

@@ -361,6 +361,21 @@ fn disable(_: &MethodContext, tx: &mut Tx, _: Nothing) -> Result<BackupSettingRe
     record(tx)
 }
 
+/// Makes backups of the state and of uploads due, unless theirs are newer than every spec.
+pub(crate) fn require_present_specs(tx: &mut Tx) -> Result<()> {
+    let setting = tx.get(&SETTING, &KEY.to_owned())?;
+    let Some(mut setting) = setting.filter(|setting| setting.is_on) else { return Ok(()) };
+    let change_ms = backup_setting::last_change_ms(tx.view())?;
+    if setting.needed_change_ms == change_ms {
+        return Ok(());
+    }
+
+    setting.needed_change_ms = change_ms;
+    tx.put(&SETTING, &KEY.to_owned(), &setting)?;
+    crate::uploads::schedule::wake(tx)?;
+    Ok(tx.enqueue(STATE_BACKUP_KIND, KEY)?)
+}
+
 /// Wakes what follows the setting.
 pub(super) fn wake(tx: &mut Tx) -> Result<()> {
     for (id, _) in VOLUMES.all(tx.view())?.iter().take(WOKEN_MAX) {

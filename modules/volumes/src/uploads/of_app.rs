@@ -50,11 +50,33 @@ pub fn save_uploads(view: &View, specs: &[WorkloadSpec]) -> Result<Vec<StepSpec>
 /// # Errors
 /// A record cannot be read.
 pub fn restore_uploads(cx: &Context, view: &View, specs: &[WorkloadSpec]) -> Result<Vec<StepSpec>> {
+    Ok(transfer::steps("data:uploads", RESTORE, &lacking(cx, view, specs)?))
+}
+
+/// As [`restore_uploads`], if the cluster's backups are on. These steps only warn, because a node's container engine may
+/// still have an image.
+///
+/// # Errors
+/// A record cannot be read.
+pub fn try_restore_uploads(
+    cx: &Context,
+    view: &View,
+    specs: &[WorkloadSpec],
+) -> Result<Vec<StepSpec>> {
+    if backup_setting::read(view)?.is_none() || super::require_upgraded(view).is_err() {
+        return Ok(Vec::new());
+    }
+    let optional =
+        lacking(cx, view, specs)?.into_iter().map(|item| Item { is_optional: true, ..item });
+    Ok(transfer::steps("data:uploads", RESTORE, &Vec::from_iter(optional)))
+}
+
+fn lacking(cx: &Context, view: &View, specs: &[WorkloadSpec]) -> Result<Vec<Item>> {
     let mut lacking = Vec::new();
     for item in items(specs) {
         if cx.service::<Inventory>()?.holders(cx, view, &item.id)?.is_empty() {
             lacking.push(item);
         }
     }
-    Ok(transfer::steps("data:uploads", RESTORE, &lacking))
+    Ok(lacking)
 }

@@ -31,7 +31,8 @@ impl UploadBackups {
         let is_retry = !self.error.is_empty() && wall_ms >= self.started_at_ms + RETRY_MS;
         let was_clock_ahead = self.started_at_ms > wall_ms + RETRY_MS;
         let is_scheduled = is_scheduled_between(setting, self.started_at_ms, wall_ms)?;
-        Ok(self.job.is_none() && (is_retry || was_clock_ahead || is_scheduled))
+        let is_needed = setting.needs_newer_than(self.started_at_ms, wall_ms);
+        Ok(self.job.is_none() && (is_retry || was_clock_ahead || is_scheduled || is_needed))
     }
 
     /// Records the outcome of the job, if that has ended.

@@ -68,9 +68,17 @@ pub fn new(
 pub fn insert(cx: &Context, tx: &mut Tx, row: &mut MachineRow) -> Result<()> {
     let is_node_name =
         row.stage.is_some() && cx.ports.nodes.get()?.find_in(tx, &row.name)?.is_some();
-    if is_node_name || tx.get(&MACHINES, &row.id())?.is_some() {
+    let namesake = tx.get(&MACHINES, &row.id())?;
+    if is_node_name || namesake.is_some() {
         let detail = format!("a machine or node named {} already exists", row.name);
-        return Err(Error::new(Code::Conflict, detail).hint("choose another name"));
+        let hint = match namesake.filter(|other| other.failed && other.adoption.is_some()) {
+            Some(failed) => format!(
+                "its adoption has failed; first run `palisade machine rm {}`, which keeps the server",
+                failed.arguments()
+            ),
+            None => "choose another name".to_owned(),
+        };
+        return Err(Error::new(Code::Conflict, detail).hint(hint));
     }
     row.publish(tx, "machine.requested");
     if row.stage.is_some() {

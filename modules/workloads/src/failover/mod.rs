@@ -22,6 +22,8 @@ use crate::{lookup::instances_of, records::WORKLOADS, spec::WorkloadSpec};
 
 /// The most workloads that get a finding, and the most volumes that a verdict describes.
 const DESCRIBED_MAX: usize = 10;
+const PUBLISH_BY_ROUTE: &str = "replace the published port with a route, which every ingress node and the public \
+                                address serve (docs/guides/failover.md#published-ports)";
 
 /// The volumes of a spec's wanted instances that have a node.
 fn placed_volumes(view: &View, spec: &WorkloadSpec) -> Result<Vec<VolumeRow>> {
@@ -75,6 +77,23 @@ pub(crate) fn standby_lines(cx: &Context, view: &View, spec: &WorkloadSpec) -> R
     Ok(lines)
 }
 
+/// The warning for a published port, which a failover takes to the address of another node.
+pub(crate) fn port_warning(spec: &WorkloadSpec) -> Option<String> {
+    Some(format!("{}; {PUBLISH_BY_ROUTE}", moving_port(spec)?))
+}
+
+fn moving_port(spec: &WorkloadSpec) -> Option<String> {
+    if spec.failover_limits().is_none() || !spec.routes.is_empty() {
+        return None;
+    }
+    let public = spec.ports.iter().filter(|port| !port.private && !port.is_on_loopback());
+    let number = public.filter(|port| port.protocol.is_tcp()).find_map(|port| port.port)?;
+    Some(format!(
+        "port {number} is open only on the node that runs {}, so a failover changes its address",
+        spec.name
+    ))
+}
+
 /// Reports the workloads that ask for failover, and lack something for it other than a standby.
 pub(crate) fn findings(view: &View) -> Result<Vec<Finding>> {
     let mut findings = Vec::new();
@@ -92,6 +111,8 @@ pub(crate) fn findings(view: &View) -> Result<Vec<Finding>> {
             (why, admit::COVER_IMAGE_DATA)
         } else if let Some(why) = images::failure(view, workload)? {
             (why, "make the image available to that node, which tries again within an hour")
+        } else if let Some(why) = moving_port(spec) {
+            (why, PUBLISH_BY_ROUTE)
         } else {
             continue;
         };

@@ -347,6 +347,7 @@ fn homes(
 /// What replacing these instances does to their data, and settings that put the new ones at risk.
 fn warnings(after: &WorkloadRow, replaced: &[&InstanceRow]) -> Vec<String> {
     let mut warnings = Vec::from_iter(after.spec.stop_after_warning());
+    warnings.extend(crate::failover::port_warning(&after.spec));
     let is_bare = |row: &InstanceRow| {
         row.volumes.is_empty()
             && !row.keeps_image_data(&after.spec)

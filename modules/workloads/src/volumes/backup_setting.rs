@@ -4,7 +4,10 @@ use palisade_contract::Result;
 use palisade_state::{Table, View};
 use serde::{Deserialize, Serialize};
 
-use crate::spec::{BackupConsistency, Cron};
+use crate::{
+    records::WORKLOADS,
+    spec::{BackupConsistency, Cron},
+};
 
 /// Its only row has the key [`KEY`].
 pub const SETTING: Table<String, BackupSetting> = Table::new("backup_setting", &[]);
@@ -38,6 +41,10 @@ pub struct BackupSetting {
     /// Each week, a clone tests the backup of each small app.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub verifies: bool,
+    /// When a spec had last changed, as of the newest backup of a volume outside the schedule. A rebuild needs that spec
+    /// to use the backup. In wall-clock milliseconds.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub needed_change_ms: Option<u64>,
 }
 
 impl BackupSetting {
@@ -46,6 +53,21 @@ impl BackupSetting {
     pub fn cron(&self) -> Cron<'_> {
         Cron::new(&self.schedule, self.time_zone.as_deref())
     }
+
+    /// Whether a backup of the state or of uploads that began at `began_ms` is too old for the volumes' backups. A change
+    /// from a clock that was ahead does not count before its time, because no backup could be newer.
+    #[must_use]
+    pub fn needs_newer_than(&self, began_ms: u64, wall_ms: u64) -> bool {
+        self.needed_change_ms.is_some_and(|change_ms| began_ms <= change_ms && change_ms <= wall_ms)
+    }
+}
+
+/// When a workload's spec last changed, in wall-clock milliseconds.
+///
+/// # Errors
+/// A record cannot be read.
+pub fn last_change_ms(view: &View) -> Result<Option<u64>> {
+    Ok(WORKLOADS.all(view)?.iter().map(|(_, row)| row.value.updated_at_ms).max())
 }
 
 /// The setting, if it is on.

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use palisade_contract::{
+    Module as _,
     node::{Capability, InstancePhase, InstanceSpec, InstanceStatus, Node, NodeStatus, Wanted},
     node_spec::{self, NodeSpecRecord},
 };
@@ -13,6 +14,7 @@ use palisade_plan::{
     volumes::{Consistency, Order, WORK_COMMAND, Work},
     wire::PULL_ONLY,
 };
+use palisade_workloads::WorkloadsModule;
 
 use super::*;
 
@@ -219,6 +221,28 @@ fn what_cannot_fail_over_is_refused_before_anything_changes() {
     let error = site.team.lab.0.call(&admin(), "workloads.apply", &spec, false).unwrap_err();
     assert!(error.detail.contains("host path /srv/db"), "{error}");
     assert_eq!(site.team.lab.0.view().count(volumes::VOLUMES.name()), 0);
+}
+
+#[test]
+fn a_published_port_that_would_change_its_address_is_reported() {
+    let mut site = Site::new(&NODES);
+    for (port, is_reported) in [
+        (json!({"name": "http", "port": 8080}), true),
+        (json!({"name": "http", "port": 8080, "private": true}), false),
+        (json!({"name": "http"}), false),
+    ] {
+        let web = json!({"name": "web", "task": {"command": ["web"]}, "ports": [port]});
+        let workloads = [with(web, "update", json!({"minHealthy": "0s"}))];
+        let app = json!({"app": "shop", "tenant": "lab", "failover": true, "workloads": workloads});
+        let plan = site.team.lab.0.call(&site.team.requester, "apps.up", &app, true).unwrap();
+        assert_eq!(plan.to_string().contains("changes its address"), is_reported, "{plan}");
+
+        assert_eq!(site.up(json!(true), &workloads), "");
+        let (cx, view) = (&site.team.lab.0.cx, site.team.lab.0.view());
+        let findings = WorkloadsModule.self_check(cx, &view).unwrap();
+        let is_found = findings.iter().any(|one| one.message.contains("changes its address"));
+        assert_eq!(is_found, is_reported, "{findings:?}");
+    }
 }
 
 #[test]

@@ -7,10 +7,10 @@ mod request;
 mod volumes;
 
 use palisade_contract::{
-    Code, Error, MethodContext, Result, input::decode, upgrade::require_upgraded,
+    Code, Context, Error, MethodContext, Result, input::decode, upgrade::require_upgraded,
 };
-use palisade_state::{Tx, planted};
-use palisade_volumes::snapshots::restore_uploads;
+use palisade_state::{Tx, View, planted};
+use palisade_volumes::snapshots::{restore_uploads, try_restore_uploads};
 use palisade_workloads::{routing, shared};
 use serde_json::{Value, json};
 
@@ -175,6 +175,29 @@ fn compare(cx: &MethodContext, tx: &mut Tx, mut request: Request) -> Result<Comp
     Ok(Compared { record, request, before, resolved, plan, is_unchanged, has_starts, changed })
 }
 
+fn data_phase(
+    cx: &Context,
+    view: &View,
+    request: &Request,
+    resolved: &Resolved,
+    takes_snapshot: bool,
+) -> Result<DataPhase> {
+    if request.restore.is_some() {
+        return Ok(DataPhase::Restore(restore_uploads(cx, view, &resolved.specs())?));
+    }
+    if request.take_over.is_some() {
+        return Ok(DataPhase::TakeOver(preparations(resolved)));
+    }
+
+    let data = if takes_snapshot { DataPhase::Snapshot } else { DataPhase::Nothing };
+    // The nodes may have lost the images of an earlier deploy, as after a rebuild.
+    if let Cause::Rollback(_) = request.cause {
+        let uploads = try_restore_uploads(cx, view, &resolved.specs())?;
+        return Ok(DataPhase::AfterUploads(uploads, Box::new(data)));
+    }
+    Ok(data)
+}
+
 /// Admits a deploy, and stores it with its job.
 fn submit(cx: &MethodContext, tx: &mut Tx, compared: Compared) -> Result<Changed> {
     let Compared { record, request, before, resolved, mut plan, is_unchanged, mut changed, .. } =
@@ -215,14 +238,8 @@ fn submit(cx: &MethodContext, tx: &mut Tx, compared: Compared) -> Result<Changed
     let lost = effects::lost_by_deploy(&cx.context, tx.view(), &plan, &resolved)?;
     let (approvals, approval) =
         deploy::approval(&cx.context, tx, &row, request.cause, &changed.members, &lost)?;
-    let data = match request.restore {
-        Some(_) => DataPhase::Restore(restore_uploads(&cx.context, tx.view(), &resolved.specs())?),
-        None if request.take_over.is_some() => DataPhase::TakeOver(preparations(&resolved)),
-        None if take::precedes_deploy(tx.view(), &row, &plan, !pulls.is_empty())? => {
-            DataPhase::Snapshot
-        }
-        None => DataPhase::Nothing,
-    };
+    let takes_snapshot = take::precedes_deploy(tx.view(), &row, &plan, !pulls.is_empty())?;
+    let data = data_phase(&cx.context, tx.view(), &request, &resolved, takes_snapshot)?;
     let steps = Steps::new(approval).deploy(document, &before.document, &plan, pulls, data);
     reserve_names(&mut row, resolved.members());
     changed.warnings.extend(crate::access::record_deploy(cx, tx, &mut row, &resolved)?);

@@ -233,7 +233,10 @@ impl Report {
         let records =
             self.dns.iter().map(|(host, addresses)| format!("{host} -> {}", addresses.join(", ")));
         match &self.rehearsal_login {
-            None => section("change these DNS records", records.collect()),
+            None => section(
+                "change these DNS records, unless they lead to a public address that has moved here",
+                records.collect(),
+            ),
             Some(login) => {
                 section(
                     "leave DNS as it is, and try the sites through your hosts file",
