@@ -31,6 +31,8 @@ const OUTAGE_AIM: Duration = Duration::from_secs(22);
 const LOSS_AIM: Duration = Duration::from_secs(10);
 /// Longer than a lease and its grace, so that a primary which stops without its standby shows as an outage.
 const OFF_MIN: Duration = Duration::from_secs(20);
+/// Enough for an agent to start its router, and for that to listen for claims.
+const CUT_OFF_AFTER_BOOT: Duration = Duration::from_secs(12);
 /// Recovers the database in a container's data directory, and prints its notes.
 const READ_NOTES: &str = r#"sh -ec "rm -f \$PGDATA/postmaster.pid
 echo \"COPY notes (name) TO '/tmp/names'\" | postgres --single postgres >&2
@@ -116,7 +118,8 @@ impl<'s, 'a> Cuts<'s, 'a> {
         ));
         self.site.check_database().await;
 
-        let outage_at_return = Box::pin(self.bring_back(index)).await?;
+        let outage_at_return =
+            Box::pin(self.bring_back(index, duties.contains(&"address"))).await?;
         if !rows.numbers.is_empty() {
             let kept = Box::pin(self.check_unsent(&before, &rows)).await;
             self.site.record(UNSENT, kept);
@@ -159,16 +162,39 @@ impl<'s, 'a> Cuts<'s, 'a> {
     }
 
     /// Returns the longest outage meanwhile.
-    async fn bring_back(&mut self, index: usize) -> Result<Duration> {
+    async fn bring_back(&mut self, index: usize, had_address: bool) -> Result<Duration> {
         self.site.say(&format!("{} boots", node_name(index)));
         let booted_at = self.site.clock.micros();
-        self.site.machines.switch_on(index).await?;
+        if had_address {
+            self.site.machines.switch_on_cut_off(index).await?;
+            let alone = self.check_address_is_left(index).await;
+            self.site.record(ALONE, alone);
+            self.site.machines.reconnect(index).await?;
+        } else {
+            self.site.machines.switch_on(index).await?;
+        }
         self.site.wait(State::check_protected).await?;
         self.site.until_written(&self.writer).await?;
 
         let alone = self.check_alone(index).await;
         self.site.record(ALONE, alone);
         Ok(self.writer.outage_since(booted_at))
+    }
+
+    async fn has_address(&self, index: usize) -> Result<bool> {
+        let show = format!("ip -oneline address show to {PUBLIC_ADDRESS}");
+        Ok(!self.site.machines.run_on(index, &show).await?.trim().is_empty())
+    }
+
+    /// Without the control plane, only the new holder's claims tell the machine that its stored spec is outdated.
+    async fn check_address_is_left(&self, returned: usize) -> Result<()> {
+        let booted = clock::Clock::start();
+        while booted.elapsed() < CUT_OFF_AFTER_BOOT {
+            let name = node_name(returned);
+            ensure!(!self.has_address(returned).await?, "{name} has taken the address back");
+            clock::sleep_ms(500).await;
+        }
+        Ok(())
     }
 
     /// Asks the machines themselves. The agent that returns still has a spec with its old instances.
@@ -181,11 +207,10 @@ impl<'s, 'a> Cuts<'s, 'a> {
             ensure!(starts.trim().is_empty(), "{service} has started on its old volume: {starts}");
         }
 
-        let show = format!("ip -oneline address show to {PUBLIC_ADDRESS}");
         until(async || {
             let mut holders = Vec::new();
             for index in 0..MACHINES {
-                if !machines.run_on(index, &show).await?.trim().is_empty() {
+                if self.has_address(index).await? {
                     holders.push(node_name(index));
                 }
             }

@@ -252,13 +252,35 @@ impl<'a> Machines<'a> {
 
     /// Boots a machine whose power was cut.
     pub(crate) async fn switch_on(&mut self, index: usize) -> Result<()> {
-        let machine = self.boot(index).await?;
+        self.powered[index] = Some(self.boot(index).await?);
+        self.start_units(index)
+    }
+
+    /// Like [`Self::switch_on`], but only the machine's broadcasts reach the others until [`Self::reconnect`].
+    pub(crate) async fn switch_on_cut_off(&mut self, index: usize) -> Result<()> {
+        self.powered[index] = Some(self.boot(index).await?);
+        self.change_dead_routes(index, "add").await?;
+        self.start_units(index)
+    }
+
+    pub(crate) async fn reconnect(&self, index: usize) -> Result<()> {
+        self.change_dead_routes(index, "delete").await
+    }
+
+    async fn change_dead_routes(&self, index: usize, change: &str) -> Result<()> {
+        for other in (0..self.powered.len()).filter(|other| *other != index) {
+            let command = format!("ip route {change} unreachable {}", Self::address(other));
+            self.run_on(index, &command).await?;
+        }
+        Ok(())
+    }
+
+    fn start_units(&self, index: usize) -> Result<()> {
+        let machine = self.machine(index)?;
         if let Some(replica) = &machine.replica {
             replica.start()?;
         }
-        machine.agent.start()?;
-        self.powered[index] = Some(machine);
-        Ok(())
+        machine.agent.start()
     }
 
     /// Ends all machines, and copies their routers' logs to `logs`. Their disks keep all data.

@@ -74,6 +74,7 @@ pub(super) async fn run(mut session: Session) {
         })
         .await;
     let mut admin = Admin { session, backups: Vec::new(), fresh_starts: 0 };
+    admin.back_up(1).await;
     for database in DATABASES {
         admin.deploy(database).await;
         admin.back_up(100).await;
@@ -196,6 +197,12 @@ impl Admin {
         let Some(at) = self.backups.len().checked_sub(back) else { return };
         self.session.fleet.nodes.tell(|| format!("restoring cluster backup {}", at + 1));
         self.session.operator.world.restore(self.backups[at].clone()).await;
+        // A pipeline deploys what the backup lacks, before the nodes have reported their data.
+        if at == 0 && self.fresh_starts == 0 {
+            for database in DATABASES {
+                self.deploy(database).await;
+            }
+        }
         for machine in self.session.fleet.clone().machines() {
             let known = self
                 .session
