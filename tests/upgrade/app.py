@@ -18,6 +18,7 @@ class App:
         self.acknowledged: list[str] = []
         self.failures: list[str] = []
         self.slowest = 0.0
+        self.is_backed_up = False
         self.containers: list[str] = []
         self.stopping = threading.Event()
         self.load = threading.Thread(target=self.keep_writing, daemon=True)
@@ -84,7 +85,8 @@ class App:
 
     def back_up(self, release: str, *command: str) -> str:
         """Runs a command that backs up the volume, and returns the ID of that backup."""
-        before = self.backup_ids(release)
+        before = self.backup_ids(release) if self.is_backed_up else set()
+        self.is_backed_up = True
         self.cluster.cli(release, *command)
         (added,) = self.backup_ids(release) - before
         return added

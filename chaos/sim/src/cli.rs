@@ -169,7 +169,7 @@ impl Sim {
         if self.deaths || load == Load::Deaths {
             options.is_about_deaths = true;
             options.plan.clear();
-            options.agents = [2, 3, 5][(seed % 3) as usize];
+            options.agents = crate::agents::deaths::machines(seed);
             (options.replicas, options.clients) = (3, 0);
         }
         options.episode = match load {

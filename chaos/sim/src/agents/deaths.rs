@@ -76,6 +76,11 @@ struct Scenario {
     fleet: Arc<Fleet>,
 }
 
+/// The number of machines. It changes only after each fault has had a seed, so that every fault meets every number.
+pub(crate) fn machines(seed: u64) -> u64 {
+    [2, 3, 5][(seed / LOOKALIKES.len() as u64 % 3) as usize]
+}
+
 /// Alternates deaths and other faults until `length` has passed. Consecutive seeds start with different ones.
 pub(crate) async fn run(world: Arc<World>, seed: u64, length: Duration) {
     let Some(fleet) = world.fleet() else { return };
