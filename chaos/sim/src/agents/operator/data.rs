@@ -177,6 +177,12 @@ impl Admin {
         self.session.fleet.ledger.name(text(&volume, "/id"));
         let _ = self.session.call("volumes.remove", json!({ "volume": volume["id"] })).await;
         self.back_up(50).await;
+
+        // The first backup knows neither the volume nor its deletion, so only the node's trash has the data.
+        if self.fresh_starts == 0 && self.session.random.coin() {
+            world_sleep(Duration::from_secs(2)).await;
+            self.restore_backup(0).await;
+        }
     }
 
     /// Its instances keep running, and its volumes stay.
@@ -194,7 +200,12 @@ impl Admin {
     async fn restore(&mut self) {
         self.drop_obsolete_backups();
         let back = 1 + self.session.random.index(self.backups.len().clamp(1, 6));
-        let Some(at) = self.backups.len().checked_sub(back) else { return };
+        if let Some(at) = self.backups.len().checked_sub(back) {
+            self.restore_backup(at).await;
+        }
+    }
+
+    async fn restore_backup(&mut self, at: usize) {
         self.session.fleet.nodes.tell(|| format!("restoring cluster backup {}", at + 1));
         self.session.operator.world.restore(self.backups[at].clone()).await;
         // A pipeline deploys what the backup lacks, before the nodes have reported their data.
