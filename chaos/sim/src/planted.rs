@@ -215,3 +215,14 @@ fn aim(defect: Defect) -> Aim {
     };
     Aim { checks, load }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_harmful_defect_has_a_seed_that_catches_it() {
+        let lacking = Plant::all().filter(|one| one.is_harmful() && one.catching_seed().is_none());
+        assert_eq!(Vec::from_iter(lacking.map(Plant::name)), [""; 0]);
+    }
+}

@@ -225,19 +225,19 @@ fn what_cannot_fail_over_is_refused_before_anything_changes() {
 
 #[test]
 fn a_published_port_that_would_change_its_address_is_reported() {
-    let mut site = Site::new(&NODES);
     for (port, is_reported) in [
         (json!({"name": "http", "port": 8080}), true),
         (json!({"name": "http", "port": 8080, "private": true}), false),
         (json!({"name": "http"}), false),
     ] {
-        let web = json!({"name": "web", "task": {"command": ["web"]}, "ports": [port]});
-        let workloads = [with(web, "update", json!({"minHealthy": "0s"}))];
+        let mut site = Site::new(&NODES);
+        let workloads = [json!({"name": "web", "task": {"command": ["web"]}, "ports": [port]})];
         let app = json!({"app": "shop", "tenant": "lab", "failover": true, "workloads": workloads});
         let plan = site.team.lab.0.call(&site.team.requester, "apps.up", &app, true).unwrap();
         assert_eq!(plan.to_string().contains("changes its address"), is_reported, "{plan}");
 
-        assert_eq!(site.up(json!(true), &workloads), "");
+        site.team.lab.0.call(&site.team.requester, "apps.up", &app, false).unwrap();
+        site.let_agents_work();
         let (cx, view) = (&site.team.lab.0.cx, site.team.lab.0.view());
         let findings = WorkloadsModule.self_check(cx, &view).unwrap();
         let is_found = findings.iter().any(|one| one.message.contains("changes its address"));
