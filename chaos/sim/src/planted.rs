@@ -222,7 +222,8 @@ mod tests {
 
     #[test]
     fn every_harmful_defect_has_a_seed_that_catches_it() {
-        let lacking = Plant::all().filter(|one| one.is_harmful() && one.catching_seed().is_none());
-        assert_eq!(Vec::from_iter(lacking.map(Plant::name)), [""; 0]);
+        for defect in Plant::all().filter(|defect| defect.is_harmful()) {
+            assert!(defect.catching_seed().is_some(), "catches.txt lacks {}", defect.name());
+        }
     }
 }
