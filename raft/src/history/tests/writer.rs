@@ -16,6 +16,7 @@ use crate::{
         History, HistoryError, HistorySizes, RangeOf, Running, Shared, StartHistory,
         feed::Feed,
         kv::{Changes, MemShelf, Pair, Shelf, ShelfError, Shelved},
+        sled_kv::SledShelf,
         start,
         writer::{Keeper, Parts},
     },
@@ -328,7 +329,16 @@ async fn a_store_that_is_in_use_is_waited_for() {
     let dir = tempfile::tempdir().unwrap();
     let world = written(dir.path()).await;
     let store = dir.path().join("history/store");
-    let held = crate::history::sled_kv::SledShelf::open(&store).unwrap();
+    // sled's own threads can keep the lock for a moment after the store is closed.
+    let mut held = None;
+    eventually("the earlier run releases the store", || {
+        match SledShelf::open(&store) {
+            Err(ShelfError::Busy(_)) => {}
+            opened => held = Some(opened.unwrap()),
+        }
+        held.is_some()
+    })
+    .await;
     let (history, running) = begin(dir.path(), &world, identity());
     eventually("it waits", || !history.status().findings.is_empty()).await;
     drop(held);
