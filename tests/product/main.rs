@@ -13,6 +13,7 @@ mod manual;
 mod matrix;
 mod order;
 mod packaging;
+mod rebuilt;
 mod restored;
 mod surface;
 mod tables;

@@ -78,8 +78,8 @@ pub(crate) fn site(
         };
     }
 
-    // A node that is away is no error here.
-    let home = group.volumes.first().and_then(|volume| claims::home(cx, view, volume).ok());
+    // A node that is away is no error here. Some of the volumes may have left it already.
+    let home = group.volumes.iter().find_map(|volume| claims::home(cx, view, volume).ok());
     match home {
         Some(home) if group.objection(cx, view, &home)?.is_none() => Ok(home),
         _ => group.destination(cx, view)?.map_err(refusal),

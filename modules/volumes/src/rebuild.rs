@@ -1,5 +1,7 @@
 //! The data of a rebuilt cluster: what it still lacks, and what it may do to the stores that it shares with the old one.
 
+use std::collections::BTreeSet;
+
 use palisade_contract::{
     Code, Context, Error, Finding, Method, MethodContext, Nothing, Resource, Result, Severity,
     Verb,
@@ -108,27 +110,34 @@ fn status(cx: &Context, view: &View, rebuild: &Rebuild) -> Result<RebuildStatus>
 }
 
 fn lost_volumes(cx: &Context, view: &View) -> Result<Vec<LostVolumes>> {
-    let mut groups: Vec<LostVolumes> = Vec::new();
+    // Each group comes with the names of all volumes that it is tied to.
+    let mut groups: Vec<(LostVolumes, BTreeSet<String>)> = Vec::new();
     for volume in VOLUMES.all(view)?.into_iter().map(|(_, row)| row.value) {
         if volume.is_aside() || volume.deletion.is_some() || !is_lost(cx, view, &volume)? {
             continue;
         }
 
         let together = Group::of(view, &volume.tenant, [volume.name.clone()])?.volumes;
-        let known = groups.iter_mut().find(|group| {
-            group.tenant == volume.tenant
-                && together.iter().any(|other| group.names.contains(&other.name))
-        });
-        match known {
-            Some(group) => group.names.push(volume.name),
-            None => groups.push(LostVolumes {
-                tenant: volume.tenant,
-                names: vec![volume.name],
-                job: volume.upkeep.job,
-            }),
+        let mut ties = BTreeSet::from_iter(together.into_iter().map(|other| other.name));
+        let mut group =
+            LostVolumes { tenant: volume.tenant, names: vec![volume.name], job: volume.upkeep.job };
+
+        // A volume of an image is tied to its instance's mounts, but not the reverse, so the ties of both sides count.
+        let (related, others): (Vec<_>, Vec<_>) =
+            groups.into_iter().partition(|(known, known_ties)| {
+                known.tenant == group.tenant && !known_ties.is_disjoint(&ties)
+            });
+        for (known, known_ties) in related {
+            group.names.extend(known.names);
+            group.job = group.job.or(known.job);
+            ties.extend(known_ties);
         }
+        group.names.sort();
+
+        groups = others;
+        groups.push((group, ties));
     }
-    Ok(groups)
+    Ok(groups.into_iter().map(|(group, _)| group).collect())
 }
 
 /// Records in a rebuilt state that a volume's node is gone. A volume follows its node's name, which a machine without the

@@ -73,7 +73,8 @@ impl Install {
             problems.iter().for_each(output::say);
             // One app that cannot come back must not leave the others without backups and certificates.
             client.call(Call::post(format!("{BASE}/rebuild/finish"))).await?;
-            let workloads = serving::wait(&client, session.wait_limit()).await?;
+            let workloads =
+                serving::wait(&client, session.wait_limit(), !problems.is_empty()).await?;
             problems.extend(workloads.problems);
 
             let mut report = Report::read(&client, &state, &targets, &marker).await?;

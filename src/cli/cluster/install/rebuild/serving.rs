@@ -26,13 +26,13 @@ pub(super) struct Workloads {
     is_moving: bool,
 }
 
-/// `limit` counts from the last workload that became ready.
-pub(super) async fn wait(client: &Client, limit: Duration) -> Outcome<Workloads> {
+/// `limit` counts from the last workload that became ready. `lacks_data` says that something could not be restored.
+pub(super) async fn wait(client: &Client, limit: Duration, lacks_data: bool) -> Outcome<Workloads> {
     let mut progress = Progress::new();
     let mut fewest = usize::MAX;
     let (mut advanced_at, mut moved_at) = (edge::now(), edge::now());
     loop {
-        let workloads = Workloads::read(client).await?;
+        let workloads = Workloads::read(client, lacks_data).await?;
         if workloads.problems.len() < fewest {
             fewest = workloads.problems.len();
             advanced_at = edge::now();
@@ -51,7 +51,7 @@ pub(super) async fn wait(client: &Client, limit: Duration) -> Outcome<Workloads>
 }
 
 impl Workloads {
-    async fn read(client: &Client) -> Outcome<Self> {
+    async fn read(client: &Client, lacks_data: bool) -> Outcome<Self> {
         let mut found = Self::default();
         let instances: Vec<Value> = list(client, "instances").await?;
         for workload in list::<Value>(client, "workloads").await? {
@@ -62,6 +62,8 @@ impl Workloads {
             let name =
                 scoped(workload["tenant"].as_str().unwrap_or_default(), &cell(&workload, "/name"));
             let own = instances.iter().filter(|instance| instance["workloadId"] == workload["id"]);
+            // It may wait for a volume that does not come back. If it waits for another workload, that one counts.
+            let is_held = lacks_data && own.clone().next().is_none();
             let mut unwell = own.filter(|instance| instance["status"]["phase"] != "healthy");
             match unwell.find_map(|instance| {
                 text(instance, "/status/message").filter(|text| !text.is_empty())
@@ -69,7 +71,7 @@ impl Workloads {
                 Some(message) if message.contains(NOT_STARTED) => {
                     found.not_started.push(format!("{name}: {message}"))
                 }
-                message => found.judge(client, &name, &workload, message).await?,
+                message => found.judge(client, &name, &workload, message, is_held).await?,
             }
         }
 
@@ -88,6 +90,7 @@ impl Workloads {
         name: &str,
         workload: &Value,
         instance_message: Option<&str>,
+        is_held: bool,
     ) -> Outcome {
         let verdict: Verdict =
             get(client, &format!("workloads/{}/verdict", cell(workload, "/id"))).await?;
@@ -103,6 +106,7 @@ impl Workloads {
         }
 
         let is_stuck = has_failed
+            || is_held
             || matches!(verdict.reason, Reason::NoRoom | Reason::NoNode | Reason::Blocked);
         self.is_moving |= serves_earlier || !is_stuck;
         let reason = if verdict.message.is_empty() { verdict.summary } else { verdict.message };
