@@ -11,7 +11,7 @@ use palisade_contract::scope;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::{super::wait::POLL, get, list, scoped};
+use super::{super::wait::POLL, disposable::DisposableApp, get, list, scoped};
 
 /// How many groups of volumes are restored at a time. Each has a restic process.
 const PARALLEL: usize = 4;
@@ -33,6 +33,13 @@ struct Group {
     job: Option<String>,
 }
 
+/// What has become of a group.
+enum Ending {
+    Restored,
+    /// None of the group is restored, because these volumes of it have no backup.
+    NoBackupOf(Vec<String>),
+}
+
 #[derive(Deserialize)]
 struct Upload {
     tenant: String,
@@ -40,18 +47,44 @@ struct Upload {
     name: String,
 }
 
-/// Returns a line for everything that it could not restore.
-pub(super) async fn restore(client: &Client) -> Outcome<Vec<String>> {
-    let status: Status = get(client, "rebuild").await?;
-    let mut problems = restore_uploads(client, &status.lost_uploads).await;
+/// What has not been restored.
+pub(super) struct Lacks {
+    /// A line for each failure.
+    pub problems: Vec<String>,
+    /// The apps whose data was never meant to come back.
+    pub left_out: Vec<DisposableApp>,
+}
 
-    let restores = status.lost_volumes.iter().map(|group| async move {
-        let failure = Box::pin(group.restore(client)).await.err()?;
-        Some(format!("cannot restore {}: {}", group.title(), failure.detail))
-    });
+pub(super) async fn restore(client: &Client) -> Outcome<Lacks> {
+    let status: Status = get(client, "rebuild").await?;
+    let mut disposable = DisposableApp::all(client).await?;
+    let problems = restore_uploads(client, &status.lost_uploads).await;
+    let mut lacks = Lacks { problems, left_out: Vec::new() };
+
+    let restores = status
+        .lost_volumes
+        .iter()
+        .map(|group| async move { (group, Box::pin(group.restore(client)).await) });
     let ended: Vec<_> = futures::stream::iter(restores).buffer_unordered(PARALLEL).collect().await;
-    problems.extend(ended.into_iter().flatten());
-    Ok(problems)
+
+    for (group, result) in ended {
+        let cause = match result {
+            Ok(Ending::Restored) => continue,
+            Ok(Ending::NoBackupOf(names)) => {
+                let has_them = |app: &DisposableApp| {
+                    names.iter().all(|name| app.has_volume(&group.tenant, name))
+                };
+                lacks.left_out.extend(disposable.extract_if(.., |app| has_them(app)));
+                if lacks.left_out.iter().any(has_them) {
+                    continue;
+                }
+                group.no_backup(&names)
+            }
+            Err(failure) => failure.detail,
+        };
+        lacks.problems.push(format!("cannot restore {}: {cause}", group.title()));
+    }
+    Ok(lacks)
 }
 
 async fn restore_uploads(client: &Client, uploads: &[Upload]) -> Vec<String> {
@@ -82,37 +115,48 @@ impl Group {
         Vec::from_iter(self.names.iter().map(|name| scoped(&self.tenant, name))).join(", ")
     }
 
-    async fn restore(&self, client: &Client) -> Outcome {
-        output::say(format!("restoring {}", self.title()));
-        if let Some(job) = &self.job {
-            return follow(client, job).await;
+    async fn restore(&self, client: &Client) -> Outcome<Ending> {
+        let mut lacking = Vec::new();
+        for name in self.names.iter().filter(|_| self.job.is_none()) {
+            if !self.has_backup(client, name).await? {
+                lacking.push(name.clone());
+            }
+        }
+        if !lacking.is_empty() {
+            return Ok(Ending::NoBackupOf(lacking));
         }
 
-        for name in &self.names {
-            self.require_backup(client, name).await?;
+        output::say(format!("restoring {}", self.title()));
+        if let Some(job) = &self.job {
+            follow(client, job).await?;
+        } else if let Some((first, others)) = self.names.split_first() {
+            let input = json!({"with": others, "only": true, "switch": true});
+            run(client, &self.tenant, &format!("volumes/{}/restore", segment(first)), input)
+                .await?;
         }
-        let Some((first, others)) = self.names.split_first() else { return Ok(()) };
-        let input = json!({"with": others, "only": true, "switch": true});
-        run(client, &self.tenant, &format!("volumes/{}/restore", segment(first)), input).await
+        Ok(Ending::Restored)
     }
 
     /// Asks the store, because the restored records are older than the newest backups.
-    async fn require_backup(&self, client: &Client, name: &str) -> Outcome {
+    async fn has_backup(&self, client: &Client, name: &str) -> Outcome<bool> {
         let (path, tenant) =
             (format!("volumes/{}/backups", segment(name)), scope::label(&self.tenant));
         run(client, &self.tenant, &format!("{path}/refresh"), json!({})).await?;
 
         match client.call(Call::get(format!("{BASE}/{path}")).query("tenant", tenant)).await {
-            Err(error) if error.is("NOT_FOUND") => Err(failure(format!(
-                "{name} has no backup; to start it empty, run `palisade volume rm {name} --force --tenant {tenant}`"
-            ))),
-            response => Ok(response.map(drop)?),
+            Err(error) if error.is("NOT_FOUND") => Ok(false),
+            response => Ok(response.map(|_| true)?),
         }
     }
-}
 
-fn failure(detail: String) -> Failure {
-    Failure::new(output::Exit::Error, detail)
+    fn no_backup(&self, names: &[String]) -> String {
+        format!(
+            "there is no backup of {}; to start without that data, run `palisade volume rm {} --force --tenant {}`",
+            names.join(", "),
+            names.join(" "),
+            scope::label(&self.tenant)
+        )
+    }
 }
 
 /// Starts a job and follows it.
@@ -136,8 +180,9 @@ async fn follow(client: &Client, id: &str) -> Outcome {
             return Ok(());
         }
         if !job["finishedAt"].is_null() {
-            return Err(failure(
-                text(&job, "/error").unwrap_or("its job was cancelled").to_owned(),
+            return Err(Failure::new(
+                output::Exit::Error,
+                text(&job, "/error").unwrap_or("its job was cancelled"),
             ));
         }
 

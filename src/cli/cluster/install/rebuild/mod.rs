@@ -4,11 +4,17 @@
 //! what the cluster says it lacks, so a second run continues the first. `serving` waits for the workloads.
 
 mod data;
+mod disposable;
 mod replica;
 mod report;
 mod serving;
+#[cfg(test)]
+mod tests;
 
-use std::path::{Path, PathBuf};
+use std::{
+    path::{Path, PathBuf},
+    time::Duration,
+};
 
 use palisade_cli::{
     Session,
@@ -18,7 +24,7 @@ use palisade_cli::{
 use palisade_client::{BASE, Call, Client};
 use serde::de::DeserializeOwned;
 
-use self::{replica::Marker, report::Report};
+use self::{disposable::DisposableApp, replica::Marker, report::Report};
 use super::{CONTINUE, Install, WAIT_DEFAULT, package::Package, records::decode};
 
 /// The flags of `cluster install` for a rebuild.
@@ -69,17 +75,14 @@ impl Install {
         let client = state.client(session.timeout().unwrap_or(WAIT_DEFAULT))?;
 
         let rest = async {
-            let mut problems = data::restore(&client).await?;
-            problems.iter().for_each(output::say);
-            // One app that cannot come back must not leave the others without backups and certificates.
-            client.call(Call::post(format!("{BASE}/rebuild/finish"))).await?;
-            let workloads =
-                serving::wait(&client, session.wait_limit(), !problems.is_empty()).await?;
-            problems.extend(workloads.problems);
+            let Recovery { problems, not_started } = recover(&client, session.wait_limit()).await?;
+            // The current context may be that of another cluster.
+            let palisade = format!("`palisade --context {} ", state.context.name);
+            let with_context = |line: &String| line.replace("`palisade ", &palisade);
 
             let mut report = Report::read(&client, &state, &targets, &marker).await?;
-            report.not_started = workloads.not_started;
-            report.problems = problems;
+            report.not_started = not_started.iter().map(with_context).collect();
+            report.problems = problems.iter().map(with_context).collect();
             Outcome::Ok(report)
         };
         let report = Box::pin(rest).await.map_err(|failure| failure.note(CONTINUE))?;
@@ -89,9 +92,28 @@ impl Install {
         }
 
         let failure = Failure::new(Exit::Error, "the cluster runs, but not everything is back");
-        // The current context may be that of another cluster.
-        let palisade = format!("`palisade --context {} ", state.context.name);
-        let notes = report.problems.iter().map(|problem| problem.replace("`palisade ", &palisade));
-        Err(notes.fold(failure, Failure::note).hint(CONTINUE))
+        Err(report.problems.into_iter().fold(failure, Failure::note).hint(CONTINUE))
     }
+}
+
+/// What is not back.
+struct Recovery {
+    problems: Vec<String>,
+    /// What is not expected to run.
+    not_started: Vec<String>,
+}
+
+/// Restores the data, ends the rebuild, and waits for the workloads.
+async fn recover(client: &Client, limit: Duration) -> Outcome<Recovery> {
+    let lacks = data::restore(client).await?;
+    lacks.problems.iter().for_each(output::say);
+    // One app that cannot come back must not leave the others without backups and certificates.
+    client.call(Call::post(format!("{BASE}/rebuild/finish"))).await?;
+    let workloads = serving::wait(client, limit, &lacks).await?;
+
+    let left_out = lacks.left_out.iter().map(DisposableApp::explanation);
+    Ok(Recovery {
+        not_started: left_out.chain(workloads.not_started).collect(),
+        problems: [lacks.problems, workloads.problems].concat(),
+    })
 }

@@ -10,7 +10,7 @@ use palisade_contract::{
 };
 use serde_json::Value;
 
-use super::{get, list, scoped};
+use super::{data::Lacks, get, list, scoped};
 
 const POLL: Duration = Duration::from_secs(1);
 /// How long to wait once only the user can change anything.
@@ -26,13 +26,13 @@ pub(super) struct Workloads {
     is_moving: bool,
 }
 
-/// `limit` counts from the last workload that became ready. `lacks_data` says that something could not be restored.
-pub(super) async fn wait(client: &Client, limit: Duration, lacks_data: bool) -> Outcome<Workloads> {
+/// `limit` counts from the last workload that became ready.
+pub(super) async fn wait(client: &Client, limit: Duration, lacks: &Lacks) -> Outcome<Workloads> {
     let mut progress = Progress::new();
     let mut fewest = usize::MAX;
     let (mut advanced_at, mut moved_at) = (edge::now(), edge::now());
     loop {
-        let workloads = Workloads::read(client, lacks_data).await?;
+        let workloads = Workloads::read(client, lacks).await?;
         if workloads.problems.len() < fewest {
             fewest = workloads.problems.len();
             advanced_at = edge::now();
@@ -51,16 +51,19 @@ pub(super) async fn wait(client: &Client, limit: Duration, lacks_data: bool) -> 
 }
 
 impl Workloads {
-    async fn read(client: &Client, lacks_data: bool) -> Outcome<Self> {
+    async fn read(client: &Client, lacks: &Lacks) -> Outcome<Self> {
+        let lacks_data = !lacks.problems.is_empty() || !lacks.left_out.is_empty();
         let mut found = Self::default();
         let instances: Vec<Value> = list(client, "instances").await?;
         for workload in list::<Value>(client, "workloads").await? {
-            if workload["wanted"] == "offline" {
+            let tenant = workload["tenant"].as_str().unwrap_or_default();
+            let name = cell(&workload, "/name");
+            let is_left_out = lacks.left_out.iter().any(|app| app.has_workload(tenant, &name));
+            if workload["wanted"] == "offline" || is_left_out {
                 continue;
             }
 
-            let name =
-                scoped(workload["tenant"].as_str().unwrap_or_default(), &cell(&workload, "/name"));
+            let name = scoped(tenant, &name);
             let own = instances.iter().filter(|instance| instance["workloadId"] == workload["id"]);
             // It may wait for a volume that does not come back. If it waits for another workload, that one counts.
             let is_held = lacks_data && own.clone().next().is_none();
