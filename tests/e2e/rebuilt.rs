@@ -52,6 +52,9 @@ fn up_runs_the_rebuilt_image_and_keeps_its_volume_and_the_files_of_a_crash() {
         inside("echo later >/site/upload");
         dev.palisade(&["app", "restore", "--to", id.as_str().unwrap(), "--yes"]).ok();
         assert_eq!(inside("cat /site/upload"), "photo\n");
+
+        let removal = dev.json(&["down", "--volumes", "--dry-run"]).to_string();
+        assert!(removal.contains("blog-web-1.VOLUME-site") && !removal.contains("it stays in"));
     }
 
     dev.palisade(&["down"]).ok().says(&["VOLUME"]);

@@ -2,6 +2,7 @@
 
 use palisade_contract::{Check, MethodContext, Resource, Result};
 use palisade_jobs::Jobs;
+use palisade_plan::{instance::IMAGE_VOLUME_TEXT, volume_names};
 use palisade_state::{Tx, View};
 use palisade_workloads::{VolumeStatus, apps};
 use schemars::JsonSchema;
@@ -54,6 +55,7 @@ pub fn down(cx: &MethodContext, tx: &mut Tx, input: RemoveApp) -> Result<Changed
 
     let (volumes, latest) = (row.volumes(&cx.context, &view)?, row.latest(&view)?);
     warnings.extend(add_volumes(&view, &row, &volumes, with_volumes, &mut members)?);
+    omit_warnings_of_deleted_data(&mut members);
     for member in &members {
         authorize(cx, tx, &tenant, member)?;
     }
@@ -132,6 +134,21 @@ fn removed_ids(volumes: &[VolumeStatus], members: &[MemberChange]) -> Vec<String
         .filter(|volume| is_removed(&volume.name))
         .map(|volume| volume.id.clone())
         .collect()
+}
+
+/// A workload's plan warns that the data at its image's `VOLUME` stays, which is wrong if that volume is deleted too.
+fn omit_warnings_of_deleted_data(members: &mut [MemberChange]) {
+    let deleted = members.iter().filter(|member| {
+        member.change == Change::Removed && volume_names::image_path(&member.name).is_some()
+    });
+    let owners = Vec::from_iter(
+        deleted.filter_map(|volume| Some(volume_names::owner(&volume.name)?.0.to_owned())),
+    );
+    for member in members.iter_mut().filter(|member| owners.contains(&member.name)) {
+        if let Some(plan) = &mut member.plan {
+            plan.warnings.retain(|warning| !warning.contains(IMAGE_VOLUME_TEXT));
+        }
+    }
 }
 
 /// Lists each volume as removed or kept. Returns why some are kept although `with_volumes` is set.
