@@ -108,6 +108,13 @@ fn an_app_on_two_nodes_goes_back_to_one_moment_from_its_nodes_and_from_the_store
     }
     shop.run(&format!("app restore --to {backup} --yes")).ok();
     assert_eq!(shop.read("shop_db", "schema"), "one\n");
+
+    // A command that chooses the moment by itself names a later one.
+    shop.up("three");
+    let newer = shop.run("app snapshot -o name").ok().stdout;
+    let note = format!("snapshot {} (manual) is newer", newer.trim());
+    shop.run("app restore --dry-run").ok().says(&[&note]);
+    shop.run("app rollback --with-data --dry-run").ok().says(&[&note]);
 }
 
 /// The volume `db` keeps one backup, and `media` two.

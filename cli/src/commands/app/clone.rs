@@ -125,6 +125,13 @@ pub(super) fn describe(app: &Value) -> Option<String> {
 pub(super) async fn say_limits(client: &Client, target: &Target) -> Outcome {
     let (app, argument) = (target.read(client).await?.json, target.argument());
     let has_routes = !items(&app, "urls").is_empty();
+    let has_visitors = has_routes || items(&app["clone"], "permits").contains(&json!("ports"));
+    if has_visitors && app["clone"].is_object() {
+        let source = cell(&app, "/copyOf");
+        output::say(format!(
+            "note: if the app keeps its own address in its data, the clone's links and redirects lead to {source}"
+        ));
+    }
     for (permit, limit) in limits(&app) {
         if permit == "routes" && !has_routes {
             continue;

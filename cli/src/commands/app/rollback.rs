@@ -8,7 +8,10 @@ use super::{
     Named,
     plan::{self, Detail},
     responses::Plan,
-    snapshots::{record::AppSnapshot, selector::time_of},
+    snapshots::{
+        record::{AppSnapshot, AppSnapshots},
+        selector::time_of,
+    },
     target::Target,
     wait::{Report, Wait, print_preview},
 };
@@ -100,6 +103,7 @@ pub(super) struct WithData {
 impl WithData {
     /// `choice` has the fields of the request that select the snapshot.
     pub async fn run(self, session: &Session, client: &Client, choice: Value) -> Outcome {
+        let is_named = choice["snapshot"].is_string();
         let preview = submit(client, &self.target, self.input(choice), true).await?;
         let Some(snapshot) = &preview.snapshot else {
             return Err(Failure::new(
@@ -108,6 +112,10 @@ impl WithData {
             ));
         };
         output::say(explanation(&self.target.name, snapshot));
+        if !is_named {
+            let all = AppSnapshots::read(client, &self.target).await?;
+            all.note_on_newer(&self.target, snapshot).into_iter().for_each(output::say);
+        }
         if self.wait.dry_run {
             return print_preview(session, &preview);
         }

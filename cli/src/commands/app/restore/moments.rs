@@ -44,11 +44,11 @@ pub(super) async fn warn(
     let all = match AppSnapshots::read(stores.client, target).await {
         // A replica before 0.6.0 has no snapshots.
         Err(failure) if failure.exit == Exit::NotFound => return Ok(false),
-        read => read?.snapshots,
+        read => read?,
     };
     let is_stored =
         |snapshot: &&AppSnapshot| snapshot.volumes.iter().any(|volume| volume.backup.is_some());
-    let Some(snapshot) = all.iter().find(is_stored) else { return Ok(false) };
+    let Some(snapshot) = all.snapshots.iter().find(is_stored) else { return Ok(false) };
 
     let mut restored = BTreeMap::new();
     for (origin, names) in batches {
@@ -85,6 +85,7 @@ pub(super) async fn warn(
         return Ok(false);
     }
     output::say(format!("the newest backup is snapshot {id}, from {:.0}", snapshot.created_at));
+    all.note_on_newer(target, snapshot).into_iter().for_each(output::say);
     if snapshot.deploy < version {
         output::say(format!(
             "warning: it has the data of deploy {}, which deploy {version} may be unable to use; \

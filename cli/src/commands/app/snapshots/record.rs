@@ -76,6 +76,23 @@ impl AppSnapshots {
         let path = format!("{}/snapshots", target.own_path(client).await?);
         Self::new(call(client, target, Call::get(path)).await?.body)
     }
+
+    /// Names the newest snapshot after the one that a command has chosen, because it may lose fewer writes.
+    pub fn note_on_newer(&self, target: &Target, chosen: &AppSnapshot) -> Option<String> {
+        // One from before a restore has the data that the user has turned down.
+        let is_candidate = |snapshot: &&AppSnapshot| {
+            snapshot.created_at > chosen.created_at
+                && snapshot.cause != "restore"
+                && snapshot.volumes.iter().all(|part| part.node.is_some() || part.store.is_some())
+        };
+        let newer = self.snapshots.iter().find(is_candidate)?;
+        Some(format!(
+            "note: snapshot {0} ({1}) is newer; `palisade app restore {2} --to {0}` returns to that instead",
+            newer.id,
+            newer.occasion(),
+            target.argument()
+        ))
+    }
 }
 
 impl AppSnapshot {
@@ -106,5 +123,32 @@ impl AppSnapshot {
             }
         }
         places.join("; ")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn only_a_newer_snapshot_that_is_whole_and_not_turned_down_is_named() {
+        let target = Target { name: "shop".to_owned(), ..Target::default() };
+        let snapshot = |hour: u8, cause: &str, node: Option<&str>| {
+            let time = format!("2027-01-04T{hour}:00:00Z");
+            json!({"id": format!("s{hour}"), "createdAt": time, "cause": cause, "volumes": [{"node": node}]})
+        };
+        let all = AppSnapshots::new(json!({"snapshots": [
+            snapshot(14, "restore", Some("a")),
+            snapshot(13, "hourly", None),
+            snapshot(12, "manual", Some("a")),
+            snapshot(11, "deploy", Some("a")),
+        ]}))
+        .unwrap();
+
+        let note = all.note_on_newer(&target, &all.snapshots[3]).unwrap();
+        assert!(note.contains("`palisade app restore shop --to s12`"), "{note}");
+        assert_eq!(all.note_on_newer(&target, &all.snapshots[2]), None);
     }
 }
