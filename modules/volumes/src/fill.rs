@@ -41,7 +41,7 @@ pub(crate) struct Request<'a> {
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Batch {
     pub copies: Vec<String>,
-    node: NodeId,
+    pub node: NodeId,
     switches: bool,
     origin: Option<Origin>,
     /// The time of the newest backup that was known at the start. More can be made during the restore.

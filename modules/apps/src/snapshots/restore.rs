@@ -5,7 +5,7 @@
 
 use palisade_contract::{Code, Error, Result, node::Wanted};
 use palisade_jobs::{Outcome, Step, UnfinishedJob};
-use palisade_state::{Tx, planted};
+use palisade_state::{Tx, View, planted};
 use palisade_volumes::snapshots::{NewestBackups, Replacement, Replacing, new_id};
 use palisade_workloads::{
     apps::{self, Current},
@@ -172,6 +172,8 @@ fn stop_and_switch(
                 .outdated_instance(tx.view())?
                 .map(|name| format!("{name} is not replaced")));
         }
+    } else if let Some(why) = lost_with_copy(tx.view(), &all, restore)? {
+        return Ok(Outcome::Failed(why));
     } else {
         awaited = stop(step, tx, running, restore)?;
     }
@@ -189,6 +191,20 @@ fn stop_and_switch(
         }
     }
     Ok(Outcome::Waiting)
+}
+
+/// `UNDO-2`: says which instance may still run on a lost node that has restored data. The app could not start without that
+/// node. Any other lost node is not waited for, because a restore is how an app leaves it.
+fn lost_with_copy(view: &View, all: &[Current], restore: &Restore) -> Result<Option<String>> {
+    let nodes = restore.claims.as_ref().map(Replacing::nodes).unwrap_or_default();
+    for workload in all {
+        if let Some((instance, node)) = workload.cut_off_on(view, &nodes)? {
+            return Ok(Some(format!(
+                "node {node} was lost before {instance} got its restored data; run the command again"
+            )));
+        }
+    }
+    Ok(None)
 }
 
 /// Stops an app's commands, scheduled jobs and workloads, each after those that depend on it. Says what still runs.

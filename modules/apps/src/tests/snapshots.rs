@@ -1,5 +1,7 @@
 //! Snapshots, and going back to them.
 
+use palisade_contract::node::NodePhase;
+use palisade_workloads::NODES_KIND;
 use serde_json::{Value, json};
 
 use super::world::{World, lines, spec};
@@ -142,6 +144,36 @@ fn a_restore_that_is_cancelled_at_any_time_leaves_the_app_whole_and_running() {
     assert_eq!(Vec::from_iter(outcomes), ["0 v1", "2 v2"], "UNDO-2");
 }
 
+/// Only the agent may be gone. The old release would then go on writing, also to the restored services.
+#[test]
+fn a_restore_does_not_switch_once_a_node_with_its_data_is_lost() {
+    let world = world();
+    world.up(shop("v2", "true"));
+    let before = live_volumes(&world);
+    world.effects();
+    let set_phase = |phase| world.bench.change_node("a", &[NODES_KIND], |node| node.phase = phase);
+
+    world.call("apps.rollback", with_data());
+    for _ in 0..20 {
+        if world.effects().contains(&"stop shop-web-1".to_owned()) {
+            break;
+        }
+        world.bench.advance(100);
+        world.settle();
+    }
+    set_phase(NodePhase::Lost);
+    world.pass(3);
+    assert_eq!(live_volumes(&world), before, "UNDO-2");
+    assert!(world.state().contains("node a was lost before shop-db-1"), "{}", world.state());
+    assert_order(&world.effects(), &["start shop-web-1 v2"]);
+
+    set_phase(NodePhase::Ready);
+    world.run("apps.rollback", json!({"app": "shop", "snapshot": snapshots(&world, &["/id"])[0]}));
+    world.pass(8);
+    assert_eq!(world.state(), "running");
+    assert!(live_volumes(&world).iter().all(|volume| !before.contains(volume)));
+}
+
 #[test]
 fn a_copy_that_cannot_be_filled_stops_nothing() {
     let world = world();
@@ -264,10 +296,7 @@ fn a_snapshot_that_a_move_leaves_behind_is_usable_only_while_its_node_is() {
     world.pass(8);
     assert_eq!(world.state(), "running");
 
-    world
-        .bench
-        .nodes
-        .change(&node, |node| node.phase = palisade_contract::node::NodePhase::Retired);
+    world.bench.nodes.change(&node, |node| node.phase = NodePhase::Retired);
     assert_eq!(snapshots(&world, &["/cause"]), ["restore"]);
 }
 

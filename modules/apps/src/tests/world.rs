@@ -11,7 +11,7 @@ use std::{
 
 use palisade_contract::{
     Code, InstanceId, Module, NodeId, Reconciler, Registry,
-    node::{Exit, InstancePhase, InstanceSpec, InstanceStatus, NodeStatus, Wanted},
+    node::{Exit, InstancePhase, InstanceSpec, InstanceStatus, NodePhase, NodeStatus, Wanted},
     node_spec::{self, NodeSpecRecord},
 };
 use palisade_state::Tx;
@@ -292,8 +292,14 @@ impl World {
         ran
     }
 
-    /// An agent follows its spec and reports. Returns whether that was news.
+    /// An agent follows its spec and reports, unless its node is lost. Returns whether that was news.
     fn report(&self, node: &NodeId, told: &NodeSpecRecord) -> bool {
+        let nodes = self.bench.context.ports.nodes.get().unwrap();
+        let found = nodes.find(&self.bench.view(), node.as_str()).unwrap();
+        if found.is_some_and(|found| found.phase == NodePhase::Lost) {
+            return false;
+        }
+
         let mut runs = self.runs.borrow_mut();
         for (id, run) in runs.iter_mut().filter(|(_, run)| run.node == *node) {
             let spec = told.spec.instances.get(id);

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use palisade_contract::{Code, Context, Error, Result, node::Node};
+use palisade_contract::{Code, Context, Error, NodeId, Result, node::Node};
 use palisade_instances::{
     upkeep::Failover,
     volumes::{self, VolumeRow},
@@ -179,6 +179,12 @@ impl Replacing {
 
     fn copy_ids(&self) -> Vec<String> {
         self.batches.iter().flat_map(|batch| batch.copies.clone()).collect()
+    }
+
+    /// The nodes that have the copies.
+    #[must_use]
+    pub fn nodes(&self) -> Vec<NodeId> {
+        self.batches.iter().map(|batch| batch.node.clone()).collect()
     }
 
     /// Fills one copy after another. It uses the step's memo.

@@ -1,7 +1,7 @@
 //! Holds the workloads of an app still while their specs and their data go back together.
 
 use palisade_contract::{
-    Context, Result,
+    Context, NodeId, Result,
     node::{InstancePhase, Wanted},
 };
 use palisade_instances::volumes::{self, VolumeRow};
@@ -41,6 +41,14 @@ impl Current {
                 && row.seen.phase != InstancePhase::Stopped
         });
         Ok(running.map(|row| row.name))
+    }
+
+    /// The names of an instance that may still run on one of these nodes although that is lost, and of its node.
+    pub fn cut_off_on(&self, view: &View, nodes: &[NodeId]) -> Result<Option<(String, String)>> {
+        let found = instances_of(view, &self.id)?
+            .into_iter()
+            .find(|row| row.is_cut_off() && row.node().is_some_and(|node| nodes.contains(node)));
+        Ok(found.and_then(|row| Some((row.name.clone(), row.place.as_ref()?.node_name.clone()))))
     }
 
     /// The name of an instance that would start with an earlier spec, or with a volume that was replaced.
