@@ -25,7 +25,7 @@ use super::{
 };
 use crate::{
     Identity,
-    handover::{POLL_EVERY, wait_for_members},
+    handover::{POLL_EVERY, leading, wait_for_members},
     leadership::Leadership,
     options::Tuning,
     peer::{Answer, PeerError, Purpose, wire},
@@ -233,7 +233,13 @@ impl<R: AsyncRuntime> Members<R> {
         &self,
         is_ready: impl Fn(&health::Members) -> bool,
     ) -> Result<health::Members> {
-        let members = wait_for_members(&self.raft, &self.rt, self.limit(), is_ready).await;
+        let was_ready = is_ready(&self.members());
+        let mut members = wait_for_members(&self.raft, &self.rt, self.limit(), &is_ready).await;
+        if !was_ready && members.as_ref().is_some_and(is_ready) {
+            // `MEMBER-8`: the response that has ended the wait may be from before the change was requested.
+            self.hear_all().await;
+            members = leading(&self.raft).map(|(_, members)| members);
+        }
         members.map_or_else(not_leader, Ok)
     }
 

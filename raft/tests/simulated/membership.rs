@@ -5,7 +5,7 @@ use std::time::Duration;
 use palisade_raft::{Change, Tuning, Why, peer::wire};
 use palisade_state::{ReplicaId, Store, port::PendingJoin, roster};
 
-use super::{Cluster, Replica, eventually, simulate, spawn};
+use super::{Cluster, Replica, eventually, simulate, sleep, spawn};
 use crate::{
     membership::{change, enrolment, member, remove, voters},
     support::{holds, tuning, write},
@@ -309,6 +309,31 @@ fn what_puts_the_quorum_at_risk_is_refused_without_force() {
         change(&replica, remove(living, true)).await.unwrap();
         assert_eq!(why(&replica, remove(leader, true)).await, Why::LastVoter);
         write(replica.as_ref(), "alone", b"v").await.unwrap();
+    });
+}
+
+/// `MEMBER-8`, for a replica that has been silent, so that the leader waits for it.
+#[test]
+fn a_response_that_outlives_its_sender_does_not_count() {
+    simulate(async || {
+        // Only some of these leave a request waiting for its response.
+        for extra_ms in [100, 250, 400, 550] {
+            let mut cluster = Cluster::formed(tuning()).await;
+            let (leader, [dead, living]) = cluster.roles().await;
+            cluster.net.cut(dead, leader);
+            sleep(tuning().membership.answer_within + Duration::from_millis(extra_ms)).await;
+            cluster.kill(dead);
+
+            let replica = cluster.replica(leader);
+            let removal = spawn(async move { replica.manage(remove(living, false), true).await });
+            sleep(Duration::from_millis(150)).await;
+            cluster.net.mend(dead, leader);
+
+            let refused = removal.await.unwrap().expect_err("the removal is refused");
+            assert_eq!(refused.why, Why::AtRisk);
+            cluster.kill(leader);
+            cluster.kill(living);
+        }
     });
 }
 
