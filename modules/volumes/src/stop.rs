@@ -2,7 +2,7 @@
 
 use std::ops::ControlFlow;
 
-use palisade_contract::Result;
+use palisade_contract::{Result, node::NodePhase};
 use palisade_instances::volumes::VolumeRow;
 use palisade_jobs::{Outcome, Step, StepSpec};
 use palisade_state::{Tx, planted};
@@ -29,6 +29,13 @@ pub(crate) fn parent(step: &Step<'_>) -> Result<String> {
 
 /// `VOL-4`: whether a last pass can rely on nothing writing to the volumes.
 pub(crate) fn holds(step: &Step<'_>, tx: &mut Tx, volumes: &[VolumeRow]) -> Result<bool> {
+    // The removal of a workload forgets its instances on a lost node, so they are no longer among the users.
+    for id in volumes.iter().filter_map(|volume| volume.node.as_ref()) {
+        let node = step.cx.ports.nodes.get()?.find(tx.view(), id.as_str())?;
+        if node.is_some_and(|node| node.phase == NodePhase::Lost) {
+            return Ok(false);
+        }
+    }
     Ok(Users::of(tx, volumes)?.are_stopped_by(&step.reference.job)
         || planted::named("move-without-stop"))
 }

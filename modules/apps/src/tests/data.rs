@@ -1,5 +1,7 @@
 //! Named and external volumes, `down --volumes`, and members that share a host.
 
+use palisade_contract::node::NodePhase;
+use palisade_workloads::NODES_KIND;
 use serde_json::{Value, json};
 
 use super::world::{World, lines, spec};
@@ -92,4 +94,24 @@ fn a_service_with_data_in_its_images_volume_is_marked_and_not_renamed() {
     world.up(named("db"));
     assert!(world.refusal("apps.up", named("pg")).contains("pg would replace db"));
     assert_eq!(world.app()["members"][0]["hasImageData"], true);
+}
+
+/// `VOL-4`: `down` forgets the instances of a lost node, where they may still write.
+#[test]
+fn a_move_does_not_finish_while_a_removed_service_may_run_on_its_lost_source() {
+    let world = World::with_volumes();
+    world.bench.nodes.change("b", |node| node.schedulable = false);
+    world.up(app("shop", &["data"], &json!([])));
+    world.bench.nodes.change("b", |node| node.schedulable = true);
+    world.slow_work.set("copy on b");
+    let job = world.run("volumes.move", json!({"volume": "shop_data"}))["id"].clone();
+
+    world.bench.change_node("a", &[NODES_KIND], |node| node.phase = NodePhase::Lost);
+    world.run("apps.down", json!({"app": "shop"}));
+    world.slow_work.set("");
+    world.pass(15);
+
+    assert_eq!(world.call("volumes.get", json!({"volume": "shop_data"}))["nodeName"], "a");
+    let error = world.call("jobs.get", json!({"job": job}))["error"].to_string();
+    assert!(error.contains("no longer known to be stopped"), "{error}");
 }
