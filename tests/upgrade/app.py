@@ -88,8 +88,10 @@ class App:
         before = self.backup_ids(release) if self.is_backed_up else set()
         self.is_backed_up = True
         self.cluster.cli(release, *command)
-        (added,) = self.backup_ids(release) - before
-        return added
+        added = self.backup_ids(release) - before
+        # From 0.6.0, the backup setting also takes a new volume's first backup by itself. No write comes between the two.
+        check(len(added) == 1 or (len(added) == 2 and not before), f"the new backups of {self.volume} are {added}")
+        return min(added)
 
     def remove(self) -> None:
         self.cluster.cli("new", "down", "--app", self.name)

@@ -238,7 +238,7 @@ def upgrade_apps(home: Path, old: Path, new: Path) -> None:
     ledger = Ledger(cluster)
     journal = None if cluster.old_version in ("0.3.0", "0.4.0") else Journal(cluster)
     apps: list[App] = [ledger, journal] if journal else [ledger]
-    # The backup setting's first run has stopped and started the ledger's store.
+    # With release 0.5.0, the backup setting's first run has stopped and started the ledger's store.
     ledger.until_stored("the ledger", ledger.acknowledged)
     for app in apps:
         app.start_load()
