@@ -13,12 +13,13 @@ use serde_json::Value;
 
 /// Each release's file, and the schemas renamed since: lines of `<released name> <current name>`.
 /// Schema names do not appear on the wire, so a renamed schema is compared under its released name.
-const RELEASES: [(&str, &str); 5] = [
+const RELEASES: [(&str, &str); 6] = [
     ("surface-0.1.0.txt", include_str!("renamed_schemas.txt")),
     ("surface-0.2.0.txt", ""),
     ("surface-0.3.0.txt", ""),
     ("surface-0.4.0.txt", ""),
     ("surface-0.5.0.txt", ""),
+    ("surface-0.6.0.txt", ""),
 ];
 
 /// What there is, and what a caller must send.

@@ -21,12 +21,13 @@ use serde_json::{Value, json};
 use super::tenants::{World, admin, furnished};
 
 /// The rows of each release, oldest first; the last one has some of every table there is.
-const RELEASES: [&str; 5] = [
+const RELEASES: [&str; 6] = [
     "tables-0.1.0.jsonl",
     "tables-0.2.0.jsonl",
     "tables-0.3.0.jsonl",
     "tables-0.4.0.jsonl",
     "tables-0.5.0.jsonl",
+    "tables-0.6.0.jsonl",
 ];
 /// How many rows of a table are kept.
 const SOME: usize = 4;
