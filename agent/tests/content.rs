@@ -6,11 +6,12 @@ use palisade_proto::agent::{
     ExecCheck, File, HealthCheck, InstancePhase, InstanceSpec, InstanceStatus, Mount, Secret,
     SecretUse, health_check::Kind,
 };
+use palisade_test_support::has_root;
 use serde_json::json;
 
 use crate::{
     secrets::holding,
-    support::{Agent, Rig, lacks, node, script, until},
+    support::{Agent, Rig, node, script, until},
 };
 
 const CANARY: &str = "canary-51f0";
@@ -76,7 +77,7 @@ async fn a_volume_has_one_user_at_a_time_and_is_never_created_twice() {
 
 #[tokio::test]
 async fn a_volume_follows_its_instances_user_and_is_closed_to_others() {
-    if lacks(rustix::process::geteuid().is_root(), "root") {
+    if !has_root() {
         return;
     }
     let rig = Rig::new();

@@ -1,7 +1,7 @@
 //! The process driver and its shim, over real processes.
 
 use std::{
-    io::{Read, Write},
+    io::Read,
     net::TcpListener,
     os::unix::fs::{MetadataExt, PermissionsExt},
     sync::Arc,
@@ -12,6 +12,7 @@ use palisade_agent::driver::{
     Cause, Driver, Process, ProcessDriver, ShimCommand, SignalName, Start, log::Next,
 };
 use palisade_proto::agent::{Port, Resources};
+use palisade_test_support::has_root;
 
 use crate::support::{
     Rig, alive, kill, parent_and_session, script, shim, small_shim, start_ticks, until,
@@ -20,7 +21,7 @@ use crate::support::{
 #[tokio::test]
 async fn a_program_gets_its_ports_names_and_own_directories() {
     let rig = Rig::new();
-    let port = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
+    let port = palisade_test_support::port();
     let mut spec = script(
         "env",
         "echo $PORT/$PORT_WEB_1/$PALISADE_NODE/$PALISADE_INSTANCE/$PALISADE_WORKLOAD/$EXTRA; echo $TMPDIR; pwd; cat etc/conf; echo oops >&2",
@@ -514,12 +515,6 @@ async fn a_user_is_taken_by_root_and_refused_otherwise() {
     }
 }
 
-/// Reports a skipped test, bypassing output capture.
-fn skipped(why: &str) {
-    let test = std::thread::current().name().unwrap_or("a test").to_owned();
-    let _ = writeln!(std::io::stderr(), "skipped: {test}: {why}");
-}
-
 fn chmod(path: &std::path::Path, mode: u32) {
     std::fs::set_permissions(path, std::fs::Permissions::from_mode(mode)).unwrap();
 }
@@ -530,8 +525,8 @@ fn mode(path: &std::path::Path) -> u32 {
 
 #[tokio::test]
 async fn a_directory_that_its_user_may_not_enter_is_named_with_the_way_out() {
-    if !rustix::process::geteuid().is_root() {
-        return skipped("only root starts programs of other users");
+    if !has_root() {
+        return;
     }
     let rig = Rig::new();
     chmod(rig.dir.path(), 0o700);
@@ -550,8 +545,8 @@ async fn a_directory_that_its_user_may_not_enter_is_named_with_the_way_out() {
 
 #[tokio::test]
 async fn an_instances_directories_are_its_users_and_what_is_private_stays_so() {
-    if !rustix::process::geteuid().is_root() {
-        return skipped("only root starts programs of other users");
+    if !has_root() {
+        return;
     }
     let rig = Rig::new();
     let mut spec = script("own", "true");

@@ -5,8 +5,9 @@ use std::{fs, path::Path, time::Duration};
 use futures::future::select;
 use palisade_agent::driver::{Driver, Process, ProcessDriver, ShimCommand, SignalName};
 use palisade_proto::agent::{InstancePhase, InstanceSpec, Resources, RestartMode};
+use palisade_test_support::{Need, has, has_root};
 
-use crate::support::{Agent, Rig, alive, kill, lacks, node, script, shim, until};
+use crate::support::{Agent, Rig, alive, kill, node, script, shim, until};
 
 const LONG: Duration = Duration::from_secs(600);
 
@@ -39,7 +40,10 @@ fn rig_without_cgroups() -> Rig {
 }
 
 fn lacks_cgroup(rig: &Rig, controller: &str) -> bool {
-    lacks(rig.driver.isolation()[controller] == "enforced", "cgroups that it may create")
+    !has(
+        Need::Machine("cgroups that the tests may create"),
+        rig.driver.isolation()[controller] == "enforced",
+    )
 }
 
 fn limited(mut spec: InstanceSpec) -> InstanceSpec {
@@ -119,7 +123,7 @@ async fn orphans_are_reaped_at_once_and_the_shim_then_sleeps_without_a_timeout()
     let reaped = async || (!Path::new(&format!("/proc/{orphan}")).exists()).then_some(());
     until("the orphan to be reaped", reaped).await;
     let path = format!("/proc/{}/syscall", shim_pid(&rig, "a"));
-    if lacks(fs::read(&path).is_ok(), "permission to see another process's system call") {
+    if !has(Need::Root, fs::read(&path).is_ok()) {
         return;
     }
     // The system call's number, then the arguments of ppoll: descriptors, their count, the timeout.
@@ -246,7 +250,7 @@ async fn usage_includes_children() {
 
 #[tokio::test]
 async fn the_program_and_its_probes_have_the_users_groups_and_no_other() {
-    if lacks(rustix::process::geteuid().is_root(), "root") {
+    if !has_root() {
         return;
     }
     let rig = Rig::new();

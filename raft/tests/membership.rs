@@ -1,6 +1,6 @@
 //! Membership changes that depend on certificates, addresses or marker files.
 
-use std::{net::SocketAddr, pin::pin, sync::Arc};
+use std::{pin::pin, sync::Arc};
 
 use futures::future::{Either, select};
 use openraft::AsyncRuntime;
@@ -10,10 +10,6 @@ use palisade_raft::{
 use palisade_state::{ReplicaId, Store, port::MemberStatus, roster};
 
 use crate::support::{Cluster, LIMIT, counter, eventually, holds, steady, write};
-
-fn free_addr() -> SocketAddr {
-    std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap()
-}
 
 pub fn member(replica: &Replica<impl AsyncRuntime>, id: u64) -> Option<MemberStatus> {
     replica.status().members.into_iter().find(|member| member.id.0 == id)
@@ -102,7 +98,7 @@ async fn a_replica_that_moved_says_where_it_is() {
     let moved = cluster.follower().await;
     cluster.stop(moved).await;
     let node = cluster.node_mut(moved);
-    node.addr = free_addr();
+    node.addr = palisade_test_support::address();
     node.neighbours.advertise = Some((node.addr.to_string(), "new-api:1".into()));
     let addr = node.addr.to_string();
     cluster.start(moved).await;
@@ -128,7 +124,7 @@ async fn replicas_that_all_moved_find_each_other_by_their_hints() {
         cluster.kill(id);
     }
     for id in 1..=3 {
-        cluster.node_mut(id).addr = free_addr();
+        cluster.node_mut(id).addr = palisade_test_support::address();
     }
     let hints = cluster.members();
     for id in 1..=3 {
@@ -168,7 +164,7 @@ async fn replicas_that_all_moved_find_each_other_by_their_hints() {
 async fn an_enrolled_replica_gets_the_secrets_and_joins() {
     let mut cluster = Cluster::formed(steady()).await;
     write(cluster.replica(1).as_ref(), "before", b"v").await.unwrap();
-    let addr = free_addr();
+    let addr = palisade_test_support::address();
     let enrol = enrolment("k4", &addr.to_string(), None);
     let id = change(&cluster.replica(1), enrol).await.unwrap().replica.0;
 

@@ -1,6 +1,6 @@
 //! The data of stopped replicas: reading it, and creating a new epoch from it.
 
-use std::{net::TcpListener, time::Duration};
+use std::time::Duration;
 
 use palisade_raft::{
     Member, StartError,
@@ -27,11 +27,6 @@ fn next_life(of: &Cluster, replicas: u64) -> Cluster {
     next.life = (NEXT.into(), 1);
     for id in 1..=replicas {
         next.place(id);
-    }
-    let held: Vec<_> =
-        next.nodes.iter().map(|_| TcpListener::bind(("127.0.0.1", 0)).unwrap()).collect();
-    for (node, port) in next.nodes.iter_mut().zip(&held) {
-        node.addr = port.local_addr().unwrap();
     }
     next
 }

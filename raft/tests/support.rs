@@ -171,9 +171,9 @@ impl Cluster {
         }
     }
 
-    /// Adds a replica's directory, with a free port.
+    /// Adds a replica's directory, with a port that stays its own while it is stopped.
     pub fn place(&mut self, id: u64) {
-        self.add(id, SocketAddr::from(([127, 0, 0, 1], 0)));
+        self.add(id, palisade_test_support::address());
     }
 
     /// Adds a replica's directory, with this listen address.

@@ -135,9 +135,12 @@ pub(super) fn choose(first: u16) -> Outcome<(Block, Reservation)> {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeSet;
+    use std::{collections::BTreeSet, sync::Mutex};
 
     use super::*;
+
+    /// The end-to-end tests use the blocks from 7480 to 7639. One test at a time, these stay below them.
+    static LOW_BLOCKS: Mutex<()> = Mutex::new(());
 
     #[test]
     fn no_port_is_assigned_twice() {
@@ -156,6 +159,7 @@ mod tests {
 
     #[test]
     fn a_block_whose_instance_ports_are_taken_is_not_chosen() {
+        let _alone = LOW_BLOCKS.lock().unwrap();
         let (block, held) = choose(FIRST).unwrap();
         let (first, _) = block.instances(2);
         let _listener = TcpListener::bind((Ipv4Addr::LOCALHOST, first)).unwrap();
@@ -165,12 +169,13 @@ mod tests {
 
     #[test]
     fn no_block_below_the_first_port_is_chosen() {
-        let (block, _held) = choose(7601).unwrap();
-        assert!(block.base() >= 7620, "{block:?}");
+        let (block, _held) = choose(7661).unwrap();
+        assert!(block.base() >= 7680, "{block:?}");
     }
 
     #[test]
     fn two_clusters_get_different_blocks() {
+        let _alone = LOW_BLOCKS.lock().unwrap();
         let (one, held) = choose(FIRST).unwrap();
         let (other, _other_held) = choose(FIRST).unwrap();
         assert_ne!(one, other);

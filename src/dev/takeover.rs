@@ -68,7 +68,8 @@ mod tests {
     async fn a_running_clusters_context_is_taken_only_when_asked_for() {
         let dir = tempfile::tempdir().unwrap();
         let (layout, file) = (Layout::new(&dir.path().join("b")), dir.path().join("contexts"));
-        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let listener =
+            tokio::net::TcpListener::bind(palisade_test_support::address()).await.unwrap();
         context(listener.local_addr().unwrap().port()).save(&file).unwrap();
         let refused = check(&layout, &file, false).await.unwrap_err();
         assert_eq!(refused.exit, Exit::Conflict);

@@ -54,7 +54,7 @@ fn plugins(names: &[&'static str], lame: &str) -> (Builder, Log) {
 
 /// A cluster of one, whose API is to listen on `api_port`.
 fn replica(dir: &Path, api_port: u16) -> PathBuf {
-    let peer_port = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
+    let peer_port = palisade_test_support::port();
     let replica = NewReplica { id: 1, host: "127.0.0.1".into(), peer_port, api_port };
     let made = init(&InitOptions {
         dir: dir.join("cluster"),
@@ -133,7 +133,7 @@ async fn modules_that_started_are_stopped_when_the_api_cannot_listen() {
 #[tokio::test(flavor = "multi_thread")]
 async fn modules_are_stopped_in_reverse_when_the_replica_is_told_to_stop() {
     let place = tempfile::tempdir().unwrap();
-    let port = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
+    let port = palisade_test_support::port();
     let dir = replica(place.path(), port);
     let (builder, log) = plugins(&["one", "two"], "");
     let options = ServeOptions { dir, builder, advertise: None };
@@ -158,7 +158,7 @@ impl Module for Observer {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_replica_runs_only_the_workers_of_its_roles() {
     let place = tempfile::tempdir().unwrap();
-    let port = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
+    let port = palisade_test_support::port();
     let context: Arc<OnceLock<Context>> = Arc::default();
     let builder = Builder::new().module(Observer(context.clone()));
     let options = ServeOptions { dir: replica(place.path(), port), builder, advertise: None };

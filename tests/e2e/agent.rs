@@ -1,6 +1,8 @@
 //! An agent dies; its instances do not.
 
-use crate::support::{Dev, Replicas, agents::Agent, probe::Probe, procs, skipped, until};
+use palisade_test_support::{Need, skip};
+
+use crate::support::{Dev, Replicas, agents::Agent, probe::Probe, procs, until};
 
 #[test]
 fn a_killed_agent_ends_no_instance_and_its_next_life_adopts_them() {
@@ -37,7 +39,7 @@ fn a_killed_agent_ends_no_instance_and_its_next_life_adopts_them() {
 fn a_hangup_stops_the_agent_in_order_and_no_instance() {
     let survives = std::process::Command::new("sh").args(["-c", "kill -HUP $$"]).status().unwrap();
     if survives.success() {
-        return skipped("the tests run under nohup, which the agent would inherit");
+        return skip(Need::Machine("SIGHUP, which nohup makes the tests ignore"));
     }
     let cluster = Replicas::start(1);
     let agent = Agent::start(&cluster);

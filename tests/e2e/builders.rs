@@ -3,9 +3,10 @@
 use std::{fs, os::unix::fs::PermissionsExt, process::Command};
 
 use palisade_test_engine::Image;
+use palisade_test_support::{Need, skip};
 use ruzstd::encoding::{CompressionLevel, compress_to_vec};
 
-use crate::support::{Dev, finish, lacks_tool, procs, skipped, until};
+use crate::support::{Dev, finish, procs, until};
 
 const COMPOSE: &str = "
 name: built
@@ -30,9 +31,7 @@ fn up_deploys_what_buildx_has_built() {
         |args: &[&str]| finish(Command::new("docker").args(args).env("DOCKER_HOST", &host));
     let has_store = docker(&["info"]).ok().stdout.contains("io.containerd.snapshotter");
     if !has_store || docker(&["buildx", "version"]).code != 0 {
-        let tools = "buildx and the containerd image store; run it through .ci/docker-unstable";
-        lacks_tool(tools);
-        return skipped(&format!("it needs {tools}"));
+        return skip(Need::Program("a current Docker, with buildx"));
     }
 
     let dev = Dev::with_engine(&engine.socket());
@@ -115,9 +114,7 @@ fn allow_builds(dev: &Dev) {
 fn up_builds_on_a_node_without_a_local_engine() {
     let Some(engine) = palisade_test_engine::docker() else { return };
     if finish(Command::new("docker").args(["buildx", "version"])).code != 0 {
-        let tools = "buildx; run it through .ci/docker-unstable";
-        lacks_tool(tools);
-        return skipped(&format!("it needs {tools}"));
+        return skip(Need::Program("a current Docker, with buildx"));
     }
     engine.import("remote-base", &Image::busybox().file("/purpose", "builds on a node"));
 

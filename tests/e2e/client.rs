@@ -10,7 +10,7 @@ use std::{
 use palisade_test_engine::Image;
 use serde_json::json;
 
-use crate::support::{Dev, Home, Out, finish, http::plain_get, lacks_tool, procs, skipped, until};
+use crate::support::{Dev, Home, Out, finish, http::plain_get, procs, until};
 
 const COMPOSE: &str = "
 name: shop
@@ -22,14 +22,9 @@ services:
     x-palisade: {update: {minHealthy: 0s}}
 ";
 
-fn binary() -> Option<String> {
-    let path = std::env::var("PALISADE_CLIENT").ok();
-    if path.is_none() {
-        let tool = "PALISADE_CLIENT, the path of a binary from `cargo build --features client`";
-        lacks_tool(tool);
-        skipped(&format!("it needs {tool}"));
-    }
-    path
+fn binary() -> String {
+    std::env::var("PALISADE_CLIENT")
+        .expect("set PALISADE_CLIENT to a binary from `cargo build --features client`")
 }
 
 /// The client in this home, taking files as it does on macOS.
@@ -48,8 +43,9 @@ fn client(binary: &str, home: &Home, line: &str) -> Command {
 }
 
 #[test]
+#[ignore = "needs the client build in PALISADE_CLIENT; the nightly run has it"]
 fn the_client_has_every_command_and_says_which_need_linux() {
-    let Some(binary) = binary() else { return };
+    let binary = binary();
     let home = Home::new();
     let run = |line| finish(&mut client(&binary, &home, line));
     assert_eq!(run("help --all").ok().stdout, home.palisade(&["help", "--all"]).ok().stdout);
@@ -61,8 +57,10 @@ fn the_client_has_every_command_and_says_which_need_linux() {
 }
 
 #[test]
+#[ignore = "needs the client build in PALISADE_CLIENT; the nightly run has it"]
 fn the_client_deploys_and_reaches_an_app() {
-    let (Some(binary), Some(engine)) = (binary(), palisade_test_engine::docker()) else { return };
+    let binary = binary();
+    let Some(engine) = palisade_test_engine::docker() else { return };
     engine.import("client-base", &Image::busybox());
     let dev = Dev::with_engine(&engine.socket());
     let home = &dev.home;

@@ -6,12 +6,11 @@ use std::{
     net::TcpStream,
 };
 
-use palisade_test_engine::{
-    BUSYBOX, CREDENTIALS, Engine, Image, PRIVATE_REGISTRY, REGISTRY, which,
-};
+use palisade_test_engine::{BUSYBOX, CREDENTIALS, Engine, Image, PRIVATE_REGISTRY, REGISTRY};
+use palisade_test_support::has_programs;
 use serde_json::{Value, json};
 
-use crate::support::{Dev, Out, example, lacks_tool, list, number, procs, skipped, text, until};
+use crate::support::{Dev, Out, example, list, number, procs, text, until};
 
 fn apply(dev: &Dev, spec: &Value, flags: &[&str]) -> Out {
     let file = dev.home.write("spec.json", spec.to_string());
@@ -44,9 +43,8 @@ fn redis(instance: &Value, command: &str) -> String {
 #[test]
 fn redis_runs_from_a_private_registry_and_outlives_its_agent_and_its_engine() {
     let Some(engine) = palisade_test_engine::docker_alone() else { return };
-    if let Some(tool) = ["redis-server", "nginx"].into_iter().find(|tool| which(tool).is_none()) {
-        lacks_tool(tool);
-        return skipped(&format!("it needs {tool}"));
+    if !has_programs(&["redis-server", "nginx"]) {
+        return;
     }
     let image = Image::busybox().program("redis-server").program("nginx").change("USER nobody");
     engine.push(&format!("{REGISTRY}/redis:7"), &image);

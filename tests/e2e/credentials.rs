@@ -3,11 +3,12 @@
 use std::{fs, path::PathBuf, process::Command};
 
 use palisade_test_engine::{Image, REGISTRY, which};
+use palisade_test_support::{Need, has_programs, skip};
 use serde_json::{Value, json};
 
 use crate::{
     secrets::holding,
-    support::{Dev, Out, example, finish, lacks_tool, list, number, skipped, text, until},
+    support::{Dev, Out, example, finish, list, number, text, until},
 };
 
 fn apply(dev: &Dev, kind: &str, spec: &Value, flags: &[&str]) -> Out {
@@ -44,8 +45,7 @@ fn port(dev: &Dev, workload: &str, name: &str) -> String {
 #[test]
 fn a_workload_has_its_own_postgres_user_until_it_is_removed() {
     if which("psql").is_none() || fs::metadata("/usr/lib/postgresql").is_err() {
-        lacks_tool("postgresql");
-        return skipped("it needs postgresql");
+        return skip(Need::Program("postgresql"));
     }
     let dev = Dev::small();
     set_secret(&dev, "postgres-admin", "admin-password");
@@ -79,9 +79,8 @@ fn a_workload_has_its_own_postgres_user_until_it_is_removed() {
 #[test]
 fn a_container_issues_a_credential_again_after_it_has_lost_its_users() {
     let Some(engine) = palisade_test_engine::docker() else { return };
-    if which("redis-server").is_none() {
-        lacks_tool("redis-server");
-        return skipped("it needs redis-server");
+    if !has_programs(&["redis-server"]) {
+        return;
     }
     let image = format!("{REGISTRY}/redis-with-client:7");
     engine.push(&image, &Image::busybox().program("redis-server").program("redis-cli"));

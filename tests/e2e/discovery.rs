@@ -10,42 +10,37 @@ use std::{
     thread,
 };
 
-use palisade_test_engine::{Engine, Image, Kind, REGISTRY, Weight, admit, which};
+use palisade_test_engine::{Engine, Image, Kind, REGISTRY, Weight, admit};
+use palisade_test_support::{has_programs, skip};
 use serde_json::{Value, json};
 
-use crate::support::{
-    DEADLINE, example, lacks_tool, list, machines::Machines, number, procs, skipped, text, until,
-};
+use crate::support::{DEADLINE, example, list, machines::Machines, number, procs, text, until};
 
 #[test]
 fn services_find_each_other_across_nodes() {
-    let tools = ["nginx", "haproxy", "redis-server", "redis-cli", "dig", "python3"];
-    let missing = tools.into_iter().find(|tool| which(tool).is_none()).map(str::to_owned);
-    // On a thread of its own, because it changes networks.
-    let story = || {
-        admit(Weight::Traffic);
-        let start = || missing.clone().map_or_else(|| Engine::new(Kind::Docker), Err);
-        let (one, two) = thread::scope(|scope| {
-            let other = scope.spawn(start);
-            (start(), other.join().unwrap())
-        });
-        let (one, two) = (one?, two?);
-        let mut cluster = Machines::start(&[Some(&one), Some(&two), None]);
-        a_proxy_serves_the_application(&cluster);
-        dns_needs_no_control_plane(&mut cluster);
-        an_update_fails_no_request(&cluster, "2");
-        apply(&cluster, "haproxy.yaml", &["n3"], json!({}));
-        until_served(&cluster, "haproxy");
-        an_update_fails_no_request(&cluster, "3");
-        a_compose_file_runs_on_two_nodes(&cluster, [&one, &two]);
-        a_bundle_gets_its_file_and_a_credential(&cluster);
-        a_second_database_needs_a_pin(&cluster);
-        Ok::<(), String>(())
-    };
-    if let Err(missing) = thread::scope(|scope| scope.spawn(story).join().unwrap()) {
-        lacks_tool(&missing);
-        skipped(&format!("it needs {missing}"));
+    if !has_programs(&["nginx", "haproxy", "redis-server", "redis-cli", "dig", "python3"]) {
+        return;
     }
+    admit(Weight::Traffic);
+    let engines = thread::scope(|scope| {
+        let other = scope.spawn(|| Engine::try_new(Kind::Docker));
+        (Engine::try_new(Kind::Docker), other.join().unwrap())
+    });
+    let (one, two) = match engines {
+        (Ok(one), Ok(two)) => (one, two),
+        (Err(need), _) | (_, Err(need)) => return skip(need),
+    };
+
+    let mut cluster = Machines::start(&[Some(&one), Some(&two), None]);
+    a_proxy_serves_the_application(&cluster);
+    dns_needs_no_control_plane(&mut cluster);
+    an_update_fails_no_request(&cluster, "2");
+    apply(&cluster, "haproxy.yaml", &["n3"], json!({}));
+    until_served(&cluster, "haproxy");
+    an_update_fails_no_request(&cluster, "3");
+    a_compose_file_runs_on_two_nodes(&cluster, [&one, &two]);
+    a_bundle_gets_its_file_and_a_credential(&cluster);
+    a_second_database_needs_a_pin(&cluster);
 }
 
 /// A proxy that reloads late still sends it requests when it gets its stop signal.
@@ -53,8 +48,7 @@ fn services_find_each_other_across_nodes() {
 fn the_example_application_finishes_its_requests_before_it_exits() {
     let file = fs::read_to_string(example("discovery/web.yaml")).unwrap();
     let spec: Value = serde_yaml_ng::from_str(&file).unwrap();
-    // It is below the ports that the system hands out, and no other test uses it.
-    let port = "11990";
+    let port = &*palisade_test_support::port().to_string();
     let database = TcpListener::bind("127.0.0.1:0").unwrap();
     database.set_nonblocking(true).unwrap();
     let mut application = Command::new("python3")

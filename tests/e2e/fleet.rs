@@ -9,11 +9,12 @@ use std::{
     process::{Child, Command, Stdio},
 };
 
+use palisade_test_support::{Need, skip};
 use serde_json::Value;
 use sha2::{Digest, Sha256};
 
 use crate::{
-    support::{BINARY, Out, Replicas, agents::Agent, finish, list, procs, skipped, text, until},
+    support::{BINARY, Out, Replicas, agents::Agent, finish, list, procs, text, until},
     tokens::{create, join},
 };
 
@@ -156,7 +157,7 @@ fn reboot(fleet: &mut Fleet) {
         .args(["-c", "unshare --mount sh -c \"$0\" true", script])
         .current_dir(fleet.cluster.home.path());
     if finish(&mut probe).code != 0 {
-        return skipped("its reboot needs a mount namespace");
+        return skip(Need::Root);
     }
     let operation = fleet.run("-o json fleet reboot --node n1 --no-wait").json();
     let mark = fleet.cluster.home.path().join("rebooted");

@@ -2,10 +2,12 @@
 
 use std::{fs, path::PathBuf, process::Command};
 
+use palisade_test_support::{Need, has, has_programs};
+
 use crate::support::{
-    Replicas, Slot, lacks_tool,
+    Replicas, Slot,
     replicas::{token, tokens},
-    skipped, until,
+    until,
 };
 
 /// Room for a log, and little more than what it keeps in reserve.
@@ -16,17 +18,17 @@ const FILL: u64 = 84 << 20;
 struct Mounts(Vec<PathBuf>);
 
 impl Mounts {
-    /// `None` where they cannot be had.
+    /// Reports a skip, and returns `None`, if they cannot be mounted.
     fn make(dirs: Vec<PathBuf>, size: &str) -> Option<Self> {
+        if !has_programs(&["mount"]) {
+            return None;
+        }
         let mut mounts = Self(Vec::new());
         for dir in dirs {
             fs::create_dir_all(&dir).unwrap();
             let mount =
                 Command::new("mount").args(["-t", "tmpfs", "-o", size, "tmpfs"]).arg(&dir).output();
-            if mount.is_err() {
-                lacks_tool("mount");
-            }
-            if !mount.is_ok_and(|out| out.status.success()) {
+            if !has(Need::Root, mount.unwrap().status.success()) {
                 return None;
             }
             mounts.0.push(dir);
@@ -73,10 +75,7 @@ fn is_told_of(replicas: &Replicas, leader: usize, has: &str) {
 fn a_full_disk_refuses_writes_serves_reads_and_recovers_by_itself() {
     let mut replicas = Replicas::prepare(3, Some(Slot::for_replicas(3)));
     let dirs = (0..3).map(|index| replicas.dir(index).join("data")).collect();
-    let Some(_mounts) = Mounts::make(dirs, SIZE) else {
-        skipped("a tmpfs cannot be mounted here, so no disk can be made full");
-        return;
-    };
+    let Some(_mounts) = Mounts::make(dirs, SIZE) else { return };
     replicas.start_all();
     replicas.write(0, "before");
     let leader = replicas.leader(0);
@@ -138,10 +137,7 @@ fn a_full_disk_refuses_writes_serves_reads_and_recovers_by_itself() {
 fn a_backup_to_a_full_disk_leaves_no_partial_file_and_keeps_the_older_backups() {
     let mut replicas = Replicas::prepare(1, Some(Slot::take()));
     let dir = replicas.home.path().join("backups");
-    let Some(_mounts) = Mounts::make(vec![dir.clone()], "size=12k") else {
-        skipped("a tmpfs cannot be mounted here, so no disk can be made full");
-        return;
-    };
+    let Some(_mounts) = Mounts::make(vec![dir.clone()], "size=12k") else { return };
     let identity = fs::read(replicas.dir(0).join("identity.json")).unwrap();
     let identity: serde_json::Value = serde_json::from_slice(&identity).unwrap();
     let lineage = identity["lineage"].as_str().unwrap();
@@ -165,9 +161,7 @@ fn a_backup_to_a_full_disk_leaves_no_partial_file_and_keeps_the_older_backups() 
 fn deleting_the_ballast_lets_a_full_disk_take_writes() {
     let mut replicas = Replicas::prepare(1, Some(Slot::take()));
     let data = replicas.dir(0).join("data");
-    let Some(_mounts) = Mounts::make(vec![data.clone()], "size=540m") else {
-        return skipped("a tmpfs cannot be mounted here, so no disk can be made full");
-    };
+    let Some(_mounts) = Mounts::make(vec![data.clone()], "size=540m") else { return };
     replicas.start_all();
     until("the ballast", || (data.join("ballast").metadata().ok()?.len() > 0).then_some(()));
     let mut filler = fs::File::create(data.join("filler")).unwrap();
@@ -190,9 +184,7 @@ fn a_volume_on_a_full_disk_is_backed_up() {
     }
     let site = crate::disks::Site(Replicas::start(1));
     let (disk, store) = (site.0.home.path().join("a"), site.0.home.path().join("store"));
-    let Some(_mounts) = Mounts::make(vec![disk.clone()], "size=20m,mode=711") else {
-        return skipped("cannot mount a tmpfs");
-    };
+    let Some(_mounts) = Mounts::make(vec![disk.clone()], "size=20m,mode=711") else { return };
     let _agent = site.node("a");
     site.deploy("db", "");
     fs::create_dir(&store).unwrap();

@@ -1,9 +1,10 @@
-//! The files of a whole cluster of release 0.5.0 open with all their data.
+//! The files of a whole cluster of an earlier release open with all their data.
 //!
-//! `tests/golden/servers-0.5.0.tar.gz` has a replica, the agents `n1` and `n2` without their processes' files, a context,
-//! the backup store `/mnt/store` and its recovery file. The locked app `shop` has the services `db`, with fail-over from
-//! `n1` to `n2`, and `web`, with a plain volume. Their file `content` says "newest", and "backed up" in the store.
-//! The volume `old-1.data` is in the trash.
+//! Each `tests/golden/servers-*.tar.gz` has a replica, the agents `n1` and `n2` without their processes' files, a context,
+//! the backup store `/mnt/store` and its recovery file. `docs/internals/formats.md` lists their data.
+//!
+//! Only one test of each archive may start its agents with their files. A kernel can take two copies of a pool for
+//! one btrfs file system.
 
 use std::{
     fs::{self, File},
@@ -12,46 +13,95 @@ use std::{
 };
 
 use palisade_agent::driver::content::unmount_volumes;
-use palisade_test_engine::{Weight, admit, which};
+use palisade_test_engine::{Engine, Kind};
+use palisade_test_support::{Need, Network, Weight, admit, has_programs, skip};
 use rustix::thread::UnshareFlags;
 
 use crate::{
     golden::golden,
-    support::{Home, Out, clock, finish, lacks_tool, procs, skipped, text, until},
+    support::{Home, Out, clock, finish, list, procs, text, until},
 };
 
-/// A few minutes after the files were written, in Unix seconds. Their certificates and their trash have not expired then.
-const STARTED_AT: i64 = 1_798_866_000;
 const NODES: [&str; 2] = ["n1", "n2"];
+/// The addresses that the archives' agents and contexts know.
+const REPLICA: &str = "--replica 1=127.0.0.1:7001,7002";
+const RECOVERY_FILE: &str = "--recovery-file palisade-recovery.json";
+
+struct Archive {
+    file: &'static str,
+    /// A few minutes after the files were written, in Unix seconds. No certificate, trash or snapshot has expired then.
+    started_at: i64,
+    /// What each of [`NODES`] needs to join again.
+    join_flags: [&'static str; 2],
+    /// Whether it has an image in `registry`, and the volumes of Docker in `engine`.
+    has_containers: bool,
+}
+
+const RELEASE_0_5: Archive = Archive {
+    file: "servers-0.5.0.tar.gz",
+    started_at: 1_798_866_000,
+    join_flags: ["", ""],
+    has_containers: false,
+};
+const RELEASE_0_6: Archive = Archive {
+    file: "servers-0.6.0.tar.gz",
+    started_at: 1_799_025_240,
+    join_flags: ["--allow-host-path /usr", "--failover-port 7422 --dns off"],
+    has_containers: true,
+};
+
+/// Gives the engine in the directory `$0` the archive's image and volumes. The agent links to `/mnt/engine/volumes`.
+const FILL_ENGINE: &str = r#"
+cp -a registry "$0"
+for volume in $(ls engine/volumes); do
+    docker -H "unix://$0/socket" volume create "$volume"
+    cp -a "engine/volumes/$volume/_data" "$0/data/volumes/$volume"
+done
+rm -r engine/volumes
+ln -s "$0/data/volumes" engine/volumes
+"#;
 
 /// The unpacked files, in a network and with mounts that only the calling thread has.
 struct Servers {
+    /// It is dropped before the home, because its containers mount directories there.
+    engine: Option<Engine>,
     home: Home,
+    archive: Archive,
     running: Vec<Child>,
 }
 
 impl Servers {
-    fn unpack() -> Option<Self> {
-        let now = i64::try_from(UNIX_EPOCH.elapsed().unwrap().as_secs()).unwrap();
-        let environment = clock::shifted(&format!("{:+}", STARTED_AT - now))?;
-
-        let has_tools = ["btrfs", "restic", "ip"].iter().all(|tool| which(tool).is_some());
-        let namespaces = UnshareFlags::NEWNET | UnshareFlags::NEWNS | UnshareFlags::FS;
-        #[expect(deprecated, reason = "only `FILES` makes it unsafe")]
-        if !has_tools || rustix::thread::unshare(namespaces).is_err() {
-            lacks_tool("root, btrfs-progs, restic and iproute2");
-            skipped("it needs root, btrfs-progs, restic and iproute2");
+    fn unpack(archive: Archive) -> Option<Self> {
+        if !has_programs(&["btrfs", "restic", "ip"]) {
             return None;
         }
+        let _network = Network::enter_new()?;
         admit(Weight::Machine);
+
+        // The engine is not shared, because the archive's ports and node ids are fixed.
+        let engine = archive.has_containers.then(|| Engine::try_new(Kind::Docker));
+        let engine = engine.transpose().map_err(skip).ok()?;
+        let now = i64::try_from(UNIX_EPOCH.elapsed().unwrap().as_secs()).unwrap();
+        let environment = clock::shifted(&format!("{:+}", archive.started_at - now))?;
+        #[expect(deprecated, reason = "only `FILES` makes it unsafe")]
+        if rustix::thread::unshare(UnshareFlags::NEWNS | UnshareFlags::FS).is_err() {
+            skip(Need::Root);
+            return None;
+        }
 
         let mut home = Home::new();
         home.environment.extend(environment);
-        let script =
-            "mount --make-rslave /; mount --bind . /mnt; ip link set lo up; tar -xzf \"$0\"";
-        let archive = golden("servers-0.5.0.tar.gz");
-        finish(Command::new("sh").args(["-ec", script]).arg(archive).current_dir(home.path())).ok();
-        Some(Self { home, running: Vec::new() })
+        let script = "mount --make-rslave /; mount --bind . /mnt; tar -xzf \"$0\"";
+        let file = golden(archive.file);
+        finish(Command::new("sh").args(["-ec", script]).arg(file).current_dir(home.path())).ok();
+        if let Some(engine) = &engine {
+            engine.enter();
+            home.engine = engine.socket();
+            let mut shell = Command::new("sh");
+            shell.args(["-ec", FILL_ENGINE]).arg(home.engine.parent().unwrap());
+            finish(shell.current_dir(home.path())).ok();
+        }
+        Some(Self { engine, home, archive, running: Vec::new() })
     }
 
     #[track_caller]
@@ -79,6 +129,40 @@ impl Servers {
         until("connected nodes", || (self.run("node ping n1 n2").code == 0).then_some(()));
     }
 
+    /// Leaves no data but the store and the recovery file.
+    fn lose_machines(&self) {
+        for lost in ["cluster", "n1", "n2"] {
+            fs::remove_dir_all(self.home.path().join(lost)).unwrap();
+        }
+        fs::remove_file(self.home.context_file()).unwrap();
+        if let Some(engine) = &self.engine {
+            for volume in engine.run(&["volume", "ls", "--quiet"]).lines() {
+                engine.run(&["volume", "rm", volume]);
+            }
+        }
+    }
+
+    fn join_empty_agents(&mut self) {
+        for (node, flags) in NODES.into_iter().zip(self.archive.join_flags) {
+            let printed = self.run(&format!("token create --out {node}.token")).ok().stdout;
+            let join = printed.trim_start_matches("palisade ");
+            self.run(&format!("{join} --data-dir {node} --name {node} {flags}")).ok();
+        }
+        self.start_agents();
+    }
+
+    /// Loses all machines, and restores the cluster's state from the store. Its volumes are then missing.
+    fn rebuild(&mut self) {
+        self.lose_machines();
+        self.run(&format!("cluster restore {RECOVERY_FILE} --dir restored --as test {REPLICA}"))
+            .ok();
+        self.start_replica("restored");
+        for node in NODES {
+            self.run(&format!("node readmit {node}")).ok();
+        }
+        self.join_empty_agents();
+    }
+
     /// The output of a command in a workload, once that runs.
     #[track_caller]
     fn exec(&self, workload: &str, command: &str) -> String {
@@ -88,11 +172,12 @@ impl Servers {
         })
     }
 
-    #[track_caller]
-    fn assert_app_has(&self, content: &str) {
-        assert_eq!(self.exec("shop-db", "cat data/content"), content);
-        assert_eq!(self.exec("shop-web", "cat data/content"), content);
-        assert_eq!(self.exec("shop-db", "printenv PASSWORD"), "golden\n");
+    /// Switches a volume with fail-over to its standby on `n2`.
+    fn promote(&self, name: &str) {
+        let volume = || self.run(&format!("-o json volume show {name}")).json();
+        until("a ready standby", || (volume()["standby"]["ready"] == true).then_some(()));
+        self.run(&format!("volume promote {name}")).ok();
+        assert_eq!(text(&volume(), "/nodeName"), "n2");
     }
 }
 
@@ -112,48 +197,137 @@ impl Drop for Servers {
     }
 }
 
-#[test]
-fn the_servers_keep_their_volumes_standby_and_trash() {
-    let Some(mut servers) = Servers::unpack() else { return };
-    servers.start_replica("cluster");
-    servers.start_agents();
-    servers.assert_app_has("newest");
-    assert_eq!(text(&servers.run("-o json app show shop").json(), "/lock/message"), "golden");
+mod release_0_5 {
+    use super::*;
 
-    servers.run("volume undelete old-1.data").ok();
-    servers.run("volume cp old-1.data: old").ok();
-    assert_eq!(fs::read_to_string(servers.home.path().join("old/content")).unwrap(), "deleted");
+    #[track_caller]
+    fn assert_shop_has(servers: &Servers, content: &str) {
+        assert_eq!(servers.exec("shop-db", "cat data/content"), content);
+        assert_eq!(servers.exec("shop-web", "cat data/content"), content);
+        assert_eq!(servers.exec("shop-db", "printenv PASSWORD"), "golden\n");
+    }
 
-    let volume = || servers.run("-o json volume show shop_rows").json();
-    until("a ready standby", || (volume()["standby"]["ready"] == true).then_some(()));
-    servers.run("volume promote shop_rows").ok();
-    assert_eq!(text(&volume(), "/nodeName"), "n2");
-    servers.assert_app_has("newest");
+    #[test]
+    fn the_servers_keep_their_volumes_standby_and_trash() {
+        let Some(mut servers) = Servers::unpack(RELEASE_0_5) else { return };
+        servers.start_replica("cluster");
+        servers.start_agents();
+        assert_shop_has(&servers, "newest");
+        assert_eq!(text(&servers.run("-o json app show shop").json(), "/lock/message"), "golden");
+
+        servers.run("volume undelete old-1.data").ok();
+        servers.run("volume cp old-1.data: old").ok();
+        assert_eq!(fs::read_to_string(servers.home.path().join("old/content")).unwrap(), "deleted");
+
+        servers.promote("shop_rows");
+        assert_shop_has(&servers, "newest");
+    }
+
+    #[test]
+    fn the_recovery_file_and_the_store_bring_the_app_back() {
+        let Some(mut servers) = Servers::unpack(RELEASE_0_5) else { return };
+        servers.rebuild();
+
+        servers.run("app restore shop").ends(4).says(&["is locked"]);
+        servers.run("app unlock shop").ok();
+        servers.run("workload stop shop-web").ok();
+        servers.run("app restore shop").ok().says(&["the newest backups", "web: not started"]);
+        servers.run("workload start shop-web").ok();
+        assert_shop_has(&servers, "backed up");
+    }
 }
 
-#[test]
-fn the_recovery_file_and_the_store_bring_the_app_back() {
-    let Some(mut servers) = Servers::unpack() else { return };
-    for lost in ["cluster", "n1", "n2"] {
-        fs::remove_dir_all(servers.home.path().join(lost)).unwrap();
-    }
-    fs::remove_file(servers.home.context_file()).unwrap();
+/// Each file `content` names the moment at which it was written, its service and its directory.
+mod release_0_6 {
+    use super::*;
 
-    let restore = "cluster restore --recovery-file palisade-recovery.json --dir restored --as test";
-    servers.run(&format!("{restore} --replica 1=127.0.0.1:7001,7002")).ok();
-    servers.start_replica("restored");
-    for node in NODES {
-        servers.run(&format!("node readmit {node}")).ok();
-        let printed = servers.run(&format!("token create --out {node}.token")).ok().stdout;
-        let join = printed.trim_start_matches("palisade ");
-        servers.run(&format!("{join} --data-dir {node} --name {node}")).ok();
-    }
-    servers.start_agents();
+    /// Checks `shop` or its clone. The variable `PASSWORD` names the moment too.
+    #[track_caller]
+    fn assert_shop_has(servers: &Servers, app: &str, moment: &str) {
+        let db = |command: &str| servers.exec(&format!("{app}-db"), command);
+        assert_eq!(db("cat /data/content"), format!("{moment} db /data\n"));
+        assert_eq!(db("cat /kept/content"), format!("{moment} db /kept\n"));
+        assert_eq!(db("printenv PASSWORD REGION"), format!("{moment}\nnorth\n"));
+        assert_eq!(db("cat /run/secrets/key /pages/index"), "secret file\nsent file\n");
+        assert_eq!(db("stat -c %u:%g:%a /data/owned"), "1234:5678:640\n");
+        assert_eq!(db("readlink /data/link"), "content\n");
 
-    servers.run("app restore shop").ends(4).says(&["is locked"]);
-    servers.run("app unlock shop").ok();
-    servers.run("workload stop shop-web").ok();
-    servers.run("app restore shop").ok().says(&["the newest backups", "web: not started"]);
-    servers.run("workload start shop-web").ok();
-    servers.assert_app_has("backed up");
+        let queued = servers.exec(&format!("{app}-queue"), "cat /kept/content");
+        assert_eq!(queued, format!("{moment} queue /kept\n"));
+    }
+
+    #[track_caller]
+    fn assert_ledger_has(servers: &Servers, moment: &str) {
+        assert_eq!(servers.exec("ledger-db", "cat data/content"), format!("{moment} db data\n"));
+    }
+
+    /// The id of the snapshot with this message.
+    fn snapshot(servers: &Servers, app: &str, message: &str) -> String {
+        let listed = servers.run(&format!("-o json app snapshots {app}")).json();
+        let found = list(&listed, "/snapshots").iter().find(|one| text(one, "/message") == message);
+        text(found.unwrap(), "/id").to_owned()
+    }
+
+    /// The file `content` of a volume, or of `VOLUME@SNAPSHOT`.
+    fn content(servers: &Servers, volume: &str) -> String {
+        servers.run(&format!("volume cp {volume}:/content copied")).ok();
+        let path = servers.home.path().join("copied");
+        let content = fs::read_to_string(&path).unwrap();
+        fs::remove_file(path).unwrap();
+        content
+    }
+
+    #[test]
+    fn the_servers_keep_their_volumes_old_copies_clone_and_snapshots() {
+        let Some(mut servers) = Servers::unpack(RELEASE_0_6) else { return };
+        servers.start_replica("cluster");
+        servers.start_agents();
+        assert_shop_has(&servers, "shop", "newest");
+        assert_ledger_has(&servers, "newest");
+
+        assert_eq!(content(&servers, "shop_rows~old-1znsx0"), "replaced db /data\n");
+        assert_eq!(content(&servers, "shop-db-1.VOLUME-kept~old-07e886"), "replaced db /kept\n");
+        let first = snapshot(&servers, "shop", "first");
+        assert_eq!(content(&servers, &format!("shop_rows@{first}")), "first db /data\n");
+
+        servers.promote("ledger_rows");
+        assert_ledger_has(&servers, "newest");
+
+        for app in ["shop", "ledger"] {
+            let id = snapshot(&servers, app, "golden");
+            servers.run(&format!("app restore {app} --to {id} --yes")).ok();
+        }
+        assert_shop_has(&servers, "shop", "snapshot");
+        assert_ledger_has(&servers, "snapshot");
+
+        assert_shop_has(&servers, "staging", "clone");
+        assert_eq!(text(&servers.run("-o json app show staging").json(), "/copyOf"), "shop");
+    }
+
+    #[test]
+    fn the_manifests_bring_the_apps_to_another_cluster() {
+        let Some(mut servers) = Servers::unpack(RELEASE_0_6) else { return };
+        servers.lose_machines();
+        servers.run(&format!("init --dir other --as test {REPLICA}")).ok();
+        servers.start_replica("other");
+        servers.join_empty_agents();
+
+        for app in ["shop", "ledger"] {
+            servers.run(&format!("app restore {app} {RECOVERY_FILE}")).ok();
+        }
+        assert_shop_has(&servers, "shop", "backup");
+        assert_ledger_has(&servers, "backup");
+    }
+
+    #[test]
+    fn the_recovery_file_and_the_store_bring_the_apps_back() {
+        let Some(mut servers) = Servers::unpack(RELEASE_0_6) else { return };
+        servers.rebuild();
+
+        for app in ["shop", "ledger"] {
+            servers.run(&format!("app restore {app}")).ok();
+        }
+        assert_shop_has(&servers, "shop", "backup");
+        assert_ledger_has(&servers, "backup");
+    }
 }

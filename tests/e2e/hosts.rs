@@ -6,8 +6,10 @@ use std::{
     process::{Child, Command, Stdio},
 };
 
+use palisade_test_support::has_root;
+
 use crate::{
-    support::{BINARY, Out, Replicas, finish, list, procs, skipped, text, until},
+    support::{BINARY, Out, Replicas, finish, list, procs, text, until},
     tokens::{create, join},
 };
 
@@ -79,17 +81,9 @@ fn run(cluster: &Replicas, line: &str) -> Out {
     cluster.home.palisade(&Vec::from_iter(line.split(' ')))
 }
 
-fn is_root() -> bool {
-    let is_root = rustix::process::geteuid().is_root();
-    if !is_root {
-        skipped("it needs root, for namespaces");
-    }
-    is_root
-}
-
 #[test]
 fn a_pool_configures_its_hosts_in_waves_and_puts_everything_back() {
-    if !is_root() {
+    if !has_root() {
         return;
     }
     // The mount points must exist.
@@ -150,7 +144,7 @@ fn a_pool_configures_its_hosts_in_waves_and_puts_everything_back() {
 
 #[test]
 fn only_a_listed_machine_joins() {
-    if !is_root() {
+    if !has_root() {
         return;
     }
     let cluster = Replicas::start(1);

@@ -3,11 +3,12 @@
 use std::process::Command;
 
 use palisade_test_engine::Image;
+use palisade_test_support::{Need, skip};
 use serde_json::{Value, json};
 
 use crate::{
     secrets::holding,
-    support::{Dev, Out, finish, lacks_tool, procs, skipped, text, until},
+    support::{Dev, Out, finish, procs, text, until},
 };
 
 /// Debian's packages are installed for this interpreter.
@@ -39,8 +40,7 @@ fn apply(dev: &Dev, name: &str, mut task: Value) -> Out {
 fn pyjwt_verifies_tokens_across_renewals_a_rotation_and_an_agent_restart() {
     let probe = Command::new(PYTHON).args(["-c", "import jwt, cryptography"]).output();
     if !probe.is_ok_and(|out| out.status.success()) {
-        lacks_tool("python3-jwt");
-        return skipped("it needs python3-jwt and python3-cryptography");
+        return skip(Need::Program("python3-jwt"));
     }
     let Some(engine) = palisade_test_engine::docker() else { return };
     engine.import("identity:1", &Image::busybox().change("USER nobody"));

@@ -2,9 +2,10 @@
 
 use std::{fs, os::unix::fs::PermissionsExt};
 
+use palisade_test_support::{Need, skip};
 use serde_json::json;
 
-use crate::support::{Dev, Out, lacks_tool, number, skipped, text, until};
+use crate::support::{Dev, Out, number, text, until};
 
 /// Applies a workload that becomes healthy only if its exec check has the same user and flags as its process.
 fn apply(dev: &Dev, name: &str, tenant: &str, user: &str, more: &[&str]) -> Out {
@@ -55,7 +56,7 @@ fn a_tenant_runs_as_its_own_user_unless_a_cluster_admin_allows_otherwise() {
             let all = dev.json(&["instance", "ls"]).to_string();
             all.contains("tenant set-isolation").then_some(())
         });
-        return skipped("only an agent that runs as root can change users");
+        return skip(Need::Root);
     }
     for (name, tenant, uid) in [("web", "acme", acme), ("db", "other", other)] {
         apply(&dev, name, tenant, "", &[]).ok();
@@ -88,7 +89,7 @@ fn only_its_own_files_are_readable(dev: &Dev, uid: u64) {
 
     let uid = u32::try_from(uid).unwrap();
     let Ok(found) = Command::new("find").arg(dev.dir()).args(["-type", "f"]).output() else {
-        return lacks_tool("find");
+        return skip(Need::Program("find"));
     };
     let found = String::from_utf8(found.stdout).unwrap();
     let readable = |file: &&str| {

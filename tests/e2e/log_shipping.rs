@@ -7,9 +7,10 @@ use std::{
     time::Instant,
 };
 
+use palisade_test_support::{Need, skip};
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, IsCa, KeyPair};
 
-use crate::support::{DEADLINE, Home, Replicas, agents::Agent, lacks_tool, skipped, until};
+use crate::support::{DEADLINE, Home, Replicas, agents::Agent, until};
 
 const RSYSLOG: &str = "/usr/sbin/rsyslogd";
 
@@ -84,8 +85,7 @@ fn evidence(home: &Home) -> String {
 fn rsyslog_gets_every_line_despite_an_outage_and_a_restart_of_the_agent() {
     let driver = format!("/usr/lib/{}-linux-gnu/rsyslog/lmnsd_ossl.so", std::env::consts::ARCH);
     if !Path::new(RSYSLOG).exists() || !Path::new(&driver).exists() {
-        lacks_tool("rsyslog and rsyslog-openssl");
-        return skipped("rsyslog or rsyslog-openssl is not installed");
+        return skip(Need::Program("rsyslog-openssl"));
     }
     let cluster = Replicas::start(1);
     let (home, port) = (&cluster.home, cluster.spare_ports().0);

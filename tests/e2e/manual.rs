@@ -10,9 +10,10 @@ mod markdown;
 use std::{fmt::Write, os::unix::fs::symlink, path::Path, process::Command};
 
 use markdown::{Block, Page};
+use palisade_test_support::has_programs;
 use serde_json::{Value, json};
 
-use crate::support::{BINARY, Dev, Home, Slot, finish, lacks_tool, skipped};
+use crate::support::{BINARY, Dev, Home, Slot, finish};
 
 const QUICK_START: &str = "docs/start/quick-start.md";
 
@@ -65,15 +66,6 @@ fn run_script(home: &Home, page: &Page, script: &str) {
     assert_eq!(out.code, 0, "{}:\n{}\n{}", page.path, out.stdout, out.stderr);
 }
 
-fn has_curl() -> bool {
-    let is_there = Command::new("curl").arg("--version").output().is_ok();
-    if !is_there {
-        lacks_tool("curl");
-        skipped("there is no curl");
-    }
-    is_there
-}
-
 /// The workload spec in a code block: a document with a `task`.
 fn spec(block: &Block) -> Option<Value> {
     let value: Value = match block.info.as_str() {
@@ -114,7 +106,7 @@ fn rejection(dev: &Dev, language: &str, text: &str, spec: &Value) -> Option<Stri
 
 #[test]
 fn the_quick_start_runs() {
-    if !has_curl() {
+    if !has_programs(&["curl"]) {
         return;
     }
     let (_slot, home) = (Slot::for_replicas(3), Home::new());
@@ -126,7 +118,7 @@ fn the_quick_start_runs() {
 
 #[test]
 fn the_guides_run_and_their_specs_are_valid() {
-    if !has_curl() {
+    if !has_programs(&["curl"]) {
         return;
     }
     let dev = Dev::start();

@@ -8,27 +8,16 @@ use std::{
     process::{Child, Command},
 };
 
+use palisade_test_support::has_programs;
 use serde_json::Value;
 
-use crate::support::{
-    Replicas, agents::Agent, finish, http::plain_get, lacks_tool, list, skipped, text, until,
-};
+use crate::support::{Replicas, agents::Agent, finish, http::plain_get, list, text, until};
 
 /// It exists only if the operator has configured a certificate for the API.
 const OPTIONAL: &str = "palisade_api_certificate_expiry_timestamp_seconds";
 
 fn deploy(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("deploy").join(name)
-}
-
-fn has_prometheus() -> bool {
-    let runs = |tool| Command::new(tool).arg("--version").output().is_ok();
-    let is_there = runs("prometheus") && runs("promtool");
-    if !is_there {
-        lacks_tool("prometheus");
-        skipped("Prometheus is not installed");
-    }
-    is_there
 }
 
 /// The shipped alerts.
@@ -167,7 +156,7 @@ fn check_shipped_queries(prometheus: &Prometheus) {
 
 #[test]
 fn prometheus_scrapes_what_the_alerts_and_the_dashboard_use() {
-    if !has_prometheus() {
+    if !has_programs(&["prometheus", "promtool"]) {
         return;
     }
     let mut cluster = Replicas::prepare(3, Some(crate::support::Slot::for_replicas(3)));
@@ -222,7 +211,7 @@ fn every_alert_has_a_runbook_and_a_test_that_passes() {
         assert!(cases.contains(&format!("{{alertname=\"{name}\"}}")), "{name} has no test");
         assert!(!text(&rule, "/annotations/runbook").is_empty(), "{name} has no runbook");
     }
-    if has_prometheus() {
+    if has_programs(&["prometheus", "promtool"]) {
         finish(Command::new("promtool").args(["test", "rules"]).arg(tests)).ok();
     }
 }

@@ -2,9 +2,11 @@
 
 use std::{fs, path::PathBuf, process::Command};
 
+use palisade_test_support::{Need, has_programs, has_root, skip};
+
 use crate::{
     disks::Site,
-    support::{Replicas, Slot, agents::Agent, procs, skipped, until},
+    support::{Replicas, Slot, agents::Agent, procs, until},
 };
 
 struct Mounted(PathBuf);
@@ -24,7 +26,7 @@ fn small_disk(site: &Site) -> Option<Mounted> {
         .arg(&dir)
         .output();
     if !mount.is_ok_and(|out| out.status.success()) {
-        skipped("a tmpfs cannot be mounted here, so no disk can be made full");
+        skip(Need::Root);
         return None;
     }
     Some(Mounted(dir))
@@ -114,8 +116,11 @@ fn a_read_only_disk_is_named_and_the_advice_rescues_its_volume() {
         let out = Command::new("sh").args(["-ec", script]).current_dir(site.0.home.path()).output();
         out.is_ok_and(|out| out.status.success())
     };
+    if !has_root() || !has_programs(&["mkfs.ext4"]) {
+        return;
+    }
     if !shell("mkdir a; truncate -s 64M image; mkfs.ext4 -q image; mount -o loop image a") {
-        return skipped("ext4 cannot be mounted here, so no disk can be made to fail");
+        return skip(Need::Machine("loop devices"));
     }
     let _disk = Mounted(site.0.home.path().join("a"));
     let agent = site.node("a");

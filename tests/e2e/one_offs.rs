@@ -6,8 +6,9 @@ use std::{
 };
 
 use palisade_test_engine::{Engine, Image};
+use palisade_test_support::has_root;
 
-use crate::support::{Dev, Out, finish, list, skipped, until};
+use crate::support::{Dev, Out, finish, list, until};
 
 const COMPOSE: &str = "
 name: shop
@@ -147,8 +148,8 @@ fn files_are_copied(dev: &Dev, there: &str) {
 
 #[test]
 fn an_isolated_tenant_gets_everything_but_another_user() {
-    if !rustix::process::geteuid().is_root() {
-        return skipped("only root can switch users");
+    if !has_root() {
+        return;
     }
     let dev = Dev::small();
     fs::set_permissions(dev.home.path(), fs::Permissions::from_mode(0o711)).unwrap();

@@ -14,6 +14,7 @@ use std::{
 };
 
 use palisade_api::pki::Authority;
+use palisade_test_support::{Need, skip};
 use serde_json::{Value, json};
 
 use crate::{
@@ -22,9 +23,9 @@ use crate::{
         Api, Replicas,
         agents::Agent,
         http::{BASE, connect, tls},
-        lacks_tool, list, number,
+        list, number,
         replicas::{token, tokens},
-        skipped, text, until,
+        text, until,
     },
     tokens::{create, join},
 };
@@ -70,8 +71,7 @@ fn openssl_connects(addr: &str, file: &Path) -> Option<Result<(), String>> {
     let output = match command.arg("-CAfile").arg(file).stdin(Stdio::null()).output() {
         Ok(output) => output,
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
-            lacks_tool("openssl");
-            skipped("openssl is not installed: the order of the chain was not looked at");
+            skip(Need::Program("openssl"));
             return None;
         }
         Err(error) => panic!("{error}"),

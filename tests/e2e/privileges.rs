@@ -1,26 +1,25 @@
 //! A binary that is started by somebody who may not.
 
-use std::{fs, os::unix::fs::PermissionsExt, path::Path, process::Command};
+use std::{fs, os::unix::fs::PermissionsExt, process::Command};
 
-use crate::support::{BINARY, Replicas, finish, skipped};
+use palisade_test_support::{has_programs, has_root};
+
+use crate::support::{BINARY, Replicas, finish};
 
 const NOBODY: &str = "65534";
 
 #[test]
 fn somebody_without_rights_to_the_directory_is_told_so() {
-    let setpriv =
-        ["/usr/bin/setpriv", "/bin/setpriv"].into_iter().find(|path| Path::new(path).exists());
-    let Some(setpriv) = setpriv.filter(|_| rustix::process::geteuid().is_root()) else {
-        skipped("without root and setpriv nobody else can be acted as");
+    if !has_root() || !has_programs(&["setpriv"]) {
         return;
-    };
+    }
     let cluster = Replicas::prepare(1, None);
     // The build's directory may be closed to others; a copy of the binary is not.
     let binary = cluster.home.path().join("palisade");
     fs::copy(BINARY, &binary).unwrap();
     fs::set_permissions(cluster.home.path(), fs::Permissions::from_mode(0o755)).unwrap();
     let as_nobody = |args: &[&str]| {
-        let mut command = Command::new(setpriv);
+        let mut command = Command::new("setpriv");
         let id =
             [format!("--reuid={NOBODY}"), format!("--regid={NOBODY}"), "--clear-groups".into()];
         command.args(id).arg(&binary).args(args).current_dir("/").env("HOME", "/nonexistent");

@@ -11,7 +11,9 @@ use std::{
     sync::{Arc, Mutex},
 };
 
-use crate::support::{BINARY, Replicas, Slot, agents::Agent, finish, skipped, until};
+use palisade_test_support::has_root;
+
+use crate::support::{BINARY, Replicas, Slot, agents::Agent, finish, until};
 
 /// A proxy that leads each tunnel to its port on loopback, and refuses hosts whose name starts with `refused`.
 struct Proxy {
@@ -76,8 +78,8 @@ fn configure(cluster: &Replicas, more: &str) {
 
 #[test]
 fn the_cli_uses_the_proxy_and_reaches_its_cluster_without_it() {
-    if !rustix::process::geteuid().is_root() {
-        return skipped("it needs root, for an /etc/hosts of its own");
+    if !has_root() {
+        return;
     }
     let (proxy, mut cluster) = (Proxy::start(), Replicas::prepare(1, Some(Slot::take())));
     configure(&cluster, "[api]\nnames = ['outside.test', 'refused.test']\n");

@@ -2,7 +2,9 @@
 
 use std::{fs, os::unix::fs::symlink};
 
-use crate::support::{Replicas, Slot, agents::Agent, example, skipped, text, until};
+use palisade_test_support::{Need, skip};
+
+use crate::support::{Replicas, Slot, agents::Agent, example, text, until};
 
 #[test]
 fn an_instance_gets_its_device_and_its_cores_and_is_resized_as_it_runs() {
@@ -46,7 +48,7 @@ fn an_instance_gets_its_device_and_its_cores_and_is_resized_as_it_runs() {
     };
     let all = cpus("train-1");
     if !all.contains(['-', ',']) || !of("train-1", "cgroup").1.contains("/palisade/") {
-        return skipped("pinning needs two CPUs and cgroups");
+        return skip(Need::Machine("two CPUs with cgroups that the tests may create"));
     }
     apply("cpu-request: 0.5, cpu-bind: true, memory-limit: 64M");
     let (pid, _) = of("web-1", "status");

@@ -1,10 +1,8 @@
 //! Spans reach a collector, in the caller's trace, and say nothing of what he sent (`TRACE-2`).
 
-use std::{
-    io::{BufRead, BufReader, Read, Write},
-    net::TcpListener,
-    sync::mpsc,
-};
+use std::sync::mpsc;
+
+use palisade_test_support::{Request, serve_http};
 
 use crate::support::{Replicas, Slot, http::BASE};
 
@@ -12,24 +10,12 @@ const SAMPLED: &str = "4bf92f3577b34da6a3ce929d0e0e4736";
 const NOT_SAMPLED: &str = "0af7651916cd43dd8448eb211c80319c";
 const PARENT: &str = "00f067aa0ba902b7";
 
-/// Takes requests; hands on the head and the body of each before it answers.
-fn collector() -> (String, mpsc::Receiver<Vec<u8>>) {
-    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-    let url = format!("http://{}", listener.local_addr().unwrap());
-    let (taken, requests) = mpsc::channel();
-    std::thread::spawn(move || {
-        for mut stream in listener.incoming().flatten() {
-            let mut reader = BufReader::new(&stream);
-            let lines = (&mut reader).lines().map(Result::unwrap);
-            let head: Vec<String> = lines.take_while(|line| !line.is_empty()).collect();
-            let length = head.iter().find_map(|line| line.strip_prefix("content-length: "));
-            let mut body = vec![0; length.unwrap().parse().unwrap()];
-            reader.read_exact(&mut body).unwrap();
-            taken.send([head.join("\n").into_bytes(), body].concat()).unwrap();
-            stream
-                .write_all(b"HTTP/1.1 200 OK\r\nconnection: close\r\ncontent-length: 0\r\n\r\n")
-                .unwrap();
-        }
+/// Returns a collector's URL, and the requests that it has responded to.
+fn collector() -> (String, mpsc::Receiver<Request>) {
+    let (received, requests) = mpsc::channel();
+    let url = serve_http(move |request| {
+        received.send(request).unwrap();
+        (200, String::new())
     });
     (url, requests)
 }
@@ -46,11 +32,15 @@ fn the_spans_of_requests_reach_a_collector_before_the_replica_ends() {
         assert_eq!(answer.status, 404);
     }
     cluster.stop(0);
-    let sent: Vec<u8> = requests.try_iter().flatten().collect();
+    let mut sent = Vec::new();
+    for request in requests.try_iter() {
+        assert_eq!((&*request.method, &*request.target), ("POST", "/v1/traces"));
+        assert_eq!(request.header("content-type"), Some("application/x-protobuf"));
+        sent.extend(format!("{:?}", request.headers).bytes());
+        sent.extend(request.body);
+    }
     let has = |bytes: &[u8]| sent.windows(bytes.len()).any(|some| some == bytes);
-    for words in
-        ["POST /v1/traces", "application/x-protobuf", "GET /api/compute/nodes/{node}", "nodes.get"]
-    {
+    for words in ["GET /api/compute/nodes/{node}", "nodes.get"] {
         assert!(has(words.as_bytes()), "{words}: {}", cluster.log(0));
     }
     let ids = [SAMPLED, PARENT, NOT_SAMPLED].map(|id| has(&hex::decode(id).unwrap()));
@@ -79,8 +69,8 @@ fn gzip_is_supported_and_invalid_variables_only_cause_warnings() {
     let log = cluster.log(0);
     assert!(invalid.iter().all(|(name, _)| log.contains(name)), "{log}");
     let request = requests.try_iter().next().expect("an export");
-    let body = request.windows(2).position(|some| some == b"\x1f\x8b").expect("a gzip header");
-    assert!(String::from_utf8_lossy(&request[..body]).contains("content-encoding: gzip"));
+    assert_eq!(request.header("content-encoding"), Some("gzip"));
+    assert!(request.body.starts_with(b"\x1f\x8b"), "a gzip header");
 
     cluster.spawn_in(0, &[], &[("OTEL_EXPORTER_OTLP_ENDPOINT", "no URL")]);
     cluster.ready(0);

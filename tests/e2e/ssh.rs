@@ -4,24 +4,22 @@ use std::{
     fs,
     net::TcpStream,
     os::unix::fs::PermissionsExt,
-    path::{Path, PathBuf},
+    path::PathBuf,
     process::{Child, Command, Stdio},
 };
 
+use palisade_test_support::{Need, skip, which};
+
 use crate::{
-    support::{
-        Home, Out, Replicas, agents::Agent, finish, lacks_tool, number, procs, skipped, text, until,
-    },
+    support::{Home, Out, Replicas, agents::Agent, finish, number, procs, text, until},
     tokens::{create, join},
 };
 
 /// The path of a program; `None` if the test must be skipped.
 pub fn tool(name: &str) -> Option<String> {
-    let places = ["/usr/sbin", "/usr/bin", "/usr/local/bin"].map(|dir| format!("{dir}/{name}"));
-    let found = places.into_iter().find(|path| Path::new(path).exists());
+    let found = which(name).map(|path| path.display().to_string());
     if found.is_none() {
-        lacks_tool(name);
-        skipped(&format!("{name} is not installed"));
+        skip(Need::Program(name));
     }
     found
 }

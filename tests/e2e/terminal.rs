@@ -6,9 +6,9 @@ use std::{
     sync::atomic::{AtomicU32, Ordering},
 };
 
-use crate::support::{
-    self, BINARY, Home, Replicas, agents::Agent, example, lacks_tool, text, until,
-};
+use palisade_test_support::has_programs;
+
+use crate::support::{self, BINARY, Home, Replicas, agents::Agent, example, text, until};
 
 const COLUMNS: &str = "70";
 /// What stands behind what a command has printed.
@@ -84,23 +84,13 @@ impl Drop for Terminal<'_> {
     }
 }
 
-/// Says so where there is no tmux.
-pub(crate) fn lacks_tmux() -> bool {
-    let lacks = Command::new("tmux").arg("-V").stdout(Stdio::null()).status().is_err();
-    if lacks {
-        lacks_tool("tmux");
-        support::skipped("there is no tmux");
-    }
-    lacks
-}
-
 fn has_control(text: &str) -> bool {
     text.chars().any(|c| c.is_control() && c != '\n')
 }
 
 #[test]
 fn closing_one_test_terminal_leaves_another_open() {
-    if lacks_tmux() {
+    if !has_programs(&["tmux"]) {
         return;
     }
     let home = Home::new();
@@ -113,7 +103,7 @@ fn closing_one_test_terminal_leaves_another_open() {
 
 #[test]
 fn progress_is_a_line_that_lives_on_a_terminal_and_lines_in_a_pipe() {
-    if lacks_tmux() {
+    if !has_programs(&["tmux"]) {
         return;
     }
     let cluster = Replicas::start(1);
@@ -141,7 +131,7 @@ fn progress_is_a_line_that_lives_on_a_terminal_and_lines_in_a_pipe() {
 
 #[test]
 fn who_sits_at_a_terminal_is_asked_before_he_approves() {
-    if lacks_tmux() {
+    if !has_programs(&["tmux"]) {
         return;
     }
     let cluster = Replicas::start(1);

@@ -2,17 +2,22 @@
 
 use std::{fs, path::Path, process::Command};
 
-use crate::support::skipped;
+use palisade_test_support::has_programs;
 
 const LINES_MAX: usize = 800;
 
-/// The text files that git knows, with what they hold; `None` without git.
-fn tracked() -> Option<Vec<(String, String)>> {
+/// The text files that Git tracks, with their content. A copy without `.git` counts those that it would not ignore.
+fn tracked() -> Vec<(String, String)> {
     let root = env!("CARGO_MANIFEST_DIR");
-    let out = Command::new("git").args(["-C", root, "ls-files", "-z"]).output().ok()?;
+    let mut out = Command::new("git").args(["-C", root, "ls-files", "-z"]).output().unwrap();
     if !out.status.success() {
-        return None;
+        let empty = tempfile::tempdir().unwrap();
+        let script = "git init -q && git ls-files -z --others --exclude-standard";
+        let mut shell = Command::new("sh");
+        shell.args(["-c", script]).current_dir(root);
+        out = shell.env("GIT_DIR", empty.path()).env("GIT_WORK_TREE", root).output().unwrap();
     }
+    assert!(out.status.success(), "{out:?}");
     let names = String::from_utf8(out.stdout).unwrap();
     let read = |name: &str| {
         // A file may be removed and not yet committed; one that is no text is no matter here, and neither are bytes
@@ -23,17 +28,16 @@ fn tracked() -> Option<Vec<(String, String)>> {
         let text = fs::read_to_string(Path::new(root).join(name)).ok()?;
         Some((name.to_owned(), text))
     };
-    Some(names.split('\0').filter(|name| !name.is_empty()).filter_map(read).collect())
+    names.split('\0').filter(|name| !name.is_empty()).filter_map(read).collect()
 }
 
 /// Asserts that no file is found wanting.
 #[track_caller]
 fn every(look: impl Fn(&str, &str) -> Vec<String>) {
-    let Some(files) = tracked() else {
-        skipped("there is no git, or this is no checkout of it");
+    if !has_programs(&["git"]) {
         return;
-    };
-    let wrong: Vec<String> = files
+    }
+    let wrong: Vec<String> = tracked()
         .iter()
         .flat_map(|(name, text)| {
             look(name, text).into_iter().map(move |why| format!("{name}: {why}"))
@@ -122,4 +126,29 @@ fn every_module_says_what_it_is() {
             vec![]
         }
     });
+}
+
+#[test]
+fn tests_report_a_skip_only_through_the_helper() {
+    let words = [["var_os(\"C", "I\")"], ["var(\"C", "I\")"], ["\"skip", "ped: "]];
+    let words = words.map(|parts| parts.concat());
+    let may_spell_it = ["agent/test-engine/src/skip.rs", "tests/product/tooling.rs"];
+    every(|name, text| {
+        let is_checked = is_rust(name) && !may_spell_it.contains(&name);
+        if is_checked { lines_with(text, &words) } else { vec![] }
+    });
+}
+
+/// The kernel may give a port that was released to another test. `palisade_test_support::port` has ports that are safe.
+#[test]
+fn no_test_binds_a_port_only_to_learn_its_number() {
+    let binds = [":0\")", ", 0))"];
+    let releases = [".unwrap().local_addr()", ".await.unwrap().local_addr()", "?.local_addr()"];
+    let words = binds.iter().flat_map(|bind| releases.map(|release| [bind, release].concat()));
+    let words = Vec::from_iter(words);
+    every(|name, text| if is_rust(name) { lines_with(text, &words) } else { vec![] });
+}
+
+fn is_rust(name: &str) -> bool {
+    Path::new(name).extension().is_some_and(|extension| extension == "rs")
 }

@@ -38,7 +38,7 @@ pub fn join(server: &Replicas, data: &str, token_file: &str, pin: &str) -> Out {
         "--name",
         data,
         "--ports",
-        "30000-30009",
+        &server.instance_ports(),
         "--address",
         "127.0.0.1",
     ];

@@ -8,15 +8,16 @@ use std::{
     process::{Child, Command, Stdio},
 };
 
+use palisade_test_support::{has_programs, has_root};
 use serde_json::{Value, json};
 
 use crate::{
     support::{
         BINARY, Dev, Out, finish,
         http::{BASE, plain_get},
-        list, number, procs, skipped, text, until,
+        list, number, procs, text, until,
     },
-    terminal::{Terminal, lacks_tmux},
+    terminal::Terminal,
 };
 
 #[test]
@@ -24,8 +25,7 @@ fn commands_ports_and_usage_reach_instances_through_any_replica() {
     let dev = Dev::start();
     fs::set_permissions(dev.home.path(), fs::Permissions::from_mode(0o711)).unwrap();
     dev.palisade(&["tenant", "create", "acme"]).ok();
-    if !rustix::process::geteuid().is_root() {
-        skipped("only root can check that a command gets a tenant's own user");
+    if !has_root() {
         dev.palisade(&["tenant", "set-isolation", "acme", "off"]).ok();
     }
     let web =
@@ -49,7 +49,7 @@ fn commands_ports_and_usage_reach_instances_through_any_replica() {
     permissions_are_checked_and_audited(&dev);
     tunnels_end_with_the_credential(&dev);
     a_browser_authenticates_with_a_subprotocol(&dev);
-    if !lacks_tmux() {
+    if has_programs(&["tmux"]) {
         a_terminal_gets_its_size_its_keys_and_its_settings_back(&dev);
     }
     top_shows_what_the_caller_may_see(&dev);

@@ -8,7 +8,9 @@ use std::{
     process::Command,
 };
 
-use crate::support::{Dev, Out, finish, lacks_tool, list, skipped, text, until};
+use palisade_test_support::{has_programs, has_root};
+
+use crate::support::{Dev, Out, finish, list, text, until};
 
 /// Each start leaves a line in its volume.
 const SPEC: &str = "
@@ -83,12 +85,7 @@ fn damage(repository: &Path) {
 }
 
 pub fn has_restic() -> bool {
-    let is_there = Command::new("restic").arg("version").output().is_ok();
-    if !is_there {
-        lacks_tool("restic");
-        skipped("there is no restic");
-    }
-    is_there
+    has_programs(&["restic"])
 }
 
 #[test]
@@ -156,8 +153,8 @@ fn a_move_keeps_its_source_until_the_instance_has_stayed_healthy() {
 
 #[test]
 fn a_process_is_given_a_shared_volume_that_was_copied_in() {
-    if !rustix::process::geteuid().is_root() {
-        return skipped("only root can run a process as another user");
+    if !has_root() {
+        return;
     }
     let site = Site(Dev::small());
     let home = &site.0.home;
@@ -465,11 +462,11 @@ impl Drop for Server {
 }
 
 #[test]
-#[ignore = "needs rclone 1.65 or later; the gate runs it with .ci/conda"]
+#[ignore = "needs rclone 1.65 or later; the nightly run gets it with .ci/conda"]
 fn the_manual_brings_a_database_back_from_s3() {
     let dir = tempfile::tempdir().unwrap();
     fs::create_dir(dir.path().join("backups")).unwrap();
-    let address = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
+    let address = palisade_test_support::address();
     let mut rclone = Command::new("rclone");
     rclone.args([
         "serve",

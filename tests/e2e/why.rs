@@ -1,8 +1,10 @@
 //! `palisade why` finds a crash and its last lines after two deploys and a restart of the agent.
 
+use palisade_test_support::{Need, skip};
+
 use crate::{
     disks::Site,
-    support::{Dev, Replicas, list, procs, skipped, text, until},
+    support::{Dev, Replicas, list, procs, text, until},
 };
 
 #[test]
@@ -47,7 +49,7 @@ fn the_cause_of_a_crash_outlives_its_instance_and_its_agent() {
             .then_some(())
     });
     if page.contains("exited with code 3") {
-        return skipped("a memory limit needs cgroups");
+        return skip(Need::Machine("cgroups that the tests may create"));
     }
     assert!(page.contains("was killed for lack of memory"), "{page}");
     assert!(page.contains("Its memory limit was 32 MiB."), "{page}");
@@ -101,7 +103,7 @@ fn why_and_logs_take_any_name_and_show_failures_that_end_no_run() {
     if site.shows("logs shop", "worker").contains("worker 137") {
         site.shows("why shop", "lost a process for lack of memory");
     } else {
-        skipped("a memory limit needs cgroups");
+        skip(Need::Machine("cgroups that the tests may create"));
     }
     site.run("down --app shop").ok();
     site.run("workload rm db sick").ok();

@@ -2,23 +2,15 @@
 
 use std::{
     fs::{self, File},
-    io::Write,
     os::unix::fs::symlink,
     path::Path,
     process::Command,
     time::{Duration, UNIX_EPOCH},
 };
 
-const ROOT: &str = env!("CARGO_MANIFEST_DIR");
+use palisade_test_support::{Need, has_programs};
 
-fn has(tool: &str) -> bool {
-    let is_there = palisade_test_engine::which(tool).is_some();
-    if !is_there {
-        assert!(std::env::var_os("CI").is_none(), "it needs {tool}");
-        let _ = writeln!(std::io::stderr(), "skipped: a test of the tooling needs {tool}");
-    }
-    is_there
-}
+const ROOT: &str = env!("CARGO_MANIFEST_DIR");
 
 /// Writes a file that is older than any build, as in a checkout from long ago.
 fn write_old(dir: &Path, name: &str, text: &str) {
@@ -50,7 +42,7 @@ fn run(command: &mut Command) -> (i32, String) {
 
 #[test]
 fn the_cache_is_reused_by_content_and_never_stale() {
-    if !has("rsync") {
+    if !has_programs(&["rsync"]) {
         return;
     }
     let (checkout, mirror) = (small_crate(), tempfile::tempdir().unwrap());
@@ -86,7 +78,7 @@ fn the_cache_is_reused_by_content_and_never_stale() {
 
 #[test]
 fn the_test_command_fails_unless_tests_ran_and_passed() {
-    if !has("python3") {
+    if !has_programs(&["python3"]) {
         return;
     }
     let dir = small_crate();
@@ -113,4 +105,43 @@ fn the_test_command_fails_unless_tests_ran_and_passed() {
             run(Command::new("python3").arg(dir.path().join("tests/run")).args(args.split(' ')));
         assert!(out.0 == code && out.1.contains(words), "{args}: {out:?}");
     }
+}
+
+#[test]
+fn the_test_command_counts_skips_by_reason_and_says_how_to_run_them() {
+    if !has_programs(&["python3"]) {
+        return;
+    }
+    let needs = [
+        ("backs_up", Need::Program("restic")),
+        ("restores", Need::Program("restic")),
+        ("mounts", Need::Root),
+        ("copies", Need::Machine("btrfs")),
+    ];
+    let mut tests = String::from("use std::io::Write;");
+    for (test, need) in needs {
+        // A test may report the same reason twice, and still counts once.
+        let line = format!("skipped: {test}: {need}\n").repeat(2);
+        tests +=
+            &format!("#[test] fn {test}() {{ std::io::stderr().write_all(b{line:?}).unwrap() }}");
+    }
+    let dir = small_crate();
+    write_old(dir.path(), "src/lib.rs", &tests);
+    write_old(dir.path(), "tests/run", include_str!("../run"));
+    let summary = |filter: &str| {
+        let (code, out) =
+            run(Command::new("python3").arg(dir.path().join("tests/run")).arg(filter));
+        assert_eq!(code, 0, "{out}");
+        out.split_once("== skipped").unwrap().1.to_owned()
+    };
+
+    let all = summary("--lib");
+    assert_eq!(all.matches("restic").count(), 1, "{all}");
+    assert!(all.contains("   2  restic is not installed\n"), "{all}");
+    assert_eq!(all.matches(".ci/install tests/run").count(), 1, "{all}");
+    assert!(
+        all.ends_with("4 passed, 0 failed; 4 of them skipped some or all of their checks\n"),
+        "{all}"
+    );
+    assert!(!summary("copies").contains(".ci/install"), "no package gives a kernel btrfs");
 }

@@ -14,6 +14,7 @@ use std::{
 use base64::{Engine, engine::general_purpose::STANDARD};
 use palisade_site::{Boot, Image, Kind, Machine, Section};
 use palisade_site_server::{Failure, Site};
+use palisade_test_support::{Need, skip, which};
 use ring::{
     digest::{SHA256, digest},
     signature::{Ed25519KeyPair, KeyPair},
@@ -165,11 +166,9 @@ impl World {
 
 /// A program from a Debian package. Without it the test is skipped, except in CI.
 pub fn tool(name: &str) -> Option<PathBuf> {
-    let found = ["/usr/bin", "/usr/sbin", "/bin"].map(|dir| Path::new(dir).join(name));
-    let found = found.into_iter().find(|path| path.exists());
+    let found = which(name);
     if found.is_none() {
-        assert!(std::env::var_os("CI").is_none(), "{name} is not installed; run .ci/install");
-        eprintln!("SKIPPED: {name} is not installed; run .ci/install");
+        skip(Need::Program(name));
     }
     found
 }

@@ -21,6 +21,7 @@
 
 mod cpu;
 mod image;
+mod skip;
 
 use std::{
     fs::{self, File},
@@ -36,6 +37,7 @@ use std::{
 pub use cpu::{Weight, admit};
 pub use image::Image;
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
+pub use skip::{Need, has, has_programs, has_root, skip};
 
 /// A registry that needs no credentials.
 pub const REGISTRY: &str = "127.0.0.1:5000";
@@ -48,6 +50,7 @@ pub const CREDENTIALS: &str = "tester:open-sesame~~~???";
 /// An image with busybox in `/bin`, which is in the registry from the start.
 pub const BUSYBOX: &str = "127.0.0.1:5000/busybox:1";
 
+const NAMESPACES: [&str; 4] = ["--net", "--mount", "--propagation", "slave"];
 const START_LIMIT: Duration = Duration::from_secs(90);
 
 /// Which engine to run.
@@ -70,7 +73,7 @@ pub struct Engine {
 /// A test's use of a shared engine.
 pub type Lease = Box<dyn Deref<Target = Engine>>;
 
-type Shared = OnceLock<Result<RwLock<Engine>, String>>;
+type Shared = OnceLock<Result<RwLock<Engine>, Need<'static>>>;
 static DOCKER: Shared = OnceLock::new();
 static PODMAN: Shared = OnceLock::new();
 
@@ -96,30 +99,24 @@ pub fn podman_alone() -> Option<Lease> {
 
 fn shared(cell: &'static Shared, kind: Kind) -> Option<&'static RwLock<Engine>> {
     admit(Weight::Machine);
-    match cell.get_or_init(|| Engine::new(kind).map(RwLock::new)) {
+    match cell.get_or_init(|| Engine::try_new(kind).map(RwLock::new)) {
         Ok(engine) => {
             engine.read().unwrap_or_else(PoisonError::into_inner).enter();
             Some(engine)
         }
-        Err(missing) => skip(missing),
+        Err(need) => {
+            skip(*need);
+            None
+        }
     }
-}
-
-fn skip<T>(missing: &str) -> Option<T> {
-    let test = std::thread::current().name().unwrap_or("a test").to_owned();
-    assert!(std::env::var_os("CI").is_none(), "{test} needs {missing}");
-    let _ = writeln!(std::io::stderr(), "skipped: {test}: it needs {missing}");
-    None
 }
 
 /// The current Docker Compose, where `.ci/conda` installs it. `None`, with a message, if it is missing; that is a failure in CI.
 pub fn compose() -> Option<PathBuf> {
     let target = concat!(env!("CARGO_MANIFEST_DIR"), "/../../target");
     let cache = PathBuf::from(std::env::var_os("PALISADE_CI_CACHE").unwrap_or(target.into()));
-    let program = Some(cache.join("conda/docker-compose/bin/docker-compose"));
-    program
-        .filter(|path| path.is_file())
-        .or_else(|| skip("the current Docker Compose; run `.ci/conda docker-compose true`"))
+    let program = cache.join("conda/docker-compose/bin/docker-compose");
+    has(Need::Program("the current Docker Compose"), program.is_file()).then_some(program)
 }
 
 fn path() -> String {
@@ -137,16 +134,26 @@ impl Engine {
     /// # Errors
     /// What the machine lacks.
     pub fn new(kind: Kind) -> Result<Self, String> {
+        Self::try_new(kind).map_err(|need| match need {
+            Need::Program(name) => format!("the program {name}"),
+            _ => "root, to create network and mount namespaces".to_owned(),
+        })
+    }
+
+    /// As [`Engine::new`], for a test, which reports the error with [`skip`].
+    ///
+    /// # Errors
+    /// What the machine lacks.
+    pub fn try_new(kind: Kind) -> Result<Self, Need<'static>> {
         let (name, server) =
             if kind == Kind::Docker { ("docker", "dockerd") } else { ("podman", "podman") };
         let tools = [server, "docker", "docker-registry", "busybox", "runc", "ip", "iptables"];
         if let Some(tool) = tools.into_iter().find(|tool| which(tool).is_none()) {
-            return Err(format!("the program {tool}"));
+            return Err(Need::Program(tool));
         }
-        let namespaces = ["--net", "--mount", "--propagation", "slave"];
-        let tried = Command::new("unshare").args(namespaces).arg("true").output();
+        let tried = Command::new("unshare").args(NAMESPACES).arg("true").output();
         if !tried.is_ok_and(|out| out.status.success()) {
-            return Err("root, to create network and mount namespaces".to_owned());
+            return Err(Need::Root);
         }
         // Short, because the engines create sockets below it.
         let dir = tempfile::Builder::new().prefix("palisade-engine-").tempdir_in("/tmp").unwrap();
@@ -155,7 +162,7 @@ impl Engine {
         // would share one part with every other test.
         let mut script = Command::new("setsid")
             .arg("unshare")
-            .args(namespaces)
+            .args(NAMESPACES)
             .args(["bash", "-c", include_str!("engine.sh"), "engine", name])
             .env("PATH", path())
             .env("DOCKER_CONFIG", dir.join("client"))

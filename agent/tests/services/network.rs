@@ -6,6 +6,7 @@ use hickory_proto::{
     op::{Message, Query},
     rr::{Name, RecordType},
 };
+use palisade_test_support::has_root;
 use serde_json::json;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
@@ -13,7 +14,7 @@ use tokio::{
 };
 
 use super::{Agent, endpoint};
-use crate::support::{Rig, lacks, script, until};
+use crate::support::{Rig, script, until};
 
 /// The addresses of a name, over UDP or TCP.
 async fn lookup(server: SocketAddr, name: &str, is_udp: bool) -> String {
@@ -38,7 +39,7 @@ async fn lookup(server: SocketAddr, name: &str, is_udp: bool) -> String {
 #[tokio::test]
 async fn dns_waits_for_its_port_and_answers_from_the_stored_plan() {
     let rig = Rig::new();
-    let taken = UdpSocket::bind("127.0.54.1:0").await.unwrap();
+    let taken = UdpSocket::bind(("127.0.54.1", palisade_test_support::port())).await.unwrap();
     let address = taken.local_addr().unwrap();
     let agent = Agent::start(&rig, |config| config.dns = address.to_string()).await;
     agent
@@ -103,7 +104,7 @@ async fn a_process_reaches_every_endpoint_that_accepts_at_one_address() {
         }
         assert_eq!(Vec::from_iter(seen), ["one", "two"], "{port}");
     }
-    if !lacks(rustix::process::geteuid().is_root(), "root") {
+    if has_root() {
         let name = std::fs::read_to_string(rig.instance_dir("a").join("work/name")).unwrap();
         assert_eq!(name.split_whitespace().next(), Some(host));
         assert!(!std::fs::read_to_string("/etc/hosts").unwrap().contains("my-db"));

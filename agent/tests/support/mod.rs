@@ -3,7 +3,6 @@
 use std::{
     collections::BTreeMap,
     fs,
-    io::Write,
     path::{Path, PathBuf},
     sync::{
         Arc,
@@ -45,16 +44,6 @@ pub fn shim() -> ShimCommand {
 pub fn small_shim() -> ShimCommand {
     palisade_test_engine::admit(palisade_test_engine::Weight::Agent);
     ShimCommand::current()
-}
-
-/// Whether the test must be skipped. It says so past the capture of output, and fails in CI.
-pub fn lacks(has_it: bool, what: &str) -> bool {
-    if !has_it {
-        let test = std::thread::current().name().unwrap_or("a test").to_owned();
-        assert!(std::env::var_os("CI").is_none(), "{test} needs {what}");
-        let _ = writeln!(std::io::stderr(), "skipped: {test}: it needs {what}");
-    }
-    !has_it
 }
 
 /// Polls until the condition returns a value.

@@ -10,18 +10,17 @@
 )]
 
 use std::{
-    fs::File,
     io::{Read, Write},
     net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream},
-    os::fd::AsFd,
+    path::Path,
     process::{Child, Command, Stdio},
     time::Duration,
 };
 
+use palisade_test_support::{Need, Network, has, has_programs, has_root};
 use palisade_wireguard::{
     Config, Implementation, Peer, PeerStatus, State, Status, Subnet, Tunnel, public_key,
 };
-use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use tokio::sync::watch;
 
 const LIMIT: Duration = Duration::from_secs(120);
@@ -39,15 +38,18 @@ impl Drop for Process {
 struct Machine(Process);
 
 impl Machine {
-    fn new() -> Option<Self> {
-        let script = "export PATH=$PATH:/usr/sbin; for tool in ip nft wg wireguard-go; do command -v $tool >/dev/null || exit; done
-                      [ -c /dev/net/tun ] && mount -t tmpfs tmpfs /run && ip link set lo up && echo && exec cat";
+    fn new() -> Self {
+        let script = "export PATH=$PATH:/usr/sbin; mount -t tmpfs tmpfs /run && ip link set lo up && echo && exec cat";
         let mut command = Command::new("unshare");
         command.args(["--net", "--mount", "sh", "-c", script]);
         let mut holder =
-            Process(command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().ok()?);
-        holder.0.stdout.take()?.read_exact(&mut [0]).ok()?;
-        Some(Self(holder))
+            Process(command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap());
+        holder.0.stdout.take().unwrap().read_exact(&mut [0]).unwrap();
+        Self(holder)
+    }
+
+    fn network(&self) -> Network {
+        Network::of_process(self.pid())
     }
 
     fn pid(&self) -> u32 {
@@ -68,12 +70,7 @@ impl Machine {
     }
 
     fn within<T: Send>(&self, work: impl FnOnce() -> T + Send) -> T {
-        let network = File::open(format!("/proc/{}/ns/net", self.pid())).unwrap();
-        let enter = || {
-            move_into_link_name_space(network.as_fd(), Some(LinkNameSpaceType::Network)).unwrap();
-            work()
-        };
-        std::thread::scope(|scope| scope.spawn(enter).join().unwrap())
+        self.network().within(work)
     }
 }
 
@@ -94,23 +91,21 @@ fn outer(number: u8) -> SocketAddr {
 }
 
 fn network() -> Option<(Node, Machine, Node)> {
-    let Some(middle) = Machine::new() else {
-        let needs = "root, /dev/net/tun, ip, nft, wg and wireguard-go";
-        assert!(std::env::var_os("CI").is_none(), "this test needs {needs}");
-        // The test harness would capture `eprintln!`.
-        let notice = format!("SKIPPED: this test needs {needs}\n");
-        std::io::stderr().write_all(notice.as_bytes()).unwrap();
+    let can_run = has_programs(&["ip", "nft", "wg", "wireguard-go"])
+        && has_root()
+        && has(Need::Machine("/dev/net/tun"), Path::new("/dev/net/tun").exists());
+    if !can_run {
         return None;
-    };
+    }
+    let middle = Machine::new();
     let [mut one, mut two] = [1, 2].map(|n| {
-        let (machine, dir) = (Machine::new().unwrap(), tempfile::tempdir().unwrap());
+        let (machine, dir) = (Machine::new(), tempfile::tempdir().unwrap());
+        middle.network().link(&format!("to{n}"), &machine.network());
         middle.run(&format!(
-            "ip link add to{n} up type veth peer name eth0 netns {}; ip address add 10.0.{n}.1/24 dev to{n}
-             echo 1 > /proc/sys/net/ipv4/ip_forward",
-            machine.pid()
+            "ip address add 10.0.{n}.1/24 dev to{n}; echo 1 > /proc/sys/net/ipv4/ip_forward"
         ));
         machine.run(&format!(
-            "ip address add 10.0.{n}.2/24 dev eth0; ip link set eth0 up; ip route add default via 10.0.{n}.1"
+            "ip address add 10.0.{n}.2/24 dev eth0; ip route add default via 10.0.{n}.1"
         ));
         let mut config = Config::new(dir.path().into(), Subnet::new(inner(0), 16), inner(n), PORT);
         config.userspace = n == 2;

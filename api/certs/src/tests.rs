@@ -248,12 +248,7 @@ mod connections {
             Ok(out) if out.status.success() => Some("OK".to_owned()),
             Ok(out) => Some(String::from_utf8_lossy(&out.stderr).into_owned()),
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
-                let is_ci = std::env::var_os("CI").is_some();
-                assert!(!is_ci, "it needs openssl, which CI is to install");
-                use std::io::Write as _;
-                let why =
-                    "skipped: openssl is not installed: the order of the chain was not looked at";
-                writeln!(std::io::stderr(), "{why}").unwrap();
+                palisade_test_support::skip(palisade_test_support::Need::Program("openssl"));
                 None
             }
             Err(error) => panic!("{error}"),

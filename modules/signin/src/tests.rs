@@ -1,10 +1,7 @@
 //! The device flow against a provider on loopback.
-#![allow(clippy::disallowed_methods, reason = "the provider runs on a thread")]
 
 use std::{
     collections::BTreeMap,
-    io::{BufRead, BufReader, Read, Write},
-    net::{TcpListener, TcpStream},
     sync::{Arc, Mutex},
 };
 
@@ -14,6 +11,7 @@ use base64::{
 };
 use jsonwebtoken::{Algorithm, EncodingKey, Header};
 use palisade_contract::Result;
+use palisade_test_support::{Request, serve_http};
 use palisade_testing::{Bench, FakeSecrets, OpenAccess, admin};
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
@@ -38,14 +36,19 @@ struct Provider {
 }
 
 impl Provider {
-    fn respond(&mut self, head: &str, form: &BTreeMap<String, String>) -> (u16, Value) {
-        let (url, path) = (&self.url, head.split(' ').nth(1).unwrap());
+    fn respond(&mut self, request: &Request) -> (u16, Value) {
+        let (url, path) = (&self.url, request.target.as_str());
+        let form: BTreeMap<String, String> =
+            oauth2::url::form_urlencoded::parse(&request.body).into_owned().collect();
         if let Some(left) = self.outages.get_mut(path).filter(|left| **left > 0) {
             *left -= 1;
             return (503, json!({}));
         }
         let is_client = match self.basic {
-            Some(pair) => head.contains(&STANDARD.encode(pair)) && !form.contains_key("client_id"),
+            Some(pair) => {
+                request.header("authorization") == Some(&format!("Basic {}", STANDARD.encode(pair)))
+                    && !form.contains_key("client_id")
+            }
             None => form.get("client_secret").is_some_and(|secret| secret == "a+b"),
         };
         let proof = form.get("code_verifier").map(|it| URL_SAFE_NO_PAD.encode(Sha256::digest(it)));
@@ -80,18 +83,6 @@ impl Provider {
         };
         (200, body)
     }
-
-    fn serve(&mut self, mut stream: TcpStream) {
-        let (mut reader, mut head) = (BufReader::new(&stream), String::new());
-        while reader.read_line(&mut head).unwrap() > 2 {}
-        let length = head.lines().find_map(|line| line.strip_prefix("content-length: "));
-        let mut body = vec![0; length.map_or(0, |length| length.parse().unwrap())];
-        reader.read_exact(&mut body).unwrap();
-        let form = oauth2::url::form_urlencoded::parse(&body).into_owned().collect();
-        let (status, body) = self.respond(&head, &form);
-        let response = format!("HTTP/1.0 {status} -\r\n\r\n{body}");
-        stream.write_all(response.as_bytes()).unwrap();
-    }
 }
 
 struct World {
@@ -103,13 +94,13 @@ struct World {
 impl World {
     /// With one rule that the ID token matches, and one that needs UserInfo.
     fn new(provider: Provider) -> Self {
-        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        let url = format!("http://{}", listener.local_addr().unwrap());
-        let provider = Arc::new(Mutex::new(Provider { url: url.clone(), ..provider }));
+        let provider = Arc::new(Mutex::new(provider));
         let shared = provider.clone();
-        std::thread::spawn(move || {
-            listener.incoming().for_each(|stream| shared.lock().unwrap().serve(stream.unwrap()));
+        let url = serve_http(move |request| {
+            let (status, body) = shared.lock().unwrap().respond(&request);
+            (status, body.to_string())
         });
+        provider.lock().unwrap().url.clone_from(&url);
         let bench = Bench::new(&[&SigninModule::default()]);
         bench.context.ports.access.fill(Arc::new(OpenAccess)).unwrap();
         bench.context.ports.secrets.fill(Arc::new(FakeSecrets::default())).unwrap();

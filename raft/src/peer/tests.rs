@@ -449,7 +449,7 @@ async fn a_port_is_open_or_refuses() {
     let state = TlsState::new(LINEAGE, 2, ca.replica(2)).unwrap();
     let transport = TonicTransport::new(served.rt.clone(), Arc::new(state), &identity(2)).unwrap();
     assert_eq!(transport.probe(&served.addr.to_string()).await, Probe::Open);
-    let closed = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
+    let closed = palisade_test_support::address();
     assert_eq!(transport.probe(&closed.to_string()).await, Probe::Refused);
 }
 

@@ -7,7 +7,7 @@ use palisade_state::{Store, StoreError};
 
 use super::{
     model,
-    power::{missing, must},
+    power::{can_mount, must},
     this_binary,
     writer::{form, start, tuning},
 };
@@ -23,8 +23,8 @@ fn small() -> Tuning {
 
 #[test]
 fn a_disk_that_others_fill_refuses_writes_serves_reads_and_is_well_again_by_itself() {
-    if let Some(lack) = missing() {
-        return lack.skip("a full tmpfs");
+    if !can_mount() {
+        return;
     }
     let home = tempfile::tempdir().unwrap();
     let line = this_binary("crash::full::inside");

@@ -8,7 +8,6 @@
 mod full;
 mod kept;
 mod kill;
-mod lack;
 mod model;
 mod power;
 mod writer;

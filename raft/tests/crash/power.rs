@@ -1,15 +1,17 @@
 //! Power cuts: a dedicated file system is shut down at random moments without flushing its journal.
 //!
-//! It needs root, loop devices, `mkfs.ext4`, `unshare` and `python3`. If one is missing, it reports that and passes
-//! (see `lack`). All mounts are in the campaign's own mount namespace, and disappear when its process exits.
+//! It needs root, loop devices, `mkfs.ext4`, `unshare` and `python3`. If one is missing, it is skipped.
+//! All mounts are in the campaign's own mount namespace, and disappear when its process exits.
 
 use std::{
     path::Path,
-    process::{Command, Output, Stdio},
+    process::{Command, Output},
     time::{Duration, Instant},
 };
 
-use super::{Campaign, Dice, Log, lack::Lack, rounds, this_binary};
+use palisade_test_support::{Need, has, has_programs, has_root, skip};
+
+use super::{Campaign, Dice, Log, rounds, this_binary};
 
 const HOME: &str = "PALISADE_CRASH_HOME";
 /// What the campaign says when it has no loop device.
@@ -30,21 +32,11 @@ pub fn must(line: &[&str]) {
     assert!(output.status.success(), "{line:?}: {}", String::from_utf8_lossy(&output.stderr));
 }
 
-/// The missing prerequisite for power cuts, if any.
-pub fn missing() -> Option<Lack> {
-    for tool in ["unshare", "mkfs.ext4", "mount", "python3"] {
-        let found =
-            Command::new(tool).arg("--help").stdout(Stdio::null()).stderr(Stdio::null()).status();
-        if found.is_err() {
-            return Some(Lack::Tool(tool));
-        }
-    }
-    if !rustix::process::geteuid().is_root() {
-        return Some(Lack::Right("not root".to_owned()));
-    }
-    let namespace = run(&["unshare", "--mount", "true"]);
-    let why = "mount namespaces are not allowed";
-    (!namespace.status.success()).then(|| Lack::Right(why.to_owned()))
+/// Whether a test can create file systems and mount them in a namespace. Reports a skip if not.
+pub fn can_mount() -> bool {
+    has_programs(&["unshare", "mkfs.ext4", "mount", "python3"])
+        && has_root()
+        && has(Need::Root, run(&["unshare", "--mount", "true"]).status.success())
 }
 
 /// An ext4 in a file.
@@ -78,8 +70,8 @@ impl Volume {
 
 #[test]
 fn nothing_acknowledged_is_lost_to_power_cuts_at_random_moments() {
-    if let Some(lack) = missing() {
-        return lack.skip("power cuts");
+    if !can_mount() {
+        return;
     }
     let home = tempfile::tempdir().unwrap();
     let line = this_binary("crash::power::inside");
@@ -98,7 +90,8 @@ fn nothing_acknowledged_is_lost_to_power_cuts_at_random_moments() {
         "{err}"
     );
     if let Some(why) = skipped {
-        Lack::Right(format!("no loop device: {why}")).skip("power cuts");
+        println!("{why}");
+        skip(Need::Machine("loop devices"));
     }
 }
 

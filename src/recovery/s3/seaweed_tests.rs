@@ -2,7 +2,6 @@
 
 use std::{
     io::Write,
-    net::TcpListener,
     os::unix::fs::{FileExt, PermissionsExt},
     process::{Child, Command, Stdio},
 };
@@ -40,8 +39,7 @@ impl Seaweed {
         fs::write(&credentials, "accessKeyId = \"key\"\nsecretAccessKey = \"secret\"").unwrap();
         fs::set_permissions(&credentials, fs::Permissions::from_mode(0o600)).unwrap();
         fs::write(dir.path().join("identities.json"), IDENTITIES).unwrap();
-        let free = [(); 8].map(|()| TcpListener::bind("127.0.0.1:0").unwrap());
-        let ports = free.map(|listener| listener.local_addr().unwrap().port());
+        let ports = Vec::from_iter(palisade_test_support::ports(8));
         let mut weed = Command::new(std::env::var_os("WEED").unwrap_or("weed".into()));
         weed.args(["server", "-dir=.", "-ip=127.0.0.1", "-ip.bind=127.0.0.1"]);
         weed.args(["-master.telemetry=false", "-s3", "-s3.config=identities.json"]);

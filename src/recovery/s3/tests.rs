@@ -467,9 +467,7 @@ async fn every_failure_is_reported_and_leaves_no_partial_backup() {
     let said = World::said(world.write_to(&no_bucket, 1_700_000_001_000).await);
     assert!(said.contains("404 NoSuchBucket") && said.contains("bucket missing"), "{said}");
 
-    let free = TcpListener::bind("127.0.0.1:0").unwrap();
-    let nobody = format!("http://{}", free.local_addr().unwrap());
-    drop(free);
+    let nobody = format!("http://{}", palisade_test_support::address());
     let nobody = S3Config { endpoint: nobody, ..world.config.clone() };
     let said = World::said(world.write_to(&nobody, 1_700_000_001_000).await);
     assert!(said.to_lowercase().contains("refused"), "{said}");

@@ -6,13 +6,11 @@ use std::{
     os::unix::fs::PermissionsExt,
     path::PathBuf,
     process::{Child, Command, Stdio},
-    thread,
 };
 
-use palisade_test_engine::which;
-use rustix::thread::UnshareFlags;
+use palisade_test_support::{Bridge, Network, has_programs};
 
-use crate::support::{BINARY, Home, Out, Slot, finish, lacks_tool, skipped, until};
+use crate::support::{BINARY, Home, Out, Slot, finish, until};
 
 /// The first process of machine `$1`. It has no engine, and its first interface leads nowhere.
 const INIT: &str = r#"
@@ -76,30 +74,26 @@ const STAND_INS: [(&str, &str); 6] = [
 /// Machine N has the address 10.79.0.N, and its `/var/lib` is `10.79.0.N/lib` in the home.
 pub struct Site {
     pub home: Home,
+    bridge: Bridge,
     machines: Vec<Child>,
 }
 
-/// Runs a story with four machines, on a thread that is in their network.
+/// Runs a story with four machines. The test's thread moves into their network.
 pub fn with_site(story: fn(&Site)) {
-    let run = || {
-        let _slot = Slot::for_replicas(3);
-        Site::new().map(|site| story(&site))
-    };
-    if thread::scope(|scope| scope.spawn(run).join().unwrap()).is_none() {
-        lacks_tool("root, iproute2, nftables and restic");
-        skipped("it needs root, iproute2, nftables and restic");
+    let _slot = Slot::for_replicas(3);
+    if let Some(site) = Site::new() {
+        story(&site);
     }
 }
 
 impl Site {
     fn new() -> Option<Self> {
-        for tool in ["ip", "nft", "restic"] {
-            which(tool)?;
+        if !has_programs(&["nft", "restic"]) {
+            return None;
         }
-        #[expect(deprecated, reason = "only `FILES` makes it unsafe")]
-        rustix::thread::unshare(UnshareFlags::NEWNET).ok()?;
+        let bridge = Bridge::new(Network::enter_new()?, "10.79.0", 100);
 
-        let mut site = Self { home: Home::new(), machines: Vec::new() };
+        let mut site = Self { home: Home::new(), bridge, machines: Vec::new() };
         let path =
             format!("{}:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin", site.home.path().display());
         site.home.environment.push(("PATH", path));
@@ -108,8 +102,6 @@ impl Site {
             site.write_script(name, script);
         }
 
-        site.shell("ip link set lo up; ip link add hub up address 02:00:00:00:00:01 type bridge");
-        site.shell("ip address add 10.79.0.100/24 dev hub");
         for number in 1..=4 {
             site.boot(number);
         }
@@ -127,13 +119,7 @@ impl Site {
         until("the machine's boot", || dir.join("booted").exists().then_some(()));
 
         fs::write(dir.join("pid"), pid.to_string()).unwrap();
-        self.shell(&format!(
-            "ip link add port{number} up master hub type veth peer name eth0 netns {pid}"
-        ));
-        self.on(
-            number,
-            &format!("ip link set eth0 up && ip address add 10.79.0.{number}/24 dev eth0"),
-        );
+        self.bridge.attach(&Network::of_process(pid), number);
     }
 
     fn command(&self, program: &str) -> Command {

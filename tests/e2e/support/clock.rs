@@ -1,14 +1,13 @@
 //! Runs the binary at another time.
 
-use super::{lacks_tool, skipped};
+use palisade_test_support::{Need, skip};
 
 /// The variables that move a process's wall clock by an offset such as `+400d`. `None`, with a message, without libfaketime.
 pub fn shifted(offset: &str) -> Option<[(&'static str, String); 5]> {
     let dirs = std::fs::read_dir("/usr/lib").into_iter().flatten().flatten();
     let mut candidates = dirs.map(|dir| dir.path().join("faketime/libfaketimeMT.so.1"));
     let Some(library) = candidates.find(|file| file.exists()) else {
-        lacks_tool("libfaketime");
-        skipped("it needs libfaketime");
+        skip(Need::Program("libfaketime"));
         return None;
     };
 

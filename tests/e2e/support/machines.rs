@@ -2,47 +2,21 @@
 
 use std::{
     fs::{self, File},
-    os::fd::{AsFd, AsRawFd},
     process::{Child, Command, Stdio},
 };
 
-use palisade_test_engine::{Engine, which};
-use rustix::thread::{LinkNameSpaceType, UnshareFlags, move_into_link_name_space};
+use palisade_test_engine::Engine;
+use palisade_test_support::{Bridge, Network};
 use serde_json::Value;
 
 use super::{Api, Home, Out, Slot, finish, list, procs, text, until};
 
 const HUB: &str = "10.78.0.1";
 
-/// A network namespace.
-struct Network(File);
-
-impl Network {
-    fn current() -> Self {
-        Self(File::open("/proc/thread-self/ns/net").unwrap())
-    }
-
-    /// Moves this thread into a new one.
-    fn create() -> Self {
-        #[expect(deprecated, reason = "only `FILES` makes it unsafe")]
-        rustix::thread::unshare(UnshareFlags::NEWNET).unwrap();
-        ip("link set lo up");
-        Self::current()
-    }
-
-    fn enter(&self) {
-        move_into_link_name_space(self.0.as_fd(), Some(LinkNameSpaceType::Network)).unwrap();
-    }
-}
-
-fn ip(args: &str) {
-    finish(Command::new(which("ip").unwrap()).args(args.split(' '))).ok();
-}
-
 /// Node `n1` has the address 10.78.0.11, and so on. The thread that starts them stays in the replica's network.
 pub struct Machines {
     pub home: Home,
-    hub: Network,
+    hub: Bridge,
     nodes: Vec<Network>,
     replica: Option<Child>,
     agents: Vec<Child>,
@@ -52,23 +26,14 @@ pub struct Machines {
 impl Machines {
     /// Starts a node for each entry. One that has a container engine shares the engine's network.
     pub fn start(engines: &[Option<&Engine>]) -> Self {
-        let (_slot, home, hub) = (Slot::take(), Home::new(), Network::create());
+        let (_slot, home) = (Slot::take(), Home::new());
+        let hub = Bridge::new(Network::enter_new().unwrap(), "10.78.0", 1);
         let mut all = Self { home, hub, nodes: vec![], replica: None, agents: vec![], _slot };
-        // Without a fixed address, a bridge takes its ports' lowest, and a new port can make the nodes' ARP entries stale.
-        ip("link add hub address 02:00:00:00:00:01 up type bridge");
-        ip(&format!("addr add {HUB}/24 dev hub"));
         all.run(&format!("init --as test --dir cluster --replica 1={HUB}:7001,7002")).ok();
         all.start_replica();
         for (number, engine) in (1..).zip(engines) {
-            let network = engine.map_or_else(Network::create, |engine| {
-                engine.enter();
-                Network::current()
-            });
-            let hub = format!("/proc/{}/fd/{}", std::process::id(), all.hub.0.as_raw_fd());
-            ip(&format!("link add eth0 up type veth peer name v{number} netns {hub}"));
-            ip(&format!("addr add 10.78.0.1{number}/24 dev eth0"));
-            all.hub.enter();
-            ip(&format!("link set v{number} master hub up"));
+            let network = engine.map_or_else(|| Network::new().unwrap(), network_of);
+            all.hub.attach(&network, 10 + number);
             let token = all.json(&format!("token create --out token-{number}"));
             network.enter();
             // No name outside the cluster is asked for, and none would leave the node.
@@ -85,7 +50,7 @@ impl Machines {
                 all.spawn(&format!("n{number}"), &format!("agent run --data-dir n{number}"));
             all.agents.push(agent);
             all.nodes.push(network);
-            all.hub.enter();
+            all.hub.network().enter();
         }
         all.await_nodes();
         all
@@ -134,9 +99,16 @@ impl Machines {
     pub fn on(&self, number: usize, command: &mut Command) -> Out {
         self.nodes[number - 1].enter();
         let out = finish(command);
-        self.hub.enter();
+        self.hub.network().enter();
         out
     }
+}
+
+fn network_of(engine: &Engine) -> Network {
+    Network::current().within(|| {
+        engine.enter();
+        Network::current()
+    })
 }
 
 impl Drop for Machines {

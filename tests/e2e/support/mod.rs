@@ -10,66 +10,34 @@ pub mod procs;
 pub mod replicas;
 
 use std::{
-    io::{Read, Seek, Write},
+    io::{Read, Seek},
     path::{Path, PathBuf},
     process::{Command, Stdio},
-    sync::{Condvar, Mutex, PoisonError},
     time::{Duration, Instant},
 };
 
-use palisade_test_engine::{Weight, admit};
+use palisade_test_support::{Claim, Weight, admit};
 use serde_json::Value;
 
 pub use dev::Dev;
 pub use http::Api;
+pub use palisade_test_support::{DEADLINE, until};
 pub use replicas::Replicas;
 
 /// The binary under test.
 pub const BINARY: &str = env!("CARGO_BIN_EXE_palisade");
-/// How long anything may take.
-pub const DEADLINE: Duration = Duration::from_secs(60);
 const COMMAND_DEADLINE: Duration = Duration::from_secs(120);
 const POLL: Duration = Duration::from_millis(20);
-const POLL_MAX: Duration = Duration::from_millis(400);
-
-/// Says that a test proved nothing, past the capture of what tests print.
-pub fn skipped(why: &str) {
-    let test = std::thread::current().name().unwrap_or("a test").to_owned();
-    let _ = writeln!(std::io::stderr(), "skipped: {test}: {why}");
-}
-
-/// Fails in CI, which is to install the tool that is missing: nobody reads what a green run says.
-#[track_caller]
-pub fn lacks_tool(tool: &str) {
-    let is_ci = std::env::var_os("CI").is_some();
-    assert!(!is_ci, "it needs {tool}, which CI is to install: it cannot be skipped here");
-}
 
 /// A file of the examples.
 pub fn example(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("examples").join(name)
 }
 
-/// What `look` finds, looked for until the deadline.
-#[track_caller]
-pub fn until<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> T {
-    let begin = Instant::now();
-    loop {
-        if let Some(found) = look() {
-            return found;
-        }
-        assert!(begin.elapsed() < DEADLINE, "not within {} s: {what}", DEADLINE.as_secs());
-        // Most polls start the binary, so a long wait polls less often.
-        std::thread::sleep((begin.elapsed() / 4).clamp(POLL, POLL_MAX));
-    }
-}
-
-const SLOTS: usize = 8;
-static TAKEN_SLOTS: Mutex<[bool; SLOTS]> = Mutex::new([false; SLOTS]);
-static SLOT_FREED: Condvar = Condvar::new();
+const SLOTS: u16 = 8;
 
 /// The right to run a cluster.
-pub struct Slot(usize);
+pub struct Slot(Claim);
 
 impl Slot {
     /// For a cluster with one replica.
@@ -79,27 +47,19 @@ impl Slot {
 
     pub fn for_replicas(count: usize) -> Self {
         admit(if count == 1 { Weight::Machine } else { Weight::Cluster });
-        let mut taken = TAKEN_SLOTS.lock().unwrap_or_else(PoisonError::into_inner);
+        // Each holder's own waits are bounded, so this one ends too.
         loop {
-            if let Some(free) = taken.iter().position(|is_taken| !is_taken) {
-                taken[free] = true;
-                return Self(free);
+            if let Some(claim) = Claim::first_free("dev-slots", 0..SLOTS) {
+                return Self(claim);
             }
-            taken = SLOT_FREED.wait(taken).unwrap_or_else(PoisonError::into_inner);
+            std::thread::sleep(POLL);
         }
     }
 
     /// Each slot has its own ports for `palisade dev`, so that no other test takes those of a stopped cluster. Lower ports
     /// are left to scripts that run it with its default.
-    pub fn first_dev_port(&self) -> usize {
-        7480 + 20 * self.0
-    }
-}
-
-impl Drop for Slot {
-    fn drop(&mut self) {
-        TAKEN_SLOTS.lock().unwrap_or_else(PoisonError::into_inner)[self.0] = false;
-        SLOT_FREED.notify_one();
+    pub fn first_dev_port(&self) -> u16 {
+        7480 + 20 * self.0.number()
     }
 }
 

@@ -1,7 +1,6 @@
 //! Replicas alone, made with `init` and run with `serve` by the test itself.
 
 use std::{
-    net::{Ipv4Addr, TcpListener, UdpSocket},
     path::PathBuf,
     process::{Child, Stdio},
 };
@@ -14,38 +13,15 @@ use super::{
     procs, until,
 };
 
-/// Ports below those that the system hands out, so that no outgoing connection takes one while
-/// its owner is down. The first of a block is held over UDP: two tests never choose the same.
-struct Ports {
-    base: u16,
-    _held: UdpSocket,
-}
-
-const FIRST: u16 = 12_000;
-const STEP: u16 = 10;
-const BLOCKS: u16 = 700;
-
-impl Ports {
-    fn choose() -> Self {
-        let begin = u16::try_from(std::process::id() % u32::from(BLOCKS)).unwrap();
-        for block in (begin..BLOCKS).chain(0..begin) {
-            let base = FIRST + block * STEP;
-            let free = |port| TcpListener::bind((Ipv4Addr::LOCALHOST, port)).is_ok();
-            if let Ok(held) = UdpSocket::bind((Ipv4Addr::LOCALHOST, base))
-                && (base + 1..base + STEP).all(free)
-            {
-                return Self { base, _held: held };
-            }
-        }
-        panic!("no free ports");
-    }
-}
+const REPLICA_PORTS: u16 = 10;
+const INSTANCE_PORTS: u16 = 10;
 
 /// Replicas, numbered from 0.
 pub struct Replicas {
     pub api: Api,
     running: Vec<Option<Child>>,
-    ports: Ports,
+    /// Two ports for each of up to five replicas start here. The ports for instances follow them.
+    first_port: u16,
     /// Below the home: where the directories of the replicas are.
     root: String,
     pub home: Home,
@@ -72,23 +48,24 @@ impl Replicas {
     /// So many directories, and nothing runs.
     #[track_caller]
     pub fn prepare(count: usize, slot: Option<Slot>) -> Self {
-        let (home, ports) = (Home::new(), Ports::choose());
+        let (home, first_port) =
+            (Home::new(), palisade_test_support::ports(REPLICA_PORTS + INSTANCE_PORTS).start);
         let mut args: Vec<String> =
             ["init", "--as", "test", "--dir", "cluster"].map(Into::into).into();
         for id in 1..=u16::try_from(count).unwrap() {
-            let (peer, api) = (ports.base + 2 * id - 1, ports.base + 2 * id);
+            let (peer, api) = (first_port + 2 * id - 2, first_port + 2 * id - 1);
             args.extend(["--replica".into(), format!("{id}=127.0.0.1:{peer},{api}")]);
         }
         home.palisade(&args).ok();
         let api = Api::of_context(&home.context_file());
         let running = (0..count).map(|_| None).collect();
-        Self { api, running, ports, root: "cluster".to_owned(), home, _slot: slot }
+        Self { api, running, first_port, root: "cluster".to_owned(), home, _slot: slot }
     }
 
     /// How `--replica` names so many replicas, with the ports that these have.
     pub fn named(&self, count: usize) -> Vec<String> {
         let named = (1..=count).flat_map(|id| {
-            let (peer, api) = (self.peer_addr(id - 1), usize::from(self.ports.base) + 2 * id);
+            let (peer, api) = (self.peer_addr(id - 1), usize::from(self.first_port) + 2 * id - 1);
             ["--replica".to_owned(), format!("{id}={peer},{api}")]
         });
         named.collect()
@@ -125,11 +102,17 @@ impl Replicas {
 
     /// Two ports that no replica has, when there are three at most.
     pub fn spare_ports(&self) -> (u16, u16) {
-        (self.ports.base + 7, self.ports.base + 8)
+        (self.first_port + 6, self.first_port + 7)
+    }
+
+    /// The value of `--ports` for this cluster's agents.
+    pub fn instance_ports(&self) -> String {
+        let first = self.first_port + REPLICA_PORTS;
+        format!("{first}-{}", first + INSTANCE_PORTS - 1)
     }
 
     pub fn peer_addr(&self, index: usize) -> String {
-        format!("127.0.0.1:{}", usize::from(self.ports.base) + 2 * index + 1)
+        format!("127.0.0.1:{}", usize::from(self.first_port) + 2 * index)
     }
 
     pub fn log(&self, index: usize) -> String {

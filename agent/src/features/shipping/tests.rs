@@ -414,7 +414,7 @@ async fn the_close_of_a_proxy_does_not_confirm_syslog_lines() {
     world.logs.write("web", [line(b"one")]);
     // The first receiver is gone after its connection has ended. Neither sends the closing message of TLS.
     for (connections, shipped) in [(1, 0), (2, 1)] {
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let listener = TcpListener::bind(palisade_test_support::address()).await.unwrap();
         let url = format!("syslog+tls://{}", listener.local_addr().unwrap());
         let tls = palisade_https::tls(palisade_https::roots(own.cert.pem().as_bytes())).unwrap();
         let rt: Rt = world.clock.clone();

@@ -515,7 +515,7 @@ mod tests {
     use serde_json::json;
 
     use super::{super::capture::Captures, *};
-    use crate::{driver::content::Volumes, system::program, uploads::Uploads};
+    use crate::{driver::content::Volumes, uploads::Uploads};
 
     fn work(dir: &Path) -> VolumeWork {
         let volumes = Volumes::new(dir.join("volumes"), Arc::default());
@@ -538,8 +538,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_backup_of_a_snapshot_has_a_change_that_kept_the_size_and_the_time() {
-        if program::find("restic").is_none() {
-            return assert!(std::env::var_os("CI").is_none(), "restic is not installed");
+        if !palisade_test_support::has_programs(&["restic"]) {
+            return;
         }
         let dir = tempfile::tempdir().unwrap();
         let work = work(dir.path());

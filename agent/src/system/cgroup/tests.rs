@@ -1,6 +1,8 @@
 //! Both cgroup versions against fixture trees. Control files are plain files here, to which each
 //! write appends a line.
 
+use palisade_test_support::{Need, skip};
+
 use super::*;
 use crate::system::oom;
 
@@ -228,8 +230,7 @@ async fn a_change_of_a_real_v2_events_file_wakes_its_reader() {
         .filter(|top| Path::new(top).join("cgroup.controllers").exists())
         .find_map(|top| tempfile::tempdir_in(Path::new(top).join(own)).ok());
     let Some(dir) = group.map(tempfile::TempDir::keep) else {
-        assert!(std::env::var_os("CI").is_none(), "it needs to create a version 2 cgroup");
-        return writeln!(io::stderr(), "skipped: cannot create a version 2 cgroup").unwrap();
+        return skip(Need::Machine("cgroups that the tests may create"));
     };
     let events = dir.join("cgroup.events");
     let mut populated = std::pin::pin!(oom::exceeds(&events, "populated", 0));

@@ -2,11 +2,7 @@
 #![expect(clippy::disallowed_methods, reason = "real sockets, which are never simulated")]
 
 use std::{
-    fs::File,
-    io::{BufRead, BufReader},
     net::{IpAddr, SocketAddr},
-    os::fd::AsFd,
-    process::{Child, Command, Stdio},
     time::Duration,
 };
 
@@ -14,8 +10,7 @@ use hickory_proto::{
     op::{Message, Query},
     rr::{Name, RecordType},
 };
-use palisade_test_engine::which;
-use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
+use palisade_test_support::Network;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::{TcpListener, TcpSocket, TcpStream, UdpSocket},
@@ -27,80 +22,45 @@ use crate::support::{spawn, until};
 /// How long one attempt waits. A check that something works repeats its attempts.
 const PATIENCE: Duration = Duration::from_millis(300);
 
-/// Runs commands that are separated by semicolons, in this thread's namespace. Returns the last one's output.
+/// Runs a script in this thread's namespace, and returns its output.
 #[track_caller]
-pub fn run(commands: &str) -> String {
-    let mut text = String::new();
-    for command in commands.split(';') {
-        let mut words = command.split_whitespace();
-        let output =
-            Command::new(which(words.next().unwrap()).unwrap()).args(words).output().unwrap();
-        assert!(output.status.success(), "{command}: {}", String::from_utf8_lossy(&output.stderr));
-        text = String::from_utf8_lossy(&output.stdout).into_owned();
-    }
-    text
+pub fn run(script: &str) -> String {
+    Network::current().run(script)
 }
 
-pub struct Host {
-    namespace: File,
-    /// It ends when its input closes.
-    _holder: Option<Child>,
-}
+#[derive(PartialEq)]
+pub struct Host(Network);
 
 impl Host {
     pub fn of(pid: u32) -> Self {
-        Self { namespace: File::open(format!("/proc/{pid}/ns/net")).unwrap(), _holder: None }
-    }
-
-    pub fn is(&self, other: &Self) -> bool {
-        let inode = |host: &Self| rustix::fs::fstat(&host.namespace).unwrap().st_ino;
-        inode(self) == inode(other)
+        Self(Network::of_process(pid))
     }
 
     pub fn this() -> Self {
-        Self { namespace: File::open("/proc/thread-self/ns/net").unwrap(), _holder: None }
+        Self(Network::current())
     }
 
     /// A new namespace, whose `eth0` is the other end of this one's `device`.
     pub fn behind(device: &str) -> Self {
-        let mut unshare = Command::new("unshare");
-        unshare
-            .args(["--net", "sh", "-c", "echo; read line"])
-            .stdin(Stdio::piped())
-            .stdout(Stdio::piped());
-        let mut holder = unshare.spawn().unwrap();
-        assert_eq!(
-            BufReader::new(holder.stdout.take().unwrap()).read_line(&mut String::new()).unwrap(),
-            1
-        );
-        run(&format!("ip link add {device} up type veth peer name eth0 netns {}", holder.id()));
-        let host = Self { namespace: Self::of(holder.id()).namespace, _holder: Some(holder) };
-        host.run("ip link set eth0 up; ip link set lo up");
-        host
+        let network = Network::new().unwrap();
+        Network::current().link(device, &network);
+        Self(network)
     }
 
-    fn inside<T: Send>(&self, work: impl FnOnce() -> T + Send) -> T {
-        let enter_and_work = || {
-            move_into_link_name_space(self.namespace.as_fd(), Some(LinkNameSpaceType::Network))
-                .unwrap();
-            work()
-        };
-        std::thread::scope(|scope| scope.spawn(enter_and_work).join().unwrap())
-    }
-
-    pub fn run(&self, commands: &str) -> String {
-        self.inside(|| run(commands))
+    #[track_caller]
+    pub fn run(&self, script: &str) -> String {
+        self.0.run(script)
     }
 
     pub fn udp(&self, address: &str) -> UdpSocket {
-        let socket = self.inside(|| std::net::UdpSocket::bind(address).unwrap());
+        let socket = self.0.within(|| std::net::UdpSocket::bind(address).unwrap());
         socket.set_nonblocking(true).unwrap();
         UdpSocket::from_std(socket).unwrap()
     }
 
     /// Answers each message to this TCP and UDP port with `NAME from ADDRESS`.
     pub fn serve(&self, name: &'static str, port: u16) {
-        let listener = self.inside(|| std::net::TcpListener::bind(("0.0.0.0", port)).unwrap());
+        let listener = self.0.within(|| std::net::TcpListener::bind(("0.0.0.0", port)).unwrap());
         listener.set_nonblocking(true).unwrap();
         let (listener, udp) =
             (TcpListener::from_std(listener).unwrap(), self.udp(&format!("0.0.0.0:{port}")));
@@ -125,14 +85,14 @@ impl Host {
     /// `to` is `ADDRESS:PORT`, or `SOURCE>ADDRESS:PORT`.
     pub async fn connect(&self, to: &str) -> Option<TcpStream> {
         let (from, to) = to.split_once('>').unwrap_or(("0.0.0.0", to));
-        let socket = self.inside(TcpSocket::new_v4).unwrap();
+        let socket = self.0.within(TcpSocket::new_v4).unwrap();
         socket.bind(SocketAddr::new(from.parse::<IpAddr>().unwrap(), 0)).unwrap();
         timeout(PATIENCE, socket.connect(to.parse().unwrap())).await.ok()?.ok()
     }
 
     /// Whether a user other than root gets a connection.
     pub async fn lets_a_user_connect(&self, to: &str) -> bool {
-        let socket = self.inside(|| {
+        let socket = self.0.within(|| {
             rustix::thread::set_thread_uid(rustix::thread::Uid::from_raw(65534)).unwrap();
             TcpSocket::new_v4().unwrap()
         });

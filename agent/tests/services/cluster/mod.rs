@@ -12,7 +12,8 @@ use palisade_proto::agent::{
     HealthCheck, InstancePhase, InstanceSpec, InstanceStatus, NodeSpec, Port, TcpCheck,
     health_check,
 };
-use palisade_test_engine::{BUSYBOX, Engine, Kind, which};
+use palisade_test_engine::{BUSYBOX, Engine, Kind};
+use palisade_test_support::{has_programs, skip};
 use serde_json::{Value, json};
 
 use self::lab::{Host, are_closed, ask, exchange, run};
@@ -42,12 +43,10 @@ struct Lab<'a> {
 /// A new engine, with this thread in its namespace.
 fn engine(kind: Kind) -> Option<Engine> {
     palisade_test_engine::admit(palisade_test_engine::Weight::Cluster);
-    let engine = which("nft").ok_or("the program nft".to_owned()).and_then(|_| Engine::new(kind));
-    if let Err(missing) = &engine {
-        assert!(std::env::var_os("CI").is_none(), "the test needs {missing}");
-        eprintln!("skipped: the test needs {missing}");
+    if !has_programs(&["nft"]) {
+        return None;
     }
-    engine.ok().inspect(Engine::enter)
+    Engine::try_new(kind).map_err(skip).ok().inspect(Engine::enter)
 }
 
 fn instance(id: &str, settings: &Value) -> InstanceSpec {
@@ -377,7 +376,7 @@ async fn an_app_works_and_is_closed(lab: &mut Lab<'_>) -> [Host; 3] {
     let [before, web, guest] = hosts;
     let db = lab.host("db", pid).await;
     // Podman keeps the namespace, and so the test's server, if the start comes before its own clean-up.
-    if !db.is(&before) {
+    if db != before {
         db.serve("db-1", 5432);
     }
     web.reaches(VIRTUAL_DB, "db-1").await;

@@ -195,8 +195,9 @@ mod tests {
 
     #[test]
     fn a_directory_in_memory_is_refused() {
-        if !Path::new("/dev/shm").is_dir() {
-            eprintln!("skipped: there is no /dev/shm on this machine");
+        use palisade_test_engine::{Need, has};
+
+        if !has(Need::Machine("/dev/shm"), Path::new("/dev/shm").is_dir()) {
             return;
         }
         let error = Disk::of(Path::new("/dev/shm")).unwrap_err().to_string();

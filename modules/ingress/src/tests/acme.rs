@@ -3,9 +3,11 @@
 use std::{
     fs,
     io::{BufRead, BufReader},
-    net::{TcpListener, TcpStream},
+    net::TcpStream,
     process::{Child, ChildStdout, Command, Stdio},
 };
+
+use palisade_test_support::{has_programs, until};
 
 use super::*;
 use crate::records::{CERTIFICATES, CertificateRow, get};
@@ -28,9 +30,12 @@ impl Drop for Pebble {
 
 impl Pebble {
     pub fn start() -> Option<Self> {
+        if !has_programs(&["pebble"]) {
+            return None;
+        }
         let dir = tempfile::tempdir().unwrap();
         let tls = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).unwrap();
-        let address = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
+        let address = palisade_test_support::address();
         let config = json!({"pebble": {"listenAddress": address, "certificate": "cert", "privateKey": "key"}});
         for (name, text) in [
             ("cert", tls.cert.pem()),
@@ -46,17 +51,12 @@ impl Pebble {
             ("PEBBLE_VA_NOSLEEP", "1"),
             ("PEBBLE_AUTHZREUSE", "0"),
         ]);
-        let Ok(mut child) =
-            command.env("PEBBLE_WFE_NONCEREJECT", "0").stdout(Stdio::piped()).spawn()
-        else {
-            assert!(std::env::var_os("CI").is_none(), "pebble is not installed");
-            eprintln!("SKIPPED: pebble is not installed");
-            return None;
-        };
+        command.env("PEBBLE_WFE_NONCEREJECT", "0").stdout(Stdio::piped());
+        let mut child = command.spawn().unwrap();
         let mut log = BufReader::new(child.stdout.take().unwrap());
         assert!((&mut log).lines().any(|line| line.unwrap().contains("ACME directory available")));
         // It logs that just before it listens.
-        assert!((0..1_000_000).any(|_| TcpStream::connect(address).is_ok()));
+        until("Pebble's port", || TcpStream::connect(address).ok());
         let settings =
             json!({"acmeDirectory": format!("https://{address}/dir"), "acmeCa": tls.cert.pem()});
         let runtime = tokio::runtime::Builder::new_multi_thread()

@@ -1,11 +1,8 @@
 //! Addresses and DNS challenges at a mock of Cloudflare's API on loopback.
-#![allow(clippy::disallowed_methods, reason = "a real server, outside the simulator")]
 
-use std::{
-    io::{BufRead, BufReader, Read, Write},
-    net::{TcpListener, TcpStream},
-    sync::Mutex,
-};
+use std::sync::Mutex;
+
+use palisade_test_support::{Request, serve_http};
 
 use super::{acme::Pebble, dns::NameServer, *};
 
@@ -53,23 +50,14 @@ impl Zone {
         body
     }
 
-    fn serve(&mut self, mut socket: &TcpStream) {
-        let mut reader = BufReader::new(socket);
-        let lines = (&mut reader).lines().map(Result::unwrap);
-        let head = Vec::from_iter(lines.take_while(|line| !line.is_empty()));
-        let header = |name: &str| head.iter().find_map(|line| line.strip_prefix(name));
-        let mut body = vec![0; header("content-length: ").unwrap_or("0").parse().unwrap()];
-        reader.read_exact(&mut body).unwrap();
-
-        let words = Vec::from_iter(head[0].split(' '));
-        let body = serde_json::from_slice(&body).unwrap_or_default();
-        let (status, body) = match header("authorization: Bearer ").unwrap() {
-            TOKEN => {
-                (200, json!({"success": true, "result": self.respond(words[0], words[1], body)}))
-            }
-            other => (403, json!({"success": false, "errors": [{"message": other}]})),
-        };
-        write!(socket, "HTTP/1.1 {status} \r\nconnection: close\r\n\r\n{body}").unwrap();
+    fn serve(&mut self, request: &Request) -> (u16, String) {
+        let body = serde_json::from_slice(&request.body).unwrap_or_default();
+        let token = request.header("authorization").unwrap().strip_prefix("Bearer ").unwrap();
+        if token != TOKEN {
+            return (403, json!({"success": false, "errors": [{"message": token}]}).to_string());
+        }
+        let result = self.respond(&request.method, &request.target, body);
+        (200, json!({"success": true, "result": result}).to_string())
     }
 }
 
@@ -87,14 +75,8 @@ impl Cloudflare {
             records: records.to_vec(),
             ..Zone::default()
         }));
-        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        let url = format!("http://{}", listener.local_addr().unwrap());
         let served = zone.clone();
-        std::thread::spawn(move || {
-            for socket in listener.incoming() {
-                served.lock().unwrap().serve(&socket.unwrap());
-            }
-        });
+        let url = serve_http(move |request| served.lock().unwrap().serve(&request));
         Self { url, zone, name_server }
     }
 

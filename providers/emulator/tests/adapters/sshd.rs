@@ -44,7 +44,7 @@ async fn robot_installs_through_a_real_ssh_server() {
     let (tls, mut rig) = (peers::tls(), robot::rig(1, "AX41", "token"));
     let dir = tls.dir.path();
     let read = |name: &str| fs::read_to_string(dir.join(name)).unwrap_or_default();
-    let port = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
+    let port = palisade_test_support::port();
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/peers/rescue");
     let mut server = Command::new("unshare");
     server.args(["--mount", "--uts", "--pid", "--kill-child", "sh", script, &port.to_string()]);

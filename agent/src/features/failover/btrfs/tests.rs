@@ -8,6 +8,7 @@ use palisade_plan::{
     disks::{Label, Removal},
     volumes::Pool as Settings,
 };
+use palisade_test_support::{Need, has, has_programs, has_root};
 
 use super::*;
 use crate::{driver::content::unmount_volumes, storage::pools};
@@ -35,8 +36,10 @@ fn round(term: u64, number: u64) -> Round {
 
 impl Node {
     async fn with_primaries(group: &[Volume]) -> Option<Self> {
-        if let Some(lack) = pools::lack() {
-            assert!(std::env::var_os("CI").is_none(), "{lack}");
+        let can_run = has_root()
+            && has_programs(&["btrfs", "mkfs.btrfs", "losetup"])
+            && has(Need::Machine("btrfs on loop devices"), pools::lack().is_none());
+        if !can_run {
             return None;
         }
 
