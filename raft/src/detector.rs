@@ -53,7 +53,10 @@ const START_TRIES: u32 = 100;
 /// Tracks when the leader was last heard from.
 pub(crate) struct Detector {
     rt: Rt,
+    /// When the current wait for the leader began. It starts over after each campaign.
     heard_us: AtomicU64,
+    /// When a leader last sent a message, or else when this replica started.
+    leader_heard_us: AtomicU64,
     /// The number of messages received from leaders.
     words: AtomicU64,
     term: AtomicU64,
@@ -92,6 +95,7 @@ impl Detector {
         let (ended, streams) = mpsc::unbounded_channel();
         let detector = Self {
             heard_us: AtomicU64::new(micros(rt.now())),
+            leader_heard_us: AtomicU64::new(micros(rt.now())),
             words: AtomicU64::new(0),
             term: AtomicU64::new(0),
             rt,
@@ -106,6 +110,7 @@ impl Detector {
         let term = vote.leader_id.term;
         if vote.committed && self.term.fetch_max(term, Ordering::Relaxed) <= term {
             self.words.fetch_add(1, Ordering::Relaxed);
+            self.leader_heard_us.store(micros(self.rt.now()), Ordering::Relaxed);
             self.touch();
         }
     }
@@ -113,6 +118,12 @@ impl Detector {
     /// The number of leader messages received so far.
     pub(crate) fn words(&self) -> u64 {
         self.words.load(Ordering::Relaxed)
+    }
+
+    /// How long no leader has sent a message.
+    pub(crate) fn leader_silence(&self) -> Duration {
+        let heard = Duration::from_micros(self.leader_heard_us.load(Ordering::Relaxed));
+        self.rt.now().saturating_sub(heard)
     }
 
     fn touch(&self) {
@@ -278,12 +289,19 @@ impl<R: AsyncRuntime> Watchdog<R> {
         self.metrics.elections.get_or_create(&CauseLabel { cause: Cause::Start }).inc();
         tracing::info!(rank, "no leader seen since startup: starting an election");
         for _ in 0..START_TRIES {
-            if self.knows_leader() || self.raft.trigger().elect(true).await.is_err() {
+            if self.knows_leader() || !self.stand().await {
                 return;
             }
             // Jitter keeps replicas from campaigning in lockstep.
             self.rt().sleep(jittered(self.rt().as_ref(), RANK_STEP)).await;
         }
+    }
+
+    /// Starts an election with a pre-vote. Returns false if this replica stays out of elections, or has stopped.
+    async fn stand(&self) -> bool {
+        // openraft applies this switch to its own timer only.
+        self.raft.runtime_config().is_elect_enabled()
+            && self.raft.trigger().elect(true).await.is_ok()
     }
 
     async fn campaign(&self, suspect: Suspect, cause: Cause, grace: Duration) {
@@ -310,7 +328,7 @@ impl<R: AsyncRuntime> Watchdog<R> {
         for _ in 0..TRIES {
             let heard_since = self.rt().now().saturating_sub(begun) > self.detector.silent_for();
             let moved_on = self.raft.metrics().borrow_watched().vote != suspect.vote;
-            if heard_since || moved_on || self.raft.trigger().elect(true).await.is_err() {
+            if heard_since || moved_on || !self.stand().await {
                 break;
             }
             self.rt().sleep(LOOK_EVERY).await;

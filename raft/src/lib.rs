@@ -29,6 +29,7 @@ mod blocked;
 mod clock_check;
 mod detector;
 mod disk_watch;
+mod elected;
 mod fault;
 mod formats;
 mod forward;
@@ -71,6 +72,7 @@ mod stop;
 #[cfg(test)]
 mod storage_tests;
 mod store;
+mod survey;
 mod sync_times;
 mod types;
 

@@ -17,13 +17,16 @@ use openraft::{
 use palisade_state::{
     Command, Outcome, Published, ReplicaId, Rt, Store, StoreError, View, Watch,
     command::{Kind, Tick},
+    planted,
     port::{ClusterStatus, MemberStatus, timeout},
     roster,
 };
 use tokio::sync::oneshot;
 
 use crate::{
-    Identity, disk_watch,
+    Identity,
+    detector::Detector,
+    disk_watch,
     fault::Fault,
     forward::Forwarder,
     handover,
@@ -40,6 +43,7 @@ use crate::{
     reads::Reads,
     refusal::Refusal,
     stop::Stop,
+    survey::Findings,
     sync_times::SyncTimes,
     types::{Raft, TokioExecutor},
     wal::{Handle, Running},
@@ -73,6 +77,8 @@ pub struct Replica<R: AsyncRuntime = TokioExecutor> {
     pub(crate) history: History,
     pub(crate) times: Arc<SyncTimes>,
     pub(crate) is_stalled: Arc<AtomicBool>,
+    pub(crate) detector: Arc<Detector>,
+    pub(crate) findings: Arc<Findings>,
     pub(crate) revoked: std::collections::BTreeSet<String>,
 }
 
@@ -161,7 +167,23 @@ impl<R: AsyncRuntime> Replica<R> {
     /// Whether this replica leads, as far as it knows.
     #[must_use]
     pub fn is_leader(&self) -> bool {
-        self.leadership.leader() == Some(self.identity.replica.0) && self.check_serving().is_ok()
+        self.leadership.leader() == Some(self.identity.replica.0)
+            && self.check_serving().is_ok()
+            && !self.is_behind_firewall()
+    }
+
+    fn is_behind_firewall(&self) -> bool {
+        self.findings.is_firewalled(self.identity.replica.0)
+    }
+
+    /// The leader, if it is in contact. openraft keeps naming the last one until another is elected and has made contact.
+    fn live_leader(&self, named: Option<u64>) -> Option<u64> {
+        let limit = self.tuning.election_max.max(self.tuning.silence.unwrap_or_default());
+        if named == Some(self.identity.replica.0) {
+            named.filter(|_| !self.is_behind_firewall())
+        } else {
+            named.filter(|_| self.detector.leader_silence() <= limit)
+        }
     }
 
     /// Replaces the TLS material for new connections.
@@ -303,7 +325,10 @@ impl<R: AsyncRuntime> Replica<R> {
     /// Tries once, here or with the leader.
     async fn try_propose(&self, command: Command) -> Result<Outcome, Refusal> {
         let seen = self.leadership.seen();
-        match seen.leader {
+        // A replica that does not hear the leader gets no new entries. It may still be able to send, but its workers must
+        // not renew their leases, because they could do no work.
+        let may_send_blind = planted::named("deaf-replica-keeps-leases");
+        match if may_send_blind { seen.leader } else { self.live_leader(seen.leader) } {
             None => Err(Refusal::NotLeader),
             Some(leader) if leader == self.identity.replica.0 => {
                 self.proposer.propose(command).await
@@ -356,11 +381,17 @@ impl<R: AsyncRuntime> Replica<R> {
         }
     }
 
+    /// Fails if full disks keep a new leader from committing, so that callers do not blame the network.
+    fn check_disks(&self) -> Result<(), StoreError> {
+        self.findings.full_disks().map_or(Ok(()), |disks| Err(StoreError::DisksFull(disks)))
+    }
+
     async fn read(&self) -> Result<View, StoreError> {
         let begun = self.rt.now();
         let patience = self.tuning.patience;
         loop {
             self.check_serving()?;
+            self.check_disks()?;
             let left = patience.saturating_sub(self.rt.now().saturating_sub(begun));
             if left.is_zero() {
                 return Err(StoreError::NoQuorum { waited_ms: millis(patience) });
@@ -382,8 +413,9 @@ impl<R: AsyncRuntime> Replica<R> {
         let view = self.published.view();
         let led = self.leadership.led_since(shown.id, shown.current_term);
         let led = led.map(|since| self.rt.now().saturating_sub(since));
+        let live_leader = self.live_leader(shown.current_leader);
         let member = |(id, node): (&u64, &crate::types::Node)| {
-            let leader = shown.current_leader == Some(*id);
+            let leader = live_leader == Some(*id);
             let is_me = *id == shown.id;
             let matched_index = matched.get(id).copied().flatten().map(|at| at.index);
             let matched_index = if leader && is_me { shown.last_log_index } else { matched_index };
@@ -521,6 +553,10 @@ impl<R: AsyncRuntime> Store for Replica<R> {
         self.identity.replica
     }
 
+    fn is_firewalled(&self, replica: ReplicaId) -> bool {
+        self.findings.is_firewalled(replica.0)
+    }
+
     fn status(&self) -> ClusterStatus {
         let shown = self.raft.metrics().borrow_watched().clone();
         let pending = pending_changes::pending(&self.published.view(), &shown);
@@ -530,13 +566,15 @@ impl<R: AsyncRuntime> Store for Replica<R> {
             lineage: self.identity.lineage.clone(),
             epoch: self.identity.epoch,
             replica: self.identity.replica,
-            leader: shown.current_leader.map(ReplicaId),
+            leader: self.live_leader(shown.current_leader).map(ReplicaId),
             term: shown.current_term,
             last_index: shown.last_log_index.unwrap_or(0),
             committed_index: shown.local_committed.map_or(0, |id| id.index),
             applied_index: self.progress().applied(),
             snapshot_index: shown.snapshot.map(|id| id.index),
             state: match self.check_serving() {
+                // It cannot learn that its successor has won.
+                Ok(()) if self.is_behind_firewall() => "follower".to_owned(),
                 Ok(()) => Self::state_name(shown.state).to_owned(),
                 Err(_) => "stopped".to_owned(),
             },

@@ -21,6 +21,7 @@ use palisade_state::{
 
 use crate::{
     clock_check::{self, ClockCheck},
+    elected::Announcement,
     formats::Build,
     forward::Forwarder,
     history::{Durable, History},
@@ -141,6 +142,7 @@ impl<R: AsyncRuntime> Reporter<R> {
     pub(crate) async fn run(self) {
         let mut reported: Option<Duration> = None;
         let mut clock = ClockCheck::default();
+        let mut announcement = Announcement::default();
         loop {
             self.rt.sleep(LOOK.min(self.every)).await;
             let seen = self.leadership.seen();
@@ -164,8 +166,23 @@ impl<R: AsyncRuntime> Reporter<R> {
                 tracing::error!(%error, "cannot correct the cluster's clock");
             }
             if self.raft.is_leader() {
+                self.announce(&mut announcement).await;
                 self.lead(&voters, &members).await;
             }
+        }
+    }
+
+    /// Publishes the event of this leader's term, unless it has done so.
+    async fn announce(&self, announcement: &mut Announcement) {
+        let Ok(term) = self.raft.as_leader().map(|leader| leader.term()) else { return };
+        match announcement.due(&self.published.view(), self.me, term) {
+            Ok(None) => {}
+            Ok(Some(txn)) => {
+                if self.propose(Kind::Txn(txn)).await {
+                    announcement.finish();
+                }
+            }
+            Err(error) => tracing::error!(%error, "cannot publish the event of a new leader"),
         }
     }
 

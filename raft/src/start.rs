@@ -49,6 +49,7 @@ use crate::{
     schedule::Schedule,
     stop::{Stop, spawn_until},
     store::{Answering, Hub, Service},
+    survey::{Findings, Survey},
     sync_times::SyncTimes,
     types::Raft,
     wal::{Handle, Running},
@@ -256,6 +257,7 @@ impl<R: AsyncRuntime> Parts<R> {
         let asking = self.membership(&stop, &leadership, &proposer, &detector);
         let door = self.door(&leadership);
         let store = self.store(&leadership, &proposer, &reads);
+        let findings = self.spawn_survey(&stop, &leadership, &wal, &detector);
         let api: Arc<dyn PeerApi> = Arc::new(Local {
             raft: self.raft.clone(),
             rt: self.rt.clone(),
@@ -272,23 +274,15 @@ impl<R: AsyncRuntime> Parts<R> {
             known: self.known.clone(),
             exile: self.peers.exile().clone(),
             history: self.history.0.clone(),
+            findings: findings.clone(),
         });
         self.spawn_store(&stop, &wal, &leadership, &proposer, waiting, readers);
         let (tls, serving) = self.serve(connected.serving, api.clone(), store, door);
         self.spawn_reports(&stop, &leadership, &proposer, &forwarder, log.clone());
         let history = self.history.1.take();
         let end = Arc::new(Mutex::new(End { serving, wal: running, history }));
-        let follower = leadership::Follower {
-            raft: self.raft.clone(),
-            leadership: leadership.clone(),
-            forwarder: forwarder.clone(),
-            shared: self.shared.clone(),
-            published: self.published.clone(),
-            stop: stop.clone(),
-            end: end.clone(),
-        };
-        spawn_until(&self.rt, stop.clone(), "leadership", follower.run());
-        self.spawn_detectors(&stop, detector, ended);
+        self.spawn_leadership(&stop, &leadership, &forwarder, &end);
+        self.spawn_detectors(&stop, detector.clone(), ended);
         self.spawn_snapshots(&stop, wal.clone(), log, bytes);
         let is_stalled = self.spawn_disk_watch(&stop, wal.clone());
         Arc::new(Replica {
@@ -312,6 +306,8 @@ impl<R: AsyncRuntime> Parts<R> {
             history: self.history.0,
             times: self.disk.2,
             is_stalled,
+            detector,
+            findings,
             revoked: self.revoked,
         })
     }
@@ -510,6 +506,52 @@ impl<R: AsyncRuntime> Parts<R> {
         };
         spawn_until(&self.rt, stop.clone(), "disk-watch", watch.run());
         is_stalled
+    }
+
+    /// Spawns the task that follows changes of the leader.
+    fn spawn_leadership(
+        &self,
+        stop: &Arc<Stop>,
+        leadership: &Arc<Leadership>,
+        forwarder: &Arc<Forwarder>,
+        end: &Arc<Mutex<End>>,
+    ) {
+        let follower = leadership::Follower {
+            raft: self.raft.clone(),
+            leadership: leadership.clone(),
+            forwarder: forwarder.clone(),
+            shared: self.shared.clone(),
+            published: self.published.clone(),
+            stop: stop.clone(),
+            end: end.clone(),
+        };
+        spawn_until(&self.rt, stop.clone(), "leadership", follower.run());
+    }
+
+    /// Spawns the task that looks for firewalls and full disks.
+    fn spawn_survey(
+        &self,
+        stop: &Arc<Stop>,
+        leadership: &Arc<Leadership>,
+        wal: &Handle,
+        detector: &Arc<Detector>,
+    ) -> Arc<Findings> {
+        let findings = Arc::new(Findings::new(
+            self.rt.clone(),
+            self.identity.replica.0,
+            self.peers.clone(),
+            leadership.clone(),
+            wal.clone(),
+            self.tuning.election_max,
+        ));
+        let survey = Survey {
+            raft: self.raft.clone(),
+            findings: findings.clone(),
+            detector: detector.clone(),
+            published: self.published.clone(),
+        };
+        spawn_until(&self.rt, stop.clone(), "survey", survey.run());
+        findings
     }
 
     /// Spawns the leader failure detectors.

@@ -107,7 +107,8 @@ async fn damage_to_history_stops_nobody_and_is_found() {
     let found = eventually("a finding", || replica.history().status().findings.pop()).await;
     assert!(found.contains("was moved to") && found.contains("history.aside-1"), "{found}");
     let page = replica.history().events(1, 100).await.unwrap();
-    assert_eq!(page.items.len(), 21, "the window has refilled it");
+    let told = page.items.iter().filter(|(_, event)| &*event.kind == "test.happened");
+    assert_eq!(told.count(), 21, "the window has refilled it");
     cluster.same_state().await;
 }
 

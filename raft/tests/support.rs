@@ -405,5 +405,6 @@ pub fn files(dir: &Path, extension: &str) -> Vec<PathBuf> {
 /// Whether all members have reported, and the format that they read is active. The replicas then write nothing more.
 pub fn is_settled(view: &palisade_state::View, members: usize) -> bool {
     let common = view.replicas().map(|(_, row)| row.format_max).min();
-    view.replicas().count() == members && common == Some(view.format())
+    let has_announced = view.events(1).any(|(_, event)| event.kind.as_ref() == "replica.elected");
+    view.replicas().count() == members && common == Some(view.format()) && has_announced
 }

@@ -142,10 +142,9 @@ fn an_unknown_command_suggests_a_similar_one() {
     ] {
         assert!(said(args).contains(near), "{}", said(args));
     }
-    // These are similar to a command by string distance, but the suggestion would mislead.
-    for args in [&["palisade", "cluster", "prepare"][..], &["palisade", "cluster", "leave"]] {
-        assert!(!said(args).contains("similar"), "{}", said(args));
-    }
+    // This is similar to a command by string distance, but the suggestion would mislead.
+    let misleading = said(&["palisade", "cluster", "prepare"]);
+    assert!(!misleading.contains("similar"), "{misleading}");
 }
 
 #[test]
@@ -155,6 +154,7 @@ fn a_tip_names_the_current_command() {
         let text = near(parse(command(), &args).unwrap_err()).to_string();
         text.lines().filter_map(|line| Some(line.split_once("tip: ")?.1)).collect::<String>()
     };
+    assert_eq!(tip("cluster leave"), "did you mean 'cluster remove'?");
     assert_eq!(tip("tokn ls"), "did you mean 'join-token'?");
     assert_eq!(tip("-o json imag ls"), "did you mean 'disk-image'?");
     assert_eq!(tip("apply -f web.yaml"), "did you mean 'workload apply'?");

@@ -29,6 +29,7 @@ fn counterpart(root: &Command, parent: &str, word: &str) -> Option<String> {
         ("", "lock" | "unlock" | "snapshot" | "snapshots" | "clone") => {
             return Some(format!("did you mean 'app {word}'?"));
         }
+        ("cluster", "leave") => "did you mean 'cluster remove'?",
         ("", "prune" | "system") => "nodes remove unused images by themselves",
         ("node", "add" | "create" | "join") => {
             "use 'palisade cluster install' with '--node', or 'palisade join-token create'"

@@ -183,6 +183,10 @@ impl Store for Batched {
         self.store.replica()
     }
 
+    fn is_firewalled(&self, replica: ReplicaId) -> bool {
+        self.store.is_firewalled(replica)
+    }
+
     fn status(&self) -> ClusterStatus {
         self.store.status()
     }

@@ -97,9 +97,12 @@ pub enum StoreError {
     /// idempotency key or a version guard.
     #[error("the outcome is unknown: leadership was lost while the write was in flight")]
     Unknown,
-    /// The leader's disk is nearly full. Reads still work.
+    /// The leader's disk is nearly full. Reads work for as long as it leads.
     #[error("the leader's disk is nearly full: {0}")]
     NoSpace(String),
+    /// A new leader cannot confirm the current state, because too few replicas have the space to store an entry.
+    #[error("too many replicas have a full disk to confirm the current state: {0}")]
+    DisksFull(String),
     /// What was proposed is over a limit.
     #[error("too large: {0}")]
     TooLarge(String),
@@ -168,6 +171,13 @@ pub trait Store: Send + Sync + 'static {
 
     /// This replica's view of its cluster, for display.
     fn status(&self) -> ClusterStatus;
+
+    /// Whether a replica is known to run and to call its peers, but not to accept their calls, as behind a firewall.
+    /// For this replica itself, that is true only while the others can do without it.
+    fn is_firewalled(&self, replica: ReplicaId) -> bool {
+        let _ = replica;
+        false
+    }
 }
 
 /// A control-plane member. Taken from a committed log index (or the formation of the cluster);

@@ -195,3 +195,26 @@ fn a_volume_on_a_full_disk_is_backed_up() {
     site.run("volume backup db-1.data --consistency live").ok();
     site.run("workload rm db").ok();
 }
+
+#[test]
+fn after_a_restart_on_full_disks_a_read_names_them_and_local_reads_work() {
+    let mut replicas = Replicas::prepare(3, Some(Slot::for_replicas(3)));
+    let dirs = (0..3).map(|index| replicas.dir(index).join("data")).collect();
+    let Some(_mounts) = Mounts::make(dirs, SIZE) else { return };
+    replicas.start_all();
+    replicas.write(0, "before");
+
+    (0..3).for_each(|index| replicas.stop(index));
+    let fillers = [0, 1, 2].map(|index| fill(&replicas, index));
+    (0..3).for_each(|index| replicas.spawn(index));
+    let refused = until("a read that fails for lack of space", || {
+        let out = replicas.home.palisade(&["--timeout", "10s", "token", "ls"]);
+        out.stderr.contains("full disk").then_some(out)
+    });
+    refused.ends(6).says(&["replica 1 has", "replica 2 has", "replica 3 has", "--local"]);
+    replicas.home.palisade(&["node", "ls", "--local"]).ok();
+
+    fillers.iter().for_each(|filler| fs::remove_file(filler).unwrap());
+    (0..3).for_each(|index| replicas.ready(index));
+    replicas.write(0, "after");
+}

@@ -454,3 +454,24 @@ fn agents_leave_a_drained_replica_and_their_instances_do_not_notice() {
     all.home.palisade(&["workload", "rm", "sleep"]).ok();
     drop(agent);
 }
+
+#[test]
+fn a_lease_that_moves_gets_a_larger_fence() {
+    let mut all = Replicas::start(3);
+    let leases = |all: &Replicas| all.home.palisade(&["-o", "json", "cluster", "leases"]).json();
+    let fence = |lease: &serde_json::Value| {
+        let parts = lease["fence"].as_str().unwrap().split('.');
+        Vec::from_iter(parts.map(|part| part.parse::<u64>().unwrap()))
+    };
+    let before = until("a lease of replica 3", || {
+        leases(&all).as_array()?.iter().find(|lease| lease["owner"] == "3").cloned()
+    });
+
+    all.stop(2);
+    let after = until("its new owner", || {
+        let is_moved =
+            |lease: &&serde_json::Value| lease["name"] == before["name"] && lease["owner"] != "3";
+        leases(&all).as_array()?.iter().find(is_moved).cloned()
+    });
+    assert!(fence(&after) > fence(&before), "{before} became {after}");
+}

@@ -227,6 +227,11 @@ impl From<StoreError> for Error {
                 Code::NoSpace,
                 "free up space on the leader's disk, if need be by deleting data/ballast in its directory; writes resume automatically",
             ),
+            StoreError::DisksFull(_) => (
+                Code::NoSpace,
+                "free up space on those disks, if need be by deleting data/ballast in each replica's directory; until \
+                 then, read with `--local` (`consistency=local`), which may be out of date",
+            ),
             StoreError::NotReached { .. } => (
                 Code::Unavailable,
                 "request a revision that the cluster has already returned, or wait until it \

@@ -70,7 +70,7 @@ impl LocalApi {
             stopping: Stop::default(),
             draining: Stop::default(),
             drained: AtomicBool::new(false),
-            cut_off: AtomicBool::new(false),
+            cut_off: Arc::default(),
             joins: Semaphore::new(gateway::JOINS_MAX),
             context,
         };

@@ -187,7 +187,7 @@ impl ApiServer {
             stopping: stop.clone(),
             draining: Stop::default(),
             drained: AtomicBool::new(false),
-            cut_off: AtomicBool::new(false),
+            cut_off: Arc::default(),
             joins: Semaphore::new(gateway::JOINS_MAX),
             context: context.clone(),
         };

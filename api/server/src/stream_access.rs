@@ -42,6 +42,11 @@ impl Right {
         Self { credential, principal, action, resource, route, input }
     }
 
+    /// Whether the call asks for a stream that stays open for new data.
+    pub(crate) fn follows(&self) -> bool {
+        self.input["follow"] == true
+    }
+
     /// Whether the principal may go on in this view.
     fn authorize(&self, context: &Context, view: &View) -> Result<()> {
         let Self { principal, action, resource, route, input, .. } = self;

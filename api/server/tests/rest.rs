@@ -371,7 +371,8 @@ async fn the_servers_own_methods_answer() {
     assert!(message.contains("widgets.put") && message.ends_with("from widgets"), "{message}");
     let events = world.api("GET", "/events?from=1").send().await.json();
     assert_eq!(events["items"][0]["kind"], "widget.put");
-    assert_eq!(world.api("GET", "/cluster/shards").send().await.json()["total"], 256);
+    let shards = world.api("GET", "/cluster/shards").send().await.json();
+    assert_eq!((&shards["total"], shards.get("leases")), (&json!(256), None));
     assert_eq!(world.call("GET", "/readyz").send().await.status, 200);
     let metrics =
         world.call("GET", "/metrics").header("authorization", "Bearer pal_viewer").send().await;

@@ -290,3 +290,31 @@ async fn whoever_is_bound_to_a_tenant_watches_its_events_and_is_not_told_how_man
     let others = Watcher::start(&world, "pal_acme", "/events?tenant=other&watch=true", None).await;
     assert_eq!(others.status(), 403);
 }
+
+#[tokio::test]
+async fn a_replica_without_a_quorum_or_agents_ends_what_would_look_current() {
+    let world = world().await;
+    let start = async |path| Watcher::start(&world, "pal_viewer", path, None).await;
+    let mut watches = [start(LIST).await, start("/events?watch=true").await];
+    let mut local = start("/widgets?watch=true&consistency=local").await;
+    let mut log = start("/silent?follow=true").await;
+    local.up_to_mark().await;
+    for watch in &mut watches {
+        watch.up_to_mark().await;
+    }
+
+    world.store.quorum_lost.store(true, std::sync::atomic::Ordering::SeqCst);
+    let ended = async {
+        for watch in &mut watches {
+            let end = watch.next().await.unwrap();
+            assert_eq!((&*end.name, &end.data["code"]), ("end", &json!("NO_QUORUM")), "SSE-4");
+            assert_eq!(end.data["retryable"], true);
+        }
+        assert!(log.breaks_off().await, "SSE-4");
+    };
+    timeout(&*world.rt, Duration::from_secs(60), Box::pin(ended)).await.expect("SSE-4");
+
+    world.store.quorum_lost.store(false, std::sync::atomic::Ordering::SeqCst);
+    put(&world, "a", 1).await;
+    assert_eq!(local.up_to_mark().await.0, ["put a"]);
+}

@@ -212,7 +212,7 @@ const TABLE: [About; 24] = [
     about(Fault::OneWay, "one-way", Network, LeaderOrReplica, (500, 5000), 500,
         "traffic to a replica, from it, or on one link is held in one direction (proxy)"),
     about(Fault::Packets, "packets", Network, LeaderOrReplica, (500, 5000), 500,
-        "the same partitions, using nftables in the replicas' network namespaces: packets are dropped"),
+        "nftables drops packets: the same partitions, or all that comes in to one replica's ports"),
     about(Fault::Delay, "delay", Network, LeaderOrReplica, (1000, 5000), 500,
         "5 to 150 ms of latency, and up to as much jitter, on one replica's links or on all (proxy)"),
     about(Fault::Stutter, "stutter", Network, LeaderOrReplica, (1000, 4000), 500,

@@ -21,6 +21,7 @@ use palisade_raft::peer::{Answer, PeerApi, PeerError};
 use tokio::sync::{Notify, mpsc, oneshot};
 
 use super::{
+    firewall::Firewall,
     nodes::{Incarnation, Nodes, current, lock, now},
     runtime::world_sleep,
 };
@@ -49,6 +50,8 @@ pub struct Weather {
 struct State {
     ends: BTreeMap<u64, (Incarnation, Arc<dyn PeerApi>)>,
     cut: BTreeSet<(u64, u64)>,
+    /// By caller and receiver.
+    firewalls: BTreeMap<(u64, u64), Firewall>,
     /// The node at each address.
     names: BTreeMap<String, u64>,
     weather: Weather,
@@ -79,6 +82,9 @@ pub struct Link {
 /// The channel for a call's response. The first response wins.
 pub(crate) type Answering<A> = Arc<Mutex<Option<oneshot::Sender<Result<A, PeerError>>>>>;
 
+/// The incarnation at the other end of a caller's connection, once a call has opened it.
+pub(crate) type Connection = Arc<Mutex<Option<Incarnation>>>;
+
 /// What a call does at the other end.
 pub(crate) type Serve<A> = Box<dyn FnOnce(Arc<dyn PeerApi>) -> Answer<A> + Send>;
 
@@ -93,6 +99,7 @@ impl Net {
         let state = State {
             ends: BTreeMap::new(),
             cut: BTreeSet::new(),
+            firewalls: BTreeMap::new(),
             names: BTreeMap::new(),
             weather: Weather::default(),
             random: Random::part(seed, "network"),
@@ -140,11 +147,21 @@ impl Net {
         self.mended.notify_waiters();
     }
 
-    /// Heals all links, and resets the fault rates.
+    /// Puts a firewall in the way of the connections that `caller` opens to `receiver`.
+    pub fn set_firewall(&self, caller: u64, receiver: u64, firewall: Firewall) {
+        self.state().firewalls.insert((caller, receiver), firewall);
+    }
+
+    pub(crate) fn firewall(&self, caller: u64, receiver: u64) -> Option<Firewall> {
+        self.state().firewalls.get(&(caller, receiver)).copied()
+    }
+
+    /// Heals all links, removes all firewalls, and resets the fault rates.
     pub fn mend_all(&self) {
         {
             let mut state = self.state();
             state.cut.clear();
+            state.firewalls.clear();
             state.weather = Weather::default();
         }
         self.mended.notify_waiters();
@@ -167,6 +184,7 @@ pub(crate) struct Call<A> {
     pub(crate) link: Link,
     pub(crate) kind: &'static str,
     pub(crate) life: Incarnation,
+    pub(crate) connection: Connection,
     pub(crate) serve: Serve<A>,
     pub(crate) answer: Answering<A>,
 }
@@ -243,7 +261,7 @@ impl<A: Send + 'static> Call<A> {
     }
 
     async fn travel(self) {
-        let Self { link, kind, life, serve, answer } = self;
+        let Self { link, kind, life, connection, serve, answer } = self;
         let nodes = link.net.nodes.clone();
         let reply = move |result| {
             if let Some(answer) = lock(&answer).take() {
@@ -257,12 +275,18 @@ impl<A: Send + 'static> Call<A> {
             world_sleep(PATIENCE).await;
             return reply(Err(failed("the connection timed out")));
         }
-        let is_same_cluster = life >= *lock(&link.net.first_life);
-        let Some((there, api)) = link.net.end(link.to).filter(|_| is_same_cluster) else {
+        if link.firewall() == Some(Firewall::Drops) {
+            world_sleep(PATIENCE).await;
+            return reply(Err(failed("the connection timed out")));
+        }
+        let is_open = link.net.end(link.to).is_some_and(|end| *lock(&connection) == Some(end.0));
+        let is_admitted = link.admits(is_open).await && life >= *lock(&link.net.first_life);
+        let Some((there, api)) = link.net.end(link.to).filter(|_| is_admitted) else {
             let word = link.back().cross().await;
             let refused = || PeerError::Unreachable("the port refuses".to_owned());
             return reply(Err(if word { refused() } else { failed("the connection timed out") }));
         };
+        *lock(&connection) = Some(there);
         nodes.note(&[1, link.number(), kind.len() as u64]);
         let result = serve_there(&nodes, there, kind, api, serve).await;
         let back = link.back();
@@ -403,10 +427,11 @@ pub(crate) fn probe(link: Link) -> BoxFuture<'static, palisade_raft::peer::Probe
     use palisade_raft::peer::Probe;
     async move {
         world_sleep(link.delay()).await;
-        if link.is_cut() || link.back().is_cut() {
+        if link.is_cut() || link.back().is_cut() || link.firewall() == Some(Firewall::Drops) {
             return Probe::Unclear;
         }
-        if link.net.end(link.to).is_some() { Probe::Open } else { Probe::Refused }
+        let is_open = link.net.end(link.to).is_some() && link.firewall().is_none();
+        if is_open { Probe::Open } else { Probe::Refused }
     }
     .boxed()
 }

@@ -7,7 +7,7 @@ use palisade_raft::peer::{Answer, Answers, PeerApi, PeerError, Probe, Purpose, T
 use tokio::sync::oneshot;
 
 use super::{
-    net::{Call, Link, Net, Serve, pipe, probe},
+    net::{Call, Connection, Link, Net, Serve, pipe, probe},
     nodes::Incarnation,
 };
 
@@ -24,7 +24,7 @@ pub struct Wires {
 impl Transport for Wires {
     fn peer(&self, peer: u64, _: &str, _: Purpose) -> Arc<dyn PeerApi> {
         let link = Link { net: self.net.clone(), from: self.node, to: peer };
-        Arc::new(Peer { link, life: self.life })
+        Arc::new(Peer { link, life: self.life, connection: Connection::default() })
     }
 
     fn probe(&self, addr: &str) -> BoxFuture<'static, Probe> {
@@ -36,6 +36,7 @@ impl Transport for Wires {
 struct Peer {
     link: Link,
     life: Incarnation,
+    connection: Connection,
 }
 
 fn broken<T>() -> Option<Result<T, PeerError>> {
@@ -52,7 +53,7 @@ impl Peer {
         let answer = Arc::new(Mutex::new(Some(answer)));
         for serve in serves {
             let (link, answer, life) = (self.link.clone(), answer.clone(), self.life);
-            Call { link, kind, life, serve, answer }.go();
+            Call { link, kind, life, connection: self.connection.clone(), serve, answer }.go();
         }
         async move {
             let gone = || Err(PeerError::Failed("the connection broke".to_owned()));
@@ -84,7 +85,7 @@ impl Peer {
     /// Carries a response stream back to the caller. Call this on the remote node.
     fn answers<T: Send + 'static>(link: &Link, answers: Answers<T>) -> Answers<T> {
         let back = Link { net: link.net.clone(), from: link.to, to: link.from };
-        pipe(&back, answers, broken)
+        pipe(&back, link.filtered(answers), broken)
     }
 }
 
@@ -94,7 +95,7 @@ impl PeerApi for Peer {
         requests: BoxStream<'static, wire::AppendRequest>,
     ) -> Answer<Answers<wire::AppendReply>> {
         let link = self.link.clone();
-        let requests = pipe(&link, requests, nothing);
+        let requests = pipe(&link, link.filtered(requests), nothing);
         self.once("append", move |api| {
             let serving = api.append(requests);
             async move { Ok(Self::answers(&link, serving.await?)) }.boxed()
@@ -121,7 +122,7 @@ impl PeerApi for Peer {
         &self,
         chunks: BoxStream<'static, Result<wire::SnapshotChunk, PeerError>>,
     ) -> Answer<wire::SnapshotReply> {
-        let chunks = pipe(&self.link, chunks, broken);
+        let chunks = pipe(&self.link, self.link.filtered(chunks), broken);
         self.once("snapshot", move |api| api.snapshot(chunks))
     }
 
@@ -142,7 +143,7 @@ impl PeerApi for Peer {
         requests: BoxStream<'static, wire::ProposeRequest>,
     ) -> Answer<Answers<wire::ProposeReply>> {
         let link = self.link.clone();
-        let requests = pipe(&link, requests, nothing);
+        let requests = pipe(&link, link.filtered(requests), nothing);
         self.once("proposals", move |api| {
             let serving = api.propose_stream(requests);
             async move { Ok(Self::answers(&link, serving.await?)) }.boxed()
@@ -161,5 +162,10 @@ impl PeerApi for Peer {
 
     fn trust(&self, from: u64) -> Answer<wire::TrustReply> {
         self.once("trust", move |api| api.trust(from))
+    }
+
+    fn reach(&self, request: wire::ReachRequest) -> Answer<wire::ReachReply> {
+        let request = wire::ReachRequest { from: self.link.from, ..request };
+        self.repeatable("reach", request, |api, request| api.reach(request))
     }
 }

@@ -123,6 +123,7 @@ impl Sum {
         for (check, cases) in ran.examined {
             *sum.examined.entry(check).or_default() += cases;
         }
+        sum.longest_outage = sum.longest_outage.max(ran.longest_outage);
         sum.stops.extend(ran.stops);
     }
 }
@@ -146,9 +147,13 @@ pub(crate) fn summary(ran: &Ran) -> String {
         none if none.is_empty() => none,
         counts => format!("examined: {counts}\n"),
     };
+    let outage = match ran.longest_outage {
+        Duration::ZERO => String::new(),
+        outage => format!("longest outage during lasting faults: {outage:.1?}\n"),
+    };
     format!(
         "{} operations, {} acknowledged, {} unknown; {} terms, {} entries, {} states compared, {} recalled and \
-         {} no longer known; {} stopped by themselves\nended at: {}\n{examined}",
+         {} no longer known; {} stopped by themselves\nended at: {}\n{examined}{outage}",
         ran.operations,
         ran.acknowledged,
         ran.unknown,

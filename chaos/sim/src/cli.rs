@@ -16,7 +16,7 @@ use super::{
 };
 
 /// Increase this whenever a seed produces a different plan. Product changes also alter runs.
-const VERSION: &str = concat!(env!("CARGO_PKG_VERSION"), "-20");
+const VERSION: &str = concat!(env!("CARGO_PKG_VERSION"), "-21");
 /// The number of machines for a run that needs them, unless `--agents` is given.
 const AGENTS: u64 = 4;
 
@@ -69,6 +69,9 @@ pub struct Sim {
     /// Let an operator take snapshots of an app on two of four machines, restore them, and cancel some of those jobs
     #[arg(long, conflicts_with_all = ["operator", "data", "deaths", "failover", "writes", "agents"])]
     snapshots: bool,
+    /// After the usual faults, give a minority of the replicas faults that never heal; implies --agents 4
+    #[arg(long, conflicts_with_all = ["operator", "data", "deaths", "failover", "snapshots"])]
+    liveness: bool,
     /// Do not shrink a failure to a smaller plan
     #[arg(long)]
     no_shrink: bool,
@@ -138,8 +141,9 @@ impl Sim {
             || is_about_snapshots
             || is_about_data
             || matches!(load, Load::Operator(_));
-        let agents =
-            self.agents.unwrap_or(if has_operator || load == Load::Users { AGENTS } else { 0 });
+        let has_lasting_faults = self.liveness || load == Load::Liveness;
+        let needs_agents = has_operator || has_lasting_faults || load == Load::Users;
+        let agents = self.agents.unwrap_or(if needs_agents { AGENTS } else { 0 });
         let aimed = plant.and_then(Plant::faults).filter(|_| self.faults.is_none());
         let mut allowed = aimed.unwrap_or(allowed).to_vec();
         // A restore replaces the replicas, so their members and disks are left alone.
@@ -158,6 +162,7 @@ impl Sim {
                 planned.at >= Duration::from_secs(8) && planned.seed.is_multiple_of(3)
             });
         }
+        options.has_lasting_faults = has_lasting_faults;
         options.plant = plant;
         options.is_spoiled = self.spoil;
         options.writes = self.writes;
@@ -182,6 +187,10 @@ impl Sim {
             options.plan.clear();
             (options.replicas, options.agents, options.clients) = (3, 3, 0);
         }
+        if load == Load::Liveness {
+            // Only the lasting faults expose these defects.
+            (options.length, options.clients) = (Duration::ZERO, 0);
+        }
         options.clients = self.clients.unwrap_or(options.clients);
         options.length = self.until.map_or(options.length, Duration::from_millis);
         options
@@ -197,6 +206,7 @@ impl Sim {
         let only_machines = !self.operator
             && !self.data
             && !self.snapshots
+            && !self.liveness
             && allowed.iter().all(|fault| fault.needs_machines());
         if let (Some(fault), true, None, None) =
             (allowed.first(), only_machines, self.agents, &self.plant)
@@ -267,6 +277,9 @@ impl Sim {
         }
         if self.snapshots {
             text.push_str(" --snapshots");
+        }
+        if self.liveness {
+            text.push_str(" --liveness");
         }
         if self.spoil {
             text.push_str(" --spoil");

@@ -9,7 +9,8 @@
 //! 2. `clients` and `chores` generate load, and `record` holds the clients' history. If the run has agents, `agents`
 //!    adds the product's modules, gateway and agent, with simulated users.
 //! 3. `faults` injects the faults that it planned from the seed, while `observer` checks each replica as it runs.
-//! 4. The faults end, and the cluster must converge. `judge` then checks the history and the final state.
+//! 4. With `--liveness`, `liveness` adds faults that do not heal, and the cluster must serve through them.
+//! 5. The faults end, and the cluster must converge. `judge` then checks the history and the final state.
 //!
 //! `cli` parses the options into [`Sim`], `campaign` runs many seeds in parallel, and `shrink` reduces a failing run.
 //! `planted` lists the deliberate defects that the checks must catch. See `docs/internals/chaos.md`.
@@ -29,6 +30,7 @@ mod judge_tests;
 mod l1;
 mod late;
 mod leases;
+mod liveness;
 mod members;
 mod observer;
 mod pace;
@@ -58,7 +60,7 @@ use futures::{
     future::{Either, select},
 };
 use palisade_chaos_common::random::Random;
-use palisade_chaos_runtime::{clock, disk, executor, net, nodes, points, runtime, wire};
+use palisade_chaos_runtime::{clock, disk, executor, firewall, net, nodes, points, runtime, wire};
 use palisade_state::{View, wall_clock};
 
 pub use self::cli::{Sim, fault_list};
@@ -114,7 +116,7 @@ pub const CHECKS: [(&str, &str); 26] = [
 ];
 
 /// The checks of workloads, jobs and services, by id.
-const LIFECYCLE_CHECKS: [(&str, &str); 53] = [
+const LIFECYCLE_CHECKS: [(&str, &str); 56] = [
     ("SAFE-1", "a writer or a stop-first instance starts only after its predecessor is gone"),
     ("SAFE-2", "an instance stays on the node of its volume or host path"),
     ("SAFE-3", "no volume or machine is deleted with data, unless it was named or forced"),
@@ -129,6 +131,12 @@ const LIFECYCLE_CHECKS: [(&str, &str); 53] = [
     ("DEAD-1", "a dead machine is lost within 9 s, and its instances run elsewhere within 13 s"),
     ("DEAD-2", "no node is lost early for a restart, a freeze, a firewall or a wider outage"),
     ("DEAD-3", "the leases and agents of a frozen replica move, and no node becomes unhealthy"),
+    (
+        "LIVE-1",
+        "beside faults that never heal, a majority serves reads, writes and watches within 5 s",
+    ),
+    ("LIVE-2", "beside faults that never heal, reconcilers do their work within 20 s"),
+    ("LIVE-3", "no node that reaches a majority of the replicas becomes lost"),
     ("HA-1", "a volume and its standby never have a writer each"),
     ("HA-2", "a promoted copy is one whole round of all its volumes"),
     ("HA-3", "a takeover loses no more than the limit on lag, unless it was forced"),
@@ -217,6 +225,8 @@ pub(crate) struct Options {
     pub(crate) is_about_snapshots: bool,
     /// Whether the scenario of dead machines takes the place of the users and the plan.
     pub(crate) is_about_deaths: bool,
+    /// Whether faults that never heal follow the plan.
+    pub(crate) has_lasting_faults: bool,
     /// What happens to a database with a standby, in place of the operator and the plan.
     pub(crate) episode: Option<Episode>,
     pub(crate) plan: Vec<Planned>,
@@ -252,6 +262,7 @@ impl Options {
             is_about_data: false,
             is_about_snapshots: false,
             is_about_deaths: false,
+            has_lasting_faults: false,
             episode: None,
             plan,
             is_traced,
@@ -283,6 +294,8 @@ pub(crate) struct Ran {
     pub(crate) died_at: BTreeMap<&'static str, u64>,
     /// How many cases each check examined, of those that count them.
     pub(crate) examined: BTreeMap<&'static str, u64>,
+    /// The longest time without service during lasting faults.
+    pub(crate) longest_outage: Duration,
     /// Why replicas stopped by themselves.
     pub(crate) stops: Vec<String>,
 }
@@ -303,9 +316,57 @@ async fn simulate(options: Options, nodes: Arc<Nodes>) -> Ran {
     nodes.spawn(0, world.clone().keep().boxed());
     let records: Arc<Mutex<Vec<Record>>> = Arc::default();
     let stop = Arc::new(AtomicBool::new(false));
+    let keys = Random::part(options.seed, "keys").within(2, 8);
+    let working = start_clients(&options, &world, keys, &records, &stop);
+    if options.agents > 0 {
+        settle(&options, &world, &stop, &working);
+    }
+    nodes.spawn(0, faults::carry_out(world.clone(), options.plan.clone(), options.length).boxed());
+    let whole = async {
+        if options.is_about_deaths {
+            Box::pin(agents::deaths::run(world.clone(), options.seed, options.length)).await;
+        } else if let Some(episode) = options.episode {
+            Box::pin(agents::failover::run(world.clone(), options.seed, episode)).await;
+        } else {
+            world_sleep(options.length).await;
+        }
+        let outage = match options.has_lasting_faults {
+            true => Box::pin(liveness::run(&world, options.seed)).await,
+            false => Duration::ZERO,
+        };
+        (calm(&world, &stop, &working).await, outage)
+    };
+    let (converged, longest_outage) =
+        match select(pin!(whole), pin!(caught(&world, options.plant))).await {
+            Either::Left((result, _)) => result,
+            Either::Right(_) => {
+                let ran = measured(&world, &lock(&records), world.eyes.breaches());
+                tear_down(&world);
+                return ran;
+            }
+        };
+    if options.is_spoiled && world.nodes.has_ended() {
+        lock(&records).push(record::spoiled(now()));
+    }
+    let end = Ending::of(&world, &records);
+    let (recalled, wrong) = world.eyes.past.judge(&world).await;
+    wrong.into_iter().for_each(|breach| world.eyes.breach(breach.check, breach.message));
+    let ran = report(&world, end, keys, converged);
+    let ran = Ran { recalled, longest_outage, ..ran };
+    tear_down(&world);
+    ran
+}
+
+/// Starts the clients of the registers. Returns the number of those that are still working.
+fn start_clients(
+    options: &Options,
+    world: &Arc<World>,
+    keys: u64,
+    records: &Arc<Mutex<Vec<Record>>>,
+    stop: &Arc<AtomicBool>,
+) -> Arc<AtomicU64> {
     let clients = if options.writes.is_some() { 1 } else { options.clients };
     let working = Arc::new(AtomicU64::new(clients));
-    let keys = Random::part(options.seed, "keys").within(2, 8);
     let mut random = Random::part(options.seed, "pauses");
     for number in 1..=clients {
         let client = Client {
@@ -319,42 +380,11 @@ async fn simulate(options: Options, nodes: Arc<Nodes>) -> Ran {
             working: working.clone(),
         };
         match options.writes {
-            Some(a_second) => nodes.spawn(0, client.write_steadily(a_second).boxed()),
-            None => nodes.spawn(0, client.run().boxed()),
+            Some(a_second) => world.nodes.spawn(0, client.write_steadily(a_second).boxed()),
+            None => world.nodes.spawn(0, client.run().boxed()),
         }
     }
-    if options.agents > 0 {
-        settle(&options, &world, &stop, &working);
-    }
-    nodes.spawn(0, faults::carry_out(world.clone(), options.plan.clone(), options.length).boxed());
-    let whole = async {
-        if options.is_about_deaths {
-            Box::pin(agents::deaths::run(world.clone(), options.seed, options.length)).await;
-        } else if let Some(episode) = options.episode {
-            Box::pin(agents::failover::run(world.clone(), options.seed, episode)).await;
-        } else {
-            world_sleep(options.length).await;
-        }
-        calm(&world, &stop, &working).await
-    };
-    let converged = match select(pin!(whole), pin!(caught(&world, options.plant))).await {
-        Either::Left((converged, _)) => converged,
-        Either::Right(_) => {
-            let ran = measured(&world, &lock(&records), world.eyes.breaches());
-            tear_down(&world);
-            return ran;
-        }
-    };
-    if options.is_spoiled && world.nodes.has_ended() {
-        lock(&records).push(record::spoiled(now()));
-    }
-    let end = Ending::of(&world, &records);
-    let (recalled, wrong) = world.eyes.past.judge(&world).await;
-    wrong.into_iter().for_each(|breach| world.eyes.breach(breach.check, breach.message));
-    let ran = report(&world, end, keys, converged);
-    let ran = Ran { recalled, ..ran };
-    tear_down(&world);
-    ran
+    working
 }
 
 /// Returns once the check for the planted defect has failed, which is the goal of such a run.
@@ -406,6 +436,7 @@ fn settle(options: &Options, world: &Arc<World>, stop: &Arc<AtomicBool>, working
     if options.episode.is_some() {
         return fleet.use_pairs();
     }
+    fleet.has_default_timers.store(options.has_lasting_faults, Ordering::Relaxed);
     if options.is_about_data {
         fleet.ledger.keep();
     }
@@ -551,6 +582,7 @@ fn measured(world: &World, records: &[Record], breaches: Vec<Breach>) -> Ran {
         recalled: past::Recalled::default(),
         died_at: state.died_at.clone(),
         examined: world.eyes.examined(),
+        longest_outage: Duration::ZERO,
         stops: world.stops(),
     }
 }

@@ -36,11 +36,13 @@ pub(crate) enum Load {
     Snapshots,
     /// Machines that die, or only seem to.
     Deaths,
+    /// Machines and their users, with faults that never heal.
+    Liveness,
     /// A database with a standby, in this episode.
     Failover(Episode),
 }
 
-static NAMED: [Named; 75] = [
+static NAMED: [Named; 79] = [
     ("clock-stays-ahead", &["CLOCK"], Load::Clients),
     ("second-writer", &["SAFE-1"], Load::Operator(Some(Kind::HostPath))),
     ("forget-node", &["SAFE-2"], Load::Operator(Some(Kind::HostPath))),
@@ -88,6 +90,10 @@ static NAMED: [Named; 75] = [
     ("disconnected-suspect-ignored", &["DEAD-2"], Load::Deaths),
     ("gone-replica-keeps-leases", &["DEAD-1", "DEAD-3"], Load::Deaths),
     ("frozen-replica-keeps-agents", &["DEAD-3"], Load::Deaths),
+    ("firewall-taken-for-death", &["DEAD-2"], Load::Deaths),
+    ("firewall-ignored", &["LIVE-3"], Load::Liveness),
+    ("deaf-leader-followed", &["LIVE-1"], Load::Liveness),
+    ("deaf-replica-keeps-leases", &["LIVE-2"], Load::Liveness),
     ("sealed-without-wait", &["HA-1"], Load::Failover(Episode::Unplugged)),
     (
         "promise-during-takeover",

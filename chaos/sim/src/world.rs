@@ -19,6 +19,7 @@ use super::{
     chores,
     clock::NodeClock,
     disk::SimDisk,
+    firewall::Firewall,
     members,
     net::Net,
     nodes::{Incarnation, Nodes, lock, now},
@@ -171,6 +172,13 @@ impl World {
     /// Cuts all links of a replica or machine.
     pub(crate) fn unplug(&self, here: u64) {
         self.separate(here, self.ends());
+    }
+
+    /// Puts a firewall in front of a replica, for these callers.
+    pub(crate) fn put_behind(&self, firewall: Firewall, here: u64, callers: Vec<u64>) {
+        for caller in callers.into_iter().filter(|caller| *caller != here) {
+            self.net.set_firewall(caller, here, firewall);
+        }
     }
 
     /// Whether another replica may be added. More would cost time and reveal nothing new.

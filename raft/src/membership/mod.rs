@@ -29,7 +29,7 @@ use std::{sync::Arc, time::Duration};
 
 use palisade_state::ReplicaId;
 
-pub(crate) use self::{admission::Doorkeeper, ask::Asking, leader::Members};
+pub(crate) use self::{admission::Doorkeeper, ask::Asking, leader::Members, reconciler::publish};
 use crate::{options::Member, peer::wire, revoked::RevokedKeys};
 
 /// Timeouts and limits for membership changes.

@@ -32,7 +32,10 @@ use super::{
     io::{Tag, Whole},
     refused::{Refusals, Watched},
     tls::server_name,
-    wire::{self, admin_client::AdminClient, peer_client::PeerClient, store_client::StoreClient},
+    wire::{
+        self, admin_client::AdminClient, links_client::LinksClient, peer_client::PeerClient,
+        store_client::StoreClient,
+    },
 };
 use crate::removal::Exile;
 
@@ -545,5 +548,19 @@ impl PeerApi for TonicPeer {
 
     fn trust(&self, _from: u64) -> Answer<wire::TrustReply> {
         unary!(self.inner, admin_client, trust, wire::TrustRequest {})
+    }
+
+    fn reach(&self, request: wire::ReachRequest) -> Answer<wire::ReachReply> {
+        let inner = self.inner.clone();
+        async move {
+            match LinksClient::new(inner.channel().await?).reach(request).await {
+                // An older replica has responded, so the connection works and must be kept.
+                Err(status) if status.code() == Code::Unimplemented => {
+                    Ok(wire::ReachReply::default())
+                }
+                answer => inner.answered(answer),
+            }
+        }
+        .boxed()
     }
 }

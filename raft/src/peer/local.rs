@@ -9,7 +9,7 @@ use palisade_state::Rt;
 use super::{Answer, Answers, Door, PeerApi, PeerError, convert, receive::Receiving, wire};
 use crate::{
     detector::Detector, fault::chain, history::History, membership::Members, peer_logs::Known,
-    removal::Exile, store::Service, types::Raft, wal::Handle,
+    removal::Exile, store::Service, survey::Findings, types::Raft, wal::Handle,
 };
 
 const FULL_DISK_PAUSE: Duration = Duration::from_millis(200);
@@ -27,6 +27,7 @@ pub(crate) struct Local<R: AsyncRuntime> {
     pub(crate) known: Arc<Known>,
     pub(crate) exile: Arc<Exile>,
     pub(crate) history: History,
+    pub(crate) findings: Arc<Findings>,
 }
 
 fn failed(error: &dyn std::error::Error) -> PeerError {
@@ -40,9 +41,13 @@ impl<R: AsyncRuntime> PeerApi for Local<R> {
     ) -> Answer<Answers<wire::AppendReply>> {
         let mut word = self.detector.stream();
         let (wal, rt, exile) = (self.wal.clone(), self.rt.clone(), self.exile.clone());
+        let findings = self.findings.clone();
 
         let requests = requests
             .map(move |request| {
+                if findings.ignores(request.vote.as_ref()) {
+                    return None;
+                }
                 exile.check(request.confirmed).ok()?;
                 let request = convert::append_in::<R>(request);
                 match &request {
@@ -75,6 +80,10 @@ impl<R: AsyncRuntime> PeerApi for Local<R> {
     }
 
     fn heartbeat(&self, request: wire::AppendRequest) -> Answer<wire::AppendReply> {
+        if self.findings.ignores(request.vote.as_ref()) {
+            let why = "this leader has reported that it hears no majority".to_owned();
+            return std::future::ready(Err(PeerError::Waits(why))).boxed();
+        }
         let (raft, detector, exile) =
             (self.raft.clone(), self.detector.clone(), self.exile.clone());
         async move {
@@ -165,5 +174,9 @@ impl<R: AsyncRuntime> PeerApi for Local<R> {
 
     fn trust(&self, from: u64) -> Answer<wire::TrustReply> {
         self.members.trust(from)
+    }
+
+    fn reach(&self, request: wire::ReachRequest) -> Answer<wire::ReachReply> {
+        self.findings.clone().respond(request).map(Ok).boxed()
     }
 }

@@ -134,6 +134,10 @@ pub trait PeerApi: Send + Sync + 'static {
     fn trust(&self, _from: u64) -> Answer<wire::TrustReply> {
         not_here()
     }
+    /// Asks which replicas the peer can call. A peer that does not know the question reports nothing.
+    fn reach(&self, _request: wire::ReachRequest) -> Answer<wire::ReachReply> {
+        Box::pin(std::future::ready(Ok(wire::ReachReply::default())))
+    }
 }
 
 fn not_here<T: Send + 'static>() -> Answer<T> {

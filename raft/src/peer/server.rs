@@ -42,6 +42,7 @@ use super::{
     wire::{
         self,
         admin_server::{Admin, AdminServer},
+        links_server::{Links, LinksServer},
         peer_server::{Peer, PeerServer},
     },
 };
@@ -182,6 +183,7 @@ pub(crate) fn serve(listener: TcpListener, options: ServeOptions, stop: oneshot:
         .max_encoding_message_size(MESSAGE_BYTES_MAX);
     let services = Services {
         peer: InterceptedService::new(peer, gate.clone()),
+        links: InterceptedService::new(LinksServer::new(Served(api.clone())), gate.clone()),
         admin: InterceptedService::new(AdminServer::new(Served(api)), gate.clone()),
         store: StoreService::new(store, gate.of_store()),
     };
@@ -198,6 +200,7 @@ pub(crate) fn serve(listener: TcpListener, options: ServeOptions, stop: oneshot:
 #[derive(Clone)]
 struct Services {
     peer: InterceptedService<PeerServer<Served>, Gate>,
+    links: InterceptedService<LinksServer<Served>, Gate>,
     admin: InterceptedService<AdminServer<Served>, Gate>,
     store: StoreService,
 }
@@ -213,6 +216,9 @@ impl Services {
             Some(wire::store_server::SERVICE_NAME) => self.store.call(request),
             Some(wire::admin_server::SERVICE_NAME) => {
                 self.admin.call(request).map_ok(boxed).boxed()
+            }
+            Some(wire::links_server::SERVICE_NAME) => {
+                self.links.call(request).map_ok(boxed).boxed()
             }
             // The Peer service responds to unknown paths with "unimplemented".
             _ => self.peer.call(request).map_ok(boxed).boxed(),
@@ -485,6 +491,17 @@ impl Admin for Served {
         request: Request<wire::TrustRequest>,
     ) -> Result<Response<wire::TrustReply>, Status> {
         unary(self.0.trust(caller(&request)?)).await
+    }
+}
+
+#[tonic::async_trait]
+impl Links for Served {
+    async fn reach(
+        &self,
+        request: Request<wire::ReachRequest>,
+    ) -> Result<Response<wire::ReachReply>, Status> {
+        let from = caller(&request)?;
+        unary(self.0.reach(wire::ReachRequest { from, ..request.into_inner() })).await
     }
 }
 

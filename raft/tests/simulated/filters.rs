@@ -182,5 +182,6 @@ impl PeerApi for FilteredPeer {
         history(request: wire::HistoryRequest) -> wire::HistoryReply;
         manage(request: wire::ManageRequest) -> wire::ManageReply;
         trust(from: u64) -> wire::TrustReply;
+        reach(request: wire::ReachRequest) -> wire::ReachReply;
     }
 }

@@ -133,3 +133,31 @@ fn a_leaders_snapshot_that_does_not_fit_is_refused_until_it_does() {
         assert_eq!(behind.view().count("t"), 161);
     });
 }
+
+#[test]
+fn after_a_restart_on_full_disks_reads_name_the_disks() {
+    simulate(async || {
+        let mut cluster = Cluster::formed(tuning()).await;
+        for id in 1..=3 {
+            cluster.stop(id).await;
+        }
+        for id in 1..=3 {
+            let disk = cluster.files(id);
+            disk.set_capacity(Some(disk.used() + MIB / 4));
+            cluster.start(id).await;
+        }
+
+        super::sleep(tuning().patience).await;
+        for replica in cluster.replicas() {
+            let refused = replica.linearizable().await.map(drop);
+            let Err(StoreError::DisksFull(disks)) = refused else { panic!("{refused:?}") };
+            assert!((1..=3).all(|id| disks.contains(&format!("replica {id} has "))), "{disks}");
+        }
+
+        (1..=3).for_each(|id| cluster.files(id).set_capacity(None));
+        super::sleep(tuning().patience).await;
+        for replica in cluster.replicas() {
+            replica.linearizable().await.unwrap();
+        }
+    });
+}

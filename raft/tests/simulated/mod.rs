@@ -8,6 +8,7 @@ mod failover;
 mod faulty_disk;
 mod fencing;
 mod filters;
+mod firewall;
 mod formation;
 mod full_disk;
 mod handover;

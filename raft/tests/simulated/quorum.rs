@@ -168,3 +168,34 @@ fn replies_that_were_given_before_a_read_do_not_confirm_it() {
         );
     });
 }
+
+#[test]
+fn a_survivor_names_no_dead_leader() {
+    simulate(async || {
+        let mut cluster = Cluster::formed(tuning()).await;
+        let (leader, [survivor, other]) = cluster.roles().await;
+        cluster.kill(leader);
+        cluster.kill(other);
+
+        sleep(tuning().election_max * 2).await;
+        let status = cluster.replica(survivor).status();
+        assert_eq!(status.leader, None);
+        assert!(status.members.iter().all(|member| !member.leader), "{status:?}");
+    });
+}
+
+#[test]
+fn each_new_leader_publishes_one_event() {
+    simulate(async || {
+        let mut cluster = Cluster::formed(tuning()).await;
+        let first = cluster.leader().await;
+        cluster.kill(first);
+        let second = cluster.leader().await;
+
+        sleep(Duration::from_secs(10)).await;
+        let view = cluster.replica(second).view();
+        let elected = view.events(1).filter(|(_, event)| event.kind.as_ref() == "replica.elected");
+        let subjects = Vec::from_iter(elected.map(|(_, event)| event.subject.to_string()));
+        assert_eq!(subjects, [format!("replica/{first}"), format!("replica/{second}")]);
+    });
+}

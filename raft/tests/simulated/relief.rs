@@ -45,12 +45,13 @@ async fn work(cluster: &Cluster) {
 /// Cuts a replica off for a while, and returns whether it has lost its leases by then.
 async fn loses_leases(cluster: &Cluster, id: u64, silence_ms: u64) -> bool {
     work(cluster).await;
+    let leader = cluster.replica(cluster.leader().await);
     for other in ALL {
         cluster.net.cut(id, other);
         cluster.net.cut(other, id);
     }
     sleep(Duration::from_millis(silence_ms)).await;
-    let has_lost = held(&view(cluster).await, id).is_empty();
+    let has_lost = held(&leader.view(), id).is_empty();
     cluster.net.mend_all();
     sleep(Duration::from_secs(3)).await;
     has_lost

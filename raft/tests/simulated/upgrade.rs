@@ -100,6 +100,8 @@ fn an_idle_cluster_stays_idle() {
     simulate(async || {
         let cluster = Cluster::formed(of(older())).await;
         let leader = cluster.replica(cluster.leader().await);
+        // Each replica still has to report that the event of the election is in its history.
+        sleep(tuning().report * 2).await;
         let before = leader.status().last_index;
 
         sleep(tuning().report * 3).await;

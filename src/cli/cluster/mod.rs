@@ -12,7 +12,7 @@ mod service;
 use clap::Subcommand;
 use palisade_cli::{
     Session,
-    commands::cluster::{drain, remove, status, strict, transfer, trust},
+    commands::cluster::{drain, leases, remove, status, strict, transfer, trust},
     output::Outcome,
 };
 
@@ -27,6 +27,8 @@ pub struct Cluster {
 enum Verb {
     /// Show the members, leader, term, last index, lag and shard owners
     Status(status::Status),
+    /// List each controller and scheduler lease with its owner and fence
+    Leases(leases::Leases),
     /// Create, change or grow a cluster on machines with systemd, over SSH
     Install(Box<install::Install>),
     /// Remove Palisade from machines over SSH, and keep their data
@@ -70,6 +72,7 @@ impl Cluster {
     pub(super) async fn run(self, session: &Session) -> Outcome {
         match self.verb {
             Verb::Status(status) => status.run(session).await,
+            Verb::Leases(leases) => leases.run(session).await,
             Verb::Install(install) => Box::pin(install.run(session)).await,
             Verb::Uninstall(uninstall) => Box::pin(uninstall.run(session)).await,
             Verb::ProbePorts(probe) => probe.run().await,

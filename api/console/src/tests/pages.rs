@@ -193,7 +193,10 @@ async fn without_a_quorum_pages_show_local_data_and_say_so() {
     world.apply("web", "").await;
     let user = world.user("operator", None).await;
     assert!(!user.page("/workloads").await.contains("No quorum"));
+    let mut open_page = user.live("/workloads").await;
+    until(&mut open_page, "event: page").await;
     world.machine.has_quorum.store(false, Ordering::SeqCst);
+    until(&mut open_page, "No quorum.").await;
     for path in PAGES {
         assert!(user.page(path).await.contains("No quorum."), "{path}");
     }

@@ -65,6 +65,7 @@ use crate::{
     stop::Stop,
 };
 
+use cut_off::CutOff;
 use refused_machines::Caller;
 pub use sessions::Sessions;
 use sessions::{Ending, SessionHandle};
@@ -121,7 +122,7 @@ pub(crate) struct Core {
     /// Whether an operator drained this replica.
     pub(crate) drained: AtomicBool,
     /// Whether this replica is cut off from the quorum (`GATE-8`).
-    pub(crate) cut_off: AtomicBool,
+    pub(crate) cut_off: Arc<CutOff>,
     /// Limits concurrent joins.
     pub(crate) joins: Semaphore,
 }
@@ -188,7 +189,7 @@ impl Core {
         if self.draining.is_raised() || self.drained.load(Ordering::Acquire) {
             return Some(Ending::Draining);
         }
-        self.cut_off.load(Ordering::Acquire).then_some(Ending::CutOff)
+        self.cut_off.is_set().then_some(Ending::CutOff)
     }
 
     /// Waits until this replica's worker has a session. Until then, other replicas would close its agent sessions as

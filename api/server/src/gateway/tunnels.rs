@@ -261,7 +261,7 @@ impl Core {
     fn check_tunnel(&self, session_over: &Stop) -> Result<()> {
         let why = if self.stopping.is_raised() {
             "the replica is stopping"
-        } else if self.cut_off.load(Ordering::Acquire) {
+        } else if self.cut_off.is_set() {
             "the replica is cut off from the quorum"
         } else if session_over.is_raised() {
             "the node's agent has disconnected"

@@ -4,7 +4,8 @@
 //!
 //! # Invariants
 //! - `GATE-12` A node is lost before its grace period only if its machine fell silent to its witnesses while its agent
-//!   was connected, its heartbeats have stopped too, and every other suspected node of its pool is lost already.
+//!   was connected, its heartbeats have stopped too, and every other suspected node of its pool is lost already. The
+//!   replica that held its session must not be running behind a firewall, which explains both kinds of silence.
 
 use std::{
     collections::{BTreeMap, btree_map::Entry},
@@ -18,7 +19,7 @@ use palisade_contract::{
 use palisade_proto::agent::{
     WatchedMachine, WitnessOrders, WitnessReport, witnesses_server::Witnesses,
 };
-use palisade_state::{Tx, View, planted};
+use palisade_state::{ReplicaId, Tx, View, planted};
 use tonic::{Request, Response, Status};
 
 use super::{Core, Service, node_peer, refused, sessions::lock};
@@ -47,6 +48,8 @@ pub(super) struct Suspect {
     pool: String,
     /// The session that it had then.
     session: SessionId,
+    /// The replica that held that session.
+    replica: ReplicaId,
     witnesses_needed: usize,
     /// When the first early warning arrived.
     warned_at: Option<Duration>,
@@ -162,12 +165,19 @@ impl Core {
                 suspect.warned_at = suspect.warned_at.or(Some(now));
             } else if !planted::named("witnesses-ignored") {
                 suspect.silent_to.insert(witness.id.clone(), now);
-                if suspect.is_confirmed(now) {
+                if suspect.is_confirmed(now) && !self.is_behind_firewall(suspect) {
                     confirmed.push((node.id, suspect.session.clone()));
                 }
             }
         }
         Ok(confirmed)
+    }
+
+    /// A firewall on a replica's machine drops the witnesses' probes, and keeps the leader from seeing that replica. An
+    /// agent on that machine still reaches it, and moves to another replica only a few seconds later.
+    fn is_behind_firewall(&self, suspect: &Suspect) -> bool {
+        self.context.store.is_firewalled(suspect.replica)
+            && !planted::named("firewall-taken-for-death")
     }
 
     /// Nothing if the agent or its replica stopped before the machine did, as in a reboot.
@@ -182,6 +192,7 @@ impl Core {
         Ok(Some(Suspect {
             pool: node.pool.clone(),
             session: session.id.clone(),
+            replica: ReplicaId(session.replica),
             witnesses_needed: witnesses.max(1),
             warned_at: None,
             reported_at: self.context.rt.now(),
@@ -260,6 +271,7 @@ mod tests {
         let mut suspect = Suspect {
             pool: String::new(),
             session: SessionId::parse(&format!("ss_{:026}", 1)).unwrap(),
+            replica: ReplicaId(1),
             witnesses_needed: 2,
             warned_at: Some(seconds(3)),
             reported_at: seconds(6),

@@ -2,13 +2,14 @@
 
 use std::collections::BTreeMap;
 
+use palisade_contract::Check;
 use palisade_state::{
     ReplicaId, Role, View,
     port::{ClusterStatus, PendingChange, PendingJoin},
     shard::SHARDS,
 };
 use schemars::JsonSchema;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 /// A replica that is a member of the cluster.
 #[derive(Serialize, JsonSchema)]
@@ -164,6 +165,30 @@ pub(super) struct Owner {
     shards: u64,
 }
 
+/// The right of one worker to act on a shard, or to run a singleton.
+#[derive(Serialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+#[schemars(rename = "WorkerLease")]
+pub(super) struct Lease {
+    name: String,
+    role: String,
+    /// The worker, which is named after its replica.
+    owner: String,
+    /// `EPOCH.TERM.INDEX` of the log entry that granted the lease. It grows with each new owner, and a write under an
+    /// older fence is rejected.
+    fence: String,
+}
+
+/// What to include.
+#[derive(Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+pub(super) struct ShardsRequest {
+    /// Also list each lease with its owner and fence.
+    leases: Option<bool>,
+}
+
+impl Check for ShardsRequest {}
+
 /// The owners of shards and other leases.
 #[derive(Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
@@ -176,17 +201,36 @@ pub(super) struct Shards {
     controllers: Vec<Option<String>>,
     /// Other leases and their owners.
     singletons: BTreeMap<String, String>,
+    /// Every lease, by role and shard number. Present only if it was requested.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    leases: Option<Vec<Lease>>,
 }
 
-pub(super) fn shards(view: &View) -> Shards {
+/// The number of the shard that a lease is for. `None` for a singleton.
+fn shard_of(name: &str, role: Role) -> Option<usize> {
+    let within = name.strip_prefix(role.lease_prefix()).unwrap_or(name);
+    within.strip_prefix("shard:")?.parse().ok()
+}
+
+fn leases(view: &View) -> Vec<Lease> {
+    let mut all = Vec::from_iter(view.leases());
+    all.sort_by_key(|(name, lease)| (lease.role, shard_of(name, lease.role)));
+    let shown = all.into_iter().map(|(name, lease)| Lease {
+        name: name.to_string(),
+        role: super::roles::name(lease.role).to_owned(),
+        owner: lease.owner.to_string(),
+        fence: lease.fence.to_string(),
+    });
+    shown.collect()
+}
+
+pub(super) fn shards(view: &View, request: &ShardsRequest) -> Shards {
     let mut owners: BTreeMap<(String, String), u64> = Default::default();
     let mut controllers = vec![None; SHARDS.into()];
     let mut singletons = BTreeMap::new();
     for (name, lease) in view.leases() {
         let role = super::roles::name(lease.role);
-        let within = name.strip_prefix(lease.role.lease_prefix()).unwrap_or(name);
-        let Some(shard) = within.strip_prefix("shard:").and_then(|n| n.parse::<usize>().ok())
-        else {
+        let Some(shard) = shard_of(name, lease.role) else {
             singletons.insert(name.to_string(), lease.owner.to_string());
             continue;
         };
@@ -203,5 +247,6 @@ pub(super) fn shards(view: &View) -> Shards {
         owners: owners.map(|((role, owner), shards)| Owner { role, owner, shards }).collect(),
         controllers,
         singletons,
+        leases: (request.leases == Some(true)).then(|| leases(view)),
     }
 }

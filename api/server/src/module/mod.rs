@@ -2,6 +2,7 @@
 
 mod clock;
 mod cluster;
+mod firewall;
 mod harm_policy;
 mod members;
 mod own_certificate;
@@ -23,7 +24,7 @@ use serde::Serialize;
 use serde_json::Value;
 
 use self::{
-    cluster::{shards, status},
+    cluster::{ShardsRequest, shards, status},
     records::{audit, events, time, verify},
 };
 use crate::{
@@ -211,6 +212,7 @@ impl Module for ServerModule {
             count: None,
         };
         found.extend(clock::findings(view, &status, cx.rt.wall_ms())?);
+        found.extend(firewall::findings(&*cx.store, &status));
         if let Some(fault) = status.fault {
             let message = format!("replica {} is not serving: {fault}", status.replica);
             found.push(finding(
@@ -231,8 +233,7 @@ impl Module for ServerModule {
                 Severity::Error,
                 format!("{short}; all writes are rejected while it is the leader"),
                 "free up space on that disk, if need be by deleting data/ballast in the replica's directory, and \
-                 writes resume automatically; reads and `palisade \
-                 cluster backup` still work",
+                 writes resume automatically; reads with `--local` still work",
             ));
         }
         if let Err(broken) = view.verify_audit() {
@@ -296,10 +297,10 @@ impl ServerModule {
             .summary("Get the cluster's members, its leader and their replication progress.")
             .rest(Verb::Get, "/cluster")
             .on(|_| Resource::cluster("cluster", "")),
-            Method::query("cluster", "shards", CLUSTER_READ, |_, view: &View, _: Nothing| {
-                Ok(shards(view))
+            Method::query("cluster", "shards", CLUSTER_READ, |_, view: &View, input: ShardsRequest| {
+                Ok(shards(view, &input))
             })
-            .summary("Get the number of shards that each replica owns in each role.")
+            .summary("Get the number of shards that each replica owns in each role, or each lease with its fence.")
             .rest(Verb::Get, "/cluster/shards")
             .on(|_| Resource::cluster("cluster", "")),
             Method::query(

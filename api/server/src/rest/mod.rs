@@ -32,7 +32,9 @@ use http::{
 };
 use http_body::Body as HttpBody;
 use palisade_contract::{
-    Code, Error, MethodKind, Result, access, id, method::PUBLIC, secrets::without_credentials,
+    Code, Error, MethodKind, Result, access, id,
+    method::{ByteStream, PUBLIC},
+    secrets::without_credentials,
 };
 use prometheus_client::registry::Registry as MetricsRegistry;
 use serde_json::{Map, Value};
@@ -41,7 +43,7 @@ use tracing::Instrument as _;
 
 use crate::{
     Limits,
-    envelope::{Answer, CallOptions, Envelope, Reply, Route},
+    envelope::{Answer, CallOptions, Consistency, Envelope, Reply, Route},
     gateway::Core,
     json,
     pki::Peer,
@@ -323,12 +325,13 @@ impl Rest {
                 watching::Asked { route, parameters, credential, who, last_event_id, stream_pass };
             return Box::pin(self.watch(incoming, watched, query, body)).await;
         }
+        let consistency = query.consistency;
         let options = CallOptions {
             request_id: incoming.request_id.to_owned(),
             idempotency_key: request::idempotency_key(headers)?,
             dry_run: query.dry_run,
             if_match: request::if_match(headers)?,
-            consistency: query.consistency,
+            consistency,
             page: query.page.clone(),
             at: query.at,
         };
@@ -345,13 +348,21 @@ impl Rest {
         answer.reply = match (answer.reply, streamed) {
             (Reply::Stream(bytes), Some((scoped, principal))) => {
                 let right = Right::new(credential, principal, route.clone(), scoped);
-                Reply::Stream(right.guard(self.envelope.context().clone(), bytes))
+                Reply::Stream(self.guarded(bytes, right, consistency))
             }
             (reply, _) => reply,
         };
         let wants_bytes = headers.get(header::ACCEPT).is_some_and(|accept| accept == BYTES);
         let media = if wants_bytes { BYTES } else { route.method.media };
         self.answer(media, answer, (permit, pass), stream_pass)
+    }
+
+    /// Ends a stream when its caller loses the permission, and one that follows a log also when this replica is cut off.
+    /// Any other stream is complete as of its start, so a backup must not be interrupted for that.
+    fn guarded(&self, bytes: ByteStream, right: Right, consistency: Consistency) -> ByteStream {
+        let needs_quorum = right.follows() && consistency != Consistency::Local;
+        let bytes = right.guard(self.envelope.context().clone(), bytes);
+        if needs_quorum { self.gateway.cut_off.ends(bytes, Err) } else { bytes }
     }
 
     fn other_verb(
@@ -466,7 +477,7 @@ impl Rest {
     /// `pass` counts the stream for its principal. A stream that another replica relays is counted there.
     fn streamed(
         &self,
-        bytes: palisade_contract::method::ByteStream,
+        bytes: ByteStream,
         media: &'static str,
         pass: Option<Pass>,
     ) -> Result<Response<Body>, Refusal> {

@@ -10,7 +10,7 @@ use serde_json::Value;
 
 use super::{Body, Incoming, Refusal, Rest, full, request, sse};
 use crate::{
-    envelope::{Authenticated, Route},
+    envelope::{Authenticated, Consistency, Route},
     rate::Pass,
     watch::{self, Watching},
 };
@@ -86,7 +86,10 @@ impl Rest {
             since: last_event_id,
             stopping: self.stopping.clone(),
         };
-        let batches = watch::start(&self.envelope, &self.feeds, watching).await?;
+        let mut batches = watch::start(&self.envelope, &self.feeds, watching).await?;
+        if consistency != Consistency::Local {
+            batches = self.gateway.cut_off.ends(batches, |error| vec![watch::end(error)]);
+        }
         let path = incoming.parts.uri.path().to_owned();
         if incoming.parts.method == HttpMethod::HEAD {
             return Ok(Response::new(full(Bytes::new())));

@@ -202,7 +202,8 @@ fn mark(view: &View, at: u64) -> Told {
     Told::Mark(Cursor::at(view, at).to_string())
 }
 
-fn end(error: Error) -> Told {
+/// The final message of a watch that fails.
+pub(crate) fn end(error: Error) -> Told {
     Told::End(Arc::new(error))
 }
 

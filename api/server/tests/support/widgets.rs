@@ -144,7 +144,16 @@ fn fail(_: &MethodContext, tx: &mut Tx, input: Fail) -> Result<String> {
     Err(Error::new(code, "it fails as it was told").hint("tell it something else"))
 }
 
-fn silent(_: MethodContext, _: View, _: Nothing) -> BoxFuture<'static, Result<ByteStream>> {
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+struct Following {
+    #[expect(dead_code, reason = "only the server reads it")]
+    follow: Option<bool>,
+}
+
+impl Check for Following {}
+
+fn silent(_: MethodContext, _: View, _: Following) -> BoxFuture<'static, Result<ByteStream>> {
     Box::pin(std::future::ready(Ok(stream::pending().boxed())))
 }
 

@@ -15,6 +15,9 @@ use crate::{
     schedule::{Fault, Target},
 };
 
+/// The longest time for `packets`, in which a leader behind a firewall hands over.
+const FIREWALL_MS: u64 = 5000;
+
 fn member_names(rig: &Rig, places: &[usize]) -> Vec<String> {
     let name = |place: &usize| rig.replicas.get(*place).map(|member| member.name.clone());
     places.iter().filter_map(name).collect()
@@ -64,6 +67,9 @@ pub(super) async fn cut(tools: &Tools, injected: &mut Injected) -> Result<()> {
     if places.len() < 2 {
         bail!("there is only one replica");
     }
+    if planned.fault == Fault::Packets && pick >> 33 & 1 == 1 {
+        return firewall(tools, injected, focus).await;
+    }
     let one_way_only = match planned.fault {
         Fault::OneWay => true,
         Fault::Packets => pick >> 32 & 1 == 1,
@@ -76,14 +82,7 @@ pub(super) async fn cut(tools: &Tools, injected: &mut Injected) -> Result<()> {
     };
     injected.note = format!("{shape}: {}", describe(&pairs));
     if planned.fault == Fault::Packets {
-        let ports =
-            |host: Host| match host {
-                Host::Replica(place) => tools.rig.seats.get(place).map_or(vec![], |seat| {
-                    vec![seat.advertise.ports.peer, seat.advertise.ports.api]
-                }),
-                Host::Agent(_) => vec![],
-            };
-        let hosts = rig::drop_packets(&pairs, ports).await?;
+        let hosts = rig::drop_packets(&pairs, |host| proxy_ports(&tools.rig, host)).await?;
         clock::sleep_ms(planned.lasts_ms).await;
         rig::deliver_packets(&hosts).await;
     } else {
@@ -92,6 +91,27 @@ pub(super) async fn cut(tools: &Tools, injected: &mut Injected) -> Result<()> {
         wires.net.end(&token);
     }
     Ok(())
+}
+
+/// Drops what comes in to a replica's ports. The connections that it opens itself keep working.
+async fn firewall(tools: &Tools, injected: &mut Injected, focus: usize) -> Result<()> {
+    let behind = Host::Replica(focus);
+    let mut pairs = links(&tools.rig);
+    pairs.retain(|(_, to)| *to == behind);
+    injected.note = format!("firewall: {}", describe(&pairs));
+
+    // Rules are made only for ports that are named. With the callers' own, it would lose the responses to its calls.
+    let ports = |host| if host == behind { proxy_ports(&tools.rig, host) } else { vec![] };
+    let hosts = rig::drop_packets(&pairs, ports).await?;
+    clock::sleep_ms(FIREWALL_MS).await;
+    rig::deliver_packets(&hosts).await;
+    Ok(())
+}
+
+fn proxy_ports(rig: &Rig, host: Host) -> Vec<u16> {
+    let Host::Replica(place) = host else { return vec![] };
+    let ports = rig.seats.get(place).map(|seat| &seat.advertise.ports);
+    ports.map_or(vec![], |ports| vec![ports.peer, ports.api])
 }
 
 /// Formats cut links: `1-2` for both directions, `1>3` for one.

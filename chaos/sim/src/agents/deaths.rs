@@ -10,7 +10,7 @@ use palisade_state::Store;
 use serde_json::{Value, json};
 
 use super::{
-    super::{nodes::now, points::End, runtime::world_sleep, world::World},
+    super::{firewall::Firewall, nodes::now, points::End, runtime::world_sleep, world::World},
     Fleet, STEADY,
     client::{Client, admin},
     exclusive,
@@ -49,6 +49,10 @@ enum Episode {
     MassCut,
     /// Of the replica that holds the machine's session.
     ReplicaFreeze,
+    /// A firewall drops what comes in to the machine, which also runs the leader.
+    FirewallOnLeader,
+    /// The same, on a machine that runs the replica that holds its session.
+    FirewallOnOwnReplica,
 }
 
 const DEATHS: [Episode; 5] = [
@@ -59,7 +63,7 @@ const DEATHS: [Episode; 5] = [
     Episode::DiesWithOthersReplica,
 ];
 
-const LOOKALIKES: [Episode; 9] = [
+const LOOKALIKES: [Episode; 11] = [
     Episode::AgentRestart,
     Episode::AgentFreeze,
     Episode::Reboot,
@@ -69,6 +73,8 @@ const LOOKALIKES: [Episode; 9] = [
     Episode::FreezeBehindFirewall,
     Episode::MassCut,
     Episode::ReplicaFreeze,
+    Episode::FirewallOnLeader,
+    Episode::FirewallOnOwnReplica,
 ];
 
 struct Scenario {
@@ -229,6 +235,10 @@ impl Scenario {
                 }
             }
             Episode::NewFirewall => victim.state().drops_probes = true,
+            Episode::FirewallOnLeader => self.put_behind_firewall(victim, self.world.leader()),
+            Episode::FirewallOnOwnReplica => {
+                self.put_behind_firewall(victim, Some(self.replica_of(victim)));
+            }
             Episode::FreezeBehindFirewall => {
                 // After their restart, the witnesses have never had an answer.
                 victim.state().drops_probes = true;
@@ -244,6 +254,16 @@ impl Scenario {
                     self.world.unplug(other.number);
                 }
             }
+        }
+    }
+
+    /// The agent still reaches the replica on its own machine.
+    fn put_behind_firewall(&self, machine: &Machine, replica: Option<u64>) {
+        machine.state().drops_probes = true;
+        let mut outside = self.world.ends();
+        outside.retain(|end| *end != machine.number);
+        if let Some(replica) = replica {
+            self.world.put_behind(Firewall::Drops, replica, outside);
         }
     }
 

@@ -277,6 +277,15 @@ impl Fleet {
         }
     }
 
+    /// The names of the machines whose nodes are in this phase.
+    pub(crate) fn in_phase(&self, view: &View, phase: &str) -> Vec<String> {
+        let is_in_phase = |machine: &&Arc<Machine>| {
+            let row = machine.node_id().and_then(|id| rows::one(view, "nodes", &id));
+            row.is_some_and(|row| rows::text(&row, "/node/phase") == phase)
+        };
+        self.machines().filter(is_in_phase).map(|machine| machine.name.clone()).collect()
+    }
+
     /// Ends all faults of machines.
     pub(crate) fn end_faults(&self, replicas: &[u64]) {
         for machine in self.machines() {

@@ -147,6 +147,10 @@ impl Store for Held {
         self.id
     }
 
+    fn is_firewalled(&self, replica: ReplicaId) -> bool {
+        self.get().is_some_and(|own| own.is_firewalled(replica))
+    }
+
     fn status(&self) -> ClusterStatus {
         self.get().map_or_else(|| MemoryStore::default().status(), |replica| replica.status())
     }

@@ -75,6 +75,8 @@ impl Transport for Rig {
             answers = state.boot > 0 && !state.drops_probes;
         }
         async move {
+            // A refusal is an answer too, so only a firewall that drops packets matters.
+            link.admits(false).await;
             if answers && link.cross().await && link.back().cross().await {
                 return Probe::Answered;
             }
@@ -93,7 +95,9 @@ impl Transport for Rig {
         async move {
             let node = NodeId::parse(&identity.node_id).ok_or("the identity names no node")?;
             link.cross().await.then_some(()).ok_or("the connection timed out")?;
-            let (there, api) = fleet.door(link.to).ok_or("the connection was refused")?;
+            let is_admitted = link.admits(false).await;
+            let door = fleet.door(link.to).filter(|_| is_admitted);
+            let (there, api) = door.ok_or("the connection was refused")?;
 
             let (respond, response) = oneshot::channel();
             let serving = async move {
@@ -135,14 +139,15 @@ impl Rig {
         if !link.cross().await || is_blocked {
             return Err(failed(io::ErrorKind::TimedOut));
         }
-        let Some((there, api)) = self.fleet.door(link.to) else {
+        let is_admitted = link.admits(false).await;
+        let Some((there, api)) = self.fleet.door(link.to).filter(|_| is_admitted) else {
             link.back().cross().await;
             return Err(failed(io::ErrorKind::ConnectionRefused));
         };
         let (control, control_out) = mpsc::channel::<Up>(QUEUE);
         let (bulk, bulk_out) = mpsc::channel::<Up>(QUEUE);
         let ups = merged(control_out, bulk_out).map(Ok).boxed();
-        let up = pipe(&link, ups, broken_up);
+        let up = pipe(&link, link.filtered(ups), broken_up);
         let (down_in, down) = mpsc::channel(QUEUE);
         let reading = self.clone().reads(link, there, api, identity, up, down_in);
         self.fleet.nodes.spawn(self.life, reading.boxed());
@@ -230,7 +235,7 @@ impl Rig {
                         }
                     });
                     let downs = downs.map(|item| item.map_err(|status| told(&status))).boxed();
-                    Ok(pipe(&back, downs, broken_down))
+                    Ok(pipe(&back, back.back().filtered(downs), broken_down))
                 }
                 Err(status) => Err(told(&status)),
             };

@@ -1,6 +1,7 @@
 //! The subcommands of `palisade cluster` that need nothing but the REST client.
 
 pub mod drain;
+pub mod leases;
 pub mod remove;
 pub mod status;
 pub mod strict;
