@@ -40,6 +40,13 @@ const IDLE_HEARTBEATS: u32 = 5;
 
 /// The warning to show operators if the disk is slow.
 pub(crate) fn warning(times: &SyncTimes, tuning: &Tuning) -> Option<String> {
+    if let Some(took) = times.pending().filter(|took| *took > tuning.election_max * HUNG_ELECTIONS)
+    {
+        return Some(format!(
+            "a write to the log has been hanging for {} s: check the disk of the data directory",
+            took.as_secs()
+        ));
+    }
     let p99 = times.quantiles()?.p99;
     let limit = tuning.heartbeat / 3;
     (p99 > limit).then(|| {

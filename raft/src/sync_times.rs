@@ -24,6 +24,8 @@ const PROBE_BYTES: u64 = 512;
 struct Times {
     /// Since when one is under way.
     begun: Option<Duration>,
+    /// The same for a write. On a frozen file system, that blocks, and no sync begins.
+    write_begun: Option<Duration>,
     /// When each ended, and how long it took.
     took: VecDeque<(Duration, Duration)>,
     /// The cached quantiles, valid until the next sync ends.
@@ -68,9 +70,10 @@ impl SyncTimes {
         times.known = None;
     }
 
-    /// How long the sync that is under way has taken so far.
+    /// How long the write or sync that is under way has taken so far.
     pub(crate) fn pending(&self) -> Option<Duration> {
-        let begun = self.times().begun?;
+        let times = self.times();
+        let begun = times.begun.or(times.write_begun)?;
         Some(self.rt.now().saturating_sub(begun))
     }
 
@@ -121,6 +124,8 @@ impl SyncTimes {
     /// Follows the log through its named points.
     pub(crate) fn on_point(&self, point: &'static str) {
         match point {
+            "wal.before_write" => self.times().write_begun = Some(self.rt.now()),
+            "wal.after_write" => self.times().write_begun = None,
             // Keep the first of several reports: a simulated disk delays before the actual sync call.
             "wal.before_sync" => {
                 self.times().begun.get_or_insert(self.rt.now());
@@ -171,6 +176,19 @@ mod tests {
         rt.advance(minute * 2);
         times.add(Duration::from_secs(1));
         assert_eq!(times.slow(limit, minute), Some(1), "the others are old");
+    }
+
+    #[test]
+    fn a_write_that_hangs_is_pending_and_is_reported() {
+        let rt = StepRuntime::new(1);
+        let (times, tuning) = (SyncTimes::new(rt.clone()), crate::Tuning::default());
+        times.on_point("wal.before_write");
+        rt.advance(Duration::from_secs(9));
+        assert_eq!(times.pending(), Some(Duration::from_secs(9)));
+        assert!(crate::disk_watch::warning(&times, &tuning).unwrap().contains("for 9 s"));
+
+        times.on_point("wal.after_write");
+        assert_eq!((times.pending(), crate::disk_watch::warning(&times, &tuning)), (None, None));
     }
 
     #[test]

@@ -339,6 +339,7 @@ impl Wal {
         if active.buffer.is_empty() {
             return Ok(());
         }
+        self.options.hooks.on_point("wal.before_write");
         active
             .file
             .write_all_at(active.written, &active.buffer)

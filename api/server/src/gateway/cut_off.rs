@@ -45,7 +45,7 @@ pub(crate) struct CutOff {
 }
 
 impl CutOff {
-    pub(super) fn is_set(&self) -> bool {
+    pub(crate) fn is_set(&self) -> bool {
         self.is_set.load(Ordering::Acquire)
     }
 

@@ -13,7 +13,7 @@ use hyper_util::rt::TokioIo;
 use palisade_contract::{
     Code, Error, InstanceId, NodeId, Result, method::ByteStream, ports::Agents,
 };
-use palisade_state::{View, port::timeout};
+use palisade_state::{Rt, View, port::timeout};
 use palisade_tunnel::ReadAhead;
 use rustls_pki_types::ServerName;
 use tokio::net::TcpStream;
@@ -24,6 +24,7 @@ use crate::{pki, trace};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
+const HOLDER_CHECK_EVERY: Duration = Duration::from_secs(1);
 const PROBLEM_BYTES_MAX: usize = 64 * 1024;
 
 /// The `agents` port: logs through this replica's sessions or another replica.
@@ -53,9 +54,39 @@ impl Agents for Relay {
             })?;
             let query = format!("?follow={follow}&tail={tail_lines}");
             let path = format!("/internal/logs/{node}/{instance}{query}");
-            fetch(&core, replica, &address, &path).await
+            let bytes = fetch(&core, replica, &address, &path).await?;
+
+            let rt = core.context.rt.clone();
+            let has_moved = move || {
+                let now = holder(&core, &core.context.store.view(), &node);
+                !now.is_ok_and(|(holder, _)| holder == replica)
+            };
+            Ok(unless_moved(rt, bytes, has_moved))
         })
     }
+}
+
+/// Fails a relayed log that is silent once the node's session has left the other replica. If that replica is cut off or
+/// has lost power, nothing closes the connection, and the log would look current.
+fn unless_moved(
+    rt: Rt,
+    bytes: ByteStream,
+    has_moved: impl Fn() -> bool + Send + 'static,
+) -> ByteStream {
+    Box::pin(futures::stream::unfold(Some((rt, bytes, has_moved)), async |state| {
+        let (rt, mut bytes, has_moved) = state?;
+        loop {
+            let next = timeout(&*rt, HOLDER_CHECK_EVERY, bytes.next()).await;
+            match next {
+                Some(chunk) => return Some((chunk?, Some((rt, bytes, has_moved)))),
+                None if has_moved() => {
+                    let error = Error::new(Code::Unavailable, "the node's session has ended");
+                    return Some((Err(error.hint("read the log again")), None));
+                }
+                None => {}
+            }
+        }
+    }))
 }
 
 /// The id and API address of the other replica that holds a node's session.
@@ -153,5 +184,31 @@ fn problem(replica: u64, bytes: &[u8]) -> Error {
             }
         }
         _ => unreachable(replica, "it returned an error"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::{AtomicBool, Ordering};
+
+    use futures::FutureExt;
+    use palisade_state::step::StepRuntime;
+
+    use super::*;
+
+    #[test]
+    fn a_silent_relayed_log_fails_once_its_session_has_moved() {
+        let (rt, moved) = (StepRuntime::new(1), Arc::new(AtomicBool::new(false)));
+        let seen = moved.clone();
+        let silent = Box::pin(futures::stream::pending());
+        let mut log = unless_moved(rt.clone(), silent, move || seen.load(Ordering::SeqCst));
+        for _ in 0..3 {
+            assert!(log.next().now_or_never().is_none());
+            rt.advance(HOLDER_CHECK_EVERY);
+        }
+
+        moved.store(true, Ordering::SeqCst);
+        let error = log.next().now_or_never().unwrap().unwrap().unwrap_err();
+        assert!(error.retryable, "{error}");
     }
 }

@@ -212,7 +212,7 @@ impl Module for ServerModule {
             count: None,
         };
         found.extend(clock::findings(view, &status, cx.rt.wall_ms())?);
-        found.extend(firewall::findings(&*cx.store, &status));
+        found.extend(firewall::own_finding(&*cx.store, &status));
         if let Some(fault) = status.fault {
             let message = format!("replica {} is not serving: {fault}", status.replica);
             found.push(finding(
@@ -253,7 +253,7 @@ impl Module for ServerModule {
                 "cluster.member-silent",
                 Severity::Warning,
                 message,
-                "start it, or fix the network between the replicas",
+                firewall::fix_for_silence(&*cx.store, member.id),
             ));
         }
         let live = self.attached.get().and_then(|attached| attached.live.clone());

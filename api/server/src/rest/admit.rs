@@ -1,14 +1,18 @@
 //! Authenticates and rate-limits a caller before any work reaches the quorum.
 
-use std::net::IpAddr;
+use std::{net::IpAddr, time::Duration};
 
 use palisade_contract::{Code, Principal, Result, ports::Credential};
+use palisade_state::{StoreError, View, port::timeout};
 
 use super::{Incoming, Rest, request};
 use crate::{
     envelope::{Authenticated, Consistency},
     rate::Pass,
 };
+
+/// How long a replica that is known to be cut off still tries to reach the quorum for a request.
+const CUT_OFF_WAIT_MS: u64 = 500;
 
 /// A connection's source address, carried in the extensions of each of its requests.
 #[derive(Clone, Copy, Debug)]
@@ -51,7 +55,7 @@ impl Rest {
             }
             Err(_) => None,
         };
-        let (view, spent) = self.envelope.view(consistency).await?;
+        let (view, spent) = self.view(consistency).await?;
         let who =
             Authenticated { principal: self.envelope.holder(&view, &credential)?, view, spent };
         let pass = match pass {
@@ -63,6 +67,17 @@ impl Rest {
         Ok(Admitted { who, credential, pass })
     }
 
+    /// A client tries its first replica again with each command, so one that stays cut off must send it on quickly.
+    async fn view(&self, consistency: Consistency) -> Result<(View, Duration)> {
+        let reading = self.envelope.view(consistency);
+        if !self.gateway.cut_off.is_set() {
+            return reading.await;
+        }
+        let limit = Duration::from_millis(CUT_OFF_WAIT_MS);
+        let read = timeout(&*self.envelope.context().rt, limit, reading).await;
+        read.unwrap_or_else(|| Err(StoreError::NoQuorum { waited_ms: CUT_OFF_WAIT_MS }.into()))
+    }
+
     /// Admits a caller of a public method, within the limits of its address. Any credential is ignored.
     pub(super) async fn admit_anonymous(&self, incoming: &Incoming<'_>) -> Result<Admitted> {
         let name = match incoming.parts.extensions.get() {
@@ -70,7 +85,7 @@ impl Rest {
             None => "anonymous".to_owned(),
         };
         let pass = self.envelope.rates().admit(&name)?;
-        let (view, spent) = self.envelope.view(Consistency::Linearizable).await?;
+        let (view, spent) = self.view(Consistency::Linearizable).await?;
         let principal = Principal { name, roles: vec![], tenant: String::new() };
         let who = Authenticated { principal, view, spent };
         Ok(Admitted { who, credential: Credential::Token(String::new()), pass })
