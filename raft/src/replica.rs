@@ -383,7 +383,10 @@ impl<R: AsyncRuntime> Replica<R> {
 
     /// Fails if full disks keep a new leader from committing, so that callers do not blame the network.
     fn check_disks(&self) -> Result<(), StoreError> {
-        self.findings.full_disks().map_or(Ok(()), |disks| Err(StoreError::DisksFull(disks)))
+        match self.findings.full_disks() {
+            Some(disks) => Err(StoreError::DisksFull(disks)),
+            None => Ok(()),
+        }
     }
 
     async fn read(&self) -> Result<View, StoreError> {
