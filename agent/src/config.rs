@@ -80,6 +80,8 @@ pub struct Config {
     pub allow_upgrade: bool,
 }
 
+/// The name of the container driver, and of its entry in [`Config::drivers`].
+pub(crate) const DOCKER: &str = "docker";
 /// The entry of [`Config::drivers`] that lists the allowed kinds of host configuration. `Config` cannot get new fields.
 pub(crate) const HOST_CONFIG: &str = "@host-config";
 /// The entry with the `port` for the peers of volumes with failover.
@@ -201,6 +203,13 @@ impl Config {
 
     pub(crate) fn allows_host_config(&self, kind: &str) -> bool {
         self.drivers.get(HOST_CONFIG).and_then(|all| all.get(kind)).is_some_and(|on| *on == true)
+    }
+
+    /// Whether containers may mount the node's root directory. This is a setting of its own, because
+    /// `--allow-host-path /` keeps the agent's data and secrets closed.
+    pub(crate) fn allows_host_root(&self) -> bool {
+        let setting = self.drivers.get(DOCKER).and_then(|all| all.get("allowHostRoot"));
+        setting.is_some_and(|value| *value == true)
     }
 
     /// Offers capacity to a resource plugin, in that plugin's format.

@@ -142,7 +142,7 @@ fn every_table_of_the_sources_is_declared() {
     let registry = assembled(&Builder::new().module(Sinking)).unwrap().registry;
     let root = std::path::Path::new(env!("CARGO_MANIFEST_DIR"));
     let mut found = vec![];
-    for rooms in ["modules", "scheduler/src", "api", "src"] {
+    for rooms in ["modules", "scheduler/src", "api", "libraries", "src"] {
         tables_below(&root.join(rooms), &mut found);
     }
     found.sort();

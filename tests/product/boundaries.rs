@@ -57,6 +57,41 @@ fn dependencies_point_one_way() {
 }
 
 #[test]
+fn a_directory_links_no_directory_above_it() {
+    let packages = published();
+    let directory = |name: &str| {
+        let package = packages.iter().find(|package| package["name"] == name)?;
+        let path = Path::new(package["manifest_path"].as_str().unwrap());
+        let path = path.strip_prefix(env!("CARGO_MANIFEST_DIR")).unwrap();
+        Some(path.iter().next().unwrap().to_str().unwrap().to_owned())
+    };
+    for package in &packages {
+        let name = package["name"].as_str().unwrap();
+        let above: &[&str] = match directory(name).unwrap().as_str() {
+            "libraries" => &["cli", "agent", "modules", "scheduler", "raft"],
+            "api" | "modules" | "scheduler" | "agent" => &["cli"],
+            _ => &[],
+        };
+        for other in linked(&packages, name) {
+            let is_above = directory(&other).is_some_and(|dir| above.contains(&dir.as_str()));
+            assert!(!is_above, "{name} links {other}, which is in a layer above it");
+        }
+    }
+}
+
+#[test]
+fn the_content_of_mounts_knows_no_driver() {
+    let content = Path::new(env!("CARGO_MANIFEST_DIR")).join("agent/src/driver/content");
+    for file in sources(&content).into_iter().chain([content.with_extension("rs")]) {
+        let code = product_code(&file);
+        for root in ["driver::", "super::"] {
+            let names = top_level_names(&code, root);
+            assert!(!names.contains("docker") && !names.contains("process"), "{}", file.display());
+        }
+    }
+}
+
+#[test]
 fn the_state_machine_does_no_io() {
     for path in sources(&Path::new(env!("CARGO_MANIFEST_DIR")).join("state/src")) {
         let code = fs::read_to_string(&path).unwrap();
@@ -216,10 +251,15 @@ fn the_agents_modules_import_each_other_one_way() {
 }
 
 #[test]
-fn the_map_puts_every_api_crate_and_module_in_a_group() {
+fn the_map_puts_every_api_crate_library_and_module_in_a_group() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     let map = fs::read_to_string(root.join("ARCHITECTURE.md")).unwrap();
-    for (dir, heading) in [("api", "### The crates in `api`"), ("modules", "### The modules")] {
+    let groups = [
+        ("api", "### The crates in `api`"),
+        ("libraries", "### The libraries"),
+        ("modules", "### The modules"),
+    ];
+    for (dir, heading) in groups {
         let section = map.split_once(heading).unwrap().1.split("\n#").next().unwrap();
         let listed: String = section.lines().filter_map(|row| row.split('|').nth(2)).collect();
 

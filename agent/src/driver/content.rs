@@ -111,7 +111,7 @@ impl Content {
         Self(Arc::new(Inner {
             address: address.to_owned(),
             allowed_host_paths: config.allowed_host_paths.clone(),
-            allows_host_root: host_path::allows_root(config),
+            allows_host_root: config.allows_host_root(),
             volumes: Volumes::new(data_dir.join("volumes"), drivers),
             generated: Generated::new(&data_dir),
             uploads: OnceLock::new(),

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, fs, path::Path};
 use super::markdown::{Page, files, pages, root};
 
 /// The directories that a path in backticks can start with.
-const SOURCE_DIRS: [&str; 14] = [
+const SOURCE_DIRS: [&str; 15] = [
     ".ci",
     "agent",
     "api",
@@ -14,6 +14,7 @@ const SOURCE_DIRS: [&str; 14] = [
     "deploy",
     "docs",
     "examples",
+    "libraries",
     "modules",
     "raft",
     "scheduler",

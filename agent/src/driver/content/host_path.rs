@@ -6,18 +6,9 @@ use std::{
 };
 
 use super::generated::may_reach_secrets;
-use crate::{
-    config::{Config, how_to_allow},
-    driver::{Problem, docker},
-};
+use crate::{config::how_to_allow, driver::Problem};
 
 const ROOT_RISK: &str = "gives every workload that is not isolated root access to the node";
-
-/// A setting of its own, because `--allow-host-path /` keeps the agent's data and secrets closed.
-pub(super) fn allows_root(config: &Config) -> bool {
-    let setting = config.drivers.get(docker::NAME).and_then(|all| all.get("allowHostRoot"));
-    setting.is_some_and(|value| *value == true)
-}
 
 /// The real path of `wanted`, if it is within one of `allowed`. Only `allows_root` opens `/`, and the allowed paths that
 /// contain volumes, secrets or the agent's key.

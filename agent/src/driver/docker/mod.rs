@@ -98,7 +98,7 @@ use crate::{
 };
 
 /// The driver's name in specs.
-pub const NAME: &str = "docker";
+pub const NAME: &str = crate::config::DOCKER;
 /// How long a start waits for a pull or for the engine before it reports what it is waiting for.
 const PENDING_AFTER: Duration = Duration::from_secs(1);
 const IMAGE_PULLING: &str = "IMAGE_PULLING";

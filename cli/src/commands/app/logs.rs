@@ -19,8 +19,8 @@ pub(super) use self::{
 use super::{
     attach::{Found, Scope, at_position},
     names::{self, Named},
+    overview::{Overview, Selection},
     responses::{AppRecord, Member, parse},
-    snapshot::{Selection, Snapshot},
     target::{AppFlags, Target},
 };
 use crate::{
@@ -143,7 +143,7 @@ impl Logs {
             }
         }
 
-        let mut sources = AppSources::new(selection, Snapshot::of(client, app.json).await?);
+        let mut sources = AppSources::new(selection, Overview::of(client, app.json).await?);
         let first = sources.listing().sources;
         logs::of_sources(client, &mut sources, first, &self.flags).await
     }

@@ -16,7 +16,7 @@ pub(super) use self::{
 use super::{
     commit::Commit,
     is_for_people, items, lock,
-    snapshot::{Selection, Snapshot},
+    overview::{Overview, Selection},
     standbys,
     target::AppFlags,
 };
@@ -51,12 +51,12 @@ impl Ps {
 
         if flags.chooses_output() || flags.has_states() || !flags.services.is_empty() {
             let selection = Selection::new(target, &flags.services);
-            let snapshot = Snapshot::of(&client, app.clone()).await?;
-            selection.check(&snapshot)?;
+            let overview = Overview::of(&client, app.clone()).await?;
+            selection.check(&overview)?;
             if flags.chooses_output() {
-                return flags.print(&selection, &snapshot);
+                return flags.print(&selection, &overview);
             }
-            narrow(&mut app, &flags, &selection, &snapshot);
+            narrow(&mut app, &flags, &selection, &overview);
         }
 
         if !is_for_people(session) {
@@ -76,8 +76,8 @@ impl Ps {
 }
 
 /// Removes from an app's record what the flags do not select.
-fn narrow(app: &mut Value, flags: &PsFlags, selection: &Selection, snapshot: &Snapshot) {
-    let mut shown = selection.among(snapshot);
+fn narrow(app: &mut Value, flags: &PsFlags, selection: &Selection, overview: &Overview) {
+    let mut shown = selection.among(overview);
     shown.retain(|container| !flags.has_states() || flags.shows(container.state));
 
     let mut instances = items(app, "instances").to_vec();

@@ -20,7 +20,7 @@ use super::{
 use crate::{
     Session,
     commands::app::{
-        snapshot::{Container, LastExit, POLL, Role, Selection, Snapshot, State},
+        overview::{Container, LastExit, Overview, POLL, Role, Selection, State},
         target::Target,
     },
     output::{self, Exit, Failure, Outcome},
@@ -53,7 +53,7 @@ pub(in crate::commands::app) async fn attach(
     let style = Style { timestamps, no_prefix, no_color, keeps_stderr: true };
     let mut logs = AppLogs::new(&client, &selection, Window { since, ..Window::default() }, style);
     logs.is_attached = true;
-    let first = Snapshot::read(&client, target).await?;
+    let first = Overview::read(&client, target).await?;
 
     // `until` does work of its own, which must not wait for the requests here.
     let (is_waiting, has_waited) = oneshot::channel::<()>();
@@ -87,11 +87,11 @@ impl<'a> AppLogs<'a> {
     }
 
     /// Prints one log after the other. One that fails hides no other.
-    pub async fn print(&self, snapshot: &Snapshot) -> Outcome {
+    pub async fn print(&self, overview: &Overview) -> Outcome {
         let mut outcome = Ok(());
-        for container in self.containers(snapshot) {
+        for container in self.containers(overview) {
             if container.state != State::Created {
-                let mut reader = self.reader(snapshot, container, self.window);
+                let mut reader = self.reader(overview, container, self.window);
                 let read = match reader.catch_up().await {
                     // A step stays listed for longer than its log is kept.
                     Err(failure) if failure.exit == Exit::NotFound => {
@@ -107,7 +107,7 @@ impl<'a> AppLogs<'a> {
     }
 
     /// Follows the containers that the app has or gets, until they have all ended or `stop` resolves.
-    pub async fn follow(&self, first: Snapshot, stop: LocalBoxFuture<'_, ()>) -> Outcome {
+    pub async fn follow(&self, first: Overview, stop: LocalBoxFuture<'_, ()>) -> Outcome {
         let (sender, followers) = unbounded::<LocalBoxFuture<'_, Outcome>>();
         let printing = followers.map(Ok::<_, Failure>).try_for_each_concurrent(None, |task| task);
         try_join(self.watch(first, stop, sender).boxed_local(), printing).await.map(drop)
@@ -116,7 +116,7 @@ impl<'a> AppLogs<'a> {
     /// Starts a follower for each container, and reports its changes to it.
     async fn watch<'s>(
         &'s self,
-        mut snapshot: Snapshot,
+        mut overview: Overview,
         mut stop: LocalBoxFuture<'_, ()>,
         followers: UnboundedSender<LocalBoxFuture<'s, Outcome>>,
     ) -> Outcome {
@@ -124,10 +124,10 @@ impl<'a> AppLogs<'a> {
         let (mut is_first, mut is_last) = (true, false);
         loop {
             let mut before = std::mem::take(&mut followed);
-            for container in self.containers(&snapshot) {
+            for container in self.containers(&overview) {
                 let mut handle = before.remove(&container.id()).unwrap_or_else(|| {
                     let (changes, receiver) = unbounded();
-                    let follower = self.follower(&snapshot, container, is_first);
+                    let follower = self.follower(&overview, container, is_first);
                     // The receiver is gone only after a failure, which ends this loop too.
                     let _ = followers.unbounded_send(follower.run(receiver).boxed_local());
                     Followed { last: container.clone(), changes }
@@ -137,31 +137,31 @@ impl<'a> AppLogs<'a> {
             }
             drop(before);
 
-            if is_last || (!self.is_attached && snapshot.is_over(self.selection)) {
+            if is_last || (!self.is_attached && overview.is_over(self.selection)) {
                 return Ok(());
             }
             is_first = false;
             is_last = edge::within(POLL, &mut stop).await.is_some();
-            snapshot.refresh(self.client, &self.selection.target).await?;
+            overview.refresh(self.client, &self.selection.target).await?;
         }
     }
 
     /// The selected containers, whose names then fit into the layout.
-    fn containers<'s>(&self, snapshot: &'s Snapshot) -> Vec<&'s Container> {
-        let containers = self.selection.among(snapshot);
+    fn containers<'s>(&self, overview: &'s Overview) -> Vec<&'s Container> {
+        let containers = self.selection.among(overview);
         for container in &containers {
             self.layout.add(&self.selection.short_name(container));
         }
         containers
     }
 
-    fn reader(&self, snapshot: &Snapshot, container: &Container, window: Window) -> Reader<'_> {
+    fn reader(&self, overview: &Overview, container: &Container, window: Window) -> Reader<'_> {
         let lines = Lines::new(&self.layout, self.selection.short_name(container));
-        Reader::new(self.client, snapshot.whose.clone(), container.clone(), lines, window)
+        Reader::new(self.client, overview.whose.clone(), container.clone(), lines, window)
     }
 
     /// `existed`: the container was there when the command began.
-    fn follower(&self, snapshot: &Snapshot, container: &Container, existed: bool) -> Follower<'_> {
+    fn follower(&self, overview: &Overview, container: &Container, existed: bool) -> Follower<'_> {
         let mut window = self.window;
         if !existed || container.state == State::Created {
             window.tail = None;
@@ -173,7 +173,7 @@ impl<'a> AppLogs<'a> {
 
         let is_past = |exit: &LastExit| existed && (!self.is_attached || exit.at < window.since);
         let known_exit = container.last_exit.filter(is_past);
-        Follower { reader: self.reader(snapshot, container, window), known_exit, has_warned: false }
+        Follower { reader: self.reader(overview, container, window), known_exit, has_warned: false }
     }
 }
 

@@ -7,7 +7,7 @@ use palisade_client::{BASE, Call, Client, segment};
 use super::lines::Lines;
 use crate::{
     commands::{
-        app::snapshot::{Container, Role},
+        app::overview::{Container, Role},
         logs::{
             interrupted,
             marks::{self, Marks},

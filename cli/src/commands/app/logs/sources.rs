@@ -8,7 +8,7 @@ use palisade_compose::to_app_name;
 
 use crate::{
     commands::{
-        app::snapshot::{Container, Role, Selection, Snapshot, State},
+        app::overview::{Container, Overview, Role, Selection, State},
         logs::{Listing, Source, Sources},
     },
     output::Outcome,
@@ -17,24 +17,24 @@ use crate::{
 /// See the module documentation.
 pub(super) struct AppSources {
     selection: Selection,
-    snapshot: Snapshot,
+    overview: Overview,
     /// The steps that had ended before the command began, and that it does not name.
     past: BTreeSet<String>,
 }
 
 impl AppSources {
-    pub fn new(selection: Selection, snapshot: Snapshot) -> Self {
+    pub fn new(selection: Selection, overview: Overview) -> Self {
         let is_past = |container: &&Container| {
             container.is_step() && container.exit_code.is_some() && selection.services.is_empty()
         };
-        let past = snapshot.containers.iter().filter(is_past).map(Container::id).collect();
-        Self { selection, snapshot, past }
+        let past = overview.containers.iter().filter(is_past).map(Container::id).collect();
+        Self { selection, overview, past }
     }
 
     pub fn listing(&self) -> Listing {
-        let (whose, mut sources) = (&self.snapshot.whose, Vec::new());
-        for container in self.selection.among(&self.snapshot) {
-            let name = format!("{}-{}", self.snapshot.app.name, to_app_name(&container.name));
+        let (whose, mut sources) = (&self.overview.whose, Vec::new());
+        for container in self.selection.among(&self.overview) {
+            let name = format!("{}-{}", self.overview.app.name, to_app_name(&container.name));
             match &container.role {
                 Role::Main => {
                     let mut source = Source::instance(&container.instance_id, &name, whose);
@@ -57,14 +57,14 @@ impl AppSources {
                 Role::Step { .. } | Role::Sidecar => {}
             }
         }
-        Listing { sources, is_over: self.snapshot.is_over(&self.selection) }
+        Listing { sources, is_over: self.overview.is_over(&self.selection) }
     }
 }
 
 impl Sources for AppSources {
     fn list<'a>(&'a mut self, client: &'a Client) -> LocalBoxFuture<'a, Outcome<Listing>> {
         async move {
-            self.snapshot.refresh(client, &self.selection.target).await?;
+            self.overview.refresh(client, &self.selection.target).await?;
             Ok(self.listing())
         }
         .boxed_local()

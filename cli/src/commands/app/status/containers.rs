@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use super::template::{Fields, Template};
 use crate::{
     commands::{
-        app::snapshot::{Container, Selection, Snapshot, State},
+        app::overview::{Container, Overview, Selection, State},
         uploads::engine::Engine,
     },
     output::{self, Exit, Failure, Outcome},
@@ -113,8 +113,8 @@ impl PsFlags {
         self.all || state.is_up()
     }
 
-    pub fn print(&self, selection: &Selection, snapshot: &Snapshot) -> Outcome {
-        let mut containers = selection.among(snapshot);
+    pub fn print(&self, selection: &Selection, overview: &Overview) -> Outcome {
+        let mut containers = selection.among(overview);
         for container in &containers {
             if container.state == State::Dead && !self.wants_all() {
                 let Container { name, node, .. } = container;
@@ -253,7 +253,7 @@ fn age(then: Timestamp, now: Timestamp) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::commands::app::snapshot::tests::web;
+    use crate::commands::app::overview::tests::web;
 
     #[test]
     fn a_row_has_every_field_and_the_names_of_the_files() {

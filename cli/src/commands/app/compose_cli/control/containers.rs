@@ -11,9 +11,9 @@ use crate::{
             attach::{Index, Transfer, unknown},
             logs::{AppLogs, Style, Window},
             mounts::Mounts,
+            overview::Selection,
             responses::AppRecord,
             run::{Streams, service_and_command},
-            snapshot::Selection,
             target::Target,
             up::main_of,
         },
@@ -213,13 +213,13 @@ impl Attach {
         }
 
         let mut selection = Selection::new(running.target, std::slice::from_ref(&self.service));
-        let snapshot = selection.read(&client).await?;
+        let overview = selection.read(&client).await?;
         selection.keep_instance(cell(&running.instances[0], "/id"));
         let window = Window { tail: Some(0), ..Window::default() };
         let style =
             Style { timestamps: false, no_prefix: true, no_color: true, keeps_stderr: true };
         AppLogs::new(&client, &selection, window, style)
-            .follow(snapshot, pending().boxed_local())
+            .follow(overview, pending().boxed_local())
             .await?;
 
         let ended = selection.read(&client).await?;

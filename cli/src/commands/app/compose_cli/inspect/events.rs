@@ -1,4 +1,4 @@
-//! `compose events`. New events are the differences between snapshots; past ones come from the nodes' records of runs.
+//! `compose events`. New events are the differences between overviews; past ones come from the nodes' records of runs.
 
 use std::collections::BTreeMap;
 
@@ -9,7 +9,7 @@ use serde_json::json;
 use super::{Deployed, Invocation, parse_time};
 use crate::{
     commands::{
-        app::snapshot::{Container, POLL, Selection, State},
+        app::overview::{Container, POLL, Selection, State},
         logs::search::{self, Entry, Sink},
     },
     output::{self, Exit, Outcome},
@@ -52,9 +52,9 @@ impl Events {
 
         while self.until.is_none_or(|until| Timestamp::now() < until) {
             edge::sleep(POLL).await;
-            let before = deployed.snapshot.containers.clone();
-            deployed.snapshot.refresh(&deployed.client, &deployed.selection.target).await?;
-            let events = differences(&before, &deployed.snapshot.containers, Timestamp::now());
+            let before = deployed.overview.containers.clone();
+            deployed.overview.refresh(&deployed.client, &deployed.selection.target).await?;
+            let events = differences(&before, &deployed.overview.containers, Timestamp::now());
             self.print(&deployed.selection, events)?;
         }
         Ok(())
@@ -63,8 +63,8 @@ impl Events {
     async fn past(&self, deployed: &Deployed) -> Outcome<Vec<Event>> {
         let target = &deployed.selection.target;
         // The nodes also remember an app that is down.
-        let is_deployed = deployed.snapshot.whose.tenant.is_some();
-        let whose = if is_deployed { &deployed.snapshot.whose } else { &target.whose };
+        let is_deployed = deployed.overview.whose.tenant.is_some();
+        let whose = if is_deployed { &deployed.overview.whose } else { &target.whose };
         let call = Call::get(format!("{BASE}/logs"))
             .query("app", &target.name)
             .query_some("since", self.since)
@@ -169,7 +169,7 @@ fn differences(before: &[Container], after: &[Container], at: Timestamp) -> Vec<
     events
 }
 
-/// What must have happened to a container between two snapshots.
+/// What must have happened to a container between two overviews.
 fn actions(before: Option<&Container>, now: &Container) -> Vec<&'static str> {
     let mut actions = if before.is_none() { vec!["create"] } else { Vec::new() };
     let before = before.cloned().unwrap_or_default();
@@ -197,7 +197,7 @@ fn actions(before: Option<&Container>, now: &Container) -> Vec<&'static str> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::commands::app::snapshot::tests::web;
+    use crate::commands::app::overview::tests::web;
 
     #[test]
     fn a_run_between_two_snapshots_has_its_events() {

@@ -9,7 +9,7 @@ use super::{Deployed, Invocation};
 use crate::{
     commands::app::{
         images::docker_login,
-        snapshot::{Container, Snapshot},
+        overview::{Container, Overview},
         status::{Fields, PsFlags, Template, print_once_each},
         target::Target,
     },
@@ -59,17 +59,17 @@ impl Ps {
             self.flags.prefer_format_of(&config);
         }
 
-        let Deployed { client, mut selection, mut snapshot } =
+        let Deployed { client, mut selection, mut overview } =
             Deployed::read(compose, &self.flags.services).await?;
         if !self.orphans && selection.services.is_empty() {
             selection.services = selection.declared.keys().cloned().collect();
         }
         if self.flags.wants_all() {
-            snapshot.add_unstarted();
-            snapshot.add_one_offs(&client, &selection).await?;
+            overview.add_unstarted();
+            overview.add_one_offs(&client, &selection).await?;
         }
         self.flags.prints_engine_ids = compose.project.is_on("PALISADE_ENGINE_IDS")?;
-        self.flags.print(&selection, &snapshot)
+        self.flags.print(&selection, &overview)
     }
 }
 
@@ -119,7 +119,7 @@ impl Ls {
             }
             let target =
                 Target { name: name.to_owned(), whose: Whose::of(&app), ..Target::default() };
-            let status = self.status(&Snapshot::read(&client, &target).await?);
+            let status = self.status(&Overview::read(&client, &target).await?);
             if !status.is_empty() {
                 let name = format!("{name}{}", output::scope_suffix("app", &app, name, false));
                 rows.push(json!({"Name": name, "Status": status, "ConfigFiles": UNKNOWN}));
@@ -134,9 +134,9 @@ impl Ls {
     }
 
     /// Such as `exited(1), running(2)`.
-    fn status(&self, snapshot: &Snapshot) -> String {
+    fn status(&self, overview: &Overview) -> String {
         let mut counts: BTreeMap<&str, usize> = BTreeMap::new();
-        for container in &snapshot.containers {
+        for container in &overview.containers {
             if self.all || container.state.is_up() {
                 *counts.entry(container.state.word()).or_default() += 1;
             }
@@ -167,8 +167,8 @@ impl Images {
     ];
 
     pub(super) async fn run(self, compose: &Invocation<'_>) -> Outcome {
-        let Deployed { selection, snapshot, .. } = Deployed::read(compose, &self.services).await?;
-        let mut containers = selection.among(&snapshot);
+        let Deployed { selection, overview, .. } = Deployed::read(compose, &self.services).await?;
+        let mut containers = selection.among(&overview);
         containers.retain(|container| !container.image.is_empty());
         if self.quiet {
             return print_once_each(containers.into_iter().filter_map(digest).map(str::to_owned));
@@ -237,10 +237,10 @@ impl Volumes {
 
     pub(super) async fn run(self, compose: &Invocation<'_>) -> Outcome {
         let template = Template::parse(self.format.as_deref(), Self::FIELDS, &["Driver", "Name"])?;
-        let Deployed { selection, snapshot, .. } = Deployed::read(compose, &self.services).await?;
+        let Deployed { selection, overview, .. } = Deployed::read(compose, &self.services).await?;
 
-        let containers = selection.among(&snapshot);
-        let volumes = snapshot.app.volumes.iter().filter(|volume| {
+        let containers = selection.among(&overview);
+        let volumes = overview.app.volumes.iter().filter(|volume| {
             self.services.is_empty()
                 || containers.iter().any(|container| container.volumes.contains(&volume.name))
         });
@@ -256,7 +256,7 @@ impl Volumes {
                 "Scope": "local",
                 "Size": volume.bytes.map_or_else(|| UNKNOWN.to_owned(), human::bytes),
                 "Status": volume.state,
-                "Labels": {"com.docker.compose.project": snapshot.app.name},
+                "Labels": {"com.docker.compose.project": overview.app.name},
                 "Node": volume.node_name,
             }));
         }
@@ -281,12 +281,12 @@ pub struct Port {
 impl Port {
     pub(super) async fn run(self, compose: &Invocation<'_>) -> Outcome {
         let Self { service, private_port, index, protocol } = self;
-        let Deployed { mut selection, snapshot, .. } =
+        let Deployed { mut selection, overview, .. } =
             Deployed::read(compose, std::slice::from_ref(&service)).await?;
         if let Some(index @ 1..) = index {
-            selection.narrow(&snapshot, index)?;
+            selection.narrow(&overview, index)?;
         }
-        let containers = selection.among(&snapshot);
+        let containers = selection.among(&overview);
         let Some(container) = containers.iter().find(|container| container.state.is_up()) else {
             return Err(Failure::new(
                 Exit::Conflict,

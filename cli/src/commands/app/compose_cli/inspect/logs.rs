@@ -56,10 +56,10 @@ fn parse_tail(text: &str) -> Result<Tail, String> {
 
 impl Logs {
     pub(super) async fn run(self, compose: &Invocation<'_>) -> Outcome {
-        let Deployed { client, mut selection, snapshot } =
+        let Deployed { client, mut selection, overview } =
             Deployed::read(compose, &self.services).await?;
         if let Some(index @ 1..) = self.index {
-            selection.narrow(&snapshot, index)?;
+            selection.narrow(&overview, index)?;
         }
         for (service, declared) in &selection.declared {
             if declared.attach == Some(false) {
@@ -76,9 +76,9 @@ impl Logs {
         // From here on, a closed pipe ends the process.
         output::stream(b"")?;
         if !self.follow {
-            return logs.print(&snapshot).await;
+            return logs.print(&overview).await;
         }
-        logs.follow(snapshot, Box::pin(wait_for(until))).await
+        logs.follow(overview, Box::pin(wait_for(until))).await
     }
 }
 

@@ -14,7 +14,7 @@ use palisade_client::Client;
 use super::Invocation;
 use crate::{
     commands::{
-        app::snapshot::{Selection, Snapshot},
+        app::overview::{Overview, Selection},
         logs::search,
     },
     output::Outcome,
@@ -66,7 +66,7 @@ impl Command {
 struct Deployed {
     client: Client,
     selection: Selection,
-    snapshot: Snapshot,
+    overview: Overview,
 }
 
 impl Deployed {
@@ -82,8 +82,8 @@ impl Deployed {
         }
 
         let client = compose.session.client()?;
-        let snapshot = selection.read(&client).await?;
-        Ok(Self { client, selection, snapshot })
+        let overview = selection.read(&client).await?;
+        Ok(Self { client, selection, overview })
     }
 }
 

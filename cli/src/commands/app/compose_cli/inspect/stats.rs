@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 use super::{Deployed, Invocation};
 use crate::{
     commands::app::{
-        snapshot::{Role, decode},
+        overview::{Role, decode},
         status::{Fields, Template},
     },
     output::{self, Outcome, human},
@@ -104,13 +104,13 @@ impl Stats {
             }
 
             edge::sleep(EVERY).await;
-            deployed.snapshot.refresh(&deployed.client, &deployed.selection.target).await?;
+            deployed.overview.refresh(&deployed.client, &deployed.selection.target).await?;
         }
     }
 
     fn rows(&self, deployed: &Deployed, usage: &Usage) -> Vec<Value> {
         let mut rows = Vec::new();
-        for container in deployed.selection.among(&deployed.snapshot) {
+        for container in deployed.selection.among(&deployed.overview) {
             if !self.all && !container.state.is_up() {
                 continue;
             }
@@ -146,13 +146,13 @@ impl Stats {
 }
 
 /// Asks only the nodes of the selected services.
-async fn usage(Deployed { client, selection, snapshot }: &Deployed) -> Outcome<Usage> {
+async fn usage(Deployed { client, selection, overview }: &Deployed) -> Outcome<Usage> {
     let mut calls = Vec::new();
-    for member in &snapshot.app.members {
+    for member in &overview.app.members {
         if member.is_workload() && selection.includes(&member.service) {
             let call = Call::get(format!("{BASE}/usage")).query("workload", &member.name);
             calls.push(async move {
-                match client.call(snapshot.whose.say(call)).await {
+                match client.call(overview.whose.say(call)).await {
                     Err(error) if error.is("NOT_FOUND") => Ok(Usage::default()),
                     response => decode::<Usage>(&response?.body),
                 }

@@ -7,7 +7,7 @@ use palisade_tunnel::{Channel, Control, Message, Start, Tunnel};
 use super::{Deployed, Invocation};
 use crate::{
     commands::{
-        app::snapshot::{Container, State},
+        app::overview::{Container, State},
         tunnel,
     },
     output::{self, Exit, Failure, Outcome, Table},
@@ -33,7 +33,7 @@ impl Top {
     /// A container whose processes cannot be listed hides no other.
     pub(super) async fn run(self, compose: &Invocation<'_>) -> Outcome {
         let deployed = Deployed::read(compose, &self.services).await?;
-        let mut containers = deployed.selection.among(&deployed.snapshot);
+        let mut containers = deployed.selection.among(&deployed.overview);
         containers.retain(|container| container.state == State::Running);
         if containers.is_empty() {
             return Ok(());
@@ -75,7 +75,7 @@ impl Top {
 /// The output of [`SCRIPT`].
 async fn list(deployed: &Deployed, container: &Container) -> Outcome<String> {
     let call = Call::get(format!("{BASE}/instances/{}/exec", segment(&container.instance_id)));
-    let call = deployed.snapshot.whose.say(call.query_some("task", container.task()));
+    let call = deployed.overview.whose.say(call.query_some("task", container.task()));
     let Tunnel { sender, receiver } = &mut tunnel::open(&deployed.client, call).await?;
     let command = ["sh", "-c", SCRIPT].map(str::to_owned).to_vec();
     sender.send(Control::Start(Start { command, ..Start::default() })).await?;

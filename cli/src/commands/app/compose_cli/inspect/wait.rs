@@ -7,7 +7,7 @@ use super::{Deployed, Invocation};
 use crate::{
     commands::app::{
         compose_cli::deploy,
-        snapshot::{Container, LastExit, POLL, Role, Snapshot},
+        overview::{Container, LastExit, Overview, POLL, Role},
     },
     output::{self, Exit, Failure, Outcome},
 };
@@ -24,9 +24,9 @@ pub struct Wait {
 
 impl Wait {
     pub(super) async fn run(self, compose: &Invocation<'_>) -> Outcome {
-        let Deployed { client, selection, mut snapshot } =
+        let Deployed { client, selection, mut overview } =
             Deployed::read(compose, &self.services).await?;
-        let mut awaited = Vec::from_iter(selection.among(&snapshot).into_iter().cloned());
+        let mut awaited = Vec::from_iter(selection.among(&overview).into_iter().cloned());
         if awaited.is_empty() {
             let detail = format!(
                 "no containers for {} in project {}",
@@ -44,7 +44,7 @@ impl Wait {
         let mut last_failure = None;
         loop {
             for container in std::mem::take(&mut awaited) {
-                let Some(code) = exit_code(&container, &snapshot)? else {
+                let Some(code) = exit_code(&container, &overview)? else {
                     awaited.push(container);
                     continue;
                 };
@@ -59,7 +59,7 @@ impl Wait {
                 break;
             }
             edge::sleep(POLL).await;
-            snapshot.refresh(&client, &selection.target).await?;
+            overview.refresh(&client, &selection.target).await?;
         }
 
         if self.down_project {
@@ -75,8 +75,8 @@ impl Wait {
 }
 
 /// The code of a container that has ended. As in Docker, an exit since `first` counts even if a restart follows it.
-fn exit_code(first: &Container, snapshot: &Snapshot) -> Outcome<Option<i32>> {
-    let Some(now) = snapshot.containers.iter().find(|container| container.id() == first.id())
+fn exit_code(first: &Container, overview: &Overview) -> Outcome<Option<i32>> {
+    let Some(now) = overview.containers.iter().find(|container| container.id() == first.id())
     else {
         let detail = format!("{} was removed or replaced, so its exit code is unknown", first.name);
         return Err(Failure::new(Exit::Conflict, detail));

@@ -31,7 +31,7 @@ const LISTED_MAX: usize = 1000;
 
 /// See the module documentation. That of an app that does not exist is empty.
 #[derive(Default)]
-pub(super) struct Snapshot {
+pub(super) struct Overview {
     record: Value,
     pub app: App,
     pub whose: Whose,
@@ -41,14 +41,14 @@ pub(super) struct Snapshot {
     incomplete: Vec<String>,
 }
 
-/// What one member of an app adds to a snapshot.
+/// What one member of an app adds to an overview.
 #[derive(Default)]
 struct Part {
     containers: Vec<Container>,
     incomplete: Option<String>,
 }
 
-impl Snapshot {
+impl Overview {
     pub async fn read(client: &Client, target: &Target) -> Outcome<Self> {
         Self::of(client, target.find(client).await?.unwrap_or_default().json).await
     }
@@ -69,16 +69,16 @@ impl Snapshot {
             return Ok(Self::default());
         }
         let (app, whose) = (decode::<App>(&record)?, Whose::of(&record));
-        let mut snapshot = Self { record, app, whose, ..Self::default() };
+        let mut overview = Self { record, app, whose, ..Self::default() };
 
-        let parts = snapshot.app.members.iter().map(|member| snapshot.part(client, member));
+        let parts = overview.app.members.iter().map(|member| overview.part(client, member));
         let parts = try_join_all(parts).await?;
         for part in parts {
-            snapshot.containers.extend(part.containers);
-            snapshot.incomplete.extend(part.incomplete);
+            overview.containers.extend(part.containers);
+            overview.incomplete.extend(part.incomplete);
         }
-        snapshot.containers.sort_by_key(|container| (container.service.clone(), container.number));
-        Ok(snapshot)
+        overview.containers.sort_by_key(|container| (container.service.clone(), container.number));
+        Ok(overview)
     }
 
     async fn part(&self, client: &Client, member: &Member) -> Outcome<Part> {

@@ -74,20 +74,20 @@ async fn a_snapshot_has_steps_and_the_image_of_each_version() {
     let stub = Stub::new(vec![(200, workload), (200, versions)]);
     let client = client(vec![stub.address()], Duration::from_secs(30));
 
-    let snapshot = Snapshot::of(&client, app).await.unwrap();
+    let overview = Overview::of(&client, app).await.unwrap();
     let found =
-        snapshot.containers.iter().map(|found| (&*found.name, &*found.image, found.exit_code));
+        overview.containers.iter().map(|found| (&*found.name, &*found.image, found.exit_code));
     let expected =
         [("migrate-1", "tool", Some(7)), ("web-2", "old", None), ("web-10", "new", None)];
     assert_eq!(Vec::from_iter(found), expected);
 
     let only = |service: &str| Selection::new(Target::default(), &[service.to_owned()]);
-    assert!(snapshot.is_over(&only("migrate")) && !snapshot.is_over(&only("web")));
-    assert!(only("db").check(&snapshot).is_err() && only("web").narrow(&snapshot, 3).is_err());
+    assert!(overview.is_over(&only("migrate")) && !overview.is_over(&only("web")));
+    assert!(only("db").check(&overview).is_err() && only("web").narrow(&overview, 3).is_err());
 
     let mut second = only("web");
-    second.narrow(&snapshot, 2).unwrap();
-    assert_eq!(second.among(&snapshot)[0].name, "web-10");
+    second.narrow(&overview, 2).unwrap();
+    assert_eq!(second.among(&overview)[0].name, "web-10");
 }
 
 #[test]
@@ -95,9 +95,9 @@ fn a_service_that_its_deploy_has_not_reached_is_listed() {
     let member = json!({"kind": "workload", "service": "web", "state": "missing"});
     for (state, count) in [("failed", 1), ("deploying", 1), ("removing", 0), ("degraded", 0)] {
         let record = json!({"state": state, "members": [member]});
-        let mut snapshot =
-            Snapshot { app: decode(&record).unwrap(), record, ..Snapshot::default() };
-        snapshot.add_unstarted();
-        assert_eq!(snapshot.containers.len(), count, "{state}");
+        let mut overview =
+            Overview { app: decode(&record).unwrap(), record, ..Overview::default() };
+        overview.add_unstarted();
+        assert_eq!(overview.containers.len(), count, "{state}");
     }
 }

@@ -7,7 +7,7 @@ use palisade_compose::to_app_name;
 use serde::Deserialize;
 use serde_json::Value;
 
-use super::{Container, Snapshot, decode};
+use super::{Container, Overview, decode};
 use crate::{
     commands::app::{attach::at_position, target::Target},
     output::{Exit, Failure, Outcome},
@@ -53,21 +53,21 @@ impl Selection {
     }
 
     /// Reads the app. It refuses another project's, and a service that neither the files nor the app have.
-    pub async fn read(&self, client: &Client) -> Outcome<Snapshot> {
+    pub async fn read(&self, client: &Client) -> Outcome<Overview> {
         let record = self.target.find(client).await?.unwrap_or_default();
         self.target.check_source(&record)?;
-        let snapshot = Snapshot::of(client, record.json).await?;
+        let overview = Overview::of(client, record.json).await?;
 
         // Without files, a service that is not deployed may still be one of the project.
         if !self.declared.is_empty() {
-            self.check(&snapshot)?;
+            self.check(&overview)?;
         }
-        Ok(snapshot)
+        Ok(overview)
     }
 
-    pub fn check(&self, snapshot: &Snapshot) -> Outcome {
+    pub fn check(&self, overview: &Overview) -> Outcome {
         for service in &self.services {
-            if !self.declared.contains_key(&to_app_name(service)) && !snapshot.has_service(service)
+            if !self.declared.contains_key(&to_app_name(service)) && !overview.has_service(service)
             {
                 return Err(Failure::new(Exit::NotFound, format!("no such service: {service}")));
             }
@@ -76,11 +76,11 @@ impl Selection {
     }
 
     /// Selects one container of the only service, as `--index` does.
-    pub fn narrow(&mut self, snapshot: &Snapshot, index: u32) -> Outcome {
+    pub fn narrow(&mut self, overview: &Overview, index: u32) -> Outcome {
         let [service] = self.services.as_slice() else {
             return Err(Failure::usage("--index needs exactly one service"));
         };
-        let all = self.among(snapshot);
+        let all = self.among(overview);
         self.only = Some(at_position(service, &all, index)?.instance_id.clone());
         Ok(())
     }
@@ -96,12 +96,12 @@ impl Selection {
         if self.services.is_empty() { !is_in(&self.excluded) } else { is_in(&self.services) }
     }
 
-    pub fn among<'a>(&self, snapshot: &'a Snapshot) -> Vec<&'a Container> {
+    pub fn among<'a>(&self, overview: &'a Overview) -> Vec<&'a Container> {
         let is_selected = |container: &&Container| {
             self.includes(&container.service)
                 && self.only.as_ref().is_none_or(|id| *id == container.instance_id)
         };
-        snapshot.containers.iter().filter(is_selected).collect()
+        overview.containers.iter().filter(is_selected).collect()
     }
 
     /// A container's service as the files write it.

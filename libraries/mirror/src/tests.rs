@@ -215,7 +215,7 @@ fn a_pass_after_a_failed_one_trusts_only_what_is_on_disk() {
 fn a_file_that_has_not_changed_is_checked_and_not_read() {
     let mut pair = Pair::new();
     // Only a file that is some seconds old gets a stamp.
-    pair.source.base = Path::new(env!("CARGO_MANIFEST_DIR")).join("../tunnel/src");
+    pair.source.base = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
     pair.pass();
     assert_eq!(pair.pass(), 0);
     fs::write(pair.target.path.join("lib.rs"), "damaged").unwrap();
