@@ -1,6 +1,9 @@
 //! The fields of a method's input, as its JSON Schema has them.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::{Arc, Mutex, PoisonError},
+};
 
 use schemars::{SchemaGenerator, generate::SchemaSettings};
 use serde_json::Value;
@@ -22,20 +25,54 @@ pub fn resolve<'a>(schema: &'a Value, definitions: &'a Value) -> &'a Value {
 
 /// Visits each field with its name, its schema and the definitions that schema may refer to.
 pub fn visit(method: &Method, visit: &mut dyn FnMut(&str, &Value, &Value)) {
+    let (schema, definitions) = generate(method);
+    properties(&schema, &definitions, 0, visit);
+}
+
+/// The schema of a method's input, and the definitions that it may refer to.
+fn generate(method: &Method) -> (Value, Value) {
     let mut generator: SchemaGenerator = SchemaSettings::draft2020_12().into_generator();
     let schema = (method.input)(&mut generator).to_value();
-    let definitions = Value::Object(generator.take_definitions(true));
-    properties(&schema, &definitions, 0, visit);
+    (schema, Value::Object(generator.take_definitions(true)))
+}
+
+/// What the registry and the server need to know about an input type.
+struct Summary {
+    kinds: BTreeMap<String, FieldKind>,
+    open_type: Option<String>,
+}
+
+impl Summary {
+    /// A start asks several times for each method, and the schema of a workload spec is large. So each input type is
+    /// summarised once in a process. The address of the function that generates its schema identifies it.
+    fn of(method: &Method) -> Arc<Self> {
+        static KNOWN: Mutex<BTreeMap<usize, Arc<Summary>>> = Mutex::new(BTreeMap::new());
+        let mut known = KNOWN.lock().unwrap_or_else(PoisonError::into_inner);
+        known.entry(method.input as usize).or_insert_with(|| Arc::new(Self::new(method))).clone()
+    }
+
+    fn new(method: &Method) -> Self {
+        let (schema, definitions) = generate(method);
+        let mut kinds = BTreeMap::new();
+        properties(&schema, &definitions, 0, &mut |name, schema, definitions| {
+            kinds.insert(name.to_owned(), kind(schema, definitions, 0).unwrap_or(FieldKind::Text));
+        });
+
+        let is_open = |schema: &Value| {
+            let says = |word: &&str| schema.get(word).is_some();
+            schema["type"] == "object"
+                && !["additionalProperties", "unevaluatedProperties"].iter().any(says)
+        };
+        let mut types = definitions.as_object().into_iter().flatten();
+        let open_type = types.find(|(_, schema)| is_open(schema)).map(|(name, _)| name.clone());
+        Self { kinds, open_type }
+    }
 }
 
 /// The names of all fields.
 #[must_use]
 pub fn names(method: &Method) -> BTreeSet<String> {
-    let mut found = BTreeSet::new();
-    visit(method, &mut |name, _, _| {
-        found.insert(name.to_owned());
-    });
-    found
+    Summary::of(method).kinds.keys().cloned().collect()
 }
 
 /// The type as which a path or query parameter is parsed.
@@ -79,11 +116,7 @@ impl FieldKind {
 /// The type of each field.
 #[must_use]
 pub fn kinds(method: &Method) -> BTreeMap<String, FieldKind> {
-    let mut found = BTreeMap::new();
-    visit(method, &mut |name, schema, definitions| {
-        found.insert(name.to_owned(), kind(schema, definitions, 0).unwrap_or(FieldKind::Text));
-    });
-    found
+    Summary::of(method).kinds.clone()
 }
 
 fn kind(schema: &Value, definitions: &Value, depth: usize) -> Option<FieldKind> {
@@ -112,15 +145,7 @@ fn kind(schema: &Value, definitions: &Value, depth: usize) -> Option<FieldKind> 
 
 /// The name of a type in the input that would ignore unknown fields, if any.
 pub(crate) fn open_type(method: &Method) -> Option<String> {
-    let mut generator = SchemaSettings::draft2020_12().into_generator();
-    (method.input)(&mut generator);
-    let is_open = |schema: &Value| {
-        let says = |word: &&str| schema.get(word).is_some();
-        schema["type"] == "object"
-            && !["additionalProperties", "unevaluatedProperties"].iter().any(says)
-    };
-    let mut types = generator.take_definitions(true).into_iter();
-    types.find(|(_, schema)| is_open(schema)).map(|(name, _)| name)
+    Summary::of(method).open_type.clone()
 }
 
 /// Visits the properties of an object schema, including those of its subschemas.
