@@ -123,6 +123,7 @@ impl Sum {
         for (check, cases) in ran.examined {
             *sum.examined.entry(check).or_default() += cases;
         }
+        sum.overlaps.add(&ran.overlaps);
         sum.longest_outage = sum.longest_outage.max(ran.longest_outage);
         sum.stops.extend(ran.stops);
     }

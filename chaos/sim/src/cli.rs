@@ -10,13 +10,14 @@ use super::{
     campaign::{Campaign, report_speed, summary},
     child::{self, Assignment},
     faults::Fault,
+    mix::{self, Mix},
     planted::{Load, Plant},
     run,
     shrink::shrink,
 };
 
 /// Increase this whenever a seed produces a different plan. Product changes also alter runs.
-const VERSION: &str = concat!(env!("CARGO_PKG_VERSION"), "-21");
+const VERSION: &str = concat!(env!("CARGO_PKG_VERSION"), "-22");
 /// The number of machines for a run that needs them, unless `--agents` is given.
 const AGENTS: u64 = 4;
 
@@ -54,6 +55,9 @@ pub struct Sim {
     /// Number of agent machines, in addition to the replicas [default: none]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(0..=20))]
     agents: Option<u64>,
+    /// Let each seed pick half of all operations and faults, and print how often operations overlapped; implies --agents 4
+    #[arg(long, conflicts_with_all = ["operator", "data", "deaths", "failover", "snapshots", "liveness", "writes", "clients"])]
+    mixed: bool,
     /// Let an operator run jobs, drains, volumes and rollouts in two tenants; implies --agents 4 --clients 0
     #[arg(long)]
     operator: bool,
@@ -131,43 +135,58 @@ impl Sim {
         self.seed.or_else(|| plant?.catching_seed()).unwrap_or(1)
     }
 
+    /// The operator's activities.
+    fn mix(&self, seed: u64, load: Load) -> Mix {
+        if self.mixed {
+            Mix::random(seed)
+        } else if self.data || load == Load::Data {
+            Mix::DATA
+        } else if self.snapshots || load == Load::Snapshots {
+            Mix::SNAPSHOTS
+        } else if self.operator || matches!(load, Load::Operator(_)) {
+            Mix::OPERATOR
+        } else {
+            Mix::default()
+        }
+    }
+
     /// Combines the options derived from a seed with the command-line flags.
     fn options(&self, seed: u64, allowed: &[Fault], plant: Option<Plant>) -> Options {
         // A planted defect shows only under its own kind of load.
-        let load = plant.map_or(Load::Clients, |plant| plant.aim().load);
-        let is_about_data = self.data || load == Load::Data;
-        let is_about_snapshots = self.snapshots || load == Load::Snapshots;
-        let has_operator = self.operator
-            || is_about_snapshots
-            || is_about_data
-            || matches!(load, Load::Operator(_));
+        // The mixed mode keeps its own, to show which defects it finds by itself.
+        let load = plant.filter(|_| !self.mixed).map_or(Load::Clients, |plant| plant.aim().load);
+        let mix = self.mix(seed, load);
         let has_lasting_faults = self.liveness || load == Load::Liveness;
-        let needs_agents = has_operator || has_lasting_faults || load == Load::Users;
+        let needs_agents = !mix.is_empty() || has_lasting_faults || load == Load::Users;
         let agents = self.agents.unwrap_or(if needs_agents { AGENTS } else { 0 });
         let aimed = plant.and_then(Plant::faults).filter(|_| self.faults.is_none());
         let mut allowed = aimed.unwrap_or(allowed).to_vec();
-        // A restore replaces the replicas, so their members and disks are left alone.
-        allowed.retain(|fault| {
-            !is_about_data
-                || fault.needs_machines()
-                || matches!(fault, Fault::Kill | Fault::Isolate)
-        });
+        allowed.retain(|fault| mix.admits(*fault));
+        if self.mixed && self.faults.is_none() {
+            mix::choose_faults(seed, &mut allowed);
+        } else if mix == Mix::DATA {
+            // These runs spend their time on volumes, so the replicas get only simple faults.
+            allowed.retain(|fault| {
+                fault.needs_machines() || matches!(fault, Fault::Kill | Fault::Isolate)
+            });
+        }
+
         let length = Duration::from_secs(self.minutes * 60);
         let mut options = Options::with(seed, length, &allowed, agents);
-        options.is_about_data = is_about_data;
-        options.is_about_snapshots = is_about_snapshots;
-        if is_about_snapshots {
+        if self.mixed {
+            mix::thin_out(seed, &mut options.plan);
+        } else if mix == Mix::SNAPSHOTS {
             // A job needs two given nodes for several seconds. At the usual rate of faults, few would even start.
             options.plan.retain(|planned| {
                 planned.at >= Duration::from_secs(8) && planned.seed.is_multiple_of(3)
             });
         }
+        options.mix = mix;
         options.has_lasting_faults = has_lasting_faults;
         options.plant = plant;
         options.is_spoiled = self.spoil;
         options.writes = self.writes;
-        options.has_operator = has_operator;
-        if has_operator {
+        if !mix.is_empty() {
             // Consensus has its own runs. These spend their time on the modules.
             (options.replicas, options.clients) = (3, 0);
         }
@@ -182,8 +201,6 @@ impl Sim {
             _ => self.failover.then(|| Episode::of(seed)),
         };
         if options.episode.is_some() {
-            // Only an operator's machines report their volumes.
-            options.has_operator = true;
             options.plan.clear();
             (options.replicas, options.agents, options.clients) = (3, 3, 0);
         }
@@ -203,7 +220,11 @@ impl Sim {
         if (self.operator || self.data) && self.agents == Some(0) {
             return Err("--operator requires agent machines: pass --agents 1 or more".to_owned());
         }
+        if self.mixed && self.agents.is_some_and(|agents| agents < 3) {
+            return Err("--mixed requires three agent machines: pass --agents 3 or more".to_owned());
+        }
         let only_machines = !self.operator
+            && !self.mixed
             && !self.data
             && !self.snapshots
             && !self.liveness
@@ -262,6 +283,9 @@ impl Sim {
         }
         if let Some(plant) = &self.plant {
             text.push_str(&format!(" --plant {plant}"));
+        }
+        if self.mixed {
+            text.push_str(" --mixed");
         }
         if self.operator {
             text.push_str(" --operator");
@@ -327,6 +351,9 @@ impl Sim {
         let told = |seed, ran: &Ran| print!("{}", self.shown(seed, ran, false));
         let sum = self.campaign(plant).run(begun, Some(&told));
         print!("{}", summary(&sum.ran));
+        if self.mixed {
+            print!("{}", sum.ran.overlaps);
+        }
         report_speed(sum.runs, sum.ran.time, begun.elapsed().as_secs_f64());
         println!("{} of {} seeds failed", sum.failed, sum.runs);
         u8::from(sum.failed > 0)
@@ -367,6 +394,9 @@ impl Sim {
             ran.events,
             if ran.breaches.is_empty() { "passed" } else { "FAILED" }
         );
+        if self.mixed {
+            text.push_str(&format!("  activities: {}\n", Mix::random(seed)));
+        }
         for breach in ran.breaches.iter().take(8) {
             text.push_str(&format!("  {}: {}\n", breach.check, breach.message));
         }
@@ -381,6 +411,9 @@ impl Sim {
         }
         if is_whole {
             text.push_str(&summary(ran));
+            if self.mixed {
+                text.push_str(&ran.overlaps.to_string());
+            }
             for stop in &ran.stops {
                 text.push_str(&format!("  stopped: {stop}\n"));
             }

@@ -50,10 +50,12 @@ pub(crate) enum Fault {
     WriteError,
     AgentClock,
     LongIsolate,
+    MachineDeath,
+    Pair,
 }
 
 impl Fault {
-    pub(crate) const ALL: [Self; 33] = [
+    pub(crate) const ALL: [Self; 35] = [
         Self::Kill,
         Self::Power,
         Self::KillAll,
@@ -87,6 +89,8 @@ impl Fault {
         Self::WriteError,
         Self::AgentClock,
         Self::LongIsolate,
+        Self::MachineDeath,
+        Self::Pair,
     ];
 
     pub(crate) fn name(self) -> &'static str {
@@ -117,6 +121,8 @@ impl Fault {
             Self::LateReplies => "late-replies",
             Self::RashRemoval => "rash-removal",
             Self::WriteError => "write-error",
+            Self::MachineDeath => "machine-death",
+            Self::Pair => "pair",
             of_agents => agents::faults::name(of_agents),
         }
     }
@@ -159,6 +165,8 @@ impl Fault {
             Self::Decay => {
                 "a bit flips in a stopped replica's file; the replica is replaced if it does not start"
             }
+            Self::MachineDeath => "with --mixed: a machine dies or only seems to, as with --deaths",
+            Self::Pair => "with --mixed: a fault of --failover strikes a primary or its standby",
             of_agents => agents::faults::describe(of_agents),
         }
     }
@@ -169,7 +177,12 @@ impl Fault {
 
     /// Whether the fault applies only to runs with agent machines.
     pub(crate) fn needs_machines(self) -> bool {
-        self == Self::LongIsolate || agents::faults::ALL.contains(&self)
+        self == Self::LongIsolate || self.is_long() || agents::faults::ALL.contains(&self)
+    }
+
+    /// Whether the fault lasts until the default timers have run out.
+    pub(crate) fn is_long(self) -> bool {
+        matches!(self, Self::MachineDeath | Self::Pair)
     }
 
     /// The relative probability of choosing this fault.
@@ -182,6 +195,7 @@ impl Fault {
             Self::Shift | Self::Decay | Self::Misread | Self::LateReplies => 2,
             Self::SlowDisk | Self::Drift | Self::WallJump | Self::SyncError | Self::FullDisk => 1,
             Self::RashRemoval | Self::WriteError | Self::LongIsolate => 1,
+            Self::MachineDeath | Self::Pair => 1,
             of_agents => agents::faults::weight(of_agents),
         }
     }
@@ -198,16 +212,29 @@ pub(crate) struct Planned {
     pub(crate) seed: u64,
 }
 
-/// Plans a run's faults: one sequence for replicas and a separate one for machines, if any.
+/// Plans a run's faults: one sequence for replicas and, if there are machines, one for those and one of long faults.
 pub(crate) fn plan(seed: u64, length: Duration, allowed: &[Fault], agents: u64) -> Vec<Planned> {
     let (machines, replicas): (Vec<Fault>, Vec<Fault>) = allowed
         .iter()
-        .filter(|fault| agents > 0 || !fault.needs_machines())
+        .filter(|fault| !fault.is_long() && (agents > 0 || !fault.needs_machines()))
         .partition(|fault| agents::faults::ALL.contains(fault));
     let mut planned = lane(Random::part(seed, "plan"), length, &replicas);
     if agents > 0 {
         planned.extend(lane(Random::part(seed, "plan-agents"), length, &machines));
+        planned.extend(long_lane(Random::part(seed, "plan-long"), length, allowed));
         planned.sort_by_key(|planned| planned.at);
+    }
+    planned
+}
+
+/// The first fault leaves time for nodes to join and for a standby to catch up.
+fn long_lane(mut random: Random, length: Duration, allowed: &[Fault]) -> Vec<Planned> {
+    let long = Vec::from_iter(allowed.iter().copied().filter(|fault| fault.is_long()));
+    let mut at = Duration::from_millis(random.within(12_000, 30_000));
+    let mut planned = vec![];
+    while at < length && !long.is_empty() {
+        planned.push(Planned { at, fault: long[random.index(long.len())], seed: random.next() });
+        at += Duration::from_millis(random.within(15_000, 60_000));
     }
     planned
 }
@@ -241,7 +268,13 @@ pub(crate) async fn carry_out(world: Arc<World>, plan: Vec<Planned>, length: Dur
         world_sleep(planned.at.saturating_sub(now())).await;
         world.nodes.note(&[7, planned.seed]);
         let doing = strike(world.clone(), planned.fault, Random::part(planned.seed, "fault"));
-        world.nodes.clone().spawn(0, doing.boxed());
+        // A change of members must not continue in a restored cluster, which uses the same ids.
+        let is_membership =
+            matches!(planned.fault, Fault::Replace | Fault::Shift | Fault::RashRemoval);
+        match is_membership {
+            true => world.spawn_in_epoch(doing),
+            false => world.nodes.spawn(0, doing.boxed()),
+        }
     }
 }
 
@@ -282,6 +315,8 @@ async fn strike(world: Arc<World>, fault: Fault, random: Random) {
         Fault::LateReplies => late::replies(strike.world).await,
         Fault::RashRemoval => members::rash_removal(strike.world).await,
         Fault::Shift => members::shift(strike.world, strike.random).await,
+        Fault::MachineDeath => agents::deaths::strike(strike.world, strike.random).await,
+        Fault::Pair => agents::failover::strike(strike.world, strike.random).await,
         of_agents => agents::faults::strike(strike.world, of_agents, strike.random).await,
     }
 }

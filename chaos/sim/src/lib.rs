@@ -7,7 +7,8 @@
 //!
 //! 1. `world` starts the replicas, and restarts those that die.
 //! 2. `clients` and `chores` generate load, and `record` holds the clients' history. If the run has agents, `agents`
-//!    adds the product's modules, gateway and agent, with simulated users.
+//!    adds the product's modules, gateway and agent, with simulated users, or with an operator whose activities
+//!    `mix` chooses.
 //! 3. `faults` injects the faults that it planned from the seed, while `observer` checks each replica as it runs.
 //! 4. With `--liveness`, `liveness` adds faults that do not heal, and the cluster must serve through them.
 //! 5. The faults end, and the cluster must converge. `judge` then checks the history and the final state.
@@ -32,6 +33,7 @@ mod late;
 mod leases;
 mod liveness;
 mod members;
+mod mix;
 mod observer;
 mod pace;
 mod past;
@@ -65,9 +67,10 @@ use palisade_state::{View, wall_clock};
 
 pub use self::cli::{Sim, fault_list};
 use self::{
-    agents::{Fleet, User, failover::Episode},
+    agents::{Fleet, Overlaps, User, failover::Episode},
     clients::Client,
     faults::Planned,
+    mix::{Activity, Mix},
     nodes::{Entered, Nodes, lock, now},
     planted::{Load, Plant},
     record::Record,
@@ -217,12 +220,8 @@ pub(crate) struct Options {
     pub(crate) writes: Option<u64>,
     /// The number of agent machines. With 0, only replicas run.
     pub(crate) agents: u64,
-    /// Whether the operator uses the machines, in place of the users.
-    pub(crate) has_operator: bool,
-    /// Whether the operator only looks after databases, and restores the cluster.
-    pub(crate) is_about_data: bool,
-    /// Whether the operator only takes and restores the snapshots of one app.
-    pub(crate) is_about_snapshots: bool,
+    /// What the operator does, in place of the users.
+    pub(crate) mix: Mix,
     /// Whether the scenario of dead machines takes the place of the users and the plan.
     pub(crate) is_about_deaths: bool,
     /// Whether faults that never heal follow the plan.
@@ -258,9 +257,7 @@ impl Options {
             clients,
             writes: None,
             agents,
-            has_operator: false,
-            is_about_data: false,
-            is_about_snapshots: false,
+            mix: Mix::default(),
             is_about_deaths: false,
             has_lasting_faults: false,
             episode: None,
@@ -294,6 +291,8 @@ pub(crate) struct Ran {
     pub(crate) died_at: BTreeMap<&'static str, u64>,
     /// How many cases each check examined, of those that count them.
     pub(crate) examined: BTreeMap<&'static str, u64>,
+    /// How often each pair of operations began to overlap.
+    pub(crate) overlaps: Overlaps,
     /// The longest time without service during lasting faults.
     pub(crate) longest_outage: Duration,
     /// Why replicas stopped by themselves.
@@ -427,20 +426,21 @@ impl Ending {
 
 /// Adds agent machines to the world and starts their users.
 fn settle(options: &Options, world: &Arc<World>, stop: &Arc<AtomicBool>, working: &Arc<AtomicU64>) {
-    let fleet = Fleet::found(world, options.seed, options.agents, options.has_operator);
+    // Only an operator's machines report their volumes, which a pair needs too.
+    let has_operator = !options.mix.is_empty() || options.episode.is_some();
+    let fleet = Fleet::found(world, options.seed, options.agents, has_operator);
     world.has(fleet.clone());
     world.nodes.spawn(0, fleet.clone().keep().boxed());
     if options.is_about_deaths {
         return fleet.has_default_timers.store(true, Ordering::Relaxed);
     }
     if options.episode.is_some() {
+        fleet.has_default_timers.store(true, Ordering::Relaxed);
         return fleet.use_pairs();
     }
-    fleet.has_default_timers.store(options.has_lasting_faults, Ordering::Relaxed);
-    if options.is_about_data {
-        fleet.ledger.keep();
-    }
-    if options.has_operator {
+    let has_default_timers = options.has_lasting_faults || options.mix.has(Activity::Deaths);
+    fleet.has_default_timers.store(has_default_timers, Ordering::Relaxed);
+    if has_operator {
         let kind = match options.plant.map(|plant| plant.aim().load) {
             Some(Load::Operator(kind)) => kind,
             _ => None,
@@ -449,7 +449,7 @@ fn settle(options: &Options, world: &Arc<World>, stop: &Arc<AtomicBool>, working
             seed: options.seed,
             length: options.length,
             kind,
-            is_about_snapshots: options.is_about_snapshots,
+            mix: options.mix,
         };
         return agents::operator::start(world, &fleet, plan, stop, working);
     }
@@ -582,6 +582,7 @@ fn measured(world: &World, records: &[Record], breaches: Vec<Breach>) -> Ran {
         recalled: past::Recalled::default(),
         died_at: state.died_at.clone(),
         examined: world.eyes.examined(),
+        overlaps: world.fleet().map(|fleet| fleet.overlaps()).unwrap_or_default(),
         longest_outage: Duration::ZERO,
         stops: world.stops(),
     }

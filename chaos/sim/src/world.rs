@@ -3,8 +3,11 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    future::poll_fn,
     path::PathBuf,
+    pin::pin,
     sync::{Arc, Mutex, MutexGuard, OnceLock},
+    task::{Context, Poll},
     time::Duration,
 };
 
@@ -338,21 +341,50 @@ impl World {
         }
     }
 
+    /// How often the cluster has been restored.
+    pub(crate) fn epoch(&self) -> u64 {
+        self.state().epoch
+    }
+
+    /// Runs `work`, but takes no further step of it once the cluster has been restored. Returns whether it has finished.
+    pub(crate) async fn within_epoch(&self, work: impl Future<Output = ()>) -> bool {
+        let (epoch, mut work) = (self.epoch(), pin!(work));
+        let step = |context: &mut Context<'_>| match self.epoch() == epoch {
+            true => work.as_mut().poll(context).map(|()| true),
+            false => Poll::Ready(false),
+        };
+        poll_fn(step).await
+    }
+
+    /// Starts a task that ends with the epoch.
+    pub(crate) fn spawn_in_epoch(
+        self: &Arc<Self>,
+        work: impl Future<Output = ()> + Send + 'static,
+    ) {
+        let world = self.clone();
+        self.nodes.spawn(0, async move { _ = world.within_epoch(work).await }.boxed());
+    }
+
     /// The supervisor does this itself, so that no replica is starting meanwhile.
     fn begin_epoch(&self) {
         let Some(backup) = self.state().backup.take() else { return };
         self.tear_down();
         self.eyes.begin_epoch();
-        self.fleet().inspect(|fleet| fleet.begin_epoch());
+        let epoch = self.epoch() + 1;
+        self.fleet().inspect(|fleet| fleet.begin_epoch(epoch));
         let state = &mut *self.state();
-        state.epoch += 1;
+        (state.epoch, state.spoilt) = (epoch, None);
         *lock(&self.net.first_life) = state.next_life;
         match restore::disks(&backup, state.epoch, &self.members()) {
             Err(error) => self.eyes.breach("start", format!("the restore fails: {error}")),
             Ok(disks) => {
-                for (place, files) in state.places.values_mut().zip(disks) {
-                    (place.disk, place.start_at) =
-                        (SimDisk::new(files, state.random.clone()), Some(now()));
+                // The restored cluster has the first members again, whichever had replaced them.
+                state.places.clear();
+                for (id, files) in (1..).zip(disks) {
+                    let disk = SimDisk::new(files, state.random.clone());
+                    state
+                        .places
+                        .insert(id, Place::new(disk, Some(now()), &format!("replica-{id}:1")));
                 }
             }
         }
@@ -433,7 +465,7 @@ impl World {
         let port = NodePort { nodes: self.nodes.clone(), life, eyes: self.eyes.clone() };
         let rt: Rt = Arc::new(port);
         let wires = wire::Wires { net: self.net.clone(), node: id, life };
-        let epoch = self.state().epoch;
+        let epoch = self.epoch();
         let options = ReplicaOptions {
             dir: PathBuf::from("/data"),
             disk: Disk::simulated(Arc::new(disk)),
@@ -473,8 +505,7 @@ impl World {
     fn repair(self: &Arc<Self>, id: u64) {
         self.state().places.remove(&id);
         let random = Random::part(self.seed, &format!("repair-{id}"));
-        let repairing = members::repair(self.clone(), id, random);
-        self.nodes.spawn(0, repairing.boxed());
+        self.spawn_in_epoch(members::repair(self.clone(), id, random));
     }
 
     fn begin(&self, id: u64) -> Option<(Incarnation, SimDisk)> {
@@ -575,7 +606,7 @@ impl World {
             }
         };
         self.nodes.spawn(life, asked.boxed());
-        let limit = std::pin::pin!(world_sleep(ASK_LIMIT));
+        let limit = pin!(world_sleep(ASK_LIMIT));
         let value = match futures::future::select(answered, limit).await {
             futures::future::Either::Left((value, _)) => value.ok(),
             futures::future::Either::Right(_) => None,

@@ -10,12 +10,13 @@ use palisade_provider::{
     self as provider, Call, Class, Client, Config, CreateRequest, Definition, Install, Kind, Offer,
     OfferQuery, Provider, ProviderContext, Result, async_trait, capability,
 };
-use palisade_state::Rt;
+use palisade_state::{Rt, Store};
 
 use super::{
     super::nodes::now,
     Fleet,
     machine::{Machine, Tenure},
+    rows,
 };
 
 /// The provider's id.
@@ -109,7 +110,16 @@ impl Fleet {
         Some(machine)
     }
 
-    fn take_back(&self, machine: &Machine) {
+    /// Whether a machine is rented, and the cluster's newest state has no record of that.
+    pub(super) fn is_orphan(&self, machine: &Machine) -> bool {
+        let Some((rented, (_, replica))) = listed(machine).zip(self.newest_replica()) else {
+            return false;
+        };
+        let records = rows::all(&replica.view(), "machines");
+        !records.iter().any(|(_, record)| record["key"] == rented.key)
+    }
+
+    pub(super) fn take_back(&self, machine: &Machine) {
         self.nodes.tell(|| format!("{} is returned to its provider", machine.name));
         self.check_return(machine);
         self.end_agent(machine, Duration::MAX / 4);

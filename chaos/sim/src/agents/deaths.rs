@@ -111,6 +111,20 @@ pub(crate) async fn run(world: Arc<World>, seed: u64, length: Duration) {
     }
 }
 
+/// Plays any episode on any machine, beside other faults. The times mean nothing then, so it checks none.
+pub(crate) async fn strike(world: Arc<World>, mut random: Random) {
+    let Some(fleet) = world.fleet() else { return };
+    let machines = fleet.own_machines();
+    let victim = &machines[random.index(machines.len())];
+    let episodes: &[Episode] = if random.coin() { &DEATHS } else { &LOOKALIKES };
+    let episode = episodes[random.index(episodes.len())];
+
+    let scenario = Scenario { world, fleet };
+    scenario.strike(episode, victim).await;
+    world_sleep(FAULT + Duration::from_millis(random.below(25_000))).await;
+    crate::end_faults(&scenario.world);
+}
+
 fn instances_on(machine: &Machine) -> usize {
     let state = machine.state();
     state.procs.values().filter(|proc| proc.runs() && proc.spec.workload == STEADY).count()
@@ -190,8 +204,6 @@ impl Scenario {
     async fn play(&self, episode: Episode) {
         let busiest = self.fleet.machines().max_by_key(|machine| instances_on(machine)).cloned();
         let Some(victim) = busiest else { return };
-        self.fleet.nodes.tell(|| format!("{}: {episode:?}", victim.name));
-
         let replica = self.replica_of(&victim);
         self.strike(episode, &victim).await;
         if DEATHS.contains(&episode) {
@@ -203,13 +215,13 @@ impl Scenario {
             self.expect_no_loss(episode).await;
         }
 
-        victim.state().drops_probes = false;
         self.world.net.mend_all();
         self.world.start_all();
         self.fleet.end_faults(&self.world.ids());
     }
 
     async fn strike(&self, episode: Episode, victim: &Machine) {
+        self.fleet.nodes.tell(|| format!("{}: {episode:?}", victim.name));
         let others = self.others(victim);
         let life = victim.state().life;
         match episode {

@@ -20,7 +20,7 @@ use super::{
         nodes::{lock, now},
         runtime::world_sleep,
     },
-    checks::RELEASE,
+    checks::{RELEASE, ledger},
     driver::Rig,
     machine::Machine,
     programs::variable,
@@ -63,17 +63,19 @@ impl Rig {
     pub(super) fn open_volumes(&self, spec: &InstanceSpec) -> Result<(), Problem> {
         for mount in spec.mounts.iter().filter(|mount| mount.volume.starts_with("vol_")) {
             let found = self.machine.state().volumes.get(&mount.volume).cloned();
-            // A restored cluster relies on all of the agent's refusals. In other runs, some could hide a fault.
-            let is_strict = self.fleet.may_be_restored();
-            let is_gone = mount.must_exist
-                && (is_strict || self.machine.state().removed.contains(&mount.volume));
-            if is_strict && self.machine.user_of(&mount.volume).is_some() {
+            // A cluster that has lost records relies on the agent's refusals. Elsewhere, they could hide a fault.
+            let is_guarded = ledger::is_database(spec) || self.fleet.is_paired(spec);
+            let may_be_missing = is_guarded
+                || self.fleet.epoch() > 0
+                || self.machine.state().removed.contains(&mount.volume);
+            let is_gone = mount.must_exist && may_be_missing;
+            if is_guarded && self.machine.user_of(&mount.volume).is_some() {
                 return Err(Problem::new("VOLUME_IN_USE", "another instance runs with it"));
             } else if found.as_ref().map_or(is_gone, |one| one.disk.trash_ms.is_some()) {
                 return Err(Problem::new("VOLUME_MISSING", "it is missing or in the trash"));
             }
             let mut one = found.unwrap_or_default();
-            if self.fleet.has_pairs() {
+            if self.fleet.is_paired(spec) {
                 if mount.must_exist && one.contents.live.is_none() {
                     return Err(Problem::new("VOLUME_MISSING", "it is a standby"));
                 }
@@ -104,7 +106,8 @@ impl Rig {
         else {
             return Ok(false);
         };
-        let is_in_use = is_last && self.fleet.ledger.is_kept() && home.user_of(source).is_some();
+        let is_guarded = home.state().volumes.get(source).is_some_and(ledger::holds_database);
+        let is_in_use = is_last && is_guarded && home.user_of(source).is_some();
         if home.state().life == 0 || is_in_use {
             return Err(Problem::new("UNAVAILABLE", "the source is away or in use"));
         }
@@ -112,10 +115,12 @@ impl Rig {
         if copy.disk.is_current() || copy.disk.is_replaced() {
             return Err(Problem::new("INVALID_STATE", "the volume has been used"));
         }
-        (copy.disk.generations, copy.data) = match home.state().volumes.get_mut(source) {
-            Some(original) if is_last => (original.disk.hand_over(), original.data.clone()),
-            _ => Default::default(),
-        };
+        (copy.disk.generations, copy.data) = Default::default();
+        if is_last && let Some(original) = home.state().volumes.get_mut(source) {
+            (copy.disk.generations, copy.data) = (original.disk.hand_over(), original.data.clone());
+            copy.files.release.clone_from(&original.files.release);
+            copy.contents.live = original.contents.live;
+        }
         self.machine.state().volumes.insert(id.to_owned(), copy);
         Ok(true)
     }

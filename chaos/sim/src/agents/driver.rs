@@ -112,7 +112,10 @@ impl Rig {
             }
         }
         for other in self.fleet.machines().filter(|other| other.number != self.machine.number) {
-            if other.state().procs.get(id).is_some_and(Proc::runs) {
+            // A restored cluster may place an instance that had no node yet in its backup.
+            let state = other.state();
+            let is_known = |proc: &Proc| proc.epoch == self.fleet.epoch();
+            if state.procs.get(id).is_some_and(|proc| proc.runs() && is_known(proc)) {
                 let name = &other.name;
                 self.breach("A1", format!("{id} is started while it runs on {name}"));
             }
@@ -130,7 +133,7 @@ impl Rig {
                 && Fence::of(spec.fence.as_ref()) == proc.fence
         });
         // A lease can end whatever the spec says. `HA-5` checks those stops.
-        let may_stop = self.machine.is_cut_off(id) || self.fleet.has_pairs();
+        let may_stop = self.machine.is_cut_off(id) || self.fleet.is_paired(&proc.spec);
         if is_wanted && proc.stop_asked.is_none() && !may_stop {
             self.breach(
                 "A2",

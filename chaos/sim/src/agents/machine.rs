@@ -42,6 +42,8 @@ pub(crate) struct Proc {
     pub(crate) stop_asked: Option<StopAsked>,
     /// An agent has called for its stop.
     pub(crate) is_leaving: bool,
+    /// The epoch of the node spec that it was started from.
+    pub(crate) epoch: u64,
     /// When this run's process started.
     pub(crate) since: Duration,
     signal: SignalName,
@@ -59,6 +61,7 @@ impl Proc {
             process: Process::Prepared,
             stop_asked: None,
             is_leaving: false,
+            epoch: 0,
             since: now(),
             signal: SignalName::parse(&spec.stop_signal).unwrap_or_default(),
             grace: Duration::from_millis(spec.stop_grace_ms),
@@ -161,6 +164,7 @@ pub(crate) struct State {
     pub(crate) fault: Option<FaultKind>,
     /// Its firewall drops the probes of other nodes.
     pub(crate) drops_probes: bool,
+    pub(crate) contact: super::checks::Contact,
     /// Its agent cannot open a session, although its other calls get through.
     pub(crate) opens_no_session: bool,
     pub(crate) peer_port: Option<super::failover::PeerPort>,
@@ -170,6 +174,13 @@ pub(crate) struct State {
     pub(crate) wall_off_ms: i64,
     pub(crate) random: Random,
     next_pid: u32,
+}
+
+impl State {
+    /// The newest epoch of which the machine has a spec.
+    pub(crate) fn epoch(&self) -> u64 {
+        self.spec.as_ref().map_or(0, |spec| Fence::of(spec.fence.as_ref()).epoch)
+    }
 }
 
 /// A simulated agent machine.
@@ -210,6 +221,7 @@ impl Machine {
             is_full: false,
             fault: None,
             drops_probes: false,
+            contact: Default::default(),
             opens_no_session: false,
             peer_port: None,
             shutdown: None,
@@ -268,6 +280,12 @@ impl Machine {
         (state.earlier_nodes, state.may_join) = (state.earlier_nodes + 1, false);
     }
 
+    /// Whether it has left an earlier node, and has no spec of its new one yet.
+    pub(crate) fn is_joining_again(&self) -> bool {
+        let state = self.state();
+        state.earlier_nodes > 0 && state.spec.is_none()
+    }
+
     pub(crate) fn inventory(&self) -> Inventory {
         let variants = |driver| Level::ALL.map(|level| level.name(driver));
         let capabilities = [
@@ -319,7 +337,8 @@ impl Machine {
     /// Records that the driver created an instance's directory.
     pub(crate) fn prepare(&self, id: &str, proc: Proc) {
         let mut state = self.state();
-        state.procs.insert(id.to_owned(), proc);
+        let epoch = state.epoch();
+        state.procs.insert(id.to_owned(), Proc { epoch, ..proc });
         drop(state);
         self.changed.notify_waiters();
     }

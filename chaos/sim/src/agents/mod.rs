@@ -45,7 +45,7 @@ use std::{
     collections::BTreeMap,
     sync::{
         Arc, Mutex, OnceLock,
-        atomic::{AtomicBool, AtomicU32, Ordering},
+        atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering},
     },
     time::Duration,
 };
@@ -55,13 +55,13 @@ use palisade_api::LocalApi;
 use palisade_contract::Context;
 use palisade_state::{Rt, Store, View};
 
-pub(super) use self::users::User;
 use self::{
     checks::Checks,
     judge::Book,
     machine::{Machine, Proc, Tenure},
     replica::Held,
 };
+pub(super) use self::{checks::Overlaps, users::User};
 use super::{
     net::Net,
     nodes::{Incarnation, Nodes, lock},
@@ -96,8 +96,12 @@ pub(crate) struct Fleet {
     pub(crate) has_operator: bool,
     /// Whether the replicas run with the product's heartbeat and grace period, in place of short ones.
     pub(crate) has_default_timers: AtomicBool,
-    /// Whether its volumes have standbys, and the journal is kept.
+    /// Whether a database has a standby, and the journal is kept.
     has_pairs: AtomicBool,
+    /// Whether the operator's checks read the cluster's state.
+    is_observed: AtomicBool,
+    /// How often the cluster has been restored.
+    epoch: AtomicU64,
     journal: Mutex<failover::Journal>,
     /// Includes the machines that the provider has for rent.
     machines: Vec<Arc<Machine>>,
@@ -127,6 +131,8 @@ impl Fleet {
             has_operator,
             has_default_timers: AtomicBool::new(false),
             has_pairs: AtomicBool::new(false),
+            is_observed: AtomicBool::new(false),
+            epoch: AtomicU64::new(0),
             journal: Mutex::default(),
             machines: (1..=count).map(machine).chain(rentable.map(for_rent)).collect(),
             lives: AtomicU32::new(FIRST_INCARNATION),
@@ -145,9 +151,13 @@ impl Fleet {
         self.machines.iter().filter(move |machine| is_here(&machine.state().tenure))
     }
 
-    /// Prepares a run with `--failover`.
+    /// The machines that are not rented.
+    fn own_machines(&self) -> Vec<Arc<Machine>> {
+        self.machines().filter(|machine| machine.state().tenure == Tenure::Owned).cloned().collect()
+    }
+
+    /// Prepares a run in which a database has a standby.
     pub(crate) fn use_pairs(&self) {
-        self.has_default_timers.store(true, Ordering::Relaxed);
         self.has_pairs.store(true, Ordering::Relaxed);
     }
 
@@ -155,9 +165,20 @@ impl Fleet {
         self.has_pairs.load(Ordering::Relaxed)
     }
 
-    /// Whether the cluster's records can go back, which most of the operator's checks do not allow for.
-    fn may_be_restored(&self) -> bool {
-        self.ledger.is_kept() || self.has_pairs()
+    fn is_observed(&self) -> bool {
+        self.is_observed.load(Ordering::Relaxed)
+    }
+
+    fn epoch(&self) -> u64 {
+        self.epoch.load(Ordering::Relaxed)
+    }
+
+    /// How long a node without a session keeps its instances.
+    fn grace_period(&self) -> Duration {
+        match self.has_default_timers.load(Ordering::Relaxed) {
+            true => replica::NODE_LOST_DEFAULT,
+            false => replica::NODE_LOST,
+        }
     }
 
     fn next_life(&self) -> Incarnation {
@@ -201,8 +222,10 @@ impl Fleet {
     }
 
     /// Forgets what it has seen of the old cluster.
-    pub(crate) fn begin_epoch(&self) {
+    pub(crate) fn begin_epoch(&self, epoch: u64) {
+        self.epoch.store(epoch, Ordering::Relaxed);
         *lock(&self.book) = Book::default();
+        self.rewind_checks();
     }
 
     /// Checks a replica's view.
@@ -229,13 +252,13 @@ impl Fleet {
     /// The violations once the cluster is idle.
     pub(crate) fn unsettled(&self, view: &View) -> Vec<super::Breach> {
         self.look(view);
-        if self.may_be_restored() {
-            return checks::ledger::unlisted(self);
-        }
         let mut unsettled = match self.has_operator {
-            true => self.unsettled_by_operator(view),
+            true => checks::ledger::unlisted(self),
             false => judge::unsettled(&self.machines, view),
         };
+        if self.is_observed() {
+            unsettled.extend(self.unsettled_by_operator(view));
+        }
         unsettled.extend(lock(&self.book).orders.unsettled(&self.machines, view));
         unsettled
     }
@@ -296,6 +319,7 @@ impl Fleet {
                 state.is_full = false;
                 state.fault = None;
                 state.opens_no_session = false;
+                state.drops_probes = false;
                 state.start_at = state.start_at.map(|at| at.min(super::nodes::now()));
                 state.life
             };

@@ -69,7 +69,9 @@ impl Addresses {
         let mut running: BTreeMap<String, String> = BTreeMap::new();
         for machine in fleet.machines() {
             let name = &machine.name;
-            let Some((generation, plan)) = plan_of(machine) else {
+            // A restored cluster cannot know the addresses in a plan that is newer than its backup.
+            let is_current = machine.state().epoch() == fleet.epoch();
+            let Some((generation, plan)) = plan_of(machine).filter(|_| is_current) else {
                 self.known.remove(name);
                 continue;
             };

@@ -36,7 +36,7 @@ use super::{
 
 /// How long a node without a session keeps its instances.
 pub(crate) const NODE_LOST: Duration = Duration::from_secs(6);
-const NODE_LOST_DEFAULT: Duration = Duration::from_secs(30);
+pub(super) const NODE_LOST_DEFAULT: Duration = Duration::from_secs(30);
 const HEARTBEAT: Duration = Duration::from_secs(1);
 const RETRY: Duration = Duration::from_millis(50);
 /// Wall time when the simulated certificates were made.
@@ -177,12 +177,11 @@ async fn serves(
     store: SharedStore,
 ) -> Result<(), Error> {
     let pki = pki().map_err(Error::internal)?;
-    let (node_lost, gateway) = if fleet.has_default_timers.load(Ordering::Relaxed) {
-        (NODE_LOST_DEFAULT, GatewayOptions::default())
-    } else {
-        (NODE_LOST, GatewayOptions { heartbeat: HEARTBEAT })
+    let gateway = match fleet.has_default_timers.load(Ordering::Relaxed) {
+        true => GatewayOptions::default(),
+        false => GatewayOptions { heartbeat: HEARTBEAT },
     };
-    let settings = Settings { version: "sim", bootstrap: None, node_lost };
+    let settings = Settings { version: "sim", bootstrap: None, node_lost: fleet.grace_period() };
     let more = vec![
         chores::household(rt.clone()),
         test_commands::module(),

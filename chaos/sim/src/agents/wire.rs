@@ -66,11 +66,11 @@ impl Transport for Rig {
     fn probe(&self, address: String) -> BoxFuture<'static, Probe> {
         let mut link = self.link(&address);
         let name = address.split_once(".sim:").map(|(name, _)| name);
-        let mut answers = true;
-        if let Some(machine) =
-            self.fleet.machines().find(|machine| Some(machine.name.as_str()) == name)
-        {
-            let state = machine.state();
+        let target = self.fleet.machines().find(|one| Some(one.name.as_str()) == name).cloned();
+        let (mut answers, sent) = (true, crate::nodes::now());
+        if let Some(machine) = &target {
+            let mut state = machine.state();
+            state.contact.probed(sent);
             link.to = machine.number;
             answers = state.boot > 0 && !state.drops_probes;
         }
@@ -78,6 +78,9 @@ impl Transport for Rig {
             // A refusal is an answer too, so only a firewall that drops packets matters.
             link.admits(false).await;
             if answers && link.cross().await && link.back().cross().await {
+                if let Some(machine) = target {
+                    machine.state().contact.answered(sent);
+                }
                 return Probe::Answered;
             }
             std::future::pending().await
@@ -226,6 +229,7 @@ impl Rig {
                         }) = item
                         {
                             fleet.check_current(replica, &machine);
+                            machine.state().contact.acknowledged();
                         }
                         if let Ok(Down { msg: Some(down::Msg::NodeSpec(message)) }) = item
                             && let Some(view) = fleet.view_of(replica)

@@ -36,12 +36,16 @@ struct Volume {
 const LATE_START: Duration = Duration::from_secs(5);
 
 /// A machine on which a workload has used its host path.
-struct Home {
+#[derive(Clone)]
+pub(super) struct Home {
     machine: String,
     node: String,
     since: Duration,
     is_written: bool,
 }
+
+/// By workload and incarnation, the oldest first. No node reports its host paths, so a restore forgets the newer ones.
+pub(super) type Homes = BTreeMap<(Key, String), Vec<Home>>;
 
 pub(crate) struct Data {
     eyes: Arc<Observer>,
@@ -50,8 +54,9 @@ pub(crate) struct Data {
     /// The first volume from which each copy descends, by id.
     origins: BTreeMap<String, String>,
     starts: u64,
-    /// By workload and incarnation, the oldest first.
-    homes: BTreeMap<(Key, String), Vec<Home>>,
+    pub(super) homes: Homes,
+    /// The machines that a restored cluster has not known. It may have started their volumes again, empty.
+    pub(super) forgotten: BTreeSet<String>,
     /// When each workload was last scaled.
     scaled: BTreeMap<Key, Duration>,
     /// The ids of volumes, and the names of tenants, whose data the operator has asked to delete.
@@ -66,6 +71,7 @@ impl Data {
             origins: BTreeMap::new(),
             starts: 0,
             homes: BTreeMap::new(),
+            forgotten: BTreeSet::new(),
             scaled: BTreeMap::new(),
             released: BTreeSet::new(),
         }
@@ -75,7 +81,7 @@ impl Data {
         self.origins.get(id).map_or(id, String::as_str)
     }
 
-    fn is_released(&self, id: &str) -> bool {
+    pub(crate) fn is_released(&self, id: &str) -> bool {
         self.released.iter().any(|other| self.origin(other) == self.origin(id))
     }
 
@@ -105,6 +111,18 @@ impl Data {
             || self.homes.values().flatten().any(|home| home.machine == machine && home.is_written)
     }
 
+    /// A machine's node is removed by force, so its instances may start elsewhere.
+    pub(super) fn give_up_host_paths(&mut self, machine: &str) {
+        self.homes.retain(|_, homes| homes.iter().all(|home| home.machine != machine));
+    }
+
+    /// The operator deletes a rented machine that the cluster has no record of.
+    pub(crate) fn discard(&mut self, machine: &str) {
+        let volumes = self.volumes.iter().filter(|(_, volume)| volume.machine == machine);
+        self.released.extend(Vec::from_iter(volumes.map(|(id, _)| id.clone())));
+        self.give_up_host_paths(machine);
+    }
+
     /// A workload is scaled. If it only reads its host path, its next instance may go to any node.
     pub(crate) fn unpin(&mut self, key: &Key) {
         self.scaled.insert(key.clone(), now());
@@ -112,10 +130,10 @@ impl Data {
 
     pub(super) fn begun(&mut self, new: &Process, moves: &Moves, losses: &Losses) {
         for mount in &new.spec.mounts {
-            if mount.volume.is_empty() {
-                self.mount_host_path(new, mount, moves, losses);
-            } else {
+            if !mount.volume.is_empty() {
                 self.mount_volume(new, mount);
+            } else if !new.is_forgotten {
+                self.mount_host_path(new, mount, moves, losses);
             }
         }
     }
@@ -123,6 +141,11 @@ impl Data {
     fn mount_volume(&mut self, new: &Process, mount: &Mount) {
         let (tenant, name) = (new.key().0, mount.volume_name.clone());
         let is_named = |(_, one): &(&String, &Volume)| one.tenant == tenant && one.name == name;
+        if !mount.must_exist && !self.volumes.contains_key(&mount.volume) {
+            let unknown = self.kept().filter(is_named);
+            let unknown = unknown.filter(|(_, one)| self.forgotten.contains(&one.machine));
+            self.released.extend(Vec::from_iter(unknown.map(|(id, _)| id.clone())));
+        }
         let newest = self.kept().filter(is_named).map(|(_, one)| one).max_by_key(|one| one.version);
         if let Some(data) = newest.filter(|_| !self.is_released(&mount.volume)) {
             let own = self.volumes.get(&mount.volume).filter(|own| own.machine == new.machine);

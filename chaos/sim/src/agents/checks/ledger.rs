@@ -1,15 +1,15 @@
-//! What was last written to each volume, whatever the cluster's records say. Only a run with `--data` keeps it.
+//! What was last written to each volume, whatever the cluster's records say.
 //!
 //! The user consents to two losses. Removing a node by force lets a cluster that does not know its volume start an empty
 //! one, which begins another *branch* of that name. `volume switch` accepts a disk that went back. Deleting a volume
 //! is no consent to an empty one that a restored cluster creates.
+//!
+//! Every writer must get the newest data of its branch. Empty starts and deletions are checked here only for the
+//! [`DATABASES`], whose owner never wants to lose anything. `data` checks those of the tenants, who do.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::{
-        Mutex,
-        atomic::{AtomicBool, Ordering},
-    },
+    sync::Mutex,
     time::Duration,
 };
 
@@ -25,14 +25,34 @@ use super::super::{
     Fleet,
     disks::Directory,
     driver::Rig,
+    programs::variable,
 };
+use super::TENANT;
+
+/// The workloads of [`Activity::Databases`](crate::mix::Activity::Databases).
+pub(crate) const DATABASES: [&str; 2] = ["orders", "stock"];
+
+pub(crate) fn is_database(spec: &InstanceSpec) -> bool {
+    DATABASES.contains(&spec.workload.as_str())
+}
+
+fn is_of_database(branch: &str) -> bool {
+    DATABASES.iter().any(|database| branch.starts_with(&full_name("", database)))
+}
+
+pub(crate) fn holds_database(directory: &Directory) -> bool {
+    is_of_database(&directory.data.0)
+}
+
+fn full_name(tenant: &str, volume: &str) -> String {
+    format!("{tenant}/{volume}")
+}
 
 #[derive(Default)]
 pub(crate) struct Ledger {
-    is_kept: AtomicBool,
     /// The number of starts, by branch.
     starts: Mutex<BTreeMap<String, u64>>,
-    /// The branch that was last written, by the volume's name.
+    /// The branch that was last written, by the volume's [full name](full_name).
     served: Mutex<BTreeMap<String, String>>,
     /// The machines whose nodes the operator has removed by force.
     given_up: Mutex<BTreeSet<String>>,
@@ -43,14 +63,6 @@ pub(crate) struct Ledger {
 }
 
 impl Ledger {
-    pub(crate) fn keep(&self) {
-        self.is_kept.store(true, Ordering::Relaxed);
-    }
-
-    pub(crate) fn is_kept(&self) -> bool {
-        self.is_kept.load(Ordering::Relaxed)
-    }
-
     pub(crate) fn name(&self, id: &str) {
         lock(&self.named).insert(id.to_owned());
     }
@@ -63,13 +75,23 @@ impl Ledger {
         lock(&self.starts).get(&one.data.0) == Some(&one.data.1)
     }
 
+    /// Whether a directory has the last write to a volume of this name.
+    pub(crate) fn was_served_last(&self, tenant: &str, name: &str, one: &Directory) -> bool {
+        lock(&self.served).get(&full_name(tenant, name)) == Some(&one.data.0) && self.is_newest(one)
+    }
+
+    pub(crate) fn is_given_up(&self, machine: &str) -> bool {
+        lock(&self.given_up).contains(machine)
+    }
+
     pub(crate) fn give_up(&self, machine: &str) {
         lock(&self.given_up).insert(machine.to_owned());
     }
 
-    /// How often a volume has started empty in place of one that was given up.
+    /// How often a database has started empty in place of one that was given up.
     pub(crate) fn fresh_starts(&self) -> usize {
-        lock(&self.starts).len() - lock(&self.served).len()
+        let branches = lock(&self.starts).keys().filter(|one| is_of_database(one)).count();
+        branches - lock(&self.served).values().filter(|one| is_of_database(one)).count()
     }
 
     pub(crate) fn roll_back(&self, image: &Directory) {
@@ -98,23 +120,26 @@ impl Ledger {
         mount: &Mount,
         directory: &Directory,
     ) -> (String, u64) {
-        if !self.is_kept() {
+        // A takeover may lose writes, so a pair has a journal in place of this.
+        if rig.fleet.is_paired(spec) {
             return Default::default();
         }
+        let name = full_name(variable(spec, TENANT), &mount.volume_name);
         let branch = if directory.data.0.is_empty() {
-            self.check_empty(rig, mount);
-            format!("{}#{}", mount.volume_name, lock(&self.starts).len())
+            if is_database(spec) {
+                self.check_empty(rig, &name, mount);
+            }
+            format!("{name}#{}", lock(&self.starts).len())
         } else {
             self.check_age(rig, spec, directory);
             directory.data.0.clone()
         };
-        lock(&self.served).insert(mount.volume_name.clone(), branch.clone());
+        lock(&self.served).insert(name, branch.clone());
         self.advance(&branch)
     }
 
     /// `VOL-12`: only a new volume starts empty, and only if the data of its name is on a machine that was given up.
-    fn check_empty(&self, rig: &Rig, mount: &Mount) {
-        let name = &mount.volume_name;
+    fn check_empty(&self, rig: &Rig, name: &str, mount: &Mount) {
         let Some(branch) = lock(&self.served).get(name).cloned() else { return };
         let has_data =
             |directory: &Directory| directory.data.0 == branch && self.is_newest(directory);
@@ -122,7 +147,7 @@ impl Ledger {
             rig.fleet.machines().filter(|machine| machine.state().volumes.values().any(has_data));
         let holders = Vec::from_iter(holders.map(|machine| machine.name.clone()));
 
-        let is_given_up = holders.iter().any(|machine| lock(&self.given_up).contains(machine));
+        let is_given_up = holders.iter().any(|machine| self.is_given_up(machine));
         rig.fleet.eyes.verify("VOL-12", is_given_up && !mount.must_exist, || {
             format!("{} serves an empty {name}, whose data is on {holders:?}", rig.machine.name)
         });
@@ -150,7 +175,7 @@ impl Ledger {
 
     /// `VOL-11`: an agent has removed a directory.
     pub(crate) fn removed(&self, rig: &Rig, id: &str, one: &Directory) {
-        if !self.is_kept() || one.disk.trash_ms.is_some() {
+        if !holds_database(one) || one.disk.trash_ms.is_some() {
             return;
         }
         let is_twin = |(id, other): (&String, &Directory)| {

@@ -26,6 +26,17 @@ impl Losses {
         self.back.insert(node.to_owned(), None);
     }
 
+    /// The operator has given these instances up with their node.
+    pub(super) fn abandon(&mut self, instances: Vec<String>) {
+        self.listed.extend(instances);
+    }
+
+    /// A restore brings back the losses of its backup, without any event.
+    pub(super) fn rewind(&mut self, backup: &Snapshot) {
+        let lost = backup.nodes.iter().filter(|(_, node)| node.phase == "lost");
+        lost.for_each(|(id, _)| self.lost(id));
+    }
+
     pub(super) fn begun(&mut self, instance: &str) {
         self.begun.entry(instance.to_owned()).or_insert_with(now);
     }

@@ -3,12 +3,15 @@
 
 mod apps;
 mod data;
+mod epochs;
 pub(super) mod ledger;
 mod losses;
+mod overlaps;
 pub(super) mod protections;
 mod quota;
 pub(super) mod restores;
 mod rollouts;
+mod silences;
 mod snapshot;
 mod status;
 mod stops;
@@ -18,20 +21,22 @@ mod tests;
 mod writers;
 
 use std::{
-    sync::{Arc, MutexGuard},
+    sync::{Arc, MutexGuard, atomic::Ordering},
     time::Duration,
 };
 
-use palisade_proto::agent::InstanceSpec;
+use palisade_proto::agent::{InstanceSpec, Wanted};
 use palisade_state::{Store, View, wall_clock};
 use serde_json::{Value, json};
 
 pub(super) use self::{
     apps::MIGRATED,
+    epochs::Backup,
     quota::Quota,
     snapshot::Snapshot,
     tasks::{AFTER, PERIOD_SECONDS},
 };
+pub(crate) use self::{overlaps::Overlaps, silences::Contact};
 use super::{
     super::{
         Breach,
@@ -72,8 +77,10 @@ pub(super) struct Process {
     /// Which start of the machine.
     boot: u64,
     cpu_milli: u64,
-    /// The control plane may have given it up with its node.
+    /// The control plane may have given it up with its node, or a restore may have made it forget this run.
     pub(super) is_abandoned: bool,
+    /// It dates from before a restore, and the backup has no record of it on this node.
+    is_forgotten: bool,
 }
 
 impl Process {
@@ -111,6 +118,9 @@ pub(super) struct Checks {
     losses: losses::Losses,
     migrations: apps::Migrations,
     addresses: network::Addresses,
+    operations: overlaps::Operations,
+    /// The backup that is being restored, or was restored last.
+    restored: Option<Backup>,
     /// The newest state that was read.
     pub(super) snapshot: Arc<Snapshot>,
     /// The sequence number of the last event that was read.
@@ -132,30 +142,45 @@ impl Checks {
             losses: losses::Losses::default(),
             migrations: apps::Migrations::default(),
             addresses: network::Addresses::default(),
+            operations: overlaps::Operations::default(),
+            restored: None,
             snapshot: Arc::default(),
             event: 0,
         }
     }
 
-    fn read_events(&mut self, view: &View) {
+    /// Returns the ids of the nodes that have been lost.
+    fn read_events(&mut self, view: &View) -> Vec<String> {
+        let mut lost = Vec::new();
         let correction = wall_clock::last_correction(view).ok().flatten();
         self.tasks.correction = correction.map(|last| last.at_ms);
         for (sequence, event) in view.events(self.event + 1) {
             self.event = sequence;
             let data = || serde_json::from_slice::<Value>(&event.data).unwrap_or_default();
             match event.kind.as_ref() {
-                "node.lost" => self.losses.lost(event.subject.trim_start_matches("node/")),
+                "node.lost" => {
+                    let node = event.subject.trim_start_matches("node/");
+                    self.losses.lost(node);
+                    lost.push(node.to_owned());
+                }
                 "instance.preempted" => {
                     let id = event.subject.trim_start_matches("instance/");
                     self.moves.requested(&self.snapshot, id);
                 }
                 "job.submitted" => {
-                    self.tasks.submitted(&event.tenant, text(&data(), "/subject"), event.at_ms);
+                    let job = data();
+                    self.tasks.submitted(&event.tenant, text(&job, "/subject"), event.at_ms);
+                    self.operations.submitted(&job);
                 }
-                "job.finished" => self.tasks.finished(&data()),
+                "job.finished" => {
+                    let job = data();
+                    self.tasks.finished(&job);
+                    self.operations.finished(&job);
+                }
                 _ => {}
             }
         }
+        lost
     }
 }
 
@@ -173,14 +198,25 @@ impl Fleet {
             for (id, proc) in state.procs.iter().filter(|(_, proc)| proc.runs()) {
                 // A resize changes the stored spec of a process that keeps running.
                 let mut stored = state.spec.iter().flat_map(|spec| &spec.instances);
-                let resized = stored.find(|spec| spec.id == *id).map_or(u64::MAX, cpu);
+                let stored = stored.find(|spec| spec.id == *id);
+                let resized = stored.map_or(u64::MAX, cpu);
+                // After a restore, a process counts again once a spec of the new epoch wants it as it is.
+                let is_confirmed = state.epoch() == self.epoch()
+                    && !proc.is_leaving
+                    && stored.is_some_and(|spec| {
+                        spec.wanted() != Wanted::Offline && spec.spec_version == proc.spec_version
+                    });
+                let is_unconfirmed = proc.epoch < self.epoch() && !is_confirmed;
+                let is_recorded =
+                    || checks.restored.as_ref().is_none_or(|backup| backup.has(id, &node));
                 all.push(Process {
                     spec: proc.spec.clone(),
                     machine: machine.name.clone(),
                     node: node.clone(),
                     boot: state.boot,
                     cpu_milli: cpu(&proc.spec).min(resized),
-                    is_abandoned: checks.losses.may_have_abandoned(&node, id),
+                    is_abandoned: is_unconfirmed || checks.losses.may_have_abandoned(&node, id),
+                    is_forgotten: is_unconfirmed && !is_recorded(),
                 });
             }
         }
@@ -189,9 +225,11 @@ impl Fleet {
 
     /// Reads the cluster's state until the run ends.
     pub(super) async fn observe_always(self: Arc<Self>) {
+        self.is_observed.store(true, Ordering::Relaxed);
         loop {
             world_sleep(POLL).await;
             self.observe();
+            self.count_overlaps();
         }
     }
 
@@ -204,15 +242,16 @@ impl Fleet {
         };
         let Some(snapshot) = Snapshot::read(self, &view).map(Arc::new) else { return before };
         self.nodes.tell_all(|| snapshot.changes(&before));
+        let lost = self.checks().read_events(&view);
+        lost.iter().for_each(|node| self.check_loss(node));
         {
             let mut checks = self.checks();
-            checks.read_events(&view);
             checks.losses.observe(&snapshot);
             checks.moves.observe(&snapshot);
             checks.moves.observe_drains(&before, &snapshot);
             checks.snapshot = snapshot.clone();
         }
-        let running = self.processes();
+        let (running, unaware) = (self.processes(), self.nodes_unaware_of_restore());
         let checks = &mut *self.checks();
         rollouts::check(&self.eyes, &checks.moves, &before, &snapshot);
         checks.proven.check(&self.eyes, &before, &snapshot);
@@ -220,7 +259,7 @@ impl Fleet {
         checks.protections.observe(&self.eyes, &view);
         checks.addresses.check(self, &view);
         checks.stops.observe(&snapshot, &running);
-        checks.status.observe(&snapshot, &running);
+        checks.status.observe(&snapshot, &running, self.grace_period(), &unaware);
         snapshot
     }
 
@@ -229,7 +268,7 @@ impl Fleet {
         if self.has_pairs() {
             self.write_to_database();
         }
-        if self.has_operator && !self.may_be_restored() {
+        if self.is_observed() {
             self.observe();
         }
         self.checks().losses.begun(id);
@@ -245,8 +284,13 @@ impl Fleet {
             let (job, tenant) = (tasks::job_of(&new.spec), variable(&new.spec, TENANT));
             self.read("jobs.steps", json!({ "job": job, "tenant": tenant }))
         });
+        let is_current = machine.state().epoch() == self.epoch();
         let checks = &mut *self.checks();
         checks.data.begun(new, &checks.moves, &checks.losses);
+        if !is_current {
+            // Its agent follows the old cluster, whose records the remaining checks would need.
+            return;
+        }
         checks.quotas.begun(new, &running, &checks.snapshot);
         match steps {
             Some(steps) => {

@@ -49,7 +49,7 @@ pub(crate) fn served(view: &View) -> Vec<Served> {
 }
 
 /// What the operator has agreed to for one address. Allow lists are in JSON.
-#[derive(Default)]
+#[derive(Clone, Default)]
 struct Consent {
     /// It must have one of these lists. Absent while it may be open.
     required: Option<BTreeSet<String>>,
@@ -59,7 +59,7 @@ struct Consent {
     history: BTreeSet<String>,
 }
 
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(crate) struct Protections {
     by_path: BTreeMap<&'static str, Consent>,
     /// The state of the table at the last check.

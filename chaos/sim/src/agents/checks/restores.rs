@@ -1,4 +1,4 @@
-//! The snapshots and restores of the only app of a run with `--snapshots`.
+//! The snapshots and restores of the app that the operator keeps for them.
 //!
 //! `UNDO-1`: a snapshot shows one moment. `UNDO-2`: the specs and all volumes change together, and no other deploy's
 //! code runs with them. The operator checks `UNDO-3` after each job.
@@ -10,11 +10,12 @@ use std::{
 };
 
 use palisade_plan::volume_names::is_aside;
-use palisade_state::View;
+use palisade_state::{Store, View};
 
 use super::{
     super::{
         Fleet,
+        operator::is_of_snapshot_app,
         programs::variable,
         rows::{self, text},
     },
@@ -50,11 +51,19 @@ fn have_common_moment(pauses: &[Range<Duration>]) -> bool {
 fn live_volumes(view: &View) -> BTreeMap<String, String> {
     let all = rows::all(view, "workload_volumes").into_iter();
     all.map(|(id, row)| (text(&row, "/name").to_owned(), id))
-        .filter(|(name, _)| !is_aside(name))
+        .filter(|(name, _)| is_of_snapshot_app(name) && !is_aside(name))
         .collect()
 }
 
 impl Fleet {
+    /// One release serves. From now on, only a restore may change the app's volumes.
+    pub(crate) fn follow_app(&self, release: &str) {
+        self.checks().restores.releases = BTreeSet::from([release.to_owned()]);
+        if let Some((_, replica)) = self.newest_replica() {
+            self.follow_restores(&replica.view());
+        }
+    }
+
     /// Checks a captured snapshot that the cluster lists.
     pub(crate) fn check_moment(&self, id: &str) {
         let mut pauses = Vec::new();
@@ -104,7 +113,7 @@ impl Fleet {
         for (_, workload) in rows::all(view, "workloads") {
             let (name, found) =
                 (text(&workload, "/spec/name"), &workload["spec"]["task"]["env"][RELEASE]);
-            self.eyes.verify("UNDO-2", found == release, || {
+            self.eyes.verify("UNDO-2", found == release || !is_of_snapshot_app(name), || {
                 format!("the volumes have snapshot {id} of release {release}, but {name} has release {found}")
             });
         }
@@ -121,7 +130,7 @@ impl Fleet {
 
         self.observe();
         let mut running = self.processes();
-        running.retain(|process| !is_out_of_reach(process));
+        running.retain(is_checked);
         self.eyes.verify("UNDO-2", running.is_empty(), || {
             format!("the app switched to snapshot {id} while these ran: {}", names(&running))
         });
@@ -130,7 +139,7 @@ impl Fleet {
     /// Checks a process that has just started.
     pub(super) fn check_release(&self, new: &Process) {
         let Restores { releases, volumes, .. } = &self.checks().restores;
-        if releases.is_empty() || is_out_of_reach(new) {
+        if volumes.is_empty() || !is_checked(new) {
             return;
         }
 
@@ -150,8 +159,9 @@ impl Fleet {
 }
 
 /// An instance without volumes is given up with its node, and nothing can stop it until that returns.
-fn is_out_of_reach(process: &Process) -> bool {
-    process.is_abandoned && process.spec.mounts.is_empty()
+fn is_checked(process: &Process) -> bool {
+    let is_out_of_reach = process.is_abandoned && process.spec.mounts.is_empty();
+    is_of_snapshot_app(&process.spec.workload) && !is_out_of_reach
 }
 
 #[cfg(test)]

@@ -65,7 +65,7 @@ pub(crate) struct Node {
     pub(crate) is_cordoned: bool,
 }
 
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct Snapshot {
     /// The log index that it reflects.
     pub(crate) index: u64,

@@ -1,6 +1,10 @@
 //! `SAFE-8`: what the cluster reports is what its machines do, and whatever waits says on what.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
 
 use serde_json::json;
 
@@ -15,8 +19,8 @@ use super::{
     Key, Process, RELEASE, Snapshot,
 };
 
-/// How long, in the cluster's logical time, a report may be out of date. It covers the loss of a worker and of a node.
-const STALE_MS: u64 = 30_000;
+/// How long beyond a node's grace period a report may be out of date, in logical time. It covers the loss of a worker.
+const STALE: Duration = Duration::from_secs(24);
 
 pub(crate) struct Status {
     eyes: Arc<Observer>,
@@ -41,13 +45,24 @@ impl Status {
         self.starts.get(key).copied().unwrap_or(0)
     }
 
-    pub(super) fn observe(&mut self, snapshot: &Snapshot, running: &[Process]) {
+    pub(super) fn rewind(&mut self) {
+        self.suspect_ms.clear();
+    }
+
+    /// `unaware` are the nodes that have not reached a restored cluster yet. It waits ten minutes for their reports.
+    pub(super) fn observe(
+        &mut self,
+        snapshot: &Snapshot,
+        running: &[Process],
+        grace_period: Duration,
+        unaware: &BTreeSet<String>,
+    ) {
         // A new leader extends the sessions of dead workers, so their work waits for as long as leaders keep changing.
         if std::mem::replace(&mut self.term, snapshot.term) != snapshot.term {
             self.suspect_ms.clear();
         }
         let before = std::mem::take(&mut self.suspect_ms);
-        for one in &snapshot.instances {
+        for one in snapshot.instances.iter().filter(|one| !unaware.contains(&one.node)) {
             let runs = running.iter().any(|process| process.spec.id == one.id);
             let fault = match one.phase.as_str() {
                 "healthy" if !runs => "does not run",
@@ -57,7 +72,8 @@ impl Status {
             };
             let since_ms = before.get(&one.id).copied().unwrap_or(snapshot.now_ms);
             self.suspect_ms.insert(one.id.clone(), since_ms);
-            self.eyes.verify("SAFE-8", snapshot.now_ms <= since_ms + STALE_MS, || {
+            let age = Duration::from_millis(snapshot.now_ms.saturating_sub(since_ms));
+            self.eyes.verify("SAFE-8", age <= grace_period + STALE, || {
                 let (tenant, name, phase) = (&one.key.0, &one.name, &one.phase);
                 format!("{tenant}/{name} ({}) has long been listed as {phase}, but {fault}", one.id)
             });

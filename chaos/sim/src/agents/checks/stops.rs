@@ -6,11 +6,13 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use super::{super::super::observer::Observer, Key, Process, Snapshot, names};
 
+pub(crate) type Allowed = BTreeMap<Key, usize>;
+
 pub(crate) struct Stops {
     eyes: Arc<Observer>,
     /// How many instances may run, for each workload of which some are stopped. The operator removes an entry before
     /// it asks for anything that may start one.
-    pub(crate) allowed: BTreeMap<Key, usize>,
+    pub(crate) allowed: Allowed,
 }
 
 impl Stops {
@@ -39,7 +41,9 @@ impl Stops {
             if !is_steady {
                 continue;
             }
-            let is_listed = |one: &&Process| listed.iter().any(|listed| listed.id == one.spec.id);
+            let is_listed = |one: &&Process| {
+                !one.is_abandoned && listed.iter().any(|listed| listed.id == one.spec.id)
+            };
             let up: Vec<&Process> = running.iter().filter(is_listed).collect();
             self.eyes.verify("SAFE-4", up.len() <= *allowed, || {
                 format!("all but {allowed} instances were stopped, but these run: {}", names(up))

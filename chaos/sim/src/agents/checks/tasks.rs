@@ -26,6 +26,9 @@ pub(crate) const PERIOD_SECONDS: u64 = 10;
 const MISSED_SECONDS: u64 = 120 - PERIOD_SECONDS;
 const DAY_SECONDS: u64 = 86_400;
 
+/// The state in which each job ended, by its id.
+pub(super) type Outcomes = BTreeMap<String, String>;
+
 /// A job, the name of a step, and the number of its copy.
 type Task = (String, String, String);
 
@@ -50,16 +53,22 @@ fn second_of_day(time: &str) -> Option<u64> {
     parts.try_fold(0, |sum, part| Some(sum * 60 + part.parse::<u64>().ok()?))
 }
 
+/// The seconds from one second of the day to another.
+fn since(from: u64, to: u64) -> u64 {
+    (to + DAY_SECONDS - from) % DAY_SECONDS
+}
+
 pub(crate) struct Tasks {
     eyes: Arc<Observer>,
     /// The latest process of each attempt.
     attempts: BTreeMap<(Task, u64), Process>,
     /// The attempts that exited with code 0, and whether each had been asked to stop.
     succeeded: BTreeMap<(Task, u64), bool>,
-    /// The state in which each job ended.
-    ended: BTreeMap<String, String>,
+    pub(super) ended: Outcomes,
     /// The due times that got a job, by tenant and schedule.
     fired: BTreeMap<(String, String), Vec<u64>>,
+    /// The schedules that have not fired since a restore, which skips the due times after its backup.
+    restored: BTreeSet<(String, String)>,
     /// The last correction of the cluster's clock, by its logical time.
     pub(super) correction: Option<u64>,
     /// The last correction that moved each schedule out of its sequence.
@@ -76,10 +85,21 @@ impl Tasks {
             succeeded: BTreeMap::new(),
             ended: BTreeMap::new(),
             fired: BTreeMap::new(),
+            restored: BTreeSet::new(),
             correction: None,
             rewound: BTreeMap::new(),
             skipping: BTreeSet::new(),
         }
+    }
+
+    /// After a restore, jobs end again. No attempt may run again, and no due time that has passed may fire again.
+    pub(super) fn rewind(&mut self, ended: Outcomes, wall_ms: u64) {
+        self.ended = ended;
+        self.restored = self.fired.keys().cloned().collect();
+        self.rewound.clear();
+        // The old cluster's clock may have been ahead.
+        let has_passed = |due: &u64| since(*due, wall_ms / 1000 % DAY_SECONDS) < DAY_SECONDS / 2;
+        self.fired.values_mut().for_each(|fired| fired.retain(has_passed));
     }
 
     /// The state in which a job ended, if it has.
@@ -154,8 +174,8 @@ impl Tasks {
         let Some((name, time)) = subject.split_once(" at ") else { return };
         let Some(due) = second_of_day(time) else { return };
         let key = (tenant.to_owned(), name.to_owned());
-        let since = |from: u64, to: u64| (to + DAY_SECONDS - from) % DAY_SECONDS;
-        let may_skip = self.skipping.contains(&key)
+        let may_skip = self.restored.remove(&key)
+            || self.skipping.contains(&key)
             || since(due, wall_ms / 1000 % DAY_SECONDS) >= MISSED_SECONDS;
         let fired = self.fired.entry(key.clone()).or_default();
         // Each correction can restart the sequence once, but not at the due time that fired last.

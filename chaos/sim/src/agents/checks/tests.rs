@@ -150,8 +150,9 @@ fn an_instance_is_not_listed_as_healthy_long_after_its_process_ended() {
     let after = |now_ms| {
         failed(|_, checks| {
             let state = snapshot(Workload::default(), &[("a", 1)]);
-            checks.status.observe(&state, &[]);
-            checks.status.observe(&Snapshot { now_ms, ..state }, &[]);
+            let (grace, unaware) = (Duration::from_secs(6), Default::default());
+            checks.status.observe(&state, &[], grace, &unaware);
+            checks.status.observe(&Snapshot { now_ms, ..state }, &[], grace, &unaware);
         })
     };
     assert_eq!(after(5_000), NONE);

@@ -30,7 +30,9 @@ pub(super) fn check(eyes: &Observer, new: &Process, running: &[Process]) {
     }
     let Ok(most) = variable(&new.spec, AT_MOST).parse::<usize>() else { return };
     let is_exclusive = new.spec.stop_after_ms > 0;
-    let counts = |one: &&Process| one.key() == new.key() && (is_exclusive || !one.is_abandoned);
+    // The manual states one exception for exclusive instances: a restore from a backup that lacks one.
+    let is_excused = |one: &Process| if is_exclusive { one.is_forgotten } else { one.is_abandoned };
+    let counts = |one: &&Process| one.key() == new.key() && !is_excused(one);
     let copies: Vec<&Process> = running.iter().filter(counts).collect();
     let (check, what) = if is_exclusive { ("A4", "exclusive") } else { ("SAFE-1", "stop-first") };
     eyes.verify(check, copies.len() <= most, || {

@@ -1,7 +1,8 @@
 //! What happens to the pair in one run, and what must come of it while the faults last.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
+use palisade_chaos_common::random::Random;
 use palisade_instances::pairs::{PairRow, Stage};
 use palisade_plan::failover::FaultKind;
 use palisade_state::Store;
@@ -16,6 +17,7 @@ use super::{
 };
 use crate::{
     agents::machine::Machine, net::Weather, nodes::now, points::End, runtime::world_sleep,
+    world::World,
 };
 
 /// What the product promises for a dead machine.
@@ -152,6 +154,28 @@ const FAULTS: [Fault; 9] = [
     Fault::BadNetwork,
     Fault::Return,
 ];
+
+/// Strikes the pair once, beside other faults. The journal checks the writes, and nothing checks the times.
+pub(crate) async fn strike(world: Arc<World>, mut random: Random) {
+    let Some(fleet) = world.fleet() else { return };
+    let Some(roles) = fleet.roles() else { return };
+    let client_random = Random::part(random.next(), "user");
+    let mut scenario = Scenario::new(world, fleet, Episode::Storm, random, client_random);
+
+    match scenario.random.below(6) {
+        0..=2 => scenario.lose_primary(&roles),
+        3 => {
+            let faults = [FaultKind::DiskFails, FaultKind::DiskHangs, FaultKind::Engine];
+            let fault = faults[scenario.random.index(faults.len())];
+            scenario.set_fault(&roles.primary, Some(fault));
+        }
+        4 => scenario.strike(&roles, &roles.primary),
+        _ => scenario.strike(&roles, &roles.standby),
+    }
+    world_sleep(Duration::from_secs(10)).await;
+    scenario.pause(OUTAGE_MAX.as_secs()).await;
+    scenario.end_faults();
+}
 
 fn is_in_round(standby: &Machine) -> bool {
     let state = standby.state();

@@ -47,7 +47,7 @@ impl Checks for Rig {
 }
 
 impl Scenario {
-    fn set_fault(&self, machine: &Machine, fault: Option<FaultKind>) {
+    pub(super) fn set_fault(&self, machine: &Machine, fault: Option<FaultKind>) {
         self.trace(|| format!("the fault of {} is {fault:?}", machine.name));
         machine.state().fault = fault;
     }

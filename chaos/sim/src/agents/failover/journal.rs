@@ -13,7 +13,7 @@ use palisade_state::View;
 
 use super::{trace, waits::stated_lag};
 use crate::{
-    agents::{Fleet, machine::Machine},
+    agents::{Fleet, disks::Directory, machine::Machine},
     nodes::{lock, now},
 };
 
@@ -30,10 +30,12 @@ struct Write {
     machine: u64,
 }
 
-/// See the module documentation. Only a run with `--failover` keeps it.
+/// See the module documentation. Only a run with a standby keeps it.
 #[derive(Default)]
 pub(crate) struct Journal {
     writes: Vec<Write>,
+    /// How many volumes the database has.
+    pub(super) volume_count: usize,
     /// The last write of each branch that was left behind.
     pub(super) stranded: Vec<WriteId>,
     /// What a takeover may lose, if that is not [`LAG_MAX`].
@@ -54,7 +56,7 @@ pub(crate) struct Journal {
     position: (u64, u64),
 }
 
-/// A process that runs with volumes.
+/// A process of the database.
 pub(super) struct Writer {
     pub(super) machine: Arc<Machine>,
     /// When it started.
@@ -181,7 +183,7 @@ impl Fleet {
         lock(&self.journal)
     }
 
-    pub(super) fn machine_of(&self, node: &str) -> Option<Arc<Machine>> {
+    pub(crate) fn machine_of(&self, node: &str) -> Option<Arc<Machine>> {
         self.machines().find(|machine| machine.node_id().as_deref() == Some(node)).cloned()
     }
 
@@ -189,14 +191,19 @@ impl Fleet {
         let mut writers = Vec::new();
         for machine in self.machines() {
             for proc in machine.state().procs.values().filter(|proc| proc.runs()) {
-                let volumes =
-                    Vec::from_iter(proc.spec.mounts.iter().map(|mount| mount.volume.clone()));
-                if !volumes.is_empty() {
+                if self.is_paired(&proc.spec) {
+                    let volumes =
+                        proc.spec.mounts.iter().map(|mount| mount.volume.clone()).collect();
                     writers.push(Writer { machine: machine.clone(), since: proc.since, volumes });
                 }
             }
         }
         writers
+    }
+
+    /// Whether a directory has the database's last write.
+    pub(crate) fn has_last_write(&self, directory: &Directory) -> bool {
+        directory.contents.live == Some(self.journal().writes.len())
     }
 
     /// `HA-1`. Lets the database write once, if it runs.

@@ -1,10 +1,11 @@
 //! `--failover`: a database with a standby goes through one episode of faults, with the product's default timers.
 //!
 //! The control plane's pairs and the agents' protocol are real. `storage` and `links` stand in for btrfs and TLS.
-//! `journal` makes the database's writes and checks them. `scenario` sets the stage for one of the `episodes`.
+//! `database` is the workload, and `journal` makes the database's writes and checks them. `scenario` sets the stage for one of the `episodes`.
 //!
 //! Their lines in a trace begin with `pair:`.
 
+mod database;
 mod episodes;
 mod faults;
 mod journal;
@@ -27,8 +28,15 @@ use palisade_state::Rt;
 use tokio::sync::oneshot;
 
 pub(crate) use self::{
-    episodes::Episode, journal::Journal, links::PeerPort, partition::Partition, reboots::Reboot,
-    scenario::run, storage::Contents, waits::Wait,
+    database::{DATABASE, database_spec, write_always},
+    episodes::{Episode, strike},
+    journal::Journal,
+    links::PeerPort,
+    partition::Partition,
+    reboots::Reboot,
+    scenario::run,
+    storage::Contents,
+    waits::Wait,
 };
 use super::{Fleet, driver::Rig};
 

@@ -1,20 +1,16 @@
 //! Deploys the database, plays an episode, and checks that everything recovers without a command.
 
-use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use futures::FutureExt;
 use palisade_chaos_common::random::Random;
-use palisade_instances::{
-    pairs::{PairRow, Stage},
-    volumes::VOLUMES,
-};
-use palisade_plan::disks::plain_name;
-use palisade_state::Store;
+use palisade_instances::pairs::PairRow;
 use serde_json::{Value, json};
 
 use super::{
     Episode,
-    journal::{WriteId, describe},
+    database::{VOLUME_NAMES, database_spec, write_always},
+    journal::describe,
     trace,
 };
 use crate::{
@@ -22,16 +18,13 @@ use crate::{
         Fleet,
         client::{Client, Response, admin},
         machine::Machine,
-        users::{join_token, spec, token_request},
+        users::{join_token, token_request},
     },
     nodes::now,
     runtime::world_sleep,
     world::World,
 };
 
-const DATABASE: &str = "db";
-const VOLUME_NAMES: [&str; 2] = ["data", "log"];
-const WRITE_INTERVAL: Duration = Duration::from_millis(100);
 /// Shorter than any step of the storage, so that a fault can come between two.
 const POLL: Duration = Duration::from_millis(10);
 const CALL_LIMIT: Duration = Duration::from_secs(20);
@@ -49,7 +42,6 @@ pub(super) struct Scenario {
     pub(super) random: Random,
     episode: Episode,
     client: Client,
-    volume_count: usize,
 }
 
 /// The machines of the pair, by their roles at some moment.
@@ -62,25 +54,8 @@ pub(super) struct Roles {
 pub(crate) async fn run(world: Arc<World>, seed: u64, episode: Episode) {
     let Some(fleet) = world.fleet() else { return };
     fleet.nodes.spawn(0, write_always(fleet.clone()).boxed());
-
-    let client = Client {
-        world: world.clone(),
-        fleet: fleet.clone(),
-        principal: admin("user"),
-        random: Random::part(seed, "user"),
-        patience: Some(CALL_LIMIT),
-    };
-    let mut random = Random::part(seed, "failover");
-    let volume_count = if random.coin() || episode == Episode::PowerCutInRound { 2 } else { 1 };
-    let mut scenario = Scenario { world, fleet, random, episode, client, volume_count };
-    scenario.run().await;
-}
-
-async fn write_always(fleet: Arc<Fleet>) {
-    loop {
-        world_sleep(WRITE_INTERVAL).await;
-        fleet.write_to_database();
-    }
+    let random = Random::part(seed, "failover");
+    Scenario::new(world, fleet, episode, random, Random::part(seed, "user")).run().await;
 }
 
 /// Returns whether the condition has come true in time.
@@ -96,6 +71,23 @@ pub(super) async fn wait(limit: Duration, mut holds: impl FnMut() -> bool) -> bo
 }
 
 impl Scenario {
+    pub(super) fn new(
+        world: Arc<World>,
+        fleet: Arc<Fleet>,
+        episode: Episode,
+        random: Random,
+        client_random: Random,
+    ) -> Self {
+        let client = Client {
+            world: world.clone(),
+            fleet: fleet.clone(),
+            principal: admin("user"),
+            random: client_random,
+            patience: Some(CALL_LIMIT),
+        };
+        Self { world, fleet, random, episode, client }
+    }
+
     async fn run(&mut self) -> Option<()> {
         self.deploy().await?;
         let roles = self.recover().await?;
@@ -109,15 +101,13 @@ impl Scenario {
         Box::pin(self.play(self.episode, &roles)).await?;
         self.recover().await?;
 
-        let stranded = self.fleet.journal().stranded.clone();
-        for write in stranded {
-            let what = format!("a lasting copy of write {write}");
-            self.expect("HA-4", &what, CALL_LIMIT, || self.is_kept(write)).await?;
-        }
-        Some(())
+        let are_kept = || self.fleet.unkept_write().is_none();
+        self.expect("HA-4", "a lasting copy of the unsent writes", CALL_LIMIT, are_kept).await
     }
 
     async fn deploy(&mut self) -> Option<()> {
+        let has_two = self.random.coin() || self.episode == Episode::PowerCutInRound;
+        let volume_count = if has_two { 2 } else { 1 };
         let request = token_request(self.fleet.machines.len());
         let created = self.require("joinTokens.create", request).await?;
         self.fleet.token.get_or_init(|| join_token(&created));
@@ -125,24 +115,16 @@ impl Scenario {
         self.expect("quiet", "the machines to join", PATIENCE, have_joined).await?;
         world_sleep(Duration::from_secs(1)).await;
 
-        // The volumes of a Compose file are shared ones.
-        let is_shared = self.random.coin();
-        let names = VOLUME_NAMES.iter().take(self.volume_count);
-        let mounts = names.map(|name| json!({ "volume": name, "path": name, "shared": is_shared }));
-        let mut database = spec(DATABASE, 1, 100, 32 << 20, 2);
-        database["task"]["mounts"] = Value::from_iter(mounts);
-        database["failover"] = json!(true);
+        let mut database = database_spec(&self.fleet, volume_count, self.random.coin());
         if matches!(
             self.episode,
             Episode::EngineDies | Episode::EngineDiesWithoutRounds | Episode::ShortFaults
         ) {
             database["task"]["image"] = json!("db:1");
-            for (index, name) in VOLUME_NAMES.iter().take(self.volume_count).enumerate() {
+            for (index, name) in VOLUME_NAMES.iter().take(volume_count).enumerate() {
                 database["task"]["mounts"][index]["path"] = json!(format!("/{name}"));
             }
         }
-        // So only the watchdog ends a process in time that ignores its stop signal.
-        database["stopGrace"] = json!("10s");
         self.require("workloads.apply", database).await.map(drop)
     }
 
@@ -212,7 +194,7 @@ impl Scenario {
     }
 
     pub(super) fn pair(&self) -> Option<PairRow> {
-        self.fleet.journal().pair.clone()
+        self.fleet.pair()
     }
 
     pub(super) fn pair_is(&self, holds: impl FnOnce(&PairRow) -> bool) -> bool {
@@ -220,23 +202,7 @@ impl Scenario {
     }
 
     pub(super) fn runs_on(&self, machine: &Machine) -> bool {
-        self.fleet.writers().iter().any(|writer| writer.machine.number == machine.number)
-    }
-
-    /// The roles, if the database runs and could fail over.
-    fn whole_roles(&self) -> Option<Roles> {
-        let pair = self.pair()?;
-        let primary = self.fleet.machine_of(pair.primary.node.as_str())?;
-        let standby = self.fleet.machine_of(pair.standby.as_ref()?.node.as_str())?;
-
-        let is_whole = pair.stage == Stage::Steady
-            && pair.restored.is_none()
-            && pair.requested_by.is_none()
-            && pair.members.len() == self.volume_count
-            && pair.is_in_sync()
-            && !pair.may_hold_unsent()
-            && self.runs_on(&primary);
-        is_whole.then_some(Roles { primary, standby })
+        self.fleet.database_runs_on(machine)
     }
 
     pub(super) fn end_faults(&self) {
@@ -249,36 +215,13 @@ impl Scenario {
         self.end_faults();
         let mut whole_since = now();
         let is_stable = || {
-            if self.whole_roles().is_none() {
+            if !self.fleet.is_pair_whole() {
                 whole_since = now();
             }
             now() >= whole_since + STABLE
         };
         self.expect("HA-7", "a running database with a standby in sync", PATIENCE, is_stable)
             .await?;
-        self.whole_roles()
-    }
-
-    /// Whether each volume has a copy with this write that a user can read, and that does not expire.
-    fn is_kept(&self, write: WriteId) -> bool {
-        let Some((_, replica)) = self.fleet.newest_replica() else { return false };
-        let (view, journal) = (replica.view(), self.fleet.journal());
-
-        let mut names = BTreeSet::new();
-        for machine in self.fleet.machines() {
-            for (id, directory) in &machine.state().volumes {
-                let Ok(Some(record)) = VOLUMES.get(&view, id) else { continue };
-                let volume = record.value;
-                let lasts = directory.disk.trash_ms.is_none()
-                    && volume.deletion.is_none()
-                    && volume.upkeep.expires_ms.is_none()
-                    && !volume.is_standby();
-                let held = directory.contents.live.unwrap_or(0);
-                if lasts && journal.first_missing(held, write).is_none() {
-                    names.insert(plain_name(&volume.name).to_owned());
-                }
-            }
-        }
-        names.len() == self.volume_count
+        self.fleet.roles()
     }
 }

@@ -11,10 +11,10 @@ use super::{
         programs::{CRASH, FINISH, SERVE, WORK},
         rows::text,
     },
-    FOLLOW, Session,
+    FOLLOW, Session, Task,
     setup::create_principal,
     specs::{CPU_MILLI, resources, task},
-    step_state,
+    step_state, variables,
 };
 
 const TENANT: &str = "west";
@@ -33,29 +33,36 @@ struct Apps {
     job: Option<String>,
 }
 
-pub(super) async fn run(mut session: Session) {
-    if session.one_in(2) {
-        return;
-    }
+pub(super) async fn start(mut session: Session) {
     session.require("tenants.create", json!({ "name": TENANT })).await;
     session.client.principal = create_principal(&mut session, TENANT, "author").await;
-    let mut apps = Apps { session, release: 0, db_release: 0, job: None };
-    while !apps.session.is_over() {
-        match apps.session.random.below(17) {
-            0 => _ = apps.submit("apps.rollback", own()).await,
-            1 => apps.down().await,
-            2 => apps.cancel().await,
-            3 | 4 => _ = apps.up(CRASH).await,
-            5 | 6 => _ = apps.up(WORK).await,
-            7..=10 => apps.abandon().await,
-            11 | 12 => apps.fail_update().await,
-            13 | 14 => super::variables::change(&mut apps.session, TENANT).await,
-            _ => _ = apps.up(FINISH).await,
+    session.operator.clone().start(Apps { session, release: 0, db_release: 0, job: None });
+}
+
+impl Task for Apps {
+    async fn work(&mut self, is_restored: bool) {
+        if is_restored {
+            // A deploy of the backup continues, unless the restore has cancelled it.
+            self.job = self.session.unfinished_jobs(TENANT, &[APP]).await.pop();
+            variables::remove(&mut self.session, TENANT).await;
         }
-        apps.session.pause(6_000).await;
+        while !self.session.is_over() {
+            match self.session.random.below(17) {
+                0 => _ = self.submit("apps.rollback", own()).await,
+                1 => self.down().await,
+                2 => self.cancel().await,
+                3 | 4 => _ = self.up(CRASH).await,
+                5 | 6 => _ = self.up(WORK).await,
+                7..=10 => self.abandon().await,
+                11 | 12 => self.fail_update().await,
+                13 | 14 => variables::change(&mut self.session, TENANT).await,
+                _ => _ = self.up(FINISH).await,
+            }
+            self.session.pause(6_000).await;
+        }
+        self.session.await_open_nodes().await;
+        self.finish().await;
     }
-    apps.session.await_open_nodes().await;
-    apps.finish().await;
 }
 
 fn own() -> Value {
@@ -251,7 +258,7 @@ impl Apps {
 
     async fn cancel(&mut self) {
         if let Some(job) = self.job.take() {
-            let _ = self.session.call("jobs.cancel", json!({ "job": job })).await;
+            self.session.cancel(&job).await;
         }
     }
 

@@ -42,7 +42,7 @@ impl Owner {
         self.session.fleet.checks().quotas.surge(&self.key);
         match held.filter(|_| !self.session.one_in(6)) {
             Some(held) => self.approve(&held).await,
-            None => _ = self.session.call("jobs.cancel", json!({ "job": job })).await,
+            None => self.session.cancel(&job).await,
         }
         let is_decided = |state: String| !matches!(state.as_str(), "queued" | "running");
         let has_committed =
@@ -61,10 +61,23 @@ impl Owner {
         }
     }
 
+    /// Cancels the deploys that a restore has brought back. One that awaits approval would never end.
+    pub(super) async fn withdraw_deploys(&mut self) {
+        for job in self.session.unfinished_jobs(self.tenant.name, &[&self.key.1]).await {
+            self.session.fleet.checks().quotas.surge(&self.key);
+            self.session.cancel(&job).await;
+            let has_gone_back = |fleet: &Fleet| {
+                let has_ended = fleet.checks().tasks.outcome(&job).is_some();
+                has_ended || step_state(fleet, &job, "undo").is_some_and(|state| state != "queued")
+            };
+            self.session.expect("quiet", "a restored deploy to go back", has_gone_back).await;
+        }
+    }
+
     /// `APP-4`: cancels a deploy that has applied `release`. Only a workload with data may keep that.
     async fn cancel_rollout(&mut self, job: &str, release: &str) {
         self.session.fleet.checks().quotas.surge(&self.key);
-        let _ = self.session.call("jobs.cancel", json!({ "job": job })).await;
+        self.session.cancel(job).await;
         // The step writes the earlier spec in the transaction that starts it.
         let has_begun =
             |fleet: &Fleet| step_state(fleet, job, "undo").is_some_and(|state| state != "queued");

@@ -1,6 +1,7 @@
 //! A simulated operator who uses every feature of the instance lifecycle at random, in two tenants with the same names.
 //!
-//! Each workload, each tenant's pipelines and the nodes have a task of their own. A task does one thing at a time and
+//! The run's [`Mix`] says which activities it has. Each workload, each tenant's pipelines and each other activity have a
+//! [`Task`] of their own. A task does one thing at a time and
 //! repeats each call until it has a response, so it always knows what it last asked for. When the faults are over, the
 //! tasks withdraw whatever may block for ever, and everything must converge.
 
@@ -9,6 +10,7 @@ mod data;
 mod deploys;
 mod instances;
 mod nodes;
+mod pair;
 mod pipelines;
 mod routes;
 mod setup;
@@ -32,8 +34,17 @@ use palisade_contract::{Code, Principal};
 use serde_json::{Value, json};
 
 pub(crate) use self::specs::Kind;
+pub(super) use self::{
+    nodes::URGENT,
+    snapshots::{APP as SNAPSHOT_APP, is_of_app as is_of_snapshot_app},
+};
 use super::{
-    super::{nodes::now, runtime::world_sleep, world::World},
+    super::{
+        mix::{Activity, Mix},
+        nodes::now,
+        runtime::world_sleep,
+        world::World,
+    },
     Fleet,
     client::{Client, Response, admin},
     rows::text,
@@ -51,8 +62,7 @@ pub(crate) struct OperatorOptions {
     pub(crate) length: Duration,
     /// A kind of workload that it must have.
     pub(crate) kind: Option<Kind>,
-    /// Whether it only takes and restores the snapshots of one app.
-    pub(crate) is_about_snapshots: bool,
+    pub(crate) mix: Mix,
 }
 
 /// What the operator's tasks share.
@@ -84,17 +94,47 @@ pub(crate) fn start(
         working: working.clone(),
         are_nodes_open: AtomicBool::new(false),
     });
-    if fleet.ledger.is_kept() {
-        return operator.spawn(data::run(operator.session("data", admin("admin"))));
+    if operator.has(Activity::Failover) {
+        fleet.use_pairs();
     }
     world.nodes.spawn(0, fleet.clone().observe_always().boxed());
-    if operator.plan.is_about_snapshots {
-        return operator.spawn(snapshots::run(operator.session("snapshots", admin("admin"))));
-    }
     operator.spawn(setup::run(operator.session("setup", admin("admin"))));
 }
 
+/// A part of the operator that continues after a cluster restore.
+trait Task: Send + 'static {
+    /// Works until the faults are over, and then withdraws whatever may block for ever.
+    ///
+    /// A restore interrupts this at any `await`. It is then called again with `is_restored`, and must first take up
+    /// the restored state, in which any of its earlier operations may be half done.
+    fn work(&mut self, is_restored: bool) -> impl Future<Output = ()> + Send;
+}
+
 impl Operator {
+    fn has(&self, activity: Activity) -> bool {
+        self.plan.mix.has(activity)
+    }
+
+    fn start(self: &Arc<Self>, mut task: impl Task) {
+        let operator = self.clone();
+        self.spawn(async move {
+            let mut is_restored = false;
+            loop {
+                let turn = async {
+                    task.work(is_restored).await;
+                    // A later restore can undo the work of a task that has finished early.
+                    while !operator.stop.load(Ordering::Relaxed) {
+                        world_sleep(POLL).await;
+                    }
+                };
+                if operator.world.within_epoch(turn).await {
+                    return;
+                }
+                is_restored = true;
+            }
+        });
+    }
+
     fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
         let working = self.working.clone();
         working.fetch_add(1, Ordering::Relaxed);
@@ -129,13 +169,17 @@ struct Tenant {
     approver: Principal,
     /// It is about to be removed, so its tasks end.
     is_closing: AtomicBool,
-    /// How many of its tasks have not ended.
-    tasks: AtomicU64,
+    /// Each of its tasks holds a clone of this while it works.
+    tasks: Arc<()>,
 }
 
 impl Tenant {
     fn is_closing(&self) -> bool {
         self.is_closing.load(Ordering::Relaxed)
+    }
+
+    fn is_idle(&self) -> bool {
+        Arc::strong_count(&self.tasks) == 1
     }
 
     /// The value of one of its secrets, which tells whose it is.
@@ -157,6 +201,10 @@ struct Session {
 impl Session {
     fn is_over(&self) -> bool {
         self.operator.stop.load(Ordering::Relaxed)
+    }
+
+    fn are_nodes_open(&self) -> bool {
+        self.operator.are_nodes_open.load(Ordering::Relaxed)
     }
 
     fn one_in(&mut self, times: u64) -> bool {
@@ -239,9 +287,23 @@ impl Session {
         outcome.is_some_and(|state| state == "done")
     }
 
+    /// The ids of a tenant's unfinished jobs about one of these subjects.
+    async fn unfinished_jobs(&mut self, tenant: &str, subjects: &[&str]) -> Vec<String> {
+        let listed = self.require("jobs.list", json!({ "tenant": tenant, "active": true })).await;
+        let jobs = listed["items"].as_array().into_iter().flatten();
+        let own =
+            jobs.filter(|job| job["tenant"] == tenant && subjects.contains(&text(job, "/subject")));
+        own.map(|job| text(job, "/id").to_owned()).collect()
+    }
+
+    /// Cancels a job, unless it has ended.
+    async fn cancel(&mut self, job: &str) {
+        let _ = self.call("jobs.cancel", json!({ "job": job })).await;
+    }
+
     /// Waits until the faults are over and the nodes are open again.
     async fn await_open_nodes(&self) {
-        self.wait(Duration::MAX, |_| self.operator.are_nodes_open.load(Ordering::Relaxed)).await;
+        self.wait(Duration::MAX, |_| self.are_nodes_open()).await;
     }
 }
 

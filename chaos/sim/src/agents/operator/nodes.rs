@@ -5,6 +5,7 @@ use std::{
     time::Duration,
 };
 
+use palisade_contract::Code;
 use serde_json::json;
 
 use super::{
@@ -16,13 +17,13 @@ use super::{
         programs::SERVE,
         rows::text,
     },
-    Session,
+    Activity, Session, Task,
     setup::provider_pool,
     specs::{CLOUD, CPU_MILLI, resources},
 };
 
 /// The workload of high priority.
-const URGENT: &str = "urgent";
+pub(crate) const URGENT: &str = "urgent";
 /// The workload that needs a rented machine for a while.
 const VISITOR: &str = "visitor";
 
@@ -32,46 +33,86 @@ struct Nodes {
     machines: Vec<Arc<Machine>>,
 }
 
-pub(super) async fn run(session: Session, has_cloud: bool) {
-    let owned = session.fleet.machines().filter(|one| one.state().tenure == Tenure::Owned);
-    let mut nodes = Nodes { machines: owned.cloned().collect(), session };
-    loop {
-        nodes.session.pause(5_000).await;
-        let Some(machine) = nodes.choose() else { break };
-        match nodes.session.random.below(9) {
-            _ if nodes.session.is_over() => break,
-            0..=4 => nodes.drain(&machine).await,
-            5 | 6 => nodes.preempt(&machine).await,
-            7 if has_cloud => nodes.remove_provider().await,
-            _ => nodes.rebalance().await,
+pub(super) fn start(session: Session) {
+    session.operator.clone().start(Nodes { machines: session.fleet.own_machines(), session });
+}
+
+impl Task for Nodes {
+    async fn work(&mut self, is_restored: bool) {
+        let operator = self.session.operator.clone();
+        if is_restored && operator.has(Activity::Drains) {
+            self.undo_restored().await;
         }
+        while operator.has(Activity::Drains) {
+            self.session.pause(5_000).await;
+            let Some(machine) = self.choose() else { break };
+            match self.session.random.below(9) {
+                _ if self.session.is_over() => break,
+                0..=4 => self.drain(&machine).await,
+                5 | 6 => self.preempt(&machine).await,
+                7 if operator.has(Activity::Cloud) => self.remove_provider().await,
+                _ => self.rebalance().await,
+            }
+        }
+
+        let are_ready = |fleet: &Fleet| {
+            let snapshot = fleet.checks().snapshot.clone();
+            let node = |machine: &Machine| snapshot.nodes.get(&machine.node_id()?);
+            self.machines.iter().all(|one| node(one).is_some_and(|node| node.phase == "ready"))
+        };
+        self.session.wait(Duration::MAX, |_| self.session.is_over()).await;
+        self.session.expect("quiet", "all nodes to be ready", are_ready).await;
+        operator.are_nodes_open.store(true, Ordering::Relaxed);
     }
-    let are_ready = |fleet: &Fleet| {
-        let snapshot = fleet.checks().snapshot.clone();
-        let node = |machine: &Machine| snapshot.nodes.get(&machine.node_id()?);
-        nodes.machines.iter().all(|one| node(one).is_some_and(|node| node.phase == "ready"))
-    };
-    nodes.session.expect("quiet", "all nodes to be ready", are_ready).await;
-    nodes.session.operator.are_nodes_open.store(true, Ordering::Relaxed);
 }
 
 /// `MESH-3`: keeps a rented machine until it is a peer of another, and then lets the pool return it.
-pub(super) async fn visit(mut session: Session) {
-    let spec = json!({
-        "workload": VISITOR,
-        "name": VISITOR,
-        "pool": CLOUD,
-        "task": { "command": [SERVE], "env": { RELEASE: "1" } },
-        "resources": resources(CPU_MILLI),
-        "stopGrace": "1s",
-    });
-    if session.call("workloads.apply", spec).await.is_ok() {
-        session.wait(Duration::MAX, |fleet| has_rented_peer(fleet) || session.is_over()).await;
-        session.require("workloads.remove", json!({ "workload": VISITOR })).await;
+struct Visitor(Session);
+
+pub(super) fn start_visitor(setup: &Session) {
+    let session = setup.operator.session("visitor", setup.client.principal.clone());
+    setup.operator.start(Visitor(session));
+}
+
+impl Task for Visitor {
+    async fn work(&mut self, _: bool) {
+        let session = &mut self.0;
+        let spec = json!({
+            "workload": VISITOR,
+            "name": VISITOR,
+            "pool": CLOUD,
+            "task": { "command": [SERVE], "env": { RELEASE: "1" } },
+            "resources": resources(CPU_MILLI),
+            "stopGrace": "1s",
+        });
+        if session.call("workloads.apply", spec).await.is_ok() {
+            session.wait(Duration::MAX, |fleet| has_rented_peer(fleet) || session.is_over()).await;
+            session.require("workloads.remove", json!({ "workload": VISITOR })).await;
+        }
     }
 }
 
 impl Nodes {
+    /// A restore cancels drains, but leaves their nodes cordoned.
+    async fn undo_restored(&mut self) {
+        for machine in self.machines.clone() {
+            self.uncordon(&machine).await;
+        }
+        let _ = self.session.call("workloads.remove", json!({ "workload": URGENT })).await;
+        if self.session.operator.has(Activity::Cloud) {
+            self.session.require("providerPools.apply", provider_pool()).await;
+        }
+    }
+
+    /// The machine may have no node at the moment, while it joins again.
+    async fn uncordon(&mut self, machine: &Machine) {
+        let response = self.session.call("nodes.uncordon", json!({ "node": machine.name })).await;
+        let refusal = response.err().filter(|error| error.code != Code::NotFound);
+        self.session.fleet.eyes.verify("operator", refusal.is_none(), || {
+            format!("{} cannot be uncordoned: {refusal:?}", machine.name)
+        });
+    }
+
     /// Any machine, but more often one with a mount, which blocks a drain.
     fn choose(&mut self) -> Option<Arc<Machine>> {
         let (processes, mut machines) = (self.session.fleet.processes(), self.machines.clone());
@@ -102,7 +143,7 @@ impl Nodes {
             1 | 2 => (true, true),
             _ => (true, false),
         };
-        let mut jobs = vec![];
+        let (node, mut jobs) = (machine.node_id().unwrap_or_default(), vec![]);
         if is_plain {
             jobs.extend(self.submit_drain(machine, false).await);
             self.session.pause(4_000).await;
@@ -119,8 +160,7 @@ impl Nodes {
         let Some(last) = jobs.last() else { return };
         if !self.session.one_in(4) && self.session.succeeds(last).await {
             let processes = self.session.fleet.processes();
-            let left =
-                processes.iter().find(|one| one.machine == machine.name && !one.is_abandoned);
+            let left = processes.iter().find(|one| one.node == node && !one.is_abandoned);
             self.session.fleet.eyes.verify("SAFE-8", left.is_none(), || {
                 let left = left.map(ToString::to_string).unwrap_or_default();
                 format!("drain {last} is done, but {left} runs")
@@ -129,11 +169,11 @@ impl Nodes {
         for job in &jobs {
             let has_ended = |fleet: &Fleet| fleet.checks().tasks.outcome(job).is_some();
             if !has_ended(&self.session.fleet) {
-                let _ = self.session.call("jobs.cancel", json!({ "job": job })).await;
+                self.session.cancel(job).await;
                 self.session.expect("quiet", "a cancelled drain to end", has_ended).await;
             }
         }
-        self.session.require("nodes.uncordon", json!({ "node": machine.name })).await;
+        self.uncordon(machine).await;
     }
 
     /// Runs a workload for a while that needs nearly all of one node.
@@ -177,7 +217,9 @@ impl Nodes {
         };
         let is_refused = self.session.call(method, input).await.is_err();
         let is_unused = method == "providerPools.remove"
-            && fleet.machines().all(|one| one.state().tenure == Tenure::Owned);
+            && fleet
+                .machines()
+                .all(|one| one.state().tenure == Tenure::Owned || fleet.is_orphan(one));
         fleet.eyes.verify("SAFE-7", is_refused || is_unused, || {
             format!("{method} succeeded, although rented machines need what it removed")
         });

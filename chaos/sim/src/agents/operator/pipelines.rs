@@ -1,6 +1,6 @@
 //! The task that runs a tenant's pipelines and its schedule.
 
-use std::sync::{Arc, atomic::Ordering};
+use std::sync::Arc;
 
 use palisade_contract::time::rfc3339;
 use serde_json::{Value, json};
@@ -12,39 +12,53 @@ use super::{
         programs::{FINISH, RETRIED, WORK},
         rows::text,
     },
-    Session, Tenant,
+    Session, Task, Tenant,
     specs::{CPU_MILLI, Kind, resources, task},
     step_state,
 };
 
 const SCHEDULE: &str = "report";
 
-struct Pipelines {
+pub(super) struct Pipelines {
     session: Session,
     tenant: Arc<Tenant>,
+    has_schedule: bool,
     runs: u64,
 }
 
-pub(super) async fn run(session: Session, tenant: Arc<Tenant>) {
-    let mut pipelines = Pipelines { session, tenant: tenant.clone(), runs: 0 };
-    let has_schedule = pipelines.session.random.coin();
-    if has_schedule {
-        pipelines.schedule().await;
-    }
-    while !pipelines.session.is_over() && !tenant.is_closing() {
-        pipelines.session.pause(12_000).await;
-        pipelines.run_one().await;
-        if has_schedule && pipelines.session.one_in(8) {
-            pipelines.pause_schedule().await;
+impl Task for Pipelines {
+    async fn work(&mut self, is_restored: bool) {
+        let _working = self.tenant.tasks.clone();
+        if self.tenant.is_closing() {
+            return;
+        }
+        if self.has_schedule {
+            self.schedule().await;
+        }
+        if self.has_schedule && is_restored {
+            // It may have been paused in the backup.
+            let own = json!({ "name": SCHEDULE, "tenant": self.tenant.name });
+            self.session.require("schedules.resume", own).await;
+        }
+
+        while !self.session.is_over() && !self.tenant.is_closing() {
+            self.session.pause(12_000).await;
+            self.run_one().await;
+            if self.has_schedule && self.session.one_in(8) {
+                self.pause_schedule().await;
+            }
+        }
+        if self.has_schedule {
+            self.remove_schedule().await;
         }
     }
-    if has_schedule {
-        pipelines.remove_schedule().await;
-    }
-    tenant.tasks.fetch_sub(1, Ordering::Relaxed);
 }
 
 impl Pipelines {
+    pub(super) fn new(mut session: Session, tenant: Arc<Tenant>) -> Self {
+        Self { has_schedule: session.random.coin(), session, tenant, runs: 0 }
+    }
+
     fn step(&mut self, name: &str, program: &str) -> Value {
         let mut step = json!({
             "name": name,
@@ -126,7 +140,7 @@ impl Pipelines {
             format!("secret {tenant}/{secret} was removed, although a step of job {job} needs it")
         });
         if self.session.one_in(6) {
-            let _ = self.session.call("jobs.cancel", json!({ "job": job })).await;
+            self.session.cancel(&job).await;
         }
         if self.session.succeeds(&job).await {
             let has_run = fleet.checks().tasks.has_succeeded(&job, "upload");

@@ -16,8 +16,8 @@ use super::{
         programs::{CRASH, SERVE},
         rows::number,
     },
-    Session,
-    specs::{Kind, resources, task},
+    Session, Task,
+    specs::{resources, task},
 };
 
 const APP: &str = "portal";
@@ -28,6 +28,8 @@ const PATIENCE: Duration = Duration::from_secs(8);
 
 struct Site {
     session: Session,
+    /// Whether an app has the routes, in place of two workloads.
+    is_app: bool,
     /// The last number of a release or an allow list.
     serial: u64,
     /// The newest known version of the workload or the app; 0 until it has been deployed.
@@ -37,30 +39,37 @@ struct Site {
     heir: &'static str,
 }
 
-pub(super) async fn run(mut session: Session) {
-    let is_required = session.operator.plan.kind == Some(Kind::Networked);
-    if !is_required && !session.one_in(3) {
-        return;
-    }
+pub(super) async fn start(mut session: Session) {
     session.require("tenants.create", json!({ "name": OWNER })).await;
     session.require("tenants.setIsolation", json!({ "tenant": OWNER, "enabled": false })).await;
     session.require("domains.grant", json!({ "domain": HOST, "to": OWNER })).await;
 
     let is_app = session.random.coin();
-    let mut site = Site { session, serial: 0, version: 0, holder: "blue", heir: "green" };
-    while !site.session.is_over() {
-        if is_app {
-            site.change_app().await;
-        } else {
-            site.change_workload().await;
-        }
-        site.session.pause(4_000).await;
-    }
+    let site = Site { session, is_app, serial: 0, version: 0, holder: "blue", heir: "green" };
+    site.session.operator.clone().start(site);
+}
 
-    if is_app {
-        site.down().await;
-    } else {
-        site.remove_holder().await;
+impl Task for Site {
+    async fn work(&mut self, is_restored: bool) {
+        if is_restored {
+            // Meanwhile, the restored routes must have the protections that they had in the backup.
+            self.session.pause(4_000).await;
+            self.start_again().await;
+        }
+        while !self.session.is_over() {
+            if self.is_app {
+                self.change_app().await;
+            } else {
+                self.change_workload().await;
+            }
+            self.session.pause(4_000).await;
+        }
+
+        if self.is_app {
+            self.down().await;
+        } else {
+            self.remove_holder().await;
+        }
     }
 }
 
@@ -81,6 +90,20 @@ fn has_all_routes(fleet: &Fleet, name: &str) -> bool {
 }
 
 impl Site {
+    /// Removes whatever has the routes. A backup may be from the middle of their move.
+    async fn start_again(&mut self) {
+        self.session.fleet.checks().protections.waive();
+        for job in self.session.unfinished_jobs(OWNER, &[APP, self.holder, self.heir]).await {
+            self.session.cancel(&job).await;
+        }
+        self.down().await;
+        for name in [self.holder, self.heir] {
+            if self.session.call("workloads.remove", workload(name)).await.is_ok() {
+                self.await_removal(name).await;
+            }
+        }
+    }
+
     /// A route that is open, or has an allow list which no route has had.
     fn route(&mut self, path: &str, is_protected: bool) -> Value {
         let mut route = json!({ "host": HOST, "path": path, "tls": false });
@@ -130,8 +153,7 @@ impl Site {
         } else if self.session.succeeds(job).await {
             return true;
         }
-        // It is refused if the job has ended.
-        let _ = self.session.call("jobs.cancel", json!({ "job": job })).await;
+        self.session.cancel(job).await;
         self.session.wait(PATIENCE, |fleet| fleet.checks().tasks.outcome(job).is_some()).await;
         false
     }
@@ -236,6 +258,10 @@ impl Site {
     /// Removes a workload, and waits until it is gone.
     async fn remove(&mut self, name: &str) {
         self.session.require("workloads.remove", workload(name)).await;
+        self.await_removal(name).await;
+    }
+
+    async fn await_removal(&self, name: &str) {
         let key = (OWNER.to_owned(), name.to_owned());
         let is_gone = |fleet: &Fleet| !fleet.checks().snapshot.workloads.contains_key(&key);
         self.session.wait(Duration::MAX, |fleet| is_gone(fleet) || self.session.is_over()).await;

@@ -1,4 +1,6 @@
 //! Creates the tenants and the provider pool, starts the operator's other tasks, and may remove a tenant later.
+//!
+//! The first cluster backup comes after all this, so no restore takes it back.
 
 use std::{
     sync::{Arc, atomic::Ordering},
@@ -11,12 +13,13 @@ use serde_json::{Value, json};
 use super::{
     super::{
         super::nodes::now,
+        Fleet,
         checks::Quota,
         cloud,
         rows::text,
         users::{join_token, token_request},
     },
-    Session, Tenant, apps, nodes, pipelines, routes,
+    Activity, Session, Task, Tenant, apps, data, nodes, pair, pipelines, routes, snapshots,
     specs::{CLOUD, CPU_MILLI, Kind, Template},
     workloads,
 };
@@ -24,73 +27,112 @@ use super::{
 const TENANTS: [&str; 2] = ["north", "south"];
 /// How many kinds of workload one run has. With few, each meets the others and the faults more often.
 const KINDS: usize = 3;
+/// Enough for machines that join again and again.
+const JOINS_MAX: usize = 100;
 
 pub(super) async fn run(mut session: Session) {
-    let machines = session.fleet.machines().count();
-    let created = session.require("joinTokens.create", token_request(machines)).await;
-    let _ = session.fleet.token.set(join_token(&created));
+    let operator = session.operator.clone();
+    let created = session.require("joinTokens.create", token_request(JOINS_MAX)).await;
+    session.fleet.token.get_or_init(|| join_token(&created));
     // Secrets can be set once the cluster has created its first key.
     let header = json!({ "secret": "ssh", "value": cloud::SSH_HEADER });
     session.require("secrets.set", header).await;
-    let store = json!({ "store": "default", "url": "/backups", "password": "simulated" });
-    session.require("volumeStores.set", store).await;
-    let is_about_network = session.operator.plan.kind == Some(Kind::Networked);
-    let has_cloud = session.one_in(2) || is_about_network;
-    if has_cloud {
+    if operator.has(Activity::Cloud) {
         create_pool(&mut session).await;
     }
+
+    let has_tenants = operator.has(Activity::Workloads) || operator.has(Activity::Pipelines);
+    if has_tenants {
+        start_tenants(&mut session).await;
+    } else if operator.has(Activity::Cloud) {
+        nodes::start_visitor(&session);
+    }
+    let open = |name| operator.session(name, session.client.principal.clone());
+    if operator.has(Activity::Apps) {
+        apps::start(open("apps")).await;
+    }
+    if operator.has(Activity::Routes) {
+        routes::start(open("routes")).await;
+    }
+    if operator.has(Activity::Snapshots) {
+        snapshots::start(open("snapshots")).await;
+    }
+    if operator.has(Activity::Failover) {
+        pair::start(open("pair"));
+    }
+    nodes::start(open("nodes"));
+    if operator.has(Activity::Databases) || operator.plan.mix.loses_records() {
+        operator.spawn(data::run(open("data")));
+    }
+
+    // Whatever has waited for its quota must start by itself.
+    session.await_open_nodes().await;
+    for tenant in TENANTS.into_iter().filter(|_| has_tenants) {
+        session.fleet.checks().quotas.limits.remove(tenant);
+        let quotas = json!({ "instances": null, "cpu": null });
+        let _ = session.call("tenants.update", json!({ "tenant": tenant, "quotas": quotas })).await;
+    }
+}
+
+/// The kinds of workload that both tenants have.
+fn choose_kinds(session: &mut Session) -> Vec<Kind> {
+    let operator = &session.operator;
+    if !operator.has(Activity::Workloads) {
+        return Vec::new();
+    }
+    // An exclusive instance shows that the early loss of a dead machine does not shorten its fencing.
+    let required = operator.plan.kind.or(operator.has(Activity::Deaths).then_some(Kind::Exclusive));
     let mut kinds = Kind::ALL;
     session.random.shuffle(&mut kinds);
-    kinds.sort_by_key(|kind| Some(*kind) != session.operator.plan.kind);
-    let has_network = kinds.iter().take(KINDS).any(|kind| *kind == Kind::Networked);
+    kinds.sort_by_key(|kind| Some(*kind) != required);
+    kinds[..KINDS].to_vec()
+}
+
+async fn start_tenants(session: &mut Session) {
+    let operator = session.operator.clone();
+    let store = json!({ "store": "default", "url": "/backups", "password": "simulated" });
+    session.require("volumeStores.set", store).await;
+    let kinds = choose_kinds(session);
+    let has_network = kinds.contains(&Kind::Networked);
     if has_network {
         session.require("network.enable", json!({})).await;
         // Every node is an ingress node, so a rented one is still a peer when it is returned.
         session.require("ingress.enable", json!({})).await;
     }
-    // The tenants then stay out of the pool, because their instances would keep its machine.
-    let has_visitor = has_network && has_cloud && (is_about_network || session.one_in(2));
-    let may_rent = has_cloud && !has_visitor;
-    let mut tenants = vec![];
+
+    // With a visitor, the tenants stay out of the pool, because their instances would keep its machine.
+    let is_about_network = operator.plan.kind == Some(Kind::Networked);
+    let wants_visitor = kinds.is_empty() || is_about_network || (has_network && session.one_in(2));
+    let has_cloud = operator.has(Activity::Cloud);
     for name in TENANTS {
+        let may_rent = has_cloud && !wants_visitor;
         let template = |kind: &Kind| Template::new(*kind, name, may_rent, &mut session.random);
-        let mut templates: Vec<Template> = kinds.iter().take(KINDS).map(template).collect();
+        let mut templates: Vec<Template> = kinds.iter().map(template).collect();
         templates.iter_mut().for_each(|template| template.has_network = has_network);
-        let tenant = create_tenant(&mut session, name, &templates).await;
+        let tenant = create_tenant(session, name, &templates).await;
         if has_network {
-            session
-                .require("domains.grant", json!({ "domain": format!("{name}.test"), "to": name }))
-                .await;
+            let grant = json!({ "domain": format!("{name}.test"), "to": name });
+            session.require("domains.grant", grant).await;
         }
-        let operator = &session.operator;
+
         let open = |task: &str| operator.session(&format!("{name}/{task}"), tenant.author.clone());
-        tenant.tasks.store(templates.len() as u64 + 1, Ordering::Relaxed);
         for template in templates {
-            operator.spawn(workloads::run(open(template.kind.name()), tenant.clone(), template));
+            operator.start(workloads::Owner::new(
+                open(template.kind.name()),
+                tenant.clone(),
+                template,
+            ));
         }
-        operator.spawn(pipelines::run(open("jobs"), tenant.clone()));
-        tenants.push(tenant);
+        if operator.has(Activity::Pipelines) {
+            operator.start(pipelines::Pipelines::new(open("jobs"), tenant.clone()));
+        }
+        if name == TENANTS[1] && session.one_in(3) {
+            let session = operator.session(name, session.client.principal.clone());
+            operator.start(Remover { session, tenant });
+        }
     }
-    let admin = session.client.principal.clone();
-    session.operator.spawn(apps::run(session.operator.session("apps", admin.clone())));
-    session.operator.spawn(routes::run(session.operator.session("routes", admin.clone())));
-    if has_visitor {
-        session.operator.spawn(nodes::visit(session.operator.session("visitor", admin.clone())));
-    }
-    session.operator.spawn(nodes::run(session.operator.session("nodes", admin), has_cloud));
-    if session.one_in(3)
-        && let Some(tenant) = tenants.pop()
-    {
-        let closing = tenant.name;
-        let remover = session.operator.session(closing, session.client.principal.clone());
-        session.operator.spawn(remove_tenant(remover, tenant));
-    }
-    // Whatever has waited for its quota must start by itself.
-    session.await_open_nodes().await;
-    for tenant in TENANTS {
-        session.fleet.checks().quotas.limits.remove(tenant);
-        let quotas = json!({ "instances": null, "cpu": null });
-        let _ = session.call("tenants.update", json!({ "tenant": tenant, "quotas": quotas })).await;
+    if has_cloud && wants_visitor {
+        nodes::start_visitor(session);
     }
 }
 
@@ -129,7 +171,7 @@ async fn create_tenant(
     session.require("tenants.setIsolation", json!({ "tenant": name, "enabled": false })).await;
     let author = create_principal(session, name, "author").await;
     let approver = create_principal(session, name, "approver").await;
-    Arc::new(Tenant { name, author, approver, is_closing: false.into(), tasks: 0.into() })
+    Arc::new(Tenant { name, author, approver, is_closing: false.into(), tasks: Arc::default() })
 }
 
 pub(super) async fn create_principal(session: &mut Session, tenant: &str, name: &str) -> Principal {
@@ -145,21 +187,44 @@ pub(super) async fn create_principal(session: &mut Session, tenant: &str, name: 
 }
 
 /// Removes a tenant late in the run: first without force, which must lose nothing (`SAFE-3`), and then with it.
-async fn remove_tenant(mut session: Session, tenant: Arc<Tenant>) {
-    let (name, at) = (tenant.name, session.operator.plan.length / 2);
-    session.wait(Duration::MAX, |_| now() >= at).await;
-    tenant.is_closing.store(true, Ordering::Relaxed);
-    session.wait(Duration::MAX, |_| tenant.tasks.load(Ordering::Relaxed) == 0).await;
+struct Remover {
+    session: Session,
+    tenant: Arc<Tenant>,
+}
+
+impl Task for Remover {
+    async fn work(&mut self, _: bool) {
+        let Self { session, tenant } = self;
+        let at = session.operator.plan.length / 2;
+        session.wait(Duration::MAX, |_| now() >= at).await;
+        tenant.is_closing.store(true, Ordering::Relaxed);
+        session.wait(Duration::MAX, |_| tenant.is_idle()).await;
+
+        // The backup of a restored cluster may have the removal already.
+        let own = json!({ "tenant": tenant.name });
+        if session.require("tenants.get", own.clone()).await["state"] == "active" {
+            remove_tenant(session, tenant.name).await;
+        }
+        let is_deleted = |tenant: Value| tenant["state"] == "deleted";
+        let has_gone = |fleet: &Fleet| {
+            fleet.read("tenants.get", own.clone()).is_some_and(|read| read.is_ok_and(is_deleted))
+        };
+        session.await_open_nodes().await;
+        session.expect("quiet", "the tenant's deletion", has_gone).await;
+    }
+}
+
+async fn remove_tenant(session: &mut Session, name: &str) {
     let own = json!({ "tenant": name });
     if !session.one_in(4) {
         // This leaves only volumes.
-        remove_all(&mut session, name, ("workloads.list", "workloads.remove"), "workload").await;
+        remove_all(session, name, ("workloads.list", "workloads.remove"), "workload").await;
         let is_empty = |list: Vec<Value>| list.is_empty();
         let limit = Duration::from_secs(15);
         session
             .wait(limit, |fleet| fleet.list("workloads.list", own.clone()).is_some_and(is_empty))
             .await;
-        remove_all(&mut session, name, ("secrets.list", "secrets.remove"), "secret").await;
+        remove_all(session, name, ("secrets.list", "secrets.remove"), "secret").await;
     }
     let snapshot = session.fleet.observe();
     let has_workloads =
@@ -172,13 +237,6 @@ async fn remove_tenant(mut session: Session, tenant: Arc<Tenant>) {
         session.fleet.checks().data.released.insert(name.to_owned());
         session.require("tenants.remove", json!({ "tenant": name, "force": true })).await;
     }
-    let is_deleted = |tenant: Value| tenant["state"] == "deleted";
-    session.await_open_nodes().await;
-    session
-        .expect("quiet", "the tenant's deletion", |fleet| {
-            fleet.read("tenants.get", own.clone()).is_some_and(|read| read.is_ok_and(is_deleted))
-        })
-        .await;
 }
 
 async fn remove_all(

@@ -1,4 +1,4 @@
-//! The operator of `--snapshots`, who deploys an app with volumes on two nodes, takes snapshots, returns to them, and
+//! The task that deploys an app with volumes on two nodes, takes snapshots, returns to them, and
 //! cancels some of those jobs. Each operation begins when one release serves, so the operator knows what a snapshot has.
 
 use std::{collections::BTreeSet, time::Duration};
@@ -12,14 +12,15 @@ use super::{
         checks::{RELEASE, restores::Target},
         programs::{SERVE, variable},
         rows::text,
-        users::{join_token, token_request},
     },
-    FOLLOW, Session,
-    specs::{CPU_MILLI, resources},
+    FOLLOW, Session, Task,
+    specs::resources,
     step_state,
 };
 
-const APP: &str = "shop";
+pub(crate) const APP: &str = "album";
+/// Its instances cannot leave their nodes, so they must fit beside whatever else runs there.
+const CPU_MILLI: u64 = 10;
 /// Each service and its volumes.
 const SERVICES: [(&str, &[&str]); 3] =
     [("db", &["tables", "log"]), ("files", &["uploads"]), ("web", &[])];
@@ -38,45 +39,52 @@ struct Owner {
     targets: Vec<Target>,
 }
 
-pub(super) async fn run(mut session: Session) {
-    let machines = session.fleet.machines().count();
-    let created = session.require("joinTokens.create", token_request(machines)).await;
-    session.fleet.token.get_or_init(|| join_token(&created));
-    let have_joined = |fleet: &Fleet| fleet.machines().all(|machine| machine.node_id().is_some());
-    session.expect("quiet", "the machines to join", have_joined).await;
+/// Whether a workload or a volume of this name is the app's.
+pub(crate) fn is_of_app(name: &str) -> bool {
+    name.starts_with(APP)
+}
 
+pub(super) async fn start(mut session: Session) {
     // A deploy looks up its creator at each step, so that must exist.
     let token = json!({ "name": "owner", "roles": ["cluster-admin"], "secretSha256": session.random.hex64() });
     let created = session.require("apiTokens.create", token).await;
     session.client.principal.name = format!("token/{}", text(&created, "/id"));
 
-    let mut owner = Owner {
-        session,
-        deploys: 0,
-        release: String::new(),
-        seen: BTreeSet::new(),
-        targets: Vec::new(),
-    };
-    owner.deploy().await;
-    owner.deploy().await;
-    while !owner.session.is_over() {
-        match owner.session.random.below(10) {
-            0 => owner.deploy().await,
-            1 | 2 => owner.snapshot(false).await,
-            3 => owner.snapshot(true).await,
-            4..=6 => owner.restore(None).await,
-            _ => {
-                let step = RESTORE_STEPS[owner.session.random.index(RESTORE_STEPS.len())];
-                owner.restore(Some(step)).await;
+    let (release, seen, targets) = Default::default();
+    session.operator.clone().start(Owner { session, deploys: 0, release, seen, targets });
+}
+
+impl Task for Owner {
+    async fn work(&mut self, _: bool) {
+        // After a cluster restore, the app's records and its data can be of different releases. A deploy ends that.
+        self.release.clear();
+        self.targets.clear();
+        let have_joined =
+            |fleet: &Fleet| fleet.own_machines().iter().all(|one| one.node_id().is_some());
+        self.session.expect("quiet", "the machines to join", have_joined).await;
+        self.deploy().await;
+        self.deploy().await;
+
+        while !self.session.is_over() {
+            match self.session.random.below(10) {
+                0 => self.deploy().await,
+                1 | 2 => self.snapshot(false).await,
+                3 => self.snapshot(true).await,
+                4..=6 => self.restore(None).await,
+                _ => {
+                    let step = RESTORE_STEPS[self.session.random.index(RESTORE_STEPS.len())];
+                    self.restore(Some(step)).await;
+                }
             }
         }
-    }
 
-    // However little the faults have let through, each check gets a case.
-    owner.deploy().await;
-    owner.snapshot(true).await;
-    owner.restore(Some("data:switch")).await;
-    owner.restore(None).await;
+        // However little the faults have let through, each check gets a case.
+        self.session.await_open_nodes().await;
+        self.deploy().await;
+        self.snapshot(true).await;
+        self.restore(Some("data:switch")).await;
+        self.restore(None).await;
+    }
 }
 
 fn is_paused(fleet: &Fleet) -> bool {
@@ -85,13 +93,14 @@ fn is_paused(fleet: &Fleet) -> bool {
 
 fn serves(fleet: &Fleet, release: &str) -> bool {
     let (listed, running) = (fleet.observe(), fleet.processes());
-    let healthy = listed.instances.iter().filter(|instance| instance.phase == "healthy");
+    let own = || listed.instances.iter().filter(|instance| is_of_app(&instance.key.1));
+    let healthy = own().filter(|instance| instance.phase == "healthy");
     let serving = healthy.filter(|instance| {
         running.iter().any(|process| {
             process.spec.id == instance.id && variable(&process.spec, RELEASE) == release
         })
     });
-    serving.count() == SERVICES.len() && listed.instances.len() == SERVICES.len()
+    serving.count() == SERVICES.len() && own().count() == SERVICES.len()
 }
 
 fn document(release: &str) -> Value {
@@ -121,7 +130,9 @@ impl Owner {
     async fn deploy(&mut self) {
         self.deploys += 1;
         let release = self.deploys.to_string();
-        self.session.fleet.checks().restores.releases.insert(release.clone());
+        if !self.release.is_empty() {
+            self.session.fleet.checks().restores.releases.insert(release.clone());
+        }
 
         for attempt in 0..u32::MAX {
             let Some(started) = self.request("apps.up", document(&release)).await else { continue };
@@ -143,7 +154,7 @@ impl Owner {
 
     /// Takes a snapshot, or cancels one during its pause.
     async fn snapshot(&mut self, is_cancelled: bool) {
-        let is_calm = self.session.is_over();
+        let is_calm = self.session.are_nodes_open();
         let Some(job) = self.request("apps.snapshot", json!({ "app": APP })).await else { return };
         let job = text(&job, "/id");
         if is_cancelled {
@@ -164,7 +175,7 @@ impl Owner {
 
     /// Returns to a snapshot, usually of another release.
     async fn restore(&mut self, cancelled_at: Option<&str>) {
-        let (fleet, is_calm) = (self.session.fleet.clone(), self.session.is_over());
+        let (fleet, is_calm) = (self.session.fleet.clone(), self.session.are_nodes_open());
         self.session.random.shuffle(&mut self.targets);
         if is_calm || !self.session.one_in(4) {
             self.targets.sort_by_key(|target| target.release == self.release);
@@ -206,7 +217,8 @@ impl Owner {
     /// However a restore has ended, each workload is meant to run, with the release of its data.
     fn verify_specs(&self) {
         let fleet = &self.session.fleet;
-        for ((_, name), workload) in &fleet.observe().workloads {
+        let listed = fleet.observe();
+        for ((_, name), workload) in listed.workloads.iter().filter(|(key, _)| is_of_app(&key.1)) {
             fleet
                 .eyes
                 .verify("UNDO-3", workload.is_up, || format!("a restore has left {name} stopped"));
@@ -254,7 +266,7 @@ impl Owner {
     async fn await_serving(&self) {
         let what = format!("release {} to serve", self.release);
         self.session.expect("UNDO-3", &what, |fleet| serves(fleet, &self.release)).await;
-        self.session.fleet.checks().restores.releases = BTreeSet::from([self.release.clone()]);
+        self.session.fleet.follow_app(&self.release);
     }
 
     /// Checks and returns the snapshots of the last job, and forgets those that are no longer listed.

@@ -51,6 +51,11 @@ pub(super) async fn change(session: &mut Session, tenant: &str) {
     {
         verify(session, tenant).await;
     }
+    remove(session, tenant).await;
+}
+
+/// Removes the app, if it exists.
+pub(super) async fn remove(session: &mut Session, tenant: &str) {
     submit(session, "apps.down", tenant, json!({})).await;
 }
 

@@ -1,9 +1,6 @@
 //! The task that owns one workload: it updates, scales, stops and removes it, and checks that nothing undoes that.
 
-use std::{
-    sync::{Arc, atomic::Ordering},
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
 use palisade_contract::Code;
 use serde_json::{Value, json};
@@ -11,12 +8,12 @@ use serde_json::{Value, json};
 use super::{
     super::{
         Fleet,
-        checks::{Key, RELEASE},
+        checks::{INCARNATION, Key, RELEASE},
         client::Response,
         programs::CRASH,
         rows::{number, text},
     },
-    Session, Tenant,
+    Session, Task, Tenant,
     specs::{Kind, Release, Template},
 };
 
@@ -54,23 +51,40 @@ pub(super) struct Owner {
     pub(super) wish: Option<Wish>,
 }
 
-pub(super) async fn run(session: Session, tenant: Arc<Tenant>, template: Template) {
-    let key = (tenant.name.to_owned(), template.kind.name().to_owned());
-    let mut owner =
-        Owner { session, tenant, template, key, release: Release::default(), wish: None };
-    while !owner.session.is_over() && !owner.tenant.is_closing() {
-        owner.act().await;
-        owner.session.pause(5_000).await;
+impl Task for Owner {
+    async fn work(&mut self, is_restored: bool) {
+        let _working = self.tenant.tasks.clone();
+        if is_restored && !self.tenant.is_closing() {
+            self.take_up_restored().await;
+        }
+        while !self.session.is_over() && !self.tenant.is_closing() {
+            self.act().await;
+            self.session.pause(5_000).await;
+        }
+        if self.tenant.is_closing() {
+            self.allow_starts();
+        } else {
+            self.finish().await;
+        }
     }
-    if owner.tenant.is_closing() {
-        owner.session.fleet.checks().stops.allowed.remove(&owner.key);
-    } else {
-        owner.finish().await;
-    }
-    owner.tenant.tasks.fetch_sub(1, Ordering::Relaxed);
 }
 
 impl Owner {
+    pub(super) fn new(session: Session, tenant: Arc<Tenant>, template: Template) -> Self {
+        let key = (tenant.name.to_owned(), template.kind.name().to_owned());
+        Self { session, tenant, template, key, release: Release::default(), wish: None }
+    }
+
+    /// The workload is meant to be as the backup has it, once a deploy of that time can no longer change it.
+    async fn take_up_restored(&mut self) {
+        self.session.client.principal = self.tenant.author.clone();
+        self.withdraw_deploys().await;
+        let (current, wish) = self.read().await;
+        self.wish = wish;
+        let incarnation = text(&current["spec"]["task"]["env"][INCARNATION], "");
+        self.release.incarnation = incarnation.parse().unwrap_or_default();
+    }
+
     async fn act(&mut self) {
         let current = self.verify_wish().await;
         let Some(wish) = self.wish.clone() else { return self.create().await };
@@ -200,7 +214,8 @@ impl Owner {
     async fn create(&mut self) {
         self.release = Release {
             number: self.release.number,
-            incarnation: self.release.incarnation + 1,
+            // No earlier workload had this, also in an epoch that a restore has undone.
+            incarnation: self.release.number + 1,
             ..Release::default()
         };
         let mut spec = self.next_spec(false, false).await;
