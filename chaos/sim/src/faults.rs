@@ -1,6 +1,9 @@
 //! Plans faults from a seed (kind, time and duration) and injects them.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
 
 use futures::FutureExt;
 use palisade_chaos_common::random::Random;
@@ -212,7 +215,7 @@ pub(crate) struct Planned {
     pub(crate) seed: u64,
 }
 
-/// Plans a run's faults: one sequence for replicas and, if there are machines, one for those and one of long faults.
+/// Plans a run's faults: one sequence for replicas and, if there are machines, one for those and one for each long fault.
 pub(crate) fn plan(seed: u64, length: Duration, allowed: &[Fault], agents: u64) -> Vec<Planned> {
     let (machines, replicas): (Vec<Fault>, Vec<Fault>) = allowed
         .iter()
@@ -221,20 +224,21 @@ pub(crate) fn plan(seed: u64, length: Duration, allowed: &[Fault], agents: u64) 
     let mut planned = lane(Random::part(seed, "plan"), length, &replicas);
     if agents > 0 {
         planned.extend(lane(Random::part(seed, "plan-agents"), length, &machines));
-        planned.extend(long_lane(Random::part(seed, "plan-long"), length, allowed));
+        for fault in allowed.iter().filter(|fault| fault.is_long()) {
+            planned.extend(long_lane(Random::part(seed, fault.name()), length, *fault));
+        }
         planned.sort_by_key(|planned| planned.at);
     }
     planned
 }
 
 /// The first fault leaves time for nodes to join and for a standby to catch up.
-fn long_lane(mut random: Random, length: Duration, allowed: &[Fault]) -> Vec<Planned> {
-    let long = Vec::from_iter(allowed.iter().copied().filter(|fault| fault.is_long()));
-    let mut at = Duration::from_millis(random.within(12_000, 30_000));
+fn long_lane(mut random: Random, length: Duration, fault: Fault) -> Vec<Planned> {
+    let mut at = Duration::from_millis(random.within(12_000, 35_000));
     let mut planned = vec![];
-    while at < length && !long.is_empty() {
-        planned.push(Planned { at, fault: long[random.index(long.len())], seed: random.next() });
-        at += Duration::from_millis(random.within(15_000, 60_000));
+    while at < length {
+        planned.push(Planned { at, fault, seed: random.next() });
+        at += Duration::from_millis(random.within(30_000, 70_000));
     }
     planned
 }
@@ -315,8 +319,7 @@ async fn strike(world: Arc<World>, fault: Fault, random: Random) {
         Fault::LateReplies => late::replies(strike.world).await,
         Fault::RashRemoval => members::rash_removal(strike.world).await,
         Fault::Shift => members::shift(strike.world, strike.random).await,
-        Fault::MachineDeath => agents::deaths::strike(strike.world, strike.random).await,
-        Fault::Pair => agents::failover::strike(strike.world, strike.random).await,
+        Fault::MachineDeath | Fault::Pair => strike.long(fault).await,
         of_agents => agents::faults::strike(strike.world, of_agents, strike.random).await,
     }
 }
@@ -340,6 +343,21 @@ impl Strike {
 
     fn millis(&mut self, low: u64, high: u64) -> Duration {
         Duration::from_millis(self.random.within(low, high))
+    }
+
+    /// These faults cut links that others cut too, so only the last one to end can mend them.
+    async fn long(&mut self, fault: Fault) {
+        let (world, random) = (self.world.clone(), Random::part(self.random.next(), "long"));
+        world.long_faults.fetch_add(1, Ordering::Relaxed);
+        match fault {
+            Fault::Pair => agents::failover::strike(world.clone(), random),
+            _ => agents::deaths::strike(world.clone(), random).await,
+        }
+        world_sleep(self.millis(15_000, 45_000)).await;
+        if world.long_faults.fetch_sub(1, Ordering::Relaxed) == 1 {
+            self.tell("the long faults end".to_owned());
+            crate::end_faults(&world);
+        }
     }
 
     fn end_one(&mut self, end: End) {

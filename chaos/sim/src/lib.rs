@@ -208,6 +208,9 @@ fn quiet_limit(world: &World) -> Duration {
 /// How long clients keep working after the faults end.
 const CALM: Duration = Duration::from_secs(4);
 
+/// Whether a run has come to rest, or why not.
+type Converged = Result<(), &'static str>;
+
 /// The parameters of one run.
 #[derive(Clone, Debug)]
 pub(crate) struct Options {
@@ -470,20 +473,24 @@ fn settle(options: &Options, world: &Arc<World>, stop: &Arc<AtomicBool>, working
     }
 }
 
-/// Ends all faults, lets the clients finish, and waits for the replicas to converge.
-async fn calm(world: &Arc<World>, stop: &AtomicBool, working: &AtomicU64) -> bool {
+/// Ends all faults, lets the clients finish, and waits for the replicas to converge. The error says what has not.
+async fn calm(world: &Arc<World>, stop: &AtomicBool, working: &AtomicU64) -> Converged {
     world.nodes.tell(|| "the faults are over".to_owned());
     let begun = now();
     loop {
         end_faults(world);
         world_sleep(Duration::from_millis(250)).await;
         let passed = now().saturating_sub(begun);
-        if passed >= CALM {
-            stop.store(true, Ordering::Relaxed);
+        if passed < CALM {
+            continue;
         }
-        let is_over = passed >= CALM && working.load(Ordering::Relaxed) == 0 && is_alike(world);
-        if is_over || passed >= quiet_limit(world) {
-            return is_over;
+        stop.store(true, Ordering::Relaxed);
+        let converged = match working.load(Ordering::Relaxed) {
+            0 => has_converged(world),
+            _ => Err("a client or a task of the operator has not finished"),
+        };
+        if converged.is_ok() || passed >= quiet_limit(world) {
+            return converged;
         }
     }
 }
@@ -508,22 +515,21 @@ fn end_faults(world: &World) {
 }
 
 /// Whether every member is running, no work is left, and all have applied the same entries.
-fn is_alike(world: &World) -> bool {
-    let Some(members) = members::members(world) else { return false };
+fn has_converged(world: &World) -> Converged {
+    let require = |holds: bool, otherwise| if holds { Ok(()) } else { Err(otherwise) };
+    let members = members::members(world).ok_or("there is no leader")?;
     let members: BTreeSet<u64> = members.into_iter().map(|member| member.id.0).collect();
-    if members != world.ids().into_iter().collect() {
-        return false;
-    }
+    require(members == world.ids().into_iter().collect(), "the members are not the replicas")?;
+
     let views: Vec<_> = world.ids().into_iter().filter_map(|id| world.view(id)).collect();
-    let Some(first) = views.first() else { return false };
-    if chores::has_work(first) || wall_clock::ahead_ms(first, true_wall_ms()).is_some() {
-        return false;
-    }
-    if world.fleet().is_some_and(|fleet| !fleet.unsettled(first).is_empty()) {
-        return false;
-    }
+    require(views.len() == members.len(), "a replica is not running")?;
+    let first = &views[0];
     let same = views.iter().all(|view| view.applied() == first.applied());
-    same && views.len() == world.ids().len() && first.applied().index > 0
+    require(same && first.applied().index > 0, "the replicas have applied different entries")?;
+    require(!chores::has_work(first), "work is left")?;
+    require(wall_clock::ahead_ms(first, true_wall_ms()).is_none(), "the clock is ahead")?;
+    let is_settled = world.fleet().is_none_or(|fleet| fleet.unsettled(first).is_empty());
+    require(is_settled, "the machines are not at rest")
 }
 
 /// The state of the replica that has applied most.
@@ -532,7 +538,7 @@ fn furthest(world: &World) -> Option<View> {
     views.max_by_key(|view| view.applied().index)
 }
 
-fn report(world: &World, end: Ending, keys: u64, converged: bool) -> Ran {
+fn report(world: &World, end: Ending, keys: u64, converged: Converged) -> Ran {
     let Ending { last, records, unrest } = end;
     unrest.into_iter().for_each(|breach| world.eyes.breach(breach.check, breach.message));
     for id in world.ids() {
@@ -543,12 +549,11 @@ fn report(world: &World, end: Ending, keys: u64, converged: bool) -> Ran {
     let mut breaches = world.eyes.breaches();
     let breach = |check, message: String| Breach { check, message };
     breaches.extend(world.nodes.panics().into_iter().map(|text| breach("panic", text)));
-    if !converged {
+    if let Err(reason) = converged {
         let mut seen = Vec::from_iter(world.ids().into_iter().map(|id| state_of(world, id)));
         seen.extend(last.iter().flat_map(chores::some_work));
         let limit = quiet_limit(world).as_secs();
-        let message =
-            format!("{limit} s after the faults, not all is at rest: {}", seen.join(", "));
+        let message = format!("{limit} s after the faults, {reason}: {}", seen.join(", "));
         breaches.push(breach("quiet", message));
     }
     if let Some(last) = last {

@@ -6,7 +6,7 @@ use std::{
     future::poll_fn,
     path::PathBuf,
     pin::pin,
-    sync::{Arc, Mutex, MutexGuard, OnceLock},
+    sync::{Arc, Mutex, MutexGuard, OnceLock, atomic::AtomicU64},
     task::{Context, Poll},
     time::Duration,
 };
@@ -83,6 +83,8 @@ pub(crate) struct World {
     pub(crate) nodes: Arc<Nodes>,
     pub(crate) net: Arc<Net>,
     pub(crate) eyes: Arc<Observer>,
+    /// How many [long faults](super::faults::Fault::is_long) are under way.
+    pub(crate) long_faults: AtomicU64,
     seed: u64,
     /// The initial number of replicas.
     replicas: u64,
@@ -133,7 +135,16 @@ impl World {
             backup: None,
         };
         let (fleet, state) = (OnceLock::new(), Mutex::new(state));
-        Arc::new(Self { nodes, net, eyes, seed, replicas, fleet, state })
+        Arc::new(Self {
+            nodes,
+            net,
+            eyes,
+            long_faults: AtomicU64::new(0),
+            seed,
+            replicas,
+            fleet,
+            state,
+        })
     }
 
     /// Attaches the agent machines.

@@ -57,6 +57,9 @@ impl Client {
             let ids = self.world.ids();
             let replica = ids.get(self.random.index(ids.len())).copied().unwrap_or(1);
             let response = self.attempt(replica, method, input.clone(), key).await;
+            if let Some(Err(error)) = response.as_ref().filter(|_| now() >= invoked + TIMEOUT) {
+                self.fleet.nodes.tell(|| format!("still trying {method} {input}: {error}"));
+            }
             let response = response.filter(|one| !one.as_ref().is_err_and(|error| error.retryable));
             if response.is_some() || self.patience.is_some_and(|limit| now() >= invoked + limit) {
                 return response;

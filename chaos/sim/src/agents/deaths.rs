@@ -111,18 +111,15 @@ pub(crate) async fn run(world: Arc<World>, seed: u64, length: Duration) {
     }
 }
 
-/// Plays any episode on any machine, beside other faults. The times mean nothing then, so it checks none.
+/// Begins any episode on any machine, beside other faults. The times mean nothing then, so it checks none.
 pub(crate) async fn strike(world: Arc<World>, mut random: Random) {
     let Some(fleet) = world.fleet() else { return };
     let machines = fleet.own_machines();
     let victim = &machines[random.index(machines.len())];
-    let episodes: &[Episode] = if random.coin() { &DEATHS } else { &LOOKALIKES };
+    let episodes: &[Episode] = if random.below(3) > 0 { &DEATHS } else { &LOOKALIKES };
     let episode = episodes[random.index(episodes.len())];
 
-    let scenario = Scenario { world, fleet };
-    scenario.strike(episode, victim).await;
-    world_sleep(FAULT + Duration::from_millis(random.below(25_000))).await;
-    crate::end_faults(&scenario.world);
+    Scenario { world, fleet }.strike(episode, victim).await;
 }
 
 fn instances_on(machine: &Machine) -> usize {

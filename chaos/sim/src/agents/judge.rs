@@ -197,9 +197,9 @@ fn books(fleet: &Fleet, view: &View) -> Vec<Breach> {
     breaches
 }
 
-/// C1, when no task is left: each allocation is that of an instance.
-pub(crate) fn leaked(view: &View, is_instance: impl Fn(&str) -> bool) -> Vec<Breach> {
-    let left = all(view, DEMANDS).into_iter().filter(|(id, _)| !is_instance(id));
+/// C1, when no task is left: each allocation is that of an instance or a standby.
+pub(crate) fn leaked(view: &View, has_owner: impl Fn(&str) -> bool) -> Vec<Breach> {
+    let left = all(view, DEMANDS).into_iter().filter(|(id, _)| !has_owner(id));
     left.map(|(id, _)| breach("C1", format!("{id} is not an instance but has an allocation")))
         .collect()
 }

@@ -337,7 +337,9 @@ impl Machine {
     /// Records that the driver created an instance's directory.
     pub(crate) fn prepare(&self, id: &str, proc: Proc) {
         let mut state = self.state();
-        let epoch = state.epoch();
+        // A start may still come from the spec that the stored one has just replaced.
+        let mut stored = state.spec.iter().flat_map(|spec| &spec.instances);
+        let epoch = if stored.any(|spec| spec.id == id) { state.epoch() } else { 0 };
         state.procs.insert(id.to_owned(), Proc { epoch, ..proc });
         drop(state);
         self.changed.notify_waiters();

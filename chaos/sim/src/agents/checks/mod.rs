@@ -79,7 +79,9 @@ pub(super) struct Process {
     cpu_milli: u64,
     /// The control plane may have given it up with its node, or a restore may have made it forget this run.
     pub(super) is_abandoned: bool,
-    /// It dates from before a restore, and the backup has no record of it on this node.
+    /// It dates from before a restore, and no spec of the new epoch wants it yet.
+    is_unconfirmed: bool,
+    /// In addition, the backup has no record of it on this node.
     is_forgotten: bool,
 }
 
@@ -216,6 +218,7 @@ impl Fleet {
                     boot: state.boot,
                     cpu_milli: cpu(&proc.spec).min(resized),
                     is_abandoned: is_unconfirmed || checks.losses.may_have_abandoned(&node, id),
+                    is_unconfirmed,
                     is_forgotten: is_unconfirmed && !is_recorded(),
                 });
             }
@@ -284,10 +287,9 @@ impl Fleet {
             let (job, tenant) = (tasks::job_of(&new.spec), variable(&new.spec, TENANT));
             self.read("jobs.steps", json!({ "job": job, "tenant": tenant }))
         });
-        let is_current = machine.state().epoch() == self.epoch();
         let checks = &mut *self.checks();
         checks.data.begun(new, &checks.moves, &checks.losses);
-        if !is_current {
+        if new.is_unconfirmed {
             // Its agent follows the old cluster, whose records the remaining checks would need.
             return;
         }
@@ -330,8 +332,12 @@ impl Fleet {
     pub(super) fn unsettled_by_operator(&self, view: &View) -> Vec<Breach> {
         let (snapshot, running) = (self.observe(), self.processes());
         let mut unsettled = status::unsettled(self, &snapshot, &running);
-        unsettled
-            .extend(judge::leaked(view, |id| snapshot.instances.iter().any(|one| one.id == id)));
+        let reservation = self.pair().and_then(|pair| pair.reservation);
+        let has_owner = |id: &str| {
+            let is_reserved = reservation.as_ref().is_some_and(|held| held.id.as_str() == id);
+            is_reserved || snapshot.instances.iter().any(|one| one.id == id)
+        };
+        unsettled.extend(judge::leaked(view, has_owner));
         unsettled.extend(network::unsettled(self));
         if let Some(volumes) = self.list("volumes.list", json!({})) {
             unsettled.extend(self.checks().data.unsettled(&volumes));

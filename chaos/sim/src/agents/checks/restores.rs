@@ -22,6 +22,8 @@ use super::{
     Process, RELEASE, names,
 };
 
+const VOLUMES: &str = "workload_volumes";
+
 /// A snapshot to which the operator can return.
 #[derive(Clone, Debug)]
 pub(crate) struct Target {
@@ -42,6 +44,8 @@ pub(crate) struct Restores {
     volumes: BTreeMap<String, String>,
     /// The last log index that was checked.
     index: u64,
+    /// The state of the table of volumes then.
+    table: (u64, usize),
 }
 
 fn have_common_moment(pauses: &[Range<Duration>]) -> bool {
@@ -49,7 +53,7 @@ fn have_common_moment(pauses: &[Range<Duration>]) -> bool {
 }
 
 fn live_volumes(view: &View) -> BTreeMap<String, String> {
-    let all = rows::all(view, "workload_volumes").into_iter();
+    let all = rows::all(view, VOLUMES).into_iter();
     all.map(|(id, row)| (text(&row, "/name").to_owned(), id))
         .filter(|(name, _)| is_of_snapshot_app(name) && !is_aside(name))
         .collect()
@@ -88,6 +92,10 @@ impl Fleet {
                 return;
             }
             restores.index = view.applied().index;
+            let table = rows::newest(view, &[VOLUMES]);
+            if std::mem::replace(&mut restores.table, table) == table {
+                return;
+            }
             let after = live_volumes(view);
             (std::mem::replace(&mut restores.volumes, after.clone()), after)
         };

@@ -22,6 +22,8 @@ pub(crate) struct Contact {
     heartbeats: Vec<Duration>,
     /// When the probes were sent that have no timely answer.
     unanswered: Vec<Duration>,
+    /// Its disk or its engine has failed. The agent then reports that, and its node is given up although it answers.
+    pub(crate) has_had_fault: bool,
 }
 
 impl Contact {
@@ -58,6 +60,9 @@ impl Fleet {
         let Some(machine) = self.machine_of(node).filter(|_| has_witnesses) else { return };
         let (silence, unanswered) = {
             let contact = &machine.state().contact;
+            if contact.has_had_fault {
+                return;
+            }
             (contact.longest_silence(), contact.unanswered.len())
         };
 

@@ -156,7 +156,7 @@ const FAULTS: [Fault; 9] = [
 ];
 
 /// Strikes the pair once, beside other faults. The journal checks the writes, and nothing checks the times.
-pub(crate) async fn strike(world: Arc<World>, mut random: Random) {
+pub(crate) fn strike(world: Arc<World>, mut random: Random) {
     let Some(fleet) = world.fleet() else { return };
     let Some(roles) = fleet.roles() else { return };
     let client_random = Random::part(random.next(), "user");
@@ -172,9 +172,6 @@ pub(crate) async fn strike(world: Arc<World>, mut random: Random) {
         4 => scenario.strike(&roles, &roles.primary),
         _ => scenario.strike(&roles, &roles.standby),
     }
-    world_sleep(Duration::from_secs(10)).await;
-    scenario.pause(OUTAGE_MAX.as_secs()).await;
-    scenario.end_faults();
 }
 
 fn is_in_round(standby: &Machine) -> bool {

@@ -50,6 +50,7 @@ impl Scenario {
     pub(super) fn set_fault(&self, machine: &Machine, fault: Option<FaultKind>) {
         self.trace(|| format!("the fault of {} is {fault:?}", machine.name));
         machine.state().fault = fault;
+        machine.state().contact.has_had_fault = true;
     }
 
     /// In half of the seeds, the leader is on that disk.

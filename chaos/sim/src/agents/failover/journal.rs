@@ -191,7 +191,8 @@ impl Fleet {
         let mut writers = Vec::new();
         for machine in self.machines() {
             for proc in machine.state().procs.values().filter(|proc| proc.runs()) {
-                if self.is_paired(&proc.spec) {
+                // The process that prepares an update has no volumes.
+                if self.is_paired(&proc.spec) && !proc.spec.mounts.is_empty() {
                     let volumes =
                         proc.spec.mounts.iter().map(|mount| mount.volume.clone()).collect();
                     writers.push(Writer { machine: machine.clone(), since: proc.since, volumes });

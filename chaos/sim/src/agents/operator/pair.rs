@@ -29,12 +29,16 @@ pub(super) fn start(mut session: Session) {
 
 impl Task for Owner {
     async fn work(&mut self, _: bool) {
-        self.session.require("workloads.apply", self.spec.clone()).await;
+        // It is refused until two nodes can take it.
+        while self.session.call("workloads.apply", self.spec.clone()).await.is_err() {
+            self.session.pause(1_000).await;
+        }
         while !self.session.is_over() {
             self.session.pause(20_000).await;
-            let Some(pair) = self.session.fleet.pair() else { continue };
+            let member = self.session.fleet.pair().and_then(|mut pair| pair.members.pop());
+            let Some(member) = member else { continue };
             // Both calls are refused while the pair is not in sync.
-            let volume = json!({ "volume": pair.name() });
+            let volume = json!({ "volume": member.primary });
             match self.session.random.below(5) {
                 0 => _ = self.session.call("volumes.promote", volume).await,
                 1 => _ = self.session.call("volumes.move", volume).await,
@@ -55,6 +59,6 @@ impl Owner {
     async fn update(&mut self) {
         self.release += 1;
         self.spec["task"]["env"] = json!({ RELEASE: self.release.to_string() });
-        self.session.require("workloads.apply", self.spec.clone()).await;
+        let _ = self.session.call("workloads.apply", self.spec.clone()).await;
     }
 }

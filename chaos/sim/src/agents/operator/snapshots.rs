@@ -1,7 +1,10 @@
 //! The task that deploys an app with volumes on two nodes, takes snapshots, returns to them, and
 //! cancels some of those jobs. Each operation begins when one release serves, so the operator knows what a snapshot has.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use serde_json::{Value, json};
 
@@ -11,7 +14,7 @@ use super::{
         Fleet,
         checks::{RELEASE, restores::Target},
         programs::{SERVE, variable},
-        rows::text,
+        rows::{number, text},
     },
     FOLLOW, Session, Task,
     specs::resources,
@@ -34,6 +37,8 @@ struct Owner {
     deploys: u64,
     /// The release that serves between operations.
     release: String,
+    /// The release of each deploy that has served, by its number.
+    releases: BTreeMap<u64, String>,
     /// The ids of all snapshots that were ever listed.
     seen: BTreeSet<String>,
     targets: Vec<Target>,
@@ -50,14 +55,15 @@ pub(super) async fn start(mut session: Session) {
     let created = session.require("apiTokens.create", token).await;
     session.client.principal.name = format!("token/{}", text(&created, "/id"));
 
-    let (release, seen, targets) = Default::default();
-    session.operator.clone().start(Owner { session, deploys: 0, release, seen, targets });
+    let (release, releases, seen, targets) = Default::default();
+    session.operator.clone().start(Owner { session, deploys: 0, release, releases, seen, targets });
 }
 
 impl Task for Owner {
     async fn work(&mut self, _: bool) {
         // After a cluster restore, the app's records and its data can be of different releases. A deploy ends that.
         self.release.clear();
+        self.releases.clear();
         self.targets.clear();
         let have_joined =
             |fleet: &Fleet| fleet.own_machines().iter().all(|one| one.node_id().is_some());
@@ -134,15 +140,11 @@ impl Owner {
             self.session.fleet.checks().restores.releases.insert(release.clone());
         }
 
-        for attempt in 0..u32::MAX {
+        loop {
             let Some(started) = self.request("apps.up", document(&release)).await else { continue };
             let Some(job) = started["job"].as_str() else { break };
             let has_succeeded = self.await_end(job).await;
-            let new = self.new_snapshots().await;
-            // After a failed attempt, the app is a mixture of two releases.
-            if attempt == 0 {
-                self.targets.extend(new);
-            }
+            self.update_targets().await;
             if has_succeeded {
                 break;
             }
@@ -169,8 +171,7 @@ impl Owner {
                 .eyes
                 .verify("UNDO-3", has_resumed, || format!("job {job} has left the app paused"));
         }
-        let new = self.new_snapshots().await;
-        self.targets.extend(new);
+        self.update_targets().await;
     }
 
     /// Returns to a snapshot, usually of another release.
@@ -205,8 +206,7 @@ impl Owner {
                 .breach("quiet", format!("after the faults, {} cannot be restored", target.id));
         }
 
-        let new = self.new_snapshots().await;
-        self.targets.extend(new);
+        self.update_targets().await;
         if has_switched {
             self.release = target.release;
         }
@@ -263,31 +263,30 @@ impl Owner {
         outcome.is_some_and(|state| state == "done")
     }
 
-    async fn await_serving(&self) {
+    async fn await_serving(&mut self) {
         let what = format!("release {} to serve", self.release);
         self.session.expect("UNDO-3", &what, |fleet| serves(fleet, &self.release)).await;
         self.session.fleet.follow_app(&self.release);
+        let app = self.session.require("apps.get", json!({ "app": APP })).await;
+        self.releases.insert(number(&app, "/version"), self.release.clone());
     }
 
-    /// Checks and returns the snapshots of the last job, and forgets those that are no longer listed.
-    async fn new_snapshots(&mut self) -> Vec<Target> {
+    /// Checks the new snapshots, and forgets those that are no longer listed.
+    async fn update_targets(&mut self) {
         let response = self.session.require("apps.snapshots", json!({ "app": APP })).await;
         let listed = response["snapshots"].as_array().cloned().unwrap_or_default();
         self.targets.retain(|target| listed.iter().any(|snapshot| snapshot["id"] == target.id));
 
-        let mut new = Vec::new();
         for snapshot in listed {
             let (id, is_captured) =
                 (text(&snapshot, "/id").to_owned(), snapshot["cause"] != "restore");
-            // Until its first deploy is complete, the app may lack a volume.
-            if !self.seen.insert(id.clone()) || self.release.is_empty() {
-                continue;
-            }
+            // After a deploy that has failed, the app is a mixture of two releases, or lacks a volume.
+            let release = self.releases.get(&number(&snapshot, "/deploy")).cloned();
+            let Some(release) = release.filter(|_| self.seen.insert(id.clone())) else { continue };
             if is_captured {
                 self.session.fleet.check_moment(&id);
             }
-            new.push(Target { id, release: self.release.clone(), is_captured });
+            self.targets.push(Target { id, release, is_captured });
         }
-        new
     }
 }
