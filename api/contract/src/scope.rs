@@ -102,8 +102,9 @@ pub fn only<'a>(
     let mut flags = Vec::from_iter(scopes.iter().take(LISTED_MAX).map(flag));
     flags.extend((scopes.len() > LISTED_MAX).then(|| "another".to_owned()));
     let detail = format!("{kind} {:?} could belong to more than one tenant", abridged(name));
-    Err(Error::new(Code::Conflict, detail)
-        .hint(format!("specify the tenant: {}", flags.join(", or "))))
+    let hint = format!("specify the tenant: {}", flags.join(", or "));
+    // Unlike a conflict with another writer, this one does not go away.
+    Err(Error { retryable: false, ..Error::new(Code::Conflict, detail).hint(hint) })
 }
 
 fn invalid(field: &str, message: String) -> Error {
@@ -337,4 +338,15 @@ pub fn search(cx: &Context, view: &View, method: &Method, input: &Value) -> Resu
     // A change may run on a later view, in which a tenant has taken the name.
     let changes = matches!(method.kind, MethodKind::Mutation | MethodKind::Destructive);
     Ok(found.pop_first().or_else(|| (is_searched && changes).then(String::new)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_name_that_two_tenants_have_is_not_worth_a_retry() {
+        let error = only("volume", "data", &["north".to_owned(), "south".to_owned()]).unwrap_err();
+        assert_eq!((error.code, error.retryable), (Code::Conflict, false));
+    }
 }
