@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use palisade_contract::{
     Code, Context, Error, NodeId, Result, SessionId,
+    command::COMMAND_SWEEPER,
     node::{HostFacts, Node, NodePhase, NodeSession},
     node_spec,
 };
@@ -283,6 +284,8 @@ pub(crate) fn retire(
     store(tx, before, &after)?;
     wake_workloads(tx, &after.node)?;
     wake_capacity(tx, &after.node)?;
+    // Its commands that wait can never be sent now, and would otherwise stay pending until they expire.
+    tx.enqueue(COMMAND_SWEEPER, after.node.id.as_str())?;
     node_spec::invalidate(tx, &after.node.id)?;
     let mut data = data_of(&after.node);
     data["forced"] = forced.into();

@@ -118,7 +118,10 @@ fn removing_a_node_frees_its_name_and_notifies_other_modules() {
     world.drop_work();
     let removed = world.call("nodes.remove", json!({"node": "a"})).unwrap();
     assert_eq!(removed["status"]["phase"], "retired");
-    assert_eq!(world.work(), ["capacity.nodes", "node-controllers", "workloads.nodes"]);
+    assert_eq!(
+        world.work(),
+        ["capacity.nodes", "command-sweeper", "node-controllers", "workloads.nodes"]
+    );
     assert_eq!(world.count_events("node.removed"), 1);
     assert_eq!(world.node(&id).keys, [""; 0]);
     let again = world.call("nodes.remove", json!({"node": id})).unwrap_err();
