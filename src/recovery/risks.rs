@@ -5,10 +5,11 @@ use std::collections::BTreeSet;
 use palisade_contract::{
     Context, Result, Severity,
     host::{host_of, names_machine},
-    node::{HostFacts, NodePhase},
+    node::HostFacts,
     risks::{MachineLoss, RiskReport},
     time::rfc3339,
 };
+use palisade_inventory::NodeQuestions;
 use palisade_state::View;
 use palisade_volumes::NodeData;
 use palisade_workloads::risks::Forecast;
@@ -68,7 +69,7 @@ pub(super) fn report(cx: &Context, view: &View, has_schedule: bool) -> Result<Ri
         members.iter().map(|member| Replica::new(member.id.0, &member.peer_addr, member.voter)),
     );
     let mut nodes = cx.ports.nodes.get()?.list(view)?;
-    nodes.retain(|node| node.phase != NodePhase::Retired);
+    nodes.retain(NodeQuestions::is_member);
     nodes.sort_by(|a, b| a.name.cmp(&b.name));
     let ingress = palisade_ingress::serving_nodes(cx, view)?;
     let data = NodeData::read(cx, view)?;

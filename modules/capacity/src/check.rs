@@ -2,10 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use palisade_contract::{
-    Finding, Result, Severity,
-    node::{Node, NodePhase},
-};
+use palisade_contract::{Finding, Result, Severity, node::Node};
+use palisade_inventory::NodeQuestions;
 use palisade_scheduler::resources::{Calls, excess};
 use palisade_state::View;
 
@@ -21,7 +19,7 @@ const NAMED_MAX: usize = 10;
 pub(crate) fn findings(engine: &Engine, view: &View) -> Result<Vec<Finding>> {
     let (mut broken, mut over, mut failing) = (Vec::new(), Vec::new(), Vec::new());
     let mut nodes = engine.nodes.list(view)?;
-    nodes.retain(|node| node.phase != NodePhase::Retired);
+    nodes.retain(Node::is_member);
     for node in &nodes {
         let (id, name) = (node.id.as_str(), &node.name);
         let (ledger, resources) = (Ledger::of(view, id)?, NodeResources::of(view, node)?);

@@ -6,8 +6,9 @@ use futures::future::BoxFuture;
 use palisade_contract::{
     Context, Extension, Module, NodeId, ReconcileContext, Reconciler, Result, Run, ShardBy,
     module::{Periodic, StatusHandler},
-    node::{NodePhase, NodeStatus},
+    node::NodeStatus,
 };
+use palisade_inventory::NodeQuestions;
 use palisade_plan::images::{CONDITION, REPORTED_MAX};
 use palisade_scheduler::placement::rules::{Candidate, EXTENSION, PlacementExtension, Rules};
 use palisade_state::{Declared, Index, Table, Tx, View};
@@ -99,7 +100,7 @@ impl Reconciler for Sweep {
             let (view, nodes, mut gone) = (cx.view(), cx.context.ports.nodes.get()?, Vec::new());
             for (id, _) in IMAGES.all(&view)? {
                 let node = nodes.find(&view, &id)?;
-                gone.extend(node.is_none_or(|node| node.phase == NodePhase::Retired).then_some(id));
+                gone.extend(node.is_none_or(|node| !node.is_member()).then_some(id));
             }
             for batch in gone.chunks(SWEEP_MAX) {
                 cx.commit(|tx| batch.iter().try_for_each(|id| Ok(tx.delete(&IMAGES, id)?))).await?;

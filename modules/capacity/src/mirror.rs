@@ -7,9 +7,10 @@ use std::{
 
 use palisade_contract::{
     Result,
-    node::{Node, NodePhase},
+    node::Node,
     ports::{Demand, Misfit},
 };
+use palisade_inventory::NodeQuestions;
 use palisade_scheduler::placement::{
     index::{Holding, Host, Id, Index, Request},
     rules::Rules,
@@ -290,7 +291,7 @@ impl Mirror {
         id: &str,
         node: Option<Node>,
     ) -> Result<()> {
-        let node = node.filter(|node| node.phase != NodePhase::Retired);
+        let node = node.filter(Node::is_member);
         let before = self.nodes.get(id).cloned();
         if let Some(old) = before.filter(|old| node.as_ref().is_none_or(|node| node.pool != **old))
         {

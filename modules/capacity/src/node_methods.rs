@@ -5,9 +5,10 @@ use std::collections::BTreeMap;
 use palisade_contract::{
     Check, Code, Error, Method, MethodContext, NodeId, Problems, Result, Verb,
     input::pointer_segment,
-    node::{Node, NodePhase},
+    node::Node,
     ports::{Capacity, NodeCapacity},
 };
+use palisade_inventory::NodeQuestions;
 use palisade_scheduler::{
     placement::{cpumem, topology::Change},
     resources::{self, Calls},
@@ -107,7 +108,7 @@ pub(crate) fn all() -> Vec<Method> {
 }
 
 fn find(engine: &Engine, view: &View, name: &str, tenant: Option<&String>) -> Result<Node> {
-    let node = engine.nodes.find(view, name)?.filter(|node| node.phase != NodePhase::Retired);
+    let node = engine.nodes.find(view, name)?.filter(Node::is_member);
     let node = node.filter(|node| tenant.is_none_or(|tenant| *tenant == node.tenant));
     node.ok_or_else(|| Error::not_found("node", name).hint("run `palisade node ls` to list nodes"))
 }

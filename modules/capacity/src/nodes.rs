@@ -2,8 +2,9 @@
 
 use futures::future::BoxFuture;
 use palisade_contract::{
-    Context, ReconcileContext, Reconciler, Result, ShardBy, module::Run, node::NodePhase, node_spec,
+    Context, ReconcileContext, Reconciler, Result, ShardBy, module::Run, node_spec,
 };
+use palisade_inventory::NodeQuestions;
 use palisade_state::{Tx, View};
 
 use crate::{
@@ -49,7 +50,7 @@ fn follow(engine: &Engine, tx: &mut Tx, id: &String) -> Result<()> {
     let view = tx.view().clone();
     let resources = RESOURCES.get(&view, id)?.map(|row| row.value);
     let found = engine.nodes.find(&view, id)?;
-    let Some(node) = found.filter(|node| node.phase != NodePhase::Retired) else {
+    let Some(node) = found.filter(NodeQuestions::is_member) else {
         if tx.get(&LEDGERS, id)?.is_some() {
             tx.delete(&LEDGERS, id)?;
         }

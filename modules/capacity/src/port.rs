@@ -4,10 +4,11 @@ use std::collections::BTreeMap;
 
 use palisade_contract::{
     Code, Context, Error, InstanceId, NodeId, Problems, Result,
-    node::{Node, NodePhase},
+    node::Node,
     node_spec,
     ports::{Allocation, Capacity, Demand, Misfit, NodeCapacity},
 };
+use palisade_inventory::NodeQuestions;
 use palisade_scheduler::placement::{cpumem, rules::Rules, strategy::Strategy, summarised};
 use palisade_state::{Tx, View};
 use serde_json::{Value, json};
@@ -62,7 +63,7 @@ impl Capacity for Engine {
         ledger.strike(&row);
         let is_gone = |view: &View| -> Result<bool> {
             let found = self.nodes.find(view, node.as_str())?;
-            Ok(found.is_none_or(|node| node.phase == NodePhase::Retired))
+            Ok(found.is_none_or(|node| !node.is_member()))
         };
         match ledger.count() == 0 && is_gone(tx.view())? {
             true => Ok(tx.delete(&LEDGERS, &node.key())?),

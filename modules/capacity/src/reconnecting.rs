@@ -1,7 +1,8 @@
 //! A request waits briefly for a node whose agent is away, before it costs money or takes another's place. Such a node
 //! is usually well: its agent restarts, or is leaving a replica that has frozen.
 
-use palisade_contract::{Context, Result, node::NodePhase, ports::Demand};
+use palisade_contract::{Context, Result, ports::Demand};
+use palisade_inventory::NodeQuestions;
 use palisade_state::View;
 
 use crate::request;
@@ -20,8 +21,7 @@ pub(crate) fn is_awaited(
         return Ok(false);
     }
     for node in cx.ports.nodes.get()?.disconnected(view)? {
-        if node.phase == NodePhase::Unhealthy && node.schedulable && request::allows(demand, &node)?
-        {
+        if node.is_in_service() && node.schedulable && request::allows(demand, &node)? {
             return Ok(true);
         }
     }

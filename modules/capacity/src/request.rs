@@ -6,6 +6,7 @@ use palisade_contract::{
     node::{Node, NodePhase},
     ports::Demand,
 };
+use palisade_inventory::NodeQuestions;
 use palisade_scheduler::{
     placement::{
         Amount, Ask, Class, Machine, cpumem,
@@ -163,7 +164,7 @@ pub(crate) fn machine(node: &Node, offered: Amount) -> Machine {
         name: node.name.clone(),
         tenant: node.tenant.clone(),
         labels: node.labels.clone(),
-        ready: node.phase == NodePhase::Ready,
+        ready: node.applies_its_spec(),
         phase: phase.to_owned(),
         schedulable: node.schedulable,
         drivers: node.facts.drivers.clone(),

@@ -2,10 +2,11 @@
 
 use palisade_contract::{
     Result,
-    node::{Capability, InstanceResources, Node, NodePhase},
+    node::{Capability, InstanceResources, Node},
     node_spec,
     ports::Demand,
 };
+use palisade_inventory::NodeQuestions;
 use palisade_scheduler::placement::{Amount, cpumem};
 use palisade_state::{Tx, View};
 
@@ -58,7 +59,7 @@ pub(crate) fn run(
     let Some(mut row) = tx.get(&DEMANDS, &demand.id.key())? else { return Ok(None) };
     let node =
         row.node().map(|node| engine.nodes.find(&view, node.as_str())).transpose()?.flatten();
-    let Some(node) = node.filter(|node| node.phase == NodePhase::Ready) else { return Ok(None) };
+    let Some(node) = node.filter(Node::applies_its_spec) else { return Ok(None) };
     let driver = demand.driver.split(['.', '+']).next();
     if !node.supports(Capability::Assignments)
         || !matches!(driver, Some("process" | "docker"))

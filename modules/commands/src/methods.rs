@@ -8,8 +8,8 @@ use palisade_contract::{
     command::{Command, CommandRecord},
     id,
     method::Records,
-    node::NodePhase,
 };
+use palisade_inventory::NodeQuestions;
 use palisade_state::{Tx, Versioned, View, table::Corrupt};
 use schemars::JsonSchema;
 use serde::Deserialize;
@@ -215,7 +215,7 @@ fn ping(cx: &MethodContext, tx: &mut Tx, input: PingNode) -> Result<CommandRecor
         .nodes
         .get()?
         .find(tx.view(), &input.node)?
-        .filter(|node| node.phase != NodePhase::Retired)
+        .filter(NodeQuestions::is_member)
         .filter(|node| input.tenant.as_ref().is_none_or(|tenant| *tenant == node.tenant))
         .ok_or_else(|| {
             Error::not_found("node", &input.node).hint("run `palisade node ls` to list nodes")

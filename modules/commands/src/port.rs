@@ -10,8 +10,8 @@ use palisade_contract::{
     },
     context::Context,
     id::{CommandId, NodeId, SessionId},
-    node::NodePhase,
 };
+use palisade_inventory::NodeQuestions;
 use palisade_state::{Fence, Tx, View};
 use serde_json::Value;
 
@@ -174,7 +174,7 @@ impl Commands for Port {
             return Ok(there);
         }
         let node = cx.ports.nodes.get()?.find(tx.view(), request.node.as_str())?;
-        if node.is_none_or(|node| node.phase == NodePhase::Retired) {
+        if node.is_none_or(|node| !node.is_member()) {
             return Err(Error::not_found("node", request.node.as_str()));
         }
         if rows::open(tx, &request.node)?.len() >= OPEN_MAX {

@@ -7,9 +7,9 @@ use palisade_contract::{
     Context, NodeId, ReconcileContext, Reconciler, Result, ShardBy,
     command::{COMMAND_SWEEPER, Command, CommandResult, CommandState},
     module::Run,
-    node::NodePhase,
     ports::Nodes,
 };
+use palisade_inventory::NodeQuestions;
 use palisade_state::{Tx, View};
 use serde_json::Value;
 
@@ -93,7 +93,7 @@ impl Sweeper {
     fn sweep(&self, tx: &mut Tx, nodes: &dyn Nodes, node: &NodeId) -> Result<Swept> {
         let mut swept = Swept::default();
         let found = nodes.find(tx.view(), node.as_str())?;
-        let is_gone = found.is_none_or(|node| node.phase == NodePhase::Retired);
+        let is_gone = found.is_none_or(|node| !node.is_member());
         for command in rows::open(tx, node)? {
             if swept.changes >= CHANGES_MAX {
                 return Ok(swept);

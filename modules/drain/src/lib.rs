@@ -23,11 +23,11 @@ use palisade_capacity::moves::Mover;
 use palisade_contract::{
     Catalog, Check, Context, Error, InstanceId, Method, MethodContext, Module, Resource, Result,
     Verb,
-    node::{Node, NodePhase},
+    node::Node,
     volumes::{NodeVolumes, Shutdowns, Switches},
 };
 pub use palisade_inventory::Cordon;
-use palisade_inventory::DrainJobs;
+use palisade_inventory::{DrainJobs, NodeQuestions};
 use palisade_jobs::{Edge, JobRecord, JobRequest, Jobs, StepSpec};
 use palisade_state::{Tx, View, planted};
 use schemars::JsonSchema;
@@ -232,9 +232,8 @@ impl Check for DrainNode {}
 
 /// The node that a caller named, unless it was removed or belongs to another tenant.
 fn named(found: Option<Node>, name: &str, tenant: Option<&String>) -> Result<Node> {
-    let is_meant = |node: &Node| {
-        node.phase != NodePhase::Retired && tenant.is_none_or(|tenant| *tenant == node.tenant)
-    };
+    let is_meant =
+        |node: &Node| node.is_member() && tenant.is_none_or(|tenant| *tenant == node.tenant);
     found
         .filter(is_meant)
         .ok_or_else(|| Error::not_found("node", name).hint("run `palisade node ls` to list nodes"))

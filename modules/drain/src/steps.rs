@@ -3,11 +3,8 @@
 use std::collections::BTreeSet;
 
 use palisade_capacity::moves::{Move, Mover, Occupant, Progress};
-use palisade_contract::{
-    Error, InstanceId, Result,
-    node::{Node, NodePhase},
-};
-use palisade_inventory::{Cordon, LabelGuard};
+use palisade_contract::{Error, InstanceId, Result, node::Node};
+use palisade_inventory::{Cordon, LabelGuard, NodeQuestions};
 use palisade_jobs::{Outcome, Step, process};
 use palisade_state::Tx;
 use serde::{Deserialize, Serialize};
@@ -43,7 +40,7 @@ struct Memo {
 
 fn node(step: &Step<'_>, tx: &Tx) -> Result<Node> {
     let found = step.cx.ports.nodes.get()?.find(tx.view(), &step.spec.target)?;
-    let found = found.filter(|node| node.phase != NodePhase::Retired);
+    let found = found.filter(Node::is_member);
     found.ok_or_else(|| Error::not_found("node", &step.spec.target))
 }
 
@@ -197,7 +194,7 @@ fn describe(
 }
 
 pub fn agent_blocker(node: &Node) -> Option<String> {
-    matches!(node.phase, NodePhase::Unhealthy | NodePhase::Lost).then(|| {
+    node.needs_recovery().then(|| {
         "the node's agent is not ready, and cannot confirm that instances stopped".to_owned()
     })
 }

@@ -3,11 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use palisade_capacity::moves::Mover;
-use palisade_contract::{
-    Context, InstanceId, NodeId, Result,
-    node::{Node, NodePhase},
-};
+use palisade_contract::{Context, InstanceId, NodeId, Result, node::Node};
 use palisade_drain::Drains;
+use palisade_inventory::NodeQuestions;
 use palisade_state::View;
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -36,7 +34,7 @@ pub fn downtime(cx: &Context, view: &View, nodes: &[Node]) -> Result<Vec<Downtim
     let drains = cx.service::<Drains>()?;
     let mut pool_sizes = BTreeMap::<_, usize>::new();
     for node in cx.ports.nodes.get()?.list(view)? {
-        if node.phase != NodePhase::Retired {
+        if node.is_member() {
             *pool_sizes.entry(node.pool).or_default() += 1;
         }
     }

@@ -7,10 +7,10 @@ use std::{
 
 use palisade_contract::{
     Check, Context, InstanceId, MethodContext, NodeId, Problems, Result, command::CommandKind,
-    node::NodePhase, released_text::split_step_line, upgrade::require_release,
+    released_text::split_step_line, upgrade::require_release,
 };
 use palisade_drain::{DrainOptions, Drains};
-use palisade_inventory::Uncordon;
+use palisade_inventory::{NodeQuestions, Uncordon};
 use palisade_jobs::JobState;
 use palisade_state::{Tx, View};
 use schemars::JsonSchema;
@@ -283,7 +283,7 @@ fn rebooting(
     (boot_id, deadline_ms): (&str, u64),
 ) -> Result<Option<NodeResult>> {
     let has_rebooted = turn.node.facts.boot_id != boot_id;
-    if has_rebooted && turn.node.phase == NodePhase::Ready {
+    if has_rebooted && turn.node.applies_its_spec() {
         if state.interrupted.is_empty() {
             return Ok(Some(NodeResult::succeeded("rebooted")));
         }

@@ -2,10 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use palisade_contract::{
-    Check, Code, Error, MethodContext, Problems, Result,
-    node::{Node, NodePhase},
-};
+use palisade_contract::{Check, Code, Error, MethodContext, Problems, Result, node::Node};
+use palisade_inventory::NodeQuestions;
 use palisade_state::View;
 use schemars::JsonSchema;
 use serde::Deserialize;
@@ -99,16 +97,15 @@ impl Target {
 
     pub(crate) fn select(&self, cx: &MethodContext, view: &View) -> Result<Selection> {
         let (port, mut named) = (cx.context.ports.nodes.get()?, BTreeSet::new());
-        let is_live = |node: &Node| node.phase != NodePhase::Retired;
         for name in &self.nodes {
             let missing =
                 || Error::not_found("node", name).hint("run `palisade node ls` to list nodes");
-            named.insert(port.find(view, name)?.filter(is_live).ok_or_else(missing)?.id);
+            named.insert(port.find(view, name)?.filter(Node::is_member).ok_or_else(missing)?.id);
         }
         let terms = self.selector.iter().flat_map(|selector| selector.split(','));
         let terms: Vec<Term<'_>> = terms.filter_map(Term::parse).collect();
         let mut nodes = port.list(view)?;
-        nodes.retain(is_live);
+        nodes.retain(Node::is_member);
         let all = nodes.len();
         nodes.retain(|node| {
             (named.is_empty() || named.contains(&node.id))

@@ -1,9 +1,7 @@
 //! The step that takes the nodes of one wave through an [`Action`].
 
-use palisade_contract::{
-    Code, Error, NodeId, Result,
-    node::{Node, NodePhase},
-};
+use palisade_contract::{Code, Error, NodeId, Result, node::Node};
+use palisade_inventory::NodeQuestions;
 use palisade_jobs::{Outcome, Step, StepKind};
 use palisade_state::{Tx, json::from_value};
 use serde::{Deserialize, Serialize};
@@ -192,10 +190,10 @@ impl<A: Action> Pass<'_, A> {
         node: Option<&Node>,
         state: &mut A::State,
     ) -> Result<Option<NodeResult>> {
-        let Some(node) = node.filter(|node| node.phase != NodePhase::Retired) else {
+        let Some(node) = node.filter(|node| node.is_member()) else {
             return Ok(Some(NodeResult::failed("NODE_REMOVED", "the node was removed")));
         };
-        let is_absent = node.phase == NodePhase::Joining
+        let is_absent = !node.has_known_agent()
             || self.step.cx.ports.nodes.get()?.is_given_up(tx.view(), node)?;
         if is_absent && *state == A::State::default() {
             return Ok(Some(NodeResult::unreachable()));

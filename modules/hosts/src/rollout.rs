@@ -5,9 +5,10 @@ use std::{collections::BTreeSet, time::Duration};
 use futures::future::BoxFuture;
 use palisade_contract::{
     Context, NodeId, ReconcileContext, Reconciler, Result, Run, ShardBy,
-    node::{Capability, Node, NodePhase},
+    node::{Capability, Node},
     node_spec::invalidate,
 };
+use palisade_inventory::NodeQuestions;
 use palisade_state::{Tx, View};
 use serde_json::json;
 
@@ -46,7 +47,7 @@ impl Reconciler for Rollout {
 
 pub(crate) fn nodes_of(cx: &Context, view: &View, pool: &str) -> Result<Vec<Node>> {
     let mut nodes = cx.ports.nodes.get()?.list(view)?;
-    nodes.retain(|node| node.pool == pool && node.phase != NodePhase::Retired);
+    nodes.retain(|node| node.pool == pool && node.is_member());
     nodes.sort_by(|a, b| a.name.cmp(&b.name));
     Ok(nodes)
 }
@@ -92,9 +93,8 @@ fn judge(cx: &Context, view: &View, row: &PoolRow) -> Result<Verdict> {
     let mut verdict = Verdict::Passed;
     for id in &row.wave {
         let node = cx.ports.nodes.get()?.find(view, id.as_str())?;
-        let is_there = |node: &&Node| !matches!(node.phase, NodePhase::Lost | NodePhase::Retired);
         let name = node.as_ref().map_or(id.as_str(), |node| &node.name);
-        let Some(node) = node.as_ref().filter(is_there) else {
+        let Some(node) = node.as_ref().filter(|node| node.is_presumed_running()) else {
             return Ok(Verdict::Failed(format!("node {name} has disappeared during the change")));
         };
         let report = REPORTS.get(view, &id.key())?.map(|one| one.value);
@@ -111,7 +111,7 @@ fn judge(cx: &Context, view: &View, row: &PoolRow) -> Result<Verdict> {
                     report.drift
                 )));
             }
-            Some(_) if node.session.is_some() => {}
+            Some(_) if node.has_current_reports() => {}
             _ if view.clock().now_ms > row.began_ms + WAVE_LIMIT_MS => {
                 return Ok(Verdict::Failed(format!(
                     "node {name} has not applied it within 10 minutes"
@@ -131,7 +131,7 @@ fn next_wave(cx: &Context, tx: &mut Tx, pool: &str, row: &mut PoolRow) -> Result
     let (mut due, mut away) = (Vec::new(), 0);
     for node in nodes_of(cx, &view, pool)? {
         let target = TARGETS.get(&view, &key(pool, &node.id))?.map_or(0, |one| one.value);
-        match (node.session.is_some(), node.supports(Capability::Host)) {
+        match (node.can_be_asked(), node.supports(Capability::Host)) {
             _ if target == row.revision => {}
             (false, _) => away += 1,
             (true, false) if is_empty => {}

@@ -1,9 +1,7 @@
 //! Findings for `palisade doctor`, and metrics.
 
-use palisade_contract::{
-    Context, Finding, Result, Severity,
-    node::{Node, NodePhase},
-};
+use palisade_contract::{Context, Finding, Result, Severity, node::Node};
+use palisade_inventory::NodeQuestions;
 use palisade_metrics::{Collectors, Samples, Scrape};
 use palisade_state::View;
 
@@ -49,7 +47,7 @@ fn node_problems(cx: &Context, view: &View, settings: &SettingsRow) -> Result<Ve
         problems.push("no node is selected".to_owned());
     }
     let is_leaving = |node: &Node| settings.leaving.contains(node.id.as_str());
-    if selected.iter().any(|node| is_leaving(node) && node.session.is_some())
+    if selected.iter().any(|node| is_leaving(node) && node.can_be_asked())
         && let Some(why) = crate::moving::delay(cx, view, settings)?
     {
         problems.push(format!("a former node: {why}"));
@@ -187,9 +185,10 @@ fn collect(cx: &Context, scrape: &Scrape, samples: &mut Samples) -> Result<()> {
     }
 
     let reports = crate::reports::all(cx, view)?;
+    let is_down = |node: &Node| node.is_member() && !node.is_presumed_running();
     let troubled = reports
         .iter()
-        .filter(|(node, report)| node.phase == NodePhase::Lost || !report.problems.is_empty())
+        .filter(|(node, report)| is_down(node) || !report.problems.is_empty())
         .count();
 
     let used = in_use(view)?;

@@ -1,10 +1,7 @@
 //! Says whether the routes need a node, because no other ingress node would serve them.
 
-use palisade_contract::{
-    Code, Context, Error, NodeId, Result,
-    node::{Node, NodePhase},
-};
-use palisade_inventory::{Departures, LabelGuard};
+use palisade_contract::{Code, Context, Error, NodeId, Result, node::Node};
+use palisade_inventory::{Departures, LabelGuard, NodeQuestions};
 use palisade_state::{Tx, View};
 
 use crate::{
@@ -13,10 +10,6 @@ use crate::{
 };
 
 pub struct LastNode;
-
-fn is_up(node: &Node) -> bool {
-    !matches!(node.phase, NodePhase::Joining | NodePhase::Lost | NodePhase::Retired)
-}
 
 /// It reads the node that remains through the transaction, so two calls cannot each leave the routes to the other's.
 fn is_last(cx: &Context, tx: &mut Tx, node: &Node, going: &[NodeId]) -> Result<bool> {
@@ -27,7 +20,8 @@ fn is_last(cx: &Context, tx: &mut Tx, node: &Node, going: &[NodeId]) -> Result<b
         return Ok(false);
     }
     let mut others = selected(cx, tx.view(), &settings)?;
-    others.retain(|other| other.id != node.id && is_up(other) && !going.contains(&other.id));
+    others
+        .retain(|other| other.id != node.id && other.is_in_service() && !going.contains(&other.id));
 
     // During a move the chosen nodes cannot serve yet, and the leaving ones will not stay. So one of each is needed.
     let chosen = |node: &Node| is_chosen(&settings, node);
@@ -49,7 +43,7 @@ fn any_stays(
             Some(departures) => departures.is_going(tx, &node.id)?,
             None => false,
         };
-        if !is_going && now.is_some_and(|now| is_up(&now) && can_serve(&now)) {
+        if !is_going && now.is_some_and(|now| now.is_in_service() && can_serve(&now)) {
             return Ok(true);
         }
     }
@@ -75,7 +69,7 @@ impl LabelGuard for LastNode {
         going: &[NodeId],
     ) -> Result<Option<String>> {
         let node = cx.ports.nodes.get()?.find(tx.view(), id.as_str())?;
-        let Some(node) = node.filter(is_up) else { return Ok(None) };
+        let Some(node) = node.filter(Node::is_in_service) else { return Ok(None) };
         let why = if SettingsRow::read(tx.view())?.leaving.is_empty() {
             "is the last ingress node; without it no route would be served"
         } else {

@@ -2,9 +2,10 @@
 
 use palisade_contract::{
     Context, NodeId, Result,
-    node::{Capability, Node, NodePhase},
+    node::{Capability, Node},
     node_spec::invalidate,
 };
+use palisade_inventory::NodeQuestions;
 use palisade_plan::ingress::Settings;
 use palisade_state::{Tx, View};
 
@@ -16,7 +17,7 @@ use crate::{
 /// Ingress nodes get every tenant's keys, so a tenant's own node is never one.
 pub fn selects(settings: &SettingsRow, node: &Node) -> bool {
     settings.enabled
-        && node.phase != NodePhase::Retired
+        && node.is_member()
         && node.tenant.is_empty()
         && (is_chosen(settings, node) || settings.leaving.contains(node.id.as_str()))
 }
@@ -36,17 +37,17 @@ pub fn selected(cx: &Context, view: &View, settings: &SettingsRow) -> Result<Vec
 /// The ingress nodes that have reported and are not lost, which are those that may be sending requests.
 pub fn active(cx: &Context, view: &View) -> Result<Vec<Reported>> {
     let (settings, mut active) = (SettingsRow::read(view)?, reports::all(cx, view)?);
-    active.retain(|(node, _)| selects(&settings, node) && node.phase != NodePhase::Lost);
+    active.retain(|(node, _)| selects(&settings, node) && node.is_presumed_running());
     Ok(active)
 }
 
 /// What is wrong with an ingress node.
 pub fn problems(view: &View, row: &SettingsRow, node: &Node) -> Result<Vec<String>> {
     let only = |text: &str| Ok(vec![text.to_owned()]);
-    if node.phase == NodePhase::Lost {
+    if !node.is_presumed_running() {
         return only("it is lost; bring it back, or take its address out of your DNS records");
     }
-    if node.session.is_none() {
+    if !node.can_be_asked() {
         return only("its agent is not connected, so it gets no new routes and may be down");
     }
     if !node.supports(Capability::Ingress) {

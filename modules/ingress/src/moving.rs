@@ -7,6 +7,7 @@ use palisade_contract::{
     Context, ReconcileContext, Reconciler, Result, Run, ShardBy, node::Node,
     upgrade::require_release,
 };
+use palisade_inventory::NodeQuestions;
 use palisade_plan::ingress::{Backend, Candidate, Report, Target};
 use palisade_state::{Tx, View};
 
@@ -76,7 +77,7 @@ fn keep_others(
 
     let addresses = BTreeSet::from_iter(chosen.iter().map(|node| &node.facts.address));
     leaving.retain(|(node, report)| {
-        report.listening && node.session.is_some() && !addresses.contains(&node.facts.address)
+        report.listening && node.has_current_reports() && !addresses.contains(&node.facts.address)
     });
     if leaving.is_empty() {
         return Ok(());
@@ -148,7 +149,7 @@ enum Verdict {
 
 fn judge(view: &View, row: &SettingsRow, node: &Node, tests: &[RequiredTest]) -> Result<Verdict> {
     let report = get(&REPORTS, view, node.id.as_str())?.unwrap_or_default();
-    if !report.listening || node.session.is_none() {
+    if !report.listening || !node.has_current_reports() {
         let problem =
             members::problems(view, row, node)?.into_iter().find(|problem| problem != STARTING);
         return Ok(match problem {

@@ -5,10 +5,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use palisade_contract::{
-    Context, Result,
-    node::{Node, NodePhase},
-};
+use palisade_contract::{Context, Result, node::Node};
+use palisade_inventory::NodeQuestions;
 use palisade_plan::{
     ingress::{Candidate, Report, Unreachable},
     released_text::closed_tcp_port,
@@ -81,7 +79,7 @@ impl Routers {
             if !report.listening || !members::selects(&settings, &node) {
                 continue;
             }
-            if node.session.is_none() {
+            if !node.has_current_reports() {
                 disconnected.push((node, report));
             } else if report.probes {
                 testing.push((node, report));
@@ -147,13 +145,11 @@ impl Routers {
     /// Whether the router of a disconnected node counts as stopped.
     fn is_down(&self, router: &Reported) -> bool {
         let (node, _) = router;
-        if node.phase != NodePhase::Lost {
+        if node.is_presumed_running() {
             return false;
         }
         if !self.can_test(router) {
-            return node
-                .disconnected_at_ms
-                .is_none_or(|at_ms| at_ms + UNKNOWN_MS_MAX <= self.now_ms);
+            return node.away_since_ms().is_none_or(|at_ms| at_ms + UNKNOWN_MS_MAX <= self.now_ms);
         }
 
         self.testing.iter().all(|(_, report)| {

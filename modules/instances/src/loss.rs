@@ -1,6 +1,7 @@
 //! Instances whose node is lost or removed.
 
-use palisade_contract::node::{Node, NodePhase};
+use palisade_contract::node::Node;
+use palisade_inventory::NodeQuestions;
 
 use crate::{Event, Instance};
 
@@ -10,35 +11,55 @@ use crate::{Event, Instance};
 pub struct Absence {
     /// It was removed, so its agent will never report again.
     pub is_removed: bool,
-    disconnected_at_ms: Option<u64>,
+    since_ms: Option<u64>,
 }
 
 impl Absence {
     /// Nothing if the node is neither lost nor removed. An unknown node counts as removed.
     #[must_use]
     pub fn of(node: Option<&Node>) -> Option<Self> {
-        let is_removed = match node.map(|node| node.phase) {
-            None | Some(NodePhase::Retired) => true,
-            Some(NodePhase::Lost) => false,
-            Some(_) => return None,
-        };
-        Some(Self { is_removed, disconnected_at_ms: node.and_then(|node| node.disconnected_at_ms) })
+        if node.is_some_and(Node::is_presumed_running) {
+            return None;
+        }
+        let is_removed = !node.is_some_and(Node::is_member);
+        Some(Self { is_removed, since_ms: node.and_then(Node::away_since_ms) })
     }
 }
 
+/// What a caller may assume about an instance, given what its record says about its node. The record keeps the loss of
+/// the node until the agent reports the instance again, so these answers can lag behind those of [`NodeQuestions`].
 impl Instance {
+    /// May it run and write where we can neither see nor stop it? If so, its data and its number are not free.
+    #[must_use]
+    pub fn may_run_unobserved(&self) -> bool {
+        self.is_cut_off()
+    }
+
+    /// Can we expect its agent to carry out a change and report it? If not, waiting for it is in vain, and the rules
+    /// for lost nodes decide what becomes of it.
+    #[must_use]
+    pub fn can_be_controlled(&self) -> bool {
+        !self.is_cut_off()
+    }
+
+    /// Does its last report still describe it, so that it can be judged by that report?
+    #[must_use]
+    pub fn has_current_report(&self) -> bool {
+        !self.is_cut_off() && !self.unreachable
+    }
+
     /// Records that its node is absent.
     pub fn lose(&mut self, absence: Absence, now_ms: u64) {
         if self.apply(Event::Lose, now_ms) {
             let since_ms = self.absent_since_ms(absence, now_ms);
-            self.0.cut_off_at_ms = absence.disconnected_at_ms.is_none().then_some(since_ms);
+            self.0.cut_off_at_ms = absence.since_ms.is_none().then_some(since_ms);
         }
     }
 
     /// Logical milliseconds since which its node is absent.
     #[must_use]
     pub fn absent_since_ms(&self, absence: Absence, now_ms: u64) -> u64 {
-        absence.disconnected_at_ms.or(self.cut_off_at_ms).unwrap_or(now_ms)
+        absence.since_ms.or(self.cut_off_at_ms).unwrap_or(now_ms)
     }
 
     /// If it is exclusive and may run: the time at which its node has certainly stopped it (`WL-6`).

@@ -5,12 +5,10 @@ use futures::{
     stream::{self, BoxStream},
 };
 use palisade_contract::{
-    Code, Context, Error, NodeId, Result,
-    access::NodeHistory,
-    method::ByteStream,
-    node::{Capability, NodePhase},
+    Code, Context, Error, NodeId, Result, access::NodeHistory, method::ByteStream, node::Capability,
 };
 use palisade_history_wire::Question;
+use palisade_inventory::NodeQuestions;
 use serde::de::DeserializeOwned;
 
 /// The `detail` for a node that has left the cluster for good.
@@ -29,10 +27,10 @@ pub async fn ask<T: DeserializeOwned + Send + 'static>(
     question: &Question,
 ) -> Result<BoxStream<'static, Result<T>>> {
     let found = cx.ports.nodes.get()?.find(&cx.store.view(), node.as_str())?;
-    let Some(found) = found.filter(|node| node.phase != NodePhase::Retired) else {
+    let Some(found) = found.filter(NodeQuestions::is_member) else {
         return Err(Error::new(Code::Unavailable, REMOVED));
     };
-    if found.session.is_none() {
+    if !found.can_be_asked() {
         return Err(Error::new(Code::Unavailable, "the node is not connected"));
     }
     if !found.supports(Capability::History) {

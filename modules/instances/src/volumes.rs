@@ -328,8 +328,7 @@ pub(crate) fn leave_shared(tx: &mut Tx, instance: &Instance) -> Result<()> {
 
 /// Whether an instance may have run. It has not if it has no node, or if its connected agent says why it cannot start.
 fn may_have_run(instance: &Instance) -> bool {
-    let is_out_of_contact = instance.is_cut_off() || instance.unreachable;
-    instance.place.is_some() && (is_out_of_contact || instance.seen.code.is_empty())
+    instance.place.is_some() && (!instance.has_current_report() || instance.seen.code.is_empty())
 }
 
 /// Records the node of an instance's volumes when it is placed, and their use when it has run. Returns whether they changed.

@@ -1,13 +1,11 @@
 //! Node keys: authentication, certificate renewal, and the detection of cloned disks.
 
-use palisade_contract::{
-    Code, Context, Error, NodeId, Result,
-    node::{Node, NodePhase},
-};
+use palisade_contract::{Code, Context, Error, NodeId, Result, node::Node};
 use palisade_state::{Tx, View};
 use serde_json::json;
 
 use crate::{
+    NodeQuestions,
     records::{CloneMark, NODES, live_node, store},
     token::is_sha256_hex,
 };
@@ -35,7 +33,7 @@ pub(crate) fn authenticate(view: &View, id: &NodeId, key: &str) -> Result<Node> 
     NODES
         .get(view, &id.key())?
         .map(|found| found.value.node)
-        .filter(|node| node.phase != NodePhase::Retired)
+        .filter(Node::is_member)
         .filter(|node| node.keys.iter().any(|known| known == key))
         .ok_or_else(|| unauthenticated(id))
 }

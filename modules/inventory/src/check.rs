@@ -9,7 +9,7 @@ use palisade_contract::{
 use palisade_state::View;
 
 use crate::{
-    clones, failures,
+    NodeQuestions, clones, failures,
     identity::ProductUuid,
     problems,
     records::{JOIN_TOKENS, NODES, NodeRow, TokenRow},
@@ -29,7 +29,7 @@ pub(crate) fn findings(cx: &Context, view: &View) -> Result<Vec<Finding>> {
         .all(view)?
         .into_iter()
         .map(|(_, found)| found.value)
-        .filter(|row| row.node.phase != NodePhase::Retired)
+        .filter(|row| row.node.is_member())
         .collect();
     let tokens: Vec<TokenRow> =
         JOIN_TOKENS.all(view)?.into_iter().map(|(_, found)| found.value).collect();
@@ -85,7 +85,7 @@ fn some<'a>(
 
 fn lost(view: &View, nodes: &[NodeRow]) -> Option<Finding> {
     let unexplained = nodes.iter().filter(|row| failures::current(view, row).is_none());
-    let (who, count) = some(unexplained, |node| node.phase == NodePhase::Lost)?;
+    let (who, count) = some(unexplained, |node| !node.is_presumed_running())?;
     Some(finding(
         "nodes.lost",
         Severity::Error,
@@ -258,8 +258,7 @@ fn duplicates(nodes: &[NodeRow]) -> impl Iterator<Item = Finding> {
 fn never_connected(nodes: &[NodeRow], view: &View) -> Option<Finding> {
     let now_ms = view.clock().wall_ms;
     let (who, count) = some(nodes, |node| {
-        node.phase == NodePhase::Joining
-            && now_ms.saturating_sub(node.joined_at_ms) > JOINING_MS_MAX
+        !node.has_known_agent() && now_ms.saturating_sub(node.joined_at_ms) > JOINING_MS_MAX
     })?;
     Some(finding(
         "nodes.never-connected",

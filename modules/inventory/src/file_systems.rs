@@ -3,7 +3,7 @@
 use palisade_contract::node::{FileSystem, NodeStatus};
 use palisade_state::Tx;
 
-use crate::{lifecycle, records::NodeRow};
+use crate::{NodeQuestions, lifecycle, records::NodeRow};
 
 /// Its message is a JSON list.
 const CONDITION: &str = "FILE_SYSTEMS";
@@ -24,7 +24,7 @@ pub(crate) fn reported(status: &NodeStatus) -> Vec<FileSystem> {
 
 /// The node's file systems, if it is connected.
 pub(crate) fn current(row: &NodeRow) -> &[FileSystem] {
-    if row.node.session.is_some() { &row.file_systems } else { &[] }
+    if row.node.has_current_reports() { &row.file_systems } else { &[] }
 }
 
 /// Publishes the start or the end of a shortage.

@@ -4,13 +4,13 @@ use palisade_contract::{
     Code, Context, Result,
     effects::Effect,
     harms::{Harm, HarmCheck, HarmKind},
-    node::{Node, NodePhase},
+    node::Node,
     volumes::{Loss, NodeVolumes},
 };
 use palisade_state::{Changes, Tx, View};
 use serde_json::{Value, json};
 
-use crate::{labels::LabelGuard, records::NODES};
+use crate::{NodeQuestions, labels::LabelGuard, records::NODES};
 
 pub(crate) fn checks() -> Vec<HarmCheck> {
     vec![HarmCheck::new(NODES.name(), find)]
@@ -19,10 +19,10 @@ pub(crate) fn checks() -> Vec<HarmCheck> {
 fn find(cx: &Context, tx: &mut Tx, changes: &Changes) -> Result<Vec<Harm>> {
     let mut harms = Vec::new();
     for change in changes.of(&NODES)? {
-        let Some(before) = change.before.filter(|row| row.node.phase != NodePhase::Retired) else {
+        let Some(before) = change.before.filter(|row| row.node.is_member()) else {
             continue;
         };
-        match change.after.filter(|row| row.node.phase != NodePhase::Retired) {
+        match change.after.filter(|row| row.node.is_member()) {
             None => {
                 harms.extend(needed_node(cx, tx, &before.node)?);
                 harms.extend(stranded_volumes(cx, tx.view(), &before.node)?);

@@ -20,6 +20,7 @@ use palisade_state::Tx;
 use serde_json::json;
 
 use crate::{
+    NodeQuestions,
     attest::Attestors,
     identity::{ProductUuid, name_from_hostname},
     records::{JOIN_TOKENS, NODES, NodeRow, Redemption, Replay, Revocation, TokenRow, store},
@@ -76,7 +77,7 @@ fn refuse(row: &TokenRow, standing: &Standing) -> Error {
 /// Handles a retry by the same agent after a lost response.
 fn again(tx: &mut Tx, id: &NodeId, key: &str) -> Result<Node> {
     let row = tx.get(&NODES, &id.key())?;
-    let node = row.map(|row| row.node).filter(|node| node.phase != NodePhase::Retired);
+    let node = row.map(|row| row.node).filter(Node::is_member);
     let Some(node) = node else {
         return Err(Error::new(
             Code::InvalidState,

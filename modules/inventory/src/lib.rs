@@ -25,6 +25,7 @@ mod metrics;
 mod node_methods;
 mod problems;
 mod provisioning;
+mod questions;
 mod rebuilt;
 mod reconcilers;
 mod records;
@@ -66,6 +67,7 @@ pub use join_token_methods::{CreateToken, ListTokens, RevokeToken, TokenRecord};
 pub use labels::{Departures, LabelGuard};
 pub use node_methods::{ListNodes, NodeCondition, NodeRecord, OneNode, RemoveNode};
 pub use provisioning::{Grant, Provisioning};
+pub use questions::NodeQuestions;
 pub use rebuilt::{remove_former, successors};
 pub use records::Expect;
 pub use restored::{

@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use crate::{
-    DrainJobs, NodeDrain, absence, clones, labels, lifecycle, problems,
+    DrainJobs, NodeDrain, NodeQuestions, absence, clones, labels, lifecycle, problems,
     records::{self, NODES, NodeRow, rfc3339},
     restored,
 };
@@ -213,7 +213,7 @@ fn list<'a>(
             && input.tenant.as_ref().is_none_or(|tenant| *tenant == node.tenant)
             && match input.phase {
                 Some(phase) => phase == node.phase,
-                None => node.phase != NodePhase::Retired,
+                None => node.is_member(),
             }
     };
     Ok(Box::new(NODES.behind(view, after).filter_map(move |row| match row {
@@ -263,11 +263,7 @@ fn remove(cx: &MethodContext, tx: &mut Tx, input: RemoveNode) -> Result<NodeResp
     let found = changeable(cx, tx, &OneNode { node, tenant })?;
     let instances = held(cx, tx.view(), &found.value.node)?.allocations;
     let name = &found.value.node.name;
-    let is_there = matches!(
-        found.value.node.phase,
-        NodePhase::Ready | NodePhase::Unhealthy | NodePhase::Draining
-    );
-    if is_there && instances > 0 && !force {
+    if found.value.node.is_in_service() && instances > 0 && !force {
         let plural = if instances == 1 { "instance" } else { "instances" };
         return Err(Error::new(
             Code::InvalidState,
@@ -312,8 +308,7 @@ fn owned(found: Option<Versioned<NodeRow>>, input: &OneNode) -> Result<Versioned
 
 /// A node that is not retired, at the revision that `If-Match` asks for.
 fn changeable(cx: &MethodContext, tx: &mut Tx, input: &OneNode) -> Result<Versioned<NodeRow>> {
-    let found = records::find_in(tx, &input.node)?
-        .filter(|found| found.value.node.phase != NodePhase::Retired);
+    let found = records::find_in(tx, &input.node)?.filter(|found| found.value.node.is_member());
     let found = owned(found, input)?;
     cx.check_if_match(found.stamp.modified_rev)?;
     Ok(found)
@@ -325,7 +320,7 @@ fn record(cx: &MethodContext, view: &View, row: NodeRow, revision: u64) -> Resul
         Some(crate::file_systems::current(&row).to_vec()).filter(|all| !all.is_empty());
     let node = row.node;
     let held = held(cx, view, &node)?;
-    let is_cordoned = !node.schedulable && node.phase != NodePhase::Retired;
+    let is_cordoned = !node.schedulable && node.is_member();
     let drain = match is_cordoned.then(|| cx.context.optional_service::<dyn DrainJobs>()).flatten()
     {
         Some(drains) => drains.current(&cx.context, view, &node.id, &row.drains)?,
@@ -368,7 +363,7 @@ fn message(view: &View, row: &NodeRow) -> String {
             "its agent has not connected since the restore; it will be marked lost in {left} s"
         );
     }
-    if row.node.session.is_some()
+    if row.node.can_be_asked()
         && let Some(agents) = clones::describe(row, now_ms)
     {
         return format!("{agents}: see `palisade doctor`");

@@ -7,12 +7,13 @@ use std::collections::BTreeSet;
 
 use palisade_contract::{
     NodeId, Result,
-    node::{Node, NodePhase},
+    node::Node,
     rebuild::{Rebuild, Successor},
 };
 use palisade_state::{Tx, View};
 
 use crate::{
+    NodeQuestions,
     identity::name_from_hostname,
     lifecycle,
     records::{NODES, live_node},
@@ -29,7 +30,7 @@ pub fn successors(
     with_data: &BTreeSet<NodeId>,
 ) -> Result<Vec<Successor>> {
     let mut former = Vec::from_iter(NODES.all(view)?.into_iter().map(|(_, row)| row.value.node));
-    former.retain(|node| node.phase != NodePhase::Retired && node.tenant.is_empty());
+    former.retain(|node| node.is_member() && node.tenant.is_empty());
     former.sort_by_key(|node| (!with_data.contains(&node.id), node.joined_at_ms));
 
     let mut all = Vec::new();

@@ -3,15 +3,13 @@
 //! They are stored, because an agent and `doctor` may talk to different replicas.
 
 use palisade_contract::{
-    Finding, NodeId, Result, Severity,
-    node::{Node, NodePhase},
-    pki::RefusedMachine,
-    upgrade::require_release,
+    Finding, NodeId, Result, Severity, node::Node, pki::RefusedMachine, upgrade::require_release,
 };
 use palisade_state::{Table, Tx, View};
 use serde::{Deserialize, Serialize};
 
 use crate::{
+    NodeQuestions,
     check::{finding, names},
     clones::{ACTIVE_MS, REFRESH_MS},
     join::has_address,
@@ -55,7 +53,7 @@ impl RefusedRow {
 /// See [`palisade_contract::ports::Nodes::note_refused`].
 pub(crate) fn note(tx: &mut Tx, id: &NodeId, machine: &RefusedMachine) -> Result<()> {
     let is_unexpected = match NODES.get(tx.view(), &id.key())? {
-        Some(found) => machine.is_copy && found.value.node.phase != NodePhase::Retired,
+        Some(found) => machine.is_copy && found.value.node.is_member(),
         None => true,
     };
     // An older replica does not know the table.
@@ -115,7 +113,7 @@ pub(crate) fn findings(view: &View) -> Result<Vec<Finding>> {
             continue;
         }
         match NODES.get(view, &id)?.map(|found| found.value.node) {
-            Some(node) if node.phase != NodePhase::Retired => {
+            Some(node) if node.is_member() => {
                 let message = format!(
                     "the machine at {} has an old copy of the identity of node {}, and must run no instances",
                     row.address, node.name

@@ -10,6 +10,7 @@ use palisade_contract::{
 use palisade_state::{Tx, View};
 
 use crate::{
+    NodeQuestions,
     lifecycle::{NODES_KIND, millis},
     records::{JOIN_TOKENS, NODES, NodeRow, Revocation, TokenRow, live_node, store},
     token::is_used_up,
@@ -24,9 +25,7 @@ pub const RESTORE_GRACE: Duration = Duration::from_secs(10 * 60);
 /// A record cannot be read.
 pub fn nodes_to_await(view: &View) -> Result<Vec<NodeId>> {
     let nodes = NODES.all(view)?.into_iter().map(|(_, found)| found.value.node);
-    let present =
-        nodes.filter(|node| matches!(node.phase, NodePhase::Ready | NodePhase::Unhealthy));
-    Ok(present.map(|node| node.id).collect())
+    Ok(nodes.filter(NodeQuestions::is_in_service).map(|node| node.id).collect())
 }
 
 /// Ends the session that a backup recorded for a node, and gives its agent [`RESTORE_GRACE`] to connect. The grace is in
@@ -60,7 +59,7 @@ pub(crate) fn seconds_left(row: &NodeRow, now_ms: u64) -> Option<u64> {
 /// A record cannot be read.
 pub fn remaining_nodes(view: &View) -> Result<Vec<NodeId>> {
     let nodes = NODES.all(view)?.into_iter().map(|(_, found)| found.value.node);
-    Ok(nodes.filter(|node| node.phase != NodePhase::Retired).map(|node| node.id).collect())
+    Ok(nodes.filter(NodeQuestions::is_member).map(|node| node.id).collect())
 }
 
 /// Records that a node may have renewed its certificate after `as_of_ms`, the time of the restored records.

@@ -4,14 +4,13 @@ use std::collections::BTreeSet;
 
 use palisade_contract::{
     Context, Result, Sweep,
-    node::NodePhase,
     removal::Loss,
     tenants::{rows_of, sweep},
 };
 use palisade_state::{Tx, View};
 
 use crate::{
-    lifecycle,
+    NodeQuestions, lifecycle,
     records::{JOIN_TOKENS, NODES},
 };
 
@@ -26,7 +25,7 @@ pub(crate) fn removed(cx: &Context, tx: &mut Tx, tenant: &str) -> Result<Sweep> 
         if held(cx, &view, &row.node.id)? > 0 {
             continue;
         }
-        if row.node.phase == NodePhase::Retired {
+        if !row.node.is_member() {
             tx.delete(&NODES, id)?;
         } else {
             lifecycle::retire(tx, &row, false, 0)?;
@@ -38,7 +37,7 @@ pub(crate) fn removed(cx: &Context, tx: &mut Tx, tenant: &str) -> Result<Sweep> 
 /// The nodes that the deletion of a tenant would remove.
 pub(crate) fn losses(view: &View, tenant: &str) -> Result<Vec<Loss>> {
     let nodes = Loss::of_rows("node", view, &NODES, |row| {
-        (row.node.tenant == tenant && row.node.phase != NodePhase::Retired).then_some(row.node.name)
+        (row.node.tenant == tenant && row.node.is_member()).then_some(row.node.name)
     })?;
     Ok(Vec::from_iter(nodes))
 }

@@ -5,7 +5,7 @@ use palisade_contract::{
     node::{Condition, NodeStatus},
 };
 
-use crate::records::NodeRow;
+use crate::{NodeQuestions, records::NodeRow};
 
 /// A kind of warning, and its finding for `doctor`.
 struct Kind {
@@ -157,7 +157,7 @@ pub(crate) fn reported(status: &NodeStatus) -> Vec<Condition> {
 
 /// The warnings of a connected node. What a disconnected one last reported may no longer be true.
 fn current(row: &NodeRow) -> &[Condition] {
-    if row.node.session.is_some() { &row.warnings } else { &[] }
+    if row.node.has_current_reports() { &row.warnings } else { &[] }
 }
 
 fn joined<'a>(warnings: impl Iterator<Item = &'a Condition>) -> Option<String> {

@@ -2,8 +2,9 @@
 
 use palisade_contract::{
     Check, Code, Context, Error, Method, MethodContext, NodeId, Resource, Result, Verb, Watched,
-    effects::Effect, method::Records, node::NodePhase, time::rfc3339,
+    effects::Effect, method::Records, time::rfc3339,
 };
+use palisade_inventory::NodeQuestions;
 use palisade_state::{Tx, View};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -101,7 +102,7 @@ struct MetalMachineRecord {
 
 fn show(cx: &Context, view: &View, row: Machine, revision: u64) -> Result<MetalMachineRecord> {
     let node = row.node.as_ref().map(|id| cx.ports.nodes.get()?.find(view, id.as_str()));
-    let node = node.transpose()?.flatten().filter(|node| node.phase != NodePhase::Retired);
+    let node = node.transpose()?.flatten().filter(NodeQuestions::is_member);
     let is_vacant = row.state == State::InService && node.is_none();
     Ok(MetalMachineRecord {
         name: row.spec.name.clone(),

@@ -1,10 +1,7 @@
 //! The stored machine, and its transitions.
 
-use palisade_contract::{
-    Code, Context, Error, NodeId, Result,
-    node::{Node, NodePhase},
-};
-use palisade_inventory::ProductUuid;
+use palisade_contract::{Code, Context, Error, NodeId, Result, node::Node};
+use palisade_inventory::{NodeQuestions, ProductUuid};
 use palisade_state::{Index, Table, Tx};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -260,7 +257,7 @@ impl Machine {
         let is_it = |node: &Node| {
             let reported = ProductUuid::parse(&node.facts.product_uuid);
             let has_uuid = reported.is_some_and(|id| id.is(&uuid));
-            node.phase != NodePhase::Retired && (has_uuid || self.node.as_ref() == Some(&node.id))
+            node.is_member() && (has_uuid || self.node.as_ref() == Some(&node.id))
         };
         let nodes = cx.ports.nodes.get()?.list(tx.view())?;
         let Some(Node { name, .. }) = nodes.into_iter().find(is_it) else { return Ok(()) };

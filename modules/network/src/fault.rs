@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use palisade_contract::{Context, Result};
+use palisade_inventory::NodeQuestions;
 use palisade_plan::network::{ProbeState, Report};
 use palisade_state::View;
 use palisade_workloads::{
@@ -44,7 +45,7 @@ fn hosts(cx: &Context, view: &View, spec: &WorkloadSpec) -> Result<BTreeMap<Stri
     let mut hosts = BTreeMap::new();
     for (id, since_ms) in newest_ms {
         if let Some(node) = cx.ports.nodes.get()?.find(view, &id)?
-            && node.session.is_some()
+            && node.has_current_reports()
         {
             let report = get(&REPORTS, view, &id)?.unwrap_or_default().report;
             let has_new_instance = view.clock().now_ms < since_ms + JOIN_MS_MAX;

@@ -8,10 +8,11 @@ use std::{
 use futures::future::BoxFuture;
 use palisade_contract::{
     Context, NodeId, ReconcileContext, Reconciler, Result, Run, ShardBy,
-    node::{Capability, Node, NodePhase},
+    node::{Capability, Node},
     node_spec::invalidate,
     rebuild::Rebuild,
 };
+use palisade_inventory::NodeQuestions;
 use palisade_state::{Tx, View, planted};
 use palisade_workloads::{
     apps::access::is_in_isolated_app,
@@ -263,7 +264,7 @@ impl Converge<'_> {
 fn converge(cx: &Context, tx: &mut Tx, id: &NodeId) -> Result<()> {
     let (view, key) = (tx.view().clone(), id.key());
     let node = cx.ports.nodes.get()?.find(&view, &key)?;
-    let is_removed = node.as_ref().is_none_or(|node| node.phase == NodePhase::Retired);
+    let is_removed = node.as_ref().is_none_or(|node| !node.is_member());
     if is_removed && planted::named("removed-node-stays-peer") {
         return Ok(());
     }

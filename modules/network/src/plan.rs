@@ -6,7 +6,8 @@ use std::{
     rc::Rc,
 };
 
-use palisade_contract::{Context, Error, NodeId, Result, node::NodePhase};
+use palisade_contract::{Context, Error, NodeId, Result};
+use palisade_inventory::NodeQuestions;
 use palisade_plan::network::{self as wire, Attachment, Peer, Plan, Profile, Service};
 use palisade_state::{View, limits::VALUE_BYTES_MAX};
 use palisade_workloads::network::{Standing, is_isolated};
@@ -60,7 +61,7 @@ pub fn of(cx: &Context, view: &View, node: &NodeId) -> Result<Option<(Plan, bool
         || plan.profiles.values().any(|profile| profile.isolated)
     {
         let mut nodes = cx.ports.nodes.get()?.list(view)?;
-        nodes.retain(|node| node.phase != NodePhase::Retired && !node.facts.address.is_empty());
+        nodes.retain(|node| node.is_member() && !node.facts.address.is_empty());
         plan.nodes = nodes.into_iter().map(|node| node.facts.address).collect();
     }
     if plan == Plan::default() {

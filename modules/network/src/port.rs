@@ -4,6 +4,7 @@ use futures::future::BoxFuture;
 use palisade_contract::{
     Context, ReconcileContext, Reconciler, Result, Run, ShardBy, upgrade::require_release,
 };
+use palisade_inventory::NodeQuestions;
 use palisade_plan::network::{Probe, ProbeState};
 use palisade_state::{Tx, View};
 
@@ -57,7 +58,7 @@ fn missing(cx: &Context, view: &View, change: &PortChange) -> Result<Option<Stri
         let Some(row) = get(&REPORTS, view, id)? else { continue };
         let (report, is_due) = (row.report, view.clock().now_ms >= change.until_ms);
         // An agent that stays away proves nothing; its peers report on its node.
-        let is_excused = node.session.is_none() && is_due;
+        let is_excused = !node.has_current_reports() && is_due;
         let works = report.checked >= change.check
             && report.peers.get(peer).map_or(report.problems.is_empty(), is_reached);
         if !works && !is_excused {

@@ -2,7 +2,8 @@
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddrV4};
 
-use palisade_contract::{Code, Context, Error, Result, node::NodePhase};
+use palisade_contract::{Code, Context, Error, Result};
+use palisade_inventory::NodeQuestions;
 use palisade_plan::network::Cidr;
 use palisade_state::{Tx, View};
 
@@ -45,7 +46,7 @@ fn obstacles(cx: &Context, view: &View, current: Option<Cidr>) -> Result<Vec<Obs
         all.push((Cidr::new(caller, 32), format!("your own address {caller}")));
     }
     for node in cx.ports.nodes.get()?.list(view)? {
-        if node.phase == NodePhase::Retired {
+        if !node.is_member() {
             continue;
         }
         let mut routes = get(&REPORTS, view, node.id.as_str())?.unwrap_or_default().report.routes;

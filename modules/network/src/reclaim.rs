@@ -11,9 +11,9 @@ use std::{
 use futures::future::BoxFuture;
 use palisade_contract::{
     Context, NodeId, ReconcileContext, Reconciler, Result, Run, ShardBy,
-    node::NodePhase,
     node_spec::{self, NODE_SPEC_KIND},
 };
+use palisade_inventory::NodeQuestions;
 use palisade_state::{Tx, View, planted};
 
 use crate::{
@@ -103,14 +103,13 @@ impl<'a> Holders<'a> {
         let view = self.view;
         let has_subnet = get(&NODES, view, id)?.is_some_and(|row| !row.subnets.is_empty());
         let node = self.cx.ports.nodes.get()?.find(view, id)?;
-        let node = node.filter(|node| has_subnet && node.phase != NodePhase::Retired);
+        let node = node.filter(|node| has_subnet && node.is_member());
         let is_current = view.work(NODE_SPEC_KIND, id).is_none()
             && get(&APPLIED, view, id)? == node_spec::head(view, id)?.map(|head| head.generation)
             && get(&REPORTS, view, id)?
                 .is_none_or(|row| row.report.problems.is_empty() || row.report.declined);
-        let behind = node.filter(|_| !is_current).map(|node| {
-            node.disconnected_at_ms.filter(|_| node.session.is_none()).unwrap_or(u64::MAX)
-        });
+        let behind =
+            node.filter(|_| !is_current).map(|node| node.away_since_ms().unwrap_or(u64::MAX));
         self.nodes.insert(id.to_owned(), behind);
         Ok(behind)
     }
@@ -139,7 +138,7 @@ fn sweep(cx: &Context, tx: &mut Tx, id: &NodeId) -> Result<Option<u64>> {
         }
     }
     let node = cx.ports.nodes.get()?.find(&view, &key)?;
-    if freed == members.len() && node.is_none_or(|node| node.phase == NodePhase::Retired) {
+    if freed == members.len() && node.is_none_or(|node| !node.is_member()) {
         tx.delete(&NODES, &key)?;
         topics::wake_members(tx, WAITING)?;
     } else if freed > 0 && members.values().any(crate::records::Member::is_waiting) {

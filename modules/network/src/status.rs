@@ -4,8 +4,9 @@ use std::collections::BTreeMap;
 
 use palisade_contract::{
     Context, Result,
-    node::{Capability, Node, NodePhase},
+    node::{Capability, Node},
 };
+use palisade_inventory::NodeQuestions;
 use palisade_plan::network::{DEFAULT_PORT, Probe, ProbeState};
 use palisade_state::View;
 use schemars::JsonSchema;
@@ -115,12 +116,8 @@ impl NodeNetworkState {
         self.node.supports(Capability::Network)
     }
 
-    fn is_lost(&self) -> bool {
-        self.node.phase == NodePhase::Lost
-    }
-
     fn problems(&self, settings: Option<&Settings>, members: &[Member]) -> Vec<String> {
-        if self.is_lost() {
+        if !self.node.is_presumed_running() {
             return vec!["it is lost".to_owned()];
         }
         let Some(ReportRow { report, .. }) = &self.reported else {
@@ -139,7 +136,7 @@ impl NodeNetworkState {
             if report.public_key != self.row.public_key && self.row.public_key.is_empty() {
                 problems.push(SHARED_KEY.to_owned());
             }
-            if self.node.session.is_none() {
+            if !self.node.can_be_asked() {
                 problems.push("its agent is not connected, so it keeps its last rules".to_owned());
             }
         }
@@ -193,7 +190,7 @@ fn pair(
 fn all_nodes(cx: &Context, view: &View) -> Result<BTreeMap<String, NodeNetworkState>> {
     let mut all = BTreeMap::new();
     for node in cx.ports.nodes.get()?.list(view)? {
-        if node.phase != NodePhase::Retired {
+        if node.is_member() {
             let row = get(&NODES, view, node.id.as_str())?.unwrap_or_default();
             let reported = get(&REPORTS, view, node.id.as_str())?;
             all.insert(node.name.clone(), NodeNetworkState { node, row, reported });
@@ -219,11 +216,11 @@ impl NetworkRecord {
         for seen in all.values() {
             record.add_node(view, settings, seen)?;
             let probes = seen.reported.iter().flat_map(|row| &row.report.peers);
-            for (name, probe) in probes.filter(|_| seen.node.session.is_some()) {
+            for (name, probe) in probes.filter(|_| seen.node.has_current_reports()) {
                 let pair = pair(seen, (name, probe), all.get(name));
                 if matches!(probe.state, ProbeState::NoHandshake | ProbeState::NoReply) {
                     record.problems.push(format!("{} to {name}: {}", pair.from, pair.message));
-                } else if all.get(name).is_some_and(NodeNetworkState::is_lost) {
+                } else if all.get(name).is_some_and(|peer| !peer.node.is_presumed_running()) {
                     // The probe may be older than the loss.
                     continue;
                 }
@@ -258,7 +255,7 @@ impl NetworkRecord {
         let row = attached.map(|_| seen.row.clone()).unwrap_or_default();
         let report = seen.reported.clone().unwrap_or_default().report;
         let (mut problems, connected) =
-            (seen.problems(settings, &members), seen.node.session.is_some());
+            (seen.problems(settings, &members), seen.node.can_be_asked());
         if members.iter().any(|member| needs_network(view, member)) {
             let has_only_private = |one: &Member| one.policy.has_private_port;
             if problems.is_empty() && attached.is_none() && !members.iter().any(has_only_private) {
@@ -279,7 +276,9 @@ impl NetworkRecord {
             mtu: report.mtu,
             connected,
             reported: seen.reported.is_some(),
-            usable: !seen.is_lost() && seen.is_capable() && report.problems.is_empty(),
+            usable: seen.node.is_presumed_running()
+                && seen.is_capable()
+                && report.problems.is_empty(),
             problems,
         });
         Ok(())

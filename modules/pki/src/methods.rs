@@ -5,10 +5,10 @@ use palisade_contract::{
     Watched,
     effects::Effect,
     method::Records,
-    node::NodePhase,
     pki::{Authorities, Ca, Phase},
     time::rfc3339,
 };
+use palisade_inventory::NodeQuestions;
 use palisade_state::{Tx, View};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -416,7 +416,7 @@ fn meant(cx: &MethodContext, tx: &mut Tx, input: &Revoke) -> Result<Vec<(String,
     if let Some(name) = &input.node {
         let nodes = cx.context.ports.nodes.get()?;
         // Read through the transaction: a key that is bound meanwhile is revoked too.
-        let node = nodes.find_in(tx, name)?.filter(|node| node.phase != NodePhase::Retired);
+        let node = nodes.find_in(tx, name)?.filter(NodeQuestions::is_member);
         let node = node.ok_or_else(|| Error::not_found("node", name))?;
         let holder = format!("node/{}", node.id);
         return Ok(node.keys.into_iter().map(|key| (key, holder.clone())).collect());
@@ -475,8 +475,7 @@ fn forget_one(cx: &MethodContext, tx: &mut Tx) -> Result<bool> {
         .filter(|row| row.rotation > 0 && row.other.is_none())
         .map_or(0, |row| row.begun_ms);
     let nodes = cx.context.ports.nodes.get()?.list(tx.view())?;
-    let present =
-        nodes.iter().filter(|node| node.phase != palisade_contract::node::NodePhase::Retired);
+    let present = nodes.iter().filter(|node| node.is_member());
     // Readmission accepts a node's key whichever CA has certified it.
     let in_use = std::collections::BTreeSet::from_iter(present.flat_map(|node| &node.keys));
     for (key, row) in REVOCATIONS.all(tx.view())? {

@@ -10,9 +10,9 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use palisade_contract::{
     Code, Context, Error, Periodic, ReconcileContext, Reconciler, Result, Run, ShardBy,
-    node::NodePhase,
     pki::{Authorities, Ca, Phase},
 };
+use palisade_inventory::NodeQuestions;
 use palisade_state::{Tx, View};
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -102,7 +102,7 @@ fn nodes_of_old(
 ) -> Result<()> {
     let now_ms = view.clock().wall_ms;
     for node in cx.ports.nodes.get()?.list(view)? {
-        if node.phase == NodePhase::Retired {
+        if !node.is_member() {
             continue;
         }
         let seen = NODES.get(view, &node.id.key())?.map(|found| found.value);
@@ -233,7 +233,7 @@ fn sweep(cx: &Context, tx: &mut Tx) -> Result<()> {
     for row in NODES.page(&view, &[], None) {
         let (id, _) = row?;
         let found = nodes.find(&view, &id)?;
-        if found.is_none_or(|node| node.phase == NodePhase::Retired || node.id.key() != id) {
+        if found.is_none_or(|node| !node.is_member() || node.id.key() != id) {
             gone.push(id);
         }
         if gone.len() >= SWEEP_MAX {

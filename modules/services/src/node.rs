@@ -4,10 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use futures::future::BoxFuture;
 use palisade_contract::{
-    Context, NodeId, ReconcileContext, Reconciler, Result, Run, ShardBy,
-    node::{Node, NodePhase},
+    Context, NodeId, ReconcileContext, Reconciler, Result, Run, ShardBy, node::Node,
     node_spec::invalidate,
 };
+use palisade_inventory::NodeQuestions;
 use palisade_state::{Table, Tx, View};
 use palisade_workloads::directory::{ResidentGroup, WorkloadDirectory};
 use serde::{Serialize, de::DeserializeOwned};
@@ -61,7 +61,7 @@ impl Reconciler for Resolve {
 fn resolve(cx: &Context, tx: &mut Tx, key: &str) -> Result<()> {
     let Some(id) = NodeId::parse(key) else { return Ok(()) };
     let node = cx.ports.nodes.get()?.find(tx.view(), key)?;
-    match node.filter(|node| node.phase != NodePhase::Retired) {
+    match node.filter(Node::is_member) {
         Some(node) => converge(cx, tx, &node),
         None => forget(cx, tx, &id),
     }

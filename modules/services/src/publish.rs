@@ -3,9 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use futures::future::BoxFuture;
-use palisade_contract::{
-    Context, NodeId, ReconcileContext, Reconciler, Result, Run, ShardBy, node::NodePhase,
-};
+use palisade_contract::{Context, NodeId, ReconcileContext, Reconciler, Result, Run, ShardBy};
+use palisade_inventory::NodeQuestions;
 use palisade_state::{Tx, View};
 use palisade_workloads::{
     directory::{PublishedWorkload, WorkloadDirectory},
@@ -48,8 +47,7 @@ fn first_endpoints(
     {
         if !addresses.contains_key(&member.node) {
             let node = nodes.find(view, member.node.as_str())?;
-            let node =
-                node.filter(|one| !matches!(one.phase, NodePhase::Lost | NodePhase::Retired));
+            let node = node.filter(NodeQuestions::is_presumed_running);
             addresses.insert(&member.node, node.map(|one| one.facts.address).unwrap_or_default());
         }
         let mut address = addresses.get(&member.node).filter(|text| !text.is_empty()).cloned();

@@ -1,8 +1,7 @@
 //! Signs a user's public key for one node.
 
-use palisade_contract::{
-    Check, Error, MethodContext, Problems, Result, node::NodePhase, time::rfc3339,
-};
+use palisade_contract::{Check, Error, MethodContext, Problems, Result, time::rfc3339};
+use palisade_inventory::NodeQuestions;
 use palisade_state::Tx;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -72,7 +71,7 @@ pub(crate) struct SshCertificate {
 
 pub(crate) fn sign(cx: &MethodContext, tx: &mut Tx, input: SignSshKey) -> Result<SshCertificate> {
     let node = cx.context.ports.nodes.get()?.find_in(tx, &input.node)?;
-    let node = node.filter(|node| node.phase != NodePhase::Retired);
+    let node = node.filter(NodeQuestions::is_member);
     let node = node.ok_or_else(|| Error::not_found("node", &input.node))?;
     let authority = crate::authority::current(cx, tx)?.signing.open(cx, tx.view())?;
     let key = input.key().ok_or_else(|| Error::internal("the public key was not checked"))?;

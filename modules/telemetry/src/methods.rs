@@ -6,9 +6,10 @@ use palisade_contract::{
     Check, Code, Error, Method, MethodContext, Nothing, Problems, Resource, Result, Verb,
     id::{NAME_RULE, is_name},
     method::Records,
-    node::{Node, NodePhase},
+    node::Node,
 };
 use palisade_history_wire::shipping::Destination;
+use palisade_inventory::NodeQuestions;
 use palisade_metrics::Address;
 use palisade_state::{Tx, View};
 use schemars::JsonSchema;
@@ -268,7 +269,7 @@ pub(crate) fn all() -> Vec<Method> {
 /// The nodes that are not retired, by ID.
 fn live_nodes(cx: &MethodContext, view: &View) -> Result<Vec<Node>> {
     let mut nodes = cx.context.ports.nodes.get()?.list(view)?;
-    nodes.retain(|node| node.phase != NodePhase::Retired);
+    nodes.retain(Node::is_member);
     nodes.sort_by(|a, b| a.id.cmp(&b.id));
     Ok(nodes)
 }
@@ -288,7 +289,7 @@ fn record(rule: Rule, nodes: &[Node], revision: u64) -> TelemetryRule {
 
 fn node_name(cx: &MethodContext, tx: &mut Tx, node: &str) -> Result<String> {
     let found = cx.context.ports.nodes.get()?.find_in(tx, node)?;
-    let name = found.filter(|node| node.phase != NodePhase::Retired).map(|node| node.name);
+    let name = found.filter(Node::is_member).map(|node| node.name);
     name.ok_or_else(|| Error::not_found("node", node).hint("run `palisade node ls` to list nodes"))
 }
 

@@ -2,11 +2,9 @@
 
 use std::{cmp::Reverse, collections::BTreeMap};
 
-use palisade_contract::{
-    Result,
-    node::{Node, NodePhase},
-};
+use palisade_contract::{Result, node::Node};
 use palisade_history_wire::shipping::Destination;
+use palisade_inventory::NodeQuestions;
 use palisade_state::{Table, View};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -75,7 +73,7 @@ pub(crate) struct Rule {
 
 impl Rule {
     pub fn selects(&self, node: &Node) -> bool {
-        node.phase != NodePhase::Retired && self.matches(&node.name, &node.labels)
+        node.is_member() && self.matches(&node.name, &node.labels)
     }
 
     pub fn matches(&self, name: &str, labels: &BTreeMap<String, String>) -> bool {

@@ -2,10 +2,9 @@
 
 use futures::future::BoxFuture;
 use palisade_contract::{
-    Context, ReconcileContext, Reconciler, Result, Run, ShardBy,
-    node::{Node, NodePhase},
-    node_spec::invalidate,
+    Context, ReconcileContext, Reconciler, Result, Run, ShardBy, node::Node, node_spec::invalidate,
 };
+use palisade_inventory::NodeQuestions;
 use palisade_state::Tx;
 
 use crate::rules::Rule;
@@ -46,7 +45,7 @@ impl Reconciler for FanOut {
                     .is_none_or(|(key, value)| node.labels.get(key).is_some_and(|own| own == value))
             };
             let mut nodes = cx.context.ports.nodes.get()?.list(&cx.view())?;
-            nodes.retain(|node| node.phase != NodePhase::Retired && has_label(node));
+            nodes.retain(|node| node.is_member() && has_label(node));
             for batch in nodes.chunks(BATCH_MAX) {
                 cx.commit(|tx| batch.iter().try_for_each(|node| invalidate(tx, &node.id))).await?;
             }

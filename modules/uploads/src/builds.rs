@@ -8,10 +8,11 @@ use palisade_capacity::service::build_slots;
 use palisade_contract::{
     Check, Code, Context, Error, MethodContext, NodeId, Problems, Result,
     access::UsageSource,
-    node::{Capability, Node, NodePhase},
+    node::{Capability, Node},
     upgrade::require_release,
     uploads::TransferTarget,
 };
+use palisade_inventory::NodeQuestions;
 use palisade_plan::{builds::Grant, uploads::image_architecture};
 use palisade_state::View;
 use schemars::JsonSchema;
@@ -97,10 +98,6 @@ fn builds_for(node: &Node, tenant: &str) -> bool {
     node.tenant == tenant && node.supports(Capability::Builds) && is_reachable(node)
 }
 
-fn takes_work(node: &Node) -> bool {
-    node.phase == NodePhase::Ready && node.schedulable
-}
-
 fn find_builder(cx: &Context, view: &View, id: &str, tenant: &str) -> Result<Node> {
     require_release(view, 5, FEATURE)?;
     let nodes = cx.ports.nodes.get()?.list(view)?;
@@ -133,7 +130,7 @@ pub(crate) async fn rank(cx: MethodContext, view: View, input: FindBuilders) -> 
     require_release(&view, 5, FEATURE)?;
     let tenant = input.tenant.unwrap_or_default();
     let mut nodes = cx.context.ports.nodes.get()?.list(&view)?;
-    nodes.retain(|node| builds_for(node, &tenant) && takes_work(node));
+    nodes.retain(|node| builds_for(node, &tenant) && node.can_take_work());
     if let Some(wanted) = input.architecture.as_deref() {
         nodes.retain(|node| image_architecture(&node.facts.arch) == wanted);
     }
@@ -164,7 +161,7 @@ pub(crate) async fn rank(cx: MethodContext, view: View, input: FindBuilders) -> 
 pub(crate) fn open(cx: &MethodContext, view: &View, input: StartBuild) -> Result<TransferTarget> {
     let tenant = input.tenant.unwrap_or_default();
     let node = find_builder(&cx.context, view, &input.node, &tenant)?;
-    if !takes_work(&node) {
+    if !node.can_take_work() {
         let detail = format!("node {} is cordoned or not ready", node.name);
         return Err(Error::new(Code::InvalidState, detail).hint("run the command again"));
     }

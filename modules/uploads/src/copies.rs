@@ -10,9 +10,10 @@ use futures::future::BoxFuture;
 use palisade_contract::{
     Check, CommandKind, CommandRequest, CommandState, Context, NodeId, ReconcileContext,
     Reconciler, Result, Run, ShardBy,
-    node::{Capability, Node, NodePhase},
+    node::{Capability, Node},
     waking::Waker,
 };
+use palisade_inventory::NodeQuestions;
 use palisade_plan::uploads::STORE_COMMAND;
 use palisade_state::{Tx, View};
 use schemars::JsonSchema;
@@ -63,19 +64,19 @@ pub(crate) fn is_open_to(node: &Node, tenant: &str) -> bool {
 
 /// Whether the node can send or receive an upload now.
 pub(crate) fn is_reachable(node: &Node) -> bool {
-    node.session.is_some() && node.phase != NodePhase::Retired && stores_uploads(node)
+    node.can_be_asked() && stores_uploads(node)
 }
 
 /// Whether a copy on this node needs no replacement. A short absence does not count.
 fn is_in_service(node: &Node) -> bool {
-    matches!(node.phase, NodePhase::Ready | NodePhase::Unhealthy) && stores_uploads(node)
+    node.is_in_service() && stores_uploads(node)
 }
 
 /// The best node for another copy.
 pub(crate) fn choose(cx: &Context, view: &View, row: &UploadRow) -> Result<Option<Node>> {
     let mut nodes = cx.ports.nodes.get()?.list(view)?;
     nodes.retain(|node| {
-        node.phase == NodePhase::Ready
+        node.applies_its_spec()
             && is_reachable(node)
             && is_open_to(node, &row.tenant)
             && !row.stored.contains(&node.id)
@@ -179,7 +180,7 @@ fn step(cx: &Context, tables: &SpecTables, tx: &mut Tx, id: &String) -> Result<O
     for node in &row.stored {
         holders.extend(nodes.find(&view, node.as_str())?);
     }
-    holders.retain(|node| node.phase != NodePhase::Retired);
+    holders.retain(Node::may_hold_data);
     // A copy on a node that is lost or draining stays until it has been replaced.
     let is_enough = holders.iter().filter(|node| is_in_service(node)).count() >= COPIES;
     if is_enough {

@@ -6,10 +6,11 @@ use palisade_contract::{
     Check, Code, Context, Error, Method, MethodContext, Problems, Resource, Result, Verb, Watched,
     access::TUNNEL,
     method::Records,
-    node::{Capability, Node, NodePhase},
+    node::{Capability, Node},
     time::rfc3339,
     uploads::TransferTarget,
 };
+use palisade_inventory::NodeQuestions;
 use palisade_plan::uploads::{Transfer, UploadId, hex_of, image_architecture};
 use palisade_state::{Tx, View};
 use schemars::JsonSchema;
@@ -369,7 +370,7 @@ fn begin(
 /// The nodes that a tenant can use.
 fn nodes_of(cx: &Context, view: &View, tenant: &str) -> Result<Vec<Node>> {
     let mut nodes = cx.ports.nodes.get()?.list(view)?;
-    nodes.retain(|node| node.phase != NodePhase::Retired && is_open_to(node, tenant));
+    nodes.retain(|node| node.is_member() && is_open_to(node, tenant));
     Ok(nodes)
 }
 
@@ -420,7 +421,7 @@ pub(crate) fn new_row(
 
 fn no_receiver(cx: &Context, view: &View, row: &UploadRow) -> Result<Error> {
     let nodes = nodes_of(cx, view, &row.tenant)?;
-    let is_old = |node: &&Node| node.session.is_some() && !stores_uploads(node);
+    let is_old = |node: &&Node| node.can_be_asked() && !stores_uploads(node);
     Ok(match nodes.iter().find(is_old) {
         Some(old) => {
             let detail = format!(

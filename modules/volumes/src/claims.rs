@@ -2,7 +2,7 @@
 
 use palisade_contract::{
     Code, Context, Error, Result,
-    node::{Capability, Node, NodePhase},
+    node::{Capability, Node},
     node_spec,
     upgrade::require_upgraded,
 };
@@ -11,6 +11,7 @@ use palisade_instances::{
     upkeep::UPKEEP_KIND,
     volumes::{VOLUMES, VolumeRow},
 };
+use palisade_inventory::NodeQuestions;
 use palisade_jobs::{Edge, JobRecord, JobRequest, Jobs, Step, StepSpec};
 use palisade_state::{Tx, View, json::from_value};
 use palisade_workloads::volume_users::discard_volume;
@@ -233,7 +234,7 @@ pub(crate) fn home(cx: &Context, view: &View, volume: &VolumeRow) -> Result<Node
         None if volume.node.is_none() => {
             (format!("volume {name} has no node and no data yet"), "start its instance first")
         }
-        Some(found) if found.session.is_some() && found.phase != NodePhase::Retired => {
+        Some(found) if found.can_be_asked() => {
             if found.supports(Capability::VolumeWork) {
                 return Ok(found);
             }
@@ -253,9 +254,8 @@ pub(crate) fn home(cx: &Context, view: &View, volume: &VolumeRow) -> Result<Node
 /// A node that a tenant can use, by id or name.
 pub(crate) fn node(cx: &Context, view: &View, tenant: &str, name: &str) -> Result<Node> {
     let found = cx.ports.nodes.get()?.find(view, name)?;
-    let is_open = |node: &Node| {
-        node.phase != NodePhase::Retired && (node.tenant.is_empty() || node.tenant == tenant)
-    };
+    let is_open =
+        |node: &Node| node.is_member() && (node.tenant.is_empty() || node.tenant == tenant);
     found
         .filter(is_open)
         .ok_or_else(|| Error::not_found("node", name).hint("run `palisade node ls` to list nodes"))

@@ -2,12 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use palisade_contract::{
-    Context, Result,
-    node::{Capability, NodePhase},
-    time::rfc3339,
-};
+use palisade_contract::{Context, Result, node::Capability, time::rfc3339};
 use palisade_instances::volumes::{self, VOLUMES, VolumeRow};
+use palisade_inventory::NodeQuestions;
 use palisade_state::{Tx, View};
 use palisade_workloads::{
     spec::BackupConsistency,
@@ -80,7 +77,7 @@ pub(crate) fn of(cx: &Context, view: &View) -> Result<BackupCoverage> {
     }
 
     let nodes = cx.ports.nodes.get()?.list(view)?;
-    for node in nodes.iter().filter(|node| node.phase != NodePhase::Retired) {
+    for node in nodes.iter().filter(|node| node.may_hold_data()) {
         for (tenant, name) in with_image_data(view, &node.id)? {
             let reason = "the data in its image's VOLUME is in no named volume".to_owned();
             coverage.omitted.push(OmittedData { tenant, name, reason });

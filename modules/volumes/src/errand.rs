@@ -2,9 +2,8 @@
 
 use std::{ops::ControlFlow, time::Duration};
 
-use palisade_contract::{
-    Check, CommandKind, CommandRequest, CommandState, Error, NodeId, Result, node::NodePhase,
-};
+use palisade_contract::{Check, CommandKind, CommandRequest, CommandState, Error, NodeId, Result};
+use palisade_inventory::NodeQuestions;
 use palisade_jobs::{Outcome, Step};
 use palisade_plan::volumes::{Order, Pool, Report, WORK_COMMAND, Work};
 use palisade_state::{Tx, View, json::from_value};
@@ -99,7 +98,7 @@ pub(crate) fn notify(
     work: Work,
 ) -> Result<()> {
     let found = step.cx.ports.nodes.get()?.find(tx.view(), node.as_str())?;
-    if found.is_none_or(|node| node.phase == NodePhase::Retired || node.session.is_none()) {
+    if found.is_none_or(|node| !node.can_be_asked()) {
         return Ok(());
     }
 
@@ -162,7 +161,7 @@ impl Errand {
         work: impl FnOnce(&View) -> Result<Work>,
     ) -> Result<Polled> {
         let found = step.cx.ports.nodes.get()?.find(tx.view(), id.as_str())?;
-        let Some(node) = found.filter(|node| node.phase != NodePhase::Retired) else {
+        let Some(node) = found.filter(NodeQuestions::is_member) else {
             return Ok(self.end(Polled::Break(Outcome::Failed("its node was removed".to_owned()))));
         };
 

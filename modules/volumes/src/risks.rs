@@ -4,11 +4,12 @@ use std::collections::BTreeMap;
 
 use palisade_contract::{
     Code, Context, Finding, NodeId, Result, Severity,
-    node::{Node, NodePhase},
+    node::Node,
     risks::{DataLoss, DataProtection, abridged, full_name},
     time::rfc3339,
 };
 use palisade_instances::volumes::{VOLUMES, VolumeRow};
+use palisade_inventory::NodeQuestions;
 use palisade_state::View;
 use palisade_workloads::{
     risks::data_outside_volumes,
@@ -123,7 +124,7 @@ impl NodeData {
             }
             let Some(id) = &volume.node else { continue };
             let node = cx.ports.nodes.get()?.find(view, id.as_str())?;
-            let Some(node) = node.filter(|node| node.phase != NodePhase::Retired) else { continue };
+            let Some(node) = node.filter(Node::may_hold_data) else { continue };
 
             let mut data = DataLoss::default();
             data.name = full_name(&volume.tenant, &volume.name);

@@ -6,9 +6,10 @@ use futures::future::BoxFuture;
 use palisade_contract::{
     Check, CommandKind, CommandRequest, Context, NodeId, ReconcileContext, Reconciler, Result, Run,
     ShardBy,
-    node::{Capability, Node, NodePhase},
+    node::{Capability, Node},
 };
 use palisade_instances::volumes::{VOLUMES, VolumeRow};
+use palisade_inventory::NodeQuestions;
 use palisade_plan::volumes::{MEASURE_COMMAND, MEASURED_MAX};
 use palisade_state::{Table, Tx, View, json::from_value};
 use schemars::JsonSchema;
@@ -52,7 +53,7 @@ pub(crate) fn command_kind() -> CommandKind {
 }
 
 fn can_measure(node: &Node) -> bool {
-    node.session.is_some() && node.supports(Capability::VolumeWork)
+    node.can_be_asked() && node.supports(Capability::VolumeWork)
 }
 
 fn send(cx: &Context, tx: &mut Tx, node: &NodeId, after: &str) -> Result<()> {
@@ -96,7 +97,7 @@ fn step(cx: &Context, tx: &mut Tx, key: &String) -> Result<()> {
     let view = tx.view().clone();
     let survey = tx.get(&SURVEYS, key)?;
     let node = cx.ports.nodes.get()?.find(&view, key)?;
-    let Some(node) = node.filter(|node| node.phase != NodePhase::Retired) else {
+    let Some(node) = node.filter(Node::is_member) else {
         if survey.is_some() {
             tx.delete(&SURVEYS, key)?;
         }

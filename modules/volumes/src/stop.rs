@@ -2,8 +2,9 @@
 
 use std::ops::ControlFlow;
 
-use palisade_contract::{Result, node::NodePhase};
+use palisade_contract::Result;
 use palisade_instances::volumes::VolumeRow;
+use palisade_inventory::NodeQuestions;
 use palisade_jobs::{Outcome, Step, StepSpec};
 use palisade_state::{Tx, planted};
 use palisade_workloads::volume_users::Users;
@@ -32,7 +33,7 @@ pub(crate) fn holds(step: &Step<'_>, tx: &mut Tx, volumes: &[VolumeRow]) -> Resu
     // The removal of a workload forgets its instances on a lost node, so they are no longer among the users.
     for id in volumes.iter().filter_map(|volume| volume.node.as_ref()) {
         let node = step.cx.ports.nodes.get()?.find(tx.view(), id.as_str())?;
-        if node.is_some_and(|node| node.phase == NodePhase::Lost) {
+        if node.is_some_and(|node| node.may_write_unobserved()) {
             return Ok(false);
         }
     }

@@ -14,6 +14,7 @@ use palisade_instances::{
     upkeep::UPKEEP_KIND,
     volumes::{VOLUMES, VolumeRow, find_in},
 };
+use palisade_inventory::NodeQuestions;
 use palisade_plan::volume_names::Role;
 use palisade_state::{Tx, View};
 use palisade_workloads::{
@@ -95,7 +96,7 @@ fn may_be_last_copy(cx: &Context, tx: &mut Tx, copy: &VolumeRow) -> Result<bool>
     let node = cx.ports.nodes.get()?.find(tx.view(), node.as_str())?;
     Ok(current.upkeep.is_missing
         || current.upkeep.has_gone_back()
-        || node.is_none_or(|node| node.session.is_none()))
+        || node.is_none_or(|node| !node.has_current_reports()))
 }
 
 /// A schedule with its time zone, as a volume records it.

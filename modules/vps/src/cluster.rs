@@ -13,6 +13,7 @@ use palisade_contract::{
     node::{HostFacts, Node, NodePhase},
 };
 use palisade_drain::{DrainOptions, Drains};
+use palisade_inventory::NodeQuestions;
 use palisade_jobs::{JobRecord, JobState, Jobs};
 use palisade_provider::Offer;
 use palisade_state::{Tx, View};
@@ -151,8 +152,8 @@ impl Fleet for Cluster {
             let occupants = mover.occupants(view, &node.id)?;
             let per_node = occupants.iter().filter(|one| one.per_node).count() as u64;
             Ok(NodeLoad {
-                is_open: node.phase == NodePhase::Ready && node.schedulable,
-                away_since_ms: node.session.is_none().then(|| node.disconnected_at_ms.unwrap_or(0)),
+                is_open: node.can_take_work(),
+                away_since_ms: (!node.can_be_asked()).then(|| node.away_since_ms().unwrap_or(0)),
                 size: size(usage.offered),
                 used: size(usage.used),
                 instances: usage.allocations.saturating_sub(per_node),
@@ -164,7 +165,7 @@ impl Fleet for Cluster {
             })
         };
         let all = cx.ports.nodes.get()?.list(view)?.into_iter();
-        all.filter(|node| node.pool == pool && node.phase != NodePhase::Retired).map(load).collect()
+        all.filter(|node| node.pool == pool && node.is_member()).map(load).collect()
     }
 
     fn has_data(&self, cx: &Context, view: &View, node: &NodeId) -> Result<bool> {
@@ -191,7 +192,7 @@ impl Fleet for Cluster {
         wake: &str,
     ) -> Result<Option<String>> {
         let found = cx.ports.nodes.get()?.find_in(tx, node.as_str())?;
-        let Some(node) = found.filter(|node| node.phase != NodePhase::Retired) else {
+        let Some(node) = found.filter(Node::is_member) else {
             return Ok(None);
         };
         if cx.ports.nodes.get()?.is_given_up(tx.view(), &node)? {

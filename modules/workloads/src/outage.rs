@@ -4,10 +4,10 @@ use std::{collections::BTreeMap, time::Duration};
 
 use futures::future::BoxFuture;
 use palisade_contract::{
-    Context, Finding, ReconcileContext, Reconciler, Result, Severity, ShardBy,
-    module::Run,
-    node::{Node, NodePhase},
+    Context, Finding, ReconcileContext, Reconciler, Result, Severity, ShardBy, module::Run,
+    node::Node,
 };
+use palisade_inventory::NodeQuestions;
 use palisade_state::{Tx, View};
 
 use crate::{cache::Cache, records::NODES_KIND};
@@ -28,7 +28,7 @@ struct Extent {
 
 /// The mass loss that this node is part of, if any. Cordoning a node accepts its loss.
 fn extent(cx: &Context, view: &View, away: &[Node], node: &Node) -> Result<Option<Extent>> {
-    let since = |node: &Node| node.disconnected_at_ms.unwrap_or(0);
+    let since = |node: &Node| node.away_since_ms().unwrap_or(0);
     let is_with_it = |other: &&Node| {
         other.id != node.id
             && other.schedulable
@@ -58,10 +58,9 @@ pub(crate) fn watch(tx: &mut Tx, pool: &str) -> Result<()> {
 /// The extent of the mass loss in each pool that has one.
 fn all(cx: &Context, view: &View, away: &[Node]) -> Result<BTreeMap<String, Extent>> {
     // Nodes that disconnected in the same second have the same answer.
-    let lost = away.iter().filter(|node| node.phase == NodePhase::Lost && node.schedulable);
-    let samples: BTreeMap<_, _> = lost
-        .map(|node| ((&node.pool, node.disconnected_at_ms.map(|ms| ms / 1000)), node))
-        .collect();
+    let lost = away.iter().filter(|node| !node.is_presumed_running() && node.schedulable);
+    let samples: BTreeMap<_, _> =
+        lost.map(|node| ((&node.pool, node.away_since_ms().map(|ms| ms / 1000)), node)).collect();
 
     let mut found = BTreeMap::new();
     for node in samples.into_values() {

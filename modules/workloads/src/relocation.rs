@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use palisade_contract::{
     Context, InstanceId, NodeId, Result,
-    node::{Capability, FileSystem, Node, NodePhase},
+    node::{Capability, FileSystem, Node},
     ports::Demand,
 };
 use palisade_instances::{
@@ -13,6 +13,7 @@ use palisade_instances::{
     upkeep::Failover,
     volumes::{self, VolumeRow, shared_scope},
 };
+use palisade_inventory::NodeQuestions;
 pub(crate) use palisade_plan::volume_names::owner;
 use palisade_state::View;
 
@@ -162,7 +163,9 @@ impl Group {
         let mut with_image_data = None;
         for User { workload, numbers } in users.values() {
             let mut rows = crate::lookup::instances_of(view, &workload.id)?;
-            rows.retain(|row| row.is_live() && !row.is_cut_off() && numbers.contains(&row.number));
+            rows.retain(|row| {
+                row.is_live() && row.can_be_controlled() && numbers.contains(&row.number)
+            });
             rows.retain(|row| !image_volumes::is_all_in(row, &names));
             let row = rows.into_iter().find(|row| row.keeps_image_data(&workload.spec));
             with_image_data = with_image_data.or(row.map(|row| row.name));
@@ -256,7 +259,7 @@ impl Group {
 
     /// Why a node cannot take the volumes and their instances now.
     pub fn objection(&self, cx: &Context, view: &View, node: &Node) -> Result<Option<String>> {
-        if node.session.is_none() || node.phase == NodePhase::Lost {
+        if !node.can_be_asked() {
             return Ok(Some("its agent is not connected".to_owned()));
         }
         if !node.supports(Capability::VolumeWork) {
@@ -354,10 +357,10 @@ impl Group {
         let mut nodes = cx.ports.nodes.get()?.list(view)?;
         nodes.retain(|node| {
             let is_open = node.tenant.is_empty() || node.tenant == self.tenant;
-            is_open && node.phase != NodePhase::Retired && !homes.contains(&node.name)
+            is_open && node.is_member() && !homes.contains(&node.name)
         });
         nodes.sort_by_cached_key(|node| {
-            let is_unfit = node.phase != NodePhase::Ready || self.exclusion(node).is_some();
+            let is_unfit = !node.applies_its_spec() || self.exclusion(node).is_some();
             (!favourites.contains(&node.name), is_unfit, node.name.clone())
         });
 

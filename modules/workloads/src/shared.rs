@@ -3,14 +3,13 @@
 use std::collections::BTreeSet;
 
 use palisade_contract::{
-    Code, Context, Error, InstanceId, Result,
-    node::{Capability, NodePhase},
-    ports::Demand,
+    Code, Context, Error, InstanceId, Result, node::Capability, ports::Demand,
 };
 use palisade_instances::{
     upkeep::{Failover, VolumeJobs},
     volumes::{self, VOLUMES, VolumeRow},
 };
+use palisade_inventory::NodeQuestions;
 use palisade_scheduler::placement::{Amount, cpumem};
 use palisade_state::{Tx, View};
 use serde_json::json;
@@ -266,8 +265,8 @@ impl Group<'_> {
                 );
                 let node = cx.ports.nodes.get()?.find(view, node_name)?;
                 let error = self.refusal(&why);
-                return Err(match node.map(|node| node.phase) {
-                    Some(NodePhase::Unhealthy | NodePhase::Lost) => error.hint(format!(
+                return Err(match node {
+                    Some(node) if node.needs_recovery() => error.hint(format!(
                         "try again when {node_name} is ready; see `palisade doctor` if it does not return"
                     )),
                     _ => error,

@@ -13,7 +13,7 @@ use palisade_capacity::{
 };
 use palisade_contract::{
     Code, Context, InstanceId, NodeId, Result, WorkloadId,
-    node::{Node, NodePhase},
+    node::Node,
     ports::{Allocation, Demand, Misfit},
     tenants::{Amounts, Charging},
 };
@@ -22,6 +22,7 @@ use palisade_instances::{
     upkeep::VolumeJobs,
     volumes::{self, VolumeRow},
 };
+use palisade_inventory::NodeQuestions;
 use palisade_jobs::Jobs;
 use palisade_state::{Tx, View};
 
@@ -108,7 +109,7 @@ impl Cluster for Snapshot<'_> {
     }
 
     fn is_stuck(&self, node: &Node) -> Result<bool> {
-        Ok(node.phase == NodePhase::Unhealthy
+        Ok(node.needs_recovery()
             && self.cx.ports.nodes.get()?.problem(&self.view, &node.id)?.is_some())
     }
 
@@ -117,7 +118,7 @@ impl Cluster for Snapshot<'_> {
     }
 
     fn is_in_outage(&self, node: &Node) -> Result<bool> {
-        let key = (node.pool.clone(), node.disconnected_at_ms.map(|ms| ms / 1000));
+        let key = (node.pool.clone(), node.away_since_ms().map(|ms| ms / 1000));
         let read = || outage::includes(self.cx, &self.view, node);
         Ok(node.schedulable && remembered(&self.outages, key, read)?)
     }

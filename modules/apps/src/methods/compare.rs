@@ -3,6 +3,7 @@
 use palisade_contract::{
     Check, Code, Error, MethodContext, Problems, Result, uploads::TransferTarget,
 };
+use palisade_inventory::NodeQuestions;
 use palisade_plan::{Capability, uploads::hex_of, volumes::Transfer};
 use palisade_state::View;
 use schemars::JsonSchema;
@@ -42,7 +43,7 @@ pub fn compare(cx: &MethodContext, view: &View, input: CompareDirectory) -> Resu
 
     let home = &volume.node_name;
     let node = cx.context.ports.nodes.get()?.find(view, home)?;
-    let Some(node) = node.filter(|node| node.session.is_some()) else {
+    let Some(node) = node.filter(NodeQuestions::can_be_asked) else {
         let detail = format!("volume {name} is on {home}, whose agent is not connected");
         return Err(Error::new(Code::InvalidState, detail).hint("try again when the node is back"));
     };

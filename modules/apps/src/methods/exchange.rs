@@ -3,6 +3,7 @@
 use palisade_contract::{
     Check, Code, Error, MethodContext, Problems, Resource, Result, uploads::TransferTarget,
 };
+use palisade_inventory::NodeQuestions;
 use palisade_plan::{Capability, uploads::hex_of, volume_names, volumes::Transfer};
 use palisade_quorum::gates::{self, Gates};
 use palisade_state::{Tx, View};
@@ -100,7 +101,7 @@ pub fn exchange(cx: &MethodContext, view: &View, input: ExchangeFiles) -> Result
     };
 
     let node = cx.context.ports.nodes.get()?.find(view, &home)?;
-    let Some(node) = node.filter(|node| node.session.is_some()) else {
+    let Some(node) = node.filter(NodeQuestions::can_be_asked) else {
         let detail = format!("the agent of {home} is not connected");
         return Err(Error::new(Code::InvalidState, detail).hint("try again when the node is back"));
     };

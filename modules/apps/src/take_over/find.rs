@@ -5,10 +5,11 @@ use std::{collections::BTreeSet, time::Duration};
 use futures::future::{BoxFuture, join_all};
 use palisade_contract::{
     Check, Code, Context, Error, MethodContext, Problems, Result,
-    node::{Capability, Node, NodePhase},
+    node::{Capability, Node},
 };
 use palisade_history_wire::Question;
 use palisade_instances::{node_history::ask_all, volumes::VOLUMES};
+use palisade_inventory::NodeQuestions;
 use palisade_plan::compose::Project;
 use palisade_state::{Tx, View, port::timeout};
 use schemars::JsonSchema;
@@ -124,7 +125,7 @@ async fn find(cx: &MethodContext, view: &View, input: FindCompose) -> Result<Com
     nodes.retain(|node| {
         // What else runs on the cluster's nodes is not a tenant's business.
         (node.tenant == row.tenant || (is_admin && node.tenant.is_empty()))
-            && node.phase != NodePhase::Retired
+            && node.is_member()
             && node.capabilities().has_driver("docker")
             && input.node.as_ref().is_none_or(|name| *name == node.name)
     });

@@ -14,9 +14,10 @@ use std::collections::BTreeMap;
 
 use palisade_contract::{
     Code, Context, Error, MethodContext, Problems, Resource, Result,
-    node::{Capability, Node, NodePhase},
+    node::{Capability, Node},
     upgrade::require_release,
 };
+use palisade_inventory::NodeQuestions;
 use palisade_plan::compose::Search;
 use palisade_state::{Tx, View};
 use palisade_volumes::snapshots::Importing;
@@ -125,7 +126,7 @@ impl Choice {
 
     fn node(&self, cx: &Context, view: &View) -> Result<Node> {
         let found = cx.ports.nodes.get()?.find(view, &self.node)?;
-        let found = found.filter(|node| node.phase != NodePhase::Retired);
+        let found = found.filter(Node::is_member);
         found.ok_or_else(|| Error::not_found("node", &self.node))
     }
 
@@ -192,7 +193,7 @@ impl Choice {
         if !node.tenant.is_empty() && node.tenant != row.tenant {
             return Err(Error::not_found("node", &self.node));
         }
-        if node.session.is_none() || !node.supports(Capability::ComposeProjects) {
+        if !node.can_be_asked() || !node.supports(Capability::ComposeProjects) {
             let detail =
                 format!("the agent of {} is not connected, or older than 0.6.0", node.name);
             return refuse(detail, "start or upgrade it");

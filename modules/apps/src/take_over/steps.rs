@@ -3,6 +3,7 @@
 //! Its deploy has no journal. Either all of it is withdrawn, or nothing.
 
 use palisade_contract::{Error, Result, node::InstancePhase};
+use palisade_inventory::NodeQuestions;
 use palisade_jobs::{JobState, Jobs, Outcome, Step, StepSpec};
 use palisade_plan::compose::Import;
 use palisade_state::{Tx, planted};
@@ -222,7 +223,7 @@ fn hand_back(
     let project = &own.choice.project;
     if let Some(importing) = &own.importing {
         let node = own.choice.node(step.cx, tx.view())?;
-        if node.session.is_none() || node.phase == palisade_contract::node::NodePhase::Lost {
+        if !node.can_be_asked() {
             step.say(format!("waiting for node {}, to start {project} again", node.name));
             step.poll_within(NODE_POLL_MS);
             return Ok(Outcome::Waiting);

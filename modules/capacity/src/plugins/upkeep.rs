@@ -2,11 +2,9 @@
 
 use futures::future::join_all;
 use palisade_contract::{
-    ReconcileContext, Result,
-    node::{Node, NodePhase},
-    node_spec,
-    upgrade::require_release,
+    ReconcileContext, Result, node::Node, node_spec, upgrade::require_release,
 };
+use palisade_inventory::NodeQuestions;
 use palisade_scheduler::{
     placement::topology::Change,
     resources::{Calls, Ledger},
@@ -54,8 +52,7 @@ pub(super) async fn run(cx: &ReconcileContext, engine: &Engine, pool: &str) -> R
 
 /// Returns whether every plugin responded.
 async fn attend(cx: &ReconcileContext, engine: &Engine, view: &View, id: &String) -> Result<bool> {
-    let Some(node) = engine.nodes.find(view, id)?.filter(|node| node.phase != NodePhase::Retired)
-    else {
+    let Some(node) = engine.nodes.find(view, id)?.filter(Node::is_member) else {
         return remove(cx, engine, view, id).await;
     };
     let before = NodeResources::of(view, &node)?;

@@ -6,8 +6,9 @@ use futures::future::BoxFuture;
 use palisade_contract::{
     Check, Code, Error, InstanceId, MethodContext, NodeId, Result,
     access::{ResourceUsage, UsageReport, UsageReports, UsageSource},
-    node::{Node, NodePhase},
+    node::Node,
 };
+use palisade_inventory::NodeQuestions;
 use palisade_state::View;
 use palisade_workloads::placed::{self, Placed};
 use schemars::JsonSchema;
@@ -106,9 +107,7 @@ fn select(cx: &MethodContext, view: &View, input: &GetUsage) -> Result<(Vec<Node
     let hosts: BTreeSet<NodeId> = instances.iter().map(|instance| instance.node.clone()).collect();
     let is_own = |node: &Node| tenant.is_none_or(|tenant| *tenant == node.tenant);
     let mut nodes = cx.context.ports.nodes.get()?.list(view)?;
-    nodes.retain(|node| {
-        node.phase != NodePhase::Retired && (is_own(node) || hosts.contains(&node.id))
-    });
+    nodes.retain(|node| node.is_member() && (is_own(node) || hosts.contains(&node.id)));
     if let Some(name) = &input.node {
         nodes.retain(|node| node.name == *name || node.id.as_str() == name);
         if nodes.is_empty() {

@@ -4,8 +4,9 @@ use std::{net::IpAddr, sync::Arc};
 
 use palisade_contract::{
     Context, Result,
-    node::{Capability, Node, NodePhase},
+    node::{Capability, Node},
 };
+use palisade_inventory::NodeQuestions;
 use palisade_plan::ingress::{AddressReport, Report};
 use palisade_state::View;
 
@@ -51,7 +52,7 @@ pub fn candidates(cx: &Context, view: &View, row: &AddressRow) -> Result<Vec<Can
         candidates.push(Candidate {
             obstacle: obstacle(row, &node, &report, state),
             is_avoided: !node.schedulable || is_wrong_side,
-            is_ready: node.session.is_some() && (ip.is_none() || state.is_some()),
+            is_ready: node.has_current_reports() && (ip.is_none() || state.is_some()),
             is_held: state.filter(|state| Some(state.address) == asked).map(|state| state.is_held),
             records: if ip.is_none() { records_of(&node) } else { Vec::new() },
             node,
@@ -66,7 +67,7 @@ fn obstacle(
     report: &Report,
     state: Option<&AddressReport>,
 ) -> Option<String> {
-    if node.phase == NodePhase::Lost {
+    if !node.is_presumed_running() {
         return Some("it is lost".to_owned());
     }
     if !report.listening {
@@ -94,7 +95,7 @@ pub fn best<'a>(row: &AddressRow, candidates: &'a [Candidate]) -> Option<&'a Can
     able.min_by_key(|candidate| {
         let node = &candidate.node;
         let last_failure = row.failed.iter().position(|id| *id == node.id);
-        let is_unhealthy = node.phase != NodePhase::Ready;
+        let is_unhealthy = !node.applies_its_spec();
         (
             candidate.is_avoided,
             last_failure,

@@ -1,6 +1,7 @@
 //! Where each public address is, what is wrong with it, and what must wait for it.
 
-use palisade_contract::{Context, Result, node::NodePhase};
+use palisade_contract::{Context, Result};
+use palisade_inventory::NodeQuestions;
 use palisade_state::View;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -71,7 +72,7 @@ pub fn of(cx: &Context, view: &View, row: &AddressRow) -> Result<IngressAddress>
     let mut problems = Vec::from_iter(failure);
     for Candidate { node, obstacle, .. } in &candidates {
         // A lost node has findings of its own.
-        let is_shown = node.phase != NodePhase::Lost || able.is_empty();
+        let is_shown = node.is_presumed_running() || able.is_empty();
         if let Some(why) = obstacle
             && is_shown
             && problems.len() < NODES_SHOWN_MAX

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use palisade_contract::{Error, ReconcileContext, Result, Run};
+use palisade_inventory::NodeQuestions;
 use palisade_plan::ingress::Report;
 use palisade_state::{Tx, View, planted};
 use serde_json::json;
@@ -107,7 +108,7 @@ impl<'a> Step<'a> {
     fn can_answer(&self) -> Result<bool> {
         let thumbprint = members::thumbprint(&self.view, &self.settings)?;
         let mut nodes = members::active(&self.cx.context, &self.view)?;
-        nodes.retain(|(node, report)| report.listening && node.session.is_some());
+        nodes.retain(|(node, report)| report.listening && node.has_current_reports());
         let answers = |report: &Report| {
             thumbprint.is_empty() || report.settings.acme_thumbprint == thumbprint
         };

@@ -4,8 +4,9 @@ use std::net::IpAddr;
 
 use palisade_contract::{
     Check, Code, Context, Error, Method, MethodContext, Problems, Resource, Result, Verb,
-    node::NodePhase, upgrade::require_release,
+    upgrade::require_release,
 };
+use palisade_inventory::NodeQuestions;
 use palisade_provider::FloatingIps;
 use palisade_state::{Tx, View};
 use palisade_workloads::spec::host_problem;
@@ -155,7 +156,7 @@ fn refuse_own(cx: &Context, view: &View, row: &AddressRow) -> Result<()> {
             // A floating IP may be configured on each machine.
             Delivery::Provider(_) | Delivery::Dns => canonical(&node.facts.address) == row.address,
         };
-        if is_own && node.phase != NodePhase::Retired {
+        if is_own && node.is_member() {
             let detail = format!("{} is an address of node {}", row.address, node.name);
             return Err(Error::new(Code::Conflict, detail).hint("choose one that no machine uses"));
         }

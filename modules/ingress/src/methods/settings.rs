@@ -9,6 +9,7 @@ use palisade_contract::{
     Check, Code, Context, Error, Method, MethodContext, Nothing, Problems, Resource, Result, Verb,
     effects::Effect, upgrade::require_release,
 };
+use palisade_inventory::NodeQuestions;
 use palisade_provider::http::is_allowed_url;
 use palisade_state::{Tx, View};
 use palisade_workloads::spec::host_problem;
@@ -281,7 +282,7 @@ fn record(cx: &Context, view: &View, row: SettingsRow, revision: u64) -> Result<
     let obstacle = moving::delay(cx, view, &row)?;
     let mut nodes = Vec::new();
     for node in members::selected(cx, view, &row)? {
-        let connected = node.session.is_some();
+        let connected = node.can_be_asked();
         let problems = if row.leaving.contains(node.id.as_str()) && connected {
             vec![obstacle.as_deref().unwrap_or(members::STARTING).to_owned()]
         } else {

@@ -1,11 +1,12 @@
 //! The status of a volume's standby, as users see it.
 
 use palisade_contract::{Context, Result, ports::Nodes, scope};
+use palisade_inventory::NodeQuestions;
 use palisade_plan::failover::ProblemKind;
 use palisade_state::View;
 
 use super::{End, PairRow, Stage};
-use crate::{Absence, volumes::VolumeRow};
+use crate::volumes::VolumeRow;
 
 /// Whether a standby could take over.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -100,7 +101,7 @@ impl PairRow {
             return Ok(Standby::new(StandbyState::Missing, summary, "fix that, or add a node"));
         };
         let is_absent = |end: &End| -> Result<bool> {
-            Ok(Absence::of(nodes.find(view, end.node.as_str())?.as_ref()).is_some())
+            Ok(nodes.find(view, end.node.as_str())?.is_none_or(|node| !node.is_presumed_running()))
         };
 
         let now_ms = view.clock().now_ms;

@@ -6,6 +6,7 @@ mod keys;
 mod lifecycle;
 mod methods;
 mod problems;
+mod questions;
 mod refused;
 mod removal;
 mod restored;

@@ -16,6 +16,7 @@ use palisade_contract::{
     tenants::{Amounts, Charging},
 };
 use palisade_instances::{Event, Instance, InstanceData, Place, Placements, State, Stop, volumes};
+use palisade_inventory::NodeQuestions;
 use palisade_state::{Index, Table, Tx, View};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -370,9 +371,8 @@ impl Step<'_> {
                 continue;
             };
             let node = self.cx.ports.nodes.get()?.find(view, id.as_str())?;
-            if node.is_some_and(|node| {
-                node.phase == palisade_contract::node::NodePhase::Ready && node.schedulable
-            }) && PROCESSES.by_index_behind(view, ACTIVE, id.as_str(), "").next().is_none()
+            if node.is_some_and(|node| node.can_take_work())
+                && PROCESSES.by_index_behind(view, ACTIVE, id.as_str(), "").next().is_none()
             {
                 return Ok(Some(volume.name));
             }

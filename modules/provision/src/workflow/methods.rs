@@ -4,8 +4,9 @@ use std::sync::Arc;
 
 use palisade_contract::{
     Check, Code, Context, Error, Method, MethodContext, NodeId, Result, Verb, Watched,
-    method::Records, node::NodePhase, time::rfc3339,
+    method::Records, time::rfc3339,
 };
+use palisade_inventory::NodeQuestions;
 use palisade_jobs::{JobRequest, Jobs};
 use palisade_metal::Machine;
 use palisade_state::{Tx, View};
@@ -118,7 +119,7 @@ fn site_of(cx: &Context, tx: &Tx, machine: &Machine) -> Result<NodeId> {
         let hint = "start an agent with that name and --site on the machine's network";
         return refuse(format!("{site}, the site of machine {name}, is not a site node"), hint);
     };
-    if node.phase != NodePhase::Ready {
+    if !node.applies_its_spec() {
         return refuse(format!("site {site} is not ready"), "see `palisade node ls`");
     }
     if WORKFLOWS.by_index(tx.view(), "listed", node.id.as_str())?.len() >= PER_SITE_MAX {
@@ -140,7 +141,7 @@ fn start(
     owned::current(cx, tx, &WORKFLOWS, &name)?;
     machine.require_free(context, tx)?;
     let nodes = context.ports.nodes.get()?;
-    if nodes.find_in(tx, &name)?.is_some_and(|node| node.phase != NodePhase::Retired) {
+    if nodes.find_in(tx, &name)?.is_some_and(|node| node.is_member()) {
         return Err(Error::new(Code::Conflict, format!("a node named {name} already exists"))
             .hint("remove that node, or register the machine under another name"));
     }

@@ -2,8 +2,8 @@
 //! the site, or a join token.
 
 use base64::{Engine, engine::general_purpose::STANDARD};
-use palisade_contract::{Code, Context, Error, Result, node::NodePhase};
-use palisade_inventory::{Grant, Provisioning};
+use palisade_contract::{Code, Context, Error, Result};
+use palisade_inventory::{Grant, NodeQuestions, Provisioning};
 use palisade_jobs::{Edge, Jobs, Outcome, Step, StepSpec};
 use palisade_metal::{Action, Machine};
 use palisade_site as site;
@@ -229,7 +229,7 @@ fn join(step: &mut Step<'_>, tx: &mut Tx, row: &mut Workflow) -> Result<Polled<S
     let joined = cx.service::<dyn Provisioning>()?.redeemed(tx, token)?;
     let node = joined.map(|id| cx.ports.nodes.get()?.find(tx.view(), id.as_str()));
     let node = node.transpose()?.flatten();
-    if let Some(node) = node.as_ref().filter(|node| node.phase == NodePhase::Ready) {
+    if let Some(node) = node.as_ref().filter(|node| node.applies_its_spec()) {
         return done(format!("node {} is ready", node.name));
     }
     let mut attempts: Attempts = step.memo()?.unwrap_or_default();

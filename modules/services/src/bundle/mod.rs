@@ -10,10 +10,8 @@ mod template;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use palisade_contract::{
-    Result,
-    node::{Node, NodePhase},
-};
+use palisade_contract::{Result, node::Node};
+use palisade_inventory::NodeQuestions;
 use palisade_plan::Endpoint;
 use palisade_state::View;
 use palisade_workloads::directory::{SPEC_BYTES_MAX, WorkloadDirectory};
@@ -113,7 +111,7 @@ fn offers(node: &Node, selection: &Selection) -> BTreeMap<String, Offer> {
                 provider: provider(name, node),
                 address: node.facts.address.clone(),
                 ports: one.ports.clone(),
-                is_live: node.phase != NodePhase::Lost,
+                is_live: node.is_presumed_running(),
                 credentials: one.credentials.clone(),
                 assignments: root.flat_map(|root| &root.assignments).map(|a| a.key()).collect(),
             };
@@ -197,11 +195,12 @@ pub fn resolve(reader: &mut Reader, preview: &Preview) -> Result<Resolution> {
     reader.resolves = true;
     reader.note(wake::BUNDLES_TOPIC.to_owned());
     if !follows_plans(node) {
-        return only(Err(match node.phase {
-            NodePhase::Joining => "its agent has not run yet; start it with `palisade agent run`",
-            _ => "its agent does not support bundles; upgrade it",
-        }
-        .to_owned()));
+        let why = if node.has_known_agent() {
+            "its agent does not support bundles; upgrade it"
+        } else {
+            "its agent has not run yet; start it with `palisade agent run`"
+        };
+        return only(Err(why.to_owned()));
     }
     let catalog = catalog(view, &assignments, preview)?;
     let selection = match select::select(&node.name, &catalog, &assignments) {

@@ -1,6 +1,7 @@
 //! Follows a credential's provider: where its commands run, and why they cannot.
 
-use palisade_contract::{Context, NodeId, Result, node::NodePhase};
+use palisade_contract::{Context, NodeId, Result};
+use palisade_inventory::NodeQuestions;
 use palisade_state::View;
 use palisade_workloads::credentials::{Obstacle, has_volumes, issuer};
 
@@ -22,7 +23,7 @@ fn of_bundle(
     node: &NodeId,
 ) -> Result<Option<Credential>> {
     let node = cx.ports.nodes.get()?.find(view, node.as_str())?;
-    if row.stage == Stage::Revoking && node.is_none_or(|node| node.phase == NodePhase::Retired) {
+    if row.stage == Stage::Revoking && node.is_none_or(|node| !node.is_member()) {
         return Ok(None);
     }
     // A bundle that is a consumer gets the commands when its node resolves.

@@ -5,10 +5,8 @@ mod pins;
 mod plans;
 mod services;
 
-use palisade_contract::{
-    Context, Error, Method, Resource, Result,
-    node::{Node, NodePhase},
-};
+use palisade_contract::{Context, Error, Method, Resource, Result, node::Node};
+use palisade_inventory::NodeQuestions;
 use palisade_state::{Tx, View};
 use serde_json::Value;
 
@@ -26,7 +24,7 @@ fn cluster(kind: &'static str, field: &'static str) -> impl Fn(&Value) -> Resour
 
 fn existing(found: Option<Node>, name: &str) -> Result<Node> {
     let missing = || Error::not_found("node", name).hint("`palisade node ls` lists the nodes");
-    found.filter(|node| node.phase != NodePhase::Retired).ok_or_else(missing)
+    found.filter(Node::is_member).ok_or_else(missing)
 }
 
 fn node(cx: &Context, view: &View, name: &str) -> Result<Node> {

@@ -4,9 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use palisade_contract::{
     Check, Context, Error, Method, MethodContext, Problems, Result, Verb,
-    node::{InstancePhase, Node, NodePhase},
+    node::{InstancePhase, Node},
     node_spec,
 };
+use palisade_inventory::NodeQuestions;
 use palisade_plan::{File, Files, KEY, Plan};
 use palisade_state::{View, json::from_value};
 use palisade_workloads::directory::WorkloadDirectory;
@@ -222,10 +223,10 @@ fn plan(cx: &Context, view: &View, node: &Node, preview: &Preview) -> Result<Pla
     let state = STATES.get(view, &key)?.map(|row| row.value).unwrap_or_default();
     let mut seen = state.instances;
     let instances = declaration.instances.into_iter().map(|one| {
-        let (phase, message) = if node.phase == NodePhase::Lost {
-            (InstancePhase::Lost, "its node is lost".to_owned())
-        } else {
+        let (phase, message) = if node.is_presumed_running() {
             seen.remove(&one.spec.id).unwrap_or((InstancePhase::Pending, String::new()))
+        } else {
+            (InstancePhase::Lost, "its node is lost".to_owned())
         };
         BundleInstance { id: one.spec.id.key(), name: one.spec.name, phase, message }
     });

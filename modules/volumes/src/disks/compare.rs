@@ -1,15 +1,13 @@
 //! Corrects the record of one volume by what its directory says.
 
-use palisade_contract::{
-    Context, Result,
-    node::{Node, NodePhase},
-};
+use palisade_contract::{Context, Result, node::Node};
 use palisade_instances::{
     disks::{DISKS, Disk, DiskRow},
     pairs::{self, Restored},
     upkeep::{Failover, UPKEEP_KIND},
     volumes::{self, VOLUMES, VolumeRow},
 };
+use palisade_inventory::NodeQuestions;
 use palisade_plan::volume_names::Role;
 use palisade_state::{Tx, planted};
 use palisade_workloads::volume_users::{Users, discard_volume, wake_deletion};
@@ -64,8 +62,7 @@ pub(super) fn relocate(cx: &Context, tx: &mut Tx, node: &Node, row: &DiskRow) ->
         return Ok(());
     };
     let home = volume.node.as_ref().map(|id| cx.ports.nodes.get()?.find_in(tx, id.as_str()));
-    let is_removed =
-        home.transpose()?.flatten().is_none_or(|home| home.phase == NodePhase::Retired);
+    let is_removed = home.transpose()?.flatten().is_none_or(|home| !home.may_hold_data());
     let is_own = node.tenant.is_empty() || node.tenant == volume.tenant;
     if !is_own || !(is_removed || conflict::is_unused(tx, &volume)?) {
         return Ok(());

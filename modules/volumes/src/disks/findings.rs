@@ -1,11 +1,12 @@
 //! The differences between the records and the disks, for `doctor`.
 
-use palisade_contract::{Context, Finding, Result, Severity, node::NodePhase, risks::full_name};
+use palisade_contract::{Context, Finding, Result, Severity, risks::full_name};
 use palisade_instances::{
     disks::{BY_ID, DISKS, DiskRow, UNREPORTED},
     pairs,
     volumes::{self, VOLUMES, VolumeRow},
 };
+use palisade_inventory::NodeQuestions;
 use palisade_plan::volume_names::Role;
 use palisade_state::{Tx, View};
 
@@ -21,7 +22,7 @@ fn finding(check: &str, severity: Severity, message: String, fix: String) -> Fin
 
 pub(crate) fn node_name(cx: &Context, view: &View, id: &str) -> Result<Option<String>> {
     let node = cx.ports.nodes.get()?.find(view, id)?;
-    Ok(node.filter(|node| node.phase != NodePhase::Retired).map(|node| node.name))
+    Ok(node.filter(NodeQuestions::may_hold_data).map(|node| node.name))
 }
 
 /// Whether a copy says that it was replaced, and the volume of its name is sound.

@@ -4,13 +4,14 @@ use std::{collections::BTreeSet, time::Duration};
 
 use futures::future::BoxFuture;
 use palisade_contract::{
-    Context, NodeId, ReconcileContext, Reconciler, Result, Run, ShardBy, node::NodePhase, node_spec,
+    Context, NodeId, ReconcileContext, Reconciler, Result, Run, ShardBy, node_spec,
 };
 use palisade_instances::{
     disks::{self, DISKS, EXPECTED, UNREPORTED},
     upkeep::UPKEEP_KIND,
     volumes::VOLUMES,
 };
+use palisade_inventory::NodeQuestions;
 use palisade_state::{Tx, View};
 
 /// The reconciler. Its keys are node ids, and [`NEW_VOLUMES`].
@@ -83,11 +84,10 @@ fn step(cx: &Context, tx: &mut Tx, key: &str) -> Result<bool> {
     };
 
     let view = tx.view().clone();
-    let node =
-        cx.ports.nodes.get()?.find(&view, key)?.filter(|node| node.phase != NodePhase::Retired);
+    let node = cx.ports.nodes.get()?.find(&view, key)?.filter(NodeQuestions::is_member);
     let is_expected = tx.get(&UNREPORTED, &id.key())?;
-    if let Some(node) = node.filter(|node| disks::is_capable(node) || node.session.is_none()) {
-        if is_expected == Some(true) && node.phase == NodePhase::Lost {
+    if let Some(node) = node.filter(|node| disks::is_capable(node) || !node.has_current_reports()) {
+        if is_expected == Some(true) && !node.is_presumed_running() {
             tx.put(&UNREPORTED, &id.key(), &false)?;
             tx.enqueue(KIND, NEW_VOLUMES)?;
         }

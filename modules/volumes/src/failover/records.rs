@@ -2,10 +2,10 @@
 
 use palisade_contract::{Code, Context, Error, Result, node::Node, node_spec};
 use palisade_instances::{
-    Absence,
     pairs::{End, PAIRS, PAIRS_KIND, PairRow, Stage},
     volumes::{VOLUMES, VolumeRow},
 };
+use palisade_inventory::NodeQuestions;
 use palisade_state::{Tx, View};
 use palisade_workloads::volume_users::Group;
 use serde_json::{Value, json};
@@ -49,7 +49,7 @@ pub(super) fn begin_term(cx: &Context, tx: &mut Tx, pair: &mut PairRow) -> Resul
 /// The node of one end, unless it is lost or removed.
 pub(super) fn present(cx: &Context, tx: &mut Tx, end: &End) -> Result<Option<Node>> {
     let node = cx.ports.nodes.get()?.find_in(tx, end.node.as_str())?;
-    Ok(node.filter(|node| Absence::of(Some(node)).is_none()))
+    Ok(node.filter(Node::is_presumed_running))
 }
 
 /// The standby's node, if there is one that is [`present`].
@@ -62,7 +62,7 @@ pub(super) fn standby_node(cx: &Context, tx: &mut Tx, pair: &PairRow) -> Result<
 
 /// The primary's node, if its agent is connected and would learn of a new term.
 pub(super) fn connected_primary(cx: &Context, tx: &mut Tx, pair: &PairRow) -> Result<Option<Node>> {
-    Ok(present(cx, tx, &pair.primary)?.filter(|node| node.session.is_some()))
+    Ok(present(cx, tx, &pair.primary)?.filter(Node::can_be_asked))
 }
 
 /// The primary's node, if it is connected and has the newest data. Otherwise the standby may be the only good copy.

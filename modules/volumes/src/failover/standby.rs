@@ -2,13 +2,14 @@
 
 use palisade_contract::{
     Code, Context, Error, Result,
-    node::{Capability, Node, NodePhase},
+    node::{Capability, Node},
 };
 use palisade_instances::{
     pairs::{self, End, Member, PairRow},
     upkeep::UPKEEP_KIND,
     volumes::VolumeRow,
 };
+use palisade_inventory::NodeQuestions;
 use palisade_plan::{failover::ProblemKind, volume_names::Role};
 use palisade_state::{Tx, View, planted};
 use palisade_workloads::volume_users::{Destination, Group, discard_volume};
@@ -106,8 +107,7 @@ fn is_troubled(pair: &PairRow, now_ms: u64) -> bool {
 
 /// Whether the placer would use a node now, unless it is cordoned.
 pub(super) fn is_ready(cx: &Context, tx: &Tx, node: &Node) -> Result<bool> {
-    Ok(node.phase == NodePhase::Ready
-        && !cx.ports.nodes.get()?.is_returning(tx.view(), &node.id)?)
+    Ok(node.applies_its_spec() && !cx.ports.nodes.get()?.is_returning(tx.view(), &node.id)?)
 }
 
 /// Why the instances could not run on a node after a promotion. A short absence of its agent does not count.
@@ -142,7 +142,7 @@ fn choose(
     for node in cx.ports.nodes.get()?.list(&view)? {
         // A tenant is root on its own nodes, and a receiver must trust its rounds. Either node can become the sender.
         if node.tenant != primary.tenant
-            || node.phase == NodePhase::Retired
+            || !node.is_member()
             || pair.ends().any(|end| end.node == node.id)
         {
             continue;
@@ -251,7 +251,7 @@ pub(super) fn is_gone(cx: &Context, tx: &mut Tx, pair: &PairRow) -> Result<bool>
         }
     }
     let node = cx.ports.nodes.get()?.find_in(tx, end.node.as_str())?;
-    Ok(end.node == pair.primary.node || node.is_none_or(|node| node.phase == NodePhase::Retired))
+    Ok(end.node == pair.primary.node || node.is_none_or(|node| !node.is_member()))
 }
 
 /// Leaves a pair without a standby. The caller begins a term.

@@ -2,6 +2,7 @@
 
 use palisade_contract::{Context, Result};
 use palisade_instances::pairs::{PairRow, Stage};
+use palisade_inventory::NodeQuestions;
 use palisade_state::{Tx, planted};
 use serde_json::json;
 
@@ -41,7 +42,7 @@ pub(super) fn advance(cx: &Context, tx: &mut Tx, pair: &mut PairRow) -> Result<(
         if is_requested || (pair.has_current_round() && !planted::named("takeover-never-begins")) {
             begin(cx, tx, pair)?;
         }
-    } else if is_due && node.session.is_some() && may_promote(pair, tx.view().clock().now_ms) {
+    } else if is_due && node.can_be_asked() && may_promote(pair, tx.view().clock().now_ms) {
         pair.obstacle = super::shutdown::obstacle(pair, tx.view().clock().now_ms);
         if pair.obstacle.is_some() {
             return Ok(());

@@ -10,6 +10,7 @@ use std::{
 
 use palisade_contract::{Code, Context, Error, NodeId, Result, upgrade::require_release};
 use palisade_instances::volumes::{VOLUMES, VolumeRow};
+use palisade_inventory::NodeQuestions;
 use palisade_jobs::{Outcome, Step};
 use palisade_plan::{
     snapshots::{Capture, Captured, Stage},
@@ -144,7 +145,7 @@ impl Capturing {
             // The other nodes would stay paused for it.
             if stage == Stage::Pause
                 && let Some(found) = step.cx.ports.nodes.get()?.find(tx.view(), node.as_str())?
-                && found.session.is_none()
+                && !found.can_be_asked()
             {
                 return Ok(Outcome::Failed(format!(
                     "node {}: its agent is not connected",

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use palisade_contract::node::{Capability, Node};
-use palisade_instances::Absence;
+use palisade_inventory::NodeQuestions;
 use palisade_plan::volumes::{LOCK_LEASE, WORK_LEASE};
 
 /// The time for an order that was under way, and for the kill.
@@ -14,7 +14,7 @@ const HOSTS_MAX: usize = 2000;
 /// See [`palisade_plan::volumes::StoreAccess::fenced_in_seconds`]. `nodes` are those that may use the store.
 pub(crate) fn by_host(nodes: &[Node], now_ms: u64) -> BTreeMap<String, i64> {
     let (absent, present): (Vec<&Node>, Vec<&Node>) =
-        nodes.iter().partition(|node| Absence::of(Some(*node)).is_some());
+        nodes.iter().partition(|node| !node.is_presumed_running());
 
     // A lock names only a host, so it may belong to any node with that host name.
     let mut fences = BTreeMap::new();
@@ -34,7 +34,7 @@ fn fenced_in_seconds(node: &Node, now_ms: u64) -> i64 {
     // Clocks may differ in rate by a tenth.
     let stops_within_seconds = lease.as_secs() * 11 / 10 + MARGIN_SECONDS;
     // A node that was connected when it was removed has no such time.
-    let absent_ms = now_ms.saturating_sub(node.disconnected_at_ms.unwrap_or(now_ms));
+    let absent_ms = now_ms.saturating_sub(node.away_since_ms().unwrap_or(now_ms));
     stops_within_seconds.cast_signed() - (absent_ms / 1000).cast_signed()
 }
 

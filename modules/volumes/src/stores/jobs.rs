@@ -3,12 +3,11 @@
 use std::ops::ControlFlow::{Break, Continue};
 
 use palisade_contract::{
-    Code, Error, MethodContext, NodeId, Result, SecretRef,
-    node::{Capability, NodePhase},
-    secrets::KeptSecret,
+    Code, Error, MethodContext, NodeId, Result, SecretRef, node::Capability, secrets::KeptSecret,
     time::rfc3339,
 };
 use palisade_instances::disks;
+use palisade_inventory::NodeQuestions;
 use palisade_jobs::{JobRecord, JobRequest, Jobs, Outcome, Step, StepSpec};
 use palisade_plan::volumes::{MANIFESTS_PREFIX, Repository, UPLOADS_REPOSITORY, Work};
 use palisade_state::Tx;
@@ -43,7 +42,7 @@ pub(super) fn submit(
     disks::require_upgraded(tx.view())?;
     let with_volumes = palisade_workloads::nodes_with_volumes(tx.view())?;
     let able = cx.context.ports.nodes.get()?.list(tx.view())?.into_iter().filter(|node| {
-        node.phase == NodePhase::Ready
+        node.applies_its_spec()
             && node.tenant == store.nodes_of
             && disks::is_capable(node)
             && wanted.is_none_or(|name| *name == node.name)
@@ -51,11 +50,7 @@ pub(super) fn submit(
 
     // A node with volumes is the most likely to have restic.
     let node = able.min_by_key(|node| {
-        (
-            node.session.is_none(),
-            !with_volumes.contains(&node.id),
-            !node.supports(Capability::Stores),
-        )
+        (!node.can_be_asked(), !with_volumes.contains(&node.id), !node.supports(Capability::Stores))
     });
     let node = node.ok_or_else(|| {
         let named = wanted.map(|name| format!(" named {name}")).unwrap_or_default();

@@ -2,8 +2,9 @@
 
 use palisade_contract::{
     Context, NodeId, Result,
-    node::{Capability, Node, NodePhase},
+    node::{Capability, Node},
 };
+use palisade_inventory::NodeQuestions;
 use palisade_state::View;
 use palisade_workloads::backup_setting::{KEY, SETTING};
 use serde::{Deserialize, Serialize};
@@ -24,15 +25,14 @@ pub(super) struct Routes(Vec<Route>);
 pub(crate) fn able_nodes(cx: &Context, view: &View, tenant: &str) -> Result<Vec<Node>> {
     let mut nodes = cx.ports.nodes.get()?.list(view)?;
     nodes.retain(|node| {
-        node.session.is_some()
-            && node.phase != NodePhase::Retired
+        node.can_be_asked()
             && node.supports(Capability::Snapshots)
             && (node.tenant.is_empty() || node.tenant == tenant)
     });
 
     // A node with volumes is the most likely to have restic.
     let with_volumes = palisade_workloads::nodes_with_volumes(view)?;
-    nodes.sort_by_key(|node| (node.phase != NodePhase::Ready, !with_volumes.contains(&node.id)));
+    nodes.sort_by_key(|node| (!node.applies_its_spec(), !with_volumes.contains(&node.id)));
     Ok(nodes)
 }
 

@@ -110,8 +110,9 @@ pub fn observe(cx: &Context, view: &View, tenant: &str, name: &str) -> Result<Op
     let (cluster, mut worst) = (Snapshot::new(cx, view), None);
     for row in rows.iter().filter(is_new) {
         // A rollout judges its own instances.
-        let is_cut_off = row.trial.is_none() && reach::failure(&cluster, &workload, row)?.is_some();
-        worst = worst.max(trouble(row)).max(is_cut_off.then_some(Trouble::Final));
+        let fails_at_ingress =
+            row.trial.is_none() && reach::failure(&cluster, &workload, row)?.is_some();
+        worst = worst.max(trouble(row)).max(fails_at_ingress.then_some(Trouble::Final));
     }
     let started = rows.iter().filter(is_new).filter(|row| row.seen.has_run()).count();
     Ok(Some(Observed {

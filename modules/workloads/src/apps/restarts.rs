@@ -1,6 +1,7 @@
 //! Whether an app can limit restarts yet.
 
-use palisade_contract::{Context, Result, node::NodePhase, upgrade::require_release};
+use palisade_contract::{Context, Result, upgrade::require_release};
+use palisade_inventory::NodeQuestions;
 use palisade_plan::Capability;
 use palisade_state::View;
 
@@ -11,7 +12,7 @@ use palisade_state::View;
 /// A record cannot be read.
 pub fn limits_restarts(cx: &Context, view: &View) -> Result<bool> {
     let nodes = cx.ports.nodes.get()?.list(view)?;
-    let mut ready = nodes.iter().filter(|node| node.phase == NodePhase::Ready);
+    let mut ready = nodes.iter().filter(|node| node.applies_its_spec());
     Ok(require_release(view, 5, "`maxRestarts`").is_ok()
         && ready.all(|node| node.supports(Capability::Lifecycle)))
 }

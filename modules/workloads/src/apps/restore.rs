@@ -37,7 +37,7 @@ impl Current {
         let running = instances_of(view, &self.id)?.into_iter().find(|row| {
             row.place.is_some()
                 && !row.has_finished()
-                && !row.is_cut_off()
+                && row.can_be_controlled()
                 && row.seen.phase != InstancePhase::Stopped
         });
         Ok(running.map(|row| row.name))
@@ -45,17 +45,19 @@ impl Current {
 
     /// The names of an instance that may still run on one of these nodes although that is lost, and of its node.
     pub fn cut_off_on(&self, view: &View, nodes: &[NodeId]) -> Result<Option<(String, String)>> {
-        let found = instances_of(view, &self.id)?
-            .into_iter()
-            .find(|row| row.is_cut_off() && row.node().is_some_and(|node| nodes.contains(node)));
+        let found = instances_of(view, &self.id)?.into_iter().find(|row| {
+            row.may_run_unobserved() && row.node().is_some_and(|node| nodes.contains(node))
+        });
         Ok(found.and_then(|row| Some((row.name.clone(), row.place.as_ref()?.node_name.clone()))))
     }
 
     /// The name of an instance that would start with an earlier spec, or with a volume that was replaced.
     pub fn outdated_instance(&self, view: &View) -> Result<Option<String>> {
         for row in instances_of(view, &self.id)? {
-            let would_start =
-                row.is_counted() && !row.ops.stopped && !row.has_finished() && !row.is_cut_off();
+            let would_start = row.is_counted()
+                && !row.ops.stopped
+                && !row.has_finished()
+                && row.can_be_controlled();
             if would_start
                 && (!self.row.is_current(&row)
                     || volumes::of(view, &row)?.iter().any(VolumeRow::is_aside))

@@ -46,7 +46,7 @@ pub async fn moved_tags(cx: &Context, view: &View, workloads: &[Current]) -> Res
         let Some(tag) = tag(workload) else { continue };
         let mut rows = instances_of(view, &workload.id)?;
         rows.retain(|row| row.is_live());
-        rows.sort_by_key(|row| row.is_cut_off());
+        rows.sort_by_key(|row| !row.can_be_controlled());
         for place in rows.iter().filter_map(|row| row.place.as_ref()).take(NODES_MAX) {
             let tags = by_node.entry((place.node.clone(), place.node_name.clone())).or_default();
             tags.insert((tag.clone(), workload.digest.clone()));

@@ -115,7 +115,7 @@ impl Current {
                 seen.last_exit.is_none() || seen.started_at_ms + STEADY_MS <= view.clock().wall_ms;
             let runs = seen.pid > 0 && matches!(seen.phase, Starting | Healthy | Unhealthy);
             // Nobody knows what an instance does while its node is away.
-            row.is_cut_off() || (runs && is_steady && (has_port || seen.phase == Healthy))
+            row.may_run_unobserved() || (runs && is_steady && (has_port || seen.phase == Healthy))
         };
         let is_exposed = has_port || !self.spec.routes.is_empty();
         Ok(is_exposed && (was_healthy || instances_of(view, &self.id)?.iter().any(serves)))

@@ -2,7 +2,8 @@
 
 use std::{collections::BTreeMap, path::Path};
 
-use palisade_contract::{Code, Context, Error, Result, node::NodePhase, upgrade::require_release};
+use palisade_contract::{Code, Context, Error, Result, upgrade::require_release};
+use palisade_inventory::NodeQuestions;
 use palisade_state::View;
 use palisade_units::size::rounded;
 
@@ -151,7 +152,7 @@ fn require_two_nodes(cx: &Context, view: &View, specs: &[&WorkloadSpec]) -> Resu
     let Some(first) = specs.first() else { return Ok(()) };
     let mut nodes = cx.ports.nodes.get()?.list(view)?;
     nodes.retain(|node| {
-        node.phase != NodePhase::Retired
+        node.is_member()
             && node.pool == first.pool
             && (node.tenant.is_empty() || node.tenant == first.tenant)
     });

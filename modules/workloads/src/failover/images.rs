@@ -4,7 +4,8 @@
 
 use std::collections::BTreeSet;
 
-use palisade_contract::{Context, NodeId, Result, cause::Cause, node::NodePhase};
+use palisade_contract::{Context, NodeId, Result, cause::Cause};
+use palisade_inventory::NodeQuestions;
 use palisade_jobs::{JobRequest, Jobs, StepSpec};
 use palisade_plan::{images, wire::PULL_ONLY};
 use palisade_state::{Table, Tx, View};
@@ -129,7 +130,7 @@ fn spare_nodes(
         BTreeSet::from_iter(rows.values().filter(|row| row.is_live()).filter_map(|row| row.node()));
     let mut nodes = cx.ports.nodes.get()?.list(view)?;
     nodes.retain(|node| {
-        node.phase == NodePhase::Ready
+        node.applies_its_spec()
             && (node.schedulable || standbys.contains(&node.name))
             && (node.tenant.is_empty() || node.tenant == spec.tenant)
             && !occupied.contains(&node.id)

@@ -1,7 +1,8 @@
 //! What the instances of a node would gain or suffer if it counted as lost.
 
-use palisade_contract::{Context, NodeId, Result, node::NodePhase};
+use palisade_contract::{Context, NodeId, Result};
 use palisade_instances::volumes;
+use palisade_inventory::NodeQuestions;
 use palisade_state::View;
 
 use crate::{
@@ -49,9 +50,7 @@ impl Residents {
 
         if !affected.is_empty() {
             let mut others = cx.ports.nodes.get()?.list(view)?;
-            others.retain(|other| {
-                other.id != *node && other.phase == NodePhase::Ready && other.schedulable
-            });
+            others.retain(|other| other.id != *node && other.can_take_work());
             residents.can_fail_over = affected
                 .iter()
                 .any(|spec| others.iter().any(|other| allows(spec, other) && can_run(other, spec)));

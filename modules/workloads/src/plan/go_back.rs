@@ -96,7 +96,7 @@ impl ReconcilePlan<'_> {
     fn has_failed(&mut self, row: &InstanceRow, halt: &Halt) -> Result<bool> {
         let is_busy = row.lease.is_some() || row.ops.job.is_some();
         Ok(match row.seen.phase {
-            _ if is_busy || row.ops.stopped || row.unreachable || row.is_cut_off() => false,
+            _ if is_busy || row.ops.stopped || !row.has_current_report() => false,
             _ if row.place.is_none() && row.trial.is_some() && row.id == halt.instance => true,
             _ if row.is_off => !row.ops.build_error.is_empty(),
             InstancePhase::Exited => row.id == halt.instance && row.trial.is_some(),

@@ -6,9 +6,10 @@ use std::path::Path;
 
 use palisade_contract::{
     Code, Error, InstanceId, Result,
-    node::{InstancePhase, Node, NodePhase},
+    node::{InstancePhase, Node},
 };
 use palisade_instances::volumes::{self, pin_to};
+use palisade_inventory::NodeQuestions;
 use palisade_plan::{Capability, instance::IMAGE_VOLUME_TEXT};
 
 use super::{
@@ -125,7 +126,7 @@ fn obstacle(
         }
     }
 
-    if node.phase != NodePhase::Ready {
+    if !node.applies_its_spec() {
         return Ok(None);
     }
     let mut asked = in_place_of(cluster, workload, row)?;
@@ -156,8 +157,7 @@ pub(crate) fn admit<'a>(
         // With `mode: perNode`, a node that is ruled out gets no successor.
         let has_successor = |node: &Node| !spec.is_per_node() || allows(spec, node);
         let Some(data) = row.image_data() else { continue };
-        let node =
-            cluster.node(data.node.as_str())?.filter(|node| node.phase != NodePhase::Retired);
+        let node = cluster.node(data.node.as_str())?.filter(|node| node.may_hold_data());
         let Some(node) = node.filter(|node| has_successor(node)) else { continue };
 
         let why = if rollout.is_some_and(|rollout| hold::canaries(workload, rollout) > 0) {
@@ -248,7 +248,7 @@ impl ReconcilePlan<'_> {
         let Some(data) = old.image_data() else { return Ok(()) };
 
         let node = self.cluster.node(data.node.as_str())?;
-        let Some(node) = node.filter(|node| node.phase != NodePhase::Retired) else {
+        let Some(node) = node.filter(|node| node.may_hold_data()) else {
             // The machine may join again before the successor is placed.
             vacancy.image_data = Some(data).filter(|data| data.reported);
             return Ok(());
@@ -263,7 +263,7 @@ impl ReconcilePlan<'_> {
         };
         let is_worth_keeping = data.reported
             || (cause == Cause::Update
-                && node.phase == NodePhase::Ready
+                && node.applies_its_spec()
                 && !self.rows.values().any(is_healthy)
                 && obstacle(self.cluster, &self.workload, old, &node)?.is_none());
         if !is_worth_keeping {

@@ -6,11 +6,12 @@
 
 use std::path::Path;
 
-use palisade_contract::{InstanceId, Result, node::NodePhase};
+use palisade_contract::{InstanceId, Result};
 use palisade_instances::{
     Event,
     volumes::{self, VolumeRow},
 };
+use palisade_inventory::NodeQuestions;
 use palisade_plan::volume_names::{image_path, of_image_path, owner, within_instance};
 
 use super::{Cluster, ReconcilePlan, replace::Cause, volumes::FIRST_USER_POLL_MS};
@@ -119,8 +120,7 @@ fn due(
     for volume in own {
         let Some(id) = &volume.node else { continue };
         let is_given_up = cluster.node(id.as_str())?.is_none_or(|node| {
-            node.phase == NodePhase::Retired
-                || (node.phase == NodePhase::Lost && spec.disconnect.is_some())
+            !node.may_hold_data() || (!node.is_presumed_running() && spec.disconnect.is_some())
         });
         if !is_given_up && home.get_or_insert_with(|| id.clone()) == id {
             due.push(volume);
@@ -136,7 +136,7 @@ fn awaits_restore(cluster: &dyn Cluster, spec: &WorkloadSpec) -> Result<bool> {
         if volume.upkeep.is_unconfirmed
             && volume.deletion.is_none()
             && let Some(id) = &volume.node
-            && cluster.node(id.as_str())?.is_none_or(|node| node.phase == NodePhase::Retired)
+            && cluster.node(id.as_str())?.is_none_or(|node| !node.may_hold_data())
         {
             return Ok(true);
         }
@@ -161,7 +161,9 @@ impl ReconcilePlan<'_> {
             return Ok(());
         }
 
-        for row in self.select(|row| row.is_live() && !row.is_cut_off() && !row.has_finished()) {
+        for row in
+            self.select(|row| row.is_live() && row.can_be_controlled() && !row.has_finished())
+        {
             let spec = self.cluster.spec_of(&row, &self.workload)?;
             if lacks_volume(self.cluster, &spec, &row)? {
                 self.replace(&row, Cause::Loss(Event::Lose))?;
@@ -184,7 +186,7 @@ impl ReconcilePlan<'_> {
         let is_taken = |number: u64| {
             self.rows
                 .values()
-                .any(|row| row.number == number && (row.is_live() || row.is_cut_off()))
+                .any(|row| row.number == number && (row.is_live() || row.may_run_unobserved()))
         };
         let is_reserved = |number: u64| self.vacancies.values().any(|other| other.number == number);
         let mut free = Vec::new();

@@ -6,8 +6,9 @@ use std::collections::{BTreeSet, btree_map::Entry};
 use palisade_capacity::realloc::State;
 use palisade_contract::{
     Result,
-    node::{InstancePhase, Node, NodePhase},
+    node::{InstancePhase, Node},
 };
+use palisade_inventory::NodeQuestions;
 use palisade_plan::wire::PULL_ONLY;
 
 use super::{
@@ -275,8 +276,7 @@ impl ReconcilePlan<'_> {
     }
 
     fn is_reachable(&mut self, row: &InstanceRow) -> Result<bool> {
-        let is_ready =
-            self.cluster.node_of(row)?.is_some_and(|node| node.phase == NodePhase::Ready);
+        let is_ready = self.cluster.node_of(row)?.is_some_and(|node| node.applies_its_spec());
         if !is_ready {
             self.timer_within(NODE_POLL_MS);
         }
@@ -330,7 +330,7 @@ impl ReconcilePlan<'_> {
                 fitting
                     .insert((row.version, node), fits(self.cluster, (&self.workload, row), spec)?);
             }
-            let can_pull = |node: &Node| node.phase == NodePhase::Ready && has_work(node, spec);
+            let can_pull = |node: &Node| node.applies_its_spec() && has_work(node, spec);
             if may_stay && fitting[&(row.version, node)] {
                 in_place.push(row.clone());
             } else if (is_in_place || spec.task.writes() || row.keeps_image_data(spec))

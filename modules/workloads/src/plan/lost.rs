@@ -39,7 +39,7 @@ impl ReconcilePlan<'_> {
         let is_forgotten =
             |row: &InstanceRow| matches!(row.state, State::Stopping(Stop::Forget { .. }));
         let rows = self.rows.clone();
-        for row in rows.values().filter(|row| row.is_cut_off() || is_forgotten(row)) {
+        for row in rows.values().filter(|row| row.may_run_unobserved() || is_forgotten(row)) {
             // The removal of a workload does not wait for its live instances.
             if row.is_live() && self.workload.removing {
                 continue;

@@ -18,7 +18,8 @@ pub(crate) type Size = [u64; 2];
 /// Whether an instance may run, as far as anyone can know. One that was given up with its node is assumed not to,
 /// because nothing could replace it otherwise. For an exclusive instance nothing is assumed.
 pub(super) fn occupies(row: &InstanceRow) -> bool {
-    row.state.may_run() && (row.is_live() || !row.is_cut_off() || row.stops_within_ms.is_some())
+    row.state.may_run()
+        && (row.is_live() || !row.may_run_unobserved() || row.stops_within_ms.is_some())
 }
 
 pub(super) fn size_of(limits: &palisade_contract::node::InstanceResources) -> Size {

@@ -14,11 +14,9 @@
 
 use std::collections::BTreeSet;
 
-use palisade_contract::{
-    InstanceId, Result,
-    node::{Node, NodePhase},
-};
+use palisade_contract::{InstanceId, Result, node::Node};
 use palisade_instances::{Event, InstanceData, State, volumes::pin_to};
+use palisade_inventory::NodeQuestions;
 use palisade_state::planted;
 
 use super::{Action, ReconcilePlan, adopt::allows, demand::demand};
@@ -72,7 +70,7 @@ struct Origin {
 
 /// Whether an instance that keeps its node, but writes nothing there, waits for it. A restart of its agent does not move it.
 fn is_worth_waiting_for(node: &Node) -> bool {
-    node.schedulable && node.phase != NodePhase::Lost
+    node.schedulable && node.is_presumed_running()
 }
 
 impl ReconcilePlan<'_> {
@@ -123,7 +121,7 @@ impl ReconcilePlan<'_> {
         let (mut vacancy, now_ms) = (self.vacancy(old, cause)?, self.now_ms);
         self.leave_image_data(old, cause, &mut vacancy)?;
         match cause {
-            Cause::Loss(event) if old.is_cut_off() => self.apply(&old.id, event),
+            Cause::Loss(event) if !old.can_be_controlled() => self.apply(&old.id, event),
             _ => self.remove(&old.id)?,
         }
 
@@ -279,7 +277,7 @@ impl ReconcilePlan<'_> {
     /// Whether a successor is to go to the node of its predecessor.
     fn is_bound(&self, source: &WorkloadRow, node: &str, writes: bool) -> Result<bool> {
         Ok(self.cluster.node(node)?.is_some_and(|node| {
-            node.phase != NodePhase::Retired
+            node.may_hold_data()
                 && allows(&source.spec, &node)
                 && (writes || is_worth_waiting_for(&node))
         }))
@@ -406,7 +404,7 @@ impl ReconcilePlan<'_> {
     /// Releases instances that wait for a node in vain, and drops the vacancies that nothing will need.
     pub(super) fn tend_vacancies(&mut self) -> Result<()> {
         let is_removed = |cluster: &dyn super::Cluster, node: &str| -> Result<bool> {
-            Ok(cluster.node(node)?.is_none_or(|node| node.phase == NodePhase::Retired))
+            Ok(cluster.node(node)?.is_none_or(|node| !node.may_hold_data()))
         };
         let is_replicated = self.slots.is_none();
         let waits = |row: &InstanceRow| row.state == State::Pending && row.is_counted();

@@ -2,10 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use palisade_contract::{
-    Result,
-    node::{Node, NodePhase},
-};
+use palisade_contract::{Result, node::Node};
+use palisade_inventory::NodeQuestions;
 
 use super::{Cluster, ReconcilePlan, adopt::allows, replace::Cause};
 use crate::{records::InstanceRow, spec::WorkloadSpec};
@@ -20,15 +18,13 @@ pub(crate) struct Slots {
 }
 
 pub(crate) fn keeps(spec: &WorkloadSpec, node: &Node) -> bool {
-    !matches!(node.phase, NodePhase::Lost | NodePhase::Retired)
+    node.is_presumed_running()
         && (node.tenant.is_empty() || node.tenant == spec.tenant)
         && allows(spec, node)
 }
 
 fn is_open(spec: &WorkloadSpec, node: &Node) -> bool {
-    node.phase == NodePhase::Ready
-        && node.schedulable
-        && node.capabilities().has_driver(&spec.driver)
+    node.can_take_work() && node.capabilities().has_driver(&spec.driver)
 }
 
 impl Slots {
@@ -80,8 +76,10 @@ impl ReconcilePlan<'_> {
         for row in self.rows.values().filter(|row| row.is_live() && row.bound_to.is_some()) {
             let stays = slots.holds(row) && taken.insert(&row.bound_to);
             // What happens to the instance of a lost node is decided with that node.
-            let is_lost = |node: std::rc::Rc<Node>| node.phase == NodePhase::Lost;
-            if !stays && row.lease.is_none() && !self.cluster.node_of(row)?.is_some_and(is_lost) {
+            if !stays
+                && row.lease.is_none()
+                && !self.cluster.node_of(row)?.is_some_and(|node| node.may_write_unobserved())
+            {
                 leaving.push(row.clone());
             }
         }

@@ -14,13 +14,13 @@ impl ReconcilePlan<'_> {
             return Ok(());
         }
         if !self.workload.removing && self.workload.spec.is_per_node() {
-            for row in spared.iter().filter(|row| !row.is_cut_off()) {
+            for row in spared.iter().filter(|row| row.can_be_controlled()) {
                 self.apply(&row.id, Event::TakeBack);
             }
             return Ok(());
         }
 
-        spared.sort_by_key(|row| (row.is_cut_off(), row.trial.is_some(), row.number));
+        spared.sort_by_key(|row| (!row.can_be_controlled(), row.trial.is_some(), row.number));
         // Only running instances are spared, so none can take the place of a stopped one.
         let mut waiting =
             self.select(|row| row.is_counted() && row.place.is_none() && !row.ops.stopped);
@@ -31,7 +31,7 @@ impl ReconcilePlan<'_> {
         let mut missing = wanted.saturating_sub(settled);
 
         for row in &spared {
-            if (missing > 0 && row.is_cut_off()) || !self.has_room() {
+            if (missing > 0 && !row.can_be_controlled()) || !self.has_room() {
                 break;
             }
             if missing == 0 {

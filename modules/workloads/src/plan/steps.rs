@@ -34,7 +34,7 @@ impl ReconcilePlan<'_> {
             self.timer_within(SETTLE_MS);
         }
         // Nothing reports the end of an instance that has no agent.
-        self.again |= row.is_cut_off() || row.has_finished();
+        self.again |= !row.can_be_controlled() || row.has_finished();
         let at_ms = self.delay(&row)?;
         self.apply(id, Event::Remove { at_ms, sent });
         Ok(())

@@ -3,8 +3,9 @@
 
 use std::collections::BTreeMap;
 
-use palisade_contract::{InstanceId, Problems, Result, node::NodePhase, ports::Demand};
+use palisade_contract::{InstanceId, Problems, Result, ports::Demand};
 use palisade_instances::Place;
+use palisade_inventory::NodeQuestions;
 use palisade_scheduler::placement::{Amount, cpumem};
 use serde_json::json;
 
@@ -60,7 +61,7 @@ pub(super) fn choose(
         }
 
         let node = cluster.node_of(row)?;
-        let Some(node) = node.filter(|node| node.phase == NodePhase::Ready) else { continue };
+        let Some(node) = node.filter(|node| node.applies_its_spec()) else { continue };
         let includes = &workload.spec.placement.includes;
         if !row.is_live() {
             // It is about to free the port.

@@ -5,10 +5,10 @@
 use palisade_capacity::{realloc::State, succession::Successor};
 use palisade_contract::{
     InstanceId, Result,
-    node::NodePhase,
     ports::{Demand, Misfit},
 };
 use palisade_instances::volumes::{self, VolumeRow, pin, pin_to};
+use palisade_inventory::NodeQuestions;
 
 use super::{
     ReconcilePlan, WAITS,
@@ -117,7 +117,9 @@ impl ReconcilePlan<'_> {
 
     /// Whether an instance that was removed earlier has yet to release its allocation.
     fn is_freeing_capacity(&self) -> bool {
-        self.rows.values().any(|row| !row.is_live() && row.place.is_some() && !row.is_cut_off())
+        self.rows
+            .values()
+            .any(|row| !row.is_live() && row.place.is_some() && row.can_be_controlled())
     }
 
     fn data_of(&self, old: &InstanceRow) -> Result<Data> {
@@ -143,8 +145,7 @@ impl ReconcilePlan<'_> {
 
     /// Such an instance stays even if it is not healthy, because it may be once its node is back.
     fn is_data_away(&self, old: &InstanceRow) -> Result<bool> {
-        let phase = self.cluster.node_of(old)?.map(|node| node.phase);
-        Ok(matches!(phase, Some(NodePhase::Unhealthy | NodePhase::Lost))
+        Ok(self.cluster.node_of(old)?.is_some_and(|node| node.needs_recovery())
             && self.data_of(old)?.has_one_writer)
     }
 

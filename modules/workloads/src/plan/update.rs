@@ -4,10 +4,8 @@
 //! - `ROLL-4` A new instance takes the place of an old one only after `update.minHealthy` without a restart. With
 //!   `update.waveSize`, that of another instance of its version counts.
 
-use palisade_contract::{
-    InstanceId, Result,
-    node::{InstancePhase, NodePhase},
-};
+use palisade_contract::{InstanceId, Result, node::InstancePhase};
+use palisade_inventory::NodeQuestions;
 
 use super::{
     Action, ReconcilePlan,
@@ -183,8 +181,7 @@ impl ReconcilePlan<'_> {
             }
 
             // A node without a session reports no crashes.
-            let phase = self.cluster.node(node.as_str())?.map(|node| node.phase);
-            if !matches!(phase, Some(NodePhase::Ready | NodePhase::Draining)) {
+            if !self.cluster.node(node.as_str())?.is_some_and(|node| node.applies_its_spec()) {
                 self.timer_within(NODE_POLL_MS);
                 continue;
             }

@@ -29,7 +29,7 @@ impl ReconcilePlan<'_> {
         for row in self.select(|row| row.is_live() && !row.volumes.is_empty()) {
             let cause = if is_beyond_count(&self.workload, &row) && row.lease.is_none() {
                 Cause::Surplus
-            } else if !row.is_cut_off() && self.cluster.is_losing_volume(&row)? {
+            } else if row.can_be_controlled() && self.cluster.is_losing_volume(&row)? {
                 Cause::Loss(Event::Lose)
             } else {
                 continue;

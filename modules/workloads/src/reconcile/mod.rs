@@ -13,7 +13,7 @@ use palisade_contract::{
     Code, Context, Error, InstanceId, NodeId, ReconcileContext, Reconciler, Result, ShardBy,
     cause::Cause,
     module::Run,
-    node::{NodePhase, Wanted},
+    node::Wanted,
     node_spec,
     tenants::{Amounts, Charging},
 };
@@ -21,6 +21,7 @@ use palisade_instances::{
     upkeep::{UPKEEP_KIND, VolumeJobs},
     volumes::{self, VOLUMES},
 };
+use palisade_inventory::NodeQuestions;
 use palisade_jobs::Jobs;
 use palisade_state::{Tx, View, packed};
 use serde_json::json;
@@ -229,7 +230,7 @@ fn act(cx: &Context, tx: &mut Tx, plan: &mut ReconcilePlan, action: Action) -> R
         Action::RelyOn(id) => {
             // Through the transaction, so that the node is neither lost nor back unnoticed.
             let node = cx.ports.nodes.get()?.find_in(tx, id.as_str())?;
-            if node.is_none_or(|node| node.phase != NodePhase::Ready) {
+            if node.is_none_or(|node| !node.applies_its_spec()) {
                 tx.enqueue(NODES_KIND, id.as_str())?;
             }
         }

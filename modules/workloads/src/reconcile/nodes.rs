@@ -133,7 +133,7 @@ fn has_ended(view: &View, row: &InstanceRow) -> Result<bool> {
 
 fn announce(tx: &mut Tx, before: &InstanceRow, row: &InstanceRow, is_lost: bool) {
     let mut seen = row.seen.clone();
-    if is_lost && before.is_live() && !before.is_cut_off() {
+    if is_lost && before.is_live() && before.can_be_controlled() {
         store::publish(tx, "instance.lost", row, &seen);
     } else if row.is_ready() && row.unreachable {
         seen.phase = InstancePhase::Unhealthy;

@@ -2,10 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use palisade_contract::{
-    Context, NodeId, Result,
-    node::{InstancePhase, NodePhase},
-};
+use palisade_contract::{Context, NodeId, Result, node::InstancePhase};
+use palisade_inventory::NodeQuestions;
 use palisade_metrics::{Collectors, Samples, Scrape, Tally};
 
 use super::{responses::listed_phase, unreachable};
@@ -74,8 +72,9 @@ impl Tallies {
         let view = &scrape.view;
         let mut is_lost = BTreeMap::new();
         for node in cx.ports.nodes.get()?.disconnected(view)? {
-            if node.phase == NodePhase::Lost || unreachable::is_away(cx, view, &node.id)? {
-                is_lost.insert(node.id, node.phase == NodePhase::Lost);
+            let is_node_lost = !node.is_presumed_running();
+            if is_node_lost || unreachable::is_away(cx, view, &node.id)? {
+                is_lost.insert(node.id, is_node_lost);
             }
         }
 

@@ -4,10 +4,11 @@ use std::collections::{BTreeMap, btree_map::Entry};
 
 use palisade_contract::{
     Context, InstanceId, NodeId, Result, WorkloadId,
-    node::{Exit, InstancePhase, NodePhase, Wanted},
+    node::{Exit, InstancePhase, Wanted},
     ports::Misfit,
 };
 use palisade_instances::{Loss, State, Stop};
+use palisade_inventory::NodeQuestions;
 use palisade_state::View;
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -280,7 +281,7 @@ pub fn instance(
     let is_unexplained = message.is_empty() || !row.is_live();
     if is_unexplained
         && let Some(node) = &node
-        && node.phase == NodePhase::Unhealthy
+        && node.needs_recovery()
         && let Some(problem) = cx.ports.nodes.get()?.problem(view, &node.id)?
     {
         code = problem.code;
@@ -324,7 +325,7 @@ pub(crate) fn condition(
     cluster: &Snapshot,
     row: &InstanceRow,
 ) -> Result<(InstancePhase, String, String)> {
-    let lost = cluster.node_of(row)?.is_some_and(|node| node.phase == NodePhase::Lost);
+    let lost = cluster.node_of(row)?.is_some_and(|node| node.may_write_unobserved());
     let is_away = match row.node() {
         Some(node) if !lost && !row.is_live() => {
             unreachable::is_away(cluster.cx, &cluster.view, node)?

@@ -5,12 +5,7 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use palisade_contract::{
     Check, CommandKind, CommandRequest, Context, NodeId, ReconcileContext, Reconciler, Result,
-    ShardBy, Sweep,
-    command::CommandState,
-    module::Run,
-    node::{Node, NodePhase},
-    node_spec,
-    tenants::rows_of,
+    ShardBy, Sweep, command::CommandState, module::Run, node::Node, node_spec, tenants::rows_of,
 };
 use palisade_instances::{
     NodeSpecs,
@@ -18,6 +13,7 @@ use palisade_instances::{
     pairs,
     upkeep::{UPKEEP_KIND, VolumeJobs},
 };
+use palisade_inventory::NodeQuestions;
 use palisade_plan::disks::Removal;
 use palisade_state::{Tx, View};
 use schemars::JsonSchema;
@@ -174,7 +170,7 @@ fn step(cx: &Context, tx: &mut Tx, mut volume: VolumeRow) -> Result<Option<u64>>
     }
 
     let node = super::status::node_of(cx, tx.view(), &volume)?;
-    if let Some(node) = node.filter(|node| node.phase != NodePhase::Retired)
+    if let Some(node) = node.filter(Node::may_hold_data)
         && let Some(wait_ms) = remove_directory(cx, tx, (&volume, &node), &mut deletion)?
     {
         if volume.deletion.replace(deletion) != volume.deletion {

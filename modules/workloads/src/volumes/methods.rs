@@ -3,9 +3,9 @@
 use palisade_contract::{
     Check, Code, Error, Method, MethodContext, Result, Verb, Watched,
     method::Records,
-    node::NodePhase,
     removal::{Removable, refuse_if_needed},
 };
+use palisade_inventory::NodeQuestions;
 use palisade_state::{Tx, Versioned, View};
 use schemars::JsonSchema;
 use serde::Deserialize;
@@ -190,7 +190,7 @@ fn remove(cx: &MethodContext, tx: &mut Tx, input: RemoveVolume) -> Result<Volume
 
     for holder in holders {
         let node = node_of(&cx.context, tx.view(), &volume)?;
-        let may_run = holder.seen.pid > 0 && node.is_some_and(|node| node.phase != NodePhase::Lost);
+        let may_run = holder.seen.pid > 0 && node.is_some_and(|node| !node.may_write_unobserved());
         if may_run || !input.force {
             return Err(in_use(&volume, &holder, may_run));
         }

@@ -2,11 +2,12 @@
 
 use std::cmp::Reverse;
 
-use palisade_contract::{Context, Error, NodeId, Result, node::NodePhase, time::rfc3339};
+use palisade_contract::{Context, Error, NodeId, Result, time::rfc3339};
 use palisade_instances::{
     disks::{BY_ID, DISKS, DiskRow},
     volumes::{BY_NAME, VolumeRow},
 };
+use palisade_inventory::NodeQuestions;
 use palisade_plan::volume_names::{Role, plain_name};
 use palisade_state::View;
 
@@ -23,7 +24,7 @@ fn former(
         return Ok(None);
     }
     let node = cx.ports.nodes.get()?.find(view, &row.node)?;
-    Ok(node.filter(|node| node.phase != NodePhase::Retired).map(|node| {
+    Ok(node.filter(NodeQuestions::may_hold_data).map(|node| {
         let mut volume = VolumeRow::default();
         volume.id = row.id.clone();
         volume.name = row.name.clone();
