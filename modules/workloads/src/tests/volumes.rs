@@ -249,6 +249,21 @@ fn a_volume_is_deleted_on_its_node_once_nothing_uses_it() {
 }
 
 #[test]
+fn force_deletes_a_volume_whose_instance_last_ran_on_a_lost_or_removed_node() {
+    for phase in [NodePhase::Lost, NodePhase::Retired] {
+        let world = world();
+        world.apply(db(1, "v1"));
+        world.settle(&BOTH);
+        let (home, _) = mounted(&world, &BOTH)["db-1"].clone();
+
+        // No reconciler is woken, so the instance still has the process of its last report.
+        world.bench.nodes.change(home, |node| node.phase = phase);
+        let refusal = remove(&world, "db-1.data", true).err().map(|error| error.detail);
+        assert_eq!(refusal, None, "{phase:?}");
+    }
+}
+
+#[test]
 fn tenants_have_their_own_volumes_and_a_deleted_tenant_loses_them() {
     let world = World::new(&["a"]);
     upgrade(&world, "a");

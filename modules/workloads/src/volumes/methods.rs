@@ -190,7 +190,8 @@ fn remove(cx: &MethodContext, tx: &mut Tx, input: RemoveVolume) -> Result<Volume
 
     for holder in holders {
         let node = node_of(&cx.context, tx.view(), &volume)?;
-        let may_run = holder.seen.pid > 0 && node.is_some_and(|node| !node.may_write_unobserved());
+        // A lost or removed node cannot confirm a stop, so there `--force` alone is enough.
+        let may_run = holder.seen.pid > 0 && node.is_some_and(|node| node.is_presumed_running());
         if may_run || !input.force {
             return Err(in_use(&volume, &holder, may_run));
         }
