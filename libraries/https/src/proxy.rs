@@ -31,6 +31,8 @@ static ROUTES: Mutex<BTreeMap<String, bool>> = Mutex::new(BTreeMap::new());
 static LOCKED_OUT: OnceLock<String> = OnceLock::new();
 /// How the library, which does not export its error type, words a failed `CONNECT`.
 const TUNNEL_ERROR: &str = "tunnel error: ";
+/// What follows it if the proxy refuses the credentials.
+const UNAUTHORIZED: &str = "proxy authorization required";
 const WRONG_PASSWORD: &str = "requires a valid user name and password";
 
 /// A proxy, and the hosts that are reached without it. It is displayed without its password.
@@ -136,7 +138,7 @@ impl Proxy {
             Some("unsuccessful") => format!(
                 "the proxy {self} refused or failed to connect; it must allow CONNECT to this host and port"
             ),
-            Some("proxy authorization required") => format!("the proxy {self} {WRONG_PASSWORD}"),
+            Some(UNAUTHORIZED) => format!("the proxy {self} {WRONG_PASSWORD}"),
             _ => format!("through the proxy {self}: {}", innermost(error)),
         }
     }
@@ -271,7 +273,7 @@ pub async fn send_to_cluster(request: RequestBuilder) -> Result<Response, Unsent
     client.execute(again).await.map_err(|second| {
         let (proxied, error) = if was_proxied { (first, second) } else { (second, first) };
         let why = proxy.explain(&proxied);
-        if why.ends_with(WRONG_PASSWORD) {
+        if innermost(&proxied).strip_prefix(TUNNEL_ERROR) == Some(UNAUTHORIZED) {
             LOCKED_OUT.get_or_init(|| why.clone());
         }
         Unsent { error, proxy: Some(why) }

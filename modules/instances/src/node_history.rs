@@ -14,6 +14,24 @@ use serde::de::DeserializeOwned;
 /// The `detail` for a node that has left the cluster for good.
 pub const REMOVED: &str = "the node was removed";
 
+/// The cause of the error for such a node.
+#[derive(Debug)]
+struct NodeRemoved;
+
+impl std::fmt::Display for NodeRemoved {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(REMOVED)
+    }
+}
+
+impl std::error::Error for NodeRemoved {}
+
+/// Whether [`ask`] has failed because the node has left the cluster for good, so that asking again cannot help.
+#[must_use]
+pub fn is_removed(error: &Error) -> bool {
+    error.source.as_ref().is_some_and(|cause| cause.is::<NodeRemoved>())
+}
+
 /// The longest line of a response.
 const LINE_BYTES_MAX: usize = 8 << 20;
 
@@ -28,7 +46,7 @@ pub async fn ask<T: DeserializeOwned + Send + 'static>(
 ) -> Result<BoxStream<'static, Result<T>>> {
     let found = cx.ports.nodes.get()?.find(&cx.store.view(), node.as_str())?;
     let Some(found) = found.filter(NodeQuestions::is_member) else {
-        return Err(Error::new(Code::Unavailable, REMOVED));
+        return Err(Error::new(Code::Unavailable, REMOVED).caused_by(NodeRemoved));
     };
     if !found.can_be_asked() {
         return Err(Error::new(Code::Unavailable, "the node is not connected"));

@@ -113,7 +113,7 @@ async fn archived(
     query.sources.push(source);
     let asked = node_history::ask::<Item>(cx, node, &Question::Logs(query)).await;
     let mut items = asked.map_err(|error| match error.code {
-        code if code == Code::Unsupported || error.detail == node_history::REMOVED => gone(),
+        code if code == Code::Unsupported || node_history::is_removed(&error) => gone(),
         code => Error::new(code, format!("cannot read the log on node {name}: {}", error.detail)),
     })?;
     let first = items

@@ -17,6 +17,20 @@ pub struct Question<'a> {
     pub assignable: &'a [String],
 }
 
+/// Why a requirement gets no provider. The text says how to fix it.
+#[derive(Debug, PartialEq, Eq)]
+pub enum Refusal {
+    NoProvider(String),
+    SeveralProviders(String),
+}
+
+impl Refusal {
+    pub fn into_text(self) -> String {
+        let (Self::NoProvider(text) | Self::SeveralProviders(text)) = self;
+        text
+    }
+}
+
 impl Question<'_> {
     fn admits(&self, provider: &Provider) -> bool {
         let Some(pin) = self.pin else { return true };
@@ -29,7 +43,7 @@ impl Question<'_> {
     }
 
     /// `SVC-1`: the only candidate, or a refusal that says how to fix it.
-    pub fn choose(&self, candidates: &[Provider]) -> Result<Provider, String> {
+    pub fn choose(&self, candidates: &[Provider]) -> Result<Provider, Refusal> {
         let Self { node, provision, .. } = self;
         let mut admitted: Vec<&Provider> = candidates.iter().filter(|p| self.admits(p)).collect();
         admitted.sort();
@@ -38,19 +52,19 @@ impl Question<'_> {
             ([first, ..], _) if palisade_state::planted::named("second-provider-wins") => {
                 Ok((*first).clone())
             }
-            ([], Some(pin)) => Err(format!(
+            ([], Some(pin)) => Err(Refusal::NoProvider(format!(
                 "{provision} is pinned to {}, which does not provide it; run `palisade pin {node} {provision} FROM` \
                  or `palisade unpin {node} {provision}`",
                 pin.from
-            )),
-            ([], None) => Err(match self.assignable.iter().min() {
+            ))),
+            ([], None) => Err(Refusal::NoProvider(match self.assignable.iter().min() {
                 Some(bundle) => format!(
                     "nothing provides {provision}; run `palisade bundle assign {bundle} --node NODE`"
                 ),
                 None => format!(
                     "nothing provides {provision}; apply a workload with this name, or with `provides: [{provision}]`"
                 ),
-            }),
+            })),
             ([first, ..], _) => {
                 let names: Vec<String> = admitted.iter().map(ToString::to_string).collect();
                 let fix = match (self.tenant, &first.node) {
@@ -65,7 +79,9 @@ impl Question<'_> {
                     _ => format!("`requires: [{{name: {provision}, from: {}}}]`", first.name),
                 };
                 let (count, names) = (names.len(), some_of(&names, ", "));
-                Err(format!("{provision} has {count} providers ({names}); choose one, as in {fix}"))
+                Err(Refusal::SeveralProviders(format!(
+                    "{provision} has {count} providers ({names}); choose one, as in {fix}"
+                )))
             }
         }
     }

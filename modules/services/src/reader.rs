@@ -12,7 +12,7 @@ use palisade_workloads::directory::WorkloadDirectory;
 
 use crate::{
     bundle::spec::Scope,
-    choose::Question,
+    choose::{Question, Refusal},
     documents::Contribution,
     records::{
         BINDINGS, BUNDLES, BY_PROVISION, BY_RECEIVER, Binding, Listed, OFFERS, Offer, PINS, Pin,
@@ -114,7 +114,7 @@ impl<'a> Reader<'a> {
         }
         let pin = PINS.get(self.view, &scoped(self.node.id.as_str(), provision))?;
         let pin = pin.map(|row| row.value).filter(|_| tenant.is_empty());
-        let provider = self.choose(tenant, provision, pin.as_ref())?;
+        let provider = self.choose(tenant, provision, pin.as_ref())?.map_err(Refusal::into_text);
         let choice = Choice { provider, pinned: pin.is_some() };
         *self.topics.entry(topic.clone()).or_default() |= self.resolves || choice.pinned;
         self.choices.insert(topic, choice.clone());
@@ -126,7 +126,7 @@ impl<'a> Reader<'a> {
         tenant: &str,
         provision: &str,
         pin: Option<&Pin>,
-    ) -> Result<Result<Provider, String>> {
+    ) -> Result<Result<Provider, Refusal>> {
         let candidates = self.candidates(tenant, provision)?;
         let (mut at_pin, mut assignable) = (Vec::new(), Vec::new());
         if let Some(node) = pin.and_then(|pin| pin.from_node.as_ref()) {

@@ -1,4 +1,4 @@
-//! The released format keeps the outcome of a volume's last job as a sentence. Only this file writes and reads it.
+//! The released format keeps the outcome of a volume's last job, and its conflict, as sentences. Only this file reads them.
 
 use palisade_instances::upkeep::Upkeep;
 use palisade_jobs::{JobRecord, JobState};
@@ -28,4 +28,9 @@ pub(crate) fn manifest_failure(why: &str) -> String {
 pub(crate) fn unsuccessful_backup(upkeep: &Upkeep) -> Option<Ending> {
     let rest = upkeep.failure.strip_prefix("backup")?;
     Some(if rest.starts_with(" failed") { Ending::Failed } else { Ending::Cancelled })
+}
+
+/// The advice in [`Upkeep::conflict`], which follows the description of the conflict.
+pub(crate) fn conflict_fix(upkeep: &Upkeep) -> &str {
+    upkeep.conflict.split_once("; ").map_or("", |(_, fix)| fix)
 }

@@ -12,7 +12,7 @@ use palisade_plan::host::{self, Assigned, Settings, sysctl_path};
 use super::{
     journal::Journal,
     machine::Machine,
-    pass::{EDITED, Pass, Seen, files_of},
+    pass::{EDITED, Failure, Pass, Seen, files_of},
 };
 use crate::driver::Problem;
 
@@ -45,7 +45,7 @@ struct Last {
     /// When the wait for proof began, and when the last pass did.
     first_at: Duration,
     at: Duration,
-    failures: Vec<String>,
+    failures: Vec<Failure>,
     seen: Seen,
     /// When a unit was last found restarted.
     restarted: BTreeMap<String, Duration>,
@@ -90,7 +90,7 @@ impl Host {
         if last.is_undone || is_cut_off {
             failures.push(if last.is_undone { UNDONE } else { CUT_OFF }.to_owned());
         }
-        failures.extend(last.failures.iter().cloned());
+        failures.extend(last.failures.iter().map(|one| format!("{}: {}", one.setting, one.error)));
         (self.journal, self.last) = (Some(journal), Some(last));
         Ok((failures, drift))
     }
@@ -145,9 +145,10 @@ impl Host {
             last.is_proven = true;
             journal.proven.clone_from(settings);
             // What a unit does is unknown until it has run.
-            journal.proven.units.retain(|name, _| {
-                !last.failures.iter().any(|one| one.starts_with(&format!("{name}: ")))
-            });
+            journal
+                .proven
+                .units
+                .retain(|name, _| !last.failures.iter().any(|one| one.setting == *name));
             journal.save(&self.dir).await?;
         } else if now >= last.first_at + CONFIRM_WITHIN {
             journal.undone = Some(wanted.revision);

@@ -36,6 +36,16 @@ pub(super) struct Seen {
     pub restarts: BTreeMap<String, u64>,
 }
 
+/// A setting that a pass could not apply.
+pub(super) struct Failure {
+    /// Its name, or [`SYSTEMD`].
+    pub setting: String,
+    pub error: String,
+}
+
+/// Stands for a setting if systemd cannot reload its units.
+const SYSTEMD: &str = "systemd";
+
 pub(super) struct Pass<'a> {
     pub machine: &'a Machine,
     pub dir: &'a Path,
@@ -44,7 +54,7 @@ pub(super) struct Pass<'a> {
     pub is_first: bool,
     /// It undoes a change that has cut the node off.
     pub is_undone: bool,
-    pub failures: Vec<String>,
+    pub failures: Vec<Failure>,
     pub seen: Seen,
 }
 
@@ -80,7 +90,7 @@ impl Pass<'_> {
     fn note(&mut self, name: &str, result: io::Result<()>) {
         if let Err(error) = result {
             tracing::warn!(setting = name, %error, "cannot apply a setting of the host");
-            self.failures.push(format!("{name}: {error}"));
+            self.failures.push(Failure { setting: name.to_owned(), error: error.to_string() });
         }
     }
 
@@ -266,7 +276,7 @@ impl Pass<'_> {
         let (failed, changed) = (self.failures.len(), self.journal.changed.clone());
         if changed.iter().any(|path| path.starts_with(&unit_path(""))) {
             let result = self.machine.run("systemctl", &["daemon-reload"]).await.map(drop);
-            self.note("systemd", result);
+            self.note(SYSTEMD, result);
         }
         for (name, earlier) in self.journal.units.clone() {
             let watched = self.journal.watched.get(&name).into_iter().flatten();
@@ -278,8 +288,7 @@ impl Pass<'_> {
                 }
                 None => Ok(()),
             };
-            let prefix = format!("{name}: ");
-            if result.is_ok() && !self.failures.iter().any(|one| one.starts_with(&prefix)) {
+            if result.is_ok() && !self.failures.iter().any(|one| one.setting == name) {
                 match settings.units.get(&name) {
                     Some(unit) => {
                         _ = self.journal.watched.insert(name.clone(), unit.restart_on.clone())
@@ -292,7 +301,7 @@ impl Pass<'_> {
             self.note(&name, result);
         }
         // A unit that has failed is not running, so the next pass starts it. The others must not restart again.
-        if !self.failures[failed..].iter().any(|one| one.starts_with("systemd: ")) {
+        if !self.failures[failed..].iter().any(|one| one.setting == SYSTEMD) {
             self.journal.changed.clear();
         }
     }

@@ -318,7 +318,7 @@ impl Reader {
             error.detail
         );
         // What was on a removed node will not come back.
-        let kind = if error.detail == nodes::REMOVED { Kind::Gap } else { Kind::Missing };
+        let kind = if nodes::is_removed(error) { Kind::Gap } else { Kind::Missing };
         self.add(kind, first.created_at_ms, None, text)
     }
 

@@ -6,6 +6,7 @@
 mod events;
 mod exits;
 mod fold;
+mod released;
 mod response;
 mod sentences;
 mod subject;

@@ -7,6 +7,7 @@ use super::{
     events::Decoded,
     exits::EXITED,
     fold::{Actor, Folding, Item, listed},
+    released,
     response::Level::{self, Error, Info, Warning},
 };
 
@@ -31,8 +32,8 @@ pub(super) fn item(event: &Decoded, instance: &str, node: &str) -> Item {
     match event.kind.as_str() {
         "instance.failed" if EXIT_CODES.contains(&event.text("code")) => as_exit(event, &mut item),
         "instance.oom" => item.memory_limit = event.data["memoryLimitBytes"].as_u64(),
-        "instance.healthy" if item.detail.starts_with("last exit: ") => item.detail.clear(),
-        "workload.autoscaled" if item.detail.starts_with("scaled from") => {
+        "instance.healthy" if released::repeats_last_exit(&item.detail) => item.detail.clear(),
+        "workload.autoscaled" => {
             item.what = format!("The autoscaler {}", std::mem::take(&mut item.detail));
             item.folding = Folding::Never;
         }

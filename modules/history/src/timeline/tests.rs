@@ -250,3 +250,17 @@ fn an_ambiguous_name_says_how_to_choose_and_a_removed_node_is_found() {
     assert_eq!(timeline["summary"], "Node old was removed.");
     assert_eq!(texts(&timeline), ["Node old was removed."]);
 }
+
+#[test]
+fn a_removed_node_is_told_from_one_that_is_away() {
+    let (bench, node) = world();
+    let is_removed = || {
+        let question = palisade_history_wire::Question::Runs(Vec::new());
+        let asked = crate::nodes::ask_all::<Value>(&bench.context, &node, &question);
+        crate::nodes::is_removed(&futures::executor::block_on(asked).unwrap_err())
+    };
+    bench.change_node("n1", &[], |node| node.session = None);
+    assert!(!is_removed());
+    bench.change_node("n1", &[], |node| node.phase = palisade_contract::node::NodePhase::Retired);
+    assert!(is_removed());
+}

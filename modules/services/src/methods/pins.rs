@@ -12,6 +12,7 @@ use serde_json::json;
 
 use super::{READ, WRITE, cluster, node_in};
 use crate::{
+    choose::Refusal,
     reader::Reader,
     records::{PINS, Pin, scoped},
     wake,
@@ -113,13 +114,13 @@ fn set(cx: &MethodContext, tx: &mut Tx, input: SetPin) -> Result<PinRecord> {
     let reader = Reader::new(&cx.context, tx.view(), &node);
     if let Err(refusal) = reader.choose("", &pin.provision, Some(&pin))? {
         let Pin { from, provision, .. } = &pin;
-        let detail = match refusal.starts_with(&format!("{provision} is pinned")) {
-            true => format!("{from} does not provide {provision}"),
-            false => format!("{from} has several providers of {provision}"),
+        let detail = match refusal {
+            Refusal::NoProvider(_) => format!("{from} does not provide {provision}"),
+            Refusal::SeveralProviders(_) => format!("{from} has several providers of {provision}"),
         };
         let hint = match reader.choose("", provision, None)? {
             Ok(only) => format!("its only provider is {only}"),
-            Err(refusal) => refusal,
+            Err(refusal) => refusal.into_text(),
         };
         return Err(Error::new(Code::InvalidState, detail).hint(hint));
     }

@@ -91,7 +91,7 @@ fn conflict(volume: &VolumeRow, what: &str) -> Finding {
     } else {
         ("conflict", format!("on {node} may lack the newest data"))
     };
-    let (_, fix) = upkeep.conflict.split_once("; ").unwrap_or_default();
+    let fix = crate::released::conflict_fix(upkeep);
     let message = format!("{what} {state}, so no instance starts with it");
     finding(check, Severity::Error, message, fix.to_owned())
 }
