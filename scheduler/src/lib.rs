@@ -7,7 +7,7 @@ pub mod dag;
 pub mod migrate;
 mod node_controllers;
 pub mod placement;
-mod rehearsal;
+pub mod rehearsal;
 pub mod resources;
 mod resync;
 mod run;

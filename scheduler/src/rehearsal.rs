@@ -2,8 +2,14 @@
 //!
 //! The network module closes the cluster network, and the ingress asks for the password.
 
-use palisade_contract::{instance_options::Task, node_spec::NodeSpecPart, rebuild::NOT_STARTED};
+use palisade_contract::{
+    InstanceId, NodeId, Result,
+    instance_options::Task,
+    node_spec::{self, NodeSpecPart},
+    rebuild::{NOT_STARTED, Rebuild},
+};
 use palisade_plan::{disks::WAIT_LABEL, instance::opens_node, wire::PULL_ONLY};
+use palisade_state::View;
 
 /// Makes all ports private, and keeps the instances from starting that the cluster network cannot confine.
 pub(crate) fn confine(spec: &mut NodeSpecPart) {
@@ -25,6 +31,20 @@ pub(crate) fn confine(spec: &mut NodeSpecPart) {
             None => task.settings.private_ports.extend(instance.ports.keys().cloned()),
         }
     }
+}
+
+/// Whether the cluster is a rehearsal that keeps this instance from starting.
+///
+/// # Errors
+/// A record cannot be read.
+pub fn refuses(view: &View, node: &NodeId, instance: &InstanceId) -> Result<bool> {
+    if !Rebuild::is_rehearsal(view)? {
+        return Ok(false);
+    }
+    let spec = node_spec::read(view, node.as_str())?.unwrap_or_default().spec;
+    let plain = Task::default();
+    let task = spec.instance_options.get(instance).unwrap_or(&plain);
+    Ok(spec.instances.contains_key(instance) && escape(task).is_some())
 }
 
 /// How an instance could reach something outside the cluster.

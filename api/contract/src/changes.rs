@@ -223,8 +223,8 @@ impl<V: Serialize + DeserializeOwned + 'static> Subject<V> {
 
     /// Whether an audit record's resource, or a batch that it describes, refers to this record.
     fn is_about(&self, resource: &str, names: &BTreeSet<String>) -> bool {
-        let alone = resource.split(" of tenant ").next();
-        alone.into_iter().chain(audited_subjects(resource)).any(|about| {
+        let alone = crate::released_text::without_tenant(resource);
+        std::iter::once(alone).chain(audited_subjects(resource)).any(|about| {
             let named = about.strip_prefix(self.kind).and_then(|rest| rest.strip_prefix('/'));
             named.is_some_and(|named| names.contains(named))
         })

@@ -98,6 +98,25 @@ pub fn unmounted_volume(warning: &str) -> Option<&str> {
     Some(warning.strip_prefix(UNMOUNTS_VOLUME)?.split_once(';')?.0.trim_start())
 }
 
+/// Whether a warning of a removal's plan says that data stays behind in an image's `VOLUME`. A replica before 0.7.0 sends
+/// no `warningCodes`.
+pub(crate) fn leaves_image_data(warning: &str) -> bool {
+    warning.contains(palisade_plan::instance::IMAGE_VOLUME_TEXT)
+}
+
+/// The method in the `reason` of a stored `workload.applied` event, and the version that it has restored, if any.
+pub(crate) fn applied_reason(reason: &str) -> (&str, &str) {
+    match reason {
+        "tenant deleted" => ("tenantDeleted", ""),
+        _ => reason.split_once(" to ").unwrap_or((reason, "")),
+    }
+}
+
+/// The resource of an audit record, without the tenant that may follow it.
+pub(crate) fn without_tenant(resource: &str) -> &str {
+    resource.split_once(" of tenant ").map_or(resource, |(alone, _)| alone)
+}
+
 /// The message or the error of a job.
 #[must_use]
 pub fn step_line(step: &str, message: &str) -> String {

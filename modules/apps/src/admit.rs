@@ -325,7 +325,7 @@ impl DeployPlan {
         let mut quota = Tx::new(tx.view().clone());
         for (change, workload) in &mut self.removed {
             let Some(workload) = workload else { continue };
-            change.plan = Some(apps::remove(cx, &mut trial, workload)?);
+            change.plan = Some(apps::start_removal(cx, &mut trial, workload)?);
             apps::forget(&cx.context, &mut trial, workload)?;
             if self.workloads.iter().any(|planned| planned.displaced.contains(&change.name)) {
                 apps::forget(&cx.context, &mut quota, workload)?;
@@ -351,7 +351,7 @@ impl DeployPlan {
                 continue;
             }
             let plan =
-                item.spec.apply(cx, &mut trial, assumed).map_err(|error| located(item, error))?;
+                item.spec.deploy(cx, &mut trial, assumed).map_err(|error| located(item, error))?;
             planned.change.plan = Some(plan);
             item.spec.charge(&cx.context, &mut quota, planned.current.as_ref())?;
         }

@@ -1,7 +1,7 @@
 //! The response types.
 
 use palisade_jobs::StepRecord;
-use palisade_workloads::{InstanceResponse, Plan, VolumeStatus};
+use palisade_workloads::{InstanceResponse, VolumeStatus, WorkloadPlan};
 use schemars::JsonSchema;
 use serde::Serialize;
 
@@ -55,7 +55,7 @@ pub struct MemberChange {
     pub summary: Vec<String>,
     /// The effect on a workload's instances. Absent if the workload does not change.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub plan: Option<Plan>,
+    pub plan: Option<WorkloadPlan>,
 }
 
 impl MemberChange {
@@ -239,6 +239,9 @@ pub struct Url {
     pub url: String,
     /// What is wrong with it, or what it waits for. Empty if nothing is.
     pub problem: String,
+    /// Present if its only problem is that its first certificate is being ordered.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub awaits_certificate: bool,
 }
 
 /// A workload, one-off step or schedule of an app.

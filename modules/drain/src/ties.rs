@@ -2,10 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use palisade_capacity::moves::{Blocker, Mover};
+use palisade_capacity::moves::Mover;
 use palisade_contract::{Context, InstanceId, NodeId, Result};
 use palisade_state::View;
-use palisade_workloads::directory::WorkloadDirectory;
+use palisade_workloads::{directory::WorkloadDirectory, has_only_image_data};
 
 /// The fixed ports at which clients outside the cluster reach each instance. Those of `mode: perNode` are left out,
 /// because they return to their node.
@@ -37,12 +37,9 @@ pub fn port_warning(instance: &str, ports: &BTreeSet<u16>, node: &str) -> String
 
 /// The names of the instances whose only data is in their image's `VOLUME`.
 pub fn with_image_data(cx: &Context, view: &View, node: &NodeId) -> Result<Vec<String>> {
-    let mover = cx.service::<dyn Mover>()?;
-    let image_data = Some(Blocker::Volume("its image's VOLUME".to_owned()));
-
     let mut names = Vec::new();
-    for occupant in mover.occupants(view, node)? {
-        if occupant.has_volume && mover.preview(cx, view, &occupant.id)? == image_data {
+    for occupant in cx.service::<dyn Mover>()?.occupants(view, node)? {
+        if occupant.has_volume && has_only_image_data(cx, view, &occupant.id)? {
             names.push(occupant.name);
         }
     }

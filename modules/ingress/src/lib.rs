@@ -23,6 +23,7 @@ mod protections;
 mod reach;
 mod rebuilt;
 mod records;
+mod released;
 mod reports;
 mod restored;
 mod rules;

@@ -42,8 +42,8 @@ pub fn active(cx: &Context, view: &View) -> Result<Vec<Reported>> {
 }
 
 /// What is wrong with an ingress node.
-pub fn problems(view: &View, row: &SettingsRow, node: &Node) -> Result<Vec<String>> {
-    let only = |text: &str| Ok(vec![text.to_owned()]);
+pub fn problems(view: &View, row: &SettingsRow, node: &Node) -> Result<Vec<Problem>> {
+    let only = |text: &str| Ok(vec![Problem::Other(text.to_owned())]);
     if !node.is_presumed_running() {
         return only("it is lost; bring it back, or take its address out of your DNS records");
     }
@@ -65,11 +65,29 @@ pub fn problems(view: &View, row: &SettingsRow, node: &Node) -> Result<Vec<Strin
 
     let is_current = settings_of(view, row, node)?.as_ref() == Some(&report.settings);
     let has_no_router = report.settings == Settings::default() && !report.problems.is_empty();
-    if is_current || has_no_router { Ok(report.problems) } else { only(STARTING) }
+    if !is_current && !has_no_router {
+        return Ok(vec![Problem::Starting]);
+    }
+    Ok(report.problems.into_iter().map(Problem::Other).collect())
 }
 
-/// The problem of a node that has just become an ingress node, or has just got new settings.
-pub const STARTING: &str = "it has not applied the settings yet";
+/// What is wrong with an ingress node, or what it waits for.
+#[derive(Clone, PartialEq, Eq)]
+pub enum Problem {
+    /// It has just become an ingress node, or has just got new settings. That passes by itself.
+    Starting,
+    /// Anything else, as the text explains.
+    Other(String),
+}
+
+impl std::fmt::Display for Problem {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(match self {
+            Self::Starting => crate::released::STARTING,
+            Self::Other(text) => text,
+        })
+    }
+}
 
 /// The thumbprint with which ingress nodes should answer challenges.
 pub fn thumbprint(view: &View, settings: &SettingsRow) -> Result<String> {

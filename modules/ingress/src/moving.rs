@@ -13,7 +13,7 @@ use palisade_state::{Tx, View};
 
 use crate::{
     addresses::status,
-    members::{self, STARTING},
+    members::{self, Problem},
     records::{BACKENDS, ONLY, REPORTS, SETTINGS, SettingsRow, get},
     reports::Reported,
 };
@@ -150,8 +150,9 @@ enum Verdict {
 fn judge(view: &View, row: &SettingsRow, node: &Node, tests: &[RequiredTest]) -> Result<Verdict> {
     let report = get(&REPORTS, view, node.id.as_str())?.unwrap_or_default();
     if !report.listening || !node.has_current_reports() {
-        let problem =
-            members::problems(view, row, node)?.into_iter().find(|problem| problem != STARTING);
+        let problem = members::problems(view, row, node)?
+            .into_iter()
+            .find(|problem| *problem != Problem::Starting);
         return Ok(match problem {
             Some(why) => Verdict::Fails(format!("{}: {why}", node.name)),
             None => Verdict::Starting,
@@ -178,7 +179,7 @@ fn judge(view: &View, row: &SettingsRow, node: &Node, tests: &[RequiredTest]) ->
 }
 
 /// Why no chosen node can serve yet, as the leaving nodes' problem.
-pub fn obstacle(cx: &Context, view: &View, row: &SettingsRow) -> Result<Option<String>> {
+pub fn obstacle(cx: &Context, view: &View, row: &SettingsRow) -> Result<Option<Problem>> {
     if row.leaving.is_empty() || !row.enabled {
         return Ok(None);
     }
@@ -196,13 +197,13 @@ pub fn obstacle(cx: &Context, view: &View, row: &SettingsRow) -> Result<Option<S
     }
 
     if is_starting {
-        return Ok(Some(STARTING.to_owned()));
+        return Ok(Some(Problem::Starting));
     }
-    Ok(Some(format!("it keeps serving until a chosen node can ({why})")))
+    Ok(Some(Problem::Other(format!("it keeps serving until a chosen node can ({why})"))))
 }
 
 /// Why the leaving nodes must keep serving: an [`obstacle`], or a public address that has not followed yet.
-pub fn delay(cx: &Context, view: &View, row: &SettingsRow) -> Result<Option<String>> {
+pub fn delay(cx: &Context, view: &View, row: &SettingsRow) -> Result<Option<Problem>> {
     if let Some(why) = obstacle(cx, view, row)? {
         return Ok(Some(why));
     }
@@ -210,7 +211,11 @@ pub fn delay(cx: &Context, view: &View, row: &SettingsRow) -> Result<Option<Stri
         if row.enabled && status::is_on(view, node)? {
             let stuck = "it keeps serving until the public address can move; see `palisade ingress addresses`";
             let is_moving = status::awaited(cx, view, node)?.is_some();
-            return Ok(Some(if is_moving { STARTING } else { stuck }.to_owned()));
+            return Ok(Some(if is_moving {
+                Problem::Starting
+            } else {
+                Problem::Other(stuck.to_owned())
+            }));
         }
     }
     Ok(None)

@@ -25,10 +25,17 @@ pub fn issuer_name(issuer: &str) -> &str {
     issuer.strip_prefix("https://").and_then(|rest| rest.split('/').next()).unwrap_or(issuer)
 }
 
-/// `up` waits while this is all that is wrong with a route.
+/// A CLI before 0.7.0 looks for these words, and waits while they are all that is wrong with a route.
 const ORDERING: &str = palisade_contract::released_text::CERTIFICATE_IS_ORDERED;
 const STILL_PLAIN: &str = "it is still served over plain HTTP";
 const RETIRING: &str = "the uploaded certificate is served until it has a successor";
+
+/// Whether the first certificate of a name is on its way, and no attempt has failed.
+fn is_being_ordered(settings: &SettingsRow, name: &str, row: &CertificateRow) -> bool {
+    row.failure.is_none()
+        && row.issued.is_none()
+        && certificates::issuer_for(settings, name).is_some()
+}
 
 /// What is wrong with the certificate of a name, or what it waits for. Empty if nothing.
 pub fn certificate_problem(
@@ -52,7 +59,7 @@ pub fn certificate_problem(
         (None, Some(_)) if has_expired => format!("its certificate has expired; {upload}"),
         (None, Some(_)) if row.retiring => RETIRING.to_owned(),
         (None, Some(_)) => String::new(),
-        (None, None) if certificates::issuer_for(settings, name).is_some() => ORDERING.to_owned(),
+        (None, None) if is_being_ordered(settings, name, row) => ORDERING.to_owned(),
         (None, None) if name.starts_with("*.") => {
             format!("it has no wildcard certificate; {upload}, or see `palisade ingress set-dns`")
         }
@@ -112,14 +119,15 @@ impl<'a> Reader<'a> {
         Ok(own)
     }
 
-    /// Counts the targets of all versions of a route, and returns what is wrong with them.
+    /// Counts the targets of all versions of a route, and returns what is wrong with them, and whether one of those
+    /// problems is that the route is still served over plain HTTP.
     fn count_targets(
         &self,
         (key, row): (&str, &BackendRow),
         entry: &RouteEntry,
         protection: Option<ProtectionRow>,
         status: &mut RouteStatus,
-    ) -> Vec<String> {
+    ) -> (Vec<String>, bool) {
         let mut wanted = to_route(entry);
         let mut outdated = 0;
         let mut is_plain = false;
@@ -176,7 +184,7 @@ impl<'a> Reader<'a> {
             let all = status.targets;
             problems.push(format!("{outdated} of {all} targets keep an earlier version's settings until they are updated"));
         }
-        problems
+        (problems, is_plain)
     }
 
     pub fn route(&self, tenant: &str, workload: &str, route: &RouteEntry) -> Result<RouteStatus> {
@@ -185,7 +193,7 @@ impl<'a> Reader<'a> {
         let backend = get(&BACKENDS, self.view, &scoped(tenant, workload))?.unwrap_or_default();
         let protection =
             get(&PROTECTIONS, self.view, &route.address())?.filter(|row| row.tenant == tenant);
-        let troubles = self.count_targets(
+        let (troubles, is_plain) = self.count_targets(
             (&scoped(tenant, workload), &backend),
             route,
             protection,
@@ -193,11 +201,13 @@ impl<'a> Reader<'a> {
         );
 
         let mut problems = vec![self.blocker.to_owned()];
+        let mut is_ordering = false;
         if route.has_tls() {
             let (host, wall_ms) = (route.host(), self.view.clock().wall_ms);
             let row = self.certificate(&host)?;
             if self.blocker.is_empty() {
                 problems.push(certificate_problem(&self.settings, &host, &row, wall_ms));
+                is_ordering = is_being_ordered(&self.settings, &host, &row);
             }
             if let Some(issued) = row.issued {
                 issuer_name(&issued.issuer).clone_into(&mut status.certificate);
@@ -223,8 +233,10 @@ impl<'a> Reader<'a> {
         }
 
         problems.retain(|problem| !problem.is_empty());
-        if problems == [ORDERING, STILL_PLAIN] {
-            problems.pop();
+        // Plain HTTP ends by itself when the certificate arrives, so it does not count as a second problem.
+        status.awaits_certificate = is_ordering && problems.len() == 1 + usize::from(is_plain);
+        if status.awaits_certificate {
+            problems.truncate(1);
         }
         status.problem = problems.join("; ");
         Ok(status)

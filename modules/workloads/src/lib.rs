@@ -83,10 +83,11 @@ use palisade_contract::{
 use palisade_state::{Declared, Tx, View, past::Kept};
 
 pub use failover::{residents::Residents, standby_status};
-pub use methods::{Plan, Start};
+pub use methods::{Start, WarningCode, WorkloadPlan};
+pub use moves::has_only_image_data;
 pub use records::{Halt, NODES_KIND, Origin, Phase, RECONCILE_KIND, Revert, TIMER_KIND};
 #[expect(deprecated, reason = "released names")]
-pub use released::{Applied, VolumeRecord, WorkloadRecord, tasks};
+pub use released::{Applied, Plan, VolumeRecord, WorkloadRecord, tasks};
 pub use removal::{refuse_protected_volumes, volumes_lost_with};
 pub use status::{
     WorkloadStatus,

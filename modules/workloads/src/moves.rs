@@ -11,7 +11,7 @@ use crate::{
     plan::reach::{self, Doubt},
     plan::{
         Cluster,
-        moves::{Budget, Next, anchor},
+        moves::{Anchor, Budget, Next, anchor},
         trial,
     },
     records::{INSTANCES, InstanceRow, RECONCILE_KIND, Rows, WORKLOADS, WorkloadRow},
@@ -36,6 +36,17 @@ impl Service {
         let rows = self.0.of_workload(&cluster.view, id)?;
         Ok(Some((cluster.sized(&workload.value, rows.values())?, rows)))
     }
+}
+
+/// Whether the data in its image's `VOLUME` is all that keeps an instance on its node.
+///
+/// # Errors
+/// A record cannot be read.
+pub fn has_only_image_data(cx: &Context, view: &View, instance: &InstanceId) -> Result<bool> {
+    let row = INSTANCES.get(view, &instance.key())?.map(|row| row.value);
+    let Some(row) = row.filter(|row| row.is_live()) else { return Ok(false) };
+    let Some(workload) = WORKLOADS.get(view, &row.workload.key())? else { return Ok(false) };
+    Ok(anchor(&Snapshot::new(cx, view), &workload.value, &row)? == Some(Anchor::ImageData))
 }
 
 fn set(tx: &mut Tx, instance: &InstanceId, moving: Option<Move>) -> Result<()> {
@@ -112,7 +123,7 @@ impl Mover for Service {
         };
 
         if let Some(anchor) = anchor(&cluster, &workload, &row)? {
-            return Ok(Some(Blocker::Volume(anchor)));
+            return Ok(Some(anchor.into()));
         }
         if let Some(job) = &row.lease {
             return Ok(Some(Blocker::Job(job.clone())));

@@ -6,19 +6,20 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use palisade_contract::{
-    Check, Context, InstanceId, NodeId, Problems, Result, SecretRef, WorkloadId,
+    Check, Context, InstanceId, MethodContext, NodeId, Problems, Result, SecretRef, WorkloadId,
     instance_options::PullPolicy,
     node::{HealthCheck, RestartPolicy, Wanted},
-    ports::PortRequest,
+    ports::{Misfit, PortRequest},
 };
-use palisade_state::View;
+use palisade_state::{Tx, View};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use crate::{
+    apps::{Current, Desired, start_removal},
     directory::{Member, PublishedWorkload, ResidentGroup, WorkloadDirectory},
-    methods::Plan,
+    methods::{Start, WorkloadPlan},
     spec::*,
     status::WorkloadStatus,
     versions::Change,
@@ -275,6 +276,55 @@ pub struct Applied {
     pub workload: WorkloadRecord,
     pub change: Change,
     pub plan: Plan,
+}
+
+#[deprecated(note = "use WorkloadPlan")]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, JsonSchema)]
+#[schemars(rename = "WorkloadPlan")]
+pub struct Plan {
+    pub stay: Vec<String>,
+    pub restart: Vec<String>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub resize: Vec<String>,
+    pub halt: Vec<String>,
+    pub resume: Vec<String>,
+    pub start: Vec<Start>,
+    pub replace: Vec<String>,
+    pub stop: Vec<String>,
+    pub misfits: Vec<Misfit>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub warnings: Vec<String>,
+}
+
+impl From<WorkloadPlan> for Plan {
+    fn from(plan: WorkloadPlan) -> Self {
+        let WorkloadPlan {
+            stay,
+            restart,
+            resize,
+            halt,
+            resume,
+            start,
+            replace,
+            stop,
+            misfits,
+            warnings,
+        } = plan;
+        let warnings = warnings.into_texts();
+        Self { stay, restart, resize, halt, resume, start, replace, stop, misfits, warnings }
+    }
+}
+
+impl Desired {
+    #[deprecated(note = "use Desired::deploy")]
+    pub fn apply(&self, cx: &MethodContext, tx: &mut Tx, assumed: &[String]) -> Result<Plan> {
+        Ok(self.deploy(cx, tx, assumed)?.into())
+    }
+}
+
+#[deprecated(note = "use apps::start_removal")]
+pub fn remove(cx: &MethodContext, tx: &mut Tx, current: &Current) -> Result<Plan> {
+    Ok(start_removal(cx, tx, current)?.into())
 }
 
 #[deprecated(note = "use PublishedWorkload")]

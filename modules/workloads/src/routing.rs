@@ -136,6 +136,9 @@ pub struct RouteStatus {
     /// The secret of its `basicAuth`, while an ingress node may still accept that secret's earlier passwords.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub unconfirmed_secret: Option<String>,
+    /// Present if its only problem is that its first certificate is being ordered.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub awaits_certificate: bool,
 }
 
 /// A workload, and the instances that matter to the ingress.

@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use crate::{
     records::{
         AUTOSCALE_KIND, AUTOSCALING, BY_WORKLOAD, INSTANCES, InstanceRow, RECONCILE_KIND, Revert,
-        RolloutRow, VERSIONS, VersionRow, WORKLOADS, WorkloadRow, version_key,
+        RolloutRow, VERSIONS, VersionReason, VersionRow, WORKLOADS, WorkloadRow, version_key,
     },
     spec::{RouteEntry, WorkloadSpec},
 };
@@ -39,8 +39,8 @@ pub enum Change {
 /// Why a workload gets a new version.
 #[derive(Clone, Debug)]
 pub enum Cause {
-    /// A user changed the spec with the named method.
-    Edit(&'static str),
+    /// A user changed the spec with the method that the reason names.
+    Edit(VersionReason),
     /// A user resumed a halted rollout.
     Retry,
     /// A user rolled back to this version.
@@ -50,19 +50,14 @@ pub enum Cause {
 }
 
 impl Cause {
-    fn reason(&self) -> String {
+    fn reason(&self) -> VersionReason {
         match self {
-            Self::Edit(method) => (*method).to_owned(),
-            Self::Retry => "resume".to_owned(),
-            Self::Rollback(version) => format!("rollback to {version}"),
-            Self::Revert(revert) => format!("autoRevert to {}", revert.to),
+            Self::Edit(reason) => *reason,
+            Self::Retry => VersionReason::Resume,
+            Self::Rollback(to) => VersionReason::Rollback { to: *to },
+            Self::Revert(revert) => VersionReason::AutoRevert { to: revert.to },
         }
     }
-}
-
-/// The version that a rollback has restored, if this version is one.
-pub(crate) fn rollback_target(version: &VersionRow) -> Option<u64> {
-    version.reason.strip_prefix("rollback to ")?.parse().ok()
 }
 
 /// One version, if it is still kept.
@@ -235,7 +230,7 @@ fn changed_fields(before: &WorkloadSpec, after: &WorkloadSpec) -> Vec<String> {
 /// # Errors
 /// A record cannot be written.
 pub fn first(tx: &mut Tx, workload: &WorkloadRow, by: &str) -> Result<()> {
-    put(tx, workload, "apply", by, None, String::new())?;
+    put(tx, workload, VersionReason::Apply, by, None, String::new())?;
     store(tx, workload, Change::Created, ("apply", by), &[])
 }
 
@@ -289,8 +284,9 @@ pub fn advance(
     };
 
     let started = if keeps_template { None } else { rollout.clone() };
-    put(tx, &after, &reason, by, started, digest)?;
-    store(tx, &after, Change::Updated, (&reason, by), &changed_fields(&before.spec, &after.spec))?;
+    put(tx, &after, reason, by, started, digest)?;
+    let changed = changed_fields(&before.spec, &after.spec);
+    store(tx, &after, Change::Updated, (&reason.to_string(), by), &changed)?;
     trim(tx, &after, rollout.as_ref().and_then(|rollout| rollout.fallback), rows)?;
     Ok((after, rollout))
 }
@@ -372,7 +368,7 @@ fn start(
 fn put(
     tx: &mut Tx,
     workload: &WorkloadRow,
-    reason: &str,
+    reason: VersionReason,
     by: &str,
     rollout: Option<RolloutRow>,
     image_digest: String,
@@ -382,7 +378,8 @@ fn put(
     let version = VersionRow {
         image_digest: chosen.cloned().unwrap_or(image_digest),
         spec: workload.spec.clone(),
-        reason: reason.to_owned(),
+        reason_text: reason.to_string(),
+        reason_code: Some(reason),
         by: by.to_owned(),
         at_ms: workload.updated_at_ms,
         rollout,

@@ -60,8 +60,7 @@ pub fn applied(data: &Value) -> String {
         "(control plane)" => "The control plane",
         by => by,
     };
-    let reason = text(data, "reason");
-    match reason.split_once(" to ").unwrap_or((reason, "")) {
+    match crate::released_text::applied_reason(text(data, "reason")) {
         _ if text(data, "change") == "created" => format!("{by} created {name}"),
         ("scale", _) if is_in_app => format!("{by} scaled {name} to {count}"),
         ("scale", _) => format!("{by} scaled {name} to {count} ({version})"),
@@ -69,7 +68,7 @@ pub fn applied(data: &Value) -> String {
         ("stop", _) => format!("{by} stopped {name}"),
         ("restart", _) => format!("{by} restarted {name}"),
         ("remove", _) => format!("{by} asked to remove {name}"),
-        ("tenant deleted", _) => format!("The deletion of its tenant began to remove {name}"),
+        ("tenantDeleted", _) => format!("The deletion of its tenant began to remove {name}"),
         ("resume", _) => format!("{by} retried the halted rollout as {version}"),
         ("rollback" | "autoRevert", _) if is_in_app => {
             format!("{by} rolled {name} back to {version}")

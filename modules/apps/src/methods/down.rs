@@ -2,9 +2,9 @@
 
 use palisade_contract::{Check, MethodContext, Resource, Result};
 use palisade_jobs::Jobs;
-use palisade_plan::{instance::IMAGE_VOLUME_TEXT, volume_names};
+use palisade_plan::volume_names;
 use palisade_state::{Tx, View};
-use palisade_workloads::{VolumeStatus, apps};
+use palisade_workloads::{VolumeStatus, WarningCode, apps};
 use schemars::JsonSchema;
 use serde::Deserialize;
 
@@ -46,10 +46,9 @@ pub fn down(cx: &MethodContext, tx: &mut Tx, input: RemoveApp) -> Result<Changed
     let removed = removals(tx, &row, &[])?;
     let lost = effects::lost_by_removal(&cx.context, &view, &removed)?;
     for (mut member, workload) in removed {
-        member.plan = match workload {
-            Some(workload) => Some(apps::remove(&without_if_match(cx), &mut trial, &workload)?),
-            None => None,
-        };
+        if let Some(workload) = workload {
+            member.plan = Some(apps::start_removal(&without_if_match(cx), &mut trial, &workload)?);
+        }
         members.push(member);
     }
 
@@ -146,7 +145,7 @@ fn omit_warnings_of_deleted_data(members: &mut [MemberChange]) {
     );
     for member in members.iter_mut().filter(|member| owners.contains(&member.name)) {
         if let Some(plan) = &mut member.plan {
-            plan.warnings.retain(|warning| !warning.contains(IMAGE_VOLUME_TEXT));
+            plan.omit_warnings(WarningCode::LeavesImageData);
         }
     }
 }

@@ -220,6 +220,7 @@ pub(super) fn summary(
             service: service.clone(),
             url: route.url.clone(),
             problem: route.problem.clone(),
+            awaits_certificate: route.awaits_certificate,
         }));
         workloads.push(workload);
     }

@@ -6,7 +6,7 @@ use palisade_contract::{
     verdict::{Goal, NETWORK_PATIENCE_MS, Reason, State, Verdict},
 };
 use palisade_jobs::{Outcome, Step};
-use palisade_plan::{container::HOOK_RUNNING, released_text::Remarks};
+use palisade_plan::container::HOOK_RUNNING;
 use palisade_state::Tx;
 use palisade_workloads::{InstanceRecord, RolloutState, apps, verdict::Facts};
 use serde::{Deserialize, Serialize};
@@ -136,22 +136,27 @@ fn has_taken_over(step: &Step<'_>, tx: &Tx, facts: &Facts, verdict: &Verdict) ->
         return Ok(false);
     }
 
-    Ok(instances(step, tx, facts)?.iter().all(has_started))
+    for instance in instances(step, tx, facts)? {
+        if !has_started(tx, &instance)? {
+            return Ok(false);
+        }
+    }
+    Ok(true)
 }
 
 /// Whether its own program has run, and its hooks have succeeded. Agents also report an exit for a start that failed.
-fn has_started(instance: &InstanceRecord) -> bool {
+fn has_started(tx: &Tx, instance: &InstanceRecord) -> Result<bool> {
     let status = &instance.status;
-    match status.phase {
+    Ok(match status.phase {
         InstancePhase::Starting => status.pid.is_some() && status.code != HOOK_RUNNING,
         InstancePhase::Healthy | InstancePhase::Unhealthy | InstancePhase::Exited => true,
         InstancePhase::Failed | InstancePhase::CrashLoop => {
             status.last_exit.is_some()
                 && PROGRAM_ENDED.contains(&status.code.as_str())
-                && Remarks::parse(&status.code, &status.message).init_task.is_none()
+                && !apps::awaits_init_task(tx.view(), &instance.id)?
         }
         _ => false,
-    }
+    })
 }
 
 /// Whether an instance has failed its health check. A rollout judges its own instances, and has another reason.

@@ -115,7 +115,7 @@ pub fn write(
         running.authorize(&caller, tx, &MemberChange::new(member, change))?;
         desired.origin.deploy = Some(running.deploy.version);
         desired.origin.commit = running.deploy.commit.as_ref().map(Commit::abbreviated);
-        desired.apply(&caller, tx, &[]).map_err(with_problems)?;
+        desired.deploy(&caller, tx, &[]).map_err(with_problems)?;
     }
     Ok(change)
 }
@@ -167,7 +167,7 @@ pub fn begin_removal(
     let (caller, name) = (running.caller(step, tx)?, workload.spec.name.clone());
     let member = Member { kind: Kind::Workload, service: String::new(), name, image: None };
     running.authorize(&caller, tx, &MemberChange::new(&member, Change::Removed))?;
-    apps::remove(&caller, tx, workload)?;
+    apps::start_removal(&caller, tx, workload)?;
 
     let seen = apps::observe(step.cx, tx.view(), step.tenant, &member.name)?;
     let removed = Action::Removed(Removed {

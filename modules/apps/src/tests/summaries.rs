@@ -1,5 +1,6 @@
 //! What a deploy says that it changes.
 
+use palisade_state::Table;
 use serde_json::{Value, json};
 
 use super::world::{World, spec};
@@ -42,12 +43,33 @@ fn a_deploy_names_its_image_variables_and_routes_but_no_value() {
 
 #[test]
 fn a_deploy_names_the_edits_that_it_undoes_but_not_its_authors_own_deploys() {
+    check_undone_edits(|_| {});
+}
+
+#[test]
+fn the_edits_are_also_found_in_the_versions_of_0_6_0() {
+    const VERSIONS: Table<String, Value> = Table::new("workload_versions", &[]);
+    check_undone_edits(|world| {
+        world.bench.commit(|tx| {
+            for found in VERSIONS.behind(&tx.view().clone(), "") {
+                let (key, mut row) = found?;
+                assert!(row.value.as_object_mut().unwrap().remove("reasonCode").is_some());
+                tx.put(&VERSIONS, &key, &row.value)?;
+            }
+            Ok(())
+        });
+    });
+}
+
+fn check_undone_edits(before_deploy: impl Fn(&World)) {
     let world = World::new();
     let with_mode = |mode: &str| site("web", "web:1", &json!({ "MODE": mode }), "a.test");
     world.up(with_mode("plain"));
     world.up(with_mode("debug"));
     world.pass(10);
     world.run("workloads.scale", json!({"workload": "shop-web", "count": 2}));
+
+    before_deploy(&world);
 
     let by = world.app()["deploy"]["createdBy"].take();
     let undone = format!("undoes a change by {}: count", by.as_str().unwrap());

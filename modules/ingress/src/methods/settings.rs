@@ -93,6 +93,9 @@ struct IngressNode {
     connected: bool,
     /// What is wrong with it.
     problems: Vec<String>,
+    /// Present if its only problem is that it has not applied the settings yet.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    starting: bool,
 }
 
 /// The certificate of the local CA.
@@ -284,7 +287,7 @@ fn record(cx: &Context, view: &View, row: SettingsRow, revision: u64) -> Result<
     for node in members::selected(cx, view, &row)? {
         let connected = node.can_be_asked();
         let problems = if row.leaving.contains(node.id.as_str()) && connected {
-            vec![obstacle.as_deref().unwrap_or(members::STARTING).to_owned()]
+            vec![obstacle.clone().unwrap_or(members::Problem::Starting)]
         } else {
             members::problems(view, &row, &node)?
         };
@@ -292,7 +295,8 @@ fn record(cx: &Context, view: &View, row: SettingsRow, revision: u64) -> Result<
             name: node.name,
             address: node.facts.address,
             connected,
-            problems,
+            starting: problems == [members::Problem::Starting],
+            problems: problems.iter().map(ToString::to_string).collect(),
         });
     }
     nodes.sort_by(|a, b| a.name.cmp(&b.name));

@@ -30,6 +30,19 @@ fn the_local_ca_issues_once_and_again_on_request() {
 }
 
 #[test]
+fn a_route_says_that_it_only_waits_for_its_first_certificate() {
+    let world = World::with_ingress(json!({}));
+    world.apply("web", &json!({"routes": [{"host": "web.localhost"}]})).unwrap();
+    assert_eq!(world.route("web").get("awaitsCertificate"), None);
+
+    let name = "web.localhost".to_owned();
+    world.bench.commit(|tx| Ok(tx.delete(&crate::records::CERTIFICATES, &name)?));
+    let workload = world.bench.call("workloads.get", json!({"workload": "web"})).unwrap();
+    assert_eq!(workload["routes"][0]["problem"], "its certificate is being ordered");
+    assert_eq!(workload["routes"][0]["awaitsCertificate"], true);
+}
+
+#[test]
 fn an_uploaded_wildcard_replaces_automatic_certificates_until_it_is_removed() {
     let world = World::with_ingress(json!({"localCa": true}));
     world.apply("web", &json!({"routes": [{"host": "shop.a.test"}]})).unwrap();

@@ -41,12 +41,12 @@ fn only_ingress_nodes_get_routes_and_a_change_of_routes_replaces_no_instance() {
 #[test]
 fn a_node_is_not_called_ready_before_it_has_applied_new_settings() {
     let world = World::with_ingress(json!({}));
-    let problems =
-        || world.bench.call("ingress.get", json!({})).unwrap()["nodes"][0]["problems"].clone();
+    let node = || world.bench.call("ingress.get", json!({})).unwrap()["nodes"][0].take();
     world.bench.call("ingress.enable", json!({"httpPort": 8080})).unwrap();
-    assert_eq!(problems(), json!([crate::members::STARTING]));
+    assert_eq!(node()["problems"], json!(["it has not applied the settings yet"]));
+    assert_eq!(node()["starting"], true);
     world.settle();
-    assert_eq!(problems(), json!([]));
+    assert_eq!((&node()["problems"], node().get("starting")), (&json!([]), None));
 }
 
 #[test]

@@ -12,12 +12,12 @@ use serde_json::Value;
 use crate::{
     lookup::instances_of,
     methods::{
-        OneWorkload, Plan,
+        OneWorkload, WorkloadPlan,
         apply::{self, Submitted},
         change,
     },
     plan::quota::Usage,
-    records::{Origin, WORKLOADS, WorkloadRow},
+    records::{Origin, VersionReason, WORKLOADS, WorkloadRow},
     routing::Routing,
     snapshot::Snapshot,
     spec::{RouteEntry, WorkloadSpec},
@@ -98,10 +98,15 @@ impl Desired {
 
     /// Applies it with the checks of `workloads.apply`, and tries a halted rollout again. The secrets named in `assumed`
     /// need not exist.
-    pub fn apply(&self, cx: &MethodContext, tx: &mut Tx, assumed: &[String]) -> Result<Plan> {
+    pub fn deploy(
+        &self,
+        cx: &MethodContext,
+        tx: &mut Tx,
+        assumed: &[String],
+    ) -> Result<WorkloadPlan> {
         let before = current(tx, &self.spec.tenant, &self.spec.name)?;
         let is_retry = before.is_some_and(|old| old.is_halted && old.spec.same_process(&self.spec));
-        let cause = if is_retry { Cause::Retry } else { Cause::Edit("up") };
+        let cause = if is_retry { Cause::Retry } else { Cause::Edit(VersionReason::Up) };
         let submitted = Submitted { spec: self.spec.clone(), has_count: self.has_count };
         Ok(apply::apply_as(cx, tx, submitted, cause, Some(self.origin.clone()), assumed)?.plan)
     }
@@ -162,7 +167,7 @@ impl Desired {
 }
 
 /// Starts the removal of a workload, as `workloads.remove` does.
-pub fn remove(cx: &MethodContext, tx: &mut Tx, current: &Current) -> Result<Plan> {
+pub fn start_removal(cx: &MethodContext, tx: &mut Tx, current: &Current) -> Result<WorkloadPlan> {
     let tenant = Some(current.spec.tenant.clone());
     Ok(change::remove(cx, tx, OneWorkload { workload: current.id.key(), tenant })?.plan)
 }

@@ -7,7 +7,11 @@ use palisade_state::View;
 use serde_json::{Value, json};
 
 use super::Current;
-use crate::{records::VersionRow, spec::WorkloadSpec, versions};
+use crate::{
+    records::{VersionReason, VersionRow},
+    spec::WorkloadSpec,
+    versions,
+};
 
 /// By author, the fields that `wanted` sets back to what they were before that author's edit. The earlier deploys of
 /// `deployer` do not count.
@@ -42,9 +46,10 @@ pub fn undone_edits(
 
 /// Whether a version comes from another user's deploy, or from a change of this workload alone.
 fn is_foreign_edit(version: &VersionRow, deployer: &str) -> bool {
-    match version.reason.as_str() {
-        "up" => version.by != deployer,
-        "apply" | "scale" | "start" | "stop" => true,
+    use VersionReason::{Apply, Scale, Start, Stop, Up};
+    match version.reason() {
+        Up => version.by != deployer,
+        Apply | Scale | Start | Stop => true,
         _ => false,
     }
 }

@@ -15,10 +15,10 @@ mod tags;
 pub mod take_over;
 mod volumes;
 
-pub use change::{Current, Desired, current, forget, release_routes, remove};
+pub use change::{Current, Desired, current, forget, release_routes, start_removal};
 pub use edits::undone_edits;
 pub use hosts::hosts_outside;
-pub use observe::{Observed, Trouble, instances, observe, with_origins};
+pub use observe::{Observed, Trouble, awaits_init_task, instances, observe, with_origins};
 pub use pull::pull;
 pub use restarts::limits_restarts;
 pub use run::{delete_own_volumes, one_off, one_off_from};
@@ -29,6 +29,8 @@ pub use crate::methods::{
     take_back::{Deployed, Standing, recreate},
     undo::{Recovery, recovery},
 };
+#[expect(deprecated, reason = "a released name")]
+pub use crate::released::remove;
 pub use crate::{
     failover::admit::admit_shared_failover, membership::Apps, removal::spec_needs,
     secrets::assuming,

@@ -1,6 +1,6 @@
 //! The state of an app's workload, for its deploy and its record.
 
-use palisade_contract::{Context, Result, WorkloadId, node::InstancePhase};
+use palisade_contract::{Context, InstanceId, Result, WorkloadId, node::InstancePhase};
 use palisade_state::View;
 
 use crate::{
@@ -156,4 +156,10 @@ pub fn instances(
 pub fn with_origins(view: &View, instances: Vec<InstanceRecord>) -> Result<Vec<InstanceResponse>> {
     let mut origins = OriginReader::default();
     instances.into_iter().map(|instance| origins.add_to(view, instance)).collect()
+}
+
+/// Whether the main task of an instance still waits for one of its init tasks.
+pub fn awaits_init_task(view: &View, instance: &InstanceId) -> Result<bool> {
+    let row = INSTANCES.get(view, &instance.key())?;
+    Ok(row.is_some_and(|row| row.value.seen.remarks().init_task.is_some()))
 }

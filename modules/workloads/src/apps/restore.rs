@@ -10,7 +10,7 @@ use palisade_state::{Tx, View};
 use super::Current;
 use crate::{
     lookup::instances_of,
-    records::RolloutRow,
+    records::{RolloutRow, VersionReason},
     store::invalidate_all,
     tenancy,
     versions::{self, Cause},
@@ -24,7 +24,11 @@ impl Current {
         }
         let mut spec = self.spec.clone();
         spec.wanted = wanted;
-        let cause = Cause::Edit(if wanted == Wanted::Up { "start" } else { "stop" });
+        let cause = Cause::Edit(if wanted == Wanted::Up {
+            VersionReason::Start
+        } else {
+            VersionReason::Stop
+        });
 
         let rows = instances_of(tx.view(), &self.id)?;
         let (after, _) = versions::advance(tx, &self.row, &rows, spec, (cause, by))?;

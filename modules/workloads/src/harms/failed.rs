@@ -7,7 +7,7 @@ use palisade_contract::{
 use palisade_state::{Changes, Tx};
 
 use crate::{
-    records::{VERSIONS, WORKLOADS, version_key},
+    records::{VERSIONS, VersionReason, WORKLOADS, version_key},
     versions,
 };
 
@@ -23,7 +23,9 @@ pub(super) fn targets(cx: &Context, tx: &mut Tx, changes: &Changes) -> Result<Ve
             continue;
         };
         let newest = tx.get(&VERSIONS, &version_key(&after.id, after.version))?;
-        let Some(target) = newest.as_ref().and_then(versions::rollback_target) else { continue };
+        let Some(VersionReason::Rollback { to: target }) = newest.map(|row| row.reason()) else {
+            continue;
+        };
 
         let rollout = versions::get(tx.view(), &after.id, target)?.and_then(|row| row.rollout);
         if rollout.is_some_and(|rollout| !rollout.complete) {

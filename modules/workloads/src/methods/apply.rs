@@ -10,12 +10,14 @@ use schemars::{JsonSchema, Schema, SchemaGenerator};
 use serde::{Deserialize, Deserializer, Serialize, de};
 use serde_json::Value;
 
-use super::plan::{self, Plan};
+use super::plan::{self, WorkloadPlan};
 use crate::{
     failover,
     lookup::{self, instances_of},
     membership,
-    records::{BY_NAME, InstanceRow, Origin, Origins, RolloutRow, WORKLOADS, WorkloadRow},
+    records::{
+        BY_NAME, InstanceRow, Origin, Origins, RolloutRow, VersionReason, WORKLOADS, WorkloadRow,
+    },
     secrets,
     snapshot::Snapshot,
     spec::{DOCKER, WorkloadSpec},
@@ -36,7 +38,7 @@ pub struct ChangeResponse {
     /// The effect of the call on the workload.
     pub change: Change,
     /// The effect on the workload's instances.
-    pub plan: Plan,
+    pub plan: WorkloadPlan,
 }
 
 /// Input of `workloads.apply`: a spec, and whether it names a count.
@@ -80,8 +82,8 @@ pub(super) fn apply(cx: &MethodContext, tx: &mut Tx, input: Submitted) -> Result
     let before = find(tx, &input.spec.tenant, &input.spec.name)?.map(|row| row.value.spec);
     membership::check_unchanged(&cx.context, tx, before.as_ref(), &input.spec)?;
     let warnings = crate::routing::warnings(&cx.context, tx.view(), &[&input.spec])?;
-    let mut response = apply_as(cx, tx, input, Cause::Edit("apply"), None, &[])?;
-    response.plan.warnings.extend(warnings);
+    let mut response = apply_as(cx, tx, input, Cause::Edit(VersionReason::Apply), None, &[])?;
+    response.plan.warnings.add_others(warnings);
     Ok(response)
 }
 
@@ -286,7 +288,7 @@ pub(super) fn answer(
     let after = &Snapshot::new(&cx.context, tx.view()).sized(after, rows)?;
     let mut plan = plan::of(cx, tx.view(), before, (after, rollout), rows)?;
     if before.is_none_or(|before| before.spec.failover != after.spec.failover) {
-        plan.warnings.extend(failover::conversion::warning(tx.view(), &after.spec)?);
+        plan.warnings.add_others(failover::conversion::warning(tx.view(), &after.spec)?);
     }
 
     let workload =

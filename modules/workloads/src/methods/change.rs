@@ -9,7 +9,7 @@ use super::{
 };
 use crate::{
     lookup::instances_of,
-    records::WorkloadRow,
+    records::{VersionReason, WorkloadRow},
     revive,
     store::invalidate_all,
     versions::{Cause, Change, store},
@@ -35,7 +35,7 @@ pub(super) fn scale(cx: &MethodContext, tx: &mut Tx, input: Scale) -> Result<Cha
     }
 
     spec.count = input.count;
-    accept(cx, tx, &found, spec, Cause::Edit("scale"))
+    accept(cx, tx, &found, spec, Cause::Edit(VersionReason::Scale))
 }
 
 pub(super) fn start(
@@ -45,7 +45,8 @@ pub(super) fn start(
 ) -> Result<ChangeResponse> {
     let StartWorkload { workload, tenant, revive } = input;
     let before = named(tx, &workload, tenant.as_ref())?.value;
-    let mut response = want(cx, tx, &OneWorkload { workload, tenant }, Wanted::Up, "start")?;
+    let mut response =
+        want(cx, tx, &OneWorkload { workload, tenant }, Wanted::Up, VersionReason::Start)?;
     if revive && revive::instances(&cx.context, tx, &before, |_| true)? {
         response.change = Change::Updated;
     }
@@ -53,7 +54,7 @@ pub(super) fn start(
 }
 
 pub(super) fn stop(cx: &MethodContext, tx: &mut Tx, input: OneWorkload) -> Result<ChangeResponse> {
-    want(cx, tx, &input, Wanted::Offline, "stop")
+    want(cx, tx, &input, Wanted::Offline, VersionReason::Stop)
 }
 
 fn want(
@@ -61,7 +62,7 @@ fn want(
     tx: &mut Tx,
     input: &OneWorkload,
     wanted: Wanted,
-    reason: &'static str,
+    reason: VersionReason,
 ) -> Result<ChangeResponse> {
     let found = named(tx, &input.workload, input.tenant.as_ref())?;
     let mut spec = found.value.spec.clone();

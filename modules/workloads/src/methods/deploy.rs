@@ -23,7 +23,7 @@ use crate::{
     effects,
     lookup::{self, instances_of},
     ops::templates::{self, Chain},
-    records::{RolloutRow, WORKLOADS, WorkloadRow},
+    records::{RolloutRow, VersionReason, WORKLOADS, WorkloadRow},
     spec::WorkloadSpec,
     verdict::Facts,
     versions,
@@ -120,7 +120,7 @@ impl Deploy {
         for later in version + 1..=now.version {
             // A spec without a count keeps the current one, so it does not undo a scale.
             let row = versions::get(tx.view(), &now.id, later)?;
-            if self.has_count || row.is_none_or(|row| row.reason != "scale") {
+            if self.has_count || row.is_none_or(|row| row.reason() != VersionReason::Scale) {
                 return Ok(true);
             }
         }

@@ -12,6 +12,7 @@ mod signal;
 pub(crate) mod take_back;
 pub(crate) mod undo;
 mod verdict;
+mod warnings;
 
 use palisade_contract::{Check, Method, Problems, Verb, Watched};
 use schemars::JsonSchema;
@@ -19,8 +20,9 @@ use serde::Deserialize;
 
 use crate::{lookup::resource, spec::COUNT_MAX};
 
-pub use plan::{Plan, Start};
+pub use plan::{Start, WorkloadPlan};
 pub(crate) use signal::{grace_kind, kind as signal_kind};
+pub use warnings::WarningCode;
 
 /// Identifies a workload.
 #[derive(Clone, Debug, Deserialize, JsonSchema)]

@@ -3,13 +3,19 @@
 use std::collections::BTreeSet;
 
 use palisade_capacity::service::{Pools, Rules};
-use palisade_contract::{InstanceId, MethodContext, Result, node::Wanted, ports::Misfit};
+use palisade_contract::{
+    InstanceId, MethodContext, Result,
+    node::Wanted,
+    ports::Misfit,
+    released_text::{discards_files, plugin_not_asked, unmounts_volume},
+};
 use palisade_instances::volumes;
 use palisade_scheduler::placement::cpumem;
 use palisade_state::View;
 use schemars::JsonSchema;
 use serde::Serialize;
 
+use super::warnings::{WarningCode, Warnings};
 use crate::{
     plan::{
         Cluster,
@@ -30,8 +36,8 @@ const EXPLAINED_MAX: usize = 20;
 /// The effect of a change on a workload's instances, listed by name.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
-#[schemars(rename = "WorkloadPlan")]
-pub struct Plan {
+#[non_exhaustive]
+pub struct WorkloadPlan {
     /// Instances that are unchanged.
     pub stay: Vec<String>,
     /// Instances that are restarted in place.
@@ -51,9 +57,15 @@ pub struct Plan {
     pub stop: Vec<String>,
     /// Why other nodes cannot take the new instances. A dry run names every node; other calls sum up.
     pub misfits: Vec<Misfit>,
-    /// Data that the change discards or stops using.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub warnings: Vec<String>,
+    #[serde(flatten)]
+    pub(crate) warnings: Warnings,
+}
+
+impl WorkloadPlan {
+    /// Removes the warnings with this code.
+    pub fn omit_warnings(&mut self, code: WarningCode) {
+        self.warnings.remove(code);
+    }
 }
 
 /// An instance that will be created.
@@ -82,7 +94,7 @@ pub fn of(
     before: Option<&WorkloadRow>,
     (after, rollout): (&WorkloadRow, Option<&RolloutRow>),
     rows: &[InstanceRow],
-) -> Result<Plan> {
+) -> Result<WorkloadPlan> {
     let cluster = &Snapshot::new(&call.context, view);
     let adoptable = adoptable(cluster, (after, rollout), rows)?;
     let adopted: BTreeSet<_> = adoptable.iter().map(|instance| &instance.id).collect();
@@ -124,9 +136,9 @@ pub fn of(
     stop.extend(old.iter().rev().take(surplus));
     let replace = &old[..old.len() - surplus];
 
-    let mut plan = Plan { replace: names(replace.iter().copied()), ..Plan::default() };
+    let mut plan = WorkloadPlan { warnings: warnings(after, replace), ..WorkloadPlan::default() };
+    plan.replace = names(replace.iter().copied());
     plan.stop = names(stop.into_iter().chain(&beyond));
-    plan.warnings = warnings(after, replace);
     let homes = homes(cluster, after, replace, &mut plan.warnings)?;
 
     let was_up = before.is_none_or(WorkloadRow::is_up);
@@ -163,10 +175,13 @@ pub fn of(
     Ok(plan)
 }
 
-fn removal(after: &WorkloadRow, live: &[&InstanceRow]) -> Plan {
-    let warnings = live.iter().filter_map(|row| image_data::removal_warning(row, &after.spec));
-    let warnings = warnings.take(EXPLAINED_MAX).collect();
-    Plan { stop: names(live.iter().copied()), warnings, ..Plan::default() }
+fn removal(after: &WorkloadRow, live: &[&InstanceRow]) -> WorkloadPlan {
+    let mut warnings = Warnings::default();
+    let texts = live.iter().filter_map(|row| image_data::removal_warning(row, &after.spec));
+    for text in texts.take(EXPLAINED_MAX) {
+        warnings.add(WarningCode::LeavesImageData, text);
+    }
+    WorkloadPlan { stop: names(live.iter().copied()), warnings, ..WorkloadPlan::default() }
 }
 
 /// The new instances of a workload with `mode: perNode`.
@@ -188,7 +203,7 @@ fn nodes_for(
     view: &View,
     after: &WorkloadRow,
     count: usize,
-    plan: &mut Plan,
+    plan: &mut WorkloadPlan,
 ) -> Result<Vec<String>> {
     let cx = &call.context;
     let count = u32::try_from(count).unwrap_or(u32::MAX);
@@ -203,7 +218,7 @@ fn nodes_for(
     }
 
     for plugin in after.spec.resources.keys().filter(|name| *name != cpumem::NAME) {
-        plan.warnings.push(palisade_contract::released_text::plugin_not_asked(plugin));
+        plan.warnings.add(WarningCode::PluginNotAsked, plugin_not_asked(plugin));
     }
     let (nodes, misfits) = if call.dry_run {
         cx.service::<dyn Pools>()?.rehearse(cx, view, &asked, count)?
@@ -221,7 +236,7 @@ fn start(
     after: &WorkloadRow,
     rows: &[InstanceRow],
     (missing, at_once): (usize, usize),
-    plan: &mut Plan,
+    plan: &mut WorkloadPlan,
 ) -> Result<()> {
     let nodes = nodes_for(call, view, after, at_once, plan)?;
     let taken: BTreeSet<u64> = rows.iter().map(|row| row.number).collect();
@@ -243,7 +258,7 @@ fn start_numbered(
     after: &WorkloadRow,
     staying: &[&InstanceRow],
     missing: usize,
-    plan: &mut Plan,
+    plan: &mut WorkloadPlan,
 ) -> Result<()> {
     let taken: BTreeSet<u64> = staying.iter().map(|row| row.number).collect();
     for number in free_numbers(&taken).take(missing) {
@@ -276,7 +291,7 @@ fn explain_moves(
     cluster: &Snapshot,
     after: &WorkloadRow,
     replaced: &[&InstanceRow],
-    plan: &mut Plan,
+    plan: &mut WorkloadPlan,
 ) -> Result<()> {
     if !cluster.moves_volumes() {
         return Ok(());
@@ -303,7 +318,8 @@ fn explain_moves(
             Err(why) => format!("but volume {name} cannot move, so the rollout will halt: {why}"),
         };
         if seen.insert(volume.id.clone()) {
-            plan.warnings.push(format!("the placement rules out {from}, {effect}"));
+            plan.warnings
+                .add(WarningCode::Other, format!("the placement rules out {from}, {effect}"));
         }
     }
     Ok(())
@@ -320,24 +336,27 @@ fn homes(
     cluster: &Snapshot,
     after: &WorkloadRow,
     replaced: &[&InstanceRow],
-    warnings: &mut Vec<String>,
+    warnings: &mut Warnings,
 ) -> Result<Vec<Home>> {
     let (spec, mut homes) = (&after.spec, Vec::new());
     if spec.canaries() < spec.update.canary.unwrap_or(0) {
         let why = "two instances must not write to one host path";
-        warnings.push(format!("update.canary has no effect, because {why}"));
+        warnings.add(WarningCode::Other, format!("update.canary has no effect, because {why}"));
     }
 
-    warnings.extend(replaced.iter().filter_map(|row| image_data::warning(row, spec)));
+    warnings.add_others(replaced.iter().filter_map(|row| image_data::warning(row, spec)));
     for row in replaced.iter().filter(|row| spec.keeps_node() || row.keeps_image_data(spec)) {
         match (cluster.node_of(row)?, spec.task.written_host_path()) {
             (Some(node), _) if allows(spec, &node) => {
                 homes.push(Home { number: row.number, node: node.name.clone() });
             }
-            (Some(node), Some(path)) => warnings.push(format!(
-                "the placement rules out {}, so {} moves to a node without its files in {path}",
-                node.name, row.name
-            )),
+            (Some(node), Some(path)) => warnings.add(
+                WarningCode::Other,
+                format!(
+                    "the placement rules out {}, so {} moves to a node without its files in {path}",
+                    node.name, row.name
+                ),
+            ),
             _ => {}
         }
     }
@@ -345,9 +364,10 @@ fn homes(
 }
 
 /// What replacing these instances does to their data, and settings that put the new ones at risk.
-fn warnings(after: &WorkloadRow, replaced: &[&InstanceRow]) -> Vec<String> {
-    let mut warnings = Vec::from_iter(after.spec.stop_after_warning());
-    warnings.extend(crate::failover::port_warning(&after.spec));
+fn warnings(after: &WorkloadRow, replaced: &[&InstanceRow]) -> Warnings {
+    let mut warnings = Warnings::default();
+    warnings.add_others(after.spec.stop_after_warning());
+    warnings.add_others(crate::failover::port_warning(&after.spec));
     let is_bare = |row: &InstanceRow| {
         row.volumes.is_empty()
             && !row.keeps_image_data(&after.spec)
@@ -359,15 +379,13 @@ fn warnings(after: &WorkloadRow, replaced: &[&InstanceRow]) -> Vec<String> {
             0 => String::new(),
             more => format!(" and {more} more"),
         };
-        warnings.push(palisade_contract::released_text::discards_files(&format!(
-            "{}{others}",
-            first.name
-        )));
+        warnings
+            .add(WarningCode::DiscardsFiles, discards_files(&format!("{}{others}", first.name)));
     }
 
     let held: BTreeSet<&String> = replaced.iter().flat_map(|row| row.named_volumes()).collect();
     for name in held.into_iter().filter(|name| !after.spec.volumes().contains(*name)) {
-        warnings.push(palisade_contract::released_text::unmounts_volume(name));
+        warnings.add_about(WarningCode::UnmountsVolume, Some(name.clone()), unmounts_volume(name));
     }
     warnings
 }

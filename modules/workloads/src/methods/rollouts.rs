@@ -84,7 +84,7 @@ pub(super) fn list_versions(
         origin: workload.origins.of(version),
         created_at: rfc3339(row.at_ms),
         by: row.by,
-        reason: row.reason,
+        reason: row.reason_text,
         rollout: row.rollout.as_ref().map(|rollout| match &current {
             Some(current) if current.version == version => current.state,
             _ if rollout.complete => RolloutState::Complete,

@@ -39,14 +39,35 @@ pub(crate) struct Budget {
     at_once: usize,
 }
 
-/// What keeps an instance on its node: a volume or a host path that it writes to.
+/// The data that keeps an instance on its node.
+#[derive(PartialEq, Eq)]
+pub(crate) enum Anchor {
+    /// The volume of this name.
+    Volume(String),
+    /// A host path that it writes to.
+    HostPath(String),
+    /// The data in its image's `VOLUME`.
+    ImageData,
+}
+
+impl From<Anchor> for Blocker {
+    fn from(anchor: Anchor) -> Self {
+        Self::Volume(match anchor {
+            Anchor::Volume(name) => name,
+            Anchor::HostPath(path) => format!("host path {path}"),
+            Anchor::ImageData => super::image_data::PLACE.to_owned(),
+        })
+    }
+}
+
+/// The first of the anchors that an instance has.
 pub(crate) fn anchor(
     cluster: &dyn Cluster,
     workload: &WorkloadRow,
     row: &InstanceRow,
-) -> Result<Option<String>> {
+) -> Result<Option<Anchor>> {
     if let Some(volume) = row.named_volumes().next() {
-        return Ok(Some(volumes::name(&row.name, volume)));
+        return Ok(Some(Anchor::Volume(volumes::name(&row.name, volume))));
     }
 
     // With `mode: perNode` an instance never leaves its node, and its files stay for the next one.
@@ -55,9 +76,9 @@ pub(crate) fn anchor(
         return Ok(None);
     }
     if let Some(path) = spec.task.written_host_path() {
-        return Ok(Some(format!("host path {path}")));
+        return Ok(Some(Anchor::HostPath(path.to_owned())));
     }
-    Ok(row.keeps_image_data(&workload.spec).then(|| super::image_data::PLACE.to_owned()))
+    Ok(row.keeps_image_data(&workload.spec).then_some(Anchor::ImageData))
 }
 
 impl Budget {
@@ -90,7 +111,7 @@ impl Budget {
         if request.force {
             return Ok(Next::Stop);
         } else if let Some(anchor) = anchor(cluster, workload, row)? {
-            return Ok(Next::Blocked(Blocker::Volume(anchor)));
+            return Ok(Next::Blocked(anchor.into()));
         } else if let Some(job) = &row.lease {
             return Ok(Next::Blocked(Blocker::Job(job.clone())));
         }

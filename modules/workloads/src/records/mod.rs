@@ -2,6 +2,8 @@
 
 mod instance;
 mod origins;
+mod reason;
+mod released;
 mod rows;
 mod stored;
 
@@ -14,7 +16,10 @@ pub(crate) use rows::{Entry, Rows};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-pub use self::origins::{Origin, Origins};
+pub use self::{
+    origins::{Origin, Origins},
+    reason::VersionReason,
+};
 use crate::spec::WorkloadSpec;
 
 /// The reconciler that converges workloads; its keys are their ids.
@@ -92,8 +97,12 @@ impl WorkloadRow {
 pub struct VersionRow {
     /// The spec.
     pub spec: WorkloadSpec,
-    /// What made it: `apply`, `scale` …
-    pub reason: String,
+    /// What created it, for display. Decisions use [`Self::reason`].
+    #[serde(rename = "reason")]
+    pub reason_text: String,
+    /// The same as a code. A replica before 0.7.0 does not write it, and drops it when it rewrites the row.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub reason_code: Option<VersionReason>,
     /// Who made it.
     pub by: String,
     /// Wall-clock milliseconds.
@@ -104,6 +113,13 @@ pub struct VersionRow {
     /// The image that all its instances run; empty until one has reported it.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub image_digest: String,
+}
+
+impl VersionRow {
+    /// What created it, whichever release has written the row.
+    pub fn reason(&self) -> VersionReason {
+        self.reason_code.unwrap_or_else(|| released::version_reason(&self.reason_text))
+    }
 }
 
 /// The state of a rollout.

@@ -9,6 +9,8 @@ use palisade_contract::{
 };
 use palisade_instances::{Loss, State, Stop};
 use palisade_inventory::NodeQuestions;
+use palisade_plan::disks::AWAITED;
+use palisade_scheduler::rehearsal;
 use palisade_state::View;
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -241,6 +243,9 @@ pub struct InstanceResponse {
     /// The deploy that it runs.
     #[serde(flatten)]
     pub origin: Origin,
+    /// Present if a rehearsal of a rebuild does not start it, because it could reach something outside the cluster.
+    #[serde(rename = "refusedByRehearsal", default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_refused_by_rehearsal: bool,
 }
 
 /// Gives instances their origins. It reads each workload once.
@@ -256,7 +261,14 @@ impl OriginReader {
                 new.insert(workload.map(|row| row.value.origins).unwrap_or_default())
             }
         };
-        Ok(InstanceResponse { origin: origins.of(record.version), record })
+        // An agent reports such an instance with the same code as one that waits for its volume.
+        let is_refused_by_rehearsal = match &record.node {
+            Some(node) if record.status.code == AWAITED => {
+                rehearsal::refuses(view, node, &record.id)?
+            }
+            _ => false,
+        };
+        Ok(InstanceResponse { origin: origins.of(record.version), is_refused_by_rehearsal, record })
     }
 }
 

@@ -209,3 +209,19 @@ fn a_volume_on_a_removed_node_does_not_keep_its_instance_from_starting() {
     assert_eq!(world.lines(), ["site-1 a healthy"]);
     assert!(mounted_paths(&world, "a").is_empty());
 }
+
+#[test]
+fn drains_and_removals_learn_of_the_data_without_reading_text() {
+    let without_data = with(site(1), &json!({"task": {"image": "site:1"}}));
+    for (spec, has_data) in [(site(1), true), (without_data, false)] {
+        let world = running(spec);
+        let id = palisade_contract::InstanceId::parse(world.instances()[0]["id"].as_str().unwrap())
+            .unwrap();
+        let is_tied = crate::has_only_image_data(&world.bench.context, &world.bench.view(), &id);
+        assert_eq!(is_tied.unwrap(), has_data);
+
+        let removed = world.call("workloads.remove", json!({"workload": "site"})).unwrap();
+        let codes = if has_data { json!([{"code": "leavesImageData"}]) } else { Value::Null };
+        assert_eq!(removed["plan"]["warningCodes"], codes);
+    }
+}

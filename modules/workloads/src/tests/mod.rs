@@ -4,6 +4,7 @@
 mod blocked;
 mod changes;
 mod cluster;
+mod codes;
 mod companions;
 mod containers;
 mod costs;

@@ -299,13 +299,15 @@ fn a_plan_warns_of_data_that_an_update_leaves_behind() {
         let plan = world.apply(spec)["plan"].clone();
         world.settle(&BOTH);
         assert_eq!(world.phase("db"), "running");
-        plan["warnings"].to_string()
+        format!("{} {}", plan["warnings"], plan["warningCodes"])
     };
-    assert_eq!(warnings(bare("v1")), "null");
+    assert_eq!(warnings(bare("v1")), "null null");
     assert!(warnings(bare("v2")).contains("discards any files written by db-1 and 1 more"));
-    assert!(warnings(db(2, "v3")).contains("discards"));
+    assert!(warnings(db(2, "v3")).ends_with(r#" [{"code":"discardsFiles"}]"#));
     assert_eq!(world.names(), ["db-1", "db-2"]);
-    assert!(warnings(bare("v4")).contains("do not mount volume data"));
+    let unmounted = warnings(bare("v4"));
+    assert!(unmounted.contains("do not mount volume data"));
+    assert!(unmounted.ends_with(r#" [{"code":"unmountsVolume","volume":"data"}]"#), "{unmounted}");
 }
 
 #[test]

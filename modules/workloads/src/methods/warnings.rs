@@ -1,0 +1,73 @@
+//! The warnings of a plan, each with a code by which programs recognise it.
+
+use schemars::JsonSchema;
+use serde::Serialize;
+
+/// What a warning of a plan is about.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+#[schemars(rename = "WorkloadWarningCode")]
+#[non_exhaustive]
+pub enum WarningCode {
+    /// The replaced instances lose the files that are in no volume.
+    DiscardsFiles,
+    /// The plan has not asked a resource plugin.
+    PluginNotAsked,
+    /// The new instances do not mount a volume that the old ones have.
+    UnmountsVolume,
+    /// A removed instance leaves data behind in its image's `VOLUME`.
+    LeavesImageData,
+    /// Anything else. A later release may give such a warning a code of its own.
+    Other,
+}
+
+/// The meaning of one warning.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
+#[schemars(rename = "WorkloadWarningMeaning")]
+struct Meaning {
+    /// What it is about.
+    code: WarningCode,
+    /// With `unmountsVolume`, the name of that volume.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    volume: Option<String>,
+}
+
+// The released API lists the warnings as plain strings, so the codes are a second list. Both are private, to keep them
+// in the same order.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, JsonSchema)]
+pub(crate) struct Warnings {
+    /// Data that the change discards or stops using.
+    #[serde(rename = "warnings", default, skip_serializing_if = "Vec::is_empty")]
+    texts: Vec<String>,
+    /// The meaning of each entry of `warnings`, in the same order. Absent before 0.7.0.
+    #[serde(rename = "warningCodes", default, skip_serializing_if = "Vec::is_empty")]
+    meanings: Vec<Meaning>,
+}
+
+impl Warnings {
+    pub fn add(&mut self, code: WarningCode, text: String) {
+        self.add_about(code, None, text);
+    }
+
+    pub fn add_about(&mut self, code: WarningCode, volume: Option<String>, text: String) {
+        self.texts.push(text);
+        self.meanings.push(Meaning { code, volume });
+    }
+
+    /// Adds warnings that no program acts on.
+    pub fn add_others(&mut self, texts: impl IntoIterator<Item = String>) {
+        for text in texts {
+            self.add(WarningCode::Other, text);
+        }
+    }
+
+    pub fn remove(&mut self, code: WarningCode) {
+        let Self { texts, meanings } = std::mem::take(self);
+        let kept = texts.into_iter().zip(meanings).filter(|(_, meaning)| meaning.code != code);
+        (self.texts, self.meanings) = kept.unzip();
+    }
+
+    pub fn into_texts(self) -> Vec<String> {
+        self.texts
+    }
+}
