@@ -171,9 +171,8 @@ impl Instances {
 
     /// Leaves out that the node cannot enforce limits. That holds for all its instances, and `doctor` reports it.
     fn own_message(instance: &Value) -> String {
-        let message = cell(instance, "/status/message");
-        let own = message.split("; ").filter(|part| !part.starts_with("this node cannot enforce"));
-        Some(Vec::from_iter(own).join("; ")).filter(|own| !own.is_empty()).unwrap_or("-".into())
+        let own = super::released::without_unenforced_limits(&cell(instance, "/status/message"));
+        if own.is_empty() { "-".to_owned() } else { own }
     }
 
     fn table_at(instances: &[Value], wide: bool, now: Timestamp) -> Table {

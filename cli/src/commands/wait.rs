@@ -10,12 +10,13 @@ use std::{collections::BTreeMap, time::Duration};
 
 use palisade_client::{BASE, Call, Client, edge, segment};
 use palisade_contract::{
-    released_text::{failed_build, is_routine},
+    released_text::failed_build,
     verdict::{NETWORK_PATIENCE_MS, Reason, State, Suspect, Verdict},
 };
 use palisade_state::json::from_value;
 use serde_json::{Value, json};
 
+use super::plan_warnings::{Meaning, Warnings};
 use crate::{
     Session,
     output::{Exit, Failure, Outcome, Progress, cell, on_one_line, text},
@@ -288,13 +289,20 @@ pub(super) fn warn(workload: &Value) {
     }
 }
 
-fn plan_warnings(workload: &Value) -> Vec<&str> {
+fn plan_warnings(workload: &Value) -> Vec<String> {
     if !matches!(text(workload, "/change"), Some("created" | "updated")) {
         return Vec::new();
     }
 
-    let all = workload.pointer("/plan/warnings").and_then(Value::as_array);
-    all.into_iter().flatten().filter_map(Value::as_str).filter(|text| !is_routine(text)).collect()
+    let Some(plan) = workload.get("plan") else { return Vec::new() };
+    match from_value(plan) {
+        Ok(Warnings(all)) => {
+            let unusual = all.into_iter().filter(|warning| warning.meaning != Meaning::Routine);
+            unusual.map(|warning| warning.text).collect()
+        }
+        // The change has been made, so this must not fail the command.
+        Err(error) => vec![format!("cannot read the warnings of the plan: {error}")],
+    }
 }
 
 /// The instances of a workload.

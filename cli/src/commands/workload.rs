@@ -155,29 +155,60 @@ impl Workload {
                 let call = Call::post(format!("{}/scale", path(&workload)))
                     .json(json!({ "count": count }));
                 let client = session.client()?;
-                change.make(session, &client, &workload, call, &format!("scaled to {count}")).await
+                change.make(session, &client, &workload, call, Operation::Scale(count)).await
             }
-            Verb::Start(action) => action.each(session, "start", "started").await,
-            Verb::Stop(action) => action.each(session, "stop", "stopped").await,
-            Verb::Restart(action) => action.each(session, "restart", "restarted").await,
+            Verb::Start(action) => action.each(session, "start", Operation::Start).await,
+            Verb::Stop(action) => action.each(session, "stop", Operation::Stop).await,
+            Verb::Restart(action) => action.each(session, "restart", Operation::Restart).await,
             Verb::History { workload, whose } => {
                 workload_history::history(session, &workload, &whose).await
             }
             Verb::Rollback { workload, to, change } => {
                 let call =
                     Call::post(format!("{}/rollback", path(&workload))).json(json!({ "to": to }));
-                change.make(session, &session.client()?, &workload, call, "rolled back").await
+                change.make(session, &session.client()?, &workload, call, Operation::Rollback).await
             }
-            Verb::Pause(action) => action.each(session, "pause", "paused").await,
-            Verb::Resume(action) => action.each(session, "resume", "resumed").await,
-            Verb::Promote(action) => action.each(session, "promote", "promoted").await,
-            Verb::Rm(action) => action.each(session, "", "removed").await,
+            Verb::Pause(action) => action.each(session, "pause", Operation::Pause).await,
+            Verb::Resume(action) => action.each(session, "resume", Operation::Resume).await,
+            Verb::Promote(action) => action.each(session, "promote", Operation::Promote).await,
+            Verb::Rm(action) => action.each(session, "", Operation::Remove).await,
         }
     }
 }
 
+/// What a command does to a workload.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Operation {
+    Scale(u64),
+    Start,
+    Stop,
+    Restart,
+    Rollback,
+    Pause,
+    Resume,
+    Promote,
+    Remove,
+}
+
+impl Operation {
+    fn past_tense(self) -> String {
+        let words = match self {
+            Self::Scale(count) => return format!("scaled to {count}"),
+            Self::Start => "started",
+            Self::Stop => "stopped",
+            Self::Restart => "restarted",
+            Self::Rollback => "rolled back",
+            Self::Pause => "paused",
+            Self::Resume => "resumed",
+            Self::Promote => "promoted",
+            Self::Remove => "removed",
+        };
+        words.to_owned()
+    }
+}
+
 impl Action {
-    async fn each(self, session: &Session, action: &str, done: &str) -> Outcome {
+    async fn each(self, session: &Session, action: &str, operation: Operation) -> Outcome {
         let client = session.client()?;
         for given in session.each(&self.workloads) {
             let (whose, workload) = self.change.whose.split(given)?;
@@ -185,7 +216,9 @@ impl Action {
                 "" => Call::delete(path(workload)),
                 action => Call::post(format!("{}/{action}", path(workload))),
             };
-            Change { whose, ..self.change }.make(session, &client, workload, call, done).await?;
+            Change { whose, ..self.change }
+                .make(session, &client, workload, call, operation)
+                .await?;
         }
         Ok(())
     }
@@ -198,12 +231,14 @@ impl Change {
         client: &Client,
         name: &str,
         call: Call,
-        mut done: &str,
+        operation: Operation,
     ) -> Outcome {
-        let removing = done == "removed";
-        let waiting = !self.dry_run && !self.no_wait && done != "paused";
-        let before = match done {
-            "restarted" | "started" if waiting => instances(client, name, &self.whose).await?,
+        use Operation::{Pause, Promote, Remove, Restart, Resume, Rollback, Start};
+        let mut done = operation.past_tense();
+        let removing = operation == Remove;
+        let waiting = !self.dry_run && !self.no_wait && operation != Pause;
+        let before = match operation {
+            Restart | Start if waiting => instances(client, name, &self.whose).await?,
             _ => vec![],
         };
         let call = self.whose.say(call);
@@ -212,7 +247,7 @@ impl Change {
             return Ok(());
         }
         let mut record = answer.body;
-        if done == "restarted" && Goal::of(&record) == Goal::Stopped {
+        if operation == Restart && Goal::of(&record) == Goal::Stopped {
             output::say(crate::hints::scoped(&format!(
                 "the workload is stopped; start it with `palisade workload start {name}`"
             )));
@@ -227,30 +262,30 @@ impl Change {
         if waiting {
             let watch = match Goal::of(&record) {
                 _ if removing => Watch::new(name, Goal::Gone),
-                Goal::Healthy if done == "restarted" => Watch::restarted(name, &before),
-                goal if matches!(done, "rolled back" | "resumed" | "promoted") => {
+                Goal::Healthy if operation == Restart => Watch::restarted(name, &before),
+                goal if matches!(operation, Rollback | Resume | Promote) => {
                     Watch::new(name, goal).of_version(number(&record, "/version"))
                 }
                 goal => Watch::new(name, goal),
             };
             wait(client, vec![watch.of(&record)], session).await?;
-            let now = match done {
-                "restarted" | "started" => instances(client, name, &self.whose).await?,
+            let now = match operation {
+                Restart | Start => instances(client, name, &self.whose).await?,
                 _ => vec![],
             };
             check_not_all_stopped(name, &now)?;
-            if done == "started" && has_not_run(&before, &now) {
+            if operation == Start && has_not_run(&before, &now) {
                 output::say(crate::hints::scoped(&format!(
                     "to run it again: `palisade workload restart {name}`"
                 )));
-                done = "has already finished";
+                "has already finished".clone_into(&mut done);
             }
             let as_record = matches!(session.format(), Format::Json | Format::Yaml);
             if !removing && as_record {
                 record = workload(client, name, &self.whose).await?;
             }
         }
-        print_change::<Workloads>(session, &record, name, done, self.dry_run)
+        print_change::<Workloads>(session, &record, name, &done, self.dry_run)
     }
 }
 

@@ -17,6 +17,7 @@ use crate::{
             below,
             follow::{interruptible, pause},
         },
+        released,
         wait::log_of_removed,
     },
     output::{self, Exit, Failure, Outcome, Progress, cell, style::Style},
@@ -28,8 +29,6 @@ const LOG_LINES: usize = 30;
 const SLOW_STEP: Duration = Duration::from_secs(60);
 const LOG_LIMIT: Duration = Duration::from_secs(5);
 const CERTIFICATE_LIMIT: Duration = Duration::from_secs(60);
-/// A route problem that resolves itself, usually within seconds.
-const ORDERING: &str = palisade_contract::released_text::CERTIFICATE_IS_ORDERED;
 
 /// Waits for the job in the response of `up`, `rollback` or `down`, and fails unless it succeeds. Returns whether it
 /// changed anything: a deploy with `--pull` finds that out only as it runs. `approval_limit` ends only a wait for approval.
@@ -137,7 +136,7 @@ fn result(step: &Step) -> Option<String> {
     match split(step) {
         ("", name) => Some(format!("{name}: completed")),
         ("remove", name) => Some(format!("{name}: removed")),
-        ("data", "snapshot") if step.message == "skipped" => None,
+        ("data", "snapshot") if released::is_skipped(&step.message) => None,
         ("wait" | "pull", _) | ("data", "snapshot" | "switch" | "take-over") => activity(step),
         _ => None,
     }
@@ -252,7 +251,11 @@ pub(super) async fn with_certificates(client: &Client, target: &Target) -> Outco
     let (begin, mut progress) = (edge::now(), Progress::new());
     loop {
         let app = target.read(client).await?;
-        match app.urls.iter().find(|url| url.problem == ORDERING) {
+        match app
+            .urls
+            .iter()
+            .find(|url| url.awaits_certificate || released::awaits_certificate(&url.problem))
+        {
             Some(url) if begin.elapsed() < CERTIFICATE_LIMIT => {
                 progress.update(&format!("{}: waiting for its certificate", printable(&url.url)));
             }

@@ -1,6 +1,5 @@
 //! Prints what a deploy changes, from the response of `up`, `rollback` or `down`.
 
-use palisade_contract::released_text::{is_routine, unmounted_volume};
 use serde_json::{Value, json};
 
 use super::{
@@ -8,7 +7,11 @@ use super::{
     responses::{Change, Plan},
 };
 use crate::{
-    commands::{diff, file_diff, history::Changes},
+    commands::{
+        diff, file_diff,
+        history::Changes,
+        plan_warnings::{Meaning, Warning},
+    },
     output::{self, cell},
 };
 
@@ -93,9 +96,13 @@ fn warnings(plan: &Plan, detail: Detail) -> Vec<String> {
 
     let mut lines = plan.warnings.clone();
     for member in plan.members.iter().filter(|member| member.change != Change::Unchanged) {
-        for warning in &member.plan.warnings {
-            let is_repeated = unmounted_volume(warning).is_some_and(is_harm);
-            if !is_repeated && (detail == Detail::All || !is_routine(warning)) {
+        for Warning { text: warning, meaning } in &member.plan.warnings.0 {
+            let is_shown = match meaning {
+                Meaning::Routine => detail == Detail::All,
+                Meaning::UnmountsVolume { volume } => !is_harm(volume),
+                Meaning::Other => true,
+            };
+            if is_shown {
                 lines.push(format!("{}: {warning}", member.service));
             }
         }

@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 
 use super::{items, snapshots::record::AppSnapshot};
 use crate::{
-    commands::responses::decode,
+    commands::{plan_warnings::Warnings, responses::decode},
     output::{self, Outcome},
     session::Whose,
 };
@@ -159,11 +159,12 @@ pub(super) struct LatestDeploy {
 }
 
 #[derive(Default, Deserialize)]
-#[serde(default)]
+#[serde(rename_all = "camelCase", default)]
 pub(super) struct Url {
     pub service: String,
     pub url: String,
     pub problem: String,
+    pub awaits_certificate: bool,
 }
 
 /// A workload, a one-off step or a schedule of an app.
@@ -360,7 +361,7 @@ impl Plan {
         self.warnings.retain(|warning| !preview.warnings.contains(warning));
         for member in &mut self.members {
             for seen in preview.members.iter().filter(|seen| seen.name == member.name) {
-                member.plan.warnings.retain(|warning| !seen.plan.warnings.contains(warning));
+                member.plan.warnings.0.retain(|warning| !seen.plan.warnings.0.contains(warning));
             }
         }
     }
@@ -394,7 +395,8 @@ pub(super) struct InstanceChanges {
     replace: Vec<String>,
     restart: Vec<String>,
     stop: Vec<String>,
-    pub warnings: Vec<String>,
+    #[serde(flatten)]
+    pub warnings: Warnings,
 }
 
 impl MemberChange {

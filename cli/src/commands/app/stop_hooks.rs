@@ -7,12 +7,13 @@ use serde_json::Value;
 
 use super::{items, target::Target};
 use crate::{
-    commands::logs::search::{self, Entry, Sink},
+    commands::{
+        logs::search::{self, Entry, Sink},
+        released,
+    },
     output::{self, Exit, Failure, Outcome, cell},
 };
 
-/// What the agent's line in a log has after its opening bracket.
-const FAILURE: &str = "the preStop hook";
 const LINES_MAX: u32 = 20;
 /// A job begins shortly before its response arrives.
 const MARGIN: Duration = Duration::from_millis(500);
@@ -46,7 +47,7 @@ pub(super) async fn reporting<T>(
             .query("app", &target.name)
             .query_some("task", task)
             .query("since", format!("{}ms", (began.elapsed() + MARGIN).as_millis()))
-            .query("grep", FAILURE)
+            .query("grep", released::STOP_HOOK)
             .query("tail", LINES_MAX);
         let mut sink = Warnings;
         let reading = Box::pin(search::read(client, target.whose.say(call), false, &mut sink));
@@ -83,9 +84,8 @@ impl Sink for Warnings {
     fn take(&mut self, entry: Entry, _json: &[u8]) -> Outcome {
         if entry.kind == "missing" {
             warn_of_unknown(&Failure::new(Exit::Unavailable, entry.text));
-        } else if let Some((_, rest)) = entry.text.split_once(&format!("[{FAILURE}")) {
-            let (instance, rest) = (&entry.instance, rest.trim_end_matches(']'));
-            output::say(format!("warning: {instance} was stopped, although {FAILURE}{rest}"));
+        } else if let Some(failure) = released::stop_hook_failure(&entry.text) {
+            output::say(format!("warning: {} was stopped, although {failure}", entry.instance));
         }
         Ok(())
     }

@@ -8,6 +8,7 @@ use crate::{
     commands::{
         app::{follow, responses::Plan, rollback::submit, target::Target},
         job::below,
+        released,
     },
     output::{self, Exit, Outcome, cell},
 };
@@ -31,7 +32,7 @@ impl Whole {
             Err(failure) if matches!(failure.exit, Exit::Unavailable | Exit::TimedOut) => {
                 return Err(failure);
             }
-            Err(failure) if failure.detail.contains("/backups") => {
+            Err(failure) if released::refuses_backups_field(&failure.detail) => {
                 "a replica is older than 0.6.0".to_owned()
             }
             Err(refusal) => refusal.detail,

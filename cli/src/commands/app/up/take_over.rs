@@ -14,6 +14,7 @@ use crate::{
             project::{Project, names},
             responses::{parse, printable},
         },
+        released,
         uploads::{TakenDirectories, each_object},
     },
     output::{Exit, Failure, Outcome, say},
@@ -92,8 +93,8 @@ impl Offer {
                 seed.volume.as_ref().and_then(|volume| taken.get_mut(&shared(name, volume)));
             let Some(path) = found else { return true };
             *path = Some(seed.path.clone());
-            let mention = format!(" volume {},", seed.volume.as_deref().unwrap_or_default());
-            app.notes.retain(|note| !note.message.contains(&mention));
+            let volume = seed.volume.as_deref().unwrap_or_default();
+            app.notes.retain(|note| !released::is_about_directory_volume(&note.message, volume));
             for pointer in &seed.pointers {
                 if let Some(Value::Object(mount)) = project.document.pointer_mut(pointer) {
                     mount.remove("seed");

@@ -5,6 +5,7 @@
 
 mod data;
 mod disposable;
+mod released;
 mod replica;
 mod report;
 mod serving;

@@ -71,7 +71,7 @@ async fn restored_backups(client: &Client, as_of: &str) -> Outcome<BTreeMap<Stri
             continue;
         }
         for (key, backup) in steps.iter().filter_map(|step| step["output"].as_object()).flatten() {
-            if let Some(volume) = key.strip_prefix("backup of ") {
+            if let Some(volume) = super::released::restored_volume(key) {
                 backups.insert(scoped(tenant(&job), volume), cell(backup, ""));
             }
         }

@@ -4,13 +4,10 @@ use std::time::Duration;
 
 use palisade_cli::output::{Outcome, Progress, cell, text};
 use palisade_client::{Client, edge};
-use palisade_contract::{
-    rebuild::NOT_STARTED,
-    verdict::{Reason, State, Verdict},
-};
+use palisade_contract::verdict::{Reason, State, Verdict};
 use serde_json::Value;
 
-use super::{data::Lacks, get, list, scoped};
+use super::{data::Lacks, get, list, released, scoped};
 
 const POLL: Duration = Duration::from_secs(1);
 /// How long to wait once only the user can change anything.
@@ -68,13 +65,17 @@ impl Workloads {
             // It may wait for a volume that does not come back. If it waits for another workload, that one counts.
             let is_held = lacks_data && own.clone().next().is_none();
             let mut unwell = own.filter(|instance| instance["status"]["phase"] != "healthy");
-            match unwell.find_map(|instance| {
-                text(instance, "/status/message").filter(|text| !text.is_empty())
-            }) {
-                Some(message) if message.contains(NOT_STARTED) => {
+            let explained = unwell.find_map(|instance| {
+                Some((instance, text(instance, "/status/message").filter(|text| !text.is_empty())?))
+            });
+            match explained {
+                Some((instance, message))
+                    if instance["refusedByRehearsal"] == true
+                        || released::is_refused_by_rehearsal(message) =>
+                {
                     found.not_started.push(format!("{name}: {message}"))
                 }
-                message => found.judge(client, &name, &workload, message, is_held).await?,
+                _ => found.judge(client, &name, &workload, explained.unzip().1, is_held).await?,
             }
         }
 
