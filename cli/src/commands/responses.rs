@@ -1,6 +1,11 @@
 //! The parts of the API's responses that several commands decide by.
 //!
-//! A replica may be older or newer than the CLI. So unknown fields are ignored, and a state is kept as text.
+//! A replica may be older or newer than the CLI. So unknown fields are ignored, and a state is either kept as text or
+//! has a variant for all unknown values.
+
+pub(super) mod document;
+pub(super) mod lenient;
+pub(super) mod uploads;
 
 use palisade_contract::{scope, standby::StandbyStatus};
 use serde::{Deserialize, de::DeserializeOwned};
@@ -17,7 +22,63 @@ pub(super) fn decode<T: DeserializeOwned>(response: &Value) -> Outcome<T> {
         .map_err(|error| Failure::caused("cannot read the replica's response", &error))
 }
 
+/// As [`decode`], but null means the same as absent.
+pub(super) fn parse<T: DeserializeOwned + Default>(response: &Value) -> Outcome<T> {
+    if response.is_null() {
+        return Ok(T::default());
+    }
+    let mut response = response.clone();
+    remove_nulls(&mut response);
+    decode(&response)
+}
+
+/// As [`parse`], for each record of a list.
+pub(super) fn parse_all<T: DeserializeOwned + Default>(records: &[Value]) -> Outcome<Vec<T>> {
+    records.iter().map(parse::<T>).collect()
+}
+
+fn remove_nulls(value: &mut Value) {
+    match value {
+        Value::Object(fields) => {
+            fields.retain(|_, field| !field.is_null());
+            fields.values_mut().for_each(remove_nulls);
+        }
+        Value::Array(list) => list.iter_mut().for_each(remove_nulls),
+        _ => {}
+    }
+}
+
+/// The state of a job, of one of its steps, or of a deploy.
+#[derive(Clone, Copy, Default, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(super) enum JobState {
+    Running,
+    Done,
+    Failed,
+    Cancelled,
+    /// It is queued, or only a later release knows the state.
+    #[default]
+    #[serde(other)]
+    Other,
+}
+
+/// One deploy of an app, or its removal.
 #[derive(Default, Deserialize)]
+#[serde(default)]
+pub(super) struct DeployRecord {
+    pub version: u64,
+    cause: String,
+    pub job: String,
+    pub state: JobState,
+}
+
+impl DeployRecord {
+    pub fn is_removal(&self) -> bool {
+        self.cause == "down"
+    }
+}
+
+#[derive(Clone, Default, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub(super) struct Volume {
     pub id: String,
@@ -33,11 +94,6 @@ pub(super) struct Volume {
 }
 
 impl Volume {
-    /// The volumes in an app's record, which is null if the app does not exist.
-    pub fn of_app(app: &Value) -> Outcome<Vec<Self>> {
-        Ok(decode::<Option<Vec<Self>>>(&app["volumes"])?.unwrap_or_default())
-    }
-
     /// The volume that has this name. One that is being deleted has given its name up.
     pub fn find<'a>(all: &'a [Self], name: &str) -> Option<&'a Self> {
         all.iter().find(|volume| volume.name == name && !volume.is_deleting())
@@ -69,13 +125,12 @@ mod tests {
 
     #[test]
     fn the_volumes_of_older_and_newer_replicas_are_read() {
-        let app = json!({"volumes": [
+        let records = json!([
             {"id": "a", "name": "shop_data", "state": "deleting", "node": null, "bytes": null},
             {"id": "b", "name": "shop_data", "state": "aNewState", "aNewField": [1]},
-        ]});
-        let volumes = Volume::of_app(&app).unwrap();
+        ]);
+        let volumes: Vec<Volume> = decode(&records).unwrap();
         assert_eq!(Volume::find(&volumes, "shop_data").unwrap().id, "b");
-        assert!(Volume::of_app(&Value::Null).unwrap().is_empty());
 
         let known: KnownBackups = decode(&json!({"store": "s3", "backups": []})).unwrap();
         assert_eq!(known.default_store, None);

@@ -6,6 +6,7 @@
 //! | several hosts | [`Network`], [`Bridge`] |
 //! | to wait for a real process | [`until`] |
 //! | an HTTP server to stand in for another service | [`serve_http`] |
+//! | to compare a response type with the server's schema | [`OpenApi`] |
 //! | something that a machine may lack | [`has_programs`], [`has_root`], [`has`], [`skip`] |
 #![allow(
     clippy::unwrap_used,
@@ -18,6 +19,7 @@ mod claim;
 mod http;
 mod network;
 mod ports;
+mod schema;
 mod wait;
 
 pub use claim::Claim;
@@ -25,4 +27,5 @@ pub use http::{Request, serve_http};
 pub use network::{Bridge, Network};
 pub use palisade_test_engine::{Need, Weight, admit, has, has_programs, has_root, skip, which};
 pub use ports::{address, port, ports};
+pub use schema::OpenApi;
 pub use wait::{DEADLINE, until};

@@ -22,7 +22,7 @@ use crate::{
         wait::instances,
         workload::workload,
     },
-    output::{self, Exit, Failure, Outcome, cell},
+    output::{self, Exit, Failure, Outcome},
     session::Whose,
 };
 
@@ -272,7 +272,7 @@ impl Scope {
 
 async fn of_workload(client: &Client, name: &str, whose: &Whose) -> Outcome<Found> {
     let record = workload(client, name, whose).await?;
-    let own = instances(client, &cell(&record, "/id"), &Whose::of(&record)).await?;
+    let own = instances(client, &parse::<Identity>(&record)?.id, &Whose::of(&record)).await?;
     Ok(Found::Workload(record, output::by_name(own)))
 }
 
@@ -367,6 +367,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+    use crate::output::cell;
 
     #[test]
     fn an_index_is_a_position_and_never_a_number() {

@@ -1,11 +1,11 @@
 //! `palisade app clone`, `app permit`, `app password`, and `up --data-from`.
 
 use palisade_client::{Call, Client};
-use serde_json::{Value, json};
+use serde_json::json;
 
 use super::{
-    Named, is_for_people, items,
-    responses::{Plan, Step, parse_all},
+    Named, is_for_people,
+    responses::{AppRecord, CloneRecord, Plan, Step, parse_all, printable, snapshot_taken_by},
     snapshots::selector::Selector,
     target::Target,
     wait::{Wait, print_preview},
@@ -13,7 +13,7 @@ use super::{
 use crate::{
     Session,
     commands::job::{below, follow},
-    output::{self, Exit, Failure, Format, Outcome, cell, text},
+    output::{self, Exit, Failure, Format, Outcome, cell},
     session::Whose,
 };
 
@@ -78,8 +78,7 @@ async fn take_snapshot(
         return Err(failure);
     }
     let steps: Vec<Step> = parse_all(&client.list(below(&job, "/steps")).await?)?;
-    let id = steps.iter().find_map(|step| text(&step.output, "/snapshot"));
-    id.map(str::to_owned)
+    snapshot_taken_by(&steps)
         .ok_or_else(|| Failure::new(Exit::Error, "the cluster has named no snapshot"))
 }
 
@@ -99,40 +98,40 @@ async fn deploy(
     outcome.and(say_limits(client, &target).await)
 }
 
-/// The limits that an app has, each with the permit that lifts it.
-fn limits(app: &Value) -> Vec<(&'static str, &'static str)> {
+/// The limits that a clone has, each with the permit that lifts it.
+fn limits(clone: &CloneRecord) -> Vec<(&'static str, &'static str)> {
     let mut all = vec![
         ("network", "no way out of its network"),
         ("schedules", "no schedules"),
         ("routes", "a password on its routes"),
         ("ports", "no published ports"),
     ];
-    all.retain(|(permit, _)| {
-        app["clone"].is_object() && !items(&app["clone"], "permits").contains(&json!(permit))
-    });
+    all.retain(|(permit, _)| !clone.permits.contains(*permit));
     all
 }
 
 /// Where a clone comes from, and its limits.
-pub(super) fn describe(app: &Value) -> Option<String> {
-    let origin =
-        format!("of {} at snapshot {}", cell(app, "/copyOf"), text(app, "/clone/snapshot")?);
-    let limits = Vec::from_iter(limits(app).into_iter().map(|(_, limit)| limit)).join(", ");
+pub(super) fn describe(app: &AppRecord) -> Option<String> {
+    let clone = app.clone.as_ref().filter(|clone| !clone.snapshot.is_empty())?;
+    let source = printable(app.copy_of.as_deref().unwrap_or_default());
+    let origin = format!("of {source} at snapshot {}", clone.snapshot);
+    let limits = Vec::from_iter(limits(clone).into_iter().map(|(_, limit)| limit)).join(", ");
     Some(if limits.is_empty() { origin } else { format!("{origin}; it has {limits}") })
 }
 
 /// The password itself is left out, because this also goes to the logs of CI.
 pub(super) async fn say_limits(client: &Client, target: &Target) -> Outcome {
-    let (app, argument) = (target.read(client).await?.json, target.argument());
-    let has_routes = !items(&app, "urls").is_empty();
-    let has_visitors = has_routes || items(&app["clone"], "permits").contains(&json!("ports"));
-    if has_visitors && app["clone"].is_object() {
-        let source = cell(&app, "/copyOf");
+    let (app, argument) = (target.read(client).await?, target.argument());
+    let Some(clone) = &app.clone else { return Ok(()) };
+
+    let has_routes = !app.urls.is_empty();
+    if has_routes || clone.permits.contains("ports") {
+        let source = printable(app.copy_of.as_deref().unwrap_or_default());
         output::say(format!(
             "note: if the app keeps its own address in its data, the clone's links and redirects lead to {source}"
         ));
     }
-    for (permit, limit) in limits(&app) {
+    for (permit, limit) in limits(clone) {
         if permit == "routes" && !has_routes {
             continue;
         }

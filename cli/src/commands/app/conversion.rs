@@ -63,9 +63,8 @@ pub(super) struct Record {
 
 impl Record {
     /// Leaves out the secrets that are not among those of a document.
-    pub fn retain_used(&mut self, used: &[Value]) {
-        self.missing
-            .retain(|name| name.starts_with(APP_FILES_PREFIX) || used.contains(&json!(name)));
+    pub fn retain_used(&mut self, used: &BTreeSet<String>) {
+        self.missing.retain(|name| name.starts_with(APP_FILES_PREFIX) || used.contains(name));
     }
 
     /// Has the cluster store the files and the secrets.

@@ -11,7 +11,10 @@ use super::{
     project::Project,
     responses::{Change, Plan, Workload, parse},
 };
-use crate::output::{self, Exit, Failure, Outcome, text};
+use crate::{
+    commands::responses::document::Document,
+    output::{self, Exit, Failure, Outcome},
+};
 
 fn refusal(error: palisade_contract::Error) -> Failure {
     Failure::new(Exit::Conflict, error.detail).hint(error.hint.unwrap_or_default())
@@ -60,8 +63,8 @@ pub(super) async fn warn_of_plain_workloads(client: &Client, project: &Project) 
     }
 
     let whose = &project.target.whose;
-    for spec in items(&project.document, "workloads") {
-        let Some(service) = text(spec, "/name") else { continue };
+    let services = Document::of(&project.document).workloads.into_iter().map(|spec| spec.name);
+    for service in services.filter(|service| !service.is_empty()) {
         let name = service.to_lowercase().replace(['_', '.'], "-");
         let call = Call::get(format!("{BASE}/workloads/{}", palisade_client::segment(&name)));
         let found = match client.call(whose.say(call)).await {

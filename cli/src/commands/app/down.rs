@@ -186,7 +186,7 @@ impl Removal {
             return self.report.preview(session, &plan);
         }
 
-        self.report.lines(session, &plan::render(&plan.json, Detail::Removals))?;
+        self.report.lines(session, &plan::render(&plan, Detail::Removals))?;
         announce(&plan);
         if self.wait.no_wait {
             let verb = if plan.change == Change::Updated { "changed" } else { "removed" };

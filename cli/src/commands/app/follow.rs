@@ -7,7 +7,9 @@ use serde_json::Value;
 
 use super::{
     items,
-    responses::{AppRecord, Job, Member, Plan, Step, parse, parse_all, printable},
+    responses::{
+        AppRecord, Job, JobState, Member, Plan, Step, StepOutput, parse, parse_all, printable,
+    },
     target::Target,
 };
 use crate::{
@@ -43,8 +45,8 @@ pub(super) async fn to_end(
     let watching = Box::pin(interruptible(session, &job, watch(client, &job, approval_limit)));
     let replaced = Some(plan.version.saturating_sub(1));
     let (ended, steps) = super::stop_hooks::reporting(client, target, replaced, watching).await?;
-    if ended.state == "done" {
-        return Ok(!steps.iter().any(Step::reports_no_change));
+    if ended.state == JobState::Done {
+        return Ok(!steps.iter().any(|step| step.outputs().unchanged));
     }
     Err(failure(client, target, &job, &ended, &steps).await)
 }
@@ -62,7 +64,7 @@ async fn watch(
         let mut steps: Vec<Step> = parse_all(&client.list(below(job, "/steps")).await?)?;
         steps.sort_by_key(|step| step.finished_at.clone());
 
-        for step in steps.iter().filter(|step| step.state == "done") {
+        for step in steps.iter().filter(|step| step.state == JobState::Done) {
             if reported.insert(step.name.clone()) {
                 since = edge::now();
                 next_report = SLOW_STEP;
@@ -76,14 +78,14 @@ async fn watch(
         }
         if now.has_ended() {
             // A switch that fails afterwards has still set data aside.
-            let unfinished = steps.iter().filter(|step| step.state != "done");
+            let unfinished = steps.iter().filter(|step| step.state != JobState::Done);
             unfinished.flat_map(remarks).for_each(|line| progress.line(&line));
             return Ok((now, steps));
         }
 
-        let running = steps.iter().filter(|step| step.state == "running");
+        let running = steps.iter().filter(|step| step.state == JobState::Running);
         if let Some(limit) = approval_limit.filter(|limit| since.elapsed() >= *limit)
-            && let Some(approval) = running.clone().find_map(Step::approval)
+            && let Some(approval) = running.clone().find_map(|step| step.outputs().approval)
         {
             let (id, limit) = (cell(job, "/id"), output::human::limit(limit));
             let detail = format!("job {id} still waits for approval {approval} after {limit}");
@@ -145,10 +147,11 @@ fn result(step: &Step) -> Option<String> {
 /// The warning and the note of a step that handles the app's data.
 fn remarks(step: &Step) -> impl Iterator<Item = String> {
     let (phase, _) = split(step);
-    ["warning", "note"].into_iter().filter(move |_| phase == "data").filter_map(|kind| {
-        let text = step.output[kind].as_str()?;
-        Some(format!("{kind}: {}", printable(text)))
-    })
+    let StepOutput { warning, note, .. } = step.outputs();
+    let remarks = [("warning", warning), ("note", note)].into_iter();
+    remarks
+        .filter(move |_| phase == "data")
+        .filter_map(|(kind, text)| Some(format!("{kind}: {}", printable(&text?))))
 }
 
 fn activity(step: &Step) -> Option<String> {
@@ -170,7 +173,7 @@ async fn failure(
     steps: &[Step],
 ) -> Failure {
     let (id, app) = (cell(job, "/id"), &target.name);
-    let failed: Vec<_> = steps.iter().filter(|step| step.state == "failed").collect();
+    let failed: Vec<_> = steps.iter().filter(|step| step.state == JobState::Failed).collect();
     let reasons = Vec::from_iter(failed.iter().filter_map(|step| activity(step))).join("; ");
     let detail = if !reasons.is_empty() {
         format!("app {app}: {reasons}")

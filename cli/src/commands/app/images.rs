@@ -16,7 +16,10 @@ use super::{
     responses::{AppRecord, parse},
 };
 use crate::{
-    commands::uploads::{self, Build, DirectoryFlags, ImageChoices, Mode, Pull, counterpart},
+    commands::{
+        responses::{document::Task, lenient},
+        uploads::{self, Build, DirectoryFlags, ImageChoices, Mode, Pull, counterpart},
+    },
     output::{self, Outcome},
 };
 
@@ -113,6 +116,13 @@ fn container_of<'a>(document: &'a mut Value, task: &str) -> Option<&'a mut Map<S
     fields.entry("container").or_insert_with(|| serde_json::json!({})).as_object_mut()
 }
 
+/// The deployed version of the task at a pointer, unless its image changes.
+fn deployed_with_same_image(document: &Value, task: &str, deployed: &Value) -> Option<Task> {
+    let before: Task = lenient::read(counterpart(document, task, deployed)?);
+    let now: Task = lenient::read(document.pointer(task)?);
+    (before.image == now.image).then_some(before)
+}
+
 fn override_policy(document: &mut Value, deployed: &Value, tasks: &[String], pull: Pull) {
     if pull == Pull::Always {
         document["pull"] = true.into();
@@ -120,10 +130,8 @@ fn override_policy(document: &mut Value, deployed: &Value, tasks: &[String], pul
     }
     for task in tasks {
         // A deployed image is not pulled again, and a new policy would only replace its instances.
-        let is_settled = counterpart(document, task, deployed).is_some_and(|before| {
-            before.get("image") == document.pointer(&format!("{task}/image"))
-                && before["container"]["pull"].is_null()
-        });
+        let is_settled = deployed_with_same_image(document, task, deployed)
+            .is_some_and(|before| before.container.pull.is_none());
         let container = format!("{task}/container");
         if pull == Pull::Never && !is_settled {
             forbid_pull(document, task);
@@ -158,10 +166,8 @@ fn keep_override(document: &mut Value, deployed: &Value, app: &AppRecord, tasks:
         let Some(at) = workload_of(task) else { continue };
         let labels = counterpart(document, &format!("{at}/labels"), deployed);
         let is_marked = labels.is_some_and(|labels| labels[OVERRIDE_LABEL] == "never");
-        let is_same = counterpart(document, task, deployed).is_some_and(|before| {
-            before.get("image") == document.pointer(&format!("{task}/image"))
-                && before["container"]["pull"] == "never"
-        });
+        let is_same = deployed_with_same_image(document, task, deployed)
+            .is_some_and(|before| before.container.pull.as_deref() == Some("never"));
         let has_policy = document.pointer(&format!("{task}/container/pull")).is_some();
 
         let service = output::cell(document, &format!("{at}/name"));

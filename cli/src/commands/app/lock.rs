@@ -2,17 +2,17 @@
 
 use palisade_client::Call;
 use palisade_contract::scope;
-use serde_json::{Value, json};
+use serde_json::json;
 
 use super::{
     Named,
-    responses::{AppRecord, Lock},
+    responses::{AppRecord, JobState, Lock, printable},
     status::Apps,
 };
 use crate::{
     Session,
     commands::node::print_change,
-    output::{self, Exit, Failure, Outcome, cell},
+    output::{self, Exit, Failure, Outcome},
 };
 
 /// The flags of `app unlock`, which `app lock` has too.
@@ -37,7 +37,7 @@ impl LockFlags {
         let call = target.whose.say(call).dry_run(self.dry_run);
         let app = AppRecord::new(client.call(call).await?.body)?;
 
-        if message.is_some() && app.deploy.state == "running" {
+        if message.is_some() && app.deploy.state == JobState::Running {
             let job = &app.deploy.job;
             output::say(format!(
                 "warning: job {job} has already started, and continues; `palisade job cancel {job}` stops it"
@@ -48,14 +48,13 @@ impl LockFlags {
 }
 
 /// Who has locked an app, and why.
-pub(super) fn describe(app: &Value) -> Option<String> {
-    let lock = app.get("lock")?;
-    Some(format!("locked by {}: {}", cell(lock, "/lockedBy"), cell(lock, "/message")))
+pub(super) fn describe(lock: &Lock) -> String {
+    format!("locked by {}: {}", printable(&lock.locked_by), printable(&lock.message))
 }
 
 /// Refuses a locked app. The cluster would do so only after the images are built and the secrets stored.
 pub(super) fn check(app: &AppRecord) -> Outcome {
-    let Some(Lock { locked_by, message }) = &app.lock else { return Ok(()) };
+    let Some(Lock { locked_by, message, .. }) = &app.lock else { return Ok(()) };
     let name = &app.name;
     let tenant = scope::label(app.tenant.as_deref().unwrap_or_default());
     let is_implied = tenant == scope::CLUSTER

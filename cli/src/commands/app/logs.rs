@@ -20,7 +20,7 @@ use super::{
     attach::{Found, Scope, at_position},
     names::{self, Named},
     overview::{Overview, Selection},
-    responses::{AppRecord, Member, parse},
+    responses::{AppRecord, Identity, Member, parse},
     target::{AppFlags, Target},
 };
 use crate::{
@@ -29,7 +29,7 @@ use crate::{
         job,
         logs::{self, LogFlags, search},
     },
-    output::{self, Exit, Failure, Outcome, cell, text},
+    output::{self, Exit, Failure, Outcome},
     session::Whose,
 };
 
@@ -154,7 +154,7 @@ impl Logs {
         let [Found::Workload(workload, instances)] = found.as_slice() else {
             return Err(Failure::usage("--index needs exactly one service or workload"));
         };
-        let instance = at_position(&cell(workload, "/name"), instances, index.get())?;
+        let instance = at_position(&parse::<Identity>(workload)?.name, instances, index.get())?;
         Ok(vec![Found::Instance(instance.clone())])
     }
 
@@ -175,8 +175,9 @@ impl Logs {
                         .hint("name an instance or a one-off step alone"));
                 }
                 Found::Instance(record) if self.flags.is_search() => {
-                    let (instance, whose) = (text(&record, "/name"), Whose::of(&record));
-                    let target = search::Target { instance, whose, ..Default::default() };
+                    let (name, whose) = (parse::<Identity>(&record)?.name, Whose::of(&record));
+                    let target =
+                        search::Target { instance: Some(&name), whose, ..Default::default() };
                     return search::print(session, client, &target, &self.flags).await;
                 }
                 Found::Task(_) if self.flags.is_search() => {
@@ -194,7 +195,8 @@ impl Logs {
             && let Some((first, _)) = workloads.first()
         {
             let whose = Whose::of(first);
-            let workloads = workloads.iter().map(|(record, _)| cell(record, "/id")).collect();
+            let ids = workloads.iter().map(|(record, _)| Ok(parse::<Identity>(record)?.id));
+            let workloads = ids.collect::<Outcome<_>>()?;
             let target = search::Target { workloads, whose, ..Default::default() };
             return search::print(session, client, &target, &self.flags).await;
         }
@@ -226,13 +228,13 @@ impl Logs {
             Some(Named::App(record)) => {
                 self.names.clear();
                 self.scope.app = AppFlags {
-                    app: Some(cell(&record, "/name")),
+                    app: Some(parse::<Identity>(&record)?.name),
                     whose: Whose::of(&record),
                     ..Default::default()
                 };
             }
             Some(Named::Task(record, task)) => {
-                self.names = vec![cell(&record, "/id")];
+                self.names = vec![parse::<Identity>(&record)?.id];
                 self.flags.task = Some(task);
             }
         }

@@ -5,6 +5,7 @@ mod attach;
 mod clone;
 mod commit;
 mod compose_cli;
+mod compose_model;
 mod conversion;
 mod data;
 mod down;
@@ -27,6 +28,8 @@ mod restore;
 mod rollback;
 mod run;
 mod scale;
+#[cfg(test)]
+mod schema_tests;
 mod secrets;
 mod snapshots;
 mod source;
@@ -199,9 +202,9 @@ impl App {
                 flag.list_by_name::<Apps>(session, &narrow, call).await
             }
             Verb::Show(named) => {
-                let app = named.target()?.read(&client).await?.json;
+                let app = named.target()?.read(&client).await?;
                 if !is_for_people(session) {
-                    return output::print_one::<Apps>(session.format(), &app);
+                    return output::print_one::<Apps>(session.format(), &app.json);
                 }
                 output::data(status::page(&app, Timestamp::now()).as_bytes())
             }

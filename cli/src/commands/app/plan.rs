@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 
 use super::{
     items,
-    responses::{Change, Plan},
+    responses::{Change, Plan, printable},
 };
 use crate::{
     commands::{
@@ -12,7 +12,7 @@ use crate::{
         history::Changes,
         plan_warnings::{Meaning, Warning},
     },
-    output::{self, cell},
+    output,
 };
 
 /// How much of a plan is printed.
@@ -27,18 +27,18 @@ pub(super) enum Detail {
 }
 
 /// The changes in the order in which they are listed, and what each is called.
-const CHANGES: [(&str, &str); 7] = [
-    ("removed", "remove"),
-    ("kept", "keep"),
-    ("created", "create"),
-    ("updated", "update"),
-    ("started", "start"),
-    ("run", "run"),
-    ("unchanged", "same"),
+const CHANGES: [(Change, &str); 7] = [
+    (Change::Removed, "remove"),
+    (Change::Kept, "keep"),
+    (Change::Created, "create"),
+    (Change::Updated, "update"),
+    (Change::Started, "start"),
+    (Change::Run, "run"),
+    (Change::Unchanged, "same"),
 ];
 
 /// A line and a summary for each member, with removals first.
-pub(super) fn render(plan: &Value, detail: Detail) -> String {
+pub(super) fn render(plan: &Plan, detail: Detail) -> String {
     let changes = match detail {
         Detail::Removals => &CHANGES[..2],
         Detail::Others => &CHANGES[2..6],
@@ -47,14 +47,16 @@ pub(super) fn render(plan: &Value, detail: Detail) -> String {
 
     let mut page = String::new();
     for (change, verb) in changes {
-        for member in items(plan, "members").iter().filter(|member| member["change"] == *change) {
-            let (kind, name) = (cell(member, "/kind"), cell(member, "/name"));
+        // The details are printed from the JSON, because they contain any values of a spec.
+        let members = plan.members.iter().zip(items(&plan.json, "members"));
+        for (member, record) in members.filter(|(member, _)| member.change == *change) {
+            let (kind, name) = (printable(&member.kind), printable(&member.name));
             page.push_str(&format!("{verb:<6}  {kind}/{name}\n"));
-            for line in items(member, "summary").iter().filter_map(Value::as_str) {
+            for line in &member.summary {
                 page.push_str(&format!("  {line}\n"));
             }
-            if detail == Detail::All && *change != "unchanged" {
-                page.push_str(&details(member));
+            if detail == Detail::All && *change != Change::Unchanged {
+                page.push_str(&details(record));
             }
         }
     }

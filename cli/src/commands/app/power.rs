@@ -25,6 +25,7 @@ use crate::{
     Session,
     commands::{
         approval::is_held,
+        responses::document::{Condition, Document},
         wait::{Goal, Watch, instances, wait},
     },
     output::{self, Exit, Failure, Outcome},
@@ -350,7 +351,7 @@ impl Change {
     ) -> Outcome<Vec<Service>> {
         let operation = self.operation;
         let call = Call::get(format!("{}/document", target.path()));
-        let document = client.call(target.whose.say(call)).await?.body;
+        let document = Document::of(&client.call(target.whose.say(call)).await?.body);
 
         let mut all = Vec::new();
         for member in app.workloads() {
@@ -358,7 +359,7 @@ impl Change {
                 name: member.service.clone(),
                 workload: member.name.clone(),
                 is_missing: member.is_missing(),
-                needs: needs(&document["after"], &member.service),
+                needs: needs(&document, &member.service),
             });
         }
         let absent =
@@ -397,14 +398,14 @@ impl Change {
 }
 
 /// What a service waits for, directly or not, and whether that must be healthy. `after` is that of the app's document.
-pub(super) fn needs(after: &Value, service: &str) -> BTreeMap<String, bool> {
+pub(super) fn needs(document: &Document, service: &str) -> BTreeMap<String, bool> {
     let (mut found, mut next) = (BTreeMap::new(), vec![service]);
     while let Some(member) = next.pop() {
-        for (other, condition) in after[member].as_object().into_iter().flatten() {
+        for (other, condition) in document.after.get(member).into_iter().flatten() {
             if !found.contains_key(other) {
                 next.push(other);
             }
-            *found.entry(other.clone()).or_default() |= condition != "started";
+            *found.entry(other.clone()).or_default() |= *condition != Condition::Started;
         }
     }
     found

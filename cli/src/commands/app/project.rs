@@ -14,13 +14,16 @@ use super::{
     conversion::{self, Record},
     files::{Files, Rules},
     responses::{AppRecord, Defaults},
-    source::Source,
     specs::{Header, Specs},
     target::{AppFlags, Target},
 };
 use crate::{
     commands::{
         compose,
+        responses::{
+            document::{Document, Source, Spec, has_source_field},
+            lenient,
+        },
         variables::{Settings, VariableFlags},
     },
     document,
@@ -235,7 +238,7 @@ impl ProjectFlags {
         current: &AppRecord,
         original: Option<&Target>,
     ) -> Outcome<bool> {
-        if self.is_preview || current.preview.is_some() || current.json["copyOf"].is_string() {
+        if self.is_preview || current.preview.is_some() || current.copy_of.is_some() {
             return Ok(true);
         }
         let Some(original) = original.filter(|_| !current.exists()) else { return Ok(false) };
@@ -353,23 +356,21 @@ pub(super) fn served(current: &AppRecord) -> impl Iterator<Item = (String, Strin
 /// `compose up` writes a count of 1 where the files have none. While that is still true, other commands repeat it, so that
 /// the same files give the same document.
 pub(super) fn keep_single_counts(document: &mut Value, deployed: &Value, app: &AppRecord) {
-    let workloads = document.get_mut("workloads").and_then(Value::as_array_mut);
-    for workload in workloads.into_iter().flatten() {
-        let name = &workload["name"];
-        let was_single = super::items(deployed, "workloads")
-            .iter()
-            .any(|before| before["name"] == *name && before["count"] == 1);
-        let is_single =
-            app.members.iter().any(|member| *name == member.service && member.desired == 1);
-        if was_single && is_single && lacks_count(workload) {
-            workload["count"] = 1.into();
+    let deployed = Document::of(deployed);
+    for (spec, json) in workloads_mut(document) {
+        let was_single =
+            deployed.workload(&spec.name).is_some_and(|before| before.count == Some(1));
+        let is_single = app.member(&spec.name).is_some_and(|member| member.desired == 1);
+        if was_single && is_single && spec.lacks_count() {
+            json["count"] = 1.into();
         }
     }
 }
 
-/// Whether nothing in a spec decides its number of instances.
-pub(super) fn lacks_count(workload: &Value) -> bool {
-    workload["count"].is_null() && workload["autoscale"].is_null() && workload["mode"] != "perNode"
+/// Each workload of a document: its spec to decide by, and its JSON to edit.
+pub(super) fn workloads_mut(document: &mut Value) -> impl Iterator<Item = (Spec, &mut Value)> {
+    let workloads = document.get_mut("workloads").and_then(Value::as_array_mut);
+    workloads.into_iter().flatten().map(|json| (lenient::read(json), json))
 }
 
 /// An app keeps its kind of network until it is down.
@@ -388,7 +389,7 @@ fn add_source(document: &mut Value, files: &Files, current: &AppRecord, defaults
 
     if defaults.takes_source {
         let source = files.directory.as_deref().and_then(Source::of);
-        document["source"] = json!(source.map(|source| source.added_to(&current.json)));
+        document["source"] = json!(source.map(|source| source.added_to(current)));
         return;
     }
 
@@ -432,7 +433,7 @@ pub(super) fn names(document: &Value) -> impl Iterator<Item = (String, &str)> {
 impl Project {
     /// Whether the cluster notices stranded data. Replicas that take no source, those before 0.4.0, do not.
     pub fn is_checked_by_cluster(&self) -> bool {
-        self.document.get("source").is_some()
+        has_source_field(&self.document)
     }
 
     /// Lets a service start without its files.
@@ -450,9 +451,9 @@ impl Project {
     }
 
     /// Drops the secrets that are not among these.
-    pub fn retain_secrets(&mut self, used: &[Value]) {
+    pub fn retain_secrets(&mut self, used: &BTreeSet<String>) {
         if let Some(app) = &mut self.compose {
-            app.secrets.retain(|secret| used.contains(&json!(secret.name)));
+            app.secrets.retain(|secret| used.contains(&secret.name));
         }
         if let Some(record) = &mut self.record {
             record.retain_used(used);

@@ -1,46 +1,28 @@
 //! The parts of the API's responses that the commands for apps decide by.
 //!
 //! A replica may be older or newer than the CLI. So an unknown field is ignored, one that is null or absent has its
-//! default, and a state is kept as text. A field named `json` has the whole response, for printing and passing on.
+//! default, and no state is refused. A field named `json` has the whole response, for printing and passing on.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use palisade_contract::scope;
-use serde::{Deserialize, de::DeserializeOwned};
+use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::{items, snapshots::record::AppSnapshot};
+pub(super) use crate::commands::responses::{JobState, parse, parse_all};
 use crate::{
-    commands::{plan_warnings::Warnings, responses::decode},
+    commands::{
+        plan_warnings::Warnings,
+        responses::{
+            DeployRecord, Volume,
+            document::{Source, Spec},
+            lenient,
+        },
+    },
     output::{self, Outcome},
     session::Whose,
 };
-
-/// As [`decode`], but null means the same as absent.
-pub(super) fn parse<T: DeserializeOwned + Default>(response: &Value) -> Outcome<T> {
-    if response.is_null() {
-        return Ok(T::default());
-    }
-    let mut response = response.clone();
-    remove_nulls(&mut response);
-    decode(&response)
-}
-
-/// As [`parse`], for each record of a list.
-pub(super) fn parse_all<T: DeserializeOwned + Default>(records: &[Value]) -> Outcome<Vec<T>> {
-    records.iter().map(parse::<T>).collect()
-}
-
-fn remove_nulls(value: &mut Value) {
-    match value {
-        Value::Object(fields) => {
-            fields.retain(|_, field| !field.is_null());
-            fields.values_mut().for_each(remove_nulls);
-        }
-        Value::Array(list) => list.iter_mut().for_each(remove_nulls),
-        _ => {}
-    }
-}
 
 /// Free text, as [`output::cell`] prints it.
 pub(super) fn printable(text: &str) -> String {
@@ -75,7 +57,7 @@ pub(super) struct Defaults {
 
 /// An app. The default stands for one that does not exist.
 #[derive(Default, Deserialize)]
-#[serde(default)]
+#[serde(rename_all = "camelCase", default)]
 pub(super) struct AppRecord {
     #[serde(skip)]
     pub json: Value,
@@ -85,11 +67,22 @@ pub(super) struct AppRecord {
     pub version: u64,
     pub state: String,
     pub network: String,
-    /// Null if 0.3.0 deployed it last.
-    pub source: Value,
+    pub message: String,
+    pub healthy: u32,
+    pub desired: u32,
+    /// `None` if 0.3.0 deployed it last.
+    pub source: Option<Source>,
     pub lock: Option<Lock>,
     pub preview: Option<Preview>,
-    pub deploy: LatestDeploy,
+    /// The app of which it is a preview, a staging copy or a clone.
+    pub copy_of: Option<String>,
+    pub clone: Option<CloneRecord>,
+    pub restored: Option<Restored>,
+    /// Its newest deploy.
+    pub deploy: DeployRecord,
+    /// The newest is first. An app in a list has no history, volumes, members or instances.
+    pub history: Vec<DeployRecord>,
+    pub volumes: Vec<Volume>,
     pub members: Vec<Member>,
     pub urls: Vec<Url>,
     #[serde(skip)]
@@ -110,6 +103,11 @@ impl AppRecord {
     /// Whether it exists, and more than its volumes is left.
     pub fn is_up(&self) -> bool {
         self.exists() && self.state != "down"
+    }
+
+    /// Whether its last deploy has succeeded, and its workloads are as they should be.
+    pub fn is_running(&self) -> bool {
+        self.state == "running"
     }
 
     pub fn whose(&self) -> Whose {
@@ -142,19 +140,31 @@ impl AppRecord {
 #[serde(rename_all = "camelCase", default)]
 pub(super) struct Lock {
     pub locked_by: String,
+    pub locked_at: String,
     pub message: String,
 }
 
 #[derive(Default, Deserialize)]
-#[serde(default)]
+#[serde(rename_all = "camelCase", default)]
 pub(super) struct Preview {
     pub lifetime: String,
+    pub expires_at: String,
 }
 
 #[derive(Default, Deserialize)]
 #[serde(default)]
-pub(super) struct LatestDeploy {
-    pub job: String,
+pub(super) struct CloneRecord {
+    /// The snapshot that its data comes from.
+    pub snapshot: String,
+    /// The limits that are lifted.
+    pub permits: BTreeSet<String>,
+}
+
+/// The deploy that runs again after a cancel has taken the newest one back.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub(super) struct Restored {
+    pub version: u64,
     pub state: String,
 }
 
@@ -271,22 +281,6 @@ pub(super) struct Workload {
     pub spec: Spec,
 }
 
-#[derive(Default, Deserialize)]
-#[serde(default)]
-pub(super) struct Spec {
-    init: Vec<Identity>,
-    sidecars: Vec<Identity>,
-    pub labels: BTreeMap<String, String>,
-    pub health: Option<Value>,
-    pub restart: Restart,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default)]
-pub(super) struct Restart {
-    pub mode: String,
-}
-
 impl Workload {
     /// Whether it has an init task or a sidecar of this name.
     pub fn has_task(&self, name: &str) -> bool {
@@ -302,13 +296,15 @@ pub(super) enum Change {
     Updated,
     Unchanged,
     Removed,
+    /// The one-off step runs.
+    Run,
     /// The volume stays, although nothing will mount it.
     Kept,
     /// A job is already doing the same.
     Running,
     /// It is unchanged, and what is down starts.
     Started,
-    /// A step runs, or only a later release knows the change.
+    /// Only a later release knows the change.
     #[default]
     #[serde(other)]
     Other,
@@ -367,10 +363,10 @@ impl Plan {
     }
 
     pub fn omit_kept_volumes(&mut self) {
-        self.members.retain(|member| member.change != Change::Kept);
         if let Some(Value::Array(members)) = self.json.get_mut("members") {
-            members.retain(|member| member["change"] != "kept");
+            members.retain(|member| lenient::read::<MemberChange>(member).change != Change::Kept);
         }
+        self.members.retain(|member| member.change != Change::Kept);
     }
 }
 
@@ -383,10 +379,21 @@ pub(super) struct Harm {
 #[derive(Default, Deserialize)]
 #[serde(default)]
 pub(super) struct MemberChange {
+    pub kind: String,
     pub service: String,
     pub name: String,
     pub change: Change,
+    pub differences: Vec<Difference>,
+    /// Lines for people about what changes.
+    pub summary: Vec<String>,
     pub plan: InstanceChanges,
+}
+
+/// A field of a spec that changes.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub(super) struct Difference {
+    pub path: String,
 }
 
 #[derive(Default, Deserialize)]
@@ -413,7 +420,8 @@ impl MemberChange {
 #[derive(Default, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub(super) struct Job {
-    pub state: String,
+    pub subject: String,
+    pub state: JobState,
     pub error: String,
     pub cancelled_by: Option<String>,
     pub created_at: String,
@@ -432,7 +440,7 @@ impl Job {
 pub(super) struct Step {
     pub name: String,
     pub kind: String,
-    pub state: String,
+    pub state: JobState,
     pub message: String,
     /// How many of its attempts have a log.
     pub logs: u64,
@@ -441,16 +449,32 @@ pub(super) struct Step {
     pub finished_at: Option<String>,
 }
 
-impl Step {
-    /// The id of the approval that it has asked for.
-    pub fn approval(&self) -> Option<&str> {
-        output::text(&self.output, "/approval")
-    }
-
+/// The outputs of the built-in steps. Each kind of step sets only some of them.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub(super) struct StepOutput {
+    /// The id of the approval that the step has asked for.
+    pub approval: Option<String>,
     /// Whether it has found that its deploy changes nothing.
-    pub fn reports_no_change(&self) -> bool {
-        self.output["unchanged"] == true
+    pub unchanged: bool,
+    /// The id of the snapshot that it has taken.
+    pub snapshot: Option<String>,
+    /// The result of a backup's test, which `app verify -o json` prints whole.
+    pub test: Option<Value>,
+    pub warning: Option<String>,
+    pub note: Option<String>,
+}
+
+impl Step {
+    /// Another kind of step may use the same names for values of other types, so this refuses nothing.
+    pub fn outputs(&self) -> StepOutput {
+        lenient::read(&self.output)
     }
+}
+
+/// The id of the snapshot that a job's steps have taken.
+pub(super) fn snapshot_taken_by(steps: &[Step]) -> Option<String> {
+    steps.iter().filter_map(|step| step.outputs().snapshot).find(|id| !id.is_empty())
 }
 
 #[cfg(test)]

@@ -14,7 +14,8 @@ use serde_json::json;
 use self::{uploads::Uploads, whole::Whole};
 use super::{
     Named,
-    rollback::{Consent, WithData},
+    responses::{Job, parse, printable},
+    rollback::{Choice, Consent, WithData},
     snapshots::selector::Selector,
     status::Apps,
     target::Target,
@@ -30,7 +31,7 @@ use crate::{
         node::print_change,
         responses::{KnownBackups, Volume, decode},
     },
-    output::{self, Exit, Failure, Outcome, cell},
+    output::{self, Exit, Failure, Outcome},
     session::Whose,
 };
 
@@ -94,7 +95,7 @@ impl Restore {
             return foreign::restore(session, client, request, file, self.to).await;
         }
         if let Some(selector) = self.to {
-            let choice = json!({ "snapshot": selector.id(client, &target).await? });
+            let choice = Choice::Snapshot(selector.id(client, &target).await?);
             let request =
                 WithData { target, run_steps: self.run_steps, consent: self.consent, wait };
             return request.run(session, client, choice).await;
@@ -107,10 +108,9 @@ impl Restore {
     async fn newest_backups(self, session: &Session, client: &Client, target: &Target) -> Outcome {
         let app = target.read(client).await?;
         let stores = Stores { session, client, whose: app.whose(), wanted: self.store.clone() };
-        let volumes = Volume::of_app(&app.json)?;
-        let uploads = Uploads::of_app(client, &stores.whose, &app.name, &app.json).await?;
-        let has_only_uploads = volumes.is_empty() && !uploads.is_empty();
-        let batches = stores.batches(volumes).await?;
+        let uploads = Uploads::of_app(client, &stores.whose, &app).await?;
+        let has_only_uploads = app.volumes.is_empty() && !uploads.is_empty();
+        let batches = stores.batches(app.volumes).await?;
         let calls = self.check(&stores, &batches).await?;
 
         let choice = json!({ "store": self.store, "node": self.node, "only": self.only });
@@ -163,9 +163,9 @@ impl Restore {
             let Some((first, others)) = names.split_first() else { continue };
             let input = json!({ "with": others, "store": origin.store, "node": self.node, "only": self.only, "switch": true });
             let call = stores.whose.say(Call::post(path(first, "restore")).json(input));
-            let job = stores.client.call(call.clone().dry_run(true)).await?.body;
+            let job: Job = parse(&stores.client.call(call.clone().dry_run(true)).await?.body)?;
             if self.dry_run {
-                output::say(format!("would restore {}", cell(&job, "/subject")));
+                output::say(format!("would restore {}", printable(&job.subject)));
             }
             calls.push(call);
         }

@@ -66,7 +66,7 @@ impl Rollback {
         let Self { named, to, run_steps, with_data, consent, wait } = self;
         let (client, target) = (&session.client()?, named.target()?);
         if with_data {
-            let choice = json!({ "version": to, "withData": true });
+            let choice = Choice::Version(to);
             return WithData { target, run_steps, consent, wait }
                 .run(session, client, choice)
                 .await;
@@ -77,7 +77,7 @@ impl Rollback {
         if wait.dry_run {
             return print_preview(session, &plan);
         }
-        Report::Data.lines(session, &plan::render(&plan.json, Detail::Removals))?;
+        Report::Data.lines(session, &plan::render(&plan, Detail::Removals))?;
         wait.deploy(session, client, target, plan).await
     }
 }
@@ -92,6 +92,14 @@ pub(super) async fn submit(
     Plan::new(client.call(target.whose.say(call).dry_run(dry_run)).await?.body)
 }
 
+/// Which snapshot an app returns to.
+pub(super) enum Choice {
+    /// The one with this id.
+    Snapshot(String),
+    /// The one from when the app left a version, by default its previous one.
+    Version(Option<u64>),
+}
+
 /// A return to the deploy and the data of a snapshot.
 pub(super) struct WithData {
     pub target: Target,
@@ -101,9 +109,12 @@ pub(super) struct WithData {
 }
 
 impl WithData {
-    /// `choice` has the fields of the request that select the snapshot.
-    pub async fn run(self, session: &Session, client: &Client, choice: Value) -> Outcome {
-        let is_named = choice["snapshot"].is_string();
+    pub async fn run(self, session: &Session, client: &Client, choice: Choice) -> Outcome {
+        let is_named = matches!(choice, Choice::Snapshot(_));
+        let choice = match choice {
+            Choice::Snapshot(id) => json!({ "snapshot": id }),
+            Choice::Version(version) => json!({ "version": version, "withData": true }),
+        };
         let preview = submit(client, &self.target, self.input(choice), true).await?;
         let Some(snapshot) = &preview.snapshot else {
             return Err(Failure::new(
@@ -120,7 +131,7 @@ impl WithData {
             return print_preview(session, &preview);
         }
 
-        Report::Data.lines(session, &plan::render(&preview.json, Detail::Removals))?;
+        Report::Data.lines(session, &plan::render(&preview, Detail::Removals))?;
         plan::warn(&preview, Detail::Others);
         self.consent.confirm().await?;
 

@@ -13,9 +13,11 @@ use serde_json::{Map, Value, json};
 
 use self::local::Local;
 use super::{
+    compose_model::ComposeModel,
     files::Rules,
     mounts::{Mounts, say_if_outdated},
     project::ProjectFlags,
+    responses::{Identity, parse},
     target::{AppFlags, Target},
     up::{Part, deploy_part},
 };
@@ -24,10 +26,11 @@ use crate::{
     args::key_value,
     commands::{
         job,
+        responses::{document::Spec, lenient},
         tunnel::{Overrides, attach::Input},
         uploads::{Build, ImageChoices, Pull},
     },
-    output::{self, Exit, Failure, Outcome, cell},
+    output::{self, Exit, Failure, Outcome},
 };
 
 /// Flags of `app run`.
@@ -161,8 +164,10 @@ impl Run {
             return Box::pin(flags.run_from_files(session, project)).await;
         }
 
+        // A variable that the shell lacks gets the value from the project's `.env`.
+        let given = flags.overrides.environment()?.env;
         for name in flags.overrides.passed() {
-            if body["env"][&name].is_null()
+            if !given.contains_key(&name)
                 && let Some(value) = project.setting(&name)?
             {
                 body["env"][name] = value.into();
@@ -272,7 +277,10 @@ impl RunFlags {
     /// Refuses a service that no Compose file of the project has.
     pub fn check_defined(&self, project: &ProjectFlags) -> Outcome {
         let service = self.service()?;
-        if project.model()?.is_some_and(|model| model["services"].get(service).is_some()) {
+        if project
+            .model()?
+            .is_some_and(|model| ComposeModel::of(&model).services.contains_key(service))
+        {
             return Ok(());
         }
         Err(Failure::new(Exit::NotFound, format!("no such service: {service}")).hint(
@@ -299,7 +307,7 @@ impl RunFlags {
         target.check_source(&local.project.current)?;
         let mut mounts = None;
         if project.app.rules == Rules::Compose {
-            let task = (service, &local.spec()["task"]);
+            let task = (service, &local.spec().task);
             let found = Mounts::of_task(&client, &project, &local.project, task, &self.volume)?;
             let command = Vec::from_iter(self.entrypoint.iter().chain(&self.words[1..]).cloned());
             Box::pin(mounts.insert(found).send(&command)).await?;
@@ -308,8 +316,9 @@ impl RunFlags {
         }
         let current = mounts.as_ref().map(Mounts::current_volumes).unwrap_or_default();
         let (mut spec, volumes) = local.prepare(&client, self.images(), &current).await?;
+        let image = lenient::read::<Spec>(&spec).task.image;
         let is_upload =
-            cell(&spec, "/task/image").starts_with(palisade_plan::uploads::IMAGE_PREFIX);
+            image.is_some_and(|image| image.starts_with(palisade_plan::uploads::IMAGE_PREFIX));
         if let Some(Value::Object(container)) = spec.pointer_mut("/task/container") {
             // With the service's own labels, a proxy would take the task for one of its backends.
             let labels = self.label.iter().map(|(key, value)| (key.clone(), json!(value)));
@@ -350,7 +359,7 @@ impl RunFlags {
         let job = response.map_err(|error| explain_old_replica(error.into()))?.body;
 
         if self.detach {
-            output::data(format!("{}\n", cell(&job, "/id")).as_bytes())?;
+            output::data(format!("{}\n", parse::<Identity>(&job)?.id).as_bytes())?;
             return job::run::in_background(session, &job).await.map(|()| 0);
         }
         let input = match (terminal, self.streams.has_input()) {

@@ -1,32 +1,24 @@
 //! Records which project an app comes from, and notices when a folder's name leads to the wrong app.
 
-use std::{collections::BTreeSet, fs, os::unix::fs::MetadataExt, path::Path, process::Command};
+use std::{fs, os::unix::fs::MetadataExt, path::Path, process::Command};
 
 use palisade_client::{BASE, Call, Client};
-use serde::{Deserialize, Serialize};
-use serde_json::Value;
 use sha2::{Digest, Sha256};
 
 use super::{
     project::{Project, names},
-    responses::{AppRecord, Identity, parse},
+    responses::{AppRecord, parse_all},
     target::Target,
 };
-use crate::output::{Exit, Failure, Outcome};
+use crate::{
+    commands::responses::document::Source,
+    output::{Exit, Failure, Outcome},
+};
 
 /// Folders whose names say nothing about their project.
 const COMMON: &str = "app code compose config containers deploy deployment dev devcontainer docker docker-compose infra \
                       ops prod production server src stack staging workspace";
 const REPOSITORIES_MAX: usize = 16;
-
-/// The `source` of an app.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub(super) struct Source {
-    repositories: BTreeSet<String>,
-    folder: String,
-    folder_id: String,
-}
 
 /// The same text for a repository's SSH and HTTPS addresses, without credentials. `None` for a local path.
 fn repository(url: &str) -> Option<String> {
@@ -76,13 +68,9 @@ impl Source {
         })
     }
 
-    fn of_app(app: &Value) -> Option<Self> {
-        Self::deserialize(app.get("source")?).ok()
-    }
-
     /// What to record in an app. It keeps the earlier repositories, so a fork is confirmed only once.
-    pub fn added_to(mut self, app: &Value) -> Self {
-        let earlier = Self::of_app(app).unwrap_or_default().repositories;
+    pub(super) fn added_to(mut self, app: &AppRecord) -> Self {
+        let earlier = app.source.clone().unwrap_or_default().repositories;
         let free = REPOSITORIES_MAX.saturating_sub(self.repositories.len());
         self.repositories.extend(earlier.into_iter().take(free));
         self
@@ -105,14 +93,14 @@ impl Source {
     }
 
     /// Why an app looks like another project's. `dropped` is a service of the app that these files lack.
-    fn mismatch(&self, app: &Value, dropped: Option<&str>) -> Option<String> {
+    fn mismatch(&self, app: &AppRecord, dropped: Option<&str>) -> Option<String> {
         let lacks =
             dropped.map(|name| format!("it has the service {name}, which these files lack"));
-        let Some(theirs) = Self::of_app(app) else {
+        let Some(theirs) = &app.source else {
             let has_common_name = self.folder.contains('/');
             return if has_common_name { lacks } else { None };
         };
-        match self.is_same(&theirs) {
+        match self.is_same(theirs) {
             Some(true) => None,
             None if self.folder == theirs.folder => lacks,
             _ => Some(format!(
@@ -133,7 +121,7 @@ impl Target {
     /// Refuses an app that only shares this folder's name.
     pub fn check_source(&self, app: &AppRecord) -> Outcome {
         let own = self.named_after.as_deref().and_then(Source::of);
-        let Some(why) = own.and_then(|own| own.mismatch(&app.json, None)) else { return Ok(()) };
+        let Some(why) = own.and_then(|own| own.mismatch(app, None)) else { return Ok(()) };
         Err(Failure::new(
             Exit::Conflict,
             format!("app {} looks like another project: {why}", self.name),
@@ -167,7 +155,7 @@ pub(super) async fn check(client: &Client, project: &Project) -> Outcome {
         let mut earlier =
             services(&project.current).chain(names(&project.deployed).map(|(_, name)| name));
         let dropped = earlier.find(|service| !is_kept(service));
-        let Some(why) = own.mismatch(&project.current.json, dropped) else { return Ok(()) };
+        let Some(why) = own.mismatch(&project.current, dropped) else { return Ok(()) };
         return Err(refusal(
             format!("app {name} looks like another project: {why}"),
             name,
@@ -175,15 +163,15 @@ pub(super) async fn check(client: &Client, project: &Project) -> Outcome {
         ));
     }
 
-    let apps = client.list(target.whose.say(Call::get(format!("{BASE}/apps")))).await?;
+    let call = target.whose.say(Call::get(format!("{BASE}/apps")));
+    let apps: Vec<AppRecord> = parse_all(&client.list(call).await?)?;
     // A preview comes from the same files, but is not the app that they name.
-    for record in apps.iter().filter(|record| record["preview"].is_null()) {
-        if Source::of_app(record).and_then(|theirs| own.is_same(&theirs)) != Some(true) {
+    for listed in apps.iter().filter(|app| app.preview.is_none()) {
+        if listed.source.as_ref().and_then(|theirs| own.is_same(theirs)) != Some(true) {
             continue;
         }
 
         // The list can have other tenants' apps. One folder can also hold the files of unrelated apps.
-        let listed: Identity = parse(record)?;
         let other = Target { name: listed.name.clone(), ..target.clone() };
         let found = other.find(client).await?.filter(|found| found.id == listed.id);
         if found.is_some_and(|found| !found.is_up() || services(&found).any(is_kept)) {
@@ -199,8 +187,6 @@ pub(super) async fn check(client: &Client, project: &Project) -> Outcome {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
-
     use super::*;
 
     #[test]
@@ -231,10 +217,11 @@ mod tests {
             ("h/shop shop 1", "- shop 2", None, true),
             ("- shop 1", "- shop 2", Some("db"), false),
         ] {
-            let found = source(own).mismatch(&json!({"source": source(app)}), dropped);
+            let record = AppRecord { source: Some(source(app)), ..AppRecord::default() };
+            let found = source(own).mismatch(&record, dropped);
             assert_eq!(found.is_none(), is_same, "{app} and {own}: {found:?}");
         }
-        assert!(source("- a/docker 1").mismatch(&json!({}), Some("db")).is_some());
-        assert!(source("- shop 1").mismatch(&json!({}), Some("db")).is_none());
+        assert!(source("- a/docker 1").mismatch(&AppRecord::default(), Some("db")).is_some());
+        assert!(source("- shop 1").mismatch(&AppRecord::default(), Some("db")).is_none());
     }
 }

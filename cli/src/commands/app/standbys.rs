@@ -4,12 +4,10 @@ use std::time::Duration;
 
 use palisade_client::{Client, edge};
 use palisade_contract::standby::StandbyStatus;
-use palisade_state::json::from_value;
-use serde_json::Value;
 
-use super::{items, responses::AppRecord, target::Target};
+use super::{responses::AppRecord, target::Target};
 use crate::{
-    commands::{job::follow::pause, responses::Volume},
+    commands::job::follow::pause,
     output::{self, Outcome, Progress},
 };
 
@@ -17,23 +15,16 @@ use crate::{
 const WAIT_LIMIT: Duration = Duration::from_secs(20);
 
 /// The volumes that have data and fail over, by name.
-fn all(app: &Value) -> Vec<(String, StandbyStatus)> {
-    let mut standbys = Vec::new();
-    for record in items(app, "volumes") {
-        if let Ok(Volume { name, used: true, standby: Some(standby), .. }) =
-            from_value::<Volume>(record)
-        {
-            standbys.push((name, standby));
-        }
-    }
-    standbys
+fn all(app: &AppRecord) -> impl Iterator<Item = (&str, &StandbyStatus)> {
+    let used = app.volumes.iter().filter(|volume| volume.used);
+    used.filter_map(|volume| Some((volume.name.as_str(), volume.standby.as_ref()?)))
 }
 
 /// A line for each standby.
-pub(super) fn lines(app: &Value) -> String {
+pub(super) fn lines(app: &AppRecord) -> String {
     let mut lines = String::new();
     for (volume, standby) in all(app) {
-        lines.push_str(&output::visible(&standby.line(&volume)));
+        lines.push_str(&output::visible(&standby.line(volume)));
         lines.push('\n');
     }
     lines
@@ -52,9 +43,7 @@ pub(super) async fn await_ready(
 ) -> Outcome<AppRecord> {
     let (begin, mut progress) = (edge::now(), Progress::new());
     while begin.elapsed() < WAIT_LIMIT {
-        let Some((volume, _)) =
-            all(&app.json).into_iter().find(|(_, standby)| is_on_its_way(standby))
-        else {
+        let Some((volume, _)) = all(&app).find(|(_, standby)| is_on_its_way(standby)) else {
             break;
         };
         progress.update(&format!("volume {volume}: waiting for its standby"));
@@ -79,7 +68,7 @@ mod tests {
             {"name": "plain", "used": true},
         ]});
         assert_eq!(
-            super::lines(&app),
+            super::lines(&super::AppRecord::new(app).unwrap()),
             "volume a: standby ready on n2 (lag up to 5s)\nvolume b: standby not ready: n2 is full\n"
         );
     }

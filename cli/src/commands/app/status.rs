@@ -17,13 +17,14 @@ use super::{
     commit::Commit,
     is_for_people, items, lock,
     overview::{Overview, Selection},
+    responses::{AppRecord, JobState, Url, printable},
     standbys,
     target::AppFlags,
 };
 use crate::{
     Session,
-    commands::{instance::Instances, wait::route_line},
-    output::{self, Failure, Format, Outcome, Table, View, cell, human, number, text},
+    commands::{instance::Instances, responses::lenient},
+    output::{self, Failure, Format, Outcome, Table, View, cell, human, text},
 };
 
 /// Flags of `ps`.
@@ -47,11 +48,11 @@ impl Ps {
             ));
         }
         let (target, client) = (app.require(&files)?, session.client()?);
-        let mut app = target.read(&client).await?.json;
+        let mut app = target.read(&client).await?;
 
         if flags.chooses_output() || flags.has_states() || !flags.services.is_empty() {
             let selection = Selection::new(target, &flags.services);
-            let overview = Overview::of(&client, app.clone()).await?;
+            let overview = Overview::of(&client, app.json.clone()).await?;
             selection.check(&overview)?;
             if flags.chooses_output() {
                 return flags.print(&selection, &overview);
@@ -60,13 +61,14 @@ impl Ps {
         }
 
         if !is_for_people(session) {
-            let instances = output::by_name(items(&app, "instances").to_vec());
+            let instances =
+                output::by_name(app.instances.into_iter().map(|one| one.json).collect());
             return output::print_list::<Instances>(session.format(), &instances);
         }
-        if app["state"] != "running" {
+        if !app.is_running() {
             output::say(summary(&app));
         }
-        if items(&app, "members").is_empty() {
+        if app.members.is_empty() {
             return Ok(());
         }
         let table = instances(&app, session.format() == Format::Wide, Timestamp::now());
@@ -75,52 +77,41 @@ impl Ps {
     }
 }
 
-/// Removes from an app's record what the flags do not select.
-fn narrow(app: &mut Value, flags: &PsFlags, selection: &Selection, overview: &Overview) {
+/// Removes the instances, members and URLs that the flags do not select. The record's `json` stays whole.
+fn narrow(app: &mut AppRecord, flags: &PsFlags, selection: &Selection, overview: &Overview) {
     let mut shown = selection.among(overview);
     shown.retain(|container| !flags.has_states() || flags.shows(container.state));
 
-    let mut instances = items(app, "instances").to_vec();
-    instances
-        .retain(|instance| shown.iter().any(|container| instance["id"] == container.instance_id));
-    let mut members = items(app, "members").to_vec();
-    members.retain(|member| {
-        let service = cell(member, "/service");
-        instances.iter().any(|instance| instance["workload"] == member["name"])
-            || shown.iter().any(|container| container.service == service)
-            || (!flags.has_states() && selection.includes(&service))
+    app.instances
+        .retain(|instance| shown.iter().any(|container| container.instance_id == instance.id));
+    app.members.retain(|member| {
+        app.instances.iter().any(|instance| instance.workload == member.name)
+            || shown.iter().any(|container| container.service == member.service)
+            || (!flags.has_states() && selection.includes(&member.service))
     });
-    let mut urls = items(app, "urls").to_vec();
-    urls.retain(|url| members.iter().any(|member| member["service"] == url["service"]));
-
-    app["instances"] = instances.into();
-    app["members"] = members.into();
-    app["urls"] = urls.into();
+    app.urls.retain(|url| app.members.iter().any(|member| member.service == url.service));
 }
 
 /// A row for each instance, and one for each member that has none.
-fn instances(app: &Value, wide: bool, now: Timestamp) -> Table {
+fn instances(app: &AppRecord, wide: bool, now: Timestamp) -> Table {
     let mut header = vec![
         "SERVICE", "INSTANCE", "STATUS", "NODE", "ADDRESS", "RESTARTS", "AGE", "DEPLOY", "COMMIT",
     ];
     header.extend(if wide { &["IMAGE", "MESSAGE"][..] } else { &["MESSAGE"] });
 
     let mut table = Table::new(&header);
-    for member in items(app, "members") {
+    for member in &app.members {
         let mut row = |cells: [String; 8], message: String| {
-            let image = wide.then(|| cell(member, "/image"));
-            let cells = [cell(member, "/service")].into_iter().chain(cells);
+            let image = wide.then(|| printable(member.image.as_deref().unwrap_or_default()));
+            let cells = [printable(&member.service)].into_iter().chain(cells);
             table.row(cells.chain(image).chain([message]).collect());
         };
 
-        let own = items(app, "instances")
-            .iter()
-            .filter(|instance| instance["workload"] == member["name"]);
-        let own = output::by_name(own.cloned().collect());
+        let own = output::by_name(app.instances_of(member).map(|one| one.json.clone()).collect());
         if own.is_empty() {
             let mut cells: [String; 8] = Default::default();
-            cells[1] = cell(member, "/state");
-            row(cells, cell(member, "/message"));
+            cells[1] = printable(&member.state);
+            row(cells, printable(&member.message));
         }
         for instance in &own {
             let [name, phase, node, restarts, deploy, commit] =
@@ -139,56 +130,48 @@ fn instances(app: &Value, wide: bool, now: Timestamp) -> Table {
 /// cancel has taken that back.
 struct Standing {
     state: String,
-    version: String,
+    version: u64,
     message: String,
 }
 
 impl Standing {
-    fn of(app: &Value) -> Self {
-        let (version, message) = (cell(app, "/version"), cell(app, "/message"));
-        if let Some(restored) = app.get("restored") {
+    fn of(app: &AppRecord) -> Self {
+        let (version, message) = (app.version, printable(&app.message));
+        if let Some(restored) = &app.restored {
             let message = format!("deploy {version}: {message}");
-            return Self {
-                state: cell(restored, "/state"),
-                version: cell(restored, "/version"),
-                message,
-            };
+            return Self { state: printable(&restored.state), version: restored.version, message };
         }
-        let is_cancelled = app["deploy"]["state"] == "cancelled";
-        let state = cell(app, if is_cancelled { "/deploy/state" } else { "/state" });
+        let is_cancelled = app.deploy.state == JobState::Cancelled;
+        let state = printable(if is_cancelled { "cancelled" } else { &app.state });
         Self { state, version, message }
     }
 }
 
 /// The app's state in one line.
-pub(super) fn summary(app: &Value) -> String {
+pub(super) fn summary(app: &AppRecord) -> String {
     let Standing { state, version, message } = Standing::of(app);
-    let note = text(app, "/message").map(|_| format!(" ({message})")).unwrap_or_default();
-    let counter = if note.is_empty() || app["restored"].is_object() { "version" } else { "deploy" };
-    format!("app/{} {state}, {counter} {version}{note}", cell(app, "/name"))
-        + &crate::output::tenant_note(app)
+    let note = if app.message.is_empty() { String::new() } else { format!(" ({message})") };
+    let counter = if note.is_empty() || app.restored.is_some() { "version" } else { "deploy" };
+    format!("app/{} {state}, {counter} {version}{note}", printable(&app.name))
+        + &crate::output::tenant_note(&app.json)
 }
 
 /// A line for each URL.
-pub(super) fn urls(app: &Value) -> String {
-    let line = |url: &Value| format!("{}: {}\n", cell(url, "/service"), route_line(url));
-    items(app, "urls").iter().map(line).collect()
+pub(super) fn urls(app: &AppRecord) -> String {
+    let line = |Url { service, url, problem, .. }: &Url| {
+        let note =
+            if problem.is_empty() { String::new() } else { format!(" ({})", printable(problem)) };
+        format!("{}: {}{note}\n", printable(service), printable(url))
+    };
+    app.urls.iter().map(line).collect()
 }
 
 fn paragraph(text: &str) -> String {
     if text.is_empty() { String::new() } else { format!("\n{text}") }
 }
 
-fn healthy(record: &Value) -> String {
-    format!("{}/{}", number(record, "/healthy"), number(record, "/desired"))
-}
-
 /// A table after an empty line, or nothing if there are no records.
-fn section(
-    records: &[Value],
-    header: &[&'static str],
-    row: impl Fn(&Value) -> Vec<String>,
-) -> String {
+fn section<T>(records: &[T], header: &[&'static str], row: impl Fn(&T) -> Vec<String>) -> String {
     if records.is_empty() {
         return String::new();
     }
@@ -200,56 +183,63 @@ fn section(
 }
 
 /// The page of `app show`.
-pub(super) fn page(app: &Value, now: Timestamp) -> String {
+pub(super) fn page(app: &AppRecord, now: Timestamp) -> String {
     let Standing { state, version, message } = Standing::of(app);
     let mut page = String::new();
     for (label, value) in [
-        ("Name", cell(app, "/name")),
-        ("Tenant", cell(app, "/tenant")),
+        ("Name", printable(&app.name)),
+        ("Tenant", printable(app.tenant.as_deref().unwrap_or_default())),
         ("Status", state),
         ("Message", message),
-        ("Healthy", healthy(app)),
-        ("Version", version),
-        ("Network", cell(app, "/network")),
+        ("Healthy", format!("{}/{}", app.healthy, app.desired)),
+        ("Version", version.to_string()),
+        ("Network", printable(&app.network)),
     ] {
         page.push_str(&format!("{label:<8} {value}\n"));
     }
-    if let Some(lock) = lock::describe(app) {
-        let age = human::age(text(app, "/lock/lockedAt"), now);
-        page.push_str(&format!("Deploys  {lock} ({age} ago)\n"));
+    if let Some(lock) = &app.lock {
+        let age = human::age(Some(&lock.locked_at), now);
+        page.push_str(&format!("Deploys  {} ({age} ago)\n", lock::describe(lock)));
     }
     if let Some(origin) = super::clone::describe(app) {
         page.push_str(&format!("Clone    {origin}\n"));
     }
-    if let Some(time) = text(app, "/preview/expiresAt") {
+    if let Some(time) = expiry(app) {
         page.push_str(&format!("Expires  {time} ({})\n", human::until(Some(time), now)));
     }
     page.push_str(&paragraph(&urls(app)));
 
     let header = ["SERVICE", "KIND", "NAME", "STATUS", "HEALTHY", "IMAGE", "MESSAGE"];
-    page.push_str(&section(items(app, "members"), &header, |member| {
-        let count = if member["kind"] == "workload" { healthy(member) } else { String::new() };
-        let first = cells(member, &["/service", "/kind", "/name", "/state"]);
-        [first, vec![count], cells(member, &["/image", "/message"])].concat()
+    page.push_str(&section(&app.members, &header, |member| {
+        let count = if member.is_workload() {
+            format!("{}/{}", member.healthy, member.desired)
+        } else {
+            String::new()
+        };
+        let first = [&member.service, &member.kind, &member.name, &member.state]
+            .map(|text| printable(text));
+        let image = printable(member.image.as_deref().unwrap_or_default());
+        first.into_iter().chain([count, image, printable(&member.message)]).collect()
     }));
 
-    page.push_str(&section(items(app, "volumes"), &["VOLUME", "NODE", "STATE"], |volume| {
-        cells(volume, &["/name", "/nodeName", "/state"])
+    page.push_str(&section(&app.volumes, &["VOLUME", "NODE", "STATE"], |volume| {
+        [&volume.name, &volume.node_name, &volume.state].map(|text| printable(text)).into()
     }));
     page.push_str(&paragraph(&standbys::lines(app)));
 
     let header = ["VERSION", "CAUSE", "RESULT", "BY", "JOB", "AGE", "COMMIT", "MESSAGE"];
-    page + &section(items(app, "history"), &header, |deploy| history_row(deploy, now))
+    page + &section(items(&app.json, "history"), &header, |deploy| history_row(deploy, now))
 }
 
-fn cells(record: &Value, pointers: &[&str]) -> Vec<String> {
-    pointers.iter().map(|pointer| cell(record, pointer)).collect()
+/// When a preview is removed.
+fn expiry(app: &AppRecord) -> Option<&str> {
+    app.preview.as_ref().map(|preview| preview.expires_at.as_str())
 }
 
 fn history_row(deploy: &Value, now: Timestamp) -> Vec<String> {
     let commit = Commit::deserialize(&deploy["commit"]).ok();
 
-    let mut row = cells(deploy, &["/version", "/cause", "/state"]);
+    let mut row = Vec::from(["/version", "/cause", "/state"].map(|at| cell(deploy, at)));
     let by = cell(deploy, "/createdBy");
     row.push(match text(deploy, "/tokenName") {
         Some(name) => format!("{name} ({by})"),
@@ -271,43 +261,47 @@ pub(super) struct Apps;
 impl View for Apps {
     const KIND: &'static str = "app";
 
-    fn table(apps: &[Value], wide: bool) -> Table {
+    fn table(records: &[Value], wide: bool) -> Table {
+        // A table cannot fail, so it shows what it can read of each record.
+        let apps: Vec<AppRecord> = records.iter().map(lenient::read).collect();
+        let tenant = |app: &AppRecord| app.tenant.clone().unwrap_or_default();
+
         let mut header = vec!["NAME", "STATUS", "HEALTHY", "VERSION", "UPDATED", "URL"];
-        let has_tenants = wide || apps.iter().any(|app| text(app, "/tenant").is_some());
+        let has_tenants = wide || apps.iter().any(|app| !tenant(app).is_empty());
         if has_tenants {
             header.push("TENANT");
         }
         if wide {
             header.push("NETWORK");
         }
-        let has_previews = apps.iter().any(|app| app["preview"].is_object());
+        let has_previews = apps.iter().any(|app| app.preview.is_some());
         if has_previews {
             header.push("EXPIRES");
         }
         header.push("MESSAGE");
 
         let (mut table, now) = (Table::new(&header), Timestamp::now());
-        for app in apps {
+        for (app, record) in apps.iter().zip(records) {
             let Standing { state, version, message } = Standing::of(app);
             let mut row = vec![
-                cell(app, "/name"),
+                printable(&app.name),
                 state,
-                healthy(app),
-                version,
-                human::age(text(app, "/updatedAt"), now),
-                cell(app, "/urls/0/url"),
+                format!("{}/{}", app.healthy, app.desired),
+                version.to_string(),
+                human::age(text(record, "/updatedAt"), now),
+                printable(app.urls.first().map_or("", |first| &first.url)),
             ];
             if has_tenants {
-                row.push(cell(app, "/tenant"));
+                row.push(printable(&tenant(app)));
             }
             if wide {
-                row.push(cell(app, "/network"));
+                row.push(printable(&app.network));
             }
             if has_previews {
-                row.push(human::until(text(app, "/preview/expiresAt"), now));
+                row.push(human::until(expiry(app), now));
             }
-            row.push(match lock::describe(app) {
-                Some(lock) if text(app, "/message").is_some() => format!("{message}; {lock}"),
+            row.push(match app.lock.as_ref().map(lock::describe) {
+                Some(lock) if !app.message.is_empty() => format!("{message}; {lock}"),
                 Some(lock) => lock,
                 None => message,
             });
@@ -330,10 +324,23 @@ mod tests {
             "name": "shop", "lock": {"lockedBy": "user/bob", "message": "sale"},
             "history": [{"version": 1, "createdBy": "user/ada", "commit": commit}],
         });
-        let shown = page(&app, Timestamp::UNIX_EPOCH);
+        let shown = page(&AppRecord::new(app).unwrap(), Timestamp::UNIX_EPOCH);
         for part in ["locked by user/bob: sale", "user/ada", "0123456-dirty", "Fix the cart"] {
             assert!(shown.contains(part), "{shown}");
         }
+    }
+
+    #[test]
+    fn the_list_has_a_column_for_tenants_and_previews_if_there_are_any() {
+        let app = json!({
+            "name": "shop", "tenant": "acme", "state": "degraded", "version": 3, "healthy": 1, "desired": 2,
+            "message": "web is down", "urls": [{"url": "https://shop.test/"}], "preview": {"lifetime": "3d"},
+            "lock": {"lockedBy": "user/bob", "message": "sale"}, "deploy": {"state": "aNewState"}, "members": null,
+        });
+        insta::assert_snapshot!(Apps::table(&[app], false).render(), @r"
+        NAME  STATUS    HEALTHY  VERSION  UPDATED  URL                 TENANT  EXPIRES  MESSAGE
+        shop  degraded  1/2      3        -        https://shop.test/  acme    -        web is down; locked by user/bob: sale
+        ");
     }
 
     #[test]
@@ -342,9 +349,15 @@ mod tests {
             "name": "shop", "state": "failed", "version": 2, "message": "cancelled by ana",
             "deploy": {"state": "cancelled"},
         });
-        assert_eq!(summary(&app), "app/shop cancelled, deploy 2 (cancelled by ana)");
+        assert_eq!(
+            summary(&AppRecord::new(app.clone()).unwrap()),
+            "app/shop cancelled, deploy 2 (cancelled by ana)"
+        );
 
         app["restored"] = json!({"state": "running", "version": 1});
-        assert_eq!(summary(&app), "app/shop running, version 1 (deploy 2: cancelled by ana)");
+        assert_eq!(
+            summary(&AppRecord::new(app.clone()).unwrap()),
+            "app/shop running, version 1 (deploy 2: cancelled by ana)"
+        );
     }
 }

@@ -5,13 +5,14 @@ use std::time::Duration;
 use palisade_client::{BASE, Call, Client, edge};
 use serde_json::Value;
 
-use super::{items, target::Target};
+use super::target::Target;
 use crate::{
     commands::{
         logs::search::{self, Entry, Sink},
         released,
+        responses::document::{Document, Task},
     },
-    output::{self, Exit, Failure, Outcome, cell},
+    output::{self, Exit, Failure, Outcome},
 };
 
 const LINES_MAX: u32 = 20;
@@ -66,12 +67,13 @@ fn warn_of_unknown(failure: &Failure) {
 
 /// The names of the sidecars that have such hooks, and `None` if a main task has any.
 fn tasks_with_hooks(document: &Value) -> Vec<Option<String>> {
-    let has_hooks = |task: &Value| !items(&task["container"], "preStop").is_empty();
+    let has_hooks = |task: &Task| !task.container.pre_stop.is_empty();
     let mut tasks = Vec::new();
-    for workload in items(document, "workloads") {
-        tasks.extend(has_hooks(&workload["task"]).then_some(None));
-        let sidecars = items(workload, "sidecars").iter().filter(|task| has_hooks(task));
-        tasks.extend(sidecars.map(|task| Some(cell(task, "/name"))));
+    for workload in Document::of(document).workloads {
+        if has_hooks(&workload.task) {
+            tasks.push(None);
+        }
+        tasks.extend(workload.sidecars.into_iter().filter(has_hooks).map(|task| Some(task.name)));
     }
     tasks.sort();
     tasks.dedup();

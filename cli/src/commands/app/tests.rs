@@ -14,7 +14,7 @@ use super::{
     files::{Files, Rules},
     plan::Detail,
     project::ProjectFlags,
-    responses::{AppRecord, Identity, parse},
+    responses::{AppRecord, Identity, Plan, parse},
     specs::Specs,
     *,
 };
@@ -182,12 +182,12 @@ fn a_folder_is_read_with_its_subfolders_and_nothing_is_skipped_silently() {
 fn removals_are_listed_first() {
     let plan = json!({"members": [
         {"kind": "workload", "name": "shop-web", "change": "updated",
-         "differences": [{"path": "/task/image", "before": "a:1", "after": "a:2"}], "plan": {"replace": [1, 2]}},
+         "differences": [{"path": "/task/image", "before": "a:1", "after": "a:2"}], "plan": {"replace": ["shop-web-1", "shop-web-2"]}},
         {"kind": "workload", "name": "shop-db", "change": "unchanged"},
         {"kind": "volume", "name": "shop_cache", "change": "kept"},
         {"kind": "workload", "name": "shop-cache", "change": "removed"},
     ]});
-    insta::assert_snapshot!(plan::render(&plan, Detail::All), @r"
+    insta::assert_snapshot!(plan::render(&Plan::new(plan).unwrap(), Detail::All), @r"
     remove  workload/shop-cache
     keep    volume/shop_cache
     update  workload/shop-web

@@ -20,7 +20,7 @@ use crate::{
 
 /// Later releases record an app's source.
 fn is_old(app: &AppRecord) -> bool {
-    app.exists() && app.source.is_null()
+    app.exists() && app.source.is_none()
 }
 
 /// `options` are those that `app` was converted with. Files that 0.3.0 cannot read had no earlier meaning.

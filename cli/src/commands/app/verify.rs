@@ -3,11 +3,22 @@
 use palisade_client::Call;
 use serde_json::{Value, json};
 
-use super::{Named, snapshots::selector::Selector, wait::print_result};
+use super::{
+    Named,
+    responses::{Step, parse, printable},
+    snapshots::{
+        record::{BackupTest, BackupTests},
+        selector::Selector,
+    },
+    wait::print_result,
+};
 use crate::{
     Session,
-    commands::job::{below, follow},
-    output::{Outcome, cell, text},
+    commands::{
+        job::{below, follow},
+        responses::decode,
+    },
+    output::Outcome,
 };
 
 /// Flags of `app verify`.
@@ -36,49 +47,48 @@ impl Verify {
         let failure = follow::failure_at_end(session, client, &job).await?;
         follow::say_warnings(client, &job).await?;
 
-        let steps = client.list(below(&job, "/steps")).await?;
-        let test =
-            steps.iter().find_map(|step| step.pointer("/output/test")).unwrap_or(&Value::Null);
-        match (failure, text(test, "/snapshot")) {
-            (Some(failure), Some(id)) if !test["failure"].is_null() => Err(failure.hint(format!(
-                "to look into it, run `palisade app clone {} NEW --snapshot {id}`",
-                target.argument()
-            ))),
-            (Some(failure), _) => Err(failure),
-            (None, _) => {
-                let record = json!({ "name": target.name, "tenant": job["tenant"], "test": test });
-                print_result(
-                    session,
-                    &record,
-                    &format!("verified: backup {} {}", cell(test, "/snapshot"), result(test)),
-                )
+        // Unlike `parse`, `decode` keeps the nulls in a step's output, which `-o json` prints.
+        let steps: Vec<Step> = decode(&Value::Array(client.list(below(&job, "/steps")).await?))?;
+        let json = steps.iter().find_map(|step| step.outputs().test).unwrap_or_default();
+        let test: BackupTest = parse(&json)?;
+        match failure {
+            Some(failure) if test.failure.is_some() && !test.snapshot.is_empty() => Err(failure
+                .hint(format!(
+                    "to look into it, run `palisade app clone {} NEW --snapshot {}`",
+                    target.argument(),
+                    test.snapshot
+                ))),
+            Some(failure) => Err(failure),
+            None => {
+                let record = json!({ "name": target.name, "tenant": job["tenant"], "test": json });
+                let done =
+                    format!("verified: backup {} {}", printable(&test.snapshot), result(&test));
+                print_result(session, &record, &done)
             }
         }
     }
 }
 
 /// How a test has ended, or nothing if there was none.
-pub(super) fn result(test: &Value) -> String {
-    match test["durationMs"].as_u64() {
+pub(super) fn result(test: &BackupTest) -> String {
+    match test.duration_ms {
         None => String::new(),
-        Some(_) if test["failure"].is_string() => "failed".to_owned(),
+        Some(_) if test.failure.is_some() => "failed".to_owned(),
         Some(ms) => format!("passed in {}s", ms.div_ceil(1000)),
     }
 }
 
 /// The lines about an app's tests below its snapshots.
-pub(super) fn summary(tests: &Value) -> Vec<String> {
-    let (last, mut lines) = (&tests["last"], Vec::new());
-    if let Some(time) = text(last, "/finishedAt") {
-        let why = text(last, "/failure").map(|why| format!(": {why}")).unwrap_or_default();
-        lines.push(format!(
-            "last test, at {time}: backup {} {}{why}",
-            cell(last, "/snapshot"),
-            result(last)
-        ));
+pub(super) fn summary(BackupTests { last, skipped }: &BackupTests) -> Vec<String> {
+    let mut lines = Vec::new();
+    if !last.finished_at.is_empty() {
+        let failure = last.failure.as_deref().filter(|why| !why.is_empty());
+        let why = failure.map(|why| format!(": {why}")).unwrap_or_default();
+        let (time, snapshot) = (&last.finished_at, printable(&last.snapshot));
+        lines.push(format!("last test, at {time}: backup {snapshot} {}{why}", result(last)));
     }
-    lines.extend(
-        text(tests, "/skipped").map(|why| format!("the weekly test was skipped, because {why}")),
-    );
+    if !skipped.is_empty() {
+        lines.push(format!("the weekly test was skipped, because {skipped}"));
+    }
     lines
 }

@@ -81,7 +81,7 @@ impl Report {
     /// Prints the response of a dry run.
     pub fn preview(self, session: &Session, plan: &Plan) -> Outcome {
         plan::warn(plan, Detail::All);
-        self.lines(session, &plan::render(&plan.json, Detail::All))?;
+        self.lines(session, &plan::render(plan, Detail::All))?;
         self.result(session, &plan.json, &prospect(plan))
     }
 }
@@ -122,7 +122,7 @@ impl Deploy {
     pub async fn follow(&self, session: &Session, client: &Client, no_wait: bool) -> Outcome {
         let Self { target, plan, report, healthy, .. } = self;
         let (version, job) = (plan.version, printable(&plan.job));
-        report.lines(session, &plan::render(&plan.json, Detail::Others))?;
+        report.lines(session, &plan::render(plan, Detail::Others))?;
         announce(plan);
         if no_wait && !plan.is_unchanged() {
             let done = if plan.change == Change::Started {
@@ -142,8 +142,8 @@ impl Deploy {
             target.read(client).await?
         };
         follow::check_nothing_is_down(&app, healthy.as_ref())?;
-        if healthy.is_none() && app.state != "running" {
-            output::say(format!("warning: {}", status::summary(&app.json)));
+        if healthy.is_none() && !app.is_running() {
+            output::say(format!("warning: {}", status::summary(&app)));
         }
 
         // `run` creates an empty app for a service without dependencies.
@@ -161,13 +161,13 @@ impl Deploy {
             if has_changed { plan.json["change"].clone() } else { otherwise.into() };
         report.result(session, &app.json, &done)?;
 
-        if let Some(Preview { lifetime }) = &app.preview {
+        if let Some(Preview { lifetime, .. }) = &app.preview {
             output::say(format!(
                 "note: this preview is removed with its volumes {lifetime} after its last `up`"
             ));
         }
-        report.lines(session, &standbys::lines(&app.json))?;
-        report.lines(session, &status::urls(&app.json))
+        report.lines(session, &standbys::lines(&app))?;
+        report.lines(session, &status::urls(&app))
     }
 }
 

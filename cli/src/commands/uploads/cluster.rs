@@ -8,7 +8,6 @@ use palisade_plan::{
 };
 use palisade_state::json::from_value;
 use palisade_tunnel::{Channel, Control, Data, Message, PROTOCOL, Receiver, Role, Tunnel};
-use serde::Deserialize;
 use serde_json::json;
 
 use super::{
@@ -17,9 +16,15 @@ use super::{
     inputs::Inputs,
     pack::Archive,
     prepare::Mode,
-    send::{Content, get, is_in_use, record_built, serve},
+    send::{Content, get, record_built, serve},
 };
-use crate::output::{Exit, Failure, Outcome, say};
+use crate::{
+    commands::responses::{
+        parse,
+        uploads::{BuilderNode, Builders, UploadRecord},
+    },
+    output::{Exit, Failure, Outcome, say},
+};
 
 /// The builds of one deploy.
 pub(super) struct Cluster<'a> {
@@ -30,13 +35,6 @@ pub(super) struct Cluster<'a> {
     pub mode: Mode,
     /// That of most nodes.
     pub architecture: Option<String>,
-}
-
-/// A node that can build.
-#[derive(Deserialize)]
-struct Node {
-    id: String,
-    name: String,
 }
 
 impl Cluster<'_> {
@@ -101,14 +99,13 @@ impl Cluster<'_> {
     }
 
     async fn is_built_from(&self, image: &str, inputs: &str) -> Outcome<bool> {
-        let record = get(self.client, self.call(image)).await?.unwrap_or_default();
-        let is_listed =
-            record["builtFrom"].as_array().is_some_and(|all| all.contains(&json!(inputs)));
-        Ok(is_listed && is_in_use(&record))
+        let record: UploadRecord =
+            parse(&get(self.client, self.call(image)).await?.unwrap_or_default())?;
+        Ok(record.built_from.iter().any(|digest| digest == inputs) && record.is_in_use())
     }
 
     /// The best is first.
-    async fn builders(&self, build: &Build, name: &str) -> Outcome<Vec<Node>> {
+    async fn builders(&self, build: &Build, name: &str) -> Outcome<Vec<BuilderNode>> {
         let chosen = chosen_platform(build)
             .and_then(|platform| platform.split('/').find(|part| *part != "linux"));
         let architecture = chosen.map(image_architecture).or(self.architecture.as_deref());
@@ -130,12 +127,13 @@ impl Cluster<'_> {
             }
             response => response?.body,
         };
-        from_value(&found["nodes"])
+        from_value::<Builders>(&found)
+            .map(|builders| builders.nodes)
             .map_err(|error| Failure::caused("cannot read the list of nodes", &error))
     }
 
     /// Returns once the node has accepted the build, and has a slot for it.
-    async fn open(&self, node: &Node, request: &Request) -> Outcome<Tunnel> {
+    async fn open(&self, node: &BuilderNode, request: &Request) -> Outcome<Tunnel> {
         let request = serde_json::to_vec(request)
             .map_err(|error| Failure::caused("cannot encode the request", &error))?;
         let call = self.call("build").query("app", &self.app).query("node", &node.id);

@@ -23,8 +23,13 @@ use super::{
     send::{Content, get},
 };
 use crate::{
-    commands::responses::Volume,
-    output::{Exit, Failure, Outcome, cell, say, text},
+    commands::responses::{
+        DeployRecord, JobState, Volume,
+        document::{Document, Mount, Source, has_source_field},
+        lenient, parse,
+        uploads::ReceivingApp,
+    },
+    output::{Exit, Failure, Outcome, say},
 };
 
 const FILES_SHOWN: usize = 5;
@@ -92,48 +97,50 @@ impl Contents {
     }
 }
 
-fn volume_id(app: &Value, name: &str) -> Outcome<String> {
-    let volumes = Volume::of_app(app)?;
-    Ok(Volume::find(&volumes, name).map(|volume| volume.id.clone()).unwrap_or_default())
+fn volume_id(app: &ReceivingApp, name: &str) -> String {
+    Volume::find(&app.volumes, name).map(|volume| volume.id.clone()).unwrap_or_default()
 }
 
-/// Calls `visit` with the name of each shared volume, and each mount of it.
-pub(super) fn each_volume_mount(document: &mut Value, mut visit: impl FnMut(&str, &mut Value)) {
+/// Calls `visit` for each mount of a shared volume, with the volume's name, the mount's seed, and the mount to edit.
+pub(in crate::commands) fn each_volume_mount(
+    document: &mut Value,
+    mut visit: impl FnMut(&str, Option<String>, &mut Value),
+) {
     each_object(document, &mut |task| {
-        for mount in task.get_mut("mounts").and_then(Value::as_array_mut).into_iter().flatten() {
-            if let Some(volume) = mount["volume"].as_str().filter(|_| mount["shared"] == true) {
-                visit(&String::from(volume), mount);
+        for json in task.get_mut("mounts").and_then(Value::as_array_mut).into_iter().flatten() {
+            if let Mount { volume: Some(volume), shared: true, seed, .. } = lenient::read(json) {
+                visit(&volume, seed, json);
             }
         }
     });
 }
 
 /// Whether a seed is the digest of zeros that a converted file has.
-fn is_placeholder(seed: &Value) -> bool {
-    seed.as_str().is_some_and(|digest| digest.trim_end_matches('0') == "sha256:")
+fn is_placeholder(seed: &str) -> bool {
+    seed.trim_end_matches('0') == "sha256:"
 }
 
 /// An app's deploys, newest first, without its removals.
-fn deploys(app: &Value) -> impl Iterator<Item = &Value> {
-    app["history"].as_array().into_iter().flatten().filter(|deploy| deploy["cause"] != "down")
+fn deploys(app: &ReceivingApp) -> impl Iterator<Item = &DeployRecord> {
+    app.history.iter().filter(|deploy| !deploy.is_removal())
 }
 
-fn has_failed(app: &Value) -> bool {
+fn has_failed(app: &ReceivingApp) -> bool {
     deploys(app)
         .next()
-        .is_some_and(|deploy| deploy["state"] == "failed" || deploy["state"] == "cancelled")
+        .is_some_and(|deploy| matches!(deploy.state, JobState::Failed | JobState::Cancelled))
 }
 
 fn read(document: &mut Value) -> BTreeMap<String, Contents> {
     let mut all = BTreeMap::<String, Contents>::new();
-    each_volume_mount(document, |volume, mount| {
-        if let Some(seed) = text(mount, "/seed") {
-            all.entry(volume.to_owned()).or_default().seed = Some(seed.to_owned());
+    each_volume_mount(document, |volume, seed, _| {
+        if let Some(seed) = seed.filter(|seed| !seed.is_empty()) {
+            all.entry(volume.to_owned()).or_default().seed = Some(seed);
         }
     });
-    for entry in document.get("volumes").and_then(Value::as_array).into_iter().flatten() {
-        if let Some(files) = text(entry, "/files") {
-            all.entry(cell(entry, "/volume")).or_default().files = Some(files.to_owned());
+    for entry in Document::of(document).volumes {
+        if !entry.files.is_empty() {
+            all.entry(entry.volume).or_default().files = Some(entry.files);
         }
     }
     all
@@ -145,10 +152,10 @@ pub(in crate::commands) fn deployed_seed(document: &Value, volume: &str) -> Opti
 }
 
 fn write(document: &mut Value, all: &BTreeMap<String, Contents>) {
-    each_volume_mount(document, |volume, mount| {
+    each_volume_mount(document, |volume, written, mount| {
         match (all.get(volume).and_then(|contents| contents.seed.as_ref()), mount.as_object_mut()) {
             (Some(seed), Some(mount)) => _ = mount.insert("seed".to_owned(), json!(seed)),
-            (None, Some(mount)) if mount.get("seed").is_some_and(is_placeholder) => {
+            (None, Some(mount)) if written.as_deref().is_some_and(is_placeholder) => {
                 _ = mount.remove("seed")
             }
             _ => {}
@@ -163,7 +170,7 @@ fn write(document: &mut Value, all: &BTreeMap<String, Contents>) {
         }
     }
     // Replicas that take no source do not take these either.
-    if document.get("source").is_some() && !entries.is_empty() {
+    if has_source_field(document) && !entries.is_empty() {
         document["volumes"] = entries.into();
     }
 }
@@ -180,12 +187,13 @@ pub(in crate::commands) async fn set_baselines(
 ) {
     let directories =
         Directories { client, tenant, mode: Mode::Send, flags: DirectoryFlags::default() };
+    let app = ReceivingApp { name: app.to_owned(), ..ReceivingApp::default() };
     for (volume, path) in taken {
         // The next `up` reports a directory that cannot be read.
         let Ok(listing) = path.as_ref().map(|path| list(Path::new(path))).transpose() else {
             continue;
         };
-        let (app, listing) = (json!({ "name": app }), listing.unwrap_or_default());
+        let listing = listing.unwrap_or_default();
         match directories.compare(&app, volume, &Contents::default(), listing).await {
             Ok((_, merge)) => note_unsent(&merge, volume, path.as_deref().unwrap_or_default()),
             Err(failure) => say(format!(
@@ -221,24 +229,25 @@ impl Directories<'_> {
         }
 
         let call = Call::get(format!("{BASE}/apps/{}", segment(&app.name)));
-        let record =
-            get(self.client, call.query_some("tenant", self.tenant)).await?.unwrap_or_default();
+        let found = get(self.client, call.query_some("tenant", self.tenant)).await?;
+        let record: ReceivingApp = parse(&found.unwrap_or_default())?;
         // The files of a deploy that failed must not arrive with a later one that sends nothing.
         if has_failed(&record)
-            && let Some(good) = deploys(&record).find(|deploy| deploy["state"] == "done")
+            && let Some(good) = deploys(&record).find(|deploy| deploy.state == JobState::Done)
         {
             let call = Call::get(format!("{BASE}/apps/{}/document", segment(&app.name)));
-            let call = call.query("version", &good["version"]).query_some("tenant", self.tenant);
+            let call = call.query("version", good.version).query_some("tenant", self.tenant);
             all.extend(read(&mut get(self.client, call).await?.unwrap_or_default()));
         }
 
-        let volumes = Volume::of_app(&record)?;
         let full = |volume: &str| volume_names::shared(&app.name, volume);
-        let is_used =
-            |volume: &str| Volume::find(&volumes, &full(volume)).is_some_and(|found| found.used);
+        let is_used = |volume: &str| {
+            Volume::find(&record.volumes, &full(volume)).is_some_and(|found| found.used)
+        };
         all.retain(|volume, _| is_used(volume));
 
-        let is_deployer = app.document["source"]["folderId"] == record["source"]["folderId"];
+        let source = Document::of(&app.document).source;
+        let is_deployer = Source::is_same_checkout(source.as_ref(), record.source.as_ref());
         for (volume, path) in paths {
             let (name, contents) = (full(volume), all.entry(volume.clone()).or_default());
             let archive = if is_used(volume) {
@@ -267,7 +276,7 @@ impl Directories<'_> {
     /// The new seed of a volume that is in use, if it needs one.
     async fn update(
         &self,
-        app: &Value,
+        app: &ReceivingApp,
         directory: Directory<'_>,
         contents: &mut Contents,
         is_deployer: bool,
@@ -283,7 +292,7 @@ impl Directories<'_> {
         };
 
         let DirectoryFlags { keep_written, send_ignored, is_compose } = self.flags;
-        let remote = Remote::of_app(self.client, &cell(app, "/name"), self.tenant)
+        let remote = Remote::of_app(self.client, &app.name, self.tenant)
             .volume(directory.volume, contents.seed.as_deref());
         let exchange = async || -> Outcome<Option<(Compared<'_>, Prepared)>> {
             if contents.fingerprint() == Some(&fingerprint(&listing))
@@ -322,14 +331,14 @@ impl Directories<'_> {
     /// Packs a directory if it has changed, and if the volume can take the changes.
     async fn changes(
         &self,
-        app: &Value,
+        app: &ReceivingApp,
         directory: Directory<'_>,
         contents: &mut Contents,
         listing: Listing,
         prepared: &Prepared,
     ) -> Outcome<Option<Archive>> {
         let (Directory { volume, path }, unsent) = (directory, |why: &str| directory.unsent(why));
-        let (hash, id) = (fingerprint(&listing), volume_id(app, volume)?);
+        let (hash, id) = (fingerprint(&listing), volume_id(app, volume));
         let is_same = match contents.fingerprint() {
             Some(before) => before == hash,
             None => contents.seed == Some(pack(Path::new(path), true)?.digest),
@@ -394,12 +403,12 @@ impl Directories<'_> {
     /// Asks the volume's node what a merge would do. It also returns the volume's seed, if that has exactly these files.
     async fn compare(
         &self,
-        app: &Value,
+        app: &ReceivingApp,
         volume: &str,
         contents: &Contents,
         listing: Listing,
     ) -> Outcome<(Option<String>, Merge)> {
-        let call = Call::get(format!("{BASE}/apps/{}/compare", segment(&cell(app, "/name"))))
+        let call = Call::get(format!("{BASE}/apps/{}/compare", segment(&app.name)))
             .query("volume", volume)
             .query_some("seed", contents.seed.as_ref())
             .query_some("tenant", self.tenant);

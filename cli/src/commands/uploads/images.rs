@@ -15,7 +15,10 @@ use super::{
     prepare::{Mode, counterpart, member_at},
     send::Content,
 };
-use crate::output::{Exit, Failure, Outcome, say};
+use crate::{
+    commands::responses::{parse, uploads::Platforms},
+    output::{Exit, Failure, Outcome, say},
+};
 
 /// What the command line says about images.
 #[derive(Clone, Debug, Default)]
@@ -312,10 +315,7 @@ pub(in crate::commands) async fn node_architectures(
 ) -> Outcome<Vec<String>> {
     let call = Call::get(format!("{BASE}/uploads/platforms")).query_some("tenant", tenant);
     match client.call(call).await {
-        Ok(answer) => {
-            let all = answer.body["architectures"].as_array().into_iter().flatten();
-            Ok(all.filter_map(Value::as_str).map(str::to_owned).collect())
-        }
+        Ok(answer) => Ok(parse::<Platforms>(&answer.body)?.architectures),
         Err(ClientError::Refused(refusal)) if !refusal.retryable => Ok(Vec::new()),
         Err(error) => Err(error.into()),
     }

@@ -21,7 +21,7 @@ use palisade_client::{BASE, Call, Client, segment};
 use palisade_plan::uploads::IMAGE_PREFIX;
 use serde_json::{Value, json};
 
-pub(super) use self::directories::{DirectoryFlags, abridged, deployed_seed};
+pub(super) use self::directories::{DirectoryFlags, abridged, deployed_seed, each_volume_mount};
 pub(super) use self::directories::{TakenDirectories, set_baselines};
 pub(super) use self::images::{
     Build, BuildOn, ImageChoices, Pull, foreign_platform, node_architectures,
@@ -32,7 +32,12 @@ use self::{
     pack::pack,
     send::{Content, send},
 };
-use super::{access::words, approval::is_held, node::print_change};
+use super::{
+    access::words,
+    approval::is_held,
+    node::print_change,
+    responses::{parse_all, uploads::UploadRecord},
+};
 use crate::{
     Session, abbreviated,
     output::{self, Failure, Format, Outcome, Table, View, cell, human, number, text},
@@ -151,7 +156,8 @@ async fn whole_digest(client: &Client, given: &str, tenant: Option<&str>) -> Out
     }
     let all =
         client.list(Call::get(format!("{BASE}/uploads")).query_some("tenant", tenant)).await?;
-    abbreviated::expand("digest", given, all.iter().filter_map(|upload| text(upload, "/digest")))
+    let all: Vec<UploadRecord> = parse_all(&all)?;
+    abbreviated::expand("digest", given, all.iter().map(|upload| upload.digest.as_str()))
 }
 
 /// Prints the value for a spec's field.

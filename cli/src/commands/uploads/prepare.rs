@@ -66,7 +66,7 @@ pub(in crate::commands) async fn prepare(
     app.seeds.retain(|seed| is_needed(&seed.pointers));
 
     let mut has_volumes = false;
-    each_volume_mount(&mut app.document, |_, _| has_volumes = true);
+    each_volume_mount(&mut app.document, |_, _, _| has_volumes = true);
     let mut deployed = Value::Null;
     if has_volumes || !app.builds.is_empty() {
         let call = Call::get(format!("{BASE}/apps/{}/document", segment(&app.name)));

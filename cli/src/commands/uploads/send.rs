@@ -17,7 +17,13 @@ use palisade_tunnel::{self as tunnel, PROTOCOL, Role, Tunnel, blobs};
 use serde_json::{Value, json};
 
 use super::{engine::Image, pack::Archive};
-use crate::output::{self, Exit, Failure, Outcome, Progress, human, text};
+use crate::{
+    commands::responses::{
+        parse,
+        uploads::{UploadRecord, UploadState},
+    },
+    output::{self, Exit, Failure, Outcome, Progress, human},
+};
 
 const POLL_FIRST: Duration = Duration::from_millis(20);
 const POLL_MAX: Duration = Duration::from_millis(500);
@@ -79,17 +85,9 @@ pub(super) async fn get(client: &Client, call: Call) -> Outcome<Option<Value>> {
     }
 }
 
-fn is_in(record: &Value, state: &str) -> bool {
-    record["state"] == state
-}
-
-fn is_there(record: &Value) -> bool {
-    is_in(record, "ready") || is_in(record, "copying")
-}
-
-/// Whether the upload is there, and will not be deleted before a deploy uses it.
-pub(super) fn is_in_use(record: &Value) -> bool {
-    is_there(record) && record["unused"] == false && record["spare"] != true
+/// Makes a call whose response is an upload.
+async fn call_for_record(client: &Client, call: Call) -> Outcome<UploadRecord> {
+    parse(&client.call(call).await?.body)
 }
 
 /// Returns once two nodes have the upload, if the cluster has two. It writes nothing if the upload is there and in use.
@@ -101,11 +99,12 @@ pub(super) async fn send(
 ) -> Outcome {
     let path = format!("{BASE}/uploads/{}", content.digest());
     let show = Call::get(&path).query_some("tenant", tenant);
-    if let Some(mut record) = get(client, show.clone()).await? {
-        if record["nodes"] == json!([]) {
+    if let Some(found) = get(client, show.clone()).await? {
+        let mut record: UploadRecord = parse(&found)?;
+        if record.nodes.is_empty() {
             record = copied(client, &show, name, record).await?;
         }
-        if is_in_use(&record) {
+        if record.is_in_use() {
             return Ok(());
         }
     }
@@ -115,21 +114,21 @@ pub(super) async fn send(
         Content::Files(_) => String::new(),
     };
     let input = json!({ "tenant": tenant, "name": name, "architecture": architecture });
-    let mut record = client.call(Call::put(&path).json(input)).await?.body;
+    let mut record = call_for_record(client, Call::put(&path).json(input)).await?;
 
     let mut sent = None;
-    if !is_there(&record) {
+    if !record.is_on_a_node() {
         require_space(name, &content, &record)?;
         let data = Call::get(format!("{path}/data")).query_some("tenant", tenant);
         let complete = Call::post(format!("{path}/complete")).json(json!({ "tenant": tenant }));
         match transfer(client, data, name, content).await {
             Ok(counts) => {
-                record = client.call(complete).await?.body;
+                record = call_for_record(client, complete).await?;
                 sent = Some(counts);
             }
             // Another client has completed the same upload in the meantime.
             Err(failure) if failure.exit == Exit::Conflict => {
-                record = client.call(show.clone()).await?.body;
+                record = call_for_record(client, show.clone()).await?;
             }
             Err(failure) => {
                 let again = "run the command again; what runs has not changed";
@@ -148,8 +147,7 @@ pub(super) async fn send(
     let mut amount = human::bytes(sent.bytes.load(Relaxed));
     if !architecture.is_empty() {
         let layers = human::count(sent.layers.load(Relaxed), "new layer", "new layers");
-        amount =
-            format!("{layers}, {amount} of {}", human::bytes(output::number(&record, "/bytes")));
+        amount = format!("{layers}, {amount} of {}", human::bytes(record.bytes));
     }
     output::say(format!("sent {name}: {amount}"));
     warn_of_one_copy(name, &record);
@@ -166,10 +164,10 @@ pub(super) async fn record_built(
 ) -> Outcome {
     let path = format!("{BASE}/uploads/{}", image.digest);
     let input = json!({ "tenant": tenant, "name": name, "architecture": image.architecture, "build": build });
-    let mut record = client.call(Call::put(&path).json(input)).await?.body;
-    if !is_there(&record) {
+    let mut record = call_for_record(client, Call::put(&path).json(input)).await?;
+    if !record.is_on_a_node() {
         let complete = Call::post(format!("{path}/complete")).json(json!({ "tenant": tenant }));
-        record = client.call(complete).await?.body;
+        record = call_for_record(client, complete).await?;
     }
 
     let show = Call::get(&path).query_some("tenant", tenant);
@@ -177,36 +175,37 @@ pub(super) async fn record_built(
     Ok(())
 }
 
-fn problem_of(record: &Value) -> Option<&str> {
-    text(record, "/message").filter(|message| !message.is_empty())
-}
-
-fn warn_of_one_copy(name: &str, record: &Value) {
-    if let Some(problem) = problem_of(record) {
-        output::say(format!("warning: {name} has only one copy: {problem}"));
+fn warn_of_one_copy(name: &str, record: &UploadRecord) {
+    if !record.message.is_empty() {
+        output::say(format!("warning: {name} has only one copy: {}", record.message));
     }
 }
 
 /// Waits for the copies, and fails if there is none.
-async fn stored(client: &Client, show: &Call, name: &str, record: Value) -> Outcome<Value> {
+async fn stored(
+    client: &Client,
+    show: &Call,
+    name: &str,
+    record: UploadRecord,
+) -> Outcome<UploadRecord> {
     let record = copied(client, show, name, record).await?;
-    if is_in(&record, "ready") {
+    if record.state == UploadState::Ready {
         return Ok(record);
     }
-    let detail =
-        format!("cannot store {name}: {}", problem_of(&record).unwrap_or("its node has left"));
+    let problem = if record.message.is_empty() { "its node has left" } else { &record.message };
+    let detail = format!("cannot store {name}: {problem}");
     Err(Failure::new(Exit::Unavailable, detail).hint("run the command again"))
 }
 
 /// Refuses an upload that cannot fit, before anything is sent.
-fn require_space(name: &str, content: &Content, record: &Value) -> Outcome {
+fn require_space(name: &str, content: &Content, record: &UploadRecord) -> Outcome {
     let bytes = match content {
         Content::Image(image) => image.bytes,
         Content::Files(archive) => archive.file.metadata().map_or(0, |found| found.len()),
     };
-    if let Some(left) = record["quotaLeft"].as_u64().filter(|left| *left < bytes) {
+    if let Some(left) = record.quota_left.filter(|left| *left < bytes) {
         let (size, left) = (human::bytes(bytes), human::bytes(left));
-        let tenant = text(record, "/tenant").unwrap_or_default();
+        let tenant = &record.tenant;
         let detail = format!(
             "cannot send {name}: it has {size}, and tenant {tenant} has {left} left of its quota for uploads"
         );
@@ -216,7 +215,7 @@ fn require_space(name: &str, content: &Content, record: &Value) -> Outcome {
         )));
     }
 
-    let Some(most) = record["bytesMax"].as_u64().filter(|most| *most < bytes) else {
+    let Some(most) = record.bytes_max.filter(|most| *most < bytes) else {
         return Ok(());
     };
     let detail = format!(
@@ -228,15 +227,20 @@ fn require_space(name: &str, content: &Content, record: &Value) -> Outcome {
 }
 
 /// Waits while nodes copy it. The cluster ends that state if a node fails or leaves.
-async fn copied(client: &Client, show: &Call, name: &str, mut record: Value) -> Outcome<Value> {
+async fn copied(
+    client: &Client,
+    show: &Call,
+    name: &str,
+    mut record: UploadRecord,
+) -> Outcome<UploadRecord> {
     let (mut progress, mut pause) = (Progress::new(), POLL_FIRST);
-    while is_in(&record, "copying") {
+    while record.state == UploadState::Copying {
         if pause == POLL_MAX {
             progress.update(&format!("copying {name} between nodes"));
         }
         edge::sleep(pause).await;
         pause = POLL_MAX.min(pause * 3 / 2);
-        record = client.call(show.clone()).await?.body;
+        record = call_for_record(client, show.clone()).await?;
     }
     Ok(record)
 }

@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 
 use palisade_client::{BASE, Call, segment};
 use palisade_plan::volume_names;
-use serde::Deserialize;
 use serde_json::Value;
 
 use crate::{
@@ -12,21 +11,16 @@ use crate::{
     commands::{
         app::{
             project::names,
-            responses::{AppRecord, Change, Plan, parse},
+            responses::{AppRecord, Change, Plan},
             target::Target,
         },
-        responses::Volume,
-        uploads::each_object,
+        responses::{
+            Volume,
+            document::{Mount, Task, at_any_depth},
+        },
     },
-    output::{Outcome, text},
+    output::Outcome,
 };
-
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct AppVolumes {
-    name: String,
-    volumes: Vec<Volume>,
-}
 
 /// Which volumes a removal deletes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -48,8 +42,7 @@ impl Volumes {
         services: &BTreeSet<String>,
         written: &Value,
     ) -> Outcome<Vec<Volume>> {
-        let record: AppVolumes = parse(&app.json)?;
-        if self == Self::None || record.volumes.is_empty() {
+        if self == Self::None || app.volumes.is_empty() {
             return Ok(Vec::new());
         }
         // The harms of the dry run below are not those of the command, and must not be printed.
@@ -58,9 +51,9 @@ impl Volumes {
         let deployed = client.call(target.whose.say(call)).await?.body;
 
         let staying = &app.services() - services;
-        let used = Self::All.mounted(&record, &deployed, &staying);
-        let mut unused = self.mounted(&record, &deployed, services);
-        unused.extend(self.mounted(&record, written, services));
+        let used = Self::All.mounted(app, &deployed, &staying);
+        let mut unused = self.mounted(app, &deployed, services);
+        unused.extend(self.mounted(app, written, services));
         unused.retain(|name| !used.contains(name));
 
         if self == Self::All && !unused.is_empty() {
@@ -73,27 +66,22 @@ impl Volumes {
                     .any(|member| member.name == *name && member.change == Change::Removed)
             });
         }
-        Ok(record.volumes.into_iter().filter(|volume| unused.contains(&volume.name)).collect())
+        Ok(app.volumes.iter().filter(|volume| unused.contains(&volume.name)).cloned().collect())
     }
 
     /// The names of the app's volumes of this kind that these services mount in a document.
     fn mounted(
         self,
-        app: &AppVolumes,
+        app: &AppRecord,
         document: &Value,
         services: &BTreeSet<String>,
     ) -> BTreeSet<String> {
         let mut found = BTreeSet::new();
         for (at, service) in names(document).filter(|(_, service)| services.contains(*service)) {
-            let mut spec = document.pointer(&at).cloned().unwrap_or_default();
-            let mut mounts = Vec::new();
-            each_object(&mut spec, &mut |task| {
-                mounts.extend(
-                    task.get("mounts").and_then(Value::as_array).cloned().unwrap_or_default(),
-                );
-            });
+            let tasks: Vec<Task> = at_any_depth(document.pointer(&at).unwrap_or(&Value::Null));
+            let mut mounts = Vec::from_iter(tasks.into_iter().flat_map(|task| task.mounts));
             if self == Self::Anonymous {
-                mounts.retain(|mount| mount["fromImage"] == true && mount["shared"] != true);
+                mounts.retain(|mount| mount.from_image && !mount.shared);
             }
 
             for volume in &app.volumes {
@@ -108,9 +96,9 @@ impl Volumes {
 }
 
 /// A shared volume is `APP_VOLUME`, unless the mount has its full name. Any other is `APP-SERVICE-NUMBER.VOLUME`.
-fn is_volume_of(name: &str, app: &str, service: &str, mount: &Value) -> bool {
-    let Some(volume) = text(mount, "/volume") else { return false };
-    if mount["shared"] == true {
+fn is_volume_of(name: &str, app: &str, service: &str, mount: &Mount) -> bool {
+    let Some(volume) = mount.volume.as_deref() else { return false };
+    if mount.shared {
         return name == volume || name == volume_names::shared(app, volume);
     }
     let workload = palisade_compose::to_app_name(&format!("{app}-{service}"));
@@ -124,14 +112,12 @@ pub(in crate::commands::app) fn retain_with_anonymous(
     services: &mut BTreeSet<String>,
     app: &AppRecord,
     document: &Value,
-) -> Outcome {
-    let record: AppVolumes = parse(&app.json)?;
+) {
     services.retain(|service| {
         let only = BTreeSet::from([service.clone()]);
         app.members.iter().any(|member| member.service == *service && member.has_image_data)
-            || !Volumes::Anonymous.mounted(&record, document, &only).is_empty()
+            || !Volumes::Anonymous.mounted(app, document, &only).is_empty()
     });
-    Ok(())
 }
 
 pub(super) fn deletion(volume: &Volume) -> Call {
@@ -149,7 +135,7 @@ mod tests {
     fn a_service_does_not_take_the_volumes_of_one_with_a_longer_name() {
         let volumes = ["shop-web-1.tmp", "shop-web-2-1.tmp", "shop_data", "shop_other"];
         let app = json!({"name": "shop", "volumes": volumes.map(|name| json!({"name": name}))});
-        let app: AppVolumes = parse(&app).unwrap();
+        let app = AppRecord::new(app).unwrap();
         let mounts = json!([
             {"volume": "tmp", "fromImage": true},
             {"volume": "data", "fromImage": true, "shared": true},

@@ -16,6 +16,7 @@ use super::{
 use crate::{
     commands::{
         app::project::Project,
+        responses::{document::Task, lenient},
         uploads::{counterpart, name_of},
     },
     output::{Outcome, say, text},
@@ -92,7 +93,10 @@ pub(in crate::commands::app) async fn attach(
             // A token that may only deploy keeps what is deployed.
             Err(error) if error.is("ACCESS_DENIED") => tasks.iter().any(|task| {
                 counterpart(&project.document, task, &project.deployed)
-                    .is_some_and(|before| before["container"]["pullSecret"] == reference)
+                    .map(lenient::read::<Task>)
+                    .is_some_and(|before| {
+                        before.container.pull_secret.secret.as_ref() == Some(&name)
+                    })
             }),
             Err(error) => return Err(error.into()),
         };

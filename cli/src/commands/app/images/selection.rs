@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use serde_json::Value;
 
 use crate::{
-    commands::app::project::ProjectFlags,
+    commands::app::{compose_model::ComposeModel, project::ProjectFlags},
     output::{Exit, Failure, Outcome},
 };
 
@@ -29,7 +29,8 @@ impl Selection {
                 .hint("change to its directory, or name it with -f")
         })?;
 
-        let all = Vec::from_iter(keys(&model["services"]).cloned());
+        let declared = ComposeModel::of(&model);
+        let all = Vec::from_iter(declared.services.keys().cloned());
         if let Some(unknown) = named.iter().find(|name| !all.contains(name)) {
             return Err(Failure::new(Exit::NotFound, format!("no such service: {unknown}"))
                 .hint(format!("choose from: {}", all.join(", "))));
@@ -38,7 +39,7 @@ impl Selection {
         let named = if named.is_empty() { all.as_slice() } else { named };
         let (mut seen, mut services) = (BTreeSet::new(), Vec::new());
         for name in named {
-            add_in_order(&model["services"], name, &mut seen, &mut services);
+            add_in_order(&declared, name, &mut seen, &mut services);
         }
         services.retain(|name| with_dependencies || named.contains(name));
         Ok(Self { flags, model, services })
@@ -49,16 +50,18 @@ impl Selection {
     }
 }
 
-fn keys(mapping: &Value) -> impl Iterator<Item = &String> {
-    mapping.as_object().into_iter().flat_map(serde_json::Map::keys)
-}
-
-fn add_in_order(all: &Value, name: &str, seen: &mut BTreeSet<String>, order: &mut Vec<String>) {
-    if all[name].is_null() || !seen.insert(name.to_owned()) {
+fn add_in_order(
+    model: &ComposeModel,
+    name: &str,
+    seen: &mut BTreeSet<String>,
+    order: &mut Vec<String>,
+) {
+    let Some(service) = model.services.get(name) else { return };
+    if !seen.insert(name.to_owned()) {
         return;
     }
-    for dependency in keys(&all[name]["depends_on"]) {
-        add_in_order(all, dependency, seen, order);
+    for dependency in service.depends_on.keys() {
+        add_in_order(model, dependency, seen, order);
     }
     order.push(name.to_owned());
 }

@@ -10,12 +10,10 @@ use palisade_compose::to_app_name;
 use palisade_plan::volume_names::DIRECTORY_PREFIX;
 use serde_json::Value;
 
-use crate::{
-    commands::{
-        app::items,
-        uploads::exchange::{is_seed_of, is_undeployed},
-    },
-    output::text,
+use crate::commands::{
+    app::compose_model::ComposeModel,
+    responses::document::{self, Document, Task},
+    uploads::exchange::{is_seed_of, is_undeployed},
 };
 
 #[derive(Clone)]
@@ -23,7 +21,7 @@ pub(super) enum Kind {
     /// A shared volume, by its short name.
     Volume { name: String, seed: Option<String> },
     /// A read-only copy of the upload with this digest.
-    Upload(Value),
+    Upload(String),
     /// A file whose text is in the spec.
     Text(String),
     /// A read-only directory that had no files.
@@ -45,12 +43,10 @@ impl Mount {
     pub fn is_undeployed(&self, document: &Value) -> bool {
         match &self.kind {
             Kind::Volume { name, .. } => {
-                let entries = items(document, "volumes").iter();
-                let mut own = entries.filter(|entry| entry["volume"] == *name);
-                is_undeployed(
-                    &self.source,
-                    own.find_map(|entry| text(entry, "/files")).unwrap_or_default(),
-                )
+                // A volume can have one entry for its name, and another for its files.
+                let mut entries = Document::of(document).volumes.into_iter();
+                let own = entries.find(|entry| entry.volume == *name && !entry.files.is_empty());
+                is_undeployed(&self.source, &own.unwrap_or_default().files)
             }
             Kind::Upload(seed) => !is_seed_of(&self.source, seed),
             Kind::Text(text) => fs::read(&self.source).is_ok_and(|bytes| bytes != text.as_bytes()),
@@ -91,32 +87,33 @@ fn is_volume_of(volume: &str, source: &Path, project: &Path) -> bool {
 }
 
 /// The paths that a service of a project's model mounts, by their paths in the container.
-pub(super) fn sources(model: &Value, service: &str) -> BTreeMap<String, PathBuf> {
+pub(super) fn sources(model: &ComposeModel, service: &str) -> BTreeMap<String, PathBuf> {
     let mut all = BTreeMap::new();
-    let mut add = |target: Option<&str>, source: Option<&str>| {
-        if let Some((target, source)) = target.zip(source) {
+    let mut add = |target: &str, source: &str| {
+        if !target.is_empty() && !source.is_empty() {
             let target = clean(&Path::new("/").join(target)).display().to_string();
             all.entry(target).or_insert_with(|| PathBuf::from(source));
         }
     };
-    for config in items(&model["services"][service], "configs") {
-        let name = config["source"].as_str().unwrap_or_default();
-        add(config["target"].as_str().or(Some(name)), model["configs"][name]["file"].as_str());
+    for mount in model.services.get(service).into_iter().flat_map(|service| &service.configs) {
+        if let Some(config) = model.configs.get(&mount.source) {
+            // Without a target, Compose mounts a config under its name at the root.
+            add(if mount.target.is_empty() { &mount.source } else { &mount.target }, &config.file);
+        }
     }
 
     let (mut next, mut seen) = (vec![service], BTreeSet::from([service]));
-    while let Some(service) = next.pop() {
-        let service = &model["services"][service];
-        for mount in items(service, "volumes") {
-            let mut source = mount["source"].as_str();
-            if mount["type"] != "bind" {
-                source =
-                    source.and_then(|name| text(&model["volumes"][name], "/driver_opts/device"));
+    while let Some(name) = next.pop() {
+        let Some(service) = model.services.get(name) else { continue };
+        for mount in &service.volumes {
+            if mount.kind == "bind" {
+                add(&mount.target, &mount.source);
+            } else if let Some(volume) = model.volumes.get(&mount.source) {
+                // A named volume can stand for a directory, through the options of Docker's local driver.
+                add(&mount.target, &volume.driver_opts.device);
             }
-            add(mount["target"].as_str(), source);
         }
-        let lenders = items(service, "volumes_from").iter();
-        let lenders = lenders.filter_map(|lender| lender.as_str()?.split(':').next());
+        let lenders = service.volumes_from.iter().filter_map(|lender| lender.split(':').next());
         next.extend(lenders.filter(|lender| seen.insert(*lender)));
     }
     all
@@ -125,7 +122,7 @@ pub(super) fn sources(model: &Value, service: &str) -> BTreeMap<String, PathBuf>
 /// Those of the sources that a task has a copy of. A path of the node has none.
 pub(super) fn mounts(
     sources: BTreeMap<String, PathBuf>,
-    task: &Value,
+    task: &Task,
     project: &Path,
     warnings: &mut Vec<String>,
 ) -> Vec<Mount> {
@@ -133,27 +130,27 @@ pub(super) fn mounts(
     for (target, source) in sources {
         let source = clean(&project.join(source));
         let shown = relative(&source, project);
-        let mount = items(task, "mounts").iter().find(|mount| mount["path"] == target);
-        let (mount, file) = (mount.unwrap_or(&Value::Null), &task["files"][&target]);
-        let kind = if let Some(name) = mount["volume"].as_str() {
+        let no_mount = document::Mount::default();
+        let mount = task.mounts.iter().find(|mount| mount.path == target).unwrap_or(&no_mount);
+        let kind = if let Some(name) = &mount.volume {
             if !is_volume_of(name, &source, project) {
                 warnings
                     .push(format!("{target} is deployed as the volume {name}, and not as {shown}"));
                 continue;
             }
-            Kind::Volume { name: name.to_owned(), seed: mount["seed"].as_str().map(str::to_owned) }
+            Kind::Volume { name: name.clone(), seed: mount.seed.clone() }
         } else if !source.exists() {
             continue;
-        } else if mount["seed"].is_string() {
-            Kind::Upload(mount["seed"].clone())
-        } else if let Some(text) = file.as_str().or(file["content"].as_str()) {
+        } else if let Some(seed) = &mount.seed {
+            Kind::Upload(seed.clone())
+        } else if let Some(text) = task.text_of(&target) {
             Kind::Text(text.to_owned())
-        } else if task["container"]["tmpfs"][&target] == "ro" {
+        } else if task.container.tmpfs.get(&target).is_some_and(|options| options == "ro") {
             Kind::Empty
         } else {
             continue;
         };
-        let is_writable = mount["volume"].is_string() && mount["readOnly"] != true;
+        let is_writable = mount.volume.is_some() && !mount.read_only;
         all.push(Mount { source, shown, target, kind, is_writable });
     }
     all
@@ -161,23 +158,62 @@ pub(super) fn mounts(
 
 /// The workload that runs a service, the service's name among its sidecars, and its task.
 pub(super) fn task_of<'a>(
-    document: &'a Value,
+    document: &'a Document,
     service: &str,
-) -> Option<(&'a str, Option<&'a str>, &'a Value)> {
-    let workloads = items(document, "workloads");
-    if let Some(workload) = workloads.iter().find(|workload| workload["name"] == service) {
-        return Some((workload["name"].as_str()?, None, &workload["task"]));
+) -> Option<(&'a str, Option<&'a str>, &'a Task)> {
+    if let Some(workload) = document.workload(service) {
+        return Some((&workload.name, None, &workload.task));
     }
-    workloads.iter().find_map(|workload| {
-        let mut sidecars = items(workload, "sidecars").iter();
-        let sidecar = sidecars.find(|sidecar| sidecar["name"] == to_app_name(service))?;
-        Some((workload["name"].as_str()?, sidecar["name"].as_str(), sidecar))
-    })
+    let (workload, sidecar) = document.sidecar(service)?;
+    Some((&workload.name, Some(&sidecar.name), sidecar))
 }
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
+
+    #[test]
+    fn each_path_of_this_machine_is_matched_with_what_the_task_has_for_it() {
+        let bind = |source: &str, target: &str| json!({"type": "bind", "source": source, "target": target});
+        let model = ComposeModel::of(&json!({
+            "services": {
+                "web": {
+                    "configs": [{"source": "settings"}],
+                    "volumes": [bind("src", "/code"), {"type": "volume", "source": "named", "target": "/named"}, "not:a:valid:mount"],
+                    "volumes_from": ["other:ro"],
+                },
+                "other": {"volumes": [{"type": "volume", "source": "local", "target": "/data"}, bind("src", "/empty")]},
+            },
+            "volumes": {"named": {}, "local": {"driver_opts": {"device": "data"}}},
+            "configs": {"settings": {"file": "Cargo.toml"}},
+        }));
+        let sources = sources(&model, "web");
+        assert_eq!(Vec::from_iter(sources.keys()), ["/code", "/data", "/empty", "/settings"]);
+
+        let document = Document::of(&json!({"workloads": [{"name": "main", "sidecars": [{
+            "name": "web",
+            "mounts": [{"path": "/code", "seed": "digest"}, {"path": "/data", "volume": "dir-data"}],
+            "files": {"/settings": {"content": "text"}},
+            "container": {"tmpfs": {"/empty": "ro"}},
+        }]}]}));
+        let (main, sidecar, task) = task_of(&document, "web").unwrap();
+        assert_eq!((main, sidecar), ("main", Some("web")));
+
+        let project = Path::new(env!("CARGO_MANIFEST_DIR"));
+        let found = mounts(sources, task, project, &mut Vec::new());
+        let found = Vec::from_iter(found.iter().map(|mount| (&mount.kind, mount.is_writable)));
+        assert!(matches!(
+            found[..],
+            [
+                (Kind::Upload(_), false),
+                (Kind::Volume { .. }, true),
+                (Kind::Empty, false),
+                (Kind::Text(_), false)
+            ]
+        ));
+    }
 
     #[test]
     fn a_volume_gets_only_the_directory_that_it_is_named_after() {

@@ -13,16 +13,19 @@ use serde_json::Value;
 use self::find::{Kind, Mount};
 pub(super) use self::stale::warn_of_stale_data;
 use super::{
+    compose_model::ComposeModel,
     project::{Project, ProjectFlags},
-    responses::AppRecord,
-    source::Source,
+    responses::{AppRecord, JobState},
     target::Target,
 };
 use crate::{
     commands::{
-        responses::Volume,
+        responses::{
+            Volume,
+            document::{Document, Source, Task, volumes_in},
+        },
         uploads::{
-            abridged, deployed_seed, each_object,
+            abridged, deployed_seed,
             exchange::{Compared, Fetched, Mention, Outgoing, Remote, is_ignored_file},
         },
     },
@@ -61,18 +64,18 @@ pub(super) struct Mounts<'a> {
 }
 
 impl<'a> Mounts<'a> {
-    fn new(client: &'a Client, target: &Target, app: &AppRecord) -> Outcome<Self> {
-        Ok(Self {
+    fn new(client: &'a Client, target: &Target, app: &AppRecord) -> Self {
+        Self {
             client,
             target: target.clone(),
             document: Value::Null,
-            volumes: Volume::of_app(&app.json)?,
+            volumes: app.volumes.clone(),
             is_deployer: false,
             fills_volumes: false,
             all: Vec::new(),
             warnings: Vec::new(),
             watched: Vec::new(),
-        })
+        }
     }
 
     /// The mounts of deployed services and their sidecars. There are none without the project's files.
@@ -82,13 +85,12 @@ impl<'a> Mounts<'a> {
         (target, app): (&Target, &AppRecord),
         services: &[String],
     ) -> Outcome<Self> {
-        let mut mounts = Self::new(client, target, app)?;
+        let mut mounts = Self::new(client, target, app);
         let project = ProjectFlags { profiles: vec!["*".to_owned()], ..project.clone() };
         let model = project.model().map_err(|failure| mounts.skip(&failure));
-        let model = model.ok().flatten().unwrap_or_default();
-        let declared = model["services"].as_object().into_iter().flatten();
+        let model = ComposeModel::of(&model.ok().flatten().unwrap_or_default());
         let mut sources =
-            Vec::from_iter(declared.map(|(name, _)| (name, find::sources(&model, name))));
+            Vec::from_iter(model.services.keys().map(|name| (name, find::sources(&model, name))));
         sources.retain(|(_, sources)| !sources.is_empty());
         if sources.is_empty() || !app.is_up() {
             return Ok(mounts);
@@ -97,8 +99,9 @@ impl<'a> Mounts<'a> {
         let directory = mounts.locate(&project, app)?;
         let call = target.whose.say(Call::get(format!("{}/document", target.path())));
         let document = client.call(call).await?.body;
+        let deployed = Document::of(&document);
         for (service, sources) in sources {
-            let Some((main, sidecar, task)) = find::task_of(&document, service) else { continue };
+            let Some((main, sidecar, task)) = find::task_of(&deployed, service) else { continue };
             let is_chosen = services.iter().any(|name| name == service || name == main);
             let Some(member) = app.member(main).filter(|_| is_chosen) else { continue };
             for mount in find::mounts(sources, task, &directory, &mut mounts.warnings) {
@@ -128,11 +131,12 @@ impl<'a> Mounts<'a> {
         client: &'a Client,
         flags: &ProjectFlags,
         project: &Project,
-        (service, task): (&str, &Value),
+        (service, task): (&str, &Task),
         given: &[String],
     ) -> Outcome<Self> {
-        let mut mounts = Self::new(client, &project.target, &project.current)?;
-        let mut sources = find::sources(&flags.model()?.unwrap_or_default(), service);
+        let mut mounts = Self::new(client, &project.target, &project.current);
+        let model = ComposeModel::of(&flags.model()?.unwrap_or_default());
+        let mut sources = find::sources(&model, service);
         for (source, rest) in given.iter().filter_map(|mount| mount.split_once(':')) {
             let target = rest.split(':').next().unwrap_or(rest).trim_end_matches('/');
             match source.starts_with(['.', '/']) {
@@ -158,8 +162,8 @@ impl<'a> Mounts<'a> {
     /// Returns the project's directory, and notes whether the app was last deployed from it.
     fn locate(&mut self, project: &ProjectFlags, app: &AppRecord) -> Outcome<PathBuf> {
         let directory = find::clean(&project.directory()?);
-        let own = serde_json::json!(Source::of(&directory));
-        self.is_deployer = own["folderId"] == app.source["folderId"];
+        let own = Source::of(&directory);
+        self.is_deployer = Source::is_same_checkout(own.as_ref(), app.source.as_ref());
         Ok(directory)
     }
 
@@ -252,12 +256,7 @@ impl<'a> Mounts<'a> {
     }
 
     fn is_only_of_task(&self, mount: &Mount) -> bool {
-        let mut is_deployed = false;
-        if let Kind::Volume { name, .. } = &mount.kind {
-            each_object(&mut self.document.clone(), &mut |fields| {
-                is_deployed |= fields.get("volume").is_some_and(|volume| volume == name);
-            });
-        }
+        let is_deployed = matches!(&mount.kind, Kind::Volume { name, .. } if volumes_in(&self.document).contains(name));
         self.fills_volumes && !is_deployed
     }
 
@@ -322,7 +321,7 @@ impl<'a> Mounts<'a> {
         let mut mounts =
             Self::of_services(client, flags, (&project.target, &project.current), services).await?;
         // After a deploy that failed or still runs, the instances are not those of the document.
-        let is_deployed = project.current.deploy.state == "done";
+        let is_deployed = project.current.deploy.state == JobState::Done;
         mounts.all.retain(|(mount, _)| {
             let is_copy = matches!(mount.kind, Kind::Upload(_) | Kind::Text(_));
             is_deployed && is_copy && !mount.is_undeployed(&project.deployed)

@@ -5,7 +5,10 @@ use palisade_client::Client;
 use super::{Mounts, State};
 use crate::{
     commands::{
-        app::{project::ProjectFlags, responses::AppRecord, target::Target},
+        app::{
+            compose_model::ComposeModel, project::ProjectFlags, responses::AppRecord,
+            target::Target,
+        },
         uploads::{abridged, engine::Engine},
     },
     output::{Outcome, say},
@@ -53,8 +56,8 @@ async fn warn_of_directories(
 /// A machine without a working engine has nothing of Docker Compose that a script could read.
 fn warn_of_docker_compose(project: &ProjectFlags, target: &Target, app: &AppRecord) {
     let Ok(engine) = Engine::find() else { return };
-    let model = project.model().ok().flatten().unwrap_or_default();
-    let name = model["name"].as_str().unwrap_or(&target.name);
+    let model = ComposeModel::of(&project.model().ok().flatten().unwrap_or_default());
+    let name = model.name.as_ref().unwrap_or(&target.name);
 
     if !app.exists() {
         if let Ok(running @ [_, ..]) = engine.compose_containers(name).as_deref() {

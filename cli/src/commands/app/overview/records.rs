@@ -7,7 +7,10 @@ use palisade_contract::node::{InstancePhase, RestartMode, Wanted};
 use serde::{Deserialize, Deserializer, de::Error};
 use serde_json::Value;
 
-use crate::commands::{app::responses::Member, responses::Volume};
+use crate::commands::{
+    app::responses::Member,
+    responses::{Volume, document::Mount},
+};
 
 fn time<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Timestamp>, D::Error> {
     let text = Option::<String>::deserialize(from)?;
@@ -170,13 +173,6 @@ pub(super) struct Task {
     pub command: Vec<String>,
     pub args: Vec<String>,
     pub mounts: Option<Vec<Mount>>,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default)]
-pub(super) struct Mount {
-    pub volume: Option<String>,
-    pub shared: bool,
 }
 
 #[derive(Default, Deserialize)]

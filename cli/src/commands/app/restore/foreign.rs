@@ -12,7 +12,7 @@ use crate::{
     commands::{
         app::{
             plan::{self, Detail},
-            responses::Plan,
+            responses::{Identity, Plan, parse},
             rollback::WithData,
             snapshots::selector::{Selector, time_of},
             wait::{Report, print_preview},
@@ -58,7 +58,7 @@ pub(super) async fn restore(
         return Err(failure);
     }
 
-    let input = request.input(json!({ "readJob": job["id"] }));
+    let input = request.input(json!({ "readJob": parse::<Identity>(&job)?.id }));
     let call = Call::post(format!("{BASE}/app-backups/restore")).json(input);
     let preview = Plan::new(client.call(call.clone().dry_run(true)).await?.body)?;
     if let Some(snapshot) = &preview.snapshot {
@@ -74,7 +74,7 @@ pub(super) async fn restore(
         return print_preview(session, &preview);
     }
 
-    Report::Data.lines(session, &plan::render(&preview.json, Detail::Removals))?;
+    Report::Data.lines(session, &plan::render(&preview, Detail::Removals))?;
     plan::warn(&preview, Detail::Others);
     request.consent.confirm().await?;
 

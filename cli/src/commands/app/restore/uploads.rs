@@ -9,7 +9,16 @@ use serde_json::{Value, json};
 
 use crate::{
     Session,
-    commands::job::{follow, volumes::say_outputs},
+    commands::{
+        app::responses::AppRecord,
+        job::{follow, volumes::say_outputs},
+        responses::{
+            JobState,
+            document::{Mount, Task, at_any_depth},
+            parse,
+            uploads::UploadRecord,
+        },
+    },
     output::{self, Exit, Failure, Outcome},
     session::Whose,
 };
@@ -30,16 +39,17 @@ pub(super) struct Uploads(BTreeMap<String, Wanted>);
 
 impl Uploads {
     /// Those of the newest deploy, and of the last successful one, which may be what runs.
-    pub async fn of_app(client: &Client, whose: &Whose, name: &str, app: &Value) -> Outcome<Self> {
+    pub async fn of_app(client: &Client, whose: &Whose, app: &AppRecord) -> Outcome<Self> {
         let mut uploads = Self::default();
-        let history = app["history"].as_array().into_iter().flatten();
-        let mut deploys = history.take_while(|deploy| deploy["cause"] != "down");
-        let newest = deploys.clone().next();
-        let good = deploys.find(|deploy| deploy["state"] == "done");
+        // What the app ran before its last removal is not needed any more.
+        let mut deploys = app.history.iter().take_while(|deploy| !deploy.is_removal());
+        let newest = deploys.clone().next().map(|deploy| deploy.version);
+        let good =
+            deploys.find(|deploy| deploy.state == JobState::Done).map(|deploy| deploy.version);
 
-        for deploy in newest.into_iter().chain(good.filter(|_| good != newest)) {
-            let call = Call::get(format!("{BASE}/apps/{}/document", segment(name)));
-            let call = whose.say(call.query("version", &deploy["version"]));
+        for version in newest.into_iter().chain(good.filter(|_| good != newest)) {
+            let call = Call::get(format!("{BASE}/apps/{}/document", segment(&app.name)));
+            let call = whose.say(call.query("version", version));
             uploads.collect(&client.call(call).await?.body);
         }
         Ok(uploads)
@@ -49,20 +59,18 @@ impl Uploads {
         self.0.is_empty()
     }
 
-    fn collect(&mut self, value: &Value) {
-        let image = value["image"].as_str().and_then(|image| image.strip_prefix(IMAGE_PREFIX));
-        if let Some((name, digest)) = image.and_then(|image| image.split_once('@')) {
-            self.add(digest, name, false);
+    fn collect(&mut self, document: &Value) {
+        for image in at_any_depth::<Task>(document).into_iter().filter_map(|task| task.image) {
+            let built = image.strip_prefix(IMAGE_PREFIX).and_then(|rest| rest.split_once('@'));
+            if let Some((name, digest)) = built {
+                self.add(digest, name, false);
+            }
         }
-        if let (Some(digest), Some(path)) = (value["seed"].as_str(), value["path"].as_str()) {
-            let is_of_volume = value["volume"].as_str().is_some_and(|name| !name.is_empty());
-            self.add(digest, &format!("files-for{path}"), is_of_volume);
-        }
-
-        match value {
-            Value::Array(items) => items.iter().for_each(|item| self.collect(item)),
-            Value::Object(fields) => fields.values().for_each(|field| self.collect(field)),
-            _ => {}
+        for Mount { seed, path, volume, .. } in at_any_depth(document) {
+            if let Some(digest) = seed.filter(|_| !path.is_empty()) {
+                let is_of_volume = volume.is_some_and(|name| !name.is_empty());
+                self.add(&digest, &format!("files-for{path}"), is_of_volume);
+            }
         }
     }
 
@@ -124,10 +132,10 @@ impl Uploads {
         for upload in self.0.values() {
             let call = whose.say(Call::get(format!("{BASE}/uploads/{}", segment(&upload.digest))));
             let record = match client.call(call).await {
-                Err(error) if error.is("NOT_FOUND") => Value::Null,
-                response => response?.body,
+                Err(error) if error.is("NOT_FOUND") => UploadRecord::default(),
+                response => parse(&response?.body)?,
             };
-            if !matches!(record["state"].as_str(), Some("ready" | "copying")) {
+            if !record.is_on_a_node() {
                 lost.push(upload);
             }
         }

@@ -6,9 +6,15 @@ use serde_json::{Value, json};
 use crate::{
     Session,
     commands::{
-        app::{follow, responses::Plan, rollback::submit, target::Target},
+        app::{
+            follow,
+            responses::{Change, Plan, Step, printable},
+            rollback::submit,
+            target::Target,
+        },
         job::below,
         released,
+        responses::decode,
     },
     output::{self, Exit, Outcome, cell},
 };
@@ -54,9 +60,12 @@ impl Whole {
         follow::to_end(session, client, target, &plan, None).await?;
 
         let Some(job) = plan.job_reference() else { return Ok(()) };
-        let steps = client.list(below(&job, "/steps")).await?;
-        for step in steps.iter().filter(|step| step["name"] == "data:fill") {
-            for (name, value) in step["output"].as_object().into_iter().flatten() {
+        for record in client.list(below(&job, "/steps")).await? {
+            let step: Step = decode(&record)?;
+            if step.name != "data:fill" {
+                continue;
+            }
+            for (name, value) in step.output.as_object().into_iter().flatten() {
                 output::say(format!("{name}: {}", cell(value, "")));
             }
         }
@@ -66,11 +75,10 @@ impl Whole {
 
 /// A service differs from its deploy after a failed update, or an edit by hand.
 fn warn_of_changes(preview: &Plan) {
-    for member in preview.json["members"].as_array().into_iter().flatten() {
-        let differences = member["differences"].as_array().into_iter().flatten();
-        let paths = Vec::from_iter(differences.map(|field| cell(field, "/path"))).join(", ");
-        if member["change"] == "updated" && !paths.is_empty() {
-            let name = cell(member, "/name");
+    for member in preview.members.iter().filter(|member| member.change == Change::Updated) {
+        let paths = Vec::from_iter(member.differences.iter().map(|field| printable(&field.path)));
+        if !paths.is_empty() {
+            let (name, paths) = (&member.name, paths.join(", "));
             output::say(format!("warning: {name} returns to its deployed spec in {paths}"));
         }
     }

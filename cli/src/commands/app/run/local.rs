@@ -12,10 +12,14 @@ use crate::{
             responses::Instance,
             secrets,
         },
-        responses::Volume,
-        uploads::{DirectoryFlags, ImageChoices, Mode, each_object},
+        responses::{
+            Volume,
+            document::{Document, Requirement, Spec, secrets_in, volumes_in},
+            lenient,
+        },
+        uploads::{DirectoryFlags, ImageChoices, Mode, each_volume_mount},
     },
-    output::{self, Exit, Failure, Outcome, cell},
+    output::{self, Exit, Failure, Outcome},
 };
 
 /// A service of a project that has been read.
@@ -51,8 +55,8 @@ impl Local {
         self.at.starts_with("/steps/")
     }
 
-    pub fn spec(&self) -> &Value {
-        self.project.document.pointer(&self.at).unwrap_or(&Value::Null)
+    pub fn spec(&self) -> Spec {
+        lenient::read(self.project.document.pointer(&self.at).unwrap_or(&Value::Null))
     }
 
     /// Refuses ports that the task would not get, or would wait for.
@@ -64,12 +68,12 @@ impl Local {
             )));
         }
 
-        for port in items(self.spec(), "ports").iter().filter_map(|port| port.get("port")) {
+        let deployed = Document::of(&self.project.deployed);
+        for port in self.spec().fixed_ports() {
             for member in &app.members {
-                let publishes = items(&self.project.deployed, "workloads")
-                    .iter()
-                    .filter(|spec| spec["name"] == member.service)
-                    .any(|spec| items(spec, "ports").iter().any(|other| other["port"] == *port));
+                let publishes = deployed
+                    .workload(&member.service)
+                    .is_some_and(|spec| spec.fixed_ports().any(|other| other == port));
                 // An instance that has finished has given its ports back.
                 let has_ports =
                     |instance: &Instance| !matches!(instance.phase(), "exited" | "failed");
@@ -90,14 +94,13 @@ impl Local {
     /// Says where the files go that the command writes to a directory of `--volume`.
     pub fn warn_of_copies(&self, given: &[String]) {
         for target in given.iter().filter_map(|mount| mount.split(':').nth(1)) {
-            for mount in items(&self.spec()["task"], "mounts") {
-                let is_directory = mount["volume"].is_string() && mount["fromImage"] != true;
-                if mount["path"] == target.trim_end_matches('/')
-                    && is_directory
-                    && mount["readOnly"] != true
+            for mount in self.spec().task.mounts {
+                if let Some(volume) = &mount.volume
+                    && mount.path == target.trim_end_matches('/')
+                    && !mount.from_image
+                    && !mount.read_only
                 {
-                    let volume =
-                        volume_names::shared(&self.project.target.name, &cell(mount, "/volume"));
+                    let volume = volume_names::shared(&self.project.target.name, volume);
                     output::say(format!(
                         "warning: what is written to {target} stays in the volume {volume}; `palisade volume cp` fetches it"
                     ));
@@ -121,7 +124,7 @@ impl Local {
             failure.hint(format!("{service} would not see the app's data; mount the same directories as the deployed services"))
         })?;
 
-        keep_needs_of(&mut project, &at, current)?;
+        keep_needs_of(&mut project, &at, current);
         let missing = secrets::choose(client, &mut project).await?;
         let directories = DirectoryFlags::default();
         choices.only = Some([service.clone()].into());
@@ -130,9 +133,11 @@ impl Local {
 
         let (app, document) = (&project.current, &project.document);
         let mut spec = document.pointer(&at).cloned().unwrap_or_default();
-        each_object(&mut spec, &mut |mount| {
-            if current.iter().any(|name| mount.get("volume").is_some_and(|volume| volume == name)) {
-                mount.remove("seed");
+        each_volume_mount(&mut spec, |volume, _, mount| {
+            if current.iter().any(|name| name == volume)
+                && let Some(fields) = mount.as_object_mut()
+            {
+                fields.remove("seed");
             }
         });
         drop_absent_peers(&mut spec, document, &power::deployed(app, &[]));
@@ -155,42 +160,36 @@ impl Local {
 fn drop_absent_peers(spec: &mut Value, document: &Value, deployed: &[String]) {
     let Some(Value::Array(requires)) = spec.get_mut("requires") else { return };
     requires.retain(|entry| {
-        let provider = entry.get("from").or(entry.get("name")).unwrap_or(entry);
-        let is_of_project = names(document).any(|(_, name)| *provider == name);
-        !is_of_project || deployed.iter().any(|name| *provider == name.as_str())
+        let Requirement { name, from } = lenient::read(entry);
+        let provider = entry.as_str().or(from.as_deref()).unwrap_or(&name);
+        let is_of_project = names(document).any(|(_, name)| name == provider);
+        !is_of_project || deployed.iter().any(|name| name == provider)
     });
 }
 
-/// The values of a field, at any depth.
-fn values_of(mut document: Value, field: &str) -> Vec<Value> {
-    let mut found = Vec::new();
-    each_object(&mut document, &mut |fields| found.extend(fields.get(field).cloned()));
-    found
-}
-
 /// Drops the secrets and files that the member at a pointer does not need. A task brings no seed to a deployed volume that is in use.
-fn keep_needs_of(project: &mut Project, at: &str, current: &[String]) -> Outcome {
-    let secrets = values_of(project.document.pointer(at).cloned().unwrap_or_default(), "secret");
+fn keep_needs_of(project: &mut Project, at: &str, current: &[String]) {
+    let secrets = secrets_in(project.document.pointer(at).unwrap_or(&Value::Null));
     project.retain_secrets(&secrets);
     if let Some(record) = &mut project.record {
         // A command leaves no record.
-        record.missing.retain(|name| secrets.contains(&json!(name)));
+        record.missing.retain(|name| secrets.contains(name));
     }
 
-    let Some(app) = &mut project.compose else { return Ok(()) };
+    let Some(app) = &mut project.compose else { return };
     let below = format!("{at}/");
     let is_needed =
         |pointers: &[String]| pointers.iter().any(|pointer| pointer.starts_with(&below));
-    let deployed = values_of(project.deployed.clone(), "volume");
-    let volumes = Volume::of_app(&project.current.json)?;
+    let deployed = volumes_in(&project.deployed);
     let is_filled = |name: &String| {
-        let found = Volume::find(&volumes, &volume_names::shared(&project.target.name, name));
-        found.is_some_and(|found| found.used)
-            && (current.contains(name) || deployed.contains(&json!(name)))
+        let found = Volume::find(
+            &project.current.volumes,
+            &volume_names::shared(&project.target.name, name),
+        );
+        found.is_some_and(|found| found.used) && (current.contains(name) || deployed.contains(name))
     };
     app.seeds
         .retain(|seed| is_needed(&seed.pointers) && !seed.volume.as_ref().is_some_and(is_filled));
-    Ok(())
 }
 
 #[cfg(test)]

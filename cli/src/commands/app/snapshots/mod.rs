@@ -10,13 +10,13 @@ use serde_json::json;
 use self::record::AppSnapshots;
 use super::{
     Named, items,
-    responses::{Step, parse_all},
+    responses::{Step, parse_all, snapshot_taken_by},
     wait::print_result,
 };
 use crate::{
     Session,
     commands::job::{below, follow},
-    output::{self, Format, Outcome, Table, human, text},
+    output::{self, Format, Outcome, Table, human},
 };
 
 /// Flags of `app snapshots`.
@@ -63,7 +63,7 @@ impl List {
                             .as_bytes(),
                     )?;
                 }
-                super::verify::summary(&all.json["tests"]).into_iter().for_each(output::say);
+                super::verify::summary(&all.tests).into_iter().for_each(output::say);
                 let hourly = if all.hourly { "on" } else { "off" };
                 output::say(format!("before deploys: {}; hourly: {hourly}", all.before_deploy));
                 Ok(())
@@ -82,7 +82,7 @@ fn table(all: &AppSnapshots, zone: &TimeZone, is_wide: bool) -> Table {
     if is_wide {
         header.extend(["PAUSE", "BY", "VOLUMES"]);
     }
-    let has_tests = all.snapshots.iter().any(|snapshot| !snapshot.test.is_null());
+    let has_tests = all.snapshots.iter().any(|snapshot| snapshot.test.is_some());
     if has_tests {
         header.push("TEST");
     }
@@ -107,7 +107,7 @@ fn table(all: &AppSnapshots, zone: &TimeZone, is_wide: bool) -> Table {
             ]);
         }
         if has_tests {
-            row.push(super::verify::result(&snapshot.test));
+            row.push(snapshot.test.as_ref().map(super::verify::result).unwrap_or_default());
         }
         row.push(snapshot.occasion());
         table.row(row);
@@ -138,7 +138,7 @@ impl Take {
         follow::say_warnings(client, &job).await?;
 
         let steps: Vec<Step> = parse_all(&client.list(below(&job, "/steps")).await?)?;
-        let id = steps.iter().find_map(|step| text(&step.output, "/snapshot"));
+        let id = snapshot_taken_by(&steps);
         if let Some(mut failure) = failure {
             failure
                 .notes
@@ -151,10 +151,11 @@ impl Take {
         let id =
             id.filter(|id| !self.backup || all.snapshots.iter().any(|listed| listed.id == *id));
         match session.format() {
-            Format::Name => id.map_or(Ok(()), print_id),
+            Format::Name => id.as_deref().map_or(Ok(()), print_id),
             format @ (Format::Json | Format::Yaml) => {
-                let found =
-                    items(&all.json, "snapshots").iter().find(|record| text(record, "/id") == id);
+                let position =
+                    all.snapshots.iter().position(|listed| Some(&listed.id) == id.as_ref());
+                let found = position.and_then(|at| items(&all.json, "snapshots").get(at));
                 let record = found.cloned().unwrap_or_else(|| json!({ "id": id }));
                 output::data(output::render_value(format, &record)?.as_bytes())
             }

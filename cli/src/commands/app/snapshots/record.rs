@@ -22,6 +22,25 @@ pub(in crate::commands::app) struct AppSnapshots {
     pub hourly: bool,
     /// The newest first.
     pub snapshots: Vec<AppSnapshot>,
+    pub tests: BackupTests,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub(in crate::commands::app) struct BackupTests {
+    pub last: BackupTest,
+    /// Why the weekly test did not run. Empty if it did.
+    pub skipped: String,
+}
+
+/// A run of a temporary clone from a backup. The default stands for none.
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub(in crate::commands::app) struct BackupTest {
+    pub snapshot: String,
+    pub finished_at: String,
+    pub duration_ms: Option<u64>,
+    pub failure: Option<String>,
 }
 
 #[derive(Default, Deserialize)]
@@ -37,7 +56,7 @@ pub(in crate::commands::app) struct AppSnapshot {
     before_deploy: Option<u64>,
     pub bytes: u64,
     pub pause_ms: u64,
-    pub test: Value,
+    pub test: Option<BackupTest>,
     pub volumes: Vec<SnapshotVolume>,
 }
 

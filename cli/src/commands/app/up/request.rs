@@ -14,7 +14,9 @@ use crate::{
     Session,
     commands::{
         app::{
-            clone, data,
+            clone,
+            compose_model::ComposeModel,
+            data,
             down::{self, Removal, Volumes},
             files::Rules,
             images, items, lock,
@@ -27,7 +29,8 @@ use crate::{
             target::Target,
             wait::{Deploy, Report, Wait},
         },
-        uploads::{Build, ImageChoices, Mode, each_object, set_baselines},
+        responses::document::{Document, secrets_in},
+        uploads::{Build, ImageChoices, Mode, set_baselines},
     },
     output::{self, Exit, Failure, Outcome},
 };
@@ -168,13 +171,14 @@ impl Request {
         }
 
         // The cluster records these even if nothing is deployed.
-        let has_notes = project.document["source"] != project.current.source
+        let document = Document::of(&project.document);
+        let has_notes = document.source != project.current.source
             || project.document["volumes"] != project.deployed["volumes"]
             || project
                 .record
                 .as_ref()
                 .is_some_and(|record| !record.is_current && !self.only_dependencies)
-            || project.document.get("expires").is_some();
+            || document.expires.is_some();
         if plan.is_unchanged() {
             project.retain_notes_on_own_keys();
         }
@@ -294,10 +298,9 @@ impl Request {
 
     /// Drops the secrets and notes of other members, and the notes that are true only of a plain `palisade up`.
     fn drop_needs_of_others(&self, project: &mut Project, from_files: &BTreeSet<String>) {
-        let mut used = Vec::new();
+        let mut used = BTreeSet::new();
         for (at, _) in names(&project.document).filter(|(_, name)| from_files.contains(*name)) {
-            let mut spec = project.document.pointer(&at).cloned().unwrap_or_default();
-            each_object(&mut spec, &mut |fields| used.extend(fields.get("secret").cloned()));
+            used.extend(secrets_in(project.document.pointer(&at).unwrap_or(&Value::Null)));
         }
         let is_whole = *from_files == members(&project.document);
         if !is_whole {
@@ -339,7 +342,7 @@ impl Request {
         if self.wait.dry_run {
             return Ok(plan);
         }
-        self.report.lines(session, &plan::render(&plan.json, Detail::Removals))?;
+        self.report.lines(session, &plan::render(&plan, Detail::Removals))?;
 
         if project.compose.is_some() && project.current.is_up() {
             let services = Vec::from_iter(choices.only.iter().flatten().cloned());
@@ -363,11 +366,11 @@ impl Request {
         }
 
         let before = selection.recreate.len();
-        if project.document["after"].is_object()
+        if !Document::of(&project.document).after.is_empty()
             && plan.members.iter().any(|member| member.replaces_instances())
             && let Some(model) = self.project.model()?
         {
-            selection.add_restarts(&project.document, &model, plan);
+            selection.add_restarts(&project.document, &ComposeModel::of(&model), plan);
         }
         Ok(selection.recreate.len() > before)
     }
@@ -375,7 +378,7 @@ impl Request {
     /// `-V`: an instance passes its volumes on to its successor, so the services that have any are removed first.
     async fn remove_anonymous(&self, session: &Session, project: &Project) -> Outcome {
         let mut services = self.named(&project.document)?;
-        down::retain_with_anonymous(&mut services, &project.current, &project.document)?;
+        down::retain_with_anonymous(&mut services, &project.current, &project.document);
         if services.is_empty() {
             return Ok(());
         }

@@ -2,18 +2,21 @@
 
 use std::collections::BTreeSet;
 
-use palisade_compose::to_app_name;
 use serde::Serialize;
 use serde_json::Value;
 
 use super::request::Request;
 use crate::{
-    commands::app::{
-        items, power,
-        project::{ProjectFlags, lacks_count, names},
-        responses::{AppRecord, Change, Member, Plan},
+    commands::{
+        app::{
+            compose_model::ComposeModel,
+            power,
+            project::{ProjectFlags, names, workloads_mut},
+            responses::{AppRecord, Change, Member, Plan},
+        },
+        responses::document::{Condition, Document, Spec},
     },
-    output::{Failure, Outcome, cell},
+    output::{Failure, Outcome},
 };
 
 /// The `part` of a request, which the reference of apps describes.
@@ -31,24 +34,14 @@ pub(super) struct Selection {
 
 /// The workload of a document that has a service as its sidecar.
 pub(in crate::commands::app) fn main_of(document: &Value, service: &str) -> Option<String> {
-    let name = to_app_name(service);
-    for workload in items(document, "workloads") {
-        if items(workload, "sidecars").iter().any(|sidecar| sidecar["name"] == name) {
-            return Some(cell(workload, "/name"));
-        }
-    }
-    None
+    Document::of(document).sidecar(service).map(|(workload, _)| workload.name.clone())
 }
 
 /// The services of the Compose files, whatever their profiles.
 pub(in crate::commands::app) fn declared(project: &ProjectFlags) -> Outcome<BTreeSet<String>> {
     let all = ProjectFlags { profiles: vec!["*".to_owned()], ..project.clone() };
     let model = all.model()?.unwrap_or_default();
-    Ok(model["services"]
-        .as_object()
-        .into_iter()
-        .flat_map(|services| services.keys().cloned())
-        .collect())
+    Ok(ComposeModel::of(&model).services.into_keys().collect())
 }
 
 /// The member of a document that runs a service, which can be one of its sidecars.
@@ -68,18 +61,13 @@ pub(super) fn members(document: &Value) -> BTreeSet<String> {
     names(document).map(|(_, name)| name.to_owned()).collect()
 }
 
-fn listed(document: &Value, list: &str, name_at: &str) -> BTreeSet<String> {
-    items(document, list).iter().map(|member| cell(member, name_at)).collect()
-}
-
 /// What these members wait for, directly or not.
-fn dependencies(document: &Value, of: &BTreeSet<String>) -> BTreeSet<String> {
-    of.iter().flat_map(|member| power::needs(&document["after"], member).into_keys()).collect()
+fn dependencies(document: &Document, of: &BTreeSet<String>) -> BTreeSet<String> {
+    of.iter().flat_map(|member| power::needs(document, member).into_keys()).collect()
 }
 
-fn workload_mut<'a>(document: &'a mut Value, service: &str) -> Option<&'a mut Value> {
-    let workloads = document.get_mut("workloads")?.as_array_mut()?;
-    workloads.iter_mut().find(|workload| workload["name"] == service)
+fn workload_mut<'a>(document: &'a mut Value, service: &str) -> Option<(Spec, &'a mut Value)> {
+    workloads_mut(document).find(|(spec, _)| spec.name == service)
 }
 
 /// A service's workload, if that exists and is not being removed.
@@ -98,16 +86,15 @@ impl Request {
 
     /// The app need not exist.
     pub(super) fn select(&self, document: &Value, app: &AppRecord) -> Outcome<Selection> {
-        let workloads = listed(document, "workloads", "/name");
-        let steps = listed(document, "steps", "/spec/name");
         let named = self.named(document)?;
+        let document = &Document::of(document);
         let mut chosen =
             if self.up.no_deps { BTreeSet::new() } else { dependencies(document, &named) };
         if !self.only_dependencies {
             chosen.extend(named.iter().cloned());
         }
         if self.up.no_start {
-            chosen.retain(|service| workloads.contains(service));
+            chosen.retain(|service| document.workload(service).is_some());
         }
 
         let mut selection =
@@ -119,19 +106,21 @@ impl Request {
                 self.up.always_recreate_deps
             };
             // Compose starts each container that has exited.
-            let runs_again = steps.contains(service)
+            let runs_again = document.steps.iter().any(|step| step.spec.name == *service)
                 && (self.is_compose || self.create.services.contains(service));
             if is_forced || runs_again {
                 selection.recreate.insert(service.clone());
             }
-            if !workloads.contains(service) {
+            if document.workload(service).is_none() {
                 continue;
             }
 
             if self.create.no_recreate && live_workload(app, service).is_some() {
                 selection.keep.insert(service.clone());
             }
-            let is_awaited = named.iter().any(|user| document["after"][user][service] == "healthy");
+            let mut conditions =
+                named.iter().filter_map(|user| document.after.get(user)?.get(service));
+            let is_awaited = conditions.any(|condition| *condition == Condition::Healthy);
             if self.start_only && !(self.only_dependencies && is_awaited) {
                 selection.start_only.insert(service.clone());
             }
@@ -142,10 +131,9 @@ impl Request {
 
     /// Puts the numbers of instances into the document.
     pub(super) fn set_counts(&self, document: &mut Value, selection: &Selection) -> Outcome {
-        let workloads = document.get_mut("workloads").and_then(Value::as_array_mut);
-        for workload in workloads.into_iter().flatten() {
+        for (spec, workload) in workloads_mut(document) {
             // Compose undoes a `scale`. The cluster would keep the count that a document leaves out.
-            if self.is_compose && lacks_count(workload) {
+            if self.is_compose && spec.lacks_count() {
                 workload["count"] = 1.into();
             }
         }
@@ -157,8 +145,8 @@ impl Request {
             let why = match workload_mut(document, service) {
                 None => "it runs once, on a schedule or as a sidecar",
                 Some(_) if !is_chosen => "it is not among the services to deploy",
-                Some(workload) if !workload["autoscale"].is_null() => "it is autoscaled",
-                Some(workload) => {
+                Some((spec, _)) if spec.autoscale.is_some() => "it is autoscaled",
+                Some((_, workload)) => {
                     workload["count"] = wanted.count.into();
                     continue;
                 }
@@ -186,7 +174,7 @@ impl Selection {
             let is_running =
                 live_workload(app, &service).is_some_and(|workload| !workload.is_stopped());
             if (!is_running || member.replaces_instances())
-                && let Some(workload) = workload_mut(document, &service)
+                && let Some((_, workload)) = workload_mut(document, &service)
             {
                 workload["wanted"] = "offline".into();
             }
@@ -200,13 +188,14 @@ impl Selection {
     }
 
     /// `depends_on.restart`: also replaces the deployed services that ask for it when a plan replaces their dependency.
-    pub fn add_restarts(&mut self, document: &Value, model: &Value, plan: &Plan) {
+    pub fn add_restarts(&mut self, document: &Value, model: &ComposeModel, plan: &Plan) {
         let replaced = plan.members.iter().filter(|member| member.replaces_instances());
         let replaced = BTreeSet::from_iter(replaced.map(|member| member.service.clone()));
         for service in &self.chosen(document) - &self.keep {
-            let awaited = &model["services"][&service]["depends_on"];
+            let Some(declared) = model.services.get(&service) else { continue };
+            let mut awaited = declared.depends_on.iter();
             if !replaced.contains(&service)
-                && replaced.iter().any(|other| awaited[other]["restart"] == true)
+                && awaited.any(|(other, dependency)| dependency.restart && replaced.contains(other))
             {
                 self.recreate.insert(service);
             }
@@ -282,7 +271,7 @@ mod tests {
         let model = json!({"services": {"web": asking(true), "worker": asking(false)}});
         let plan = json!({"members": [{"service": "db", "plan": {"restart": ["shop-db-1"]}}]});
         let mut selection = Selection::default();
-        selection.add_restarts(&shop(), &model, &Plan::new(plan).unwrap());
+        selection.add_restarts(&shop(), &ComposeModel::of(&model), &Plan::new(plan).unwrap());
         assert_eq!(json!(selection.recreate), json!(["web"]));
     }
 

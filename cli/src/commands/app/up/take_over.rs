@@ -1,6 +1,6 @@
 //! Asks what to do about a project that Docker Compose has on a node. The cluster finds it, and takes it over.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use palisade_client::{Call, Client, edge};
 use palisade_plan::volume_names::{DIRECTORY_PREFIX, shared};
@@ -12,10 +12,14 @@ use crate::{
     commands::{
         app::{
             project::{Project, names},
-            responses::{parse, printable},
+            responses::{JobState, parse, printable},
         },
         released,
-        uploads::{TakenDirectories, each_object},
+        responses::{
+            document::{Document, VolumeEntry, at_any_depth},
+            lenient,
+        },
+        uploads::TakenDirectories,
     },
     output::{Exit, Failure, Outcome, say},
 };
@@ -34,9 +38,16 @@ struct Offer {
     node_name: String,
     running: bool,
     has_data: bool,
+    /// The request that takes it over, which goes back to the cluster as it is. Null if the caller may not make it.
     take_over: Value,
     warnings: Vec<String>,
     unlocated: Vec<String>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct TakeOver {
+    volumes: BTreeMap<String, String>,
 }
 
 impl Offer {
@@ -46,14 +57,14 @@ impl Offer {
         printable(&title)
     }
 
-    fn volumes(&self) -> impl Iterator<Item = (&String, &Value)> {
-        self.take_over["volumes"].as_object().into_iter().flatten()
+    /// For each volume of the app, the directory or Docker volume that has its data.
+    fn volumes(&self) -> BTreeMap<String, String> {
+        lenient::read::<TakeOver>(&self.take_over).volumes
     }
 
     fn show(&self) {
         say(format!("Docker Compose has {}", self.title()));
-        for (volume, source) in self.volumes() {
-            let source = source.as_str().unwrap_or_default();
+        for (volume, source) in &self.volumes() {
             let kind = if source.starts_with('/') { "the directory" } else { "Docker's volume" };
             say(format!("  {kind} {} has the data for {}", printable(source), printable(volume)));
         }
@@ -83,9 +94,8 @@ impl Offer {
         let name = &project.target.name;
         let prefix = shared(name, DIRECTORY_PREFIX);
         let directories =
-            self.volumes().filter(|(volume, _)| format!("{volume}-").starts_with(&prefix));
-        let mut taken: TakenDirectories =
-            directories.map(|(volume, _)| (volume.clone(), None)).collect();
+            self.volumes().into_keys().filter(|volume| format!("{volume}-").starts_with(&prefix));
+        let mut taken: TakenDirectories = directories.map(|volume| (volume, None)).collect();
 
         let Some(app) = &mut project.compose else { return taken };
         app.seeds.retain(|seed| {
@@ -109,18 +119,18 @@ impl Offer {
 /// The names of a document's members and volumes.
 fn outline(document: &Value) -> BTreeSet<String> {
     let mut all = BTreeSet::from_iter(names(document).map(|(_, name)| name.to_owned()));
-    each_object(&mut document.clone(), &mut |fields| {
-        if let Some(volume) = fields.get("volume") {
-            all.insert(format!("{volume} {:?}", fields.get("name")));
+    for VolumeEntry { volume, name, .. } in at_any_depth(document) {
+        if !volume.is_empty() {
+            all.insert(format!("{volume:?} {name:?}"));
         }
-    });
+    }
     all
 }
 
 /// Whether the app's last deploy has succeeded with all these services and volumes, so that nobody need be asked.
 fn is_routine(project: &Project) -> bool {
     project.current.is_up()
-        && project.current.json["history"][0]["state"] == "done"
+        && project.current.history.first().is_some_and(|deploy| deploy.state == JobState::Done)
         && outline(&project.document).is_subset(&outline(&project.deployed))
 }
 
@@ -163,8 +173,8 @@ impl Request {
         let services = Vec::from_iter(chosen.iter().chain(&self.project.services));
         let node = self.up.take_over.clone().flatten();
         let mut input = json!({"document": project.document, "services": services, "node": node});
-        if let Some(tenant) = project.document.get("tenant") {
-            input["tenant"] = tenant.clone();
+        if let Some(tenant) = Document::of(&project.document).tenant {
+            input["tenant"] = tenant.into();
         }
         let call = Call::post(format!("{}/find-compose", project.target.path()));
         match client.call(call.json(input)).await {

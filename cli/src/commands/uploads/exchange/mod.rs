@@ -26,7 +26,6 @@ use palisade_mirror::{
 };
 use palisade_tunnel::{PROTOCOL, Role, Tunnel};
 use serde::de::DeserializeOwned;
-use serde_json::Value;
 use sha2::{Digest, Sha256};
 
 pub(super) use self::deploy::Prepared;
@@ -153,8 +152,8 @@ pub(in crate::commands) fn is_ignored_file(path: &Path) -> bool {
 }
 
 /// Whether a document's digest for a read-only copy is that of these files.
-pub(in crate::commands) fn is_seed_of(path: &Path, seed: &Value) -> bool {
-    pack(path, false).is_ok_and(|archive| *seed == archive.digest)
+pub(in crate::commands) fn is_seed_of(path: &Path, seed: &str) -> bool {
+    pack(path, false).is_ok_and(|archive| archive.digest == seed)
 }
 
 /// Whether a volume's directory has changes that `up` would send. `files` is its fingerprint in the document.

@@ -12,7 +12,7 @@ use crate::{
             compose_cli::Invocation,
             images::{logins, selection::Selection},
             project::{Project, names},
-            responses::{Job, Step, parse, parse_all},
+            responses::{Job, JobState, Step, parse},
         },
         job::{below, follow},
         uploads::{self, builder::chosen_platform, counterpart, engine::Engine},
@@ -236,10 +236,12 @@ impl Pull {
         follow::interruptible(session, &job, ended).await?;
 
         let mut failures = Vec::new();
-        for step in parse_all::<Step>(&client.list(below(&job, "/steps")).await?)? {
-            let message = if step.message.is_empty() { &step.state } else { &step.message };
+        for record in client.list(below(&job, "/steps")).await? {
+            let step: Step = parse(&record)?;
+            let message =
+                if step.message.is_empty() { cell(&record, "/state") } else { step.message };
             let line = format!("{}: {message}", step.name);
-            if step.state == "done" {
+            if step.state == JobState::Done {
                 self.report(line);
             } else {
                 failures.push(line);
