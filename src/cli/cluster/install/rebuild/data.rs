@@ -5,13 +5,20 @@
 use std::collections::BTreeMap;
 
 use futures::StreamExt;
-use palisade_cli::output::{self, Failure, Outcome, Progress, cell, text};
+use palisade_cli::output::{self, Failure, Outcome, Progress, cell};
 use palisade_client::{BASE, Call, Client, edge, segment};
 use palisade_contract::scope;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::{super::wait::POLL, disposable::DisposableApp, get, list, scoped};
+use super::{
+    super::wait::POLL,
+    decode,
+    disposable::DisposableApp,
+    get, list,
+    responses::{Job, Step},
+    scoped,
+};
 
 /// How many groups of volumes are restored at a time. Each has a restic process.
 const PARALLEL: usize = 4;
@@ -163,40 +170,32 @@ impl Group {
 async fn run(client: &Client, tenant: &str, path: &str, input: Value) -> Outcome {
     let call =
         Call::post(format!("{BASE}/{path}")).query("tenant", scope::label(tenant)).json(input);
-    follow(client, &cell(&client.call(call).await?.body, "/id")).await
+    let job: Job = decode(&client.call(call).await?.body)?;
+    follow(client, &job.id).await
 }
 
 /// Waits until a job has ended, or has switched its volumes. Their instances may need those of another job.
 async fn follow(client: &Client, id: &str) -> Outcome {
     let mut progress = Progress::new();
     loop {
-        let job: Value = get(client, &format!("jobs/{id}")).await?;
-        let steps: Vec<Value> = list(client, &format!("jobs/{id}/steps")).await?;
-        if has_switched(&steps) || job["state"] == "done" {
-            let outputs = steps.iter().filter_map(|step| step["output"].as_object()).flatten();
+        let job: Job = get(client, &format!("jobs/{id}")).await?;
+        let steps: Vec<Step> = list(client, &format!("jobs/{id}/steps")).await?;
+        if steps.iter().any(Step::has_switched_volumes) || job.has_succeeded() {
+            let outputs = steps.iter().flat_map(|step| &step.output);
             for (name, value) in outputs.filter(|(name, _)| name.starts_with("warning")) {
                 progress.line(&format!("{name}: {}", cell(value, "")));
             }
             return Ok(());
         }
-        if !job["finishedAt"].is_null() {
-            return Err(Failure::new(
-                output::Exit::Error,
-                text(&job, "/error").unwrap_or("its job was cancelled"),
-            ));
+        if job.finished_at.is_some() {
+            let detail = if job.error.is_empty() { "its job was cancelled" } else { &job.error };
+            return Err(Failure::new(output::Exit::Error, detail));
         }
 
-        if let Some(message) = text(&job, "/message").filter(|message| !message.is_empty()) {
-            progress.update(&format!(
-                "{} {}: {message}",
-                cell(&job, "/template"),
-                cell(&job, "/subject")
-            ));
+        if !job.message.is_empty() {
+            let subject = if job.subject.is_empty() { "-" } else { &job.subject };
+            progress.update(&format!("{} {subject}: {}", job.template, job.message));
         }
         edge::sleep(POLL * 2).await;
     }
-}
-
-pub(super) fn has_switched(steps: &[Value]) -> bool {
-    steps.iter().any(|step| step["kind"] == "volume.swap" && step["state"] == "done")
 }

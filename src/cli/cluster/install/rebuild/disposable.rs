@@ -6,7 +6,7 @@ use palisade_contract::scope;
 use serde::Deserialize;
 use serde_json::Value;
 
-use super::{decode, list, scoped};
+use super::{decode, list, responses::Named, scoped};
 
 #[derive(Default, Deserialize)]
 #[serde(default)]
@@ -17,11 +17,6 @@ pub(super) struct DisposableApp {
     preview: Option<Value>,
     members: Vec<Named>,
     volumes: Vec<Named>,
-}
-
-#[derive(Deserialize)]
-struct Named {
-    name: String,
 }
 
 impl DisposableApp {

@@ -8,6 +8,7 @@ mod disposable;
 mod released;
 mod replica;
 mod report;
+mod responses;
 mod serving;
 #[cfg(test)]
 mod tests;

@@ -2,17 +2,18 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use palisade_cli::output::{self, Format, Outcome, cell, text};
+use palisade_cli::output::{self, Format, Outcome, cell};
 use palisade_client::{BASE, Call, Client};
 use palisade_contract::scope;
 use serde::Serialize;
-use serde_json::{Value, json};
+use serde_json::json;
 
 use super::{
     super::{check::Target, state::State},
     data::Status,
-    get, list,
+    decode, get, list,
     replica::{Marker, REHEARSAL_USER},
+    responses::{AppRecord, Credential, Ingress, Job, Named, Route, Step, Workload},
     scoped,
 };
 
@@ -46,33 +47,21 @@ struct App {
     volumes: BTreeMap<String, String>,
 }
 
-fn items(array: &Value) -> impl Iterator<Item = &Value> {
-    array.as_array().into_iter().flatten()
-}
-
-fn tenant(record: &Value) -> &str {
-    text(record, "/tenant").unwrap_or_default()
-}
-
-fn full_name(record: &Value) -> String {
-    scoped(tenant(record), &cell(record, "/name"))
-}
-
 /// Describes the backup that each volume got since `as_of`, also in an earlier run.
 async fn restored_backups(client: &Client, as_of: &str) -> Outcome<BTreeMap<String, String>> {
-    let mut jobs: Vec<Value> = list(client, "jobs").await?;
-    jobs.retain(|job| job["template"] == "restore" && text(job, "/createdAt") > Some(as_of));
-    jobs.sort_by_key(|job| cell(job, "/createdAt"));
+    let mut jobs: Vec<Job> = list(client, "jobs").await?;
+    jobs.retain(|job| job.template == "restore" && job.created_at.as_str() > as_of);
+    jobs.sort_by_key(|job| job.created_at.clone());
 
     let mut backups = BTreeMap::new();
     for job in jobs {
-        let steps: Vec<Value> = list(client, &format!("jobs/{}/steps", cell(&job, "/id"))).await?;
-        if !super::data::has_switched(&steps) {
+        let steps: Vec<Step> = list(client, &format!("jobs/{}/steps", job.id)).await?;
+        if !steps.iter().any(Step::has_switched_volumes) {
             continue;
         }
-        for (key, backup) in steps.iter().filter_map(|step| step["output"].as_object()).flatten() {
+        for (key, backup) in steps.iter().flat_map(|step| &step.output) {
             if let Some(volume) = super::released::restored_volume(key) {
-                backups.insert(scoped(tenant(&job), volume), cell(backup, ""));
+                backups.insert(scoped(&job.tenant, volume), cell(backup, ""));
             }
         }
     }
@@ -88,11 +77,10 @@ async fn restored_access(client: &Client, as_of: &str) -> Outcome<Vec<String>> {
     ];
     let mut all = Vec::new();
     for (path, kind) in kinds {
-        for record in list::<Value>(client, path).await? {
-            let works = text(&record, "/status").is_none_or(|status| status == "active");
-            if works && text(&record, "/createdAt") < Some(as_of) {
-                let words = [Some(kind), text(&record, "/name"), text(&record, "/id")];
-                all.push(Vec::from_iter(words.into_iter().flatten()).join(" "));
+        for record in list::<Credential>(client, path).await? {
+            if record.works() && record.created_at.as_deref() < Some(as_of) {
+                let words = [kind, &record.name, &record.id].into_iter();
+                all.push(Vec::from_iter(words.filter(|word| !word.is_empty())).join(" "));
             }
         }
     }
@@ -102,14 +90,12 @@ async fn restored_access(client: &Client, as_of: &str) -> Outcome<Vec<String>> {
 /// Names the data that is in no backup, because it was in a host path.
 async fn host_path_warnings(client: &Client) -> Outcome<Vec<String>> {
     let mut warnings = Vec::new();
-    for workload in list::<Value>(client, "workloads").await? {
-        for mount in
-            items(&workload["spec"]["task"]["mounts"]).filter(|mount| mount["readOnly"] != true)
-        {
-            if let Some(path) = text(mount, "/hostPath").filter(|path| !path.ends_with(".sock")) {
+    for workload in list::<Workload>(client, "workloads").await? {
+        for mount in workload.spec.task.mounts.iter().filter(|mount| !mount.read_only) {
+            if let Some(path) = mount.host_path.as_ref().filter(|path| !path.ends_with(".sock")) {
                 warnings.push(format!(
                     "{} writes to the host path {path}, which is in no backup",
-                    full_name(&workload)
+                    scoped(&workload.tenant, &workload.name)
                 ));
             }
         }
@@ -147,10 +133,8 @@ impl Report {
             let Some(id) = &facts.node else { continue };
             // The world does not reach a machine at its private address.
             let ssh_host = machine.destination.rsplit('@').next().filter(|_| machine.is_private);
-            let node = get(client, &format!("nodes/{id}")).await?;
-            report
-                .nodes
-                .insert(ssh_host.unwrap_or(&machine.address).to_owned(), cell(&node, "/name"));
+            let node: Named = get(client, &format!("nodes/{id}")).await?;
+            report.nodes.insert(ssh_host.unwrap_or(&machine.address).to_owned(), node.name);
         }
         report.add_apps(client).await?;
         report.add_routes(client).await?;
@@ -158,14 +142,16 @@ impl Report {
     }
 
     async fn add_apps(&mut self, client: &Client) -> Outcome {
-        for listed in list::<Value>(client, "apps").await? {
-            let call = Call::get(format!("{BASE}/apps/{}", cell(&listed, "/name")));
-            let app = client.call(call.query("tenant", scope::label(tenant(&listed)))).await?.body;
-            let volumes = items(&app["volumes"])
-                .filter_map(|volume| self.volumes.remove_entry(&full_name(volume)));
+        for listed in list::<AppRecord>(client, "apps").await? {
+            let call = Call::get(format!("{BASE}/apps/{}", listed.name))
+                .query("tenant", scope::label(&listed.tenant));
+            let app: AppRecord = decode(&client.call(call).await?.body)?;
+            let volumes = app.volumes.iter().flatten().filter_map(|volume| {
+                self.volumes.remove_entry(&scoped(&volume.tenant, &volume.name))
+            });
             self.apps.push(App {
-                name: full_name(&app),
-                deploy: output::number(&app, "/version"),
+                name: scoped(&app.tenant, &app.name),
+                deploy: app.version,
                 volumes: volumes.collect(),
             });
         }
@@ -173,24 +159,23 @@ impl Report {
     }
 
     async fn add_routes(&mut self, client: &Client) -> Outcome {
-        let ingress: Value = get(client, "ingress").await?;
-        let names = BTreeSet::from_iter(items(&ingress["nodes"]).map(|node| cell(node, "/name")));
+        let ingress: Ingress = get(client, "ingress").await?;
+        let names = BTreeSet::from_iter(ingress.nodes.into_iter().map(|node| node.name));
         let serving = self.nodes.iter().filter(|(_, name)| names.contains(*name));
         let addresses = Vec::from_iter(serving.map(|(address, _)| address.clone()));
 
-        for route in list::<Value>(client, "routes").await? {
-            let id = cell(&route, "/id");
+        for Route { id, problem } in list(client, "routes").await? {
             if let Some((host, _)) = id.split_once('/').filter(|_| !addresses.is_empty()) {
                 self.dns.insert(host.to_owned(), addresses.clone());
             }
-            if let Some(problem) = text(&route, "/problem").filter(|problem| !problem.is_empty()) {
+            if !problem.is_empty() {
                 self.warnings.push(format!("route {id}: {problem}"));
             }
         }
-        for address in items(&ingress["addresses"]).filter(|_| self.rehearsal_login.is_none()) {
+        for public in ingress.addresses.iter().filter(|_| self.rehearsal_login.is_none()) {
             self.warnings.push(format!(
                 "keep the DNS records that lead to {} if `palisade ingress addresses` says that it has moved here",
-                cell(address, "/address")
+                public.address
             ));
         }
         Ok(())

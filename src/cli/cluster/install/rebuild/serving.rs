@@ -2,12 +2,16 @@
 
 use std::time::Duration;
 
-use palisade_cli::output::{Outcome, Progress, cell, text};
+use palisade_cli::output::{Outcome, Progress};
 use palisade_client::{Client, edge};
 use palisade_contract::verdict::{Reason, State, Verdict};
-use serde_json::Value;
 
-use super::{data::Lacks, get, list, released, scoped};
+use super::{
+    data::Lacks,
+    get, list, released,
+    responses::{Ingress, Instance, Workload},
+    scoped,
+};
 
 const POLL: Duration = Duration::from_secs(1);
 /// How long to wait once only the user can change anything.
@@ -51,26 +55,25 @@ impl Workloads {
     async fn read(client: &Client, lacks: &Lacks) -> Outcome<Self> {
         let lacks_data = !lacks.problems.is_empty() || !lacks.left_out.is_empty();
         let mut found = Self::default();
-        let instances: Vec<Value> = list(client, "instances").await?;
-        for workload in list::<Value>(client, "workloads").await? {
-            let tenant = workload["tenant"].as_str().unwrap_or_default();
-            let name = cell(&workload, "/name");
-            let is_left_out = lacks.left_out.iter().any(|app| app.has_workload(tenant, &name));
-            if workload["wanted"] == "offline" || is_left_out {
+        let instances: Vec<Instance> = list(client, "instances").await?;
+        for workload in list::<Workload>(client, "workloads").await? {
+            let Workload { tenant, name, .. } = &workload;
+            let is_left_out = lacks.left_out.iter().any(|app| app.has_workload(tenant, name));
+            if workload.is_stopped() || is_left_out {
                 continue;
             }
 
-            let name = scoped(tenant, &name);
-            let own = instances.iter().filter(|instance| instance["workloadId"] == workload["id"]);
+            let name = scoped(tenant, name);
+            let own = instances.iter().filter(|instance| instance.workload_id == workload.id);
             // It may wait for a volume that does not come back. If it waits for another workload, that one counts.
             let is_held = lacks_data && own.clone().next().is_none();
-            let mut unwell = own.filter(|instance| instance["status"]["phase"] != "healthy");
-            let explained = unwell.find_map(|instance| {
-                Some((instance, text(instance, "/status/message").filter(|text| !text.is_empty())?))
-            });
+            let explained = own
+                .filter(|instance| !instance.is_healthy())
+                .map(|instance| (instance, instance.status.message.as_str()))
+                .find(|(_, message)| !message.is_empty());
             match explained {
                 Some((instance, message))
-                    if instance["refusedByRehearsal"] == true
+                    if instance.refused_by_rehearsal
                         || released::is_refused_by_rehearsal(message) =>
                 {
                     found.not_started.push(format!("{name}: {message}"))
@@ -79,10 +82,10 @@ impl Workloads {
             }
         }
 
-        let ingress: Value = get(client, "ingress").await?;
-        for node in ingress["nodes"].as_array().into_iter().flatten() {
-            if let Some(problem) = node["problems"][0].as_str() {
-                found.problems.push(format!("the ingress on {}: {problem}", cell(node, "/name")));
+        let ingress: Ingress = get(client, "ingress").await?;
+        for node in &ingress.nodes {
+            if let Some(problem) = node.problems.first() {
+                found.problems.push(format!("the ingress on {}: {problem}", node.name));
             }
         }
         Ok(found)
@@ -92,20 +95,17 @@ impl Workloads {
         &mut self,
         client: &Client,
         name: &str,
-        workload: &Value,
+        workload: &Workload,
         instance_message: Option<&str>,
         is_held: bool,
     ) -> Outcome {
-        let verdict: Verdict =
-            get(client, &format!("workloads/{}/verdict", cell(workload, "/id"))).await?;
-        let status = &workload["status"];
+        let verdict: Verdict = get(client, &format!("workloads/{}/verdict", workload.id)).await?;
+        let status = &workload.status;
         // An update that failed before the backup still decides the verdict, although the earlier version serves.
         let has_failed = verdict.state == State::Failed;
         let serves_earlier =
             matches!(verdict.reason, Reason::Halted | Reason::HaltedForCapacity | Reason::Reverted);
-        if verdict.state == State::Done
-            || (serves_earlier && status["healthy"] == status["desired"])
-        {
+        if verdict.state == State::Done || (serves_earlier && status.healthy == status.desired) {
             return Ok(());
         }
 

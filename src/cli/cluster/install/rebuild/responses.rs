@@ -1,0 +1,205 @@
+//! The parts of the API's responses that a rebuild decides by.
+//!
+//! Unknown fields are ignored, an absent one has its default, and a state is kept as text.
+
+use serde::Deserialize;
+use serde_json::{Map, Value};
+
+/// A record of which only the name matters.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub(super) struct Named {
+    pub name: String,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub(super) struct AppRecord {
+    pub tenant: String,
+    pub name: String,
+    pub version: u64,
+    /// An app in a list has none.
+    pub volumes: Option<Vec<Volume>>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub(super) struct Volume {
+    pub tenant: String,
+    pub name: String,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub(super) struct Job {
+    pub id: String,
+    pub tenant: String,
+    pub template: String,
+    pub subject: String,
+    state: String,
+    pub message: String,
+    /// Empty unless it has failed.
+    pub error: String,
+    pub created_at: String,
+    pub finished_at: Option<String>,
+}
+
+impl Job {
+    pub fn has_succeeded(&self) -> bool {
+        self.state == "done"
+    }
+}
+
+/// A step of a job.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub(super) struct Step {
+    kind: String,
+    state: String,
+    pub output: Map<String, Value>,
+}
+
+impl Step {
+    /// Whether it has put restored volumes in the place of the lost ones.
+    pub fn has_switched_volumes(&self) -> bool {
+        self.kind == "volume.swap" && self.state == "done"
+    }
+}
+
+/// An API token, a principal, a join token or a sign-in rule. Each kind lacks some of these fields.
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub(super) struct Credential {
+    pub id: String,
+    pub name: String,
+    status: String,
+    /// `None` for a principal that was created with the cluster.
+    pub created_at: Option<String>,
+}
+
+impl Credential {
+    /// A sign-in rule has no status, and works for as long as it exists.
+    pub fn works(&self) -> bool {
+        self.status.is_empty() || self.status == "active"
+    }
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub(super) struct Workload {
+    pub id: String,
+    pub tenant: String,
+    pub name: String,
+    wanted: String,
+    pub spec: Spec,
+    pub status: WorkloadStatus,
+}
+
+impl Workload {
+    pub fn is_stopped(&self) -> bool {
+        self.wanted == "offline"
+    }
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub(super) struct WorkloadStatus {
+    pub healthy: u32,
+    pub desired: u32,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub(super) struct Spec {
+    pub task: Task,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub(super) struct Task {
+    pub mounts: Vec<Mount>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub(super) struct Mount {
+    pub host_path: Option<String>,
+    pub read_only: bool,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub(super) struct Instance {
+    pub workload_id: String,
+    /// A replica before 0.7.0 does not send it.
+    pub refused_by_rehearsal: bool,
+    pub status: InstanceStatus,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub(super) struct InstanceStatus {
+    phase: String,
+    pub message: String,
+}
+
+impl Instance {
+    pub fn is_healthy(&self) -> bool {
+        self.status.phase == "healthy"
+    }
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub(super) struct Ingress {
+    pub nodes: Vec<IngressNode>,
+    pub addresses: Vec<PublicAddress>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub(super) struct IngressNode {
+    pub name: String,
+    pub problems: Vec<String>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub(super) struct PublicAddress {
+    pub address: String,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub(super) struct Route {
+    /// For HTTP, the host and the path.
+    pub id: String,
+    pub problem: String,
+}
+
+#[cfg(test)]
+mod tests {
+    use palisade_test_support::OpenApi;
+
+    use super::*;
+
+    #[test]
+    fn each_response_type_fits_its_schema() {
+        const NONE: [&str; 0] = [];
+        let api = OpenApi::read();
+        assert_eq!(api.mismatches::<AppRecord>("AppRecord"), NONE);
+        assert_eq!(api.mismatches::<Ingress>("IngressRecord"), NONE);
+        assert_eq!(api.mismatches::<Instance>("InstanceRecord"), NONE);
+        assert_eq!(api.mismatches::<Job>("JobRecord"), NONE);
+        assert_eq!(api.mismatches::<Named>("NodeRecord"), NONE);
+        assert_eq!(api.mismatches::<Route>("RouteRecord"), NONE);
+        assert_eq!(api.mismatches::<Step>("JobStepRecord"), NONE);
+        assert_eq!(api.mismatches::<Workload>("WorkloadRecord"), NONE);
+
+        let lacking = |schema| api.mismatches::<Credential>(schema);
+        assert_eq!(lacking("ApiTokenRecord"), NONE);
+        assert_eq!(lacking("JoinTokenRecord"), ["/name does not exist"]);
+        assert_eq!(lacking("PrincipalRecord"), ["/id does not exist"]);
+        assert_eq!(lacking("SigninRuleRecord"), ["/name does not exist", "/status does not exist"]);
+    }
+}
