@@ -1,5 +1,8 @@
 //! The boundaries that `ARCHITECTURE.md` describes.
 
+mod english;
+mod nodes;
+
 use std::{collections::BTreeSet, fs, path::Path};
 
 use super::packaging::{published, sources};

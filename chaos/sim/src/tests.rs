@@ -55,8 +55,8 @@ async fn judged_before_and_after(nodes: Arc<Nodes>) -> (Vec<Breach>, Vec<Breach>
     let wakes = Txn { enqueues: vec![work], ..Txn::default() };
     world.ask(1, |replica| async move { replica.propose(wakes.into()).await }.boxed()).await;
     until(|| furthest(&world).is_some_and(|view| chores::has_work(&view))).await;
-    let before = report(&world, before, 1, true).breaches;
-    let after = report(&world, Ending::of(&world, &records), 1, true).breaches;
+    let before = report(&world, before, 1, Ok(())).breaches;
+    let after = report(&world, Ending::of(&world, &records), 1, Ok(())).breaches;
     world.tear_down();
     (before, after)
 }
