@@ -474,8 +474,8 @@ fn stopped(
     (data, memo): (&Data, &mut Memo),
     volumes: &mut [VolumeRow],
 ) -> Result<Outcome> {
-    if !stop::holds(step, tx, volumes)? {
-        return Ok(Outcome::Failed("an instance is no longer known to be stopped".to_owned()));
+    if let Err(failure) = stop::confirm(step, tx, volumes)? {
+        return Ok(failure);
     }
     pass(step, tx, (data, &mut memo.errand), volumes, (Consistency::Stopped, Some("stop")))
 }

@@ -16,6 +16,7 @@ use crate::{
     disks::{conflict, older},
     errand::{Errand, PATIENT, Polled},
     failover, history,
+    proof::Proof,
 };
 
 /// How often an import waits again for its user's connection, which makes about a minute.
@@ -119,7 +120,7 @@ impl Exchange {
     }
 
     /// Sets the old volumes aside, and gives the copies their names and schedules. Their instances are replaced.
-    pub(crate) fn switch(&mut self, cx: &Context, tx: &mut Tx) -> Result<()> {
+    pub(crate) fn switch(&mut self, cx: &Context, tx: &mut Tx, _: Proof) -> Result<()> {
         self.new.sort_by(|a, b| a.node.cmp(&b.node));
         for of_node in self.new.chunk_by(|a, b| a.node == b.node) {
             check(cx, tx.view(), of_node)?;
@@ -142,8 +143,8 @@ impl Exchange {
     }
 
     /// As [`Self::switch`], for copies with other data. It records that a user's job has replaced the volumes together.
-    pub(crate) fn switch_data(&mut self, step: &Step<'_>, tx: &mut Tx) -> Result<()> {
-        self.switch(step.cx, tx)?;
+    pub(crate) fn switch_data(&mut self, step: &Step<'_>, tx: &mut Tx, proof: Proof) -> Result<()> {
+        self.switch(step.cx, tx, proof)?;
 
         let moment = (self.old.len() > 1).then(|| step.reference.job.clone());
         for volume in &mut self.old {
@@ -196,23 +197,9 @@ fn check(cx: &Context, view: &View, copies: &[VolumeRow]) -> Result<()> {
     }
 }
 
-/// Gives one copy its plain name, and sets aside the volume that had it. The caller saves both.
+/// Gives one copy its plain name, and sets aside the volume that had it. The caller knows that no task can write to that
+/// volume, and saves both.
 pub(crate) fn replace(
-    cx: &Context,
-    tx: &mut Tx,
-    replaced: Option<&mut VolumeRow>,
-    copy: &mut VolumeRow,
-) -> Result<()> {
-    if let Some(volume) = replaced.as_deref()
-        && Users::of(tx, std::slice::from_ref(volume))?.has_task()
-    {
-        return Err(Error::new(Code::Conflict, format!("a task uses volume {}", volume.name)));
-    }
-    rename(cx, tx, replaced, copy)
-}
-
-/// As [`replace`], for a caller who knows that no task can write to the replaced volume.
-pub(crate) fn rename(
     cx: &Context,
     tx: &mut Tx,
     replaced: Option<&mut VolumeRow>,

@@ -24,6 +24,7 @@ mod methods;
 mod moving;
 mod observe;
 mod origin;
+mod proof;
 mod rebuild;
 mod released;
 mod risks;

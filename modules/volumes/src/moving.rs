@@ -303,9 +303,10 @@ fn last_pass(step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
     if let Some(why) = older::objection(&exchange.old) {
         return Ok(Outcome::Failed(why));
     }
-    if !stop::holds(step, tx, &exchange.old)? {
-        return Ok(Outcome::Failed("an instance is no longer known to be stopped".to_owned()));
-    }
+    let proof = match stop::confirm(step, tx, &exchange.old)? {
+        Ok(proof) => proof,
+        Err(failure) => return Ok(failure),
+    };
 
     let mut memo: Memo = step.memo()?.unwrap_or_default();
     let outcome = memo.pass(step, tx, (&data, true), &mut exchange)?;
@@ -319,7 +320,7 @@ fn last_pass(step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
                 copy.upkeep.expires_ms = source.upkeep.expires_ms;
                 std::mem::swap(&mut source.name, &mut copy.name);
             }
-            _ => exchange.switch(step.cx, tx)?,
+            _ => exchange.switch(step.cx, tx, proof)?,
         }
         step.say("copied and verified");
     }

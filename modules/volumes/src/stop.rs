@@ -4,13 +4,15 @@ use std::ops::ControlFlow;
 
 use palisade_contract::Result;
 use palisade_instances::volumes::VolumeRow;
-use palisade_inventory::NodeQuestions;
 use palisade_jobs::{Outcome, Step, StepSpec};
 use palisade_state::{Tx, planted};
 use palisade_workloads::volume_users::Users;
 use serde::{Deserialize, Serialize};
 
-use crate::claims;
+use crate::{
+    claims,
+    proof::{self, LostNodes, Proof, Writers},
+};
 
 const POLL_MS: u64 = 1000;
 
@@ -28,17 +30,16 @@ pub(crate) fn parent(step: &Step<'_>) -> Result<String> {
     step.input()
 }
 
-/// `VOL-4`: whether a last pass can rely on nothing writing to the volumes.
-pub(crate) fn holds(step: &Step<'_>, tx: &mut Tx, volumes: &[VolumeRow]) -> Result<bool> {
-    // The removal of a workload forgets its instances on a lost node, so they are no longer among the users.
-    for id in volumes.iter().filter_map(|volume| volume.node.as_ref()) {
-        let node = step.cx.ports.nodes.get()?.find(tx.view(), id.as_str())?;
-        if node.is_some_and(|node| node.may_write_unobserved()) {
-            return Ok(false);
-        }
-    }
-    Ok(Users::of(tx, volumes)?.are_stopped_by(&step.reference.job)
-        || planted::named("move-without-stop"))
+/// `VOL-4`: the proof that nothing writes to the volumes of a last pass. Without one, the step ends as this says.
+pub(crate) fn confirm(
+    step: &Step<'_>,
+    tx: &mut Tx,
+    volumes: &[VolumeRow],
+) -> Result<Result<Proof, Outcome>> {
+    let proof = proof::prove(step, tx, volumes, Writers::HeldByJob, LostNodes::AreNeeded)?;
+    Ok(proof.map_err(|why| {
+        Outcome::Failed(format!("an instance is no longer known to be stopped: {why}"))
+    }))
 }
 
 impl Stop {

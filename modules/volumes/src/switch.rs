@@ -14,7 +14,7 @@ use crate::{
     claims::{self, Prepared, ids},
     copies::{Exchange, take_replaced},
     disks::{conflict, older},
-    failover, history,
+    failover, history, proof,
 };
 
 const SWAP: &str = "volume.swap";
@@ -195,7 +195,8 @@ fn swap_step(step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
 
     let input: Input = step.input()?;
     let mut exchange = Exchange::claimed(tx, &step.reference.job, &input.old, &input.new)?;
-    exchange.switch_data(step, tx)?;
+    let proof = proof::without_stop(step, tx, &exchange.old)?;
+    exchange.switch_data(step, tx, proof)?;
     exchange.save(tx)?;
     step.await_commit(tx)
 }

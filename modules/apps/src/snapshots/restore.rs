@@ -6,7 +6,9 @@
 use palisade_contract::{Code, Error, Result, node::Wanted};
 use palisade_jobs::{Outcome, Step, UnfinishedJob};
 use palisade_state::{Tx, View, planted};
-use palisade_volumes::snapshots::{NewestBackups, Replacement, Replacing, new_id};
+use palisade_volumes::snapshots::{
+    NewestBackups, Obstacle, Proof, Replacement, Replacing, is_active, new_id,
+};
 use palisade_workloads::{
     apps::{self, Current},
     spec::WorkloadSpec,
@@ -159,62 +161,58 @@ fn stop_and_switch(
         let stop_ms =
             all.iter().map(steps::gone_within_ms).fold(REPLACEMENT_MS, u64::saturating_add);
         step.remember(&Wait { until_ms: step.now_ms.saturating_add(stop_ms), index })?;
-        return stop(step, tx, running, restore).map(|_| Outcome::Waiting);
+        return stop(step, tx, running, restore).map(|()| Outcome::Waiting);
     };
     if wait.index >= index {
         return Ok(Outcome::Waiting);
     }
 
-    let mut awaited = None;
-    if restore.has_switched {
-        for workload in all.iter().filter(|workload| !workload.is_removing) {
-            awaited = awaited.or(workload
-                .outdated_instance(tx.view())?
-                .map(|name| format!("{name} is not replaced")));
-        }
-    } else if let Some(why) = lost_with_copy(tx.view(), &all, restore)? {
-        return Ok(Outcome::Failed(why));
-    } else {
-        awaited = stop(step, tx, running, restore)?;
-    }
-
-    match awaited {
-        Some(why) if step.is_due(wait.until_ms) => return Ok(Outcome::Failed(why)),
-        Some(why) => step.say(format!("{why} yet")),
-        None if restore.has_switched => {
+    let awaited = if restore.has_switched {
+        let Some(name) = outdated_instance(tx.view(), &all)? else {
             step.say(format!("the volumes have the data of {}", restore.source()));
             return Ok(Outcome::Done);
+        };
+        format!("{name} is not replaced")
+    } else {
+        match restore.claims.clone().unwrap_or_default().prove(step, tx, &all)? {
+            Ok(proof) => {
+                abort_runs(step, tx, &running.app)?;
+                switch(step, tx, running, restore, proof)?;
+                step.remember(&Wait { until_ms: step.now_ms + REPLACEMENT_MS, index })?;
+                return Ok(Outcome::Waiting);
+            }
+            Err(Obstacle::LostNode { node, instance }) => {
+                let instance = instance.as_deref().unwrap_or("the app");
+                return Ok(Outcome::Failed(format!(
+                    "node {node} was lost before {instance} got its restored data; run the command again"
+                )));
+            }
+            Err(obstacle) => {
+                stop(step, tx, running, restore)?;
+                obstacle.to_string()
+            }
         }
-        None => {
-            switch(step, tx, running, restore)?;
-            step.remember(&Wait { until_ms: step.now_ms + REPLACEMENT_MS, index })?;
-        }
+    };
+
+    if step.is_due(wait.until_ms) {
+        return Ok(Outcome::Failed(awaited));
     }
+    step.say(format!("{awaited} yet"));
     Ok(Outcome::Waiting)
 }
 
-/// `UNDO-2`: says which instance may still run on a lost node that has restored data. The app could not start without that
-/// node. Any other lost node is not waited for, because a restore is how an app leaves it.
-fn lost_with_copy(view: &View, all: &[Current], restore: &Restore) -> Result<Option<String>> {
-    let nodes = restore.claims.as_ref().map(Replacing::nodes).unwrap_or_default();
-    for workload in all {
-        if let Some((instance, node)) = workload.cut_off_on(view, &nodes)? {
-            return Ok(Some(format!(
-                "node {node} was lost before {instance} got its restored data; run the command again"
-            )));
+/// The name of an instance that would still start with the spec or the data from before the switch.
+fn outdated_instance(view: &View, all: &[Current]) -> Result<Option<String>> {
+    for workload in all.iter().filter(|workload| !workload.is_removing) {
+        if let Some(name) = workload.outdated_instance(view)? {
+            return Ok(Some(name));
         }
     }
     Ok(None)
 }
 
-/// Stops an app's commands, scheduled jobs and workloads, each after those that depend on it. Says what still runs.
-fn stop(
-    step: &Step<'_>,
-    tx: &mut Tx,
-    running: &Running,
-    restore: &mut Restore,
-) -> Result<Option<String>> {
-    let app = &running.app;
+/// Ends an app's commands and scheduled runs. They belong to the deploy that the app is leaving.
+fn abort_runs(step: &Step<'_>, tx: &mut Tx, app: &AppRow) -> Result<()> {
     for job in UnfinishedJob::all(tx, Some(&app.tenant))? {
         let pointer = match job.template.as_str() {
             command::TEMPLATE => "/app",
@@ -225,11 +223,16 @@ fn stop(
             job.abort(tx, step.created_by)?;
         }
     }
+    Ok(())
+}
+
+/// Stops the workloads that no active one depends on. Each call therefore stops the next layer of the app.
+fn stop(step: &Step<'_>, tx: &mut Tx, running: &Running, restore: &mut Restore) -> Result<()> {
+    abort_runs(step, tx, &running.app)?;
 
     let mut active = Vec::new();
-    for workload in workloads(tx, app)? {
-        let is_up = workload.spec.wanted == Wanted::Up && !workload.is_removing;
-        if is_up || workload.running_instance(tx.view())?.is_some() {
+    for workload in workloads(tx, &running.app)? {
+        if is_active(tx.view(), &workload)? {
             let service =
                 workload.spec.app.as_ref().map(|own| own.service.clone()).unwrap_or_default();
             active.push((service, workload));
@@ -245,12 +248,7 @@ fn stop(
             restore.stopped.push(workload.spec.name.clone());
         }
     }
-
-    let mut names = Vec::from_iter(active.into_iter().map(|(service, _)| service));
-    if restore.claims.clone().unwrap_or_default().has_task(step, tx)? {
-        names.push("a task".to_owned());
-    }
-    Ok((!names.is_empty()).then(|| format!("not everything ({}) has stopped", names.join(", "))))
+    Ok(())
 }
 
 /// `UNDO-2`
@@ -259,10 +257,11 @@ fn switch(
     tx: &mut Tx,
     running: &Running,
     restore: &mut Restore,
+    proof: Proof,
 ) -> Result<()> {
     let Running { app, deploy } = running;
     let ran = Snapshot::of_app(step.cx, tx, app, Some(deploy.version))?;
-    let parts = restore.claims.take().unwrap_or_default().switch(step, tx)?;
+    let parts = restore.claims.take().unwrap_or_default().switch_with(step, tx, proof)?;
     if !parts.is_empty() {
         let replaced = Snapshot {
             id: new_id(step.cx),

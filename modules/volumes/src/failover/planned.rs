@@ -239,8 +239,8 @@ fn last_round(step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
     let parent = stop::parent(step)?;
     let mut pair = data.pair(tx)?;
     let old = claims::claimed(tx, &parent, &data.old)?;
-    if !stop::holds(step, tx, &old)? {
-        return Ok(Outcome::Failed("an instance is no longer known to be stopped".to_owned()));
+    if let Err(failure) = stop::confirm(step, tx, &old)? {
+        return Ok(failure);
     }
     if let Some(why) = objection(step.cx, tx, &pair)? {
         return Ok(Outcome::Failed(why));

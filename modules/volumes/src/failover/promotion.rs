@@ -86,7 +86,7 @@ pub(super) fn promote(
         if lag_ms.is_none_or(|ms| ms > pair.lag_ms_max) {
             older::begin_lineage(cx, copy);
         }
-        copies::rename(cx, tx, Some(&mut *primary), copy)?;
+        copies::replace(cx, tx, Some(&mut *primary), copy)?;
         primary.set_role(Role::Standby);
     }
     claims::save(tx, &[old, new].concat())?;

@@ -6,6 +6,7 @@ mod capture;
 mod manifest;
 mod newest;
 mod project;
+mod released;
 mod replace;
 pub(crate) mod retention;
 mod upload;
@@ -30,6 +31,7 @@ use serde::{Deserialize, Serialize};
 pub use upload::{Uploading, plan_backup};
 
 pub use crate::methods::{BACKUPS_WRITE, EXPORT, REPLACE};
+pub use crate::proof::{Obstacle, Proof, is_active};
 pub use crate::stores::sources::BackupSource;
 pub use crate::uploads::of_app::{restore_uploads, save_uploads, try_restore_uploads};
 use crate::{claims, history};

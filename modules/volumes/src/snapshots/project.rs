@@ -93,7 +93,9 @@ impl Importing {
             copy.used = true;
             copy.upkeep.bytes = Some(*bytes);
         }
-        exchange.switch_data(step, tx)?;
+        // The agent has stopped the project itself, before its last pass.
+        let proof = crate::proof::without_stop(step, tx, &exchange.old)?;
+        exchange.switch_data(step, tx, proof)?;
         exchange.save(tx)?;
         self.release(tx, &job)?;
         for volume in exchange.old.iter().filter(|volume| !volume.used) {

@@ -10,7 +10,10 @@ use palisade_instances::{
 use palisade_jobs::{Outcome, Step};
 use palisade_plan::{volume_names::Role, volumes::Work};
 use palisade_state::{Tx, View};
-use palisade_workloads::volume_users::{Group, Users, discard_volume, require_volume_quota};
+use palisade_workloads::{
+    apps::Current,
+    volume_users::{Group, discard_volume, require_volume_quota},
+};
 use serde::{Deserialize, Serialize};
 
 use super::{Local, NewestBackups, Part};
@@ -20,6 +23,7 @@ use crate::{
     disks::older,
     fill::{self, Batch},
     history,
+    proof::{self, LostNodes, Obstacle, Proof, Writers},
 };
 
 /// A volume that is to get the data of a part.
@@ -192,14 +196,25 @@ impl Replacing {
         fill::run(step, tx, &self.batches)
     }
 
-    /// Whether a task has one of the volumes that are to be replaced.
-    pub fn has_task(&self, step: &Step<'_>, tx: &mut Tx) -> Result<bool> {
-        let old = claims::claimed(tx, &step.reference.job, &self.old)?;
-        Ok(Users::of(tx, &old)?.has_task())
+    /// The volumes that are to be replaced.
+    pub(super) fn replaced(&self, step: &Step<'_>, tx: &mut Tx) -> Result<Vec<VolumeRow>> {
+        claims::claimed(tx, &step.reference.job, &self.old)
+    }
+
+    /// Checks that these workloads have stopped. A lost node is given up, unless it has one of the copies.
+    pub fn prove(
+        &self,
+        step: &Step<'_>,
+        tx: &mut Tx,
+        workloads: &[Current],
+    ) -> Result<Result<Proof, Obstacle>> {
+        let (old, nodes) = (self.replaced(step, tx)?, self.nodes());
+        let lost = LostNodes::AreGivenUp { except: &nodes };
+        proof::prove(step, tx, &old, Writers::Offline(workloads), lost)
     }
 
     /// Gives all copies their names. Returns the volumes that they replace, as the parts of another snapshot.
-    pub fn switch(&self, step: &Step<'_>, tx: &mut Tx) -> Result<Vec<Part>> {
+    pub fn switch_with(&self, step: &Step<'_>, tx: &mut Tx, proof: Proof) -> Result<Vec<Part>> {
         let job = &step.reference.job;
         let mut exchange = Exchange::claimed(tx, job, &self.old, &self.copy_ids())?;
         if let Some(copy) = exchange.new.iter().find(|copy| copy.upkeep.is_missing) {
@@ -207,7 +222,7 @@ impl Replacing {
             return Err(Error::new(Code::InvalidState, detail));
         }
 
-        exchange.switch_data(step, tx)?;
+        exchange.switch_data(step, tx, proof)?;
         exchange.save(tx)?;
         self.release(tx, job)?;
 
