@@ -4,14 +4,13 @@
 use std::collections::BTreeSet;
 
 use palisade_contract::{Code, Context, Error, Result, upgrade::require_release};
-use palisade_plan::volume_names::{
-    DIRECTORY_PREFIX, from_docker_name, is_docker_name, of_shared_mount,
-};
+use palisade_plan::volume_names::{from_docker_name, is_docker_name, of_shared_mount};
 use palisade_state::View;
 use palisade_workloads::{apps, shared, spec::WorkloadSpec};
 use serde_json::{Value, json};
 
 use crate::{
+    contents::VolumeKind,
     document::{Document, VolumeEntry},
     records::{APPS, AppRow, scoped},
 };
@@ -213,11 +212,10 @@ fn choose(
 /// Why `down --volumes` keeps one of an app's volumes, if it does.
 pub fn reason_to_keep(view: &View, row: &AppRow, volume: &str) -> Result<Option<String>> {
     let volume = palisade_plan::disks::plain_name(volume);
-    let short = volume.strip_prefix(&format!("{}_", row.name)).unwrap_or_default();
-    if !row.is_disposable() && (short == "dir" || short.starts_with(DIRECTORY_PREFIX)) {
-        return Ok(Some("it holds a directory of the project".to_owned()));
-    } else if row.named.iter().any(|entry| entry.volume == volume && entry.external) {
-        return Ok(Some("it is external".to_owned()));
+    match row.kind_of(volume) {
+        VolumeKind::Directory => return Ok(Some("it holds a directory of the project".to_owned())),
+        VolumeKind::External => return Ok(Some("it is external".to_owned())),
+        VolumeKind::Named | VolumeKind::OfImage | VolumeKind::Left => {}
     }
 
     // An app that is down has no workloads.

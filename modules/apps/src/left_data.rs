@@ -2,9 +2,8 @@
 
 use palisade_contract::{Finding, Result, Severity};
 use palisade_state::View;
-use palisade_volumes::snapshots::live_volumes;
 
-use crate::records::APPS;
+use crate::{contents::VolumeKind, records::APPS};
 
 pub fn findings(view: &View) -> Result<Vec<Finding>> {
     let mut found = Vec::new();
@@ -14,9 +13,8 @@ pub fn findings(view: &View) -> Result<Vec<Finding>> {
             continue;
         }
 
-        let left = live_volumes(view, &app.tenant, |name| {
-            app.former.iter().any(|member| member.owns(name))
-        })?;
+        let mut left = app.data_volumes(view)?;
+        left.retain(|volume| app.kind_of(&volume.name) == VolumeKind::Left);
         let names = Vec::from_iter(left.into_iter().map(|volume| volume.name)).join(", ");
         if !names.is_empty() {
             found.push(Finding {

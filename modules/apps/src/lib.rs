@@ -23,6 +23,7 @@ mod access;
 mod admit;
 mod clones;
 mod commit;
+mod contents;
 mod data;
 mod deploy;
 mod differences;

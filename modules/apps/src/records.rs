@@ -7,9 +7,8 @@ use std::{
 
 use palisade_contract::{Context, Error, Result};
 use palisade_jobs::{JobState, Jobs};
-use palisade_plan::disks::plain_name;
 use palisade_state::{Index, Table, Tx, View};
-use palisade_workloads::{VolumeStatus, apps};
+use palisade_workloads::apps;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -202,25 +201,6 @@ impl AppRow {
 
     pub fn key(&self) -> String {
         scoped(&self.tenant, &self.name)
-    }
-
-    /// Its volumes, whether anything mounts them or not.
-    pub fn volumes(&self, cx: &Context, view: &View) -> Result<Vec<VolumeStatus>> {
-        apps::volumes(cx, view, &self.tenant, |volume| self.owns(volume))
-    }
-
-    /// Whether the volume with this name is one of its own.
-    pub fn owns(&self, volume: &str) -> bool {
-        let is_shared = apps::volume_owner(volume) == (self.name.as_str(), true)
-            && volume.matches('_').count() == 1;
-        is_shared
-            || self.named.iter().any(|entry| entry.volume == plain_name(volume) && !entry.external)
-            || self.members.iter().chain(&self.former).any(|member| member.owns(volume))
-    }
-
-    /// Whether the volume with this name is one of its own, or an external one of its files.
-    pub fn has_volume(&self, volume: &str) -> bool {
-        self.owns(volume) || self.named.iter().any(|entry| entry.volume == volume)
     }
 
     /// What names it in a command.

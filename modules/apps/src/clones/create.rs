@@ -5,7 +5,7 @@ use palisade_contract::{
     upgrade::require_release,
 };
 use palisade_state::{Tx, View};
-use palisade_volumes::snapshots::{EXPORT, live_volumes};
+use palisade_volumes::snapshots::EXPORT;
 use schemars::JsonSchema;
 use serde::Deserialize;
 use serde_json::json;
@@ -248,7 +248,7 @@ impl Origin {
     /// Names the source's data that the clone does not get.
     pub fn omissions(&self, view: &View, is_copied: impl Fn(&str) -> bool) -> Result<Vec<String>> {
         let mut all = self.snapshot.left_out.clone();
-        for volume in live_volumes(view, &self.app.tenant, |name| self.app.has_volume(name))? {
+        for volume in self.app.data_volumes(view)? {
             if !is_copied(&volume.name) {
                 all.insert(format!("volume {}", volume.name));
             }

@@ -3,7 +3,7 @@
 use palisade_contract::{Code, Context, Error, Result};
 use palisade_jobs::{Edge, JobRecord, JobRequest, Jobs, StepSpec, UnfinishedJob};
 use palisade_state::{Tx, View};
-use palisade_volumes::snapshots::{AppSnapshots, Part, live_volumes, plan_backup, save_uploads};
+use palisade_volumes::snapshots::{AppSnapshots, Part, plan_backup, save_uploads};
 use serde_json::json;
 
 use super::{
@@ -12,6 +12,7 @@ use super::{
     take::{TAKE, Taking, UPLOAD},
 };
 use crate::{
+    contents::{self, AppPart},
     records::{APPS, AppRow, State, scoped},
     resolve::Resolver,
     steps::JobData,
@@ -52,18 +53,7 @@ pub fn submit(
 
     let mut steps = vec![StepSpec::new("snapshot", TAKE).input(json!(taking))];
     if is_backup {
-        steps.push(
-            StepSpec::new("backup", UPLOAD).input(json!(taking)).after("snapshot", Edge::AfterOk),
-        );
-        let running = Snapshot::of_app(cx, tx, app, None)?;
-        let specs = Resolver::of(&running.document, app, running.network).all()?.specs();
-        steps.extend(
-            save_uploads(tx.view(), &specs)?
-                .into_iter()
-                .map(|step| step.after("backup", Edge::AfterOk)),
-        );
-        let last = StepSpec::new("manifest", manifest::SAVE);
-        steps.push(steps.iter().fold(last, |last, step| last.after(step.id(), Edge::AfterOk)));
+        add_backup_steps(cx, tx, app, &taking, &mut steps)?;
     }
     let mut request = JobRequest::new(template, &app.name, steps)?;
     request.tenant.clone_from(&app.tenant);
@@ -75,9 +65,41 @@ pub fn submit(
     cx.service::<Jobs>()?.submit(cx, tx, request)
 }
 
+/// Adds the steps that send each part of an app to a store.
+fn add_backup_steps(
+    cx: &Context,
+    tx: &mut Tx,
+    app: &AppRow,
+    taking: &Taking,
+    steps: &mut Vec<StepSpec>,
+) -> Result<()> {
+    let volumes = StepSpec::new("backup", UPLOAD).input(json!(taking));
+    steps.push(volumes.after("snapshot", Edge::AfterOk));
+
+    let running = Snapshot::of_app(cx, tx, app, None)?;
+    for part in contents::parts(cx, tx.view(), app, &running.document)? {
+        match part {
+            // The step above takes all volumes, and the manifest names what is in none.
+            AppPart::Volume(..) | AppPart::Unmanaged(_) => {}
+            AppPart::Uploads => {
+                let specs = Resolver::of(&running.document, app, running.network).all()?.specs();
+                let saves = save_uploads(tx.view(), &specs)?.into_iter();
+                steps.extend(saves.map(|step| step.after("backup", Edge::AfterOk)));
+            }
+            // It is the last part, so a store has a manifest only for a backup that is whole.
+            AppPart::Record => {
+                let last = StepSpec::new("manifest", manifest::SAVE);
+                let after = |last: StepSpec, step: &StepSpec| last.after(step.id(), Edge::AfterOk);
+                steps.push(steps.iter().fold(last, after));
+            }
+        }
+    }
+    Ok(())
+}
+
 /// What a backup of an app takes: the volumes with this schedule, or else all that are backed up with a pause.
 pub fn backup(tx: &mut Tx, app: &AppRow, schedule: Option<&str>) -> Result<Taking> {
-    let volumes = live_volumes(tx.view(), &app.tenant, |name| app.has_volume(name))?;
+    let volumes = app.data_volumes(tx.view())?;
     let volumes = plan_backup(tx, volumes, schedule)?;
     if volumes.is_empty() {
         let detail =

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use palisade_contract::{Code, Context, Error, Result, SecretBytes, time::rfc3339};
 use palisade_jobs::{Outcome, Step};
 use palisade_state::{Tx, View};
-use palisade_volumes::snapshots::{Part, SavingManifest, live_volumes, new_id};
+use palisade_volumes::snapshots::{Part, SavingManifest, new_id};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
@@ -137,7 +137,7 @@ impl Manifest {
 /// A volume that has its own schedule or consistency takes part with its last backup.
 pub fn add_other_volumes(view: &View, app: &AppRow, snapshot: &mut Snapshot) -> Result<()> {
     snapshot.parts.retain(|part| part.store().is_some());
-    for volume in live_volumes(view, &app.tenant, |name| app.has_volume(name))? {
+    for volume in app.data_volumes(view)? {
         if snapshot.parts.iter().any(|part| part.name == volume.name) {
             continue;
         }

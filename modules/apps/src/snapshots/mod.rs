@@ -22,17 +22,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use palisade_contract::{Context, Result, time::rfc3339};
 use palisade_state::{Table, Tx, View};
 use palisade_volumes::snapshots::Part;
-use palisade_workloads::apps;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::{
     commit::Commit,
-    data::{each_task, items, specs},
+    contents::{self, AppPart},
     document::{Document, Network},
-    part, preview,
+    part,
     project::record::{CURRENT, Record},
-    records::{AppRow, Cause, DeployRow, Kind, State},
+    records::{AppRow, Cause, DeployRow, State},
 };
 
 /// Snapshots by `<app's key>/<id>`.
@@ -132,7 +131,7 @@ impl Snapshot {
             at_ms: tx.view().clock().wall_ms,
             deploy: deploy.version,
             before,
-            left_out: left_out(cx, tx.view(), app, document.clone())?,
+            left_out: left_out(cx, tx.view(), app, &document)?,
             document,
             digests,
             network: deploy.network,
@@ -214,31 +213,17 @@ fn last_in_force(
     Ok(deploys.pop())
 }
 
-/// Describes the data that an app keeps outside its volumes.
+/// Describes the parts of an app that a snapshot cannot have.
 fn left_out(
     cx: &Context,
     view: &View,
     app: &AppRow,
-    mut document: Document,
+    document: &Document,
 ) -> Result<BTreeSet<String>> {
-    let mut all = BTreeSet::new();
-    for (_, spec) in specs(&mut document) {
-        each_task(spec, |task| {
-            for mount in items(task, "/mounts").filter(|mount| mount["readOnly"] != true) {
-                let is_captured = mount["remote"].is_null() && mount["volume"].is_string();
-                let outside =
-                    mount.as_object().filter(|_| !is_captured).and_then(preview::Outside::of);
-                all.extend(outside.map(|outside| outside.description));
-            }
-        });
-    }
-
-    for member in app.members.iter().filter(|member| member.kind == Kind::Workload) {
-        if apps::observe(cx, view, &app.tenant, &member.name)?
-            .is_some_and(|seen| seen.has_loose_image_data)
-        {
-            all.insert(format!("what {} keeps in its image's VOLUME", member.service));
-        }
-    }
-    Ok(all)
+    let describe = |part| match part {
+        AppPart::Unmanaged(what) => Some(what),
+        // The nodes capture the volumes. The snapshot's row has the record, and keeps the uploads from being collected.
+        AppPart::Volume(..) | AppPart::Uploads | AppPart::Record => None,
+    };
+    Ok(contents::parts(cx, view, app, document)?.into_iter().filter_map(describe).collect())
 }

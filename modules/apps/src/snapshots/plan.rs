@@ -128,7 +128,7 @@ pub fn volumes(
     }
     rehearse(&cx.context, view, &app.tenant, &volumes)?;
 
-    for volume in live_volumes(view, &app.tenant, |name| app.has_volume(name))? {
+    for volume in app.data_volumes(view)? {
         if let Some(wanted) = volumes.iter().find(|wanted| wanted.name == volume.name)
             && let Some(node) = wanted.part.member_name(&cx.context, view)?
             && node != volume.node_name

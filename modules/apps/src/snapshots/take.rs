@@ -3,7 +3,7 @@
 use palisade_contract::{Code, Error, Result, upgrade::require_release};
 use palisade_jobs::{Outcome, Step};
 use palisade_state::{Tx, View};
-use palisade_volumes::snapshots::{Capturing, Limits, Uploading, live_volumes};
+use palisade_volumes::snapshots::{Capturing, Limits, Uploading};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
@@ -60,7 +60,7 @@ pub fn precedes_deploy(
         && is_wanted
         && app.version > 0
         && require_release(view, 6, "snapshots").is_ok()
-        && !live_volumes(view, &app.tenant, |name| app.has_volume(name))?.is_empty())
+        && !app.data_volumes(view)?.is_empty())
 }
 
 /// Plans the capture of an app's volumes. The error says why there can be none.
@@ -70,7 +70,7 @@ pub fn plan(
     app: &AppRow,
     taking: &Taking,
 ) -> Result<Capturing> {
-    let mut volumes = live_volumes(view, &app.tenant, |name| app.has_volume(name))?;
+    let mut volumes = app.data_volumes(view)?;
     volumes.retain(|volume| taking.volumes.as_ref().is_none_or(|ids| ids.contains(&volume.id)));
     if volumes.is_empty() {
         return Err(Error::new(

@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 
 use palisade_contract::{Context, Result, access::UsageSource};
 use palisade_state::{Tx, View};
-use palisade_volumes::snapshots::live_volumes;
 use palisade_workloads::apps;
 
 use crate::{admit::own_workload, records::AppRow};
@@ -23,7 +22,7 @@ pub(super) async fn shortage(
     app: &AppRow,
     copy_bytes: Option<u64>,
 ) -> Result<Option<String>> {
-    let volumes = live_volumes(view, &app.tenant, |name| app.has_volume(name))?;
+    let volumes = app.data_volumes(view)?;
     let ids = BTreeSet::from_iter(volumes.into_iter().filter_map(|volume| volume.node));
     let (copied, percent) = match copy_bytes {
         Some(_) => (instance_ids(cx, view, app)?, START_PERCENT),
