@@ -115,6 +115,9 @@ pub(super) struct KnownBackups {
     pub store: String,
     /// A replica before 0.5.0 does not send it.
     pub default_store: Option<String>,
+    /// The cluster was restored, and has not read the store since.
+    #[serde(default)]
+    pub outdated: bool,
 }
 
 #[cfg(test)]

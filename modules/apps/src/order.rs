@@ -3,7 +3,7 @@
 //! | job | steps |
 //! |---|---|
 //! | deploy | pulls, approve, snapshot, then each member after what it waits for, then schedules, removals, finish and undo |
-//! | restore | approve, fill, switch, then as a deploy, with resume in place of undo |
+//! | restore | approve, images, fill, switch, then as a deploy, with resume in place of undo |
 //! | take-over | as a deploy, with images and the copy in place of the snapshot, and withdraw and hand-back in place of undo |
 //! | down | approve, schedules, removals in reverse order, finish |
 
@@ -28,7 +28,7 @@ pub enum DataPhase {
     Snapshot,
     /// These steps bring back images and files, before the rest.
     AfterUploads(Vec<StepSpec>, Box<Self>),
-    /// It begins with these steps, which bring back images and files.
+    /// It begins with these steps, which prove that its images exist.
     Restore(Vec<StepSpec>),
     /// It begins with these steps, which get the images.
     TakeOver(Vec<StepSpec>),
@@ -190,8 +190,8 @@ impl Steps {
                 }
                 self.end_phase("data:take-over", crate::take_over::steps::IMPORT, Value::Null);
             }
-            DataPhase::Restore(uploads) => {
-                for step in uploads {
+            DataPhase::Restore(images) => {
+                for step in images {
                     self.push(step, []);
                 }
                 self.end_phase("data:fill", restore::FILL, Value::Null);

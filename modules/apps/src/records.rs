@@ -354,6 +354,11 @@ impl DeployRow {
         self.restore.as_ref().is_some_and(|restore| restore.has_switched)
     }
 
+    /// Whether it only brings back the data of backups, and keeps the deploy before it.
+    pub fn restores_backups(&self) -> bool {
+        self.restore.as_ref().is_some_and(|restore| restore.backups.is_some())
+    }
+
     /// Whether a failure takes it back.
     pub fn is_atomic(&self) -> bool {
         self.journal.as_ref().is_some_and(|journal| journal.is_atomic)

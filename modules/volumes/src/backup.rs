@@ -171,7 +171,7 @@ pub(crate) fn app_of(
 }
 
 /// A restored spec may keep fewer backups than the last one did, so the rules apply within an epoch.
-fn epoch(view: &View) -> Option<u64> {
+pub(crate) fn epoch(view: &View) -> Option<u64> {
     view.formation().map(|formation| formation.epoch).filter(|epoch| *epoch > 0)
 }
 
@@ -536,7 +536,12 @@ fn verify_each(
         };
 
         history::add(tx, named, &data.store, &made)?;
-        history::set_suspect(tx, named, false)?;
+        history::change(tx, named, |known| {
+            known.is_suspect = false;
+            if data.capture.is_none() && made.consistency == "pause" {
+                known.separate.insert(made.id.clone());
+            }
+        })?;
         let event = json!({ "volume": volume.id, "name": volume.name, "backup": made.id, "store": data.store });
         tx.publish("volume.backedUp", &volume.tenant, format!("volume/{}", volume.id), &event);
 

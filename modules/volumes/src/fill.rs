@@ -50,6 +50,9 @@ pub(crate) struct Batch {
     /// What fills each copy, if they come from a snapshot. An import has neither this nor `origin`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     work: Vec<Work>,
+    /// In a job's data, the copies that other nodes fill for the same switch.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    others: Vec<Self>,
 }
 
 pub(crate) fn register(jobs: &Jobs) {
@@ -112,11 +115,13 @@ impl Batch {
         }
 
         let copies = claims::ids(&rows);
-        Ok((Self { copies, node: node.id, switches, origin, known_ms, work: Vec::new() }, rows))
+        let (work, others) = Default::default();
+        Ok((Self { copies, node: node.id, switches, origin, known_ms, work, others }, rows))
     }
 
     pub(crate) fn of_snapshot(node: NodeId, copies: &[VolumeRow], work: Vec<Work>) -> Self {
-        Self { copies: claims::ids(copies), node, switches: true, origin: None, known_ms: 0, work }
+        let (copies, others) = (claims::ids(copies), Vec::new());
+        Self { copies, node, switches: true, origin: None, known_ms: 0, work, others }
     }
 
     /// Continues with the copy at the position `first`. The caller saves the rows.
@@ -189,27 +194,47 @@ pub(crate) fn run(step: &mut Step<'_>, tx: &mut Tx, batches: &[Batch]) -> Result
     Ok(outcome)
 }
 
-pub(crate) fn prepare(cx: &Context, tx: &mut Tx, request: Request<'_>) -> Result<Prepared> {
-    let names = request.names.join(" ");
-    let (batch, mut volumes) = Batch::plan(cx, tx.view(), request)?;
-    let node = volumes.first().map_or("", |copy| &copy.node_name);
-    let subject = format!("{names} on {node}");
-
-    let template = if batch.origin.is_some() { "restore" } else { IMPORT };
-    let mut steps = vec![StepSpec::new(template, FILL)];
-    if batch.switches {
-        let (later, old) = switch::steps(cx, tx, &volumes)?;
-        steps.extend(later);
-        volumes.extend(old);
+/// The job that fills the copies of all requests. If they ask for a switch, it makes one for all of them.
+pub(crate) fn prepare<'a>(
+    cx: &Context,
+    tx: &mut Tx,
+    requests: impl IntoIterator<Item = Request<'a>>,
+) -> Result<Prepared> {
+    let (mut batches, mut subjects) = (Vec::new(), Vec::new());
+    let (mut new, mut old) = (Vec::new(), Vec::new());
+    for request in requests {
+        let names = request.names.join(" ");
+        let (batch, copies) = Batch::plan(cx, tx.view(), request)?;
+        let node = copies.first().map_or("", |copy| &copy.node_name);
+        subjects.push(format!("{names} on {node}"));
+        if batch.switches {
+            old.extend(copies::take_replaced(cx, tx, &copies)?);
+        }
+        new.extend(copies);
+        batches.push(batch);
     }
-    Prepared::new((template, &subject), steps, &batch, volumes)
+
+    let mut batches = batches.into_iter();
+    let first = batches.next().ok_or_else(|| Error::internal("a job fills no volume"))?;
+    let data = Batch { others: batches.collect(), ..first };
+    let template = if data.origin.is_some() { "restore" } else { IMPORT };
+    let mut steps = vec![StepSpec::new(template, FILL)];
+    if data.switches {
+        steps.extend(switch::steps(&new, &old)?);
+    }
+    Prepared::new((template, &subjects.join(", ")), steps, &data, [new, old].concat())
 }
 
 fn fill_step(step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
-    let batch: Batch = claims::data(step)?;
-    let outcome = run(step, tx, std::slice::from_ref(&batch))?;
+    let mut first: Batch = claims::data(step)?;
+    let others = std::mem::take(&mut first.others);
+    let batches = [vec![first], others].concat();
+
+    let outcome = run(step, tx, &batches)?;
     if outcome == Outcome::Done {
-        finish(step, tx, &batch)?;
+        for batch in &batches {
+            finish(step, tx, batch)?;
+        }
     }
     Ok(outcome)
 }

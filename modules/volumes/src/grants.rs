@@ -14,7 +14,7 @@ use palisade_plan::volumes::{
 use palisade_state::{Tx, View, json::from_value};
 
 use crate::{
-    claims, history,
+    claims, history, refresh,
     snapshots::AppSnapshots,
     stores::{self, sources},
 };
@@ -53,8 +53,12 @@ impl VolumeGrants for Grants {
         key: &str,
         reply: &SecretBytes,
     ) -> Result<()> {
-        match open_order(cx, tx.view(), node, key)?.work {
-            Work::ReadManifest { store, .. } => sources::keep_manifest(cx, tx, &store, reply),
+        let order = open_order(cx, tx.view(), node, key)?;
+        match &order.work {
+            Work::ReadManifest { store, .. } if sources::is_source(store) => {
+                sources::keep_manifest(cx, tx, store, reply)
+            }
+            Work::ReadManifest { .. } => refresh::keep_manifest(cx, tx, &order.job, reply),
             _ => Err(denied()),
         }
     }

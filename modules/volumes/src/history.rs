@@ -4,29 +4,18 @@
 //! - `VOL-14` Unless the user names a backup, a restore switches to none that is older than the known default, or that
 //!   competes with another cluster's volume of the same name.
 
-use std::{
-    collections::BTreeSet,
-    ops::ControlFlow::{Break, Continue},
-};
+use std::collections::BTreeSet;
 
-use palisade_contract::{NodeId, Result, Sweep, scope::Lookup, tenants::SWEEP_MAX};
+use palisade_contract::{Result, Sweep, scope::Lookup, tenants::SWEEP_MAX};
 use palisade_instances::volumes::{BY_NAME, VOLUMES};
-use palisade_jobs::{Outcome, Step};
 use palisade_plan::{
     volume_names,
-    volumes::{Backup, LISTED_MAX, Work},
+    volumes::{Backup, LISTED_MAX},
 };
 use palisade_state::{Table, Tx, View, planted};
 use serde::{Deserialize, Serialize};
 
-use crate::{
-    claims,
-    disks::empty,
-    errand::{Errand, PATIENT},
-    stores::StoreRow,
-};
-
-pub(crate) const REFRESH: &str = "volume.listBackups";
+use crate::{backup::epoch, snapshots::Part, stores::StoreRow};
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
@@ -56,9 +45,24 @@ pub(crate) struct History {
     /// The ids of the backups that the last prune kept only for other volumes (`UNDO-5`).
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub expired: Vec<String>,
+    /// The ids of the backups with a pause that were made by themselves, and not as a part of an app's snapshot.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub separate: BTreeSet<String>,
+    /// The cluster's epoch when it last listed the store, if it had been restored.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub listed_in_epoch: Option<u64>,
+    /// The parts of the newest snapshot of the volume's app that had a manifest then.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub manifest: Vec<Part>,
 }
 
 impl History {
+    /// Whether the store may have newer backups, because these records were restored from a backup of the cluster.
+    pub(crate) fn is_outdated(&self, view: &View) -> bool {
+        let of_newest = self.backups.first().and_then(|backup| backup.epoch);
+        epoch(view).is_some_and(|now| ![self.listed_in_epoch, of_newest].contains(&Some(now)))
+    }
+
     /// Whether a store may have backups of the volume.
     pub(crate) fn has_used(&self, store: &str) -> bool {
         self.store == store || self.earlier_stores.contains(store)
@@ -67,7 +71,9 @@ impl History {
     fn continued_in(mut self, store: &str, backups: Vec<Backup>) -> Self {
         self.earlier_stores.insert(std::mem::replace(&mut self.store, store.to_owned()));
         self.earlier_stores.retain(|earlier| !earlier.is_empty() && earlier != store);
-        self.failed.retain(|id| backups.iter().any(|backup| backup.id == *id));
+        let is_listed = |id: &String| backups.iter().any(|backup| backup.id == *id);
+        self.failed.retain(is_listed);
+        self.separate.retain(is_listed);
         Self { backups, may_be_gone: false, viewed: None, ..self }
     }
 
@@ -83,7 +89,7 @@ impl History {
         if is_listed { self.last_read() } else { &self.store }
     }
 
-    fn in_store(&self, store: &str) -> &[Backup] {
+    pub(crate) fn in_store(&self, store: &str) -> &[Backup] {
         match &self.viewed {
             _ if store == self.store => &self.backups,
             Some((other, backups)) if other == store => backups,
@@ -306,30 +312,6 @@ pub(crate) fn close(tx: &mut Tx, tenant: &str) -> Result<Sweep> {
         tx.delete(&HISTORIES, key)?;
     }
     Ok(if rows.len() > SWEEP_MAX { Sweep::Again } else { Sweep::Done })
-}
-
-/// Has a node list a repository. The job's data is the node, the store and the volume's name.
-pub(crate) fn refresh(step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
-    let (node, store, name): (NodeId, String, String) = claims::data(step)?;
-    let mut errand: Errand = step.memo()?.unwrap_or_default();
-    let polled = errand.poll(
-        step,
-        tx,
-        (&node, PATIENT),
-        Work::List { store: store.clone(), name: name.clone() },
-    )?;
-    step.remember(&errand)?;
-
-    match polled {
-        Break(outcome) => Ok(outcome),
-        Continue(report) => {
-            if report.backups.iter().any(|backup| !backup.is_empty) {
-                empty::found_backups(step.cx, tx, (step.tenant, &name), &store)?;
-            }
-            set(tx, (step.tenant, &name), &store, report.backups)?;
-            Ok(Outcome::Done)
-        }
-    }
 }
 
 #[cfg(test)]

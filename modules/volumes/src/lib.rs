@@ -9,6 +9,7 @@
 //! - `VOL-8` A node gets a volume's files or a store's credentials only for a command of an unfinished job.
 
 mod backup;
+mod chooser;
 mod claims;
 mod copies;
 mod coverage;
@@ -26,6 +27,7 @@ mod observe;
 mod origin;
 mod proof;
 mod rebuild;
+mod refresh;
 mod released;
 mod risks;
 mod sizes;
@@ -262,7 +264,7 @@ impl Module for VolumesModule {
             fill::register(&jobs);
             moving::register(&jobs);
             switch::register(&jobs);
-            jobs.register(history::REFRESH, history::refresh);
+            refresh::register(&jobs);
             jobs.register("volume.evacuate", evacuate::step);
             jobs.register("volume.handOver", evacuate::hand_over);
             jobs.register(failover::by_hand::TAKE_OVER, failover::by_hand::step);

@@ -1,5 +1,7 @@
 //! Chooses the backups that a restore reads, and checks those that an agent has returned.
 
+use std::collections::BTreeMap;
+
 use palisade_contract::{Code, Error, Result, node::Node, time::rfc3339};
 use palisade_instances::volumes::VolumeRow;
 use palisade_jobs::Step;
@@ -8,6 +10,7 @@ use palisade_state::{Tx, View};
 use serde::{Deserialize, Serialize};
 
 use crate::{
+    chooser,
     disks::older,
     history::{self, History},
     stores,
@@ -25,6 +28,9 @@ pub(crate) struct Origin {
     /// Volumes that were backed up together must be restored together.
     #[serde(default)]
     pub needs_group: bool,
+    /// By name, the ids of the backups that the chooser prefers to the newest.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub earlier: BTreeMap<String, String>,
 }
 
 impl Origin {
@@ -43,8 +49,11 @@ impl Origin {
             let store = stores::choose(view, self.store.as_deref().or(usual), node)?.name;
             let all = known.unwrap_or_default().usable(&store);
             let chosen = Backup::choose(&all, None).filter(|_| switches && self.backup.is_none());
-            if let Some(why) = chosen.and_then(|chosen| rivalry(name, &all, chosen)) {
-                return Err(Error::new(Code::InvalidState, why));
+            if let Some(chosen) = chosen {
+                if let Some(why) = rivalry(name, &all, chosen) {
+                    return Err(Error::new(Code::InvalidState, why));
+                }
+                chooser::refuse_unchosen_start(view, (tenant, name), &all, chosen)?;
             }
             known_ms = known_ms.max(all.first().map_or(0, |backup| backup.at_ms));
             self.store = Some(store);
@@ -69,7 +78,10 @@ impl Origin {
         let (name, known) = self.next(view, &copy.tenant, filled)?;
         let store = self.store.clone().unwrap_or_default();
         let named = self.backup.clone().filter(|_| filled.is_empty());
-        let backup = named.or_else(|| wanted_group(filled)).or_else(|| known.substitute(&store));
+        let backup = named
+            .or_else(|| self.earlier.get(name).cloned())
+            .or_else(|| wanted_group(filled))
+            .or_else(|| known.substitute(&store));
         Ok(Work::Restore { store, name: name.to_owned(), backup, volume: copy.id.clone() })
     }
 
@@ -92,8 +104,16 @@ impl Origin {
             step.output(&format!("other backups of {name}, for --backup"), listed);
         }
 
+        let usable = known.usable(store);
+        if let Some(newest) =
+            Backup::choose(&usable, None).filter(|_| self.earlier.contains_key(name))
+        {
+            let warning = chooser::skip_warning((step.tenant, name), newest);
+            step.output(&format!("warning about {name}"), warning);
+        }
+
         copy.upkeep.lineage.clone_from(&backup.lineage);
-        others.extend(known.usable(store));
+        others.extend(usable);
         older::spare_newer_backups(step.cx, copy, backup.at_ms, &others);
         copy.upkeep.moment = backup.group_selector();
         copy.upkeep.snapshot = Some(backup);
@@ -107,7 +127,8 @@ impl Origin {
         wanted: Option<&str>,
         (chosen, others): (&Backup, &[Backup]),
     ) -> Option<String> {
-        let store = self.store.as_deref().filter(|_| self.backup.is_none())?;
+        let is_named = self.backup.is_some() || self.earlier.contains_key(name);
+        let store = self.store.as_deref().filter(|_| !is_named)?;
         let mut all = known.usable(store);
         all.retain(|backup| backup.at_ms <= known_ms);
         all.extend(
@@ -147,8 +168,13 @@ fn rivalry(name: &str, all: &[Backup], chosen: &Backup) -> Option<String> {
     ))
 }
 
+/// When a backup was made, to the second.
+pub(crate) fn time(backup: &Backup) -> String {
+    rfc3339(backup.at_ms / 1000 * 1000).replace(".000", "")
+}
+
 pub(crate) fn describe(backup: &Backup) -> String {
-    let created = rfc3339(backup.at_ms / 1000 * 1000).replace(".000", "");
+    let created = time(backup);
     let (id, size) = (&backup.id, palisade_units::size::rounded(backup.bytes));
     let empty = if backup.is_empty { ", no files" } else { "" };
     let doubt = if backup.is_doubtful { ", doubtful" } else { "" };

@@ -1,6 +1,6 @@
 //! The data of a rebuilt cluster: what it still lacks, and what it may do to the stores that it shares with the old one.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use palisade_contract::{
     Code, Context, Error, Finding, Method, MethodContext, Nothing, Resource, Result, Severity,
@@ -11,7 +11,7 @@ use palisade_contract::{
 };
 use palisade_instances::{
     upkeep::UPKEEP_KIND,
-    volumes::{VOLUMES, VolumeRow},
+    volumes::{self, VOLUMES, VolumeRow},
 };
 use palisade_plan::volumes::{StoreAccess, Work};
 use palisade_state::{Tx, View};
@@ -20,7 +20,7 @@ use palisade_workloads::volume_users::Group;
 use schemars::JsonSchema;
 use serde::Serialize;
 
-use crate::stores::setting::WRITE;
+use crate::{chooser, history, stores::setting::WRITE};
 
 /// How far `palisade cluster install --recovery-file` has come.
 #[derive(Serialize, JsonSchema)]
@@ -36,6 +36,8 @@ struct RebuildStatus {
     lost_volumes: Vec<LostVolumes>,
     /// The built images and sent files that present specs name, and that no node has.
     lost_uploads: Vec<LostUpload>,
+    /// The volumes that instances have got since, and that no backup has filled, as `name` or `tenant/name`.
+    empty_volumes: Vec<String>,
 }
 
 /// Volumes that are mounted together, and so must be restored together.
@@ -106,7 +108,24 @@ fn status(cx: &Context, view: &View, rebuild: &Rebuild) -> Result<RebuildStatus>
         finished: rebuild.is_finished,
         lost_volumes: lost_volumes(cx, view)?,
         lost_uploads,
+        empty_volumes: empty_volumes(view, rebuild)?,
     })
+}
+
+fn empty_volumes(view: &View, rebuild: &Rebuild) -> Result<Vec<String>> {
+    let mut names = Vec::new();
+    for volume in VOLUMES.all(view)?.into_iter().map(|(_, row)| row.value) {
+        // A restored volume inherits its backup's lineage, and the last backup of the volume that it replaces.
+        let last_backup = volume.upkeep.last_backup.as_ref();
+        let is_restored = !volume.upkeep.lineage.is_empty()
+            || last_backup.is_some_and(|backup| backup.at_ms < volume.created_at_ms);
+        let is_live = volume.used && !volume.is_aside() && volume.deletion.is_none();
+        if is_live && volume.created_at_ms > rebuild.as_of_ms && !is_restored {
+            let key = history::key((&volume.tenant, &volume.name));
+            names.push(key.trim_start_matches('/').to_owned());
+        }
+    }
+    Ok(names)
 }
 
 fn lost_volumes(cx: &Context, view: &View) -> Result<Vec<LostVolumes>> {
@@ -162,6 +181,30 @@ pub(crate) fn is_lost(cx: &Context, view: &View, volume: &VolumeRow) -> Result<b
     })
 }
 
+/// See [`chooser::exceptions`]. A rebuild restores an app group by group, so a lost volume gets the backup that fits the
+/// app's others. Any other volume that a user restores by itself gets its own newest.
+pub(crate) fn earlier_backups(
+    cx: &Context,
+    view: &View,
+    (tenant, names): (&str, &[String]),
+    store: Option<&str>,
+) -> Result<BTreeMap<String, String>> {
+    let mut chosen = Vec::new();
+    for name in names {
+        let Some(volume) = volumes::find(view, tenant, name)? else { continue };
+        if is_lost(cx, view, &volume)? {
+            let known = history::of(view, (tenant, name))?.unwrap_or_default();
+            chosen.extend(chooser::choose(
+                cx,
+                view,
+                (tenant, name),
+                store.unwrap_or(&known.store),
+            )?);
+        }
+    }
+    Ok(chooser::exceptions(&chosen))
+}
+
 /// `REBUILD-1`, `REBUILD-3`: every use of a store by a node passes here.
 pub(crate) fn limit_access(
     view: &View,
@@ -191,6 +234,7 @@ fn only_reads(work: &Work) -> bool {
     matches!(
         work,
         Work::List { .. }
+            | Work::ReadManifest { .. }
             | Work::Restore { .. }
             | Work::RestoreUploads { .. }
             | Work::Survey { .. }

@@ -1,5 +1,7 @@
 //! The job `switch`, and its steps that other jobs use too: switch to copies, and wait for the instances.
 
+use std::collections::BTreeSet;
+
 use palisade_contract::{Code, Context, Error, Result};
 use palisade_instances::{
     pairs,
@@ -57,21 +59,10 @@ pub(crate) fn await_start(
     step("start", AWAIT_START, (new, old, keep_ms))
 }
 
-/// The steps that replace volumes by these copies, and those volumes. The caller's job must claim both.
-pub(crate) fn steps(
-    cx: &Context,
-    tx: &mut Tx,
-    copies: &[VolumeRow],
-) -> Result<(Vec<StepSpec>, Vec<VolumeRow>)> {
-    let old = take_replaced(cx, tx, copies)?;
-    let (new_ids, old_ids) = (ids(copies), ids(&old));
-    Ok((
-        vec![
-            step("switch", SWAP, (&new_ids, &old_ids, None))?,
-            await_start(&new_ids, &old_ids, None)?,
-        ],
-        old,
-    ))
+/// The steps that replace the `old` volumes by these copies. The caller's job must claim both.
+pub(crate) fn steps(copies: &[VolumeRow], old: &[VolumeRow]) -> Result<Vec<StepSpec>> {
+    let (new, old) = (ids(copies), ids(old));
+    Ok(vec![step("switch", SWAP, (&new, &old, None))?, await_start(&new, &old, None)?])
 }
 
 /// The job that replaces volumes by these copies.
@@ -103,7 +94,8 @@ pub(crate) fn prepare(cx: &Context, tx: &mut Tx, named: &[VolumeRow]) -> Result<
         copies.push(copy);
     }
 
-    let (steps, old) = steps(cx, tx, &copies)?;
+    let old = take_replaced(cx, tx, &copies)?;
+    let steps = steps(&copies, &old)?;
     if let Some(first) = copies.first() {
         let (view, names) = (tx.view(), copies.iter().map(|copy| copy.plain_name().to_owned()));
         let node = claims::home(cx, view, first)?;
@@ -239,7 +231,8 @@ fn start_step(step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
         volume.upkeep.expires_ms = expires_ms;
     }
 
-    let node = new.first().map_or("", |volume| &volume.node_name);
+    let nodes = BTreeSet::from_iter(new.iter().map(|volume| volume.node_name.as_str()));
+    let node = Vec::from_iter(nodes).join(", ");
     let rest = match input.keep_ms.map(palisade_units::duration::exact) {
         _ if old.is_empty() => String::new(),
         _ if input.keep_ms == Some(0) => format!(

@@ -1,7 +1,8 @@
 //! `palisade app restore`.
 
 mod foreign;
-mod moments;
+mod plan;
+mod released;
 mod uploads;
 mod whole;
 
@@ -11,7 +12,7 @@ use palisade_client::{Call, Client};
 use palisade_plan::volume_names::is_aside;
 use serde_json::json;
 
-use self::{uploads::Uploads, whole::Whole};
+use self::{plan::RestorePlan, released::Origin, uploads::Uploads, whole::Whole};
 use super::{
     Named,
     responses::{Job, parse, printable},
@@ -41,7 +42,7 @@ use crate::{
 pub(super) struct Restore {
     #[command(flatten)]
     named: Named,
-    /// Return to a snapshot's deploy and data: its id, or the newest at or before a local time such as '2027-01-04 14:00'
+    /// Return to a snapshot's deploy and data: its id, or the newest at or before '5m' ago, '23:02' or '2027-01-04 14:00'
     #[arg(long, value_name = "ID|TIME", group = "data", conflicts_with_all = ["store", "node", "only"])]
     to: Option<Selector>,
     /// Bring the app from the backups of the cluster that has this recovery file; they are only read
@@ -67,13 +68,6 @@ pub(super) struct Restore {
     /// Show what would happen without changing any volume
     #[arg(long)]
     dry_run: bool,
-}
-
-/// What the volumes of one job have in common. Those that are mounted together are on one node.
-#[derive(PartialEq, Eq, PartialOrd, Ord)]
-struct Origin {
-    node: String,
-    store: String,
 }
 
 /// The stores, as one tenant sees them.
@@ -104,23 +98,36 @@ impl Restore {
         self.newest_backups(session, client, &target).await
     }
 
-    /// Restores each volume's newest backup under the present deploy.
+    /// Restores the newest backups under the present deploy.
     async fn newest_backups(self, session: &Session, client: &Client, target: &Target) -> Outcome {
         let app = target.read(client).await?;
         let stores = Stores { session, client, whose: app.whose(), wanted: self.store.clone() };
         let uploads = Uploads::of_app(client, &stores.whose, &app).await?;
         let has_only_uploads = app.volumes.is_empty() && !uploads.is_empty();
         let batches = stores.batches(app.volumes).await?;
-        let calls = self.check(&stores, &batches).await?;
+
+        let plan = RestorePlan::read(client, target, self.store.as_deref()).await?;
+        let calls = match &plan {
+            Some(plan) => Vec::from_iter(self.without_deploy(&stores, plan)),
+            None => released::calls(&self, &stores, &batches),
+        };
+        self.check(client, &calls).await?;
 
         let choice = json!({ "store": self.store, "node": self.node, "only": self.only });
         let whole =
             if calls.is_empty() { None } else { Whole::prepare(client, target, choice).await? };
-        let version = whole.as_ref().and_then(Whole::deploy).unwrap_or(app.version);
-        if moments::warn(&stores, target, version, &batches).await? && !self.dry_run {
+        let has_warned = match &plan {
+            Some(plan) => plan.print(client, target).await?,
+            None => {
+                let version = whole.as_ref().and_then(Whole::deploy).unwrap_or(app.version);
+                released::warn(&stores, target, version, &batches).await?
+            }
+        };
+        if has_warned && !self.dry_run {
             self.consent.confirm().await?;
         }
 
+        let mut done = "restored".to_owned();
         if self.dry_run {
             uploads.preview(client, &stores.whose).await?;
         } else {
@@ -131,8 +138,11 @@ impl Restore {
             }
 
             match whole.filter(|_| lack.is_none()) {
-                Some(whole) => whole.run(session, client, target).await?,
-                None => restore_by_node(session, client, calls).await?,
+                Some(whole) => {
+                    done =
+                        format!("restored, version {}", whole.run(session, client, target).await?);
+                }
+                None => restore_volumes(session, client, calls).await?,
             }
             if lack.is_some() {
                 let data = if batches.is_empty() { "" } else { " has its data back, but" };
@@ -149,32 +159,33 @@ impl Restore {
 
         let volumes = Vec::from_iter(batches.into_values().flatten());
         let result = json!({ "name": app.name, "tenant": app.tenant, "volumes": volumes });
-        print_change::<Apps>(session, &result, "-", "restored", self.dry_run)
+        print_change::<Apps>(session, &result, "-", &done, self.dry_run)
     }
 
-    /// Fails unless each batch can be restored. Returns the calls that restore them separately.
-    async fn check(
-        &self,
-        stores: &Stores<'_>,
-        batches: &BTreeMap<Origin, Vec<String>>,
-    ) -> Outcome<Vec<Call>> {
-        let mut calls = Vec::new();
-        for (origin, names) in batches {
-            let Some((first, others)) = names.split_first() else { continue };
-            let input = json!({ "with": others, "store": origin.store, "node": self.node, "only": self.only, "switch": true });
-            let call = stores.whose.say(Call::post(path(first, "restore")).json(input));
-            let job: Job = parse(&stores.client.call(call.clone().dry_run(true)).await?.body)?;
+    /// The call that switches all volumes of a plan at once, and changes nothing else. `None` if the plan has none.
+    fn without_deploy(&self, stores: &Stores<'_>, plan: &RestorePlan) -> Option<Call> {
+        let names = Vec::from_iter(plan.volumes.iter().map(|volume| &volume.name));
+        let (first, others) = names.split_first()?;
+        let input = json!({
+            "with": others, "store": self.store, "node": self.node, "only": self.only, "switch": true, "together": true,
+        });
+        Some(stores.whose.say(Call::post(path(first, "restore")).json(input)))
+    }
+
+    /// Fails unless the cluster would accept each call.
+    async fn check(&self, client: &Client, calls: &[Call]) -> Outcome {
+        for call in calls {
+            let job: Job = parse(&client.call(call.clone().dry_run(true)).await?.body)?;
             if self.dry_run {
                 output::say(format!("would restore {}", printable(&job.subject)));
             }
-            calls.push(call);
         }
-        Ok(calls)
+        Ok(())
     }
 }
 
 /// Restores the volumes of an app that cannot be deployed now.
-async fn restore_by_node(session: &Session, client: &Client, calls: Vec<Call>) -> Outcome {
+async fn restore_volumes(session: &Session, client: &Client, calls: Vec<Call>) -> Outcome {
     // A job waits for its instances to be healthy, and those may need another job's.
     let mut jobs = Vec::new();
     for call in calls {
@@ -206,19 +217,24 @@ impl Stores<'_> {
         Ok(batches)
     }
 
-    /// The store to restore a volume from. A restored cluster may be older than the volume's first backup.
+    /// The store to restore a volume from. A restored cluster may not know its newest backups, or any of them.
     async fn find(&self, volume: &str) -> Outcome<Option<String>> {
-        if let Some(store) = self.known(volume).await? {
-            return Ok(Some(store));
+        let input = match self.known(volume).await? {
+            Some((store, false)) => return Ok(Some(store)),
+            Some((store, true)) => json!({ "store": store, "keepNewer": true }),
+            None => json!({ "store": self.wanted }),
+        };
+        let refresh = Call::post(path(volume, "backups/refresh")).json(input);
+        match self.client.call(self.whose.say(refresh)).await {
+            // The caller may restore, but not read the store. The plan then warns that it is outdated.
+            Err(error) if error.is("ACCESS_DENIED") && self.known(volume).await?.is_some() => {}
+            job => _ = follow::wait(self.session, self.client, &job?.body).await?,
         }
-        let refresh =
-            Call::post(path(volume, "backups/refresh")).json(json!({ "store": self.wanted }));
-        let job = self.client.call(self.whose.say(refresh)).await?.body;
-        follow::wait(self.session, self.client, &job).await?;
-        self.known(volume).await
+        Ok(self.known(volume).await?.map(|(store, _)| store))
     }
 
-    async fn known(&self, volume: &str) -> Outcome<Option<String>> {
+    /// The store that is known to have backups of a volume, and whether that knowledge is outdated.
+    async fn known(&self, volume: &str) -> Outcome<Option<(String, bool)>> {
         let body = match self.client.call(self.whose.say(Call::get(path(volume, "backups")))).await
         {
             Err(error) if error.is("NOT_FOUND") => return Ok(None),
@@ -226,6 +242,7 @@ impl Stores<'_> {
         };
         let known: KnownBackups = decode(&body)?;
         let mut stores = known.default_store.into_iter().chain([known.store]);
-        Ok(stores.find(|store| self.wanted.as_ref().is_none_or(|wanted| wanted == store)))
+        let store = stores.find(|store| self.wanted.as_ref().is_none_or(|wanted| wanted == store));
+        Ok(store.map(|store| (store, known.outdated)))
     }
 }

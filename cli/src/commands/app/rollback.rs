@@ -13,7 +13,7 @@ use super::{
         selector::time_of,
     },
     target::Target,
-    wait::{Report, Wait, print_preview},
+    wait::{Report, Wait, print_preview, print_result},
 };
 use crate::{
     Session,
@@ -116,6 +116,15 @@ impl WithData {
             Choice::Version(version) => json!({ "version": version, "withData": true }),
         };
         let preview = submit(client, &self.target, self.input(choice), true).await?;
+        if preview.is_unchanged() {
+            // The app has returned there already, and a warning says so.
+            plan::warn(&preview, Detail::Others);
+            return print_result(
+                session,
+                &preview.json,
+                &format!("unchanged, version {}", preview.version),
+            );
+        }
         let Some(snapshot) = &preview.snapshot else {
             return Err(Failure::new(
                 Exit::Error,

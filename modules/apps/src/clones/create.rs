@@ -18,7 +18,7 @@ use crate::{
     project::{convert::Held, secrets_in},
     records::{APPS, AppRow, Original, scoped},
     responses::Changed,
-    snapshots::{BeforeDeploy, Snapshot, plan, restore::Restore},
+    snapshots::{BeforeDeploy, Snapshot, chooser, plan, restore::Restore},
 };
 
 /// The data with which a new app starts as a clone.
@@ -107,11 +107,8 @@ impl Origin {
         )?;
         let app = methods::found(tx.get_versioned(&APPS, &scoped(tenant, name))?, name)?.value;
         let snapshot = match id {
-            Some(id) => plan::find(tx.view(), &app, id)?,
-            None => Snapshot::usable(tx.view(), &app)?.into_iter().next().ok_or_else(|| {
-                Error::new(Code::NotFound, format!("app {name} has no snapshot"))
-                    .hint(format!("`palisade app snapshot {}` takes one", app.argument()))
-            })?,
+            Some(id) => chooser::find(tx.view(), &app, id)?,
+            None => chooser::newest(tx.view(), &app)?,
         };
         Ok(Self { app, snapshot })
     }

@@ -65,6 +65,10 @@ fn of_snapshots() -> Vec<Method> {
             )
             .rest(Verb::Post, "/apps/{app}/snapshots")
             .on(on),
+        Method::query("apps", "restorePlan", READ, rollback::restore_plan)
+            .summary("Get the backups that a restore takes if it names no snapshot.")
+            .rest(Verb::Get, "/apps/{app}/restore-plan")
+            .on(on),
         Method::mutation("apps", "setSnapshots", DEPLOY, snapshots::set)
             .summary("Set whether an app takes snapshots before deploys and every hour.")
             .rest(Verb::Put, "/apps/{app}/snapshot-settings")

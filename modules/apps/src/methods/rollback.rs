@@ -1,7 +1,7 @@
-//! `apps.rollback`.
+//! `apps.rollback` and `apps.restorePlan`.
 
 use palisade_contract::{
-    Check, Code, Context, Error, MethodContext, Problems, Result, upgrade::require_release,
+    Check, Code, Error, MethodContext, Problems, Result, upgrade::require_release,
 };
 use palisade_state::{Tx, View, json::from_value};
 use palisade_volumes::snapshots::BackupChoice;
@@ -17,9 +17,14 @@ use crate::{
     admit::own_workload,
     document::Document,
     project::record::{CURRENT, Record},
-    records::{APPS, AppRow, Cause, DeployRow, State, scoped},
+    records::{APPS, AppRow, Cause, scoped},
     responses::{Change, Changed},
-    snapshots::{Snapshot, plan, restore::Restore},
+    snapshots::{
+        Snapshot,
+        chooser::{self, RestorePlan, WithData, last_of_code},
+        plan,
+        restore::Restore,
+    },
 };
 
 /// Input of `apps.rollback`.
@@ -66,6 +71,32 @@ impl Check for RollBackApp {
     }
 }
 
+/// Input of `apps.restorePlan`.
+#[derive(Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+pub struct PlanAppRestore {
+    /// The app's name.
+    app: String,
+    /// The owning tenant. Default: the caller's tenant, or the cluster.
+    #[serde(default)]
+    tenant: String,
+    /// The store's name. Default: for each volume, the one with its last backup.
+    #[serde(default)]
+    store: Option<String>,
+}
+
+impl Check for PlanAppRestore {}
+
+pub fn restore_plan(cx: &MethodContext, view: &View, input: PlanAppRestore) -> Result<RestorePlan> {
+    let row = super::found(APPS.get(view, &scoped(&input.tenant, &input.app))?, &input.app)?.value;
+    // An older replica would run the restore without the plan's choices.
+    require_release(view, 7, "plans for restores")?;
+
+    // A role for one app must not learn of volumes outside it.
+    let choice = BackupChoice::new(input.store, None, true);
+    Ok(chooser::backups(&cx.context, view, &row, choice)?.1)
+}
+
 pub fn rollback(cx: &MethodContext, tx: &mut Tx, input: RollBackApp) -> Result<Changed> {
     let (app, version, view) = (&input.app, input.version, tx.view().clone());
     let row = super::found(tx.get_versioned(&APPS, &scoped(&input.tenant, app))?, app)?.value;
@@ -73,24 +104,18 @@ pub fn rollback(cx: &MethodContext, tx: &mut Tx, input: RollBackApp) -> Result<C
         return to_backups(cx, tx, &row, choice.clone());
     }
     if let Some(id) = &input.snapshot {
-        return to_snapshot(cx, tx, &row, plan::find(&view, &row, id)?, &input);
+        return to_snapshot(cx, tx, &row, chooser::find(&view, &row, id)?, &input);
     }
-
-    let missing = || no_target(app, version);
-    let target = find_target(&cx.context, &view, &row, version)?.ok_or_else(missing)?;
     if input.with_data {
-        let left = if version.is_none() {
-            with_data_target(&last_of_code(&view, &row)?, &target)
-        } else {
-            target.version
-        };
-        return match plan::taken_on_leaving(&cx.context, &view, &row, left)? {
-            Some(snapshot) => to_snapshot(cx, tx, &row, snapshot, &input),
-            None => Err(plan::lacking(&view, &row, &format!("from when it left deploy {left}"))?),
+        return match chooser::with_data(&cx.context, &view, &row, version)? {
+            WithData::Return(snapshot) => to_snapshot(cx, tx, &row, *snapshot, &input),
+            WithData::There(explanation) => unchanged(&view, row, explanation),
         };
     }
 
-    let mut document = row.document(&view, target.version)?.ok_or_else(missing)?;
+    let target = chooser::deploy(&cx.context, &view, &row, version, &last_of_code(&view, &row)?)?;
+    let document = row.document(&view, target.version)?;
+    let mut document = document.ok_or_else(|| chooser::no_target(app, version))?;
     let mut warnings = Vec::from_iter(plan::data_stays(&cx.context, &view, &row, target.version)?);
     if version.is_none() {
         let exactly = format!("palisade app rollback {app} --to {}", target.version);
@@ -119,12 +144,20 @@ pub fn rollback(cx: &MethodContext, tx: &mut Tx, input: RollBackApp) -> Result<C
     Ok(changed)
 }
 
-/// After a rollback without data, the data follows that. The deploy before it is the one that the user has just left.
-fn with_data_target(latest: &DeployRow, previous: &DeployRow) -> u64 {
-    match latest.cause {
-        Cause::Rollback(version) if !latest.has_restored() => version,
-        _ => previous.version,
-    }
+fn unchanged(view: &View, row: AppRow, explanation: String) -> Result<Changed> {
+    Ok(Changed {
+        network: row.latest(view)?.network,
+        name: row.name,
+        tenant: row.tenant,
+        version: row.version,
+        change: Change::Unchanged,
+        job: None,
+        approvals: 0,
+        members: Vec::new(),
+        rollback_to: None,
+        snapshot: None,
+        warnings: vec![explanation],
+    })
 }
 
 fn to_snapshot(
@@ -145,16 +178,6 @@ fn to_snapshot(
     changed.warnings.extend(warnings);
     changed.snapshot = Some(described);
     Ok(changed)
-}
-
-/// The newest deploy that was more than a restore of backups. It is the one that a rollback leaves.
-fn last_of_code(view: &View, row: &AppRow) -> Result<DeployRow> {
-    let has_code =
-        |deploy: &DeployRow| deploy.restore.as_ref().is_none_or(|data| data.backups.is_none());
-    match row.deploys(view)?.into_iter().rfind(has_code) {
-        Some(deploy) => Ok(deploy),
-        None => row.latest(view),
-    }
 }
 
 /// Deploys what runs again, with the data of the newest backups.
@@ -220,42 +243,6 @@ fn submit(
     }
     changed.rollback_to = Some(target);
     Ok(changed)
-}
-
-/// The deploy with this number, or else the last before the newest that succeeded and had members.
-fn find_target(
-    cx: &Context,
-    view: &View,
-    row: &AppRow,
-    version: Option<u64>,
-) -> Result<Option<DeployRow>> {
-    let newest = last_of_code(view, row)?.version;
-    for deploy in row.deploys(view)?.into_iter().rev() {
-        let is_wanted = match version {
-            Some(version) => deploy.version == version,
-            None => {
-                deploy.version < newest
-                    && deploy.progress(cx, view)?.state == State::Done
-                    && row.document(view, deploy.version)?.is_some_and(|old| !old.is_empty())
-            }
-        };
-        if is_wanted && deploy.cause != Cause::Down {
-            return Ok(Some(deploy));
-        }
-    }
-    Ok(None)
-}
-
-fn no_target(app: &str, version: Option<u64>) -> Error {
-    let error = match version {
-        Some(version) => {
-            Error::new(Code::NotFound, format!("app {app} has no version {version} to return to"))
-        }
-        None => {
-            Error::new(Code::InvalidState, format!("no earlier deploy of app {app} has succeeded"))
-        }
-    };
-    error.hint(format!("`palisade app show {app}` lists the deploys that are kept"))
 }
 
 /// Leaves maintenance pages on or off in an earlier document, as they are now. Returns warnings.

@@ -1,6 +1,6 @@
 //! Starts the snapshots that are not a part of a deploy: by hand, every hour, and for backups.
 
-use palisade_contract::{Code, Context, Error, Result};
+use palisade_contract::{Code, Context, Error, Result, SecretBytes};
 use palisade_jobs::{Edge, JobRecord, JobRequest, Jobs, StepSpec, UnfinishedJob};
 use palisade_state::{Tx, View};
 use palisade_volumes::snapshots::{AppSnapshots, Part, plan_backup, save_uploads};
@@ -182,6 +182,12 @@ impl AppSnapshots for ForVolumes {
     ) -> Result<String> {
         let app = crate::methods::found(APPS.get(view, &scoped(tenant, app))?, app)?.value;
         Manifest::new(cx, view, &app, snapshot)?.encode()
+    }
+
+    fn parts_in_manifest(&self, manifest: &SecretBytes) -> Result<Vec<Part>> {
+        let Snapshot { mut parts, at_ms, .. } = Manifest::decode(manifest)?.snapshot;
+        parts.retain(|part| part.at_ms == at_ms);
+        Ok(parts)
     }
 
     fn moments(&self, view: &View, tenant: &str, volume: &str) -> Result<Vec<Vec<Part>>> {

@@ -1,13 +1,14 @@
 //! Snapshots: one deploy of an app and all its volumes, at one moment.
 //!
-//! `take` has the steps that make one, `jobs` starts them apart from deploys, and `retention` limits their number. `plan`
-//! decides what a return to one changes, and `restore` has its steps. The volumes module handles the data.
+//! `take` has the steps that make one, `jobs` starts them apart from deploys, and `retention` limits their number. `chooser`
+//! says which one an app returns to, `plan` what that changes, and `restore` has its steps. The volumes module handles the data.
 //! A backup ends with a `manifest`, from which another cluster can restore the app.
 //!
 //! # Invariants
 //! - `UNDO-2` A restore changes an app's specs and all its volumes in one transaction, or none of them.
 //! - `UNDO-3` However a restore ends, the workloads that it has stopped are started again.
 
+pub mod chooser;
 pub mod harms;
 pub mod jobs;
 pub mod manifest;

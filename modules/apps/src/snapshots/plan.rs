@@ -1,74 +1,21 @@
-//! Chooses the snapshot that an app goes back to, and says what that changes.
+//! Says what a return to a snapshot or to backups changes, and refuses what its job would refuse.
 
-use palisade_contract::{Code, Context, Error, MethodContext, Resource, Result, abridged};
+use palisade_contract::{Code, Context, Error, MethodContext, Resource, Result};
 use palisade_state::{Tx, View};
-use palisade_volumes::snapshots::{
-    BackupChoice, NewestBackups, REPLACE, Replacement, Replacing, live_volumes,
-};
+use palisade_volumes::snapshots::{BackupChoice, REPLACE, Replacement, Replacing};
 use palisade_workloads::shared;
 use serde_json::json;
 
-use super::{Snapshot, restore::Restore};
-use crate::{
-    project::{secrets_in, vault},
-    records::{AppRow, Cause, DeployRow, State},
+use super::{
+    Snapshot,
+    chooser::{self, taken_on_leaving},
+    restore::Restore,
 };
-
-/// How many snapshots an error lists.
-const LISTED_MAX: usize = 5;
-
-/// The snapshot with an id.
-pub fn find(view: &View, app: &AppRow, id: &str) -> Result<Snapshot> {
-    match Snapshot::usable(view, app)?.into_iter().find(|snapshot| snapshot.id == id) {
-        Some(snapshot) => Ok(snapshot),
-        None => Err(lacking(view, app, &abridged(id))?),
-    }
-}
-
-/// The error for a snapshot that an app does not have. It lists the newest of the others.
-pub fn lacking(view: &View, app: &AppRow, which: &str) -> Result<Error> {
-    let all = Snapshot::usable(view, app)?;
-    let listed = all
-        .iter()
-        .take(LISTED_MAX)
-        .map(|other| format!("{} ({}, deploy {})", other.id, other.time(), other.deploy));
-    let (listed, argument) = (Vec::from_iter(listed).join(", "), app.argument());
-    let hint = if listed.is_empty() {
-        format!(
-            "it has none; `palisade app restore {argument}` brings back the data of its newest backup, if it has one"
-        )
-    } else {
-        format!("`palisade app restore {argument} --to ID` returns to another: {listed}")
-    };
-    Ok(Error::new(Code::NotFound, format!("app {} has no snapshot {which}", app.name)).hint(hint))
-}
-
-/// Whether a deploy may have changed the app's data, or what runs with it.
-fn has_had_effect(cx: &Context, view: &View, deploy: &DeployRow) -> Result<bool> {
-    Ok(deploy.has_restored()
-        || !deploy.steps.is_empty()
-        || deploy.journal.as_ref().is_some_and(|journal| !journal.workloads.is_empty())
-        || (deploy.cause != Cause::Down && deploy.progress(cx, view)?.state == State::Done))
-}
-
-/// The snapshot from when an app left a deploy. A later one could have what a failed migration has left behind.
-pub fn taken_on_leaving(
-    cx: &Context,
-    view: &View,
-    app: &AppRow,
-    version: u64,
-) -> Result<Option<Snapshot>> {
-    let deploys = app.deploys(view)?;
-    let mut snapshots = Snapshot::usable(view, app)?.into_iter();
-    for number in version + 1..=app.version {
-        // One that has left the history may have had an effect too.
-        let deploy = deploys.iter().find(|deploy| deploy.version == number);
-        if deploy.map_or(Ok(true), |deploy| has_had_effect(cx, view, deploy))? {
-            return Ok(snapshots.find(|snapshot| snapshot.before == Some(number)));
-        }
-    }
-    Ok(None)
-}
+use crate::{
+    contents::{self, AppPart, VolumeKind},
+    project::{secrets_in, vault},
+    records::AppRow,
+};
 
 /// The warning of a rollback without data, if later deploys may have changed that.
 pub fn data_stays(cx: &Context, view: &View, app: &AppRow, target: u64) -> Result<Option<String>> {
@@ -183,7 +130,7 @@ pub fn restore_backups(
     app: &AppRow,
     choice: BackupChoice,
 ) -> Result<(Restore, Vec<String>)> {
-    let backups = NewestBackups::find(view, &app.tenant, choice, |name| app.owns(name))?;
+    let (backups, plan) = chooser::backups(&cx.context, view, app, choice)?;
     if backups.names().next().is_none() {
         let detail = format!("no volume of app {} is known to have a backup", app.name);
         return Err(Error::new(Code::NotFound, detail)
@@ -195,10 +142,22 @@ pub fn restore_backups(
     let mut trial = Tx::new(view.clone());
     Replacing::begin_from_backups(&cx.context, &mut trial, "", &app.tenant, &backups)?;
 
-    let is_left = |name: &str| app.owns(name) && backups.names().all(|other| other != name);
-    let mut warnings = Vec::new();
-    for volume in live_volumes(view, &app.tenant, is_left)? {
-        warnings.push(format!("volume {} has no backup, and stays as it is", volume.name));
+    let mut warnings = plan.backups.warnings;
+    for part in contents::parts(&cx.context, view, app, &app.last_document(view)?)? {
+        match part {
+            AppPart::Volume(_, volume) if backups.names().any(|name| *name == volume.name) => {}
+            AppPart::Volume(VolumeKind::External, volume) => {
+                warnings.push(format!("volume {} is external, and stays as it is", volume.name));
+            }
+            AppPart::Volume(_, volume) => {
+                warnings.push(format!("volume {} has no backup, and stays as it is", volume.name));
+            }
+            AppPart::Unmanaged(what) => {
+                warnings.push(format!("{what} stays as it is, because no backup has it"));
+            }
+            // The present deploy stays, and its job brings back the uploads that no node has.
+            AppPart::Uploads | AppPart::Record => {}
+        }
     }
     Ok((Restore::of_backups(backups), warnings))
 }

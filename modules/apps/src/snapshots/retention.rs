@@ -8,7 +8,7 @@ use palisade_plan::snapshots::AGE_MAX;
 use palisade_state::{Tx, View};
 use palisade_volumes::snapshots::discard;
 
-use super::{Occasion, Snapshot, plan::taken_on_leaving};
+use super::{Occasion, Snapshot, chooser::taken_on_leaving};
 use crate::records::AppRow;
 
 /// Deploys within this time of another may be attempts to repair it.

@@ -2,6 +2,7 @@
 
 pub mod command;
 mod finish;
+pub mod images;
 mod routes;
 mod tasks;
 mod undo;
@@ -56,6 +57,7 @@ pub fn register(jobs: &Jobs) {
     jobs.register(VOLUMES, finish::volumes);
     jobs.register(FINISH, finish::run);
     jobs.register(UNDO, undo::run);
+    jobs.register(images::PROVE, images::prove);
     jobs.register(take::TAKE, take::take);
     jobs.register(take::UPLOAD, take::upload);
     restore::register(jobs);

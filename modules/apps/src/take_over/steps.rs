@@ -9,14 +9,22 @@ use palisade_plan::compose::Import;
 use palisade_state::{Tx, planted};
 use palisade_volumes::snapshots::Importing;
 use palisade_workloads::{
-    apps::{self, Current, take_over::prepare_on},
+    apps::{self, Current},
     shared,
     spec::WorkloadSpec,
 };
 use serde_json::{Map, json};
 
 use super::{Stage, TakeOver};
-use crate::{admit::removals, records::Kind, resolve::Resolved, steps::Running};
+use crate::{
+    admit::removals,
+    records::Kind,
+    resolve::Resolved,
+    steps::{
+        Running,
+        images::{self, service},
+    },
+};
 
 const PREPARE: &str = "app.prepare";
 pub const IMPORT: &str = "app.takeOver";
@@ -45,28 +53,9 @@ pub fn register(jobs: &Jobs) {
     }
 }
 
-fn service(spec: &WorkloadSpec) -> &str {
-    spec.app.as_ref().map_or(&spec.name, |own| &own.service)
-}
-
 /// A step for each image that the deploy starts, so that the downtime includes no pull.
 pub fn preparations(resolved: &Resolved) -> Vec<StepSpec> {
-    let (mut steps, count) = (Vec::new(), resolved.workloads.len() + resolved.steps.len());
-    for (position, spec) in resolved.specs().iter().enumerate().take(count) {
-        let mut add = |kind: &str, companion: Option<usize>| {
-            let step = StepSpec::new(format!("{kind}:{}", service(spec)), PREPARE);
-            steps.push(step.input(json!((position, companion))));
-        };
-        if spec.task.image.is_some() {
-            add("image", None);
-        }
-        for (number, companion) in spec.init.iter().chain(&spec.sidecars).enumerate() {
-            if companion.image.is_some() {
-                add(&format!("image-{number}"), Some(number));
-            }
-        }
-    }
-    steps
+    images::steps(resolved, PREPARE, |_| true)
 }
 
 fn specs(tx: &Tx, running: &Running) -> Result<Vec<WorkloadSpec>> {
@@ -79,12 +68,8 @@ fn prepare(
     running: &Running,
     own: &mut TakeOver,
 ) -> Result<Outcome> {
-    let (position, companion): (usize, _) = step.input()?;
-    let spec = specs(tx, running)?.into_iter().nth(position);
-    let spec = spec.ok_or_else(|| Error::internal("the document has no such member"))?;
-    let digest = running.deploy.digests.get(service(&spec)).map_or("", String::as_str);
     let node = own.choice.node(step.cx, tx.view())?;
-    prepare_on(step, tx, &node, (&spec, digest), companion)
+    images::get_on(step, tx, running, &node)
 }
 
 fn import(

@@ -8,6 +8,7 @@ mod commands;
 mod copies;
 mod data;
 mod deploys;
+mod going_back;
 mod images;
 mod locks;
 mod numbers;

@@ -20,6 +20,33 @@ impl World {
         });
     }
 
+    /// Carries out work on the store, and returns the backups for its report. A backup's id is its time.
+    fn use_store(&self, work: &Value) -> Vec<Value> {
+        let mut stored = self.stored.borrow_mut();
+        let all = stored.entry(work["name"].as_str().unwrap_or_default().to_owned()).or_default();
+        match work["kind"].as_str().unwrap_or_default() {
+            "snapshot" => {
+                let at_ms = self.bench.view().clock().wall_ms;
+                let made = json!({"id": format!("{:08}", at_ms % 100_000_000), "atMs": at_ms});
+                vec![made; work["volumes"].as_array().unwrap().len()]
+            }
+            "verify" => {
+                all.insert(0, work["backup"].clone());
+                vec![work["backup"].clone()]
+            }
+            "restore" => {
+                let is_wanted =
+                    |one: &&Value| work["backup"].is_null() || one["id"] == work["backup"];
+                let chosen = all.iter().find(is_wanted).unwrap().clone();
+                let (name, id) = (work["name"].as_str().unwrap(), chosen["id"].as_str().unwrap());
+                self.effects.borrow_mut().push(format!("{name} gets {id}"));
+                vec![chosen]
+            }
+            "list" | "prune" | "pruneLineage" | "expire" => all.clone(),
+            _ => Vec::new(),
+        }
+    }
+
     /// An agent answers its orders. Returns how many there were.
     pub(super) fn answer_orders(&self, id: &NodeId) -> usize {
         let (ports, view) = (&self.bench.context.ports, self.bench.view());
@@ -52,7 +79,7 @@ impl World {
                 })
             } else {
                 Answer::Succeeded(CommandResult {
-                    data: json!({"isDone": true}),
+                    data: json!({"isDone": true, "backups": self.use_store(work)}),
                     ..CommandResult::default()
                 })
             };

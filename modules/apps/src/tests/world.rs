@@ -40,7 +40,9 @@ pub struct World {
     pub(super) effects: RefCell<Vec<String>>,
     /// Work on volumes that does not end, such as `pause on b`.
     pub slow_work: Cell<&'static str>,
-    /// Work on volumes that fails.
+    /// The backups in the store, by volume, the newest first.
+    pub(super) stored: RefCell<BTreeMap<String, Vec<Value>>>,
+    /// Work on volumes that fails, or `pull`.
     pub failing_work: Cell<&'static str>,
     /// What every tag resolves to.
     pub tag: Cell<u32>,
@@ -153,6 +155,7 @@ impl World {
             runs: RefCell::default(),
             effects: RefCell::default(),
             slow_work: Cell::new(""),
+            stored: RefCell::default(),
             failing_work: Cell::new(""),
             tag: Cell::new(1),
             is_slow_done: Cell::new(false),
@@ -340,6 +343,7 @@ impl World {
             })
         {
             let phase = match program {
+                "pull" if self.failing_work.get() == "pull" => InstancePhase::Failed,
                 "true" | "pull" => InstancePhase::Exited,
                 "false" | "no-program" | "bad-hook" | "bad-init" => InstancePhase::Failed,
                 "sick" | "slow-hook" => InstancePhase::Starting,

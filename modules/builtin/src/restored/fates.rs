@@ -132,12 +132,12 @@ const STEPS: &[(StepFate, &[&str])] = &[
         "app.apply", "app.finish", "app.pull", "app.routes", "app.schedules", "app.wait", "instance.drain",
         "instance.fanOut", "instance.install", "instance.prepare", "instance.reconcile", "instance.setWanted",
         "instance.signal", "instance.stopForUpdate", "instance.swap", "instance.writeConfig", "workload.commit",
-        "workload.fanOut", "workload.pullAhead", "app.fetch", "app.undo", "workload.undo", "app.resume",
+        "workload.fanOut", "workload.pullAhead", "app.fetch", "app.proveImage", "app.undo", "workload.undo", "app.resume",
     ]),
     // They act on what a store has now.
     (StepFate::Continues, &[
         "volume.checkStore", "volume.listBackups", "volume.listStore", "volume.tryPassword",
-        "volume.pruneUploads", "volume.restoreUploads", "volume.saveUploads", "volume.readManifest",
+        "volume.findManifest", "volume.pruneUploads", "volume.restoreUploads", "volume.saveUploads", "volume.readManifest",
     ]),
     // They only wait.
     (StepFate::Continues, &[

@@ -91,6 +91,9 @@ pub(super) struct FindVolumeBackups {
     /// The store's name. Default: the one with the last backup, or else the default one.
     #[serde(default)]
     pub store: Option<String>,
+    /// Do not forget known backups that are newer than all in the store. A restore then still refuses that store.
+    #[serde(default)]
+    pub keep_newer: bool,
 }
 
 /// Input of `volumes.restore`.
@@ -123,6 +126,9 @@ pub(super) struct RestoreVolume {
     /// Give the restored volume to the instances. The earlier one is kept.
     #[serde(default)]
     pub switch: bool,
+    /// Restore the volumes as parts of an app: from its newest whole backup, each on its own node, with one switch.
+    #[serde(default)]
+    pub together: bool,
 }
 
 /// Input of `volumes.switch`.
@@ -276,6 +282,13 @@ impl Check for RestoreVolume {
 
         if !self.with.is_empty() && (self.into.is_some() || self.backup.is_some()) {
             problems.add(format!("{at}/with"), "cannot be used with backup or into; restore each volume, then switch to all at once");
+        }
+
+        if self.together && (!self.switch || self.into.is_some() || self.backup.is_some()) {
+            problems.add(
+                format!("{at}/together"),
+                "needs switch, and cannot be used with backup or into",
+            );
         }
 
         let is_id = |id: &String| {

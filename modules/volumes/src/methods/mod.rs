@@ -2,26 +2,36 @@
 
 mod inputs;
 
+use std::collections::BTreeMap;
+
 use palisade_contract::{
-    Code, Error, Method, MethodContext, Resource, Result, Verb, access::TUNNEL, time::rfc3339,
-    upgrade::require_upgraded, uploads::TransferTarget,
+    Code, Error, Method, MethodContext, Resource, Result, Verb,
+    access::TUNNEL,
+    time::rfc3339,
+    upgrade::{require_release, require_upgraded},
+    uploads::TransferTarget,
 };
 use palisade_instances::volumes::{VOLUMES, VolumeRow};
-use palisade_jobs::{JobRecord, JobRequest, Jobs, StepSpec};
+use palisade_jobs::{JobRecord, Jobs};
 use palisade_plan::{volume_names::is_id, volumes::Transfer};
 use palisade_state::{Tx, View};
 use palisade_workloads::volume_users::{Group, find, find_deleted};
 use schemars::JsonSchema;
 use serde::Serialize;
-use serde_json::{Value, json};
+use serde_json::Value;
 
 use self::inputs::{
     BackUpVolume, ExportVolume, FindVolumeBackups, ImportVolume, ListVolumeBackups, MoveVolume,
     PromoteVolume, RestoreVolume, SendVolume, SwitchVolume, UndeleteVolume,
 };
 use crate::{
-    backup, claims, errand::work_id, failover, fill, history, moving, origin::Origin, stores,
-    switch, undelete,
+    backup, claims,
+    errand::work_id,
+    failover, fill, history, moving,
+    origin::Origin,
+    rebuild, refresh,
+    snapshots::{BackupChoice, NewestBackups},
+    stores, switch, undelete,
 };
 
 // Areas of their own, so that no existing role gains them through `compute:volumes:*`.
@@ -45,6 +55,9 @@ struct VolumeBackups {
     default_store: String,
     /// Up to 100, the newest first.
     backups: Vec<VolumeBackup>,
+    /// The cluster was restored, and has not read the store since. That may have newer backups.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    outdated: bool,
 }
 
 /// A backup of a volume.
@@ -191,7 +204,8 @@ fn backups(cx: &MethodContext, view: &View, input: ListVolumeBackups) -> Result<
         lineage: backup.lineage,
         doubtful: backup.is_doubtful,
     });
-    Ok(VolumeBackups { store, default_store: known.store, backups: backups.collect() })
+    let (backups, outdated) = (backups.collect(), known.is_outdated(view));
+    Ok(VolumeBackups { store, default_store: known.store, backups, outdated })
 }
 
 fn find_backups(cx: &MethodContext, tx: &mut Tx, input: FindVolumeBackups) -> Result<JobRecord> {
@@ -202,11 +216,10 @@ fn find_backups(cx: &MethodContext, tx: &mut Tx, input: FindVolumeBackups) -> Re
     let wanted = input.store.or(history::of(&view, (&tenant, &name))?.map(|known| known.store));
     let store = stores::choose(&view, wanted.as_deref(), &node)?;
 
+    let site = (&node, store.name.as_str());
     let mut request =
-        JobRequest::new("list-backups", &name, vec![StepSpec::new("list", history::REFRESH)])?;
-    request.tenant = tenant;
+        refresh::request(&cx.context, &view, (&tenant, &name), site, input.keep_newer)?;
     request.created_by = cx.principal.name.clone();
-    request.data = json!([node.id, store.name, name]);
     cx.context.service::<Jobs>()?.submit(&cx.context, tx, request)
 }
 
@@ -222,6 +235,10 @@ fn restore(cx: &MethodContext, tx: &mut Tx, input: RestoreVolume) -> Result<JobR
             from.push(name);
         }
     }
+    if input.together {
+        let choice = BackupChoice::new(input.store, input.node, input.only);
+        return restore_together(cx, tx, (tenant, &from), choice);
+    }
     if needs_group {
         history::add_companions(tx.view(), tenant, &mut from, backup.as_deref())?;
     }
@@ -234,7 +251,16 @@ fn restore(cx: &MethodContext, tx: &mut Tx, input: RestoreVolume) -> Result<JobR
             && !input.only
             && Group::of(tx.view(), tenant, names.clone())?.volumes.len() > 1);
 
-    let origin = Some(Origin { store: input.store, names: from, backup, needs_group });
+    let earlier = match backup {
+        Some(_) => BTreeMap::new(),
+        None => rebuild::earlier_backups(
+            &cx.context,
+            tx.view(),
+            (tenant, &from),
+            input.store.as_deref(),
+        )?,
+    };
+    let origin = Some(Origin { store: input.store, names: from, backup, needs_group, earlier });
     let request = fill::Request {
         tenant,
         names,
@@ -242,7 +268,27 @@ fn restore(cx: &MethodContext, tx: &mut Tx, input: RestoreVolume) -> Result<JobR
         switches: input.switch,
         origin,
     };
-    fill::prepare(&cx.context, tx, request)?.submit(&cx.context, tx, &cx.principal.name)
+    fill::prepare(&cx.context, tx, [request])?.submit(&cx.context, tx, &cx.principal.name)
+}
+
+/// Restores an app's volumes as its own restore would, but without a deploy, and so without stopping anything else.
+fn restore_together(
+    cx: &MethodContext,
+    tx: &mut Tx,
+    (tenant, names): (&str, &[String]),
+    choice: BackupChoice,
+) -> Result<JobRecord> {
+    require_release(tx.view(), 7, "switch for several nodes")?;
+    let is_named = |name: &str| names.iter().any(|other| other == name);
+    let (backups, _) = NewestBackups::choose(&cx.context, tx.view(), tenant, choice, is_named)?;
+    if let Some(name) = names.iter().find(|name| backups.names().all(|found| found != *name)) {
+        let detail = format!("volume {name} does not exist, or is not known to have a backup");
+        return Err(Error::new(Code::NotFound, detail)
+            .hint(format!("`palisade volume backups {name} --refresh` reads the store")));
+    }
+
+    let prepared = fill::prepare(&cx.context, tx, backups.requests(tenant))?;
+    prepared.submit(&cx.context, tx, &cx.principal.name)
 }
 
 fn switch_to(cx: &MethodContext, tx: &mut Tx, input: SwitchVolume) -> Result<JobRecord> {
@@ -271,7 +317,7 @@ fn import(cx: &MethodContext, tx: &mut Tx, input: ImportVolume) -> Result<JobRec
     let names = vec![name_of(cx, tx.view(), tenant, input.volume)?];
     let node = input.node.as_deref();
     let request = fill::Request { tenant, names, node, switches: input.switch, origin: None };
-    fill::prepare(&cx.context, tx, request)?.submit(&cx.context, tx, &cx.principal.name)
+    fill::prepare(&cx.context, tx, [request])?.submit(&cx.context, tx, &cx.principal.name)
 }
 
 fn send(cx: &MethodContext, view: &View, input: SendVolume) -> Result<TransferTarget> {

@@ -40,6 +40,12 @@ impl Part {
         self.stored.as_ref().map(|stored| stored.store.as_str())
     }
 
+    /// The id of its backup in that store.
+    #[must_use]
+    pub fn backup_id(&self) -> Option<&str> {
+        self.stored.as_ref().map(|stored| stored.backup.as_str())
+    }
+
     /// Lets this cluster read another's part. What that cluster calls the store `theirs` is open here as `source`.
     pub fn adopt(&mut self, view: &View, theirs: &str, source: &str) -> Result<()> {
         self.local = Local::Nowhere;

@@ -15,7 +15,7 @@ pub use capture::{Capturing, Limits, discard, new_id};
 pub use manifest::SavingManifest;
 pub use newest::{BackupChoice, NewestBackups};
 use palisade_contract::{
-    Code, Context, Error, NodeId, Result,
+    Code, Context, Error, NodeId, Result, SecretBytes,
     harms::{FindHarms, HarmCheck},
     node::{Capability, Node},
 };
@@ -30,6 +30,7 @@ pub use replace::{Replacement, Replacing};
 use serde::{Deserialize, Serialize};
 pub use upload::{Uploading, plan_backup};
 
+pub use crate::chooser::{BackupPlan, PlannedBackup};
 pub use crate::methods::{BACKUPS_WRITE, EXPORT, REPLACE};
 pub use crate::proof::{Obstacle, Proof, is_active};
 pub use crate::stores::sources::BackupSource;
@@ -67,6 +68,11 @@ pub trait AppSnapshots: Send + Sync {
     /// What a snapshot has of the volume with this name.
     fn part(&self, view: &View, tenant: &str, volume: &str, snapshot: &str)
     -> Result<Option<Part>>;
+
+    /// The parts that a manifest has from its snapshot's own moment.
+    fn parts_in_manifest(&self, _manifest: &SecretBytes) -> Result<Vec<Part>> {
+        Ok(Vec::new())
+    }
 }
 
 /// One volume in a snapshot.

@@ -2,13 +2,19 @@
 
 use std::collections::BTreeMap;
 
-use palisade_contract::{Code, Error, Result};
+use palisade_contract::{Code, Context, Error, Result};
 use palisade_instances::volumes::VOLUMES;
 use palisade_state::View;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::{claims::VOLUMES_MAX, fill::Request, history, origin::Origin};
+use crate::{
+    chooser::{self, BackupPlan},
+    claims::VOLUMES_MAX,
+    fill::Request,
+    history,
+    origin::Origin,
+};
 
 /// Where a restore reads the newest backups, and where it puts them.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -22,11 +28,22 @@ pub struct BackupChoice {
     only: bool,
 }
 
+impl BackupChoice {
+    /// See the fields.
+    #[must_use]
+    pub fn new(store: Option<String>, node: Option<String>, only: bool) -> Self {
+        Self { store, node, only }
+    }
+}
+
 /// Volumes that are to get their newest backups.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NewestBackups {
     choice: BackupChoice,
     groups: Vec<Group>,
+    /// See [`Origin::earlier`].
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    earlier: BTreeMap<String, String>,
 }
 
 /// Volumes that share a node and a store.
@@ -37,8 +54,26 @@ struct Group {
 }
 
 impl NewestBackups {
-    /// Those of a tenant's volumes whose names pass a test, and that are known to have backups.
-    pub fn find(
+    /// Chooses the backups of those of a tenant's volumes whose names pass a test, and that are known to have any.
+    pub fn choose(
+        cx: &Context,
+        view: &View,
+        tenant: &str,
+        choice: BackupChoice,
+        is_wanted: impl Fn(&str) -> bool,
+    ) -> Result<(Self, BackupPlan)> {
+        let mut found = Self::grouped(view, tenant, choice, is_wanted)?;
+        let mut chosen = Vec::new();
+        for Group { store, names } in &found.groups {
+            for name in names {
+                chosen.extend(chooser::choose(cx, view, (tenant, name), store)?);
+            }
+        }
+        found.earlier = chooser::exceptions(&chosen);
+        Ok((found, BackupPlan::new(view, tenant, &chosen)?))
+    }
+
+    pub(super) fn grouped(
         view: &View,
         tenant: &str,
         choice: BackupChoice,
@@ -57,7 +92,7 @@ impl NewestBackups {
             }
         }
 
-        let mut found = Self { choice, groups: Vec::new() };
+        let mut found = Self { choice, groups: Vec::new(), earlier: BTreeMap::new() };
         for ((_, store), mut names) in by_place {
             names.sort();
             if !found.choice.only {
@@ -81,7 +116,7 @@ impl NewestBackups {
         self.groups.iter().flat_map(|group| &group.names)
     }
 
-    pub(super) fn requests<'a>(&'a self, tenant: &'a str) -> impl Iterator<Item = Request<'a>> {
+    pub(crate) fn requests<'a>(&'a self, tenant: &'a str) -> impl Iterator<Item = Request<'a>> {
         self.groups.iter().map(move |Group { store, names }| Request {
             tenant,
             names: names.clone(),
@@ -92,6 +127,7 @@ impl NewestBackups {
                 names: names.clone(),
                 backup: None,
                 needs_group: !self.choice.only,
+                earlier: self.earlier.clone(),
             }),
         })
     }

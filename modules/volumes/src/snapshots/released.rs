@@ -2,11 +2,24 @@
 
 use palisade_contract::Result;
 use palisade_jobs::Step;
-use palisade_state::Tx;
+use palisade_state::{Tx, View};
 use palisade_workloads::volume_users::Users;
 
-use super::{Part, Replacing};
+use super::{BackupChoice, NewestBackups, Part, Replacing};
 use crate::proof;
+
+impl NewestBackups {
+    /// As [`Self::choose`], but each volume gets its own newest backup, even if that is part of no whole snapshot.
+    #[deprecated(since = "0.7.0", note = "use `choose`")]
+    pub fn find(
+        view: &View,
+        tenant: &str,
+        choice: BackupChoice,
+        is_wanted: impl Fn(&str) -> bool,
+    ) -> Result<Self> {
+        Self::grouped(view, tenant, choice, is_wanted)
+    }
+}
 
 impl Replacing {
     /// Whether a task has one of the volumes that are to be replaced.

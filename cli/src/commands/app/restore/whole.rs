@@ -44,7 +44,7 @@ impl Whole {
             Err(refusal) => refusal.detail,
         };
         output::say(format!(
-            "note: each node's volumes are switched separately, because {obstacle}"
+            "note: the volumes are switched without stopping the whole app, because {obstacle}"
         ));
         Ok(None)
     }
@@ -54,12 +54,12 @@ impl Whole {
         self.preview.rollback_to
     }
 
-    /// Returns when the app serves.
-    pub async fn run(self, session: &Session, client: &Client, target: &Target) -> Outcome {
+    /// Returns the number of its deploy, once the app serves.
+    pub async fn run(self, session: &Session, client: &Client, target: &Target) -> Outcome<u64> {
         let plan = submit(client, target, self.input, false).await?;
         follow::to_end(session, client, target, &plan, None).await?;
 
-        let Some(job) = plan.job_reference() else { return Ok(()) };
+        let Some(job) = plan.job_reference() else { return Ok(plan.version) };
         for record in client.list(below(&job, "/steps")).await? {
             let step: Step = decode(&record)?;
             if step.name != "data:fill" {
@@ -69,7 +69,7 @@ impl Whole {
                 output::say(format!("{name}: {}", cell(value, "")));
             }
         }
-        Ok(())
+        Ok(plan.version)
     }
 }
 

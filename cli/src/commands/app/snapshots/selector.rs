@@ -1,8 +1,12 @@
 //! Chooses a snapshot by its id or by a time, and prints times that choose the same one again.
 
-use std::str::FromStr;
+use std::{str::FromStr, time::Duration};
 
-use jiff::{Timestamp, civil::DateTime, tz::TimeZone};
+use jiff::{
+    Timestamp, Zoned,
+    civil::{DateTime, Time},
+    tz::TimeZone,
+};
 use palisade_client::Client;
 
 use super::record::{AppSnapshot, AppSnapshots};
@@ -27,8 +31,9 @@ impl FromStr for Selector {
         if is_snapshot_id(text) {
             return Ok(Self::Id(text.to_owned()));
         }
-        parse_time(text, TimeZone::system()).map(Self::Until).ok_or_else(|| {
-            "expected an id from `palisade app snapshots`, or a time such as '2027-01-04 14:00'"
+        let now = Timestamp::now().to_zoned(TimeZone::system());
+        parse_time(text, &now).map(Self::Until).ok_or_else(|| {
+            "expected an id from `palisade app snapshots`, an age such as '5m', or a time such as '23:02' or '2027-01-04 14:00'"
                 .to_owned()
         })
     }
@@ -56,17 +61,35 @@ impl Selector {
 }
 
 /// A time without a fraction includes its whole second, because printed times are rounded down.
-fn parse_time(text: &str, zone: TimeZone) -> Option<Timestamp> {
+fn parse_time(text: &str, now: &Zoned) -> Option<Timestamp> {
+    if let Ok(age_ms) = palisade_units::duration::parse(text) {
+        return now.timestamp().checked_sub(Duration::from_millis(age_ms)).ok();
+    }
     let time = match text.parse::<Timestamp>() {
         Ok(time) => time,
         // A civil time would ignore a zone's name in brackets.
-        Err(_) if text.contains('[') => text.parse::<jiff::Zoned>().ok()?.timestamp(),
-        Err(_) => text.parse::<DateTime>().ok()?.to_zoned(zone).ok()?.timestamp(),
+        Err(_) if text.contains('[') => text.parse::<Zoned>().ok()?.timestamp(),
+        Err(_) => match text.parse::<DateTime>() {
+            Ok(local) => local.to_zoned(now.time_zone().clone()).ok()?.timestamp(),
+            Err(_) => last_time_of_day(text, now)?,
+        },
     };
     if text.contains(['.', ',']) {
         return Some(time);
     }
     Timestamp::from_millisecond(time.as_millisecond() + 999).ok()
+}
+
+/// When the clock last showed a time such as `23:02`. Just after midnight, that was yesterday.
+fn last_time_of_day(text: &str, now: &Zoned) -> Option<Timestamp> {
+    // The parser would also take a bare number for an hour, and would ignore an offset.
+    let is_plain =
+        text.contains(':') && text.bytes().all(|byte| byte.is_ascii_digit() || byte == b':');
+    let padded = if text.find(':') == Some(1) { format!("0{text}") } else { text.to_owned() };
+    let time = padded.parse::<Time>().ok().filter(|_| is_plain)?;
+
+    let day = if time <= now.time() { now.date() } else { now.date().yesterday().ok()? };
+    Some(day.to_datetime(time).to_zoned(now.time_zone().clone()).ok()?.timestamp())
 }
 
 fn newest_until(all: &[AppSnapshot], time: Timestamp) -> Option<&AppSnapshot> {
@@ -113,7 +136,8 @@ mod tests {
     }
 
     fn chosen(text: &str) -> Option<String> {
-        newest_until(&snapshots(), parse_time(text, berlin()).unwrap())
+        let now = "2027-10-31T13:04:00Z".parse::<Timestamp>().unwrap().to_zoned(berlin());
+        newest_until(&snapshots(), parse_time(text, &now).unwrap())
             .map(|snapshot| snapshot.id.clone())
     }
 
@@ -134,8 +158,17 @@ mod tests {
     }
 
     #[test]
+    fn an_age_and_a_time_of_day_count_back_from_now() {
+        assert_eq!(chosen("3m").unwrap(), "13:00:00.900");
+        assert_eq!(chosen("5m").unwrap(), "01:30:00.700");
+        assert_eq!(chosen("14:00").unwrap(), "13:00:00.900");
+        assert_eq!(chosen("9:00").unwrap(), "01:30:00.700");
+        assert_eq!(chosen("23:02"), None, "that was yesterday");
+    }
+
+    #[test]
     fn other_text_is_refused() {
-        for text in ["", "3", "yesterday", "14:00", "2027-13-01 10:00"] {
+        for text in ["", "3", "yesterday", "14", "25:00", "14:00+02:00", "2027-13-01 10:00"] {
             assert!(text.parse::<Selector>().is_err(), "{text}");
         }
     }

@@ -7,7 +7,9 @@ mod request;
 mod volumes;
 
 use palisade_contract::{
-    Code, Context, Error, MethodContext, Result, input::decode, upgrade::require_upgraded,
+    Code, Context, Error, MethodContext, Result,
+    input::decode,
+    upgrade::{require_release, require_upgraded},
 };
 use palisade_state::{Tx, View, planted};
 use palisade_volumes::snapshots::{restore_uploads, try_restore_uploads};
@@ -37,6 +39,7 @@ use crate::{
     resolve::Resolved,
     responses::{Change, Changed},
     snapshots::take,
+    steps::images,
     summary,
     take_over::steps::preparations,
 };
@@ -179,11 +182,21 @@ fn data_phase(
     cx: &Context,
     view: &View,
     request: &Request,
-    resolved: &Resolved,
+    (resolved, plan): (&Resolved, &DeployPlan),
     takes_snapshot: bool,
 ) -> Result<DataPhase> {
-    if request.restore.is_some() {
-        return Ok(DataPhase::Restore(restore_uploads(cx, view, &resolved.specs())?));
+    if let Some(restore) = &request.restore {
+        // A service that stays as it is has its image already.
+        let is_new = |service: &str| {
+            let mut changes = plan.changes().filter(|member| member.service == service);
+            changes.any(|member| member.change != Change::Unchanged)
+        };
+        let proves = restore.backups.is_none()
+            && !planted::named("restore-skips-pull")
+            && require_release(view, 7, "proof of images").is_ok();
+        let images = images::steps(resolved, images::PROVE, |service| proves && is_new(service));
+        let uploads = restore_uploads(cx, view, &resolved.specs())?;
+        return Ok(DataPhase::AfterUploads(uploads, Box::new(DataPhase::Restore(images))));
     }
     if request.take_over.is_some() {
         return Ok(DataPhase::TakeOver(preparations(resolved)));
@@ -239,7 +252,7 @@ fn submit(cx: &MethodContext, tx: &mut Tx, compared: Compared) -> Result<Changed
     let (approvals, approval) =
         deploy::approval(&cx.context, tx, &row, request.cause, &changed.members, &lost)?;
     let takes_snapshot = take::precedes_deploy(tx.view(), &row, &plan, !pulls.is_empty())?;
-    let data = data_phase(&cx.context, tx.view(), &request, &resolved, takes_snapshot)?;
+    let data = data_phase(&cx.context, tx.view(), &request, (&resolved, &plan), takes_snapshot)?;
     let steps = Steps::new(approval).deploy(document, &before.document, &plan, pulls, data);
     reserve_names(&mut row, resolved.members());
     changed.warnings.extend(crate::access::record_deploy(cx, tx, &mut row, &resolved)?);

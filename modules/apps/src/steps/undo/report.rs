@@ -12,7 +12,7 @@ use crate::{
     admit::own_workload,
     journal::Fate,
     records::{Kind, Member},
-    snapshots::{Snapshot, plan::taken_on_leaving},
+    snapshots::{Snapshot, chooser::taken_on_leaving},
 };
 
 const SUMMARY_CHARS_MAX: usize = 600;

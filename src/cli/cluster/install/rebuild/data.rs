@@ -30,6 +30,9 @@ pub(super) struct Status {
     pub as_of: String,
     lost_volumes: Vec<Group>,
     lost_uploads: Vec<Upload>,
+    /// A replica before 0.7.0 does not send it.
+    #[serde(default)]
+    pub empty_volumes: Vec<String>,
 }
 
 /// Volumes that must share a node.
@@ -60,18 +63,32 @@ pub(super) struct Lacks {
     pub problems: Vec<String>,
     /// The apps whose data was never meant to come back.
     pub left_out: Vec<DisposableApp>,
+    /// The digests of the built images and sent files that no store had.
+    pub lost_uploads: Vec<String>,
 }
 
 pub(super) async fn restore(client: &Client) -> Outcome<Lacks> {
     let status: Status = get(client, "rebuild").await?;
     let mut disposable = DisposableApp::all(client).await?;
     let problems = restore_uploads(client, &status.lost_uploads).await;
-    let mut lacks = Lacks { problems, left_out: Vec::new() };
+    let still_lost = get::<Status>(client, "rebuild").await?.lost_uploads;
+    let lost_uploads = still_lost.into_iter().map(|upload| upload.digest).collect();
+    let mut lacks = Lacks { problems, left_out: Vec::new(), lost_uploads };
 
-    let restores = status
+    // The cluster chooses each backup so that it fits those of the app's other volumes, so it must know them all first.
+    let listings = status
         .lost_volumes
         .iter()
-        .map(|group| async move { (group, Box::pin(group.restore(client)).await) });
+        .map(|group| async move { (group, Box::pin(group.without_backup(client)).await) });
+    let listed: Vec<_> = futures::stream::iter(listings).buffered(PARALLEL).collect().await;
+
+    let restores = listed.into_iter().map(|(group, lacking)| async move {
+        let ending = match lacking {
+            Ok(names) if names.is_empty() => Box::pin(group.restore(client)).await,
+            other => other.map(Ending::NoBackupOf),
+        };
+        (group, ending)
+    });
     let ended: Vec<_> = futures::stream::iter(restores).buffer_unordered(PARALLEL).collect().await;
 
     for (group, result) in ended {
@@ -122,17 +139,18 @@ impl Group {
         Vec::from_iter(self.names.iter().map(|name| scoped(&self.tenant, name))).join(", ")
     }
 
-    async fn restore(&self, client: &Client) -> Outcome<Ending> {
+    /// Has the cluster read the store. Returns the names of the volumes that have no backup there.
+    async fn without_backup(&self, client: &Client) -> Outcome<Vec<String>> {
         let mut lacking = Vec::new();
         for name in self.names.iter().filter(|_| self.job.is_none()) {
             if !self.has_backup(client, name).await? {
                 lacking.push(name.clone());
             }
         }
-        if !lacking.is_empty() {
-            return Ok(Ending::NoBackupOf(lacking));
-        }
+        Ok(lacking)
+    }
 
+    async fn restore(&self, client: &Client) -> Outcome<Ending> {
         output::say(format!("restoring {}", self.title()));
         if let Some(job) = &self.job {
             follow(client, job).await?;

@@ -113,6 +113,12 @@ async fn recover(client: &Client, limit: Duration) -> Outcome<Recovery> {
     client.call(Call::post(format!("{BASE}/rebuild/finish"))).await?;
     let workloads = serving::wait(client, limit, &lacks).await?;
 
+    for volume in get::<data::Status>(client, "rebuild").await?.empty_volumes {
+        output::say(format!(
+            "warning: volume {volume} began empty, because no backup of it was restored"
+        ));
+    }
+
     let left_out = lacks.left_out.iter().map(DisposableApp::explanation);
     Ok(Recovery {
         not_started: left_out.chain(workloads.not_started).collect(),

@@ -117,7 +117,18 @@ pub(super) struct Spec {
 #[derive(Default, Deserialize)]
 #[serde(default)]
 pub(super) struct Task {
+    image: Option<String>,
     pub mounts: Vec<Mount>,
+}
+
+impl Task {
+    /// Whether it cannot start without an upload. The files that only fill a new volume are not needed.
+    pub fn needs(&self, digest: &str) -> bool {
+        let is_mounted =
+            |mount: &Mount| mount.volume.is_none() && mount.seed.as_deref() == Some(digest);
+        self.image.as_ref().is_some_and(|image| image.ends_with(digest))
+            || self.mounts.iter().any(is_mounted)
+    }
 }
 
 #[derive(Default, Deserialize)]
@@ -125,6 +136,8 @@ pub(super) struct Task {
 pub(super) struct Mount {
     pub host_path: Option<String>,
     pub read_only: bool,
+    volume: Option<String>,
+    seed: Option<String>,
 }
 
 #[derive(Default, Deserialize)]

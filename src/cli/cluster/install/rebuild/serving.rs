@@ -23,6 +23,8 @@ pub(super) struct Workloads {
     pub problems: Vec<String>,
     /// Those that a rehearsal cannot confine.
     pub not_started: Vec<String>,
+    /// The problems that no wait can end.
+    hopeless: Vec<String>,
     /// One of the problems may pass by itself.
     is_moving: bool,
 }
@@ -33,7 +35,7 @@ pub(super) async fn wait(client: &Client, limit: Duration, lacks: &Lacks) -> Out
     let mut fewest = usize::MAX;
     let (mut advanced_at, mut moved_at) = (edge::now(), edge::now());
     loop {
-        let workloads = Workloads::read(client, lacks).await?;
+        let mut workloads = Workloads::read(client, lacks).await?;
         if workloads.problems.len() < fewest {
             fewest = workloads.problems.len();
             advanced_at = edge::now();
@@ -45,7 +47,10 @@ pub(super) async fn wait(client: &Client, limit: Duration, lacks: &Lacks) -> Out
         let has_time = advanced_at.elapsed() < limit && moved_at.elapsed() < STUCK_LIMIT;
         match workloads.problems.first() {
             Some(problem) if has_time => progress.update(&format!("waiting for {problem}")),
-            _ => return Ok(workloads),
+            _ => {
+                workloads.problems.append(&mut workloads.hopeless);
+                return Ok(workloads);
+            }
         }
         edge::sleep(POLL).await;
     }
@@ -64,6 +69,15 @@ impl Workloads {
             }
 
             let name = scoped(tenant, name);
+            if workload.status.healthy < workload.status.desired
+                && lacks.lost_uploads.iter().any(|digest| workload.spec.task.needs(digest))
+            {
+                found.hopeless.push(format!(
+                    "{name}: its built image or sent files are in no backup; run `palisade up` in its project"
+                ));
+                continue;
+            }
+
             let own = instances.iter().filter(|instance| instance.workload_id == workload.id);
             // It may wait for a volume that does not come back. If it waits for another workload, that one counts.
             let is_held = lacks_data && own.clone().next().is_none();

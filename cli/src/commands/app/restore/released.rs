@@ -1,11 +1,13 @@
-//! Warns if the newest backups of an app's volumes are from different moments, or from another deploy.
+//! What the client does itself for a replica before 0.7.0, which has no plan for a restore: it restores node by node, and
+//! warns if the newest backups are from different moments, or from another deploy.
 
 use std::collections::BTreeMap;
 
 use palisade_client::Call;
 use serde::Deserialize;
+use serde_json::json;
 
-use super::{Origin, Stores};
+use super::{Restore, Stores};
 use crate::{
     commands::{
         app::{
@@ -17,6 +19,27 @@ use crate::{
     },
     output::{self, Exit, Outcome},
 };
+
+/// What the volumes of one job have in common. Those that are mounted together are on one node.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Origin {
+    pub node: String,
+    pub store: String,
+}
+
+/// The calls that restore each node's volumes separately.
+pub(super) fn calls(
+    flags: &Restore,
+    stores: &Stores<'_>,
+    batches: &BTreeMap<Origin, Vec<String>>,
+) -> Vec<Call> {
+    let call = |(origin, names): (&Origin, &Vec<String>)| {
+        let (first, others) = names.split_first()?;
+        let input = json!({ "with": others, "store": origin.store, "node": flags.node, "only": flags.only, "switch": true });
+        Some(stores.whose.say(Call::post(path(first, "restore")).json(input)))
+    };
+    batches.iter().filter_map(call).collect()
+}
 
 #[derive(Default, Deserialize)]
 #[serde(default)]
@@ -113,8 +136,6 @@ fn outliers(snapshot: &AppSnapshot, restored: &BTreeMap<&str, String>) -> Option
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
-
     use super::*;
 
     #[test]

@@ -1,0 +1,259 @@
+//! Chooses the past that an app goes back to: a deploy, a snapshot, or its newest backups.
+//!
+//! Commands, the console and REST all get their answer here. The volumes module has the rules for single backups, because
+//! those also hold for volumes outside apps.
+//!
+//! # Invariants
+//! - `UNDO-8` Repeating a rollback with data brings back nothing that the first one has replaced.
+
+use palisade_contract::{Code, Context, Error, Result, abridged};
+use palisade_state::{Tx, View, planted};
+use palisade_volumes::snapshots::{BackupChoice, BackupPlan, NewestBackups, PlannedBackup};
+use schemars::JsonSchema;
+use serde::Serialize;
+
+use super::{Occasion, Snapshot};
+use crate::records::{AppRow, Cause, DeployRow, State};
+
+/// How many snapshots an error lists.
+const LISTED_MAX: usize = 5;
+
+/// The snapshot with an id.
+pub fn find(view: &View, app: &AppRow, id: &str) -> Result<Snapshot> {
+    match Snapshot::usable(view, app)?.into_iter().find(|snapshot| snapshot.id == id) {
+        Some(snapshot) => Ok(snapshot),
+        None => Err(lacking(view, app, &abridged(id))?),
+    }
+}
+
+/// The error for a snapshot that an app does not have. It lists the newest of the others.
+fn lacking(view: &View, app: &AppRow, which: &str) -> Result<Error> {
+    let all = Snapshot::usable(view, app)?;
+    let listed = all
+        .iter()
+        .take(LISTED_MAX)
+        .map(|other| format!("{} ({}, deploy {})", other.id, other.time(), other.deploy));
+    let (listed, argument) = (Vec::from_iter(listed).join(", "), app.argument());
+    let hint = if listed.is_empty() {
+        format!(
+            "it has none; `palisade app restore {argument}` brings back the data of its newest backup, if it has one"
+        )
+    } else {
+        format!("`palisade app restore {argument} --to ID` returns to another: {listed}")
+    };
+    Ok(Error::new(Code::NotFound, format!("app {} has no snapshot {which}", app.name)).hint(hint))
+}
+
+/// Whether a deploy may have changed the app's data, or what runs with it.
+fn has_had_effect(cx: &Context, view: &View, deploy: &DeployRow) -> Result<bool> {
+    Ok(deploy.has_restored()
+        || !deploy.steps.is_empty()
+        || deploy.journal.as_ref().is_some_and(|journal| !journal.workloads.is_empty())
+        || (deploy.cause != Cause::Down && deploy.progress(cx, view)?.state == State::Done))
+}
+
+/// The snapshot from when an app left a deploy. A later one could have what a failed migration has left behind.
+pub fn taken_on_leaving(
+    cx: &Context,
+    view: &View,
+    app: &AppRow,
+    version: u64,
+) -> Result<Option<Snapshot>> {
+    let deploys = app.deploys(view)?;
+    let mut snapshots = Snapshot::usable(view, app)?.into_iter();
+    for number in version + 1..=app.version {
+        // One that has left the history may have had an effect too.
+        let deploy = deploys.iter().find(|deploy| deploy.version == number);
+        if deploy.map_or(Ok(true), |deploy| has_had_effect(cx, view, deploy))? {
+            return Ok(snapshots.find(|snapshot| snapshot.before == Some(number)));
+        }
+    }
+    Ok(None)
+}
+
+/// The newest snapshot.
+pub fn newest(view: &View, app: &AppRow) -> Result<Snapshot> {
+    Snapshot::usable(view, app)?.into_iter().next().ok_or_else(|| {
+        Error::new(Code::NotFound, format!("app {} has no snapshot", app.name))
+            .hint(format!("`palisade app snapshot {}` takes one", app.argument()))
+    })
+}
+
+/// The newest deploy that was more than a restore of backups. It is the one that a rollback leaves.
+pub fn last_of_code(view: &View, app: &AppRow) -> Result<DeployRow> {
+    match app.deploys(view)?.into_iter().rfind(|deploy| !deploy.restores_backups()) {
+        Some(deploy) => Ok(deploy),
+        None => app.latest(view),
+    }
+}
+
+/// The deploy that a rollback returns to: the one with this number, or else the last good one before `newest`.
+pub fn deploy(
+    cx: &Context,
+    view: &View,
+    app: &AppRow,
+    version: Option<u64>,
+    newest: &DeployRow,
+) -> Result<DeployRow> {
+    for deploy in app.deploys(view)?.into_iter().rev() {
+        let is_wanted = match version {
+            Some(version) => deploy.version == version,
+            None => {
+                deploy.version < newest.version
+                    && deploy.progress(cx, view)?.state == State::Done
+                    && app.document(view, deploy.version)?.is_some_and(|old| !old.is_empty())
+            }
+        };
+        if is_wanted && deploy.cause != Cause::Down {
+            return Ok(deploy);
+        }
+    }
+    Err(no_target(&app.name, version))
+}
+
+pub fn no_target(app: &str, version: Option<u64>) -> Error {
+    let error = match version {
+        Some(version) => {
+            Error::new(Code::NotFound, format!("app {app} has no version {version} to return to"))
+        }
+        None => {
+            Error::new(Code::InvalidState, format!("no earlier deploy of app {app} has succeeded"))
+        }
+    };
+    error.hint(format!("`palisade app show {app}` lists the deploys that are kept"))
+}
+
+/// What a rollback with data does.
+pub enum WithData {
+    /// It returns to this snapshot.
+    Return(Box<Snapshot>),
+    /// Nothing, because the app has just returned to a snapshot. The text says so, and how to go forward.
+    There(String),
+}
+
+/// The snapshot from when an app left the deploy with this number, or else its previous deploy.
+pub fn with_data(
+    cx: &Context,
+    view: &View,
+    app: &AppRow,
+    version: Option<u64>,
+) -> Result<WithData> {
+    let newest = last_to_undo(cx, view, app)?;
+    if let Some(restore) = newest.restore.as_ref().filter(|_| newest.cause != Cause::Up)
+        && version.is_none()
+        && !planted::named("rollback-repeats")
+    {
+        // `UNDO-8`: the deploy before a restore is the one that the user has just fled from.
+        return Ok(match newest.progress(cx, view)?.state {
+            State::Done => WithData::There(is_there(view, app, &newest, &restore.snapshot)?),
+            _ => WithData::Return(Box::new(find(view, app, &restore.snapshot)?)),
+        });
+    }
+
+    let previous = deploy(cx, view, app, version, &newest)?;
+    let left = match newest.cause {
+        // After a rollback without data, the data follows that.
+        Cause::Rollback(to) if version.is_none() && !newest.has_restored() => to,
+        _ => previous.version,
+    };
+    match taken_on_leaving(cx, view, app, left)? {
+        Some(snapshot) => Ok(WithData::Return(Box::new(snapshot))),
+        None => Err(lacking(view, app, &format!("from when it left deploy {left}"))?),
+    }
+}
+
+/// As [`last_of_code`], but without restores that ended before their switch. Those have changed nothing.
+fn last_to_undo(cx: &Context, view: &View, app: &AppRow) -> Result<DeployRow> {
+    for deploy in app.deploys(view)?.into_iter().rev() {
+        let is_void = deploy.restore.is_some()
+            && !deploy.has_restored()
+            && deploy.progress(cx, view)?.state != State::Running;
+        if !is_void && !deploy.restores_backups() {
+            return Ok(deploy);
+        }
+    }
+    app.latest(view)
+}
+
+fn is_there(view: &View, app: &AppRow, restore: &DeployRow, snapshot: &str) -> Result<String> {
+    let was_replaced = |other: &Snapshot| {
+        other.occasion == Occasion::Restore && other.before == Some(restore.version)
+    };
+    let forward = Snapshot::usable(view, app)?.into_iter().find(was_replaced).map(|replaced| {
+        format!("; `{}` goes forward to what that replaced", replaced.restore_command(app))
+    });
+    Ok(format!(
+        "nothing changes, because deploy {} has already returned the app to snapshot {snapshot}{}; \
+         `palisade app snapshots {}` lists earlier moments",
+        restore.version,
+        forward.unwrap_or_default(),
+        app.argument()
+    ))
+}
+
+/// What a restore of an app's newest backups brings back. The app keeps its present deploy.
+#[derive(Serialize, JsonSchema)]
+#[schemars(rename = "AppRestorePlan")]
+pub struct RestorePlan {
+    /// The id of the snapshot that the backups are part of. Absent if there is no record of one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub snapshot: Option<String>,
+    #[serde(flatten)]
+    pub backups: BackupPlan,
+}
+
+/// The backups that a restore takes if the user names no snapshot.
+pub fn backups(
+    cx: &Context,
+    view: &View,
+    app: &AppRow,
+    choice: BackupChoice,
+) -> Result<(NewestBackups, RestorePlan)> {
+    let (chosen, mut plan) =
+        NewestBackups::choose(cx, view, &app.tenant, choice, |name| app.owns(name))?;
+
+    let has_chosen_backup = |snapshot: &Snapshot| {
+        snapshot.parts.iter().any(|part| {
+            let is_part = |one: &PlannedBackup| {
+                one.name == part.name && Some(one.backup.as_str()) == part.backup_id()
+            };
+            plan.volumes.iter().any(is_part)
+        })
+    };
+    let snapshot = Snapshot::usable(view, app)?.into_iter().find(has_chosen_backup);
+    if let Some(snapshot) = &snapshot {
+        let present = Snapshot::of_app(cx, &mut Tx::new(view.clone()), app, None)?;
+        let kept = last_of_code(view, app)?.version.min(present.deploy);
+        plan.warnings.extend(misfit(app, snapshot, &present, kept));
+    }
+    Ok((chosen, RestorePlan { snapshot: snapshot.map(|snapshot| snapshot.id), backups: plan }))
+}
+
+/// Warns that a snapshot's data goes to a later deploy. A newer image may expect another schema, and a newer password does
+/// not open the old data.
+fn misfit(app: &AppRow, snapshot: &Snapshot, present: &Snapshot, kept: u64) -> Option<String> {
+    let image = |of: &Snapshot, service: &String| {
+        (of.document.image_of(service).map(str::to_owned), of.digests.get(service).cloned())
+    };
+    let services = present.document.services();
+    let changed =
+        services.iter().filter(|service| image(snapshot, service) != image(present, service));
+    let images = Vec::from_iter(changed.map(String::as_str));
+    let variables = snapshot.record.differences(&present.record);
+
+    let mut differences = String::new();
+    for (kind, names) in [("the images of", images), ("the variables", variables)] {
+        if !names.is_empty() {
+            differences += &format!("; {kind} {} have changed since", names.join(", "));
+        }
+    }
+    (snapshot.deploy < kept || !differences.is_empty()).then(|| {
+        format!(
+            "snapshot {} has the data of deploy {}, which deploy {kept} may be unable to use{differences}; `{}` takes the \
+             deploy back too",
+            snapshot.id,
+            snapshot.deploy,
+            snapshot.restore_command(app)
+        )
+    })
+}

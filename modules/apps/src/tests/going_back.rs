@@ -1,0 +1,199 @@
+//! Which past an app goes back to, and what is proved before it stops.
+
+use palisade_instances::volumes::VOLUMES;
+use palisade_state::Tx;
+use serde_json::{Value, json};
+
+use super::world::{World, lines, spec};
+
+const DB: &str = "shop-db-1.data";
+const WEB: &str = "shop-web-1.data";
+
+/// A database on node `a`, and a web service with uploads on node `b`.
+fn shop(release: &str) -> Value {
+    let on = |node, image| {
+        json!({
+            "task": {"image": image, "mounts": [{"volume": "data", "path": "/data"}]},
+            "placement": {"includes": [node]}, "backup": {"consistency": "pause", "schedule": "@yearly"},
+        })
+    };
+    let web = spec("web", release, &on("b", format!("web:{release}")));
+    json!({"app": "shop", "workloads": [web, spec("db", "db", &on("a", "db:1".to_owned()))]})
+}
+
+/// The shop after one whole backup.
+fn world() -> World {
+    let world = World::with_volumes();
+    let store = json!({"store": "default", "url": "/nowhere", "password": "a-long-password"});
+    world.run("volumeStores.set", store);
+    world.up(shop("v1"));
+    world.pass(8);
+    back_up(&world);
+    assert_eq!(world.state(), "running");
+    world.effects();
+    world
+}
+
+fn back_up(world: &World) {
+    world.run("apps.snapshot", json!({"app": "shop", "backup": true}));
+    world.pass(8);
+}
+
+fn newest(world: &World, volume: &str) -> String {
+    let known = world.call("volumes.backups", json!({"volume": volume}));
+    known["backups"][0]["id"].as_str().unwrap().to_owned()
+}
+
+/// The backups that a call gives to the database and to the web service.
+fn restored(world: &World, method: &str, input: Value) -> Vec<String> {
+    world.effects();
+    world.run(method, input);
+    world.pass(8);
+    let effects = world.effects();
+    let backup =
+        |volume| effects.iter().find_map(|line| line.strip_prefix(&format!("{volume} gets ")));
+    [DB, WEB].map(|volume| backup(volume).unwrap_or_default().to_owned()).into()
+}
+
+fn plain_restore() -> Value {
+    json!({"app": "shop", "backups": {}})
+}
+
+fn with_data() -> Value {
+    json!({"app": "shop", "withData": true})
+}
+
+fn warnings(world: &World) -> String {
+    world.call("apps.restorePlan", json!({"app": "shop"}))["warnings"].to_string()
+}
+
+fn volume_ids(world: &World) -> Vec<String> {
+    lines(&world.call("volumes.list", json!({})), &["/name", "/id"])
+}
+
+#[test]
+fn a_backup_that_was_cut_off_is_not_mixed_with_an_earlier_one() {
+    let together = json!({"volume": DB, "with": [WEB], "switch": true, "together": true});
+    for (method, input) in [("apps.rollback", plain_restore()), ("volumes.restore", together)] {
+        let world = world();
+        let whole = [DB, WEB].map(|volume| newest(&world, volume));
+        assert_eq!(warnings(&world), "[]");
+
+        world.failing_work.set("snapshot on b");
+        back_up(&world);
+        let half = newest(&world, DB);
+        assert_ne!(half, whole[0]);
+
+        assert!(warnings(&world).contains(&format!("--backup {half}")), "{}", warnings(&world));
+        assert_eq!(restored(&world, method, input), whole, "UNDO-6: {method}");
+        assert_eq!(world.state(), "running");
+    }
+}
+
+#[test]
+fn a_volume_that_a_user_has_backed_up_or_restores_by_itself_gets_its_newest_backup() {
+    let world = world();
+    world.run("volumes.backup", json!({"volume": DB}));
+    world.pass(8);
+    let by_hand = [DB, WEB].map(|volume| newest(&world, volume));
+    assert!(warnings(&world).contains("different moments"), "{}", warnings(&world));
+    assert_eq!(restored(&world, "apps.rollback", plain_restore()), by_hand);
+
+    world.failing_work.set("snapshot on b");
+    back_up(&world);
+    let half = newest(&world, DB);
+    assert_eq!(restored(&world, "volumes.restore", json!({"volume": DB, "switch": true}))[0], half);
+}
+
+#[test]
+fn the_plan_names_what_has_changed_since_the_backup() {
+    let world = world();
+    let mut next = shop("v2");
+    next["workloads"][1]["backup"] = json!({"enabled": false});
+    world.up(next);
+    world.pass(8);
+
+    let warnings = warnings(&world);
+    assert!(warnings.contains("the images of web have changed"), "{warnings}");
+    assert!(warnings.contains(&format!("{DB} is no longer backed up")), "{warnings}");
+}
+
+/// Release 0.6.0 has left such volumes whenever the node of an image's `VOLUME` was removed.
+#[test]
+fn a_volume_that_began_empty_gets_no_backup_of_its_own_until_someone_chooses() {
+    let world = world();
+    let name = "shop-db-1.VOLUME-queue";
+    let mut tx = Tx::new(world.bench.view());
+    let mut rows = VOLUMES.all(tx.view()).unwrap().into_iter().map(|(_, row)| row.value);
+    let mut volume = rows.find(|row| row.name == DB).unwrap();
+    (volume.id, volume.name) = (format!("vol_{:026}", 1), name.to_owned());
+    (volume.upkeep.lineage, volume.upkeep.has_predecessor) = ("after".to_owned(), true);
+    tx.put(&VOLUMES, &volume.id, &volume).unwrap();
+    assert!(world.bench.store.apply(tx.build().unwrap().into()).unwrap().is_applied());
+
+    let backup = |id, at_ms, lineage| json!({"id": id, "atMs": at_ms, "lineage": lineage});
+    let backups = vec![backup("bbbbbbbb", 2, "after"), backup("aaaaaaaa", 1, "before")];
+    world.stored.borrow_mut().insert(name.to_owned(), backups);
+    world.run("volumes.findBackups", json!({"volume": name}));
+
+    let alone = json!({"volume": name, "switch": true});
+    for (method, input) in [("apps.rollback", plain_restore()), ("volumes.restore", alone)] {
+        let refusal = world.refusal(method, input);
+        assert!(refusal.contains("aaaaaaaa") && refusal.contains("bbbbbbbb"), "UNDO-7: {refusal}");
+    }
+    world.call("volumes.restore", json!({"volume": name, "switch": true, "backup": "aaaaaaaa"}));
+}
+
+#[test]
+fn a_second_rollback_with_data_changes_nothing_and_names_the_way_forward() {
+    let world = world();
+    world.up(shop("v2"));
+    world.run("apps.rollback", with_data());
+    world.pass(8);
+    let before = volume_ids(&world);
+
+    let second = world.run("apps.rollback", with_data());
+    world.pass(8);
+    assert_eq!(volume_ids(&world), before, "UNDO-8");
+    assert_eq!(second["change"], "unchanged");
+    let replaced = &world.call("apps.snapshots", json!({"app": "shop"}))["snapshots"][0];
+    let forward = format!("--to {}", replaced["id"].as_str().unwrap());
+    assert!(second["warnings"].to_string().contains(&forward), "{second}");
+}
+
+#[test]
+fn a_missing_image_fails_a_restore_before_it_stops_anything_and_a_repeat_succeeds() {
+    let world = world();
+    world.up(shop("v2"));
+    let before = volume_ids(&world);
+    world.effects();
+
+    world.failing_work.set("pull");
+    let snapshot = world.run("apps.rollback", with_data())["snapshot"]["id"].clone();
+    world.pass(8);
+    assert!(world.state().contains("nothing was stopped"), "{}", world.state());
+    assert_eq!(world.effects(), [""; 0]);
+    assert_eq!(volume_ids(&world), before);
+
+    world.failing_work.set("");
+    assert_eq!(world.run("apps.rollback", with_data())["snapshot"]["id"], snapshot);
+    world.pass(8);
+    assert_eq!(world.state(), "running");
+}
+
+#[test]
+fn a_stopped_app_gets_its_data_back_without_its_image() {
+    let world = world();
+    world.up(shop("v2"));
+    for workload in ["shop-web", "shop-db"] {
+        world.run("workloads.stop", json!({"workload": workload}));
+    }
+
+    world.failing_work.set("pull");
+    world.run("apps.rollback", with_data());
+    world.pass(8);
+    assert_eq!(
+        world.call("apps.snapshots", json!({"app": "shop"}))["snapshots"][0]["cause"],
+        "restore"
+    );
+}

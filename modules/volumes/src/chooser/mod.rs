@@ -1,0 +1,234 @@
+//! Chooses the backup that a volume gets when nobody names one. The apps module chooses among snapshots.
+//!
+//! # Invariants
+//! - `UNDO-6` Unless the user names a backup, the part of an app's backup that was cut off half way is not restored
+//!   beside the parts of an earlier one.
+//! - `UNDO-7` Unless the user names a backup, a volume that began empty without anyone's choice gets none of its own.
+
+mod whole;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use palisade_contract::{Code, Context, Error, Result};
+use palisade_instances::volumes;
+use palisade_plan::volumes::Backup;
+use palisade_state::{View, planted};
+use palisade_workloads::volume_users::policy;
+use schemars::JsonSchema;
+use serde::Serialize;
+
+use self::whole::{Known, Moment};
+use crate::{
+    claims::tenant_flag,
+    history::{self, History},
+    origin::{describe, time},
+    snapshots::AppSnapshots,
+};
+
+/// What a restore of an app's newest backups brings back.
+#[derive(Clone, Debug, Default, Serialize, JsonSchema)]
+#[non_exhaustive]
+pub struct BackupPlan {
+    /// The backup that each volume gets.
+    pub volumes: Vec<PlannedBackup>,
+    /// Why the result may not be what the user expects.
+    pub warnings: Vec<String>,
+}
+
+/// The backup that a volume gets.
+#[derive(Clone, Debug, Serialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+#[non_exhaustive]
+pub struct PlannedBackup {
+    /// The volume's name.
+    pub name: String,
+    /// The store's name.
+    pub store: String,
+    /// The backup's id.
+    pub backup: String,
+    /// When the backup was made.
+    pub created_at: String,
+}
+
+/// The chooser's answer for one volume.
+pub(crate) struct Chosen {
+    name: String,
+    store: String,
+    backup: Backup,
+    /// The newer backup that an agent would take by itself, and that is part of no whole snapshot.
+    skipped: Option<Backup>,
+    /// The moment of the snapshot that the backup is part of.
+    snapshot_ms: Option<u64>,
+    is_outdated: bool,
+}
+
+/// The backup of a volume that fits those of its app's other volumes. `None` if the store is not known to have any.
+pub(crate) fn choose(
+    cx: &Context,
+    view: &View,
+    (tenant, name): (&str, &str),
+    store: &str,
+) -> Result<Option<Chosen>> {
+    let history = history::of(view, (tenant, name))?.unwrap_or_default();
+    let own = Known::new(&history, store);
+    let Some(newest) = own.newest().cloned() else { return Ok(None) };
+
+    let moments = moments(cx, view, (tenant, name), &history)?;
+    let mut known = BTreeMap::from([(name.to_owned(), own)]);
+    for other in moments.iter().flat_map(Moment::volumes) {
+        if !known.contains_key(other) {
+            let theirs = history::of(view, (tenant, other))?.unwrap_or_default();
+            known.insert(other.clone(), Known::new(&theirs, &theirs.store));
+        }
+    }
+
+    // An outdated list lacks the newest backups, so naming one of its own would skip those without a word.
+    let is_outdated = history.is_outdated(view);
+    let may_go_back = !is_outdated && !planted::named("chooser-mixes-backups");
+    let earlier = whole::instead_of_newest(name, &moments, &known).filter(|_| may_go_back);
+    let (backup, skipped) = match earlier {
+        Some(earlier) => (earlier.clone(), Some(newest)),
+        None => (newest, None),
+    };
+
+    let snapshot = moments.iter().find(|moment| moment.has(name, &backup));
+    Ok(Some(Chosen {
+        name: name.to_owned(),
+        store: store.to_owned(),
+        snapshot_ms: snapshot.map(|moment| moment.at_ms),
+        backup,
+        skipped,
+        is_outdated,
+    }))
+}
+
+/// The snapshots that have a volume: those in the cluster's records, and the one whose manifest was read from the store.
+fn moments(
+    cx: &Context,
+    view: &View,
+    (tenant, name): (&str, &str),
+    history: &History,
+) -> Result<Vec<Moment>> {
+    let mut all = match cx.optional_service::<dyn AppSnapshots>() {
+        Some(apps) => apps.moments(view, tenant, name)?,
+        None => Vec::new(),
+    };
+    all.push(history.manifest.clone());
+    all.retain(|parts| parts.iter().any(|part| part.name == name && part.store().is_some()));
+    Ok(all.iter().map(|parts| Moment::of(parts)).collect())
+}
+
+/// By the name of its volume, each backup that a job must ask for by its id. An agent finds the others by itself, and so
+/// also notices if the store has newer ones.
+pub(crate) fn exceptions(chosen: &[Chosen]) -> BTreeMap<String, String> {
+    let earlier = chosen.iter().filter(|one| one.skipped.is_some());
+    earlier.map(|one| (one.name.clone(), one.backup.id.clone())).collect()
+}
+
+/// Says that a newer backup is not restored, and how to get it.
+pub(crate) fn skip_warning((tenant, name): (&str, &str), skipped: &Backup) -> String {
+    format!(
+        "volume {name} also has the newer backup {}, but its app's backup of that time is not whole; \
+         `palisade volume restore {name} --backup {} --switch{}` brings it back beside the older data",
+        describe(skipped),
+        skipped.id,
+        tenant_flag(tenant)
+    )
+}
+
+/// `UNDO-7`: `all` has the volume's backups, and `newest` is the one that it would get.
+pub(crate) fn refuse_unchosen_start(
+    view: &View,
+    (tenant, name): (&str, &str),
+    all: &[Backup],
+    newest: &Backup,
+) -> Result<()> {
+    // A named volume starts empty only after a choice, such as a deletion. Before release 0.7.0, the volume of an
+    // image's `VOLUME` did so whenever its node was removed.
+    let began_empty = volumes::find(view, tenant, name)?.is_some_and(|volume| {
+        volume.is_of_image() && volume.upkeep.has_predecessor && volume.lineage() == newest.lineage
+    });
+    let is_earlier = |backup: &&Backup| {
+        backup.lineage != newest.lineage && backup.at_ms < newest.at_ms && !backup.is_empty
+    };
+    let earlier = Vec::from_iter(all.iter().filter(is_earlier).cloned());
+    let Some(before) = Backup::choose(&earlier, None).filter(|_| began_empty) else {
+        return Ok(());
+    };
+
+    let detail = format!(
+        "volume {name} began empty, and nobody chose that; backup {} is from before, and {} from after",
+        describe(before),
+        describe(newest)
+    );
+    let flag = tenant_flag(tenant);
+    Err(Error::new(Code::InvalidState, detail).hint(format!(
+        "`palisade volume restore {name} --backup {} --switch{flag}` brings back the earlier data; to keep the new \
+         volume, run `palisade volume switch {name}{flag}`, and restore again",
+        before.id
+    )))
+}
+
+impl Chosen {
+    /// What the backups of one moment have in common.
+    fn moment(&self) -> (Option<u64>, Option<&str>) {
+        let Backup { group, id, .. } = &self.backup;
+        match (self.snapshot_ms, group) {
+            (Some(at_ms), _) => (Some(at_ms), None),
+            (None, Some((group, _))) => (None, Some(group)),
+            (None, None) => (None, Some(id)),
+        }
+    }
+}
+
+impl BackupPlan {
+    pub(crate) fn new(view: &View, tenant: &str, chosen: &[Chosen]) -> Result<Self> {
+        let mut plan = Self::default();
+        for Chosen { name, store, backup, skipped, .. } in chosen {
+            plan.volumes.push(PlannedBackup {
+                name: name.clone(),
+                store: store.clone(),
+                backup: backup.id.clone(),
+                created_at: time(backup),
+            });
+            plan.warnings.extend(skipped.iter().map(|newer| skip_warning((tenant, name), newer)));
+        }
+
+        if chosen.iter().any(|one| one.is_outdated) {
+            plan.warnings.push(
+                "the cluster was restored, and has not read the store since, so each volume gets its newest backup \
+                 from whichever moment that is; `palisade volume backups VOLUME --refresh` reads the store"
+                    .to_owned(),
+            );
+        }
+        if BTreeSet::from_iter(chosen.iter().map(Chosen::moment)).len() > 1 {
+            let times =
+                plan.volumes.iter().map(|one| format!("{} from {}", one.name, one.created_at));
+            let times = Vec::from_iter(times).join(", ");
+            plan.warnings.push(format!("the backups are from different moments: {times}"));
+        }
+        plan.warnings.extend(stopped_backups(view, tenant, chosen)?);
+        Ok(plan)
+    }
+}
+
+/// Names the volumes that are no longer backed up although others are, as a database is once only its dump is saved.
+fn stopped_backups(view: &View, tenant: &str, chosen: &[Chosen]) -> Result<Vec<String>> {
+    let mut warnings = Vec::new();
+    for Chosen { name, backup, .. } in chosen {
+        let volume = volumes::find(view, tenant, name)?;
+        if volume.map(|volume| policy(view, &volume)).transpose()?.flatten().is_none() {
+            warnings.push(format!(
+                "volume {name} is no longer backed up, so it goes back to {}; to leave it as it is, restore the \
+                 others with `palisade volume restore VOLUME --switch --only`",
+                time(backup)
+            ));
+        }
+    }
+
+    // If none has a rule, the user makes all backups by hand.
+    if warnings.len() == chosen.len() {
+        warnings.clear();
+    }
+    Ok(warnings)
+}

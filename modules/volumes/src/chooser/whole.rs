@@ -1,0 +1,163 @@
+//! Tells an app's backup that was cut off half way from one that is whole. These functions read no records.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use palisade_plan::volumes::Backup;
+
+use crate::{history::History, snapshots::Part};
+
+/// The backups of one volume in one store.
+#[derive(Default)]
+pub(super) struct Known {
+    /// The newest first.
+    backups: Vec<Backup>,
+    /// See [`History::separate`].
+    separate: BTreeSet<String>,
+}
+
+/// A snapshot of an app.
+pub(super) struct Moment {
+    pub at_ms: u64,
+    /// For each of its volumes, the id of the backup, unless that has not reached the store.
+    backups: BTreeMap<String, Option<String>>,
+}
+
+impl Known {
+    pub(super) fn new(history: &History, store: &str) -> Self {
+        Self { backups: history.usable(store), separate: history.separate.clone() }
+    }
+
+    /// The backup that the volume would get if it were alone.
+    pub(super) fn newest(&self) -> Option<&Backup> {
+        Backup::choose(&self.backups, None)
+    }
+
+    /// Whether its newest backup is part of a later snapshot than `part` is. A store does not say which snapshot a backup
+    /// belongs to, so any backup with a pause counts, unless this cluster remembers that it was made by itself.
+    fn has_later_part(&self, part: &Backup) -> bool {
+        self.newest().is_some_and(|newest| {
+            newest.at_ms > part.at_ms
+                && newest.consistency == "pause"
+                && !self.separate.contains(&newest.id)
+        })
+    }
+}
+
+impl Moment {
+    pub(super) fn of(parts: &[Part]) -> Self {
+        let backup = |part: &Part| (part.name.clone(), part.backup_id().map(str::to_owned));
+        Self {
+            at_ms: parts.first().map_or(0, |part| part.at_ms),
+            backups: parts.iter().map(backup).collect(),
+        }
+    }
+
+    pub(super) fn volumes(&self) -> impl Iterator<Item = &String> {
+        self.backups.keys()
+    }
+
+    pub(super) fn has(&self, volume: &str, backup: &Backup) -> bool {
+        self.backups.get(volume).is_some_and(|id| id.as_ref() == Some(&backup.id))
+    }
+
+    /// Each of its volumes with its backup, if the stores have them all.
+    fn whole<'a>(
+        &self,
+        known: &'a BTreeMap<String, Known>,
+    ) -> Option<Vec<(&'a String, &'a Known, &'a Backup)>> {
+        let part = |volume: &String| {
+            let (name, own) = known.get_key_value(volume)?;
+            Some((name, own, own.backups.iter().find(|backup| self.has(volume, backup))?))
+        };
+        self.volumes().map(part).collect()
+    }
+}
+
+/// `UNDO-6`: a volume's part of the newest whole snapshot, if its newest backup belongs to a later one that was cut off.
+pub(super) fn instead_of_newest<'a>(
+    volume: &str,
+    moments: &[Moment],
+    known: &'a BTreeMap<String, Known>,
+) -> Option<&'a Backup> {
+    let whole = moments.iter().filter_map(|moment| Some((moment.at_ms, moment.whole(known)?)));
+    let (_, parts) = whole.max_by_key(|(at_ms, _)| *at_ms)?;
+
+    let is_known_as_broken = |name: &str, own: &Known| {
+        let has_newest =
+            |moment: &&Moment| own.newest().is_some_and(|newest| moment.has(name, newest));
+        moments.iter().filter(has_newest).any(|moment| moment.whole(known).is_none())
+    };
+    // If every volume has a later part and no record objects, only the manifest of that snapshot is missing.
+    let is_cut_off = parts
+        .iter()
+        .any(|(name, own, part)| !own.has_later_part(part) || is_known_as_broken(name, own));
+
+    let (_, own, part) = parts.into_iter().find(|(name, ..)| *name == volume)?;
+    (is_cut_off && own.has_later_part(part)).then_some(part)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const VOLUMES: [&str; 3] = ["db", "media", "queue"];
+    const ALL: u8 = 0b111;
+
+    /// A backup's id is its time.
+    fn add(known: &mut BTreeMap<String, Known>, volume: &str, at_ms: u64) -> String {
+        let mut backup = Backup::default();
+        (backup.id, backup.at_ms) = (at_ms.to_string(), at_ms);
+        backup.consistency = "pause".to_owned();
+        known.entry(volume.to_owned()).or_default().backups.insert(0, backup);
+        at_ms.to_string()
+    }
+
+    /// Each round is a backup of the app, and has a bit for each volume that reached the store.
+    fn backed_up(rounds: &[u8]) -> (Vec<Moment>, BTreeMap<String, Known>) {
+        let (mut moments, mut known) = (Vec::new(), BTreeMap::new());
+        for (at_ms, stored) in (0..).zip(rounds) {
+            let mut backups = BTreeMap::new();
+            for (bit, volume) in VOLUMES.into_iter().enumerate() {
+                let id = (stored & (1 << bit) != 0).then(|| add(&mut known, volume, at_ms));
+                backups.insert(volume.to_owned(), id);
+            }
+            moments.push(Moment { at_ms, backups });
+        }
+        (moments, known)
+    }
+
+    fn restored(moments: &[Moment], known: &BTreeMap<String, Known>) -> [u64; 3] {
+        VOLUMES.map(|volume| {
+            instead_of_newest(volume, moments, known).or(known[volume].newest()).unwrap().at_ms
+        })
+    }
+
+    #[test]
+    fn each_series_of_interrupted_backups_restores_the_newest_whole_one() {
+        for series in 0..8_u16.pow(3) {
+            let later = [0, 3, 6].map(|shift| u8::try_from((series >> shift) & 7).unwrap());
+            let rounds = [&[ALL], &later[..]].concat();
+            let newest = rounds.iter().rposition(|stored| *stored == ALL).unwrap() as u64;
+
+            let (moments, known) = backed_up(&rounds);
+            assert_eq!(restored(&moments, &known), [newest; 3], "UNDO-6: {rounds:?}");
+        }
+    }
+
+    #[test]
+    fn the_last_manifest_is_enough_after_one_interruption() {
+        for stored in 0..=ALL {
+            let (mut moments, known) = backed_up(&[ALL, stored]);
+            moments.truncate(1);
+            assert_eq!(restored(&moments, &known), [u64::from(stored == ALL); 3], "{stored:b}");
+        }
+    }
+
+    #[test]
+    fn a_backup_that_a_user_made_of_one_volume_is_not_skipped() {
+        let (moments, mut known) = backed_up(&[ALL]);
+        let id = add(&mut known, "db", 1);
+        known.get_mut("db").unwrap().separate.insert(id);
+        assert_eq!(restored(&moments, &known), [1, 0, 0]);
+    }
+}
