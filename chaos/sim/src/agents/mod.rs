@@ -110,6 +110,8 @@ pub(crate) struct Fleet {
     token: OnceLock<String>,
     doors: Mutex<BTreeMap<u64, Door>>,
     held: Mutex<BTreeMap<u64, Arc<Held>>>,
+    /// When the lasting freeze of each replica ended.
+    thawed: Mutex<BTreeMap<u64, Duration>>,
     book: Mutex<Book>,
     checks: Mutex<Checks>,
     pub(crate) ledger: checks::ledger::Ledger,
@@ -139,6 +141,7 @@ impl Fleet {
             token: OnceLock::new(),
             doors: Mutex::default(),
             held: Mutex::default(),
+            thawed: Mutex::default(),
             book: Mutex::default(),
             ledger: Default::default(),
             checks: Mutex::new(Checks::new(&world.eyes)),
@@ -286,11 +289,18 @@ impl Fleet {
         lock(&self.held).get(&replica).map(|held| held.view())
     }
 
+    /// Records that a replica was frozen until now.
+    pub(crate) fn note_thaw(&self, replica: u64) {
+        lock(&self.thawed).insert(replica, super::nodes::now());
+    }
+
     /// A3: a replica answers the heartbeat of an agent only while it follows the cluster.
     fn check_current(&self, replica: u64, machine: &Machine) {
         let Some(held) = lock(&self.held).get(&replica).cloned() else { return };
         let applied = held.view().applied().index;
         let Some(since) = lock(&self.book).passed(applied) else { return };
+        // A frozen process notices nothing, so it may answer what was queued. That renews no lease: contacts are dated.
+        let since = since.max(lock(&self.thawed).get(&replica).copied().unwrap_or_default());
         if super::nodes::now().saturating_sub(since) > BEHIND_MAX {
             let (name, since_ms) = (&machine.name, since.as_millis());
             let message = format!(
