@@ -139,6 +139,7 @@ async fn a_spec_becomes_healthy_instances_and_logs_quickly() {
             "lifecycle.v1",
             "snapshots.v1",
             "compose-projects.v1",
+            "backup-deletion.v1",
             "spec-deltas.v1",
         ]
     );

@@ -79,6 +79,7 @@ pub(crate) const FEATURES: &[Definition] = &[
             Capability::Stores,
             Capability::Snapshots,
             Capability::ComposeProjects,
+            Capability::BackupDeletion,
         ]
     }),
     // The inventory offers its capability, which depends on the machine.

@@ -174,6 +174,7 @@ impl Disks {
         let mut disk = describe(&dir, id)?;
         disk.trash_ms = trashed.map(|(at_ms, _)| (at_ms, at_ms.saturating_add(self.keep_ms)));
         disk.dropped_snapshots = snapshots::dropped(&dir);
+        disk.snapshots = snapshots::present(&dir);
         disk.is_pool = is_pool(&dir);
         // A record that cannot be read must not hide the volume.
         disk.has_unsent =

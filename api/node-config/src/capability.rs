@@ -72,6 +72,8 @@ pub enum Capability {
     Snapshots,
     /// It finds and imports the [projects of Docker Compose](crate::compose) in its engine.
     ComposeProjects,
+    /// It deletes a backup that a user has named.
+    BackupDeletion,
 }
 
 impl Capability {
@@ -112,6 +114,7 @@ impl Capability {
             Self::Builds => "builds.v1",
             Self::Snapshots => "snapshots.v1",
             Self::ComposeProjects => "compose-projects.v1",
+            Self::BackupDeletion => "backup-deletion.v1",
         }
     }
 }

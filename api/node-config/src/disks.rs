@@ -30,6 +30,8 @@ pub const PAUSED_LABEL: &str = "palisade.paused";
 pub const CHANGED: &str = "VOLUME_CHANGED";
 /// The most volumes in one [`Report`].
 pub const PAGE_MAX: usize = 100;
+/// A page ends early once it lists this many snapshots, so that it stays below the size that replicas accept.
+const PAGE_SNAPSHOTS_MAX: usize = 8000;
 /// The longest list of generations.
 pub const GENERATIONS_MAX: usize = 12;
 /// How many generations a copy inherits. It keeps them for ever, so it can always be compared with its source.
@@ -77,6 +79,9 @@ pub struct Disk {
     /// The ids of the last snapshots that the agent deleted on its own, because of their age or for space.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub dropped_snapshots: Vec<String>,
+    /// In a report: the ids of all its snapshots, including those that are being captured. Absent before release 0.7.0.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub snapshots: Option<Vec<String>>,
 }
 
 impl Disk {
@@ -204,8 +209,16 @@ impl Report {
         let (mut pages, mut rest) = (Vec::<Self>::new(), disks.into_iter());
         while pages.last().is_none_or(|page| !page.is_last) {
             let after = pages.last().and_then(|page| page.disks.keys().next_back().cloned());
+            let (mut disks, mut snapshot_count) = (BTreeMap::new(), 0);
+            while disks.len() < PAGE_MAX
+                && snapshot_count < PAGE_SNAPSHOTS_MAX
+                && let Some((id, disk)) = rest.next()
+            {
+                snapshot_count += disk.snapshots.as_ref().map_or(0, Vec::len);
+                disks.insert(id, disk);
+            }
             pages.push(Self {
-                disks: rest.by_ref().take(PAGE_MAX).collect(),
+                disks,
                 after: Some(after.unwrap_or_default()),
                 is_last: rest.len() == 0,
                 ..Self::default()

@@ -176,6 +176,9 @@ pub enum Work {
     ImportProject(crate::compose::Import),
     /// Starts the containers that this job's `ImportProject` has stopped, with their restart policies.
     ResumeProject,
+    /// Deletes one of this cluster's backups, and lists those that are left. It needs
+    /// [`crate::Capability::BackupDeletion`].
+    DeleteBackup { store: String, name: String, backup: String },
 }
 
 impl Work {
@@ -190,6 +193,7 @@ impl Work {
                 | Self::PruneLineage { .. }
                 | Self::SaveUploads { .. }
                 | Self::Expire { .. }
+                | Self::DeleteBackup { .. }
                 | Self::SaveManifest { .. }
                 | Self::PruneUploads { .. }
         )

@@ -19,6 +19,7 @@ use std::{
     os::unix::fs::{DirBuilderExt, PermissionsExt},
     path::PathBuf,
     sync::{Arc, Mutex},
+    time::Duration,
 };
 
 use palisade_history_wire::{APP_LABEL, TENANT_LABEL};
@@ -28,12 +29,15 @@ use palisade_plan::{
     volumes::Pool,
 };
 use palisade_proto::agent::{InstanceSpec, Mount};
-use tokio::sync::Notify;
+use tokio::{
+    sync::Notify,
+    time::{Instant, sleep},
+};
 
 use crate::{
     driver::{
-        Drivers, EngineVolume, InstanceDir, Problem, Process, Target, id_is_sound, passable,
-        prepare::io_problem, read_json, settings, write_json,
+        Drivers, EngineVolume, InstanceDir, Problem, Process, SharedDriver, Target, id_is_sound,
+        passable, prepare::io_problem, read_json, settings, write_json,
     },
     storage::{
         Disks,
@@ -48,6 +52,9 @@ use crate::{
 
 /// The file beside a volume's `data` with the user and group that it was last given to.
 pub(crate) const OWNER: &str = "owner.json";
+/// How long a driver's record may lag behind a container that starts or ends.
+const SETTLE_WAIT: Duration = Duration::from_secs(10);
+const SETTLE_POLL: Duration = Duration::from_millis(20);
 
 /// `user.json`.
 #[derive(PartialEq, serde::Serialize, serde::Deserialize)]
@@ -76,6 +83,8 @@ pub(crate) struct Volumes {
     drivers: Drivers,
     /// The volumes for which a start or a deletion is under way.
     locked: Arc<Locked>,
+    /// The drivers whose processes stayed hidden for [`SETTLE_WAIT`], as those of an engine in a virtual machine do.
+    hiding_drivers: Arc<Mutex<BTreeSet<String>>>,
 }
 
 #[derive(Default)]
@@ -116,9 +125,48 @@ impl Drop for Lock {
     }
 }
 
+/// What the agent sees of an instance's processes.
+enum Sighting {
+    Ended,
+    /// The engine has not named its process yet.
+    Starting,
+    /// They are hidden from the agent, or have ended a moment ago.
+    Unseen,
+    Visible(Writer),
+}
+
+async fn sight(driver: &SharedDriver, instance: &str) -> Result<Sighting, Problem> {
+    let found = driver.inspect(instance).await?.map(|run| run.process);
+    let Some(Process::Running { pid, .. }) = found else { return Ok(Sighting::Ended) };
+
+    let spec = InstanceSpec { id: instance.to_owned(), ..InstanceSpec::default() };
+    let mut writer = Writer { instance: instance.to_owned(), ..Writer::default() };
+    if let Some(Target::Process(dir)) = driver.kill_target(&spec) {
+        let state = blocking(move || InstanceDir::new(dir).read_state()).await.flatten();
+        let state = state.map_err(|error| io_problem("cannot inspect an instance", &error))?;
+        let Some(state) = state else { return Ok(Sighting::Ended) };
+        writer.main = Some(state.process);
+        writer.shim = Some(state.shim);
+        writer.cgroups = state.cgroups;
+        return Ok(Sighting::Visible(writer));
+    }
+    if pid == 0 {
+        return Ok(Sighting::Starting);
+    }
+
+    // `AGENT-2`: a container has a meter only if the agent sees it under the engine's process id. That proves the
+    // identity which was read before.
+    let Ok(main) = ProcessId::of(pid) else { return Ok(Sighting::Unseen) };
+    let Some(meter) = driver.meter(instance).await else { return Ok(Sighting::Unseen) };
+    writer.main = Some(main);
+    writer.cgroups.extend(meter.cgroup().map(PathBuf::from));
+    Ok(Sighting::Visible(writer))
+}
+
 impl Volumes {
     pub(crate) fn new(root: PathBuf, drivers: Drivers) -> Self {
-        Self { disks: Arc::new(Disks::new(root.clone())), root, drivers, locked: Arc::default() }
+        let disks = Arc::new(Disks::new(root.clone()));
+        Self { disks, root, drivers, locked: Arc::default(), hiding_drivers: Arc::default() }
     }
 
     /// Locks the volumes of an instance that starts. The order is fixed, because starts wait for each other.
@@ -244,33 +292,37 @@ impl Volumes {
         }
 
         let mut all = Vec::new();
-        for (instance, name) in users {
-            let Some(driver) = self.drivers.get(&name) else { continue };
-            // An instance that ends meanwhile must not look like one whose processes are hidden.
-            let meter = driver.meter(&instance).await;
-            let Some(run) = driver.inspect(&instance).await? else { continue };
-            let Process::Running { pid, .. } = run.process else { continue };
-
-            let spec = InstanceSpec { id: instance.clone(), ..InstanceSpec::default() };
-            let mut writer = Writer { instance, ..Writer::default() };
-            if let Some(Target::Process(dir)) = driver.kill_target(&spec) {
-                let state = blocking(move || InstanceDir::new(dir).read_state()).await.flatten();
-                let state =
-                    state.map_err(|error| io_problem("cannot inspect an instance", &error))?;
-                let Some(state) = state else { continue };
-                writer.main = Some(state.process);
-                writer.shim = Some(state.shim);
-                writer.cgroups = state.cgroups;
-            } else if let Some(meter) = meter {
-                // `AGENT-2`: a container has a meter only if the agent sees it under the engine's process id. It may
-                // have ended just now.
-                let Ok(main) = ProcessId::of(pid) else { continue };
-                writer.main = Some(main);
-                writer.cgroups.extend(meter.cgroup().map(PathBuf::from));
-            }
-            all.push(writer);
+        for (instance, driver) in users {
+            all.extend(self.settled_writer(&instance, &driver).await?);
         }
         Ok(Writers { pauses: self.disks.pauses.clone(), all })
+    }
+
+    /// An instance, if it runs. A driver counts a container as running before the engine has started it, and until the
+    /// engine reports its end. Meanwhile it looks like one whose processes are hidden, so this waits to tell them apart.
+    async fn settled_writer(&self, instance: &str, name: &str) -> Result<Option<Writer>, Problem> {
+        let Some(driver) = self.drivers.get(name) else { return Ok(None) };
+        let until = Instant::now() + SETTLE_WAIT;
+        loop {
+            let (sighting, is_late) = (sight(driver, instance).await?, Instant::now() >= until);
+            let is_hiding = lock(&self.hiding_drivers).contains(name);
+            match sighting {
+                Sighting::Ended => return Ok(None),
+                Sighting::Visible(writer) => {
+                    lock(&self.hiding_drivers).remove(name);
+                    return Ok(Some(writer));
+                }
+                Sighting::Starting if is_late => {
+                    let why = format!("instance {instance} is still starting");
+                    return Err(Problem::new("VOLUME_IN_USE", why));
+                }
+                Sighting::Unseen if is_late || is_hiding => {
+                    lock(&self.hiding_drivers).insert(name.to_owned());
+                    return Ok(Some(Writer { instance: instance.to_owned(), ..Writer::default() }));
+                }
+                Sighting::Starting | Sighting::Unseen => sleep(SETTLE_POLL).await,
+            }
+        }
     }
 
     /// Opens a snapshot of a volume, which stays for as long as the pin does.

@@ -116,6 +116,7 @@ pub(super) async fn carry_out(
             let retention = Retention { keep, like: Some(like), spared, is_thorough: *is_thorough };
             store.prune(name, retention, &mut report).await?
         }
+        Work::DeleteBackup { name, backup, .. } => store.delete_backup(name, backup).await?,
         Work::SaveManifest { app, snapshot, at_ms, parts, .. } => {
             return Manifests::new(&store, app).save(snapshot, *at_ms, parts).await;
         }
@@ -571,5 +572,9 @@ mod tests {
         let target = format!("--target={}/vol_b", work.volumes.root.display());
         store.restic("db").run(&["restore", &target, &made[0].id], None).await.unwrap();
         assert_eq!(fs::read_to_string(file("vol_b")).unwrap(), "00000002");
+
+        store.delete_backup("db", &made[0].id[..8]).await.unwrap();
+        let left = store.snapshots("db").await.unwrap();
+        assert!(left.len() == 2 && left.iter().all(|one| !one.id.starts_with(&made[0].id)));
     }
 }

@@ -55,6 +55,17 @@ impl Store<'_> {
         Ok(self.complete(&left))
     }
 
+    /// Deletes a backup if this cluster has made it, and returns the backups that are left.
+    pub(super) async fn delete_backup(&self, name: &str, id: &str) -> Result<Vec<Backup>, Problem> {
+        let cluster = &self.work.cluster;
+        let mut named = self.snapshots(name).await?;
+        named.retain(|snapshot| snapshot.hostname == *cluster && snapshot.backup(cluster).id == id);
+        if !named.is_empty() {
+            self.forget(name, &named).await?;
+        }
+        self.backups(name).await
+    }
+
     /// Deletes one or more snapshots with their data.
     pub(super) async fn forget(&self, name: &str, snapshots: &[Snapshot]) -> Result<(), Problem> {
         let mut args = vec!["forget", "--prune", "--cleanup-cache"];

@@ -62,7 +62,7 @@ impl Source {
     }
 
     /// Makes the unfinished directory complete and durable, and returns the size of its files.
-    fn complete(&self, record: Record) -> io::Result<u64> {
+    fn complete(&self, record: &Record) -> io::Result<u64> {
         let stamps = self.copier.finish()?;
         durable::write_content(&self.unfinished.join(STAMPS), &stamps.encode()?, 0o600)?;
         for (name, content) in &self.notes {
@@ -70,7 +70,7 @@ impl Source {
         }
 
         let disk_bytes = stamps.disk_bytes_not_in(&Stamps::default());
-        let record = Record { bytes: stamps.bytes(), disk_bytes, ..record };
+        let record = Record { bytes: stamps.bytes(), disk_bytes, ..record.clone() };
         write_json(&self.unfinished.join(RECORD), &record)?;
         Ok(record.bytes)
     }
@@ -157,19 +157,16 @@ impl<'a> Capturing<'a> {
                 "it would have to copy {copied}, and the limit is {limit}"
             )));
         }
-        let _spared = disks.pin_all(&order.spared);
+        let _spared = disks.pin_spared(order, &parts);
         disks.make_room_for_snapshot(space, needed)?;
         for source in &sources {
             source.create_dir().map_err(|error| cannot_copy(&source.name, &error))?;
         }
-        Ok(Self {
-            meter,
-            pin,
-            sources,
-            scratch: Vec::new(),
-            pools_synced_at: None,
-            record: Record::default(),
-        })
+        order.volumes.iter().for_each(|id| disks.note(&mut disks.lock(), id, ""));
+
+        let (is_manual, spared) = (order.is_manual, order.spared.clone());
+        let record = Record { is_manual, spared, ..Record::default() };
+        Ok(Self { meter, pin, sources, scratch: Vec::new(), pools_synced_at: None, record })
     }
 
     /// Copies the plain volumes while they are written. It fails if the pause would be longer than `pause_max`.
@@ -284,7 +281,7 @@ impl<'a> Capturing<'a> {
         captured.pause_ms = self.record.pause_ms;
         for source in &self.sources {
             captured.bytes.push(
-                source.complete(self.record).map_err(|error| cannot_copy(&source.name, &error))?,
+                source.complete(&self.record).map_err(|error| cannot_copy(&source.name, &error))?,
             );
         }
         for Source { unfinished, .. } in &self.sources {

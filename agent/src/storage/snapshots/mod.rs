@@ -39,7 +39,7 @@ const DROPPED: &str = "dropped-snapshots.json";
 const UNFINISHED: &str = "new";
 const DELETED: &str = "old";
 
-#[derive(Clone, Copy, Default, Serialize, Deserialize)]
+#[derive(Clone, Default, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 struct Record {
     at_ms: u64,
@@ -47,6 +47,9 @@ struct Record {
     bytes: u64,
     /// What its files would take if they were not shared.
     disk_bytes: u64,
+    /// This and the next are as in its [`Capture`].
+    is_manual: bool,
+    spared: Vec<String>,
 }
 
 /// What the agent is doing with snapshots.
@@ -106,6 +109,23 @@ pub(super) fn dropped(home: &Path) -> Vec<String> {
     })
 }
 
+/// The snapshots of the volume in this directory, unless they cannot be listed. It includes unfinished ones, so that the
+/// control plane has heard of a snapshot by the time that it records it.
+pub(super) fn present(home: &Path) -> Option<Vec<String>> {
+    let list = || -> io::Result<Vec<String>> {
+        let mut ids = BTreeSet::new();
+        for entry in if_found(fs::read_dir(home.join(SNAPSHOTS)))?.into_iter().flatten() {
+            let name = entry?.file_name().to_string_lossy().into_owned();
+            let (snapshot, suffix) = name.split_once('.').unwrap_or((&name, ""));
+            if is_id(snapshot) && suffix != DELETED {
+                ids.insert(snapshot.to_owned());
+            }
+        }
+        Ok(ids.into_iter().collect())
+    };
+    list().inspect_err(|error| tracing::warn!(%error, "cannot list a volume's snapshots")).ok()
+}
+
 /// A directory in a volume's `snapshots`.
 struct Listed {
     volume: String,
@@ -121,8 +141,8 @@ impl Disks {
         Pin { uses: self.snapshots.clone(), snapshot: snapshot.to_owned() }
     }
 
-    fn pin_all(&self, snapshots: &[String]) -> Vec<Pin> {
-        snapshots.iter().map(|snapshot| self.pin(snapshot)).collect()
+    fn is_pinned(&self, snapshot: &str) -> bool {
+        lock(&self.snapshots.pinned).iter().any(|id| id == snapshot)
     }
 
     /// It includes the volumes in the trash.

@@ -1,18 +1,18 @@
 //! Decides whether a new snapshot fits, and which old ones go. All functions block.
 
-use std::{collections::BTreeMap, io};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    io,
+};
 
-use palisade_mirror::local::{Estimate, Stamps};
-use palisade_plan::snapshots::AGE_MAX;
+use palisade_mirror::local::Estimate;
+use palisade_plan::snapshots::{AGE_MAX, Capture};
 use palisade_units::size::rounded;
 
-use super::{Disks, Part};
+use super::{Disks, Part, Pin};
 use crate::{
     storage::trash::STEADY_MS,
-    system::{
-        lock,
-        space::{Level, Space},
-    },
+    system::space::{Level, Space},
 };
 
 /// The share of the disk that all snapshots together may take.
@@ -22,18 +22,41 @@ fn budget(space: Space) -> u64 {
     space.size_bytes / 100 * BUDGET_PERCENT
 }
 
-/// The snapshots, oldest first, with the bytes that deleting them in that order frees.
-fn freed_bytes(parts: &[Part]) -> Vec<(&str, u64)> {
-    let mut newer: BTreeMap<&str, Stamps> = BTreeMap::new();
-    let mut freed: BTreeMap<(u64, &str), u64> = BTreeMap::new();
-    for part in parts.iter().rev() {
-        let stamps = part.stamps_or_none();
-        let next = newer.entry(&part.volume).or_default();
-        *freed.entry((part.record.at_ms, &part.snapshot)).or_default() +=
-            stamps.disk_bytes_not_in(next);
-        *next = stamps;
+/// The order in which snapshots go for space: automatic ones, then those that their app's last capture has spared, and
+/// last those that a user took. Within each group the oldest is first, as it is in `parts`.
+fn deletion_order(parts: &[Part]) -> Vec<&str> {
+    // The capture of a single volume's backup knows no app, and so spares nothing.
+    let sparing = parts.iter().filter(|part| !part.record.spared.is_empty());
+    let spared_by_volume =
+        BTreeMap::from_iter(sparing.map(|part| (&part.volume, &part.record.spared)));
+    let spared = BTreeSet::from_iter(spared_by_volume.into_values().flatten());
+
+    let mut ordered = Vec::from_iter(parts);
+    ordered.sort_by_key(|part| (part.record.is_manual, spared.contains(&part.snapshot)));
+    let mut seen = BTreeSet::new();
+    ordered.into_iter().map(|part| part.snapshot.as_str()).filter(|id| seen.insert(*id)).collect()
+}
+
+/// Adds to each snapshot the bytes that deleting it frees, once those before it in `order` are gone.
+fn freed_bytes<'a>(parts: &[Part], order: Vec<&'a str>) -> Vec<(&'a str, u64)> {
+    let mut left = Vec::from_iter(parts);
+    let mut freed = Vec::new();
+    for snapshot in order {
+        let mut bytes = 0;
+        while let Some(at) = left.iter().position(|part| part.snapshot == snapshot) {
+            let part = left.remove(at);
+            let older = left[..at].iter().rfind(|other| other.volume == part.volume);
+            let newer = left[at..].iter().find(|other| other.volume == part.volume);
+            let [older, own, newer] = [older.copied(), Some(part), newer.copied()]
+                .map(|part| part.map(Part::stamps_or_none).unwrap_or_default());
+
+            // Only successive snapshots share a file, so together they take what each has and the next one lacks.
+            let with_it = older.disk_bytes_not_in(&own) + own.disk_bytes_not_in(&newer);
+            bytes += with_it.saturating_sub(older.disk_bytes_not_in(&newer));
+        }
+        freed.push((snapshot, bytes));
     }
-    freed.into_iter().map(|((_, snapshot), bytes)| (snapshot, bytes)).collect()
+    freed
 }
 
 /// How much more must be free for a capture. A restore must then fit without purging the trash.
@@ -46,6 +69,13 @@ fn shortage(space: Space, needed: Estimate) -> u64 {
 }
 
 impl Disks {
+    /// Protects the snapshots that must not make room for a capture.
+    pub(super) fn pin_spared(&self, order: &Capture, parts: &[Part]) -> Vec<Pin> {
+        let outranking = parts.iter().filter(|part| part.record.is_manual && !order.is_manual);
+        let ids = outranking.map(|part| &part.snapshot).chain(&order.spared);
+        ids.map(|id| self.pin(id)).collect()
+    }
+
     /// Fails unless a capture fits. It deletes old snapshots only if that makes it fit.
     pub(super) fn make_room_for_snapshot(&self, space: Space, needed: Estimate) -> io::Result<()> {
         let refuse = |why: String| Err(io::Error::new(io::ErrorKind::StorageFull, why));
@@ -61,10 +91,11 @@ impl Disks {
         }
 
         let parts = self.snapshot_parts()?;
-        let mut old = freed_bytes(&parts);
-        old.retain(|(snapshot, _)| !lock(&self.snapshots.pinned).iter().any(|id| id == snapshot));
+        let mut order = deletion_order(&parts);
+        order.retain(|snapshot| !self.is_pinned(snapshot));
+        let old = freed_bytes(&parts, order);
         if old.iter().map(|(_, bytes)| bytes).sum::<u64>() >= missing {
-            return self.drop_oldest(&parts, &old, missing, "space");
+            return self.drop_in_order(&parts, &old, missing, "space");
         }
 
         let [copied, restored, free, missing] =
@@ -76,24 +107,30 @@ impl Disks {
     }
 
     /// Deletes the snapshots that a new one has pushed out of the budget.
-    pub(crate) fn enforce_snapshot_budget(&self, spared: &[String]) -> io::Result<()> {
-        let _spared = self.pin_all(spared);
+    pub(crate) fn enforce_snapshot_budget(&self, order: &Capture) -> io::Result<()> {
+        let _spared = self.pin_spared(order, &self.snapshot_parts()?);
         self.limit_snapshots(budget(Space::of(&self.root)?))
     }
 
-    /// Deletes the oldest snapshots until the rest take no more than `budget_bytes`. The newest stays.
+    /// Deletes snapshots until the rest take no more than `budget_bytes`. The newest stays.
     pub(super) fn limit_snapshots(&self, budget_bytes: u64) -> io::Result<()> {
         let parts = self.snapshot_parts()?;
         if parts.iter().map(|part| part.record.disk_bytes).sum::<u64>() <= budget_bytes {
             return Ok(());
         }
-        let mut all = freed_bytes(&parts);
+
+        let newest = parts.last().map(|part| part.snapshot.as_str());
+        let (staying, deletable): (Vec<_>, Vec<_>) = deletion_order(&parts)
+            .into_iter()
+            .partition(|snapshot| Some(*snapshot) == newest || self.is_pinned(snapshot));
+        let deletable_count = deletable.len();
+        let mut all = freed_bytes(&parts, [deletable, staying].concat());
         let used: u64 = all.iter().map(|(_, bytes)| bytes).sum();
-        all.pop();
-        self.drop_oldest(&parts, &all, used.saturating_sub(budget_bytes), "budget")
+        all.truncate(deletable_count);
+        self.drop_in_order(&parts, &all, used.saturating_sub(budget_bytes), "budget")
     }
 
-    fn drop_oldest(
+    fn drop_in_order(
         &self,
         parts: &[Part],
         freed: &[(&str, u64)],
@@ -108,7 +145,7 @@ impl Disks {
         Ok(())
     }
 
-    /// Deletes leftovers and what has expired, and then the oldest snapshots while space is low. The times are those
+    /// Deletes leftovers and what has expired, and then other snapshots while space is low. The times are those
     /// of [`Disks::empty_trash`].
     pub(crate) fn expire_snapshots(
         &self,
@@ -117,20 +154,22 @@ impl Disks {
     ) -> io::Result<()> {
         let mut outcome = self.discard_snapshots(&[]);
         let parts = self.snapshot_parts()?;
-        let mut snapshots =
-            Vec::from_iter(parts.iter().map(|part| (&part.snapshot, part.record.at_ms)));
-        snapshots.dedup();
+        let has_expired = |part: &&Part| {
+            let age_ms = wall_ms.saturating_sub(part.record.at_ms);
+            u128::from(age_ms) >= AGE_MAX.as_millis() && steady_ms >= STEADY_MS
+        };
+        let mut expired =
+            Vec::from_iter(parts.iter().filter(has_expired).map(|part| part.snapshot.as_str()));
+        expired.dedup();
+        for snapshot in &expired {
+            outcome = outcome.and(self.drop_snapshot(&parts, snapshot, "expired").map(drop));
+        }
 
-        for (snapshot, at_ms) in snapshots {
-            let is_old = u128::from(wall_ms.saturating_sub(at_ms)) >= AGE_MAX.as_millis();
-            let reason = if is_old && steady_ms >= STEADY_MS {
-                "expired"
-            } else if is_space_low()? {
-                "space"
-            } else {
+        for snapshot in deletion_order(&parts).into_iter().filter(|id| !expired.contains(id)) {
+            if !is_space_low()? {
                 break;
-            };
-            outcome = outcome.and(self.drop_snapshot(&parts, snapshot, reason).map(drop));
+            }
+            outcome = outcome.and(self.drop_snapshot(&parts, snapshot, "space").map(drop));
         }
         outcome
     }

@@ -28,11 +28,15 @@ fn write_rows(disks: &Disks) {
 
 /// Each snapshot takes 2 MiB, and shares nothing.
 fn three_snapshots() -> (tempfile::TempDir, Disks) {
+    take(IDS.map(order))
+}
+
+fn take(orders: [Capture; 3]) -> (tempfile::TempDir, Disks) {
     let dir = tempfile::tempdir().unwrap();
     let (disks, meter) = (Disks::new(dir.path().into()), Meter::default());
     write_rows(&disks);
-    for id in IDS {
-        let mut capturing = Capturing::begin(&disks, &order(id), disk(100, 100), &meter).unwrap();
+    for order in orders {
+        let mut capturing = Capturing::begin(&disks, &order, disk(100, 100), &meter).unwrap();
         capturing
             .pause(&Writers::default(), Duration::from_secs(600), &[], || (), |_| Ok(()))
             .unwrap();
@@ -104,4 +108,31 @@ fn a_spared_snapshot_makes_no_room_for_a_new_one() {
     drop(Capturing::begin(&disks, &order, disk(100, 11), &Meter::default()).unwrap());
     disks.discard_snapshots(&[]).unwrap();
     assert_eq!(left(&disks), [IDS[0], IDS[2]]);
+}
+
+#[test]
+fn automatic_snapshots_go_before_spared_ones_and_those_before_manual_ones() {
+    let mut orders = IDS.map(order);
+    orders[0].is_manual = true;
+    orders[2].spared = vec![IDS[1].to_owned()];
+    let (_dir, disks) = take(orders);
+
+    disks.expire_snapshots((0, 0), || Ok(true)).unwrap();
+    let disk = &disks.report_changes().unwrap().unwrap().disks["vol_a"];
+    assert_eq!(disk.dropped_snapshots, [IDS[2], IDS[1], IDS[0]]);
+}
+
+#[test]
+fn a_manual_snapshot_makes_room_only_for_another() {
+    let mut orders = IDS.map(order);
+    orders[0].is_manual = true;
+    orders[1].is_manual = true;
+    let (_dir, disks) = take(orders);
+    let (mut next, meter) = (order("00000004"), Meter::default());
+    assert!(Capturing::begin(&disks, &next, disk(100, 11), &meter).is_err());
+
+    next.is_manual = true;
+    drop(Capturing::begin(&disks, &next, disk(100, 11), &meter).unwrap());
+    let disk = &disks.report_changes().unwrap().unwrap().disks["vol_a"];
+    assert_eq!(disk.snapshots.as_deref().unwrap(), [IDS[1], IDS[2], "00000004"]);
 }

@@ -249,7 +249,7 @@ impl Captures {
             publisher.send_replace(Progress { phase: Phase::Ended, outcome: Some(outcome) });
 
             // Deleting many files can take minutes, so no order waits for it.
-            if is_taken && let Err(error) = disks.enforce_snapshot_budget(&order.spared) {
+            if is_taken && let Err(error) = disks.enforce_snapshot_budget(&order) {
                 tracing::warn!(%error, "cannot delete the snapshots that exceed the budget");
             }
         };

@@ -144,7 +144,7 @@ async fn a_pause_that_reaches_its_limit_fails_the_capture_for_good() {
 }
 
 #[tokio::test]
-async fn a_container_is_paused_with_its_exec_sessions() {
+async fn a_container_is_paused_with_its_exec_sessions_and_not_after_its_end() {
     const IMAGE: &str = "127.0.0.1:5000/paused:1";
     let Some(engine) = palisade_test_engine::docker() else { return };
     engine.import(IMAGE, &Image::busybox());
@@ -181,5 +181,14 @@ async fn a_container_is_paused_with_its_exec_sessions() {
     assert!(stopped_count() >= 2);
     node.twice(Stage::Finish).await;
     assert_eq!(stopped_count(), 0);
+
+    // The driver learns of this end only later, from the engine.
+    let ids = ["vol_a".to_owned()];
+    let main = node.captures.volumes.writers(&ids).await.unwrap().all.remove(0).main.unwrap();
+    main.signal(rustix::process::Signal::KILL).unwrap();
+    while main.alive() {
+        std::thread::yield_now();
+    }
+    assert!(node.captures.volumes.writers(&ids).await.unwrap().all.is_empty());
     engine.run(&["rm", "--force", container]);
 }
