@@ -59,11 +59,14 @@ pub(crate) fn listed(response: &Value) -> Vec<ReportedHarm> {
     all.filter_map(|harm| ReportedHarm::deserialize(harm).ok()).collect()
 }
 
-/// Prints all harms of a dry run, and otherwise those without consent and the routes that are opened.
+/// Prints all harms of a dry run, and otherwise those without consent, the routes that are opened and the snapshots
+/// that are lost.
 fn print(call: &Call, answer: &Answer) {
     for harm in answer.body[RESPONSE_FIELD].as_array().into_iter().flatten() {
         let is_allowed = harm["allowed"] == true;
-        if is_allowed && !call.is_dry_run() && harm["kind"] != HarmKind::OpenRoute.name() {
+        let is_notable = harm["kind"] == HarmKind::OpenRoute.name()
+            || harm["subject"].as_str().is_some_and(|subject| subject.starts_with("snapshot/"));
+        if is_allowed && !call.is_dry_run() && !is_notable {
             continue;
         }
         let (message, kind) = (output::cell(harm, "/message"), output::cell(harm, "/kind"));

@@ -213,7 +213,10 @@ impl Module for Backups {
 
     fn start<'a>(&'a self, cx: &'a Context) -> BoxFuture<'a, Result<()>> {
         super::metrics::register(cx, self.source.as_ref());
-        Box::pin(std::future::ready(Ok(())))
+        let progress = Arc::new(super::setting::Progress);
+        Box::pin(std::future::ready(
+            cx.provide::<dyn palisade_volumes::snapshots::StateBackups>(progress),
+        ))
     }
 
     fn self_check(&self, cx: &Context, view: &View) -> Result<Vec<Finding>> {

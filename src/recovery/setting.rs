@@ -11,6 +11,7 @@ use palisade_state::View;
 use palisade_volumes::{
     STATE_BACKUP_KIND, StateStore,
     backup_setting::{self, BackupSetting, KEY},
+    snapshots::{self, StateBackup},
 };
 
 use super::{
@@ -80,10 +81,21 @@ impl Status {
         }
     }
 
-    /// Whether a volume's backup needs specs that the last backup lacks. A failed attempt has its own retries.
-    fn is_behind(&self, cluster_ms: u64) -> bool {
+    /// Whether the last backup has the specs that the volumes' backups need.
+    fn progress(&self, cluster_ms: u64) -> StateBackup {
         let state_at_ms = self.row.state_at_ms.unwrap_or(self.row.good_at_ms);
-        self.row.failed_ms.is_none() && self.setting.needs_newer_than(state_at_ms, cluster_ms)
+        if !self.setting.needs_newer_than(state_at_ms, cluster_ms) {
+            StateBackup::Current
+        } else if self.row.failed_ms.is_some() && !self.is_pending() {
+            StateBackup::Failed(self.row.error.clone())
+        } else {
+            StateBackup::Pending
+        }
+    }
+
+    /// Whether a volume's backup makes another one due. A failed attempt has its own retries.
+    fn is_behind(&self, cluster_ms: u64) -> bool {
+        self.progress(cluster_ms) == StateBackup::Pending
     }
 
     pub fn finding(&self, wall_ms: u64) -> Result<Option<Finding>> {
@@ -107,6 +119,16 @@ impl Status {
             ),
             count: None,
         }))
+    }
+}
+
+/// Provides [`snapshots::StateBackups`].
+pub(super) struct Progress;
+
+impl snapshots::StateBackups for Progress {
+    fn progress(&self, view: &View) -> Result<StateBackup> {
+        let status = Status::read(view)?;
+        Ok(status.map_or(StateBackup::Current, |status| status.progress(view.clock().wall_ms)))
     }
 }
 

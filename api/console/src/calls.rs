@@ -21,6 +21,7 @@ const CHANGES: &[&str] = &[
     "apiTokens.revoke",
     "approvals.approve",
     "approvals.reject",
+    "apps.deleteSnapshot",
     "apps.deploy",
     "apps.down",
     "apps.rollback",

@@ -13,6 +13,7 @@ mod command;
 pub mod complete;
 mod compose;
 mod context;
+pub(crate) mod copies;
 mod diff;
 mod doctor;
 mod dry_run;

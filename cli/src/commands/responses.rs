@@ -91,6 +91,8 @@ pub(super) struct Volume {
     pub bytes: Option<u64>,
     /// A replica before 0.5.0 does not send it.
     pub standby: Option<StandbyStatus>,
+    /// The ids of the snapshots that it holds, if it is a copy that was replaced.
+    pub snapshots: Vec<String>,
 }
 
 impl Volume {

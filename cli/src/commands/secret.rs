@@ -264,6 +264,7 @@ impl Set {
         let answer = client.call(call.dry_run(self.dry_run)).await?;
         let done = format!("set, version {}", number(&answer.body, "/version"));
         print_change::<Secrets>(session, &answer.body, &self.secret, &done, self.dry_run)?;
+        outdated::print(outdated::lock_warnings(&client, &answer.body).await);
         if !self.dry_run {
             outdated::print(outdated::after_set(&client, &answer.body).await);
         }

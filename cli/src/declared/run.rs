@@ -18,7 +18,7 @@ use super::{
 };
 use crate::{
     Session,
-    commands::approval::is_held,
+    commands::{approval::is_held, copies},
     output::{self, Exit, Failure, Format, Layout, Outcome},
     session::Narrow,
     watch::watch_as,
@@ -40,6 +40,12 @@ impl Invocation<'_> {
             let (mut record, mut done) = (answer.body, self.command.spec.done);
             let planned = record["plannedChanges"].as_array().into_iter().flatten();
             planned.filter_map(Value::as_str).for_each(output::say);
+            if self.group.spec.name == copies::GROUP {
+                let warnings = record["warnings"].as_array().into_iter().flatten();
+                for warning in warnings {
+                    output::say(format!("warning: {}", output::cell(warning, "")));
+                }
+            }
             match &self.command.spec.wait {
                 Some(wait) if self.is_set("no-wait") => done = done.and(Some(wait.started)),
                 Some(wait) if !self.is_set("dry-run") => {
@@ -74,7 +80,14 @@ impl Invocation<'_> {
         if !self.command.spec.has_server_order {
             records = narrow.ordered(records);
         }
-        self.layout().print_list(session.format(), &records)
+
+        let count = records.len();
+        if self.group.spec.name == copies::GROUP && copies::are_folded(session.format()) {
+            records.retain(|volume| volume.get("snapshots").is_none());
+        }
+        self.layout().print_list(session.format(), &records)?;
+        copies::say_folded(count - records.len());
+        Ok(())
     }
 
     /// Polls the record until the change is complete, and returns its last version.

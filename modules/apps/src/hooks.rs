@@ -1,6 +1,6 @@
 //! What other modules ask of apps.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use palisade_contract::{Context, Result, Sweep, removal::Removable};
 use palisade_jobs::{Jobs, StepRef};
@@ -37,6 +37,26 @@ impl Apps for Hooks {
 
     fn check_restore(&self, tx: &mut Tx, tenant: &str, volume: &str) -> Result<()> {
         crate::lock::check_volume(tx, tenant, volume)
+    }
+
+    fn snapshots_by_copy(
+        &self,
+        cx: &Context,
+        view: &View,
+        tenant: &str,
+        volume: &str,
+    ) -> Result<BTreeMap<String, Vec<String>>> {
+        let mut by_copy: BTreeMap<String, Vec<String>> = BTreeMap::new();
+        for app in crate::snapshots::jobs::apps_with(view, tenant, volume)? {
+            for snapshot in crate::methods::listed_snapshots(cx, view, &app)? {
+                for part in snapshot.parts {
+                    if part.copy_name(view)?.is_some() {
+                        by_copy.entry(part.volume).or_default().push(snapshot.id.clone());
+                    }
+                }
+            }
+        }
+        Ok(by_copy)
     }
 
     fn workload_changed(&self, cx: &Context, tx: &mut Tx, spec: &WorkloadSpec) -> Result<()> {

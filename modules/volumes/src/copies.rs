@@ -104,6 +104,7 @@ pub(crate) fn take_replaced(
         }
     }
     check(cx, tx.view(), copies)?;
+    crate::snapshots::losses::announce_switch(cx, tx.view(), copies, &old)?;
     Ok(old)
 }
 

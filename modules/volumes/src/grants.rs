@@ -82,6 +82,7 @@ impl VolumeGrants for Grants {
             | Work::Prune { store, name, .. }
             | Work::PruneLineage { store, name, .. }
             | Work::Expire { store, name, .. }
+            | Work::DeleteBackup { store, name, .. }
             | Work::List { store, name }
             | Work::Restore { store, name, .. } => (store, vec![name]),
             Work::SaveUploads { store, .. }

@@ -162,7 +162,11 @@ impl NodeVolumes for VolumesModule {
     }
 
     fn unprotected_by(&self, cx: &Context, view: &View, loss: Loss<'_>) -> Result<Vec<Harm>> {
-        failover::protection::ended_by(cx, view, loss)
+        let mut harms = failover::protection::ended_by(cx, view, loss)?;
+        if let Loss::Node(node) = loss {
+            harms.extend(snapshots::losses::of_node(cx, view, node)?);
+        }
+        Ok(harms)
     }
 }
 
@@ -265,6 +269,8 @@ impl Module for VolumesModule {
             moving::register(&jobs);
             switch::register(&jobs);
             refresh::register(&jobs);
+            jobs.register(snapshots::deletion::DELETE, snapshots::deletion::step);
+            jobs.register(snapshots::state::AWAIT, snapshots::state::step);
             jobs.register("volume.evacuate", evacuate::step);
             jobs.register("volume.handOver", evacuate::hand_over);
             jobs.register(failover::by_hand::TAKE_OVER, failover::by_hand::step);

@@ -131,6 +131,7 @@ pub(crate) fn prepare(
         source.upkeep.is_converting = source.needs_conversion(failover);
         sources.push(source);
     }
+    crate::snapshots::losses::announce_move(cx, &view, &sources, keep_ms)?;
 
     let copy = |source: &VolumeRow| {
         let mut copy = copies::create(

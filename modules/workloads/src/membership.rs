@@ -23,6 +23,18 @@ pub trait Apps: Send + Sync {
         Ok(())
     }
 
+    /// For the apps that have the volume with this name: the ids of their snapshots, by the id of each copy that holds a
+    /// part of them.
+    fn snapshots_by_copy(
+        &self,
+        _cx: &Context,
+        _view: &palisade_state::View,
+        _tenant: &str,
+        _volume: &str,
+    ) -> Result<std::collections::BTreeMap<String, Vec<String>>> {
+        Ok(std::collections::BTreeMap::new())
+    }
+
     /// A workload of an app, or its instances, may have changed.
     fn workload_changed(&self, cx: &Context, tx: &mut Tx, spec: &WorkloadSpec) -> Result<()>;
 }

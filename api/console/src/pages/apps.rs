@@ -212,7 +212,10 @@ fn members(app: &Value, jobs: &Links) -> Markup {
 fn volumes(visit: &Visit, app: &Value) -> Markup {
     table(
         &["Name", "State", "Node", "Standby", "Message"],
-        app.items("/volumes").iter().take(PAGE_SIZE),
+        app.items("/volumes")
+            .iter()
+            .filter(|volume| !super::volumes::is_folded(volume))
+            .take(PAGE_SIZE),
         "",
         |volume| {
             html! {

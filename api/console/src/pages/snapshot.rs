@@ -64,15 +64,20 @@ pub(super) async fn page(visit: &Visit, name: &str, id: &str) -> Fetched<Page> {
         ("Test", test(visit, &snapshot["test"])),
         ("Left out", html! { (snapshot.joined("/leftOut")) }),
     ]);
-    let volumes =
-        table(&["Name", "Size", "Node", "Store"], snapshot.items("/volumes"), "", |volume| {
+    let volumes = table(
+        &["Name", "Size", "Node", "Copy", "Store"],
+        snapshot.items("/volumes"),
+        "",
+        |volume| {
             html! {
                 td.name { (volume.text("/name")) }
                 td { (format::bytes(volume.real("/bytes"))) }
                 td { (volume.text("/node")) }
+                td { (volume.text("/copy")) }
                 td { (volume.text("/store")) }
             }
-        });
+        },
+    );
     let input = json!({ "app": name, "tenant": tenant, "snapshot": id });
     let restore = html! {
         form.editor data-post=(PLAN_PATH) data-into="restore-plan" data-input=(input) {
@@ -88,9 +93,15 @@ pub(super) async fn page(visit: &Visit, name: &str, id: &str) -> Fetched<Page> {
         @if visit.may(RESTORE, &input) { (card("Restore", restore)) }
         (clone::section(visit, name, tenant, id))
     };
+    let app_url = url(&["apps", name], &[("tenant", tenant)]);
+    let delete = visit
+        .action("Delete", "apps.deleteSnapshot", input)
+        .confirm(format!("Delete snapshot {id} from the nodes? Its backups stay."))
+        .then(app_url.clone());
     let cli = command(&["app", "snapshots", name], &[("--tenant", tenant)]);
     Ok(Page {
-        parents: vec![(name.to_owned(), url(&["apps", name], &[("tenant", tenant)]))],
+        parents: vec![(name.to_owned(), app_url)],
+        actions: html! { (delete) },
         ..Page::new(format!("Snapshot {id}"), cli, body)
     })
 }

@@ -16,17 +16,39 @@ use crate::{
 };
 
 pub(super) async fn page(visit: &Visit) -> Fetched<Page> {
-    let list = visit.list_if_allowed("volumes.list", json!({}), "name").await?;
+    let mut list = visit.list_if_allowed("volumes.list", json!({}), "name").await?;
+    // A search shows all that it finds, which is also how the folded copies can be seen.
+    let mut folded_count = 0;
+    if let Ok(list) = &mut list
+        && let Some(volumes) = list["items"].as_array_mut()
+        && visit.at.param("q").trim().is_empty()
+    {
+        folded_count = volumes.iter().filter(|volume| is_folded(volume)).count();
+        volumes.retain(|volume| !is_folded(volume));
+    }
     let deleted = visit.get_if_allowed("volumes.list", json!({ "deleted": true })).await;
     let columns =
         ["Name", "State", "Node", "Standby", "Size", "Last backup", "Tenant", "Message", "Action"];
     let empty = or_no_match(visit, "No volumes. Add one to `task.mounts` in a workload's spec.");
-    let rows = listed(visit, &list, &columns, empty, |volume| row(visit, volume));
+    let rows = html! {
+        (listed(visit, &list, &columns, empty, |volume| row(visit, volume)))
+        @if folded_count > 0 {
+            p.muted {
+                "Copies that hold snapshots (" (folded_count) ") are listed with their apps. "
+                a href=(visit.link(&["volumes"], &[("q", "name ~ \"~\"")])) { "Show all copies" }
+            }
+        }
+    };
     let body = html! {
         (card_with("All volumes", search(visit, "Name, or state = detached"), rows))
         @if let Some(deleted) = &deleted { (card("Trash", fetched(deleted, |list| trash(visit, list)))) }
     };
     Ok(Page::new("Volumes", command(&["volume", "ls"], &[("--tenant", &visit.tenant)]), body))
+}
+
+/// Whether it is a copy that is shown as the snapshots which it holds.
+pub(super) fn is_folded(volume: &Value) -> bool {
+    volume.has("/snapshots/0")
 }
 
 /// The node, state and lag of a volume's standby, if it fails over.
@@ -45,7 +67,9 @@ fn row(visit: &Visit, volume: &Value) -> Markup {
         (volume.text("/name"), volume.text("/tenant"), volume.text("/state"));
     let delete = visit
         .action("Delete", "volumes.remove", json!({ "volume": volume["id"], "tenant": tenant }))
-        .confirm(format!("Delete the volume {name} and all its data?"));
+        .confirm(format!(
+            "Delete the volume {name}, all its data, and the snapshots that need it?"
+        ));
     html! {
         td.name { a href=(url(&["volumes", volume.text("/id")], &[("tenant", tenant)])) { (name) } }
         td { (status(state)) }
@@ -115,6 +139,7 @@ pub(super) async fn one(visit: &Visit, id: &str) -> Fetched<Page> {
         ("Node", instance::node(visit, &volume)),
         ("Standby", standby(&volume)),
         ("Size", html! { @if volume.has("/bytes") { (format::bytes(volume.real("/bytes"))) } }),
+        ("Snapshots", html! { (volume.joined("/snapshots")) }),
         ("Next backup", time(visit, volume.text("/nextBackupAt"))),
         ("Tenant", html! { (tenant) }),
         ("Job", link("jobs", volume.text("/job"), tenant)),

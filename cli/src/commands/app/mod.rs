@@ -160,6 +160,8 @@ enum Verb {
     Snapshots(snapshots::List),
     /// Take a snapshot of an app's deploy and all its volumes
     Snapshot(snapshots::Take),
+    /// Delete snapshots from the nodes, and with --backups from their stores too
+    RmSnapshot(snapshots::Remove),
     /// Restore an app's volumes from their newest backups, or the whole app from a snapshot; the present data is kept
     Restore(restore::Restore),
     /// Deploy an earlier version of an app again, with or without its data
@@ -202,11 +204,18 @@ impl App {
                 flag.list_by_name::<Apps>(session, &narrow, call).await
             }
             Verb::Show(named) => {
-                let app = named.target()?.read(&client).await?;
+                let mut app = named.target()?.read(&client).await?;
                 if !is_for_people(session) {
                     return output::print_one::<Apps>(session.format(), &app.json);
                 }
-                output::data(status::page(&app, Timestamp::now()).as_bytes())
+
+                let count = app.volumes.len();
+                if super::copies::are_folded(session.format()) {
+                    app.volumes.retain(|volume| volume.snapshots.is_empty());
+                }
+                output::data(status::page(&app, Timestamp::now()).as_bytes())?;
+                super::copies::say_folded(count - app.volumes.len());
+                Ok(())
             }
             Verb::Lock { flags, message } => Box::pin(flags.set(session, Some(message))).await,
             Verb::Unlock(flags) => Box::pin(flags.set(session, None)).await,
@@ -219,6 +228,7 @@ impl App {
             Verb::Rollback(rollback) => Box::pin(rollback.run(session)).await,
             Verb::Snapshots(list) => Box::pin(list.run(session)).await,
             Verb::Snapshot(take) => Box::pin(take.run(session)).await,
+            Verb::RmSnapshot(remove) => Box::pin(remove.run(session)).await,
         }
     }
 }

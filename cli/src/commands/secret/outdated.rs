@@ -57,6 +57,31 @@ pub(super) async fn after_set(client: &Client, secret: &Value) -> Outcome<Vec<St
     Ok(notes)
 }
 
+/// The warnings for the locked apps that use a secret. A lock does not refuse a new value, which reaches an app with its
+/// next restart.
+pub(super) async fn lock_warnings(client: &Client, secret: &Value) -> Outcome<Vec<String>> {
+    let whose = Whose::of(secret);
+    let mut apps = BTreeSet::new();
+    // This also finds an app in which only a step or a schedule uses it.
+    apps.extend(text(secret, "/name").and_then(|name| Some(name.split_once("--")?.0.to_owned())));
+    for user in list(secret, "usedBy").iter().filter_map(Value::as_str) {
+        let Some(workload) = user.strip_prefix("workload/") else { continue };
+        let record =
+            read(client, &whose, format!("{BASE}/workloads/{}", segment(workload))).await?;
+        apps.extend(text(&record, "/spec/app/name").map(str::to_owned));
+    }
+
+    let mut warnings = Vec::new();
+    for name in apps {
+        let app = read(client, &whose, format!("{BASE}/apps/{}", segment(&name))).await?;
+        if app["lock"].is_object() {
+            let [by, message] = ["/lock/lockedBy", "/lock/message"].map(|at| cell(&app, at));
+            warnings.push(format!("warning: app {name} is locked by {by}: {message}"));
+        }
+    }
+    Ok(warnings)
+}
+
 /// The notes for the app at a path.
 pub(in crate::commands) async fn of_app(
     client: &Client,

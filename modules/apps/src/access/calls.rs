@@ -201,7 +201,11 @@ fn app_of_job(
     let pointer = match job.template.as_str() {
         "up" | "rollback" | "down" | command::TEMPLATE => "/app",
         "schedule" => "/steps/0/app/name",
-        "app-pull" | SNAPSHOT_TEMPLATE | BACKUP_TEMPLATE | crate::verify::job::TEMPLATE => {
+        "app-pull"
+        | SNAPSHOT_TEMPLATE
+        | BACKUP_TEMPLATE
+        | palisade_volumes::snapshots::DELETION_TEMPLATE
+        | crate::verify::job::TEMPLATE => {
             return Ok(job.subject);
         }
         _ => return Ok(String::new()),

@@ -27,7 +27,7 @@ use serde_json::Value;
 
 pub use self::{
     read::display_name,
-    snapshots::AppSnapshot,
+    snapshots::{AppSnapshot, listed_snapshots},
     up::{Request, check_idle, parse, start},
 };
 use crate::records::AppRow;
@@ -68,6 +68,12 @@ fn of_snapshots() -> Vec<Method> {
         Method::query("apps", "restorePlan", READ, rollback::restore_plan)
             .summary("Get the backups that a restore takes if it names no snapshot.")
             .rest(Verb::Get, "/apps/{app}/restore-plan")
+            .on(on),
+        Method::mutation("apps", "deleteSnapshot", REMOVE, snapshots::delete)
+            .summary(
+                "Start a job that deletes a snapshot from its nodes, and on request its backups.",
+            )
+            .rest(Verb::Delete, "/apps/{app}/snapshots/{snapshot}")
             .on(on),
         Method::mutation("apps", "setSnapshots", DEPLOY, snapshots::set)
             .summary("Set whether an app takes snapshots before deploys and every hour.")

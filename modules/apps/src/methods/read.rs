@@ -130,7 +130,7 @@ pub fn get(cx: &MethodContext, view: &View, input: AppSelector) -> Result<AppRec
     });
     record.history = Some(history.collect::<Result<_>>()?);
     record.instances = Some(apps::with_origins(view, instances)?);
-    record.volumes = Some(row.volumes(cx, view)?);
+    record.volumes = Some(apps::with_snapshots(cx, view, row.volumes(cx, view)?)?);
     record.deploy.steps = Some(cx.service::<Jobs>()?.steps(view, &record.deploy.job)?);
     Ok(record)
 }

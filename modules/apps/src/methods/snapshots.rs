@@ -1,28 +1,32 @@
-//! `apps.snapshots`, `apps.snapshot` and `apps.setSnapshots`.
+//! `apps.snapshots`, `apps.snapshot`, `apps.deleteSnapshot` and `apps.setSnapshots`.
 
 use std::collections::BTreeSet;
 
 use palisade_contract::{
-    Check, Context, MethodContext, Problems, Resource, Result, time::rfc3339,
+    Check, Code, Context, Error, MethodContext, Problems, Resource, Result, abridged,
+    effects::{Effect, REMOVES_VOLUMES},
+    time::rfc3339,
     upgrade::require_release,
 };
-use palisade_jobs::JobRecord;
+use palisade_jobs::{JobRecord, Jobs};
 use palisade_state::{Tx, View};
-use palisade_volumes::snapshots::BACKUPS_WRITE;
+use palisade_volumes::snapshots::{BACKUPS_WRITE, start_deletion};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+use serde_json::json;
 
 use super::read::{AppSelector, display_name};
 use crate::{
     deploy,
     records::{APPS, AppRow, scoped},
     snapshots::{
-        BeforeDeploy, Occasion, Snapshot, jobs,
+        BeforeDeploy, Occasion, SNAPSHOTS, Snapshot, jobs, key,
         take::{self, Taking},
     },
 };
 
 const MESSAGE_CHARS_MAX: usize = 200;
+const REMOVE_VOLUME: &str = "compute:volumes:remove";
 
 /// An app's snapshots, and when it takes them.
 #[derive(Serialize, JsonSchema)]
@@ -78,6 +82,9 @@ struct AppSnapshotVolume {
     bytes: u64,
     /// The name of the node that has it.
     node: Option<String>,
+    /// The name of the copy that holds it there, if that is not the volume which instances get.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    copy: Option<String>,
     /// The name of the store that has it.
     store: Option<String>,
     /// The id of its backup there.
@@ -95,6 +102,7 @@ impl AppSnapshot {
                 name: part.name.clone(),
                 bytes: part.bytes,
                 node,
+                copy: part.copy_name(view)?,
                 store,
                 backup,
             });
@@ -165,14 +173,45 @@ pub struct SetAppSnapshots {
 
 impl Check for SetAppSnapshots {}
 
+/// Input of `apps.deleteSnapshot`.
+#[derive(Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+pub struct DeleteAppSnapshot {
+    /// The app's name.
+    app: String,
+    /// The owning tenant. Default: the caller's tenant, or the cluster.
+    #[serde(default)]
+    tenant: String,
+    /// The snapshot's id.
+    snapshot: String,
+    /// Also delete its backups from their stores. Otherwise it stays listed while those have all its volumes.
+    #[serde(default)]
+    backups: bool,
+}
+
+impl Check for DeleteAppSnapshot {}
+
+/// The snapshots that an app can return to now, the newest first.
+pub fn listed_snapshots(cx: &Context, view: &View, app: &AppRow) -> Result<Vec<Snapshot>> {
+    let mut listed = Vec::new();
+    for snapshot in Snapshot::usable(view, app)? {
+        // The only node with a part may have been removed.
+        let mut is_reachable = true;
+        for part in &snapshot.parts {
+            is_reachable &=
+                part.member_name(cx, view)?.is_some() || part.backup(view, &app.tenant)?.is_some();
+        }
+        if is_reachable {
+            listed.push(snapshot);
+        }
+    }
+    Ok(listed)
+}
+
 fn describe(cx: &Context, view: &View, app: &AppRow) -> Result<AppSnapshots> {
     let mut snapshots = Vec::new();
-    for snapshot in Snapshot::usable(view, app)? {
-        let described = AppSnapshot::of(cx, view, &app.tenant, &snapshot)?;
-        // The only node with a part may have been removed.
-        if described.volumes.iter().all(|volume| volume.node.is_some() || volume.store.is_some()) {
-            snapshots.push(described);
-        }
+    for snapshot in listed_snapshots(cx, view, app)? {
+        snapshots.push(AppSnapshot::of(cx, view, &app.tenant, &snapshot)?);
     }
 
     Ok(AppSnapshots {
@@ -209,6 +248,68 @@ pub fn take(cx: &MethodContext, tx: &mut Tx, input: TakeAppSnapshot) -> Result<J
     }
     taking.message = input.message;
     jobs::submit(&cx.context, tx, &app, &taking, &cx.principal.name)
+}
+
+pub fn delete(cx: &MethodContext, tx: &mut Tx, input: DeleteAppSnapshot) -> Result<JobRecord> {
+    let app =
+        super::found(tx.get_versioned(&APPS, &scoped(&input.tenant, &input.app))?, &input.app)?
+            .value;
+    require_release(tx.view(), 7, "deletion of snapshots")?;
+    crate::lock::require_unlocked(&app)?;
+
+    // It also finds one that is no longer whole, so that a deletion which has failed half way can be repeated.
+    let Some(mut snapshot) = tx.get(&SNAPSHOTS, &key(&app, &input.snapshot))? else {
+        let detail = format!("app {} has no snapshot {}", app.name, abridged(&input.snapshot));
+        return Err(Error::new(Code::NotFound, detail)
+            .hint(format!("`palisade app snapshots {}` lists them", app.argument())));
+    };
+    require_unused(&cx.context, tx.view(), &app, &snapshot)?;
+
+    let mut has_backups = false;
+    for part in &snapshot.parts {
+        let (view, volume) = (tx.view(), Resource::of_tenant("volume", &part.name, &app.tenant));
+        crate::access::authorize_part(&cx.context, view, &cx.principal, REMOVE_VOLUME, &volume)?;
+        if input.backups {
+            cx.context.ports.access.get()?.authorize(
+                view,
+                &cx.principal,
+                BACKUPS_WRITE,
+                &volume,
+            )?;
+        }
+        has_backups |= part.backup(view, &app.tenant)?.is_some();
+    }
+
+    let action = if input.backups { "delete, with its backups," } else { "delete" };
+    Effect::new(action, format!("snapshot/{}", snapshot.id))
+        .counting_as(REMOVES_VOLUMES)
+        .noting(format!("app {} as of {}", app.name, snapshot.time()))
+        .record(tx);
+    let event = json!({ "app": app.name, "snapshot": snapshot.id, "backups": input.backups });
+    tx.publish("app.snapshotDeleted", &app.tenant, format!("app/{}", app.name), &event);
+
+    let job = start_deletion(cx, tx, (&app.tenant, &app.name), &mut snapshot.parts, input.backups)?;
+    // Only the row knows which backups belong to it. Retention deletes it some time after they have gone.
+    if has_backups {
+        snapshot.save(tx, &app)?;
+    } else {
+        snapshot.delete(tx, &app)?;
+    }
+    Ok(job)
+}
+
+/// Refuses a snapshot that is still being backed up, or that the app is returning to.
+fn require_unused(cx: &Context, view: &View, app: &AppRow, snapshot: &Snapshot) -> Result<()> {
+    let latest = app.latest(view)?;
+    let is_restored = latest.restore.is_some_and(|restore| restore.snapshot == snapshot.id);
+    for job in std::iter::once(&snapshot.job).chain(is_restored.then_some(&latest.job)) {
+        if cx.service::<Jobs>()?.is_open(view, job)? {
+            let detail = format!("job {job} still needs snapshot {}", snapshot.id);
+            return Err(Error::new(Code::Conflict, detail)
+                .hint(format!("wait for it with `palisade job watch {job}`, or cancel it")));
+        }
+    }
+    Ok(())
 }
 
 pub fn set(cx: &MethodContext, tx: &mut Tx, input: SetAppSnapshots) -> Result<AppSnapshots> {

@@ -1,9 +1,9 @@
 //! Starts the snapshots that are not a part of a deploy: by hand, every hour, and for backups.
 
-use palisade_contract::{Code, Context, Error, Result, SecretBytes};
+use palisade_contract::{Code, Context, Error, Result, SecretBytes, harms::Harm};
 use palisade_jobs::{Edge, JobRecord, JobRequest, Jobs, StepSpec, UnfinishedJob};
 use palisade_state::{Tx, View};
-use palisade_volumes::snapshots::{AppSnapshots, Part, plan_backup, save_uploads};
+use palisade_volumes::snapshots::{AppSnapshots, Part, await_state, plan_backup, save_uploads};
 use serde_json::json;
 
 use super::{
@@ -54,6 +54,8 @@ pub fn submit(
     let mut steps = vec![StepSpec::new("snapshot", TAKE).input(json!(taking))];
     if is_backup {
         add_backup_steps(cx, tx, app, &taking, &mut steps)?;
+        let state = await_state(tx.view()).filter(|_| !by.is_empty());
+        steps.extend(state.map(|step| step.after("manifest", Edge::AfterOk)));
     }
     let mut request = JobRequest::new(template, &app.name, steps)?;
     request.tenant.clone_from(&app.tenant);
@@ -138,7 +140,7 @@ pub fn take_hourly_if_due(cx: &Context, tx: &mut Tx, app: &mut AppRow) -> Result
 pub struct ForVolumes;
 
 /// The apps that have a volume, its owner first.
-fn apps_with(view: &View, tenant: &str, volume: &str) -> Result<Vec<AppRow>> {
+pub fn apps_with(view: &View, tenant: &str, volume: &str) -> Result<Vec<AppRow>> {
     let rows = APPS.with_prefix(view, scoped(tenant, "").as_bytes())?.into_iter();
     let mut apps =
         Vec::from_iter(rows.map(|(_, row)| row.value).filter(|app| app.has_volume(volume)));
@@ -188,6 +190,16 @@ impl AppSnapshots for ForVolumes {
         let Snapshot { mut parts, at_ms, .. } = Manifest::decode(manifest)?.snapshot;
         parts.retain(|part| part.at_ms == at_ms);
         Ok(parts)
+    }
+
+    fn losses(
+        &self,
+        view: &View,
+        tenant: &str,
+        is_lost: &dyn Fn(&Part) -> bool,
+        when: &str,
+    ) -> Result<Vec<Harm>> {
+        super::harms::of_parts(view, tenant, is_lost, when)
     }
 
     fn moments(&self, view: &View, tenant: &str, volume: &str) -> Result<Vec<Vec<Part>>> {

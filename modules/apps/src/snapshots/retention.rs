@@ -1,6 +1,10 @@
-//! Limits the number of an app's snapshots. Nodes also delete them by age and for space, and stores by their own rules.
+//! Decides which of an app's snapshots the nodes keep. Nodes also delete them by age and for space, and stores by their
+//! own rules.
 
-use std::collections::BTreeMap;
+#[cfg(test)]
+mod tests;
+
+use std::collections::{BTreeMap, BTreeSet};
 
 use palisade_contract::{Context, Result};
 use palisade_jobs::Step;
@@ -13,8 +17,17 @@ use crate::records::AppRow;
 
 /// Deploys within this time of another may be attempts to repair it.
 const REPAIR_MS: u64 = 2 * 3_600_000;
+/// A deploy begins a new burst if the one before is this long ago.
+const BURST_GAP_MS: u64 = 30 * 60_000;
+const DAY_MS: u64 = 24 * 3_600_000;
+/// The most that the last day's snapshots may add to those that other rules keep. Each counts with its full size, because
+/// only its node knows how much it shares.
+const RECENT_BYTES_MAX: u64 = 2 << 30;
+/// Each has a row with a whole deploy, so their number needs a limit even if they are empty.
+const RECENT_COUNT_MAX: usize = 50;
 
-/// How many the nodes keep. That of the last backup makes the next one quick.
+/// How many of the newest snapshots of each kind the nodes keep. One backup snapshot stays, so that the next backup copies
+/// only changed files. What a restore has set aside stays until a user deletes it.
 const fn kept_on_nodes(occasion: Occasion) -> usize {
     match occasion {
         Occasion::Manual => 20,
@@ -23,6 +36,91 @@ const fn kept_on_nodes(occasion: Occasion) -> usize {
         Occasion::Backup => 1,
         Occasion::Restore => usize::MAX,
     }
+}
+
+/// What the decision knows about a snapshot.
+#[derive(Clone, Copy, Debug)]
+struct Candidate {
+    occasion: Occasion,
+    at_ms: u64,
+    bytes: u64,
+    /// The nodes have all its parts.
+    is_on_nodes: bool,
+}
+
+impl Candidate {
+    fn of(view: &View, snapshot: &Snapshot) -> Result<Self> {
+        let (mut bytes, mut is_on_nodes) = (0_u64, true);
+        for part in &snapshot.parts {
+            bytes = bytes.saturating_add(part.bytes);
+            is_on_nodes &= part.node_name(view)?.is_some();
+        }
+        Ok(Self { occasion: snapshot.occasion, at_ms: snapshot.at_ms, bytes, is_on_nodes })
+    }
+
+    /// Whether the rules beyond the counts apply to it. A backup is in its store, and a restore's snapshot has no limit.
+    fn is_history(&self) -> bool {
+        self.is_on_nodes && !matches!(self.occasion, Occasion::Backup | Occasion::Restore)
+    }
+}
+
+/// The positions of the snapshots that stay. `all` has the newest first.
+fn kept(all: &[Candidate], now_ms: u64) -> BTreeSet<usize> {
+    let mut kept = newest_of_each_kind(all);
+    kept.extend(first_of_bursts_and_days(all));
+
+    let mut recent = Vec::from_iter(all.iter().enumerate().filter(|(position, one)| {
+        one.is_history() && now_ms.saturating_sub(one.at_ms) < DAY_MS && !kept.contains(position)
+    }));
+    recent.sort_by_key(|(_, one)| one.occasion != Occasion::Manual);
+    let mut bytes = 0_u64;
+    for (position, one) in recent.into_iter().take(RECENT_COUNT_MAX) {
+        bytes = bytes.saturating_add(one.bytes);
+        if bytes > RECENT_BYTES_MAX {
+            break;
+        }
+        kept.insert(position);
+    }
+    kept
+}
+
+/// A snapshot that has lost a part pushes out no whole one. It stays while it is among the newest, because its volume
+/// may come back from the trash, and a backup in progress still needs its row.
+fn newest_of_each_kind(all: &[Candidate]) -> BTreeSet<usize> {
+    let mut newer_ones: BTreeMap<Occasion, usize> = BTreeMap::new();
+    let mut newer_whole_ones: BTreeMap<Occasion, usize> = BTreeMap::new();
+    let mut kept = BTreeSet::new();
+    for (position, one) in all.iter().enumerate() {
+        let newer = newer_ones.entry(one.occasion).or_default();
+        let newer_whole = newer_whole_ones.entry(one.occasion).or_default();
+        let rank = if one.is_on_nodes { *newer_whole } else { *newer };
+        if rank < kept_on_nodes(one.occasion) {
+            kept.insert(position);
+        }
+        *newer += 1;
+        *newer_whole += usize::from(one.is_on_nodes);
+    }
+    kept
+}
+
+/// The first snapshot of a burst has the data from before a bad deploy, however many quick fixes follow it. Days are
+/// those of UTC.
+fn first_of_bursts_and_days(all: &[Candidate]) -> BTreeSet<usize> {
+    let mut days = BTreeSet::new();
+    let mut last_deploy_ms: Option<u64> = None;
+    let mut kept = BTreeSet::new();
+    for (position, one) in all.iter().enumerate().rev().filter(|(_, one)| one.is_history()) {
+        if days.insert(one.at_ms / DAY_MS) {
+            kept.insert(position);
+        }
+        if one.occasion == Occasion::Deploy {
+            if last_deploy_ms.is_none_or(|ms| one.at_ms.saturating_sub(ms) >= BURST_GAP_MS) {
+                kept.insert(position);
+            }
+            last_deploy_ms = Some(one.at_ms);
+        }
+    }
+    kept
 }
 
 /// The id of the snapshot from before the deploys that have not succeeded.
@@ -42,24 +140,31 @@ pub fn spared_for_space(cx: &Context, view: &View, app: &AppRow) -> Result<Vec<S
     Ok(before_failures(cx, view, app)?.into_iter().chain(before_repairs).collect())
 }
 
-/// Discards the oldest snapshots of each kind, and forgets those that nothing has any more.
+/// Discards the snapshots that no rule keeps, and forgets those that nothing has any more.
 pub fn apply(step: &Step<'_>, tx: &mut Tx, app: &AppRow) -> Result<()> {
     let view = tx.view().clone();
     let mut spared = Vec::from_iter(app.latest(&view)?.restore.map(|restore| restore.snapshot));
     spared.extend(before_failures(step.cx, &view, app)?);
 
-    let mut counts = BTreeMap::new();
-    for mut snapshot in Snapshot::all(tx, app)? {
-        let count = counts.entry(snapshot.occasion).or_insert(0);
-        *count += 1;
-        let is_surplus =
-            *count > kept_on_nodes(snapshot.occasion) && !spared.contains(&snapshot.id);
+    let all = Snapshot::all(tx, app)?;
+    let candidates = all.iter().map(|snapshot| Candidate::of(&view, snapshot));
+    let kept = kept(&candidates.collect::<Result<Vec<_>>>()?, view.clock().wall_ms);
+
+    for (position, mut snapshot) in all.into_iter().enumerate() {
+        let mut has_changed = false;
+        for part in &mut snapshot.parts {
+            has_changed |= part.forget_if_dropped(&view)?;
+        }
+        let is_surplus = !kept.contains(&position) && !spared.contains(&snapshot.id);
         if is_surplus && snapshot.parts.iter().any(|part| part.capture().is_some()) {
             discard(step, tx, &mut snapshot.parts)?;
+            has_changed = true;
+        }
+        if has_changed {
             snapshot.save(tx, app)?;
         }
 
-        // Until then, its volumes may come back from the trash.
+        // Keep the row for a week even if a part is missing: undeleting that volume makes the snapshot whole again.
         let is_old =
             u128::from(view.clock().wall_ms.saturating_sub(snapshot.at_ms)) >= AGE_MAX.as_millis();
         if (is_surplus || is_old) && !snapshot.is_whole(&view, &app.tenant)? {

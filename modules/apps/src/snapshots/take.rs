@@ -85,6 +85,7 @@ pub fn plan(
     let limits = if is_automatic { Limits::AUTOMATIC } else { Limits::REQUESTED };
     let mut capturing = Capturing::new(cx, view, &volumes, limits)?;
     capturing.spared = retention::spared_for_space(cx, view, app)?;
+    capturing.is_manual = taking.occasion == Occasion::Manual;
     Ok(capturing)
 }
 

@@ -9,6 +9,7 @@ mod copies;
 mod data;
 mod deploys;
 mod going_back;
+mod history;
 mod images;
 mod locks;
 mod numbers;

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use super::world::{World, lines, spec};
 
 /// A database on node `a`, a migration, and a web service with uploads on node `b`.
-fn shop(release: &str, migration: &str) -> Value {
+pub(super) fn shop(release: &str, migration: &str) -> Value {
     let on = |node| json!({"task": {"mounts": [{"volume": "data", "path": "data"}]}, "placement": {"includes": [node]}});
     json!({
         "app": "shop",
@@ -17,7 +17,7 @@ fn shop(release: &str, migration: &str) -> Value {
     })
 }
 
-fn world() -> World {
+pub(super) fn world() -> World {
     let world = World::with_volumes();
     world.up(shop("v1", "true"));
     assert_eq!(world.state(), "running");
@@ -25,7 +25,7 @@ fn world() -> World {
     world
 }
 
-fn snapshots(world: &World, fields: &[&str]) -> Vec<String> {
+pub(super) fn snapshots(world: &World, fields: &[&str]) -> Vec<String> {
     lines(&world.call("apps.snapshots", json!({"app": "shop"}))["snapshots"], fields)
 }
 
@@ -200,7 +200,6 @@ fn the_snapshot_from_before_a_bad_migration_outlives_the_attempts_to_fix_it() {
         assert!(steps(&world, &retry).contains(&format!("--to {first}")));
     }
 
-    assert_eq!(snapshots(&world, &["/beforeDeploy"]), ["14", "13", "12", "11", "10", "2"]);
     assert_eq!(world.call("apps.rollback", with_data())["snapshot"]["id"], first);
 }
 

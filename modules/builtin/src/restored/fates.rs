@@ -115,7 +115,7 @@ const STEPS: &[(StepFate, &[&str])] = &[
         "volume.fill", "volume.firstSnapshot", "volume.lastPass", "volume.pruneBackups", "volume.pull",
         "volume.stoppedSnapshot", "volume.swap", "volume.tidyBackups", "volume.undelete", "volume.verifyBackup",
         "volume.handOver", "volume.lastRound", "volume.switchOver", "volume.takeOver", "app.backup", "app.verify", "app.removeClone",
-        "app.manifest", "app.prepare", "app.takeOver", "app.withdraw", "app.handBack",
+        "app.manifest", "app.prepare", "app.takeOver", "app.withdraw", "app.handBack", "volume.deleteSnapshot",
     ]),
     // They empty, reboot or install machines, or could downgrade an agent.
     (StepFate::CancelsJob, &[
@@ -141,7 +141,7 @@ const STEPS: &[(StepFate, &[&str])] = &[
     ]),
     // They only wait.
     (StepFate::Continues, &[
-        "app.join", "batch.join", "batch.reuse", "job.approve",
+        "app.join", "batch.join", "batch.reuse", "job.approve", "volume.awaitState",
     ]),
 ];
 

@@ -31,6 +31,8 @@ const RETRIES: u32 = 1;
 const PAUSE_SLACK_MS: u64 = 3000;
 /// Keeps the ids of this work apart from those of its step's other work.
 const FIRST_ROUND: u32 = 1000;
+/// The first round of a second attempt. It is above all rounds of the first.
+const RETRY_ROUND: u32 = 1010;
 
 /// What a capture may cost.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
@@ -66,6 +68,12 @@ pub struct Capturing {
     /// The ids of the snapshots that nodes must not delete to make room for it.
     #[serde(default)]
     pub spared: Vec<String>,
+    /// A user has asked for it, so nodes delete automatic snapshots first.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_manual: bool,
+    /// The first attempt has failed, and this one has a new id.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    is_retry: bool,
     limits: Limits,
     errands: BTreeMap<NodeId, Errand>,
 }
@@ -94,10 +102,20 @@ impl Capturing {
         let id = new_id(cx);
         let parts =
             volumes.iter().map(|volume| Part::new(volume, Local::Captured(id.clone()))).collect();
-        Ok(Self { id, parts, pause_ms: 0, spared: Vec::new(), limits, errands })
+        Ok(Self {
+            id,
+            parts,
+            pause_ms: 0,
+            spared: Vec::new(),
+            is_manual: false,
+            is_retry: false,
+            limits,
+            errands,
+        })
     }
 
     /// Follows the capture. If it fails or is cancelled, the nodes continue their writers and delete what they have.
+    /// [`Self::id`] can change until it is done.
     pub fn poll(&mut self, step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
         let outcome = self.advance(step, tx)?;
         if matches!(outcome, Outcome::Failed(_) | Outcome::Cancelled) {
@@ -106,16 +124,54 @@ impl Capturing {
         Ok(outcome)
     }
 
+    /// Whether a pause that has failed gets a second attempt.
+    fn may_retry(&self, cx: &Context, view: &View) -> Result<bool> {
+        // An older leader would take the rounds of a second attempt for completed ones.
+        if self.is_retry || require_release(view, 7, "second attempts of snapshots").is_err() {
+            return Ok(false);
+        }
+        for id in self.errands.keys() {
+            let node = cx.ports.nodes.get()?.find(view, id.as_str())?;
+            if node.is_none_or(|node| !node.can_be_asked()) {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
+    /// Starts again with a new id, because an agent repeats the outcome of a capture that it knows.
+    fn retry(&mut self, step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
+        discard(step, tx, &mut self.parts)?;
+        self.id = new_id(step.cx);
+        self.is_retry = true;
+        self.pause_ms = 0;
+        for part in &mut self.parts {
+            part.local = Local::Captured(self.id.clone());
+        }
+        for errand in self.errands.values_mut() {
+            *errand = Errand::at_round(RETRY_ROUND);
+        }
+        self.advance(step, tx)
+    }
+
     fn advance(&mut self, step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
         let stages: &[Stage] = if self.errands.len() == 1 || planted::named("nodes-pause-alone") {
             &[Stage::Copy, Stage::PauseAndFinish]
         } else {
             &[Stage::Copy, Stage::Pause, Stage::Finish]
         };
-        for (round, stage) in (FIRST_ROUND..).zip(stages) {
-            let outcome = self.poll_stage(step, tx, round, *stage)?;
-            if outcome != Outcome::Done {
-                return Ok(outcome);
+        let first_round = if self.is_retry { RETRY_ROUND } else { FIRST_ROUND };
+        for (round, stage) in (first_round..).zip(stages) {
+            match self.poll_stage(step, tx, round, *stage)? {
+                Outcome::Done => {}
+                // The copy has shown that the snapshot fits and that its pause is short. What fails afterwards is mostly
+                // bad timing, such as a command that starts in a container during the pause.
+                Outcome::Failed(_)
+                    if *stage != Stage::Copy && self.may_retry(step.cx, tx.view())? =>
+                {
+                    return self.retry(step, tx);
+                }
+                outcome => return Ok(outcome),
             }
         }
 
@@ -164,6 +220,7 @@ impl Capturing {
                 .collect();
             capture.stage = stage;
             capture.spared.clone_from(&self.spared);
+            capture.is_manual = self.is_manual;
             capture.expected_pause_ms_max = self.limits.expected_pause_ms;
             capture.pause_ms_max = self.limits.expected_pause_ms + PAUSE_SLACK_MS;
             capture.copied_bytes_max = self.limits.copied_bytes;

@@ -3,20 +3,25 @@
 #![expect(clippy::missing_errors_doc, reason = "each fails if a record cannot be read or written")]
 
 mod capture;
+pub(crate) mod deletion;
+pub(crate) mod losses;
 mod manifest;
 mod newest;
 mod project;
 mod released;
 mod replace;
 pub(crate) mod retention;
+pub(crate) mod state;
 mod upload;
 
 pub use capture::{Capturing, Limits, discard, new_id};
+pub use deletion::{DELETION_TEMPLATE, start_deletion};
+pub use losses::deleted_volumes;
 pub use manifest::SavingManifest;
 pub use newest::{BackupChoice, NewestBackups};
 use palisade_contract::{
     Code, Context, Error, NodeId, Result, SecretBytes,
-    harms::{FindHarms, HarmCheck},
+    harms::{FindHarms, Harm, HarmCheck},
     node::{Capability, Node},
 };
 use palisade_instances::{
@@ -28,6 +33,7 @@ use palisade_state::{Changes, Tx, View};
 pub use project::Importing;
 pub use replace::{Replacement, Replacing};
 use serde::{Deserialize, Serialize};
+pub use state::{StateBackup, StateBackups, await_state};
 pub use upload::{Uploading, plan_backup};
 
 pub use crate::chooser::{BackupPlan, PlannedBackup};
@@ -36,6 +42,9 @@ pub use crate::proof::{Obstacle, Proof, is_active};
 pub use crate::stores::sources::BackupSource;
 pub use crate::uploads::of_app::{restore_uploads, save_uploads, try_restore_uploads};
 use crate::{claims, history};
+
+/// A node's report can arrive after the result of a capture, so its list need not have a snapshot that is this new.
+const UNREPORTED_MS: u64 = 60_000;
 
 /// What this module needs from the one that has apps.
 pub trait AppSnapshots: Send + Sync {
@@ -71,6 +80,18 @@ pub trait AppSnapshots: Send + Sync {
 
     /// The parts that a manifest has from its snapshot's own moment.
     fn parts_in_manifest(&self, _manifest: &SecretBytes) -> Result<Vec<Part>> {
+        Ok(Vec::new())
+    }
+
+    /// A harm for each of a tenant's apps whose snapshots need the parts that pass a test. `when` completes a sentence
+    /// such as "app shop loses snapshot s3f9a2c1".
+    fn losses(
+        &self,
+        _view: &View,
+        _tenant: &str,
+        _is_lost: &dyn Fn(&Part) -> bool,
+        _when: &str,
+    ) -> Result<Vec<Harm>> {
         Ok(Vec::new())
     }
 }
@@ -152,12 +173,34 @@ impl Part {
             Local::Replaced => volume.is_aside() && volume.upkeep.replaced_ms == Some(self.at_ms),
             Local::Captured(id) => {
                 let age_ms = view.clock().wall_ms.saturating_sub(self.at_ms);
-                let disk = DISKS.get(view, &volume.disk_key())?;
-                u128::from(age_ms) < AGE_MAX.as_millis()
-                    && disk.is_none_or(|row| !row.value.disk.dropped_snapshots.contains(id))
+                let disk = DISKS.get(view, &volume.disk_key())?.map(|row| row.value.disk);
+                let disk = disk.unwrap_or_default();
+                let is_unlisted = disk.snapshots.is_some_and(|present| !present.contains(id));
+                let is_deleted =
+                    disk.dropped_snapshots.contains(id) || (is_unlisted && age_ms >= UNREPORTED_MS);
+                u128::from(age_ms) < AGE_MAX.as_millis() && !is_deleted
             }
         };
         Ok((is_there && volume.deletion.is_none() && !volume.upkeep.is_missing).then_some(volume))
+    }
+
+    /// Forgets its capture if the node has deleted that, and returns whether it did. An agent before release 0.7.0
+    /// reports only its last deletions, so a record that does not note one would look whole again later.
+    pub fn forget_if_dropped(&mut self, view: &View) -> Result<bool> {
+        let Some(id) = self.capture() else { return Ok(false) };
+        let Some(volume) = VOLUMES.get(view, &self.volume)? else { return Ok(false) };
+        let disk = DISKS.get(view, &volume.value.disk_key())?.map(|row| row.value.disk);
+        let is_dropped =
+            disk.is_some_and(|disk| disk.dropped_snapshots.iter().any(|own| own == id));
+        if is_dropped {
+            self.forget_node();
+        }
+        Ok(is_dropped)
+    }
+
+    /// The name of the copy that still has it, if that is not the volume which instances get.
+    pub fn copy_name(&self, view: &View) -> Result<Option<String>> {
+        Ok(self.holder(view)?.filter(VolumeRow::is_aside).map(|copy| copy.name))
     }
 
     /// The name of the node that still has it.

@@ -23,7 +23,7 @@ pub use pull::pull;
 pub use restarts::limits_restarts;
 pub use run::{delete_own_volumes, one_off, one_off_from};
 pub use tags::{MovedTags, moved_tags};
-pub use volumes::{delete_volume, shared_volume_names, volume_owner, volumes};
+pub use volumes::{delete_volume, shared_volume_names, volume_owner, volumes, with_snapshots};
 
 pub use crate::methods::{
     take_back::{Deployed, Standing, recreate},

@@ -43,6 +43,16 @@ pub fn volumes(
     Ok(found)
 }
 
+/// Adds to each copy the snapshots that it holds.
+pub fn with_snapshots(
+    cx: &Context,
+    view: &View,
+    volumes: Vec<VolumeStatus>,
+) -> Result<Vec<VolumeStatus>> {
+    let mut held = status::HeldSnapshots::default();
+    volumes.into_iter().map(|volume| held.add_to(cx, view, volume)).collect()
+}
+
 /// The names of a tenant's shared volumes, without those that are being deleted.
 pub fn shared_volume_names(view: &View, tenant: &str) -> Result<BTreeSet<String>> {
     let rows = VOLUMES.all(view)?.into_iter().map(|(_, row)| row.value);

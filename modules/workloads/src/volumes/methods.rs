@@ -12,11 +12,12 @@ use serde::Deserialize;
 
 use super::{
     Deletion, VOLUMES, VolumeRow, delete,
-    status::{VolumeStatus, node_of, record},
+    status::{HeldSnapshots, VolumeStatus, node_of, record},
     trash,
 };
 use crate::{
     lookup::{self, resource},
+    membership::Apps,
     records::{BY_NAME, InstanceRow, RECONCILE_KIND},
 };
 
@@ -113,20 +114,36 @@ fn list<'a>(
         ));
     }
     let wanted = move |row: &VolumeRow| input.tenant.as_ref().is_none_or(|own| *own == row.tenant);
+    let mut held = HeldSnapshots::default();
     Ok(Box::new(VOLUMES.behind(view, after).filter_map(move |row| match row {
-        Ok((_, row)) => {
-            wanted(&row.value).then(|| record(&cx.context, view, row.value, row.stamp.modified_rev))
-        }
+        Ok((_, row)) => wanted(&row.value).then(|| {
+            let volume = record(&cx.context, view, row.value, row.stamp.modified_rev)?;
+            held.add_to(&cx.context, view, volume)
+        }),
         Err(corrupt) => Some(Err(corrupt.into())),
     })))
 }
 
 fn get(cx: &MethodContext, view: &View, input: OneVolume) -> Result<VolumeStatus> {
     let found = find(view, &input.volume, input.tenant.as_ref())?;
-    record(&cx.context, view, found.value, found.stamp.modified_rev)
+    let volume = record(&cx.context, view, found.value, found.stamp.modified_rev)?;
+    HeldSnapshots::default().add_to(&cx.context, view, volume)
 }
 
 fn remove(cx: &MethodContext, tx: &mut Tx, input: RemoveVolume) -> Result<VolumeStatus> {
+    let mut volume = start_removal(cx, tx, input)?;
+
+    // A lock has never refused this call, so it only warns.
+    if let Some(apps) = cx.context.optional_service::<dyn Apps>() {
+        match apps.check_restore(tx, &volume.tenant, &volume.name) {
+            Err(locked) if locked.code == Code::Conflict => volume.warnings.push(locked.detail),
+            checked => checked?,
+        }
+    }
+    Ok(volume)
+}
+
+fn start_removal(cx: &MethodContext, tx: &mut Tx, input: RemoveVolume) -> Result<VolumeStatus> {
     let mut deletion = Deletion::default();
     let tenant = input.tenant.as_ref();
     deletion.purges = input.purge;

@@ -1,5 +1,7 @@
 //! A volume as the API returns it.
 
+use std::collections::BTreeMap;
+
 use palisade_contract::{
     Context, NodeId, Result,
     node::{Node, NodePhase},
@@ -7,6 +9,7 @@ use palisade_contract::{
     time::rfc3339,
 };
 use palisade_instances::{disks, upkeep::VolumeJobs};
+use palisade_plan::volume_names::{Role, plain_name};
 use palisade_state::View;
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -14,6 +17,7 @@ use serde::Serialize;
 use super::VolumeRow;
 use crate::{
     failover::standby_status,
+    membership::Apps,
     records::{BY_NAME, INSTANCES},
 };
 
@@ -102,10 +106,42 @@ pub struct VolumeStatus {
     /// When it entered the trash.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub deleted_at: Option<String>,
+    /// If another copy has replaced it and nothing works on it: the ids of its app's snapshots that it holds a part of.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub snapshots: Vec<String>,
+    /// In the response to its deletion: what the caller should know, such as that its app is locked.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub warnings: Vec<String>,
     /// When it was created.
     pub created_at: String,
     /// The revision of its record.
     pub revision: u64,
+}
+
+/// Fills in [`VolumeStatus::snapshots`]. It remembers what it has read, because an app can have many copies.
+#[derive(Default)]
+pub(crate) struct HeldSnapshots(BTreeMap<String, Vec<String>>);
+
+impl HeldSnapshots {
+    pub(crate) fn add_to(
+        &mut self,
+        cx: &Context,
+        view: &View,
+        mut volume: VolumeStatus,
+    ) -> Result<VolumeStatus> {
+        let is_idle = volume.phase == VolumePhase::Detached && volume.job.is_none();
+        if is_idle
+            && Role::of(&volume.name) == Role::Replaced
+            && let Some(apps) = cx.optional_service::<dyn Apps>()
+        {
+            if !self.0.contains_key(&volume.id) {
+                let name = plain_name(&volume.name);
+                self.0.extend(apps.snapshots_by_copy(cx, view, &volume.tenant, name)?);
+            }
+            volume.snapshots = self.0.remove(&volume.id).unwrap_or_default();
+        }
+        Ok(volume)
+    }
 }
 
 pub(super) fn node_of(cx: &Context, view: &View, volume: &VolumeRow) -> Result<Option<Node>> {
@@ -221,6 +257,8 @@ pub(crate) fn record(
             VolumeState::Deleting => VolumePhase::Deleting,
         },
         deleted_at: None,
+        snapshots: Vec::new(),
+        warnings: Vec::new(),
         is_standby: volume.is_standby(),
         bytes: upkeep.bytes,
         last_backup: upkeep.last_backup.as_ref().map(|backup| backup.id.clone()),

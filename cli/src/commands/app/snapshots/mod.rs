@@ -1,6 +1,7 @@
-//! `palisade app snapshots` and `palisade app snapshot`.
+//! `palisade app snapshots`, `palisade app snapshot` and `palisade app rm-snapshot`.
 
 pub(super) mod record;
+mod remove;
 pub(super) mod selector;
 
 use jiff::tz::TimeZone;
@@ -8,6 +9,7 @@ use palisade_client::Call;
 use serde_json::json;
 
 use self::record::AppSnapshots;
+pub(super) use self::remove::Remove;
 use super::{
     Named, items,
     responses::{Step, parse_all, snapshot_taken_by},
