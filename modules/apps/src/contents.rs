@@ -14,9 +14,9 @@ use palisade_volumes::snapshots::live_volumes;
 use palisade_workloads::{VolumeStatus, apps};
 
 use crate::{
+    copies::Outside,
     data::{each_task, items, specs},
     document::Document,
-    preview::Outside,
     records::{AppRow, Kind},
 };
 

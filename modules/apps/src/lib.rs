@@ -24,6 +24,7 @@ mod admit;
 mod clones;
 mod commit;
 mod contents;
+mod copies;
 mod data;
 mod deploy;
 mod differences;

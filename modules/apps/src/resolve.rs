@@ -12,7 +12,8 @@ use palisade_workloads::{apps::Desired, spec::WorkloadSpec, task::OneOff};
 use serde_json::{Value, json};
 
 use crate::{
-    clones::{Cloned, Permit, confine},
+    clones::{Cloned, Permit},
+    copies,
     document::{Document, Network, StepEntry, slug},
     records::{AppRow, Kind, Member},
 };
@@ -298,7 +299,7 @@ impl<'a> Resolver<'a> {
             spec["network"] = json!(self.network);
         }
         if let Some(cloned) = self.cloned {
-            confine::apply(cloned, spec);
+            copies::confine(cloned, spec);
         }
         spec["app"] = json!({ "name": self.app, "service": service, "links": links });
     }

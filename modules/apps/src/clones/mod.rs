@@ -1,7 +1,7 @@
 //! Clones: copies of an app that start with the data of one of its snapshots.
 //!
-//! `create` makes the first deploy, with the secrets of `inputs` and the names of `volumes`. `confine` applies the limits
-//! to each spec that is resolved, and `checks` refuses a spec to which they cannot be applied.
+//! `create` makes the first deploy, with the secrets of `inputs` and the names of `volumes`. `checks` refuses what would
+//! break an invariant. The table in `copies` says what a clone keeps of each spec, and what its limits change.
 //!
 //! # Invariants
 //! - `CLONE-1` A clone mounts and replaces no volume that existed outside it.
@@ -9,7 +9,6 @@
 //! - `CLONE-3` A step with `onlyIn` runs in no other app, and a clone has no route until its own have succeeded.
 
 pub mod checks;
-pub mod confine;
 pub mod create;
 pub mod inputs;
 pub mod password;

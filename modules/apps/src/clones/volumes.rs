@@ -7,9 +7,9 @@ use palisade_volumes::snapshots::Replacement;
 use serde_json::json;
 
 use crate::{
-    data::{each_shared, each_shared_mount, each_task, items, specs},
+    copies::{Case, Rewriter, stand_in},
+    data::{each_shared, each_shared_mount},
     document::{Document, slug},
-    preview::stand_in,
     records::{AppRow, Kind, Member},
     snapshots::Snapshot,
 };
@@ -48,29 +48,7 @@ pub fn separate(row: &AppRow, document: &mut Document) {
         }
     });
     document.volumes.retain(|entry| entry.name.is_empty());
-
-    // As a preview, it has no standbys or backups, preempts nothing, and is no backend for a proxy that reads labels.
-    for (_, spec) in specs(document) {
-        let Some(fields) = spec.as_object_mut() else { continue };
-        fields.retain(|field, value| match field.as_str() {
-            "backup" | "failover" => false,
-            "priority" => value.as_i64().is_none_or(|priority| priority <= 0),
-            _ => true,
-        });
-        for route in items(spec, "/routes").filter_map(|route| route.as_object_mut()) {
-            route.remove("moveTo");
-        }
-        each_task(spec, |task| {
-            if let Some(container) =
-                task.get_mut("container").and_then(|value| value.as_object_mut())
-            {
-                container.remove("labels");
-            }
-        });
-    }
-    for fields in document.workloads.iter_mut().filter_map(|spec| spec.value.as_object_mut()) {
-        fields.insert("backup".to_owned(), json!({ "enabled": false }));
-    }
+    Rewriter::default().document(Case::Cloned, document);
 }
 
 /// The volumes of a clone with this document that get the parts of a snapshot.

@@ -22,9 +22,8 @@ use serde_json::json;
 
 use crate::{
     admit::{check_names, own_workload},
-    clones, data,
+    clones, copies, data,
     document::{Document, StepEntry, VolumeEntry, Written},
-    preview,
     records::{APPS, AppRow, Cause, Kind, Member, State, scoped},
     resolve::Resolver,
     steps::command::{self, Command},
@@ -198,9 +197,9 @@ pub fn run(cx: &MethodContext, tx: &mut Tx, input: RunInApp) -> Result<JobRecord
         ((member.clone(), spec), digest)
     };
 
-    preview::check_spec(&row, &spec)?;
+    copies::checks::preview_spec(&row, &spec)?;
     clones::checks::command(&row, &row.last_document(tx.view())?, &input.service)?;
-    clones::checks::limits(&row, std::slice::from_ref(&spec))?;
+    copies::checks::limits(&row, std::slice::from_ref(&spec))?;
     let spec = with_default_limits(tx.view(), spec)?;
     crate::access::admit_command(cx, tx, &row, &spec)?;
     OneOff::new(&spec).admit(&cx.context, tx)?;
@@ -265,9 +264,7 @@ fn deployed(
 /// Gives a command's spec the volumes, hosts and networks that it would have in a deploy. The app's record stays as it is.
 fn interpret(cx: &MethodContext, view: &View, row: &AppRow, document: &mut Document) -> Result<()> {
     let mut row = row.clone();
-    clones::volumes::separate(&row, document);
-    preview::isolate(&mut row, document);
-    preview::separate(&mut Tx::new(view.clone()), &mut row, None, document)?;
+    copies::separate(&mut Tx::new(view.clone()), &mut row, None, document)?;
     crate::networks::settle(cx, &mut Tx::new(view.clone()), &row, document)?;
     data::identify(view, &mut row, document, &[])?;
     Ok(())

@@ -1,18 +1,15 @@
 //! Previews: apps that run beside production from the same files, and are removed after a time.
 //!
-//! `isolation` rewrites a document so that it shares nothing, `checks` refuses what no rewrite can separate, and `expiry`
-//! removes the app. A `staging` copy has no expiry, and gives up only what its original has. `shared_data` is about
-//! databases outside both.
+//! `isolation` rewrites a document by the rules of `copies`, so that it shares nothing, and `expiry` removes the app. A
+//! `staging` copy has no expiry, and gives up only what its original has. `shared_data` is about databases outside both.
 
-mod checks;
 mod expiry;
-mod hosts;
+pub mod hosts;
 mod isolation;
 mod shared_data;
 mod staging;
 
-pub use checks::{check_deploy, check_spec, outside_service};
 pub use expiry::{SYSTEM, due_in_ms, remove, remove_if_due, remove_secrets, renew, system_caller};
-pub use isolation::{Outside, isolate, stand_in};
+pub use isolation::isolate;
 pub use shared_data::check as shared_data_check;
-pub use staging::{Claim, claims_of_clone, separate, with_own_hosts};
+pub use staging::{Claim, claims_of_clone, fixed_ports, separate, with_own_hosts};

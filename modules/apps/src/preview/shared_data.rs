@@ -54,7 +54,7 @@ impl Settings {
                     all.variables.entry(name.clone()).or_default().push(value.clone());
                 }
                 for mount in items(task, "/mounts").filter(|mount| mount["readOnly"] != true) {
-                    if mount.as_object().and_then(super::isolation::Outside::of).is_some() {
+                    if mount.as_object().and_then(crate::copies::Outside::of).is_some() {
                         all.written_paths.extend(mount["hostPath"].as_str().map(str::to_owned));
                     }
                 }

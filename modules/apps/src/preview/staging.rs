@@ -9,14 +9,12 @@ use palisade_state::Tx;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use super::{
-    hosts,
-    isolation::{Outside, SPEC_TEXTS, TASK_TEXTS, free_fixed_ports, replace_tcp_routes},
-};
+use super::hosts;
 use crate::{
     clones::Permit,
+    copies::{Case, Outside, Rewriter},
     data::{each_task, items, specs},
-    document::Document,
+    document::{Document, VolumeEntry},
     records::{AppRow, Original},
 };
 
@@ -35,7 +33,8 @@ pub enum Claim {
     Data(String),
 }
 
-fn ports(spec: &Value) -> Vec<u64> {
+/// The numbers of the ports that a spec takes on its node or on the ingress.
+pub fn fixed_ports(spec: &Value) -> Vec<u64> {
     let numbers = |(list, field): (&str, &'static str)| {
         spec[list].as_array().into_iter().flatten().filter_map(move |entry| entry[field].as_u64())
     };
@@ -47,7 +46,7 @@ fn claims(mut document: Document) -> BTreeSet<Claim> {
     let mut all = BTreeSet::from_iter(named.map(|entry| Claim::Volume(entry.name.clone())));
 
     for (_, spec) in specs(&mut document) {
-        all.extend(ports(spec).into_iter().map(Claim::Port));
+        all.extend(fixed_ports(spec).into_iter().map(Claim::Port));
         for route in items(spec, "/routes") {
             // With `moveTo`, the original hands the route over.
             let Some(host) = route["host"].as_str().filter(|_| route["moveTo"].is_null()) else {
@@ -124,68 +123,19 @@ pub fn separate(
 
     let contested = &(&claims(theirs) & &claims(document.clone())) - &had;
     original.contested.extend(contested);
-    let warnings = rewrite(&row.name, &original.contested, publishes, document);
-    Ok(warnings
-        .into_iter()
-        .map(|what| format!("as a copy of {}, it {what}", original.name))
-        .collect())
-}
 
-fn rewrite(
-    app: &str,
-    contested: &BTreeSet<Claim>,
-    publishes: bool,
-    document: &mut Document,
-) -> BTreeSet<String> {
-    let hosts = hosts_of(app, contested);
-    let replace_hosts = |value: &mut Value, pointers: &[&str]| {
-        for pointer in pointers {
-            if let Some(setting) = value.pointer_mut(pointer) {
-                hosts::replace_in(setting, app, &hosts);
-            }
-        }
+    let (app, contested) = (row.name.as_str(), &original.contested);
+    let mut rewriter = Rewriter {
+        app,
+        hosts: hosts_of(app, contested),
+        contested: Some(contested),
+        reports_ports: publishes,
+        ..Rewriter::default()
     };
-
-    let mut warnings = BTreeSet::new();
-    for entry in document
-        .volumes
-        .extract_if(.., |entry| contested.contains(&Claim::Volume(entry.name.clone())))
-    {
-        warnings.insert(format!("has its own volume in place of {}", entry.name));
+    let is_lost = |entry: &mut VolumeEntry| contested.contains(&Claim::Volume(entry.name.clone()));
+    for entry in document.volumes.extract_if(.., is_lost) {
+        rewriter.warnings.insert(format!("has its own volume in place of {}", entry.name));
     }
-
-    for (_, spec) in specs(document) {
-        if let Some(port) =
-            ports(spec).into_iter().find(|port| contested.contains(&Claim::Port(*port)))
-        {
-            if publishes {
-                warnings.insert(format!(
-                    "publishes a free port in place of {port}; `palisade ps` shows it"
-                ));
-            }
-            free_fixed_ports(spec);
-            replace_tcp_routes(spec);
-        }
-        for route in items(spec, "/routes") {
-            if let Some(Value::String(host)) = route.get_mut("host")
-                && hosts::to_replace(app, host).is_some_and(|name| hosts.contains(&name))
-            {
-                *host = hosts::of_route(app, host);
-            }
-        }
-        replace_hosts(spec, &SPEC_TEXTS);
-
-        let can_share = spec["mode"] != "perNode";
-        each_task(spec, |task| {
-            replace_hosts(task, &TASK_TEXTS);
-            for mount in items(task, "/mounts").filter_map(Value::as_object_mut) {
-                if let Some(outside) = Outside::of(mount)
-                    && contested.contains(&Claim::Data(outside.volume.clone()))
-                {
-                    warnings.insert(outside.replace(mount, can_share));
-                }
-            }
-        });
-    }
-    warnings
+    let warnings = rewriter.document(Case::Staging, document).into_iter();
+    Ok(warnings.map(|what| format!("as a copy of {}, it {what}", original.name)).collect())
 }

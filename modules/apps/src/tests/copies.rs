@@ -1,5 +1,9 @@
 //! Staging copies, and routes that a copy of Traefik's labels would open.
 
+use std::collections::BTreeMap;
+
+use palisade_contract::rebuild::Rebuild;
+use palisade_plan::disks::WAIT_LABEL;
 use serde_json::{Value, json};
 
 use super::world::{World, spec};
@@ -83,4 +87,34 @@ fn an_open_route_over_an_unknown_middleware_needs_consent() {
         world.call("apps.deploy", deploy(json!({"host": "other.test"})))["change"],
         "created"
     );
+}
+
+#[test]
+fn a_rehearsal_starts_nothing_that_a_clone_refuses_for_reaching_its_node() {
+    let world = World::new();
+    let mut rebuild = Rebuild::default();
+    rebuild.rehearsal_users = Some(BTreeMap::new());
+    world.bench.commit(|tx| rebuild.write(tx));
+
+    let tasks = [
+        ("plain", json!({"container": {}})),
+        ("privileged", json!({"container": {"privileged": true}})),
+        ("pid", json!({"container": {"hostPid": true}})),
+        ("ipc", json!({"container": {"hostIpc": true}})),
+        ("device", json!({"container": {"devices": ["/dev/fuse"]}})),
+        ("socket", json!({"mounts": [{"hostPath": "/run/docker.sock", "path": "/engine"}]})),
+    ];
+    let workloads = tasks.map(|(name, mut task)| {
+        task["image"] = json!("web");
+        task["container"]["noNetwork"] = json!(true);
+        spec(name, "serve", &json!({"task": task}))
+    });
+    world.up(json!({"app": "shop", "workloads": workloads}));
+
+    let instances =
+        world.node_specs().into_iter().flat_map(|told| told.spec.instances.into_values());
+    let (waiting, started): (Vec<_>, Vec<_>) =
+        instances.partition(|instance| instance.labels.contains_key(WAIT_LABEL));
+    assert_eq!(Vec::from_iter(started.iter().map(|instance| &instance.name)), ["shop-plain-1"]);
+    assert_eq!(waiting.len(), 5, "REBUILD-2");
 }

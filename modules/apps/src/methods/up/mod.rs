@@ -25,11 +25,10 @@ use self::{
 };
 use crate::{
     admit::DeployPlan,
-    deploy,
+    copies, deploy,
     differences::{self, Difference},
     effects,
     order::{DataPhase, Steps},
-    preview,
     project::{
         record::{CURRENT, Record},
         vault::{self, Vault},
@@ -220,7 +219,7 @@ fn submit(cx: &MethodContext, tx: &mut Tx, compared: Compared) -> Result<Changed
     // A replica before 0.3.0 can neither run a deploy nor keep a workload in its app.
     require_upgraded(tx.view(), "apps")?;
     changed.warnings.extend(crate::lock::check(cx, &before.row)?);
-    preview::check_deploy(&cx.context, tx.view(), &before.row, &resolved)?;
+    copies::checks::preview_deploy(&cx.context, tx.view(), &before.row, &resolved)?;
     request.check_take_over(cx, tx, &before, &resolved)?;
 
     let pulls = request.pulls(&resolved);

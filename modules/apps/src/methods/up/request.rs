@@ -13,7 +13,7 @@ use crate::{
     admit::DeployPlan,
     clones::{self, Cloned},
     commit::Commit,
-    data,
+    copies, data,
     document::{Document, Network, Source},
     journal::Journal,
     networks,
@@ -146,14 +146,9 @@ impl Request {
         }
 
         preview::renew(tx, row, self.lifetime_ms)?;
-        clones::volumes::separate(row, &mut self.document);
-        let mut warnings = preview::isolate(row, &mut self.document);
-        warnings.extend(preview::separate(tx, row, self.copy_of.as_deref(), &mut self.document)?);
+        let mut warnings = copies::separate(tx, row, self.copy_of.as_deref(), &mut self.document)?;
         warnings.extend(networks::settle(cx, tx, row, &mut self.document)?);
         if row.preview.is_some() || row.original.is_some() {
-            for (_, spec) in data::specs(&mut self.document) {
-                clones::confine::drop_container_names(spec);
-            }
             self.check_specs(network)?;
         }
 
