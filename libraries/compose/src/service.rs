@@ -104,9 +104,13 @@ impl<'a> Context<'a> {
 
     fn kind_of(&self, key: &str, service: &Node) -> Kind {
         let schedule = service.child(extension::KEY).child("schedule");
+        let only_in = service.child(extension::KEY).child("onlyIn");
         let is_step = self.steps.contains(key)
             || service.value["deploy"]["mode"] == deploy::JOB
-            || service.child(extension::KEY).child("onlyIn").is_set();
+            || only_in.is_set();
+        if schedule.is_set() && only_in.is_set() {
+            only_in.refuse("cannot be used with `schedule`, which would run it in every app");
+        }
         if schedule.is_set() && !self.target.is_app() {
             schedule.refuse(keys::NEEDS_APP);
         }

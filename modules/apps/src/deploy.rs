@@ -226,6 +226,7 @@ fn settle(cx: &Context, tx: &mut Tx, key: &str) -> Result<()> {
         if progress.state == State::Done {
             crate::pulled::forget_deployed(tx, &row.key(), &deploy.digests)?;
         }
+        crate::clones::refresh::settle(tx, &mut row, deploy)?;
         deploy.result = Some(progress);
         deploy.watchers.clear();
         tx.put(&DEPLOYS, key, deploy)?;

@@ -6,7 +6,7 @@
 //! # Invariants
 //! - `APP-1` A name belongs to one app or to none, and only that app's deploys move it.
 //! - `APP-2` A one-off step runs once in a deploy. Until it has succeeded, nothing that depends on it changes.
-//! - `APP-3` A deploy never deletes a volume.
+//! - `APP-3` A deploy never deletes a volume. Only the refresh of a clone discards the data that it has replaced.
 //! - `APP-4` A deploy that is cancelled, or is atomic and fails, takes each change back or says why it stays.
 //! - `APP-5` Taking a deploy back starts no older version on a volume that the new version had last.
 //! - `APP-6` A deploy of a part of an app changes no other member.

@@ -179,6 +179,16 @@ impl AppRow {
         self.cloned.as_ref().is_some_and(|cloned| cloned.forbids(permit))
     }
 
+    /// Whether it is a clone whose data has yet to be prepared by a step with `onlyIn`.
+    pub fn awaits_steps(&self) -> bool {
+        self.cloned.as_ref().is_some_and(|cloned| !cloned.pending_steps.is_empty())
+    }
+
+    /// The name of the app that it is a copy of. Empty if it is none.
+    pub fn original_name(&self) -> &str {
+        self.original.as_ref().map_or("", |original| &original.name)
+    }
+
     /// The test of a backup that it exists for.
     pub fn trial(&self) -> Option<&Trial> {
         self.cloned.as_ref()?.trial.as_ref()

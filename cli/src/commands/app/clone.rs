@@ -24,10 +24,13 @@ const PERMITS: [&str; 5] = ["network", "schedules", "routes", "ports", "node"];
 pub(super) struct CloneApp {
     /// The app to copy
     source: String,
-    /// Name of the new app
+    /// Name of the clone
     new: String,
     #[command(flatten)]
     whose: Whose,
+    /// Replace the data of an existing clone and run its steps again; it keeps its deploy, variables, permits and password
+    #[arg(long)]
+    refresh: bool,
     /// The snapshot's id, or the newest at or before a local time [default: take one now]
     #[arg(long, value_name = "ID|TIME")]
     snapshot: Option<Selector>,
@@ -46,23 +49,61 @@ impl CloneApp {
         let client = &session.client()?;
         let source = Named { app: Some(self.source), whose: self.whose }.target()?;
         let target = Target { name: self.new, ..source.clone() };
-        if target.find(client).await?.is_some() {
-            return Err(Failure::new(
-                Exit::Conflict,
-                format!("app {} exists already", target.name),
-            )
-            .hint("only a new app can become a clone; give it another name"));
-        }
+        check_target(client, &source, &target, self.refresh).await?;
 
         let snapshot = match self.snapshot {
             Some(selector) => Some(selector.id(client, &source).await?),
             None if self.wait.dry_run => None,
             None => Some(take_snapshot(session, client, &source, &target.name).await?),
         };
-        let input = json!({ "from": source.name, "snapshot": snapshot, "expires": self.expires, "permit": self.permit });
+        let mut input = json!({ "from": source.name, "snapshot": snapshot, "expires": self.expires, "permit": self.permit });
+        // A replica before 0.7.0 refuses the field.
+        if self.refresh {
+            input["refresh"] = true.into();
+        }
         let call = Call::post(format!("{}/clone", target.path())).json(input);
-        deploy(session, client, target, call, self.wait).await
+        deploy(session, client, target, call, self.wait).await.map_err(explain_old_replica)
     }
+}
+
+/// Refuses a wrong name before a snapshot pauses the source for nothing.
+async fn check_target(client: &Client, source: &Target, target: &Target, refresh: bool) -> Outcome {
+    let (name, found) = (&target.name, target.find(client).await?);
+    let is_its_clone = found
+        .as_ref()
+        .is_some_and(|app| app.clone.is_some() && app.copy_of.as_ref() == Some(&source.name));
+    let command = format!("palisade app clone {} {}", source.name, target.argument());
+
+    match (found, refresh) {
+        (None, false) => Ok(()),
+        (None, true) => Err(Failure::new(Exit::NotFound, format!("app {name} does not exist"))
+            .hint(format!("`{command}` creates it"))),
+        (Some(_), true) if is_its_clone => Ok(()),
+        (Some(_), true) => Err(Failure::new(
+            Exit::Conflict,
+            format!("app {name} is not a clone of {}", source.name),
+        )
+        .hint(format!("`palisade app show {}` says what it is", target.argument()))),
+        (Some(_), false) => {
+            let hint = if is_its_clone {
+                format!("`{command} --refresh` gives it newer data")
+            } else {
+                "only a new app can become a clone; give it another name".to_owned()
+            };
+            Err(Failure::new(Exit::Conflict, format!("app {name} exists already")).hint(hint))
+        }
+    }
+}
+
+fn explain_old_replica(failure: Failure) -> Failure {
+    if failure.problems.iter().any(|(at, _)| at == "/refresh") {
+        return Failure::new(
+            Exit::Error,
+            "the replica is older than 0.7.0, so it cannot refresh a clone",
+        )
+        .hint("upgrade the cluster");
+    }
+    failure
 }
 
 async fn take_snapshot(

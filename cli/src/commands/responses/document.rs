@@ -112,9 +112,11 @@ pub(in crate::commands) struct VolumeEntry {
 }
 
 #[derive(Default, Deserialize)]
-#[serde(default)]
+#[serde(default, rename_all = "camelCase")]
 pub(in crate::commands) struct OneOffStep {
     pub spec: Spec,
+    /// The kind of clone that it is for, if it is not for every app.
+    pub only_in: Option<String>,
 }
 
 /// The spec of a workload or of a one-off step.

@@ -158,6 +158,13 @@ impl Bundle {
         Conversion { bundle: recorder.finish(), ..conversion }
     }
 
+    /// The service that a command is about to run once, if the project was gathered for that.
+    #[must_use]
+    pub fn service_to_run(&self) -> Option<&str> {
+        let changed = self.run_changes.as_ref().map(|changes| changes.service.as_str());
+        self.one_off.as_deref().or(changed)
+    }
+
     /// Converts it, and reads nothing else. `options` has what the cluster knows. A file that it lacks comes from
     /// `deployed`. The resulting bundle has no secrets.
     #[must_use]

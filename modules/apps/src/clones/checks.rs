@@ -4,12 +4,12 @@ use palisade_contract::{Code, Context, Error, Result};
 use palisade_state::View;
 use serde_json::Value;
 
-use super::{Cloned, OnlyIn};
+use super::{Cloned, OnlyIn, refresh};
 use crate::{
     copies::{self, Case},
     document::Document,
     methods::Request,
-    records::AppRow,
+    records::{AppRow, DeployRow},
     resolve::Resolved,
 };
 
@@ -29,15 +29,15 @@ pub fn deploy(
         )
         .hint("`palisade app clone` creates a clone that stays"));
     }
-    if row.version == 1 && !row.latest(view)?.has_restored() {
+    let has_failed_to_fill =
+        |deploy: &DeployRow| deploy.restore.is_some() && !deploy.has_restored();
+    let is_empty = row.version > 0 && row.deploys(view)?.iter().all(has_failed_to_fill);
+    if is_empty && !refresh::is_refresh(row, row.version + 1) {
         return Err(Error::new(
             Code::InvalidState,
             format!("clone {} has not got its data", row.name),
         )
-        .hint(format!(
-            "if its job has ended, run `palisade down --volumes --app {}`, and clone again",
-            row.argument()
-        )));
+        .hint(format!("if its job has ended, run `{}`", refresh::command(row))));
     }
 
     copies::checks::limits(row, &resolved.specs())?;
@@ -85,7 +85,18 @@ fn steps(cloned: &Cloned, request: &Request) -> Result<()> {
 
 /// `CLONE-3`: refuses to run a step for clones as a command in another app.
 pub fn command(row: &AppRow, document: &Document, service: &str) -> Result<()> {
-    if row.cloned.is_some() || document.only_in(service).is_none() {
+    document.only_in(service).map_or(Ok(()), |_| require_clone(row, service))
+}
+
+/// As [`command`], for a converted project. Its document may have invalid members that the command does not need.
+pub fn command_of_project(row: &AppRow, document: &Value, service: &str) -> Result<()> {
+    let mut steps = document["steps"].as_array().into_iter().flatten();
+    let step = steps.find(|step| step["spec"]["name"] == service && !step["onlyIn"].is_null());
+    step.map_or(Ok(()), |_| require_clone(row, service))
+}
+
+fn require_clone(row: &AppRow, service: &str) -> Result<()> {
+    if row.cloned.is_some() {
         return Ok(());
     }
     Err(Error::new(

@@ -1,19 +1,16 @@
 //! The first deploy of a clone.
 
 use palisade_contract::{
-    Code, Error, MethodContext, Resource, Result, app_access::SECRET_SEPARATOR,
-    upgrade::require_release,
+    Code, Error, MethodContext, Result, app_access::SECRET_SEPARATOR, upgrade::require_release,
 };
 use palisade_state::{Tx, View};
-use palisade_volumes::snapshots::EXPORT;
 use schemars::JsonSchema;
 use serde::Deserialize;
 use serde_json::json;
 
-use super::{Cloned, OnlyIn, Permit, Permits, inputs, password, volumes};
+use super::{Cloned, OnlyIn, Permit, Permits, inputs, password, refresh, rights, volumes};
 use crate::{
-    access,
-    methods::{self, AppSnapshot, DEPLOY, Request},
+    methods::{self, AppSnapshot, Request},
     preview,
     project::{convert::Held, secrets_in},
     records::{APPS, AppRow, Original, scoped},
@@ -78,10 +75,7 @@ impl DataFrom {
 }
 
 fn refresh_advice(clone: &AppRow) -> String {
-    format!(
-        "for new data, first delete it with `palisade down --volumes --app {}`",
-        clone.argument()
-    )
+    format!("`{}` gives it newer data", refresh::command(clone))
 }
 
 /// What a clone is made from.
@@ -99,12 +93,7 @@ impl Origin {
         name: &str,
         id: Option<&str>,
     ) -> Result<Self> {
-        cx.context.ports.access.get()?.authorize(
-            tx.view(),
-            &cx.principal,
-            DEPLOY,
-            &Resource::of_tenant("app", name, tenant),
-        )?;
+        rights::authorize_app(cx, tx.view(), tenant, name)?;
         let app = methods::found(tx.get_versioned(&APPS, &scoped(tenant, name))?, name)?.value;
         let snapshot = match id {
             Some(id) => chooser::find(tx.view(), &app, id)?,
@@ -145,21 +134,17 @@ impl Origin {
         self.start(cx, tx, held, request, cloned)
     }
 
-    /// Refuses a caller who may not read the source's data and secrets, and a name that is not free.
+    /// Refuses a caller who may not read the source's data and secrets.
+    pub(super) fn authorize(&self, cx: &MethodContext, view: &View) -> Result<()> {
+        let mut sources = rights::Sources::default();
+        sources.add(&self.snapshot);
+        sources.authorize(cx, view, &self.app.tenant)
+    }
+
+    /// As [`Self::authorize`], and refuses a name that is not free.
     fn admit(&self, cx: &MethodContext, view: &View, new: &AppRow) -> Result<()> {
         require_release(view, 6, "clones")?;
-        let (access, tenant) = (cx.context.ports.access.get()?, &self.app.tenant);
-        for part in &self.snapshot.parts {
-            access.authorize(
-                view,
-                &cx.principal,
-                EXPORT,
-                &Resource::of_tenant("volume", &part.name, tenant),
-            )?;
-        }
-        for secret in secrets_in(json!(self.snapshot.document)) {
-            access::authorize_secret(cx, view, tenant, &secret)?;
-        }
+        self.authorize(cx, view)?;
 
         if new.version > 0 {
             return Err(Error::new(Code::InvalidState, format!("app {} exists already", new.name))
@@ -187,30 +172,7 @@ impl Origin {
         mut cloned: Cloned,
     ) -> Result<Changed> {
         let (source, snapshot) = (&self.app, &self.snapshot);
-        let volumes =
-            volumes::replacements(&source.name, snapshot, &request.app, &request.document);
-        if volumes.is_empty() {
-            let detail =
-                format!("app {} would mount no volume of snapshot {}", request.app, snapshot.id);
-            return Err(Error::new(Code::InvalidState, detail)
-                .hint("its services and volumes need the names that they have in the source"));
-        }
-        plan::rehearse(&cx.context, tx.view(), &source.tenant, &volumes)?;
-        let restore = Restore::new(snapshot, volumes);
-        let warnings = self.omissions(tx.view(), |name| {
-            restore.volumes.iter().any(|filled| filled.part.name == name)
-        })?;
-
-        let kind = if cloned.trial.is_some() { OnlyIn::Verify } else { OnlyIn::Clone };
-        // Other files must not get the data without the steps that the source has for its clones.
-        let steps = request
-            .document
-            .steps
-            .iter()
-            .chain(&snapshot.document.steps)
-            .filter(|step| step.only_in == Some(kind));
-        cloned.pending_steps = steps.map(|step| step.spec.name().to_owned()).collect();
-        cloned.snapshot.clone_from(&snapshot.id);
+        let warnings = self.give_data(cx, tx.view(), &mut request, &mut cloned)?;
         if cloned.trial.is_none() && cloned.forbids(Permit::Routes) {
             password::generate(&cx.context, &mut held.vault, &request.app, &mut cloned)?;
         }
@@ -229,16 +191,66 @@ impl Origin {
         row.original = Some(Original { name: source.name.clone(), contested });
         row.source.clone_from(&source.source);
         row.is_isolated = source.is_isolated;
-        if !cloned.pending_steps.is_empty() {
+        self.submit(cx, tx, (row, cloned), request, warnings)
+    }
+
+    /// Has a request fill the clone's volumes, and notes the steps that must prepare that data. Returns warnings.
+    pub(super) fn give_data(
+        &self,
+        cx: &MethodContext,
+        view: &View,
+        request: &mut Request,
+        cloned: &mut Cloned,
+    ) -> Result<Vec<String>> {
+        let (source, snapshot) = (&self.app, &self.snapshot);
+        let volumes =
+            volumes::replacements(&source.name, snapshot, &request.app, &request.document);
+        if volumes.is_empty() {
+            let detail =
+                format!("app {} would mount no volume of snapshot {}", request.app, snapshot.id);
+            return Err(Error::new(Code::InvalidState, detail)
+                .hint("its services and volumes need the names that they have in the source"));
+        }
+        plan::rehearse(&cx.context, view, &source.tenant, &volumes)?;
+        let restore = Restore::new(snapshot, volumes);
+        let warnings = self.omissions(view, |name| {
+            restore.volumes.iter().any(|filled| filled.part.name == name)
+        })?;
+
+        let kind = if cloned.trial.is_some() { OnlyIn::Verify } else { OnlyIn::Clone };
+        // Other files must not get the data without the steps that the source has for its clones.
+        let steps = request
+            .document
+            .steps
+            .iter()
+            .chain(&snapshot.document.steps)
+            .filter(|step| step.only_in == Some(kind));
+        cloned.pending_steps = steps.map(|step| step.spec.name().to_owned()).collect();
+        cloned.snapshot.clone_from(&snapshot.id);
+        cloned.sources.add(snapshot);
+        request.restore = Some(restore);
+        Ok(warnings)
+    }
+
+    /// Starts the deploy of a request that has got its data.
+    pub(super) fn submit(
+        &self,
+        cx: &MethodContext,
+        tx: &mut Tx,
+        (mut row, cloned): (AppRow, Cloned),
+        request: Request,
+        warnings: Vec<String>,
+    ) -> Result<Changed> {
+        if !cloned.pending_steps.is_empty() && row.snapshots.before_deploy == BeforeDeploy::Auto {
             // If a step fails, the next deploy would keep the data that it is to remove.
             row.snapshots.before_deploy = BeforeDeploy::Off;
         }
 
-        let request =
-            Request { new_row: Some(row), cloned: Some(cloned), restore: Some(restore), ..request };
+        let request = Request { new_row: Some(row), cloned: Some(cloned), ..request };
         let mut changed = methods::start(cx, tx, request)?;
         changed.warnings.extend(warnings);
-        changed.snapshot = Some(AppSnapshot::of(&cx.context, tx.view(), &source.tenant, snapshot)?);
+        let described = AppSnapshot::of(&cx.context, tx.view(), &self.app.tenant, &self.snapshot)?;
+        changed.snapshot = Some(described);
         Ok(changed)
     }
 

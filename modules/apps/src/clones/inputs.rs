@@ -15,10 +15,12 @@ use crate::{
         carry::Carry,
         convert::{Held, refuse},
         each_secret, patch,
-        record::Variable,
+        record::{RECORDS, Record, Variable},
         secrets_in,
         vault::{self, Vault},
     },
+    records::AppRow,
+    snapshots::Snapshot,
 };
 
 /// The name of an app's secret with this content. An earlier app of its name may have left one with another.
@@ -59,6 +61,7 @@ pub(super) fn copy(
     let own = std::mem::replace(&mut held.record, record.clone()).variables;
     for variable in held.record.variables.values_mut() {
         rename(&mut variable.secret);
+        variable.is_copied = true;
     }
     if let Some(files) = &mut files {
         files.bundle.is_copy = true;
@@ -74,6 +77,23 @@ pub(super) fn copy(
         document = with_variables(cx, tx.view(), held, document, own)?;
     }
     from_value(&document).map_err(Error::internal)
+}
+
+/// Drops from a clone's record the variables that it has copied, and keeps those that were set for it.
+pub fn drop_copied(tx: &mut Tx, clone: &AppRow, record: &mut Record) -> Result<()> {
+    record.variables.retain(|_, variable| !variable.is_copied);
+
+    // 0.6.0 did not mark its copies, but they have the author and the time of the source's variable.
+    let source = AppRow::read_or_new(tx, &clone.tenant, clone.original_name())?;
+    let rows = tx.scan(&RECORDS, format!("{}/", source.key()).as_bytes())?;
+    let of_snapshots = Snapshot::all(tx, &source)?.into_iter().map(|snapshot| snapshot.record);
+    for theirs in rows.into_iter().map(|(_, row)| row.record).chain(of_snapshots) {
+        record.variables.retain(|name, own| {
+            let theirs = theirs.variables.get(name);
+            theirs.is_none_or(|one| (&one.set_by, one.set_at_ms) != (&own.set_by, own.set_at_ms))
+        });
+    }
+    Ok(())
 }
 
 /// The name of the clone's copy of a secret. `None` if it is not the source's own, and so stays shared.

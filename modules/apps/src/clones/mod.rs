@@ -1,7 +1,8 @@
 //! Clones: copies of an app that start with the data of one of its snapshots.
 //!
-//! `create` makes the first deploy, with the secrets of `inputs` and the names of `volumes`. `checks` refuses what would
-//! break an invariant. The table in `copies` says what a clone keeps of each spec, and what its limits change.
+//! `create` makes the first deploy, with the secrets of `inputs` and the names of `volumes`, and `refresh` brings newer data.
+//! `rights` says who may do that, and `checks` refuses what would break an invariant. The table in `copies` says what a
+//! clone keeps of each spec, and what its limits change.
 //!
 //! # Invariants
 //! - `CLONE-1` A clone mounts and replaces no volume that existed outside it.
@@ -12,6 +13,8 @@ pub mod checks;
 pub mod create;
 pub mod inputs;
 pub mod password;
+pub mod refresh;
+pub mod rights;
 pub mod volumes;
 
 use std::collections::BTreeSet;
@@ -80,6 +83,10 @@ pub struct Cloned {
     pub pending_steps: BTreeSet<String>,
     /// Present if it only exists to test a backup.
     pub trial: Option<Trial>,
+    #[serde(skip_serializing_if = "rights::Sources::is_empty")]
+    pub sources: rights::Sources,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub before_refresh: Option<refresh::BeforeRefresh>,
 }
 
 /// The test of a backup that a clone exists for.

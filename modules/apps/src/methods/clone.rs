@@ -16,7 +16,7 @@ use super::{
 };
 use crate::{
     admit::without_if_match,
-    clones::{Cloned, Permit, Permits, create::Origin, password},
+    clones::{Cloned, Permit, Permits, create::Origin, password, refresh},
     part,
     project::record::{CURRENT, Record},
     records::{APPS, AppRow, scoped},
@@ -27,7 +27,7 @@ use crate::{
 #[derive(Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct CloneApp {
-    /// The name of the new app: lower-case letters, digits and hyphens.
+    /// The name of the clone: lower-case letters, digits and hyphens.
     app: String,
     /// The owning tenant. Default: the caller's tenant, or the cluster.
     #[serde(default)]
@@ -43,6 +43,9 @@ pub struct CloneApp {
     /// The limits of a clone that it starts without. One that cannot be enforced must be listed.
     #[serde(default)]
     permit: Permits,
+    /// Replace the data of a clone that exists, and run its steps again. It keeps its deploy, variables, permits and password.
+    #[serde(default)]
+    refresh: bool,
 }
 
 impl Check for CloneApp {
@@ -86,6 +89,9 @@ pub struct ClonePassword {
 
 /// The response is that of a deploy. `apps.password` returns the password, because this one is stored for retries.
 pub fn clone(cx: &MethodContext, tx: &mut Tx, input: CloneApp) -> Result<Changed> {
+    if input.refresh {
+        return refresh_clone(cx, tx, &input);
+    }
     let origin = Origin::find(cx, tx, &input.tenant, &input.from, input.snapshot.as_deref())?;
     let request = Request {
         tenant: input.tenant,
@@ -94,6 +100,21 @@ pub fn clone(cx: &MethodContext, tx: &mut Tx, input: CloneApp) -> Result<Changed
         ..Request::default()
     };
     origin.deploy(cx, tx, request, Cloned { permits: input.permit, ..Cloned::default() })
+}
+
+fn refresh_clone(cx: &MethodContext, tx: &mut Tx, input: &CloneApp) -> Result<Changed> {
+    let (row, mut cloned) = find(tx, &input.tenant, &input.app)?;
+    if row.original_name() != input.from {
+        let detail = format!("app {} is a clone of {}", row.name, row.original_name());
+        return Err(Error::new(Code::InvalidState, detail)
+            .hint(format!("`{}` gives it newer data", refresh::command(&row))));
+    }
+    let origin = Origin::find(cx, tx, &input.tenant, &input.from, input.snapshot.as_deref())?;
+
+    let mut request = as_it_runs(cx, tx, &row)?;
+    request.lifetime_ms = input.expires.as_ref().map(Span::ms);
+    cloned.permits.extend(&input.permit);
+    refresh::start(&lifting(cx, &input.permit), tx, &origin, (row, cloned), request)
 }
 
 fn find(tx: &mut Tx, tenant: &str, app: &str) -> Result<(AppRow, Cloned)> {
@@ -105,17 +126,16 @@ fn find(tx: &mut Tx, tenant: &str, app: &str) -> Result<(AppRow, Cloned)> {
     }
 }
 
-/// Deploys what runs again, with fewer limits.
-pub fn permit(cx: &MethodContext, tx: &mut Tx, input: PermitClone) -> Result<Changed> {
-    let (row, mut cloned) = find(tx, &input.tenant, &input.app)?;
-    up::check_idle(cx, tx, &row)?;
+/// The request that deploys again what a clone runs. It checks the caller's `If-Match`.
+fn as_it_runs(cx: &MethodContext, tx: &mut Tx, row: &AppRow) -> Result<Request> {
+    up::check_idle(cx, tx, row)?;
     let mut request = Request::default();
     if let Some(good) = row.last_good(&cx.context, tx.view())? {
-        let running = part::as_deployed(&cx.context, tx, &row)?;
+        let running = part::as_deployed(&cx.context, tx, row)?;
         (request.document, request.digests, request.commit) =
             (running.document, running.digests, good.commit);
     } else if row.is_up(&cx.context, tx.view())? {
-        // It may have failed for lack of this permit.
+        // It may have failed for lack of a permit, or before it got its data.
         let failed = row.latest(tx.view())?;
         (request.document, request.digests, request.commit) =
             (row.last_document(tx.view())?, failed.digests, failed.commit);
@@ -124,23 +144,36 @@ pub fn permit(cx: &MethodContext, tx: &mut Tx, input: PermitClone) -> Result<Cha
             .hint(format!("first deploy it with `palisade up --app {}`", row.argument())));
     }
 
+    Ok(Request {
+        tenant: row.tenant.clone(),
+        app: row.name.clone(),
+        record: Some(Record::read(tx, row, CURRENT)?),
+        keeps_images: true,
+        ..request
+    })
+}
+
+/// The caller of such a request. Asking for the permit `routes` is consent to opening them.
+fn lifting(cx: &MethodContext, permits: &Permits) -> MethodContext {
     let mut caller = without_if_match(cx);
-    if input.permit.contains(&Permit::Routes) {
+    if permits.contains(&Permit::Routes) {
         let mut kinds = cx.context.consent().explicit_kinds();
         kinds.push(HarmKind::OpenRoute);
         caller.context = caller.context.with_consent(Consent::allowing(&kinds));
     }
+    caller
+}
+
+/// Deploys what runs again, with fewer limits.
+pub fn permit(cx: &MethodContext, tx: &mut Tx, input: PermitClone) -> Result<Changed> {
+    let (row, mut cloned) = find(tx, &input.tenant, &input.app)?;
     cloned.permits.extend(&input.permit);
     let request = Request {
-        tenant: input.tenant,
-        app: input.app,
         title: Some(format!("permit {}", Permit::list(&input.permit))),
-        record: Some(Record::read(tx, &row, CURRENT)?),
-        keeps_images: true,
         cloned: Some(cloned),
-        ..request
+        ..as_it_runs(cx, tx, &row)?
     };
-    up::start(&caller, tx, request)
+    up::start(&lifting(cx, &input.permit), tx, request)
 }
 
 pub fn password(cx: &MethodContext, view: &View, input: AppSelector) -> Result<ClonePassword> {

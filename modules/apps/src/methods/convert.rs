@@ -120,6 +120,14 @@ fn run(
     let mut record = held.record.clone();
     let conversion = held.convert(cx, view, &bundle, &record)?;
     if conversion.refusals.is_empty() {
+        // `apps.run` gets only the spec of such a service, which does not say where it may run.
+        if let Some(service) = bundle.service_to_run() {
+            crate::clones::checks::command_of_project(
+                &held.row,
+                &conversion.app.document,
+                service,
+            )?;
+        }
         held.add_files(&mut record, conversion.bundle.clone(), &conversion.app)?;
     }
     Ok((conversion, record.id()))

@@ -86,7 +86,7 @@ fn of_clones() -> Vec<Method> {
     vec![
         Method::mutation("apps", "clone", DEPLOY, clone::clone)
             .summary(
-                "Create a confined app from the deploy and the data of another app's snapshot.",
+                "Create a confined app from the deploy and the data of another app's snapshot, or refresh its data.",
             )
             .rest(Verb::Post, "/apps/{app}/clone")
             .on(on),

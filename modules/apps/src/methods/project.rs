@@ -188,6 +188,7 @@ fn copy(cx: &MethodContext, tx: &mut Tx, held: &mut Held, from: &str) -> Result<
             secret,
             set_by: cx.principal.name.clone(),
             set_at_ms: tx.view().clock().wall_ms,
+            is_copied: false,
         };
         held.record.variables.entry(name).or_insert(variable);
     }

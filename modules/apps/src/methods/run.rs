@@ -371,6 +371,7 @@ fn deployed_step(
         else {
             break;
         };
+        clones::checks::command(row, &document, service)?;
         let resolver = Resolver::of(&document, row, deploy.network);
         let digest = deploy.digests.remove(service).unwrap_or_default();
         return Ok(Some((resolver.one(Resolver::step, position)?.spec, digest)));

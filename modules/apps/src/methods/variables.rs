@@ -174,11 +174,12 @@ impl SetAppVariables {
 
         for (name, value) in values {
             let secret = held.vault.add_value(value)?;
-            if record.variables.get(name).is_none_or(|variable| variable.secret != secret) {
+            if record.variables.get(name).is_none_or(|old| old.secret != secret || old.is_copied) {
                 let variable = Variable {
                     secret,
                     set_by: cx.principal.name.clone(),
                     set_at_ms: view.clock().wall_ms,
+                    is_copied: false,
                 };
                 record.variables.insert(name.clone(), variable);
             }
@@ -305,7 +306,8 @@ fn save(
     Ok(response)
 }
 
-/// Deploys only the changed services, and takes them all back if one fails. An app that has never run is deployed whole.
+/// Deploys only the changed services, and takes them all back if one fails. An app that has never run is deployed whole,
+/// and so is a clone whose services wait for its steps.
 fn to_request(
     cx: &MethodContext,
     tx: &mut Tx,
@@ -313,7 +315,7 @@ fn to_request(
     (deployed, patched): (&Value, Patched),
 ) -> Result<Request> {
     let Patched { mut document, changed, removed } = patched;
-    if row.last_good(&cx.context, tx.view())?.is_some() {
+    if row.last_good(&cx.context, tx.view())?.is_some() && !row.awaits_steps() {
         document["part"] = json!({ "only": changed, "remove": removed });
         document["atomic"] = true.into();
         for spec in crate::data::items(&mut document, "/workloads") {

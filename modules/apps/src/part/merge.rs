@@ -142,10 +142,12 @@ pub fn merge(
             kept.insert(service.clone());
         }
     }
-    // The schedules that a clone may not run yet are no members.
-    if let Some(origin) = history.last().filter(|_| app.forbids(Permit::Schedules)) {
+    // The schedules that a clone may not run yet are only in its document.
+    let lacks_schedules = app.forbids(Permit::Schedules) || app.awaits_steps();
+    if let Some(origin) = history.last().filter(|_| lacks_schedules) {
         for service in origin.document.schedules.iter().map(|spec| spec.name()) {
-            if !part.has(service) && !part.remove.contains(service) {
+            let is_listed = part.has(service) || merged.scope.untouched.contains(service);
+            if !is_listed && !part.remove.contains(service) {
                 merged.leave_alone(service, origin);
             }
         }

@@ -39,6 +39,9 @@ pub struct Variable {
     pub set_by: String,
     /// Wall-clock milliseconds.
     pub set_at_ms: u64,
+    /// A clone has got it from its source, and nobody has set it since.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_copied: bool,
 }
 
 /// The inputs of a deploy. Its document names its images and sent files.

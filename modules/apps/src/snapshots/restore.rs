@@ -262,6 +262,7 @@ fn switch(
     let Running { app, deploy } = running;
     let ran = Snapshot::of_app(step.cx, tx, app, Some(deploy.version))?;
     let parts = restore.claims.take().unwrap_or_default().switch_with(step, tx, proof)?;
+    let parts = crate::clones::refresh::discard(tx, app, deploy.version, parts)?;
     if !parts.is_empty() {
         let replaced = Snapshot {
             id: new_id(step.cx),
@@ -336,7 +337,9 @@ fn resume(
     }
 
     let (stopped, document) = (std::mem::take(&mut restore.stopped), running.document(tx)?);
-    let wanted = running.resolver(&document).all()?.workloads;
+    let mut wanted = running.resolver(&document).all()?.workloads;
+    // `CLONE-3`: nothing starts on new data that the clone's steps have failed to prepare.
+    wanted.retain(|_| !running.app.awaits_steps());
     for workload in workloads(tx, &running.app)? {
         let name = &workload.spec.name;
         let should_run = !restore.has_switched

@@ -14,6 +14,7 @@ use palisade_workloads::{
 use super::{JobData, Running, record, workloads::with_problems};
 use crate::{
     admit::{claim_schedule, own_workload, removals},
+    clones,
     data::reason_to_keep,
     deploy::publish,
     preview,
@@ -42,8 +43,13 @@ pub fn set_schedules(
     step: &Step<'_>,
     tx: &mut Tx,
     running: &Running,
-    resolved: Resolved,
+    mut resolved: Resolved,
 ) -> Result<()> {
+    // `CLONE-3`: a run could mail the customers whose addresses a step has yet to remove.
+    if running.app.awaits_steps() {
+        resolved.schedules.clear();
+    }
+
     let (caller, scope) = (running.caller(step, tx)?, &running.deploy.scope);
     for (member, _) in removals(tx, &running.app, &resolved.members())? {
         if member.kind == Kind::Schedule && scope.touches(&member.service) {
@@ -209,10 +215,14 @@ fn record_members(
 }
 
 /// The variables outlast an app as its secrets do, because the cluster may have their only copy. Its files go with its data.
+/// A clone keeps those that were set for it, or the next clone of its name would get the keys of its source.
 fn forget_inputs(step: &Step<'_>, tx: &mut Tx, app: &AppRow, with_data: bool) -> Result<()> {
     let mut inputs = Record::read(tx, app, CURRENT)?;
-    if app.is_disposable() {
+    if app.preview.is_some() || app.trial().is_some() {
         inputs = Record::default();
+    } else if app.cloned.is_some() {
+        clones::inputs::drop_copied(tx, app, &mut inputs)?;
+        inputs.files = None;
     } else if with_data {
         inputs.files = None;
     }

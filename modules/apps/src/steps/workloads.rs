@@ -102,6 +102,10 @@ pub fn write(
     Item { member, spec: desired, .. }: &mut Item<Desired>,
     current: Option<&Current>,
 ) -> Result<Change> {
+    // `CLONE-3`: a refresh keeps the clone's workloads, and a user could start one although a step has failed.
+    if running.app.awaits_steps() {
+        desired.spec.routes.clear();
+    }
     desired.complete(tx.view(), current)?;
     if let Some((restore, current)) = running.deploy.restore.as_ref().zip(current) {
         restore.keep_scale(&mut desired.spec, current);

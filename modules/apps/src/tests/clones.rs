@@ -22,6 +22,41 @@ fn a_step_for_clones_or_tests_never_runs_in_their_source() {
 
     let refusal = world.refusal("apps.run", json!({"app": "shop", "service": "scrub"}));
     assert!(refusal.contains("runs only in clones"), "{refusal}");
+
+    // The step stays a member, because the deploy that would remove it fails.
+    let failing = json!({"spec": spec("migrate", "false", &json!({}))});
+    world.up(
+        json!({"app": "shop", "workloads": [spec("web", "serve", &json!({}))], "steps": [failing]}),
+    );
+    let refusal = world.refusal("apps.run", json!({"app": "shop", "service": "scrub"}));
+    assert!(refusal.contains("runs only in clones"), "{refusal}");
+}
+
+#[test]
+fn a_project_is_not_converted_to_run_a_step_for_clones_elsewhere() {
+    let (world, _keys) = World::with_keys();
+    let mut bundle = palisade_compose::Bundle::default();
+    bundle.compose.push("compose.yaml".to_owned());
+    bundle.set_file("compose.yaml", "services: {scrub: {image: db, x-palisade: {onlyIn: clone}}}");
+    world.call("apps.convert", json!({"app": "shop", "project": bundle}));
+
+    for (field, value) in [("oneOff", json!("scrub")), ("runChanges", json!({"service": "scrub"}))]
+    {
+        let mut project = json!(bundle);
+        project[field] = value;
+        let refusal = world.refusal("apps.convert", json!({"app": "shop", "project": project}));
+        assert!(refusal.contains("runs only in clones"), "{refusal}");
+    }
+}
+
+#[test]
+fn a_step_for_clones_cannot_have_a_schedule() {
+    let (world, _keys) = World::with_keys();
+    let settings = json!({"onlyIn": "clone", "schedule": {"cron": "@daily"}});
+    let services = json!({"services": {"scrub": {"image": "db", "x-palisade": settings}}});
+    let input = json!({"app": "shop", "files": {"compose.yaml": services.to_string()}});
+    let refusal = world.refusal("apps.deploy", input);
+    assert!(refusal.contains("x-palisade.onlyIn: cannot be used with `schedule`"), "{refusal}");
 }
 
 #[test]

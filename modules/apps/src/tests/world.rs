@@ -15,8 +15,10 @@ use palisade_contract::{
     node_spec::{self, NodeSpecRecord},
 };
 use palisade_state::Tx;
-use palisade_testing::{Bench, FakeSecrets, OpenAccess, stub, worker};
+use palisade_testing::{Bench, FakeSecrets, stub, worker};
 use serde_json::{Value, json};
+
+use super::rights::Rights;
 
 const DRIVERS: &str = "process process.v2 process.v3 process.v4 docker docker.v2 docker.v3 docker.v4 docker.pull plan.v1";
 
@@ -32,6 +34,7 @@ struct Started {
 pub struct World {
     pub bench: Bench,
     pub secrets: Arc<FakeSecrets>,
+    pub rights: Arc<Rights>,
     registry: Registry,
     reconcilers: Vec<Arc<dyn Reconciler>>,
     nodes: Vec<NodeId>,
@@ -139,7 +142,8 @@ impl World {
         modules.iter().for_each(|module| module.on_registered(&registry));
         let (mut bench, secrets) = (Bench::new(&modules), Arc::new(FakeSecrets::default()));
         bench.context = bench.context.clone().with_registry(&registry);
-        bench.context.ports.access.fill(Arc::new(OpenAccess)).unwrap();
+        let rights = Arc::new(Rights::default());
+        bench.context.ports.access.fill(rights.clone()).unwrap();
         let node = |name| {
             bench.node(name, 4000, 4 << 30);
             bench.nodes.change(name, |node| {
@@ -150,6 +154,7 @@ impl World {
             nodes: ["a", "b"].map(node).into(),
             bench,
             secrets,
+            rights,
             reconcilers: registry.reconcilers(),
             registry,
             runs: RefCell::default(),

@@ -130,8 +130,7 @@ async fn watch(cx: &ReconcileContext, view: &View, clone: &AppRow, trial: &Trial
         return cx.go_on(WAIT_MS, remove).await.map(drop);
     }
 
-    let source =
-        scoped(&clone.tenant, clone.original.as_ref().map_or("", |original| &original.name));
+    let source = scoped(&clone.tenant, clone.original_name());
     let mut shortage = None;
     if trial.is_weekly
         && clone.version == 1

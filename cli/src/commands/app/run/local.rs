@@ -47,6 +47,7 @@ impl Local {
             let as_step = ProjectFlags { one_off: Some(service.to_owned()), ..flags.clone() };
             project = Box::pin(as_step.read(client)).await?;
         }
+        check_may_run(&project, service)?;
         let at = place(&project).filter(|at| !is_schedule(at));
         Ok(at.map(|at| Self { project, service: service.to_owned(), at }))
     }
@@ -154,6 +155,20 @@ impl Local {
         }
         Ok((spec, json!(items(document, "volumes"))))
     }
+}
+
+/// Refuses a step for clones in any other app. The cluster does so when it converts the files, but a replica before 0.7.0
+/// does not, and some projects are converted here.
+fn check_may_run(project: &Project, service: &str) -> Outcome {
+    let steps = Document::of(&project.document).steps;
+    let is_for_clones =
+        steps.iter().any(|step| step.spec.name == service && step.only_in.is_some());
+    if !is_for_clones || project.current.clone.is_some() {
+        return Ok(());
+    }
+    let detail =
+        format!("{service} runs only in clones, and app {} is not one", project.target.name);
+    Err(Failure::new(Exit::Conflict, detail).hint("`palisade app clone` creates one"))
 }
 
 /// A required name that the app lacks would lead to a workload of that name outside the app.

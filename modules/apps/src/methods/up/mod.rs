@@ -25,6 +25,7 @@ use self::{
 };
 use crate::{
     admit::DeployPlan,
+    clones::refresh,
     copies, deploy,
     differences::{self, Difference},
     effects,
@@ -239,6 +240,7 @@ fn submit(cx: &MethodContext, tx: &mut Tx, compared: Compared) -> Result<Changed
     before.cancel_tentative(cx, tx)?;
     let mut row = before.row;
     note_volumes(cx, tx.view(), &row, &resolved, &mut changed)?;
+    changed.members.extend(refresh::planned_volumes(&cx.context, tx.view(), &row, &request)?);
     // The job of a new clone or a take-over creates the volumes, where the data is.
     if request.take_over.is_none() && (row.version > 0 || row.cloned.is_none()) {
         changed.warnings.extend(shared::reserve(&cx.context, tx, &resolved.specs())?);

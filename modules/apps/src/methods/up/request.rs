@@ -59,7 +59,7 @@ pub struct Request {
     pub starts_empty: bool,
     /// What makes the app a clone from now on. Default: as before.
     pub cloned: Option<Cloned>,
-    /// The record that a new clone, or an app from another cluster, starts with.
+    /// The record that a clone with new data, or an app from another cluster, starts with.
     pub new_row: Option<AppRow>,
     pub part: Option<Part>,
     /// What follows from `part`, once the document is merged.
@@ -130,6 +130,9 @@ impl Request {
     ) -> Result<Vec<String>> {
         if let Some(new) = self.new_row.take() {
             *row = new;
+        }
+        if let Some(asked) = &self.cloned {
+            clones::rights::check_lifting(cx, tx.view(), row, asked)?;
         }
         row.cloned = self.cloned.take().or(row.cloned.take());
         self.cloned.clone_from(&row.cloned);
