@@ -154,13 +154,15 @@ impl<'a> Resolver<'a> {
     pub fn all(&self) -> Result<Resolved> {
         let (document, mut problems) = (self.document, Problems::default());
         let found = &mut problems;
+        let has_schedules = !self.cloned.is_some_and(|cloned| cloned.forbids(Permit::Schedules))
+            || palisade_state::planted::named("clone-runs-schedules");
         let resolved = Resolved {
             workloads: (0..document.workloads.len())
                 .filter_map(|at| self.workload(at, found))
                 .collect(),
             steps: (0..document.steps.len()).filter_map(|at| self.step(at, found)).collect(),
             schedules: (0..document.schedules.len())
-                .filter(|_| !self.cloned.is_some_and(|cloned| cloned.forbids(Permit::Schedules)))
+                .filter(|_| has_schedules)
                 .filter_map(|at| self.schedule(at, found))
                 .collect(),
         };

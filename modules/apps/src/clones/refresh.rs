@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 
 use palisade_contract::{Code, Context, Error, MethodContext, Result, upgrade::require_release};
 use palisade_state::{Tx, View};
-use palisade_volumes::snapshots::{Part, live_volumes};
+use palisade_volumes::snapshots::Part;
 use palisade_workloads::{apps, shared, volume_users::discard_volume};
 use serde::{Deserialize, Serialize};
 
@@ -95,7 +95,7 @@ fn replaces(restore: Option<&Restore>, volume: &str) -> bool {
 /// Refuses to replace a volume that is in use outside the clone. Returns warnings about the clone's other data.
 fn check_volumes(view: &View, row: &AppRow, restore: Option<&Restore>) -> Result<Vec<String>> {
     let mut warnings = Vec::new();
-    for volume in live_volumes(view, &row.tenant, |name| row.owns(name))? {
+    for volume in row.data_volumes(view)? {
         let name = &volume.name;
         if !replaces(restore, name) {
             warnings.push(format!("volume {name} stays as it is, because the snapshot lacks it"));

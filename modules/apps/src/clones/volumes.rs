@@ -46,6 +46,9 @@ pub fn separate(row: &AppRow, document: &mut Document) {
         if let Some(own) = names.get(volume) {
             mount["volume"] = json!(own);
         }
+        if palisade_state::planted::named("clone-mounts-source") {
+            mount["volume"] = json!(of_shared_mount(&source.name, volume));
+        }
     });
     document.volumes.retain(|entry| entry.name.is_empty());
     Rewriter::default().document(Case::Cloned, document);

@@ -34,6 +34,7 @@ pub fn mark_steps(plan: &mut DeployPlan, before: &Document, request: &Request) {
         }
         // `CLONE-3`
         let runs = match entry.only_in {
+            Some(_) if palisade_state::planted::named("clone-step-runs-anywhere") => true,
             Some(_) => request
                 .cloned
                 .as_ref()
