@@ -1,6 +1,7 @@
 //! `palisade cluster install` and `cluster upgrade --apply` with real replicas and agents. `tests/install/systemd` runs
 //! the same on virtual machines.
 
+mod rebuild;
 mod site;
 
 use std::{
@@ -128,6 +129,16 @@ fn an_upgrade_halts_and_continues(site: &Site) {
     }
 }
 
+/// The response of a machine's ingress to a request for `web.test`.
+fn request_page(machine: u8) -> String {
+    let mut stream = TcpStream::connect(format!("10.79.0.{machine}:80")).unwrap();
+    stream.set_read_timeout(Some(DEADLINE)).unwrap();
+    stream.write_all(b"GET / HTTP/1.1\r\nHost: web.test\r\nConnection: close\r\n\r\n").unwrap();
+    let mut response = String::new();
+    stream.read_to_string(&mut response).unwrap();
+    response
+}
+
 /// Runs a story while a client requests a page through the ingress.
 fn without_a_failed_request(site: &Site, story: fn(&Site)) {
     let spec = json!({
@@ -143,13 +154,7 @@ fn without_a_failed_request(site: &Site, story: fn(&Site)) {
     thread::scope(|scope| {
         let running = scope.spawn(|| story(site));
         while !running.is_finished() {
-            let mut stream = TcpStream::connect("10.79.0.2:80").unwrap();
-            stream.set_read_timeout(Some(DEADLINE)).unwrap();
-            stream
-                .write_all(b"GET / HTTP/1.1\r\nHost: web.test\r\nConnection: close\r\n\r\n")
-                .unwrap();
-            let mut response = String::new();
-            stream.read_to_string(&mut response).unwrap();
+            let response = request_page(2);
             assert!(response.starts_with("HTTP/1.1 200"), "{response}");
             // This paces the load.
             thread::sleep(Duration::from_millis(50));

@@ -10,7 +10,7 @@ use std::{
 
 use palisade_test_support::{Bridge, Network, has_programs};
 
-use crate::support::{BINARY, Home, Out, Slot, finish, until};
+use crate::support::{BINARY, Home, Out, Slot, finish, procs, until};
 
 /// The first process of machine `$1`. It has no engine, and its first interface leads nowhere.
 const INIT: &str = r#"
@@ -18,7 +18,7 @@ mount --bind lib /var/lib; mount --bind ../hosts /etc/hosts; mount -t tmpfs run 
 mkdir -p /run/systemd/system /usr/local/bin; ln -s "$0" /usr/local/bin/palisade
 for file in /usr/bin/dockerd /usr/sbin/dockerd /usr/bin/podman; do [ ! -e $file ] || mount --bind /dev/null $file; done
 hostname "host-$1"; ip link set lo up; ip link add public up type bridge; ip address add "10.77.0.$1" dev public
-touch booted; sleep 600 & wait
+trap exit TERM; touch booted; sleep 600 & wait
 "#;
 
 /// The last digit of a destination is the machine's number.
@@ -79,10 +79,10 @@ pub struct Site {
 }
 
 /// Runs a story with four machines. The test's thread moves into their network.
-pub fn with_site(story: fn(&Site)) {
+pub fn with_site(story: fn(&mut Site)) {
     let _slot = Slot::for_replicas(3);
-    if let Some(site) = Site::new() {
-        story(&site);
+    if let Some(mut site) = Site::new() {
+        story(&mut site);
     }
 }
 
@@ -120,6 +120,16 @@ impl Site {
 
         fs::write(dir.join("pid"), pid.to_string()).unwrap();
         self.bridge.attach(&Network::of_process(pid), number);
+    }
+
+    /// Ends all of a machine's processes, and deletes its disk.
+    pub fn destroy(&mut self, number: u8) {
+        // `unshare` exits after the machine's first process, and the kernel lets that one exit last.
+        let unshare = &mut self.machines[usize::from(number) - 1];
+        let first = fs::read_to_string(format!("/proc/{0}/task/{0}/children", unshare.id()));
+        procs::terminate(first.unwrap().trim().parse().unwrap());
+        unshare.wait().unwrap();
+        fs::remove_dir_all(self.path(&format!("10.79.0.{number}"))).unwrap();
     }
 
     fn command(&self, program: &str) -> Command {
