@@ -10,7 +10,7 @@ use super::{
     campaign::{Campaign, report_speed, summary},
     child::{self, Assignment},
     faults::Fault,
-    mix::{self, Mix},
+    mix::{self, Activity, Mix},
     planted::{Load, Plant},
     run,
     shrink::shrink,
@@ -73,6 +73,9 @@ pub struct Sim {
     /// Let an operator take snapshots of an app on two of four machines, restore them, and cancel some of those jobs
     #[arg(long, conflicts_with_all = ["operator", "data", "deaths", "failover", "writes", "agents"])]
     snapshots: bool,
+    /// As --snapshots, for an app that also has images and backups
+    #[arg(long, conflicts_with_all = ["mixed", "operator", "data", "deaths", "failover", "snapshots", "liveness", "writes", "agents"])]
+    backups: bool,
     /// After the usual faults, give a minority of the replicas faults that never heal; implies --agents 4
     #[arg(long, conflicts_with_all = ["operator", "data", "deaths", "failover", "snapshots"])]
     liveness: bool,
@@ -143,6 +146,8 @@ impl Sim {
             Mix::DATA
         } else if self.snapshots || load == Load::Snapshots {
             Mix::SNAPSHOTS
+        } else if self.backups {
+            Mix::BACKUPS
         } else if self.operator || matches!(load, Load::Operator(_)) {
             Mix::OPERATOR
         } else {
@@ -175,7 +180,7 @@ impl Sim {
         let mut options = Options::with(seed, length, &allowed, agents);
         if self.mixed {
             mix::thin_out(seed, &mut options.plan);
-        } else if mix == Mix::SNAPSHOTS {
+        } else if mix.has(Activity::Snapshots) {
             // A job needs two given nodes for several seconds. At the usual rate of faults, few would even start.
             options.plan.retain(|planned| {
                 planned.at >= Duration::from_secs(8) && planned.seed.is_multiple_of(3)
@@ -227,6 +232,7 @@ impl Sim {
             && !self.mixed
             && !self.data
             && !self.snapshots
+            && !self.backups
             && !self.liveness
             && allowed.iter().all(|fault| fault.needs_machines());
         if let (Some(fault), true, None, None) =
@@ -301,6 +307,9 @@ impl Sim {
         }
         if self.snapshots {
             text.push_str(" --snapshots");
+        }
+        if self.backups {
+            text.push_str(" --backups");
         }
         if self.liveness {
             text.push_str(" --liveness");

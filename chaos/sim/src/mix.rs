@@ -1,7 +1,8 @@
 //! What the operator does in one run.
 //!
 //! With `--mixed`, the seed picks the activities and the faults. A small subset reaches states that a large one rarely
-//! does, because there the other activities keep interrupting it. `--operator`, `--data` and `--snapshots` are fixed subsets.
+//! does, because there the other activities keep interrupting it. `--operator`, `--data`, `--snapshots` and `--backups`
+//! are fixed subsets.
 
 use std::fmt;
 
@@ -36,9 +37,12 @@ pub(crate) enum Activity {
     Failover,
     /// An app's snapshots are taken and restored.
     Snapshots,
+    /// That app also has images and backups, and goes back in every way that a user can ask for.
+    Backups,
 }
 
 impl Activity {
+    /// Those that a seed can pick. The checks of `Backups` assume that nothing else changes the cluster.
     const ALL: [Self; 12] = [
         Self::Workloads,
         Self::Pipelines,
@@ -71,6 +75,7 @@ impl Mix {
     pub(crate) const DATA: Self =
         Self::of(&[Activity::Databases, Activity::Rejoins, Activity::Restores]);
     pub(crate) const SNAPSHOTS: Self = Self::of(&[Activity::Snapshots]);
+    pub(crate) const BACKUPS: Self = Self::of(&[Activity::Snapshots, Activity::Backups]);
 
     const fn of(activities: &[Activity]) -> Self {
         match activities {

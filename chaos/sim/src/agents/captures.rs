@@ -77,7 +77,38 @@ impl Machine {
         directory.disk.trash_ms.is_none().then(|| directory.files.clone())
     }
 
-    fn require_space(&self) -> Result<(), Problem> {
+    /// The release that last wrote to a volume before this snapshot, or else until now.
+    pub(super) fn release_in(
+        &self,
+        volume: &str,
+        snapshot: Option<&String>,
+    ) -> Result<String, Problem> {
+        let mut files = self.files(volume).ok_or_else(|| missing(volume))?;
+        Ok(match snapshot {
+            Some(id) => files.snapshots.remove(id).ok_or_else(|| missing(volume))?.release,
+            None => files.release,
+        })
+    }
+
+    /// Gives a new volume the files of a release, as they were in this snapshot.
+    pub(super) fn create_filled(
+        &self,
+        volume: &str,
+        release: String,
+        filled_from: Option<String>,
+    ) -> Result<(), Problem> {
+        let state = &mut *self.state();
+        let Directory { disk, files, .. } = state.volumes.entry(volume.to_owned()).or_default();
+        if disk.is_current() || disk.is_replaced() {
+            return Err(Problem::new("INVALID_STATE", "the volume has been used"));
+        }
+        *files = Files { release, filled_from, snapshots: BTreeMap::new() };
+        disk.generations.clear();
+        disk.add_generation(state.random.next());
+        Ok(())
+    }
+
+    pub(super) fn require_space(&self) -> Result<(), Problem> {
         if self.state().is_full {
             return Err(Problem::new("NO_SPACE", "the disk is full"));
         }
@@ -166,24 +197,11 @@ impl Rig {
         snapshot: Option<&String>,
     ) -> Result<(), Problem> {
         self.machine.require_space()?;
-        let mut original = self.machine.files(source).ok_or_else(|| missing(source))?;
-        let release = match snapshot {
-            Some(id) => original.snapshots.remove(id).ok_or_else(|| missing(source))?.release,
-            None => original.release,
-        };
+        let release = self.machine.release_in(source, snapshot)?;
         self.fleet.nodes.tell(|| {
             format!("{}: filling {volume} from {source} at {snapshot:?}", self.machine.name)
         });
-
-        let state = &mut *self.machine.state();
-        let Directory { disk, files, .. } = state.volumes.entry(volume.to_owned()).or_default();
-        if disk.is_current() || disk.is_replaced() {
-            return Err(Problem::new("INVALID_STATE", "the volume has been used"));
-        }
-        *files = Files { release, filled_from: snapshot.cloned(), snapshots: BTreeMap::new() };
-        disk.generations.clear();
-        disk.add_generation(state.random.next());
-        Ok(())
+        self.machine.create_filled(volume, release, snapshot.cloned())
     }
 
     pub(super) fn discard(&self, snapshots: &[String]) {

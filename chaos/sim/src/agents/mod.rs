@@ -33,6 +33,7 @@ mod programs;
 mod relations;
 mod replica;
 mod rows;
+mod store;
 mod test_commands;
 #[cfg(test)]
 mod tests;
@@ -113,6 +114,7 @@ pub(crate) struct Fleet {
     /// When the lasting freeze of each replica ended.
     thawed: Mutex<BTreeMap<u64, Duration>>,
     book: Mutex<Book>,
+    store: Mutex<store::Store>,
     checks: Mutex<Checks>,
     pub(crate) ledger: checks::ledger::Ledger,
 }
@@ -143,6 +145,7 @@ impl Fleet {
             held: Mutex::default(),
             thawed: Mutex::default(),
             book: Mutex::default(),
+            store: Mutex::default(),
             ledger: Default::default(),
             checks: Mutex::new(Checks::new(&world.eyes)),
         })

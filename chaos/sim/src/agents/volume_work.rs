@@ -50,6 +50,10 @@ fn carry_out_with_replica(rig: &Rig, order: &Order) -> Result<Report, Problem> {
         return Err(Problem::new("ACCESS_DENIED", "its job has ended"));
     }
     let mut report = Report::default();
+    if let Some(backups) = rig.use_store(&order.work)? {
+        report.backups = backups;
+        return Ok(report);
+    }
     match &order.work {
         Work::Copy { volume, source, is_last, .. } => {
             report.is_unused = !copy(rig, (volume, source), *is_last)?

@@ -9,7 +9,7 @@ use std::{
     time::Duration,
 };
 
-use palisade_plan::volume_names::is_aside;
+use palisade_plan::{volume_names::is_aside, wire::PULL_ONLY};
 use palisade_state::{Store, View};
 
 use super::{
@@ -166,10 +166,13 @@ impl Fleet {
     }
 }
 
-/// An instance without volumes is given up with its node, and nothing can stop it until that returns.
+/// An instance without volumes is given up with its node, and nothing can stop it until that returns. The pull of an
+/// image runs none of the app's code.
 fn is_checked(process: &Process) -> bool {
     let is_out_of_reach = process.is_abandoned && process.spec.mounts.is_empty();
-    is_of_snapshot_app(&process.spec.workload) && !is_out_of_reach
+    is_of_snapshot_app(&process.spec.workload)
+        && !is_out_of_reach
+        && process.spec.driver != PULL_ONLY
 }
 
 #[cfg(test)]

@@ -1,6 +1,8 @@
 //! The task that deploys an app with volumes on two nodes, takes snapshots, returns to them, and
 //! cancels some of those jobs. Each operation begins when one release serves, so the operator knows what a snapshot has.
 
+mod backups;
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     time::Duration,
@@ -16,7 +18,7 @@ use super::{
         programs::{SERVE, variable},
         rows::{number, text},
     },
-    FOLLOW, Session, Task,
+    Activity, FOLLOW, Session, Task,
     specs::resources,
     step_state,
 };
@@ -44,6 +46,12 @@ struct Owner {
     targets: Vec<Target>,
 }
 
+/// How a restore has ended.
+struct Ending {
+    has_succeeded: bool,
+    has_switched: bool,
+}
+
 /// Whether a workload or a volume of this name is the app's.
 pub(crate) fn is_of_app(name: &str) -> bool {
     name.starts_with(APP)
@@ -54,6 +62,10 @@ pub(super) async fn start(mut session: Session) {
     let token = json!({ "name": "owner", "roles": ["cluster-admin"], "secretSha256": session.random.hex64() });
     let created = session.require("apiTokens.create", token).await;
     session.client.principal.name = format!("token/{}", text(&created, "/id"));
+    if session.operator.has(Activity::Backups) {
+        let store = json!({ "store": "default", "url": "/backups", "password": "simulated" });
+        session.require("volumeStores.set", store).await;
+    }
 
     let (release, releases, seen, targets) = Default::default();
     session.operator.clone().start(Owner { session, deploys: 0, release, releases, seen, targets });
@@ -69,6 +81,9 @@ impl Task for Owner {
             |fleet: &Fleet| fleet.own_machines().iter().all(|one| one.node_id().is_some());
         self.session.expect("quiet", "the machines to join", have_joined).await;
         self.deploy().await;
+        if self.has_backups() {
+            return Box::pin(self.work_with_backups()).await;
+        }
         self.deploy().await;
 
         while !self.session.is_over() {
@@ -109,12 +124,18 @@ fn serves(fleet: &Fleet, release: &str) -> bool {
     serving.count() == SERVICES.len() && own().count() == SERVICES.len()
 }
 
-fn document(release: &str) -> Value {
+fn image(release: &str) -> String {
+    format!("{APP}:{release}")
+}
+
+fn document(release: &str, has_backups: bool) -> Value {
+    // A container needs absolute paths, and a process relative ones.
+    let root = if has_backups { "/" } else { "" };
     let mut workloads = Vec::new();
     for (number, (name, volumes)) in (1..).zip(SERVICES) {
-        let mounts = volumes
-            .iter()
-            .map(|volume| json!({ "volume": volume, "shared": true, "path": volume }));
+        let mounts = volumes.iter().map(
+            |volume| json!({ "volume": volume, "shared": true, "path": format!("{root}{volume}") }),
+        );
         let mut spec = json!({
             "name": name,
             // A deploy takes a snapshot only if it changes the code.
@@ -126,12 +147,22 @@ fn document(release: &str) -> Value {
         if !volumes.is_empty() {
             spec["placement"] = json!({ "includes": [format!("machine-{number}")] });
         }
+        if has_backups {
+            spec["task"]["image"] = image(release).into();
+            if !volumes.is_empty() {
+                spec["backup"] = json!({ "consistency": "pause" });
+            }
+        }
         workloads.push(spec);
     }
     json!({ "app": APP, "workloads": workloads, "after": { "web": { "db": "healthy" } } })
 }
 
 impl Owner {
+    fn has_backups(&self) -> bool {
+        self.session.operator.has(Activity::Backups)
+    }
+
     /// Deploys the next release, as often as it takes.
     async fn deploy(&mut self) {
         self.deploys += 1;
@@ -141,7 +172,8 @@ impl Owner {
         }
 
         loop {
-            let Some(started) = self.request("apps.up", document(&release)).await else { continue };
+            let document = document(&release, self.has_backups());
+            let Some(started) = self.request("apps.up", document).await else { continue };
             let Some(job) = started["job"].as_str() else { break };
             let has_succeeded = self.await_end(job).await;
             self.update_targets().await;
@@ -176,42 +208,61 @@ impl Owner {
 
     /// Returns to a snapshot, usually of another release.
     async fn restore(&mut self, cancelled_at: Option<&str>) {
-        let (fleet, is_calm) = (self.session.fleet.clone(), self.session.are_nodes_open());
         self.session.random.shuffle(&mut self.targets);
-        if is_calm || !self.session.one_in(4) {
+        if self.session.are_nodes_open() || !self.session.one_in(4) {
             self.targets.sort_by_key(|target| target.release == self.release);
         }
         let Some(target) = self.targets.first().cloned() else { return self.snapshot(false).await };
+        self.return_to(&target, json!({ "app": APP, "snapshot": target.id }), cancelled_at).await;
+    }
 
-        fleet.checks().restores.target = Some(target.clone());
-        let started =
-            self.request("apps.rollback", json!({ "app": APP, "snapshot": target.id })).await;
-        let mut has_succeeded = false;
-        if let Some(job) = started.as_ref().map(|started| text(started, "/job")) {
-            if let Some(step) = cancelled_at {
-                let has_begun = |state: String| state != "queued";
-                self.cancel_when(job, |fleet| step_state(fleet, job, step).is_some_and(has_begun))
-                    .await;
-            }
-            has_succeeded = self.await_end(job).await;
+    /// Calls `apps.rollback` with an input that asks for this target. Returns whether that has succeeded.
+    async fn return_to(
+        &mut self,
+        target: &Target,
+        input: Value,
+        cancelled_at: Option<&str>,
+    ) -> bool {
+        let is_calm = self.session.are_nodes_open();
+        let job = self.begin_restore(target, input).await;
+        if let Some((job, step)) = job.as_deref().zip(cancelled_at) {
+            let has_begun = |state: String| state != "queued";
+            self.cancel_when(job, |fleet| step_state(fleet, job, step).is_some_and(has_begun))
+                .await;
         }
 
-        let has_switched = fleet.checks().restores.target.take().is_none();
-        fleet.eyes.verify("UNDO-2", has_switched || !has_succeeded, || {
+        let Ending { has_succeeded, has_switched } = self.end_restore(target, job).await;
+        let eyes = &self.session.fleet.eyes;
+        eyes.verify("UNDO-2", has_switched || !has_succeeded, || {
             format!("the restore of {} has succeeded without replacing the volumes", target.id)
         });
         if is_calm && cancelled_at.is_none() && !has_succeeded {
-            fleet
-                .eyes
-                .breach("quiet", format!("after the faults, {} cannot be restored", target.id));
+            eyes.breach("quiet", format!("after the faults, {} cannot be restored", target.id));
         }
+        has_succeeded
+    }
+
+    /// Returns the restore's job, unless the call is refused or has nothing to do.
+    async fn begin_restore(&mut self, target: &Target, input: Value) -> Option<String> {
+        self.session.fleet.checks().restores.target = Some(target.clone());
+        self.request("apps.rollback", input).await?["job"].as_str().map(str::to_owned)
+    }
+
+    /// Waits until the job has ended, and the app serves the release that belongs to its data.
+    async fn end_restore(&mut self, target: &Target, job: Option<String>) -> Ending {
+        let has_succeeded = match job {
+            Some(job) => self.await_end(&job).await,
+            None => false,
+        };
+        let has_switched = self.session.fleet.checks().restores.target.take().is_none();
 
         self.update_targets().await;
         if has_switched {
-            self.release = target.release;
+            self.release.clone_from(&target.release);
         }
         self.verify_specs();
         self.await_serving().await;
+        Ending { has_succeeded, has_switched }
     }
 
     /// However a restore has ended, each workload is meant to run, with the release of its data.
