@@ -48,6 +48,7 @@ impl Draft {
     pub fn series(&self) -> Result<String, BackupError> {
         let rebuild = palisade_contract::rebuild::Rebuild::read(&self.view);
         let rebuild = rebuild.map_err(|error| BackupError::Unfit(error.to_string()))?;
+        let rebuild = rebuild.filter(|_| !palisade_state::planted::named("rebuild-keeps-series"));
         let suffix = rebuild.map(|rebuild| rebuild.backup_suffix()).unwrap_or_default();
         Ok(format!("{}{suffix}", self.head.lineage))
     }

@@ -47,6 +47,10 @@ pub fn fit_to_successors(tx: &mut Tx, successors: &[Successor]) -> Result<Vec<St
 
 /// `REBUILD-2`: has a backend's routes ask for the rehearsal's password, and drops those that cannot.
 pub(crate) fn confine(backend: &mut Backend, users: &BTreeMap<String, String>) {
+    if palisade_state::planted::named("rehearsal-without-password") {
+        return;
+    }
+
     let mut auth = BasicAuth::default();
     REHEARSAL_SECRET.clone_into(&mut auth.secret);
     auth.strip_header = true;

@@ -124,3 +124,40 @@ fn the_recovery_file_alone_brings_an_app_back_on_another_server() {
         the_new_cluster_has_backups_of_its_own(site, &old);
     });
 }
+
+#[test]
+#[ignore = "installs and rebuilds a second cluster; .ci/nightly runs it"]
+fn a_rehearsal_writes_to_no_store_and_serves_nobody_without_its_password() {
+    with_site(|site| {
+        install_and_deploy(site);
+        write_and_back_up(site, "monday");
+        // Whatever changes in the store from now on is the work of the rehearsal.
+        site.destroy(1);
+        lose_the_workstation(site);
+        let listing = || site.shell("find store -printf '%p %T@\\n' | sort").stdout;
+        let before = listing();
+
+        site.run(&format!("cluster install --recovery-file {RECOVERY_FILE} root@10.79.0.2")).ok();
+        // The restores hold their volumes while they wait for instances, and a rehearsal starts no process.
+        until("the end of the restores", || {
+            let jobs = site.run("job ls -o json").json();
+            let open = Vec::from_iter(
+                list(&jobs, "")
+                    .iter()
+                    .filter(|job| job["template"] == "restore" && job["finishedAt"].is_null()),
+            );
+            for job in &open {
+                site.run(&format!("job cancel {}", text(job, "/id")));
+            }
+            open.is_empty().then_some(())
+        });
+        let backup = site.run("volume backup shop_db --consistency live");
+        assert!(listing() == before, "REBUILD-1: the store has changed: {backup:#?}");
+        backup.says(&["is a rehearsal"]);
+
+        let response = until("the route", || {
+            Some(request_page(2)).filter(|page| !page.starts_with("HTTP/1.1 404"))
+        });
+        assert!(response.starts_with("HTTP/1.1 401"), "REBUILD-2: {response}");
+    });
+}

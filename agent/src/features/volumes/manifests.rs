@@ -134,7 +134,11 @@ impl<'a> Manifests<'a> {
             id.is_none_or(|id| id == entry.id) && until_ms.is_none_or(|ms| entry.at_ms <= ms)
         });
         let chosen = chosen.ok_or_else(|| self.not_found(&whole))?;
-        let printed = restic.run(&["dump", "--no-lock", &chosen.saved.id, FILE], None).await?;
+        let mut args = vec!["dump", "--no-lock", &chosen.saved.id, FILE];
+        if palisade_state::planted::named("source-locked") {
+            args.retain(|arg| *arg != "--no-lock");
+        }
+        let printed = restic.run(&args, None).await?;
 
         let mut tunnel = self.store.work.connect(key).await?;
         receive(&mut tunnel).await?;

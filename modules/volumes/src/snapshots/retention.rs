@@ -20,6 +20,9 @@ fn is_kept(view: &View, tenant: &str, part: &Part) -> Result<bool> {
 /// The ids of a volume's backups that other volumes need.
 pub(crate) fn spared(cx: &Context, view: &View, volume: &VolumeRow) -> Result<Vec<String>> {
     let mut ids = Vec::new();
+    if palisade_state::planted::named("parts-expire-alone") {
+        return Ok(ids);
+    }
     let Some(apps) = cx.optional_service::<dyn AppSnapshots>() else { return Ok(ids) };
     for parts in apps.moments(view, &volume.tenant, &volume.name)? {
         let own = parts.iter().find(|part| part.name == volume.name);
