@@ -76,6 +76,22 @@ fn backups(site: &Site) -> BTreeSet<String> {
     found.stdout.lines().map(str::to_owned).collect()
 }
 
+/// Destroys the server, and leaves the store as if that had happened during a second backup: `web` has its new backup,
+/// but `db`, the app's manifest and the state do not.
+fn lose_the_server_during_a_backup(site: &mut Site) {
+    let whole = backups(site);
+    write_and_back_up(site, "tuesday");
+    site.destroy(1);
+
+    let all = backups(site);
+    let (kept, lost): (Vec<_>, Vec<_>) =
+        all.difference(&whole).partition(|path| path.contains("/shop_web/"));
+    assert!(!kept.is_empty() && lost.iter().any(|path| path.contains("/shop_db/")), "{all:#?}");
+    for path in lost {
+        fs::remove_file(site.path(path)).unwrap();
+    }
+}
+
 /// Gives the old cluster more backups of its state than the setting keeps, so that a prune of them would show.
 fn add_early_state_backups(site: &Site) {
     let state = backups(site).into_iter().find(|path| path.starts_with("store/_state/")).unwrap();
@@ -107,7 +123,7 @@ fn the_recovery_file_alone_brings_an_app_back_on_another_server() {
         let blob = install_and_deploy(site);
         let sent = fs::read(site.path(&format!("10.79.0.1/{blob}"))).unwrap();
         write_and_back_up(site, "monday");
-        site.destroy(1);
+        lose_the_server_during_a_backup(site);
         lose_the_workstation(site);
         add_early_state_backups(site);
         let old = backups(site);
@@ -118,7 +134,7 @@ fn the_recovery_file_alone_brings_an_app_back_on_another_server() {
 
         until("the page", || request_page(2).starts_with("HTTP/1.1 200").then_some(()));
         let rows = SERVICES.map(|service| inside(site, service, "cat data/rows"));
-        assert_eq!(rows, ["monday\n"; 2]);
+        assert_eq!(rows, ["monday\n"; 2], "both volumes must have the last backup that is whole");
         assert_eq!(inside(site, "db", "printenv WORD"), "sesame\n");
         assert_eq!(fs::read(site.path(&format!("10.79.0.2/{blob}"))).unwrap(), sent);
         the_new_cluster_has_backups_of_its_own(site, &old);
