@@ -146,7 +146,7 @@ impl Sim {
             Mix::DATA
         } else if self.snapshots || load == Load::Snapshots {
             Mix::SNAPSHOTS
-        } else if self.backups {
+        } else if self.backups || load == Load::Backups {
             Mix::BACKUPS
         } else if self.operator || matches!(load, Load::Operator(_)) {
             Mix::OPERATOR

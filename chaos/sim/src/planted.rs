@@ -34,6 +34,8 @@ pub(crate) enum Load {
     Data,
     /// Machines, and the operator who restores an app's snapshots.
     Snapshots,
+    /// The same, for an app with images and backups.
+    Backups,
     /// Machines that die, or only seem to.
     Deaths,
     /// Machines and their users, with faults that never heal.
@@ -42,7 +44,7 @@ pub(crate) enum Load {
     Failover(Episode),
 }
 
-static NAMED: [Named; 79] = [
+static NAMED: [Named; 80] = [
     ("clock-stays-ahead", &["CLOCK"], Load::Clients),
     ("second-writer", &["SAFE-1"], Load::Operator(Some(Kind::HostPath))),
     ("forget-node", &["SAFE-2"], Load::Operator(Some(Kind::HostPath))),
@@ -56,6 +58,7 @@ static NAMED: [Named; 79] = [
     ("nodes-pause-alone", &["UNDO-1"], Load::Snapshots),
     ("restore-keeps-specs", &["UNDO-2"], Load::Snapshots),
     ("restore-leaves-stopped", &["UNDO-3"], Load::Snapshots),
+    ("chooser-mixes-backups", &["whole"], Load::Backups),
     ("shared-volume-splits", &["SAFE-2"], Load::Operator(Some(Kind::Shared))),
     ("tenant-rm-unchecked", &["SAFE-3"], Load::Operator(Some(Kind::Volume))),
     ("stop-not-inherited", &["SAFE-4"], Load::Operator(Some(Kind::Rolling))),

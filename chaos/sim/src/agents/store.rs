@@ -16,6 +16,8 @@ use super::{
 pub(super) struct Store {
     /// By the volume's name, the newest first.
     repositories: BTreeMap<String, Vec<Saved>>,
+    /// The name of a volume whose repository takes no writes for now.
+    pub(super) stalled: Option<String>,
 }
 
 /// What one pass has read of a volume.
@@ -98,6 +100,9 @@ impl Rig {
         let release = self.machine.release_in(id, snapshot.as_ref())?;
 
         let mut store = self.fleet.store();
+        if store.stalled.as_deref() == Some(name) {
+            return Err(Problem::new("UNAVAILABLE", "the store does not respond"));
+        }
         let mut backup = Backup::default();
         backup.id = format!("{:08x}", store.repositories.values().map(Vec::len).sum::<usize>());
         backup.at_ms = true_wall_ms();

@@ -1,7 +1,8 @@
 //! The snapshots and restores of the app that the operator keeps for them.
 //!
 //! `UNDO-1`: a snapshot shows one moment. `UNDO-2`: the specs and all volumes change together, and no other deploy's
-//! code runs with them. The operator checks `UNDO-3` after each job.
+//! code runs with them. The operator checks `UNDO-3` after each job. `whole`: a restore of backups gives all volumes
+//! one moment, which is not before the last backup that has succeeded.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -32,6 +33,8 @@ pub(crate) struct Target {
     pub(crate) release: String,
     /// Otherwise it consists of the volumes that a restore has set aside.
     pub(crate) is_captured: bool,
+    /// If the cluster chooses among backups, the ids of the snapshots that it may choose. The release then stays.
+    pub(crate) backups: Option<Vec<String>>,
 }
 
 #[derive(Default)]
@@ -117,7 +120,7 @@ impl Fleet {
     }
 
     fn check_switch(&self, view: &View, target: &Target, volumes: &BTreeMap<String, String>) {
-        let Target { id, release, is_captured } = target;
+        let Target { id, release, .. } = target;
         for (_, workload) in rows::all(view, "workloads") {
             let (name, found) =
                 (text(&workload, "/spec/name"), &workload["spec"]["task"]["env"][RELEASE]);
@@ -126,6 +129,21 @@ impl Fleet {
             });
         }
 
+        match &target.backups {
+            Some(allowed) => self.check_backups(allowed, volumes),
+            None => self.check_data(target, volumes),
+        }
+
+        self.observe();
+        let mut running = self.processes();
+        running.retain(is_checked);
+        self.eyes.verify("UNDO-2", running.is_empty(), || {
+            format!("the app switched to snapshot {id} while these ran: {}", names(&running))
+        });
+    }
+
+    fn check_data(&self, target: &Target, volumes: &BTreeMap<String, String>) {
+        let Target { id, release, is_captured, .. } = target;
         for (name, volume) in volumes {
             let files = self.machines().find_map(|machine| machine.files(volume));
             let is_right = files.as_ref().is_some_and(|files| {
@@ -135,12 +153,15 @@ impl Fleet {
                 format!("{name} should have snapshot {id} of release {release}, but has {files:?}")
             });
         }
+    }
 
-        self.observe();
-        let mut running = self.processes();
-        running.retain(is_checked);
-        self.eyes.verify("UNDO-2", running.is_empty(), || {
-            format!("the app switched to snapshot {id} while these ran: {}", names(&running))
+    fn check_backups(&self, allowed: &[String], volumes: &BTreeMap<String, String>) {
+        let moment =
+            |volume: &str| self.machines().find_map(|machine| machine.files(volume))?.filled_from;
+        let moments = BTreeMap::from_iter(volumes.iter().map(|(name, id)| (name, moment(id))));
+        let have_all = |id: &String| moments.values().all(|moment| moment.as_ref() == Some(id));
+        self.eyes.verify("whole", allowed.iter().any(have_all), || {
+            format!("all volumes should have the same one of the backups {allowed:?}, but have {moments:?}")
         });
     }
 

@@ -44,6 +44,8 @@ struct Owner {
     /// The ids of all snapshots that were ever listed.
     seen: BTreeSet<String>,
     targets: Vec<Target>,
+    /// The snapshot of the last backup that has succeeded, and those of all later attempts. Empty if none is known to be whole.
+    backups: Vec<String>,
 }
 
 /// How a restore has ended.
@@ -67,8 +69,9 @@ pub(super) async fn start(mut session: Session) {
         session.require("volumeStores.set", store).await;
     }
 
-    let (release, releases, seen, targets) = Default::default();
-    session.operator.clone().start(Owner { session, deploys: 0, release, releases, seen, targets });
+    let (release, releases, seen, targets, backups) = Default::default();
+    let operator = session.operator.clone();
+    operator.start(Owner { session, deploys: 0, release, releases, seen, targets, backups });
 }
 
 impl Task for Owner {
@@ -337,7 +340,7 @@ impl Owner {
             if is_captured {
                 self.session.fleet.check_moment(&id);
             }
-            self.targets.push(Target { id, release, is_captured });
+            self.targets.push(Target { id, release, is_captured, backups: None });
         }
     }
 }
