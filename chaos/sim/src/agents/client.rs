@@ -54,9 +54,9 @@ impl Client {
     ) -> Option<Response> {
         let invoked = now();
         loop {
-            let ids = self.world.ids();
-            let replica = ids.get(self.random.index(ids.len())).copied().unwrap_or(1);
-            let response = self.attempt(replica, method, input.clone(), key).await;
+            let options =
+                CallOptions { idempotency_key: Some(key.to_owned()), ..CallOptions::default() };
+            let response = self.attempt(method, input.clone(), options).await;
             if let Some(Err(error)) = response.as_ref().filter(|_| now() >= invoked + TIMEOUT) {
                 self.fleet.nodes.tell(|| format!("still trying {method} {input}: {error}"));
             }
@@ -68,18 +68,23 @@ impl Client {
         }
     }
 
-    /// One call over the network. It runs as a task of the replica.
+    /// Asks once what a call would do. Returns `None` if it would be refused, or there is no response.
+    pub(super) async fn dry_run(&mut self, method: &'static str, input: &Value) -> Option<Value> {
+        let options = CallOptions { dry_run: true, ..CallOptions::default() };
+        self.attempt(method, input.clone(), options).await?.ok()
+    }
+
+    /// One call over the network. It runs as a task of any replica.
     async fn attempt(
         &mut self,
-        replica: u64,
         method: &'static str,
         input: Value,
-        key: &str,
+        options: CallOptions,
     ) -> Option<Response> {
+        let ids = self.world.ids();
+        let replica = ids.get(self.random.index(ids.len())).copied().unwrap_or(1);
         self.travel().await;
         let (life, api) = self.fleet.door(replica)?;
-        let options =
-            CallOptions { idempotency_key: Some(key.to_owned()), ..CallOptions::default() };
         let calling = call(api, method, input, self.principal.clone(), options);
         let (mut sender, received) = oneshot::channel();
         let is_dropped = self.patience.is_none();

@@ -17,7 +17,8 @@ impl Owner {
                     self.restore(Some(step)).await;
                 }
                 4..=6 => self.restore_backups().await,
-                _ => self.restore(None).await,
+                7 | 8 => self.roll_back_twice().await,
+                _ => self.restore_twice().await,
             }
         }
 
@@ -27,6 +28,7 @@ impl Owner {
         self.back_up(None).await;
         self.cut_off_a_backup().await;
         self.restore_backups().await;
+        self.roll_back_twice().await;
     }
 
     /// Cancels a backup when the store has the volumes of one service, and none of the other's.
