@@ -119,7 +119,7 @@ pub const CHECKS: [(&str, &str); 26] = [
 ];
 
 /// The checks of workloads, jobs and services, by id.
-const LIFECYCLE_CHECKS: [(&str, &str); 58] = [
+const LIFECYCLE_CHECKS: [(&str, &str); 59] = [
     ("SAFE-1", "a writer or a stop-first instance starts only after its predecessor is gone"),
     ("SAFE-2", "an instance stays on the node of its volume or host path"),
     ("SAFE-3", "no volume or machine is deleted with data, unless it was named or forced"),
@@ -166,6 +166,7 @@ const LIFECYCLE_CHECKS: [(&str, &str); 58] = [
     ("UNDO-3", "no snapshot or restore leaves an app paused or stopped"),
     ("whole", "a restore of backups gives all volumes the newest backup that is whole"),
     ("repeat", "repeating a call that has succeeded brings back no data that it had replaced"),
+    ("serving", "a restore that cannot get an image fails while the app still serves"),
     ("JOB-5", "no job step takes effect twice, or before it is stored"),
     ("CRON-1", "each due time of a schedule fires once"),
     ("APP-2", "a deploy runs its one-off step once, before what depends on it"),

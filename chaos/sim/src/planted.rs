@@ -44,7 +44,7 @@ pub(crate) enum Load {
     Failover(Episode),
 }
 
-static NAMED: [Named; 81] = [
+static NAMED: [Named; 82] = [
     ("clock-stays-ahead", &["CLOCK"], Load::Clients),
     ("second-writer", &["SAFE-1"], Load::Operator(Some(Kind::HostPath))),
     ("forget-node", &["SAFE-2"], Load::Operator(Some(Kind::HostPath))),
@@ -60,6 +60,7 @@ static NAMED: [Named; 81] = [
     ("restore-leaves-stopped", &["UNDO-3"], Load::Snapshots),
     ("chooser-mixes-backups", &["whole"], Load::Backups),
     ("rollback-repeats", &["repeat"], Load::Backups),
+    ("restore-skips-pull", &["serving"], Load::Backups),
     ("shared-volume-splits", &["SAFE-2"], Load::Operator(Some(Kind::Shared))),
     ("tenant-rm-unchecked", &["SAFE-3"], Load::Operator(Some(Kind::Volume))),
     ("stop-not-inherited", &["SAFE-4"], Load::Operator(Some(Kind::Rolling))),

@@ -161,6 +161,11 @@ impl Rig {
         if self.machine.state().procs.get(&id).is_some_and(|proc| proc.run >= run && proc.runs()) {
             return Ok(());
         }
+        if let Some(container) = &start.spec.container
+            && lock(&self.fleet.missing_image).as_ref() == Some(&container.image)
+        {
+            return Err(Problem::new("IMAGE_PULL_FAILED", "the registry has no such image"));
+        }
         self.open_volumes(&start.spec)?;
         self.machine.prepare(&id, Proc::new(&start.spec, run, start.restarts));
         world_sleep(self.takes(30)).await;

@@ -115,6 +115,8 @@ pub(crate) struct Fleet {
     thawed: Mutex<BTreeMap<u64, Duration>>,
     book: Mutex<Book>,
     store: Mutex<store::Store>,
+    /// An image that no machine has or can pull.
+    missing_image: Mutex<Option<String>>,
     checks: Mutex<Checks>,
     pub(crate) ledger: checks::ledger::Ledger,
 }
@@ -146,6 +148,7 @@ impl Fleet {
             thawed: Mutex::default(),
             book: Mutex::default(),
             store: Mutex::default(),
+            missing_image: Mutex::default(),
             ledger: Default::default(),
             checks: Mutex::new(Checks::new(&world.eyes)),
         })

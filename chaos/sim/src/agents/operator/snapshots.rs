@@ -2,6 +2,7 @@
 //! cancels some of those jobs. Each operation begins when one release serves, so the operator knows what a snapshot has.
 
 mod backups;
+mod images;
 mod repeats;
 
 use std::{

@@ -29,6 +29,7 @@ impl Owner {
         self.cut_off_a_backup().await;
         self.restore_backups().await;
         self.roll_back_twice().await;
+        self.restore_without_image().await;
     }
 
     /// Cancels a backup when the store has the volumes of one service, and none of the other's.
