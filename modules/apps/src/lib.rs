@@ -30,6 +30,7 @@ mod deploy;
 mod differences;
 mod document;
 mod effects;
+mod gate;
 mod harms;
 mod hooks;
 mod journal;

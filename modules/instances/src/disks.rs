@@ -1,32 +1,23 @@
-//! What nodes have reported about their volumes, and which instances must wait because of it.
-//!
-//! # Invariants
-//! - `VOL-12` After a cluster restore, no instance starts with a volume, and no volume is deleted, until its node has
-//!   reported. No instance starts on a copy while a newer one is known.
+//! What nodes have reported about their volumes. The [gate](crate::gate) decides which instances must wait because of it.
 //!
 //! Each function fails if a record cannot be read or written.
 
-use std::collections::BTreeSet;
-
 use palisade_contract::{
     NodeId, Result,
-    instance_options::Mount,
-    node::{Capability, InstanceSpec, Node},
-    scope,
+    node::{Capability, Node},
     upgrade::require_release,
 };
 pub use palisade_plan::disks::Disk;
 use palisade_plan::{
-    disks::{CHECKED_LABEL, WAIT_LABEL, plain_name},
+    disks::plain_name,
     volume_names::{Role, is_aside},
 };
-use palisade_state::{Index, Table, View, planted};
+use palisade_state::{Index, Table, View};
 use serde::{Deserialize, Serialize};
 
-use crate::{
-    pairs,
-    volumes::{BY_NAME, VOLUMES, VolumeRow},
-};
+// Release 0.6.0 has these two here. Our own code calls the gate.
+pub use crate::gate::{explain as doubt, hold};
+use crate::volumes::{BY_NAME, VolumeRow};
 
 /// A volume's directory on a node, as last reported.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -132,62 +123,12 @@ pub fn is_unreported(view: &View, volume: &VolumeRow) -> Result<bool> {
         || (volume.upkeep.is_unconfirmed && !DISKS.by_index(view, BY_ID, &volume.id)?.is_empty()))
 }
 
-/// `VOL-12`: why a volume may not have the newest data, if it may not.
-pub fn doubt(view: &View, volume: &VolumeRow) -> Result<Option<String>> {
-    let VolumeRow { name, node_name, upkeep, .. } = volume;
-    let is_any_expected =
-        || UNREPORTED.by_index_behind(view, EXPECTED, EXPECTED, "").next().is_some();
-    Ok(if planted::named("records-trusted") {
-        None
-    } else if !upkeep.conflict.is_empty() {
-        Some(upkeep.conflict.clone())
-    } else if is_unreported(view, volume)? {
-        Some(format!(
-            "the cluster was restored, and node {node_name} has not reported volume {name} yet"
-        ))
-    } else if !volume.is_aside() && pairs::is_undecided(view, volume)? {
-        Some(format!(
-            "the cluster was restored, and a node that has not reported yet may have taken over volume {name}; start \
-             its agent, or make sure that it is off and run `palisade volume switch {name} --tenant {}`",
-            scope::label(&volume.tenant)
-        ))
-    } else if !volume.used && is_any_expected() {
-        Some(format!(
-            "the cluster was restored, and a node that has not reported yet may have volume {name}; see `palisade doctor`"
-        ))
-    } else {
-        None
-    })
-}
-
 /// The last report of a volume's directory. It is another node's if the machine has joined again, and not reported yet.
-fn last_report(view: &View, volume: &VolumeRow) -> Result<Option<DiskRow>> {
+pub(crate) fn last_report(view: &View, volume: &VolumeRow) -> Result<Option<DiskRow>> {
     if let Some(own) = DISKS.get(view, &volume.disk_key())? {
         return Ok(Some(own.value));
     }
     Ok(DISKS.by_index(view, BY_ID, &volume.id)?.pop().map(|(_, row)| row.value))
-}
-
-/// Keeps an instance from starting while there is [`doubt`] about one of its volumes, and tells its agent which reports
-/// that is based on.
-pub fn hold(view: &View, instance: &mut InstanceSpec, mounts: &[Mount]) -> Result<()> {
-    let mut incarnations = BTreeSet::new();
-    for mount in mounts {
-        let Some(volume) = VOLUMES.get(view, &mount.volume)? else { continue };
-        if let Some(why) = doubt(view, &volume.value)? {
-            instance.labels.insert(WAIT_LABEL.to_owned(), why);
-        }
-        if let Some(report) = last_report(view, &volume.value)?
-            && !report.incarnation.is_empty()
-        {
-            incarnations.insert(report.incarnation);
-        }
-    }
-
-    if !incarnations.is_empty() {
-        instance.labels.insert(CHECKED_LABEL.to_owned(), Vec::from_iter(incarnations).join(","));
-    }
-    Ok(())
 }
 
 #[cfg(test)]

@@ -11,6 +11,8 @@
 #[expect(clippy::missing_errors_doc, reason = "the module says when its functions fail")]
 pub mod disks;
 mod effects;
+#[expect(clippy::missing_errors_doc, reason = "the module says when its functions fail")]
+pub mod gate;
 mod instance;
 mod loss;
 pub mod node_history;

@@ -14,7 +14,7 @@ use palisade_contract::{
     upgrade::require_release,
 };
 use palisade_instances::{
-    disks,
+    disks, gate,
     volumes::{self, VolumeRow},
 };
 use palisade_jobs::{Jobs, Outcome, Step, StepSpec};
@@ -29,7 +29,6 @@ use serde_json::json;
 
 use crate::{
     claims::{self, Prepared},
-    disks::older,
     effects,
     errand::{Errand, PATIENT},
     history,
@@ -509,7 +508,7 @@ fn verify_each(
     (data, memo): (&Data, &mut Memo),
     volumes: &mut [VolumeRow],
 ) -> Result<Outcome> {
-    if let Some(why) = older::objection(volumes) {
+    if let Some(why) = gate::recheck_sources(volumes) {
         return Ok(Outcome::Failed(why));
     }
 

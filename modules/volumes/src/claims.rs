@@ -7,7 +7,7 @@ use palisade_contract::{
     upgrade::require_upgraded,
 };
 use palisade_instances::{
-    disks,
+    gate,
     upkeep::UPKEEP_KIND,
     volumes::{VOLUMES, VolumeRow},
 };
@@ -194,8 +194,8 @@ pub(crate) fn take_source(cx: &Context, tx: &mut Tx, volume: &VolumeRow) -> Resu
         None
     };
 
-    match (disks::doubt(tx.view(), volume)?, trouble) {
-        (Some(why), None) if volume.upkeep.conflict.is_empty() => {
+    match (gate::explain(tx.view(), volume)?, trouble) {
+        (Some(why), None) if gate::recorded(volume).is_none() => {
             Err(Error::new(Code::Conflict, why))
         }
         // Only an operator ends these, so callers must not retry.

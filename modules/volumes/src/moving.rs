@@ -5,7 +5,7 @@
 use std::ops::ControlFlow::{Break, Continue};
 
 use palisade_contract::{Code, Context, Error, NodeId, Result, node::Node};
-use palisade_instances::volumes::VolumeRow;
+use palisade_instances::{gate, volumes::VolumeRow};
 use palisade_jobs::{Jobs, Outcome, Step, StepSpec};
 use palisade_plan::{volume_names, volumes::Work};
 use palisade_state::{Tx, View, json::from_value};
@@ -15,7 +15,6 @@ use serde::{Deserialize, Serialize};
 use crate::{
     claims::{self, Prepared, ids},
     copies::{self, Exchange},
-    disks::older,
     errand::Errand,
     sizes,
     stop::{self, Stop},
@@ -301,7 +300,7 @@ fn last_pass(step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
     let data: Data = claims::data(step)?;
     let job = stop::parent(step)?;
     let mut exchange = Exchange::claimed(tx, &job, &data.sources, &data.copies)?;
-    if let Some(why) = older::objection(&exchange.old) {
+    if let Some(why) = gate::recheck_sources(&exchange.old) {
         return Ok(Outcome::Failed(why));
     }
     let proof = match stop::confirm(step, tx, &exchange.old)? {

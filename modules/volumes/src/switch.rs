@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use palisade_contract::{Code, Context, Error, Result};
 use palisade_instances::{
-    pairs,
+    gate,
     volumes::{VOLUMES, VolumeRow},
 };
 use palisade_jobs::{Jobs, Outcome, Step, StepSpec};
@@ -67,11 +67,11 @@ pub(crate) fn steps(copies: &[VolumeRow], old: &[VolumeRow]) -> Result<Vec<StepS
 
 /// The job that replaces volumes by these copies.
 pub(crate) fn prepare(cx: &Context, tx: &mut Tx, named: &[VolumeRow]) -> Result<Prepared> {
-    let mut are_in_question = true;
+    let mut only_confirms = true;
     for volume in named {
-        are_in_question &= !volume.is_aside() && is_in_question(tx.view(), volume)?;
+        only_confirms &= gate::accepts_choice(tx.view(), volume)?;
     }
-    if are_in_question {
+    if only_confirms {
         return confirm(cx, tx, named);
     }
 
@@ -140,14 +140,6 @@ pub(crate) fn require_whole(view: &View, named: &[VolumeRow]) -> Result<()> {
     );
     Err(Error::new(Code::InvalidState, detail)
         .hint(format!("run `palisade volume switch {all}{flag}`, or add --only")))
-}
-
-fn is_in_question(view: &View, volume: &VolumeRow) -> Result<bool> {
-    let upkeep = &volume.upkeep;
-    Ok(upkeep.is_found
-        || upkeep.has_predecessor
-        || !upkeep.conflict.is_empty()
-        || pairs::is_undecided(view, volume)?)
 }
 
 /// The job that keeps volumes under their names, whatever the disks say. It does not wait for the instances, which may

@@ -16,7 +16,7 @@ use palisade_contract::{
 };
 use palisade_history_wire::{APP_LABEL, TENANT_LABEL};
 use palisade_instances::{
-    disks,
+    gate,
     volumes::{self, VolumeRow},
 };
 use palisade_plan::{
@@ -125,7 +125,7 @@ pub(crate) fn fitting(
         options.mounts = spec.mounts(&row.name, &row.volumes);
         volumes::mark_used(view, &mut options.mounts)?;
         volumes::mark_pools(view, &mut instance, &mut options)?;
-        disks::hold(view, &mut instance, &options.mounts)?;
+        gate::hold(view, &mut instance, &options.mounts)?;
 
         // `VOL-4`: whatever it wrote to a volume that has been replaced would be lost.
         if volumes::of(view, row)?.iter().any(VolumeRow::is_aside) {

@@ -29,16 +29,6 @@ pub fn deploy(
         )
         .hint("`palisade app clone` creates a clone that stays"));
     }
-    let has_failed_to_fill =
-        |deploy: &DeployRow| deploy.restore.is_some() && !deploy.has_restored();
-    let is_empty = row.version > 0 && row.deploys(view)?.iter().all(has_failed_to_fill);
-    if is_empty && !refresh::is_refresh(row, row.version + 1) {
-        return Err(Error::new(
-            Code::InvalidState,
-            format!("clone {} has not got its data", row.name),
-        )
-        .hint(format!("if its job has ended, run `{}`", refresh::command(row))));
-    }
 
     copies::checks::limits(row, &resolved.specs())?;
     steps(cloned, request)?;

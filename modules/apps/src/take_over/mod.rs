@@ -97,21 +97,6 @@ fn search(app: &str, document: &Document) -> Search {
     search
 }
 
-/// Refuses to start anything of an app whose data is still with Compose, because its take-over has not succeeded.
-pub fn require_settled(view: &View, app: &AppRow) -> Result<()> {
-    let latest = if app.version > 0 { app.latest(view)?.take_over } else { None };
-    let Some(open) = latest.filter(|own| matches!(own.stage, Stage::Copying | Stage::Withdrawn))
-    else {
-        return Ok(());
-    };
-    let detail = format!(
-        "app {} does not have the data of the Compose project {}, whose take-over has not succeeded",
-        app.name, open.choice.project
-    );
-    Err(Error::new(Code::InvalidState, detail)
-        .hint("run `palisade up --take-over` again, or `palisade up --start-empty`"))
-}
-
 impl Choice {
     pub fn check(&self, problems: &mut Problems) {
         let names = self.volumes.keys().chain([&self.node, &self.project]);

@@ -11,7 +11,7 @@ use palisade_contract::{
     ports::Allocation,
     secrets::SecretUsers,
 };
-use palisade_instances::{Absence, NodeSpecs, Report, Seen, disks, volumes};
+use palisade_instances::{Absence, NodeSpecs, Report, Seen, gate, volumes};
 use palisade_state::{Tx, View};
 
 use super::{ACTIVE, BY_SECRET, KEPT, LOGS_KEPT, PLACING, PROCESSES, Phase, Process};
@@ -82,7 +82,7 @@ pub fn contribution(cx: &Context, view: &View, node: &NodeId) -> Result<NodeSpec
                 options.mounts.extend(needs.volumes.into_values());
                 volumes::mark_used(view, &mut options.mounts)?;
                 volumes::mark_pools(view, &mut spec, &mut options)?;
-                disks::hold(view, &mut spec, &options.mounts)?;
+                gate::hold(view, &mut spec, &options.mounts)?;
             }
             for one in spec.secret_env.values_mut() {
                 let secret = SecretRef { secret: one.secret.clone() };

@@ -8,6 +8,7 @@ use std::cmp::Ordering::{Equal, Greater, Less};
 use palisade_contract::{Context, Result};
 use palisade_instances::{
     disks::{self, DISKS, Disk},
+    gate::{self, Reason},
     volumes::{self, BY_NAME, CONTESTED, VOLUMES, VolumeRow},
 };
 use palisade_plan::volume_names::Role;
@@ -91,8 +92,7 @@ pub(crate) fn settle(cx: &Context, tx: &mut Tx, of: &VolumeRow) -> Result<()> {
             order if !is_busy && (is_superseded || order == Some(Greater)) => {
                 let is_found = current.upkeep.is_found;
                 // Otherwise an instance may be starting with it right now.
-                let is_held =
-                    current.node.is_none() || disks::doubt(tx.view(), &current)?.is_some();
+                let is_held = current.node.is_none() || gate::check(tx.view(), &current)?.is_some();
                 copies::replace(cx, tx, Some(&mut current), rival)?;
                 rival.upkeep.is_found = is_found;
                 claims::save(tx, &[current.clone(), rival.clone()])?;
@@ -102,7 +102,7 @@ pub(crate) fn settle(cx: &Context, tx: &mut Tx, of: &VolumeRow) -> Result<()> {
         }
     }
 
-    current.upkeep.conflict = describe(cx, tx, &current, &rivals)?;
+    current.upkeep.conflict = advice(cx, tx, &current, &rivals)?;
     claims::save(tx, &[current])
 }
 
@@ -122,32 +122,33 @@ fn has_unused_copy(tx: &mut Tx, volume: &VolumeRow, own: &Disk) -> Result<bool> 
     Ok(false)
 }
 
-fn describe(
-    cx: &Context,
-    tx: &mut Tx,
-    current: &VolumeRow,
-    rivals: &[VolumeRow],
-) -> Result<String> {
+/// Asks the gate about a volume. Returns what is wrong, then `; ` and the choices, or nothing if instances may start.
+fn advice(cx: &Context, tx: &mut Tx, current: &VolumeRow, rivals: &[VolumeRow]) -> Result<String> {
+    let has_unclaimed_data = || empty::has_unclaimed_data(cx, tx, current);
+    match gate::judge(current, !rivals.is_empty(), has_unclaimed_data)? {
+        None => Ok(String::new()),
+        Some(Reason::WentBack) => older::advice(tx.view(), current),
+        Some(Reason::Empty) => empty::advice(cx, tx, current),
+        Some(_) => Ok(advice_on_copies(current, rivals)),
+    }
+}
+
+fn advice_on_copies(current: &VolumeRow, rivals: &[VolumeRow]) -> String {
     let VolumeRow { name, node_name, .. } = current;
     let flag = claims::tenant_flag(&current.tenant);
+    if rivals.is_empty() {
+        return format!(
+            "volume {name} on {node_name} was replaced by a newer copy that no node has reported; bring that copy's \
+             node back or join it again, or go back to this data with `palisade volume switch {name}{flag}`"
+        );
+    }
+
     let choice = |copy: &VolumeRow| {
         format!("`palisade volume switch {}{flag}` (on {})", copy.name, copy.node_name)
     };
-
-    Ok(if !rivals.is_empty() {
-        let choices = Vec::from_iter(rivals.iter().take(NAMED_MAX).chain([current]).map(choice));
-        format!(
-            "volume {name} has copies with different data, which are all kept; choose one with {}",
-            choices.join(" or ")
-        )
-    } else if current.upkeep.is_contested {
-        format!(
-            "volume {name} on {node_name} was replaced by a newer copy that no node has reported; bring that copy's \
-             node back or join it again, or go back to this data with `palisade volume switch {name}{flag}`"
-        )
-    } else if current.upkeep.has_gone_back() {
-        older::describe(tx.view(), current)?
-    } else {
-        empty::objection(cx, tx, current)?.unwrap_or_default()
-    })
+    let choices = Vec::from_iter(rivals.iter().take(NAMED_MAX).chain([current]).map(choice));
+    format!(
+        "volume {name} has copies with different data, which are all kept; choose one with {}",
+        choices.join(" or ")
+    )
 }

@@ -8,10 +8,11 @@ use std::cmp::Reverse;
 use palisade_contract::{Context, Result, upgrade::require_release};
 use palisade_instances::{
     disks::{DISKS, DiskRow, UNREPORTED},
+    gate,
     volumes::{self, BY_NAME, VOLUMES, VolumeRow},
 };
 use palisade_plan::disks::plain_name;
-use palisade_state::{Table, Tx, View, planted};
+use palisade_state::{Table, Tx, View};
 use serde::{Deserialize, Serialize};
 
 use super::{
@@ -69,6 +70,10 @@ impl Notice {
             ),
             fix: format!("{advice}, or keep the new volume with {}", command("switch", volume)),
         }
+    }
+
+    fn waiting(volume: &VolumeRow, sources: &[Source]) -> Self {
+        Self::new(volume, "is empty", sources)
     }
 
     pub(crate) fn line(&self) -> String {
@@ -141,18 +146,14 @@ fn sources(cx: &Context, tx: &mut Tx, volume: &VolumeRow) -> Result<Vec<Source>>
     Ok(sources)
 }
 
-/// Why no instance may start with an empty volume, if none may.
-pub(super) fn objection(cx: &Context, tx: &mut Tx, volume: &VolumeRow) -> Result<Option<String>> {
-    if !volume.upkeep.has_predecessor || volume.used {
-        return Ok(None);
-    }
-    Ok(reason_to_wait(volume, &sources(cx, tx, volume)?))
+/// Whether the name of a volume has data elsewhere that no user has given up.
+pub(super) fn has_unclaimed_data(cx: &Context, tx: &mut Tx, volume: &VolumeRow) -> Result<bool> {
+    Ok(sources(cx, tx, volume)?.iter().any(|source| source.is_unclaimed))
 }
 
-fn reason_to_wait(volume: &VolumeRow, sources: &[Source]) -> Option<String> {
-    let must_wait = sources.iter().any(|source| source.is_unclaimed)
-        && !planted::named("unclaimed-data-ignored");
-    must_wait.then(|| Notice::new(volume, "is empty", sources).line())
+/// Where the data of an empty volume is, then `; ` and the choices.
+pub(super) fn advice(cx: &Context, tx: &mut Tx, volume: &VolumeRow) -> Result<String> {
+    Ok(Notice::waiting(volume, &sources(cx, tx, volume)?).line())
 }
 
 /// The notice of a volume that began empty a short while ago, if its earlier data still exists.
@@ -277,6 +278,9 @@ pub(crate) fn check_new(
 
     let mut volume = new.clone();
     volume.upkeep.has_predecessor = true;
-    volume.upkeep.conflict = reason_to_wait(new, &sources).unwrap_or_default();
+    let is_any_unclaimed = || Ok(sources.iter().any(|source| source.is_unclaimed));
+    if gate::judge(&volume, false, is_any_unclaimed)?.is_some() {
+        volume.upkeep.conflict = Notice::waiting(new, &sources).line();
+    }
     claims::save(tx, &[volume])
 }

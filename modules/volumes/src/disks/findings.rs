@@ -3,6 +3,7 @@
 use palisade_contract::{Context, Finding, Result, Severity, risks::full_name};
 use palisade_instances::{
     disks::{BY_ID, DISKS, DiskRow, UNREPORTED},
+    gate::{self, Reason},
     pairs,
     volumes::{self, VOLUMES, VolumeRow},
 };
@@ -82,14 +83,12 @@ fn missing(view: &View, volume: &VolumeRow, own: &DiskRow, what: &str) -> Result
     ))
 }
 
-fn conflict(volume: &VolumeRow, what: &str) -> Finding {
+fn conflict(volume: &VolumeRow, reason: Reason, what: &str) -> Finding {
     let (node, upkeep) = (&volume.node_name, &volume.upkeep);
-    let (check, state) = if upkeep.has_gone_back() {
-        ("older", format!("on {node} went back in time"))
-    } else if upkeep.has_predecessor && !volume.used {
-        ("empty", "is empty while its data exists elsewhere".to_owned())
-    } else {
-        ("conflict", format!("on {node} may lack the newest data"))
+    let (check, state) = match reason {
+        Reason::WentBack => ("older", format!("on {node} went back in time")),
+        Reason::Empty => ("empty", "is empty while its data exists elsewhere".to_owned()),
+        _ => ("conflict", format!("on {node} may lack the newest data")),
     };
     let fix = crate::released::conflict_fix(upkeep);
     let message = format!("{what} {state}, so no instance starts with it");
@@ -111,8 +110,8 @@ fn difference(cx: &Context, view: &View, volume: &VolumeRow) -> Result<Option<Fi
         }
     }
 
-    Ok(Some(if !upkeep.conflict.is_empty() {
-        conflict(volume, &what)
+    Ok(Some(if let Some(reason) = gate::recorded(volume) {
+        conflict(volume, reason, &what)
     } else if let Some(other) = clone {
         let fix = format!(
             "if {other} replaces {node}, run `palisade node rm {node}` and restart the agent of {other}; otherwise move \

@@ -49,7 +49,7 @@ pub(super) fn check(cx: &Context, tx: &mut Tx, row: &DiskRow, last: Option<&Disk
 }
 
 /// What is wrong with a volume that has gone back, then `; ` and the choices.
-pub(super) fn describe(view: &View, volume: &VolumeRow) -> Result<String> {
+pub(super) fn advice(view: &View, volume: &VolumeRow) -> Result<String> {
     let VolumeRow { tenant, name, node_name, .. } = volume;
     let known = history::of(view, (tenant, name))?.unwrap_or_default();
     let backups = known.usable(&known.store);
@@ -65,12 +65,6 @@ pub(super) fn describe(view: &View, volume: &VolumeRow) -> Result<String> {
         "volume {name} on {node_name} went back in time, and is older than its node has reported before; {}",
         choices.join(", or ")
     ))
-}
-
-/// Why a job that began earlier must not pass these volumes on as the newest data, if it must not.
-pub(crate) fn objection(volumes: &[VolumeRow]) -> Option<String> {
-    let older = volumes.iter().find(|volume| volume.upkeep.has_gone_back())?;
-    Some(format!("volume {} went back in time; see `palisade doctor`", older.name))
 }
 
 /// `VOL-9`: keeps the backups of older data from pushing out those of the newer.

@@ -3,7 +3,7 @@
 
 use palisade_contract::{Context, Result, id};
 use palisade_instances::{
-    disks,
+    gate,
     pairs::{self, End, Member, PAIRS_KIND, PairRow, Stage},
     upkeep::UPKEEP_KIND,
     volumes::VolumeRow,
@@ -21,7 +21,7 @@ fn is_eligible(tx: &mut Tx, volume: &VolumeRow) -> Result<bool> {
         && volume.deletion.is_none()
         && !volume.upkeep.is_missing
         && (volume.used || !conflict::disk_of(tx, volume)?.generations.is_empty())
-        && disks::doubt(tx.view(), volume)?.is_none())
+        && gate::check(tx.view(), volume)?.is_none())
 }
 
 fn member(volume: &VolumeRow) -> Member {

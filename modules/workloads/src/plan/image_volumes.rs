@@ -9,6 +9,7 @@ use std::path::Path;
 use palisade_contract::{InstanceId, Result};
 use palisade_instances::{
     Event,
+    gate::{self, Reason},
     volumes::{self, VolumeRow},
 };
 use palisade_inventory::NodeQuestions;
@@ -133,7 +134,7 @@ fn due(
 /// does. An instance would start empty, and take the volume's name.
 fn awaits_restore(cluster: &dyn Cluster, spec: &WorkloadSpec) -> Result<bool> {
     for volume in of_workload(cluster, spec)? {
-        if volume.upkeep.is_unconfirmed
+        if gate::check_removed(&volume) == Some(Reason::Unreported)
             && volume.deletion.is_none()
             && let Some(id) = &volume.node
             && cluster.node(id.as_str())?.is_none_or(|node| !node.may_hold_data())

@@ -8,7 +8,7 @@ use palisade_contract::{
     standby::StandbyStatus,
     time::rfc3339,
 };
-use palisade_instances::{disks, upkeep::VolumeJobs};
+use palisade_instances::{gate, upkeep::VolumeJobs};
 use palisade_plan::volume_names::{Role, plain_name};
 use palisade_state::View;
 use schemars::JsonSchema;
@@ -190,8 +190,8 @@ fn activity(volume: &VolumeRow, wall_ms: u64) -> String {
 
 /// What a user most needs to know about a volume whose node is there.
 fn most_urgent(cx: &Context, view: &View, volume: &VolumeRow) -> Result<String> {
-    if let Some(doubt) = disks::doubt(view, volume)? {
-        return Ok(doubt);
+    if let Some(why) = gate::explain(view, volume)? {
+        return Ok(why);
     }
     let activity = activity(volume, view.clock().wall_ms);
     match cx.optional_service::<dyn VolumeJobs>() {

@@ -222,6 +222,7 @@ fn submit(cx: &MethodContext, tx: &mut Tx, compared: Compared) -> Result<Changed
     changed.warnings.extend(crate::lock::check(cx, &before.row)?);
     copies::checks::preview_deploy(&cx.context, tx.view(), &before.row, &resolved)?;
     request.check_take_over(cx, tx, &before, &resolved)?;
+    crate::gate::admit_deploy(cx, tx.view(), &before.row, &request)?;
 
     let pulls = request.pulls(&resolved);
     let only_starts = is_unchanged && pulls.is_empty();

@@ -24,7 +24,7 @@ use crate::{
     resolve::{Resolved, Resolver},
     snapshots::restore::Restore,
     steps::Pulling,
-    take_over::{self, Choice, TakeOver},
+    take_over::{Choice, TakeOver},
 };
 
 /// A deploy that a user asks for.
@@ -95,7 +95,7 @@ impl Request {
         Ok(self.resolver(network).all()?.specs())
     }
 
-    /// Admits its take-over, or checks that it does not follow one which has left the app without data.
+    /// Admits its take-over, and refuses while one runs.
     pub(super) fn check_take_over(
         &self,
         cx: &MethodContext,
@@ -109,8 +109,7 @@ impl Request {
         }
         match &self.take_over {
             Some(choice) => choice.admit(&cx.context, tx, &before.row, resolved),
-            None if cx.dry_run || self.starts_empty || self.restore.is_some() => Ok(()),
-            None => take_over::require_settled(tx.view(), &before.row),
+            None => Ok(()),
         }
     }
 

@@ -1,0 +1,199 @@
+//! The gate: whether a service or a task may start on its data.
+//!
+//! It starts on empty or older data only if someone has chosen that, or if the cluster knows of no newer data. Otherwise
+//! it waits, and its message names the commands that choose. [`check`] gives the answer, and [`hold`] applies it to
+//! everything that a node is told to run, so no API and no job can get around it.
+//!
+//! These count as a choice:
+//!
+//! | choice | what the service then gets |
+//! |---|---|
+//! | `volume switch` | The copy or the volume that it names, as it is. |
+//! | A restore | The snapshot or the backup. |
+//! | The deletion of a volume | An empty volume. |
+//! | `failover`, within its `maxLag` | The standby. |
+//! | `disconnect` | An empty `VOLUME` of its image, once its node is lost. |
+//! | `down` | An empty `VOLUME` of its image. |
+//! | `up --start-empty` | New volumes, without the data of a Compose project. |
+//!
+//! Two kinds of facts belong to crates above this one. The volumes module knows a volume's copies and backups, so it calls
+//! [`judge`] when they change, and stores the result with its advice. The apps module knows of data that is in no volume
+//! yet, so its own `gate` stops a deploy before there is an instance to hold back.
+//!
+//! # Invariants
+//! - `VOL-12` After a cluster restore, no instance starts with a volume, and no volume is deleted, until its node has
+//!   reported. No instance starts on a copy while a newer one is known.
+//!
+//! Each function fails if a record cannot be read.
+
+use std::collections::BTreeSet;
+
+use palisade_contract::{Result, instance_options::Mount, node::InstanceSpec, scope};
+use palisade_plan::disks::{CHECKED_LABEL, WAIT_LABEL};
+use palisade_state::{View, planted};
+
+use crate::{
+    disks::{self, EXPECTED, UNREPORTED},
+    pairs,
+    volumes::{VOLUMES, VolumeRow},
+};
+
+/// Why nothing may start with a volume.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Reason {
+    /// Another copy has different data, or has replaced this one.
+    Conflict,
+    /// Its directory is older than its node has reported before (`VOL-15`).
+    WentBack,
+    /// It is new, and its name has data elsewhere that no user has given up.
+    Empty,
+    /// Its node was removed.
+    Stranded,
+    /// The cluster was restored, and its node has not reported it yet.
+    Unreported,
+    /// The cluster was restored, and its standby may have taken over since the backup.
+    MayHaveFailedOver,
+    /// The cluster was restored, and it is new. A node that has not reported yet may have a volume of its name.
+    MayExistElsewhere,
+}
+
+/// Why nothing may start with a volume now. `None` means that it may be started, backed up and moved.
+pub fn check(view: &View, volume: &VolumeRow) -> Result<Option<Reason>> {
+    if planted::named("records-trusted") {
+        return Ok(None);
+    }
+
+    let is_any_node_expected =
+        || UNREPORTED.by_index_behind(view, EXPECTED, EXPECTED, "").next().is_some();
+    Ok(if let Some(reason) = recorded(volume) {
+        Some(reason)
+    } else if disks::is_unreported(view, volume)? {
+        Some(Reason::Unreported)
+    } else if !volume.is_aside() && pairs::is_undecided(view, volume)? {
+        Some(Reason::MayHaveFailedOver)
+    } else if !volume.used && is_any_node_expected() {
+        Some(Reason::MayExistElsewhere)
+    } else {
+        None
+    })
+}
+
+/// As [`check`], for a volume whose node was removed. No agent can hold its instance back, so the planner asks this.
+/// `None` means that the data is given up, and that the instance starts elsewhere without it.
+#[must_use]
+pub fn check_removed(volume: &VolumeRow) -> Option<Reason> {
+    if !volume.is_of_image() {
+        return Some(Reason::Stranded);
+    }
+
+    // A rebuild removes all nodes without hearing from them, which is no user's choice to give their data up.
+    volume.upkeep.is_unconfirmed.then_some(Reason::Unreported)
+}
+
+/// Decides whether a user must choose which data has a volume's name. The caller stores its advice in
+/// [`Upkeep::conflict`](crate::upkeep::Upkeep::conflict), where [`check`] finds it.
+///
+/// A *rival* is a copy whose directory also claims the name. Data is *unclaimed* if no record accounts for it.
+pub fn judge(
+    volume: &VolumeRow,
+    has_rival: bool,
+    has_unclaimed_data: impl FnOnce() -> Result<bool>,
+) -> Result<Option<Reason>> {
+    Ok(if has_rival || volume.upkeep.is_contested {
+        Some(Reason::Conflict)
+    } else if volume.upkeep.has_gone_back() {
+        Some(Reason::WentBack)
+    } else if is_new_in_place_of_data(volume)
+        && has_unclaimed_data()?
+        && !planted::named("unclaimed-data-ignored")
+    {
+        Some(Reason::Empty)
+    } else {
+        None
+    })
+}
+
+/// The reason that was stored after [`judge`]. Only a user ends it, whereas the others end when nodes report.
+#[must_use]
+pub fn recorded(volume: &VolumeRow) -> Option<Reason> {
+    // The released format stores only the advice, so the reason follows from the record's flags.
+    if volume.upkeep.conflict.is_empty() {
+        None
+    } else if volume.upkeep.has_gone_back() {
+        Some(Reason::WentBack)
+    } else if is_new_in_place_of_data(volume) {
+        Some(Reason::Empty)
+    } else {
+        Some(Reason::Conflict)
+    }
+}
+
+fn is_new_in_place_of_data(volume: &VolumeRow) -> bool {
+    volume.upkeep.has_predecessor && !volume.used
+}
+
+/// Whether `volume switch` with a volume's own name has anything to confirm: a wait, or only a notice.
+pub fn accepts_choice(view: &View, volume: &VolumeRow) -> Result<bool> {
+    let has_notice = volume.upkeep.is_found || volume.upkeep.has_predecessor;
+    Ok(!volume.is_aside()
+        && (has_notice || recorded(volume).is_some() || pairs::is_undecided(view, volume)?))
+}
+
+/// Why a backup or a move that has passed [`check`] must not finish. A disk can go back in time while the job runs.
+#[must_use]
+pub fn recheck_sources(volumes: &[VolumeRow]) -> Option<String> {
+    let older = volumes.iter().find(|volume| volume.upkeep.has_gone_back())?;
+    Some(format!("volume {} went back in time; see `palisade doctor`", older.name))
+}
+
+impl Reason {
+    /// What is wrong with a volume, and what a user can do.
+    #[must_use]
+    pub fn message(self, volume: &VolumeRow) -> String {
+        let VolumeRow { name, node_name, .. } = volume;
+        let tenant = scope::label(&volume.tenant);
+        match self {
+            Self::Conflict | Self::WentBack | Self::Empty => volume.upkeep.conflict.clone(),
+            Self::Stranded => format!("volume {name} is on {node_name}, which was removed"),
+            Self::Unreported => format!(
+                "the cluster was restored, and node {node_name} has not reported volume {name} yet"
+            ),
+            Self::MayHaveFailedOver => format!(
+                "the cluster was restored, and a node that has not reported yet may have taken over volume {name}; \
+                 start its agent, or make sure that it is off and run `palisade volume switch {name} --tenant {tenant}`"
+            ),
+            Self::MayExistElsewhere => format!(
+                "the cluster was restored, and a node that has not reported yet may have volume {name}; see \
+                 `palisade doctor`"
+            ),
+        }
+    }
+}
+
+/// The result of [`check`], as a message.
+pub fn explain(view: &View, volume: &VolumeRow) -> Result<Option<String>> {
+    Ok(check(view, volume)?.map(|reason| reason.message(volume)))
+}
+
+/// Keeps an instance from starting while one of its volumes fails [`check`], and tells its agent which of its reports
+/// that is based on. It does not stop an instance that runs.
+pub fn hold(view: &View, instance: &mut InstanceSpec, mounts: &[Mount]) -> Result<()> {
+    let mut incarnations = BTreeSet::new();
+    for mount in mounts {
+        let Some(volume) = VOLUMES.get(view, &mount.volume)? else { continue };
+        if let Some(why) = explain(view, &volume.value)? {
+            instance.labels.insert(WAIT_LABEL.to_owned(), why);
+        }
+        if let Some(report) = disks::last_report(view, &volume.value)?
+            && !report.incarnation.is_empty()
+        {
+            incarnations.insert(report.incarnation);
+        }
+    }
+
+    if !incarnations.is_empty() {
+        instance.labels.insert(CHECKED_LABEL.to_owned(), Vec::from_iter(incarnations).join(","));
+    }
+    Ok(())
+}
