@@ -14,6 +14,7 @@
 //! | `failover`, within its `maxLag` | The standby. |
 //! | `disconnect` | An empty `VOLUME` of its image, once its node is lost. |
 //! | `down` | An empty `VOLUME` of its image. |
+//! | The removal of a node | An empty `VOLUME` of its image, but only if that has no backup. |
 //! | `up --start-empty` | New volumes, without the data of a Compose project. |
 //!
 //! Two kinds of facts belong to crates above this one. The volumes module knows a volume's copies and backups, so it calls
@@ -88,7 +89,37 @@ pub fn check_removed(volume: &VolumeRow) -> Option<Reason> {
     }
 
     // A rebuild removes all nodes without hearing from them, which is no user's choice to give their data up.
-    volume.upkeep.is_unconfirmed.then_some(Reason::Unreported)
+    if volume.upkeep.is_unconfirmed {
+        return Some(Reason::Unreported);
+    }
+    // Many images declare a `VOLUME` that nobody needs. Without a backup there is nothing to wait for.
+    has_backup(volume).then_some(Reason::Stranded)
+}
+
+/// Whether a restore would bring files back.
+#[must_use]
+pub fn has_backup(volume: &VolumeRow) -> bool {
+    volume.upkeep.last_backup.as_ref().is_some_and(|backup| !backup.is_empty)
+}
+
+/// The commands that choose the data of an instance whose volumes are [stranded](Reason::Stranded).
+#[must_use]
+pub fn choices_when_stranded(stranded: &[VolumeRow]) -> String {
+    let tenant = scope::label(stranded.first().map_or("", |volume| &volume.tenant));
+    let names = |is_named: fn(&VolumeRow) -> bool| {
+        let named = stranded.iter().filter(|volume| is_named(volume));
+        Vec::from_iter(named.map(|volume| volume.name.as_str())).join(" ")
+    };
+
+    let (saved, all) = (names(|volume| volume.upkeep.last_backup.is_some()), names(|_| true));
+    let get_back = if saved.is_empty() {
+        "join that machine again with its data directory".to_owned()
+    } else {
+        format!(
+            "restore the backup with `palisade volume restore {saved} --switch --tenant {tenant}`"
+        )
+    };
+    format!("{get_back}, or start empty with `palisade volume rm {all} --force --tenant {tenant}`")
 }
 
 /// Decides whether a user must choose which data has a volume's name. The caller stores its advice in
@@ -155,7 +186,10 @@ impl Reason {
         let tenant = scope::label(&volume.tenant);
         match self {
             Self::Conflict | Self::WentBack | Self::Empty => volume.upkeep.conflict.clone(),
-            Self::Stranded => format!("volume {name} is on {node_name}, which was removed"),
+            Self::Stranded => format!(
+                "volume {name} is on {node_name}, which was removed; {}",
+                choices_when_stranded(std::slice::from_ref(volume))
+            ),
             Self::Unreported => format!(
                 "the cluster was restored, and node {node_name} has not reported volume {name} yet"
             ),

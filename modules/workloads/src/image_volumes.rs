@@ -1,13 +1,19 @@
 //! Relates instances to the volumes that have the data at a `VOLUME` of their image.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, ops::RangeInclusive};
 
 use palisade_contract::Result;
-use palisade_instances::volumes::{self, OF_IMAGE, VOLUMES, VolumeRow};
+use palisade_instances::{
+    gate,
+    volumes::{self, OF_IMAGE, VOLUMES, VolumeRow},
+};
 use palisade_plan::volume_names::{image_path, of_image_path, owner, within_instance};
 use palisade_state::{Tx, View};
 
-use crate::records::InstanceRow;
+use crate::{
+    lookup::instances_of,
+    records::{InstanceRow, VACANCIES, WorkloadRow},
+};
 
 /// Those of a workload's instances, also if they are being deleted.
 pub(crate) fn of_workload(view: &View, tenant: &str, workload: &str) -> Result<Vec<VolumeRow>> {
@@ -28,6 +34,49 @@ pub(crate) fn kept_with(view: &View, tenant: &str, name: &str) -> Result<BTreeSe
             && other.upkeep.first_holder == own.upkeep.first_holder
     });
     Ok(all.into_iter().map(|volume| volume.name).collect())
+}
+
+/// Whether an instance of a workload has a volume, or the next one of its name will get it.
+pub(crate) fn has_user(view: &View, workload: &WorkloadRow, volume: &VolumeRow) -> Result<bool> {
+    let Some(first) = &volume.upkeep.first_holder else { return Ok(true) };
+    if instances_of(view, &workload.id)?.iter().any(|row| row.is_live() && volume.is_held_by(row)) {
+        return Ok(true);
+    }
+
+    let vacancies = VACANCIES.with_prefix(view, format!("{}/", workload.id).as_bytes())?;
+    let mut inherited = vacancies.iter().filter_map(|(_, row)| row.value.image_data.as_ref());
+    Ok(inherited.any(|data| data.first == *first))
+}
+
+/// The names of those that must stay with the named volumes of the instances with these numbers.
+///
+/// One on a lost or removed node counts only if it has a backup. Otherwise it would keep the others from being restored.
+pub(crate) fn tied_to(
+    view: &View,
+    workload: &WorkloadRow,
+    numbers: &RangeInclusive<u32>,
+) -> Result<Vec<String>> {
+    let (spec, mut names) = (&workload.spec, Vec::new());
+    if !spec.task.container.keep_image_volumes {
+        return Ok(names);
+    }
+
+    for volume in of_workload(view, &spec.tenant, &spec.name)? {
+        if volume.deletion.is_some()
+            || spec.image_mount_path(&volume.name).is_none()
+            || owner(&volume.name).is_none_or(|(_, number)| !numbers.contains(&number))
+        {
+            continue;
+        }
+
+        let is_in_use = instances_of(view, &workload.id)?
+            .iter()
+            .any(|row| row.is_live() && row.can_be_controlled() && volume.is_held_by(row));
+        if is_in_use || (gate::has_backup(&volume) && has_user(view, workload, &volume)?) {
+            names.push(volume.name);
+        }
+    }
+    Ok(names)
 }
 
 /// Whether the volumes of these names stand for all `VOLUME` data of an instance.

@@ -143,7 +143,8 @@ impl Group {
                     continue;
                 }
 
-                for other in numbers.clone().flat_map(volumes_of) {
+                let of_image = image_volumes::tied_to(view, &workload, &numbers)?;
+                for other in numbers.clone().flat_map(volumes_of).chain(of_image) {
                     if names.insert(other.clone()) {
                         queue.push(other);
                     }

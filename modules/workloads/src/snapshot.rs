@@ -18,7 +18,7 @@ use palisade_contract::{
     tenants::{Amounts, Charging},
 };
 use palisade_instances::{
-    NodeSpecs, Place, State,
+    NodeSpecs, Place, State, gate,
     upkeep::VolumeJobs,
     volumes::{self, VolumeRow},
 };
@@ -38,6 +38,29 @@ use crate::{
 };
 
 type Memo<K, V> = RefCell<BTreeMap<K, V>>;
+
+/// Why an instance with these volumes fits nowhere. If their node was removed, it names the commands that choose.
+fn explain_by_volumes(
+    cluster: &dyn Cluster,
+    held: &[VolumeRow],
+    misfits: Vec<Misfit>,
+) -> Result<Vec<Misfit>> {
+    let mut stranded = Vec::new();
+    for volume in held.iter().filter(|volume| volume.node.is_some()) {
+        // Placement goes by name, so a machine that has joined again has the volume.
+        if cluster.node(&volume.node_name)?.is_none_or(|node| !node.may_hold_data()) {
+            stranded.push(volume.clone());
+        }
+    }
+
+    let Some(first) = stranded.first() else { return Ok(volumes::explain(held, misfits)) };
+    let reason = format!(
+        "holds volume {}, but was removed; {}",
+        first.name,
+        gate::choices_when_stranded(&stranded)
+    );
+    Ok(vec![Misfit { node: first.node_name.clone(), reason }])
+}
 
 fn remembered<K: Ord, V: Clone>(
     memo: &Memo<K, V>,
@@ -183,7 +206,7 @@ impl Cluster for Snapshot<'_> {
         let is_only_bound = row.volumes.is_empty() && row.replaces.is_none();
         let node = match &row.bound_to {
             Some(node) if is_only_bound && !misfits.is_empty() => node,
-            _ => return Ok(volumes::explain(&volumes::of(&self.view, row)?, misfits)),
+            _ => return explain_by_volumes(self, &volumes::of(&self.view, row)?, misfits),
         };
 
         // The other nodes are ruled out only because it is bound to this one.

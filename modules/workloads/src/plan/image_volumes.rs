@@ -91,8 +91,8 @@ fn is_inherited(volume: &VolumeRow, data: Option<&ImageData>) -> bool {
     data.is_some_and(|data| volume.upkeep.first_holder.as_ref() == Some(&data.first))
 }
 
-/// The volumes that the instance of this name gets if it has `data`. They are all on the node of its named volumes.
-fn due(
+/// The volumes that belong to the instance of this name if it has `data`, wherever they are.
+fn belonging_to(
     cluster: &dyn Cluster,
     spec: &WorkloadSpec,
     instance: &str,
@@ -105,6 +105,17 @@ fn due(
             && spec.image_mount_path(&volume.name).is_some()
             && (volume.upkeep.first_holder.is_none() || is_inherited(volume, data))
     });
+    Ok(own)
+}
+
+/// Those of them that it gets. They are all on the node of its named volumes.
+fn due(
+    cluster: &dyn Cluster,
+    spec: &WorkloadSpec,
+    instance: &str,
+    data: Option<&ImageData>,
+) -> Result<Vec<VolumeRow>> {
+    let mut own = belonging_to(cluster, spec, instance, data)?;
     if own.is_empty() {
         return Ok(own);
     }
@@ -130,15 +141,37 @@ fn due(
     Ok(due)
 }
 
+/// What the gate says about a volume, if its node was removed.
+fn check_removed(cluster: &dyn Cluster, volume: &VolumeRow) -> Result<Option<Reason>> {
+    let Some(id) = volume.node.as_ref().filter(|_| volume.deletion.is_none()) else {
+        return Ok(None);
+    };
+    let is_removed = cluster.node(id.as_str())?.is_none_or(|node| !node.may_hold_data());
+    Ok(gate::check_removed(volume).filter(|_| is_removed))
+}
+
+/// Those on a removed node that it must wait for. A new instance holds them as it holds a named volume, so it fits on no
+/// node until they are restored or deleted.
+fn stranded(
+    cluster: &dyn Cluster,
+    spec: &WorkloadSpec,
+    instance: &str,
+    data: Option<&ImageData>,
+) -> Result<Vec<VolumeRow>> {
+    let mut stranded = Vec::new();
+    for volume in belonging_to(cluster, spec, instance, data)? {
+        if spec.disconnect.is_none() && check_removed(cluster, &volume)? == Some(Reason::Stranded) {
+            stranded.push(volume);
+        }
+    }
+    Ok(stranded)
+}
+
 /// Whether a restored cluster has removed the node of one of the workload's volumes without hearing from it, as a rebuild
 /// does. An instance would start empty, and take the volume's name.
 fn awaits_restore(cluster: &dyn Cluster, spec: &WorkloadSpec) -> Result<bool> {
     for volume in of_workload(cluster, spec)? {
-        if gate::check_removed(&volume) == Some(Reason::Unreported)
-            && volume.deletion.is_none()
-            && let Some(id) = &volume.node
-            && cluster.node(id.as_str())?.is_none_or(|node| !node.may_hold_data())
-        {
+        if check_removed(cluster, &volume)? == Some(Reason::Unreported) {
             return Ok(true);
         }
     }
@@ -172,6 +205,15 @@ impl ReconcilePlan<'_> {
             }
         }
         Ok(())
+    }
+
+    /// Whether the instance that takes a vacancy will have to wait for a restore. Scaling to zero is no choice to give that
+    /// data up, so such a vacancy outlasts its node.
+    pub(super) fn has_stranded_data(&self, vacancy: &Vacancy) -> Result<bool> {
+        let Some(data) = &vacancy.image_data else { return Ok(false) };
+        let spec = &self.workload.spec;
+        let instance = format!("{}-{}", spec.name, vacancy.number);
+        Ok(!stranded(self.cluster, spec, &instance, Some(data))?.is_empty())
     }
 
     /// The number that a new instance needs for its volume, or for the snapshots and backups under that volume's name.
@@ -214,7 +256,8 @@ impl ReconcilePlan<'_> {
         (id, name): (&InstanceId, &str),
         vacancy: &mut Vacancy,
     ) -> Result<Option<Vec<String>>> {
-        let due = due(self.cluster, spec, name, vacancy.image_data.as_ref())?;
+        let mut due = due(self.cluster, spec, name, vacancy.image_data.as_ref())?;
+        due.extend(stranded(self.cluster, spec, name, vacancy.image_data.as_ref())?);
         if due.iter().any(|volume| volume.upkeep.is_frozen) || awaits_restore(self.cluster, spec)? {
             self.timer_within(FIRST_USER_POLL_MS);
             return Ok(None);

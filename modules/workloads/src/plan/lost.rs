@@ -5,7 +5,7 @@
 //!   agent that returns later stops it, and one that returns earlier keeps it.
 
 use palisade_contract::{Result, node::Node, scope};
-use palisade_instances::{Absence, Event, Loss, State, Stop, volumes};
+use palisade_instances::{Absence, Event, Loss, State, Stop, gate, volumes};
 use palisade_state::planted;
 
 use super::{Action, ReconcilePlan, replace::Cause};
@@ -132,6 +132,21 @@ impl ReconcilePlan<'_> {
         Ok(())
     }
 
+    /// The name of a volume that an instance would still wait for if its lost node were removed.
+    fn awaited_volume(&self, row: &InstanceRow, awaits_files: bool) -> Result<Option<String>> {
+        if let Some(named) = row.named_volumes().next() {
+            return Ok(Some(volumes::name(&row.name, named)));
+        }
+
+        for own in row.volumes.keys().filter(|_| awaits_files) {
+            let found = self.cluster.volume(&row.tenant, &volumes::name(&row.name, own))?;
+            if let Some(volume) = found.filter(|volume| gate::check_removed(volume).is_some()) {
+                return Ok(Some(volume.name));
+            }
+        }
+        Ok(None)
+    }
+
     /// Why a live instance on a lost node is not replaced yet.
     fn reason_to_wait(
         &mut self,
@@ -151,8 +166,7 @@ impl ReconcilePlan<'_> {
         let needs_grace = !is_replicated || spec.disconnect.is_some() && replace_after_ms.is_none();
         let grace_ends_ms = if needs_grace { self.cluster.grace_ends_at(node)? } else { None };
 
-        let reason = if let Some(volume) = row.named_volumes().next() {
-            let volume = volumes::name(&row.name, volume);
+        let reason = if let Some(volume) = self.awaited_volume(row, host_path.is_some())? {
             let held = self.cluster.volume(&row.tenant, &volume)?;
             if held.is_some_and(|held| held.upkeep.failover.is_some()) {
                 return Ok(Some(format!(
@@ -165,14 +179,9 @@ impl ReconcilePlan<'_> {
                 "waits for node {name}, which holds volume {volume}; if the node is gone for good, {advice}"
             )
         } else if let Some(path) = host_path {
-            let restore = if row.holds_image_volume() {
-                format!(", and {}", self.advice_on_lost(row)?)
-            } else {
-                String::new()
-            };
             format!(
                 "waits for node {name}, which holds its files in {path}; if the node is gone for good, `palisade node rm \
-                 {name}` starts it elsewhere without them{restore}"
+                 {name}` starts it elsewhere without them"
             )
         } else if replace_after_ms == Some(u64::MAX) {
             NEVER.to_owned()

@@ -437,7 +437,7 @@ impl ReconcilePlan<'_> {
                 }
                 None => false,
             };
-            if is_needed {
+            if is_needed || self.has_stranded_data(&vacancy)? {
                 self.vacancies.insert(id, vacancy);
             }
         }

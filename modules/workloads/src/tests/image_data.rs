@@ -1,7 +1,7 @@
 //! The data at a `VOLUME` of an image follows its instance's successors.
 
 use palisade_contract::node::NodePhase;
-use palisade_instances::volumes::{VOLUMES, VolumeRow};
+use palisade_instances::volumes::{VOLUMES, VolumeRow, find_in};
 use palisade_plan::{Capability, instance::IMAGE_VOLUME};
 
 use super::{volumes::set_phase, *};
@@ -208,6 +208,73 @@ fn a_volume_on_a_removed_node_does_not_keep_its_instance_from_starting() {
     world.settle(&["a"]);
     assert_eq!(world.lines(), ["site-1 a healthy"]);
     assert!(mounted_paths(&world, "a").is_empty());
+}
+
+/// The workload runs on `b` with a volume for its `VOLUME`, whose last backup has files or not.
+fn backed_up(is_empty: bool) -> World {
+    let world = running(site(1));
+    restore(&world, "b");
+    world.bench.commit(|tx| {
+        let mut volume = find_in(tx, "", "site-1.VOLUME-data")?.unwrap();
+        let backup = json!({"id": "0000abcd", "isEmpty": is_empty});
+        volume.upkeep.last_backup = Some(serde_json::from_value(backup).unwrap());
+        Ok(tx.put(&VOLUMES, &volume.id, &volume)?)
+    });
+    world
+}
+
+/// What `palisade why` concludes about the workload.
+fn why(world: &World) -> String {
+    let found = crate::present::workloads(&world.bench.context, &world.bench.view(), "site", None);
+    found.unwrap().remove(0).state
+}
+
+#[test]
+fn a_volume_with_a_backup_waits_for_a_choice_when_its_node_is_removed() {
+    let restore_command = "`palisade volume restore site-1.VOLUME-data --switch --tenant ";
+    for is_scaled_to_zero in [false, true] {
+        let world = backed_up(false);
+        if is_scaled_to_zero {
+            world.apply(with(site(1), &json!({"count": 0})));
+            settle(&world);
+        } else {
+            set_phase(&world, "b", NodePhase::Lost);
+            world.settle(&["a"]);
+            assert!(why(&world).contains(restore_command), "{}", why(&world));
+        }
+        set_phase(&world, "b", NodePhase::Retired);
+        for count in [u32::from(!is_scaled_to_zero), 1] {
+            // The label makes the planner run, also while there is no instance.
+            world.apply(with(site(1), &json!({"count": count, "labels": {"planned": "again"}})));
+            world.settle(&["a"]);
+        }
+
+        assert!(world.told("a").spec.instances.is_empty(), "{:?}", world.lines());
+        for command in [restore_command, "`palisade volume rm site-1.VOLUME-data --force"] {
+            assert!(why(&world).contains(command), "{}", why(&world));
+        }
+    }
+}
+
+#[test]
+fn deleting_a_stranded_volume_starts_its_instance_empty() {
+    let world = backed_up(false);
+    set_phase(&world, "b", NodePhase::Retired);
+    world.settle(&["a"]);
+
+    world.call("volumes.remove", json!({"volume": "site-1.VOLUME-data", "force": true})).unwrap();
+    world.settle(&["a"]);
+
+    assert_eq!(world.lines(), ["site-1 a healthy"]);
+    assert!(mounted_paths(&world, "a").is_empty());
+}
+
+#[test]
+fn a_backup_without_files_is_not_waited_for() {
+    let world = backed_up(true);
+    set_phase(&world, "b", NodePhase::Retired);
+    world.settle(&["a"]);
+    assert_eq!(world.lines(), ["site-1 a healthy"]);
 }
 
 #[test]

@@ -191,10 +191,7 @@ fn a_removed_node_leaves_the_instance_waiting() {
     let other = [if home == "a" { "b" } else { "a" }];
     set_phase(&world, home, NodePhase::Retired);
     world.settle(&other);
-    assert!(
-        message(&world, "db-1")
-            .contains("holds volume db-1.data, but cannot take the instance: no such node")
-    );
+    assert!(message(&world, "db-1").contains("holds volume db-1.data, but was removed"));
     remove(&world, "db-1.data", true).unwrap();
     world.settle(&other);
     assert_eq!(world.phase("db"), "running");
