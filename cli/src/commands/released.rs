@@ -3,6 +3,7 @@
 use palisade_contract::released_text::{CERTIFICATE_IS_ORDERED, is_routine, unmounted_volume};
 
 use super::plan_warnings::Meaning;
+use crate::output::{Exit, Failure};
 
 /// The meaning of a plan's warning. A replica before 0.7.0 sends no `warningCodes`.
 pub(super) fn warning_meaning(text: &str) -> Meaning {
@@ -21,6 +22,17 @@ pub(super) fn awaits_certificate(problem: &str) -> bool {
 /// Whether a refusal comes from a replica before 0.6.0, which does not know the `backups` of a rollback.
 pub(super) fn refuses_backups_field(detail: &str) -> bool {
     detail.contains("/backups")
+}
+
+/// The refusal of an app whose data is with Docker Compose. A replica of 0.6.0 finds that data, but leaves the decision to
+/// the CLI.
+pub(super) fn refuse_for_compose(app: &str, may_take_over: bool) -> Failure {
+    let detail = format!("app {app} would start without the data of that project");
+    Failure::new(Exit::Conflict, detail).hint(if may_take_over {
+        "`up --take-over` copies the data, and stops the project; `up --start-empty` leaves the project alone"
+    } else {
+        "ask a cluster admin to run `palisade up --take-over`, or pass --start-empty"
+    })
 }
 
 /// An instance's message without the remark that its node cannot enforce limits. Its status has only the first code.

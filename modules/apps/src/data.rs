@@ -217,7 +217,11 @@ pub fn reason_to_keep(view: &View, row: &AppRow, volume: &str) -> Result<Option<
         VolumeKind::External => return Ok(Some("it is external".to_owned())),
         VolumeKind::Named | VolumeKind::OfImage | VolumeKind::Left => {}
     }
+    other_user(view, row, volume)
+}
 
+/// Says which other app or workload has a volume too, if any does.
+pub fn other_user(view: &View, row: &AppRow, volume: &str) -> Result<Option<String>> {
     // An app that is down has no workloads.
     for (_, other) in APPS.with_prefix(view, scoped(&row.tenant, "").as_bytes())? {
         let AppRow { name, named, .. } = other.value;

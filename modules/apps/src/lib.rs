@@ -116,6 +116,7 @@ impl Module for AppsModule {
     fn reconcilers(&self) -> Vec<Arc<dyn Reconciler>> {
         vec![
             Arc::new(deploy::Settle),
+            Arc::new(take_over::lookout::AskNodes),
             Arc::new(verify::weekly::Watch),
             Arc::new(snapshots::sources::Close),
         ]

@@ -26,6 +26,8 @@ use crate::{
 pub enum DataPhase {
     Nothing,
     Snapshot,
+    /// It looks for data of Docker Compose, before the rest.
+    AfterLookout(Box<Self>),
     /// These steps bring back images and files, before the rest.
     AfterUploads(Vec<StepSpec>, Box<Self>),
     /// It begins with these steps, which prove that its images exist.
@@ -174,6 +176,10 @@ impl Steps {
             DataPhase::Snapshot => {
                 let taking = take::Taking { occasion: Occasion::Deploy, ..take::Taking::default() };
                 self.end_phase("data:snapshot", take::TAKE, json!(taking));
+            }
+            DataPhase::AfterLookout(rest) => {
+                self.end_phase("data:compose", crate::take_over::lookout::STEP, Value::Null);
+                self.data(*rest);
             }
             DataPhase::AfterUploads(uploads, rest) => {
                 if !uploads.is_empty() {

@@ -351,6 +351,8 @@ pub struct DeployRow {
     pub restore: Option<Restore>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub take_over: Option<TakeOver>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub lookout: Option<crate::take_over::lookout::Lookout>,
 }
 
 impl DeployRow {

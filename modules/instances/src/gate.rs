@@ -16,6 +16,7 @@
 //! | `down` | An empty `VOLUME` of its image. |
 //! | The removal of a node | An empty `VOLUME` of its image, but only if that has no backup. |
 //! | `up --start-empty` | New volumes, without the data of a Compose project. |
+//! | `up --take-over --use-data` | The data of the Compose project, or of the app, where both have some. |
 //!
 //! Two kinds of facts belong to crates above this one. The volumes module knows a volume's copies and backups, so it calls
 //! [`judge`] when they change, and stores the result with its advice. The apps module knows of data that is in no volume

@@ -68,6 +68,9 @@ pub struct DeployProject {
     /// Makes a new app a preview, which is removed with its volumes this long after its last deploy.
     #[serde(default)]
     expires: Option<Span>,
+    /// Deploy even if a Compose project has data for a new volume, or its take-over has failed.
+    #[serde(default)]
+    start_empty: bool,
 }
 
 impl Check for DeployProject {
@@ -271,6 +274,7 @@ pub fn deploy(cx: &MethodContext, tx: &mut Tx, input: DeployProject) -> Result<C
 
     held.add_files(&mut record, conversion.bundle, app)?;
     completed.document["expires"] = json!(input.expires);
+    completed.document["startEmpty"] = json!(input.start_empty);
     completed.document["copyOf"] = json!(input.from);
     let request = Request { record: Some(record), ..up::parse(&held.row, completed.document)? };
     let mut changed = start(cx, tx, &held, request, running)?;

@@ -174,7 +174,7 @@ pub fn run(cx: &MethodContext, tx: &mut Tx, input: RunInApp) -> Result<JobRecord
     let row = super::found(tx.get_versioned(&APPS, &scoped(tenant, app))?, app)?.value;
     command::authorize(&cx.context, tx.view(), &cx.principal, tenant, app)?;
     cx.context.ports.tenant_open(tx, tenant)?;
-    crate::gate::admit_command(tx.view(), &row)?;
+    crate::gate::admit_command(&cx.context, tx.view(), &row)?;
     if input.detach || input.publish {
         require_release(tx.view(), 5, "commands that detach or publish ports")?;
     }

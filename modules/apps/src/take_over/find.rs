@@ -1,17 +1,11 @@
 //! `apps.findCompose`: asks the nodes whether Docker Compose has data that a deploy would start without.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::collections::BTreeSet;
 
-use futures::future::{BoxFuture, join_all};
-use palisade_contract::{
-    Check, Code, Context, Error, MethodContext, Problems, Result,
-    node::{Capability, Node},
-};
-use palisade_history_wire::Question;
-use palisade_instances::{node_history::ask_all, volumes::VOLUMES};
-use palisade_inventory::NodeQuestions;
+use futures::future::BoxFuture;
+use palisade_contract::{Check, MethodContext, Problems, Result, node::Node};
 use palisade_plan::compose::Project;
-use palisade_state::{Tx, View, port::timeout};
+use palisade_state::{Tx, View};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
@@ -19,15 +13,20 @@ use serde_json::{Map, Value};
 use super::{
     Choice,
     matching::{Matched, Wanted},
+    survey::{self, Survey},
 };
-use crate::{
-    data, methods,
-    records::{AppRow, Cause, State},
-};
+use crate::{data, gate, methods, records::AppRow};
 
-/// Clients wait 8 s for a response to begin.
-const ASK_LIMIT: Duration = Duration::from_secs(5);
-const NODES_MAX: usize = 64;
+/// Whose data a take-over uses for the volumes that both the app and the Compose project have.
+#[derive(Clone, Copy, PartialEq, Eq, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+#[schemars(rename = "AppTakeOverData")]
+enum UseData {
+    /// The project's. The app's is set aside as a snapshot.
+    Compose,
+    /// The app's. The project's is not copied.
+    App,
+}
 
 /// Input of `apps.findCompose`.
 #[derive(Deserialize, JsonSchema)]
@@ -46,6 +45,9 @@ pub struct FindCompose {
     /// The only node to ask. Default: up to 64 nodes with a container engine.
     #[serde(default)]
     node: Option<String>,
+    /// Whose data the returned `takeOver` uses where both have some. Without this, `apps.up` refuses such a take-over.
+    #[serde(default)]
+    use_data: Option<UseData>,
 }
 
 impl Check for FindCompose {
@@ -62,6 +64,19 @@ pub struct ComposeProjects {
     projects: Vec<ComposeProject>,
     /// The nodes that could not be asked, each with the reason.
     unchecked: Vec<String>,
+    /// What would become of a deploy without `takeOver` or `startEmpty`.
+    verdict: ComposeVerdict,
+}
+
+/// Whether an app may start without the data of the Compose projects.
+#[derive(Default, Serialize, JsonSchema)]
+struct ComposeVerdict {
+    /// Why it may not. Absent if it may.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    refusal: Option<String>,
+    /// The commands that choose its data.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    hint: Option<String>,
 }
 
 /// A project of Docker Compose on a node.
@@ -109,86 +124,75 @@ async fn find(cx: &MethodContext, view: &View, input: FindCompose) -> Result<Com
     if let Some(services) = &input.services {
         specs.retain(|spec| spec.app.iter().any(|own| services.contains(&own.service)));
     }
-    let is_new = is_new(&cx.context, view, &row)?;
-    let volumes = VOLUMES.all(view)?.into_iter().map(|(_, row)| row.value).filter(|volume| {
-        volume.tenant == row.tenant && volume.deletion.is_none() && (volume.used || !is_new)
-    });
-    let existing = volumes.map(|volume| volume.name).collect();
-    let entries = &request.document.volumes;
-    let wanted = Wanted { app: &row.name, specs: &specs, entries, existing, is_new };
+    let mut wanted = Wanted::of(&cx.context, view, &row, &specs, &request.document.volumes)?;
+    // A user who chooses means to take the project over, even if the app has run before.
+    wanted.is_new |= input.use_data.is_some();
     if !wanted.lacks_data() {
         return Ok(found);
     }
+    wanted.kept = kept_volumes(view, &row, &wanted, input.use_data)?;
 
     let is_admin = super::authorize(cx, view).is_ok();
-    let mut nodes = cx.context.ports.nodes.get()?.list(view)?;
-    nodes.retain(|node| {
-        // What else runs on the cluster's nodes is not a tenant's business.
-        (node.tenant == row.tenant || (is_admin && node.tenant.is_empty()))
-            && node.is_member()
-            && node.capabilities().has_driver("docker")
-            && input.node.as_ref().is_none_or(|name| *name == node.name)
-    });
-    nodes.truncate(NODES_MAX);
-    let question = Question::ComposeProjects(super::search(&row.name, &request.document));
-    let responses = join_all(nodes.iter().map(|node| ask(&cx.context, node, &question))).await;
+    let nodes = survey::nodes(cx, view, &row.tenant, input.node.as_deref())?;
+    let search = super::search(&row.name, &request.document);
+    let survey = Survey::take(&cx.context, &nodes, search).await;
+    found.unchecked = survey.unchecked;
 
-    let mut seen = Vec::new();
-    for (node, response) in nodes.iter().zip(responses) {
-        let projects = response.unwrap_or_else(|error| {
-            found.unchecked.push(format!("{} ({})", node.name, error.detail));
-            Vec::new()
-        });
-        for project in projects {
-            // The nodes of `palisade dev` share an engine.
-            if !seen.contains(&project) {
-                found.projects.push(describe(
-                    node,
-                    &project,
-                    wanted.match_with(&project),
-                    is_admin,
-                ));
-                seen.push(project);
-            }
+    for (node, project) in &survey.projects {
+        let matched = wanted.match_with(project);
+        let is_chosen = input.use_data.is_some() && !matched.volumes.is_empty();
+        let replace = input.use_data == Some(UseData::Compose)
+            && matched.volumes.keys().any(|name| wanted.existing.contains(name));
+        let described = describe(node, project, matched, is_admin.then_some(replace));
+        if described.has_data || is_chosen || (described.running && wanted.is_new) {
+            found.projects.push(described);
         }
     }
-    found.projects.retain(|project| project.has_data || (project.running && is_new));
+
+    if let Some(first) = found.projects.iter().find(|project| project.has_data) {
+        let error = gate::refuse_for_compose(&row, &first.name, &first.node_name, is_admin);
+        found.verdict = ComposeVerdict { refusal: Some(error.detail), hint: error.hint };
+    }
     Ok(found)
 }
 
-/// Whether no deploy that is kept has started a service with success.
-fn is_new(cx: &Context, view: &View, row: &AppRow) -> Result<bool> {
-    for deploy in row.deploys(view)?.into_iter().rev() {
-        if deploy.cause != Cause::Down
-            && deploy.progress(cx, view)?.state == State::Done
-            && row.document(view, deploy.version)?.is_some_and(|document| !document.is_empty())
-        {
-            return Ok(false);
+/// The existing volumes that a take-over is not to fill: all if the user says so, and always those that others use.
+fn kept_volumes(
+    view: &View,
+    app: &AppRow,
+    wanted: &Wanted<'_>,
+    use_data: Option<UseData>,
+) -> Result<BTreeSet<String>> {
+    if use_data == Some(UseData::App) {
+        return Ok(wanted.existing.clone());
+    }
+
+    let mut kept = BTreeSet::new();
+    for (name, _) in wanted.mounts() {
+        if wanted.existing.contains(&name) && data::other_user(view, app, &name)?.is_some() {
+            kept.insert(name);
         }
     }
-    Ok(true)
+    Ok(kept)
 }
 
-async fn ask(cx: &Context, node: &Node, question: &Question) -> Result<Vec<Project>> {
-    if !node.supports(Capability::ComposeProjects) {
-        return Err(Error::new(Code::Unsupported, "its agent is older than 0.6.0"));
-    }
-    let response = timeout(&*cx.rt, ASK_LIMIT, ask_all(cx, &node.id, question)).await;
-    response.unwrap_or_else(|| Err(Error::new(Code::Unavailable, "it does not respond")))
-}
-
-fn describe(node: &Node, project: &Project, matched: Matched, is_admin: bool) -> ComposeProject {
-    let Matched { volumes, warnings, unlocated } = matched;
+/// `replace` is absent for a caller who may not take the project over.
+fn describe(
+    node: &Node,
+    project: &Project,
+    matched: Matched,
+    replace: Option<bool>,
+) -> ComposeProject {
+    let Matched { volumes, fills_new_volume, warnings, unlocated } = matched;
     let summary = ComposeProject {
         name: project.name.clone(),
         node_name: node.name.clone(),
         running: project.containers.iter().any(|container| container.is_running),
-        has_data: !volumes.is_empty(),
+        has_data: fills_new_volume,
         ..ComposeProject::default()
     };
-    if !is_admin {
-        return summary;
-    }
-    let choice = Choice { node: node.id.key(), project: project.name.clone(), volumes };
+    let Some(replace) = replace else { return summary };
+
+    let choice = Choice { node: node.id.key(), project: project.name.clone(), volumes, replace };
     ComposeProject { take_over: Some(choice), warnings, unlocated, ..summary }
 }

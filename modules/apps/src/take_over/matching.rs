@@ -18,8 +18,10 @@ pub struct Wanted<'a> {
     pub app: &'a str,
     pub specs: &'a [WorkloadSpec],
     pub entries: &'a [VolumeEntry],
-    /// The names of the volumes that keep what they have.
+    /// The names of the volumes that are not new: they have data, or the app has been deployed with them.
     pub existing: BTreeSet<String>,
+    /// Those of them that a take-over leaves as they are.
+    pub kept: BTreeSet<String>,
     /// No deploy of it has succeeded.
     pub is_new: bool,
 }
@@ -29,6 +31,8 @@ pub struct Wanted<'a> {
 pub struct Matched {
     /// See [`super::Choice::volumes`].
     pub volumes: BTreeMap<String, String>,
+    /// Some of those volumes are new, so a plain deploy would start without their data.
+    pub fills_new_volume: bool,
     pub warnings: BTreeSet<String>,
     /// The volumes for directories that would start empty, because no container shows where those are.
     pub unlocated: BTreeSet<String>,
@@ -40,7 +44,7 @@ fn is_directory(mount: &MountEntry) -> bool {
 
 impl Wanted<'_> {
     /// Each mount of a volume, with the name that it has for the first instance.
-    fn mounts(&self) -> impl Iterator<Item = (String, &MountEntry)> {
+    pub fn mounts(&self) -> impl Iterator<Item = (String, &MountEntry)> {
         self.specs.iter().flat_map(|spec| {
             let mounts = spec.task.mounts.iter();
             mounts.filter_map(|mount| Some((volume_at(spec, 1, &mount.path)?, mount)))
@@ -89,8 +93,12 @@ impl Wanted<'_> {
         let mut matched =
             Matched { warnings: self.left_behind(project, &sources), ..Matched::default() };
         for (name, mount) in self.mounts() {
-            if sources.contains_key(&name) || self.existing.contains(&name) {
+            if sources.contains_key(&name) || self.kept.contains(&name) {
                 continue;
+            } else if self.existing.contains(&name) {
+                matched
+                    .warnings
+                    .insert(format!("no data was found for {name}, which stays as it is"));
             } else if is_directory(mount) && mount.seed.is_none() && project.containers.is_empty() {
                 matched.unlocated.insert(name);
             } else {
@@ -101,11 +109,12 @@ impl Wanted<'_> {
             }
         }
         for (name, Data { source, .. }) in sources {
-            if self.existing.contains(&name) {
+            if self.kept.contains(&name) {
                 matched.warnings.insert(format!(
                     "{source} is not copied, because the cluster has the volume {name} already"
                 ));
             } else {
+                matched.fills_new_volume |= !self.existing.contains(&name);
                 matched.volumes.insert(name, source.clone());
             }
         }
@@ -176,6 +185,7 @@ mod tests {
             specs: &[from_value(spec).unwrap()],
             entries: &[from_value(json!({"volume": "_media", "name": "media"})).unwrap()],
             existing: existing.iter().map(|name| (*name).to_owned()).collect(),
+            kept: existing.iter().map(|name| (*name).to_owned()).collect(),
             is_new: true,
         };
         wanted

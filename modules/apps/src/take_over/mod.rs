@@ -1,14 +1,19 @@
-//! A first deploy that takes the place of a project which Docker Compose has on a node, with its data.
+//! A deploy that takes the place of a project which Docker Compose has on a node, with its data.
 //!
-//! `find` asks the nodes, `matching` says which data goes where, and `steps` does it.
+//! `survey` asks the nodes, for the method in `find` and for the `lookout` of any other deploy. `matching` says which data
+//! goes where, and `steps` does it.
 //!
 //! # Invariants
 //! - `ADOPT-1` The new volumes have all that the project wrote before it stopped. Its own data is only read.
 //! - `ADOPT-2` If the deploy fails before anything new has served, the project runs as before, and no copy stays in use.
+//! - `ADOPT-3` Where the app and the project both have data, the user chooses. The app's data is never deleted, and a
+//!   volume that others use is never replaced.
 
 pub mod find;
+pub mod lookout;
 mod matching;
 pub mod steps;
+mod survey;
 
 use std::collections::BTreeMap;
 
@@ -46,8 +51,11 @@ pub struct Choice {
     pub node: String,
     /// Its name under Compose.
     pub project: String,
-    /// For each new volume of the app, the engine's volume or the node's directory that fills it. At most 64.
+    /// For each volume of the app that it fills, the engine's volume or the node's directory. At most 64.
     pub volumes: BTreeMap<String, String>,
+    /// Fill those that have data too, and keep that data as a snapshot. Otherwise the take-over is refused if any has.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub replace: bool,
 }
 
 /// How far a take-over has come.
@@ -166,6 +174,11 @@ impl Choice {
         if row.is_disposable() {
             return refuse(format!("app {app} is a preview or a clone"), "omit --take-over");
         }
+        if self.replace {
+            require_release(&view, 7, "take-overs that replace an app's data")?;
+        }
+        crate::gate::admit_take_over(&view, row, self)?;
+
         let mut workloads =
             removals(tx, row, &[])?.into_iter().filter_map(|(_, workload)| workload);
         if workloads.any(|workload| !workload.is_removing) {

@@ -7,7 +7,7 @@ use palisade_inventory::NodeQuestions;
 use palisade_jobs::{JobState, Jobs, Outcome, Step, StepSpec};
 use palisade_plan::compose::Import;
 use palisade_state::{Tx, planted};
-use palisade_volumes::snapshots::Importing;
+use palisade_volumes::snapshots::{Importing, Part, new_id};
 use palisade_workloads::{
     apps::{self, Current},
     shared,
@@ -20,6 +20,7 @@ use crate::{
     admit::removals,
     records::Kind,
     resolve::Resolved,
+    snapshots::{Occasion, Snapshot},
     steps::{
         Running,
         images::{self, service},
@@ -36,6 +37,7 @@ const NODE_POLL_MS: u64 = 2000;
 type Advance = fn(&mut Step<'_>, &mut Tx, &Running, &mut TakeOver) -> Result<Outcome>;
 
 pub fn register(jobs: &Jobs) {
+    jobs.register(super::lookout::STEP, super::lookout::step);
     let kinds: [(_, Advance); 4] =
         [(PREPARE, prepare), (IMPORT, import), (WITHDRAW, withdraw), (HAND_BACK, hand_back)];
     for (kind, advance) in kinds {
@@ -90,7 +92,12 @@ fn import(
             let mut import = Import::default();
             import.search = super::search(&running.app.name, &running.document(tx)?);
             import.project.clone_from(&own.choice.project);
-            let begun = Importing::begin(step, tx, (&node, import), &own.choice.volumes, &specs)?;
+
+            // The deploy may have waited for an approval, during which the volumes can have got data or users.
+            crate::gate::admit_take_over(tx.view(), &running.app, &own.choice)?;
+            let begin =
+                if own.choice.replace { Importing::begin_replacing } else { Importing::begin };
+            let begun = begin(step, tx, (&node, import), &own.choice.volumes, &specs)?;
             own.importing.insert(begun)
         }
     };
@@ -98,6 +105,9 @@ fn import(
     if outcome != Outcome::Done {
         return Ok(outcome);
     }
+
+    let parts = importing.replaced(tx)?;
+    let kept = keep_replaced(step, tx, running, parts)?;
 
     let specs = specs(tx, running)?;
     if let Some(warning) = shared::reserve(step.cx, tx, &specs)?.pop() {
@@ -110,10 +120,45 @@ fn import(
         format!(
             "the Compose project {project} is stopped. Its volumes and directories keep the data of this moment, so a \
              backup script that reads them gets no newer data: use `palisade cluster backups set` or `palisade volume cp`. \
-             `docker exec` finds a new container only by a `container_name`"
+             `docker exec` finds a new container only by a `container_name`{kept}"
         ),
     );
     step.await_commit(tx)
+}
+
+/// `ADOPT-3`: lists the volumes that the project's data has replaced as a snapshot. Returns a sentence for the step's note.
+fn keep_replaced(
+    step: &mut Step<'_>,
+    tx: &mut Tx,
+    running: &Running,
+    parts: Vec<Part>,
+) -> Result<String> {
+    if parts.is_empty() {
+        return Ok(String::new());
+    }
+
+    let Running { app, deploy } = running;
+    let mut ran = Snapshot::of_app(step.cx, tx, app, Some(deploy.version))?;
+    if ran.document.is_empty() {
+        // Its volumes were filled by hand before its first deploy, which is then the only one that can mount them.
+        ran = Snapshot::of_app(step.cx, tx, app, None)?;
+    }
+    let replaced = Snapshot {
+        id: new_id(step.cx),
+        occasion: Occasion::Restore,
+        message: "what the take-over of a Compose project has replaced".to_owned(),
+        created_by: step.created_by.to_owned(),
+        job: step.reference.job.clone(),
+        parts,
+        ..ran
+    };
+    replaced.save(tx, app)?;
+
+    step.output("replaced", replaced.id.as_str());
+    Ok(format!(
+        ". The app's data until now is kept; `{}` returns to it",
+        replaced.restore_command(app)
+    ))
 }
 
 fn workloads(tx: &mut Tx, running: &Running) -> Result<Vec<Current>> {

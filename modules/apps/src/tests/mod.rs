@@ -22,6 +22,7 @@ mod rights;
 mod snapshots;
 mod starts;
 mod summaries;
+mod take_overs;
 mod undo;
 mod volume_work;
 mod world;

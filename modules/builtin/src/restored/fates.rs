@@ -141,7 +141,7 @@ const STEPS: &[(StepFate, &[&str])] = &[
     ]),
     // They only wait.
     (StepFate::Continues, &[
-        "app.join", "batch.join", "batch.reuse", "job.approve", "volume.awaitState",
+        "app.findCompose", "app.join", "batch.join", "batch.reuse", "job.approve", "volume.awaitState",
     ]),
 ];
 

@@ -9,6 +9,7 @@ use palisade_contract::{
     Code, Error, NodeId, Result,
     node::{Capability, Node},
 };
+use palisade_instances::volumes::{self, VOLUMES};
 use palisade_jobs::{Outcome, Step};
 use palisade_plan::{compose::Import, volume_names::Role, volumes::Work};
 use palisade_state::Tx;
@@ -19,6 +20,7 @@ use palisade_workloads::{
 };
 use serde::{Deserialize, Serialize};
 
+use super::{Local, Part};
 use crate::{
     claims,
     copies::{self, Exchange},
@@ -34,13 +36,33 @@ const RETRIES: u32 = 2;
 pub struct Importing {
     node: NodeId,
     import: Import,
-    /// The ids of the empty volumes that have their names.
+    /// The ids of the volumes that have their names.
     old: Vec<String>,
 }
 
 impl Importing {
-    /// Creates and claims a copy for each entry of `sources`, which maps the names of volumes to their sources.
+    /// Creates and claims a copy for each entry of `sources`, which maps the names of volumes to their sources. Fails if
+    /// one of those volumes has data.
     pub fn begin(
+        step: &Step<'_>,
+        tx: &mut Tx,
+        project: (&Node, Import),
+        sources: &BTreeMap<String, String>,
+        specs: &[WorkloadSpec],
+    ) -> Result<Self> {
+        for name in sources.keys() {
+            if volumes::find_in(tx, step.tenant, name)?.is_some_and(|volume| volume.used) {
+                return Err(Error::new(
+                    Code::InvalidState,
+                    format!("volume {name} has data already"),
+                ));
+            }
+        }
+        Self::begin_replacing(step, tx, project, sources, specs)
+    }
+
+    /// As [`Self::begin`], but the volumes that have data will be set aside. See [`Self::replaced`].
+    pub fn begin_replacing(
         step: &Step<'_>,
         tx: &mut Tx,
         (node, mut import): (&Node, Import),
@@ -60,10 +82,6 @@ impl Importing {
         }
 
         let old = copies::take_replaced(step.cx, tx, &rows)?;
-        if let Some(volume) = old.iter().find(|volume| volume.used) {
-            let detail = format!("volume {} has data already", volume.name);
-            return Err(Error::new(Code::InvalidState, detail));
-        }
         let importing = Self { node: node.id.clone(), import, old: claims::ids(&old) };
         claims::give(tx, [rows, old].concat(), &step.reference.job, IMPORT)?;
         Ok(importing)
@@ -103,6 +121,16 @@ impl Importing {
         }
         step.say(format!("copied {}", palisade_units::size::rounded(sizes.iter().sum())));
         Ok(Outcome::Done)
+    }
+
+    /// The volumes with data that [`Self::fill`] has set aside, as the parts of a snapshot.
+    pub fn replaced(&self, tx: &mut Tx) -> Result<Vec<Part>> {
+        let mut parts = Vec::new();
+        for id in &self.old {
+            let found = tx.get(&VOLUMES, id)?.filter(|old| old.used && !old.upkeep.is_missing);
+            parts.extend(found.map(|old| Part::new(&old, Local::Replaced)));
+        }
+        Ok(parts)
     }
 
     fn release(&self, tx: &mut Tx, job: &str) -> Result<()> {

@@ -70,6 +70,9 @@ pub(in crate::commands::app) struct UpFlags {
     #[arg(long, value_name = "NODE", require_equals = true)]
     #[arg(conflicts_with_all = ["start_empty", "services", "no_start"])]
     pub take_over: Option<Option<String>>,
+    /// With --take-over, whose data to use if both have some; `compose` keeps the app's as a snapshot
+    #[arg(long, value_name = "WHOSE", value_parser = ["compose", "app"], requires = "take_over")]
+    pub use_data: Option<String>,
     /// Build images on this machine, which is the default, or on the most idle node that allows it
     #[arg(long, value_name = "WHERE", conflicts_with_all = ["no_build", "watch"])]
     pub build_on: Option<BuildOn>,

@@ -1,4 +1,5 @@
-//! Asks what to do about a project that Docker Compose has on a node. The cluster finds it, and takes it over.
+//! Asks what to do about a project that Docker Compose has on a node. The cluster finds it, decides whether the app
+//! may start without it, and takes it over.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -29,6 +30,26 @@ use crate::{
 struct Found {
     projects: Vec<Offer>,
     unchecked: Vec<String>,
+    /// A replica before 0.7.0 sends none, and does not look for the data again when it deploys.
+    verdict: Option<Verdict>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Verdict {
+    refusal: Option<String>,
+    hint: String,
+}
+
+impl Found {
+    /// Why the app may not start without the projects' data.
+    fn refusal(&self, app: &str) -> Option<Failure> {
+        let Some(Verdict { refusal, hint }) = &self.verdict else {
+            let offer = self.projects.iter().find(|offer| offer.has_data)?;
+            return Some(released::refuse_for_compose(app, !offer.take_over.is_null()));
+        };
+        Some(Failure::new(Exit::Conflict, printable(refusal.as_ref()?)).hint(printable(hint)))
+    }
 }
 
 #[derive(Default, Deserialize)]
@@ -143,21 +164,23 @@ impl Request {
         chosen: &BTreeSet<String>,
     ) -> Outcome<TakenDirectories> {
         if self.create.start_empty {
-            // Only the replicas that keep projects take this field.
-            if project.record.is_some() {
+            // Compose files without a record mean a replica before 0.6.0, which does not take this field.
+            if project.record.is_some() || project.compose.is_none() {
                 project.document["startEmpty"] = true.into();
             }
             return Ok(TakenDirectories::new());
         }
-        let Found { projects, unchecked } = self.find_compose(client, project, chosen).await?;
-        if !unchecked.is_empty() {
-            let nodes = unchecked.join(", ");
+        let found = self.find_compose(client, project, chosen).await?;
+        // Otherwise the deploy looks again, and has this warning itself.
+        let is_last_look = found.verdict.is_none() || self.up.take_over.is_some();
+        if is_last_look && !found.unchecked.is_empty() {
+            let nodes = found.unchecked.join(", ");
             say(format!(
                 "warning: cannot look for data of Docker Compose on {}",
                 printable(&nodes)
             ));
         }
-        let offer = self.choose_offer(project, &projects).await?;
+        let offer = self.choose_offer(project, &found).await?;
         Ok(offer.map(|offer| offer.accept(project)).unwrap_or_default())
     }
 
@@ -167,7 +190,8 @@ impl Request {
         project: &Project,
         chosen: &BTreeSet<String>,
     ) -> Outcome<Found> {
-        if project.compose.is_none() || self.project.is_preview || is_routine(project) {
+        let has_nothing_to_ask = self.up.use_data.is_none() && is_routine(project);
+        if project.compose.is_none() || self.project.is_preview || has_nothing_to_ask {
             return Ok(Found::default());
         }
         let services = Vec::from_iter(chosen.iter().chain(&self.project.services));
@@ -175,6 +199,9 @@ impl Request {
         let mut input = json!({"document": project.document, "services": services, "node": node});
         if let Some(tenant) = Document::of(&project.document).tenant {
             input["tenant"] = tenant.into();
+        }
+        if let Some(whose) = &self.up.use_data {
+            input["useData"] = whose.as_str().into();
         }
         let call = Call::post(format!("{}/find-compose", project.target.path()));
         match client.call(call.json(input)).await {
@@ -188,9 +215,10 @@ impl Request {
     async fn choose_offer<'a>(
         &self,
         project: &Project,
-        offers: &'a [Offer],
+        found: &'a Found,
     ) -> Outcome<Option<&'a Offer>> {
         let (app, is_asked) = (&project.target.name, self.up.take_over.is_some());
+        let (offers, refusal) = (found.projects.as_slice(), found.refusal(app));
         let refuse =
             |detail: String, hint: &str| Err(Failure::new(Exit::Conflict, detail).hint(hint));
         let titles = Vec::from_iter(offers.iter().map(Offer::title)).join(", and ");
@@ -199,11 +227,11 @@ impl Request {
                 return refuse(
                     format!("found no Compose project with data for a new volume of app {app}"),
                     "the app needs the project's name, which `docker compose ls -a` shows; if it has its data already, omit \
-                     --take-over",
+                     --take-over, or replace that data with --use-data compose",
                 );
             }
             [] => return Ok(None),
-            _ if !is_asked && offers.iter().all(|offer| !offer.has_data) => {
+            _ if !is_asked && refusal.is_none() => {
                 say(format!(
                     "warning: Docker Compose has {titles}, which keeps its ports; --take-over stops it"
                 ));
@@ -217,23 +245,20 @@ impl Request {
         };
 
         offer.show();
-        let detail = format!("app {app} would start without the data of that project");
-        if offer.take_over.is_null() {
-            return refuse(
-                detail,
-                "ask a cluster admin to run `palisade up --take-over`, or pass --start-empty",
-            );
-        }
-        if self.project.services.is_empty() && !self.up.no_start {
+        let is_whole = self.project.services.is_empty() && !self.up.no_start;
+        if is_whole && !offer.take_over.is_null() {
             offer.check()?;
             let question = "Copy its data, stop its containers, and start the app in their place?";
             if is_asked || edge::asked(question).await == Some(true) {
                 return Ok(Some(offer));
             }
         }
-        refuse(
-            detail,
-            "`up --take-over` copies the data, and stops the project; `up --start-empty` leaves the project alone",
-        )
+        match refusal {
+            Some(refusal) => Err(refusal),
+            None => refuse(
+                format!("app {app} cannot take that project over"),
+                "ask a cluster admin to run `palisade up --take-over` for the whole app",
+            ),
+        }
     }
 }

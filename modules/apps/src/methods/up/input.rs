@@ -92,7 +92,7 @@ pub struct DeployApp {
     /// Copy the data of this Compose project, and stop it. `apps.findCompose` returns the value. Only for cluster admins.
     #[serde(default)]
     take_over: Option<Choice>,
-    /// Deploy without the data of a Compose project whose take-over has failed.
+    /// Deploy even if a Compose project has data for a new volume, or its take-over has failed.
     #[serde(default)]
     start_empty: bool,
     /// Secrets that need not exist yet. Only for a dry run.

@@ -41,7 +41,7 @@ use crate::{
     snapshots::take,
     steps::images,
     summary,
-    take_over::steps::preparations,
+    take_over::{lookout::Lookout, steps::preparations},
 };
 
 pub fn up(cx: &MethodContext, tx: &mut Tx, mut input: DeployApp) -> Result<Changed> {
@@ -254,13 +254,19 @@ fn submit(cx: &MethodContext, tx: &mut Tx, compared: Compared) -> Result<Changed
     let (approvals, approval) =
         deploy::approval(&cx.context, tx, &row, request.cause, &changed.members, &lost)?;
     let takes_snapshot = take::precedes_deploy(tx.view(), &row, &plan, !pulls.is_empty())?;
-    let data = data_phase(&cx.context, tx.view(), &request, (&resolved, &plan), takes_snapshot)?;
+    let mut data =
+        data_phase(&cx.context, tx.view(), &request, (&resolved, &plan), takes_snapshot)?;
+    let lookout = Lookout::plan(cx, tx.view(), &row, (&request, &resolved), &mut changed.warnings)?;
+    if lookout.is_some() {
+        data = DataPhase::AfterLookout(Box::new(data));
+    }
     let steps = Steps::new(approval).deploy(document, &before.document, &plan, pulls, data);
     reserve_names(&mut row, resolved.members());
     changed.warnings.extend(crate::access::record_deploy(cx, tx, &mut row, &resolved)?);
     let deploy = DeployRow {
         network: changed.network,
         is_tentative: is_unchanged,
+        lookout,
         ..request.to_row(tx.view())?
     };
     if row.last_good(&cx.context, tx.view())?.is_none() || planted::named("failed-variables-stay") {

@@ -55,7 +55,7 @@ pub struct Request {
     pub restore: Option<Restore>,
     /// The Compose project whose place it takes.
     pub take_over: Option<Choice>,
-    /// It may follow a take-over that has failed.
+    /// It may start without the data of a Compose project.
     pub starts_empty: bool,
     /// What makes the app a clone from now on. Default: as before.
     pub cloned: Option<Cloned>,

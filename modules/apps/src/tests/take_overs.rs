@@ -1,0 +1,146 @@
+//! An app whose data Docker Compose has on a node (`ADOPT-3`).
+
+use std::sync::Arc;
+
+use futures::{
+    future::{BoxFuture, ready},
+    stream,
+};
+use palisade_contract::{NodeId, Result, access::NodeHistory, method::ByteStream};
+use serde_json::{Value, json};
+
+use super::world::{World, lines, spec};
+
+/// An engine that all nodes share. Its project has the volumes `shop_db` and `shop_media`.
+struct Engine;
+
+impl NodeHistory for Engine {
+    fn ask(&self, _: NodeId, _: Vec<u8>) -> BoxFuture<'static, Result<ByteStream>> {
+        let volumes =
+            ["shop_db", "shop_media"].map(|name| json!({"source": name, "directory": "/v"}));
+        let containers = json!([{"service": "web", "number": 1, "isRunning": true}]);
+        let project = json!({"name": "shop", "volumes": volumes, "containers": containers});
+        let response: ByteStream =
+            Box::pin(stream::iter([Ok(format!("{project}\n").into_bytes())]));
+        Box::pin(ready(Ok(response)))
+    }
+}
+
+fn beside_compose() -> World {
+    let world = World::with_volumes();
+    world.bench.context.provide::<dyn NodeHistory>(Arc::new(Engine)).unwrap();
+    for node in ["a", "b"] {
+        world.connect(node, &["compose-projects.v1", palisade_plan::Capability::History.name()]);
+    }
+    // A take-over puts the data on `a`, so the app's own is there too.
+    world.bench.nodes.change("b", |node| node.schedulable = false);
+    world
+}
+
+fn document(app: &str, volumes: &[&str]) -> Value {
+    let mount = |volume| json!({"volume": volume, "shared": true, "path": format!("/{volume}")});
+    let task = json!({"image": "web:1", "mounts": Vec::from_iter(volumes.iter().map(mount))});
+    json!({"app": app, "workloads": [spec("web", "serve", &json!({"task": task}))]})
+}
+
+fn starting_empty(mut document: Value) -> Value {
+    document["startEmpty"] = true.into();
+    document
+}
+
+impl World {
+    /// The document with the `takeOver` that `apps.findCompose` returns for it.
+    fn taking_over(&self, mut document: Value, use_data: Option<&str>) -> Value {
+        let input = json!({"app": "shop", "document": document, "useData": use_data});
+        document["takeOver"] =
+            self.call("apps.findCompose", input)["projects"][0]["takeOver"].take();
+        assert!(document["takeOver"].is_object());
+        document
+    }
+
+    fn id_of(&self, volume: &str) -> Value {
+        self.call("volumes.get", json!({"volume": volume}))["id"].take()
+    }
+}
+
+#[test]
+fn a_deploy_over_rest_starts_nothing_until_it_chooses() {
+    let world = beside_compose();
+    // The first attempt reserves the volume, which must not make it pass for one with data.
+    for _ in 0..2 {
+        world.up(document("shop", &["db"]));
+        let state = world.state();
+        assert!(state.contains("--take-over") && state.contains("--start-empty"), "{state}");
+        assert_eq!(world.effects(), [""; 0]);
+    }
+    let refusal = world.refusal("apps.run", json!({"app": "shop", "service": "web"}));
+    assert!(refusal.contains("without the data of the Compose project shop"), "{refusal}");
+
+    world.up(starting_empty(document("shop", &["db"])));
+    assert_eq!(world.state(), "running");
+}
+
+#[test]
+fn a_running_app_is_asked_only_about_a_volume_that_it_has_never_had() {
+    let world = beside_compose();
+    world.up(starting_empty(document("shop", &["db"])));
+    world.up(document("shop", &["db", "cache"]));
+    assert_eq!(world.state(), "running");
+
+    world.effects();
+    world.up(document("shop", &["db", "cache", "media"]));
+    assert!(world.state().contains("Compose project shop"), "{}", world.state());
+    assert_eq!(world.effects(), [""; 0]);
+
+    world.up(document("shop", &["db", "cache"]));
+    assert_eq!(world.state(), "running");
+}
+
+#[test]
+fn a_node_that_cannot_be_asked_gives_a_warning() {
+    let world = beside_compose();
+    world.bench.nodes.change("b", |node| node.session = None);
+    let warnings = world.up(document("shop", &["cache"]))["warnings"].to_string();
+    assert!(warnings.contains("cannot look for data of Docker Compose on b"), "{warnings}");
+    assert_eq!(world.state(), "running");
+}
+
+#[test]
+fn a_take_over_of_an_app_with_data_needs_a_choice() {
+    for whose in ["app", "compose"] {
+        let world = beside_compose();
+        world.up(starting_empty(document("shop", &["db"])));
+        world.run("apps.down", json!({"app": "shop"}));
+        let (ours, both) = (world.id_of("shop_db"), document("shop", &["db", "media"]));
+
+        let refusal = world.refusal("apps.up", world.taking_over(both.clone(), None));
+        assert!(refusal.contains("both have data for shop_db"), "ADOPT-3: {refusal}");
+
+        world.up(world.taking_over(both, Some(whose)));
+        world.pass(3);
+        assert_eq!(world.state(), "running");
+        let snapshots = world.call("apps.snapshots", json!({"app": "shop"}));
+        let listed = lines(&snapshots["items"], &["/cause"]);
+        if whose == "app" {
+            assert_eq!((world.id_of("shop_db"), listed.len()), (ours, 0));
+        } else {
+            assert_ne!(world.id_of("shop_db"), ours);
+            assert_eq!(listed, ["restore"], "{snapshots}");
+        }
+    }
+}
+
+#[test]
+fn a_take_over_never_replaces_a_volume_that_another_app_uses() {
+    let world = beside_compose();
+    world.up(starting_empty(document("shop", &["db", "media"])));
+    world.up(starting_empty(document("blog", &["shop_media"])));
+    world.run("apps.down", json!({"app": "shop"}));
+
+    let mut request = world.taking_over(document("shop", &["db", "media"]), Some("compose"));
+    assert_eq!(request["takeOver"]["volumes"], json!({"shop_db": "shop_db"}));
+
+    request["takeOver"]["volumes"]["shop_media"] = "shop_media".into();
+    let refusal = world.refusal("apps.up", request);
+    assert!(refusal.contains("cannot replace volume shop_media"), "ADOPT-3: {refusal}");
+}
