@@ -185,11 +185,11 @@ fn instance_notes(
         notes.push(ties::port_warning(&item.name, ports, &node.name));
     }
 
-    for name in ties::with_image_data(cx, view, &node.id)? {
+    let stays = |name: &String| items.iter().any(|item| item.name == *name && item.to.is_none());
+    for name in ties::with_image_data(cx, view, &node.id)?.into_iter().filter(stays) {
         notes.push(format!(
-            "{name} has data in its image's VOLUME, which --move-volumes leaves in place; if `palisade volume ls` \
-             lists it, use `palisade volume move`. Otherwise copy it to a named volume, or set \
-             task.container.keepImageVolumes to false to give it up"
+            "{name} has data in its image's VOLUME, which --move-volumes moves only if `palisade volume ls` lists \
+             it. Otherwise copy it to a named volume, or set task.container.keepImageVolumes to false to give it up"
         ));
     }
     Ok(notes)

@@ -10,6 +10,7 @@ use palisade_instances::{
 use palisade_jobs::{JobRecord, JobState, Outcome, Step};
 use palisade_plan::volume_names::Role;
 use palisade_state::{Tx, View};
+use palisade_workloads::volume_users::moves_in_drain;
 use serde::{Deserialize, Serialize};
 
 use crate::{
@@ -76,10 +77,13 @@ fn remaining(view: &View, node: &str, scope: Scope) -> Result<Vec<VolumeRow>> {
             && volume.upkeep.expires_ms.is_none()
             && !volume.upkeep.is_incomplete
             && !was_replaced
-            && !volume.is_of_image()
     };
-    let mut left: Vec<VolumeRow> =
-        VOLUMES.all(view)?.into_iter().map(|(_, row)| row.value).filter(is_left).collect();
+    let mut left = Vec::new();
+    for volume in VOLUMES.all(view)?.into_iter().map(|(_, row)| row.value).filter(is_left) {
+        if !volume.is_of_image() || moves_in_drain(view, &volume)? {
+            left.push(volume);
+        }
+    }
 
     if scope == Scope::Primaries {
         let mut paired = pairs::on_node(view, node)?;

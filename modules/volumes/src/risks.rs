@@ -12,7 +12,7 @@ use palisade_instances::volumes::{VOLUMES, VolumeRow};
 use palisade_inventory::NodeQuestions;
 use palisade_state::View;
 use palisade_workloads::{
-    risks::data_outside_volumes,
+    risks::{data_outside_volumes, unlisted_image_data},
     standby_status,
     volume_users::{is_opted_out, policy, retention},
 };
@@ -83,7 +83,11 @@ const IN_PRODUCTION: [Rule; 6] = [
 
 /// The data that only one node has.
 #[derive(Default)]
-pub struct NodeData(BTreeMap<NodeId, Vec<DataLoss>>);
+pub struct NodeData {
+    by_node: BTreeMap<NodeId, Vec<DataLoss>>,
+    /// The `VOLUME` paths that a `backup.volumes` leaves out, each with its instance.
+    unlisted: Vec<String>,
+}
 
 impl NodeData {
     /// All of it, in volumes and outside them.
@@ -91,7 +95,8 @@ impl NodeData {
     /// # Errors
     /// A record cannot be read.
     pub fn read(cx: &Context, view: &View) -> Result<Self> {
-        let mut all = Self(data_outside_volumes(view)?);
+        let mut all =
+            Self { by_node: data_outside_volumes(view)?, unlisted: unlisted_image_data(view)? };
         all.add_volumes(cx, view, |_| true)?;
         Ok(all)
     }
@@ -99,7 +104,7 @@ impl NodeData {
     /// That of one node, by name.
     #[must_use]
     pub fn on(&self, node: &NodeId) -> Vec<DataLoss> {
-        let mut data = self.0.get(node).cloned().unwrap_or_default();
+        let mut data = self.by_node.get(node).cloned().unwrap_or_default();
         data.sort_by(|a, b| a.name.cmp(&b.name));
         data
     }
@@ -107,7 +112,22 @@ impl NodeData {
     /// The findings of `doctor --production`.
     #[must_use]
     pub fn findings(&self) -> Vec<Finding> {
-        IN_PRODUCTION.iter().filter_map(|rule| self.finding(rule)).collect()
+        let mut all = Vec::from_iter(IN_PRODUCTION.iter().filter_map(|rule| self.finding(rule)));
+        if !self.unlisted.is_empty() {
+            all.push(Finding {
+                check: "volumes.image-data-unlisted".to_owned(),
+                // The list is the documented way to leave such data out, as when a listed volume has a dump of it.
+                severity: Severity::Info,
+                message: format!(
+                    "backup.volumes leaves out what instances keep in their image's VOLUME: {}",
+                    abridged(&self.unlisted)
+                ),
+                fix: "unless a listed volume has a dump of that data, remove backup.volumes"
+                    .to_owned(),
+                count: Some(self.unlisted.len() as u64),
+            });
+        }
+        all
     }
 
     fn add_volumes(
@@ -133,13 +153,13 @@ impl NodeData {
                 volume.upkeep.last_backup.as_ref().map(|backup| rfc3339(backup.at_ms));
             data.protection = protection(view, &volume, &node)?;
             data.standby = standby_status(cx, view, &volume)?;
-            self.0.entry(node.id).or_default().push(data);
+            self.by_node.entry(node.id).or_default().push(data);
         }
         Ok(())
     }
 
     fn finding(&self, rule: &Rule) -> Option<Finding> {
-        let affected = self.0.values().flatten().filter(|data| (rule.applies)(data));
+        let affected = self.by_node.values().flatten().filter(|data| (rule.applies)(data));
         let mut names = Vec::from_iter(affected.map(|data| data.name.clone()));
         if names.is_empty() {
             return None;

@@ -141,8 +141,7 @@ impl Mover for Service {
         instance: &InstanceId,
     ) -> Result<Option<std::result::Result<String, String>>> {
         let Some(row) = INSTANCES.get(view, &instance.key())? else { return Ok(None) };
-        let mut held = palisade_instances::volumes::of(view, &row.value)?;
-        held.retain(|volume| !volume.is_of_image());
+        let held = palisade_instances::volumes::of(view, &row.value)?;
         let Some(first) = held.first() else { return Ok(None) };
         let group = Group::of(view, &first.tenant, held.iter().map(|volume| volume.name.clone()))?;
         Ok(Some(match group.anchor() {

@@ -11,6 +11,7 @@ use palisade_contract::{
     standby::StandbyStatus,
 };
 use palisade_instances::volumes;
+use palisade_plan::volume_names::image_path;
 use palisade_state::View;
 
 use crate::{
@@ -174,4 +175,37 @@ pub fn data_outside_volumes(view: &View) -> Result<BTreeMap<NodeId, Vec<DataLoss
         }
     }
     Ok(by_node)
+}
+
+/// Each instance whose `VOLUME` data is in no backup because its spec lists `backup.volumes`, with the paths if known.
+///
+/// That list cannot name a `VOLUME`, so its author may not know that there is one.
+///
+/// # Errors
+/// A record cannot be read.
+pub fn unlisted_image_data(view: &View) -> Result<Vec<String>> {
+    let mut names = Vec::new();
+    for (_, workload) in WORKLOADS.all(view)? {
+        let spec = &workload.value.spec;
+        if spec.backup.as_ref().is_none_or(|own| !own.is_enabled() || own.volumes.is_empty()) {
+            continue;
+        }
+
+        for row in instances_of(view, &workload.value.id)? {
+            if !row.is_live() || !row.keeps_image_data(spec) {
+                continue;
+            }
+            let mut paths = Vec::from_iter(row.volumes.keys().filter_map(|name| image_path(name)));
+            paths.extend(row.loose_image_paths().into_iter().map(str::to_owned));
+
+            let name = full_name(&row.tenant, &row.name);
+            names.push(if paths.is_empty() {
+                name
+            } else {
+                format!("{name} ({})", paths.join(" "))
+            });
+        }
+    }
+    names.sort();
+    Ok(names)
 }

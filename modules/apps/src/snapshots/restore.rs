@@ -8,6 +8,7 @@ use palisade_jobs::{Outcome, Step, UnfinishedJob};
 use palisade_state::{Tx, View, planted};
 use palisade_volumes::snapshots::{
     NewestBackups, Obstacle, Proof, Replacement, Replacing, is_active, new_id,
+    set_aside_image_volumes,
 };
 use palisade_workloads::{
     apps::{self, Current},
@@ -261,7 +262,11 @@ fn switch(
 ) -> Result<()> {
     let Running { app, deploy } = running;
     let ran = Snapshot::of_app(step.cx, tx, app, Some(deploy.version))?;
-    let parts = restore.claims.take().unwrap_or_default().switch_with(step, tx, proof)?;
+    let mut parts = restore.claims.take().unwrap_or_default().switch_with(step, tx, proof)?;
+    let staying = running.resolver(&running.document(tx)?).all()?.members();
+    for (member, _) in removals(tx, app, &staying)? {
+        parts.extend(set_aside_image_volumes(step.cx, tx, &app.tenant, &member.name)?);
+    }
     let parts = crate::clones::refresh::discard(tx, app, deploy.version, parts)?;
     if !parts.is_empty() {
         let replaced = Snapshot {

@@ -10,6 +10,7 @@ mod data;
 mod deploys;
 mod going_back;
 mod history;
+mod image_data;
 mod images;
 mod locks;
 mod numbers;

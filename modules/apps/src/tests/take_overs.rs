@@ -120,7 +120,7 @@ fn a_take_over_of_an_app_with_data_needs_a_choice() {
         world.pass(3);
         assert_eq!(world.state(), "running");
         let snapshots = world.call("apps.snapshots", json!({"app": "shop"}));
-        let listed = lines(&snapshots["items"], &["/cause"]);
+        let listed = lines(&snapshots["snapshots"], &["/cause"]);
         if whose == "app" {
             assert_eq!((world.id_of("shop_db"), listed.len()), (ours, 0));
         } else {

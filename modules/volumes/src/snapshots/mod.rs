@@ -4,6 +4,7 @@
 
 mod capture;
 pub(crate) mod deletion;
+mod images;
 pub(crate) mod losses;
 mod manifest;
 mod newest;
@@ -16,6 +17,7 @@ mod upload;
 
 pub use capture::{Capturing, Limits, discard, new_id};
 pub use deletion::{DELETION_TEMPLATE, start_deletion};
+pub use images::set_aside_image_volumes;
 pub use losses::deleted_volumes;
 pub use manifest::SavingManifest;
 pub use newest::{BackupChoice, NewestBackups};

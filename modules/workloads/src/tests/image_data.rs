@@ -278,6 +278,25 @@ fn a_backup_without_files_is_not_waited_for() {
 }
 
 #[test]
+fn doctor_learns_of_a_volume_that_a_list_of_backed_up_volumes_leaves_out() {
+    let mut spec = site(1);
+    spec["task"]["mounts"] = json!([{"volume": "dumps", "path": "/dumps"}]);
+    let world = running(spec);
+    restore(&world, "b");
+    let unlisted = || crate::risks::unlisted_image_data(&world.bench.view()).unwrap();
+    assert_eq!(unlisted(), [""; 0]);
+
+    // No module of this world has backups, so none would admit the spec.
+    let id = world.workload("site")["id"].as_str().unwrap().to_owned();
+    world.bench.commit(|tx| {
+        let mut row = tx.get(&crate::records::WORKLOADS, &id)?.unwrap();
+        row.spec.backup = serde_json::from_value(json!({"volumes": ["dumps"]})).unwrap();
+        Ok(tx.put(&crate::records::WORKLOADS, &id, &row)?)
+    });
+    assert_eq!(unlisted(), ["site-1 (/data)"]);
+}
+
+#[test]
 fn drains_and_removals_learn_of_the_data_without_reading_text() {
     let without_data = with(site(1), &json!({"task": {"image": "site:1"}}));
     for (spec, has_data) in [(site(1), true), (without_data, false)] {

@@ -11,7 +11,7 @@ use crate::{
     lookup::instances_of,
     plan::image_volumes::lacks_volume,
     records::{INSTANCES, InstanceRow, RECONCILE_KIND},
-    relocation::candidates,
+    relocation::{Group, candidates},
     snapshot::Snapshot,
     store,
 };
@@ -40,6 +40,21 @@ pub fn is_left_over(view: &View, volume: &VolumeRow) -> Result<bool> {
     let placed = rows.iter().filter(|row| row.is_live() && row.place.is_some()).count();
     Ok(placed >= workload.spec.count.max(1) as usize
         && !rows.iter().any(|row| volume.is_held_by(row)))
+}
+
+/// Whether a drain that moves volumes moves this volume of an image.
+///
+/// One that no instance will get stays, because its copy would go to the next instance of its name. So does one whose
+/// instance cannot leave anyway, as with a sidecar's `VOLUME`.
+pub fn moves_in_drain(view: &View, volume: &VolumeRow) -> Result<bool> {
+    if volume.is_aside() {
+        return Ok(false);
+    }
+    let is_awaited = match candidates(view, &volume.tenant, &volume.name)?.pop() {
+        Some(workload) => crate::image_volumes::has_user(view, &workload, volume)?,
+        None => volume.upkeep.first_holder.is_none(),
+    };
+    Ok(is_awaited && Group::of(view, &volume.tenant, [volume.name.clone()])?.anchor().is_none())
 }
 
 /// What becomes of a volume that an agent has offered.

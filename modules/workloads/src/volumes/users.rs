@@ -24,7 +24,7 @@ use super::{
 };
 pub use super::{
     delete::{discard_volume, wake_deletion},
-    image_data::{Offer, give_to_next_instance, is_left_over},
+    image_data::{Offer, give_to_next_instance, is_left_over, moves_in_drain},
     methods::find,
     policy::{Policy, is_opted_out, new_volume_warning, policy},
     trash::find_deleted,
