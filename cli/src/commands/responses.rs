@@ -105,6 +105,11 @@ impl Volume {
         self.state == "deleting"
     }
 
+    /// Whether its node is lost or was removed.
+    pub fn is_unavailable(&self) -> bool {
+        self.state == "unavailable"
+    }
+
     pub fn whose(&self) -> Whose {
         Whose { tenant: Some(scope::label(&self.tenant).to_owned()) }
     }

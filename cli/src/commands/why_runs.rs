@@ -2,9 +2,13 @@
 
 use futures::StreamExt;
 use palisade_client::{BASE, Call, Client, segment};
+use palisade_plan::volume_names::is_aside;
 use serde_json::{Value, json};
 
-use super::why::list;
+use super::{
+    responses::{Volume, lenient},
+    why::list,
+};
 use crate::{
     output::{Failure, Outcome, cell, number, text},
     session::Whose,
@@ -51,7 +55,25 @@ pub(super) fn of_app(app: &Value) -> Value {
         )
     };
     let state = format!("App {name} is {state}, with {healthy} of {desired} instances healthy");
-    timeline("app", app, state, list(app, "history").iter().map(deploy).collect())
+    let entries = list(app, "history").iter().map(deploy).collect();
+    let mut timeline = timeline("app", app, state, entries);
+    if let Some(stranded) = stranded_volumes(app) {
+        timeline["summary"] = format!("{} {stranded}", cell(&timeline, "/summary")).into();
+    }
+    timeline
+}
+
+/// Names the volumes of an app whose node is lost or removed. Its own message says only that instances wait.
+fn stranded_volumes(app: &Value) -> Option<String> {
+    let volumes = list(app, "volumes").iter().map(lenient::read::<Volume>);
+    let stranded = volumes.filter(|volume| volume.is_unavailable() && !is_aside(&volume.name));
+    let places = Vec::from_iter(stranded.map(|own| format!("{} on {}", own.name, own.node_name)));
+    (!places.is_empty()).then(|| {
+        format!(
+            "The node of these volumes is lost or was removed: {}. `palisade why SERVICE` has your choices.",
+            places.join(", ")
+        )
+    })
 }
 
 pub(super) fn of_job(job: &Value) -> Value {
