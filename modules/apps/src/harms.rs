@@ -14,8 +14,9 @@ use palisade_plan::{
 };
 use palisade_state::{Changes, Tx, View};
 use palisade_workloads::{
-    apps::{self, Desired},
+    apps::{self, Desired, take_over::gets_volume},
     spec::{MountEntry, WorkloadSpec},
+    volume_users::Adoption,
 };
 
 use crate::{
@@ -23,6 +24,7 @@ use crate::{
     document::Document,
     journal::{Fate, Journal},
     records::{APPS, AppRow, Cause, DEPLOYS, DOCUMENTS, Kind, State, numbered},
+    resolve::Resolver,
 };
 
 pub fn checks() -> Vec<HarmCheck> {
@@ -59,6 +61,11 @@ fn find(cx: &Context, tx: &mut Tx, changes: &Changes) -> Result<Vec<Harm>> {
             harms.extend(failed_target(cx, tx.view(), &before, target)?);
         }
 
+        if deploy.restore.is_none() {
+            let resolved = Resolver::of(&document, &after, deploy.network).all()?;
+            harms.extend(contested_adoptions(tx.view(), &resolved.specs())?);
+        }
+
         let Some(mut deployed) = last_document(tx.view(), &before)? else { continue };
         document.retain(|service| deploy.scope.touches(service));
         deployed.retain(|service| deploy.scope.touches(service));
@@ -70,6 +77,29 @@ fn find(cx: &Context, tx: &mut Tx, changes: &Changes) -> Result<Vec<Harm>> {
             // Release 0.4.0 accepts these in a rollback.
             let was_accepted = deploy.cause != Cause::Up;
             harms.push(if was_accepted { harm } else { harm.needing_explicit_consent() });
+        }
+    }
+    Ok(harms)
+}
+
+/// A new volume adopts the data of a `VOLUME` only while it is unused, and another member could use it first.
+fn contested_adoptions(view: &View, specs: &[WorkloadSpec]) -> Result<Vec<Harm>> {
+    let mut harms = Vec::new();
+    for spec in specs {
+        for Adoption { source, name, .. } in Adoption::of_spec(view, spec)? {
+            let mut others = specs.iter().filter(|other| other.name != spec.name);
+            let Some(other) = others.find(|other| gets_volume(other, &name)) else { continue };
+
+            let message = format!(
+                "the new volume {name} could hide the data in {}, because {} mounts it too",
+                source.name, other.name
+            );
+            let harm = Harm::new(HarmKind::StrandData, format!("volume/{}", source.name), message);
+            let hint = format!(
+                "mount it only in {} first, and in the others with the next deploy",
+                spec.name
+            );
+            harms.push(harm.hint(hint).needing_explicit_consent());
         }
     }
     Ok(harms)

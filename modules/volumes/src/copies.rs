@@ -211,15 +211,7 @@ pub(crate) fn replace(
     copy.upkeep.expires_ms = None;
 
     if let Some(replaced) = replaced {
-        let users = Users::of(tx, std::slice::from_ref(replaced))?;
-        users.release(cx, tx, replaced)?;
-        replaced.set_role(Role::Replaced);
-        replaced.upkeep.moment = None;
-        replaced.upkeep.replaced_ms = Some(tx.view().clock().wall_ms);
-        if replaced.upkeep.has_gone_back() {
-            older::begin_lineage(cx, replaced);
-        }
-        replaced.upkeep.end_conflict();
+        set_aside(cx, tx, replaced)?;
 
         let (from, to) = (&mut replaced.upkeep, &mut copy.upkeep);
         to.schedule = std::mem::take(&mut from.schedule);
@@ -231,5 +223,19 @@ pub(crate) fn replace(
 
     let data = json!({ "volume": copy.id, "name": copy.name, "node": copy.node });
     tx.publish("volume.switched", &copy.tenant, format!("volume/{}", copy.id), &data);
+    Ok(())
+}
+
+/// Takes a volume's name from it, and has its instances replaced. The caller saves it.
+pub(crate) fn set_aside(cx: &Context, tx: &mut Tx, replaced: &mut VolumeRow) -> Result<()> {
+    let users = Users::of(tx, std::slice::from_ref(replaced))?;
+    users.release(cx, tx, replaced)?;
+    replaced.set_role(Role::Replaced);
+    replaced.upkeep.moment = None;
+    replaced.upkeep.replaced_ms = Some(tx.view().clock().wall_ms);
+    if replaced.upkeep.has_gone_back() {
+        older::begin_lineage(cx, replaced);
+    }
+    replaced.upkeep.end_conflict();
     Ok(())
 }

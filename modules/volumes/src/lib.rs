@@ -8,6 +8,7 @@
 //!   the last pass until the swap, and nothing runs with the source afterwards.
 //! - `VOL-8` A node gets a volume's files or a store's credentials only for a command of an unfinished job.
 
+mod adopt;
 mod backup;
 mod chooser;
 mod claims;
@@ -73,7 +74,10 @@ pub struct VolumesModule;
 
 impl VolumeJobs for VolumesModule {
     fn start_move(&self, cx: &Context, tx: &mut Tx, volume: &VolumeRow, to: &NodeId) -> Result<()> {
-        let request = failover::planned::switch_or_copy(cx, tx, volume, Some(to.as_str()))?;
+        let request = match adopt::prepare(cx, tx, volume)? {
+            Some(adoption) => adoption,
+            None => failover::planned::switch_or_copy(cx, tx, volume, Some(to.as_str()))?,
+        };
         request.submit(cx, tx, "").map(drop)
     }
 

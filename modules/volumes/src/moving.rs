@@ -13,6 +13,7 @@ use palisade_workloads::volume_users::{self, Group};
 use serde::{Deserialize, Serialize};
 
 use crate::{
+    adopt,
     claims::{self, Prepared, ids},
     copies::{self, Exchange},
     errand::Errand,
@@ -42,6 +43,9 @@ struct Data {
     copies: Vec<String>,
     to: NodeId,
     is_trusted: bool,
+    /// The copies get other names than their sources. See [`crate::adopt`].
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    adopts: bool,
 }
 
 #[derive(Default, Serialize, Deserialize)]
@@ -146,8 +150,13 @@ pub(crate) fn prepare(
         copy
     };
     let copies: Vec<VolumeRow> = sources.iter().map(copy).collect();
-    let data =
-        Data { sources: ids(&sources), copies: ids(&copies), to: node.id.clone(), is_trusted };
+    let data = Data {
+        sources: ids(&sources),
+        copies: ids(&copies),
+        to: node.id.clone(),
+        is_trusted,
+        adopts: false,
+    };
 
     let pull = |(at, id): (usize, &String)| {
         StepSpec::new(format!("pull-{}", at + 1), PULL)
@@ -162,6 +171,20 @@ pub(crate) fn prepare(
     steps.push(switch::await_start(&data.copies, &data.sources, Some(keep_ms))?);
     let subject = format!("{} to {}", claims::names(&sources), node.name);
     Prepared::new(("move", &subject), steps, &data, [sources, copies].concat())
+}
+
+/// The job that moves volumes into copies of other names on their own node.
+pub(crate) fn prepare_adoption(exchange: Exchange, to: NodeId, keep_ms: u64) -> Result<Prepared> {
+    let Exchange { old, new } = exchange;
+    let data = Data { sources: ids(&old), copies: ids(&new), to, is_trusted: true, adopts: true };
+    let steps = vec![
+        StepSpec::new("copy", COPY),
+        switch::await_start(&data.copies, &data.sources, Some(keep_ms))?,
+    ];
+
+    let names = Vec::from_iter(new.iter().map(VolumeRow::plain_name)).join(" ");
+    let subject = format!("{} to {names}", claims::names(&old));
+    Prepared::new(("move", &subject), steps, &data, [old, new].concat())
 }
 
 impl Memo {
@@ -251,7 +274,9 @@ impl Memo {
                 self.began_ms = None;
             }
 
-            if !self.stop.has_begun() {
+            if !self.stop.has_begun() && data.adopts {
+                adopt::require_wanted(tx, exchange)?;
+            } else if !self.stop.has_begun() {
                 let node = claims::node(step.cx, tx.view(), step.tenant, data.to.as_str())?;
                 let mut group = Group::of(
                     tx.view(),
@@ -313,9 +338,13 @@ fn last_pass(step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
     step.remember(&memo)?;
 
     if outcome == Outcome::Done {
+        if data.adopts {
+            adopt::require_wanted(tx, &exchange)?;
+            adopt::retire_sources(step.cx, tx, &mut exchange)?;
+        }
         match (&mut *exchange.old, &mut *exchange.new) {
             // A copy that moves stays a copy, and nothing mounts it.
-            ([source], [copy]) if source.is_aside() => {
+            ([source], [copy]) if source.is_aside() && !data.adopts => {
                 copies::keep(tx, copy, None)?;
                 copy.upkeep.expires_ms = source.upkeep.expires_ms;
                 std::mem::swap(&mut source.name, &mut copy.name);

@@ -17,6 +17,7 @@
 //! Start reading at `converge` in `reconcile`, then `decide` in `plan`. Each module imports only those that come before
 //! it in `src/tests/layers.rs`.
 
+mod adoption;
 pub mod apps;
 pub mod autoscale;
 mod cache;

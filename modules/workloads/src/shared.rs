@@ -15,6 +15,7 @@ use palisade_state::{Tx, View};
 use serde_json::json;
 
 use crate::{
+    adoption::Adoption,
     lookup::instances_of,
     plan::adopt::allows,
     records::{BY_NAME, WORKLOADS},
@@ -163,7 +164,14 @@ impl Group<'_> {
             return Err(self.refusal(&why));
         }
 
+        // A volume that adopts the data of a `VOLUME` is filled where that data is.
+        let mut adopted = Vec::new();
+        for spec in &self.specs {
+            adopted.extend(Adoption::of_spec(&view, spec)?);
+        }
+
         let node = match home {
+            None if !adopted.is_empty() => adopted.swap_remove(0).source.node_name,
             // The rollout moves the volumes, and its plan says so.
             Some(home) if self.can_leave(cx, &view, home)? => return Ok(None),
             Some(home) => self.keep(cx, &view, home)?,

@@ -27,6 +27,7 @@ use palisade_jobs::Jobs;
 use palisade_state::{Tx, View};
 
 use crate::{
+    adoption::Adoption,
     cache::Cache,
     outage,
     plan::{Cluster, JobEnd, realloc::Reallocations, slots::Slots},
@@ -296,6 +297,10 @@ impl Cluster for Snapshot<'_> {
 
     fn image_volumes(&self, tenant: &str, workload: &str) -> Result<Vec<VolumeRow>> {
         crate::image_volumes::of_workload(&self.view, tenant, workload)
+    }
+
+    fn awaits_adoption(&self, spec: &WorkloadSpec, row: &InstanceRow) -> Result<Option<VolumeRow>> {
+        Ok(Adoption::of_instance(&self.view, spec, row)?.pop().map(|adoption| adoption.source))
     }
 
     fn is_losing_volume(&self, row: &InstanceRow) -> Result<bool> {

@@ -179,6 +179,16 @@ pub fn save_rollout(
     Ok(())
 }
 
+/// Keeps the update of a workload from going back to an earlier spec, which belongs to other data.
+pub(crate) fn forget_fallback(tx: &mut Tx, workload: &WorkloadRow) -> Result<()> {
+    let Some(rollout) = rollout_in(tx, workload)?.filter(|rollout| !rollout.complete) else {
+        return Ok(());
+    };
+    let rollout =
+        RolloutRow { fallback: None, goes_back: false, paused: false, promoted: true, ..rollout };
+    save_rollout(tx, workload, &rollout, None)
+}
+
 /// Writes a workload and wakes its reconciler.
 pub(crate) fn store(
     tx: &mut Tx,

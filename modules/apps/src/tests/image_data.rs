@@ -99,3 +99,79 @@ fn it_returns_with_a_service_that_a_restore_has_removed() {
 
     assert_eq!(world.call("volumes.get", json!({"volume": OF_IMAGE}))["state"], "attached");
 }
+
+/// `queue` mounts the shared volume `shop_rows` at the path of its `VOLUME`, and runs this program.
+fn adopting(program: &str) -> Value {
+    let mut document = shop(true);
+    let mount = json!({"volume": "rows", "shared": true, "path": "/data"});
+    let task = &mut document["workloads"][1]["task"];
+    task["mounts"].as_array_mut().unwrap().push(mount);
+    task["command"] = json!([program]);
+    document
+}
+
+#[test]
+fn a_named_mount_at_its_path_adopts_its_data_before_the_new_version_starts() {
+    let world = world();
+    world.add_queue();
+    world.bench.nodes.change("b", |node| node.schedulable = true);
+    let source = world.row_of(OF_IMAGE).unwrap();
+    world.effects();
+
+    world.up(adopting("new"));
+    world.pass(10);
+
+    assert_eq!(world.state(), "running");
+    assert_eq!(world.row_of("shop_rows").unwrap().lineage(), source.lineage());
+    assert_eq!(world.row_of(OF_IMAGE), None);
+    let effects = world.effects();
+    let last = ["copy on a", "stop shop-queue-1", "copy on a", "start shop-queue-1 new@1"];
+    assert!(effects.ends_with(&last.map(str::to_owned)), "{effects:?}");
+
+    let refusal = world.refusal("apps.rollback", json!({"app": "shop"}));
+    assert!(refusal.contains("stays in shop_rows"), "{refusal}");
+}
+
+#[test]
+fn a_failed_adoption_leaves_the_service_running_with_its_data() {
+    let world = world();
+    world.add_queue();
+    world.effects();
+
+    world.failing_work.set("copy on a");
+    world.up(adopting("new"));
+    world.pass(10);
+    assert!(world.state().contains("the disk is full"), "{}", world.state());
+    assert!(!world.effects().contains(&"stop shop-queue-1".to_owned()));
+    assert_eq!(world.call("volumes.get", json!({"volume": OF_IMAGE}))["state"], "attached");
+
+    world.failing_work.set("");
+    world.up(adopting("new"));
+    world.pass(10);
+    assert_eq!((world.state().as_str(), world.row_of(OF_IMAGE)), ("running", None));
+}
+
+#[test]
+fn a_version_that_cannot_start_after_an_adoption_does_not_return_to_the_older_data() {
+    let world = world();
+    world.add_queue();
+
+    let mut document = adopting("no-program");
+    document["atomic"] = true.into();
+    world.up(document);
+    world.pass(20);
+
+    assert_eq!(world.app()["history"][0]["state"], "failed");
+    assert_eq!(world.call("volumes.get", json!({"volume": "shop_rows"}))["state"], "attached");
+}
+
+#[test]
+fn a_volume_that_another_service_could_use_first_needs_consent() {
+    let world = world();
+    world.add_queue();
+    let mut document = adopting("new");
+    document["workloads"][0]["task"]["mounts"] = document["workloads"][1]["task"]["mounts"].clone();
+
+    let refusal = world.refusal("apps.up", document);
+    assert!(refusal.contains("because shop-db mounts it too"), "{refusal}");
+}

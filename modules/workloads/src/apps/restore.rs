@@ -10,7 +10,7 @@ use palisade_state::{Tx, View};
 use super::Current;
 use crate::{
     lookup::instances_of,
-    records::{RolloutRow, VersionReason},
+    records::VersionReason,
     store::invalidate_all,
     tenancy,
     versions::{self, Cause},
@@ -74,18 +74,6 @@ impl Current {
 
     /// Keeps its update from going back to an earlier spec, which belongs to other data.
     pub fn forget_fallback(&self, tx: &mut Tx) -> Result<()> {
-        let Some(rollout) =
-            versions::rollout_in(tx, &self.row)?.filter(|rollout| !rollout.complete)
-        else {
-            return Ok(());
-        };
-        let rollout = RolloutRow {
-            fallback: None,
-            goes_back: false,
-            paused: false,
-            promoted: true,
-            ..rollout
-        };
-        versions::save_rollout(tx, &self.row, &rollout, None)
+        versions::forget_fallback(tx, &self.row)
     }
 }

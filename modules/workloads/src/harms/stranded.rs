@@ -12,6 +12,7 @@ use palisade_state::{Tx, View};
 
 use super::SpecChange;
 use crate::{
+    adoption::{self, Adoption},
     lookup::instances_of,
     plan::image_data,
     records::{InstanceRow, WORKLOADS},
@@ -48,7 +49,14 @@ pub(super) fn data(tx: &mut Tx, change: &SpecChange) -> Result<Vec<Harm>> {
             None => format!("{workload} no longer gets its data at {path}, which stays in {name}"),
         };
         let harm = Harm::new(HarmKind::StrandData, format!("volume/{name}"), message);
-        harms.push(harm.hint("to use that data, mount its volume again").possibly_temporary());
+        let harm = harm.hint("to use that data, mount its volume again");
+        // The service would not be without data, but would silently get what its `VOLUME` had before the adoption.
+        let is_adopted = adoption::has_adopted(tx.view(), &volume)?;
+        harms.push(if is_adopted {
+            harm.needing_explicit_consent()
+        } else {
+            harm.possibly_temporary()
+        });
     }
 
     if after.task.container.keep_image_volumes {
@@ -110,21 +118,21 @@ fn image_data_of_removed(
     Ok(vec![Harm::new(HarmKind::StrandData, format!("workload/{name}"), message)])
 }
 
-/// A volume that exists, a seed or a host path may have a copy of the data, so only a new volume counts.
+/// A volume with data, a seed or a host path may have a copy of the data, so only a new volume counts.
 fn hidden_image_data(
     view: &View,
     instance: &InstanceRow,
     spec: &WorkloadSpec,
 ) -> Result<Vec<Harm>> {
-    let Some(node) = instance.place.as_ref().map(|place| &place.node_name) else {
-        return Ok(Vec::new());
-    };
+    let adoptions = Adoption::of_instance(view, spec, instance)?;
     let mut harms = Vec::new();
     for mount in image_data::covering(instance, spec) {
         let Some(volume) = spec.volume_of(mount).filter(|_| mount.seed.is_none()) else { continue };
         let (name, path) = (&instance.name, &mount.path);
         let volume = volumes::name(name, &volume);
-        if volumes::find(view, &spec.tenant, &volume)?.is_some() {
+        if !adoption::is_new(view, &spec.tenant, &volume)?
+            || adoptions.iter().any(|adoption| adoption.name == volume)
+        {
             continue;
         }
 
@@ -132,10 +140,14 @@ fn hidden_image_data(
             "the new volume {volume} would hide the data that {name} has at {path}, in {}",
             image_data::PLACE
         );
-        let hint = format!(
-            "while nothing writes there, run `palisade cp {name}:{path} ./saved` and \
-             `palisade volume cp ./saved {volume}: --node {node}`"
-        );
+        let hint = match &instance.place {
+            Some(place) => format!(
+                "while nothing writes there, run `palisade cp {name}:{path} ./saved` and \
+                 `palisade volume cp ./saved {volume}: --node {}`",
+                place.node_name
+            ),
+            None => format!("add the mount once {name} runs with that data again"),
+        };
         let harm = Harm::new(HarmKind::StrandData, format!("instance/{name}"), message);
         harms.push(harm.hint(hint).needing_explicit_consent());
     }

@@ -17,6 +17,7 @@ use serde::Serialize;
 
 use super::warnings::{WarningCode, Warnings};
 use crate::{
+    adoption::Adoption,
     plan::{
         Cluster,
         adopt::{adoptable, allows},
@@ -344,7 +345,19 @@ fn homes(
         warnings.add(WarningCode::Other, format!("update.canary has no effect, because {why}"));
     }
 
-    warnings.add_others(replaced.iter().filter_map(|row| image_data::warning(row, spec)));
+    for row in replaced {
+        let adoptions = Adoption::of_instance(&cluster.view, spec, row)?;
+        if adoptions.is_empty() {
+            warnings.add_others(image_data::warning(row, spec));
+        }
+        warnings.add_others(adoptions.iter().map(|Adoption { source, name }| {
+            format!(
+                "the new volume {name} gets the data of {}; it is copied while {} serves, which then stops for the \
+                 last pass",
+                source.name, row.name
+            )
+        }));
+    }
     for row in replaced.iter().filter(|row| spec.keeps_node() || row.keeps_image_data(spec)) {
         match (cluster.node_of(row)?, spec.task.written_host_path()) {
             (Some(node), _) if allows(spec, &node) => {

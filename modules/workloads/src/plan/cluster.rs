@@ -125,6 +125,15 @@ pub(crate) trait Cluster {
         Ok(Vec::new())
     }
 
+    /// A volume for a `VOLUME` of an instance, if its data must go into a named volume of the spec first.
+    fn awaits_adoption(
+        &self,
+        _spec: &WorkloadSpec,
+        _row: &InstanceRow,
+    ) -> Result<Option<VolumeRow>> {
+        Ok(None)
+    }
+
     /// Whether a volume that an instance holds is being deleted, or has been replaced by a copy.
     fn is_losing_volume(&self, row: &InstanceRow) -> Result<bool>;
 

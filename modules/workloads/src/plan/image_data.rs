@@ -10,7 +10,7 @@ use palisade_contract::{
 };
 use palisade_instances::volumes::{self, pin_to};
 use palisade_inventory::NodeQuestions;
-use palisade_plan::{Capability, instance::IMAGE_VOLUME_TEXT};
+use palisade_plan::{Capability, instance::IMAGE_VOLUME_TEXT, volume_names::image_path};
 
 use super::{
     Cluster, ReconcilePlan,
@@ -181,7 +181,9 @@ pub(crate) fn admit<'a>(
 
 /// The mounts of a spec at whose paths the main task of an instance has data.
 pub(crate) fn covering<'a>(row: &InstanceRow, spec: &'a WorkloadSpec) -> Vec<&'a MountEntry> {
-    let paths = row.seen.remarks().image_paths;
+    // An instance that waits for a node reports no paths, but the names of its volumes spell them.
+    let mut paths = Vec::from_iter(row.volumes.keys().filter_map(|name| image_path(name)));
+    paths.extend(row.seen.remarks().image_paths.into_iter().map(str::to_owned));
     let covers =
         |mount: &&MountEntry| paths.iter().any(|path| Path::new(path) == Path::new(&mount.path));
     spec.task.mounts.iter().filter(covers).collect()

@@ -1,4 +1,4 @@
-//! Moves the volumes that are on a node which a rollout's placement rules out.
+//! Moves the volumes that are on a node which a rollout's placement rules out, or whose data a new named volume adopts.
 
 use palisade_contract::{InstanceId, Result};
 use palisade_instances::volumes::{self, VolumeRow};
@@ -47,7 +47,8 @@ impl ReconcilePlan<'_> {
 
         let mut waiting: Vec<(InstanceRow, VolumeRow)> = Vec::new();
         for row in self.select(|row| row.is_counted() && !row.has_finished()) {
-            if let Some(volume) = misplaced(self.cluster, &self.workload, &row)? {
+            let adopted = self.cluster.awaits_adoption(&self.workload.spec, &row)?;
+            if let Some(volume) = adopted.or(misplaced(self.cluster, &self.workload, &row)?) {
                 waiting.push((row, volume));
             }
         }
@@ -75,6 +76,9 @@ impl ReconcilePlan<'_> {
         let why = if volume.upkeep.moved_for == Some(version) {
             self.actions.push(Action::MoveVolume(volume.id.clone(), None));
             format!("the move of volume {name} failed: {}", volume.upkeep.failure)
+        } else if self.cluster.awaits_adoption(&self.workload.spec, row)?.is_some() {
+            self.actions.push(Action::MoveVolume(volume.id.clone(), volume.node.clone()));
+            return Ok(None);
         } else {
             match self.cluster.destination(&self.workload, volume)? {
                 Ok(node) => {

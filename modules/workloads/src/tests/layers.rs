@@ -11,6 +11,7 @@ const LAYERS: &[&str] = &[
     "cache",
     "lookup",
     "image_volumes",
+    "adoption",
     "versions",
     "network",
     "known",

@@ -8,12 +8,13 @@ use palisade_state::{Tx, View};
 
 use super::{delete::holders, users::Users};
 use crate::{
+    adoption::Adoption,
     lookup::instances_of,
     plan::image_volumes::lacks_volume,
-    records::{INSTANCES, InstanceRow, RECONCILE_KIND},
-    relocation::{Group, candidates},
+    records::{INSTANCES, InstanceRow, RECONCILE_KIND, WORKLOADS},
+    relocation::{Group, candidates, next_version},
     snapshot::Snapshot,
-    store,
+    store, versions,
 };
 
 /// Lets any instance of its name have a copy that is about to get that name. The caller saves it.
@@ -55,6 +56,27 @@ pub fn moves_in_drain(view: &View, volume: &VolumeRow) -> Result<bool> {
         None => volume.upkeep.first_holder.is_none(),
     };
     Ok(is_awaited && Group::of(view, &volume.tenant, [volume.name.clone()])?.anchor().is_none())
+}
+
+impl Adoption {
+    /// Those that the instance which holds a volume needs for the spec that its successor will get.
+    pub fn of_holder(tx: &mut Tx, volume: &VolumeRow) -> Result<Vec<Self>> {
+        let mut all = Vec::new();
+        for row in holders(tx, volume)?.iter().filter(|_| volume.is_of_image()) {
+            let Some(workload) = tx.get(&WORKLOADS, &row.workload.key())? else { continue };
+            let spec = next_version(tx.view(), workload)?.spec;
+            all.extend(Self::of_instance(tx.view(), &spec, row)?);
+        }
+        Ok(all)
+    }
+
+    /// Keeps a failed rollout from returning to the spec without the named volume, which would get older data.
+    pub fn forget_fallback(tx: &mut Tx, source: &VolumeRow) -> Result<()> {
+        for workload in candidates(tx.view(), &source.tenant, &source.name)? {
+            versions::forget_fallback(tx, &workload)?;
+        }
+        Ok(())
+    }
 }
 
 /// What becomes of a volume that an agent has offered.

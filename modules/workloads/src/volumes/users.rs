@@ -29,6 +29,11 @@ pub use super::{
     policy::{Policy, is_opted_out, new_volume_warning, policy},
     trash::find_deleted,
 };
+pub use crate::{
+    adoption::Adoption,
+    relocation::{Destination, Group},
+    tenant_limits::require_volume_quota,
+};
 use crate::{
     failover::images::Image,
     lookup::instances_of,
@@ -40,10 +45,6 @@ use crate::{
     store,
     task::OneOff,
     versions,
-};
-pub use crate::{
-    relocation::{Destination, Group},
-    tenant_limits::require_volume_quota,
 };
 
 /// The instances of workloads that hold some volumes.
