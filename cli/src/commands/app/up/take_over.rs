@@ -190,8 +190,10 @@ impl Request {
         project: &Project,
         chosen: &BTreeSet<String>,
     ) -> Outcome<Found> {
+        // For spec files, the cluster looks by itself, and then names --take-over.
+        let is_relevant = project.compose.is_some() || self.up.take_over.is_some();
         let has_nothing_to_ask = self.up.use_data.is_none() && is_routine(project);
-        if project.compose.is_none() || self.project.is_preview || has_nothing_to_ask {
+        if !is_relevant || self.project.is_preview || has_nothing_to_ask {
             return Ok(Found::default());
         }
         let services = Vec::from_iter(chosen.iter().chain(&self.project.services));
