@@ -50,7 +50,7 @@ pub(super) fn data(tx: &mut Tx, change: &SpecChange) -> Result<Vec<Harm>> {
         };
         let harm = Harm::new(HarmKind::StrandData, format!("volume/{name}"), message);
         let harm = harm.hint("to use that data, mount its volume again");
-        // The service would not be without data, but would silently get what its `VOLUME` had before the adoption.
+        // A rollback across an adoption looks harmless, but its service would start with an empty `VOLUME`.
         let is_adopted = adoption::has_adopted(tx.view(), &volume)?;
         harms.push(if is_adopted {
             harm.needing_explicit_consent()

@@ -236,6 +236,19 @@ impl ReconcilePlan<'_> {
         }
     }
 
+    /// Whether named volumes have adopted all the data of an instance, so that it leaves none for its successor.
+    fn is_all_adopted(&self, row: &InstanceRow) -> Result<bool> {
+        let spec = &self.workload.spec;
+        for own in row.volumes.keys().filter(|own| image_path(own).is_some()) {
+            if spec.image_mount_path(own).is_some()
+                || self.cluster.volume(&row.tenant, &volumes::name(&row.name, own))?.is_some()
+            {
+                return Ok(false);
+            }
+        }
+        Ok(row.holds_image_volume() && !row.has_loose_image_data())
+    }
+
     /// Adds the data of an instance that is taken out to what it leaves.
     pub(super) fn leave_image_data(
         &self,
@@ -244,7 +257,7 @@ impl ReconcilePlan<'_> {
         vacancy: &mut Vacancy,
     ) -> Result<()> {
         let spec = &self.workload.spec;
-        if !spec.task.container.keep_image_volumes {
+        if !spec.task.container.keep_image_volumes || self.is_all_adopted(old)? {
             return Ok(());
         }
         let Some(data) = old.image_data() else { return Ok(()) };

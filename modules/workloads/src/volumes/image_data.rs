@@ -70,7 +70,7 @@ impl Adoption {
         Ok(all)
     }
 
-    /// Keeps a failed rollout from returning to the spec without the named volume, which would get older data.
+    /// Keeps a failed rollout from returning to the spec without the named volume, which would start without the data.
     pub fn forget_fallback(tx: &mut Tx, source: &VolumeRow) -> Result<()> {
         for workload in candidates(tx.view(), &source.tenant, &source.name)? {
             versions::forget_fallback(tx, &workload)?;
