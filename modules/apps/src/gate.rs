@@ -7,9 +7,10 @@ use palisade_instances::volumes;
 use palisade_state::View;
 
 use crate::{
+    clones::refresh,
     data,
     methods::Request,
-    records::{AppRow, Cause},
+    records::{AppRow, Cause, DeployRow},
     take_over::{Choice, Stage},
 };
 
@@ -19,7 +20,7 @@ enum Reason {
     NotTakenOver(String),
     /// Its last deploy has found data for a new volume in this Compose project.
     WithCompose { project: String, node: String },
-    /// It is a clone whose first deploy has not filled its volumes.
+    /// It is a clone whose deploys have not filled its volumes.
     NotCloned,
 }
 
@@ -28,10 +29,13 @@ fn check(cx: &Context, view: &View, app: &AppRow) -> Result<Option<Reason>> {
         return Ok(None);
     }
 
-    let latest = app.latest(view)?;
-    if app.cloned.is_some() && app.version == 1 && !latest.has_restored() {
+    let has_failed_to_fill =
+        |deploy: &DeployRow| deploy.restore.is_some() && !deploy.has_restored();
+    if app.cloned.is_some() && app.deploys(view)?.iter().all(has_failed_to_fill) {
         return Ok(Some(Reason::NotCloned));
     }
+
+    let latest = app.latest(view)?;
     // An app that has run keeps its earlier deploy, which does not have the new volume.
     if let Some((project, node)) = latest.lookout.and_then(|lookout| lookout.found)
         && app.last_good(cx, view)?.is_none()
@@ -60,10 +64,7 @@ impl Reason {
             }
             Self::NotCloned => (
                 format!("clone {name} has not got its data"),
-                format!(
-                    "if its job has ended, run `palisade down --volumes --app {}`, and clone again",
-                    app.argument()
-                ),
+                format!("if its job has ended, run `{}`", refresh::command(app)),
             ),
         };
         Error::new(Code::InvalidState, detail).hint(hint)
@@ -100,6 +101,7 @@ pub fn admit_deploy(
     let has_chosen = chooses_data(request) || cx.dry_run;
     match check(&cx.context, view, app)? {
         Some(Reason::NotTakenOver(_)) if has_chosen => Ok(()),
+        Some(Reason::NotCloned) if refresh::is_refresh(app, app.version + 1) => Ok(()),
         // Its job looks again, because the user may have removed the project since.
         Some(Reason::WithCompose { .. }) if has_chosen || request.cause == Cause::Up => Ok(()),
         Some(reason) => Err(reason.refusal(app)),

@@ -4,12 +4,12 @@ use palisade_contract::{Code, Context, Error, Result};
 use palisade_state::View;
 use serde_json::Value;
 
-use super::{Cloned, OnlyIn, refresh};
+use super::{Cloned, OnlyIn};
 use crate::{
     copies::{self, Case},
     document::Document,
     methods::Request,
-    records::{AppRow, DeployRow},
+    records::AppRow,
     resolve::Resolved,
 };
 

@@ -21,8 +21,9 @@ pub mod take;
 use std::collections::{BTreeMap, BTreeSet};
 
 use palisade_contract::{Context, Result, time::rfc3339};
+use palisade_jobs::Step;
 use palisade_state::{Table, Tx, View};
-use palisade_volumes::snapshots::Part;
+use palisade_volumes::snapshots::{Part, new_id};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -176,6 +177,36 @@ impl Snapshot {
 
     pub fn save(&self, tx: &mut Tx, app: &AppRow) -> Result<()> {
         Ok(tx.put(&SNAPSHOTS, &key(app, &self.id), self)?)
+    }
+
+    /// Stores it as what a job has set aside, unless it has no parts. Returns how the app gets back to it.
+    pub fn keep_as_replaced(
+        self,
+        step: &mut Step<'_>,
+        tx: &mut Tx,
+        app: &AppRow,
+    ) -> Result<Option<String>> {
+        if self.parts.is_empty() {
+            return Ok(None);
+        }
+        let replaced = Self {
+            id: new_id(step.cx),
+            occasion: Occasion::Restore,
+            created_by: step.created_by.to_owned(),
+            job: step.reference.job.clone(),
+            ..self
+        };
+        replaced.save(tx, app)?;
+        step.output("replaced", replaced.id.as_str());
+
+        let mut way_back = format!("`{}` returns to it", replaced.restore_command(app));
+        for part in &replaced.parts {
+            if part.is_on_removed_node(step.cx, tx.view())? {
+                way_back += ", but only if the machine of its removed node joins again";
+                break;
+            }
+        }
+        Ok(Some(way_back))
     }
 
     pub fn delete(&self, tx: &mut Tx, app: &AppRow) -> Result<()> {

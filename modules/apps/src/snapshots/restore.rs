@@ -7,8 +7,7 @@ use palisade_contract::{Code, Error, Result, node::Wanted};
 use palisade_jobs::{Outcome, Step, UnfinishedJob};
 use palisade_state::{Tx, View, planted};
 use palisade_volumes::snapshots::{
-    NewestBackups, Obstacle, Proof, Replacement, Replacing, is_active, new_id,
-    set_aside_image_volumes,
+    NewestBackups, Obstacle, Proof, Replacement, Replacing, is_active, set_aside_image_volumes,
 };
 use palisade_workloads::{
     apps::{self, Current},
@@ -17,7 +16,7 @@ use palisade_workloads::{
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use super::{Occasion, Snapshot};
+use super::Snapshot;
 use crate::{
     admit::{own_workload, removals},
     project::record::{CURRENT, Record},
@@ -268,24 +267,8 @@ fn switch(
         parts.extend(set_aside_image_volumes(step.cx, tx, &app.tenant, &member.name)?);
     }
     let parts = crate::clones::refresh::discard(tx, app, deploy.version, parts)?;
-    if !parts.is_empty() {
-        let replaced = Snapshot {
-            id: new_id(step.cx),
-            occasion: Occasion::Restore,
-            created_by: step.created_by.to_owned(),
-            job: step.reference.job.clone(),
-            parts,
-            ..ran
-        };
-        replaced.save(tx, app)?;
-        step.output("replaced", replaced.id.as_str());
-        step.output(
-            "note",
-            format!(
-                "the data until now is kept; `{}` returns to it",
-                replaced.restore_command(app)
-            ),
-        );
+    if let Some(way_back) = (Snapshot { parts, ..ran }).keep_as_replaced(step, tx, app)? {
+        step.output("note", format!("the data until now is kept; {way_back}"));
     }
 
     if !planted::named("restore-keeps-specs") {

@@ -7,7 +7,7 @@ use palisade_inventory::NodeQuestions;
 use palisade_jobs::{JobState, Jobs, Outcome, Step, StepSpec};
 use palisade_plan::compose::Import;
 use palisade_state::{Tx, planted};
-use palisade_volumes::snapshots::{Importing, Part, new_id};
+use palisade_volumes::snapshots::{Importing, Part};
 use palisade_workloads::{
     apps::{self, Current},
     shared,
@@ -20,7 +20,7 @@ use crate::{
     admit::removals,
     records::Kind,
     resolve::Resolved,
-    snapshots::{Occasion, Snapshot},
+    snapshots::Snapshot,
     steps::{
         Running,
         images::{self, service},
@@ -133,32 +133,15 @@ fn keep_replaced(
     running: &Running,
     parts: Vec<Part>,
 ) -> Result<String> {
-    if parts.is_empty() {
-        return Ok(String::new());
-    }
-
     let Running { app, deploy } = running;
     let mut ran = Snapshot::of_app(step.cx, tx, app, Some(deploy.version))?;
     if ran.document.is_empty() {
         // Its volumes were filled by hand before its first deploy, which is then the only one that can mount them.
         ran = Snapshot::of_app(step.cx, tx, app, None)?;
     }
-    let replaced = Snapshot {
-        id: new_id(step.cx),
-        occasion: Occasion::Restore,
-        message: "what the take-over of a Compose project has replaced".to_owned(),
-        created_by: step.created_by.to_owned(),
-        job: step.reference.job.clone(),
-        parts,
-        ..ran
-    };
-    replaced.save(tx, app)?;
-
-    step.output("replaced", replaced.id.as_str());
-    Ok(format!(
-        ". The app's data until now is kept; `{}` returns to it",
-        replaced.restore_command(app)
-    ))
+    let message = "what the take-over of a Compose project has replaced".to_owned();
+    let way_back = Snapshot { message, parts, ..ran }.keep_as_replaced(step, tx, app)?;
+    Ok(way_back.map(|way| format!(". The app's data until now is kept; {way}")).unwrap_or_default())
 }
 
 fn workloads(tx: &mut Tx, running: &Running) -> Result<Vec<Current>> {

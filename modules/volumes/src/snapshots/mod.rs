@@ -216,6 +216,12 @@ impl Part {
         crate::disks::findings::node_name(cx, view, id.as_str())
     }
 
+    /// Whether the node that has had it was removed.
+    pub fn is_on_removed_node(&self, cx: &Context, view: &View) -> Result<bool> {
+        let Some(id) = &self.node else { return Ok(false) };
+        Ok(crate::disks::findings::node_name(cx, view, id.as_str())?.is_none())
+    }
+
     /// The node that can read it now. The error says why none can.
     pub(crate) fn reader(&self, cx: &Context, view: &View) -> Result<Node> {
         let gone = || {
