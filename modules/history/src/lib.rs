@@ -12,7 +12,7 @@ pub mod usage;
 pub mod nodes {
     //! Asks a node about its history.
 
-    pub use palisade_instances::node_history::{ask, ask_all, is_removed};
+    pub use palisade_instances::node_history::{REMOVED, ask, ask_all, is_removed};
 }
 
 use std::sync::Arc;
