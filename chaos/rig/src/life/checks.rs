@@ -14,9 +14,14 @@ use super::{
 use crate::{ingress::judge::Check, net::Host, rig::spaces};
 
 pub(super) const KEPT: Check = ("kept", "every acknowledged write is in the serving copy");
+pub(super) const NEWEST: Check =
+    ("newest", "a service starts on empty or older data only after a choice");
 pub(super) const TRUE: Check =
     ("true", "after exit code 0 the site has the new version, and after any other the old one");
-pub(super) const APART: Check = ("apart", "one tenant's command changes nothing of the other's");
+pub(super) const APART: Check = (
+    "apart",
+    "one tenant's command changes nothing of the other's, and a copy nothing of its source",
+);
 pub(super) const SERVED: Check = ("served", "no request fails during a change of the site");
 const NAMED: Check = ("named", "doctor names what is wrong, and is silent when nothing is");
 pub(super) const HEALS: Check =

@@ -4,13 +4,16 @@
 //! run after each. The machines and the CLI are in [`world`].
 
 mod checks;
+mod clones;
 mod daily;
 mod hosts;
+mod image_volume;
 mod moving_in;
 mod neighbours;
 mod operations;
 mod previews;
 mod shop;
+mod small_app;
 mod standbys;
 mod traffic;
 mod world;

@@ -7,9 +7,10 @@ use palisade_chaos_common::clock;
 use serde_json::json;
 
 use super::{
-    checks::{HEALS, KEPT, eventually},
-    operations::{Team, text},
+    checks::{HEALS, KEPT},
+    operations::Team,
     previews::BACKUP_MS,
+    small_app::purge_volumes,
     world::disk,
 };
 
@@ -52,7 +53,7 @@ impl Team<'_> {
 
         world.run(&format!("({palisade} down --volumes)")).await?;
         world.run(&format!("{docker} rm {app} && {docker} volume rm {app}_data")).await?;
-        self.empty_trash_of(&app).await
+        purge_volumes(world, &app).await
     }
 
     fn write_project(&self, app: &str) -> Result<()> {
@@ -73,22 +74,5 @@ impl Team<'_> {
         fs::write(dir.join("compose.yaml"), project.to_string())?;
         fs::write(dir.join("failing.yaml"), failing.to_string())?;
         Ok(())
-    }
-
-    /// A restore of an older cluster backup would otherwise find these volumes on the disk.
-    async fn empty_trash_of(&self, app: &str) -> Result<()> {
-        let prefix = format!("{app}_");
-        eventually(async || {
-            let mut volumes = self.world.json("volume ls").await?;
-            volumes.extend(self.world.json("volume ls --deleted").await?);
-            volumes.retain(|volume| text(volume, "name").starts_with(&prefix));
-            for volume in &volumes {
-                let purge = format!("palisade volume rm {} --purge", text(volume, "id"));
-                self.world.attempt(&purge).await?;
-            }
-            ensure!(volumes.is_empty(), "the volumes of {app} remain");
-            Ok(())
-        })
-        .await
     }
 }

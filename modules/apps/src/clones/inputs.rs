@@ -82,6 +82,9 @@ pub(super) fn copy(
 /// Drops from a clone's record the variables that it has copied, and keeps those that were set for it.
 pub fn drop_copied(tx: &mut Tx, clone: &AppRow, record: &mut Record) -> Result<()> {
     record.variables.retain(|_, variable| !variable.is_copied);
+    if palisade_state::planted::named("clone-forgets-own-values") {
+        record.variables.clear();
+    }
 
     // 0.6.0 did not mark its copies, but they have the author and the time of the source's variable.
     let source = AppRow::read_or_new(tx, &clone.tenant, clone.original_name())?;

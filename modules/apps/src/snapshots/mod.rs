@@ -186,7 +186,7 @@ impl Snapshot {
         tx: &mut Tx,
         app: &AppRow,
     ) -> Result<Option<String>> {
-        if self.parts.is_empty() {
+        if self.parts.is_empty() || palisade_state::planted::named("replaced-data-not-listed") {
             return Ok(None);
         }
         let replaced = Self {
