@@ -17,6 +17,7 @@ use crate::{
     copies::{Exchange, take_replaced},
     disks::{conflict, older},
     failover, history, proof,
+    snapshots::aside,
 };
 
 const SWAP: &str = "volume.swap";
@@ -182,6 +183,7 @@ fn swap_step(step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
     let proof = proof::without_stop(step, tx, &exchange.old)?;
     exchange.switch_data(step, tx, proof)?;
     exchange.save(tx)?;
+    aside::keep_replaced(step, tx, &exchange.old)?;
     step.await_commit(tx)
 }
 

@@ -21,6 +21,7 @@ const EFFECT: &str =
 pub(super) fn cause(snapshot: &Value) -> String {
     match snapshot.text("/cause") {
         "deploy" => format!("before deploy {}", snapshot.number("/beforeDeploy")),
+        "restore" if snapshot["partial"] == true => "set aside".to_owned(),
         "restore" => "before a restore".to_owned(),
         other => other.to_owned(),
     }

@@ -70,6 +70,10 @@ pub struct AppSnapshot {
     left_out: BTreeSet<String>,
     /// The last test of its backup.
     test: Option<crate::verify::Test>,
+    /// It is no moment of the whole app: it has the volumes that a switch has replaced, or the writes that a fail-over has
+    /// left behind. Choose it by its id, never by its time.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    partial: bool,
 }
 
 /// One volume in a snapshot.
@@ -120,6 +124,7 @@ impl AppSnapshot {
             volumes,
             left_out: snapshot.left_out.clone(),
             test: snapshot.test.clone(),
+            partial: snapshot.is_partial,
         })
     }
 }

@@ -71,12 +71,14 @@ pub fn taken_on_leaving(
     Ok(None)
 }
 
-/// The newest snapshot.
+/// The newest snapshot of the whole app.
 pub fn newest(view: &View, app: &AppRow) -> Result<Snapshot> {
-    Snapshot::usable(view, app)?.into_iter().next().ok_or_else(|| {
-        Error::new(Code::NotFound, format!("app {} has no snapshot", app.name))
-            .hint(format!("`palisade app snapshot {}` takes one", app.argument()))
-    })
+    Snapshot::usable(view, app)?.into_iter().find(|snapshot| !snapshot.is_partial).ok_or_else(
+        || {
+            Error::new(Code::NotFound, format!("app {} has no snapshot", app.name))
+                .hint(format!("`palisade app snapshot {}` takes one", app.argument()))
+        },
+    )
 }
 
 /// The newest deploy that was more than a restore of backups. It is the one that a rollback leaves.

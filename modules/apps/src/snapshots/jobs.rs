@@ -3,7 +3,9 @@
 use palisade_contract::{Code, Context, Error, Result, SecretBytes, harms::Harm};
 use palisade_jobs::{Edge, JobRecord, JobRequest, Jobs, StepSpec, UnfinishedJob};
 use palisade_state::{Tx, View};
-use palisade_volumes::snapshots::{AppSnapshots, Part, await_state, plan_backup, save_uploads};
+use palisade_volumes::snapshots::{
+    AppSnapshots, Aside, Part, await_state, plan_backup, save_uploads,
+};
 use serde_json::json;
 
 use super::{
@@ -190,6 +192,10 @@ impl AppSnapshots for ForVolumes {
         let Snapshot { mut parts, at_ms, .. } = Manifest::decode(manifest)?.snapshot;
         parts.retain(|part| part.at_ms == at_ms);
         Ok(parts)
+    }
+
+    fn keep_aside(&self, cx: &Context, tx: &mut Tx, aside: &Aside<'_>) -> Result<Vec<String>> {
+        super::aside::keep(cx, tx, aside)
     }
 
     fn losses(

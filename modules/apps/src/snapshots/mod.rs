@@ -8,6 +8,7 @@
 //! - `UNDO-2` A restore changes an app's specs and all its volumes in one transaction, or none of them.
 //! - `UNDO-3` However a restore ends, the workloads that it has stopped are started again.
 
+mod aside;
 pub mod chooser;
 pub mod harms;
 pub mod jobs;
@@ -116,6 +117,9 @@ pub struct Snapshot {
     pub left_out: BTreeSet<String>,
     /// The last test of its backup.
     pub test: Option<crate::verify::Test>,
+    /// It is no moment of the whole app, so only its id selects it.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_partial: bool,
 }
 
 impl Snapshot {

@@ -1,20 +1,26 @@
 //! Says what a return to a snapshot or to backups changes, and refuses what its job would refuse.
 
-use palisade_contract::{Code, Context, Error, MethodContext, Resource, Result};
+use palisade_contract::{Code, Context, Error, MethodContext, Resource, Result, node::Wanted};
 use palisade_state::{Tx, View};
 use palisade_volumes::snapshots::{BackupChoice, REPLACE, Replacement, Replacing};
-use palisade_workloads::shared;
+use palisade_workloads::{
+    apps::{Growth, take_over::gets_volume},
+    shared,
+    spec::WorkloadSpec,
+};
 use serde_json::json;
 
 use super::{
     Snapshot,
     chooser::{self, taken_on_leaving},
-    restore::Restore,
+    restore::{Restore, workloads},
 };
 use crate::{
     contents::{self, AppPart, VolumeKind},
     project::{secrets_in, vault},
     records::AppRow,
+    resolve::Resolved,
+    steps::images::{service, serving_node},
 };
 
 /// The warning of a rollback without data, if later deploys may have changed that.
@@ -168,4 +174,39 @@ pub fn rehearse(cx: &Context, view: &View, tenant: &str, volumes: &[Replacement]
         Err(error) if error.code == Code::Conflict => Ok(()),
         other => other.map(drop),
     }
+}
+
+/// Refuses a return to specs that would find their ports or their capacity taken once the app has stopped. As with images,
+/// it does so only while the app serves, because data must be recoverable without them.
+pub fn require_room(
+    cx: &Context,
+    view: &View,
+    app: &AppRow,
+    restore: &Restore,
+    resolved: &Resolved,
+) -> Result<()> {
+    if restore.backups.is_some() || serving_node(cx, view, app, "")?.is_none() {
+        return Ok(());
+    }
+    let present = workloads(&mut Tx::new(view.clone()), app)?;
+    let present = Vec::from_iter(present.iter().map(|workload| workload.spec.clone()));
+    let wanted = Vec::from_iter(resolved.workloads.iter().map(|item| item.spec.spec.clone()));
+    let growth = Growth::new(&present, &wanted);
+
+    let runs = |spec: &&WorkloadSpec| spec.wanted == Wanted::Up && spec.count > 0;
+    for spec in wanted.iter().filter(runs) {
+        let node = match restore.volumes.iter().find(|volume| gets_volume(spec, &volume.name)) {
+            Some(volume) => volume.part.member_name(cx, view)?,
+            None => None,
+        };
+        if let Some(why) = growth.misfit(cx, view, spec, node.as_ref())? {
+            let (service, id) = (service(spec), &restore.snapshot);
+            let detail = format!("service {service} of snapshot {id} would not fit on node {why}");
+            return Err(Error::new(Code::InvalidState, detail).hint(format!(
+                "free what it needs, or run `palisade stop --app {}` first to get the data back without it",
+                app.argument()
+            )));
+        }
+    }
+    Ok(())
 }

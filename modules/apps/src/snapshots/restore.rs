@@ -126,7 +126,8 @@ fn fill(step: &mut Step<'_>, tx: &mut Tx, _: &Running, restore: &mut Restore) ->
     }
 }
 
-fn workloads(tx: &mut Tx, app: &AppRow) -> Result<Vec<Current>> {
+/// The workloads that an app has now.
+pub fn workloads(tx: &mut Tx, app: &AppRow) -> Result<Vec<Current>> {
     let mut all = Vec::new();
     for member in app.members.iter().filter(|member| member.kind == Kind::Workload) {
         all.extend(own_workload(tx, &app.tenant, &app.name, &member.name)?);

@@ -1,7 +1,7 @@
 //! Has a node get a deploy's images before anything stops for them, in a take-over and in a restore.
 
 use palisade_contract::{
-    Error, Result,
+    Context, Error, Result,
     node::{InstancePhase, Node},
 };
 use palisade_inventory::NodeQuestions;
@@ -70,7 +70,7 @@ pub fn prove(step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
 
     let node = match step.process(tx)? {
         Some(pull) => step.cx.ports.nodes.get()?.find(tx.view(), &pull.node_name)?,
-        None => serving_node(step, tx.view(), &running.app, &spec.name)?,
+        None => serving_node(step.cx, tx.view(), &running.app, &spec.name)?,
     };
     let Some(node) = node else { return Ok(Outcome::Done) };
     let outcome = get_on(step, tx, &running, &node)?;
@@ -85,8 +85,8 @@ pub fn prove(step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
 }
 
 /// A node with a healthy instance of the app, if possible one of this workload.
-fn serving_node(
-    step: &Step<'_>,
+pub fn serving_node(
+    cx: &Context,
     view: &View,
     app: &AppRow,
     workload: &str,
@@ -95,10 +95,10 @@ fn serving_node(
         Vec::from_iter(app.members.iter().filter(|member| member.kind == Kind::Workload));
     members.sort_by_key(|member| member.name != workload);
 
-    let nodes = step.cx.ports.nodes.get()?;
+    let nodes = cx.ports.nodes.get()?;
     for member in members {
-        let Some(seen) = apps::observe(step.cx, view, &app.tenant, &member.name)? else { continue };
-        for instance in apps::instances(step.cx, view, &seen.id, usize::MAX)? {
+        let Some(seen) = apps::observe(cx, view, &app.tenant, &member.name)? else { continue };
+        for instance in apps::instances(cx, view, &seen.id, usize::MAX)? {
             if instance.status.phase == InstancePhase::Healthy
                 && let Some(id) = &instance.node
                 && let Some(node) = nodes.find(view, id.as_str())?.filter(Node::applies_its_spec)

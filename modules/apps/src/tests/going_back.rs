@@ -21,11 +21,16 @@ fn shop(release: &str) -> Value {
     json!({"app": "shop", "workloads": [web, spec("db", "db", &on("a", "db:1".to_owned()))]})
 }
 
-/// The shop after one whole backup.
-fn world() -> World {
+fn with_store() -> World {
     let world = World::with_volumes();
     let store = json!({"store": "default", "url": "/nowhere", "password": "a-long-password"});
     world.run("volumeStores.set", store);
+    world
+}
+
+/// The shop after one whole backup.
+fn world() -> World {
+    let world = with_store();
     world.up(shop("v1"));
     world.pass(8);
     back_up(&world);
@@ -196,4 +201,59 @@ fn a_stopped_app_gets_its_data_back_without_its_image() {
         world.call("apps.snapshots", json!({"app": "shop"}))["snapshots"][0]["cause"],
         "restore"
     );
+}
+
+#[test]
+fn a_port_or_memory_that_is_taken_refuses_a_restore_only_while_the_app_serves() {
+    let memory = json!({"cpumem": {"memory-request": "3GiB", "memory-limit": "3GiB"}});
+    for (field, need) in [("ports", json!([{"name": "http", "port": 8080}])), ("resources", memory)]
+    {
+        let with_need = |release| {
+            let mut document = shop(release);
+            document["workloads"][0][field] = need.clone();
+            document
+        };
+        let world = with_store();
+        world.up(with_need("v1"));
+        world.pass(8);
+
+        // What the app holds itself is no obstacle.
+        world.up(with_need("v2"));
+        world.pass(8);
+        world.run("apps.rollback", with_data());
+        world.pass(8);
+        assert_eq!(world.state(), "running", "{field}");
+
+        world.up(shop("v3"));
+        world.pass(8);
+        let mut other = spec("other", "other", &json!({"placement": {"includes": ["b"]}}));
+        other[field] = need.clone();
+        world.run("workloads.apply", other);
+        world.pass(8);
+        let refusal = world.refusal("apps.rollback", with_data());
+        assert!(refusal.contains("service web") && refusal.contains("node b"), "{refusal}");
+
+        for workload in ["shop-web", "shop-db"] {
+            world.run("workloads.stop", json!({"workload": workload}));
+        }
+        world.call("apps.rollback", with_data());
+    }
+}
+
+#[test]
+fn what_a_switch_of_volumes_replaces_is_a_snapshot_of_their_app() {
+    let together = json!({"volume": DB, "with": [WEB], "switch": true, "together": true});
+    for (input, is_partial) in [(json!({"volume": DB, "switch": true}), true), (together, false)] {
+        let world = world();
+        world.run("volumes.restore", input);
+        world.pass(8);
+
+        let newest = world.call("apps.snapshots", json!({"app": "shop"}))["snapshots"][0].clone();
+        assert_eq!(newest["cause"], "restore");
+        assert_eq!(newest["partial"] == true, is_partial);
+
+        world.run("apps.rollback", json!({"app": "shop", "snapshot": newest["id"]}));
+        world.pass(8);
+        assert_eq!(world.state(), "running");
+    }
 }

@@ -116,7 +116,7 @@ fn what_a_restore_has_set_aside_stays_until_it_is_deleted_and_takes_nothing_else
     assert_eq!(*held, json!([replaced, earlier]));
     assert!(world.refusal("apps.deleteSnapshot", deletion(&replaced)).contains(&earlier));
 
-    world.bench.advance(30 * 24 * 3_600_000);
+    world.bench.advance(8 * 24 * 3_600_000);
     let newest = take(&world);
     assert_eq!(snapshots(&world, &["/id"]), [newest.clone(), replaced.clone()]);
 

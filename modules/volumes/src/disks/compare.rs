@@ -14,7 +14,7 @@ use palisade_workloads::volume_users::{Users, discard_volume, wake_deletion};
 use serde_json::json;
 
 use super::{conflict, older};
-use crate::claims;
+use crate::{claims, snapshots::aside};
 
 /// Whether a directory says that instances get another copy of its data.
 pub(super) fn has_successor(disk: &Disk) -> bool {
@@ -130,7 +130,7 @@ fn found(cx: &Context, tx: &mut Tx, (node, is_first): (&Node, bool), row: &DiskR
 
     // A former primary without a common round has no generations, but is not empty.
     if volume.is_unsent() || (disk.has_unsent && disk.generations.is_empty()) {
-        return record_unsent(tx, volume);
+        return record_unsent(cx, tx, volume);
     }
     if !row.is_orphan {
         volume.set_role(Role::Found);
@@ -162,9 +162,10 @@ fn found(cx: &Context, tx: &mut Tx, (node, is_first): (&Node, bool), row: &DiskR
 }
 
 /// `PAIR-3`: a directory has the writes that a former primary never sent.
-fn record_unsent(tx: &mut Tx, mut volume: VolumeRow) -> Result<()> {
+fn record_unsent(cx: &Context, tx: &mut Tx, mut volume: VolumeRow) -> Result<()> {
     volume.set_role(Role::Unsent);
     volume.upkeep.is_found = false;
+    aside::keep_unsent(cx, tx, &mut volume)?;
     let data = json!({ "volume": volume.id, "name": volume.name, "node": volume.node });
     tx.publish("volume.unsent", &volume.tenant, format!("volume/{}", volume.id), &data);
     claims::save(tx, &[volume])

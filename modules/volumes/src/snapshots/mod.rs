@@ -2,6 +2,7 @@
 //! volumes from it and switches to them. `docs/internals/snapshots.md` describes the design.
 #![expect(clippy::missing_errors_doc, reason = "each fails if a record cannot be read or written")]
 
+pub(crate) mod aside;
 mod capture;
 pub(crate) mod deletion;
 mod images;
@@ -15,6 +16,7 @@ pub(crate) mod retention;
 pub(crate) mod state;
 mod upload;
 
+pub use aside::Aside;
 pub use capture::{Capturing, Limits, discard, new_id};
 pub use deletion::{DELETION_TEMPLATE, start_deletion};
 pub use images::set_aside_image_volumes;
@@ -82,6 +84,11 @@ pub trait AppSnapshots: Send + Sync {
 
     /// The parts that a manifest has from its snapshot's own moment.
     fn parts_in_manifest(&self, _manifest: &SecretBytes) -> Result<Vec<Part>> {
+        Ok(Vec::new())
+    }
+
+    /// Lists volumes that were set aside without a deploy as snapshots of their apps. Returns the commands that go back.
+    fn keep_aside(&self, _cx: &Context, _tx: &mut Tx, _aside: &Aside<'_>) -> Result<Vec<String>> {
         Ok(Vec::new())
     }
 

@@ -20,7 +20,7 @@ use palisade_workloads::{
 };
 use serde::{Deserialize, Serialize};
 
-use super::{Local, Part};
+use super::Part;
 use crate::{
     claims,
     copies::{self, Exchange},
@@ -125,12 +125,11 @@ impl Importing {
 
     /// The volumes with data that [`Self::fill`] has set aside, as the parts of a snapshot.
     pub fn replaced(&self, tx: &mut Tx) -> Result<Vec<Part>> {
-        let mut parts = Vec::new();
+        let mut replaced = Vec::new();
         for id in &self.old {
-            let found = tx.get(&VOLUMES, id)?.filter(|old| old.used && !old.upkeep.is_missing);
-            parts.extend(found.map(|old| Part::new(&old, Local::Replaced)));
+            replaced.extend(tx.get(&VOLUMES, id)?);
         }
-        Ok(parts)
+        Ok(super::aside::parts(&replaced))
     }
 
     fn release(&self, tx: &mut Tx, job: &str) -> Result<()> {

@@ -16,7 +16,7 @@ use palisade_workloads::{
 };
 use serde::{Deserialize, Serialize};
 
-use super::{Local, NewestBackups, Part};
+use super::{NewestBackups, Part};
 use crate::{
     claims,
     copies::{self, Exchange},
@@ -234,8 +234,7 @@ impl Replacing {
             }
         }
 
-        let kept = exchange.old.iter().filter(|volume| volume.used && !volume.upkeep.is_missing);
-        Ok(kept.map(|volume| Part::new(volume, Local::Replaced)).collect())
+        Ok(super::aside::parts(&exchange.old))
     }
 
     /// Ends the job's claims. Copies that have not been switched to are deleted.

@@ -5,6 +5,7 @@
 pub mod access;
 mod change;
 mod edits;
+mod growth;
 mod hosts;
 mod observe;
 mod pull;
@@ -17,6 +18,7 @@ mod volumes;
 
 pub use change::{Current, Desired, current, forget, release_routes, start_removal};
 pub use edits::undone_edits;
+pub use growth::Growth;
 pub use hosts::hosts_outside;
 pub use observe::{Observed, Trouble, awaits_init_task, instances, observe, with_origins};
 pub use pull::pull;

@@ -58,6 +58,8 @@ pub(in crate::commands::app) struct AppSnapshot {
     pub pause_ms: u64,
     pub test: Option<BackupTest>,
     pub volumes: Vec<SnapshotVolume>,
+    /// It is no moment of the whole app, so no time selects it.
+    pub partial: bool,
 }
 
 #[derive(Default, Deserialize)]
@@ -119,6 +121,7 @@ impl AppSnapshot {
     pub fn occasion(&self) -> String {
         let cause = match (self.cause.as_str(), self.before_deploy) {
             ("deploy", Some(number)) => format!("before deploy {number}"),
+            ("restore", _) if self.partial => "set aside".to_owned(),
             ("restore", _) => "before a restore".to_owned(),
             (cause, _) => cause.to_owned(),
         };

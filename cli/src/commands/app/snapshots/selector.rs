@@ -94,7 +94,7 @@ fn last_time_of_day(text: &str, now: &Zoned) -> Option<Timestamp> {
 
 fn newest_until(all: &[AppSnapshot], time: Timestamp) -> Option<&AppSnapshot> {
     all.iter()
-        .filter(|snapshot| snapshot.created_at <= time)
+        .filter(|snapshot| snapshot.created_at <= time && !snapshot.partial)
         .max_by_key(|snapshot| snapshot.created_at)
 }
 
@@ -139,6 +139,13 @@ mod tests {
         let now = "2027-10-31T13:04:00Z".parse::<Timestamp>().unwrap().to_zoned(berlin());
         newest_until(&snapshots(), parse_time(text, &now).unwrap())
             .map(|snapshot| snapshot.id.clone())
+    }
+
+    #[test]
+    fn no_time_selects_a_partial_snapshot() {
+        let mut all = snapshots();
+        all[0].partial = true;
+        assert_eq!(newest_until(&all, all[0].created_at).unwrap().id, all[1].id);
     }
 
     #[test]

@@ -38,7 +38,7 @@ use crate::{
     records::{AppRow, Cause, DOCUMENTS, DeployRow, Member, numbered, scoped},
     resolve::Resolved,
     responses::{Change, Changed},
-    snapshots::take,
+    snapshots::{plan::require_room, take},
     steps::images,
     summary,
     take_over::{lookout::Lookout, steps::preparations},
@@ -230,6 +230,9 @@ fn submit(cx: &MethodContext, tx: &mut Tx, compared: Compared) -> Result<Changed
         mark_steps(&mut plan, &before.document, &request);
     }
     plan.rehearse(cx, tx, (tenant, &resolved), &request.assumed)?;
+    if let Some(restore) = &request.restore {
+        require_room(&cx.context, tx.view(), &before.row, restore, &resolved)?;
+    }
     summary::add(cx, tx.view(), &mut plan, &resolved)?;
     changed.members = plan.changes().cloned().collect();
     if is_unchanged && plan.steps.iter().any(|step| step.change == Change::Run) {
