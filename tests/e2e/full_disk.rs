@@ -207,11 +207,12 @@ fn after_a_restart_on_full_disks_a_read_names_them_and_local_reads_work() {
     (0..3).for_each(|index| replicas.stop(index));
     let fillers = [0, 1, 2].map(|index| fill(&replicas, index));
     (0..3).for_each(|index| replicas.spawn(index));
-    let refused = until("a read that fails for lack of space", || {
+    // Two replicas can elect a leader, and refuse a read, before the third has started.
+    let refused = until("a read that names all full disks", || {
         let out = replicas.home.palisade(&["--timeout", "10s", "token", "ls"]);
-        out.stderr.contains("full disk").then_some(out)
+        (1..=3).all(|id| out.stderr.contains(&format!("replica {id} has"))).then_some(out)
     });
-    refused.ends(6).says(&["replica 1 has", "replica 2 has", "replica 3 has", "--local"]);
+    refused.ends(6).says(&["full disk", "--local"]);
     replicas.home.palisade(&["node", "ls", "--local"]).ok();
 
     fillers.iter().for_each(|filler| fs::remove_file(filler).unwrap());

@@ -83,6 +83,21 @@ pub trait NodeVolumes: Send + Sync {
     fn unprotected_by(&self, _cx: &Context, _view: &View, _loss: Loss<'_>) -> Result<Vec<Harm>> {
         Ok(Vec::new())
     }
+
+    /// Names in a call's response the snapshots that stay behind, when that call later moves all volumes of a node, or
+    /// only the one with this id.
+    ///
+    /// # Errors
+    /// A record cannot be read.
+    fn announce_moves(
+        &self,
+        _cx: &Context,
+        _view: &View,
+        _node: &NodeId,
+        _only: Option<&str>,
+    ) -> Result<()> {
+        Ok(())
+    }
 }
 
 /// Something that a command takes away, and that a failover may need.

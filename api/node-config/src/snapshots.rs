@@ -37,7 +37,7 @@ pub struct Capture {
     /// The ids of the snapshots that are not deleted to make room for this one.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub spared: Vec<String>,
-    /// A user has asked for it. Such snapshots are the last to go for space, and make no room for automatic ones.
+    /// A user has asked for it. Such snapshots are the last to go for space, and are never deleted for automatic ones.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_manual: bool,
 }

@@ -171,6 +171,9 @@ fn submit(
     // Instances of `mode: perNode` go last, because the others may need them.
     let (mut first, mut steps) = (evict("move", false), Vec::new());
     if options.move_volumes {
+        if let Some(volumes) = cx.optional_service::<dyn NodeVolumes>() {
+            volumes.announce_moves(cx, tx.view(), &node.id, None)?;
+        }
         steps.push(
             StepSpec::new("volumes", EVACUATE)
                 .on(node.id.as_str())

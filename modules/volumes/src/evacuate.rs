@@ -66,6 +66,17 @@ fn poll(step: &mut Step<'_>, tx: &mut Tx, scope: Scope, deadline_ms: u64) -> Res
     Ok(outcome)
 }
 
+/// The volumes that must be copied to leave the node with this id. One with a standby only switches to that.
+pub(crate) fn to_copy(view: &View, node: &str) -> Result<Vec<VolumeRow>> {
+    let mut copied = Vec::new();
+    for volume in remaining(view, node, Scope::All)? {
+        if pairs::of(view, &volume.id)?.is_none_or(|pair| pair.standby.is_none()) {
+            copied.push(volume);
+        }
+    }
+    Ok(copied)
+}
+
 /// The volumes that have yet to leave the node with this id.
 fn remaining(view: &View, node: &str, scope: Scope) -> Result<Vec<VolumeRow>> {
     let is_left = |volume: &VolumeRow| {

@@ -172,6 +172,18 @@ impl NodeVolumes for VolumesModule {
         }
         Ok(harms)
     }
+
+    fn announce_moves(
+        &self,
+        cx: &Context,
+        view: &View,
+        node: &NodeId,
+        only: Option<&str>,
+    ) -> Result<()> {
+        let mut sources = evacuate::to_copy(view, node.as_str())?;
+        sources.retain(|volume| only.is_none_or(|id| volume.id == id));
+        snapshots::losses::announce_move(cx, view, &sources, moving::KEEP_MS)
+    }
 }
 
 impl Module for VolumesModule {

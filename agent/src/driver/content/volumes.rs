@@ -300,6 +300,10 @@ impl Volumes {
 
     /// An instance, if it runs. A driver counts a container as running before the engine has started it, and until the
     /// engine reports its end. Meanwhile it looks like one whose processes are hidden, so this waits to tell them apart.
+    #[expect(
+        clippy::disallowed_methods,
+        reason = "only real drivers use this, and none is simulated"
+    )]
     async fn settled_writer(&self, instance: &str, name: &str) -> Result<Option<Writer>, Problem> {
         let Some(driver) = self.drivers.get(name) else { return Ok(None) };
         let until = Instant::now() + SETTLE_WAIT;

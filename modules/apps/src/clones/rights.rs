@@ -55,7 +55,7 @@ pub fn check_lifting(cx: &MethodContext, view: &View, row: &AppRow, asked: &Clon
 
     let mut sources = cloned.sources.clone();
     if sources.is_empty() {
-        // A clone of 0.6.0 has no such record. Whoever may export its own volumes can read the same data.
+        // A clone of 0.6.0 has no such record. A caller who may export its own volumes can read the same data.
         sources.volumes.extend(row.volumes(&cx.context, view)?.into_iter().map(|own| own.name));
     }
     authorize_app(cx, view, &row.tenant, row.original_name())

@@ -82,7 +82,7 @@ pub struct Rewriter<'a> {
     pub hosts: BTreeSet<String>,
     /// What a staging copy gives up. Any other copy gives up everything.
     pub contested: Option<&'a BTreeSet<Claim>>,
-    /// Whether the user is told about a port that gets another number.
+    /// Whether a port that gets another number is reported.
     pub reports_ports: bool,
     /// The secret with the password hash of a clone's routes.
     pub users_secret: &'a str,

@@ -154,6 +154,19 @@ fn a_move_names_the_snapshots_that_stay_behind() {
 }
 
 #[test]
+fn a_deploy_that_moves_a_volume_names_the_snapshots_that_stay_behind() {
+    let on = |node| {
+        let mut document = super::world::shop("v1", "true");
+        document["workloads"][1]["placement"] = json!({"includes": [node]});
+        document
+    };
+    let world = World::with_volumes();
+    world.up(on("a"));
+    let id = take(&world);
+    assert!(losses(&world.call("apps.up", on("b"))).contains(&id));
+}
+
+#[test]
 fn a_restore_names_the_snapshots_that_go_with_a_former_primary() {
     let (world, [_, earlier, copy]) = rolled_back();
     let id_of = |name: &str| world.call("volumes.get", json!({"volume": name}))["id"].clone();

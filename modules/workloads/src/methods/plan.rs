@@ -8,6 +8,7 @@ use palisade_contract::{
     node::Wanted,
     ports::Misfit,
     released_text::{discards_files, plugin_not_asked, unmounts_volume},
+    volumes::NodeVolumes,
 };
 use palisade_instances::volumes;
 use palisade_scheduler::placement::cpumem;
@@ -305,6 +306,13 @@ fn explain_moves(
         let destination = cluster.destination(after, &volume)?;
         for start in plan.start.iter_mut().filter(|start| start.instance == row.name) {
             start.node = destination.as_ref().ok().map(|node| node.name.clone());
+        }
+
+        if destination.is_ok()
+            && let Some(node) = &volume.node
+            && let Some(volumes) = cluster.cx.optional_service::<dyn NodeVolumes>()
+        {
+            volumes.announce_moves(cluster.cx, &cluster.view, node, Some(&volume.id))?;
         }
 
         let size =
