@@ -228,7 +228,7 @@ impl Stores<'_> {
         match self.client.call(self.whose.say(refresh)).await {
             // The caller may restore, but not read the store. The plan then warns that it is outdated.
             Err(error) if error.is("ACCESS_DENIED") && self.known(volume).await?.is_some() => {}
-            job => _ = follow::wait(self.session, self.client, &job?.body).await?,
+            job => follow::wait(self.session, self.client, &job?.body).await?,
         }
         Ok(self.known(volume).await?.map(|(store, _)| store))
     }
