@@ -7,7 +7,7 @@ use palisade_test_engine::Image;
 use crate::support::{BINARY, Dev};
 
 #[test]
-#[ignore = "it deploys seven times, so it runs nightly"]
+#[ignore = "it deploys a dozen times, so it runs nightly"]
 fn scripts_see_present_files_and_get_what_commands_write() {
     let Some(engine) = palisade_test_engine::docker() else { return };
     engine.import("box:1", &Image::busybox());

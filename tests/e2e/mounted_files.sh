@@ -92,6 +92,27 @@ echo 3 >src/new.py; within web true 2>../said && fail "a locked app took files"
 says sale
 palisade app unlock >/dev/null
 
+echo "a restore is not undone by what was fetched since"
+within db 'echo good >/backup/page; echo good >/backup/photo'
+palisade app snapshot >/dev/null 2>&1
+snapshot=$(palisade app snapshots 2>/dev/null | awk 'NR == 2 { print $1 }')
+for next in "within db true" up; do
+    within db 'echo bad >/backup/page; rm /backup/photo; echo bad >/backup/later'
+    palisade app restore --to "$snapshot" </dev/null 2>../said || fail "restore: $(cat ../said)"
+    $next
+    is "$(deployed db 'cd /backup; cat page photo later 2>/dev/null' | xargs)" "good good" "the node after $next"
+    is "$(cat backup/page backup/photo backup/later | xargs)" "good good bad" "the project after $next"
+    rm backup/later
+done
+
+echo "what a command writes in a clone does not reach its source"
+palisade app clone shop trial --permit network </dev/null 2>../said || fail "clone: $(cat ../said)"
+within db 'echo newer >/backup/photo'
+is "$(dc -p trial exec -T db cat /backup/photo)" good "the clone's moment"
+dc -p trial exec -T db sh -c 'echo scrubbed >/backup/page' 2>../said; says "volume cp trial_dir-backup"
+is "$(within db 'cat /backup/page')" good clone
+palisade down --app trial --volumes </dev/null 2>../said
+
 echo "a rename beside an ignored file"
 dc down 2>../said; git mv src/new.py src/last.py; up
 is "$(deployed web 'cd /code; echo *.py')" last.py rename

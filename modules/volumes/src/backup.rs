@@ -535,12 +535,7 @@ fn verify_each(
         };
 
         history::add(tx, named, &data.store, &made)?;
-        history::change(tx, named, |known| {
-            known.is_suspect = false;
-            if data.capture.is_none() && made.consistency == "pause" {
-                known.separate.insert(made.id.clone());
-            }
-        })?;
+        history::change(tx, named, |known| known.is_suspect = false)?;
         let event = json!({ "volume": volume.id, "name": volume.name, "backup": made.id, "store": data.store });
         tx.publish("volume.backedUp", &volume.tenant, format!("volume/{}", volume.id), &event);
 

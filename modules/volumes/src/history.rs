@@ -45,9 +45,6 @@ pub(crate) struct History {
     /// The ids of the backups that the last prune kept only for other volumes (`UNDO-5`).
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub expired: Vec<String>,
-    /// The ids of the backups with a pause that were made by themselves, and not as a part of an app's snapshot.
-    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
-    pub separate: BTreeSet<String>,
     /// The cluster's epoch when it last listed the store, if it had been restored.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub listed_in_epoch: Option<u64>,
@@ -73,7 +70,6 @@ impl History {
         self.earlier_stores.retain(|earlier| !earlier.is_empty() && earlier != store);
         let is_listed = |id: &String| backups.iter().any(|backup| backup.id == *id);
         self.failed.retain(is_listed);
-        self.separate.retain(is_listed);
         Self { backups, may_be_gone: false, viewed: None, ..self }
     }
 

@@ -101,7 +101,7 @@ impl Origin {
         step.output(&format!("backup of {name}"), describe(&backup));
         if self.backup.is_none() && !others.is_empty() {
             let listed = Vec::from_iter(others.iter().map(describe)).join(", ");
-            step.output(&format!("other backups of {name}, for --backup"), listed);
+            step.output(&format!("other backups of {name}, for `volume restore --backup`"), listed);
         }
 
         let usable = known.usable(store);

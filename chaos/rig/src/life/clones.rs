@@ -24,7 +24,7 @@ impl Team<'_> {
 
         let source =
             SmallApp::create(self.world, format!("pay-{}", self.releases), &project).await?;
-        let staging = source.sibling(format!("staging-{}", self.releases))?;
+        let staging = source.sibling(format!("staging-{}", self.releases));
         let clone = format!("app clone {} {}", source.name, staging.name);
         source.cli("env set PAY_KEY=live").await?;
         source.cli("up").await?;

@@ -14,7 +14,9 @@ use crate::rig::node_name;
 impl Team<'_> {
     pub(super) async fn image_volume(&mut self) -> Result<()> {
         self.releases += 1;
-        let project = json!({"services": {"db": service("/busybox sleep 3600")}});
+        let mut db = service("/busybox sleep 3600");
+        db["x-palisade"]["backup"] = json!({"schedule": "@yearly", "consistency": "pause"});
+        let project = json!({"services": {"db": db}});
         let app =
             SmallApp::create(self.world, format!("queue-{}", self.releases), &project).await?;
         app.cli("up").await?;

@@ -19,6 +19,8 @@ const IMAGE: &str = "small-app:1";
 pub(super) struct SmallApp<'a> {
     world: &'a World,
     pub name: String,
+    /// The directory of its project.
+    project: String,
 }
 
 /// A Compose service that runs a line of shell.
@@ -49,20 +51,17 @@ impl<'a> SmallApp<'a> {
 
         // A later operation may restore the cluster backup that accompanies this one, and does not expect this app.
         clock::sleep_ms(BACKUP_MS).await;
-        Ok(Self { world, name })
+        Ok(Self { world, project: name.clone(), name })
     }
 
     /// The app of this name that has the same files, such as a clone.
-    pub fn sibling(&self, name: String) -> Result<Self> {
-        let (from, to) = (self.world.dir.join(&self.name), self.world.dir.join(&name));
-        fs::create_dir(&to)?;
-        fs::copy(from.join("compose.yaml"), to.join("compose.yaml"))?;
-        Ok(Self { world: self.world, name })
+    pub fn sibling(&self, name: String) -> Self {
+        Self { world: self.world, name, project: self.project.clone() }
     }
 
-    /// The line that runs a command of the CLI in its directory.
+    /// The line that runs a command of the CLI for it.
     pub fn line(&self, args: &str) -> String {
-        format!("(cd {} && palisade {args})", self.name)
+        format!("(cd {} && PALISADE_APP={} palisade {args})", self.project, self.name)
     }
 
     pub async fn cli(&self, args: &str) -> Result<String> {

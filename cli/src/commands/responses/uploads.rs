@@ -71,6 +71,7 @@ pub(in crate::commands) struct BuilderNode {
 #[serde(default)]
 pub(in crate::commands) struct ReceivingApp {
     pub name: String,
+    pub tenant: Option<String>,
     pub source: Option<Source>,
     /// The newest is first.
     pub history: Vec<DeployRecord>,

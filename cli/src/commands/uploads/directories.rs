@@ -282,6 +282,12 @@ impl Directories<'_> {
         is_deployer: bool,
     ) -> Outcome<Option<Archive>> {
         let root = Path::new(directory.path);
+        let remote = Remote::of_app(self.client, &app.name, self.tenant, app.tenant.as_deref())
+            .volume(directory.volume, contents.seed.as_deref());
+        if self.mode == Mode::Send {
+            remote.follow_restore(root, directory.path).await?;
+        }
+
         let listing = match list(root) {
             Ok(listing) if listing.keys().all(|file| PLACEHOLDERS.contains(&file.as_str())) => {
                 return Ok(None);
@@ -292,8 +298,6 @@ impl Directories<'_> {
         };
 
         let DirectoryFlags { keep_written, send_ignored, is_compose } = self.flags;
-        let remote = Remote::of_app(self.client, &app.name, self.tenant)
-            .volume(directory.volume, contents.seed.as_deref());
         let exchange = async || -> Outcome<Option<(Compared<'_>, Prepared)>> {
             if contents.fingerprint() == Some(&fingerprint(&listing))
                 && !remote.is_touched().await?

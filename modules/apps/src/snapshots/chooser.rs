@@ -197,7 +197,7 @@ fn is_there(view: &View, app: &AppRow, restore: &DeployRow, snapshot: &str) -> R
 #[derive(Serialize, JsonSchema)]
 #[schemars(rename = "AppRestorePlan")]
 pub struct RestorePlan {
-    /// The id of the snapshot that the backups are part of. Absent if there is no record of one.
+    /// The id of the snapshot that all the backups are part of. Absent if there is no record of one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub snapshot: Option<String>,
     #[serde(flatten)]
@@ -214,21 +214,20 @@ pub fn backups(
     let (chosen, mut plan) =
         NewestBackups::choose(cx, view, &app.tenant, choice, |name| app.owns(name))?;
 
-    let has_chosen_backup = |snapshot: &Snapshot| {
-        snapshot.parts.iter().any(|part| {
-            let is_part = |one: &PlannedBackup| {
-                one.name == part.name && Some(one.backup.as_str()) == part.backup_id()
-            };
-            plan.volumes.iter().any(is_part)
-        })
+    let has = |snapshot: &Snapshot, one: &PlannedBackup| {
+        let mut parts = snapshot.parts.iter();
+        parts.any(|part| part.name == one.name && part.backup_id() == Some(one.backup.as_str()))
     };
-    let snapshot = Snapshot::usable(view, app)?.into_iter().find(has_chosen_backup);
+    let snapshot = Snapshot::usable(view, app)?
+        .into_iter()
+        .find(|snapshot| plan.volumes.iter().any(|one| has(snapshot, one)));
     if let Some(snapshot) = &snapshot {
         let present = Snapshot::of_app(cx, &mut Tx::new(view.clone()), app, None)?;
         let kept = last_of_code(view, app)?.version.min(present.deploy);
         plan.warnings.extend(misfit(app, snapshot, &present, kept));
     }
-    Ok((chosen, RestorePlan { snapshot: snapshot.map(|snapshot| snapshot.id), backups: plan }))
+    let whole = snapshot.filter(|snapshot| plan.volumes.iter().all(|one| has(snapshot, one)));
+    Ok((chosen, RestorePlan { snapshot: whole.map(|snapshot| snapshot.id), backups: plan }))
 }
 
 /// Warns that a snapshot's data goes to a later deploy. A newer image may expect another schema, and a newer password does

@@ -106,8 +106,10 @@ pub fn backup(tx: &mut Tx, app: &AppRow, schedule: Option<&str>) -> Result<Takin
     let volumes = app.data_volumes(tx.view())?;
     let volumes = plan_backup(tx, volumes, schedule)?;
     if volumes.is_empty() {
-        let detail =
-            format!("no volume of app {} is backed up with `consistency: pause`", app.name);
+        let detail = format!(
+            "backups are off for app {}, or none of its volumes has `consistency: pause`",
+            app.name
+        );
         return Err(Error::new(Code::InvalidState, detail).hint(
             "`palisade cluster backups set URL` turns backups on, and `--consistency pause` changes an earlier setting",
         ));

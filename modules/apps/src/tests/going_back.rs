@@ -96,18 +96,17 @@ fn a_backup_that_was_cut_off_is_not_mixed_with_an_earlier_one() {
 }
 
 #[test]
-fn a_volume_that_a_user_has_backed_up_or_restores_by_itself_gets_its_newest_backup() {
+fn a_later_backup_of_one_volume_comes_back_only_if_that_is_restored_by_itself() {
     let world = world();
+    let whole = [DB, WEB].map(|volume| newest(&world, volume));
     world.run("volumes.backup", json!({"volume": DB}));
     world.pass(8);
-    let by_hand = [DB, WEB].map(|volume| newest(&world, volume));
-    assert!(warnings(&world).contains("different moments"), "{}", warnings(&world));
-    assert_eq!(restored(&world, "apps.rollback", plain_restore()), by_hand);
+    let by_hand = newest(&world, DB);
 
-    world.failing_work.set("snapshot on b");
-    back_up(&world);
-    let half = newest(&world, DB);
-    assert_eq!(restored(&world, "volumes.restore", json!({"volume": DB, "switch": true}))[0], half);
+    assert!(warnings(&world).contains(&format!("--backup {by_hand}")), "{}", warnings(&world));
+    assert_eq!(restored(&world, "apps.rollback", plain_restore()), whole);
+    let alone = json!({"volume": DB, "switch": true});
+    assert_eq!(restored(&world, "volumes.restore", alone)[0], by_hand);
 }
 
 #[test]

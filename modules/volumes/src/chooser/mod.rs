@@ -1,8 +1,8 @@
 //! Chooses the backup that a volume gets when nobody names one. The apps module chooses among snapshots.
 //!
 //! # Invariants
-//! - `UNDO-6` Unless the user names a backup, the part of an app's backup that was cut off half way is not restored
-//!   beside the parts of an earlier one.
+//! - `UNDO-6` Unless the user names a backup, a backup of only some of an app's volumes, such as one that was cut off half
+//!   way, is not restored beside the parts of an earlier whole one.
 //! - `UNDO-7` Unless the user names a backup, a volume that began empty without anyone's choice gets none of its own.
 
 mod whole;
@@ -128,7 +128,7 @@ pub(crate) fn exceptions(chosen: &[Chosen]) -> BTreeMap<String, String> {
 /// Says that a newer backup is not restored, and how to get it.
 pub(crate) fn skip_warning((tenant, name): (&str, &str), skipped: &Backup) -> String {
     format!(
-        "volume {name} also has the newer backup {}, but its app's backup of that time is not whole; \
+        "volume {name} also has the newer backup {}, but its app has no whole backup of that time; \
          `palisade volume restore {name} --backup {} --switch{}` brings it back beside the older data",
         describe(skipped),
         skipped.id,

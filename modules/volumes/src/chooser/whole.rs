@@ -1,6 +1,6 @@
 //! Tells an app's backup that was cut off half way from one that is whole. These functions read no records.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use palisade_plan::volumes::Backup;
 
@@ -11,8 +11,6 @@ use crate::{history::History, snapshots::Part};
 pub(super) struct Known {
     /// The newest first.
     backups: Vec<Backup>,
-    /// See [`History::separate`].
-    separate: BTreeSet<String>,
 }
 
 /// A snapshot of an app.
@@ -24,7 +22,7 @@ pub(super) struct Moment {
 
 impl Known {
     pub(super) fn new(history: &History, store: &str) -> Self {
-        Self { backups: history.usable(store), separate: history.separate.clone() }
+        Self { backups: history.usable(store) }
     }
 
     /// The backup that the volume would get if it were alone.
@@ -32,14 +30,9 @@ impl Known {
         Backup::choose(&self.backups, None)
     }
 
-    /// Whether its newest backup is part of a later snapshot than `part` is. A store does not say which snapshot a backup
-    /// belongs to, so any backup with a pause counts, unless this cluster remembers that it was made by itself.
-    fn has_later_part(&self, part: &Backup) -> bool {
-        self.newest().is_some_and(|newest| {
-            newest.at_ms > part.at_ms
-                && newest.consistency == "pause"
-                && !self.separate.contains(&newest.id)
-        })
+    /// Its newest backup, if that is later than `part`.
+    fn later_than(&self, part: &Backup) -> Option<&Backup> {
+        self.newest().filter(|newest| newest.at_ms > part.at_ms)
     }
 }
 
@@ -73,7 +66,7 @@ impl Moment {
     }
 }
 
-/// `UNDO-6`: a volume's part of the newest whole snapshot, if its newest backup belongs to a later one that was cut off.
+/// `UNDO-6`: a volume's part of the newest whole snapshot, if its newest backup is later and the others have none to match.
 pub(super) fn instead_of_newest<'a>(
     volume: &str,
     moments: &[Moment],
@@ -87,13 +80,15 @@ pub(super) fn instead_of_newest<'a>(
             |moment: &&Moment| own.newest().is_some_and(|newest| moment.has(name, newest));
         moments.iter().filter(has_newest).any(|moment| moment.whole(known).is_none())
     };
-    // If every volume has a later part and no record objects, only the manifest of that snapshot is missing.
+    // If every volume has a later backup and no record objects, only the manifest of that snapshot is missing.
     let is_cut_off = parts
         .iter()
-        .any(|(name, own, part)| !own.has_later_part(part) || is_known_as_broken(name, own));
+        .any(|(name, own, part)| own.later_than(part).is_none() || is_known_as_broken(name, own));
 
     let (_, own, part) = parts.into_iter().find(|(name, ..)| *name == volume)?;
-    (is_cut_off && own.has_later_part(part)).then_some(part)
+    // A volume that is now backed up in another way is in no later snapshot, and would stay in the past for good.
+    let is_paused = own.later_than(part).is_some_and(|newest| newest.consistency == "pause");
+    (is_cut_off && is_paused).then_some(part)
 }
 
 #[cfg(test)]
@@ -154,10 +149,19 @@ mod tests {
     }
 
     #[test]
-    fn a_backup_that_a_user_made_of_one_volume_is_not_skipped() {
+    fn a_later_backup_of_one_volume_is_not_mixed_with_a_whole_one() {
         let (moments, mut known) = backed_up(&[ALL]);
-        let id = add(&mut known, "db", 1);
-        known.get_mut("db").unwrap().separate.insert(id);
-        assert_eq!(restored(&moments, &known), [1, 0, 0]);
+        add(&mut known, "db", 1);
+        assert_eq!(restored(&moments, &known), [0; 3]);
+    }
+
+    #[test]
+    fn volumes_that_have_all_left_their_snapshot_behind_get_their_newest_backups() {
+        let (moments, mut known) = backed_up(&[ALL]);
+        for volume in VOLUMES {
+            add(&mut known, volume, 1);
+        }
+        known.get_mut("db").unwrap().backups[0].consistency = "stop".to_owned();
+        assert_eq!(restored(&moments, &known), [1; 3]);
     }
 }

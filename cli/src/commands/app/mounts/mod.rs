@@ -49,10 +49,14 @@ enum State<'a> {
 pub(super) struct Mounts<'a> {
     client: &'a Client,
     target: Target,
+    /// The app's tenant, whether or not the user has named it.
+    owner: Option<String>,
     /// The app's deployed document.
     document: Value,
     volumes: Vec<Volume>,
     is_deployer: bool,
+    /// The app of which this one is a clone. The project's directories have that one's data, so the two exchange none.
+    cloned_from: Option<String>,
     /// The command is a task, which fills the volumes that are new.
     fills_volumes: bool,
     /// Each volume once, and each read-only copy once for each instance.
@@ -68,9 +72,11 @@ impl<'a> Mounts<'a> {
         Self {
             client,
             target: target.clone(),
+            owner: app.tenant.clone(),
             document: Value::Null,
             volumes: app.volumes.clone(),
             is_deployer: false,
+            cloned_from: app.copy_of.clone().filter(|_| app.clone.is_some()),
             fills_volumes: false,
             all: Vec::new(),
             warnings: Vec::new(),
@@ -168,7 +174,11 @@ impl<'a> Mounts<'a> {
     }
 
     fn remote(&self) -> Remote<'a> {
-        Remote::of_app(self.client, &self.target.name, self.target.whose.tenant.as_deref())
+        self.remote_of(&self.target.name)
+    }
+
+    fn remote_of(&self, app: &str) -> Remote<'a> {
+        Remote::of_app(self.client, app, self.target.whose.tenant.as_deref(), self.owner.as_deref())
     }
 
     fn volume_of(&self, mount: &Mount) -> Option<String> {
@@ -265,6 +275,7 @@ impl<'a> Mounts<'a> {
         self.warnings.iter().for_each(|warning| say(format!("warning: {warning}")));
         let mut states = Vec::new();
         for (mount, remote) in &self.all {
+            Box::pin(self.settle_fetched(mount, remote)).await?;
             let state = self.compare(mount, remote, command).await;
             self.check(mount, &state)?;
             states.push(state);
@@ -277,6 +288,16 @@ impl<'a> Mounts<'a> {
             })?;
         }
         Ok(())
+    }
+
+    /// Keeps the files that earlier commands have fetched from counting as the user's changes.
+    async fn settle_fetched(&self, mount: &Mount, remote: &Remote<'a>) -> Outcome {
+        let Kind::Volume { name, .. } = &mount.kind else { return Ok(()) };
+        let Some(app) = &self.cloned_from else {
+            return remote.follow_restore(&mount.source, &mount.shown).await;
+        };
+        let source = self.remote_of(app).volume(&volume_names::shared(app, name), None);
+        remote.keep_apart(&source, &mount.source).await
     }
 
     async fn send_one(&mut self, mount: Mount, remote: &Remote<'a>, state: State<'a>) -> Outcome {
@@ -367,6 +388,13 @@ impl<'a> Mounts<'a> {
         changed: &mut Vec<PathBuf>,
     ) -> Outcome {
         let (shown, hint) = (&mount.shown, self.how_to_fetch(mount));
+        if self.cloned_from.is_some() {
+            if compared.has_changed().await? {
+                say(format!("note: what is written in a clone does not arrive in {shown}; {hint}"));
+            }
+            return Ok(());
+        }
+
         let Fetched { done, conflicts, unclear, links } = Box::pin(compared.fetch(shown)).await?;
         changed.extend(done);
         for (paths, why) in [(unclear, "may be a service's data"), (links, "would lead out of it")]

@@ -1,6 +1,7 @@
 //! Sends a mounted directory's changes to its node without a deploy, and fetches what a command has written there.
 
 mod deploy;
+mod fetched;
 mod plan;
 #[cfg(test)]
 mod tests;
@@ -18,8 +19,8 @@ use palisade_client::{BASE, Call, Client, edge, segment};
 use palisade_mirror::{
     Link,
     exchange::{
-        Hashes, Links, Received, Record, Refusal, Request, Survey, hash_of_file, receive_files,
-        send_files,
+        Contents, Hashes, Links, Received, Record, Refusal, Request, Survey, hash_of_file,
+        receive_files, send_files,
     },
     listing::{fingerprint, list},
     over,
@@ -31,6 +32,7 @@ use sha2::{Digest, Sha256};
 pub(super) use self::deploy::Prepared;
 pub(in crate::commands) use self::plan::{Mention, Outgoing};
 use self::{
+    fetched::FetchedFiles,
     plan::{Entries, Sides, is_incidental},
     zones::{Zone, Zones, is_placeholder},
 };
@@ -55,16 +57,27 @@ pub(in crate::commands) struct Remote<'a> {
     call: Call,
     /// The copy's path in its container. It is empty for a volume.
     mount: String,
+    /// Tells it from the volumes of other apps and clusters. A restore does not change it.
+    name: String,
 }
 
 impl<'a> Remote<'a> {
-    pub fn of_app(client: &'a Client, app: &str, tenant: Option<&str>) -> Self {
+    /// `tenant` is what the user has asked for, and `owner` what the app's record says.
+    pub fn of_app(
+        client: &'a Client,
+        app: &str,
+        tenant: Option<&str>,
+        owner: Option<&str>,
+    ) -> Self {
         let call = Call::get(format!("{BASE}/apps/{}/exchange", segment(app)));
-        Self { client, call: call.query_some("tenant", tenant), mount: String::new() }
+        let replica = client.addresses().iter().map(ToString::to_string).min().unwrap_or_default();
+        let name = format!("{replica} {} {app}", owner.unwrap_or_default());
+        Self { client, call: call.query_some("tenant", tenant), mount: String::new(), name }
     }
 
     pub fn volume(self, name: &str, seed: Option<&str>) -> Self {
-        Self { call: self.call.query("volume", name).query_some("seed", seed), ..self }
+        let call = self.call.query("volume", name).query_some("seed", seed);
+        Self { call, name: format!("{} {name}", self.name), ..self }
     }
 
     pub fn copy(self, instance: &str, task: Option<&str>, mount: &str) -> Self {
@@ -96,6 +109,13 @@ impl<'a> Remote<'a> {
     async fn survey(&self, paths: Vec<String>, unless: Option<&Survey>) -> Outcome<Option<Survey>> {
         let (mount, unless) = (self.mount.clone(), unless.map(Survey::version));
         self.ask(Request::Survey { mount, paths, unless }).await
+    }
+
+    /// Writes its files into a local directory, at each path that still has the expected content there.
+    async fn get(&self, root: &Path, expected: Contents) -> Outcome<Received> {
+        let (request, root) = (Request::Get(expected.keys().cloned().collect()), root.to_owned());
+        let receive = move |link: &mut Link| receive_files(link, &root, &expected, Links::Within);
+        self.request(request, receive).await
     }
 
     /// Whether a file that is mounted by itself differs. `None` if the node cannot replace it.
@@ -266,6 +286,12 @@ impl<'a> Compared<'a> {
         Ok(())
     }
 
+    /// Whether the copy has changed since the last survey.
+    pub async fn has_changed(&self) -> Outcome<bool> {
+        let after = self.remote.survey(Vec::new(), Some(&self.sides.remote)).await?;
+        Ok(after.is_some_and(|after| !self.sides.changes(&after).is_empty()))
+    }
+
     /// Fetches what a command has changed since the last survey, and lists it.
     pub async fn fetch(&self, shown: &str) -> Outcome<Fetched> {
         let Self { remote, root, sides } = self;
@@ -289,11 +315,8 @@ impl<'a> Compared<'a> {
         }
 
         fs::create_dir_all(root)?;
-        let (request, target) =
-            (Request::Get(plan.expected.keys().cloned().collect()), root.clone());
-        let receive =
-            move |link: &mut Link| receive_files(link, &target, &plan.expected, Links::Within);
-        let Received { done, refused, .. } = remote.request(request, receive).await?;
+        let Received { done, refused, .. } = remote.get(root, plan.expected).await?;
+        FetchedFiles::read(remote, root)?.save_with(done.clone());
         for (path, why) in refused {
             match why {
                 Refusal::Outside => fetched.links.push(path),

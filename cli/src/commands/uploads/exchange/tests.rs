@@ -97,3 +97,17 @@ fn only_the_checkout_that_fetched_a_file_deletes_it() {
         assert_eq!(sides.outgoing(&Zones::default()).expected.contains_key("dump"), deletes);
     }
 }
+
+#[test]
+fn what_was_fetched_before_a_restore_follows_the_copy() {
+    // The restored copy has `same` as it was fetched. It has not sent `table`, which is its service's.
+    let remote = copy("page=1 gone=1 same=2", "page=1 gone=1 same=2 table=9");
+    let mut fetched = Contents::from([("gone".to_owned(), None)]);
+    fetched.extend(
+        ["page", "same", "dump", "table"].map(|path| (path.to_owned(), Some("2".to_owned()))),
+    );
+
+    let (outdated, surplus) = sides(remote, "page=2 same=2 dump=2 table=2", "").forgotten(&fetched);
+    assert_eq!(Vec::from_iter(outdated.keys()), ["gone", "page"]);
+    assert_eq!(Vec::from_iter(surplus.keys()), ["dump", "table"]);
+}
