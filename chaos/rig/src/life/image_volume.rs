@@ -14,9 +14,7 @@ use crate::rig::node_name;
 impl Team<'_> {
     pub(super) async fn image_volume(&mut self) -> Result<()> {
         self.releases += 1;
-        let mut db = service("/busybox sleep 3600");
-        db["x-palisade"]["backup"] = json!({"schedule": "@yearly", "consistency": "pause"});
-        let project = json!({"services": {"db": db}});
+        let project = json!({"services": {"db": service("/busybox sleep 3600")}});
         let app =
             SmallApp::create(self.world, format!("queue-{}", self.releases), &project).await?;
         app.cli("up").await?;
@@ -57,7 +55,7 @@ impl Team<'_> {
     /// Removes the node. The service must wait until the user has followed the hint of `doctor`.
     async fn lose_node(&self, app: &SmallApp<'_>) -> Result<()> {
         let (world, node) = (self.world, self.node_of(app).await?);
-        app.cli("app snapshot --backup").await?;
+        self.back_up_everything().await?;
         world.agents[node].kill()?;
         world.run(&format!("palisade node rm {} --force", node_name(node))).await?;
 

@@ -290,12 +290,17 @@ impl<'a> Team<'a> {
         self.cli(&format!("volume switch {}", text(&volume, "id"))).await.map(drop)
     }
 
-    async fn all_backups(&mut self) -> Result<()> {
-        let rows = self.shop().acknowledged.lock().await;
+    pub(super) async fn back_up_everything(&self) -> Result<()> {
         // It ends turned off, because the other operations do not expect a scheduled stop.
         for command in ["set $PWD/store", "now", "off"] {
             self.world.run(&format!("palisade cluster backups {command}")).await?;
         }
+        Ok(())
+    }
+
+    async fn all_backups(&mut self) -> Result<()> {
+        let rows = self.shop().acknowledged.lock().await;
+        self.back_up_everything().await?;
         self.cli("exec db -- /busybox rm -f /data/rows").await?;
         self.cli("app restore").await?;
         self.check_kept(self.shop(), &rows).await
