@@ -98,7 +98,15 @@ impl<'a> SmallApp<'a> {
 
     pub async fn remove(self) -> Result<()> {
         self.cli("down --volumes --allow delete-data").await?;
-        purge_volumes(self.world, &self.name).await
+        purge_volumes(self.world, &self.name).await?;
+
+        // The engines keep what was written to a `VOLUME`, and `doctor` names it until someone deletes it there.
+        for docker in (0..NODES).map(|node| format!("docker --host unix://{}/socket", disk(node))) {
+            let list = format!("{docker} volume ls -q -f name=palisade-{}-", self.name);
+            let remove = format!("{list} | xargs -r {docker} volume rm");
+            eventually(async || self.world.run(&remove).await).await?;
+        }
+        Ok(())
     }
 }
 
