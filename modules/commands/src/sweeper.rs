@@ -119,6 +119,10 @@ impl Sweeper {
         let (step, result) = if waits && is_gone {
             let message = "the node was removed before the command was sent".to_owned();
             (Step::Cancel, because("NODE_REMOVED", message))
+        } else if is_gone {
+            // Its agent can no longer connect, so waiting for the deadline would only hold up the caller.
+            let message = "the node was removed before it responded; the outcome is unknown";
+            (Step::TimeOut, because("NODE_REMOVED", message.to_owned()))
         } else if due_ms > now_ms {
             swept.comes_back(due_ms);
             return Ok(());

@@ -28,7 +28,7 @@ pub(crate) struct Origin {
     /// Volumes that were backed up together must be restored together.
     #[serde(default)]
     pub needs_group: bool,
-    /// By name, the ids of the backups that the chooser prefers to the newest.
+    /// By name, the ids of the backups that the chooser has fixed, even if the store has newer ones.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub earlier: BTreeMap<String, String>,
 }
@@ -104,16 +104,17 @@ impl Origin {
             step.output(&format!("other backups of {name}, for `volume restore --backup`"), listed);
         }
 
-        let usable = known.usable(store);
-        if let Some(newest) =
-            Backup::choose(&usable, None).filter(|_| self.earlier.contains_key(name))
+        others.extend(known.usable(store));
+        others.sort_by_key(|other| std::cmp::Reverse(other.at_ms));
+        if self.earlier.contains_key(name)
+            && let Some(newest) = Backup::choose(&others, None)
+            && newest.at_ms > backup.at_ms
         {
             let warning = chooser::skip_warning((step.tenant, name), newest);
             step.output(&format!("warning about {name}"), warning);
         }
 
         copy.upkeep.lineage.clone_from(&backup.lineage);
-        others.extend(usable);
         older::spare_newer_backups(step.cx, copy, backup.at_ms, &others);
         copy.upkeep.moment = backup.group_selector();
         copy.upkeep.snapshot = Some(backup);

@@ -96,6 +96,16 @@ fn a_backup_that_was_cut_off_is_not_mixed_with_an_earlier_one() {
 }
 
 #[test]
+fn a_part_that_reached_the_store_unrecorded_is_not_mixed_with_a_whole_backup() {
+    let world = world();
+    let whole = [DB, WEB].map(|volume| newest(&world, volume));
+    let unrecorded =
+        json!({"id": "cccccccc", "atMs": u64::from(u32::MAX) << 12, "consistency": "pause"});
+    world.stored.borrow_mut().get_mut(DB).unwrap().insert(0, unrecorded);
+    assert_eq!(restored(&world, "apps.rollback", plain_restore()), whole, "UNDO-6");
+}
+
+#[test]
 fn a_later_backup_of_one_volume_comes_back_only_if_that_is_restored_by_itself() {
     let world = world();
     let whole = [DB, WEB].map(|volume| newest(&world, volume));

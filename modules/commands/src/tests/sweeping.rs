@@ -72,9 +72,8 @@ fn a_removed_node_is_sent_nothing_any_more() {
     world.bench.settle();
     assert_eq!(world.state(&waits), CommandState::Cancelled);
     assert_eq!(world.code(&waits), "NODE_REMOVED");
-    assert_eq!(world.state(&sent), CommandState::Sent, "nobody knows what became of it yet");
-    world.pass(5_000);
-    assert_eq!(world.state(&sent), CommandState::TimedOut);
+    assert_eq!(world.state(&sent), CommandState::TimedOut, "nobody knows what became of it");
+    assert_eq!(world.code(&sent), "NODE_REMOVED");
     world.pass(KEPT_MS + 60_000);
     world.pass(1);
     assert_eq!(world.count(), 0);

@@ -59,6 +59,8 @@ pub(crate) struct Chosen {
     skipped: Option<Backup>,
     /// The moment of the snapshot that the backup is part of.
     snapshot_ms: Option<u64>,
+    /// It must match the backups of other volumes, so an agent may not take a newer one that it finds.
+    is_fixed: bool,
     is_outdated: bool,
 }
 
@@ -92,7 +94,10 @@ pub(crate) fn choose(
     };
 
     let snapshot = moments.iter().find(|moment| moment.has(name, &backup));
+    // A backup that was cancelled can reach the store without the cluster ever hearing of it.
+    let has_partners = snapshot.is_some_and(|moment| moment.volumes().count() > 1);
     Ok(Some(Chosen {
+        is_fixed: has_partners && may_go_back,
         name: name.to_owned(),
         store: store.to_owned(),
         snapshot_ms: snapshot.map(|moment| moment.at_ms),
@@ -121,8 +126,8 @@ fn moments(
 /// By the name of its volume, each backup that a job must ask for by its id. An agent finds the others by itself, and so
 /// also notices if the store has newer ones.
 pub(crate) fn exceptions(chosen: &[Chosen]) -> BTreeMap<String, String> {
-    let earlier = chosen.iter().filter(|one| one.skipped.is_some());
-    earlier.map(|one| (one.name.clone(), one.backup.id.clone())).collect()
+    let fixed = chosen.iter().filter(|one| one.is_fixed || one.skipped.is_some());
+    fixed.map(|one| (one.name.clone(), one.backup.id.clone())).collect()
 }
 
 /// Says that a newer backup is not restored, and how to get it.

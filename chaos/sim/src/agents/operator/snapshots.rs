@@ -185,6 +185,8 @@ impl Owner {
             if has_succeeded {
                 break;
             }
+            // The next snapshot has the number of the last good deploy, but may have a mixture of two releases.
+            self.releases.clear();
             self.session.pause(2_000).await;
         }
         self.release = release;

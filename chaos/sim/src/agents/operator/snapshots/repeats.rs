@@ -7,9 +7,10 @@ use super::{APP, Owner, Target};
 impl Owner {
     /// Deploys a release, and undoes that with its data twice, as a script does that retries.
     pub(super) async fn roll_back_twice(&mut self) {
+        // A deploy that meets a fault may go on without its snapshot.
+        let is_calm = self.session.are_nodes_open();
         self.deploy().await;
-        let (input, is_calm) =
-            (json!({ "app": APP, "withData": true }), self.session.are_nodes_open());
+        let input = json!({ "app": APP, "withData": true });
         match self.planned_target(&input).await {
             Some(target) => self.return_twice(target, input).await,
             None if is_calm => {
