@@ -30,7 +30,7 @@ pub(crate) struct Origin {
     pub needs_group: bool,
     /// By name, the ids of the backups that the chooser has fixed, even if the store has newer ones.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub earlier: BTreeMap<String, String>,
+    pub fixed: BTreeMap<String, String>,
 }
 
 impl Origin {
@@ -79,7 +79,7 @@ impl Origin {
         let store = self.store.clone().unwrap_or_default();
         let named = self.backup.clone().filter(|_| filled.is_empty());
         let backup = named
-            .or_else(|| self.earlier.get(name).cloned())
+            .or_else(|| self.fixed.get(name).cloned())
             .or_else(|| wanted_group(filled))
             .or_else(|| known.substitute(&store));
         Ok(Work::Restore { store, name: name.to_owned(), backup, volume: copy.id.clone() })
@@ -106,7 +106,7 @@ impl Origin {
 
         others.extend(known.usable(store));
         others.sort_by_key(|other| std::cmp::Reverse(other.at_ms));
-        if self.earlier.contains_key(name)
+        if self.fixed.contains_key(name)
             && let Some(newest) = Backup::choose(&others, None)
             && newest.at_ms > backup.at_ms
         {
@@ -128,7 +128,7 @@ impl Origin {
         wanted: Option<&str>,
         (chosen, others): (&Backup, &[Backup]),
     ) -> Option<String> {
-        let is_named = self.backup.is_some() || self.earlier.contains_key(name);
+        let is_named = self.backup.is_some() || self.fixed.contains_key(name);
         let store = self.store.as_deref().filter(|_| !is_named)?;
         let mut all = known.usable(store);
         all.retain(|backup| backup.at_ms <= known_ms);

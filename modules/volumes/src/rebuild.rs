@@ -181,7 +181,7 @@ pub(crate) fn is_lost(cx: &Context, view: &View, volume: &VolumeRow) -> Result<b
     })
 }
 
-/// See [`chooser::exceptions`]. A rebuild restores an app group by group, so a lost volume gets the backup that fits the
+/// See [`chooser::fixed`]. A rebuild restores an app group by group, so a lost volume gets the backup that fits the
 /// app's others. Any other volume that a user restores by itself gets its own newest.
 pub(crate) fn earlier_backups(
     cx: &Context,
@@ -202,7 +202,7 @@ pub(crate) fn earlier_backups(
             )?);
         }
     }
-    Ok(chooser::exceptions(&chosen))
+    Ok(chooser::fixed(&chosen))
 }
 
 /// `REBUILD-1`, `REBUILD-3`: every use of a store by a node passes here.

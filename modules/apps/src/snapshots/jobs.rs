@@ -214,7 +214,11 @@ impl AppSnapshots for ForVolumes {
         let mut moments = Vec::new();
         for app in apps_with(view, tenant, volume)? {
             let rows = SNAPSHOTS.with_prefix(view, key(&app, "").as_bytes())?;
-            moments.extend(rows.into_iter().map(|(_, row)| row.value.parts));
+            for snapshot in rows.into_iter().map(|(_, row)| row.value) {
+                if snapshot.occasion == Occasion::Backup {
+                    moments.push(snapshot.parts);
+                }
+            }
         }
         Ok(moments)
     }

@@ -155,7 +155,9 @@ pub fn apply(step: &Step<'_>, tx: &mut Tx, app: &AppRow) -> Result<()> {
         for part in &mut snapshot.parts {
             has_changed |= part.forget_if_dropped(&view)?;
         }
-        let is_surplus = !kept.contains(&position) && !spared.contains(&snapshot.id);
+        // After the clock has gone back, the snapshot that this job has just taken need not look like the newest.
+        let is_spared = spared.contains(&snapshot.id) || snapshot.job == step.reference.job;
+        let is_surplus = !kept.contains(&position) && !is_spared;
         if is_surplus && snapshot.parts.iter().any(|part| part.capture().is_some()) {
             discard(step, tx, &mut snapshot.parts)?;
             has_changed = true;

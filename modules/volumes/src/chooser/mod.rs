@@ -107,7 +107,7 @@ pub(crate) fn choose(
     }))
 }
 
-/// The snapshots that have a volume: those in the cluster's records, and the one whose manifest was read from the store.
+/// The backups of apps that have a volume, whole or not: those in the cluster's records, and the one whose manifest was read from the store.
 fn moments(
     cx: &Context,
     view: &View,
@@ -119,13 +119,13 @@ fn moments(
         None => Vec::new(),
     };
     all.push(history.manifest.clone());
-    all.retain(|parts| parts.iter().any(|part| part.name == name && part.store().is_some()));
+    all.retain(|parts| parts.iter().any(|part| part.name == name));
     Ok(all.iter().map(|parts| Moment::of(parts)).collect())
 }
 
 /// By the name of its volume, each backup that a job must ask for by its id. An agent finds the others by itself, and so
 /// also notices if the store has newer ones.
-pub(crate) fn exceptions(chosen: &[Chosen]) -> BTreeMap<String, String> {
+pub(crate) fn fixed(chosen: &[Chosen]) -> BTreeMap<String, String> {
     let fixed = chosen.iter().filter(|one| one.is_fixed || one.skipped.is_some());
     fixed.map(|one| (one.name.clone(), one.backup.id.clone())).collect()
 }

@@ -34,6 +34,12 @@ impl Known {
     fn later_than(&self, part: &Backup) -> Option<&Backup> {
         self.newest().filter(|newest| newest.at_ms > part.at_ms)
     }
+
+    /// Whether that may belong to a later snapshot. A volume that is now backed up in another way is in none, and would
+    /// stay in the past for good if it went back with the others.
+    fn has_later_part(&self, part: &Backup) -> bool {
+        self.later_than(part).is_some_and(|newest| newest.consistency == "pause")
+    }
 }
 
 impl Moment {
@@ -72,23 +78,20 @@ pub(super) fn instead_of_newest<'a>(
     moments: &[Moment],
     known: &'a BTreeMap<String, Known>,
 ) -> Option<&'a Backup> {
+    // The store's times decide, as they do for a single volume. A snapshot's own is from the leader's clock.
     let whole = moments.iter().filter_map(|moment| Some((moment.at_ms, moment.whole(known)?)));
-    let (_, parts) = whole.max_by_key(|(at_ms, _)| *at_ms)?;
+    let (at_ms, parts) =
+        whole.max_by_key(|(_, parts)| parts.iter().map(|(.., part)| part.at_ms).max())?;
 
-    let is_known_as_broken = |name: &str, own: &Known| {
-        let has_newest =
-            |moment: &&Moment| own.newest().is_some_and(|newest| moment.has(name, newest));
-        moments.iter().filter(has_newest).any(|moment| moment.whole(known).is_none())
-    };
+    let has_later_backup = parts.iter().all(|(_, own, part)| own.later_than(part).is_some());
+    let has_later_part = parts.iter().all(|(_, own, part)| own.has_later_part(part));
+    let was_interrupted =
+        moments.iter().any(|moment| moment.at_ms > at_ms && moment.whole(known).is_none());
     // If every volume has a later backup and no record objects, only the manifest of that snapshot is missing.
-    let is_cut_off = parts
-        .iter()
-        .any(|(name, own, part)| own.later_than(part).is_none() || is_known_as_broken(name, own));
+    let is_cut_off = !has_later_backup || (has_later_part && was_interrupted);
 
     let (_, own, part) = parts.into_iter().find(|(name, ..)| *name == volume)?;
-    // A volume that is now backed up in another way is in no later snapshot, and would stay in the past for good.
-    let is_paused = own.later_than(part).is_some_and(|newest| newest.consistency == "pause");
-    (is_cut_off && is_paused).then_some(part)
+    (is_cut_off && own.has_later_part(part)).then_some(part)
 }
 
 #[cfg(test)]
@@ -137,6 +140,14 @@ mod tests {
             let (moments, known) = backed_up(&rounds);
             assert_eq!(restored(&moments, &known), [newest; 3], "UNDO-6: {rounds:?}");
         }
+    }
+
+    #[test]
+    fn an_interruption_counts_although_its_record_names_no_backup() {
+        let (mut moments, known) = backed_up(&[ALL, 0b011, 0b100]);
+        moments.remove(1);
+        moments[1].backups.values_mut().for_each(|backup| *backup = None);
+        assert_eq!(restored(&moments, &known), [0; 3]);
     }
 
     #[test]

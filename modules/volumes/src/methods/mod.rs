@@ -251,7 +251,7 @@ fn restore(cx: &MethodContext, tx: &mut Tx, input: RestoreVolume) -> Result<JobR
             && !input.only
             && Group::of(tx.view(), tenant, names.clone())?.volumes.len() > 1);
 
-    let earlier = match backup {
+    let fixed = match backup {
         Some(_) => BTreeMap::new(),
         None => rebuild::earlier_backups(
             &cx.context,
@@ -260,7 +260,7 @@ fn restore(cx: &MethodContext, tx: &mut Tx, input: RestoreVolume) -> Result<JobR
             input.store.as_deref(),
         )?,
     };
-    let origin = Some(Origin { store: input.store, names: from, backup, needs_group, earlier });
+    let origin = Some(Origin { store: input.store, names: from, backup, needs_group, fixed });
     let request = fill::Request {
         tenant,
         names,

@@ -75,7 +75,7 @@ pub trait AppSnapshots: Send + Sync {
         snapshot: &str,
     ) -> Result<String>;
 
-    /// The parts of each snapshot of the apps that have a volume.
+    /// For the apps that have a volume, the parts of each snapshot that was taken for a backup.
     fn moments(&self, view: &View, tenant: &str, volume: &str) -> Result<Vec<Vec<Part>>>;
 
     /// What a snapshot has of the volume with this name.

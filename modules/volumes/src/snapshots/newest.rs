@@ -41,9 +41,9 @@ impl BackupChoice {
 pub struct NewestBackups {
     choice: BackupChoice,
     groups: Vec<Group>,
-    /// See [`Origin::earlier`].
+    /// See [`Origin::fixed`].
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    earlier: BTreeMap<String, String>,
+    fixed: BTreeMap<String, String>,
 }
 
 /// Volumes that share a node and a store.
@@ -69,7 +69,7 @@ impl NewestBackups {
                 chosen.extend(chooser::choose(cx, view, (tenant, name), store)?);
             }
         }
-        found.earlier = chooser::exceptions(&chosen);
+        found.fixed = chooser::fixed(&chosen);
         Ok((found, BackupPlan::new(view, tenant, &chosen)?))
     }
 
@@ -92,7 +92,7 @@ impl NewestBackups {
             }
         }
 
-        let mut found = Self { choice, groups: Vec::new(), earlier: BTreeMap::new() };
+        let mut found = Self { choice, groups: Vec::new(), fixed: BTreeMap::new() };
         for ((_, store), mut names) in by_place {
             names.sort();
             if !found.choice.only {
@@ -127,7 +127,7 @@ impl NewestBackups {
                 names: names.clone(),
                 backup: None,
                 needs_group: !self.choice.only,
-                earlier: self.earlier.clone(),
+                fixed: self.fixed.clone(),
             }),
         })
     }
