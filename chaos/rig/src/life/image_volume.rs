@@ -1,6 +1,7 @@
 //! An app that has its data only in its image's `VOLUME` goes back, returns, and loses its node.
 
 use anyhow::{Context, Result, bail};
+use palisade_chaos_common::clock;
 use serde_json::json;
 
 use super::{
@@ -10,6 +11,8 @@ use super::{
     world::NODES,
 };
 use crate::rig::node_name;
+
+const START_MS: u64 = 15_000;
 
 impl Team<'_> {
     pub(super) async fn image_volume(&mut self) -> Result<()> {
@@ -59,15 +62,10 @@ impl Team<'_> {
         world.agents[node].kill()?;
         world.run(&format!("palisade node rm {} --force", node_name(node))).await?;
 
-        let hint = eventually(async || {
-            // The service has started without a choice, so there will be no hint.
-            if app.rows().await.is_ok() {
-                return Ok(None);
-            }
-            self.restore_hint(app).await.map(Some)
-        });
-        if let Some(command) = hint.await? {
-            world.run(&command).await?;
+        // A service that does not wait would have started elsewhere by then.
+        clock::sleep_ms(START_MS).await;
+        if app.rows().await.is_err() {
+            world.run(&eventually(async || self.restore_hint(app).await).await?).await?;
         }
         self.record(NEWEST, app.has_rows("first second").await)?;
 

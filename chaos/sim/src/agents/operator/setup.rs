@@ -211,6 +211,7 @@ impl Task for Remover {
         };
         session.await_open_nodes().await;
         session.expect("quiet", "the tenant's deletion", has_gone).await;
+        session.fleet.nodes.tell(|| format!("{:?}", session.fleet.read("tenants.get", own)));
     }
 }
 
