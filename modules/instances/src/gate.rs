@@ -2,7 +2,7 @@
 //!
 //! It starts on empty or older data only if someone has chosen that, or if the cluster knows of no newer data. Otherwise
 //! it waits, and its message names the commands that choose. [`check`] gives the answer, and [`hold`] applies it to
-//! everything that a node is told to run, so no API and no job can get around it.
+//! every spec that is sent to a node, so no API and no job can get around it.
 //!
 //! These count as a choice:
 //!

@@ -2,7 +2,7 @@
 //!
 //! A volume records what each checkout has fetched from it, but a restore takes that record back too. A file that was
 //! fetched since would then look like the user's change, and the next command would send the damage again. So the checkout
-//! keeps its own list. Files that Git tracks are not in it: they are the project's code, whoever has written them.
+//! keeps its own list. Files that Git tracks are exempt, because they are the project's code.
 
 use std::{
     fs, io,
