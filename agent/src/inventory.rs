@@ -102,10 +102,12 @@ fn offered(config: &Config, drivers: &[SharedDriver]) -> Vec<String> {
     all.insert(Capability::Lifecycle);
     all.extend(docker::allowed_capabilities(config));
     names.extend(all.into_iter().map(|one| one.name().to_owned()));
-    names.push(match pools::lack() {
-        Some(lack) => palisade_plan::Capabilities::failover_lack(lack),
-        None => Capability::Failover.name().to_owned(),
-    });
+    match pools::lack() {
+        Some(lack) => names.push(palisade_plan::Capabilities::failover_lack(lack)),
+        None => names.extend(
+            [Capability::Failover, Capability::InstantSnapshots].map(|one| one.name().to_owned()),
+        ),
+    }
     for (plugin, capacity) in config.drivers.get(crate::config::RESOURCES).into_iter().flatten() {
         names.push(palisade_plan::Capabilities::resource_offer(plugin, capacity));
     }

@@ -12,7 +12,7 @@ use palisade_contract::{
 use palisade_inventory::NodeQuestions;
 use palisade_state::View;
 use palisade_volumes::NodeData;
-use palisade_workloads::risks::Forecast;
+use palisade_workloads::{apps::Apps, risks::Forecast};
 
 use super::{schedule, setting::Status};
 
@@ -76,6 +76,9 @@ pub(super) fn report(cx: &Context, view: &View, has_schedule: bool) -> Result<Ri
 
     let mut report = RiskReport::default();
     report.findings = data.findings();
+    if let Some(apps) = cx.optional_service::<dyn Apps>() {
+        report.findings.extend(apps.undo_findings(view)?);
+    }
     report.strict_checks = STRICT_CHECKS.map(str::to_owned).into();
     report.omitted_nodes = nodes.len().saturating_sub(NODES_MAX);
     if !has_schedule && Status::read(view)?.is_none() {

@@ -177,8 +177,11 @@ impl Disks {
         disk.snapshots = snapshots::present(&dir);
         disk.is_pool = is_pool(&dir);
         // A record that cannot be read must not hide the volume.
-        disk.has_unsent =
-            disk.is_pool && !Record::read(&dir).is_ok_and(|record| record.unsent.is_empty());
+        if disk.is_pool {
+            let record = Record::read(&dir).ok();
+            disk.is_instant = record.as_ref().is_some_and(|record| record.is_instant);
+            disk.has_unsent = record.is_none_or(|record| !record.unsent.is_empty());
+        }
         let exists =
             disk.is_pool || disk.generations.is_empty() || dir.join("data").try_exists()?;
         Ok(exists.then(|| (id.to_owned(), disk)))

@@ -60,3 +60,18 @@ pub(crate) fn keep_tail(tail: &mut Vec<u8>, more: &[u8]) {
     tail.extend_from_slice(more);
     tail.drain(..tail.len().saturating_sub(TAIL_BYTES));
 }
+
+/// Does blocking work on a few items, each on a thread of its own. It waits for all, and returns their results in order.
+pub(crate) fn in_parallel<T: Send, R: Send>(
+    items: impl IntoIterator<Item = T>,
+    work: impl Fn(T) -> std::io::Result<R> + Sync,
+) -> std::io::Result<Vec<R>> {
+    std::thread::scope(|scope| {
+        let start = |item| std::thread::Builder::new().spawn_scoped(scope, || work(item));
+        let threads = items.into_iter().map(start).collect::<std::io::Result<Vec<_>>>()?;
+        let finish = |thread: std::thread::ScopedJoinHandle<'_, _>| {
+            thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+        };
+        threads.into_iter().map(finish).collect()
+    })
+}

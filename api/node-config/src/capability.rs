@@ -74,6 +74,8 @@ pub enum Capability {
     ComposeProjects,
     /// It deletes a backup that a user has named.
     BackupDeletion,
+    /// It can keep a volume in a [pool](crate::volumes::Pool) that also holds the volume's snapshots.
+    InstantSnapshots,
 }
 
 impl Capability {
@@ -115,6 +117,7 @@ impl Capability {
             Self::Snapshots => "snapshots.v1",
             Self::ComposeProjects => "compose-projects.v1",
             Self::BackupDeletion => "backup-deletion.v1",
+            Self::InstantSnapshots => "instant-snapshots.v1",
         }
     }
 }

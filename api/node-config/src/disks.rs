@@ -73,6 +73,9 @@ pub struct Disk {
     /// In a report: the volume has a [pool](crate::volumes::Pool).
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_pool: bool,
+    /// In a report: that pool keeps the volume's snapshots, and has no standby.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_instant: bool,
     /// In a report: that pool may hold writes that it never sent as a primary. The generations do not describe them.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub has_unsent: bool,

@@ -10,6 +10,8 @@ use serde::{Deserialize, Serialize};
 pub const AGE_MAX: Duration = Duration::from_hours(7 * 24);
 /// The longest [`crate::disks::Disk::dropped_snapshots`].
 pub const DROPPED_MAX: usize = 64;
+/// The code with which a capture fails if plain volumes would exceed its limit on the pause or on the copy.
+pub const OUTGROWN: &str = "OUTGROWN";
 
 /// Whether a text can be a snapshot's id, which also names directories.
 #[must_use]
@@ -32,7 +34,7 @@ pub struct Capture {
     pub expected_pause_ms_max: u64,
     /// The writers continue after this long whatever happens, and the capture then fails.
     pub pause_ms_max: u64,
-    /// The capture fails at its start if it would have to copy more.
+    /// The capture fails at its start if it would have to copy more from plain volumes.
     pub copied_bytes_max: Option<u64>,
     /// The ids of the snapshots that are not deleted to make room for this one.
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -65,6 +67,9 @@ pub enum Stage {
 pub struct Captured {
     /// The size of each volume's files, in the order of [`Capture::volumes`].
     pub bytes: Vec<u64>,
+    /// The ids of the pools with too many files to add up at once. Their size is only a lower bound.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub unmeasured: Vec<String>,
     /// How long the writers were paused.
     pub pause_ms: u64,
 }

@@ -72,6 +72,10 @@ impl Task {
                 Capability::RemoteVolumes,
             ),
             (settings.mounts.values().any(|mount| mount.pool.is_some()), Capability::Failover),
+            (
+                settings.mounts.values().filter_map(|mount| mount.pool).any(|pool| pool.is_instant),
+                Capability::InstantSnapshots,
+            ),
         ];
         let own = own.into_iter().filter_map(|(is_used, one)| is_used.then_some(one));
         own.chain(self.companions.iter().flat_map(|one| one.options.needs())).collect()

@@ -81,16 +81,30 @@ pub struct Pool {
     /// How large the file may grow.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub size_bytes_max: Option<u64>,
+    /// The volume's snapshots stay in it. This needs [`crate::Capability::InstantSnapshots`].
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_instant: bool,
 }
 
 impl Pool {
     /// The smallest size.
     pub const SIZE_BYTES_MIN: u64 = 256 << 20;
+    /// A pool for instant snapshots. It has no limit, because that would count its snapshots too.
+    pub const INSTANT: Self = Self { size_bytes_max: None, is_instant: true };
+    /// More than a program writes to the page cache before its pool has grown.
+    const SPARE_BYTES_MIN: u64 = 1 << 30;
+    const SPARE_BYTES_MAX: u64 = 8 << 30;
 
     /// A pool with this limit.
     #[must_use]
     pub fn new(size_bytes_max: Option<u64>) -> Self {
-        Self { size_bytes_max }
+        Self { size_bytes_max, is_instant: false }
+    }
+
+    /// The size that a pool takes for so much data. It grows again when half of the spare space is used.
+    #[must_use]
+    pub fn size_for(bytes: u64) -> u64 {
+        bytes.saturating_add((bytes / 2).clamp(Self::SPARE_BYTES_MIN, Self::SPARE_BYTES_MAX))
     }
 }
 
@@ -301,6 +315,9 @@ pub struct Report {
     pub is_done: bool,
     /// The bytes that it has handled.
     pub bytes: u64,
+    /// The files that it has handled, while it is not done. Absent before release 0.7.0.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub files: Option<u64>,
     /// The source of a copy has never been used, so there is nothing to copy.
     pub is_unused: bool,
     /// The snapshots that it made, verified or restored, or the backups that it listed, the newest first.

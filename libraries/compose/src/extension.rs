@@ -9,7 +9,7 @@ use crate::{
 
 pub(crate) const KEY: &str = "x-palisade";
 
-const TOP_LEVEL: [&str; 3] = ["atomic", "backup", "failover"];
+const TOP_LEVEL: [&str; 4] = ["atomic", "backup", "failover", "snapshots"];
 /// Fields that the cluster accepts in a one-off step, and ignores.
 const ONLY_FOR_WORKLOADS: [&str; 9] = [
     "autoscale",
@@ -81,7 +81,7 @@ pub(crate) fn check_top_level(root: &Node, target: Target) {
     }
     for (key, node) in settings.entries() {
         match TOP_LEVEL.into_iter().find(|known| strsim::osa_distance(key, known) <= 2) {
-            _ if key == "atomic" && !target.is_app() => node.warn("has no effect outside an app"),
+            _ if ["atomic", "snapshots"].contains(&key) && !target.is_app() => node.warn("has no effect outside an app"),
             Some(known) if known == key => {}
             Some(meant) => node.warn(format!("has no effect; did you mean {meant}?")),
             None => node.warn(format!(
@@ -96,6 +96,12 @@ pub(crate) fn check_top_level(root: &Node, target: Target) {
 pub(crate) fn apply_to_app(root: &Node, document: &mut Value) {
     if root.child(KEY).child("atomic").flag() == Some(true) {
         document["atomic"] = true.into();
+    }
+    let snapshots = root.child(KEY).child("snapshots");
+    match snapshots.value.as_str() {
+        Some(mode @ ("instant" | "plain")) => document["snapshots"] = mode.into(),
+        _ if snapshots.is_set() => snapshots.warn("has no effect; write instant or plain"),
+        _ => {}
     }
     apply_failover(root, document);
 }

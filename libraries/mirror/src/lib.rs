@@ -37,6 +37,7 @@ pub use walk::{disk_usage, touch_changed_since};
 #[derive(Debug, Default)]
 pub struct Meter {
     bytes: AtomicU64,
+    files: AtomicU64,
     is_cancelled: AtomicBool,
 }
 
@@ -50,6 +51,21 @@ impl Meter {
     /// Sets that number.
     pub fn set(&self, bytes: u64) {
         self.bytes.store(bytes, Relaxed);
+    }
+
+    /// How many files have been handled. Many small ones take long, and add few bytes.
+    #[must_use]
+    pub fn files(&self) -> u64 {
+        self.files.load(Relaxed)
+    }
+
+    /// Sets that number.
+    pub fn set_files(&self, files: u64) {
+        self.files.store(files, Relaxed);
+    }
+
+    pub(crate) fn count_file(&self) {
+        self.files.fetch_add(1, Relaxed);
     }
 
     /// Makes the work fail soon.

@@ -100,6 +100,9 @@ impl<R: Read> Receiver<'_, R> {
 
     fn take(&mut self, entry: Entry) -> io::Result<()> {
         self.meter.add(0)?;
+        if entry.kind != Kind::Directory {
+            self.meter.count_file();
+        }
         let path = self.below(&entry.path)?;
         while let Some(done) =
             self.open.pop_if(|dir| entry.path.parent() != Some(dir.entry.path.as_path()))

@@ -35,6 +35,10 @@ impl Apps for Hooks {
         Ok(APPS.get(view, &scoped(tenant, app))?.is_some_and(|row| row.value.is_isolated))
     }
 
+    fn undo_findings(&self, view: &View) -> Result<Vec<palisade_contract::Finding>> {
+        crate::snapshots::instant::undo_findings(view)
+    }
+
     fn check_restore(&self, tx: &mut Tx, tenant: &str, volume: &str) -> Result<()> {
         crate::lock::check_volume(tx, tenant, volume)
     }

@@ -8,7 +8,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use palisade_batch::Pipeline;
 use palisade_contract::{Check, Error, Problems, Result};
 use palisade_state::json::from_value;
-use palisade_workloads::{apps::Desired, spec::WorkloadSpec, task::OneOff};
+use palisade_workloads::{
+    apps::Desired,
+    spec::{SnapshotMode, WorkloadSpec},
+    task::OneOff,
+};
 use serde_json::{Value, json};
 
 use crate::{
@@ -95,6 +99,7 @@ pub struct Resolver<'a> {
     app: &'a str,
     network: Network,
     cloned: Option<&'a Cloned>,
+    is_instant: bool,
     /// The slugs of its workloads, and of its absent names.
     workloads: BTreeSet<String>,
     /// Those, and the slugs of the other names that they provide.
@@ -108,17 +113,33 @@ impl<'a> Resolver<'a> {
         workloads.extend(document.absent.iter().map(|name| slug(name)));
         let mut provided = workloads.clone();
         provided.extend(document.aliases().into_iter().map(slug));
-        Self { document, tenant, app, network, cloned: None, workloads, provided }
+        Self {
+            document,
+            tenant,
+            app,
+            network,
+            cloned: None,
+            is_instant: false,
+            workloads,
+            provided,
+        }
     }
 
     /// For a document of an app that exists.
     pub fn of(document: &'a Document, app: &'a AppRow, network: Network) -> Self {
-        Self::new(document, &app.tenant, &app.name, network).confined(app.cloned.as_ref())
+        Self::new(document, &app.tenant, &app.name, network)
+            .confined(app.cloned.as_ref())
+            .instant(app.has_instant_snapshots())
     }
 
     /// With the limits of a clone.
     pub fn confined(self, cloned: Option<&'a Cloned>) -> Self {
         Self { cloned, ..self }
+    }
+
+    /// With or without instant snapshots.
+    pub fn instant(self, is_instant: bool) -> Self {
+        Self { is_instant, ..self }
     }
 
     /// Notes the problems of all members.
@@ -186,6 +207,10 @@ impl<'a> Resolver<'a> {
         let at = format!("/workloads/{position}");
         let (mut value, member) = self.begin(Kind::Workload, &written.value, &at, problems)?;
         self.localise(&mut value, &member.service);
+        let mut mounts = value["task"]["mounts"].as_array().into_iter().flatten();
+        if self.is_instant && mounts.any(|mount| mount["volume"].is_string()) {
+            value["snapshots"] = json!(SnapshotMode::Instant);
+        }
         let spec = Desired::parse(&value).map_err(|error| problems.add(&at, error.to_string()));
         Some(Item { member, spec: spec.ok()?, at })
     }
@@ -237,6 +262,10 @@ impl<'a> Resolver<'a> {
         }
         for field in ["app", "workload"].into_iter().filter(|field| !written[field].is_null()) {
             problems.add(format!("{at}/{field}"), "is set by the server; remove it");
+        }
+        if !written["snapshots"].is_null() {
+            let message = "is a setting of the whole app; move it to the top level";
+            problems.add(format!("{at}/snapshots"), message);
         }
 
         let name = self.full(&service);

@@ -2,9 +2,10 @@
 //!
 //! Each of them fills a new volume, and then swaps names. A volume that no instance is to get has a `~` in its name.
 
-use palisade_contract::{Context, InstanceId, NodeId, Result};
+use palisade_contract::{Context, InstanceId, NodeId, Result, node::Node};
 pub use palisade_plan::volumes::Backup;
 use palisade_plan::{
+    Capability,
     volume_names::{self, Role},
     volumes::Pool,
 };
@@ -87,10 +88,13 @@ pub struct Upkeep {
     /// The instances that must be replaced, because it turned up on another node than they were to run on.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub displaced: Vec<InstanceId>,
-    /// Present if its directory is a btrfs file, which can have a standby. Only the limits change once it has a node.
+    /// Present for [`Storage::Paired`]. Only the limits change once it has a node.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub failover: Option<Failover>,
-    /// Its job is a move between a plain directory and one that fails over.
+    /// Set for [`Storage::Instant`].
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    is_instant: bool,
+    /// Its job is a move to another kind of [`Storage`].
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_converting: bool,
     /// Why such a move has failed. Each try stops the instances, so only a user starts the next.
@@ -120,6 +124,62 @@ pub struct Failover {
 impl Default for Failover {
     fn default() -> Self {
         Self { size_bytes_max: None, lag_ms_max: 60_000 }
+    }
+}
+
+/// How a node keeps a volume. Only a move to a new volume changes the kind.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Storage {
+    /// In a directory. Snapshots are copies.
+    #[default]
+    Plain,
+    /// In a pool that also keeps its snapshots.
+    Instant,
+    /// In a pool with a standby. Snapshots are copied out of it.
+    Paired(Failover),
+}
+
+impl Storage {
+    /// The kind of a directory that a node reports.
+    #[must_use]
+    pub fn of_disk(disk: &Disk) -> Self {
+        match (disk.is_pool, disk.is_instant) {
+            (false, _) => Self::Plain,
+            (true, true) => Self::Instant,
+            (true, false) => Self::Paired(Failover::default()),
+        }
+    }
+
+    /// What an agent needs for it.
+    #[must_use]
+    pub fn capability(self) -> Option<Capability> {
+        match self {
+            Self::Plain => None,
+            Self::Instant => Some(Capability::InstantSnapshots),
+            Self::Paired(_) => Some(Capability::Failover),
+        }
+    }
+
+    /// Whether a node can keep a volume this way.
+    #[must_use]
+    pub fn suits(self, node: &Node) -> bool {
+        self.capability().is_none_or(|capability| node.supports(capability))
+    }
+
+    /// What a new volume gets on a node. If that cannot keep it this way, it is plain until it is converted.
+    #[must_use]
+    pub fn on(self, node: &Node) -> Self {
+        if self.suits(node) { self } else { Self::Plain }
+    }
+
+    /// Its limits, if it fails over.
+    #[must_use]
+    pub fn failover(self) -> Option<Failover> {
+        match self {
+            Self::Paired(limits) => Some(limits),
+            Self::Plain | Self::Instant => None,
+        }
     }
 }
 
@@ -170,16 +230,36 @@ impl VolumeRow {
         }
     }
 
-    /// The file system in which an agent creates its directory, if it fails over.
+    /// How its node keeps it.
     #[must_use]
-    pub fn pool(&self) -> Option<Pool> {
-        self.upkeep.failover.map(|failover| Pool::new(failover.size_bytes_max))
+    pub fn storage(&self) -> Storage {
+        match self.upkeep.failover {
+            Some(limits) => Storage::Paired(limits),
+            None if self.upkeep.is_instant => Storage::Instant,
+            None => Storage::Plain,
+        }
     }
 
-    /// Whether its directory is of the wrong kind for this setting.
+    /// Sets that. Once it has a directory, the kind must stay the same.
+    pub fn set_storage(&mut self, storage: Storage) {
+        self.upkeep.failover = storage.failover();
+        self.upkeep.is_instant = storage == Storage::Instant;
+    }
+
+    /// The file system in which an agent creates its directory, unless it is plain.
     #[must_use]
-    pub fn needs_conversion(&self, wanted: Option<Failover>) -> bool {
-        self.upkeep.failover.is_some() != wanted.is_some()
+    pub fn pool(&self) -> Option<Pool> {
+        match self.storage() {
+            Storage::Plain => None,
+            Storage::Instant => Some(Pool::INSTANT),
+            Storage::Paired(limits) => Some(Pool::new(limits.size_bytes_max)),
+        }
+    }
+
+    /// Whether its directory is of this kind. The limits of a pair do not matter.
+    #[must_use]
+    pub fn is_kept_as(&self, wanted: Storage) -> bool {
+        std::mem::discriminant(&self.storage()) == std::mem::discriminant(&wanted)
     }
 
     /// A standby does not, nor does a copy that a move has left to expire, or a link that nobody has asked for.

@@ -22,9 +22,11 @@ use palisade_plan::{
 use palisade_state::{Index, Table, Tx, View};
 use serde::{Deserialize, Serialize};
 
+#[expect(deprecated, reason = "programs use them")]
+pub use crate::released::{enable_failover, require_failover};
 use crate::{
     Instance,
-    upkeep::{Failover, Upkeep, VolumeJobs},
+    upkeep::{Storage, Upkeep, VolumeJobs},
 };
 
 /// A volume.
@@ -244,45 +246,48 @@ pub fn attach<'a>(
         }
     }
     pin(demand, &all);
-    if all.iter().any(|volume| volume.upkeep.failover.is_some()) {
-        require_failover(demand);
+    for volume in &all {
+        require_storage(demand, volume.storage());
     }
     Ok(ids)
 }
 
-/// Makes those of a new instance's volumes fail over that have no directory yet, and narrows its request to match.
-pub fn enable_failover<'a>(
+/// Gives a pool to those of a new instance's volumes that have no directory yet, and narrows its request to match.
+pub fn choose_storage<'a>(
     tx: &mut Tx,
     ids: impl Iterator<Item = &'a String>,
-    failover: Failover,
+    storage: Storage,
     demand: &mut Demand,
 ) -> Result<()> {
+    if storage == Storage::Plain {
+        return Ok(());
+    }
     let mut all = Vec::new();
     for id in ids {
         all.extend(tx.get(&VOLUMES, id)?);
     }
-    // A plain volume may tie the instance to a node that cannot fail over. They are converted together later.
-    if all.iter().any(|volume| volume.node.is_some() && volume.upkeep.failover.is_none()) {
+    // Another kind of volume may tie the instance to a node that does not suit. They are converted together later.
+    if all.iter().any(|volume| volume.node.is_some() && !volume.is_kept_as(storage)) {
         return Ok(());
     }
 
     for mut volume in all.into_iter().filter(|volume| volume.node.is_none()) {
-        volume.upkeep.failover = Some(failover);
+        volume.set_storage(storage);
         tx.put(&VOLUMES, &volume.id, &volume)?;
-        require_failover(demand);
+        require_storage(demand, storage);
     }
     Ok(())
 }
 
-/// Narrows a request to the nodes that can hold a volume which fails over.
-pub fn require_failover(demand: &mut Demand) {
-    let name = Capability::Failover.name();
+/// Narrows a request to the nodes that can keep a volume this way.
+pub fn require_storage(demand: &mut Demand, storage: Storage) {
+    let Some(name) = storage.capability().map(Capability::name) else { return };
     if demand.driver.split('+').all(|needed| needed != name) {
         demand.driver = format!("{}+{name}", demand.driver);
     }
 }
 
-/// Tells the agent which of a task's volumes fail over. Whichever task of the instance starts first creates them.
+/// Tells the agent which of a task's volumes have pools. Whichever task of the instance starts first creates them.
 pub fn mark_pools(view: &View, instance: &mut InstanceSpec, task: &mut Task) -> Result<()> {
     for mount in &task.mounts {
         let volume = VOLUMES.get(view, &mount.volume)?;

@@ -18,7 +18,7 @@ struct Kind {
     fix: &'static str,
 }
 
-const KINDS: [Kind; 14] = [
+const KINDS: [Kind; 15] = [
     Kind {
         prefix: "READ_ONLY_",
         check: "nodes.disk-read-only",
@@ -40,9 +40,16 @@ const KINDS: [Kind; 14] = [
         prefix: "VOLUME_FULL",
         check: "nodes.volume-full",
         severity: Severity::Error,
-        what: "has a volume with fail-over that is running out of space",
-        fix: "raise `size` in its `failover` setting and deploy again, or free space on the node's disk; \
+        what: "has a volume with fail-over or instant snapshots that is running out of space",
+        fix: "free space on the node's disk, or raise `size` in its `failover` setting and deploy again; \
               it then grows by itself. Allow 2.5 times the size of its data",
+    },
+    Kind {
+        prefix: "SNAPSHOTS_DROPPED",
+        check: "nodes.snapshots-dropped",
+        severity: Severity::Warning,
+        what: "has deleted snapshots, so that a volume does not run out of space",
+        fix: "enlarge the disk, or free space on it; `palisade app snapshots` lists the snapshots that are left",
     },
     Kind {
         prefix: "ENGINE_UNAVAILABLE",

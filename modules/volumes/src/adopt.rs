@@ -2,7 +2,7 @@
 //!
 //! It stays on its node, and its copies get other names than their sources. The rest is an ordinary move.
 
-use palisade_contract::{Code, Context, Error, Result, node::Capability};
+use palisade_contract::{Code, Context, Error, Result};
 use palisade_instances::volumes::{self, VolumeRow};
 use palisade_plan::{snapshots::AGE_MAX, volume_names::Role};
 use palisade_state::Tx;
@@ -32,9 +32,7 @@ pub(crate) fn prepare(cx: &Context, tx: &mut Tx, volume: &VolumeRow) -> Result<O
 
         let mut copy = copies::create(cx, &view, (tenant, &name), Role::MoveTarget, &node);
         source.lineage().clone_into(&mut copy.upkeep.lineage);
-        if node.supports(Capability::Failover) {
-            copy.upkeep.failover = Group::of(&view, tenant, [name])?.failover();
-        }
+        copy.set_storage(Group::of(&view, tenant, [name])?.storage().on(&node));
         exchange.old.push(claims::take_source(cx, tx, &source)?);
         exchange.new.push(copy);
     }

@@ -30,6 +30,7 @@ use serde_json::json;
 use crate::{
     claims::{self, Prepared},
     effects,
+    errand::Handled,
     errand::{Errand, PATIENT},
     history,
     snapshots::{self, Capturing, Limits},
@@ -151,7 +152,7 @@ pub(crate) fn store_of<'a>(policy: &'a Policy, node: &Node) -> Option<&'a str> {
 /// Whether a backup reads a snapshot, and so stops nothing. Commands still run, because they may write a dump.
 pub(crate) fn reads_snapshot(consistency: BackupConsistency, volumes: &[VolumeRow]) -> bool {
     consistency != BackupConsistency::Commands
-        && volumes.iter().all(|volume| volume.upkeep.failover.is_some())
+        && volumes.iter().all(|volume| volume.pool().is_some())
 }
 
 /// The app whose backup takes a volume together with its others, if one does.
@@ -319,7 +320,7 @@ fn pass(
     let is_doubtful = lacks_pause || data.doubts(&consistency);
     let work = Work::Snapshot { store: data.store.clone(), volumes: named, consistency };
     let polled = errand.poll(step, tx, (&data.node, retries), work)?;
-    claims::tell(step, volumes, &format!("backing up to store {}", data.store), errand.bytes);
+    claims::tell(step, volumes, &format!("backing up to store {}", data.store), errand.handled());
     let report = match polled {
         Break(outcome) => return Ok(outcome),
         Continue(report) => report,
@@ -512,7 +513,7 @@ fn verify_each(
         return Ok(Outcome::Failed(why));
     }
 
-    claims::tell(step, volumes, "checking the backup", 0);
+    claims::tell(step, volumes, "checking the backup", Handled::default());
     for volume in volumes.iter_mut().skip(memo.errand.round as usize) {
         let backup = volume
             .upkeep
@@ -574,7 +575,7 @@ fn delete_expired(
     (data, memo): (&Data, &mut Memo),
     volumes: &mut [VolumeRow],
 ) -> Result<Outcome> {
-    claims::tell(step, volumes, "deleting expired backups", 0);
+    claims::tell(step, volumes, "deleting expired backups", Handled::default());
     let (cx, is_thorough) = (step.cx, step.spec.kind == TIDY);
     let node = cx.ports.nodes.get()?.find(tx.view(), data.node.as_str())?;
     let can_spare = node.is_some_and(|node| node.supports(Capability::Snapshots))

@@ -17,6 +17,8 @@ use palisade_state::{Tx, View, json::from_value};
 use palisade_workloads::volume_users::discard_volume;
 use serde::{Serialize, de::DeserializeOwned};
 
+use crate::errand::Handled;
+
 pub(crate) const FEATURE: &str = "backups and moves of volumes";
 /// The most volumes of one job.
 pub(crate) const VOLUMES_MAX: usize = 64;
@@ -205,18 +207,13 @@ pub(crate) fn take_source(cx: &Context, tx: &mut Tx, volume: &VolumeRow) -> Resu
 }
 
 /// Says what a step is doing, in its job and on its volumes. The caller saves those.
-pub(crate) fn tell(step: &mut Step<'_>, volumes: &mut [VolumeRow], doing: &str, bytes: u64) {
-    let size = palisade_units::size::rounded;
+pub(crate) fn tell(step: &mut Step<'_>, volumes: &mut [VolumeRow], doing: &str, handled: Handled) {
     let total: u64 = volumes.iter().filter_map(|volume| volume.upkeep.bytes).sum();
-    let text = match bytes {
-        0 => doing.to_owned(),
-        _ if total >= bytes => format!("{doing}: {} of {}", size(bytes), size(total)),
-        _ => format!("{doing}: {}", size(bytes)),
-    };
+    let text = handled.describe(doing, total);
 
     for volume in volumes {
         volume.upkeep.progress = text.clone();
-        volume.upkeep.progress_bytes = bytes;
+        volume.upkeep.progress_bytes = handled.bytes;
     }
     step.say(text);
 }

@@ -40,7 +40,7 @@ struct Payload {
     wait_ms: u64,
     /// What to do.
     work: Value,
-    /// The file system in which it creates a volume that fails over.
+    /// The file system in which it creates a volume that is not plain.
     #[serde(default)]
     pool: Option<Value>,
 }
@@ -60,7 +60,12 @@ pub(crate) struct Errand {
     /// How many pieces of work have ended.
     pub round: u32,
     /// The bytes that the current one has handled.
-    pub bytes: u64,
+    bytes: u64,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    files: Option<u64>,
+    /// The agent's code for the failure that the last poll has returned.
+    #[serde(skip)]
+    pub failure_code: String,
     /// The kind of the volume that it fills. The step sets it before each poll.
     #[serde(skip)]
     pub pool: Option<Pool>,
@@ -70,6 +75,36 @@ pub(crate) struct Errand {
     sent_ms: Option<u64>,
     failures: u32,
     retry_at_ms: u64,
+}
+
+/// How far some work has come.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct Handled {
+    pub bytes: u64,
+    pub files: u64,
+}
+
+impl Handled {
+    /// Adds the amounts to what a step is `doing`. `total_bytes` is ignored if the work has passed it.
+    pub(crate) fn describe(self, doing: &str, total_bytes: u64) -> String {
+        let [size, total] = [self.bytes, total_bytes].map(palisade_units::size::rounded);
+        let mut amounts = Vec::new();
+        match self.bytes {
+            0 => {}
+            bytes if bytes <= total_bytes => amounts.push(format!("{size} of {total}")),
+            _ => amounts.push(size),
+        }
+        match self.files {
+            0 => {}
+            1 => amounts.push("1 file".to_owned()),
+            files => amounts.push(format!("{files} files")),
+        }
+        if amounts.is_empty() {
+            doing.to_owned()
+        } else {
+            format!("{doing}: {}", amounts.join(", "))
+        }
+    }
 }
 
 /// The report of finished work, or else what the step returns for now.
@@ -114,6 +149,10 @@ pub(crate) fn notify(
 impl Errand {
     pub(crate) fn at_round(round: u32) -> Self {
         Self { round, ..Self::default() }
+    }
+
+    pub(crate) fn handled(&self) -> Handled {
+        Handled { bytes: self.bytes, files: self.files.unwrap_or(0) }
     }
 
     fn key(&self, step: &Step<'_>) -> String {
@@ -196,14 +235,16 @@ impl Errand {
                 if report.is_done {
                     return Ok(self.end(Polled::Continue(report)));
                 }
-                self.bytes = report.bytes;
+                (self.bytes, self.files) = (report.bytes, report.files);
             } else if self.failures < retries
                 && (state != CommandState::Failed || PASSING.contains(&&*result.code))
             {
                 self.failures += 1;
                 self.retry_at_ms = step.now_ms + RETRY_MS;
             } else if state == CommandState::Failed {
-                return Ok(self.end(failed(&result.message)));
+                let polled = self.end(failed(&result.message));
+                self.failure_code = result.code;
+                return Ok(polled);
             } else {
                 self.send(step, tx, id, Work::Cancel)?;
                 return Ok(self.end(failed("its agent does not respond")));
@@ -215,5 +256,19 @@ impl Errand {
             self.send(step, tx, id, work)?;
         }
         Ok(Polled::Break(Outcome::Waiting))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn progress_has_the_files_as_well_as_the_bytes() {
+        let text = |bytes, files| Handled { bytes, files }.describe("copying", 2048);
+        assert_eq!(text(0, 0), "copying");
+        assert_eq!(text(0, 1), "copying: 1 file");
+        assert_eq!(text(1024, 50), "copying: 1 KiB of 2 KiB, 50 files");
+        assert_eq!(text(3072, 0), "copying: 3 KiB");
     }
 }

@@ -3,10 +3,7 @@
 
 use std::ops::ControlFlow::{Break, Continue};
 
-use palisade_contract::{
-    Code, Context, Error, NodeId, Result,
-    node::{Capability, Node},
-};
+use palisade_contract::{Code, Context, Error, NodeId, Result, node::Node};
 use palisade_instances::volumes::VolumeRow;
 use palisade_jobs::{Jobs, Outcome, Step, StepSpec};
 use palisade_plan::{volume_names::Role, volumes::Work};
@@ -108,9 +105,7 @@ impl Batch {
         let mut rows = Vec::new();
         for name in &names {
             let mut copy = copies::create(cx, view, (tenant, name), role, &node);
-            if node.supports(Capability::Failover) {
-                copy.upkeep.failover = Group::of(view, tenant, [name.clone()])?.failover();
-            }
+            copy.set_storage(Group::of(view, tenant, [name.clone()])?.storage().on(&node));
             rows.push(copy);
         }
 
@@ -146,7 +141,7 @@ impl Batch {
             let mut backups = match copies::fill(step, tx, errand, (copy, &self.node), &work)? {
                 Continue(report) => report.backups,
                 Break(outcome) => {
-                    claims::tell(step, std::slice::from_mut(copy), &doing, errand.bytes);
+                    claims::tell(step, std::slice::from_mut(copy), &doing, errand.handled());
                     return Ok(outcome);
                 }
             };

@@ -1,6 +1,6 @@
 //! Moves a group of volumes: copy while they are in use, stop, copy what has changed, swap, and await the instances.
 //!
-//! The copies fail over if their workloads ask for that. So a move also converts volumes, and can then stay on their node.
+//! The copies get the storage that their workloads ask for. So a move also converts volumes, and can then stay on their node.
 
 use std::ops::ControlFlow::{Break, Continue};
 
@@ -112,17 +112,17 @@ pub(crate) fn prepare(
         Some(name) => claims::node(cx, &view, &volume.tenant, name)?,
         None => group.destination(cx, &view)?.map_err(|why| refusal(&group.volumes, &why))?,
     };
-    let failover = group.failover();
-    if node.id == home.id && !volume.needs_conversion(failover) {
+    let storage = group.storage();
+    if node.id == home.id && volume.is_kept_as(storage) {
         return Err(Error::new(
             Code::InvalidState,
             format!("volume {} is on {} already", volume.name, node.name),
         ));
     }
     // Those that are there already would make the node pass for their home.
-    group.volumes.retain(|source| {
-        source.node.as_ref() != Some(&node.id) || source.needs_conversion(failover)
-    });
+    group
+        .volumes
+        .retain(|source| source.node.as_ref() != Some(&node.id) || !source.is_kept_as(storage));
     require_fit(cx, &view, &group, &node)?;
 
     let (mut sources, mut is_trusted) = (Vec::new(), true);
@@ -131,7 +131,7 @@ pub(crate) fn prepare(
         let owner = claims::home(cx, &view, source)?.tenant;
         is_trusted &= owner.is_empty() || owner == node.tenant;
         let mut source = claims::take_source(cx, tx, source)?;
-        source.upkeep.is_converting = source.needs_conversion(failover);
+        source.upkeep.is_converting = !source.is_kept_as(storage);
         sources.push(source);
     }
     crate::snapshots::losses::announce_move(cx, &view, &sources, keep_ms)?;
@@ -145,7 +145,7 @@ pub(crate) fn prepare(
             &node,
         );
         source.lineage().clone_into(&mut copy.upkeep.lineage);
-        copy.upkeep.failover = failover;
+        copy.set_storage(storage);
         copy.upkeep.is_converting = source.upkeep.is_converting;
         copy
     };
@@ -238,7 +238,7 @@ impl Memo {
             if let Break(outcome) = polled {
                 let doing = if is_last { "last pass to" } else { "copying to" };
                 let doing = format!("{doing} {}", copy.node_name);
-                claims::tell(step, &mut exchange.old, &doing, self.errand.bytes);
+                claims::tell(step, &mut exchange.old, &doing, self.errand.handled());
                 return Ok(outcome);
             }
             self.position += 1;

@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     claims,
+    errand::Handled,
     proof::{self, LostNodes, Proof, Writers},
 };
 
@@ -86,7 +87,7 @@ impl Stop {
             users = Users::of(tx, &[])?;
         }
         if let Some(obstacle) = users.obstacle() {
-            claims::tell(step, volumes, &format!("waiting for {obstacle}"), 0);
+            claims::tell(step, volumes, &format!("waiting for {obstacle}"), Handled::default());
             return Ok(ControlFlow::Break(Outcome::Waiting));
         }
 
@@ -103,7 +104,7 @@ impl Stop {
         for volume in volumes.iter_mut() {
             volume.upkeep.is_frozen = true;
         }
-        claims::tell(step, volumes, "stopped for the last pass", 0);
+        claims::tell(step, volumes, "stopped for the last pass", Handled::default());
         Ok(ControlFlow::Break(Outcome::Waiting))
     }
 }

@@ -16,6 +16,7 @@ use crate::{
     claims::{self, Prepared, ids},
     copies::{Exchange, take_replaced},
     disks::{conflict, older},
+    errand::Handled,
     failover, history, proof,
     snapshots::aside,
 };
@@ -213,7 +214,7 @@ fn start_step(step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
             });
             return Ok(Outcome::Failed(why + &back.unwrap_or_default()));
         }
-        claims::tell(step, &mut new, &format!("waiting, because {why}"), 0);
+        claims::tell(step, &mut new, &format!("waiting, because {why}"), Handled::default());
         step.poll_within(POLL_MS);
         claims::save(tx, &new)?;
         return Ok(Outcome::Waiting);

@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, ops::ControlFlow::Break};
 use palisade_contract::{Context, NodeId, Result};
 use palisade_instances::{
     disks::DISKS,
-    upkeep::Failover,
+    upkeep::Storage,
     volumes::{self, VOLUMES, VolumeRow},
 };
 use palisade_jobs::{Outcome, Step, StepSpec};
@@ -35,7 +35,7 @@ pub(crate) fn prepare(cx: &Context, tx: &mut Tx, former: &VolumeRow) -> Result<P
         let mut volume = former.clone();
         volume.upkeep.is_incomplete = true;
         let disk = tx.get(&DISKS, &former.disk_key())?.unwrap_or_default().disk;
-        volume.upkeep.failover = disk.is_pool.then(Failover::default);
+        volume.set_storage(Storage::of_disk(&disk));
         volume
     };
     let mut claimed = volume.clone();

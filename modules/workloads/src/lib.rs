@@ -56,6 +56,7 @@ pub mod shared;
 mod snapshot;
 pub mod spec;
 mod status;
+mod storage;
 mod store;
 pub mod task;
 mod teardown;

@@ -18,6 +18,11 @@ pub trait Apps: Send + Sync {
         Ok(false)
     }
 
+    /// The findings of `doctor --production` for the apps whose deploys get no snapshot.
+    fn undo_findings(&self, _: &palisade_state::View) -> Result<Vec<palisade_contract::Finding>> {
+        Ok(Vec::new())
+    }
+
     /// Refuses to replace the data in the volume with this name, if an app that has it is locked.
     fn check_restore(&self, _: &mut Tx, _tenant: &str, _volume: &str) -> Result<()> {
         Ok(())

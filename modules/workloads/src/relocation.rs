@@ -10,7 +10,7 @@ use palisade_contract::{
 };
 use palisade_instances::{
     pairs::{self, StandbyState},
-    upkeep::Failover,
+    upkeep::{Failover, Storage},
     volumes::{self, VolumeRow, shared_scope},
 };
 use palisade_inventory::NodeQuestions;
@@ -26,7 +26,9 @@ use crate::{
         image_data::{OPT_OUT, PLACE},
     },
     records::{BY_NAME, WORKLOADS, WorkloadRow},
-    shared, versions,
+    shared,
+    storage::{self, first_pool},
+    versions,
 };
 
 /// How many nodes are tried.
@@ -87,20 +89,9 @@ pub struct Group {
 }
 
 /// The file system that has a node's volumes, if its agent reports that.
-fn disk(cx: &Context, view: &View, node: &NodeId) -> Result<Option<FileSystem>> {
+pub(crate) fn disk(cx: &Context, view: &View, node: &NodeId) -> Result<Option<FileSystem>> {
     let all = cx.ports.nodes.get()?.file_systems(view, node)?;
     Ok(all.iter().find(|system| system.path.ends_with("/volumes")).or(all.first()).cloned())
-}
-
-/// Why a node cannot hold a volume that fails over.
-pub(crate) fn failover_objection(node: &Node) -> Option<String> {
-    if node.supports(Capability::Failover) {
-        return None;
-    }
-    Some(match node.capabilities().failover_lacks() {
-        Some(lack) => format!("it cannot take part in failover, because {lack}"),
-        None => "its agent is too old for failover".to_owned(),
-    })
 }
 
 /// A node, or the reasons why none suits.
@@ -182,19 +173,27 @@ impl Group {
     }
 
     /// Whether workloads mount the volumes, and all have this setting.
-    pub(crate) fn agrees_on(&self, failover: Option<Failover>) -> bool {
+    pub(crate) fn agrees_on(&self, storage: Storage) -> bool {
         !self.users.is_empty()
-            && self.users.values().all(|user| user.workload.spec.failover_limits() == failover)
+            && self.users.values().all(|user| user.workload.spec.storage() == storage)
     }
 
-    /// The setting that a new copy of the volumes gets: that of their workloads if those agree, or else their own.
+    /// How a new copy of the volumes is kept: as their workloads ask if those agree, or else as the volumes are.
     #[must_use]
-    pub fn failover(&self) -> Option<Failover> {
-        let wanted = self.users.values().find_map(|user| user.workload.spec.failover_limits());
+    pub fn storage(&self) -> Storage {
+        let wanted = first_pool(self.users.values().map(|user| &user.workload.spec));
         if self.agrees_on(wanted) {
             return wanted;
         }
-        self.volumes.iter().find_map(|volume| volume.upkeep.failover)
+        let mut present = self.volumes.iter().map(VolumeRow::storage);
+        present.find(|storage| *storage != Storage::Plain).unwrap_or_default()
+    }
+
+    /// The limits of a new copy of the volumes, if it fails over.
+    #[deprecated(note = "use `storage`")]
+    #[must_use]
+    pub fn failover(&self) -> Option<Failover> {
+        self.storage().failover()
     }
 
     /// Why these volumes can be on no other node than their own.
@@ -269,8 +268,8 @@ impl Group {
         if !node.tenant.is_empty() && node.tenant != self.tenant {
             return Ok(Some("it belongs to another tenant".to_owned()));
         }
-        if self.failover().is_some() && !node.supports(Capability::Failover) {
-            return Ok(failover_objection(node));
+        if let Some(why) = storage::objection(self.storage(), node) {
+            return Ok(Some(why));
         }
 
         // The instances have their places there already.
@@ -308,10 +307,11 @@ impl Group {
 
     /// Why a node's disk cannot take the volumes, as they were last measured.
     pub fn space_shortage(&self, cx: &Context, view: &View, node: &Node) -> Result<Option<String>> {
-        let failover = self.failover();
-        let coming = self.volumes.iter().filter(|volume| {
-            volume.node.as_ref() != Some(&node.id) || volume.needs_conversion(failover)
-        });
+        let storage = self.storage();
+        let coming = self
+            .volumes
+            .iter()
+            .filter(|volume| volume.node.as_ref() != Some(&node.id) || !volume.is_kept_as(storage));
         let bytes = coming.filter_map(|volume| volume.upkeep.bytes).fold(0, u64::saturating_add);
         // An agent does not report a change of less than 2 %.
         let is_short =

@@ -2,11 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use palisade_contract::{
-    Code, Context, Error, InstanceId, Result, node::Capability, ports::Demand,
-};
+use palisade_contract::{Code, Context, Error, InstanceId, Result, ports::Demand};
 use palisade_instances::{
-    upkeep::{Failover, VolumeJobs},
+    upkeep::{Storage, VolumeJobs},
     volumes::{self, VOLUMES, VolumeRow},
 };
 use palisade_inventory::NodeQuestions;
@@ -20,6 +18,7 @@ use crate::{
     plan::adopt::allows,
     records::{BY_NAME, WORKLOADS},
     spec::WorkloadSpec,
+    storage::first_pool,
 };
 
 /// How many nodes are tried for one group.
@@ -182,12 +181,12 @@ impl Group<'_> {
         };
 
         let found = cx.ports.nodes.get()?.find(&view, &node)?;
-        let can_fail_over = found.as_ref().is_some_and(|node| node.supports(Capability::Failover));
-        let id = found.map(|node| node.id);
+        let id = found.as_ref().map(|node| node.id.clone());
         for mut row in rows {
             // A first user that waits for a node decides by itself.
             if !is_fixed(&row) && row.users.is_empty() && row.node != id {
-                row.upkeep.failover = if can_fail_over { self.failover(&row.name) } else { None };
+                let wanted = self.storage(&row.name);
+                row.set_storage(found.as_ref().map_or(Storage::Plain, |node| wanted.on(node)));
                 row.node = id.clone();
                 row.node_name = node.clone();
                 tx.put(&VOLUMES, &row.id, &row)?;
@@ -196,10 +195,9 @@ impl Group<'_> {
         Ok(None)
     }
 
-    /// The limits with which a volume is to fail over.
-    fn failover(&self, volume: &str) -> Option<Failover> {
-        let mut users = self.specs.iter().filter(|spec| spec.shared_volumes().contains(volume));
-        users.find_map(|spec| spec.failover_limits())
+    /// How a volume is to be kept.
+    fn storage(&self, volume: &str) -> Storage {
+        first_pool(self.specs.iter().copied().filter(|spec| spec.shared_volumes().contains(volume)))
     }
 
     /// The warning for a group that no node can take now, if a missing driver is the only reason.
@@ -299,9 +297,7 @@ impl Group<'_> {
         }
         let whole = |spec: &WorkloadSpec| {
             let mut demand = request(cx, spec, size);
-            if spec.needs_standby() {
-                volumes::require_failover(&mut demand);
-            }
+            volumes::require_storage(&mut demand, spec.needed_storage());
             Demand { driver: driver.unwrap_or(&demand.driver).to_owned(), ..demand }
         };
         let objection = |node: &String| -> Result<Option<String>> {

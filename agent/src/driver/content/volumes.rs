@@ -223,7 +223,7 @@ impl Volumes {
         let begun = blocking(move || -> io::Result<Lock> {
             disks.begin_filling(&id, afresh)?;
             if let Some(pool) = pool {
-                disks.pools.create(&id, pool.size_bytes_max)?.create_live()?;
+                disks.pools.create(&id, pool)?.create_live()?;
             }
             Ok(lock)
         });
@@ -257,7 +257,7 @@ impl Volumes {
             && !home.join("data").try_exists()?
             && !self.disks.is_in_trash(id)?;
         if let Some(wanted) = wanted.filter(|_| is_new) {
-            self.disks.pools.create(id, wanted.size_bytes_max)?.create_live()?;
+            self.disks.pools.create(id, wanted)?.create_live()?;
         }
 
         match self.disks.pools.get(id)? {

@@ -281,7 +281,7 @@ impl Store<'_> {
         let mut all = Vec::new();
         for (dir, (_, name)) in snapshots.dirs().into_iter().zip(volumes) {
             self.open(name).await?;
-            all.push(self.read(&dir, name, None, &[]).await?);
+            all.push(self.read(&dir, name, None).await?);
         }
         Ok(all)
     }
@@ -323,7 +323,9 @@ impl Store<'_> {
             None => None,
         };
         let flags = parent.map_or_else(|| vec!["--force".to_owned()], |parent| based_on(&parent));
-        let backup = self.read(&dir, name, None, &flags).await?;
+        let mut backup = self.run_backup(&dir, name, None, &flags).await?;
+        backup.disk_bytes = Some(stamps.disk_bytes_not_in(&Stamps::default()))
+            .filter(|bytes| *bytes < backup.bytes);
         // Its volume may have been purged meanwhile.
         require_directory(&dir).map_err(cannot)?;
 
@@ -355,7 +357,7 @@ impl Store<'_> {
         // restic cannot be told to read certain files again, but it reads those that the parent lacks. This one stays
         // unfinished, so the next prune deletes it.
         let flags = [based_on(&found.id), exclusions].concat();
-        Ok(Some(self.read(dir, name, None, &flags).await?.id))
+        Ok(Some(self.run_backup(dir, name, None, &flags).await?.id))
     }
 
     /// Creates a repository unless it exists. Returns its snapshots.
@@ -380,11 +382,26 @@ impl Store<'_> {
             .await
             .flatten()
             .map_err(|error| io_problem(&format!("cannot read volume {name}"), &error))?;
-        self.read(&dir, name, live_since, &[]).await
+        self.read(&dir, name, live_since).await
     }
 
-    /// Has restic read a directory with a volume's `data` and notes.
+    /// Backs up and measures a directory with a volume's `data` and notes.
     async fn read(
+        &self,
+        dir: &Path,
+        name: &str,
+        live_since: Option<i64>,
+    ) -> Result<Backup, Problem> {
+        let mut backup = self.run_backup(dir, name, live_since, &[]).await?;
+        let data = dir.join("data");
+        // Without a measurement, a restore needs space for the whole size.
+        let measured = blocking(move || palisade_mirror::disk_usage(&data)).await.flatten();
+        backup.disk_bytes = measured.ok().filter(|bytes| *bytes < backup.bytes);
+        Ok(backup)
+    }
+
+    /// Has restic read such a directory.
+    async fn run_backup(
         &self,
         dir: &Path,
         name: &str,
@@ -404,10 +421,6 @@ impl Store<'_> {
         backup.id =
             id.ok_or_else(|| Problem::new("STORE_FAILED", "restic saved no snapshot"))?.to_owned();
         backup.bytes = summary["total_bytes_processed"].as_u64().unwrap_or(0);
-        let data = dir.join("data");
-        // Without a measurement, a restore needs space for the whole size.
-        let measured = blocking(move || palisade_mirror::disk_usage(&data)).await.flatten();
-        backup.disk_bytes = measured.ok().filter(|bytes| *bytes < backup.bytes);
         backup.is_empty = fs::read_dir(dir.join("data")).is_ok_and(|mut all| all.next().is_none());
         Ok(backup)
     }

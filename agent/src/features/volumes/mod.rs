@@ -116,6 +116,7 @@ pub(super) fn open(agent: &mut Agent) -> Hooks {
     let offering = work.offers.clone().run(work.volumes.clone(), work.drivers.clone());
     agent.rt.spawn("offer the volumes of images", Box::pin(offering));
     agent.rt.spawn("finish interrupted backups", Box::pin(work.owed.clone().catch_up()));
+    agent.rt.spawn("finish the copies of snapshots", Box::pin(work.captures.clone().resume()));
     upkeep::start(&agent.rt, &work.volumes.disks, agent.engine.sections());
     pools::start(agent);
     let running = work.running.clone();
@@ -221,6 +222,7 @@ impl VolumeWork {
         let Ok(outcome) = tokio::time::timeout_at(until, outcome).await else {
             let mut report = Report::default();
             report.bytes = meter.bytes();
+            report.files = Some(meter.files());
             return Ok(report);
         };
         self.forget(&id);

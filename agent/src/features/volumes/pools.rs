@@ -1,8 +1,9 @@
-//! Mounts the node's pools when the agent starts, reports those that are full, and prepares them for backups and restores.
+//! Mounts the node's pools when the agent starts, frees and reports those that are full, and prepares them for backups and restores.
 
-use std::{io, path::PathBuf, sync::Arc};
+use std::{io, path::PathBuf, sync::Arc, time::Duration};
 
 use palisade_units::size::rounded;
+use tokio::time::timeout;
 
 use super::{Agent, backup};
 use crate::{
@@ -17,10 +18,14 @@ use crate::{
 };
 
 const VOLUME_FULL: &str = "VOLUME_FULL";
+const SNAPSHOTS_DROPPED: &str = "SNAPSHOTS_DROPPED";
+/// How long the node still reports a deletion of snapshots once its pools have space again.
+const DROPPED_REPORTED_FOR: Duration = Duration::from_hours(1);
 
 pub(super) fn start(agent: &mut Agent) {
     let disks = agent.content.volumes().disks;
     agent.tasks.push(Box::pin(report_shortages(disks.clone(), agent.engine.clone())));
+    agent.tasks.push(Box::pin(free_pools(disks.clone(), agent.engine.clone())));
     agent.setups.push(Box::pin(async move {
         if let Err(error) = blocking(move || disks.mount_all()).await.flatten() {
             tracing::error!(%error, "cannot list the node's volumes");
@@ -37,6 +42,28 @@ async fn report_shortages(disks: Arc<Disks>, engine: Handle) {
         let shortages = shortages.unwrap_or_else(|error| vec![error.to_string()]);
         let message = (!shortages.is_empty()).then(|| shortages.join("; "));
         engine.set_condition(VOLUME_FULL, message).await;
+    }
+}
+
+async fn free_pools(disks: Arc<Disks>, engine: Handle) {
+    loop {
+        if timeout(DROPPED_REPORTED_FOR, disks.pools.space_wanted.notified()).await.is_err() {
+            engine.set_condition(SNAPSHOTS_DROPPED, None).await;
+            continue;
+        }
+
+        let own = disks.clone();
+        match blocking(move || own.free_pools()).await.flatten() {
+            Ok(names) if names.is_empty() => {}
+            Ok(names) => {
+                let message =
+                    format!("the disk had no space for snapshots of {}", names.join(", "));
+                engine.set_condition(SNAPSHOTS_DROPPED, Some(message)).await;
+            }
+            Err(error) => {
+                tracing::warn!(%error, "cannot delete a snapshot from a volume that lacks space")
+            }
+        }
     }
 }
 

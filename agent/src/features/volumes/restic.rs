@@ -104,6 +104,7 @@ impl Printed {
             "status" => {
                 let count = |name| json[name].as_u64().unwrap_or(0);
                 self.files = count("total_files") + count("files_done");
+                meter.set_files(count("files_done"));
                 return meter.set(count("bytes_done"));
             }
             "error" if reading.is_some_and(|reading| reading.excuses(text("/item"))) => {

@@ -5,8 +5,11 @@
 
 use std::{io, sync::Arc, time::Duration};
 
-use super::{Hold, Pool};
-use crate::{storage::pause::Writers, system::lock};
+use super::{Hold, Pool, subvolumes::Subvolumes};
+use crate::{
+    storage::pause::Writers,
+    system::{in_parallel, lock},
+};
 
 const PAUSE_MAX: Duration = Duration::from_secs(5);
 
@@ -28,12 +31,7 @@ pub(crate) fn snapshot_group(
         }
 
         let subvolumes = pool.subvolumes()?;
-        if let Some(path) = subvolumes.nested() {
-            return Err(io::Error::other(format!(
-                "{path} in volume {} is a btrfs subvolume, whose files a snapshot omits; replace it with a directory",
-                pool.name()
-            )));
-        }
+        require_no_nested(pool, &subvolumes)?;
         let position = if subvolumes.is_live_changed() { quiet_first.len() } else { 0 };
         quiet_first.insert(position, pool);
     }
@@ -44,8 +42,46 @@ pub(crate) fn snapshot_group(
     Ok(pools.iter().map(|pool| pool.hold(name)).collect())
 }
 
-/// As [`snapshot_group`], for a caller that has paused the writers.
+fn require_no_nested(pool: &Pool, subvolumes: &Subvolumes) -> io::Result<()> {
+    let Some(path) = subvolumes.nested() else { return Ok(()) };
+    Err(io::Error::other(format!(
+        "{path} in volume {} is a btrfs subvolume, whose files a snapshot omits; replace it with a directory",
+        pool.name()
+    )))
+}
+
+/// Does what [`snapshot_paused`] need not do during the pause. It syncs, and waits for a step of shrinking.
+pub(crate) fn prepare_snapshots(pools: &[Arc<Pool>]) -> io::Result<()> {
+    let prepare = |pool: &Arc<Pool>| {
+        let _changing = lock(&pool.changing);
+        require_no_nested(pool, &pool.subvolumes()?)
+    };
+    in_parallel(pools, prepare).map(drop)
+}
+
+/// Takes all snapshots at once, and returns whether they fit.
+fn take_together(pools: &[Arc<Pool>], name: &str) -> io::Result<bool> {
+    in_parallel(pools, |pool| {
+        let _changing = lock(&pool.changing);
+        pool.snapshot(name)
+    })?;
+    if pools.len() < 2 {
+        return Ok(true);
+    }
+    let unchanged = in_parallel(pools, |pool| Ok(pool.subvolumes()?.is_live_same_as(name)))?;
+    Ok(!unchanged.contains(&false))
+}
+
+/// As [`snapshot_group`], for a caller that has called [`prepare_snapshots`], and then paused the writers.
 pub(crate) fn snapshot_paused(pools: &[Arc<Pool>], name: &str) -> io::Result<Vec<Hold>> {
+    let holds = Vec::from_iter(pools.iter().map(|pool| pool.hold(name)));
+    match take_together(pools, name) {
+        Ok(true) => return Ok(holds),
+        Ok(false) => tracing::debug!("a volume was written during a pause"),
+        Err(error) => tracing::debug!(%error, "cannot take the snapshots of a capture at once"),
+    }
+    drop(holds);
+
     let snapshot = || snapshot_group(pools, name, &Writers::default());
     match snapshot() {
         Err(error) if error.kind() == io::ErrorKind::StorageFull => {

@@ -15,16 +15,13 @@ use palisade_units::size::rounded;
 use rustix::fs::FallocateFlags;
 use tokio::sync::Notify;
 
-use super::{IMAGE, Pool, ROUND, Record, command, is_mounted, run, shrinking::Shrinker};
+use super::{IMAGE, Pool, Pools, ROUND, Record, command, is_mounted, run, shrinking::Shrinker};
 use crate::system::{
     lock,
     space::{Level, Space},
 };
 
 const SIZE_BYTES_MIN: u64 = palisade_plan::volumes::Pool::SIZE_BYTES_MIN;
-/// More than a program writes to the page cache in two ticks.
-const HEADROOM_BYTES_MIN: u64 = 512 << 20;
-const HEADROOM_BYTES_MAX: u64 = 4 << 30;
 /// Sizes are multiples of this.
 pub(super) const STEP_BYTES: u64 = 16 << 20;
 const TICK: Duration = Duration::from_millis(100);
@@ -68,9 +65,9 @@ impl Device {
         self.sum("disk_total")
     }
 
-    /// The part of that which files and snapshots take up.
+    /// The part of that which files and snapshots take up, and what is free only after the next commit.
     pub(super) fn used_bytes(&self) -> io::Result<u64> {
-        self.sum("disk_used")
+        Ok(self.sum("disk_used")? + self.sum("bytes_reserved")? + self.sum("bytes_pinned")?)
     }
 
     fn sum(&self, counter: &str) -> io::Result<u64> {
@@ -83,13 +80,14 @@ impl Device {
     }
 }
 
+/// A pool grows when less than this is unallocated.
 fn headroom(needed_bytes: u64) -> u64 {
-    (needed_bytes / 4).clamp(HEADROOM_BYTES_MIN, HEADROOM_BYTES_MAX)
+    (roomy_size(needed_bytes) - needed_bytes) / 2
 }
 
 /// The size at which so many bytes are well short of making the pool grow.
 pub(super) fn roomy_size(needed_bytes: u64) -> u64 {
-    needed_bytes.saturating_add(2 * headroom(needed_bytes))
+    palisade_plan::volumes::Pool::size_for(needed_bytes)
 }
 
 /// The size of the file system that is mounted here.
@@ -154,7 +152,7 @@ impl Pool {
         self.grow(device, device.size_bytes + STEP_BYTES)
     }
 
-    fn grow(&self, device: &mut Device, size_bytes: u64) -> io::Result<()> {
+    pub(super) fn grow(&self, device: &mut Device, size_bytes: u64) -> io::Result<()> {
         allocate(&self.home.join(IMAGE), size_bytes)?;
         run(command("losetup --set-capacity").arg(&device.path))?;
         run(command("btrfs -q filesystem resize max").arg(&self.top))?;
@@ -188,6 +186,7 @@ impl Pool {
 #[derive(Default)]
 struct Watcher {
     shortages_changed: Arc<Notify>,
+    space_wanted: Arc<Notify>,
     /// For how many checks each round has held old data in a nearly full pool.
     outdated_checks: BTreeMap<String, u32>,
     /// Why the pool could not grow since the last check.
@@ -195,9 +194,13 @@ struct Watcher {
 }
 
 /// Looks after a pool until it is dropped.
-pub(super) fn watch(pool: &Arc<Pool>, shortages_changed: Arc<Notify>) -> io::Result<()> {
+pub(super) fn watch(pool: &Arc<Pool>, pools: &Pools) -> io::Result<()> {
     let pool = Arc::downgrade(pool);
-    let watcher = Watcher { shortages_changed, ..Watcher::default() };
+    let watcher = Watcher {
+        shortages_changed: pools.shortages_changed.clone(),
+        space_wanted: pools.space_wanted.clone(),
+        ..Watcher::default()
+    };
     thread::Builder::new().name("volume-growth".to_owned()).spawn(move || watcher.run(&pool))?;
     Ok(())
 }
@@ -219,8 +222,22 @@ impl Watcher {
             }
             if is_check {
                 self.report(&pool, can_grow);
+                self.tend_reserve(&pool);
             }
             shrinker.tick(&pool);
+        }
+    }
+
+    fn tend_reserve(&self, pool: &Pool) {
+        if let Err(error) = pool.keep_reserve() {
+            tracing::warn!(volume = pool.id, %error, "cannot reserve space for a volume's writes");
+        }
+        match pool.lacks_space() {
+            Ok(true) => self.space_wanted.notify_one(),
+            Ok(false) => {}
+            Err(error) => {
+                tracing::warn!(volume = pool.id, %error, "cannot measure a volume's space")
+            }
         }
     }
 

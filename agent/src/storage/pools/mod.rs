@@ -1,4 +1,5 @@
-//! Creates and mounts pools. A *pool* is the btrfs file system of one volume with fail-over. All functions block.
+//! Creates and mounts pools. A *pool* is the btrfs file system of one volume with fail-over or instant snapshots.
+//! All functions block.
 //!
 //! ```text
 //! volumes/<id>/image       the file system, preallocated
@@ -10,6 +11,7 @@
 
 mod group;
 mod growth;
+mod reserve;
 mod shrinking;
 mod subvolumes;
 
@@ -23,13 +25,13 @@ use std::{
     sync::{Arc, Mutex},
 };
 
-pub(crate) use group::{snapshot_group, snapshot_paused};
-use palisade_plan::disks::Disk;
+pub(crate) use group::{prepare_snapshots, snapshot_group, snapshot_paused};
+use palisade_plan::{disks::Disk, volumes::Pool as PoolKind};
 use rustix::fs::{Access, IFlags};
 use serde::{Deserialize, Serialize};
 #[cfg(test)]
 pub(crate) use shrinking::Shrunk;
-pub(crate) use subvolumes::{Hold, LIVE, ROUND, SCRATCH, UNSENT};
+pub(crate) use subvolumes::{Hold, LIVE, ROUND, SCRATCH, SNAPSHOT, UNSENT};
 use tokio::sync::Notify;
 
 use crate::system::{
@@ -51,12 +53,15 @@ const MOUNT_OPTIONS: &str = "loop,nodiscard,nodatasum,noatime,nodev";
 /// An error ends up in the cluster's state.
 const MESSAGE_CHARS_MAX: usize = 300;
 
-/// What a volume knows about its pair. It is outside the pool, which may be full or not yet created.
+/// What a volume knows about its pool and its pair. It is outside the pool, which may be full or not yet created.
 #[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub(crate) struct Record {
     pub term: u64,
     pub size_bytes_max: Option<u64>,
+    /// The volume's snapshots stay in the pool.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_instant: bool,
     /// The descriptions of the plain volumes that its unsent writes have yet to be copied to, by id.
     pub unsent: BTreeMap<String, Disk>,
 }
@@ -74,6 +79,8 @@ pub(crate) struct Pool {
     pub home: PathBuf,
     /// The mount point.
     pub top: PathBuf,
+    /// As in its [`Record`].
+    pub is_instant: bool,
     /// Held while subvolumes are created or deleted, because blocking work outlives a future that is dropped.
     pub changing: Mutex<()>,
     /// The subvolume of each [`Hold`].
@@ -82,6 +89,7 @@ pub(crate) struct Pool {
     device: Mutex<Option<growth::Device>>,
     /// Why it is nearly full, if it is.
     shortage: Mutex<Option<String>>,
+    rates: Mutex<reserve::WriteRates>,
 }
 
 /// The pools of a node.
@@ -92,6 +100,8 @@ pub(crate) struct Pools {
     recording: Mutex<()>,
     /// See [`Pools::shortages`].
     pub shortages_changed: Arc<Notify>,
+    /// Notified every few seconds while a pool [lacks space](Pool::lacks_space).
+    pub space_wanted: Arc<Notify>,
 }
 
 /// What keeps this machine from having pools. It loads no kernel module.
@@ -224,6 +234,9 @@ impl Pool {
             changing: Mutex::default(),
             held: Mutex::default(),
             shortage: Mutex::default(),
+            rates: Mutex::default(),
+            // A record that cannot be read must not keep the volume from being mounted.
+            is_instant: Record::read(&home).is_ok_and(|record| record.is_instant),
             home,
             top,
         })
@@ -245,6 +258,7 @@ impl Pools {
             mounted: Mutex::default(),
             recording: Mutex::default(),
             shortages_changed: Arc::default(),
+            space_wanted: Arc::default(),
         }
     }
 
@@ -271,21 +285,24 @@ impl Pools {
         if let Err(error) = pool.delete_scratch() {
             tracing::warn!(volume = id, %error, "cannot delete a temporary snapshot");
         }
-        growth::watch(&pool, self.shortages_changed.clone())?;
+        growth::watch(&pool, self)?;
         mounted.insert(id.to_owned(), pool.clone());
         Ok(Some(pool))
     }
 
     /// Creates an empty pool, unless the volume has one. The caller has checked that the volume is not in the trash.
-    pub(crate) fn create(&self, id: &str, size_bytes_max: Option<u64>) -> io::Result<Arc<Pool>> {
+    pub(crate) fn create(&self, id: &str, kind: PoolKind) -> io::Result<Arc<Pool>> {
         let home = self.root.join(id);
         let creating = lock(&self.mounted);
         if !is_pool(&home) {
             if home.join("data").try_exists()? {
                 return Err(io::Error::other(format!("volume {id} is a plain directory")));
             }
-            self.change_record(id, |record| record.size_bytes_max = size_bytes_max)?;
-            create_image(&home, size_bytes_max)?;
+            self.change_record(id, |record| {
+                record.size_bytes_max = kind.size_bytes_max;
+                record.is_instant = kind.is_instant;
+            })?;
+            create_image(&home, kind.size_bytes_max)?;
         }
         drop(creating);
 
@@ -324,6 +341,10 @@ impl Pools {
         }
         unmount(&home)?;
         fs::rename(home, self.root.join(to))
+    }
+
+    pub(crate) fn all_mounted(&self) -> Vec<Arc<Pool>> {
+        lock(&self.mounted).values().cloned().collect()
     }
 
     /// A clause for each pool that is nearly full and cannot grow.

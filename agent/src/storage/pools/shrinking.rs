@@ -10,10 +10,13 @@ use std::{
 
 use super::{
     IMAGE, Pool, command,
-    growth::{Device, STEP_BYTES, TICKS_PER_CHECK, mounted_size, roomy_size},
+    growth::{Device, STEP_BYTES, TICKS_PER_CHECK, mounted_size},
     is_mounted, run,
 };
-use crate::system::lock;
+use crate::system::{
+    lock,
+    space::{Level, Space},
+};
 
 /// Less is not worth moving data for.
 const SURPLUS_BYTES_MIN: u64 = 512 << 20;
@@ -34,8 +37,11 @@ pub(crate) enum Shrunk {
     Fully,
 }
 
-fn is_oversized(image_bytes: u64, used_bytes: u64) -> bool {
-    image_bytes.saturating_sub(roomy_size(used_bytes)) >= SURPLUS_BYTES_MIN.max(image_bytes / 5)
+/// A node that is short of space gets back what is otherwise not worth moving data for.
+fn is_oversized(image_bytes: u64, wanted_bytes: u64, is_node_short: bool) -> bool {
+    let worthwhile =
+        if is_node_short { SURPLUS_BYTES_MIN / 4 } else { SURPLUS_BYTES_MIN.max(image_bytes / 5) };
+    image_bytes.saturating_sub(wanted_bytes) >= worthwhile
 }
 
 impl Pool {
@@ -47,7 +53,14 @@ impl Pool {
         }
         // A resize can outlive the agent that began it.
         device.size_bytes = mounted_size(&self.top)?;
-        Ok(is_oversized(fs::metadata(self.home.join(IMAGE))?.len(), device.used_bytes()?))
+        let wanted_bytes = self.wanted_size(device, device.used_bytes()?)?;
+        let image_bytes = fs::metadata(self.home.join(IMAGE))?.len();
+        Ok(is_oversized(image_bytes, wanted_bytes, self.owes_space()?))
+    }
+
+    /// Whether its node is short of space, and waits for what the pool's snapshots have taken.
+    fn owes_space(&self) -> io::Result<bool> {
+        Ok(self.is_instant && Space::of(&self.home)?.is_below(Level::Low))
     }
 
     /// Takes one step. It leaves as much free space as growth does.
@@ -65,7 +78,9 @@ impl Pool {
             return Ok(Shrunk::Fully);
         }
 
-        let size_bytes = roomy_size(device.allocated_bytes()?)
+        lock(&self.rates).skip();
+        let size_bytes = self
+            .wanted_size(device, device.allocated_bytes()?)?
             .max(device.size_bytes.saturating_sub(CUT_BYTES_MAX))
             .next_multiple_of(STEP_BYTES);
         if size_bytes < fs::metadata(self.home.join(IMAGE))?.len() {
@@ -128,7 +143,11 @@ impl Shrinker {
     /// Returns the ticks until it is due again.
     fn advance(&mut self, pool: &Pool) -> io::Result<u32> {
         if self.surplus_checks < SURPLUS_CHECKS_MIN {
-            self.surplus_checks = if pool.is_oversized()? { self.surplus_checks + 1 } else { 0 };
+            self.surplus_checks = match pool.is_oversized()? {
+                true if pool.owes_space()? => SURPLUS_CHECKS_MIN,
+                true => self.surplus_checks + 1,
+                false => 0,
+            };
             self.compacted_from = None;
             return Ok(TICKS_PER_CHECK);
         }
@@ -145,10 +164,13 @@ impl Shrinker {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
+    use super::{super::growth::roomy_size, *};
 
     #[test]
     fn only_a_large_deletion_makes_a_pool_oversized() {
+        assert!(is_oversized(108 << 30, 100 << 30, true), "unless the node is short of space");
+        let is_oversized =
+            |image_bytes, used_bytes| is_oversized(image_bytes, roomy_size(used_bytes), false);
         assert!(!is_oversized(1 << 30, 0));
         assert!(is_oversized(2 << 30, 100 << 20));
         assert!(!is_oversized(108 << 30, 90 << 30));

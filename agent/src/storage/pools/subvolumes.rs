@@ -19,6 +19,8 @@ pub(crate) const ROUND: &str = "round-";
 const WHOLE: &str = "whole-";
 /// The same for a subvolume that the next agent deletes.
 pub(crate) const SCRATCH: &str = "scratch-";
+/// The same for one of the volume's snapshots. Its id follows.
+pub(crate) const SNAPSHOT: &str = "snapshot-";
 /// The same for a former live subvolume. The id of the plain volume that it is copied to follows.
 pub(crate) const UNSENT: &str = "unsent-";
 
@@ -31,6 +33,13 @@ pub(crate) struct Hold {
 impl Hold {
     pub(crate) fn path(&self) -> PathBuf {
         self.pool.top.join(&self.name)
+    }
+
+    /// Durably gives the subvolume another name, under which nothing holds it.
+    pub(crate) fn keep_as(&self, name: &str) -> io::Result<()> {
+        self.pool.delete(name)?;
+        fs::rename(self.path(), self.pool.top.join(name))?;
+        File::open(&self.pool.top)?.sync_all()
     }
 
     /// Deletes the subvolume. It takes [`Pool::changing`] itself.
@@ -206,6 +215,16 @@ impl Pool {
         Ok(())
     }
 
+    /// Waits until the space of deleted subvolumes is free. By itself, btrfs begins that up to 30 s later.
+    pub(crate) fn await_deletions(&self) -> io::Result<()> {
+        for words in
+            ["btrfs -q filesystem sync", "btrfs -q subvolume sync", "btrfs -q filesystem sync"]
+        {
+            run(command(words).arg(&self.top))?;
+        }
+        Ok(())
+    }
+
     /// Deletes the temporary subvolumes that nothing holds.
     pub(crate) fn delete_scratch(&self) -> io::Result<()> {
         for rest in self.names(SCRATCH)? {
@@ -214,6 +233,11 @@ impl Pool {
                 // btrfs-progs refuses a subvolume with others inside.
                 self.delete(&name).or_else(|_| fs::remove_dir_all(self.top.join(&name)))?;
             }
+        }
+        if palisade_state::planted::named("pool-forgets-snapshots") {
+            self.names(SNAPSHOT)?
+                .iter()
+                .try_for_each(|id| self.delete(&format!("{SNAPSHOT}{id}")))?;
         }
         Ok(())
     }

@@ -14,15 +14,20 @@ use palisade_mirror::{
     local::{Activity, Copier, Estimate, Pass, Stamps},
 };
 use palisade_plan::snapshots::{Capture, Captured};
-use palisade_units::size::rounded;
 
-use super::{Disks, Part, Pin, RECORD, Record, SNAPSHOTS, STAMPS, UNFINISHED, sync_parent};
+use super::{
+    Disks, Part, Pin, RECORD, Record, SNAPSHOTS, STAMPS, UNFINISHED,
+    forecast::{Forecast, outgrown, paused_passes},
+    sync_parent,
+};
 use crate::{
     storage::{
         pause::Writers,
-        pools::{Hold, Pool, SCRATCH, files_dir, snapshot_paused},
+        pools::{
+            Hold, LIVE, Pool, SCRATCH, SNAPSHOT, files_dir, prepare_snapshots, snapshot_paused,
+        },
     },
-    system::{durable, files::write_json, now_ms, space::Space},
+    system::{durable, files::write_json, in_parallel, now_ms, space::Space},
 };
 
 /// How many passes may try to show that the pause will be short enough. Each also has to catch up with the one before.
@@ -32,22 +37,80 @@ const OTHER_PAUSE_WAIT: Duration = Duration::from_secs(6);
 /// How long a disk gets to complete the writes that were submitted before the pause.
 const ASYNCHRONOUS_WRITE_WAIT: Duration = Duration::from_millis(20);
 
+/// A file's times can be so much older than its last write: longer than a tick of the kernel's clock, and with
+/// asynchronous writes, longer than a disk takes.
+const SETTLING_MS: u64 = 20;
+const ASYNCHRONOUS_SETTLING_MS: u64 = 1100;
+/// How long a deploy may wait for the size of a pool's files, which is only shown to users.
+const MEASURING_MAX: Duration = Duration::from_millis(200);
+
 /// One volume of a capture.
 struct Source {
+    id: String,
     name: String,
     /// The directory with its live `data` and notes.
     live: PathBuf,
-    pool: Option<Arc<Pool>>,
     unfinished: PathBuf,
+    /// Keeps its pool, if it has one, from shrinking. A pause would have to wait for that.
+    pooled: Option<Hold>,
     copier: Copier,
-    /// The name and the content of each note.
+    /// The name and the content of each note of a plain volume.
     notes: Vec<(&'static str, Vec<u8>)>,
 }
 
 impl Source {
-    fn pass(&mut self, dir: &Path, activity: Activity, meter: &Meter) -> io::Result<Pass> {
-        let pass = self.copier.pass(&dir.join("data"), activity, meter);
-        pass.map_err(|error| cannot_copy(&self.name, &error))
+    fn open(disks: &Disks, id: &str, snapshot: &str) -> io::Result<Self> {
+        let home = disks.root.join(id);
+        let name = Some(disks.description(id)?.label.name).filter(|name| !name.is_empty());
+        let name = name.unwrap_or_else(|| id.to_owned());
+        let pool = disks.pools.get(id).map_err(|error| cannot_capture(&name, &error))?;
+        let live = files_dir(&home);
+        if !live.join("data").try_exists()? {
+            let why = format!("volume {name} has no data on the node");
+            return Err(io::Error::new(io::ErrorKind::NotFound, why));
+        }
+
+        let unfinished = home.join(SNAPSHOTS).join(snapshot).with_extension(UNFINISHED);
+        Ok(Self {
+            id: id.to_owned(),
+            copier: Copier::new(unfinished.join("data")),
+            pooled: pool.map(|pool| pool.hold(LIVE)),
+            notes: Vec::new(),
+            name,
+            live,
+            unfinished,
+        })
+    }
+
+    fn pool(&self) -> Option<&Arc<Pool>> {
+        self.pooled.as_ref().map(|hold| &hold.pool)
+    }
+
+    /// Adds a plain volume to the forecast, and returns what any other takes outside its pool. `previous` is its last copy.
+    fn measure(
+        &mut self,
+        previous: Option<&Part>,
+        forecast: &Forecast<'_>,
+    ) -> io::Result<Estimate> {
+        let data = self.live.join("data");
+        let stamps = || previous.map(Part::copied_stamps).unwrap_or_default();
+        match self.pool() {
+            Some(pool) if !pool.is_instant => stamps().estimate(&data),
+            Some(pool) if pool.lacks_space()? => Err(io::Error::new(
+                io::ErrorKind::StorageFull,
+                "the node is too short of disk space to keep its snapshots",
+            )),
+            Some(_) => Ok(Estimate::default()),
+            None => {
+                let stamps = stamps();
+                forecast.add(&data, &stamps)?;
+                if let Some(previous) = previous {
+                    let copier = Copier::new(self.unfinished.join("data"));
+                    self.copier = copier.sharing(previous.dir.join("data"), stamps);
+                }
+                Ok(Estimate::default())
+            }
+        }
     }
 
     fn create_dir(&self) -> io::Result<()> {
@@ -61,8 +124,8 @@ impl Source {
         create(&self.unfinished)
     }
 
-    /// Makes the unfinished directory complete and durable, and returns the size of its files.
-    fn complete(&self, record: &Record) -> io::Result<u64> {
+    /// Makes the copy of a plain volume complete and durable.
+    fn complete_copy(&self, record: &Record) -> io::Result<Record> {
         let stamps = self.copier.finish()?;
         durable::write_content(&self.unfinished.join(STAMPS), &stamps.encode()?, 0o600)?;
         for (name, content) in &self.notes {
@@ -70,14 +133,27 @@ impl Source {
         }
 
         let disk_bytes = stamps.disk_bytes_not_in(&Stamps::default());
-        let record = Record { bytes: stamps.bytes(), disk_bytes, ..record.clone() };
-        write_json(&self.unfinished.join(RECORD), &record)?;
-        Ok(record.bytes)
+        Ok(Record { bytes: stamps.bytes(), disk_bytes, pooled_settled_ms: None, ..record.clone() })
     }
 }
 
-fn cannot_copy(volume: &str, error: &io::Error) -> io::Error {
-    io::Error::new(error.kind(), format!("cannot copy volume {volume}: {error}"))
+/// Keeps a pool's temporary snapshot for good.
+fn complete_pooled(scratch: &Hold, snapshot: &str, record: &Record) -> io::Result<Record> {
+    let (began, mut bytes) = (Instant::now(), 0);
+    let is_measured = Stamps::default().survey(
+        &scratch.path().join("data"),
+        SystemTime::now(),
+        &mut |entry| {
+            bytes += entry.file_bytes;
+            began.elapsed() < MEASURING_MAX
+        },
+    )?;
+    scratch.keep_as(&format!("{SNAPSHOT}{snapshot}"))?;
+    Ok(Record { bytes, is_unmeasured: !is_measured, ..record.clone() })
+}
+
+fn cannot_capture(volume: &str, error: &io::Error) -> io::Error {
+    io::Error::new(error.kind(), format!("cannot capture volume {volume}: {error}"))
 }
 
 fn require_pausable(writers: &Writers) -> io::Result<()> {
@@ -95,17 +171,17 @@ pub(crate) struct Capturing<'a> {
     meter: &'a Meter,
     pin: Pin,
     sources: Vec<Source>,
-    /// The btrfs snapshots of the sources that have pools, in their order.
+    /// The btrfs snapshots of the sources that have pools.
     scratch: Vec<Hold>,
-    pools_synced_at: Option<SystemTime>,
     record: Record,
 }
 
 impl<'a> Capturing<'a> {
-    /// Checks that the snapshot fits into `space`, and creates its directories.
+    /// Checks that the snapshot keeps its limits and fits into `space`, and creates its directories.
     pub(crate) fn begin(
         disks: &Disks,
         order: &Capture,
+        writers: &Writers,
         space: Space,
         meter: &'a Meter,
     ) -> io::Result<Self> {
@@ -120,53 +196,33 @@ impl<'a> Capturing<'a> {
         let pin = disks.pin(&order.snapshot);
         let parts = disks.snapshot_parts()?;
 
-        let mut sources = Vec::new();
-        let mut needed = Estimate::default();
-        let mut previous_pins = Vec::new();
-        for id in &order.volumes {
-            let home = disks.root.join(id);
-            let name = Some(disks.description(id)?.label.name).filter(|name| !name.is_empty());
-            let name = name.unwrap_or_else(|| id.clone());
-            let pool = disks.pools.get(id).map_err(|error| cannot_copy(&name, &error))?;
-            let live = files_dir(&home);
-            if !live.join("data").try_exists()? {
-                let why = format!("volume {name} has no data on the node");
-                return Err(io::Error::new(io::ErrorKind::NotFound, why));
-            }
+        let open = |id: &String| Source::open(disks, id, &order.snapshot);
+        let mut sources = order.volumes.iter().map(open).collect::<io::Result<Vec<_>>>()?;
+        let previous = |id: &str| parts.iter().rfind(|part| part.volume == id && !part.is_pooled());
+        // The estimate counts on them, so they cannot go to make room.
+        let shared = order.volumes.iter().filter_map(|id| previous(id));
+        let _shared = Vec::from_iter(shared.map(|part| disks.pin(&part.snapshot)));
 
-            let previous = parts.iter().rfind(|part| part.volume == *id);
-            let stamps = previous.map(Part::stamps_or_none).unwrap_or_default();
-            let estimate =
-                stamps.estimate(&live.join("data")).map_err(|error| cannot_copy(&name, &error))?;
-            needed.copied_bytes += estimate.copied_bytes;
-            needed.disk_bytes += estimate.disk_bytes;
+        let forecast = Forecast::new(order, writers);
+        let of_pools = in_parallel(&mut sources, |source| {
+            let measured = source.measure(previous(&source.id), &forecast);
+            measured.map_err(|error| cannot_capture(&source.name, &error))
+        })?;
+        let mut needed = forecast.total()?;
+        of_pools.into_iter().for_each(|estimate| needed += estimate);
 
-            let unfinished = home.join(SNAPSHOTS).join(&order.snapshot).with_extension(UNFINISHED);
-            let mut copier = Copier::new(unfinished.join("data"));
-            if let Some(previous) = previous {
-                // The estimate counts on it, so it cannot go to make room.
-                previous_pins.push(disks.pin(&previous.snapshot));
-                copier = copier.sharing(previous.dir.join("data"), stamps);
-            }
-            sources.push(Source { name, live, pool, unfinished, copier, notes: Vec::new() });
-        }
-
-        if let Some(limit) = order.copied_bytes_max.filter(|limit| needed.copied_bytes > *limit) {
-            let [copied, limit] = [needed.copied_bytes, limit].map(rounded);
-            return Err(io::Error::other(format!(
-                "it would have to copy {copied}, and the limit is {limit}"
-            )));
-        }
         let _spared = disks.pin_spared(order, &parts);
-        disks.make_room_for_snapshot(space, needed)?;
+        if sources.iter().any(|source| source.pool().is_none_or(|pool| !pool.is_instant)) {
+            disks.make_room_for_snapshot(space, needed)?;
+        }
         for source in &sources {
-            source.create_dir().map_err(|error| cannot_copy(&source.name, &error))?;
+            source.create_dir().map_err(|error| cannot_capture(&source.name, &error))?;
         }
         order.volumes.iter().for_each(|id| disks.note(&mut disks.lock(), id, ""));
 
         let (is_manual, spared) = (order.is_manual, order.spared.clone());
         let record = Record { is_manual, spared, ..Record::default() };
-        Ok(Self { meter, pin, sources, scratch: Vec::new(), pools_synced_at: None, record })
+        Ok(Self { meter, pin, sources, scratch: Vec::new(), record })
     }
 
     /// Copies the plain volumes while they are written. It fails if the pause would be longer than `pause_max`.
@@ -177,7 +233,7 @@ impl<'a> Capturing<'a> {
             return Ok(());
         }
 
-        let pass_count = if writers.may_write_asynchronously() { 2 } else { 1 };
+        let pass_count = paused_passes(writers);
         let mut expected = Duration::ZERO;
         for _ in 0..PREDICTIONS_MAX {
             expected = self.catch_up()? * pass_count;
@@ -185,7 +241,7 @@ impl<'a> Capturing<'a> {
                 return Ok(());
             }
         }
-        Err(io::Error::other(format!(
+        Err(outgrown(format!(
             "comparing the changed files would pause the app for about {:.1} s, and the limit is {} s",
             expected.as_secs_f64(),
             pause_max.as_secs_f64()
@@ -199,8 +255,12 @@ impl<'a> Capturing<'a> {
     }
 
     fn pass(&mut self, activity: Activity) -> io::Result<Vec<Pass>> {
-        let plain = self.sources.iter_mut().filter(|source| source.pool.is_none());
-        plain.map(|source| source.pass(&source.live.clone(), activity, self.meter)).collect()
+        let plain = self.sources.iter_mut().filter(|source| source.pooled.is_none());
+        let pass = |source: &mut Source| {
+            let pass = source.copier.pass(&source.live.join("data"), activity, self.meter);
+            pass.map_err(|error| cannot_capture(&source.name, &error))
+        };
+        plain.map(pass).collect()
     }
 
     /// Pauses the writers for at most `limit`, and keeps the volumes and their `notes` as they are then.
@@ -224,10 +284,8 @@ impl<'a> Capturing<'a> {
 
         require_pausable(writers)?;
         let is_asynchronous = writers.may_write_asynchronously();
-        let pools = Vec::from_iter(self.sources.iter().filter_map(|source| source.pool.clone()));
-        // This also leaves less to write during the pause.
-        self.pools_synced_at = Some(SystemTime::now());
-        pools.iter().try_for_each(|pool| pool.sync())?;
+        let pools = Vec::from_iter(self.sources.iter().filter_map(Source::pool).cloned());
+        prepare_snapshots(&pools)?;
 
         let paused = writers
             .pause(limit, OTHER_PAUSE_WAIT)
@@ -236,12 +294,14 @@ impl<'a> Capturing<'a> {
             .ok_or_else(|| io::Error::other("the app is still paused for another snapshot"))?;
         let activity = Activity::Paused { since: SystemTime::now(), until: paused.until };
         self.record.at_ms = now_ms();
+        let settling_ms = if is_asynchronous { ASYNCHRONOUS_SETTLING_MS } else { SETTLING_MS };
+        self.record.pooled_settled_ms = Some(self.record.at_ms.saturating_sub(settling_ms));
         on_paused();
 
         self.scratch = snapshot_paused(&pools, &format!("{SCRATCH}{}", self.pin.snapshot))?;
         self.last_pass(activity, is_asynchronous)
             .map_err(|error| explain(error, "the changed files were copied"))?;
-        for source in &mut self.sources {
+        for source in self.sources.iter_mut().filter(|source| source.pooled.is_none()) {
             for name in notes {
                 if let Some(content) = durable::read(&source.live.join(name))? {
                     source.notes.push((name, content));
@@ -266,23 +326,27 @@ impl<'a> Capturing<'a> {
         Ok(())
     }
 
-    /// Copies the files out of the pools, and makes the snapshot durable.
-    pub(crate) fn commit(mut self) -> io::Result<Captured> {
-        let pooled = self.sources.iter_mut().filter(|source| source.pool.is_some());
-        for (source, scratch) in pooled.zip(&self.scratch) {
-            source.pass(
-                &scratch.path(),
-                Activity::Still { synced_at: self.pools_synced_at },
-                self.meter,
-            )?;
-        }
+    /// Makes the snapshot durable. The parts of pools stay in them.
+    pub(crate) fn commit(self) -> io::Result<Captured> {
+        let complete = |source: &Source| {
+            let record = match self.scratch.iter().find(|scratch| scratch.pool.id == source.id) {
+                Some(scratch) => complete_pooled(scratch, &self.pin.snapshot, &self.record)?,
+                None => source.complete_copy(&self.record)?,
+            };
+            write_json(&source.unfinished.join(RECORD), &record)?;
+            Ok(record)
+        };
+        let records = in_parallel(&self.sources, |source| {
+            complete(source).map_err(|error| cannot_capture(&source.name, &error))
+        })?;
 
         let mut captured = Captured::default();
         captured.pause_ms = self.record.pause_ms;
-        for source in &self.sources {
-            captured.bytes.push(
-                source.complete(&self.record).map_err(|error| cannot_copy(&source.name, &error))?,
-            );
+        for (source, record) in self.sources.iter().zip(records) {
+            captured.bytes.push(record.bytes);
+            if record.is_unmeasured {
+                captured.unmeasured.push(source.id.clone());
+            }
         }
         for Source { unfinished, .. } in &self.sources {
             fs::rename(unfinished, unfinished.with_extension(""))?;

@@ -7,9 +7,12 @@
 //! volumes/<id>/snapshots/<snapshot>.new            one that is being captured
 //! volumes/<id>/snapshots/<snapshot>.old            one that is being deleted
 //! volumes/<id>/dropped-snapshots.json              those that the agent deleted on its own
+//! volumes/<id>/pool/snapshot-<snapshot>            the files of one that is [`pooled`], which has only its record above
 //! ```
 
 mod capture;
+mod forecast;
+mod pooled;
 mod space;
 #[cfg(test)]
 mod tests;
@@ -19,6 +22,7 @@ use std::{
     fs, io,
     path::{Path, PathBuf},
     sync::{Arc, Mutex},
+    time::{Duration, UNIX_EPOCH},
 };
 
 pub(crate) use capture::Capturing;
@@ -26,7 +30,12 @@ use palisade_mirror::local::Stamps;
 use palisade_plan::snapshots::{Capture, Captured, DROPPED_MAX, is_id};
 use serde::{Deserialize, Serialize};
 
-use super::{Disks, disks::PREFIX, trash};
+use super::{
+    Disks,
+    disks::PREFIX,
+    pools::{MOUNT_POINT, SNAPSHOT},
+    trash,
+};
 use crate::system::{
     files::{read_json, write_json},
     if_found, lock,
@@ -50,6 +59,13 @@ struct Record {
     /// This and the next are as in its [`Capture`].
     is_manual: bool,
     spared: Vec<String>,
+    /// Present while its files are in the volume's pool. A file that changed after this time, in wall-clock milliseconds,
+    /// may have changed again without getting a new time.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pooled_settled_ms: Option<u64>,
+    /// `bytes` is only a lower bound.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    is_unmeasured: bool,
 }
 
 /// What the agent is doing with snapshots.
@@ -61,6 +77,8 @@ pub(super) struct Uses {
     discarded: Mutex<BTreeSet<String>>,
     /// Held while files are deleted.
     deleting: Mutex<()>,
+    /// Held while snapshots are copied out of pools.
+    copying: Mutex<()>,
 }
 
 /// Keeps a snapshot of all its volumes from being deleted, whether it is finished or not.
@@ -82,18 +100,41 @@ impl Drop for Pin {
 pub(crate) struct Part {
     volume: String,
     snapshot: String,
+    /// It has the record.
+    entry: PathBuf,
     /// It has `data` and the notes.
     pub dir: PathBuf,
     record: Record,
 }
 
 impl Part {
-    pub(crate) fn stamps(&self) -> io::Result<Stamps> {
-        Stamps::decode(&fs::read(self.dir.join(STAMPS))?)
+    fn new(volume: String, snapshot: String, entry: PathBuf, record: Record) -> Self {
+        let mut dir = entry.clone();
+        if record.pooled_settled_ms.is_some() {
+            let home = entry.ancestors().nth(2).unwrap_or(&entry);
+            dir = home.join(MOUNT_POINT).join(format!("{SNAPSHOT}{snapshot}"));
+        }
+        Self { volume, snapshot, entry, dir, record }
     }
 
-    /// A damaged snapshot must not prevent new ones.
-    fn stamps_or_none(&self) -> Stamps {
+    fn is_pooled(&self) -> bool {
+        self.record.pooled_settled_ms.is_some()
+    }
+
+    pub(crate) fn stamps(&self) -> io::Result<Stamps> {
+        match self.record.pooled_settled_ms {
+            Some(ms) => {
+                Stamps::of_snapshot(&self.dir.join("data"), UNIX_EPOCH + Duration::from_millis(ms))
+            }
+            None => Stamps::decode(&fs::read(self.dir.join(STAMPS))?),
+        }
+    }
+
+    /// The files that it has on the node's own file system. A damaged snapshot must not prevent new ones.
+    fn copied_stamps(&self) -> Stamps {
+        if self.is_pooled() {
+            return Stamps::default();
+        }
         self.stamps().unwrap_or_else(|error| {
             tracing::warn!(dir = %self.dir.display(), %error, "cannot read a snapshot's stamps");
             Stamps::default()
@@ -177,14 +218,14 @@ impl Disks {
                     }
                     read => read?,
                 };
-                parts.extend(record.map(|record| Part { volume, snapshot, dir, record }));
+                parts.extend(record.map(|record| Part::new(volume, snapshot, dir, record)));
             }
         }
         parts.sort_by_cached_key(|part| (part.record.at_ms, part.snapshot.clone()));
         Ok(parts)
     }
 
-    /// Finds a snapshot of a volume, which may be in the trash.
+    /// Finds a snapshot of a volume, which may be in the trash unless the snapshot is in its pool.
     pub(crate) fn open_snapshot(
         &self,
         volume: &str,
@@ -194,10 +235,11 @@ impl Disks {
         let Some(name) = self.locate(volume)?.filter(|_| is_id(snapshot)) else { return Ok(None) };
         let dir = self.root.join(name).join(SNAPSHOTS).join(snapshot);
         let Some(record) = read_json(&dir.join(RECORD))? else { return Ok(None) };
-        Ok(Some((
-            Part { volume: volume.to_owned(), snapshot: snapshot.to_owned(), dir, record },
-            pin,
-        )))
+        let part = Part::new(volume.to_owned(), snapshot.to_owned(), dir, record);
+        if part.is_pooled() && (self.pools.get(volume)?.is_none() || !part.dir.try_exists()?) {
+            return Ok(None);
+        }
+        Ok(Some((part, pin)))
     }
 
     /// The result of a capture, if it has finished.
@@ -209,6 +251,9 @@ impl Disks {
             };
             captured.bytes.push(part.record.bytes);
             captured.pause_ms = part.record.pause_ms;
+            if part.record.is_unmeasured {
+                captured.unmeasured.push(part.volume);
+            }
         }
         Ok(Some(captured))
     }
@@ -234,7 +279,7 @@ impl Disks {
         }
         lock(&self.snapshots.discarded)
             .retain(|id| remaining.contains(id) || !discarded.contains(id));
-        outcome
+        outcome.and(self.sweep_pools())
     }
 
     /// It renames the directory first, so that half a snapshot is never restored.
@@ -259,7 +304,7 @@ impl Disks {
     fn drop_snapshot(&self, parts: &[Part], snapshot: &str, reason: &str) -> io::Result<bool> {
         for part in parts.iter().filter(|part| part.snapshot == snapshot) {
             // A full disk takes the record only afterwards.
-            if !self.delete_unless_pinned(snapshot, &part.dir)? {
+            if !self.delete_unless_pinned(snapshot, &part.entry)? {
                 return Ok(false);
             }
             tracing::info!(volume = part.volume, snapshot, reason, "deleted a snapshot");
@@ -273,6 +318,7 @@ impl Disks {
             write_json(&home.join(DROPPED), &ids)?;
             self.note(&mut changes, &part.volume, "");
         }
+        self.sweep_pools()?;
         Ok(true)
     }
 }

@@ -24,7 +24,7 @@ fn budget(space: Space) -> u64 {
 
 /// The order in which snapshots go for space: automatic ones, then those that their app's last capture has spared, and
 /// last those that a user took. Within each group the oldest is first, as it is in `parts`.
-fn deletion_order(parts: &[Part]) -> Vec<&str> {
+pub(super) fn deletion_order(parts: &[Part]) -> Vec<&str> {
     // The capture of a single volume's backup knows no app, and so spares nothing.
     let sparing = parts.iter().filter(|part| !part.record.spared.is_empty());
     let spared_by_volume =
@@ -37,6 +37,13 @@ fn deletion_order(parts: &[Part]) -> Vec<&str> {
     ordered.into_iter().map(|part| part.snapshot.as_str()).filter(|id| seen.insert(*id)).collect()
 }
 
+/// That order, for the snapshots whose deletion frees the node's own file system at once.
+fn copies_in_order(parts: &[Part]) -> Vec<&str> {
+    let mut order = deletion_order(parts);
+    order.retain(|id| parts.iter().any(|part| part.snapshot == *id && !part.is_pooled()));
+    order
+}
+
 /// Adds to each snapshot the bytes that deleting it frees, once those before it in `order` are gone.
 fn freed_bytes<'a>(parts: &[Part], order: Vec<&'a str>) -> Vec<(&'a str, u64)> {
     let mut left = Vec::from_iter(parts);
@@ -45,10 +52,15 @@ fn freed_bytes<'a>(parts: &[Part], order: Vec<&'a str>) -> Vec<(&'a str, u64)> {
         let mut bytes = 0;
         while let Some(at) = left.iter().position(|part| part.snapshot == snapshot) {
             let part = left.remove(at);
-            let older = left[..at].iter().rfind(|other| other.volume == part.volume);
-            let newer = left[at..].iter().find(|other| other.volume == part.volume);
+            if part.is_pooled() {
+                continue;
+            }
+            let older =
+                left[..at].iter().rfind(|other| other.volume == part.volume && !other.is_pooled());
+            let newer =
+                left[at..].iter().find(|other| other.volume == part.volume && !other.is_pooled());
             let [older, own, newer] = [older.copied(), Some(part), newer.copied()]
-                .map(|part| part.map(Part::stamps_or_none).unwrap_or_default());
+                .map(|part| part.map(Part::copied_stamps).unwrap_or_default());
 
             // Only successive snapshots share a file, so together they take what each has and the next one lacks.
             let with_it = older.disk_bytes_not_in(&own) + own.disk_bytes_not_in(&newer);
@@ -91,7 +103,7 @@ impl Disks {
         }
 
         let parts = self.snapshot_parts()?;
-        let mut order = deletion_order(&parts);
+        let mut order = copies_in_order(&parts);
         order.retain(|snapshot| !self.is_pinned(snapshot));
         let old = freed_bytes(&parts, order);
         if old.iter().map(|(_, bytes)| bytes).sum::<u64>() >= missing {
@@ -120,7 +132,7 @@ impl Disks {
         }
 
         let newest = parts.last().map(|part| part.snapshot.as_str());
-        let (staying, deletable): (Vec<_>, Vec<_>) = deletion_order(&parts)
+        let (staying, deletable): (Vec<_>, Vec<_>) = copies_in_order(&parts)
             .into_iter()
             .partition(|snapshot| Some(*snapshot) == newest || self.is_pinned(snapshot));
         let deletable_count = deletable.len();
@@ -165,7 +177,7 @@ impl Disks {
             outcome = outcome.and(self.drop_snapshot(&parts, snapshot, "expired").map(drop));
         }
 
-        for snapshot in deletion_order(&parts).into_iter().filter(|id| !expired.contains(id)) {
+        for snapshot in copies_in_order(&parts).into_iter().filter(|id| !expired.contains(id)) {
             if !is_space_low()? {
                 break;
             }

@@ -36,7 +36,8 @@ fn take(orders: [Capture; 3]) -> (tempfile::TempDir, Disks) {
     let (disks, meter) = (Disks::new(dir.path().into()), Meter::default());
     write_rows(&disks);
     for order in orders {
-        let mut capturing = Capturing::begin(&disks, &order, disk(100, 100), &meter).unwrap();
+        let mut capturing =
+            Capturing::begin(&disks, &order, &Writers::default(), disk(100, 100), &meter).unwrap();
         capturing
             .pause(&Writers::default(), Duration::from_secs(600), &[], || (), |_| Ok(()))
             .unwrap();
@@ -82,7 +83,8 @@ fn one_that_is_being_read_stays_until_that_ends_even_in_the_trash() {
 fn old_snapshots_make_room_only_if_that_is_enough_and_an_unfinished_one_is_cleaned_up() {
     let (_dir, disks) = three_snapshots();
     let meter = Meter::default();
-    let begin = |space| Capturing::begin(&disks, &order("00000004"), space, &meter);
+    let begin =
+        |space| Capturing::begin(&disks, &order("00000004"), &Writers::default(), space, &meter);
     for space in [disk(7, 7), disk(100, 5)] {
         assert_eq!(begin(space).err().unwrap().kind(), io::ErrorKind::StorageFull);
     }
@@ -105,7 +107,10 @@ fn a_spared_snapshot_makes_no_room_for_a_new_one() {
     let mut order = order("00000004");
     order.spared = vec![IDS[0].to_owned()];
 
-    drop(Capturing::begin(&disks, &order, disk(100, 11), &Meter::default()).unwrap());
+    drop(
+        Capturing::begin(&disks, &order, &Writers::default(), disk(100, 11), &Meter::default())
+            .unwrap(),
+    );
     disks.discard_snapshots(&[]).unwrap();
     assert_eq!(left(&disks), [IDS[0], IDS[2]]);
 }
@@ -129,10 +134,10 @@ fn a_manual_snapshot_makes_room_only_for_another() {
     orders[1].is_manual = true;
     let (_dir, disks) = take(orders);
     let (mut next, meter) = (order("00000004"), Meter::default());
-    assert!(Capturing::begin(&disks, &next, disk(100, 11), &meter).is_err());
+    assert!(Capturing::begin(&disks, &next, &Writers::default(), disk(100, 11), &meter).is_err());
 
     next.is_manual = true;
-    drop(Capturing::begin(&disks, &next, disk(100, 11), &meter).unwrap());
+    drop(Capturing::begin(&disks, &next, &Writers::default(), disk(100, 11), &meter).unwrap());
     let disk = &disks.report_changes().unwrap().unwrap().disks["vol_a"];
     assert_eq!(disk.snapshots.as_deref().unwrap(), [IDS[1], IDS[2], "00000004"]);
 }

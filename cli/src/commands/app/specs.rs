@@ -19,6 +19,7 @@ pub(super) struct Header {
     pub tenant: Option<String>,
     pub atomic: Option<bool>,
     pub failover: Option<Value>,
+    pub snapshots: Option<Value>,
 }
 
 /// A workload, a one-off step or a schedule.
@@ -92,6 +93,9 @@ impl Specs {
             (Some(failover), Some(fields)) => _ = fields.insert("failover".to_owned(), failover),
             _ => {}
         }
+        if let Some((mode, fields)) = self.header.snapshots.take().zip(document.as_object_mut()) {
+            fields.insert("snapshots".to_owned(), mode);
+        }
 
         let mut members: Vec<Member> = Vec::new();
         let mut defined = BTreeMap::new();
@@ -130,7 +134,8 @@ impl Specs {
 
 fn is_header(document: &Value) -> bool {
     let is_allowed = |key: &String| {
-        ["app", "tenant", "atomic", "failover"].contains(&key.as_str()) || key.starts_with("x-")
+        ["app", "tenant", "atomic", "failover", "snapshots"].contains(&key.as_str())
+            || key.starts_with("x-")
     };
     document.as_object().is_some_and(|fields| fields.keys().all(is_allowed))
 }
@@ -155,6 +160,10 @@ impl Header {
                 self.failover = Some(Value::Bool(word == "true"));
             }
             other => self.failover = Some(other.clone()),
+        }
+
+        if !written["snapshots"].is_null() {
+            self.snapshots = Some(written["snapshots"].clone());
         }
 
         for (key, field) in [("app", &mut self.app), ("tenant", &mut self.tenant)] {

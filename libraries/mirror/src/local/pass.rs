@@ -33,6 +33,7 @@ const SETTLING: Duration = Duration::from_millis(1100);
 struct Visitor<'a> {
     copier: &'a Copier,
     activity: Activity,
+    meter: &'a Meter,
     patcher: Patcher<'a>,
     /// The entries of the last pass that this one has not come to.
     unvisited: BTreeMap<OsString, Copied>,
@@ -58,6 +59,7 @@ pub(super) fn run(
         unvisited: std::mem::take(&mut copier.entries),
         copier,
         activity,
+        meter,
         patcher: Patcher::new(meter, deadline),
         visited: Vec::new(),
         linked: BTreeMap::new(),
@@ -78,7 +80,7 @@ pub(super) fn run(
     Ok(Pass { written_bytes, duration: started.elapsed().saturating_sub(sync_time) })
 }
 
-fn changed_at(status: &Status) -> SystemTime {
+pub(super) fn changed_at(status: &Status) -> SystemTime {
     UNIX_EPOCH + Duration::new(status.changed.0.try_into().unwrap_or(0), status.changed.1)
 }
 
@@ -206,6 +208,7 @@ impl Visitor<'_> {
             Some(Copied::File { is_shared: false, .. }) => {}
             _ => {
                 self.remove(found.path, old.take())?;
+                self.meter.count_file();
                 if self.share(found.path, &current)? {
                     return Ok(Some(Copied::File { version: current, is_shared: true }));
                 }

@@ -6,10 +6,12 @@ use std::{
     io,
     os::unix::ffi::OsStrExt,
     path::Path,
+    time::SystemTime,
 };
 
 use rustix::fs::FileType;
 
+use super::pass::changed_at;
 use crate::{
     send::stamp_of,
     system::Status,
@@ -57,6 +59,19 @@ pub struct Estimate {
     pub disk_bytes: u64,
     /// The part that it cannot share with the previous copy.
     pub copied_bytes: u64,
+    /// The part that has been written recently. A pass during a pause would have to compare it.
+    pub busy_bytes: u64,
+    /// The size of the files, as in [`Stamps::bytes`].
+    pub file_bytes: u64,
+}
+
+impl std::ops::AddAssign for Estimate {
+    fn add_assign(&mut self, other: Self) {
+        self.disk_bytes += other.disk_bytes;
+        self.copied_bytes += other.copied_bytes;
+        self.busy_bytes += other.busy_bytes;
+        self.file_bytes += other.file_bytes;
+    }
 }
 
 /// The versions of a copy's regular files, by path.
@@ -135,19 +150,74 @@ impl Stamps {
     /// # Errors
     /// It cannot be read.
     pub fn estimate(&self, source: &Path) -> io::Result<Estimate> {
-        let mut estimate = Estimate::default();
+        let mut total = Estimate::default();
+        self.survey(source, SystemTime::now(), &mut |entry| {
+            total += entry;
+            true
+        })?;
+        Ok(total)
+    }
+
+    /// As [`Self::estimate`], entry by entry. A file is busy if it has changed after `busy_since`.
+    ///
+    /// It stops as soon as `add` returns `false`, and returns whether it has seen all entries.
+    ///
+    /// # Errors
+    /// The source cannot be read.
+    pub fn survey(
+        &self,
+        source: &Path,
+        busy_since: SystemTime,
+        add: &mut dyn FnMut(Estimate) -> bool,
+    ) -> io::Result<bool> {
         let mut linked = BTreeSet::new();
-        walk(source, Path::new(""), &mut |Found { path, status, .. }| {
+        let mut is_stopped = false;
+        let walked = walk(source, Path::new(""), &mut |Found { path, status, .. }| {
             let is_file = status.kind == FileType::RegularFile;
             if is_file && status.is_linked && !linked.insert(status.identity) {
                 return Ok(());
             }
-            estimate.disk_bytes += status.disk_bytes;
+
+            let mut entry = Estimate { disk_bytes: status.disk_bytes, ..Estimate::default() };
             if !self.has(path.as_os_str(), &Version::of(status)) {
-                estimate.copied_bytes += status.disk_bytes;
+                entry.copied_bytes = status.disk_bytes;
+            }
+            if is_file {
+                entry.file_bytes = status.size.min(status.disk_bytes);
+            }
+            // A time in the future is from before the clock was set back.
+            let changed = changed_at(status);
+            if changed > busy_since && changed <= SystemTime::now() {
+                entry.busy_bytes = entry.file_bytes;
+            }
+
+            is_stopped = !add(entry);
+            if is_stopped { Err(io::ErrorKind::Interrupted.into()) } else { Ok(()) }
+        });
+        if is_stopped { Ok(false) } else { walked.map(|_| true) }
+    }
+
+    /// Reads the versions from a file system's snapshot, which has the inodes and the change times of the live files.
+    /// A file that has changed after `settled_at` could change again without a new time, so it gets no stamp.
+    ///
+    /// # Errors
+    /// The snapshot cannot be read.
+    pub fn of_snapshot(snapshot: &Path, settled_at: SystemTime) -> io::Result<Self> {
+        let mut files = Vec::new();
+        let mut linked = BTreeSet::new();
+        walk(snapshot, Path::new(""), &mut |Found { path, status, .. }| {
+            if status.kind == FileType::RegularFile {
+                let mut version = Version::of(status);
+                if changed_at(status) > settled_at {
+                    version.stamp = NO_STAMP;
+                }
+                if status.is_linked && !linked.insert(status.identity) {
+                    version.disk_bytes = 0;
+                }
+                files.push((path.as_os_str().to_owned(), version));
             }
             Ok(())
         })?;
-        Ok(estimate)
+        Ok(Self(files.into_iter().collect()))
     }
 }

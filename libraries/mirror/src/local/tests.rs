@@ -161,3 +161,12 @@ fn a_paused_pass_fails_after_a_change_or_its_deadline() {
     assert!(changed.to_string().contains("not paused"), "{changed}");
     assert_eq!(failure(SystemTime::now(), Instant::now()).kind(), io::ErrorKind::TimedOut);
 }
+
+#[test]
+fn a_file_that_changed_just_before_a_snapshot_is_read_again_from_the_next() {
+    let trees = Trees::new(&["live/a"]);
+    let stamps = |settled_at| Stamps::of_snapshot(&trees.path("live"), settled_at).unwrap();
+    let (settled, unsettled) = (stamps(SystemTime::now() + HOUR), stamps(SystemTime::now() - HOUR));
+    assert!(settled.hidden_changes(&settled).is_empty());
+    assert_eq!(settled.hidden_changes(&unsettled), [Path::new("a")]);
+}

@@ -48,8 +48,8 @@ pub enum Rule {
 /// The rules, in the order in which they apply. A copy keeps a path for which none of its cases has a rule.
 #[rustfmt::skip]
 pub const RULES: &[(&[Case], Rule, &str)] = &[
-    // Data that is thrown away needs no standby and no backup.
-    (&[Preview, Cloned], Drop, "/failover"),
+    // Data that is thrown away needs no standby, no undo and no backup.
+    (&[Preview, Cloned], Drop, "/failover /snapshots"),
     (&[Preview, Cloned], RewriteSpec(rewrites::no_backups), "/backup"),
     // It would let the copy preempt production.
     (&[Preview, Cloned], DropIf(|priority| priority.as_i64() > Some(0)), "/priority"),

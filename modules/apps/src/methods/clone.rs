@@ -126,8 +126,8 @@ fn find(tx: &mut Tx, tenant: &str, app: &str) -> Result<(AppRow, Cloned)> {
     }
 }
 
-/// The request that deploys again what a clone runs. It checks the caller's `If-Match`.
-fn as_it_runs(cx: &MethodContext, tx: &mut Tx, row: &AppRow) -> Result<Request> {
+/// The request that deploys again what an app runs. It checks the caller's `If-Match`.
+pub(super) fn as_it_runs(cx: &MethodContext, tx: &mut Tx, row: &AppRow) -> Result<Request> {
     up::check_idle(cx, tx, row)?;
     let mut request = Request::default();
     if let Some(good) = row.last_good(&cx.context, tx.view())? {

@@ -79,6 +79,10 @@ fn of_snapshots() -> Vec<Method> {
             .summary("Set whether an app takes snapshots before deploys and every hour.")
             .rest(Verb::Put, "/apps/{app}/snapshot-settings")
             .on(on),
+        Method::mutation("apps", "setSnapshotMode", DEPLOY, snapshots::set_mode)
+            .summary("Turn an app's instant snapshots on or off, with a deploy that converts its volumes.")
+            .rest(Verb::Post, "/apps/{app}/snapshot-mode")
+            .on(on),
     ]
 }
 

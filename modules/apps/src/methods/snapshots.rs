@@ -1,4 +1,4 @@
-//! `apps.snapshots`, `apps.snapshot`, `apps.deleteSnapshot` and `apps.setSnapshots`.
+//! `apps.snapshots`, `apps.snapshot`, `apps.deleteSnapshot`, `apps.setSnapshots` and `apps.setSnapshotMode`.
 
 use std::collections::BTreeSet;
 
@@ -11,14 +11,21 @@ use palisade_contract::{
 use palisade_jobs::{JobRecord, Jobs};
 use palisade_state::{Tx, View};
 use palisade_volumes::snapshots::{BACKUPS_WRITE, start_deletion};
+use palisade_workloads::spec::SnapshotMode;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use super::read::{AppSelector, display_name};
+use super::{
+    clone::as_it_runs,
+    read::{AppSelector, display_name},
+    up,
+    variables::keep_edits,
+};
 use crate::{
     deploy,
     records::{APPS, AppRow, scoped},
+    responses::Changed,
     snapshots::{
         BeforeDeploy, Occasion, SNAPSHOTS, Snapshot, jobs, key,
         take::{self, Taking},
@@ -36,6 +43,9 @@ pub struct AppSnapshots {
     before_deploy: BeforeDeploy,
     /// Whether it takes one every hour.
     hourly: bool,
+    /// Whether it has the setting `snapshots: instant`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    instant: bool,
     /// Whether its backups are known to work.
     tests: crate::verify::Tests,
     /// Those that it can return to, the newest first.
@@ -178,6 +188,21 @@ pub struct SetAppSnapshots {
 
 impl Check for SetAppSnapshots {}
 
+/// Input of `apps.setSnapshotMode`.
+#[derive(Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+pub struct SetAppSnapshotMode {
+    /// The app's name.
+    app: String,
+    /// The owning tenant. Default: the caller's tenant, or the cluster.
+    #[serde(default)]
+    tenant: String,
+    /// How its volumes are kept. A later deploy changes that only if it has `snapshots`.
+    mode: SnapshotMode,
+}
+
+impl Check for SetAppSnapshotMode {}
+
 /// Input of `apps.deleteSnapshot`.
 #[derive(Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
@@ -223,6 +248,7 @@ fn describe(cx: &Context, view: &View, app: &AppRow) -> Result<AppSnapshots> {
         before_deploy: app.snapshots.before_deploy,
         tests: app.verification.tests.clone(),
         hourly: app.snapshots.next_hourly_ms.is_some(),
+        instant: app.has_instant_snapshots(),
         snapshots,
     })
 }
@@ -333,4 +359,24 @@ pub fn set(cx: &MethodContext, tx: &mut Tx, input: SetAppSnapshots) -> Result<Ap
     tx.put(&APPS, &app.key(), &app)?;
     deploy::wake(tx, &app)?;
     describe(&cx.context, tx.view(), &app)
+}
+
+pub fn set_mode(cx: &MethodContext, tx: &mut Tx, input: SetAppSnapshotMode) -> Result<Changed> {
+    let app =
+        super::found(tx.get_versioned(&APPS, &scoped(&input.tenant, &input.app))?, &input.app)?
+            .value;
+    if app.is_disposable() {
+        let detail = format!("app {} is a preview or a clone, whose volumes stay plain", app.name);
+        return Err(Error::new(Code::InvalidState, detail)
+            .hint(format!("`palisade app snapshot {}` takes a plain snapshot", app.argument())));
+    }
+
+    let mut request = as_it_runs(cx, tx, &app)?;
+    for spec in &mut request.document.workloads {
+        keep_edits(tx, &app, &spec.value.clone(), &mut spec.value)?;
+    }
+    let state = if input.mode == SnapshotMode::Instant { "on" } else { "off" };
+    request.title = Some(format!("instant snapshots {state}"));
+    request.snapshots = Some(input.mode);
+    up::start(cx, tx, request)
 }

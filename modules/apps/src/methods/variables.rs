@@ -325,11 +325,17 @@ fn to_request(
             }
         }
     }
-    up::parse(row, document)
+    // A command may have changed that setting since the files were deployed.
+    Ok(Request { snapshots: None, ..up::parse(row, document)? })
 }
 
 /// A service that was scaled, stopped or given another image since its deploy stays so, unless the variable decides that.
-fn keep_edits(tx: &mut Tx, row: &AppRow, before: &Value, spec: &mut Value) -> Result<()> {
+pub(super) fn keep_edits(
+    tx: &mut Tx,
+    row: &AppRow,
+    before: &Value,
+    spec: &mut Value,
+) -> Result<()> {
     let name = format!("{}-{}", row.name, slug(spec["name"].as_str().unwrap_or_default()));
     let Some(workload) = own_workload(tx, &row.tenant, &row.name, &name)? else { return Ok(()) };
     let now = &workload.spec;

@@ -22,7 +22,7 @@ use crate::{
 
 pub const SNAPSHOT_TEMPLATE: &str = "app-snapshot";
 pub const BACKUP_TEMPLATE: &str = "app-backup";
-const HOUR_MS: u64 = 3_600_000;
+pub(super) const HOUR_MS: u64 = 3_600_000;
 /// The cluster's setting makes all apps due at once. So many of a tenant are backed up at a time.
 const SCHEDULED_BACKUPS_MAX: usize = 4;
 
@@ -128,7 +128,7 @@ pub fn take_hourly_if_due(cx: &Context, tx: &mut Tx, app: &mut AppRow) -> Result
     }
     app.snapshots.next_hourly_ms = Some(tx.view().clock().now_ms + HOUR_MS);
     tx.put(&APPS, &app.key(), app)?;
-    if !app.is_up(cx, tx.view())? {
+    if !app.is_up(cx, tx.view())? || app.data_volumes(tx.view())?.is_empty() {
         return Ok(());
     }
 

@@ -2,7 +2,7 @@
 //!
 //! `take` has the steps that make one, `jobs` starts them apart from deploys, and `retention` limits their number. `chooser`
 //! says which one an app returns to, `plan` what that changes, and `restore` has its steps. The volumes module handles the data.
-//! A backup ends with a `manifest`, from which another cluster can restore the app.
+//! A backup ends with a `manifest`, from which another cluster can restore the app. `instant` has the setting for large apps.
 //!
 //! # Invariants
 //! - `UNDO-2` A restore changes an app's specs and all its volumes in one transaction, or none of them.
@@ -11,6 +11,7 @@
 mod aside;
 pub mod chooser;
 pub mod harms;
+pub mod instant;
 pub mod jobs;
 pub mod manifest;
 pub mod plan;
@@ -81,6 +82,12 @@ pub struct Settings {
     pub before_deploy: BeforeDeploy,
     /// When the next hourly snapshot is due, in logical milliseconds.
     pub next_hourly_ms: Option<u64>,
+    /// Its workloads get `snapshots: instant`. `None` if it has never had that.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub is_instant: Option<bool>,
+    /// A capture has found its plain volumes too large or too busy for a snapshot before a deploy.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_outgrown: bool,
 }
 
 impl Settings {

@@ -7,7 +7,7 @@ use palisade_volumes::snapshots::{Capturing, Limits, Uploading};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use super::{BeforeDeploy, Occasion, Snapshot, retention};
+use super::{BeforeDeploy, Occasion, Snapshot, instant, retention};
 use crate::{
     admit::{DeployPlan, Planned},
     records::{APPS, AppRow, scoped},
@@ -109,7 +109,8 @@ pub fn take(step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
         return Ok(if step.cancelling { Outcome::Cancelled } else { Outcome::Waiting });
     }
 
-    let why = match tx.attempt(|tx| capture(step, tx, &app, &taking)) {
+    let mut is_outgrown = false;
+    let why = match tx.attempt(|tx| capture(step, tx, &app, &taking, &mut is_outgrown)) {
         Ok(Outcome::Failed(why)) => why,
         Err(refusal) if refusal.code != Code::Internal => refusal.detail,
         other => return other,
@@ -121,11 +122,19 @@ pub fn take(step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
                 "no snapshot was taken: {why}; `{setting} auto` allows deploys without one"
             )));
         }
+        Occasion::Deploy if is_outgrown => format!(
+            "no snapshot was taken, so this deploy has no undo: {why}; {}",
+            instant::remedy(tx.view(), &app)?
+        ),
         Occasion::Deploy => format!(
             "no snapshot was taken: {why}; `{setting} required` allows a longer copy and pause, and stops a deploy without one"
         ),
         Occasion::Backup => {
             format!("the volumes are backed up separately, because no snapshot was taken: {why}")
+        }
+        _ if is_outgrown && !app.is_disposable() && !app.has_instant_snapshots() => {
+            let remedy = instant::remedy(tx.view(), &app)?;
+            return Ok(Outcome::Failed(format!("no snapshot was taken: {why}; {remedy}")));
         }
         _ => return Ok(Outcome::Failed(format!("no snapshot was taken: {why}"))),
     };
@@ -134,13 +143,24 @@ pub fn take(step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
     Ok(Outcome::Done)
 }
 
-fn capture(step: &mut Step<'_>, tx: &mut Tx, app: &AppRow, taking: &Taking) -> Result<Outcome> {
+fn capture(
+    step: &mut Step<'_>,
+    tx: &mut Tx,
+    app: &AppRow,
+    taking: &Taking,
+    is_outgrown: &mut bool,
+) -> Result<Outcome> {
     let mut capturing = match step.memo()? {
         Some(capturing) => capturing,
         None => plan(step.cx, tx.view(), app, taking)?,
     };
     let outcome = capturing.poll(step, tx)?;
     step.remember(&capturing)?;
+    *is_outgrown = capturing.is_outgrown();
+    // Only a deploy's capture has the narrow limits, so no other shows that the app fits them again.
+    if *is_outgrown || (outcome == Outcome::Done && taking.occasion == Occasion::Deploy) {
+        instant::note_outgrown(tx, app, *is_outgrown)?;
+    }
     if outcome != Outcome::Done {
         return Ok(outcome);
     }

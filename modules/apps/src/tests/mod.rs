@@ -12,6 +12,7 @@ mod going_back;
 mod history;
 mod image_data;
 mod images;
+mod instant;
 mod locks;
 mod numbers;
 mod parts;

@@ -73,7 +73,7 @@ impl World {
             }
             let answer = if what == self.failing_work.get() {
                 Answer::Failed(CommandResult {
-                    code: "NO_SPACE".into(),
+                    code: self.failure_code.get().into(),
                     message: "the disk is full".into(),
                     data: Value::Null,
                 })

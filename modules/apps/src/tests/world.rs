@@ -43,6 +43,8 @@ pub struct World {
     pub(super) effects: RefCell<Vec<String>>,
     /// Work on volumes that does not end, such as `pause on b`.
     pub slow_work: Cell<&'static str>,
+    /// The code with which [`Self::failing_work`] fails.
+    pub failure_code: Cell<&'static str>,
     /// The backups in the store, by volume, the newest first.
     pub(super) stored: RefCell<BTreeMap<String, Vec<Value>>>,
     /// Work on volumes that fails, or `pull`.
@@ -160,6 +162,7 @@ impl World {
             runs: RefCell::default(),
             effects: RefCell::default(),
             slow_work: Cell::new(""),
+            failure_code: Cell::new("NO_SPACE"),
             stored: RefCell::default(),
             failing_work: Cell::new(""),
             tag: Cell::new(1),

@@ -4,7 +4,7 @@ use palisade_contract::{Context, Result, node::Node};
 use palisade_instances::{
     disks::{DISKS, Disk, DiskRow},
     pairs::{self, Restored},
-    upkeep::{Failover, UPKEEP_KIND},
+    upkeep::{Storage, UPKEEP_KIND},
     volumes::{self, VOLUMES, VolumeRow},
 };
 use palisade_inventory::NodeQuestions;
@@ -126,7 +126,7 @@ fn found(cx: &Context, tx: &mut Tx, (node, is_first): (&Node, bool), row: &DiskR
 
     volume.upkeep.is_found = true;
     volume.upkeep.lineage = disk.label.lineage.clone();
-    volume.upkeep.failover = disk.is_pool.then(Failover::default);
+    volume.set_storage(Storage::of_disk(disk));
 
     // A former primary without a common round has no generations, but is not empty.
     if volume.is_unsent() || (disk.has_unsent && disk.generations.is_empty()) {

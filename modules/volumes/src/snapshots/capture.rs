@@ -13,7 +13,7 @@ use palisade_instances::volumes::{VOLUMES, VolumeRow};
 use palisade_inventory::NodeQuestions;
 use palisade_jobs::{Outcome, Step};
 use palisade_plan::{
-    snapshots::{Capture, Captured, Stage},
+    snapshots::{Capture, Captured, OUTGROWN, Stage},
     volumes::Work,
 };
 use palisade_state::{Tx, View, planted};
@@ -22,7 +22,7 @@ use serde::{Deserialize, Serialize};
 use super::{Local, Part, capable_home};
 use crate::{
     claims::VOLUMES_MAX,
-    errand::{self, Errand},
+    errand::{self, Errand, Handled},
 };
 
 /// How often a stage is tried again. A deploy waits meanwhile, or writers are paused.
@@ -47,6 +47,12 @@ impl Limits {
     pub const AUTOMATIC: Self = Self { expected_pause_ms: 2000, copied_bytes: Some(4 << 30) };
     /// For one that a user or a setting asks for.
     pub const REQUESTED: Self = Self { expected_pause_ms: 15_000, copied_bytes: None };
+
+    /// Whether a node may copy so much of its plain volumes.
+    #[must_use]
+    pub fn allow_copying(self, bytes: u64) -> bool {
+        self.copied_bytes.is_none_or(|limit| bytes <= limit)
+    }
 }
 
 /// A new snapshot's id.
@@ -71,6 +77,9 @@ pub struct Capturing {
     /// A user has asked for it, so nodes delete automatic snapshots first.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_manual: bool,
+    /// It has just failed, because plain volumes exceed its [`Limits`].
+    #[serde(skip)]
+    is_outgrown: bool,
     /// The first attempt has failed, and this one has a new id.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     is_retry: bool,
@@ -108,6 +117,7 @@ impl Capturing {
             pause_ms: 0,
             spared: Vec::new(),
             is_manual: false,
+            is_outgrown: false,
             is_retry: false,
             limits,
             errands,
@@ -122,6 +132,12 @@ impl Capturing {
             discard(step, tx, &mut self.parts)?;
         }
         Ok(outcome)
+    }
+
+    /// Whether the last poll has shown that plain volumes are too large or too busy for [`Limits::AUTOMATIC`].
+    #[must_use]
+    pub fn is_outgrown(&self) -> bool {
+        self.is_outgrown || self.pause_ms > Limits::AUTOMATIC.expected_pause_ms
     }
 
     /// Whether a pause that has failed gets a second attempt.
@@ -196,7 +212,7 @@ impl Capturing {
         stage: Stage,
     ) -> Result<Outcome> {
         let mut outcome = Outcome::Done;
-        let mut bytes = 0;
+        let mut handled = Handled::default();
         for (node, errand) in self.errands.iter_mut().filter(|(_, errand)| errand.round == round) {
             // The other nodes would stay paused for it.
             if stage == Stage::Pause
@@ -229,15 +245,21 @@ impl Capturing {
                 Continue(report) => report,
                 Break(Outcome::Waiting) => {
                     outcome = Outcome::Waiting;
-                    bytes += errand.bytes;
+                    handled.bytes += errand.handled().bytes;
+                    handled.files += errand.handled().files;
                     continue;
                 }
-                Break(ended) => return Ok(ended),
+                Break(ended) => {
+                    self.is_outgrown = errand.failure_code == OUTGROWN;
+                    return Ok(ended);
+                }
             };
-            if let Some(Captured { bytes, pause_ms, .. }) = report.captured {
+            if let Some(Captured { bytes, unmeasured, pause_ms, .. }) = report.captured {
                 self.pause_ms = self.pause_ms.max(pause_ms);
                 for (part, bytes) in self.parts.iter_mut().filter(|part| is_own(part)).zip(bytes) {
-                    part.bytes = bytes;
+                    // The part begins with the volume's last measurement.
+                    let is_lower_bound = unmeasured.contains(&part.volume);
+                    part.bytes = if is_lower_bound { part.bytes.max(bytes) } else { bytes };
                 }
             }
             // The pause follows the last node's copy.
@@ -248,11 +270,8 @@ impl Capturing {
             }
         }
 
-        step.say(match (stage, bytes) {
-            (Stage::Copy, 0) => "copying the volumes".to_owned(),
-            (Stage::Copy, _) => {
-                format!("copying the volumes: {}", palisade_units::size::rounded(bytes))
-            }
+        step.say(match stage {
+            Stage::Copy => handled.describe("copying the volumes", 0),
             _ => "saving the last changes".to_owned(),
         });
         Ok(outcome)

@@ -11,6 +11,7 @@ use palisade_instances::{
     volumes::{VOLUMES, VolumeRow},
 };
 use palisade_state::{Changes, View};
+use palisade_workloads::{apps::volumes_to_convert, spec::WorkloadSpec};
 
 use super::{AppSnapshots, Local, Part};
 
@@ -98,4 +99,16 @@ pub(crate) fn announce_move(
     let when = format!("{time} after the move, when the copy on the earlier node is deleted");
     harms::report(cx, harms_of(cx, view, sources, |_| true, &when)?);
     announce_switch(cx, view, &[], sources)
+}
+
+/// Names the snapshots that stay behind when these specs have their volumes converted.
+pub fn announce_conversions(cx: &Context, view: &View, specs: &[&WorkloadSpec]) -> Result<()> {
+    let mut sources = Vec::new();
+    for spec in specs {
+        sources.extend(volumes_to_convert(view, spec)?);
+    }
+    let time = palisade_units::duration::exact(crate::moving::KEEP_MS);
+    let when = format!("{time} after the conversion, when the earlier copy is deleted");
+    harms::report(cx, harms_of(cx, view, &sources, |_| true, &when)?);
+    Ok(())
 }

@@ -20,7 +20,7 @@ pub use aside::Aside;
 pub use capture::{Capturing, Limits, discard, new_id};
 pub use deletion::{DELETION_TEMPLATE, start_deletion};
 pub use images::set_aside_image_volumes;
-pub use losses::deleted_volumes;
+pub use losses::{announce_conversions, deleted_volumes};
 pub use manifest::SavingManifest;
 pub use newest::{BackupChoice, NewestBackups};
 use palisade_contract::{

@@ -5,16 +5,13 @@ use std::{
     ops::ControlFlow::{Break, Continue},
 };
 
-use palisade_contract::{
-    Code, Error, NodeId, Result,
-    node::{Capability, Node},
-};
+use palisade_contract::{Code, Error, NodeId, Result, node::Node};
 use palisade_instances::volumes::{self, VOLUMES};
 use palisade_jobs::{Outcome, Step};
 use palisade_plan::{compose::Import, volume_names::Role, volumes::Work};
 use palisade_state::Tx;
 use palisade_workloads::{
-    apps::take_over::failover_of,
+    apps::take_over::storage_of,
     spec::WorkloadSpec,
     volume_users::{discard_volume, require_volume_quota},
 };
@@ -74,9 +71,7 @@ impl Importing {
         for (name, source) in sources {
             let mut copy =
                 copies::create(step.cx, tx.view(), (step.tenant, name), Role::Imported, node);
-            if node.supports(Capability::Failover) {
-                copy.upkeep.failover = failover_of(specs, name);
-            }
+            copy.set_storage(storage_of(specs, name).on(node));
             import.copies.push((source.clone(), copy.id.clone(), copy.pool()));
             rows.push(copy);
         }
@@ -100,7 +95,7 @@ impl Importing {
         let sizes = match polled {
             Continue(report) => report.captured.unwrap_or_default().bytes,
             Break(outcome) => {
-                claims::tell(step, &mut [], "copying", errand.bytes);
+                claims::tell(step, &mut [], "copying", errand.handled());
                 return Ok(outcome);
             }
         };

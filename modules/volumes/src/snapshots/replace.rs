@@ -3,10 +3,7 @@
 use std::collections::BTreeMap;
 
 use palisade_contract::{Code, Context, Error, NodeId, Result, node::Node};
-use palisade_instances::{
-    upkeep::Failover,
-    volumes::{self, VolumeRow},
-};
+use palisade_instances::volumes::{self, VolumeRow};
 use palisade_jobs::{Outcome, Step};
 use palisade_plan::{volume_names::Role, volumes::Work};
 use palisade_state::{Tx, View};
@@ -94,7 +91,9 @@ fn new_copy(
 ) -> Result<(VolumeRow, Work)> {
     let Replacement { name, part } = wanted;
     let mut copy = copies::create(cx, view, (tenant, name), Role::Restored, node);
-    copy.upkeep.failover = failover_of(view, tenant, name)?;
+    // A copy is of the same kind as the volume that it replaces. If its specs want another, it is converted afterwards.
+    let replaced = volumes::find(view, tenant, name)?;
+    copy.set_storage(replaced.map(|volume| volume.storage().on(node)).unwrap_or_default());
     copy.upkeep.bytes = Some(part.bytes);
     if *name == part.name {
         copy.upkeep.lineage.clone_from(&part.lineage);
@@ -115,11 +114,6 @@ fn new_copy(
         },
     };
     Ok((copy, work))
-}
-
-/// A copy is of the same kind as the volume that it replaces. If its specs want another, it is converted afterwards.
-fn failover_of(view: &View, tenant: &str, name: &str) -> Result<Option<Failover>> {
-    Ok(volumes::find(view, tenant, name)?.and_then(|volume| volume.upkeep.failover))
 }
 
 impl Replacing {

@@ -35,5 +35,5 @@ pub use crate::methods::{
 pub use crate::released::remove;
 pub use crate::{
     failover::admit::admit_shared_failover, membership::Apps, removal::spec_needs,
-    secrets::assuming,
+    secrets::assuming, storage::conversion::volumes_to_convert,
 };

@@ -4,7 +4,6 @@ use palisade_contract::{Context, InstanceId, Result, WorkloadId, node::InstanceP
 use palisade_state::View;
 
 use crate::{
-    failover::conversion::{Conversion, Stage},
     lookup::instances_of,
     plan::reach,
     records::{BY_NAME, INSTANCES, InstanceRow, RolloutRow, WORKLOADS, WorkloadRow},
@@ -17,6 +16,7 @@ use crate::{
         resize,
         responses::{self, InstanceRecord, InstanceResponse, OriginReader},
     },
+    storage::conversion::{Conversion, Stage},
     versions,
 };
 
@@ -52,7 +52,7 @@ pub struct Observed {
     pub trouble: Option<Trouble>,
     /// Fewer instances are healthy than should run, or one lacks its new size.
     pub is_short: bool,
-    /// The conversion of a volume to or from failover has not succeeded yet.
+    /// The conversion of a volume to another kind of storage has not succeeded yet.
     pub awaits_conversion: bool,
     /// An instance keeps data in a `VOLUME` of its image.
     pub has_image_data: bool,

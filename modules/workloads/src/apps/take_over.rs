@@ -4,7 +4,10 @@ use palisade_contract::{
     Context, Result,
     node::{InstancePhase, Node},
 };
-use palisade_instances::{upkeep::Failover, volumes};
+use palisade_instances::{
+    upkeep::{Failover, Storage},
+    volumes,
+};
 use palisade_jobs::{Outcome, Step, process::Site};
 use palisade_plan::volume_names::of_image_path;
 use palisade_state::{Tx, View};
@@ -42,10 +45,17 @@ pub fn gets_volume(spec: &WorkloadSpec, volume: &str) -> bool {
     spec.shared_volumes().contains(volume) || super::volume_owner(volume) == (&spec.name, false)
 }
 
+/// How a new volume is to be kept.
+#[must_use]
+pub fn storage_of(specs: &[WorkloadSpec], volume: &str) -> Storage {
+    crate::storage::first_pool(specs.iter().filter(|spec| gets_volume(spec, volume)))
+}
+
 /// The limits with which a new volume is to fail over.
+#[deprecated(note = "use `storage_of`")]
 #[must_use]
 pub fn failover_of(specs: &[WorkloadSpec], volume: &str) -> Option<Failover> {
-    specs.iter().filter(|spec| gets_volume(spec, volume)).find_map(WorkloadSpec::failover_limits)
+    storage_of(specs, volume).failover()
 }
 
 /// Whether clients reach its instances at known ports of their nodes.

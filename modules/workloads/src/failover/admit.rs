@@ -7,13 +7,12 @@ use palisade_inventory::NodeQuestions;
 use palisade_state::View;
 use palisade_units::size::rounded;
 
-use super::placed_volumes;
 use crate::{
     plan::{adopt::allows, image_data::PLACE},
     records::InstanceRow,
-    relocation::failover_objection,
     shared::stored,
     spec::WorkloadSpec,
+    storage::{self, instant, placed_volumes},
 };
 
 /// The most nodes whose reasons a refusal gives.
@@ -44,6 +43,7 @@ pub(crate) fn workload(
     spec: &WorkloadSpec,
     rows: &[InstanceRow],
 ) -> Result<()> {
+    instant::admit(cx, view, &[spec])?;
     if spec.failover.is_some() {
         require_release(view, 5, "`failover`")?;
     }
@@ -77,11 +77,13 @@ pub(crate) fn workload(
     require_two_nodes(cx, view, &[spec])
 }
 
-/// Admits `failover` for the workloads of an app together. Those that share a volume fail over as one.
+/// Admits `failover` and `snapshots` for the workloads of an app together. Those that share a volume fail over as one.
 ///
 /// # Errors
-/// `INVALID_STATE` if they have different settings, or no two nodes in common.
+/// `INVALID_STATE` if they have different settings, no two nodes in common, or too little space.
 pub fn admit_shared_failover(cx: &Context, view: &View, specs: &[&WorkloadSpec]) -> Result<()> {
+    instant::admit(cx, view, specs)?;
+
     let mut by_volume: BTreeMap<String, Vec<&WorkloadSpec>> = BTreeMap::new();
     for &spec in specs {
         for volume in spec.shared_volumes() {
@@ -165,7 +167,7 @@ fn require_two_nodes(cx: &Context, view: &View, specs: &[&WorkloadSpec]) -> Resu
         if let Some(spec) = specs.iter().find(|spec| !allows(spec, node)) {
             excluded.push(format!("{}: the placement of {} rules it out", node.name, spec.name));
         } else if first.needs_standby()
-            && let Some(why) = failover_objection(node)
+            && let Some(why) = storage::objection(first.storage(), node)
         {
             lacking.push(format!("{}: {why}", node.name));
         } else {

@@ -1,45 +1,30 @@
-//! What `failover` means for a workload: which specs can have it, the conversion of its volumes, and its images on other
-//! nodes. The volumes module keeps the standbys, and promotes them.
+//! What `failover` means for a workload: which specs can have it, and its images on other nodes. The volumes module keeps
+//! the standbys, and promotes them.
 
 pub(crate) mod admit;
-pub(crate) mod conversion;
 pub(crate) mod images;
 pub(crate) mod residents;
-
-use std::collections::BTreeSet;
 
 use palisade_contract::{
     Context, Finding, Result, Severity, risks::full_name, standby::StandbyStatus,
 };
-use palisade_instances::{
-    pairs,
-    volumes::{self, VolumeRow},
-};
+use palisade_instances::{pairs, volumes::VolumeRow};
 use palisade_state::View;
 
-use self::conversion::{Conversion, Stage};
-use crate::{lookup::instances_of, records::WORKLOADS, spec::WorkloadSpec};
+use crate::{
+    lookup::instances_of,
+    records::WORKLOADS,
+    spec::WorkloadSpec,
+    storage::{
+        conversion::{self, Conversion, Stage},
+        placed_volumes,
+    },
+};
 
 /// The most workloads that get a finding, and the most volumes that a verdict describes.
 const DESCRIBED_MAX: usize = 10;
 const PUBLISH_BY_ROUTE: &str = "replace the published port with a route, which every ingress node and the public \
                                 address serve (docs/guides/failover.md#published-ports)";
-
-/// The volumes of a spec's wanted instances that have a node.
-fn placed_volumes(view: &View, spec: &WorkloadSpec) -> Result<Vec<VolumeRow>> {
-    let mut names = BTreeSet::new();
-    for volume in spec.volumes() {
-        for number in 1..=spec.count {
-            names.insert(volumes::name(&format!("{}-{number}", spec.name), &volume));
-        }
-    }
-
-    let mut placed = Vec::new();
-    for name in names {
-        placed.extend(volumes::find(view, &spec.tenant, &name)?.filter(|row| row.node.is_some()));
-    }
-    Ok(placed)
-}
 
 /// The standby of a volume that instances get, if that fails over.
 ///

@@ -210,9 +210,7 @@ fn nodes_for(
     let cx = &call.context;
     let count = u32::try_from(count).unwrap_or(u32::MAX);
     let mut asked = demand(after, InstanceId::mint(&*cx.rt), !plan.replace.is_empty());
-    if after.spec.needs_standby() {
-        volumes::require_failover(&mut asked);
-    }
+    volumes::require_storage(&mut asked, after.spec.needed_storage());
     let mut rules = Rules::of(&asked)?;
     if !rules.affinity.is_empty() {
         rules.own_name.clone_from(&after.spec.name);

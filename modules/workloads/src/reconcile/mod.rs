@@ -160,7 +160,7 @@ fn converge(cx: &Context, tx: &mut Tx, key: &str, batch_max: usize) -> Result<()
     }
     announce(&cluster, tx, &plan)?;
     if !plan.workload.removing && plan.rollout.as_ref().is_none_or(|rollout| rollout.complete) {
-        failover::conversion::tend(cx, tx, &plan.workload)?;
+        crate::storage::conversion::tend(cx, tx, &plan.workload)?;
         failover::images::tend(cx, tx, &plan.workload, &plan.rows)?;
     }
 
@@ -179,9 +179,7 @@ fn act(cx: &Context, tx: &mut Tx, plan: &mut ReconcilePlan, action: Action) -> R
         Action::Request(mut request, names) => {
             let Some(row) = plan.rows.get_mut(&request.id) else { return Ok(()) };
             let ids = volumes::attach(cx, tx, &row.name, names.iter(), &mut request)?;
-            if let Some(limits) = plan.workload.spec.failover_limits() {
-                volumes::enable_failover(tx, ids.values(), limits, &mut request)?;
-            }
+            volumes::choose_storage(tx, ids.values(), plan.workload.spec.storage(), &mut request)?;
             if cx.optional_service::<dyn VolumeJobs>().is_some() {
                 for id in ids.values() {
                     tx.enqueue_after(UPKEEP_KIND, id, UPKEEP_AFTER_MS)?;

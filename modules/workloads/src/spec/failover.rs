@@ -87,7 +87,7 @@ impl WorkloadSpec {
 
     /// Whether it has volumes that are to fail over.
     pub(crate) fn needs_standby(&self) -> bool {
-        self.failover_limits().is_some() && self.task.volume_mounts().next().is_some()
+        self.needed_storage().failover().is_some()
     }
 
     /// Shortens the default pause of a crash loop if it fails over. Many services exit while their database is away, and

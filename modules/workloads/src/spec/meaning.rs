@@ -113,6 +113,7 @@ impl WorkloadSpec {
             discovery: Default::default(),
             backup: None,
             failover: None,
+            snapshots: None,
             ..self.canonical()
         }
     }
@@ -123,6 +124,7 @@ impl WorkloadSpec {
         spec.workload = None;
         spec.sort_relations();
         spec.failover = self.canonical_failover();
+        spec.snapshots = self.snapshots.filter(|mode| *mode != super::SnapshotMode::Plain);
         spec.disconnect = self.canonical_disconnect(false);
         if spec.task.image.is_none() {
             spec.task.command.append(&mut spec.task.args);

@@ -32,6 +32,7 @@ mod route_rules;
 mod routes;
 mod settings;
 mod span;
+mod storage;
 mod uploads;
 
 use std::collections::BTreeMap;
@@ -70,6 +71,7 @@ pub use route_rules::{BasicAuthSpec, ForwardAuthSpec, RedirectSpec};
 pub use routes::{RouteEntry, host_problem};
 pub use settings::{ByteSize, Ulimit};
 pub use span::Span;
+pub use storage::SnapshotMode;
 
 #[expect(deprecated, reason = "released names")]
 pub use crate::released::{ContainerSpec, MountSpec, PortSpec, Spec, Task, Update};
@@ -232,6 +234,10 @@ pub struct WorkloadSpec {
     /// writes, and a takeover loses the last ones. It has no effect with `mode: perNode`. Default: `false`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub failover: Option<FailoverValue>,
+    /// How its volumes are kept for snapshots, unless it has `failover` or `mode: perNode`. An app has one setting for
+    /// all its workloads, at its top level. Default: `plain`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub snapshots: Option<SnapshotMode>,
 }
 
 /// The program that an instance runs, and its environment.
@@ -661,6 +667,7 @@ impl WorkloadSpec {
             discovery: DiscoverySpec::default(),
             backup: None,
             failover: None,
+            snapshots: None,
         }
     }
 

@@ -13,11 +13,7 @@ use palisade_contract::{
 use palisade_state::View;
 
 use crate::{
-    failover::{
-        self,
-        admit::COVER_IMAGE_DATA,
-        conversion::{Conversion, RETRY, Stage},
-    },
+    failover::{self, admit::COVER_IMAGE_DATA},
     lookup::instances_of,
     network::{self, NetworkFault},
     plan::reach,
@@ -30,6 +26,7 @@ use crate::{
         resize,
         responses::{self, WorkloadResponse},
     },
+    storage::conversion::{Conversion, RETRY, Stage},
     versions,
 };
 

@@ -16,7 +16,7 @@ use std::{
 
 use palisade_mirror::Meter;
 use palisade_plan::{
-    snapshots::{Capture, Captured, Stage, is_id},
+    snapshots::{Capture, Captured, OUTGROWN, Stage, is_id},
     volumes::{Report, WORK_LEASE},
 };
 use tokio::{
@@ -98,6 +98,7 @@ impl Handle {
             let reached =
                 timeout(PROGRESS_EVERY, progress.wait_for(|now| now.phase >= phase)).await;
             meter.set(self.meter.bytes());
+            meter.set_files(self.meter.files());
             if let Ok(reached) = reached {
                 return reached.map_err(|_| interrupted())?.outcome.clone().transpose();
             }
@@ -123,6 +124,7 @@ fn problem(error: &io::Error) -> Problem {
     let code = match error.kind() {
         io::ErrorKind::StorageFull => "NO_SPACE",
         io::ErrorKind::NotFound => "VOLUME_MISSING",
+        io::ErrorKind::FileTooLarge => OUTGROWN,
         _ => "IO_ERROR",
     };
     Problem::new(code, error.to_string())
@@ -140,7 +142,7 @@ fn run(
     let cancelled = || io::Error::other("it was cancelled");
     // A node that has never had a volume lacks the directory.
     let space = Space::of(disks.root.ancestors().find(|dir| dir.exists()).unwrap_or(&disks.root))?;
-    let mut capturing = Capturing::begin(disks, order, space, meter)?;
+    let mut capturing = Capturing::begin(disks, order, writers, space, meter)?;
     capturing.copy(writers, Duration::from_millis(order.expected_pause_ms_max))?;
     enter(Phase::Copied);
 
@@ -174,16 +176,43 @@ fn run(
     capturing.commit()
 }
 
+fn copy_out(disks: &Disks, meter: &Meter) {
+    if let Err(error) = disks.copy_out_snapshots(&NOTES, meter) {
+        tracing::warn!(%error, "cannot copy a snapshot out of its pool, where it stays");
+    }
+}
+
+/// Cancels the copies that no order follows, so that an agent that shuts down does not wait for them.
+#[derive(Default)]
+struct Background {
+    meter: Arc<Meter>,
+}
+
+impl Drop for Background {
+    fn drop(&mut self) {
+        self.meter.cancel();
+    }
+}
+
 /// The captures that are under way on this node, or have recently ended.
 #[derive(Clone)]
 pub(super) struct Captures {
     volumes: Volumes,
     by_snapshot: Arc<Mutex<BTreeMap<String, Arc<Handle>>>>,
+    background: Arc<Background>,
 }
 
 impl Captures {
     pub(super) fn new(volumes: Volumes) -> Self {
-        Self { volumes, by_snapshot: Arc::default() }
+        Self { volumes, by_snapshot: Arc::default(), background: Arc::default() }
+    }
+
+    /// Continues the copies out of pools that an earlier agent has not finished.
+    pub(super) async fn resume(self) {
+        let (disks, meter) = (self.volumes.disks.clone(), self.background.meter.clone());
+        if let Err(error) = blocking(move || copy_out(&disks, &meter)).await {
+            tracing::error!(%error, "the copy of a snapshot was interrupted");
+        }
     }
 
     fn find(&self, snapshot: &str) -> Option<Arc<Handle>> {
@@ -239,6 +268,7 @@ impl Captures {
 
         let (this, snapshot) = (self.clone(), order.snapshot.clone());
         let (disks, order) = (self.volumes.disks.clone(), order.clone());
+        let background = self.background.meter.clone();
         let work = move || {
             let enter = |phase| publisher.send_modify(|progress| progress.phase = phase);
             let outcome = run(&disks, &order, &writers, &meter, &received, enter)
@@ -248,7 +278,10 @@ impl Captures {
             let is_taken = outcome.is_ok();
             publisher.send_replace(Progress { phase: Phase::Ended, outcome: Some(outcome) });
 
-            // Deleting many files can take minutes, so no order waits for it.
+            // Copying or deleting many files can take minutes, so no order waits for it.
+            if is_taken {
+                copy_out(&disks, &background);
+            }
             if is_taken && let Err(error) = disks.enforce_snapshot_budget(&order) {
                 tracing::warn!(%error, "cannot delete the snapshots that exceed the budget");
             }

@@ -4,7 +4,7 @@ use std::{fs, path::PathBuf};
 
 use palisade_plan::volumes::Pool;
 use palisade_proto::agent::{Container, InstanceSpec};
-use palisade_test_engine::Image;
+use palisade_test_engine::{Image, Need, has, has_programs, has_root};
 use serde_json::{from_value, json};
 
 use super::{super::fill, *};
@@ -117,6 +117,68 @@ async fn stages_can_be_repeated_and_a_new_volume_gets_the_moment_of_the_pause() 
         assert_eq!(fs::read_to_string(node.path("vol_new", "data/rows")).unwrap(), rows);
         assert!(node.path("vol_new", SEEDED).exists());
     }
+}
+
+impl Node {
+    /// `None` on a machine without btrfs.
+    async fn with_snapshot_in(pool: Pool) -> Option<Self> {
+        let can_run = has_root()
+            && has_programs(&["btrfs", "mkfs.btrfs", "losetup"])
+            && has(Need::Machine("btrfs on loop devices"), pools::lack().is_none());
+        if !can_run {
+            return None;
+        }
+        let node = Self::new(Some(pool)).await;
+        node.twice(Stage::Copy).await;
+        assert_eq!(node.twice(Stage::PauseAndFinish).await.unwrap().bytes, [5, 5]);
+        node.write("second");
+        Some(node)
+    }
+
+    fn subvolumes(&self) -> Vec<String> {
+        let pool = self.captures.volumes.disks.pools.get("vol_b").unwrap().unwrap();
+        pool.names(pools::SNAPSHOT).unwrap()
+    }
+
+    async fn snapshot_rows(&self) -> Result<String, Problem> {
+        let (part, _pin) = self.captures.volumes.snapshot("vol_b", ID).await?;
+        assert!(part.dir.join(SEEDED).exists());
+        Ok(fs::read_to_string(part.dir.join("data/rows")).unwrap())
+    }
+}
+
+#[tokio::test]
+async fn an_instant_snapshot_stays_in_its_pool_through_the_trash_until_it_is_deleted() {
+    let Some(node) = Node::with_snapshot_in(Pool::INSTANT).await else { return };
+    let disks = node.captures.volumes.disks.clone();
+    node.captures.clone().resume().await;
+    assert!(!disks.root.join(format!("vol_b/snapshots/{ID}/data")).exists());
+    assert_eq!(
+        (node.subvolumes(), node.snapshot_rows().await),
+        (vec![ID.to_owned()], Ok("first".into()))
+    );
+
+    disks.filled("vol_b", Vec::new()).unwrap();
+    disks.remove(&from_value(json!({"volume": "vol_b"})).unwrap(), 1).unwrap();
+    assert_eq!(node.snapshot_rows().await.unwrap_err().code, "NOT_FOUND");
+    assert!(disks.report_all().unwrap()[0].disks["vol_b"].is_instant);
+    disks.undelete("vol_b").unwrap();
+
+    let reading = node.captures.volumes.snapshot("vol_b", ID).await.unwrap();
+    node.captures.discard(&[ID.to_owned()]).await.unwrap();
+    assert_eq!(node.snapshot_rows().await.unwrap(), "first");
+    drop(reading);
+    disks.discard_snapshots(&[]).unwrap();
+    assert!(node.subvolumes().is_empty());
+}
+
+#[tokio::test]
+async fn a_pairs_snapshot_leaves_its_pool_after_the_capture_has_ended() {
+    let Some(node) = Node::with_snapshot_in(Pool::new(Some(Pool::SIZE_BYTES_MIN))).await else {
+        return;
+    };
+    node.captures.clone().resume().await;
+    assert_eq!((node.subvolumes(), node.snapshot_rows().await), (vec![], Ok("first".into())));
 }
 
 #[tokio::test]

@@ -5,15 +5,16 @@ mod remove;
 pub(super) mod selector;
 
 use jiff::tz::TimeZone;
-use palisade_client::Call;
+use palisade_client::{Call, Client};
 use serde_json::json;
 
 use self::record::AppSnapshots;
 pub(super) use self::remove::Remove;
 use super::{
     Named, items,
-    responses::{Step, parse_all, snapshot_taken_by},
-    wait::print_result,
+    responses::{Plan, Step, parse_all, snapshot_taken_by},
+    target::Target,
+    wait::{Wait, print_preview, print_result},
 };
 use crate::{
     Session,
@@ -32,18 +33,32 @@ pub(super) struct List {
     /// Set whether the app takes one every hour
     #[arg(long, value_name = "STATE", value_parser = ["on", "off"])]
     hourly: Option<String>,
+    /// Convert the app's volumes, so that a snapshot copies nothing however large they are; that about halves the peak write rate
+    #[arg(long, value_name = "STATE", value_parser = ["on", "off"], conflicts_with_all = ["before_deploy", "hourly"])]
+    instant: Option<String>,
+    /// With --instant, return once the cluster has accepted the change
+    #[arg(long, requires = "instant")]
+    no_wait: bool,
+    /// With --instant, show what it would cost without changing anything
+    #[arg(long, requires = "instant")]
+    dry_run: bool,
 }
 
 impl List {
     pub async fn run(self, session: &Session) -> Outcome {
         let (client, target) = (session.client()?, self.named.target()?);
+        if let Some(state) = &self.instant {
+            let wait = Wait { no_wait: self.no_wait, dry_run: self.dry_run };
+            return convert(session, &client, target, state == "on", wait).await;
+        }
+
         let all = if self.before_deploy.is_some() || self.hourly.is_some() {
             let hourly = self.hourly.map(|state| state == "on");
             let call = Call::put(format!("{}/snapshot-settings", target.own_path(&client).await?))
                 .json(json!({ "beforeDeploy": self.before_deploy, "hourly": hourly }));
             AppSnapshots::new(follow::submitted(
                 session,
-                record::call(&client, &target, call).await?,
+                record::call(&client, &target, call, "0.6.0").await?,
             )?)?
         } else {
             AppSnapshots::read(&client, &target).await?
@@ -67,11 +82,33 @@ impl List {
                 }
                 super::verify::summary(&all.tests).into_iter().for_each(output::say);
                 let hourly = if all.hourly { "on" } else { "off" };
-                output::say(format!("before deploys: {}; hourly: {hourly}", all.before_deploy));
+                let instant = if all.instant { "on" } else { "off" };
+                output::say(format!(
+                    "before deploys: {}; hourly: {hourly}; instant: {instant}",
+                    all.before_deploy
+                ));
                 Ok(())
             }
         }
     }
+}
+
+async fn convert(
+    session: &Session,
+    client: &Client,
+    target: Target,
+    is_instant: bool,
+    wait: Wait,
+) -> Outcome {
+    let mode = if is_instant { "instant" } else { "plain" };
+    let call = Call::post(format!("{}/snapshot-mode", target.own_path(client).await?))
+        .json(json!({ "mode": mode }))
+        .dry_run(wait.dry_run);
+    let plan = Plan::new(record::call(client, &target, call, "0.7.0").await?.body)?;
+    if wait.dry_run {
+        return print_preview(session, &plan);
+    }
+    wait.deploy(session, client, target, plan).await
 }
 
 /// An id has no kind before it, because it is passed back as the value of a flag or after a volume's name.
@@ -135,7 +172,7 @@ impl Take {
         let (client, target) = (&session.client()?, self.named.target()?);
         let call = Call::post(format!("{}/snapshots", target.own_path(client).await?))
             .json(json!({ "message": self.message.unwrap_or_default(), "backup": self.backup }));
-        let job = follow::submitted(session, record::call(client, &target, call).await?)?;
+        let job = follow::submitted(session, record::call(client, &target, call, "0.6.0").await?)?;
         let failure = follow::failure_at_end(session, client, &job).await?;
         follow::say_warnings(client, &job).await?;
 

@@ -20,6 +20,7 @@ pub(in crate::commands::app) struct AppSnapshots {
     pub json: Value,
     pub before_deploy: String,
     pub hourly: bool,
+    pub instant: bool,
     /// The newest first.
     pub snapshots: Vec<AppSnapshot>,
     pub tests: BackupTests,
@@ -77,11 +78,16 @@ fn timestamp<'de, D: Deserializer<'de>>(from: D) -> Result<Timestamp, D::Error> 
 }
 
 /// Makes a call about an app's snapshots, and tells a missing app from an older cluster.
-pub(super) async fn call(client: &Client, target: &Target, call: Call) -> Outcome<Answer> {
+pub(super) async fn call(
+    client: &Client,
+    target: &Target,
+    call: Call,
+    release: &str,
+) -> Outcome<Answer> {
     match client.call(target.whose.say(call)).await {
         Err(error) if error.is("NOT_FOUND") => {
             target.read(client).await?;
-            Err(Failure::from(error).hint("snapshots need release 0.6.0 on all replicas"))
+            Err(Failure::from(error).hint(format!("this needs release {release} on all replicas")))
         }
         response => Ok(response?),
     }
@@ -95,7 +101,7 @@ impl AppSnapshots {
 
     pub async fn read(client: &Client, target: &Target) -> Outcome<Self> {
         let path = format!("{}/snapshots", target.own_path(client).await?);
-        Self::new(call(client, target, Call::get(path)).await?.body)
+        Self::new(call(client, target, Call::get(path), "0.6.0").await?.body)
     }
 
     /// Names the newest snapshot after the one that a command has chosen, because it may lose fewer writes.

@@ -7,7 +7,7 @@ use palisade_contract::{
     Check, Problems,
     id::{NAME_RULE, is_name},
 };
-use palisade_workloads::spec::{FailoverValue, Span, WorkloadSpec};
+use palisade_workloads::spec::{FailoverValue, SnapshotMode, Span, WorkloadSpec};
 use schemars::JsonSchema;
 use serde::Deserialize;
 
@@ -50,6 +50,10 @@ pub struct DeployApp {
     /// The `failover` of each workload that does not set its own. Default: `false`.
     #[serde(default)]
     failover: Option<FailoverValue>,
+    /// How its volumes are kept for snapshots. A change converts them. A preview or a clone ignores it. Default: as
+    /// before; for a new app, `plain`.
+    #[serde(default)]
+    snapshots: Option<SnapshotMode>,
     /// More about some of its shared volumes.
     #[serde(default)]
     volumes: Vec<VolumeEntry>,
@@ -138,6 +142,7 @@ impl DeployApp {
             pull: self.pull,
             is_atomic: self.atomic,
             run_steps: true,
+            snapshots: self.snapshots,
             part: self.part,
             take_over: self.take_over,
             starts_empty: self.start_empty,

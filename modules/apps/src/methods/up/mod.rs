@@ -12,7 +12,7 @@ use palisade_contract::{
     upgrade::{require_release, require_upgraded},
 };
 use palisade_state::{Tx, View, planted};
-use palisade_volumes::snapshots::{restore_uploads, try_restore_uploads};
+use palisade_volumes::snapshots::{announce_conversions, restore_uploads, try_restore_uploads};
 use palisade_workloads::{routing, shared};
 use serde_json::{Value, json};
 
@@ -137,6 +137,7 @@ fn compare(cx: &MethodContext, tx: &mut Tx, mut request: Request) -> Result<Comp
     let keeps_limits = request.cloned.is_none() || request.cloned == before.row.cloned;
     let network = request.choose_network(cx, tx.view(), &before)?;
     let mut warnings = request.interpret(cx, tx, &mut before.row, network)?;
+    warnings.extend(request.settle_snapshots(cx, tx, &mut before)?);
     let sent = request.document.clone();
     warnings.extend(request.merge(cx, tx, &before)?);
     let record = request.choose_record(cx, tx, &before.row)?;
@@ -252,6 +253,7 @@ fn submit(cx: &MethodContext, tx: &mut Tx, compared: Compared) -> Result<Changed
     let applied = resolved.workloads.iter().filter(|item| plan.applies(&item.member.service));
     let specs = Vec::from_iter(applied.map(|item| &item.spec.spec));
     changed.warnings.extend(routing::warnings(&cx.context, tx.view(), &specs)?);
+    announce_conversions(&cx.context, tx.view(), &specs)?;
 
     let lost = effects::lost_by_deploy(&cx.context, tx.view(), &plan, &resolved)?;
     let (approvals, approval) =

@@ -6,14 +6,17 @@ use palisade_contract::{
     MethodContext, Problems, Result, instance_options::PullPolicy, upgrade::require_release,
 };
 use palisade_state::{Tx, View};
-use palisade_workloads::{network, spec::WorkloadSpec};
+use palisade_workloads::{
+    network,
+    spec::{SnapshotMode, WorkloadSpec},
+};
 
 use super::before::Before;
 use crate::{
     admit::DeployPlan,
     clones::{self, Cloned},
     commit::Commit,
-    copies, data,
+    copies, data, deploy,
     document::{Document, Network, Source},
     journal::Journal,
     networks,
@@ -22,7 +25,7 @@ use crate::{
     project::record::{self, CURRENT, Record},
     records::{AppRow, Cause, DeployRow, Kind, Member},
     resolve::{Resolved, Resolver},
-    snapshots::restore::Restore,
+    snapshots::{instant, restore::Restore},
     steps::Pulling,
     take_over::{Choice, TakeOver},
 };
@@ -61,6 +64,8 @@ pub struct Request {
     pub cloned: Option<Cloned>,
     /// The record that a clone with new data, or an app from another cluster, starts with.
     pub new_row: Option<AppRow>,
+    /// How the app's volumes are kept from now on. Default: as before.
+    pub snapshots: Option<SnapshotMode>,
     pub part: Option<Part>,
     /// What follows from `part`, once the document is merged.
     pub scope: Scope,
@@ -85,6 +90,7 @@ impl Request {
     pub(super) fn resolver(&self, network: Network) -> Resolver<'_> {
         Resolver::new(&self.document, &self.tenant, &self.app, network)
             .confined(self.cloned.as_ref())
+            .instant(self.snapshots == Some(SnapshotMode::Instant))
     }
 
     /// The specs that its members would have.
@@ -180,6 +186,31 @@ impl Request {
         }
 
         row.source = self.source.take().or(row.source.take());
+        Ok(warnings)
+    }
+
+    /// Gives the app the request's `snapshots`, or else the request the app's. Returns warnings.
+    pub(super) fn settle_snapshots(
+        &mut self,
+        cx: &MethodContext,
+        tx: &mut Tx,
+        before: &mut Before,
+    ) -> Result<Vec<String>> {
+        let was_instant = before.row.has_instant_snapshots();
+        let mut warnings = Vec::new();
+        if let Some(mode) = self.snapshots {
+            warnings = instant::choose(tx.view(), &mut before.row, mode)?;
+        }
+
+        let is_instant = before.row.has_instant_snapshots();
+        self.snapshots = is_instant.then_some(SnapshotMode::Instant);
+        if is_instant != was_instant {
+            // A deploy that runs would give the setting to only some of its workloads.
+            if !cx.dry_run {
+                before.check_idle()?;
+            }
+            deploy::wake(tx, &before.row)?;
+        }
         Ok(warnings)
     }
 

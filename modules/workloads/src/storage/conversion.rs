@@ -1,18 +1,18 @@
-//! Brings existing volumes to the `failover` of their workloads. A move converts them, one instance's at a time.
+//! Brings existing volumes to the storage that their workloads ask for. A move converts them, one instance's at a time.
 //!
 //! A volume changes only when all workloads that mount it agree. So a deploy, which updates them in turn, converts it once.
 
 use palisade_contract::{Code, Context, Error, Result, cause::Cause, node_spec};
 use palisade_instances::{
-    upkeep::{UPKEEP_KIND, VolumeJobs},
+    upkeep::{Storage, UPKEEP_KIND, VolumeJobs},
     volumes::{VOLUMES, VolumeRow},
 };
 use palisade_state::{Tx, View};
 
-use super::placed_volumes;
+use super::{instant::pool_bytes, objection, placed_volumes};
 use crate::{
     records::{RECONCILE_KIND, TIMER_KIND, WorkloadRow},
-    relocation::{Group, failover_objection},
+    relocation::Group,
     spec::WorkloadSpec,
 };
 
@@ -49,8 +49,8 @@ impl Conversion {
         if let Some(volume) = volumes.iter().find(|volume| volume.upkeep.is_converting) {
             return Ok(Some(Self { stage: Stage::Running, volume: volume.clone() }));
         }
-        let wanted = spec.failover_limits();
-        let Some(volume) = volumes.iter().find(|volume| volume.needs_conversion(wanted)) else {
+        let wanted = spec.storage();
+        let Some(volume) = volumes.iter().find(|volume| !volume.is_kept_as(wanted)) else {
             return Ok(None);
         };
 
@@ -68,7 +68,7 @@ impl Conversion {
         let VolumeRow { name, upkeep, .. } = &self.volume;
         match self.stage {
             Stage::Opposed => format!(
-                "volume {name} is not converted until all workloads that use it run with the same `failover`"
+                "volume {name} is not converted until all workloads that use it run with the same `failover` and `snapshots`"
             ),
             Stage::Due => format!("volume {name} waits to be converted"),
             Stage::Running => format!("converting volume {name}: {}", upkeep.progress),
@@ -79,21 +79,38 @@ impl Conversion {
     }
 }
 
-/// What a plan says about the volumes that a spec will have converted.
-pub(crate) fn warning(view: &View, spec: &WorkloadSpec) -> Result<Option<String>> {
-    let wanted = spec.failover_limits();
+/// The volumes that a spec will have converted.
+///
+/// # Errors
+/// A record cannot be read.
+pub fn volumes_to_convert(view: &View, spec: &WorkloadSpec) -> Result<Vec<VolumeRow>> {
     let mut volumes = placed_volumes(view, spec)?;
-    volumes.retain(|volume| volume.needs_conversion(wanted));
+    volumes.retain(|volume| !volume.is_kept_as(spec.storage()));
+    Ok(volumes)
+}
+
+/// What a plan says about them.
+pub(crate) fn warning(view: &View, spec: &WorkloadSpec) -> Result<Option<String>> {
+    let volumes = volumes_to_convert(view, spec)?;
     if volumes.is_empty() {
         return Ok(None);
     }
 
     let is_shared = volumes.iter().any(|volume| volume.users.len() > spec.count as usize);
     let condition = if is_shared { ", once all its users have that setting" } else { "" };
+    let mut purpose = match spec.storage() {
+        Storage::Paired(_) => "for failover".to_owned(),
+        Storage::Instant => {
+            let size = palisade_units::size::rounded(pool_bytes(volumes.iter()));
+            format!("for instant snapshots, in {size} of new space")
+        }
+        _ => "to plain storage".to_owned(),
+    };
+    if volumes.iter().any(|volume| volume.upkeep.failover.is_some()) {
+        purpose += ", with no standby";
+    }
     let names = Vec::from_iter(volumes.into_iter().map(|volume| volume.name));
     let names = palisade_contract::risks::abridged(&names);
-    let purpose =
-        if wanted.is_some() { "for failover" } else { "to plain storage, with no standby" };
     Ok(Some(format!(
         "{names} will be converted {purpose}{condition}; the data is copied while {} serves, which then stops for the last pass",
         spec.name
@@ -104,16 +121,16 @@ pub(crate) fn warning(view: &View, spec: &WorkloadSpec) -> Result<Option<String>
 pub(crate) fn tend(cx: &Context, tx: &mut Tx, workload: &WorkloadRow) -> Result<()> {
     let (view, spec) = (tx.view().clone(), &workload.spec);
     let volumes = placed_volumes(&view, spec)?;
-    let wanted = spec.failover_limits();
+    let wanted = spec.storage();
 
-    for volume in volumes.iter().filter(|volume| !volume.needs_conversion(wanted)) {
+    for volume in volumes.iter().filter(|volume| volume.is_kept_as(wanted)) {
         let is_outdated =
-            volume.upkeep.failover != wanted || !volume.upkeep.conversion_failure.is_empty();
+            volume.storage() != wanted || !volume.upkeep.conversion_failure.is_empty();
         if is_outdated
             && group(&view, volume)?.agrees_on(wanted)
             && let Some(mut volume) = tx.get(&VOLUMES, &volume.id)?
         {
-            volume.upkeep.failover = wanted;
+            volume.set_storage(wanted);
             volume.upkeep.conversion_failure.clear();
             tx.put(&VOLUMES, &volume.id, &volume)?;
             tx.enqueue(UPKEEP_KIND, &volume.id)?;
@@ -129,7 +146,7 @@ pub(crate) fn tend(cx: &Context, tx: &mut Tx, workload: &WorkloadRow) -> Result<
     match stage {
         Stage::Opposed | Stage::Failed => return Ok(()),
         Stage::Running => {}
-        Stage::Due => match tx.attempt(|tx| start(cx, tx, &volume)) {
+        Stage::Due => match tx.attempt(|tx| start(cx, tx, &volume, wanted)) {
             Ok(()) => {}
             // Another job has a volume of the group.
             Err(error) if error.code == Code::Conflict => {}
@@ -139,19 +156,22 @@ pub(crate) fn tend(cx: &Context, tx: &mut Tx, workload: &WorkloadRow) -> Result<
     Ok(tx.enqueue_after(TIMER_KIND, workload.id.as_str(), POLL_MS)?)
 }
 
-/// The volume stays on its node, unless that cannot take part in failover.
-fn start(cx: &Context, tx: &mut Tx, volume: &VolumeRow) -> Result<()> {
+/// The volume stays on its node, unless that cannot keep it as `wanted`.
+fn start(cx: &Context, tx: &mut Tx, volume: &VolumeRow, wanted: Storage) -> Result<()> {
     let (view, home) = (tx.view().clone(), &volume.node_name);
     let mut to =
         cx.ports.nodes.get()?.find(&view, home)?.ok_or_else(|| Error::not_found("node", home))?;
-    if volume.upkeep.failover.is_none()
-        && let Some(lack) = failover_objection(&to)
-    {
+    if let Some(lack) = objection(wanted, &to) {
         to = group(&view, volume)?.destination(cx, &view)?.map_err(|why| {
             Error::new(Code::InvalidState, format!("no node can take it: {home}: {lack}; {why}"))
         })?;
     }
-    let cx = &cx.caused_by(Cause::controller("its `failover` setting has changed"));
+    let is_of_failover = wanted.failover().or(volume.upkeep.failover).is_some();
+    let cx = &cx.caused_by(Cause::controller(if is_of_failover {
+        "its `failover` setting has changed"
+    } else {
+        "its `snapshots` setting has changed"
+    }));
     cx.service::<dyn VolumeJobs>()?.start_move(cx, tx, volume, &to.id)
 }
 

@@ -1,0 +1,210 @@
+//! Keeps a pool from filling because of its snapshots, in which each overwritten block takes new space.
+//!
+//! Only the agent grows a pool, so one with instant snapshots keeps a *reserve* for the time that the agent may be away.
+//! Where the node has no space for that growth, snapshots must go, and early enough for btrfs to free their space.
+//!
+//! # Invariants
+//! - `UNDO-9` A pool does not fill because of its snapshots.
+#![allow(clippy::disallowed_methods, reason = "real disks are never simulated")]
+
+use std::{collections::VecDeque, fs, io, path::Path, time::Instant};
+
+use super::{
+    Pool,
+    growth::{Device, STEP_BYTES, roomy_size},
+    is_mounted,
+};
+use crate::system::{
+    lock,
+    space::{Level, Space},
+};
+
+/// The reserve lasts this long at the highest recent rate of writes.
+const RESERVE_SECONDS: u64 = 120;
+/// Twice as long as btrfs may take to free the space of a snapshot.
+const FREEING_SECONDS: u64 = 60;
+/// A rate is the mean of so many checks, or 20 s. The kernel writes its cache out in bursts.
+const CHECKS_PER_RATE: usize = 4;
+/// The rates of 15 minutes are recent.
+const RECENT_RATES: usize = 180;
+const SECTOR_BYTES: u64 = 512;
+
+/// How fast a pool is written, in bytes per second.
+#[derive(Default)]
+pub(super) struct WriteRates {
+    /// The device's count of written bytes at the last few checks.
+    counts: VecDeque<(Instant, u64)>,
+    /// The newest is last.
+    recent: VecDeque<u64>,
+}
+
+impl WriteRates {
+    fn add(&mut self, now: Instant, written_bytes: u64) {
+        let mut rate = 0;
+        if let Some((then, earlier_bytes)) = self.counts.front() {
+            let seconds = now.duration_since(*then).as_secs().max(1);
+            rate = written_bytes.saturating_sub(*earlier_bytes) / seconds;
+        }
+
+        self.counts.push_back((now, written_bytes));
+        self.counts.drain(..self.counts.len().saturating_sub(CHECKS_PER_RATE));
+        self.recent.push_back(rate);
+        self.recent.drain(..self.recent.len().saturating_sub(RECENT_RATES));
+    }
+
+    /// Ignores what has been written since the last check, because the agent itself has moved data.
+    pub(super) fn skip(&mut self) {
+        self.counts.clear();
+    }
+
+    fn current(&self) -> u64 {
+        self.recent.back().copied().unwrap_or(0)
+    }
+
+    fn highest(&self) -> u64 {
+        self.recent.iter().copied().max().unwrap_or(0)
+    }
+}
+
+/// What the decisions know about a pool and its node.
+#[derive(Clone, Copy)]
+struct Usage {
+    size_bytes: u64,
+    used_bytes: u64,
+    node: Space,
+}
+
+impl Usage {
+    /// The size that the pool could have while its node stays at a level.
+    fn size_at(self, level: Level) -> u64 {
+        let kept_free = Space { free_bytes: 0, ..self.node }.shortage(level);
+        (self.size_bytes + self.node.free_bytes).saturating_sub(kept_free)
+    }
+
+    /// The size that holds `reserve_bytes` beside `needed_bytes`. A reserve never takes the space that a restore of the
+    /// volume needs, and never makes the node delete anything.
+    fn size_with(self, needed_bytes: u64, reserve_bytes: u64) -> u64 {
+        let affordable = self.size_at(Level::Recovered).saturating_sub(self.used_bytes);
+        needed_bytes.saturating_add(reserve_bytes).min(affordable)
+    }
+
+    /// Whether the node would be short of space even if the pool had shrunk, or the pool could be full before a deletion
+    /// has freed anything.
+    fn is_short(self, rate: u64) -> bool {
+        // Snapshots cannot hold on to more than there is.
+        let imminent_bytes = rate.saturating_mul(FREEING_SECONDS).min(self.used_bytes);
+        self.size_bytes.min(roomy_size(self.used_bytes)) > self.size_at(Level::Low)
+            || self.used_bytes + imminent_bytes > self.size_bytes.max(self.size_at(Level::Logs))
+    }
+}
+
+/// The seventh field of a block device's statistics counts its written sectors.
+fn written_bytes(device: &Device) -> io::Result<u64> {
+    let name = device.path.file_name().unwrap_or_default();
+    let statistics = fs::read_to_string(Path::new("/sys/block").join(name).join("stat"))?;
+    let sectors = statistics.split_whitespace().nth(6).unwrap_or_default();
+    Ok(sectors.parse::<u64>().map_err(io::Error::other)? * SECTOR_BYTES)
+}
+
+impl Pool {
+    fn usage(&self, device: &Device) -> io::Result<Usage> {
+        let node = Space::of(&self.home)?;
+        Ok(Usage { size_bytes: device.size_bytes, used_bytes: device.used_bytes()?, node })
+    }
+
+    fn reserve_bytes(&self) -> u64 {
+        if palisade_state::planted::named("pool-keeps-no-reserve") {
+            return 0;
+        }
+        lock(&self.rates).highest().saturating_mul(RESERVE_SECONDS)
+    }
+
+    /// The size that it grows or shrinks to when so many bytes are taken. It has a quarter more reserve than it needs, so
+    /// that it does not grow at each check.
+    pub(super) fn wanted_size(&self, device: &Device, needed_bytes: u64) -> io::Result<u64> {
+        let reserved = self.usage(device)?.size_with(needed_bytes, self.reserve_bytes() / 4 * 5);
+        Ok(reserved.max(roomy_size(needed_bytes)))
+    }
+
+    /// Measures the rate of writes, and grows the reserve to match. The watcher calls this at each check.
+    pub(super) fn keep_reserve(&self) -> io::Result<()> {
+        // Filling a new volume is much faster than its instances will be.
+        if !self.is_instant || !self.home.join("user.json").try_exists()? {
+            return Ok(());
+        }
+        let mut device = lock(&self.device);
+        let Some(device) = device.as_mut() else { return Ok(()) };
+        if !is_mounted(&self.home)? {
+            return Ok(());
+        }
+        lock(&self.rates).add(Instant::now(), written_bytes(device)?);
+
+        let (usage, reserve_bytes) = (self.usage(device)?, self.reserve_bytes());
+        let needed_bytes = device.allocated_bytes()?;
+        if device.size_bytes + STEP_BYTES > usage.size_with(needed_bytes, reserve_bytes) {
+            return Ok(());
+        }
+        let size_bytes = usage.size_with(needed_bytes, reserve_bytes / 4 * 5);
+        self.grow(device, size_bytes / STEP_BYTES * STEP_BYTES)
+    }
+
+    /// Whether its snapshots must go.
+    pub(crate) fn lacks_space(&self) -> io::Result<bool> {
+        if palisade_state::planted::named("snapshots-fill-pool") {
+            return Ok(false);
+        }
+        let device = lock(&self.device);
+        let Some(device) = device.as_ref() else { return Ok(false) };
+        let is_nearly_full =
+            Space::of(&self.top)?.is_below(Level::Low) && lock(&self.shortage).is_some();
+        let rate = lock(&self.rates).current();
+        Ok(is_nearly_full || self.usage(device)?.is_short(rate))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+
+    const MIB: u64 = 1 << 20;
+    const GIB: u64 = 1 << 30;
+
+    /// On a disk of 100 GiB, a percent is 1 GiB.
+    fn usage(size_gib: u64, used_gib: u64, free_gib: u64) -> Usage {
+        let node = Space { size_bytes: 100 * GIB, free_bytes: free_gib * GIB, ..Space::default() };
+        Usage { size_bytes: size_gib * GIB, used_bytes: used_gib * GIB, node }
+    }
+
+    #[test]
+    fn a_burst_counts_by_its_mean_until_it_is_no_longer_recent() {
+        let (mut rates, began) = (WriteRates::default(), Instant::now());
+        let mut check = |number: u64| {
+            let written_bytes = if number < 10 { 0 } else { 200 * MIB };
+            rates.add(began + Duration::from_secs(5 * number), written_bytes);
+            (rates.current(), rates.highest())
+        };
+        let all = Vec::from_iter((0..200).map(&mut check));
+        assert_eq!(all[10], (10 * MIB, 10 * MIB));
+        assert_eq!(all[100], (0, 10 * MIB));
+        assert_eq!(all[199], (0, 0));
+    }
+
+    #[test]
+    fn a_reserve_leaves_the_space_for_a_restore() {
+        assert_eq!(usage(15, 10, 70).size_with(10 * GIB, 20 * GIB), 30 * GIB);
+        assert_eq!(usage(15, 10, 27).size_with(10 * GIB, 20 * GIB) / GIB, 20, "12 + 10 stay free");
+    }
+
+    #[test]
+    fn snapshots_go_when_the_node_is_short_or_the_writes_would_outrun_a_deletion() {
+        assert!(!usage(15, 10, 11).is_short(0));
+        assert!(usage(15, 10, 9).is_short(0), "UNDO-9");
+        assert!(!usage(30, 10, 2).is_short(0), "shrinking is enough");
+
+        assert!(!usage(60, 56, 11).is_short(100 * MIB));
+        assert!(usage(60, 56, 11).is_short(200 * MIB), "UNDO-9");
+        assert!(!usage(2, 1, 11).is_short(200 * MIB), "a small volume has little to hold on to");
+    }
+}

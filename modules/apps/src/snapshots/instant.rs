@@ -1,0 +1,136 @@
+//! The setting `snapshots: instant`, and the apps that need it.
+//!
+//! The setting is in the app's row, and the resolver gives it to the workloads. Documents lack it, so neither a rollback
+//! nor an older file converts the volumes back.
+
+use std::collections::BTreeMap;
+
+use palisade_contract::{Finding, Result, Severity, risks::full_name, upgrade::require_release};
+use palisade_instances::{upkeep::Storage, volumes::VolumeRow};
+use palisade_plan::volumes::Pool;
+use palisade_state::{Tx, View};
+use palisade_units::size::rounded;
+use palisade_volumes::snapshots::Limits;
+use palisade_workloads::spec::SnapshotMode;
+
+use super::{BeforeDeploy, Snapshot, jobs::HOUR_MS};
+use crate::records::{APPS, AppRow};
+
+/// The most apps that get a finding.
+const FINDINGS_MAX: usize = 10;
+
+impl AppRow {
+    pub fn has_instant_snapshots(&self) -> bool {
+        self.snapshots.is_instant == Some(true)
+    }
+}
+
+/// Changes the setting in a row that the caller saves, and returns what the user must know.
+pub fn choose(view: &View, app: &mut AppRow, mode: SnapshotMode) -> Result<Vec<String>> {
+    let is_instant = mode == SnapshotMode::Instant;
+    // Data that is thrown away needs no undo.
+    if is_instant == app.has_instant_snapshots() || app.is_disposable() {
+        return Ok(Vec::new());
+    }
+    require_release(view, 7, "instant snapshots")?;
+
+    let is_first_time = app.snapshots.is_instant.replace(is_instant).is_none();
+    let mut notes = Vec::new();
+    if is_instant {
+        notes.push(
+            "instant snapshots about halve the peak write rate, and each volume takes at least 1 GiB more disk space"
+                .to_owned(),
+        );
+    }
+    if is_first_time && app.snapshots.next_hourly_ms.is_none() {
+        app.snapshots.next_hourly_ms = Some(view.clock().now_ms + HOUR_MS);
+        notes.push(format!(
+            "instant snapshots also turn on hourly ones; `palisade app snapshots {} --hourly off` turns those off",
+            app.argument()
+        ));
+    }
+    Ok(notes)
+}
+
+/// The volumes that instant snapshots would convert. An image's `VOLUME` stays as it is.
+fn convertible_volumes(view: &View, app: &AppRow) -> Result<Vec<VolumeRow>> {
+    let mut volumes = app.data_volumes(view)?;
+    volumes.retain(|volume| volume.storage() == Storage::Plain && !volume.is_of_image());
+    Ok(volumes)
+}
+
+/// The way out for an app that has outgrown plain volumes, with its cost.
+pub fn remedy(view: &View, app: &AppRow) -> Result<String> {
+    let volumes = convertible_volumes(view, app)?;
+    let setting = format!("palisade app snapshots {}", app.argument());
+    if volumes.is_empty() || app.is_disposable() {
+        return Ok(format!(
+            "`{setting} --before-deploy required` allows a longer copy and pause, and stops a deploy without a snapshot"
+        ));
+    }
+
+    let sizes = volumes.iter().map(|volume| Pool::size_for(volume.upkeep.bytes.unwrap_or(0)));
+    Ok(format!(
+        "`{setting} --instant on` gives it instant snapshots: that copies its data once into about {} of new space, \
+         stops it for the last pass, and about halves its peak write rate",
+        rounded(sizes.fold(0, u64::saturating_add))
+    ))
+}
+
+/// Records what a capture has shown. A user may have changed the row since the caller read it.
+pub fn note_outgrown(tx: &mut Tx, app: &AppRow, is_outgrown: bool) -> Result<()> {
+    // An older replica would drop the field.
+    if require_release(tx.view(), 7, "instant snapshots").is_ok()
+        && let Some(mut row) = tx.get(&APPS, &app.key())?
+        && row.snapshots.is_outgrown != is_outgrown
+    {
+        row.snapshots.is_outgrown = is_outgrown;
+        tx.put(&APPS, &row.key(), &row)?;
+    }
+    Ok(())
+}
+
+/// Whether its next deploy would go on without a snapshot, by its last capture or by the sizes of its volumes.
+fn is_outgrown(view: &View, app: &AppRow) -> Result<bool> {
+    let mut plain = app.data_volumes(view)?;
+    plain.retain(|volume| volume.storage() == Storage::Plain);
+    if plain.is_empty() || app.snapshots.is_outgrown {
+        return Ok(!plain.is_empty());
+    }
+
+    // A capture shares unchanged files with the one before, so only the first surely copies all of a volume.
+    let snapshots = Snapshot::usable(view, app)?;
+    let mut copied_by_node: BTreeMap<&str, u64> = BTreeMap::new();
+    for volume in &plain {
+        let mut parts = snapshots.iter().flat_map(|snapshot| &snapshot.parts);
+        if !parts.any(|part| part.volume == volume.id && part.capture().is_some()) {
+            let copied = copied_by_node.entry(&volume.node_name).or_default();
+            *copied = copied.saturating_add(volume.upkeep.bytes.unwrap_or(0));
+        }
+    }
+    Ok(copied_by_node.into_values().any(|bytes| !Limits::AUTOMATIC.allow_copying(bytes)))
+}
+
+/// The findings of `doctor --production` for the apps that have outgrown plain volumes.
+pub fn undo_findings(view: &View) -> Result<Vec<Finding>> {
+    let mut findings = Vec::new();
+    for (_, row) in APPS.all(view)? {
+        let app = row.value;
+        let counts_on_it = app.snapshots.before_deploy == BeforeDeploy::Auto
+            && !app.members.is_empty()
+            && !app.is_disposable();
+        if counts_on_it && findings.len() < FINDINGS_MAX && is_outgrown(view, &app)? {
+            findings.push(Finding {
+                check: "apps.no-undo".to_owned(),
+                severity: Severity::Warning,
+                message: format!(
+                    "app {} has no undo: its volumes are too large or too busy for a snapshot before each deploy",
+                    full_name(&app.tenant, &app.name)
+                ),
+                fix: remedy(view, &app)?,
+                count: None,
+            });
+        }
+    }
+    Ok(findings)
+}

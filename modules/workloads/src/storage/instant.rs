@@ -1,0 +1,91 @@
+//! Refuses `snapshots: instant` where the nodes lack btrfs or the space for it.
+
+use std::collections::BTreeMap;
+
+use palisade_contract::{Code, Context, Error, NodeId, Result, upgrade::require_release};
+use palisade_instances::{upkeep::Storage, volumes::VolumeRow};
+use palisade_inventory::NodeQuestions;
+use palisade_plan::volumes::Pool;
+use palisade_state::View;
+use palisade_units::size::rounded;
+
+use super::{conversion::volumes_to_convert, objection, placed_volumes};
+use crate::{plan::adopt::allows, relocation::disk, shared::stored, spec::WorkloadSpec};
+
+/// The most nodes whose reasons a refusal gives.
+const REASONS_MAX: usize = 5;
+/// A node deletes snapshots while less than a tenth of its disk is free, or on a large disk, less than this.
+const RESERVE_BYTES_MAX: u64 = 10 << 30;
+const GIVE_BTRFS: &str = "give the node what it lacks, and restart its agent";
+
+fn refusal(why: &str, fix: &str) -> Error {
+    Error::new(Code::InvalidState, format!("cannot turn on instant snapshots: {why}")).hint(fix)
+}
+
+/// Admits some specs together, because their volumes can share a disk. Only those that newly ask for instant snapshots
+/// are checked, so that a disk which has filled blocks no update.
+pub(crate) fn admit(cx: &Context, view: &View, specs: &[&WorkloadSpec]) -> Result<()> {
+    let mut by_node: BTreeMap<NodeId, BTreeMap<String, VolumeRow>> = BTreeMap::new();
+    for spec in specs.iter().filter(|spec| spec.snapshots.is_some()) {
+        require_release(view, 7, "`snapshots`")?;
+        let has_asked = stored(view, spec)?.is_some_and(|old| old.storage() == Storage::Instant);
+        if has_asked || spec.needed_storage() != Storage::Instant {
+            continue;
+        }
+
+        if placed_volumes(view, spec)?.is_empty() {
+            require_any_node(cx, view, spec)?;
+        }
+        for volume in volumes_to_convert(view, spec)? {
+            if let Some(node) = volume.node.clone() {
+                by_node.entry(node).or_default().insert(volume.name.clone(), volume);
+            }
+        }
+    }
+
+    for (id, volumes) in by_node {
+        let Some(node) = cx.ports.nodes.get()?.find(view, id.as_str())? else { continue };
+        if let Some(why) = objection(Storage::Instant, &node) {
+            return Err(refusal(&format!("node {}: {why}", node.name), GIVE_BTRFS));
+        }
+
+        let Some(disk) = disk(cx, view, &id)? else { continue };
+        let needed = pool_bytes(volumes.values());
+        let reserve = RESERVE_BYTES_MAX.min(disk.size_bytes / 10);
+        if needed.saturating_add(reserve) > disk.free_bytes {
+            let [needed, reserve, free] = [needed, reserve, disk.free_bytes].map(rounded);
+            let why = format!(
+                "the converted volumes need {needed} and {reserve} must stay free, but node {} has {free}",
+                node.name
+            );
+            let fix = "enlarge its disk, or free space; `palisade volume ls -o wide` and `palisade volume ls --deleted` \
+                       list copies that you can delete";
+            return Err(refusal(&why, fix));
+        }
+    }
+    Ok(())
+}
+
+/// The disk space that pools for these volumes take, by their last measurement.
+pub(super) fn pool_bytes<'a>(volumes: impl Iterator<Item = &'a VolumeRow>) -> u64 {
+    let sizes = volumes.map(|volume| Pool::size_for(volume.upkeep.bytes.unwrap_or(0)));
+    sizes.fold(0, u64::saturating_add)
+}
+
+/// A workload that no node may take at all waits for one, as it does without the setting.
+fn require_any_node(cx: &Context, view: &View, spec: &WorkloadSpec) -> Result<()> {
+    let mut nodes = cx.ports.nodes.get()?.list(view)?;
+    nodes.retain(|node| {
+        let is_open = node.tenant.is_empty() || node.tenant == spec.tenant;
+        is_open && node.is_member() && allows(spec, node)
+    });
+    nodes.sort_by(|a, b| a.name.cmp(&b.name));
+
+    let mut reasons = Vec::new();
+    for node in &nodes {
+        let Some(why) = objection(Storage::Instant, node) else { return Ok(()) };
+        reasons.push(format!("node {}: {why}", node.name));
+    }
+    reasons.truncate(REASONS_MAX);
+    if reasons.is_empty() { Ok(()) } else { Err(refusal(&reasons.join("; "), GIVE_BTRFS)) }
+}
