@@ -67,6 +67,7 @@ pub(super) static OPERATIONS: &[Operation] = operations! {
     "standby-drain" standby_drain false "with failover, drain the database's node",
     "takeover" takeover false "with failover, cut the database's node off, and read its unsent writes",
     "no-quorum" no_quorum false "with failover, lose the replicas for longer than a lease",
+    "instant" instant true "with instant snapshots, deploy, go back, move, and turn failover on and off",
     "drain" drain false "drain a node with its volumes",
     "node-rm" node_rm false "remove a node by mistake, and join it again",
     "image-volume" image_volume false "with data in an image's VOLUME, go back and return, then remove its node",

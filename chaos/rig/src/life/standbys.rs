@@ -1,4 +1,4 @@
-//! Operations on a shop with `failover`. Each turns it on first and off at its end, because the other operations expect
+//! Operations on a shop with `failover` or instant snapshots. Each turns that on first and off at its end, because the other operations expect
 //! plain volumes and small disks.
 
 use anyhow::{Context, Result, ensure};
@@ -13,8 +13,11 @@ use super::{
 use crate::{failover::state::Volume, net::Host, rig::spaces};
 
 const DATABASE: &str = "shop_data";
+const FAILOVER: &str = "x-palisade: {failover: {size: 256MiB}}";
 /// Room for several copies of a shop's two volumes, each of which takes its whole size.
 const EXTRA_DISK_MIB: u32 = 3072;
+/// The same for pools with instant snapshots, which take at least 1 GiB each.
+const INSTANT_DISK_MIB: u32 = 10_240;
 /// Longer than a lease and its grace.
 const WITHOUT_REPLICAS_MS: u64 = 25_000;
 
@@ -51,8 +54,7 @@ impl Team<'_> {
     async fn turn_failover_on(&self) -> Result<Volume> {
         self.resize_disks(EXTRA_DISK_MIB).await?;
         let tenant = self.shop().visitor.tenant;
-        let setting = "x-palisade: {failover: {size: 256MiB}}";
-        self.world.run(&format!("echo '{setting}' >{tenant}/compose.override.yaml")).await?;
+        self.world.run(&format!("echo '{FAILOVER}' >{tenant}/compose.override.yaml")).await?;
         self.up().await?;
         self.until_sent().await
     }
@@ -61,14 +63,17 @@ impl Team<'_> {
         let tenant = self.shop().visitor.tenant;
         self.world.run(&format!("rm {tenant}/compose.override.yaml")).await?;
         self.up().await?;
+        self.delete_copies().await
+    }
 
-        // A disk shrinks only once the copies have really freed their space.
+    /// A disk shrinks only once the copies have really freed their space.
+    async fn delete_copies(&self) -> Result<()> {
         eventually(async || {
             let mut copies = self.volumes("").await?;
             copies.retain(|volume| volume.name.contains('~'));
             copies.extend(self.volumes("--deleted").await?);
             for copy in copies {
-                self.cli(&format!("volume rm --purge {}", copy.id)).await?;
+                self.cli(&format!("volume rm --purge --allow delete-data {}", copy.id)).await?;
             }
             self.resize_disks(0).await
         })
@@ -87,6 +92,32 @@ impl Team<'_> {
             ensure!(has_moved, "`volume {command}` has left the database where it was");
         }
         self.turn_failover_off().await
+    }
+
+    pub(super) async fn instant(&mut self) -> Result<()> {
+        self.resize_disks(INSTANT_DISK_MIB).await?;
+        self.cli("app snapshots --instant on").await?;
+        self.cli("app snapshots --hourly off").await?;
+        self.good_release(|_| {}).await?;
+
+        let rows = self.shop().acknowledged.lock().await;
+        let id = self.cli("app snapshot -o name").await?;
+        self.cli("exec db -- /busybox rm -f /data/rows").await?;
+        self.cli(&format!("app restore --to {} --yes", id.trim())).await?;
+        self.check_kept(self.shop(), &rows).await?;
+        drop(rows);
+
+        self.under_load(async |team| team.cli("volume backup shop_data").await.map(drop)).await?;
+        self.cli(&format!("volume move {DATABASE}")).await?;
+        let tenant = self.shop().visitor.tenant;
+        self.world.run(&format!("echo '{FAILOVER}' >{tenant}/compose.override.yaml")).await?;
+        self.up().await?;
+        self.until_sent().await?;
+
+        self.world.run(&format!("rm {tenant}/compose.override.yaml")).await?;
+        self.up().await?;
+        self.cli("app snapshots --instant off").await?;
+        self.delete_copies().await
     }
 
     pub(super) async fn standby_drain(&mut self) -> Result<()> {

@@ -106,6 +106,11 @@ impl<'a> Machines<'a> {
         self.dir().join(node_name(index))
     }
 
+    /// Where the rig sees the disk of a machine that has power.
+    pub(crate) fn disk(&self, index: usize) -> Result<PathBuf> {
+        Ok(self.machine(index)?.system.disk())
+    }
+
     fn machine(&self, index: usize) -> Result<&Machine> {
         let machine = self.powered.get(index).and_then(Option::as_ref);
         machine.with_context(|| format!("{} is off", node_name(index)))

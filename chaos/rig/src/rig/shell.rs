@@ -17,6 +17,7 @@ use tokio::process::Command;
 
 use super::Binary;
 
+#[derive(Clone)]
 pub(crate) struct Shell {
     dir: PathBuf,
     /// How long a line may take.

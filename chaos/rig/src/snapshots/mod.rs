@@ -1,9 +1,12 @@
 //! `palisade-chaos snapshots`: an app with three databases and uploads on two nodes goes back to its snapshots.
 //!
 //! [`site`] starts the cluster and deploys the app. The [`scenario`] takes and restores snapshots, under [`faults`],
-//! while the [`writer`] runs. The [`timeline`] says which of its writes the app must have.
+//! while the [`writer`] runs. The [`timeline`] says which of its writes the app must have. [`large`] has the steps for
+//! instant snapshots, and [`power_cuts`] is a scenario of its own for them.
 
 mod faults;
+mod large;
+mod power_cuts;
 mod scenario;
 mod site;
 mod timeline;
@@ -31,7 +34,7 @@ use crate::{
 #[derive(Debug, clap::Args)]
 #[non_exhaustive]
 pub struct Snapshots {
-    /// Comma-separated steps to run [default: all]
+    /// Comma-separated steps to run [default: all from snapshots to hang-store]
     #[arg(long, value_delimiter = ',', value_name = "STEP,…")]
     steps: Vec<Step>,
     /// Run only the steps rollback and kill-agent
@@ -40,7 +43,7 @@ pub struct Snapshots {
     /// When the faults hit a job
     #[arg(long, value_name = "WHEN", default_value = "late")]
     timing: Timing,
-    /// How many snapshots the steps snapshots and backups each take
+    /// How many snapshots the steps snapshots, backups and deploys each take, and how many minutes space takes
     #[arg(long, value_name = "N", default_value_t = 2, value_parser = value_parser!(u16).range(2..=1000))]
     count: u16,
     /// Size of PostgreSQL's tables and indexes, without its write-ahead log
@@ -55,6 +58,15 @@ pub struct Snapshots {
     /// Deploy the app with `failover`, so that its volumes are btrfs pools with standbys
     #[arg(long)]
     pools: bool,
+    /// Deploy the app with `snapshots: instant`
+    #[arg(long, conflicts_with = "pools")]
+    instant: bool,
+    /// Empty the machine's page cache before each timed command, and time `cp` after a rollback
+    #[arg(long)]
+    cold: bool,
+    /// Instead of the steps, cut the power of one server with instant snapshots this often
+    #[arg(long, value_name = "N", conflicts_with_all = ["steps", "short", "pools", "instant", "cold"])]
+    power_cuts: Option<u16>,
     /// Directory for report.html, report.json and history.json; checked before the run starts
     #[arg(long, value_name = "DIR")]
     report: Option<PathBuf>,
@@ -86,6 +98,14 @@ enum Step {
     FullDisk,
     /// Hang the store during a backup and during a restore from it
     HangStore,
+    /// Time what the snapshot adds to a deploy
+    Deploys,
+    /// With instant snapshots, measure the space of a snapshot
+    Space,
+    /// With instant snapshots, rewrite a table again and again under snapshots, also without the agent
+    Rewrite,
+    /// The same on a disk that is short of space
+    ShortDisk,
 }
 
 /// A value as the command line spells it.
@@ -102,8 +122,11 @@ impl Snapshots {
         if self.short {
             self.steps = vec![Step::Rollback, Step::KillAgent];
         } else if self.steps.is_empty() {
-            self.steps = Step::value_variants().to_vec();
+            let all = Step::value_variants().iter().copied();
+            self.steps = all.take_while(|step| *step != Step::Deploys).collect();
         }
+        let needs_instant = |step| matches!(step, &(Step::Space | Step::Rewrite | Step::ShortDisk));
+        self.instant |= !self.pools && self.steps.iter().any(needs_instant);
 
         block_on_isolated(async {
             let (report, history) =
@@ -116,6 +139,9 @@ impl Snapshots {
     /// An error means that the scenario could not be set up.
     async fn drive(&self, folder: &Folder) -> Result<(Report, History)> {
         let (binary, clock) = (Binary::find(self.bin.as_deref())?, Clock::start());
+        if let Some(count) = self.power_cuts {
+            return Box::pin(power_cuts::run(&binary, folder, count)).await;
+        }
         let site = Box::pin(Site::start(self, &binary, folder, clock)).await?;
         let stop = watch::Stop::default();
         let exits = clock::spawn(watch::exits(site.rig.clone(), clock, stop.clone()));
@@ -153,10 +179,14 @@ impl Snapshots {
         let Self { count, postgres_mib, rate, files, .. } = self;
         let (steps, timing) =
             (Vec::from_iter(self.steps.iter().map(name)).join(","), name(&self.timing));
-        let pools = if self.pools { " --pools" } else { "" };
+        let switches =
+            [(self.pools, " --pools"), (self.instant, " --instant"), (self.cold, " --cold")];
+        let switches = String::from_iter(
+            switches.into_iter().filter_map(|(is_on, flag)| is_on.then_some(flag)),
+        );
         format!(
             "palisade-chaos snapshots --steps {steps} --timing {timing} --count {count} \
-             --postgres-mib {postgres_mib} --rate {rate} --files {files}{pools}"
+             --postgres-mib {postgres_mib} --rate {rate} --files {files}{switches}"
         )
     }
 }

@@ -28,7 +28,7 @@ const ONE_MOMENT: Check = ("UNDO-1", "a restored snapshot shows one moment in al
 const WHOLE: Check = ("UNDO-2", "the app's code and data are wholly old or wholly new");
 pub(super) const RESUMED: Check = ("UNDO-3", "the app is never left paused or stopped");
 const APART: Check = ("CLONE-1", "a clone and its removal change no data of its source");
-const INTACT: Check =
+pub(super) const INTACT: Check =
     ("intact", "the databases pass their own checks, and the files have their contents");
 const REQUESTS: Check = ("requests", "no request fails during a snapshot or a backup");
 
@@ -110,6 +110,10 @@ impl<'a> Scenario<'a> {
         let (kind, fault) = match step {
             Step::Rollback => return self.roll_back().await,
             Step::Clone => return self.clone_app().await,
+            Step::Deploys => return self.time_deploys().await,
+            Step::Space => return self.measure_space().await,
+            Step::Rewrite => return self.rewrite().await,
+            Step::ShortDisk => return self.rewrite_on_short_disk().await,
             Step::Snapshots => (Kind::Snapshot, None),
             Step::Backups => (Kind::Backup, None),
             Step::KillAgent => (Kind::Snapshot, Some(Fault::KillAgent)),
@@ -160,9 +164,25 @@ impl<'a> Scenario<'a> {
         let moment = Moment { release, during: began..site.clock.micros() };
         site.snapshot_before_deploys("off").await?;
 
-        self.restore(&format!("app rollback {APP} --with-data --yes"), &moment, None)
-            .await
-            .map(drop)
+        self.restore(&format!("app rollback {APP} --with-data --yes"), &moment, None).await?;
+        if site.options.cold {
+            self.copy_with_cp().await?;
+        }
+        Ok(())
+    }
+
+    /// The peer of a restore's fill.
+    async fn copy_with_cp(&mut self) -> Result<()> {
+        let site = self.site;
+        let dirs = site.data_arguments().await?.join(" ");
+        site.cool().await?;
+
+        let began = site.clock.micros();
+        // Its exit status is 1 if a file of the running app has vanished.
+        let copy = format!("cp -a --reflink=never --parents {dirs} peer || [ $? = 1 ]");
+        site.shell.run(&format!("mkdir peer && {{ {copy}; }} && sync")).await?;
+        self.measure("restore: cp and sync alone", site.clock.micros() - began);
+        site.shell.run("rm -r peer").await.map(drop)
     }
 
     async fn clone_app(&mut self) -> Result<()> {
@@ -189,28 +209,23 @@ impl<'a> Scenario<'a> {
     async fn back_up_with_restic(&mut self) -> Result<()> {
         const FIGURE: &str = "capture: restic alone";
         let site = self.site;
-        // A pool is mounted only on its node.
-        if site.options.pools {
-            return Ok(());
-        }
-
-        let volumes: Vec<Value> = site.shell.json("volume ls").await?;
-        let live = volumes
-            .iter()
-            .filter(|volume| volume["name"].as_str().is_some_and(|name| !name.contains('~')));
-        let ids = live.filter_map(|volume| volume["id"].as_str());
-        let paths = Vec::from_iter(ids.map(|id| format!("agent-*/volumes/{id}/data")));
+        let paths = site.data_arguments().await?;
+        site.cool().await?;
 
         let began = site.clock.micros();
-        if !self.figures.contains_key(FIGURE) {
+        let is_first = !self.figures.contains_key(&format!("{FIGURE}, first"));
+        if is_first {
             site.restic("init").await?;
         }
         site.restic(&format!("backup {}", paths.join(" "))).await?;
-        self.measure(FIGURE, site.clock.micros() - began);
+        self.measure(
+            &format!("{FIGURE}{}", if is_first { ", first" } else { "" }),
+            site.clock.micros() - began,
+        );
         Ok(())
     }
 
-    async fn deploy(&mut self) -> Result<()> {
+    pub async fn deploy(&mut self) -> Result<()> {
         self.newest_release += 1;
         self.site.deploy(self.newest_release).await?;
         self.release = self.writer.next_write(LIMIT).await?.release;
@@ -226,6 +241,7 @@ impl<'a> Scenario<'a> {
     async fn capture(&mut self, kind: Kind, fault: Option<Fault>) -> Result<Option<Snapshot>> {
         let (site, flag) = (self.site, if kind == Kind::Backup { " --backup" } else { "" });
         site.await_jobs().await?;
+        site.cool().await?;
         let (earlier, began) = (site.snapshots().await?, site.clock.micros());
         let has_succeeded =
             self.command(&format!("app snapshot {APP}{flag}"), Job::Capture, fault).await?;
@@ -262,7 +278,13 @@ impl<'a> Scenario<'a> {
             let slowest = writes.map(|write| write.acknowledged - write.sent).max();
             self.measure("capture: slowest request", slowest.unwrap_or_default());
             self.measure("capture: reported pause", listed.pause_ms * 1000);
-            self.measure(&format!("capture: app snapshot{flag}"), moment.during.end - began);
+            let first = format!("capture: app snapshot{flag}, first");
+            let figure = if self.figures.contains_key(&first) {
+                format!("capture: app snapshot{flag}")
+            } else {
+                first
+            };
+            self.measure(&figure, moment.during.end - began);
             if self.step == name(&Step::Backups) {
                 self.back_up_with_restic().await?;
             }
@@ -272,6 +294,7 @@ impl<'a> Scenario<'a> {
 
     /// Returns whether the app has gone back. Only a fault may prevent that.
     async fn restore(&mut self, args: &str, moment: &Moment, fault: Option<Fault>) -> Result<bool> {
+        self.site.cool().await?;
         let (site, left, began) = (self.site, self.release, self.site.clock.micros());
         let has_succeeded = self.command(args, Job::Restore, fault).await?;
         let ended = site.clock.micros();
@@ -318,7 +341,7 @@ impl<'a> Scenario<'a> {
     }
 
     /// Waits until all of the app runs, and returns its release.
-    async fn await_serving(&mut self) -> Result<u64> {
+    pub async fn await_serving(&mut self) -> Result<u64> {
         let running = until(async || {
             let instances: Vec<Value> = self.site.shell.json(&format!("ps --app {APP}")).await?;
             for instance in instances {
@@ -353,7 +376,7 @@ impl<'a> Scenario<'a> {
         }
     }
 
-    fn measure(&mut self, name: &str, duration: Micros) {
+    pub fn measure(&mut self, name: &str, duration: Micros) {
         self.figures.entry(name.to_owned()).or_default().push(duration);
     }
 

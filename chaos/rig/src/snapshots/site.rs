@@ -1,11 +1,17 @@
 //! The cluster, its store and the app, as their user sees them.
 
-use std::{fs, path::Path, sync::Arc, time::Duration};
+use std::{
+    fs,
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::Duration,
+};
 
 use anyhow::{Context, Result, bail, ensure};
 use futures::future::try_join_all;
 use palisade_chaos_common::clock::Clock;
 use serde::Deserialize;
+use serde_json::Value;
 
 use super::{Snapshots, Step, timeline::Contents};
 use crate::{
@@ -49,7 +55,7 @@ pub(super) struct Site<'a> {
     pub disks: Vec<Volume>,
     /// An S3 server, if a step needs it.
     pub store: Option<Member>,
-    _engines: Vec<Engine>,
+    pub engines: Vec<Engine>,
 }
 
 impl Snapshots {
@@ -98,7 +104,7 @@ impl<'a> Site<'a> {
         let store = options.steps.iter().any(needs_store).then(|| start_store(dir)).transpose()?;
         // A node sees only the mounts from before its engine's start.
         let mut disks = Vec::new();
-        if options.steps.contains(&Step::FullDisk) {
+        if options.steps.iter().any(|step| matches!(step, Step::FullDisk | Step::ShortDisk)) {
             // The file is sparse. It has room for the pools that all restores set aside.
             let bytes = (64 << 30) + 40 * (options.data_mib() << 20);
             for number in 1..=NODES {
@@ -118,7 +124,7 @@ impl<'a> Site<'a> {
 
         let mut shell = Shell::create(binary, dir, options.limit())?;
         shell.env.push(("DOCKER_HOST".into(), engines[0].host().into()));
-        Ok(Self { options, clock, rig: Arc::new(rig), shell, disks, store, _engines: engines })
+        Ok(Self { options, clock, rig: Arc::new(rig), shell, disks, store, engines })
     }
 
     pub fn say(&self, text: &str) {
@@ -143,7 +149,8 @@ impl<'a> Site<'a> {
         let project = self.rig.dir.join(APP);
         let compose = include_str!("compose.yaml");
         fs::create_dir(&project)?;
-        fs::write(project.join("compose.yaml"), compose)?;
+        let setting = if self.options.instant { "x-palisade: {snapshots: instant}\n" } else { "" };
+        fs::write(project.join("compose.yaml"), format!("{compose}{setting}"))?;
         fs::write(project.join("web.py"), include_str!("web.py"))?;
         self.deploy(1).await?;
         if self.options.pools {
@@ -200,6 +207,44 @@ impl<'a> Site<'a> {
             .exec(app, "postgres", &format!("psql -U postgres -Atc '{sql}' {database}"))
             .await?;
         Ok(printed.trim().to_owned())
+    }
+
+    /// With `--cold`, makes the next command read from the disk.
+    pub async fn cool(&self) -> Result<()> {
+        if self.options.cold {
+            self.shell.run("sync && echo 3 >/proc/sys/vm/drop_caches").await?;
+        }
+        Ok(())
+    }
+
+    /// The name and the `data` directory of each volume that the app uses. A pool is mounted only where its agent runs.
+    pub async fn data_dirs(&self) -> Result<Vec<(String, PathBuf)>> {
+        let mut dirs = Vec::new();
+        for volume in self.shell.json::<Vec<Value>>("volume ls").await? {
+            let [name, id] = ["name", "id"].map(|field| volume[field].as_str().unwrap_or_default());
+            let Some(node) = (0..NODES).find(|node| volume["nodeName"] == rig::node_name(*node))
+            else {
+                continue;
+            };
+            let pid = self.rig.agents[node].pid().context("an agent does not run")?;
+            let home = format!(
+                "/proc/{pid}/root{}/agent-{}/volumes/{id}",
+                self.rig.dir.display(),
+                node + 1
+            );
+            let data = ["pool/live/data", "data"].map(|below| Path::new(&home).join(below));
+            if !name.contains('~') {
+                dirs.extend(
+                    data.into_iter().find(|dir| dir.is_dir()).map(|dir| (name.to_owned(), dir)),
+                );
+            }
+        }
+        Ok(dirs)
+    }
+
+    /// Those directories, as arguments of a command.
+    pub async fn data_arguments(&self) -> Result<Vec<String>> {
+        Ok(self.data_dirs().await?.into_iter().map(|(_, dir)| dir.display().to_string()).collect())
     }
 
     /// Runs restic with a repository of its own in the store.
