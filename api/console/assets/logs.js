@@ -23,6 +23,8 @@ const TYPING_MS = 300;
  * @property {string} [instanceId]
  * @property {string} [node]
  * @property {number} [version]
+ * @property {string} [app]
+ * @property {number} [deploy]
  */
 
 /**
@@ -36,6 +38,15 @@ function create(tag, properties) {
 /** @param {Entry} entry */
 function isOutput({ kind }) {
   return kind === "stdout" || kind === "stderr";
+}
+
+/**
+ * What people call the version of an instance. In an app, that is its deploy.
+ * @param {Entry} entry
+ */
+function versionOf({ app, deploy, version }) {
+  if (deploy) return `deploy ${deploy}`;
+  return app ? "an earlier deploy" : `version ${version}`;
 }
 
 /** The lines that are shown, and those that wait for the next drawing. */
@@ -120,11 +131,11 @@ class Screen {
     if (instance) {
       const colour = this.colours.get(instance) ?? this.colours.size % INSTANCE_COLOURS;
       this.colours.set(instance, colour);
-      const title = `Version ${line.version} on ${line.node}, ${line.kind}`;
+      const title = `On ${line.node}, ${versionOf(line)}, ${line.kind}`;
       cells.push(create("span", { textContent: instance, className: `i${colour}`, title }), " ");
     }
     if (isOutput(line)) return [...cells, ...coloured(line.text.replace(/\r$/, "") || " ")];
-    const textContent = `— ${visible(line.text)}${line.kind === "started" ? `, version ${line.version}` : ""}`;
+    const textContent = `— ${visible(line.text)}${line.kind === "started" ? `, ${versionOf(line)}` : ""}`;
     return [...cells, create("span", { textContent, className: line.kind === "missing" ? "missing" : "marker" })];
   }
 

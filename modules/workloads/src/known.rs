@@ -1,7 +1,10 @@
 //! The instances that are on a node or were on one lately. Their logs and usage are there, and these records say who may
 //! read them.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet, btree_map::Entry},
+    time::Duration,
+};
 
 use futures::future::BoxFuture;
 use palisade_contract::{
@@ -46,6 +49,9 @@ pub struct Known {
     pub app: String,
     /// The version of the spec that it ran last.
     pub version: u64,
+    /// The deploy of its app that the version comes from, while the workload exists. It is not stored: [`find`] adds it.
+    #[serde(skip)]
+    pub deploy: Option<u64>,
     /// Its node.
     pub node: NodeId,
     /// Its node's name.
@@ -69,6 +75,7 @@ impl Known {
             tenant: row.tenant.clone(),
             app: app.to_owned(),
             version: row.version,
+            deploy: None,
             node: place.node.clone(),
             node_name: place.node_name.clone(),
             resources: place.limits.clone(),
@@ -169,7 +176,23 @@ pub fn find(view: &View, selector: Selector<'_>, tenant: Option<&String>) -> Res
         found.extend(same.iter().filter_map(|row| Known::of(row, &app)));
     }
     found.sort_by_key(|known| (known.created_at_ms, known.removed_at_ms.unwrap_or(u64::MAX)));
+    add_deploys(view, &mut found)?;
     Ok(found)
+}
+
+fn add_deploys(view: &View, instances: &mut [Known]) -> Result<()> {
+    let mut origins = BTreeMap::new();
+    for known in instances.iter_mut().filter(|known| !known.app.is_empty()) {
+        let origins = match origins.entry(known.workload_id.clone()) {
+            Entry::Occupied(read) => read.into_mut(),
+            Entry::Vacant(new) => {
+                let workload = WORKLOADS.get(view, &known.workload_id.key())?;
+                new.insert(workload.map(|row| row.value.origins).unwrap_or_default())
+            }
+        };
+        known.deploy = origins.of(known.version).deploy;
+    }
+    Ok(())
 }
 
 /// Whether a workload of the cluster's own has had this name lately.

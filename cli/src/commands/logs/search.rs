@@ -6,8 +6,9 @@ use base64::{Engine, engine::general_purpose::STANDARD};
 use futures::{StreamExt, stream::BoxStream};
 use jiff::{SignedDuration, Timestamp, civil, tz::TimeZone};
 use palisade_client::{BASE, Call, Client, ClientError, edge};
-use palisade_contract::time::rfc3339;
+use palisade_contract::{events::wording, time::rfc3339};
 use serde::Deserialize;
+use serde_json::json;
 
 use super::LogFlags;
 use crate::{
@@ -51,6 +52,8 @@ pub(in crate::commands) struct Entry {
     pub instance_id: String,
     pub workload: String,
     version: u64,
+    app: Option<String>,
+    deploy: Option<u64>,
     node: String,
     pub text: String,
     base64: Option<String>,
@@ -59,6 +62,12 @@ pub(in crate::commands) struct Entry {
 }
 
 impl Entry {
+    fn version_label(&self) -> String {
+        wording::version(
+            &json!({ "app": self.app, "deploy": self.deploy, "version": self.version }),
+        )
+    }
+
     pub fn at(&self) -> Outcome<Timestamp> {
         self.time.parse::<Timestamp>().map_err(invalid_time)
     }
@@ -378,7 +387,7 @@ impl Sink for Printer {
             self.out.extend_from_slice(json);
             return Ok(());
         }
-        let Entry { instance, instance_id, time, text, version, node, .. } = &entry;
+        let Entry { instance, instance_id, time, text, node, .. } = &entry;
         let note = match entry.kind.as_str() {
             "instance" => {
                 let is_another = self.name.get_or_insert_with(|| instance.clone()) != instance;
@@ -399,7 +408,7 @@ impl Sink for Printer {
             }
             "lines" => return entry.lines.iter().try_for_each(|span| self.span(span)),
             "started" if self.has_markers => {
-                format!("{time} {instance} {text}: version {version} on node {node}")
+                format!("{time} {instance} {text}: {} on node {node}", entry.version_label())
             }
             "ended" if self.has_markers => format!("{time} {instance} {text}"),
             "gap" | "missing" if instance.is_empty() => text.clone(),

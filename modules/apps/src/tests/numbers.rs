@@ -1,5 +1,6 @@
 //! The number that people see is the deploy's, and what a failed deploy leaves behind.
 
+use palisade_workloads::known::{self, Selector};
 use serde_json::json;
 
 use super::world::{World, lines, shop, spec};
@@ -29,6 +30,21 @@ fn instances_have_the_deploy_and_the_commit_that_last_changed_them() {
 
     let refusal = world.refusal("workloads.rollback", json!({"workload": "shop-web", "to": 5}));
     assert!(refusal.contains("to deploy 3, which did not complete"), "{refusal}");
+}
+
+#[test]
+fn the_logs_of_removed_instances_have_their_deploys() {
+    let world = World::with_shop();
+    for count in [2, 1] {
+        world.run("workloads.scale", json!({"workload": "shop-web", "count": count}));
+    }
+    world.up(shop("v2", "true"));
+    world.pass(90);
+
+    let found = known::find(&world.bench.view(), Selector::Workload("shop-web"), None).unwrap();
+    let (oldest, newest) = (&found[0], found.last().unwrap());
+    assert_eq!((oldest.deploy, newest.deploy), (Some(1), Some(2)));
+    assert!(oldest.removed_at_ms.is_some() && newest.version > 2, "{found:?}");
 }
 
 #[test]

@@ -414,6 +414,8 @@ fn origin(one: &Known) -> Origin<'_> {
         instance_id: one.id.as_str(),
         workload: &one.workload,
         version: one.version,
+        app: &one.app,
+        deploy: one.deploy,
         node: &one.node_name,
     }
 }

@@ -104,6 +104,11 @@ struct Origin<'a> {
     instance_id: &'a str,
     workload: &'a str,
     version: u64,
+    #[serde(skip_serializing_if = "str::is_empty")]
+    app: &'a str,
+    /// In an app, the number that people know in place of `version`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    deploy: Option<u64>,
     node: &'a str,
 }
 
