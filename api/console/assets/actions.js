@@ -1,6 +1,7 @@
 // Forms with `data-post`. Their `data-input` and their fields are sent as one JSON object.
+// A form with `data-dry-run` changes nothing.
 
-import { csrf, find, refusal, toast } from "./page.js";
+import { csrf, find, isProblem, refusal, toast } from "./page.js";
 
 const sending = new WeakSet();
 
@@ -40,10 +41,22 @@ function questionOf(form) {
   return isZero ? count.dataset.confirmZero : form.dataset.confirm;
 }
 
+/**
+ * Reports a request to which no replica has responded. One may have received it all the same.
+ * @param {string | null} label
+ * @param {boolean} isChange
+ * @param {string} why
+ */
+function reportSilence(label, isChange, why) {
+  if (isChange) toast("warn", `${label} may have been applied, so check before you try again. ${why}`);
+  else toast("bad", `${label} failed: ${why}`);
+}
+
 /** @param {HTMLFormElement} form */
 export async function submit(form) {
   // A live update can change the form while the question is open.
   const { post = "", then, into, ifMatch } = form.dataset;
+  const isChange = post !== "sign-in" && !("dryRun" in form.dataset);
   const confirm = questionOf(form);
   const label = find(form, "button", HTMLButtonElement).textContent;
   const body = bodyOf(form);
@@ -65,6 +78,8 @@ export async function submit(form) {
       location.reload();
     } else if (response.status === 412) {
       toast("bad", `${label} failed: someone else changed this first. Nothing was changed; check it and try again.`);
+    } else if (response.status >= 500 && !isProblem(response)) {
+      reportSilence(label, isChange, await refusal(response));
     } else if (!response.ok) {
       toast("bad", `${label} failed: ${await refusal(response)}`);
     } else if (response.status === 202) {
@@ -81,7 +96,7 @@ export async function submit(form) {
       else toast("ok", `${label}: accepted.`);
     }
   } catch {
-    toast("bad", `${label}: the server did not respond. Check whether it took effect.`);
+    reportSilence(label, isChange, "The server did not respond.");
   } finally {
     sending.delete(form);
     form.ariaBusy = null;

@@ -23,6 +23,17 @@ function startWidgets() {
   }
 }
 
+/** Follows a link to a section that is on another tab of this page. */
+function openTabOfAnchor() {
+  const anchor = location.hash.slice(1);
+  if (!anchor || document.getElementById(anchor)) return;
+
+  const tab = document.querySelector(`a[data-anchors~="${CSS.escape(anchor)}"]:not([aria-current])`);
+  if (tab instanceof HTMLAnchorElement) location.replace(tab.href + location.hash);
+}
+
+window.addEventListener("hashchange", openTabOfAnchor);
+
 document.addEventListener("submit", (event) => {
   if (event.target instanceof HTMLFormElement && event.target.dataset.post) {
     event.preventDefault();
@@ -56,5 +67,6 @@ document.addEventListener("keydown", (event) => {
   }
 });
 
+openTabOfAnchor();
 startWidgets();
 if (document.getElementById("main")) follow(startWidgets);

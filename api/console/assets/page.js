@@ -1,5 +1,7 @@
 // What the other scripts share.
 
+const REFUSAL_CHARACTERS_MAX = 2000;
+
 /**
  * The element that a page is known to have.
  * @template {Element} T
@@ -52,16 +54,42 @@ export function localTime(time, hasSeconds) {
 }
 
 /**
- * Why a request failed, from its problem document if it has one.
+ * Whether a replica has written this failure, and not a proxy in front of it.
+ * @param {Response} response
+ */
+export function isProblem(response) {
+  return response.headers.get("content-type")?.includes("json") ?? false;
+}
+
+/**
+ * Why a request failed: from its problem document, or from the plain text of a proxy.
  * @param {Response} response
  */
 export async function refusal(response) {
-  if (!response.headers.get("content-type")?.includes("json")) {
-    return `The server responded with status ${response.status}.`;
+  if (!isProblem(response)) {
+    const isText = response.headers.get("content-type")?.startsWith("text/plain");
+    const text = isText ? (await response.text()).trim().slice(0, REFUSAL_CHARACTERS_MAX) : "";
+    return visible(text) || `The server responded with status ${response.status}.`;
   }
   const { detail, hint } = await response.json();
   // The hint of a 401 is for the CLI.
   return visible(hint && response.status !== 401 ? `${detail} (${hint})` : detail);
+}
+
+/**
+ * The first line of a message, which unfolds to the others.
+ * @param {string} message
+ */
+function unfolding(message) {
+  const [first, ...rest] = message.split("\n");
+  if (rest.length === 0) return Object.assign(document.createElement("div"), { textContent: first });
+
+  const details = Object.assign(document.createElement("details"), { className: "message" });
+  details.append(
+    Object.assign(document.createElement("summary"), { textContent: first }),
+    Object.assign(document.createElement("div"), { textContent: rest.join("\n") }),
+  );
+  return details;
 }
 
 /**
@@ -71,10 +99,9 @@ export async function refusal(response) {
  */
 export function toast(tone, message) {
   const notice = Object.assign(document.createElement("div"), { className: `notice ${tone}` });
-  const text = Object.assign(document.createElement("div"), { textContent: message });
   const close = Object.assign(document.createElement("button"), { textContent: "Dismiss" });
   close.addEventListener("click", () => notice.remove());
-  notice.append(text, close);
+  notice.append(unfolding(message), close);
   find(document, "#toasts", HTMLElement).replaceChildren(notice);
   if (tone === "ok") setTimeout(() => notice.remove(), 4000);
 }

@@ -3,6 +3,8 @@
 import assert from "node:assert/strict";
 import { chmodSync, mkdirSync, readFileSync } from "node:fs";
 import axe from "axe-core";
+import { gatewayErrors } from "./errors.js";
+import { follow, press, shows, step } from "./steps.js";
 import { behindPrefix, Cluster, launch, serve } from "./support.js";
 
 /** @typedef {import("playwright-core").Page} Page */
@@ -33,42 +35,6 @@ async function newPage() {
   page.on("dialog", (dialog) => complaints.push(`${page.url()}: alert ${dialog.message()}`));
   page.on("console", (line) => line.text().includes("Content Security Policy") && complaints.push(line.text()));
   return page;
-}
-
-/**
- * @param {string} name
- * @param {() => Promise<unknown>} run
- */
-async function step(name, run) {
-  const started = Date.now();
-  await run();
-  console.log(`ok ${name} (${((Date.now() - started) / 1000).toFixed(1)} s)`);
-}
-
-/**
- * Waits until an element has this text.
- * @param {Page} page
- * @param {string} selector
- * @param {string | RegExp} hasText
- */
-function shows(page, selector, hasText) {
-  return page.locator(selector, { hasText }).first().waitFor();
-}
-
-/**
- * @param {Page} page
- * @param {string} name
- */
-function press(page, name) {
-  return page.getByRole("button", { name, exact: true }).click();
-}
-
-/**
- * @param {Page} page
- * @param {string} name
- */
-function follow(page, name) {
-  return page.getByRole("link", { name, exact: true }).first().click();
 }
 
 /**
@@ -267,8 +233,8 @@ async function tenant(root) {
     await cluster.cli(`up --app blog -f ${cluster.file({ name: "site", task, update: { minHealthy: "0s" } })}`, token);
     const page = await signIn(root, token);
     await shows(page, "#quota", "1, no limit");
-    await shows(page, "#apps .app", /blog.*Healthy1 \/ 1.*version 1.*Last backupnone.*Standbynone/);
-    await shows(page, "#recent-events li", "App blog was deployed as version 1");
+    await shows(page, "#apps .app", /blog.*Healthy1 \/ 1.*deploy 1.*Last backupnone.*Standbynone/);
+    await shows(page, "#recent-events li", "App blog completed deploy 1");
     assert.equal(await page.locator("#production-risks").count(), 0);
     await inspect(page, "tenant");
     await follow(page, "More");
@@ -281,7 +247,7 @@ async function tenant(root) {
     await shows(page, "#all-secrets tr", /key\s*acme/);
     const pid = async () => JSON.parse(await cluster.cli("instance ls -o json", token))[0]?.status.pid;
     const before = await pid();
-    await page.goto(`${root}apps/blog`);
+    await page.goto(`${root}apps/blog#variables`);
     await page.locator("#values").pressSequentially("MODE=test");
     await press(page, "Set variables");
     await shows(page, "#variables-form", "MODE changed");
@@ -335,9 +301,10 @@ async function snapshots(page, root) {
     await cluster.cli(`up --app wiki -f ${cluster.file({ name: "pages", task, update: { minHealthy: "0s" } })}`);
     await cluster.cli("exec --app wiki pages -- touch data/early");
     await page.goto(`${root}apps/wiki`);
+    await follow(page, "Data");
     await page.getByLabel("Note for the snapshot").fill(HOSTILE);
     await press(page, "Take a snapshot");
-    await shows(page, "#timeline tr", HOSTILE);
+    await shows(page, "#snapshots tr", HOSTILE);
     await cluster.cli("exec --app wiki pages -- touch data/late");
     await follow(page, "Restore or clone");
     await press(page, "Show changes");
@@ -346,14 +313,12 @@ async function snapshots(page, root) {
     await press(page, "Restore");
     await shows(page, "#question", /deploy 1 and its data of .* Later writes are set aside/);
     await press(page, "Confirm");
-    await shows(page, "#timeline", /Deploy 2done.*before a restore.*manual.*Deploy 1/);
+    await shows(page, "#summary", /ServingYes.*RunningDeploy 2.*UndoCode and data.*BackupNone.*StandbyNone/);
     assert.equal(await cluster.cli("exec --app wiki pages -- ls data/"), "early\n");
     assert.equal(await page.locator("main .notice.bad").count(), 0);
-    await inspect(page, "timeline");
-    assert(await page.locator("#timeline .scroll").evaluate((table) => table.scrollWidth <= table.clientWidth));
   });
   await step("clone the data that the restore has set aside", async () => {
-    await follow(page, "Restore or clone");
+    await follow(page, "Before deploy 2");
     await page.getByLabel("Name of the new app").fill("wiki-copy");
     await press(page, "Clone");
     // Nothing confines a plain process.
@@ -364,8 +329,41 @@ async function snapshots(page, root) {
     await shows(page, "#clone-form dl", /Password\S+/);
     await inspect(page, "clone");
     await follow(page, "Open wiki-copy");
-    await shows(page, "#timeline", "Deploy 1done");
+    await shows(page, "#summary", /ServingYes.*RunningDeploy 1/);
     assert.equal(await cluster.cli("exec --app wiki-copy pages -- ls data/"), "early\nlate\n");
+  });
+}
+
+/**
+ * @param {Page} page
+ * @param {string} app The URL of the app that `snapshots` has restored.
+ */
+async function tabs(page, app) {
+  await step("an app's history has one row for a deploy, with its author, its changes and its error", async () => {
+    const migrate = cluster.file({ name: "migrate", oneOff: true, task: { command: ["false"] } });
+    await assert.rejects(cluster.cli(`up --app wiki -f pages.json -f ${migrate}`));
+    await page.goto(`${app}#timeline`);
+    await shows(page, "#deploy-3", /failed.* by bootstrap.*migrate: added.*Snapshot before it/);
+    await shows(page, "#deploy-2", /done.*restore.*Snapshot before it/);
+    assert.equal(await page.locator(".history li").count(), 4);
+    assert.doesNotMatch(await page.locator("body").innerText(), /token\/|job logs/);
+    await page.locator("#deploy-3 summary").click();
+    assert.match(await page.locator("#deploy-3").innerText(), /job logs/);
+  });
+  await step("each tab of an app has its address, and its log has the numbers of deploys", async () => {
+    for (const [tab, selector, text] of [
+      ["Overview", "#summary", "Deploy 3 failed"],
+      ["History", "#timeline", HOSTILE],
+      ["Logs", "[role=log]", "started, deploy 1"],
+      ["Variables", "#variables", "No variables"],
+      ["Data", "#snapshots", "before deploy 3"],
+    ]) {
+      await page.locator(".tabs").getByRole("link", { name: tab }).click();
+      await shows(page, ".tabs [aria-current]", tab);
+      await page.reload();
+      await shows(page, selector, text);
+      await inspect(page, `app-${tab.toLowerCase()}`);
+    }
   });
 }
 
@@ -454,6 +452,8 @@ async function main() {
   await deletions(page, root);
   await volumes(page, root);
   await snapshots(page, root);
+  await tabs(page, `${root}apps/wiki`);
+  await gatewayErrors(page, `${root}apps/wiki`);
   await step("inspect the other pages", async () => {
     const paths = ["", "workloads", "workloads/web/versions", "workloads/report", "nodes", "nodes/node-1", "jobs"];
     paths.push("services?without=node-1", "cluster", "approvals", "audit", "events", "lists", "lists/role/ls", "none");

@@ -18,6 +18,7 @@ pub(crate) const ALL: &[(&str, &str)] = assets![
     "console.css",
     "parts.css",
     "history.css",
+    "app.css",
     "icon.svg",
     "actions.js",
     "ansi.js",

@@ -83,7 +83,9 @@ pub(crate) async fn post(visit: &Visit, request: &Request<Bytes>) -> Result<Resp
             let changes = pages::up::changes(visit, &input).await;
             Ok(respond::html(StatusCode::OK, changes))
         }
-        [pages::variables::PATH] => Ok(result(pages::variables::set(visit, input()?).await)),
+        [pages::app::variables::PATH] => {
+            Ok(result(pages::app::variables::set(visit, input()?).await))
+        }
         [pages::snapshot::PLAN_PATH] => Ok(result(pages::snapshot::plan(visit, input()?).await)),
         [pages::clone::PATH] => Ok(result(pages::clone::create(visit, input()?).await)),
         [restart::PATH] => Ok(restart::app(visit, input()?).await),

@@ -5,6 +5,7 @@ use maud::{DOCTYPE, Markup, html};
 use crate::{
     assets,
     pages::{Page, menu::Section},
+    people,
     visit::{Location, Problem, Visit, url},
     widgets::notice,
 };
@@ -20,6 +21,7 @@ fn head(at: &Location, title: &str, csrf: &str) -> Markup {
         link rel="stylesheet" href=(assets::url("console.css"));
         link rel="stylesheet" href=(assets::url("parts.css"));
         link rel="stylesheet" href=(assets::url("history.css"));
+        link rel="stylesheet" href=(assets::url("app.css"));
         script type="module" src=(assets::url("main.js")) {}
     }
 }
@@ -77,7 +79,7 @@ fn sidebar(visit: &Visit, page: &Page, sections: &[&Section]) -> Markup {
             div.user {
                 div title=(visit.principal.name) {
                     strong { (visit.roles.join(", ")) @if let [tenant] = &visit.tenants[..] { " of " (tenant) } }
-                    span.muted { (visit.principal.name) }
+                    span.muted { (people::name(visit, &visit.principal.name, &visit.principal.tenant)) }
                 }
                 form data-post="sign-out" data-then="sign-in" { button { "Sign out" } }
             }

@@ -18,6 +18,7 @@ mod layout;
 mod links;
 mod live;
 mod pages;
+mod people;
 mod providers;
 pub mod proxy;
 mod respond;
@@ -26,6 +27,7 @@ mod restart;
 mod session;
 #[cfg(test)]
 mod tests;
+mod unfold;
 mod visit;
 mod widgets;
 

@@ -227,11 +227,11 @@ impl Shared {
                     return relay(response, upgrade);
                 }
                 Some(Err(error)) => chain(&error.without_url()),
-                None => "no response".to_owned(),
+                None => format!("no response within {} s", RESPONSE_LIMIT.as_secs()),
             };
             failures.push_str(&format!("\n{replica}: {why}"));
         }
-        refuse(StatusCode::BAD_GATEWAY, format!("No replica can be reached.{failures}"))
+        refuse(StatusCode::BAD_GATEWAY, format!("No replica has responded.{failures}"))
     }
 }
 

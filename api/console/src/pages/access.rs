@@ -10,6 +10,7 @@ use super::Page;
 use crate::{
     cache::Scan,
     format::{self, Fields as _, abridged, command},
+    people::identified,
     responses::{Approval, parse},
     visit::{Fetched, PAGE_SIZE, Visit, url},
     widgets::{
@@ -57,7 +58,7 @@ pub(super) async fn approvals(visit: &Visit) -> Fetched<Page> {
             td.name.wrap { a href=(href) { (request(approval)) } }
             td { (status(approval.text("/state"))) }
             td { (approval.number("/approved")) " of " (approval.number("/required")) }
-            td { (approval.text("/createdBy")) }
+            td { (identified(visit, approval.text("/createdBy"), approval.text("/tenant"))) }
             td { (approval.text("/tenant")) }
             td { (time(visit, approval.text("/createdAt"))) }
         }
@@ -70,16 +71,17 @@ pub(super) async fn approval(visit: &Visit, id: &str) -> Fetched<Page> {
     let approval = visit.get("approvals.get", json!({ "approval": id })).await?;
     let record: Approval = parse(&approval)?;
     let (is_held, votes) = (record.state == "held", approval.items("/approvals"));
+    let who = |principal| identified(visit, principal, approval.text("/tenant"));
     let ended = html! {
         (time(visit, approval.text("/ended/at")))
-        @if !approval.text("/ended/by").is_empty() { " by " (approval.text("/ended/by")) }
+        @if !approval.text("/ended/by").is_empty() { " by " (who(approval.text("/ended/by"))) }
         @if !approval.text("/ended/why").is_empty() { ": " (approval.text("/ended/why")) }
     };
     let details = facts(&[
         ("Reason", html! { (approval.text("/reason")) }),
         (
             "Requested",
-            html! { (time(visit, approval.text("/createdAt"))) " by " (approval.text("/createdBy")) },
+            html! { (time(visit, approval.text("/createdAt"))) " by " (who(approval.text("/createdBy"))) },
         ),
         ("Tenant", html! { (approval.text("/tenant")) }),
         (
@@ -93,7 +95,7 @@ pub(super) async fn approval(visit: &Visit, id: &str) -> Fetched<Page> {
     let approvers =
         table(&["Approver", "When", "Counts"], votes, "Nobody has approved yet.", |vote| {
             html! {
-                td { (vote.text("/principal")) }
+                td { (who(vote.text("/principal"))) }
                 td { (time(visit, vote.text("/at"))) }
                 td.wrap { @if vote.is("/counts") { "yes" } @else { "no: " (vote.text("/why")) } }
             }
@@ -180,7 +182,7 @@ pub(super) async fn audit(visit: &Visit) -> Fetched<Page> {
         html! {
             td.muted { (record.number("/seq")) }
             td { (time(visit, record.text("/at"))) }
-            td { @if let Some(name) = record["tokenName"].as_str() { (name) " (" (actor) ")" } @else { (actor) } }
+            td { @if let Some(name) = record["tokenName"].as_str() { (name) " " span.muted { (actor) } } @else { (actor) } }
             td { (record.text("/method")) }
             td.wrap { (record.text("/resource")) }
             td { @if matches!(outcome, "ok" | "held") { (status(outcome)) } @else { (badge("bad", outcome)) } }

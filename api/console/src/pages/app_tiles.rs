@@ -9,6 +9,8 @@ use serde_json::{Value, json};
 use super::{apps, routes, volumes};
 use crate::{
     format::{self, Fields as _, abridged},
+    people::person,
+    unfold,
     visit::{Fetched, Visit},
     widgets::{badge, facts, link, nothing, or_no_match, problem, prose, status, time},
 };
@@ -55,35 +57,43 @@ fn tile(visit: &Visit, app: &Value) -> Markup {
                 @if urls.len() > URLS_MAX { p.footnote { "and " (urls.len() - URLS_MAX) " more" } }
             }
             (summary(visit, app))
-            p.footnote { (prose(&abridged(app.text("/message"), 160))) }
+            div.footnote { (unfold::message(app.text("/message"))) }
         }
     }
 }
 
 /// The facts of a response of `apps.get`.
-pub(super) fn summary(visit: &Visit, app: &Value) -> Markup {
+fn summary(visit: &Visit, app: &Value) -> Markup {
     let data = data_volumes(app);
-    facts(&[
-        ("Tenant", html! { (app.text("/tenant")) }),
+    let mut all = vec![
         ("Healthy", apps::health(app)),
         ("Last deploy", last_deploy(visit, &app["deploy"])),
         ("Commit", commit(&app["deploy"])),
         ("Last backup", last_backup(&data, |at| time(visit, at))),
         ("Standby", standby(&data)),
+    ];
+    all.extend(circumstances(visit, app));
+    facts(&all)
+}
+
+/// The facts that only some apps have.
+pub(super) fn circumstances(visit: &Visit, app: &Value) -> [(&'static str, Markup); 4] {
+    [
+        ("Tenant", html! { (app.text("/tenant")) }),
         (
             "Clone of",
             html! { @if app.has("/clone") { (app.text("/copyOf")) ", snapshot " (app.text("/clone/snapshot")) } },
         ),
         ("Deploys", lock(visit, app)),
         ("Expires", time(visit, app.text("/preview/expiresAt"))),
-    ])
+    ]
 }
 
 fn lock(visit: &Visit, app: &Value) -> Markup {
     html! {
         @if let Some(lock) = app.get("lock") {
             (badge("warn", "locked")) " " (abridged(lock.text("/message"), 160))
-            p.footnote { (time(visit, lock.text("/lockedAt"))) " by " (lock.text("/lockedBy")) }
+            p.footnote { (time(visit, lock.text("/lockedAt"))) " by " (person(visit, lock.text("/lockedBy"), app.text("/tenant"))) }
         }
     }
 }
@@ -102,13 +112,13 @@ pub(super) fn commit(deploy: &Value) -> Markup {
 fn last_deploy(visit: &Visit, deploy: &Value) -> Markup {
     let state = deploy.text("/state");
     html! {
-        (time(visit, deploy.text("/createdAt"))) ", version " (deploy.number("/version"))
+        (time(visit, deploy.text("/createdAt"))) ", deploy " (deploy.number("/version"))
         @if state != "done" { " " (apps::progress(state)) }
     }
 }
 
 /// An app's volumes, without copies and standbys. What a scale-down has left counts only if there is nothing else.
-fn data_volumes(app: &Value) -> Vec<&Value> {
+pub(super) fn data_volumes(app: &Value) -> Vec<&Value> {
     let is_in_use = |volume: &Value| {
         matches!(volume.text("/state"), "attached" | "unavailable") || volume.has("/nextBackupAt")
     };
@@ -121,7 +131,7 @@ fn data_volumes(app: &Value) -> Vec<&Value> {
 }
 
 /// The oldest of the volumes' last backups, so that a fresh one cannot hide a stale one.
-fn last_backup(data: &[&Value], show_time: impl Fn(&str) -> Markup) -> Markup {
+pub(super) fn last_backup(data: &[&Value], show_time: impl Fn(&str) -> Markup) -> Markup {
     let times = Vec::from_iter(data.iter().filter_map(|volume| volume["lastBackupAt"].as_str()));
     let oldest = times.iter().copied().min().map(show_time);
     html! {
@@ -131,7 +141,7 @@ fn last_backup(data: &[&Value], show_time: impl Fn(&str) -> Markup) -> Markup {
 }
 
 /// The standby that is least able to take over.
-fn standby(data: &[&Value]) -> Markup {
+pub(super) fn standby(data: &[&Value]) -> Markup {
     let paired = Vec::from_iter(data.iter().copied().filter(|volume| volume.has("/standby")));
     let worst = paired
         .iter()

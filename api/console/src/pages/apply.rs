@@ -34,7 +34,7 @@ pub(super) async fn page(visit: &Visit) -> Fetched<Page> {
     };
     let text = current.as_ref().map_or(EXAMPLE.to_owned(), |one| format::editable(&one["spec"]));
     let editor = html! {
-        form.editor data-post=(url(&["plan"], &[("tenant", &visit.tenant), ("workload", name)])) data-into="plans" {
+        form.editor data-post=(url(&["plan"], &[("tenant", &visit.tenant), ("workload", name)])) data-dry-run data-into="plans" {
             label.muted for="text" { "YAML, JSON or TOML. Nothing changes until you apply the plan." }
             textarea #text name="spec" rows="22" spellcheck="false" required { (text) }
             @if let Some(current) = &current { (editor::base(&as_base(current))) }

@@ -10,6 +10,7 @@ use super::{Page, access};
 use crate::{
     format::{self, Fields as _, abridged, command},
     links::{Links, Target},
+    people,
     visit::{Fetched, Visit},
     widgets::{card, nothing, prose, time},
 };
@@ -36,7 +37,7 @@ pub(super) async fn list(visit: &Visit, events: &[Value]) -> Markup {
     html! {
         ol.events {
             @for event in events.iter().rev() {
-                @let sentence = Sentence::of(event);
+                @let sentence = Sentence::of(&with_name(visit, event));
                 li {
                     span.muted { (time(visit, event.text("/at"))) }
                     div title=(event.text("/kind")) {
@@ -49,6 +50,15 @@ pub(super) async fn list(visit: &Visit, events: &[Value]) -> Markup {
             }
         }
     }
+}
+
+/// The event, with its author's name in place of the principal.
+fn with_name(visit: &Visit, event: &Value) -> Value {
+    let mut named = event.clone();
+    if let Some(Value::String(author)) = named.pointer_mut("/data/by") {
+        *author = people::name(visit, author, event.text("/tenant"));
+    }
+    named
 }
 
 fn subject(event: &Value) -> Target<'_> {
@@ -128,11 +138,11 @@ fn predicate(kind: &str, data: &Value) -> String {
 
     let version = data.number("/version");
     match kind.split_once('.').unwrap_or_default() {
-        ("app", "deploying") => format!("began to deploy version {version}"),
-        ("app", "deployed") => format!("was deployed as version {version}"),
+        ("app", "deploying") => format!("began deploy {version}"),
+        ("app", "deployed") => format!("completed deploy {version}"),
         ("app", "variables.changed") => "got other variables".to_owned(),
-        ("app", "failed") => format!("failed at version {version}"),
-        ("app", "cancelled") => format!("had version {version} cancelled"),
+        ("app", "failed") => format!("failed in deploy {version}"),
+        ("app", "cancelled") => format!("had deploy {version} cancelled"),
         ("workload", "rollout.completed") => {
             format!("completed the rollout of {}", wording::version(data))
         }
@@ -218,12 +228,7 @@ mod tests {
             ),
             ("workload.applied", "workload/wl_1", scale, "ada scaled web to 3 (version 2)."),
             ("job.finished", "job/jb_1", job, "Job up shop failed."),
-            (
-                "app.deployed",
-                "app/shop",
-                json!({ "version": 2 }),
-                "App shop was deployed as version 2.",
-            ),
+            ("app.deployed", "app/shop", json!({ "version": 2 }), "App shop completed deploy 2."),
             (
                 "ingress.enabled",
                 "ingress",

@@ -11,6 +11,7 @@ use serde_json::{Value, json};
 use crate::{
     chart::{self, Line, Period, Unit},
     format::{self, Fields as _},
+    people,
     visit::{Visit, url},
     widgets::{self, badge, card, card_with, fetched, nothing, notice, prose},
 };
@@ -140,7 +141,9 @@ pub(super) fn log_viewer(id: &str, source: &str, file: &str, as_text: Option<&st
 pub(crate) async fn fragment(visit: &Visit, name: &str, input: Value) -> Option<Markup> {
     Some(match name {
         "usage" => fetched(&visit.get(USAGE, input).await, |history| charts(visit, history)),
-        "events" => fetched(&visit.get(TIMELINE, input).await, timeline),
+        "events" => {
+            fetched(&visit.get(TIMELINE, input).await, |found| timeline(&with_names(visit, found)))
+        }
         _ => return None,
     })
 }
@@ -207,6 +210,15 @@ fn running(history: &Value) -> Line {
     }
     let points = names.into_iter().map(|(at, names)| (at, names.len() as f64)).collect();
     Line { name: "instances", points }
+}
+
+/// A timeline whose sentences begin with names in place of principals.
+fn with_names(visit: &Visit, timeline: &Value) -> Value {
+    let mut named = timeline.clone();
+    for entry in named["entries"].as_array_mut().into_iter().flatten() {
+        entry["text"] = people::in_sentence(visit, entry.text("/text"), &visit.tenant).into();
+    }
+    named
 }
 
 fn timeline(timeline: &Value) -> Markup {

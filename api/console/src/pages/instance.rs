@@ -6,7 +6,8 @@ use serde_json::{Value, json};
 
 use super::{Page, history::Subject, workload};
 use crate::{
-    format::{Fields as _, abridged, command},
+    format::{Fields as _, command},
+    unfold,
     visit::{Fetched, Visit, url},
     widgets::{self, card, facts, fetched, link, notice, or_no_match, prose, status, time, tone},
 };
@@ -35,7 +36,7 @@ pub(super) fn table(visit: &Visit, instances: &[Value], column: &str) -> Markup 
             td { @if column == "Node" { (node(visit, instance)) } @else { (link("workloads", instance.text("/workload"), tenant)) } }
             td { (instance.number("/status/restarts")) }
             td { (time(visit, instance.text("/status/startedAt"))) }
-            td.wrap.muted { (abridged(instance.text("/status/message"), 160)) }
+            td.wrap.muted { (unfold::message(instance.text("/status/message"))) }
         }
     })
 }

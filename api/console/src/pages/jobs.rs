@@ -9,11 +9,13 @@ use super::{Page, history, schedules};
 use crate::{
     format::{self, Fields as _, abridged, command},
     graph::{self, Edge, Node},
+    people::person,
     responses::{Job, parse},
+    unfold,
     visit::{Fetched, Visit, url},
     widgets::{
-        badge, bar, card, card_with, facts, listed, notice, or_no_match, pager, prose, search,
-        table, time, tone,
+        badge, bar, card, card_with, facts, listed, notice, or_no_match, pager, search, table,
+        time, tone,
     },
 };
 
@@ -58,8 +60,7 @@ fn took(visit: &Visit, record: &Value) -> String {
 
 /// A job's progress, as a section of another page.
 pub(super) fn progress(title: &str, job: &Value) -> Markup {
-    let body =
-        html! { div.legend { (state(job)) (steps_bar(job)) span { (prose(message(job))) } } };
+    let body = html! { div.legend { (state(job)) (steps_bar(job)) div { (unfold::message(message(job))) } } };
     card_with(title, html! { a href=(href(job)) { "Show the job" } }, body)
 }
 
@@ -74,7 +75,7 @@ pub(super) async fn list(visit: &Visit) -> Fetched<Page> {
             td { (steps_bar(job)) }
             td { (time(visit, job.text("/createdAt"))) }
             td { (took(visit, job)) }
-            td.wrap.muted { (abridged(message(job), 160)) }
+            td.wrap.muted { (unfold::message(message(job))) }
         }
     };
     let jobs = listed(visit, &list, &columns, empty, row);
@@ -92,20 +93,20 @@ pub(super) async fn job(visit: &Visit, id: &str) -> Fetched<Page> {
         ("Steps", steps_bar(&job)),
         (
             "Created",
-            html! { (time(visit, job.text("/createdAt"))) @if job["createdBy"] != "" { " by " (job.text("/createdBy")) } },
+            html! { (time(visit, job.text("/createdAt"))) @if job["createdBy"] != "" { " by " (person(visit, job.text("/createdBy"), job.text("/tenant"))) } },
         ),
         ("Took", html! { (took(visit, &job)) }),
         ("Source", html! { (job.text("/source")) }),
         ("Reason", html! { (job.text("/reason")) }),
         ("Approval", html! { (job.text("/approval")) }),
-        ("Cancelled by", html! { (job.text("/cancelledBy")) }),
+        ("Cancelled by", person(visit, job.text("/cancelledBy"), job.text("/tenant"))),
         (
             "Parent",
             html! { @if job.has("/parent") { a href=(visit.link(&["jobs", job.text("/parent")], &[])) { (job.text("/parent")) } } },
         ),
     ]);
     let body = html! {
-        @if !message(&job).is_empty() { (notice(tone_of(job.text("/state")), prose(message(&job)))) }
+        @if !message(&job).is_empty() { (notice(tone_of(job.text("/state")), unfold::message(message(&job)))) }
         (card("Graph", html! { (dag(visit, steps)) (details) }))
         @if visit.may("jobs.logs", &selected) { (log(visit, &job, steps)) }
         (card("Steps", html! { (step_table(visit, steps)) (pager(visit, &list)) }))
@@ -169,7 +170,7 @@ fn step_table(visit: &Visit, steps: &[Value]) -> Markup {
             td { (state(step)) }
             td { (step.text("/node")) }
             td { (took(visit, step)) }
-            td.wrap.muted { (abridged(step.text("/message"), 300)) }
+            td.wrap.muted { (unfold::message(step.text("/message"))) }
         }
     })
 }

@@ -1,6 +1,7 @@
 //! The pages, by URL.
 
 mod access;
+pub(crate) mod app;
 mod app_tiles;
 pub(crate) mod apply;
 mod apps;
@@ -25,10 +26,8 @@ mod schedules;
 mod secrets;
 mod services;
 pub(crate) mod snapshot;
-mod timeline;
 mod totals;
 pub(crate) mod up;
-pub(crate) mod variables;
 mod volumes;
 mod workload;
 mod workloads;
@@ -38,7 +37,7 @@ use http::StatusCode;
 use maud::Markup;
 use palisade_contract::{Code, Error};
 
-use self::menu::Section;
+use self::{app::Tab, menu::Section};
 use crate::{
     visit::{Fetched, Visit},
     widgets,
@@ -72,7 +71,8 @@ fn find<'a>(visit: &'a Visit, path: &[&'a str]) -> Option<BoxFuture<'a, Fetched<
     Some(match *path {
         [] => overview::page(visit).boxed(),
         ["apps"] => apps::list(visit).boxed(),
-        ["apps", name] => apps::page(visit, name).boxed(),
+        ["apps", name] => app::page(visit, name, Tab::Overview).boxed(),
+        ["apps", name, tab] => app::page(visit, name, Tab::named(tab)?).boxed(),
         ["apps", name, "snapshots", id] => snapshot::page(visit, name, id).boxed(),
         ["up"] => up::page(visit).boxed(),
         ["workloads"] => workloads::page(visit).boxed(),

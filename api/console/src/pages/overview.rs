@@ -15,6 +15,7 @@ use super::{
 use crate::{
     cache::{Scan, Scanned},
     format::{self, Fields as _, command},
+    people::identified,
     visit::{Fetched, Visit, url},
     widgets::{
         badge, bar, card, card_with, fetched, link, meter, notice, problem, prose, scanned, status,
@@ -226,7 +227,8 @@ fn attention(
     for held in approvals.into_iter().flatten().flat_map(|list| list.items("/items")) {
         let href = url(&["approvals", held.text("/id")], &[("tenant", held.text("/tenant"))]);
         let subject = html! { "Approval of " a href=(href) { (access::request(held)) } };
-        items.push(item("held", subject, html! { "Requested by " (held.text("/createdBy")) }));
+        let author = identified(visit, held.text("/createdBy"), held.text("/tenant"));
+        items.push(item("held", subject, html! { "Requested by " (author) }));
     }
     items.extend(findings.others.iter().map(finding));
 

@@ -7,6 +7,7 @@ use serde_json::{Value, json};
 use super::{Page, jobs};
 use crate::{
     format::{self, Fields as _, abridged, command},
+    people::person,
     visit::{Fetched, Visit, url},
     widgets::{
         self, card, card_with, facts, fetched, listed, notice, or_no_match, prose, search, status,
@@ -85,7 +86,7 @@ pub(super) async fn page(visit: &Visit, name: &str) -> Fetched<Page> {
     let schedule = visit.get("schedules.get", json!({ "name": name })).await?;
     let timing = schedule.at("/spec/schedule");
     let paused = html! {
-        @if schedule.is("/paused") { (time(visit, schedule.text("/pausedAt"))) " by " (schedule.text("/pausedBy")) }
+        @if schedule.is("/paused") { (time(visit, schedule.text("/pausedAt"))) " by " (person(visit, schedule.text("/pausedBy"), schedule.text("/tenant"))) }
     };
     let details = facts(&[
         ("Cron", html! { code { (timing.text("/cron")) } " " (timing.text("/timeZone")) }),

@@ -6,6 +6,7 @@ use serde_json::{Value, json};
 use super::Page;
 use crate::{
     format::{Fields as _, abridged, command},
+    people::person,
     visit::{Fetched, Visit},
     widgets::{card, card_with, listed, or_no_match, search, time},
 };
@@ -25,7 +26,7 @@ pub(super) async fn page(visit: &Visit) -> Fetched<Page> {
             td.name { (name) @if secret.is("/controlPlaneOnly") { " " span.tag { "control plane only" } } }
             td { (secret.text("/tenant")) }
             td { (secret.number("/version")) }
-            td.text { (time(visit, secret.text("/setAt"))) " by " (secret.text("/setBy")) }
+            td.text { (time(visit, secret.text("/setAt"))) " by " (person(visit, secret.text("/setBy"), secret.text("/tenant"))) }
             td.text { (abridged(&users, 200)) }
             td { @if users.is_empty() { (delete) } }
         }

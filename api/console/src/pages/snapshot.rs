@@ -4,10 +4,12 @@ use maud::{Markup, html};
 use palisade_contract::{Error, scope};
 use serde_json::{Value, json};
 
-use super::{Page, clone, up};
+use super::{Page, app::Tab, clone, up};
 use crate::{
     format::{self, Fields as _, command},
+    people::person,
     responses::{App, parse},
+    unfold,
     visit::{Fetched, Visit, url},
     widgets::{badge, card, facts, notice, prose, table, time},
 };
@@ -32,7 +34,7 @@ pub(super) fn test(visit: &Visit, test: &Value) -> Markup {
     let when = time(visit, test.text("/finishedAt"));
     html! {
         @if test.has("/failure") {
-            (badge("bad", "failed")) " " (when) ": " (prose(test.text("/failure")))
+            (badge("bad", "failed")) " " (when) div { (unfold::message(test.text("/failure"))) }
         } @else if !test.is_null() {
             (badge("ok", "passed")) " " (when) ", restored in " (format::span(test.number("/durationMs").div_ceil(1000)))
         }
@@ -59,7 +61,7 @@ pub(super) async fn page(visit: &Visit, name: &str, id: &str) -> Fetched<Page> {
         ("Taken", time(visit, snapshot.text("/createdAt"))),
         ("Cause", html! { (cause(snapshot)) }),
         ("Note", html! { (snapshot.text("/message")) }),
-        ("By", html! { (snapshot.text("/createdBy")) }),
+        ("By", person(visit, snapshot.text("/createdBy"), tenant)),
         ("Deploy", html! { (snapshot.number("/deploy")) }),
         ("Pause", html! { (snapshot.number("/pauseMs")) " ms" }),
         ("Test", test(visit, &snapshot["test"])),
@@ -81,7 +83,7 @@ pub(super) async fn page(visit: &Visit, name: &str, id: &str) -> Fetched<Page> {
     );
     let input = json!({ "app": name, "tenant": tenant, "snapshot": id });
     let restore = html! {
-        form.editor data-post=(PLAN_PATH) data-into="restore-plan" data-input=(input) {
+        form.editor data-post=(PLAN_PATH) data-dry-run data-into="restore-plan" data-input=(input) {
             p { "This returns " (name) " to " (moment(snapshot)) ". " (EFFECT) }
             button { "Show changes" }
         }
@@ -94,14 +96,13 @@ pub(super) async fn page(visit: &Visit, name: &str, id: &str) -> Fetched<Page> {
         @if visit.may(RESTORE, &input) { (card("Restore", restore)) }
         (clone::section(visit, name, tenant, id))
     };
-    let app_url = url(&["apps", name], &[("tenant", tenant)]);
     let delete = visit
         .action("Delete", "apps.deleteSnapshot", input)
         .confirm(format!("Delete snapshot {id} from the nodes? Its backups stay."))
-        .then(app_url.clone());
+        .then(Tab::Data.url(&app));
     let cli = command(&["app", "snapshots", name], &[("--tenant", tenant)]);
     Ok(Page {
-        parents: vec![(name.to_owned(), app_url)],
+        parents: vec![(name.to_owned(), Tab::Data.url(&app))],
         actions: html! { (delete) },
         ..Page::new(format!("Snapshot {id}"), cli, body)
     })

@@ -70,7 +70,7 @@ pub(super) async fn page(visit: &Visit) -> Fetched<Page> {
     let source = Source::of(visit, name, visit.at.param("file")).await?;
     let text = &source.text;
     let editor = html! {
-        form.editor data-post=(url(&["diff"], &[("tenant", &visit.tenant)])) data-into="plans" {
+        form.editor data-post=(url(&["diff"], &[("tenant", &visit.tenant)])) data-dry-run data-into="plans" {
             label.muted for="app" { "Name" }
             input #app name="app" value=(name) readonly[!name.is_empty()] pattern="[a-z0-9]([a-z0-9\\-]*[a-z0-9])?" required;
             @if !source.others.is_empty() {

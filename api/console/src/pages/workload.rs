@@ -6,6 +6,7 @@ use serde_json::{Value, json};
 use super::{Page, history::Subject, instance, protections, routes, workloads};
 use crate::{
     format::{self, Fields as _, command},
+    people::person,
     responses::{Workload, parse},
     visit::{Fetched, PAGE_SIZE, Visit, url},
     widgets::{
@@ -236,7 +237,7 @@ fn version_card(visit: &Visit, workload: &Value, version: &Value, older: Option<
     let body = html! {
         p.muted {
             (format::capitalized(version.text("/reason"))) " " (time(visit, version.text("/createdAt")))
-            @if !version.text("/by").is_empty() { " by " (version.text("/by")) }
+            @if !version.text("/by").is_empty() { " by " (person(visit, version.text("/by"), workload.text("/tenant"))) }
         }
         @if version.has("/halt") { (notice("bad", prose(version.text("/halt/reason")))) }
         @if let Some(older) = older { (widgets::diff(&older["spec"], &version["spec"])) }

@@ -1,3 +1,4 @@
+mod app;
 mod changes;
 mod pages;
 mod sessions;

@@ -112,10 +112,10 @@ async fn an_app_is_planned_deployed_shown_and_taken_down() {
     assert!(viewer.page("/apps").await.contains("href=\"apps/shop?tenant=_\""));
     let overview = viewer.page("/").await;
     let first_card = between(&overview, "<section", "</section>");
-    for text in [">shop<", "Healthy", "version 1", "Last backup", "Standby"] {
+    for text in [">shop<", "Healthy", "deploy 1", "Last backup", "Standby"] {
         assert!(first_card.contains(text), "{text}: {first_card}");
     }
-    assert!(overview.contains(" began to deploy version 1"), "{overview}");
+    assert!(overview.contains(" began deploy 1"), "{overview}");
     let editor = user.page("/up?app=shop").await;
     assert!(editor.contains("web") && !editor.contains("<img src=x"), "{editor}");
     assert_eq!(user.post("/call/apps.down", json!({ "app": "shop" })).await.status(), 200);

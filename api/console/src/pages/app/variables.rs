@@ -1,11 +1,11 @@
-//! An app's variables, and the form that sets them. No method returns a value.
+//! The variables tab: an app's variables, and the form that sets them. No method returns a value.
 
 use maud::{Markup, html};
-use palisade_contract::scope;
 use serde_json::{Value, json};
 
 use crate::{
     format::Fields as _,
+    people::person,
     visit::{Fetched, Visit},
     widgets::{self, card, notice, prose, table, time},
 };
@@ -14,8 +14,8 @@ use crate::{
 pub(crate) const PATH: &str = "variables";
 const METHOD: &str = "apps.setVariables";
 
-pub(super) async fn section(visit: &Visit, app: &Value) -> Markup {
-    let selector = json!({ "app": app["name"], "tenant": scope::label(app.text("/tenant")) });
+pub(super) async fn tab(visit: &Visit, app: &Value) -> Markup {
+    let selector = super::named(app);
     let listed = match visit.get("apps.variables", selector.clone()).await {
         Ok(listed) => listed,
         Err(problem) => return card("Variables", widgets::problem(&problem)),
@@ -34,7 +34,7 @@ pub(super) async fn section(visit: &Visit, app: &Value) -> Markup {
             );
             html! {
                 td.name { (name) }
-                td.text { (time(visit, variable.text("/setAt"))) " by " (variable.text("/setBy")) }
+                td.text { (time(visit, variable.text("/setAt"))) " by " (person(visit, variable.text("/setBy"), app.text("/tenant"))) }
                 td { (visit.action("Remove", METHOD, input).confirm(question)) }
             }
         },

@@ -1,0 +1,90 @@
+//! The data tab: an app's volumes, snapshots and backups.
+
+use maud::{Markup, html};
+use palisade_contract::scope;
+use serde_json::{Value, json};
+
+use super::{named, snapshot_url};
+use crate::{
+    format::{self, Fields as _},
+    pages::{instance, jobs, snapshot, volumes},
+    unfold,
+    visit::{PAGE_SIZE, Visit},
+    widgets::{badge, card, card_with, fetched, status, table, time},
+};
+
+pub(super) async fn tab(visit: &Visit, app: &Value) -> Markup {
+    let listed = visit.get("apps.snapshots", named(app)).await;
+    let note = html! { input name="message" maxlength="200" aria-label="Note for the snapshot" placeholder="Note"; };
+    let take = html! {
+        @if app.has("/volumes/0") { (visit.action("Take a snapshot", "apps.snapshot", named(app)).fields(note)) }
+    };
+
+    html! {
+        (copy_jobs(visit, app).await)
+        (card("Volumes", volume_table(visit, app)))
+        (card_with("Snapshots", take, fetched(&listed, |listed| snapshots(visit, app, listed))))
+    }
+}
+
+/// The app's newest snapshot and backup jobs, while they run and after they have failed.
+pub(super) async fn copy_jobs(visit: &Visit, app: &Value) -> Markup {
+    let mut cards = Vec::new();
+    for (template, title) in [("app-snapshot", "Snapshot"), ("app-backup", "Backup")] {
+        let filter = format!("template = \"{template}\" and subject = {}", app["name"]);
+        let input = json!({ "tenant": scope::label(app.text("/tenant")), "filter": filter, "sort": "-id", "limit": 1 });
+        let Some(list) = visit.get_if_allowed("jobs.list", input).await else { continue };
+        cards.push(fetched(&list, |list| {
+            let shown = list
+                .items("/items")
+                .first()
+                .filter(|job| !matches!(job.text("/state"), "done" | "cancelled"));
+            shown.map(|job| jobs::progress(title, job)).unwrap_or_default()
+        }));
+    }
+    html! { @for card in cards { (card) } }
+}
+
+fn volume_table(visit: &Visit, app: &Value) -> Markup {
+    let columns = ["Name", "State", "Node", "Last backup", "Standby", "Message"];
+    let shown = app.items("/volumes").iter().filter(|volume| !volumes::is_folded(volume));
+    table(&columns, shown.take(PAGE_SIZE), "No named volumes.", |volume| {
+        html! {
+            td.name { (volume.text("/name")) }
+            td { (status(volume.text("/state"))) }
+            td { (instance::node(visit, volume)) }
+            td {
+                (time(visit, volume.text("/lastBackupAt")))
+                @if volume.is("/backupLate") { " " (status("overdue")) }
+            }
+            td { (volumes::standby(volume)) }
+            td.text.muted { (unfold::message(volume.text("/message"))) }
+        }
+    })
+}
+
+fn snapshots(visit: &Visit, app: &Value, listed: &Value) -> Markup {
+    let may_restore = visit.may("apps.rollback", &named(app));
+    let columns = ["Snapshot", "Taken", "Cause", "Size", "Kept", "Action"];
+    let rows = table(&columns, listed.items("/snapshots"), "No snapshots.", |taken| {
+        let href = snapshot_url(app, taken);
+        let is_stored = taken.items("/volumes").iter().all(|volume| volume.has("/store"));
+        html! {
+            td.name { a href=(href) { (taken.text("/id")) } }
+            td { (time(visit, taken.text("/createdAt"))) }
+            td.wrap { (snapshot::cause(taken)) div.muted { (taken.text("/message")) } }
+            td { (format::bytes(taken.real("/bytes"))) }
+            td { @if is_stored { (badge("ok", "in a store")) } @else { (badge("idle", "on nodes")) } }
+            td { @if may_restore { a href=(href) { "Restore or clone" } } }
+        }
+    });
+
+    let tests = &listed["tests"];
+    html! {
+        @if tests.has("/last") { div { "Last test of a backup: " (snapshot::test(visit, &tests["last"])) } }
+        @if tests.has("/skipped") {
+            div { (unfold::message(&format!("The weekly test was skipped: {}", tests.text("/skipped")))) }
+        }
+        (rows)
+    }
+}
