@@ -48,7 +48,10 @@ await cluster.cli(`cluster backups set ${cluster.directory}/backups`);
 for (const [app, specs] of Object.entries(apps)) {
   await cluster.cli(`up --app ${app} ${specs.map((spec) => `-f ${cluster.file(spec)}`).join(" ")}`);
 }
+const migrate = { name: "migrate", oneOff: true, task: { command: ["true"] } };
+await cluster.cli(`up --app shop ${[...apps.shop, migrate].map((spec) => `-f ${cluster.file(spec)}`).join(" ")}`);
 await cluster.cli("cluster backups now");
+await cluster.cli("app verify shop --permit network,ports");
 
 const browser = await launch();
 const page = await browser.newPage({ viewport: { width: 1280, height: 860 } });
