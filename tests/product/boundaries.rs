@@ -153,6 +153,11 @@ fn only_the_trash_deletes_the_data_of_volumes() {
         ("features/failover/btrfs/roles.rs", 2, "an unfinished copy of unsent writes"),
         ("driver/content/seeds.rs", 1, "read-only copies of uploads"),
         ("storage/snapshots/mod.rs", 1, "snapshots, which share no file with their volume"),
+        (
+            "storage/snapshots/pooled.rs",
+            2,
+            "an unfinished copy of a snapshot that its pool still has",
+        ),
         ("storage/trash.rs", 1, "volumes"),
         ("driver/docker/builds/workspace.rs", 1, "the context and the image of a build"),
         ("driver/docker/fill.rs", 1, "the engine's name for a directory, without its files"),

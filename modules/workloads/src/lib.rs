@@ -22,6 +22,7 @@ pub mod apps;
 pub mod autoscale;
 mod cache;
 mod contribution;
+mod conversion;
 pub mod credentials;
 pub mod directory;
 mod discovery;

@@ -423,6 +423,7 @@ fn apps(all: &mut BTreeMap<&'static str, Vec<Case>>) {
     {
         all.insert(name, of("app", &["books"], &json!({})));
     }
+    all.insert("apps.setSnapshotMode", of("app", &["books"], &json!({"mode": "plain"})));
     all.insert("apps.deleteSnapshot", of("app", &["books"], &json!({"snapshot": "s0000001"})));
     for name in ["apps.get", "apps.document", "apps.images", "apps.rollback", "apps.down"] {
         all.insert(name, of("app", &["books"], &json!({})));

@@ -98,8 +98,10 @@ impl Site<'_> {
 
     /// How long the step `snapshot` of the last deploy took.
     async fn snapshot_step_time(&self) -> Result<Duration> {
-        let app: Value = self.shell.json(&format!("app show {APP}")).await?;
-        let job = app["job"].as_str().context("the app has no job")?;
+        let jobs = self.rig.http.list(&format!("{BASE}/jobs"), LIMIT).await?;
+        let ids =
+            jobs.iter().filter(|job| job["subject"] == APP).filter_map(|job| job["id"].as_str());
+        let job = ids.max().context("the app has no job")?;
         let steps = self.rig.http.list(&format!("{BASE}/jobs/{job}/steps"), LIMIT).await?;
         let step = steps
             .iter()
@@ -220,7 +222,8 @@ impl Scenario<'_> {
     pub(super) async fn rewrite_on_short_disk(&mut self) -> Result<()> {
         let site = self.site;
         let rewriter = Rewriter::new(site).await?;
-        let first = site.take_snapshot().await?;
+        site.take_snapshot().await?;
+        let oldest = site.snapshots().await?.pop().context("no snapshot is listed")?.id;
         site.disks[NODE].fill(SHORT_DISK_BYTES)?;
 
         let snapshots = async {
@@ -243,8 +246,8 @@ impl Scenario<'_> {
 
         self.await_serving().await?;
         rewriter.finish().await?;
-        let is_listed = site.snapshots().await?.iter().any(|snapshot| snapshot.id == first);
-        ensure!(!is_listed, "the oldest snapshot, {first}, is still listed");
+        let is_listed = site.snapshots().await?.iter().any(|snapshot| snapshot.id == oldest);
+        ensure!(!is_listed, "the oldest snapshot, {oldest}, is still listed");
         self.record(INTACT, site.check_integrity(APP).await);
         Ok(())
     }

@@ -117,7 +117,7 @@ impl Desired {
         let stays = |old: &WorkloadSpec| old.same_but_for_size(&self.spec);
         let starts = self.spec.wanted == Wanted::Up
             && crate::revive::instances(cx, tx, &current.row, stays)?;
-        Ok(crate::storage::conversion::retry(tx, &current.row)? || starts)
+        Ok(crate::conversion::retry(tx, &current.row)? || starts)
     }
 
     /// Charges a trial transaction with the more of what the workload takes now and what it would take, because a deploy

@@ -34,6 +34,6 @@ pub use crate::methods::{
 #[expect(deprecated, reason = "a released name")]
 pub use crate::released::remove;
 pub use crate::{
-    failover::admit::admit_shared_failover, membership::Apps, removal::spec_needs,
-    secrets::assuming, storage::conversion::volumes_to_convert,
+    conversion::volumes_to_convert, failover::admit::admit_shared_failover, membership::Apps,
+    removal::spec_needs, secrets::assuming,
 };

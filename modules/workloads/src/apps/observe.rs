@@ -4,6 +4,7 @@ use palisade_contract::{Context, InstanceId, Result, WorkloadId, node::InstanceP
 use palisade_state::View;
 
 use crate::{
+    conversion::{Conversion, Stage},
     lookup::instances_of,
     plan::reach,
     records::{BY_NAME, INSTANCES, InstanceRow, RolloutRow, WORKLOADS, WorkloadRow},
@@ -16,7 +17,6 @@ use crate::{
         resize,
         responses::{self, InstanceRecord, InstanceResponse, OriginReader},
     },
-    storage::conversion::{Conversion, Stage},
     versions,
 };
 

@@ -8,11 +8,12 @@ use palisade_state::View;
 use palisade_units::size::rounded;
 
 use crate::{
+    conversion::instant,
     plan::{adopt::allows, image_data::PLACE},
     records::InstanceRow,
     shared::stored,
     spec::WorkloadSpec,
-    storage::{self, instant, placed_volumes},
+    storage::{self, placed_volumes},
 };
 
 /// The most nodes whose reasons a refusal gives.

@@ -12,13 +12,11 @@ use palisade_instances::{pairs, volumes::VolumeRow};
 use palisade_state::View;
 
 use crate::{
+    conversion::{self, Conversion, Stage},
     lookup::instances_of,
     records::WORKLOADS,
     spec::WorkloadSpec,
-    storage::{
-        conversion::{self, Conversion, Stage},
-        placed_volumes,
-    },
+    storage::placed_volumes,
 };
 
 /// The most workloads that get a finding, and the most volumes that a verdict describes.

@@ -136,7 +136,7 @@ pub(crate) fn apply_as(
 
     match found {
         Some(mut found) => {
-            crate::storage::conversion::retry(tx, &found.value)?;
+            crate::conversion::retry(tx, &found.value)?;
             if let Some(origin) = origin {
                 found.value.origins.set(found.value.version + 1, origin);
             }
@@ -288,7 +288,7 @@ pub(super) fn answer(
     let after = &Snapshot::new(&cx.context, tx.view()).sized(after, rows)?;
     let mut plan = plan::of(cx, tx.view(), before, (after, rollout), rows)?;
     if before.is_none_or(|before| before.spec.storage() != after.spec.storage()) {
-        plan.warnings.add_others(crate::storage::conversion::warning(tx.view(), &after.spec)?);
+        plan.warnings.add_others(crate::conversion::warning(tx.view(), &after.spec)?);
     }
 
     let workload =

@@ -160,7 +160,7 @@ fn converge(cx: &Context, tx: &mut Tx, key: &str, batch_max: usize) -> Result<()
     }
     announce(&cluster, tx, &plan)?;
     if !plan.workload.removing && plan.rollout.as_ref().is_none_or(|rollout| rollout.complete) {
-        crate::storage::conversion::tend(cx, tx, &plan.workload)?;
+        crate::conversion::tend(cx, tx, &plan.workload)?;
         failover::images::tend(cx, tx, &plan.workload, &plan.rows)?;
     }
 

@@ -13,6 +13,7 @@ use palisade_contract::{
 use palisade_state::View;
 
 use crate::{
+    conversion::{Conversion, RETRY, Stage},
     failover::{self, admit::COVER_IMAGE_DATA},
     lookup::instances_of,
     network::{self, NetworkFault},
@@ -26,7 +27,6 @@ use crate::{
         resize,
         responses::{self, WorkloadResponse},
     },
-    storage::conversion::{Conversion, RETRY, Stage},
     versions,
 };
 

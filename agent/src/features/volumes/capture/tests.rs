@@ -4,7 +4,8 @@ use std::{fs, path::PathBuf};
 
 use palisade_plan::volumes::Pool;
 use palisade_proto::agent::{Container, InstanceSpec};
-use palisade_test_engine::{Image, Need, has, has_programs, has_root};
+use palisade_test_engine::Image;
+use palisade_test_support::{Need, has, has_programs, has_root};
 use serde_json::{from_value, json};
 
 use super::{super::fill, *};

@@ -1,7 +1,4 @@
-//! The kind of storage that a workload's volumes get: which nodes can have it, and the conversion of existing volumes.
-
-pub(crate) mod conversion;
-pub(crate) mod instant;
+//! The kind of storage that a workload's volumes get, and which nodes can have it.
 
 use std::collections::BTreeSet;
 

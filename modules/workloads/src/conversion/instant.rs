@@ -9,8 +9,14 @@ use palisade_plan::volumes::Pool;
 use palisade_state::View;
 use palisade_units::size::rounded;
 
-use super::{conversion::volumes_to_convert, objection, placed_volumes};
-use crate::{plan::adopt::allows, relocation::disk, shared::stored, spec::WorkloadSpec};
+use super::volumes_to_convert;
+use crate::{
+    plan::adopt::allows,
+    relocation::disk,
+    shared::stored,
+    spec::WorkloadSpec,
+    storage::{objection, placed_volumes},
+};
 
 /// The most nodes whose reasons a refusal gives.
 const REASONS_MAX: usize = 5;

@@ -2,6 +2,8 @@
 //!
 //! A volume changes only when all workloads that mount it agree. So a deploy, which updates them in turn, converts it once.
 
+pub(crate) mod instant;
+
 use palisade_contract::{Code, Context, Error, Result, cause::Cause, node_spec};
 use palisade_instances::{
     upkeep::{Storage, UPKEEP_KIND, VolumeJobs},
@@ -9,11 +11,12 @@ use palisade_instances::{
 };
 use palisade_state::{Tx, View};
 
-use super::{instant::pool_bytes, objection, placed_volumes};
+use self::instant::pool_bytes;
 use crate::{
     records::{RECONCILE_KIND, TIMER_KIND, WorkloadRow},
     relocation::Group,
     spec::WorkloadSpec,
+    storage::{objection, placed_volumes},
 };
 
 /// How soon to check a conversion again.
