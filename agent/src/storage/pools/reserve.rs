@@ -23,7 +23,8 @@ use crate::system::{
 const RESERVE_SECONDS: u64 = 120;
 /// Twice as long as btrfs may take to free the space of a snapshot.
 const FREEING_SECONDS: u64 = 60;
-/// A rate is the mean of so many checks, or 20 s. The kernel writes its cache out in bursts.
+/// A rate is the mean of so long, and so of so many checks. The kernel writes its cache out in bursts.
+const RATE_SECONDS: u64 = 20;
 const CHECKS_PER_RATE: usize = 4;
 /// The rates of 15 minutes are recent.
 const RECENT_RATES: usize = 180;
@@ -42,7 +43,7 @@ impl WriteRates {
     fn add(&mut self, now: Instant, written_bytes: u64) {
         let mut rate = 0;
         if let Some((then, earlier_bytes)) = self.counts.front() {
-            let seconds = now.duration_since(*then).as_secs().max(1);
+            let seconds = now.duration_since(*then).as_secs().max(RATE_SECONDS);
             rate = written_bytes.saturating_sub(*earlier_bytes) / seconds;
         }
 

@@ -105,7 +105,7 @@ impl Site<'_> {
         let steps = self.rig.http.list(&format!("{BASE}/jobs/{job}/steps"), LIMIT).await?;
         let step = steps
             .iter()
-            .find(|step| step["name"] == "snapshot")
+            .find(|step| step["name"] == "data:snapshot")
             .context("the deploy has no snapshot step")?;
         let time = |field: &str| step[field].as_str().unwrap_or_default().parse::<Timestamp>();
         Ok(time("finishedAt")?.duration_since(time("startedAt")?).unsigned_abs())
