@@ -37,9 +37,18 @@ says "fetched ./backup/dump.sql"; says "volume cp shop_dir-data"
 within db 'echo tuesday >/backup/dump.sql'
 is "$(cat backup/dump.sql data/* 2>/dev/null)" tuesday dump
 echo restore >backup/in.sql; rm backup/dump.sql
-is "$(within db 'cat /backup/*')" restore restore
+is "$(within db 'cat /backup/*' 2>../said | xargs)" "tuesday restore" "a deleted dump stays on the node"
+says "no longer has dump.sql"; deployed db 'rm /backup/dump.sql'
 echo more >backup/more.sql; up
 is "$(deployed db 'cat /data/starts /backup/more.sql' | xargs)" "started more" "no restart"
+
+echo "a deploy deletes an ignored file only on request"
+mkdir src/dist; echo dist/ >>.gitignore
+build() { rm -f src/dist/*; echo 1 >"src/dist/$1"; }
+build a; up; build b; up; says "no longer has dist/a"; build c; up
+is "$(deployed web 'ls /code/dist' | xargs)" "a b c" "kept builds"
+build d; dc up -d --send-ignored 2>../said || fail "up: $(cat ../said)"
+is "$(deployed web 'ls /code/dist' | xargs)" "a b d" --send-ignored
 
 echo "a local change is not overwritten"
 within db 'echo ready; until [ -e /go ]; do sleep 0.1; done; echo theirs >/backup/in.sql' 2>../said |
@@ -76,6 +85,13 @@ for command in stop kill; do
     dc $command db 2>../said; says "./data lacks what its service has written"
     dc start db
 done
+
+echo "a start names the data that it does not send"
+mkdir -p data; echo restored >data/table
+for start in "dc start" "palisade start"; do
+    dc stop db 2>../said; $start db 2>../said; says "volume cp ./data shop_dir-data: --switch"
+done
+rm data/table
 
 echo "links arrive only if they stay in the directory"
 dc run --rm certbot sh -c 'cd /certs; mkdir live all; echo pem >all/1; ln -s ../all/1 live/cert; ln -s ../src out'

@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 pub(super) use self::signals::{send_signal, set_grace, with_process};
 use super::{
     is_for_people,
-    mounts::say_if_outdated,
+    mounts::{say_if_outdated, warn_of_unsent_data},
     project::ProjectFlags,
     responses::{AppRecord, Instance, Workload, parse},
     target::{AppFlags, Target},
@@ -160,6 +160,9 @@ impl Power {
             let project =
                 ProjectFlags { files: self.files, app: self.app, ..ProjectFlags::default() };
             say_if_outdated(&client, &project, &names).await;
+            if operation == Operation::Start {
+                Box::pin(warn_of_unsent_data(&client, &project, (&target, &app), &names)).await;
+            }
         }
         let names = names.join(", ");
         let done = if self.wait.dry_run {

@@ -47,7 +47,7 @@ pub(in crate::commands) struct DirectoryFlags {
     /// Send a changed directory even if its service has changed the same files; those stay as the service left them
     #[arg(long)]
     pub keep_written: bool,
-    /// Send the changes of a directory that Git ignores
+    /// Send the changes of a directory that Git ignores, and the deletions of ignored files
     #[arg(long)]
     pub send_ignored: bool,
     /// As with Compose, services see the changes of an ignored directory that they do not write to.
@@ -195,7 +195,10 @@ pub(in crate::commands) async fn set_baselines(
         };
         let listing = listing.unwrap_or_default();
         match directories.compare(&app, volume, &Contents::default(), listing).await {
-            Ok((_, merge)) => note_unsent(&merge, volume, path.as_deref().unwrap_or_default()),
+            Ok((_, merge)) => {
+                let path = path.as_deref().unwrap_or_default();
+                note_unsent(&merge, Directory { volume, path }, tenant);
+            }
             Err(failure) => say(format!(
                 "warning: cannot compare {volume} with your files, which the next `up` does: {}",
                 failure.detail
@@ -204,11 +207,21 @@ pub(in crate::commands) async fn set_baselines(
     }
 }
 
-fn note_unsent(merge: &Merge, volume: &str, path: &str) {
+/// The commands that give a volume the local files that count as data.
+pub(in crate::commands) fn how_to_send(path: &str, volume: &str, tenant: Option<&str>) -> String {
+    let tenant = tenant.map(|tenant| format!(" --tenant {tenant}")).unwrap_or_default();
+    format!(
+        "`palisade cp` sends a file, and `palisade volume cp {path} {volume}: --switch{tenant}` sets the whole volume \
+         aside, and puts the directory in its place"
+    )
+}
+
+fn note_unsent(merge: &Merge, Directory { volume, path }: Directory<'_>, tenant: Option<&str>) {
     if !merge.unsent.is_empty() {
         say(format!(
-            "note: {volume} keeps the server's files, which differ from {path} in {}; `palisade cp` sends one of yours",
-            abridged(&merge.unsent)
+            "note: {volume} keeps the server's files, which differ from {path} in {}; {}",
+            abridged(&merge.unsent),
+            how_to_send(path, volume, tenant)
         ));
     }
 }
@@ -297,7 +310,7 @@ impl Directories<'_> {
             Err(error) => return directory.unsent(&format!("it cannot be read ({error})")),
         };
 
-        let DirectoryFlags { keep_written, send_ignored, is_compose } = self.flags;
+        let DirectoryFlags { keep_written, send_ignored, .. } = self.flags;
         let exchange = async || -> Outcome<Option<(Compared<'_>, Prepared)>> {
             if contents.fingerprint() == Some(&fingerprint(&listing))
                 && !remote.is_touched().await?
@@ -311,8 +324,7 @@ impl Directories<'_> {
             }
             let (seed, is_dry_run) =
                 (contents.seed.as_deref().unwrap_or_default(), self.mode != Mode::Send);
-            let prepared =
-                compared.prepare_deploy(seed, is_compose && !send_ignored, is_dry_run).await?;
+            let prepared = compared.prepare_deploy(seed, self.flags, is_dry_run).await?;
             Ok(Some((compared, prepared)))
         };
         // Without this, as with an older cluster, the node's stricter comparison decides, and reports what is wrong.
@@ -326,6 +338,9 @@ impl Directories<'_> {
             prepared.harmless.clear();
         }
         let archive = self.changes(app, directory, contents, listing, &prepared).await?;
+        if archive.is_some() {
+            compared.keep(prepared.kept, self.mode != Mode::Send).await?;
+        }
         if archive.is_some() && self.mode == Mode::Send {
             compared.allow_deletions(prepared.harmless).await?;
         }
@@ -362,15 +377,16 @@ impl Directories<'_> {
                 Err(failure)
             }
             Ok((None, merge)) if merge.is_baseline && contents.seed.is_none() => {
-                note_unsent(&merge, volume, path);
+                note_unsent(&merge, directory, self.tenant);
                 contents.files = files;
                 Ok(None)
             }
             Ok((None, merge)) if !self.flags.send_ignored && is_ignored(path) => {
                 let hint = "if it is build output, pass --send-ignored";
                 if merge.written.is_some() || self.mode == Mode::Build {
+                    let commands = how_to_send(path, volume, self.tenant);
                     return unsent(&format!(
-                        "Git ignores it, so it counts as your local data; {hint}"
+                        "Git ignores it, so it counts as your local data; {commands}; {hint}"
                     ));
                 }
                 let detail = format!(
@@ -380,14 +396,7 @@ impl Directories<'_> {
                     .hint(format!("if it is your local data, move it out of the project; {hint}")))
             }
             Ok((None, mut merge)) => {
-                self.check_ignored(&merge, &listing, directory)?;
-                merge
-                    .deletions
-                    .extend(merge.kept.extract_if(.., |path| prepared.harmless.contains(path)));
-                if self.mode != Mode::Send {
-                    merge.conflicts.retain(|path| !prepared.harmless.contains(path));
-                }
-                self.check(&merge, volume, path)?;
+                self.settle(&mut merge, &listing, directory, prepared)?;
                 let (changed, deleted, verb) =
                     (merge.puts.len(), merge.deletions.len(), self.verb());
                 say(format!(
@@ -424,19 +433,47 @@ impl Directories<'_> {
         Ok(outcome?)
     }
 
-    /// Refuses to delete what no checkout has, and to mix local data with the service's.
+    /// Corrects the node's plan by what only this machine knows, and refuses what remains in conflict.
+    fn settle(
+        &self,
+        merge: &mut Merge,
+        listing: &Listing,
+        directory: Directory<'_>,
+        prepared: &Prepared,
+    ) -> Outcome {
+        prepared.discount_kept(merge);
+        self.check_ignored(merge, listing, directory, prepared.can_keep())?;
+
+        for paths in [&mut merge.deletions, &mut merge.kept] {
+            paths.retain(|path| !prepared.kept.contains(path));
+        }
+        merge.deletions.extend(merge.kept.extract_if(.., |path| prepared.harmless.contains(path)));
+        if self.mode != Mode::Send {
+            merge.conflicts.retain(|path| !prepared.harmless.contains(path));
+        }
+        self.check(merge, directory.volume, directory.path)
+    }
+
+    /// Refuses to deploy without what no checkout has, and to mix local data with the service's.
     fn check_ignored(
         &self,
         merge: &Merge,
         listing: &Listing,
         Directory { volume, path }: Directory<'_>,
+        can_keep: bool,
     ) -> Outcome {
         if self.flags.send_ignored {
             return Ok(());
         }
 
-        let Ignored { missing, written, others } = Ignored::of(Path::new(path), listing, merge);
-        let keeps_missing = self.flags.keep_written && merge.deletions.is_empty();
+        let Ignored { missing, written, others, deleted } =
+            Ignored::of(Path::new(path), listing, merge);
+        let lacks = |paths: &[String]| {
+            format!(
+                "{path} lacks {}, which Git ignores and the volume {volume} has",
+                abridged(paths)
+            )
+        };
         let (detail, hint) = if !written.is_empty() {
             (
                 format!(
@@ -445,17 +482,15 @@ impl Directories<'_> {
                 ),
                 "if it is your local data, move it out of the project and pass --keep-written; if it is build output, pass --send-ignored",
             )
-        } else if !missing.is_empty() && !keeps_missing {
+        } else if !deleted.is_empty() && !can_keep {
             (
-                format!(
-                    "{path} lacks {}, which Git ignores and the volume {volume} has",
-                    abridged(&missing)
-                ),
-                if merge.deletions.is_empty() {
-                    "build what is missing, or pass --keep-written to leave it in the volume"
-                } else {
-                    "build what is missing, or fetch it with `palisade cp`; to delete it from the volume, pass --send-ignored"
-                },
+                lacks(&deleted),
+                "build what is missing, or fetch it with `palisade cp`; to delete it from the volume, pass --send-ignored",
+            )
+        } else if !missing.is_empty() && !self.flags.keep_written {
+            (
+                lacks(&missing),
+                "build what is missing, or pass --keep-written to leave it in the volume",
             )
         } else {
             if !others.is_empty() {

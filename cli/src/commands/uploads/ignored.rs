@@ -52,6 +52,8 @@ pub(super) struct Ignored {
     pub written: Vec<String>,
     /// The rest, such as a new build.
     pub others: Vec<String>,
+    /// The single files among all these that the merge deletes.
+    pub deleted: Vec<String>,
 }
 
 impl Ignored {
@@ -69,7 +71,8 @@ impl Ignored {
             parents(path).find(|parent| ignored.contains(&probe(parent))).unwrap_or(path.as_str())
         });
 
-        let mut all = Self::default();
+        let deleted = merge.deletions.iter().filter(|path| ignored.contains(*path));
+        let mut all = Self { deleted: deleted.cloned().collect(), ..Self::default() };
         for path in BTreeSet::from_iter(outermost) {
             // `0` follows `/`.
             let below = listing.range(format!("{path}/")..format!("{path}0"));

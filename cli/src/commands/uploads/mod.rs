@@ -22,7 +22,7 @@ use palisade_plan::uploads::IMAGE_PREFIX;
 use serde_json::{Value, json};
 
 pub(super) use self::directories::{DirectoryFlags, abridged, deployed_seed, each_volume_mount};
-pub(super) use self::directories::{TakenDirectories, set_baselines};
+pub(super) use self::directories::{TakenDirectories, how_to_send, set_baselines};
 pub(super) use self::images::{
     Build, BuildOn, ImageChoices, Pull, foreign_platform, node_architectures,
 };

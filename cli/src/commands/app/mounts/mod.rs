@@ -11,7 +11,7 @@ use palisade_plan::volume_names;
 use serde_json::Value;
 
 use self::find::{Kind, Mount};
-pub(super) use self::stale::warn_of_stale_data;
+pub(super) use self::stale::{warn_of_stale_data, warn_of_unsent_data};
 use super::{
     compose_model::ComposeModel,
     project::{Project, ProjectFlags},
@@ -27,6 +27,7 @@ use crate::{
         uploads::{
             abridged, deployed_seed,
             exchange::{Compared, Fetched, Mention, Outgoing, Remote, is_ignored_file},
+            how_to_send,
         },
     },
     output::{Exit, Failure, Outcome, say},
@@ -319,17 +320,27 @@ impl<'a> Mounts<'a> {
             }
             State::Directory(found) => {
                 let (mut compared, plan) = *found;
-                if !plan.left.is_empty() {
-                    say(format!(
-                        "warning: changes to {} in {shown} look like local data, and are not sent; `palisade cp` sends a file",
-                        abridged(&plan.left)
-                    ));
-                }
+                self.warn_of_unsent(&mount, &plan.left);
                 compared.send(plan, shown).await?;
                 self.watched.push((mount, compared));
             }
         }
         Ok(())
+    }
+
+    fn warn_of_unsent(&self, mount: &Mount, paths: &[String]) {
+        if paths.is_empty() {
+            return;
+        }
+        let (shown, tenant) = (&mount.shown, self.target.whose.tenant.as_deref());
+        let hint = match self.volume_of(mount) {
+            Some(volume) => how_to_send(shown, &volume, tenant),
+            None => "`palisade up` deploys them".to_owned(),
+        };
+        say(format!(
+            "warning: changes to {} in {shown} look like local data, and are not sent; {hint}",
+            abridged(paths)
+        ));
     }
 
     /// For `up`: undoes the changes of read-only copies whose sources are as deployed again, which a deploy would not notice.

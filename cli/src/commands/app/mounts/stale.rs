@@ -11,7 +11,7 @@ use crate::{
         },
         uploads::{abridged, engine::Engine},
     },
-    output::{Outcome, say},
+    output::{Failure, Outcome, say},
 };
 
 /// For the Compose commands that stop these services. It never keeps them from stopping.
@@ -23,11 +23,38 @@ pub(in crate::commands::app) async fn warn_of_stale_data(
 ) {
     warn_of_docker_compose(project, target, app);
     if let Err(failure) = warn_of_directories(client, project, (target, app), services).await {
-        say(format!(
-            "warning: cannot compare the mounted directories with the nodes': {}",
-            failure.detail
-        ));
+        warn_of_failure(&failure);
     }
+}
+
+/// For `palisade start`, which sends no files. A script may have put data into a directory while its service was stopped.
+pub(in crate::commands::app) async fn warn_of_unsent_data(
+    client: &Client,
+    project: &ProjectFlags,
+    app: (&Target, &AppRecord),
+    services: &[String],
+) {
+    let mounts = match Mounts::of_services(client, project, app, services).await {
+        Ok(mounts) => mounts,
+        Err(failure) => return warn_of_failure(&failure),
+    };
+    for (mount, remote) in mounts.all.iter().filter(|(mount, _)| mount.is_writable) {
+        if let State::Directory(found) = mounts.compare(mount, remote, &[]).await {
+            let mut unsent = found.1.left;
+            // The caller names the changes that `up` would deploy.
+            if !mount.is_undeployed(&mounts.document) {
+                unsent.extend(found.1.expected.into_keys());
+            }
+            mounts.warn_of_unsent(mount, &unsent);
+        }
+    }
+}
+
+fn warn_of_failure(failure: &Failure) {
+    say(format!(
+        "warning: cannot compare the mounted directories with the nodes': {}",
+        failure.detail
+    ));
 }
 
 async fn warn_of_directories(

@@ -140,6 +140,17 @@ fn unreadable(path: &Path, error: &io::Error) -> Failure {
     Failure::caused(format!("cannot read {}", path.display()), error)
 }
 
+/// Names the files that stay in a volume although its directory no longer has them.
+fn warn_of_kept(paths: &[String], shown: &str) {
+    if !paths.is_empty() {
+        say(format!(
+            "warning: {shown} no longer has {}, but its volume keeps what Git ignores or a command has written; \
+             `palisade exec SERVICE -- rm FILE` deletes a file there",
+            abridged(paths)
+        ));
+    }
+}
+
 /// A new clone at the same path is another checkout.
 fn checkout_of(root: &Path) -> io::Result<String> {
     let found = fs::metadata(root)?;
@@ -252,7 +263,8 @@ impl<'a> Compared<'a> {
 
     /// Carries out a plan. `shown` is the directory's name for the user.
     pub async fn send(&mut self, plan: Outgoing, shown: &str) -> Outcome {
-        let Outgoing { expected, record, .. } = plan;
+        let Outgoing { expected, record, kept, .. } = plan;
+        warn_of_kept(&kept, shown);
         if expected.is_empty() {
             if self.sides.is_read_only || (record.sent.is_empty() && record.own.files.is_empty()) {
                 return Ok(());

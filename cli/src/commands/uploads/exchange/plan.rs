@@ -1,4 +1,7 @@
 //! Decides which files go to a node before a command, and which come back after it.
+//!
+//! # Invariants
+//! - `UPL-8` A local deletion removes no file from a volume that Git ignores, or that a command has written there.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,6 +17,10 @@ pub(super) type Entries = BTreeMap<String, Entry>;
 
 /// No other file depends on one that ends like this.
 const INCIDENTAL: [&str; 2] = [".log", ".pid"];
+
+/// Stands in for a checkout, and lists the ignored files that deploys have sent and no longer have. No merge deletes a
+/// checkout's files, and they do not count as a service's.
+const KEEPER: &str = "kept";
 
 /// A command line, and where its container mounts the directory.
 #[derive(Clone, Default)]
@@ -55,6 +62,8 @@ pub(super) struct Sides {
     pub is_deployer: bool,
     /// No container can write to the copy.
     pub is_read_only: bool,
+    /// The user has asked to send the deletions of ignored files too.
+    pub deletes_ignored: bool,
     pub mention: Mention,
 }
 
@@ -67,6 +76,8 @@ pub(in crate::commands) struct Outgoing {
     pub conflicts: Vec<String>,
     /// Files that look like this machine's own data.
     pub left: Vec<String>,
+    /// Files that the directory no longer has, and of which the node may have the only copy.
+    pub kept: Vec<String>,
     pub(super) record: Record,
 }
 
@@ -87,6 +98,8 @@ enum Verdict {
     Agree,
     Conflict,
     Leave,
+    /// It is gone locally, and stays in the copy.
+    Keep,
     Skip,
 }
 
@@ -129,9 +142,43 @@ fn zones_of<'a>(zones: &Zones, paths: impl Iterator<Item = &'a String>) -> BTree
 }
 
 impl Sides {
-    fn own(&self) -> Option<&Contents> {
+    fn files_of(&self, id: &str) -> Option<&Contents> {
         let mut all = self.remote.sent.checkouts.iter();
-        all.find(|checkout| checkout.id == self.checkout).map(|checkout| &checkout.files)
+        all.find(|checkout| checkout.id == id).map(|checkout| &checkout.files)
+    }
+
+    fn own(&self) -> Option<&Contents> {
+        self.files_of(&self.checkout)
+    }
+
+    /// Whether the copy has a file as it was when a deploy left it there.
+    pub fn is_kept(&self, path: &str) -> bool {
+        let known = self.files_of(KEEPER).and_then(|kept| kept.get(path));
+        known.is_some_and(|known| is_same(known.as_deref(), content(&self.remote.entries, path)))
+    }
+
+    /// The record that makes deploys leave these files in the copy. It forgets those that have been deleted there.
+    pub fn keeping<'a>(&self, paths: impl Iterator<Item = &'a String>) -> Record {
+        let mut record = Record::default();
+        KEEPER.clone_into(&mut record.own.id);
+
+        let earlier = self.files_of(KEEPER).into_iter().flat_map(Contents::keys);
+        for path in earlier.filter(|path| !self.remote.entries.contains_key(*path)) {
+            record.own.files.insert(path.clone(), None);
+        }
+        for path in paths {
+            let now = content(&self.remote.entries, path).map(str::to_owned);
+            record.own.files.insert(path.clone(), now);
+        }
+        record
+    }
+
+    /// The copy's files that a service has written, or that are another checkout's.
+    pub fn foreign(&self) -> impl Iterator<Item = &String> {
+        self.remote.entries.keys().filter(|path| {
+            let is_ours = self.is_own(path) || self.is_kept(path);
+            is_written(&self.remote, path) || (self.remote.sent.is_exchanged(path) && !is_ours)
+        })
     }
 
     pub fn is_own(&self, path: &str) -> bool {
@@ -197,17 +244,22 @@ impl Sides {
             return Verdict::Agree;
         }
         let is_replaceable = !is_mixed
-            && (now.is_none() || is_same(now, self.base(path)) || is_as_sent(&self.remote, path));
+            && (now.is_none()
+                || is_same(now, self.base(path))
+                || is_as_sent(&self.remote, path)
+                || self.is_kept(path));
 
         if wanted.is_none() {
+            // `UPL-8`. A checkout's record does not say whether it has sent a file, or a command has written it.
             return match zone {
-                _ if is_own && is_replaceable && !is_data => Verdict::Send,
-                _ if is_own => Verdict::Leave,
+                _ if is_own => Verdict::Keep,
                 _ if self.remote.sent.is_exchanged(path) || !self.has_files_in("") => Verdict::Skip,
                 Zone::Project if is_data || !is_replaceable => Verdict::Conflict,
-                _ if is_data || !is_replaceable => Verdict::Leave,
                 Zone::Project => Verdict::Send,
-                Zone::Whole if self.is_read_only => Verdict::Send,
+                // A read-only copy has only what was uploaded, and each deploy replaces it as a whole.
+                _ if !self.is_read_only && !self.deletes_ignored => Verdict::Keep,
+                _ if is_data || !is_replaceable => Verdict::Leave,
+                Zone::Whole => Verdict::Send,
                 Zone::Directory(top) if self.has_files_in(&format!("{top}/")) => Verdict::Send,
                 _ => Verdict::Leave,
             };
@@ -262,6 +314,7 @@ impl Sides {
                 _ if self.is_directory(path) => {}
                 Verdict::Conflict => plan.conflicts.push(path.clone()),
                 Verdict::Leave => plan.left.push(path.clone()),
+                Verdict::Keep => plan.kept.push(path.clone()),
                 Verdict::Skip => {}
             }
         }

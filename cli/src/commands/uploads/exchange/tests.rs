@@ -52,8 +52,8 @@ fn code_is_sent_and_local_data_is_not() {
         ["db=1", "db=1 db-wal=9", "db=2", "", "|db|"],
         ["a=1", "a=1 data/a=9", "a=1 data/a=2 data/b.sql=2", "", "||data/a data/b.sql"],
         ["a=1", "a=1 data/a=9", "a=1 data/b.sql=2", "psql -f b.sql", "data/b.sql||"],
-        ["a=1 dist/1=1", "a=1 dist/1=1", "a=1 dist/2=1", "", "dist/1 dist/2||"],
-        ["a=1 dist/1=1 .env=1", "a=1 dist/1=1 .env=1", "a=1 .env=2", "", "||.env dist/1"],
+        ["a=1 dist/1=1", "a=1 dist/1=1", "a=1 dist/2=1", "", "dist/2||"],
+        ["a=1 dist/1=1 .env=1", "a=1 dist/1=1 .env=1", "a=1 .env=2", "", "||.env"],
         [".env=1", ".env=1", ".env=2", "cat .env", "|.env|"],
         ["a=1", "a=1", "", "", "||"],
         ["", "control=9", "control=1 wal=1", "", "||control wal"],
@@ -87,15 +87,50 @@ fn a_command_s_files_are_fetched_and_a_service_s_are_not() {
 }
 
 #[test]
-fn only_the_checkout_that_fetched_a_file_deletes_it() {
-    for (checkout, deletes) in [("server", true), ("laptop", false)] {
-        let (mut remote, mut record) = (copy("a=1 dump=1", "a=1 dump=1"), Record::default());
-        record.own.id = "server".to_owned();
-        record.own.files.insert("dump".to_owned(), Some("1".to_owned()));
-        record.apply(&mut remote.sent);
-        let sides = Sides { checkout: checkout.to_owned(), ..sides(remote, "a=1", "") };
-        assert_eq!(sides.outgoing(&Zones::default()).expected.contains_key("dump"), deletes);
+fn a_local_deletion_leaves_what_a_command_has_written() {
+    // Git ignores only the first. The project still has the other files of its directory.
+    for path in ["data/db", "dump"] {
+        for (checkout, kept) in [("server", &[path][..]), ("laptop", &[])] {
+            let files = format!("a=1 data/b=1 {path}=1");
+            let (mut remote, mut record) = (copy(&files, &files), Record::default());
+            record.own.id = "server".to_owned();
+            record.own.files.insert(path.to_owned(), Some("1".to_owned()));
+            record.apply(&mut remote.sent);
+
+            let sides = sides(remote, "a=1 data/b=1", "");
+            let sides = Sides { checkout: checkout.to_owned(), deletes_ignored: true, ..sides };
+            let plan = sides.outgoing(&zones());
+            assert!(plan.expected.is_empty(), "UPL-8: {path}");
+            assert_eq!(plan.kept, kept);
+        }
     }
+}
+
+#[test]
+fn an_ignored_file_is_deleted_only_on_request_or_in_a_read_only_copy() {
+    let built = "a=1 dist/1=1 dist/2=1";
+    for (deletes_ignored, is_read_only) in [(false, false), (true, false), (false, true)] {
+        let sides = sides(copy(built, built), "a=1 dist/2=1", "");
+        let plan = Sides { is_read_only, deletes_ignored, ..sides }.outgoing(&zones());
+
+        let deletes = deletes_ignored || is_read_only;
+        assert_eq!(plan.expected.contains_key("dist/1"), deletes, "UPL-8");
+        assert_eq!(plan.kept.is_empty(), deletes);
+    }
+}
+
+#[test]
+fn a_file_that_a_deploy_has_kept_is_not_the_service_s() {
+    let mut sides = sides(copy("a=1", "a=1 dist/1=1"), "a=1 dist/1=2 dist/2=1", "");
+    assert_eq!(sides.outgoing(&zones()).left, ["dist/1", "dist/2"]);
+
+    sides.keeping([&"dist/1".to_owned()].into_iter()).apply(&mut sides.remote.sent);
+    assert_eq!(sides.foreign().count(), 0);
+    assert_eq!(Vec::from_iter(sides.outgoing(&zones()).expected.keys()), ["dist/1", "dist/2"]);
+
+    sides.remote.entries.remove("dist/1");
+    sides.keeping([].into_iter()).apply(&mut sides.remote.sent);
+    assert!(sides.remote.sent.checkouts.is_empty());
 }
 
 #[test]
