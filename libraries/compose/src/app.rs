@@ -62,6 +62,8 @@ pub struct Options {
     pub run_changes: Option<crate::RunChanges>,
     /// The app's variables. They win over `.env` and `env_file`, and lose to the command line and the environment.
     pub app_variables: BTreeMap<String, String>,
+    /// Those of the app's variables that are [templates](crate::References). Only a [`Bundle`](crate::Bundle) expands them.
+    pub app_templates: BTreeSet<String>,
     /// Those of the app's variables that were set after this command line, and so win over it.
     pub changed_later: BTreeSet<String>,
     /// The values of secrets whose files are missing, under their names without the app's.

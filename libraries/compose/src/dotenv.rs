@@ -5,12 +5,33 @@ use crate::{
     version1,
 };
 
+/// A line that gives a variable a value.
+#[derive(Clone, Copy)]
+pub(crate) struct Line<'a> {
+    pub name: &'a str,
+    /// The value before interpolation.
+    pub template: &'a str,
+    pub value: &'a str,
+}
+
 /// Adds the variables of a file to `values`. It stops at the first line that it cannot read.
 pub(crate) fn read(file: &str, text: &str, variables: &Variables, values: &mut Values) {
+    let note = &mut |line: Line| variables.note_value(file, line.name, line.value);
+    read_lines(file, text, variables, values, note);
+}
+
+/// As [`read`], and passes each line to `note`.
+pub(crate) fn read_lines(
+    file: &str,
+    text: &str,
+    variables: &Variables,
+    values: &mut Values,
+    note: &mut impl FnMut(Line),
+) {
     let (mut rest, mut line) = (text, 1);
     while !rest.is_empty() {
         let place = format!("{file}:{line}");
-        match statement(rest, &place, variables, values) {
+        match statement(rest, &place, variables, values, note) {
             Ok(after) => {
                 line += rest[..rest.len() - after.len()].matches('\n').count();
                 rest = after;
@@ -33,7 +54,10 @@ pub(crate) fn read_raw(file: &str, text: &str, variables: &Variables, values: &m
         if name.is_empty() || name.contains([' ', '\t']) || line.contains('\0') {
             return variables.report.refuse(&format!("{file}:{number}"), NOT_A_VARIABLE);
         }
-        values.extend(value.map(|value| (name.to_owned(), value)));
+        if let Some(value) = value {
+            variables.note_value(file, name, &value);
+            values.insert(name.to_owned(), value);
+        }
     }
 }
 
@@ -57,6 +81,7 @@ fn statement<'a>(
     place: &str,
     variables: &Variables,
     values: &mut Values,
+    note: &mut impl FnMut(Line),
 ) -> Result<&'a str, &'static str> {
     let start = skip_blanks(text);
     if start.is_empty() || start.starts_with(['#', '\n']) {
@@ -93,6 +118,7 @@ fn statement<'a>(
         (if variables.is_version1 { plain } else { template }.to_owned(), rest)
     };
     let value = variables.expand(place, &template, values);
+    note(Line { name, template: &template, value: &value });
     values.insert(name.to_owned(), value);
     Ok(rest)
 }

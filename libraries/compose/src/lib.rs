@@ -28,6 +28,7 @@ mod order;
 mod paths;
 mod ports;
 mod profiles;
+mod references;
 mod remote;
 mod requires;
 mod run_changes;
@@ -48,6 +49,7 @@ pub use build::{Build, LocalImage};
 pub use bundle::{Bundle, Conversion, parse_variables};
 pub use environment::unquoted_values;
 pub use model::{Model, ModelOptions, VariableUse, model};
+pub use references::{References, expand_variables};
 pub use run_changes::RunChanges;
 use serde_json::{Value, json};
 

@@ -47,6 +47,27 @@ pub(crate) struct Uses {
     pub shadowed: BTreeSet<String>,
     /// The app's variables that something has asked for.
     pub of_app: BTreeSet<String>,
+    /// For each of the app's variables, the values that files have for it, by path.
+    pub replaced: BTreeMap<String, Values>,
+}
+
+impl Uses {
+    /// See [`crate::Conversion::names_disputed`].
+    pub fn disputed(&self, options: &Options) -> BTreeMap<String, String> {
+        let mut disputed = BTreeMap::new();
+        for (name, files) in &self.replaced {
+            let files_agree = files.values().min() == files.values().max();
+            let own = options.app_variables.get(name);
+            // The app's variables take the place of `.env`, and those of a copy that of all of its original's files.
+            let is_lost = |(file, value): &(&String, &String)| {
+                Some(*value) != own && !(files_agree && (*file == ".env" || options.is_copy))
+            };
+            if let Some((file, _)) = files.iter().rfind(is_lost) {
+                disputed.insert(name.clone(), file.clone());
+            }
+        }
+        disputed
+    }
 }
 
 #[derive(Clone)]
@@ -196,6 +217,19 @@ impl<'a> Variables<'a> {
             }
         }
         self.note_shared(file, values);
+    }
+
+    /// Notes a line of a file, if one of the app's variables takes its place.
+    pub fn note_value(&self, file: &str, name: &str, value: &str) {
+        // Labels are no variables, and `--env-file` wins over the app's.
+        if self.is_isolated || self.explicit.is_none() {
+            return;
+        }
+        if self.options.app_variables.contains_key(name) {
+            let file = paths::clean(file).trim_start_matches("./").to_owned();
+            let mut uses = self.uses.borrow_mut();
+            uses.replaced.entry(name.to_owned()).or_default().insert(file, marks::plain(value));
+        }
     }
 
     /// Tells the user of a preview or a staging copy which values it takes from a file that the original reads too.

@@ -15,7 +15,8 @@
 //! - `APP-9` An app that was deployed without an expiry never gets one.
 //! - `APP-10` A failed deploy takes back each update that has not completed and has a good version to return to.
 //! - `APP-11` The files and variables of a deploy that fails reach no later deploy of a running app.
-//! - `APP-12` No environment in a spec, and no event, has the value of an app's variable.
+//! - `APP-12` No environment in a spec, and no event, has the value of an app's variable, unless it was
+//!   deployed there as plain text before.
 //! - `APP-13` Apps that have run apart share a network only with consent. A clone shares none, and other apps
 //!   never resolve a copy's names on one that it joins.
 

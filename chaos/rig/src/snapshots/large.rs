@@ -100,7 +100,7 @@ impl Site<'_> {
     async fn snapshot_step_time(&self) -> Result<Duration> {
         let jobs = self.rig.http.list(&format!("{BASE}/jobs"), LIMIT).await?;
         let ids =
-            jobs.iter().filter(|job| job["subject"] == APP).filter_map(|job| job["id"].as_str());
+            jobs.iter().filter(|job| job["template"] == "up").filter_map(|job| job["id"].as_str());
         let job = ids.max().context("the app has no job")?;
         let steps = self.rig.http.list(&format!("{BASE}/jobs/{job}/steps"), LIMIT).await?;
         let step = steps

@@ -53,7 +53,7 @@ enum Verb {
         #[command(flatten)]
         flags: ChangeFlags,
     },
-    /// Set all variables of a file such as .env
+    /// Set all variables of a file such as .env, and keep the references between them
     Import {
         /// The file, or - for standard input
         #[arg(default_value = "-", value_name = "FILE")]

@@ -17,7 +17,7 @@ use crate::{
     load::Source,
     load_document,
     node::Report,
-    paths,
+    paths, references,
     service::Target,
     variables::{CLIENT_SETTINGS, Values, Variables},
 };
@@ -96,7 +96,9 @@ pub struct Conversion {
     pub names_in_files: BTreeSet<String>,
     /// Those of them for which the app has another value.
     pub names_shadowed: BTreeSet<String>,
-    /// The warning about those, if the files of variables differ from the deployed ones.
+    /// The app's variables that replace another value in a file besides `.env`, or one of two values, each with that file.
+    pub names_disputed: BTreeMap<String, String>,
+    /// The warning about shadowed names, if the files of variables differ from the deployed ones.
     pub ignored_edit: Option<String>,
     /// The app's variables that the files use.
     pub names_used: BTreeSet<String>,
@@ -271,7 +273,7 @@ impl Bundle {
     }
 }
 
-fn with_plain_lines(text: &str) -> String {
+pub(crate) fn with_plain_lines(text: &str) -> String {
     text.trim_start_matches('\u{feff}').replace("\r\n", "\n")
 }
 
@@ -297,8 +299,9 @@ fn parse(compose: &[(String, String)], report: &Report) -> Vec<Source> {
     sources
 }
 
-fn convert(compose: &[(String, String)], host: &dyn Host, options: &Options) -> Conversion {
+fn convert(compose: &[(String, String)], host: &dyn Host, given: &Options) -> Conversion {
     let report = Report::default();
+    let options = &references::with_values(given, host, &report);
     let mut variables = Variables::new(host, &report, options);
     let document = load_document(parse(compose, &report), &mut variables);
     let loaded = report.check();
@@ -315,7 +318,9 @@ fn convert(compose: &[(String, String)], host: &dyn Host, options: &Options) -> 
 
     // It can choose other files than those that the client has found.
     variables.get("COMPOSE_FILE");
-    let uses = variables.uses.take();
+    let mut uses = variables.uses.take();
+    references::add_referred(given, &mut uses.of_app);
+    let names_disputed = uses.disputed(options);
     let agreed = uses.of_client.into_iter().filter_map(|(name, value)| Some((name, value?)));
     app.notes = report.warnings();
     Conversion {
@@ -325,6 +330,7 @@ fn convert(compose: &[(String, String)], host: &dyn Host, options: &Options) -> 
         client_variables: agreed.collect(),
         names_in_files: uses.in_files,
         names_shadowed: uses.shadowed,
+        names_disputed,
         ignored_edit: None,
         names_used: uses.of_app,
         warnings,
@@ -348,15 +354,17 @@ pub fn parse_variables(text: &str) -> Result<BTreeMap<String, String>, Vec<Findi
     report.check().map(|()| values)
 }
 
-fn read_variables(text: &str, report: &Report) -> Values {
+/// Runs `work` with variables that have no value, and no file to read.
+pub(crate) fn without_files(report: &Report, work: impl FnOnce(&Variables)) {
     let (nothing, options) = (Bundle::default(), Options::default());
     let host = Replay::new(&nothing, None);
+    work(&Variables::new(&host, report, &options));
+}
+
+fn read_variables(text: &str, report: &Report) -> Values {
     let mut values = Values::new();
-    dotenv::read(
-        "line",
-        &with_plain_lines(text),
-        &Variables::new(&host, report, &options),
-        &mut values,
-    );
+    without_files(report, |variables| {
+        dotenv::read("line", &with_plain_lines(text), variables, &mut values);
+    });
     values
 }

@@ -4,6 +4,7 @@ mod app;
 mod keys;
 mod load;
 mod reference;
+mod references;
 mod traefik;
 
 use palisade_contract::{Problems, input::decode};

@@ -192,6 +192,8 @@ fn copy(cx: &MethodContext, tx: &mut Tx, held: &mut Held, from: &str) -> Result<
             set_by: cx.principal.name.clone(),
             set_at_ms: tx.view().clock().wall_ms,
             is_copied: false,
+            is_imported: false,
+            is_template: source.record.variables.get(&name).is_some_and(|own| own.is_template),
         };
         held.record.variables.entry(name).or_insert(variable);
     }

@@ -2,10 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use palisade_compose::Conversion;
+use palisade_compose::{Conversion, References};
 use palisade_contract::{
     Check, Code, Error, MethodContext, Problems, Result, abridged, secrets::SECRET_BYTES_MAX,
-    time::rfc3339,
+    time::rfc3339, upgrade::require_release,
 };
 use palisade_state::{Tx, View};
 use schemars::JsonSchema;
@@ -23,6 +23,7 @@ use crate::{
     project::{
         carry::Carry,
         convert::{Held, refuse},
+        import,
         patch::{self, Patched},
         record::{CURRENT, Record, Variable},
         vault,
@@ -69,7 +70,8 @@ pub struct SetAppVariables {
     #[serde(default)]
     #[schemars(extend("writeOnly" = true))]
     set: BTreeMap<String, String>,
-    /// More values to set, in the format of `.env`.
+    /// More values to set, in the format of `.env`. One that refers to other variables follows their later changes. A new
+    /// name is refused if it would replace the value of another file of the project.
     #[serde(default)]
     #[schemars(extend("writeOnly" = true))]
     text: String,
@@ -162,6 +164,7 @@ impl SetAppVariables {
         view: &View,
         held: &mut Held,
         values: &BTreeMap<String, String>,
+        warnings: &mut Vec<String>,
     ) -> Result<Record> {
         let mut record = held.record.clone();
         for name in &self.unset {
@@ -172,22 +175,79 @@ impl SetAppVariables {
             }
         }
 
+        // An older replica would take a template for the value, and drop both marks.
+        let is_upgraded = require_release(view, 7, "references between variables").is_ok();
+        let templates = self.templates(is_upgraded, warnings);
         for (name, value) in values {
-            let secret = held.vault.add_value(value)?;
-            if record.variables.get(name).is_none_or(|old| old.secret != secret || old.is_copied) {
-                let variable = Variable {
-                    secret,
-                    set_by: cx.principal.name.clone(),
-                    set_at_ms: view.clock().wall_ms,
-                    is_copied: false,
-                };
-                record.variables.insert(name.clone(), variable);
+            let template = templates.get(name);
+            let new = Variable {
+                secret: held.vault.add_value(template.unwrap_or(value))?,
+                set_by: cx.principal.name.clone(),
+                set_at_ms: view.clock().wall_ms,
+                is_copied: false,
+                is_imported: is_upgraded && !self.set.contains_key(name),
+                is_template: template.is_some(),
+            };
+            match record.variables.get_mut(name) {
+                Some(old)
+                    if (&old.secret, old.is_template) == (&new.secret, new.is_template)
+                        && !old.is_copied =>
+                {
+                    old.is_imported &= new.is_imported;
+                }
+                _ => _ = record.variables.insert(name.clone(), new),
             }
         }
         if record.variables.len() > VARIABLES_MAX {
             return Err(invalid(format!("an app can have at most {VARIABLES_MAX} variables")));
         }
+        check_references(held, &record)?;
         Ok(record)
+    }
+
+    /// The lines of `text` that keep their references. It warns of those that do not.
+    fn templates(&self, is_upgraded: bool, warnings: &mut Vec<String>) -> BTreeMap<String, String> {
+        let References { mut templates, ordered, .. } = References::of(&self.text);
+        templates.retain(|name, _| !self.set.contains_key(name));
+
+        let mut warn = |names: Vec<String>, why: &str| {
+            if !names.is_empty() {
+                let names = names.join(", ");
+                warnings.push(format!(
+                    "the references in {names} will not follow later changes, because {why}"
+                ));
+            }
+        };
+        warn(Vec::from_iter(ordered), "the file sets those variables again or further down");
+        if !is_upgraded {
+            let names = std::mem::take(&mut templates).into_keys().collect();
+            warn(names, "a replica is older than 0.7.0; import the file again after the upgrade");
+        }
+        templates
+    }
+
+    /// Whether it imports a name that the app does not have. That must change no service's value.
+    fn adds(&self, name: &str, before: &Record) -> bool {
+        !self.set.contains_key(name) && !before.variables.contains_key(name)
+    }
+}
+
+/// Refuses variables that refer to each other or to a missing one, or that expand beyond the limit of a value.
+fn check_references(held: &Held, record: &Record) -> Result<()> {
+    let templates = record.templates();
+    if templates.is_empty() {
+        return Ok(());
+    }
+    let texts = held.vault.variables(record)?;
+    let values = match palisade_compose::expand_variables(&texts, &templates) {
+        Ok(values) => values,
+        Err(refusals) => return refuse(&refusals),
+    };
+
+    let bytes = |name: &String| texts[name].len().max(values[name].len());
+    match templates.iter().find(|name| bytes(name) > SECRET_BYTES_MAX) {
+        Some(name) => Err(invalid(format!("{name} would have more than {SECRET_BYTES_MAX} bytes"))),
+        None => Ok(()),
     }
 }
 
@@ -195,13 +255,17 @@ pub fn set(cx: &MethodContext, tx: &mut Tx, input: SetAppVariables) -> Result<Ap
     let values = input.values()?;
     let mut held = Held::read(cx, tx, &input.tenant, &input.app)?;
     up::check_idle(cx, tx, &held.row)?;
-    let mut record = input.apply(cx, tx.view(), &mut held, &values)?;
-    let changed = Vec::from_iter(held.record.differences(&record).into_iter().map(str::to_owned));
-    let mut response = AppVariablesChange { changed, ..AppVariablesChange::default() };
+    let mut response = AppVariablesChange::default();
+    let mut record = input.apply(cx, tx.view(), &mut held, &values, &mut response.warnings)?;
+    response.changed = held.record.differences(&record).into_iter().map(str::to_owned).collect();
 
     let is_up = held.row.is_up(&cx.context, tx.view())?;
     let basis = if is_up { Basis::of(cx, tx, &mut held)? } else { None };
     let Some(Basis { mut bundle, carry, request: running }) = basis else {
+        if let Some(files) = held.files.clone().filter(|_| !input.text.is_empty()) {
+            let conversion = held.convert(cx, tx.view(), &files.bundle, &record)?;
+            refuse(&import::refusals(&conversion, |name| input.adds(name, &held.record)))?;
+        }
         let why =
             if is_up { "the cluster has no Compose files of it" } else { "it is not deployed" };
         response.warnings.push(format!(
@@ -211,9 +275,15 @@ pub fn set(cx: &MethodContext, tx: &mut Tx, input: SetAppVariables) -> Result<Ap
         return save(cx, tx, &held, record, response);
     };
 
-    bundle.changed_later.extend(values.keys().cloned());
+    // The flags and the shell of the last `up` have won over a file, so they also win over its import.
+    let is_chosen = |name: &&String| {
+        input.set.contains_key(*name)
+            || (response.changed.contains(name) && !input.adds(name, &held.record))
+    };
+    bundle.changed_later.extend(values.keys().filter(is_chosen).cloned());
     let conversion = held.convert(cx, tx.view(), &bundle, &record)?;
     refuse(&conversion.refusals)?;
+    refuse(&import::refusals(&conversion, |name| input.adds(name, &held.record)))?;
     let app = &conversion.app;
     held.add_files(&mut record, bundle, app)?;
 
@@ -238,7 +308,7 @@ pub fn set(cx: &MethodContext, tx: &mut Tx, input: SetAppVariables) -> Result<Ap
     Ok(response)
 }
 
-/// Warns of new variables whose values were deployed from a file, and so are in the app's earlier specs.
+/// Warns of new variables whose values were deployed from a file, and so are in the app's specs.
 fn once_readable(before: &Record, after: &Record, conversion: &Conversion) -> Option<String> {
     let same = conversion.names_in_files.difference(&conversion.names_shadowed);
     let new = same.filter(|name| {
@@ -246,7 +316,7 @@ fn once_readable(before: &Record, after: &Record, conversion: &Conversion) -> Op
     });
     let names = Vec::from_iter(new.map(String::as_str)).join(", ");
     (!names.is_empty()).then(|| {
-        format!("viewers can read the values of {names} in earlier deploys; replace those that they must not know")
+        format!("viewers can read the values of {names} in earlier deploys and this one; replace those that they must not know")
     })
 }
 
@@ -260,6 +330,9 @@ impl AppVariablesChange {
     ) {
         let app = &conversion.app;
         self.warnings.extend(project::stale_builds(carry, app));
+        if !input.text.is_empty() {
+            self.warnings.extend(conversion.warnings.iter().cloned());
+        }
         for note in
             app.notes.iter().filter(|note| !carry.converted.notes.contains(note)).take(NOTES_MAX)
         {

@@ -6,10 +6,10 @@ use palisade_compose::{App, Bundle, Conversion, Finding, Options, Secret};
 use palisade_contract::{MethodContext, Problems, Result, app_access::SECRET_SEPARATOR};
 use palisade_state::{Tx, View, json::from_value};
 use palisade_workloads::{apps, network, spec::RouteEntry};
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::{
-    each_secret,
+    counterpart, each_secret, import,
     record::{CURRENT, Record},
     secrets_in,
     vault::{Files, Vault},
@@ -30,6 +30,8 @@ pub struct Held {
     pub options: Options,
     /// By the name of a Compose secret, the cluster's secret that has its value.
     secrets: BTreeMap<String, String>,
+    /// The document that runs, or else the last one.
+    deployed: Value,
 }
 
 impl Held {
@@ -48,14 +50,15 @@ impl Held {
 
         let mut options = options_of(cx, &view, &row)?;
         options.open_addresses = Some(open_addresses(app, &document));
-        let mut held = Self { row, record, files, vault, options, secrets: BTreeMap::new() };
-        held.find_secrets(cx, &view, &document)?;
+        let (secrets, deployed) = (BTreeMap::new(), json!(document));
+        let mut held = Self { row, record, files, vault, options, secrets, deployed };
+        held.find_secrets(cx, &view)?;
         Ok(held)
     }
 
     /// Finds the newest value of each Compose secret. After a partial deploy, some services can have an earlier one.
-    fn find_secrets(&mut self, cx: &MethodContext, view: &View, deployed: &Document) -> Result<()> {
-        let mut names = Vec::from_iter(secrets_in(json!(deployed)));
+    fn find_secrets(&mut self, cx: &MethodContext, view: &View) -> Result<()> {
+        let mut names = Vec::from_iter(secrets_in(self.deployed.clone()));
         names.sort_by_key(String::len);
         let recorded = self.files.iter().flat_map(|files| files.secrets.clone());
         let prefix = format!("{}{SECRET_SEPARATOR}", self.row.name);
@@ -88,9 +91,13 @@ impl Held {
     ) -> Result<Conversion> {
         let mut options = self.options.clone();
         options.app_variables = self.vault.variables(record)?;
+        options.app_templates = record.templates();
         let deployed = self.files.as_ref().map(|files| &files.bundle);
 
         let mut conversion = bundle.convert(deployed, &options);
+        if deployed.is_none() {
+            conversion.refusals.extend(import::refusals_of_first_deploy(&conversion, record));
+        }
         if conversion.refusals.is_empty() {
             self.name_secrets(cx, view, &mut conversion.app)?;
             self.hide_values(&mut conversion.app)?;
@@ -135,10 +142,12 @@ impl Held {
         Ok(())
     }
 
-    /// `APP-12`
+    /// `APP-12`. A value that is deployed as plain text stays so: viewers know it, and a secret would restart its service.
     fn hide_values(&mut self, app: &mut App) -> Result<()> {
         for pointer in &app.confidential {
+            let deployed = counterpart(&self.deployed, &app.document, pointer);
             if let Some(value) = app.document.pointer_mut(pointer)
+                && deployed != Some(&*value)
                 && let Some(text) = value.as_str().filter(|text| !text.is_empty())
                 && !palisade_state::planted::named("app-values-in-specs")
             {

@@ -5,6 +5,7 @@
 
 pub mod carry;
 pub mod convert;
+pub mod import;
 pub mod patch;
 pub mod record;
 pub mod vault;
@@ -38,6 +39,14 @@ fn entries(document: &Value) -> Vec<Entry<'_>> {
 
 fn entry<'a>(document: &'a Value, name: &str) -> Option<Entry<'a>> {
     entries(document).into_iter().find(|entry| entry.name == name)
+}
+
+/// What `deployed` has in the place that a pointer names in `document`. A member can have another position there.
+fn counterpart<'a>(deployed: &'a Value, document: &Value, pointer: &str) -> Option<&'a Value> {
+    entries(document).into_iter().find_map(|own| {
+        let rest = pointer.strip_prefix(&format!("/{}/{}/", own.list, own.position))?;
+        entry(deployed, own.name)?.value.pointer(&format!("/{rest}"))
+    })
 }
 
 fn push(list: &mut Value, item: Value) {

@@ -42,6 +42,12 @@ pub struct Variable {
     /// A clone has got it from its source, and nobody has set it since.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_copied: bool,
+    /// It comes from a file, so it must not replace the values of other files.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_imported: bool,
+    /// Its secret has a text that refers to other variables.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_template: bool,
 }
 
 /// The inputs of a deploy. Its document names its images and sent files.
@@ -76,10 +82,16 @@ impl Record {
         self.variables.into_values().map(|variable| variable.secret).chain(self.files)
     }
 
+    /// The names of the variables that refer to others.
+    pub fn templates(&self) -> BTreeSet<String> {
+        let templates = self.variables.iter().filter(|(_, variable)| variable.is_template);
+        templates.map(|(name, _)| name.clone()).collect()
+    }
+
     /// The names of the variables that differ.
     pub fn differences<'a>(&'a self, other: &'a Self) -> Vec<&'a str> {
         let secret = |record: &'a Self, name: &str| {
-            record.variables.get(name).map(|variable| &variable.secret)
+            record.variables.get(name).map(|variable| (&variable.secret, variable.is_template))
         };
         let names = BTreeSet::from_iter(
             self.variables.keys().chain(other.variables.keys()).map(String::as_str),

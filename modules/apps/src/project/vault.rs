@@ -118,6 +118,7 @@ impl Vault {
             .map_err(|_| Error::internal(format!("the secret {name} is not a project")))
     }
 
+    /// The stored text of each variable, which for [`Record::templates`] is not yet its value.
     pub fn variables(&self, record: &Record) -> Result<BTreeMap<String, String>> {
         let mut values = BTreeMap::new();
         for (name, variable) in &record.variables {

@@ -13,6 +13,7 @@ mod history;
 mod image_data;
 mod images;
 mod instant;
+mod imports;
 mod locks;
 mod numbers;
 mod parts;

@@ -28,7 +28,7 @@ fn deployed() -> (World, tempfile::TempDir) {
 }
 
 impl World {
-    fn set(&self, variables: Value) -> Value {
+    pub(super) fn set(&self, variables: Value) -> Value {
         self.run("apps.setVariables", json!({"app": "shop", "set": variables}))
     }
 
