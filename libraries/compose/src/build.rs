@@ -8,6 +8,7 @@ use crate::{
     Entry, Secret,
     keys::NEEDS_APP,
     node::Node,
+    output::size,
     paths, ports,
     service::{Context, Service},
 };
@@ -67,6 +68,16 @@ pub struct LocalImage {
 }
 
 impl Build {
+    /// About how many bytes a copy takes. `Debug` shows everything but the values of secrets.
+    fn size(&self) -> usize {
+        format!("{self:?}").len() + self.size_of_secrets()
+    }
+
+    fn size_of_secrets(&self) -> usize {
+        let own = self.secrets.iter().map(|secret| secret.value.len());
+        own.chain(self.bases.values().map(Self::size_of_secrets)).sum()
+    }
+
     /// Whether two builds have the same inputs.
     #[must_use]
     pub fn is_same(&self, other: &Self) -> bool {
@@ -174,6 +185,10 @@ fn with_bases(key: &str, context: &Context, bases_left: &Cell<usize>) -> Option<
     let services = context.root.child("services");
     let service = services.child(key);
     let node = Some(service.child("build")).filter(Node::is_set)?;
+    let copied = ["build", "image", "platform"].map(|key| size(&service.value[key]));
+    if let Err(why) = context.output.add(copied.iter().sum()) {
+        return node.refuse_with(why);
+    }
     let mut build = build(&node, context)?;
 
     let platforms = node.child("platforms");
@@ -347,6 +362,9 @@ fn secret(item: &Node, context: &Context, secrets: &mut Vec<Secret>) -> Option<S
         if item.value.is_object() { item.child("source").required() } else { item.text() }?;
     let id = item.child("target").text().unwrap_or(source);
     let definition = context.root.child("secrets").child(source);
+    if let Err(why) = context.output.add_value(definition.value) {
+        return item.refuse_with(why);
+    }
     match (definition.child("file").text(), definition.child("environment").text()) {
         (Some(file), _) => Some(format!("--secret=id={id},src={}", locate(file, context))),
         (None, Some(name)) => {
@@ -375,7 +393,7 @@ fn secret(item: &Node, context: &Context, secrets: &mut Vec<Secret>) -> Option<S
 }
 
 /// A service without `build` runs the image that another builds under that name.
-pub(crate) fn share_images(services: &mut [Service]) {
+pub(crate) fn share_images(context: &Context, services: &mut [Service]) -> Result<(), String> {
     let tagged = |image: &str| image.trim_end_matches(":latest").to_owned();
     let mut builds = BTreeMap::new();
     for (_, build) in services.iter().flat_map(|service| &service.builds) {
@@ -387,6 +405,7 @@ pub(crate) fn share_images(services: &mut [Service]) {
         let task = &mut service.spec["task"];
         let image = task["image"].as_str().unwrap_or_default().to_owned();
         if let Some((build, local)) = builds.get(&tagged(&image)) {
+            context.output.add(build.size())?;
             task["container"].as_object_mut().and_then(|container| container.remove("pull"));
             let services = vec![service.key.to_owned()];
             let images = BTreeMap::from([(service.key.to_owned(), local.clone())]);
@@ -395,4 +414,5 @@ pub(crate) fn share_images(services: &mut [Service]) {
                 .push((TASK.to_owned(), Build { services, image, images, ..build.clone() }));
         }
     }
+    Ok(())
 }

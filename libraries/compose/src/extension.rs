@@ -4,6 +4,7 @@ use serde_json::Value;
 
 use crate::{
     node::Node,
+    output::size,
     service::{Service, Target},
 };
 
@@ -104,6 +105,11 @@ pub(crate) fn apply_to_app(root: &Node, document: &mut Value) {
         _ => {}
     }
     apply_failover(root, document);
+}
+
+/// About how many bytes each service can get from the top level.
+pub(crate) fn size_of_defaults(root: &Node) -> usize {
+    TOP_LEVEL.iter().map(|key| size(&root.value[KEY][key])).sum()
 }
 
 /// The top-level `backup`, which has the defaults of each service that writes to a volume.

@@ -257,6 +257,7 @@ impl<'a, 's> Files<'a, 's> {
         if name != to_name(&name) {
             return Err(format!("becomes the secret {name}, which is no valid name; rename it"));
         }
+        self.context.output.add(value.len())?;
         self.service.secrets.push(Secret { name: name.clone(), value });
         Ok(name)
     }

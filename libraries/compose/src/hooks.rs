@@ -96,6 +96,9 @@ fn add_init_tasks(service: &mut Service, context: &Context) {
                  that this one depends on with `service_completed_successfully`",
             );
         }
+        if let Err(why) = context.output.add_value(&service.spec["task"]) {
+            return hook.refuse(why);
+        }
         let mut task = init_task(hook, &service.spec["task"], context);
         task["name"] = json!(format!("pre-start-{}", position + 1));
         push(&mut service.spec["init"], task);

@@ -25,6 +25,7 @@ mod model;
 mod network;
 mod node;
 mod order;
+mod output;
 mod paths;
 mod ports;
 mod profiles;
@@ -354,25 +355,46 @@ fn convert_document<T>(
     context.one_off = options.one_off.as_deref();
     context.omits_restart_limits = options.omits_restart_limits;
     context.unneeded = order::unneeded(&context, &enabled);
-    let mut services: Vec<Service> =
-        enabled.into_iter().map(|(key, node)| Service::convert(key, node, &context)).collect();
-    check_names(&services);
-    storage::check_sharing(&context, &services);
-    if target.is_app() {
-        traefik::add_routes(&context, options, &mut services);
-        build::share_images(&mut services);
+
+    let services = convert_services(&context, enabled).unwrap_or_else(|why| {
+        // The other refusals may only follow from what was cut off.
+        let _ = report.check();
+        context.root.child("services").refuse(why);
+        Vec::new()
+    });
+    finish(&context, services)
+}
+
+/// Returns each service after those that it depends on. It fails only if they exceed the limit of [`output`].
+fn convert_services<'a>(
+    context: &Context<'a>,
+    enabled: Vec<(&'a str, Node<'a>)>,
+) -> Result<Vec<Service<'a>>, String> {
+    let (options, mut services) = (context.variables.options, Vec::new());
+    for (key, node) in enabled {
+        let service = Service::convert(key, node, context);
+        context.output.add(service.size() + extension::size_of_defaults(&context.root))?;
+        services.push(service);
     }
-    order::add_dependencies(&context, &mut services);
-    container_name::add_labels(&context, &mut services);
-    sidecar::attach(&context, &mut services);
-    network::connect(&context, &mut services);
+
+    check_names(&services);
+    storage::check_sharing(context, &services);
+    if context.target.is_app() {
+        traefik::add_routes(context, options, &mut services)?;
+        build::share_images(context, &mut services)?;
+    }
+    order::add_dependencies(context, &mut services);
+    container_name::add_labels(context, &mut services);
+    sidecar::attach(context, &mut services);
+    network::connect(context, &mut services)?;
+
     for service in &mut services {
-        service.finish(&context);
+        service.finish(context);
         if options.updates_in_waves {
             deploy::add_waves(&service.node, &mut service.spec);
         }
     }
-    finish(&context, order::sorted(services))
+    Ok(order::sorted(services))
 }
 
 fn project_name(files: &[Source], options: &Options, variables: &Variables) -> String {

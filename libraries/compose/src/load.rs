@@ -8,6 +8,7 @@ use serde_json::{Value, json};
 use crate::{
     merge::{self, apply_tags, merge, untagged},
     node::{Node, join},
+    output::size,
     paths,
     variables::{Interpolation, Variables},
 };
@@ -245,15 +246,4 @@ fn pass_variables(project: &mut Value, variables: &Variables) {
             }
         }
     }
-}
-
-/// About how many bytes a copy takes.
-fn size(value: &Value) -> usize {
-    size_of::<Value>()
-        + match value {
-            Value::String(text) => text.len(),
-            Value::Array(items) => items.iter().map(size).sum(),
-            Value::Object(map) => map.iter().map(|(key, value)| 64 + key.len() + size(value)).sum(),
-            _ => 0,
-        }
 }

@@ -31,13 +31,17 @@ pub(crate) fn is_host_name(text: &str) -> bool {
     text.len() <= 253 && text.split('.').all(is_label)
 }
 
-pub(crate) fn connect<'a>(context: &Context<'a>, services: &mut [Service<'a>]) {
+pub(crate) fn connect<'a>(
+    context: &Context<'a>,
+    services: &mut [Service<'a>],
+) -> Result<(), String> {
     let networks: Vec<_> = services.iter().map(|one| networks(&context.root, one)).collect();
     check_fixed_addresses(services);
     let aliases = aliases(services);
     let shared = shared_networks(context);
     if context.target != Target::AppOnNetwork {
-        return requires::connect(context, services, &networks, &aliases);
+        requires::connect(context, services, &networks, &aliases);
+        return context.output.check();
     }
     for (position, (service, networks)) in services.iter_mut().zip(&networks).enumerate() {
         let mut all = BTreeMap::new();
@@ -55,6 +59,7 @@ pub(crate) fn connect<'a>(context: &Context<'a>, services: &mut [Service<'a>]) {
             {
                 entry["internal"] = json!(true);
             }
+            context.output.add_value(&entry)?;
             all.insert(network.to_owned(), entry);
         }
         if service.node.value["network_mode"] == "bridge" {
@@ -64,6 +69,7 @@ pub(crate) fn connect<'a>(context: &Context<'a>, services: &mut [Service<'a>]) {
             service.spec["networks"] = json!(all);
         }
     }
+    context.output.check()
 }
 
 /// By key, the fields that make a network one that other apps can share under its name.

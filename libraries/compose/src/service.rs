@@ -8,6 +8,7 @@ use crate::{
     Build, Secret, build, command, container, deploy, environment, extension, health, hooks, keys,
     node::Node,
     order,
+    output::{Output, size},
     ports::{self, Port, Ports},
     storage, to_name, traefik,
     variables::{Values, Variables},
@@ -60,6 +61,7 @@ pub(crate) struct Context<'a> {
     /// The services that the command does not deploy.
     pub unneeded: BTreeSet<&'a str>,
     pub usage: storage::Usage<'a>,
+    pub output: Output,
 }
 
 impl<'a> Context<'a> {
@@ -82,6 +84,7 @@ impl<'a> Context<'a> {
             one_off: None,
             unneeded: BTreeSet::new(),
             usage,
+            output: Output::default(),
         }
     }
 
@@ -209,6 +212,12 @@ impl<'a> Service<'a> {
         service.lacks = lacks;
         extension::add_routes(&mut service);
         service
+    }
+
+    /// About how many bytes its settings take.
+    pub fn size(&self) -> usize {
+        let labels = self.traefik.iter().map(|(key, value)| key.len() + value.len());
+        size(&self.spec) + labels.sum::<usize>()
     }
 
     pub fn image(&self) -> &str {

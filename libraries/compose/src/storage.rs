@@ -255,6 +255,7 @@ impl<'a> Storage<'a, '_> {
         mount: &Mount<'a>,
         target: &str,
     ) -> Result<(), String> {
+        self.context.output.add_value(item.value)?;
         let entry = match mount.kind {
             Type::Tmpfs => {
                 self.add_tmpfs(target, &tmpfs_options(&item.child("tmpfs"), mount.is_read_only));
@@ -348,6 +349,7 @@ impl<'a> Storage<'a, '_> {
             return Err("is not defined; add it to the top-level `volumes`, or begin a relative path with ./".to_owned());
         }
         let (definition, is_app) = (volumes.child(mount.source), self.context.target.is_app());
+        self.context.output.add_value(definition.value)?;
         let (options, external) = (definition.child("driver_opts"), definition.child("external"));
         if remote::is_remote(&definition) {
             let volume = remote::convert(mount.source, self.context, &mut self.service.secrets);

@@ -3,6 +3,7 @@
 mod app;
 mod keys;
 mod load;
+mod output;
 mod reference;
 mod references;
 mod traefik;

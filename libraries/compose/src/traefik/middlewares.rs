@@ -22,6 +22,8 @@ pub(super) struct Middlewares {
     pub auth: Option<(String, u16)>,
     pub secret: Option<Secret>,
     pub notes: Vec<String>,
+    /// Of the labels that define them.
+    pub bytes: usize,
 }
 
 fn owned<'a>(labels: impl Iterator<Item = (&'a str, &'a str)>) -> Labels {
@@ -42,6 +44,9 @@ impl Middlewares {
         let mut all = Self { settings: json!({}), ..Self::default() };
         let mut left = Vec::from_iter(names.iter().rev().map(|name| bare(name)));
         for _ in 0..=MIDDLEWARES_MAX {
+            if left.len() > MIDDLEWARES_MAX {
+                break;
+            }
             let Some(name) = left.pop() else { return Ok(all) };
             let chained = all
                 .add(project, &name)
@@ -59,6 +64,10 @@ impl Middlewares {
         if labels.is_empty() {
             return Err("no label of this project defines it".to_owned());
         }
+        let bytes = labels.iter().map(|(key, value)| key.len() + value.len()).sum();
+        project.output.add(bytes)?;
+        self.bytes += bytes;
+
         let is_ambiguous = each().any(|(key, value)| labels[key] != value);
         let mut chained = vec![];
         for kind in BTreeSet::from_iter(labels.keys().filter_map(|key| key.split('.').next())) {

@@ -16,7 +16,9 @@ use serde_json::{Value, json};
 
 use self::router::{Converted, Router};
 use crate::{
-    Options, ports,
+    Options,
+    output::Output,
+    ports,
     service::{Context, Service},
 };
 
@@ -31,7 +33,8 @@ const GUARD_KINDS: [&str; 4] = ["basicauth", "digestauth", "ipallowlist", "ipwhi
 type Labels = BTreeMap<String, String>;
 
 /// What the routers of all services share.
-struct Project {
+struct Project<'a> {
+    output: &'a Output,
     app: String,
     /// Of each service. A router can use a middleware that another service defines.
     labels: Vec<Labels>,
@@ -43,7 +46,7 @@ struct Project {
     tls_options: Vec<(String, String)>,
 }
 
-impl Project {
+impl Project<'_> {
     /// Whether a router, a chain or an entry point names a middleware.
     fn uses(&self, middleware: &str) -> bool {
         let is_in = |names: &str| names.split(',').any(|name| bare(name) == middleware);
@@ -53,12 +56,17 @@ impl Project {
     }
 }
 
-pub(crate) fn add_routes(context: &Context, options: &Options, services: &mut [Service]) {
+pub(crate) fn add_routes(
+    context: &Context,
+    options: &Options,
+    services: &mut [Service],
+) -> Result<(), String> {
     let is_traefik = |service: &&Service| ports::program(service.image()) == "traefik";
     let setting = |key: &str| {
         Vec::from_iter(services.iter().filter(is_traefik).flat_map(|it| entry_points(it, key)))
     };
     let project = Project {
+        output: &context.output,
         app: context.app_name(),
         labels: services.iter().map(labels).collect(),
         names: services.iter().map(|service| service.name.clone()).collect(),
@@ -67,12 +75,13 @@ pub(crate) fn add_routes(context: &Context, options: &Options, services: &mut [S
     };
     let mut all = Vec::new();
     for (at, service) in services.iter().enumerate() {
-        all.extend(routers(&project, at, service, options));
+        all.extend(routers(&project, at, service, options)?);
     }
     for at in 0..all.len() {
         match auth_route(&all[at], &all, services) {
             Ok(None) => {}
             Ok(Some(found)) => {
+                context.output.add(found.len() * all[at].routes.len())?;
                 all[at].routes.iter_mut().for_each(|it| it["forwardAuth"]["route"] = json!(found));
             }
             Err(why) => all[at].fail(why),
@@ -101,13 +110,23 @@ pub(crate) fn add_routes(context: &Context, options: &Options, services: &mut [S
             }
         });
     }
+    Ok(())
 }
 
-fn routers(project: &Project, at: usize, service: &Service, options: &Options) -> Vec<Converted> {
+fn routers(
+    project: &Project,
+    at: usize,
+    service: &Service,
+    options: &Options,
+) -> Result<Vec<Converted>, String> {
     let (labels, node) = (&project.labels[at], service.node.child("labels"));
     let names = below(labels, "routers.").filter_map(|(key, _)| key.strip_suffix(".rule"));
-    let convert = |name| Router { name, service: at, project }.convert();
-    let mut all = Vec::from_iter(names.take(ROUTES_MAX + 1).map(convert));
+    let mut all = Vec::new();
+    for name in names.take(ROUTES_MAX + 1) {
+        let router = Router { name, service: at, project }.convert();
+        project.output.add(router.notes.iter().map(String::len).sum())?;
+        all.push(router);
+    }
     // The routes of `x-palisade` are the way to correct these.
     let has_own = service.node.child(crate::extension::KEY).has("routes");
     let is_disabled = labels
@@ -136,7 +155,7 @@ fn routers(project: &Project, at: usize, service: &Service, options: &Options) -
             "Traefik's middlewares do not protect `x-palisade.routes`, which are open to all",
         );
     }
-    all
+    Ok(all)
 }
 
 /// Coolify applies a service's middlewares by itself, so files that were written for it name them in no router.

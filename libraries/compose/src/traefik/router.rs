@@ -6,13 +6,13 @@ use super::{
     Labels, Project, bare, below, is_guarded, list, middlewares::Middlewares, redirect::Effect,
     rule,
 };
-use crate::{Secret, to_name};
+use crate::{Secret, output::size, to_name};
 
 pub(super) struct Router<'a> {
     pub name: &'a str,
     /// The position of its service.
     pub service: usize,
-    pub project: &'a Project,
+    pub project: &'a Project<'a>,
 }
 
 #[derive(Default)]
@@ -130,6 +130,9 @@ impl<'a> Router<'a> {
         middlewares: &Middlewares,
         (host, path): (&str, &str),
     ) -> Result<(), String> {
+        // Each redirect can become a route too, and each route gets the secret.
+        let copies = 1 + middlewares.redirects.len();
+        self.project.output.add(copies * (size(&middlewares.settings) + middlewares.bytes))?;
         let mut route = middlewares.settings.clone();
         route["host"] = json!(host);
         if !path.is_empty() {
