@@ -29,6 +29,19 @@ const CHANGES_MAX: usize = 200;
 /// The maximum number of differences reported for one change.
 const DIFFERENCES_MAX: usize = 200;
 
+/// The fields of a spec into which people put variables with passwords.
+pub const CONFIDENTIAL_FIELDS: [&str; 9] =
+    ["env", "command", "args", "health", "init", "sidecars", "postStart", "preStop", "remote"];
+
+/// Replaces the two values of a difference with texts that only say which of them exist.
+pub fn hide_values(before: &mut Value, after: &mut Value) {
+    for (value, text) in [(before, "(hidden)"), (after, "(new, hidden)")] {
+        if !value.is_null() {
+            *value = text.into();
+        }
+    }
+}
+
 /// The kind of change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]

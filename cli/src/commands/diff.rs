@@ -7,8 +7,7 @@ use serde_json::{Value, json};
 
 use super::{
     apply::{calls, send},
-    file_diff,
-    history::Changes,
+    spec_diff::Disclosure,
     variables::VariableFlags,
     workload::workload,
 };
@@ -32,6 +31,8 @@ pub struct Diff {
     /// Exit with code 1 if there are differences
     #[arg(long)]
     exit_code: bool,
+    #[command(flatten)]
+    disclosure: Disclosure,
 }
 
 impl Diff {
@@ -53,7 +54,7 @@ impl Diff {
         let changed: Vec<Value> = found.iter().filter(differs).cloned().collect();
         match session.format() {
             Format::Name => output::print_list::<Diffs>(Format::Name, &changed)?,
-            Format::Table | Format::Wide => output::data(page(&found).as_bytes())?,
+            Format::Table | Format::Wide => output::data(page(&found, self.disclosure).as_bytes())?,
             format => output::print_list::<Diffs>(format, &found)?,
         }
         let changed = changed.len();
@@ -78,16 +79,14 @@ fn compared(name: &str, before: &Value, after: &Value) -> Value {
     })
 }
 
-fn page(found: &[Value]) -> String {
+fn page(found: &[Value], disclosure: Disclosure) -> String {
     let mut page = String::new();
     for one in found {
         page.push_str(&format!("workload/{} {}\n", cell(one, "/name"), would(one)));
         for difference in one.get("differences").and_then(Value::as_array).into_iter().flatten() {
-            if file_diff::is_about_files(difference) {
-                page.push_str(&file_diff::render(difference));
-            } else {
-                page.push_str(&format!("  {}\n", Changes::difference(difference, usize::MAX)));
-            }
+            let [pointer, before, after] =
+                ["pointer", "before", "after"].map(|key| &difference[key]);
+            page.push_str(&disclosure.render(pointer, before, after));
         }
         if text(one, "/change") != Some("unchanged") {
             page.push_str(&format!("  instances: {}\n", plan(one)));
@@ -153,10 +152,11 @@ mod tests {
             &Value::Null,
             &of(json!({"count": 1}), "created", json!({"start": [1]})),
         );
-        insta::assert_snapshot!(page(&[compared("web", &before, &after), same, new]), @r#"
+        let found = [compared("web", &before, &after), same, new];
+        insta::assert_snapshot!(page(&found, Disclosure::default()), @r#"
         workload/web would be changed
           /count: 2 → 3
-          /task/env/A: 1 → {"secret":"db"}
+          /task/env/A: (hidden) → (new, hidden)
           instances: 2 stay, 1 start
         workload/api is unchanged
         workload/new would be created

@@ -34,6 +34,7 @@ mod principal;
 mod released;
 mod responses;
 mod secret;
+mod spec_diff;
 mod spec_file;
 mod subscription;
 mod support;

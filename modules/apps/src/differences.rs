@@ -2,7 +2,10 @@
 
 use std::collections::BTreeSet;
 
-use palisade_contract::input::pointer_segment;
+use palisade_contract::{
+    changes::{CONFIDENTIAL_FIELDS, hide_values},
+    input::pointer_segment,
+};
 use schemars::JsonSchema;
 use serde::Serialize;
 use serde_json::{Value, json};
@@ -28,25 +31,8 @@ pub struct Difference {
 impl Difference {
     /// `APP-12`: leaves only the path of a field into which people put variables with passwords.
     pub fn hide_values(&mut self) {
-        const FIELDS: [&str; 9] = [
-            "env",
-            "command",
-            "args",
-            "health",
-            "init",
-            "sidecars",
-            "postStart",
-            "preStop",
-            "remote",
-        ];
-        if self.path.split('/').any(|part| FIELDS.contains(&part)) {
-            for (value, text) in
-                [(&mut self.before, "(hidden)"), (&mut self.after, "(new, hidden)")]
-            {
-                if !value.is_null() {
-                    *value = json!(text);
-                }
-            }
+        if self.path.split('/').any(|part| CONFIDENTIAL_FIELDS.contains(&part)) {
+            hide_values(&mut self.before, &mut self.after);
         }
     }
 }

@@ -1,6 +1,6 @@
 //! Prints what a deploy changes, from the response of `up`, `rollback` or `down`.
 
-use serde_json::{Value, json};
+use serde_json::Value;
 
 use super::{
     items,
@@ -8,22 +8,22 @@ use super::{
 };
 use crate::{
     commands::{
-        diff, file_diff,
-        history::Changes,
+        diff,
         plan_warnings::{Meaning, Warning},
+        spec_diff::Disclosure,
     },
     output,
 };
 
 /// How much of a plan is printed.
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(Clone, Copy)]
 pub(super) enum Detail {
     /// Only what is removed, and the volumes that stay.
     Removals,
     /// The rest of what changes.
     Others,
     /// Everything, with the differences of each spec.
-    All,
+    All(Disclosure),
 }
 
 /// The changes in the order in which they are listed, and what each is called.
@@ -42,7 +42,7 @@ pub(super) fn render(plan: &Plan, detail: Detail) -> String {
     let changes = match detail {
         Detail::Removals => &CHANGES[..2],
         Detail::Others => &CHANGES[2..6],
-        Detail::All => &CHANGES[..],
+        Detail::All(_) => &CHANGES[..],
     };
 
     let mut page = String::new();
@@ -55,24 +55,20 @@ pub(super) fn render(plan: &Plan, detail: Detail) -> String {
             for line in &member.summary {
                 page.push_str(&format!("  {line}\n"));
             }
-            if detail == Detail::All && *change != Change::Unchanged {
-                page.push_str(&details(record));
+            if let Detail::All(disclosure) = detail
+                && *change != Change::Unchanged
+            {
+                page.push_str(&details(record, disclosure));
             }
         }
     }
     output::visible(&page).into_owned()
 }
 
-fn details(member: &Value) -> String {
+fn details(member: &Value, disclosure: Disclosure) -> String {
     let mut page = String::new();
     for field in items(member, "differences") {
-        let difference =
-            json!({"pointer": field["path"], "before": field["before"], "after": field["after"]});
-        if file_diff::is_about_files(&difference) {
-            page.push_str(&file_diff::render(&difference));
-        } else {
-            page.push_str(&format!("  {}\n", Changes::difference(&difference, usize::MAX)));
-        }
+        page.push_str(&disclosure.render(&field["path"], &field["before"], &field["after"]));
     }
     if member["plan"].is_object() {
         page.push_str(&format!("  instances: {}\n", diff::plan(member)));
@@ -100,7 +96,7 @@ fn warnings(plan: &Plan, detail: Detail) -> Vec<String> {
     for member in plan.members.iter().filter(|member| member.change != Change::Unchanged) {
         for Warning { text: warning, meaning } in &member.plan.warnings.0 {
             let is_shown = match meaning {
-                Meaning::Routine => detail == Detail::All,
+                Meaning::Routine => matches!(detail, Detail::All(_)),
                 Meaning::UnmountsVolume { volume } => !is_harm(volume),
                 Meaning::Other => true,
             };
@@ -115,6 +111,7 @@ fn warnings(plan: &Plan, detail: Detail) -> Vec<String> {
 #[cfg(test)]
 mod tests {
     use palisade_contract::released_text::{discards_files, unmounts_volume};
+    use serde_json::json;
 
     use super::*;
 

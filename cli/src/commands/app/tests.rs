@@ -182,16 +182,19 @@ fn a_folder_is_read_with_its_subfolders_and_nothing_is_skipped_silently() {
 fn removals_are_listed_first() {
     let plan = json!({"members": [
         {"kind": "workload", "name": "shop-web", "change": "updated",
-         "differences": [{"path": "/task/image", "before": "a:1", "after": "a:2"}], "plan": {"replace": ["shop-web-1", "shop-web-2"]}},
+         "differences": [{"path": "/task/image", "before": "a:1", "after": "a:2"}, {"path": "/task/env/KEY", "after": "1"}],
+         "plan": {"replace": ["shop-web-1", "shop-web-2"]}},
         {"kind": "workload", "name": "shop-db", "change": "unchanged"},
         {"kind": "volume", "name": "shop_cache", "change": "kept"},
         {"kind": "workload", "name": "shop-cache", "change": "removed"},
     ]});
-    insta::assert_snapshot!(plan::render(&Plan::new(plan).unwrap(), Detail::All), @r"
+    let detail = Detail::All(crate::commands::spec_diff::Disclosure::default());
+    insta::assert_snapshot!(plan::render(&Plan::new(plan).unwrap(), detail), @r"
     remove  workload/shop-cache
     keep    volume/shop_cache
     update  workload/shop-web
       /task/image: a:1 → a:2
+      /task/env/KEY: - → (new, hidden)
       instances: 2 replace
     same    workload/shop-db
     ");

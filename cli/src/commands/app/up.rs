@@ -19,12 +19,15 @@ use super::{
     project::ProjectFlags,
     responses::Change,
     secrets,
-    wait::{Report, Wait, print_preview},
+    wait::{Report, Wait},
     watch,
 };
 use crate::{
     Session,
-    commands::uploads::{BuildOn, DirectoryFlags, ImageChoices, Mode, Pull},
+    commands::{
+        spec_diff::Disclosure,
+        uploads::{BuildOn, DirectoryFlags, ImageChoices, Mode, Pull},
+    },
     output::{Exit, Failure, Outcome},
 };
 
@@ -59,6 +62,8 @@ pub struct Up {
     _waits: bool,
     #[command(flatten)]
     wait: Wait,
+    #[command(flatten)]
+    disclosure: Disclosure,
 }
 
 /// Flags of `diff`.
@@ -72,6 +77,8 @@ pub struct Diff {
     /// Where `up` builds; with `cluster`, this compares the inputs of builds and runs none
     #[arg(long, value_name = "WHERE")]
     build_on: Option<BuildOn>,
+    #[command(flatten)]
+    disclosure: Disclosure,
 }
 
 impl Up {
@@ -101,6 +108,7 @@ impl Up {
         request.project.is_preview = self.expires.is_some() || self.data.data_from.is_some();
         request.data = *self.data;
         request.expires = self.expires;
+        request.disclosure = self.disclosure;
         request.grace = self.grace.map(Duration::from_secs);
         Request { replace_all: self.replace_all, wait: self.wait, report: Report::Data, ..request }
     }
@@ -118,7 +126,7 @@ impl Diff {
         images::prepare(&client, &mut project, Mode::Build, directories, &choices).await?;
 
         let plan = request::preview(&client, &project, &missing).await?;
-        print_preview(session, &plan)?;
+        Report::Data.preview_with(session, &plan, self.disclosure)?;
         if self.exit_code && !matches!(plan.change, Change::Started | Change::Unchanged) {
             let detail = format!("app {} differs from its files", project.target.name);
             return Err(Failure::new(Exit::Error, detail));

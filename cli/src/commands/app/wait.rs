@@ -15,7 +15,7 @@ use super::{
 };
 use crate::{
     Session,
-    commands::{node::print_change, uploads::TakenDirectories},
+    commands::{node::print_change, spec_diff::Disclosure, uploads::TakenDirectories},
     output::{self, Outcome, cell, style::Style},
 };
 
@@ -80,8 +80,13 @@ impl Report {
 
     /// Prints the response of a dry run.
     pub fn preview(self, session: &Session, plan: &Plan) -> Outcome {
-        plan::warn(plan, Detail::All);
-        self.lines(session, &plan::render(plan, Detail::All))?;
+        self.preview_with(session, plan, Disclosure::default())
+    }
+
+    /// As [`Self::preview`], for a command that can show confidential values.
+    pub fn preview_with(self, session: &Session, plan: &Plan, disclosure: Disclosure) -> Outcome {
+        plan::warn(plan, Detail::All(disclosure));
+        self.lines(session, &plan::render(plan, Detail::All(disclosure)))?;
         self.result(session, &plan.json, &prospect(plan))
     }
 }

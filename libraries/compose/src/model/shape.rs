@@ -146,7 +146,9 @@ impl Reader<'_> {
 
     fn record(&self, node: &Node, shape: Shape) -> Value {
         let fields = shape.fields();
-        node.keys(&Vec::from_iter(fields.iter().map(|(key, _)| *key)).join(" "), &[], &[]);
+        // The model keeps every extension. Only a conversion knows where ours has an effect.
+        let keys = fields.iter().map(|(key, _)| *key).chain([crate::extension::KEY]);
+        node.keys(&Vec::from_iter(keys).join(" "), &[], &[]);
 
         let mut record = Map::new();
         for (key, shape) in fields {

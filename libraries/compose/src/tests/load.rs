@@ -194,3 +194,12 @@ fn naming_a_service_activates_its_profiles() {
     let app = app_of(&["f"], &[("f", file)], &options).unwrap();
     assert_eq!(app.document["workloads"].as_array().unwrap().len(), 2);
 }
+
+#[test]
+fn the_model_keeps_our_extension_without_a_warning() {
+    let file =
+        yaml("{x-palisade: {atomic: 'true'}, services: {a: {image: a, x-palisade: {count: '2'}}}}");
+    let files = vec![("compose.yaml".to_owned(), file)];
+    let found = model(files, &Fake(&[]), &Options::default(), &ModelOptions::default()).unwrap();
+    assert_eq!(lines(&found.warnings), "");
+}

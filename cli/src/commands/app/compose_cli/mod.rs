@@ -70,7 +70,7 @@ enum Command {
     Control(Box<control::Command>),
     #[command(flatten)]
     Images(Box<images::Command>),
-    /// Check the Compose files, and print them as one file in canonical form
+    /// Check the Compose files, and print them as one file in canonical form; in a deploy, the app's variables override .env
     #[command(alias = "convert")]
     Config(config::Config),
     /// Show the version of this program

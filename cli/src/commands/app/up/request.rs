@@ -30,6 +30,7 @@ use crate::{
             wait::{Deploy, Report, Wait},
         },
         responses::document::{Document, secrets_in},
+        spec_diff::Disclosure,
         uploads::{Build, ImageChoices, Mode, set_baselines},
     },
     output::{self, Exit, Failure, Outcome},
@@ -59,6 +60,7 @@ pub(in crate::commands::app) struct Request {
     pub grace: Option<Duration>,
     pub wait: Wait,
     pub report: Report,
+    pub disclosure: Disclosure,
 }
 
 impl ProjectFlags {
@@ -162,7 +164,7 @@ impl Request {
             Box::pin(self.remove_anonymous(session, &project)).await?;
         }
         if self.wait.dry_run {
-            self.report.preview(session, &plan)?;
+            self.report.preview_with(session, &plan, self.disclosure)?;
             return Ok(None);
         }
         secrets::store(client, &project, missing).await?;
