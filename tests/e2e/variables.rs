@@ -56,6 +56,10 @@ fn a_fresh_checkout_deploys_with_the_clusters_values() {
 
     run(&[], &["env", "set", "PASSWORD=canary"]).ok();
     assert_eq!(seen(), "db://canary@db canary key two");
+    assert_eq!(run(&[], &["env", "get", "PASSWORD"]).ok().stdout, "canary\n");
+    assert_eq!(run(&[], &["env", "export"]).ok().stdout, "PASSWORD='canary'\n");
+    let audit = run(&[], &["audit", "ls", "-o", "json"]).ok().stdout;
+    assert!(audit.contains("apps.variableValues") && audit.contains("apps.convert"), "{audit}");
     let once = run(&[], &[&["compose", "run", "--rm", "web"], &SHOW[..]].concat()).ok();
     assert_eq!(once.stdout.trim(), "db://canary@db canary key two");
     write(".env", "PASSWORD=laptop\nPAGES=./pages\n");

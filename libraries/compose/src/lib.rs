@@ -50,7 +50,7 @@ pub use build::{Build, LocalImage};
 pub use bundle::{Bundle, Conversion, parse_variables};
 pub use environment::unquoted_values;
 pub use model::{Model, ModelOptions, VariableUse, model};
-pub use references::{References, expand_variables};
+pub use references::{References, expand_variables, write_variables};
 pub use run_changes::RunChanges;
 use serde_json::{Value, json};
 

@@ -177,3 +177,25 @@ pub(crate) fn add_referred(options: &Options, used: &mut BTreeSet<String>) {
         }
     }
 }
+
+/// An app's variables as a file in the format of `.env`, in which each template follows what it refers to.
+#[must_use]
+pub fn write_variables(texts: &BTreeMap<String, String>, templates: &BTreeSet<String>) -> String {
+    let mut file = String::new();
+    for (name, value) in texts.iter().filter(|(name, _)| !templates.contains(*name)) {
+        // A shell reads single quotes alike, but they have no escapes.
+        let is_simple = !value.contains(['\'', '\\', '\r']);
+        let quoted =
+            if is_simple { format!("'{value}'") } else { double_quoted(&value.replace('$', "$$")) };
+        file.push_str(&format!("{name}={quoted}\n"));
+    }
+    for name in in_order(texts, templates, &Report::default()) {
+        file.push_str(&format!("{name}={}\n", double_quoted(&texts[name])));
+    }
+    file
+}
+
+fn double_quoted(template: &str) -> String {
+    let escaped = template.replace('\\', r"\\").replace('"', "\\\"");
+    format!("\"{}\"", escaped.replace('\n', r"\n").replace('\r', r"\r"))
+}

@@ -36,6 +36,15 @@ enum Verb {
     /// List an app's variables, without their values
     #[command(visible_alias = "list")]
     Ls(Which),
+    /// Print the value of a variable; the audit log records the call
+    Get {
+        /// The variable
+        name: String,
+        #[command(flatten)]
+        which: Which,
+    },
+    /// Print all variables with their values, in the format of .env; the audit log records the call
+    Export(Which),
     /// Set variables, and deploy the services that use them with their running images
     Set {
         /// The variables; a single NAME takes its value from standard input
@@ -90,10 +99,20 @@ struct Changed {
     warnings: Vec<String>,
 }
 
+/// The response of `apps.variableValues`.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub(super) struct VariableValues {
+    values: BTreeMap<String, String>,
+    text: Option<String>,
+}
+
 impl Env {
     pub(super) async fn run(self, session: &Session) -> Outcome {
         let (flags, input) = match self.verb {
             Verb::Ls(which) => return list(session, which).await,
+            Verb::Get { name, which } => return print_values(session, which, Some(name)).await,
+            Verb::Export(which) => return print_values(session, which, None).await,
             Verb::Set { variables, flags } => (flags, json!({ "set": assignments(&variables)? })),
             Verb::Unset { names, flags } => (flags, json!({ "unset": names })),
             Verb::Import { file, flags } => {
@@ -135,7 +154,7 @@ fn assignments(words: &[String]) -> Outcome<BTreeMap<String, String>> {
 }
 
 impl Which {
-    /// The app, and the path of its variables.
+    /// The app, and its path.
     async fn find(self, client: &Client) -> Outcome<(Target, String)> {
         let target =
             AppFlags { app: self.app, whose: self.whose, ..AppFlags::default() }.require(&[])?;
@@ -143,7 +162,7 @@ impl Which {
             return Err(Failure::new(Exit::Conflict, "the cluster cannot keep an app's variables yet")
                 .hint("upgrade all replicas to 0.6.0; `palisade doctor` shows whether one lacks the encryption key"));
         }
-        let path = format!("{}/variables", target.own_path(client).await?);
+        let path = target.own_path(client).await?;
         Ok((target, path))
     }
 }
@@ -151,15 +170,37 @@ impl Which {
 async fn list(session: &Session, which: Which) -> Outcome {
     let client = session.client()?;
     let (target, path) = which.find(&client).await?;
-    let response = client.call(target.whose.say(Call::get(path))).await?.body;
+    let response =
+        client.call(target.whose.say(Call::get(format!("{path}/variables")))).await?.body;
     output::print_list::<Variables>(session.format(), items(&response, "items"))
+}
+
+/// Prints one variable's value, or else a file of all.
+async fn print_values(session: &Session, which: Which, name: Option<String>) -> Outcome {
+    let client = session.client()?;
+    let (target, path) = which.find(&client).await?;
+    let call = Call::get(format!("{path}/variable-values")).query_some("name", name);
+    let body = client.call(target.whose.say(call)).await?.body;
+
+    let VariableValues { values, text } = parse(&body)?;
+    let page = match (session.format(), text) {
+        (format @ (Format::Json | Format::Yaml), _) => {
+            output::render_value(format, &json!(values))?
+        }
+        (_, Some(text)) => text,
+        (_, None) => values.into_values().map(|value| value + "\n").collect(),
+    };
+    // A file needs the exact bytes, but whoever set a value must not control the terminal.
+    let is_terminal = std::io::stdout().is_terminal();
+    output::data(if is_terminal { output::visible(&page) } else { page.as_str().into() }.as_bytes())
 }
 
 impl ChangeFlags {
     async fn change(self, session: &Session, input: Value) -> Outcome {
         let (client, wait) = (session.client()?, self.wait);
         let (target, path) = self.which.find(&client).await?;
-        let call = target.whose.say(Call::post(path).json(input)).dry_run(wait.dry_run);
+        let call = Call::post(format!("{path}/variables")).json(input);
+        let call = target.whose.say(call).dry_run(wait.dry_run);
         let body = client.call(call).await?.body;
         let response: Changed = parse(&body)?;
 

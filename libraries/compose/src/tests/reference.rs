@@ -25,7 +25,7 @@ fn config(host: &[(&str, &str)], format: &str) -> Option<Result<String, String>>
 }
 
 /// The services as Compose reads them.
-fn services(host: &[(&str, &str)]) -> Option<Value> {
+pub(super) fn services(host: &[(&str, &str)]) -> Option<Value> {
     let printed = config(host, "json")?.unwrap().replace("$$", "$");
     Some(serde_json::from_str::<Value>(&printed).unwrap()["services"].take())
 }

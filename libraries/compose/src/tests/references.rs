@@ -38,3 +38,22 @@ fn a_reference_gets_what_overrides_its_variable_and_counts_as_a_use() {
         assert!(conversion.names_used.contains("PASSWORD"));
     }
 }
+
+#[test]
+fn an_export_gives_an_import_and_compose_the_same_values() {
+    let (mut texts, templates) = imported("Z='a\"$'\nA=\"$Z \\\"$$Z\\\\\"");
+    let parts = ["", "$Z", "'", "\"", "\\", "\n", "\r", " #", "n"];
+    let pairs = parts.iter().flat_map(|first| parts.map(|second| format!("{first}{second}")));
+    texts.extend(pairs.enumerate().map(|(number, value)| (format!("V{number}"), value)));
+
+    let file = write_variables(&texts, &templates);
+    assert_eq!(imported(&file), (texts.clone(), templates.clone()));
+
+    let project = [("compose.yaml", "services: {a: {image: a, env_file: .env}}"), (".env", &file)];
+    if let Some(services) = reference::services(&project) {
+        assert_eq!(
+            services["a"]["environment"],
+            json!(expand_variables(&texts, &templates).unwrap())
+        );
+    }
+}

@@ -15,6 +15,7 @@ mod rollback;
 mod run;
 mod snapshots;
 mod up;
+mod values;
 mod variables;
 mod verify;
 
@@ -131,6 +132,11 @@ fn of_projects() -> Vec<Method> {
             .summary("List an app's variables, without their values.")
             .rest(Verb::Get, "/apps/{app}/variables")
             .on(on),
+        Method::query("apps", "variableValues", DEPLOY, values::get)
+            .summary("Get the values of an app's variables.")
+            .rest(Verb::Get, "/apps/{app}/variable-values")
+            .audited()
+            .on(on),
         Method::mutation("apps", "setVariables", DEPLOY, variables::set)
             .summary("Set or remove variables of an app, and deploy the services that use them.")
             .rest(Verb::Post, "/apps/{app}/variables")
@@ -140,6 +146,7 @@ fn of_projects() -> Vec<Method> {
             .summary("Convert a Compose project to a document, for a client that builds its images.")
             .rest(Verb::Post, "/apps/{app}/convert")
             .secret(&["project"])
+            .audited()
             .on(on),
         Method::read("apps", "findCompose", DEPLOY, crate::take_over::find::run)
             .summary("Ask the nodes whether Docker Compose has data that a deploy would start without.")

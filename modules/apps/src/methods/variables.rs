@@ -38,7 +38,7 @@ const NAME_BYTES_MAX: usize = 200;
 const BYTES_MAX: usize = 256 * 1024;
 const TITLE_CHARS_MAX: usize = 60;
 
-/// A variable of an app. Its value is never returned.
+/// A variable of an app, without its value.
 #[derive(Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct AppVariable {
@@ -116,6 +116,13 @@ pub fn list(cx: &MethodContext, view: &View, input: AppSelector) -> Result<AppVa
     Ok(AppVariables { items })
 }
 
+/// It does not repeat a value that the user has written after the name.
+pub(super) fn no_such_variable(app: &str, name: &str) -> Error {
+    let name = abridged(name.split('=').next().unwrap_or_default());
+    Error::new(Code::NotFound, format!("app {app} has no variable {name}"))
+        .hint("`palisade env ls` lists its variables, which do not include those of its files")
+}
+
 fn invalid(detail: impl Into<String>) -> Error {
     Error::new(Code::InvalidInput, detail.into())
 }
@@ -169,9 +176,9 @@ impl SetAppVariables {
         let mut record = held.record.clone();
         for name in &self.unset {
             if record.variables.remove(name).is_none() {
-                let name = abridged(name.split('=').next().unwrap_or_default());
-                return Err(Error::new(Code::NotFound, format!("app {} has no variable {name}", self.app))
-                    .hint("`palisade env ls` lists its variables; to drop one of a file, edit that and run `palisade up`"));
+                return Err(no_such_variable(&self.app, name).hint(
+                    "`palisade env ls` lists its variables; to drop one of a file, edit that and run `palisade up`",
+                ));
             }
         }
 

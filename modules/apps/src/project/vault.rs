@@ -1,6 +1,7 @@
 //! Keeps an app's files and values in secrets, which are rotated and backed up with all others.
 //!
-//! `APP-12`: no row, event or response has them in plain text, apart from the Compose files for those who may deploy.
+//! `APP-12`: no row, event or response has them in plain text, apart from the Compose files and the variables for those
+//! who may deploy.
 //! A secret never changes. A new content gets a new name, so it is rolled out and taken back like any other change.
 
 use std::{

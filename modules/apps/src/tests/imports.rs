@@ -111,3 +111,21 @@ fn references_wait_for_all_replicas() {
     world.run("apps.deploy", project(""));
     assert_eq!(world.value_in("shop-web", "URL"), "db://shop:first@db");
 }
+
+#[test]
+fn only_the_apps_own_variables_can_be_read_back() {
+    let (world, _keys) = World::with_keys();
+    world.run("apps.deploy", project("KEY=canary"));
+    world.run("apps.setVariables", import(ENV));
+    world.set(json!({"PASSWORD": "it's"}));
+
+    let all = world.call("apps.variableValues", json!({"app": "shop"}));
+    assert!(!all.to_string().contains("canary"), "{all}");
+    let text = all["text"].as_str().unwrap();
+    assert_eq!(world.call("apps.setVariables", import(text))["changed"], json!([]));
+
+    let one = |name| json!({"app": "shop", "name": name});
+    let url = world.call("apps.variableValues", one("URL"));
+    assert_eq!(url, json!({"values": {"URL": "db://shop:it's@db"}}));
+    assert!(world.refusal("apps.variableValues", one("KEY")).starts_with("NOT_FOUND"));
+}
