@@ -22,6 +22,11 @@ use super::{
 /// Defines the shell functions that [`Server::call`] runs.
 const STEPS: &str = include_str!("uninstall.sh");
 
+/// A take-over has turned the restart policies of the old containers off. We leave them so, because a reboot would
+/// otherwise start a database on its old data.
+const BACK_TO_COMPOSE: &str = "To return to Docker Compose, copy this data into the project's volumes, and run \
+    `docker compose up -d --force-recreate`. Without that flag, its old containers stay down after a reboot";
+
 /// Flags of `cluster uninstall`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Uninstall {
@@ -111,6 +116,9 @@ impl Uninstall {
             output::say(
                 "Palisade is removed. The stopped containers and this data stay, and `palisade cluster install` starts the apps again",
             );
+            if servers.iter().any(|server| server.facts.node.is_some()) {
+                output::say(BACK_TO_COMPOSE);
+            }
         }
         report(session.format(), kept)
     }
