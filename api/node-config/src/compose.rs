@@ -13,6 +13,10 @@ pub struct Search {
     pub app: String,
     /// The engine's volumes that the app's files identify by `name`, or as external.
     pub named: Vec<String>,
+    /// The last parts of the path of the app's directory, in lower case. If no project has the app's name, those that were
+    /// started in such a directory count. An agent before 0.7.0 ignores it.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub folder: String,
 }
 
 /// What an engine has of a project. Nodes that share an engine return equal values.

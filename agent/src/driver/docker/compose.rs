@@ -22,6 +22,7 @@ use crate::driver::{Drivers, Problem};
 const PROJECT: &str = "com.docker.compose.project";
 const SERVICE: &str = "com.docker.compose.service";
 const NUMBER: &str = "com.docker.compose.container-number";
+const DIRECTORY: &str = "com.docker.compose.project.working_dir";
 const ONE_OFF: &str = "com.docker.compose.oneoff";
 /// Entries of the form `SERVICE:CONDITION:RESTART`, separated by commas.
 const DEPENDS_ON: &str = "com.docker.compose.depends_on";
@@ -149,6 +150,13 @@ impl Survey {
         let mut names: BTreeSet<&str> =
             self.containers.iter().filter_map(Listed::project).chain(of_volumes).collect();
         names.retain(|name| name.replace('_', "-").trim_matches('-') == search.app);
+        if names.is_empty() && !search.folder.is_empty() {
+            let is_here = |listed: &&Listed| {
+                Path::new(&label(&listed.labels, DIRECTORY).to_lowercase())
+                    .ends_with(&search.folder)
+            };
+            names.extend(self.containers.iter().filter(is_here).filter_map(Listed::project));
+        }
         if names.is_empty() && !self.project(&search.app, search).volumes.is_empty() {
             names.insert(&search.app);
         }
@@ -396,6 +404,29 @@ mod tests {
         assert_eq!((found.len(), found[0].number), (1, 2));
         assert_eq!(survey.other_writer("my_shop", "/srv/service"), None);
         assert_eq!(survey.other_writer("my_shop", "/srv/command"), Some("command"));
+    }
+
+    #[test]
+    fn a_project_of_another_name_is_found_by_its_directory() {
+        let containers = [("prod", "/srv/Shop"), ("other", "/srv/workshop"), ("blog", "/srv/www")];
+        let containers = containers.map(|(project, directory)| {
+            let labels = json!({PROJECT: project, SERVICE: "db", DIRECTORY: directory});
+            serde_json::from_value(json!({"Id": project, "Labels": labels})).unwrap()
+        });
+        let survey = Survey {
+            engine: String::new(),
+            containers: containers.into(),
+            volumes: BTreeMap::new(),
+        };
+
+        for (app, folder, wanted) in
+            [("shop", "shop", "prod"), ("blog", "shop", "blog"), ("shop", "", "")]
+        {
+            let mut search = Search::default();
+            (search.app, search.folder) = (app.into(), folder.into());
+            let found = survey.projects(&search).into_iter().map(|project| project.name);
+            assert_eq!(Vec::from_iter(found).join(" "), wanted);
+        }
     }
 
     #[test]

@@ -134,11 +134,11 @@ async fn find(cx: &MethodContext, view: &View, input: FindCompose) -> Result<Com
 
     let is_admin = super::authorize(cx, view).is_ok();
     let nodes = survey::nodes(cx, view, &row.tenant, input.node.as_deref())?;
-    let search = super::search(&row.name, &request.document);
+    let search = super::search(&row.name, &request.document, request.source.as_ref());
     let survey = Survey::take(&cx.context, &nodes, search).await;
     found.unchecked = survey.unchecked;
 
-    for (node, project) in &survey.projects {
+    for (node, project) in survey.projects.iter().filter(|(_, project)| wanted.resembles(project)) {
         let matched = wanted.match_with(project);
         let is_chosen = input.use_data.is_some() && !matched.volumes.is_empty();
         let replace = input.use_data == Some(UseData::Compose)
@@ -149,7 +149,12 @@ async fn find(cx: &MethodContext, view: &View, input: FindCompose) -> Result<Com
         }
     }
 
-    if let Some(first) = found.projects.iter().find(|project| project.has_data) {
+    // A copy that is deployed from its original's directory is meant to start without that one's data.
+    let is_copy = request.copy_of.is_some() || row.is_copy();
+    let is_missed = |project: &&ComposeProject| {
+        project.has_data && (!is_copy || wanted.has_name_of(&project.name))
+    };
+    if let Some(first) = found.projects.iter().find(is_missed) {
         let error = gate::refuse_for_compose(&row, &first.name, &first.node_name, is_admin);
         found.verdict = ComposeVerdict { refusal: Some(error.detail), hint: error.hint };
     }

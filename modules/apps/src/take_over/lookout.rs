@@ -137,7 +137,7 @@ async fn answer(cx: &Context, view: &View, key: &str) -> Result<Option<Lookout>>
         nodes.extend(cx.ports.nodes.get()?.find(view, id)?);
     }
 
-    let survey = Survey::take(cx, &nodes, super::search(&app.name, &document)).await;
+    let survey = Survey::take(cx, &nodes, super::search(&app.name, &document, None)).await;
     let found = survey
         .projects
         .iter()

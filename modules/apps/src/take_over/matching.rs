@@ -72,6 +72,17 @@ impl Wanted<'_> {
             .find(|spec| spec.app.iter().any(|own| slug(&own.service) == slug(service)))
     }
 
+    /// Whether a project has the app's name. Otherwise a node has found it by its directory.
+    pub fn has_name_of(&self, project: &str) -> bool {
+        project.replace('_', "-").trim_matches('-') == self.app
+    }
+
+    /// Whether a project can be the app's. Another one can have a directory of the same name.
+    pub fn resembles(&self, project: &Project) -> bool {
+        let mut services = project.containers.iter().map(|container| &container.service);
+        self.has_name_of(&project.name) || services.any(|service| self.spec_of(service).is_some())
+    }
+
     /// A volume gets the data of its name, or else what its service has at the same path.
     pub fn match_with(&self, project: &Project) -> Matched {
         let mut sources: BTreeMap<String, &Data> = BTreeMap::new();

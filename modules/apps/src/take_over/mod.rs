@@ -27,7 +27,10 @@ use palisade_plan::compose::Search;
 use palisade_state::{Tx, View};
 use palisade_volumes::snapshots::Importing;
 use palisade_workloads::{
-    apps::take_over::{gets_volume, has_fixed_port, misfit_on},
+    apps::{
+        Growth,
+        take_over::{gets_volume, has_fixed_port, misfit_on},
+    },
     routing::Routing,
     spec::WorkloadSpec,
 };
@@ -35,7 +38,12 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use crate::{admit::removals, document::Document, records::AppRow, resolve::Resolved};
+use crate::{
+    admit::removals,
+    document::{Document, Source},
+    records::AppRow,
+    resolve::Resolved,
+};
 
 /// It is for cluster admins, because an agent reads the node's files as root, and stops containers that are not its own.
 pub const ACTION: &str = "compute:cluster:take-over";
@@ -97,8 +105,10 @@ fn authorize(cx: &MethodContext, view: &View) -> Result<()> {
     )
 }
 
-fn search(app: &str, document: &Document) -> Search {
+/// With a `source`, it also finds a project of another name in such a directory.
+fn search(app: &str, document: &Document, source: Option<&Source>) -> Search {
     let mut search = Search::default();
+    search.folder = source.map(|source| source.folder.clone()).unwrap_or_default();
     app.clone_into(&mut search.app);
     search.named = document.volumes.iter().map(|entry| entry.name.clone()).collect();
     search.named.retain(|name| !name.is_empty());
@@ -211,15 +221,51 @@ impl Choice {
                 "run `palisade ingress enable --acme-email ADDRESS --no-wait` first; it gets its ports when the project stops",
             );
         }
-        let is_tied = |spec: &&WorkloadSpec| {
-            self.fills_volume_of(spec) || spec.placement.includes == [node.name.as_str()]
-        };
-        match misfit_on(cx, &view, &Vec::from_iter(specs.iter().filter(is_tied)), &node)? {
+        self.require_ports(cx, &view, &node, resolved)?;
+        let tied = Vec::from_iter(specs.iter().filter(|spec| self.ties(spec, &node)));
+        match misfit_on(cx, &view, &tied, &node)? {
             Some(why) => refuse(
                 why,
                 "a take-over starts the services where their data is, so change that service or the node",
             ),
             None => Ok(()),
         }
+    }
+
+    /// Whether a service must run on the project's node.
+    fn ties(&self, spec: &WorkloadSpec, node: &Node) -> bool {
+        self.fills_volume_of(spec) || spec.placement.includes == [node.name.as_str()]
+    }
+
+    /// Refuses a service whose fixed ports the ingress or another workload has. Those of the project come free by its stop.
+    fn require_ports(
+        &self,
+        cx: &Context,
+        view: &View,
+        node: &Node,
+        resolved: &Resolved,
+    ) -> Result<()> {
+        for item in &resolved.workloads {
+            let mut spec = item.spec.spec.clone();
+            let is_here = self.ties(&spec, node) || json!(spec.mode) == "perNode";
+            if !has_fixed_port(&spec) || (spec.count == 0 && !is_here) {
+                continue;
+            }
+
+            spec.resources.clear();
+            let misfit =
+                Growth::new(&[], &[]).misfit(cx, view, &spec, is_here.then_some(&node.name))?;
+            if let Some(why) = misfit {
+                let detail = format!(
+                    "service {} would not get its ports on node {why}",
+                    item.member.service
+                );
+                return Err(Error::new(Code::InvalidState, detail).hint(
+                    "free them, or change its `ports`; to keep your own proxy on the ingress's ports, run \
+                     `palisade ingress disable` first",
+                ));
+            }
+        }
+        Ok(())
     }
 }

@@ -90,7 +90,8 @@ fn import(
             super::authorize(&running.caller(step, tx)?, tx.view())?;
             let (node, specs) = (own.choice.node(step.cx, tx.view())?, specs(tx, running)?);
             let mut import = Import::default();
-            import.search = super::search(&running.app.name, &running.document(tx)?);
+            let (app, document) = (&running.app, running.document(tx)?);
+            import.search = super::search(&app.name, &document, app.source.as_ref());
             import.project.clone_from(&own.choice.project);
 
             // The deploy may have waited for an approval, during which the volumes can have got data or users.

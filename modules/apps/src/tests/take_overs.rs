@@ -144,3 +144,44 @@ fn a_take_over_never_replaces_a_volume_that_another_app_uses() {
     let refusal = world.refusal("apps.up", request);
     assert!(refusal.contains("cannot replace volume shop_media"), "ADOPT-3: {refusal}");
 }
+
+#[test]
+fn a_take_over_is_refused_if_a_service_without_data_would_not_get_its_port() {
+    let world = beside_compose();
+    let listening = |name, port: u16| {
+        let more = json!({"task": {"image": "proxy:1"}, "ports": [{"name": "http", "port": port}]});
+        spec(name, "serve", &more)
+    };
+    world.up(starting_empty(json!({"app": "blog", "workloads": [listening("web", 8080)]})));
+
+    let with_proxy = |port| {
+        let (mut document, mut proxy) = (document("shop", &["db"]), listening("proxy", port));
+        // This keeps the take-over from tying it to the node, as in a cluster of one.
+        proxy["placement"] = json!({"excludes": ["b"]});
+        document["workloads"].as_array_mut().unwrap().push(proxy);
+        world.taking_over(document, None)
+    };
+    let refusal = world.refusal("apps.up", with_proxy(8080));
+    assert!(refusal.contains("service proxy would not get its ports on node a"), "{refusal}");
+
+    world.up(with_proxy(8081));
+    world.pass(3);
+    assert_eq!(world.state(), "running");
+}
+
+#[test]
+fn a_project_of_another_name_counts_if_it_has_a_service_of_the_app() {
+    let world = beside_compose();
+    let find = |document: Value| {
+        world.call("apps.findCompose", json!({"app": "store", "document": document}))
+    };
+    let mut own = document("store", &["shop_db"]);
+    assert!(find(own.clone())["verdict"]["refusal"].as_str().unwrap().contains("project shop"));
+
+    own["copyOf"] = "shop".into();
+    let found = find(own.clone());
+    assert!(found["verdict"]["refusal"].is_null() && found["projects"][0]["takeOver"].is_object());
+
+    own["workloads"][0]["name"] = "wiki".into();
+    assert_eq!(find(own)["projects"], json!([]));
+}

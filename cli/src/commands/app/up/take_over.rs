@@ -228,7 +228,7 @@ impl Request {
             [] if is_asked => {
                 return refuse(
                     format!("found no Compose project with data for a new volume of app {app}"),
-                    "the app needs the project's name, which `docker compose ls -a` shows; if it has its data already, omit \
+                    "the app needs the project's name or directory, which `docker compose ls -a` shows; if it has its data already, omit \
                      --take-over, or replace that data with --use-data compose",
                 );
             }
@@ -241,7 +241,8 @@ impl Request {
             }
             [offer] => offer,
             _ => {
-                let hint = "choose one with --take-over=NODE, or pass --start-empty";
+                let hint =
+                    "choose one with --take-over=NODE or --app PROJECT, or pass --start-empty";
                 return refuse(format!("Docker Compose has {titles}"), hint);
             }
         };
