@@ -58,4 +58,15 @@ fn a_running_project_returns_after_a_failure_and_then_moves_in_with_its_newest_d
     let script = "for d in /files/*; do echo $(stat -c %u:%g:%a $d) $(cat $d/log); done";
     let seen = dev.palisade(&["exec", "db", "--", "sh", "-c", script]).ok().stdout;
     assert_eq!(seen, "70:71:750 stop stop\n".repeat(5), "ADOPT-1");
+
+    run("ps").ok().says(&["server/data", "Docker's volume old_shop_db_data"]);
+    let findings = run("doctor -o json").json();
+    let mut findings = findings.as_array().unwrap().iter();
+    let fix = findings.find(|found| found["check"] == "apps.leftovers").unwrap()["fix"].to_string();
+    for command in fix.split('`').filter(|part| part.starts_with("mv ")) {
+        finish(Command::new("sh").args(["-c", command])).ok();
+    }
+    assert!(dev.home.path().join("server/data.before-palisade/log").exists());
+    assert!(!run("ps").ok().stderr.contains("warning"));
+    run("down").ok().says(&["would serve old data"]);
 }

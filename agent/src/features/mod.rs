@@ -80,6 +80,7 @@ pub(crate) const FEATURES: &[Definition] = &[
             Capability::Snapshots,
             Capability::ComposeProjects,
             Capability::BackupDeletion,
+            Capability::ComposeLeftovers,
         ]
     }),
     // The inventory offers its capability, which depends on the machine.

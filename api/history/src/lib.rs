@@ -39,4 +39,7 @@ pub enum Question {
     MovedTags(Vec<(String, String)>),
     /// What Docker Compose has of an app in the node's engine. The response has each [`palisade_plan::compose::Project`].
     ComposeProjects(palisade_plan::compose::Search),
+    /// Which of these sources of take-overs still exist, and which volumes the engine has. The response is one
+    /// [`palisade_plan::compose::Leftovers`].
+    ComposeLeftovers(Vec<String>),
 }

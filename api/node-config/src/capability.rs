@@ -76,6 +76,8 @@ pub enum Capability {
     BackupDeletion,
     /// It can keep a volume in a [pool](crate::volumes::Pool) that also holds the volume's snapshots.
     InstantSnapshots,
+    /// It lists the [leftovers](crate::compose::Leftovers) of Docker Compose.
+    ComposeLeftovers,
 }
 
 impl Capability {
@@ -118,6 +120,7 @@ impl Capability {
             Self::ComposeProjects => "compose-projects.v1",
             Self::BackupDeletion => "backup-deletion.v1",
             Self::InstantSnapshots => "instant-snapshots.v1",
+            Self::ComposeLeftovers => "compose-leftovers.v1",
         }
     }
 }

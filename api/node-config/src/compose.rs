@@ -80,3 +80,31 @@ pub struct Import {
     /// Each [`Data::source`], with the id and the pool of its new volume.
     pub copies: Vec<(String, String, Option<Pool>)>,
 }
+
+/// What a script on a node could take for an app's data. It needs [`crate::Capability::ComposeLeftovers`].
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+#[non_exhaustive]
+pub struct Leftovers {
+    /// See [`Project::engine`].
+    pub engine: String,
+    /// The names of the projects that have containers.
+    pub projects: Vec<String>,
+    /// The engine's volumes that have a name, and the sources that were asked for. Those without a directory are left out.
+    pub data: Vec<Leftover>,
+}
+
+/// A volume of the engine, or a directory of the node.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+#[non_exhaustive]
+pub struct Leftover {
+    /// See [`Data::source`].
+    pub source: String,
+    /// The node's directory that has its files.
+    pub directory: String,
+    /// When that was created, in wall-clock milliseconds; 0 if the file system does not say.
+    pub created_at_ms: u64,
+    /// It has a Compose file or a Git repository.
+    pub is_project: bool,
+}

@@ -15,6 +15,7 @@ use crate::{
 };
 
 mod layout;
+mod leftovers;
 mod members;
 mod production;
 
@@ -52,6 +53,12 @@ impl Doctor {
                 &failure.detail,
                 failure.hint.as_deref().unwrap_or(""),
             )),
+        }
+        // A cluster that has not answered its self-check would only time out again.
+        if let Ok(client) = &client
+            && !findings.iter().any(|found| found["check"] == "cluster" && is_error(found))
+        {
+            findings.extend(leftovers::findings(client).await);
         }
         if self.production {
             return Box::pin(production::run(session, client.as_ref().ok(), findings)).await;

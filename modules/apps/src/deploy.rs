@@ -243,6 +243,7 @@ fn settle(cx: &Context, tx: &mut Tx, key: &str) -> Result<()> {
     let extra = deploys.len().saturating_sub(HISTORY_MAX);
     for (position, (_, deploy)) in deploys.iter().enumerate().take(extra) {
         if Some(position) != good && deploy.result.is_some() {
+            crate::take_over::Completed::keep(tx, &mut row, deploy)?;
             row.forget(tx, deploy.version)?;
         }
     }

@@ -21,7 +21,7 @@ use crate::{
     preview::Claim,
     project::record::Record,
     snapshots::{self, Snapshot, restore::Restore},
-    take_over::TakeOver,
+    take_over::{Completed, TakeOver},
     verify::Verification,
 };
 
@@ -132,6 +132,9 @@ pub struct AppRow {
     pub original: Option<Original>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub cloned: Option<Cloned>,
+    /// Its last take-over that is no longer in its history.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub taken_over: Option<Completed>,
     #[serde(skip_serializing_if = "Verification::is_default")]
     pub verification: Verification,
     #[serde(skip_serializing_if = "snapshots::Settings::is_default")]

@@ -27,7 +27,7 @@ const OWN: &str = "apps.compare apps.convert apps.deploy apps.document apps.down
     apps.restorePlan apps.stage apps.unlock apps.up apps.variables \
     apps.project apps.pull apps.rollback apps.run apps.setSnapshots apps.setVariables apps.snapshot apps.snapshots \
     apps.restorePlan apps.stage apps.unlock apps.up apps.variables apps.variableValues \
-    apps.clone apps.findCompose apps.exchange apps.password apps.permit apps.verify apps.deleteSnapshot \
+    apps.leftovers apps.clone apps.findCompose apps.exchange apps.password apps.permit apps.verify apps.deleteSnapshot \
     instances.get instances.list instances.logs instances.setGrace instances.signal \
     jobs.attach jobs.cancel jobs.get jobs.list jobs.logs jobs.steps logs.search schedules.get secrets.get \
     secrets.remove secrets.set tunnels.exec tunnels.execWith tunnels.files workloads.get workloads.restart \

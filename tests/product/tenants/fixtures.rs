@@ -402,6 +402,7 @@ fn apps(all: &mut BTreeMap<&'static str, Vec<Case>>) {
     all.insert("apps.permit", of("app", &["books"], &json!({"permit": ["network"]})));
     all.insert("apps.restorePlan", of("app", &["books"], &json!({})));
     all.insert("apps.variableValues", of("app", &["books"], &json!({})));
+    all.insert("apps.leftovers", of("app", &["books"], &json!({})));
     all.insert("apps.password", of("app", &["books"], &json!({})));
     all.insert("apps.verify", of("app", &["books"], &json!({})));
     all.insert("apps.unlock", of("app", &["books"], &json!({})));

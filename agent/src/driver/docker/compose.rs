@@ -1,5 +1,7 @@
 //! Finds the projects that Docker Compose has in the engine, and stops and starts their containers for a take-over.
 
+mod leftovers;
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     fs,

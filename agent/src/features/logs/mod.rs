@@ -28,7 +28,7 @@ use self::{
 };
 use super::{Agent, Hooks};
 use crate::{
-    driver::{Drivers, Instance, SharedDriver},
+    driver::{Drivers, Instance, Problem, SharedDriver, docker::compose},
     engine::{Assignment, Feature, Hook, Launch, Serving},
     features::usage::UsageHistory,
     port::{Rt, timeout},
@@ -183,12 +183,19 @@ impl History {
                 respond(tunnel, move |out| moved.iter().try_for_each(|one| out.write(one))).await
             }
             Question::ComposeProjects(search) => {
-                let engine = crate::driver::docker::compose::Engine::of(&self.drivers)?;
-                let found = tunnel.sender.wait(engine.survey()).await??.projects(&search);
+                let found = tunnel.sender.wait(self.survey_engine()).await??.projects(&search);
                 respond(tunnel, move |out| found.iter().try_for_each(|one| out.write(one))).await
+            }
+            Question::ComposeLeftovers(sources) => {
+                let survey = tunnel.sender.wait(self.survey_engine()).await??;
+                respond(tunnel, move |out| out.write(&survey.leftovers(&sources))).await
             }
             _ => Err(unsupported()),
         }
+    }
+
+    async fn survey_engine(&self) -> Result<compose::Survey, Problem> {
+        compose::Engine::of(&self.drivers)?.survey().await
     }
 
     /// Records the ends of runs that no start or removal has followed yet.

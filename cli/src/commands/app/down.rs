@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 
 pub(super) use self::volumes::{Volumes, retain_with_anonymous};
 use super::{
-    data, follow, lock,
+    data, follow, leftovers, lock,
     plan::{self, Detail},
     power,
     responses::{Change, Plan, printable},
@@ -96,6 +96,7 @@ pub(super) struct Removal {
 impl Removal {
     pub async fn of_app(&self, session: &Session, target: &Target) -> Outcome {
         let client = self.client(session)?;
+        leftovers::warn_of_containers(&client, target).await;
         let call = Call::delete(target.own_path(&client).await?)
             .query_some("volumes", (self.volumes == Volumes::All).then_some(true));
         Box::pin(self.send(session, &client, target, target.whose.say(call), "is down")).await

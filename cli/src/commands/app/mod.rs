@@ -14,6 +14,7 @@ mod exits;
 mod files;
 mod follow;
 mod images;
+pub(super) mod leftovers;
 mod lock;
 mod logs;
 mod mounts;

@@ -36,6 +36,7 @@ fn each_response_type_fits_its_schema() {
     assert_eq!(parsed::<Requirement>(api, "Requirement"), NONE);
     assert_eq!(parsed::<UploadRecord>(api, "UploadRecord"), NONE);
     assert_eq!(api.mismatches::<super::env::VariableValues>("AppVariableValues"), NONE);
+    assert_eq!(api.mismatches::<super::leftovers::Leftovers>("AppLeftovers"), NONE);
     assert_eq!(api.mismatches::<Builders>("Builders"), NONE);
     assert_eq!(api.mismatches::<Step>("JobStepRecord"), NONE);
 

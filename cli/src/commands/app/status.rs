@@ -15,7 +15,7 @@ pub(super) use self::{
 };
 use super::{
     commit::Commit,
-    is_for_people, items, lock,
+    is_for_people, items, leftovers, lock,
     overview::{Overview, Selection},
     responses::{AppRecord, JobState, Url, printable},
     standbys,
@@ -49,6 +49,7 @@ impl Ps {
         }
         let (target, client) = (app.require(&files)?, session.client()?);
         let mut app = target.read(&client).await?;
+        leftovers::warn_of_data(&client, &target).await;
 
         if flags.chooses_output() || flags.has_states() || !flags.services.is_empty() {
             let selection = Selection::new(target, &flags.services);

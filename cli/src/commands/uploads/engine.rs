@@ -80,20 +80,11 @@ impl Engine {
 
     /// The names of the running containers that Docker Compose has of a project.
     pub fn compose_containers(&self, project: &str) -> Outcome<Vec<String>> {
-        self.list_of_compose(&["ps"], "{{.Names}}", project)
-    }
-
-    /// The names of the volumes that Docker Compose has of a project.
-    pub fn compose_volumes(&self, project: &str) -> Outcome<Vec<String>> {
-        self.list_of_compose(&["volume", "ls"], "{{.Name}}", project)
-    }
-
-    fn list_of_compose(&self, command: &[&str], name: &str, project: &str) -> Outcome<Vec<String>> {
         let own = format!("label=com.docker.compose.project={project}");
         // An agent's containers have the project's label too, but not this one.
         let of_compose = "label=com.docker.compose.version";
-        let flags = ["--filter", &own, "--filter", of_compose, "--format", name];
-        let listed = self.run(&[command, &flags].concat(), Stdio::piped())?;
+        let args = ["ps", "--filter", &own, "--filter", of_compose, "--format", "{{.Names}}"];
+        let listed = self.run(&args, Stdio::piped())?;
         Ok(listed.lines().map(str::to_owned).collect())
     }
 

@@ -152,6 +152,10 @@ fn of_projects() -> Vec<Method> {
             .summary("Ask the nodes whether Docker Compose has data that a deploy would start without.")
             .rest(Verb::Post, "/apps/{app}/find-compose")
             .on(on),
+        Method::read("apps", "leftovers", READ, crate::take_over::leftovers::run)
+            .summary("Ask the nodes for volumes and directories that a script would mistake for the data of apps.")
+            .rest(Verb::Get, "/app-leftovers")
+            .on(on),
         Method::mutation("apps", "stage", DEPLOY, convert::stage)
             .summary("Store the files and secrets of a converted project, before it is deployed.")
             .rest(Verb::Post, "/apps/{app}/stage")

@@ -1,7 +1,7 @@
 //! A deploy that takes the place of a project which Docker Compose has on a node, with its data.
 //!
 //! `survey` asks the nodes, for the method in `find` and for the `lookout` of any other deploy. `matching` says which data
-//! goes where, and `steps` does it.
+//! goes where, and `steps` does it. `leftovers` reports what stays behind.
 //!
 //! # Invariants
 //! - `ADOPT-1` The new volumes have all that the project wrote before it stopped. Its own data is only read.
@@ -10,6 +10,7 @@
 //!   volume that others use is never replaced.
 
 pub mod find;
+pub mod leftovers;
 pub mod lookout;
 mod matching;
 pub mod steps;
@@ -41,7 +42,7 @@ use serde_json::json;
 use crate::{
     admit::removals,
     document::{Document, Source},
-    records::AppRow,
+    records::{APPS, AppRow, DeployRow},
     resolve::Resolved,
 };
 
@@ -93,6 +94,40 @@ pub struct TakeOver {
 impl TakeOver {
     pub fn new(choice: Choice) -> Self {
         Self { choice, ..Self::default() }
+    }
+}
+
+/// A take-over that has stopped its project for good.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Completed {
+    pub choice: Choice,
+    /// When its deploy began, in wall-clock milliseconds.
+    pub at_ms: u64,
+}
+
+impl Completed {
+    fn of(deploy: &DeployRow) -> Option<Self> {
+        let own = deploy.take_over.as_ref()?;
+        matches!(own.stage, Stage::Switched | Stage::Kept)
+            .then(|| Self { choice: own.choice.clone(), at_ms: deploy.created_at_ms })
+    }
+
+    /// An app's last one.
+    fn last(view: &View, app: &AppRow) -> Result<Option<Self>> {
+        let in_history = app.deploys(view)?.iter().rev().find_map(Self::of);
+        Ok(in_history.into_iter().chain(app.taken_over.clone()).max_by_key(|one| one.at_ms))
+    }
+
+    /// Moves the take-over of a deploy that leaves the history, if it has one, to its app.
+    pub fn keep(tx: &mut Tx, app: &mut AppRow, deploy: &DeployRow) -> Result<()> {
+        if let Some(completed) = Self::of(deploy)
+            && require_release(tx.view(), 7, "lasting record of a take-over").is_ok()
+        {
+            app.taken_over = Some(completed);
+            tx.put(&APPS, &app.key(), app)?;
+        }
+        Ok(())
     }
 }
 

@@ -121,6 +121,7 @@ fn import(
         format!(
             "the Compose project {project} is stopped. Its volumes and directories keep the data of this moment, so a \
              backup script that reads them gets no newer data: use `palisade cluster backups set` or `palisade volume cp`. \
+             `palisade doctor` has the commands that make such a script fail. \
              `docker exec` finds a new container only by a `container_name`{kept}"
         ),
     );

@@ -13,6 +13,7 @@ use palisade_inventory::NodeQuestions;
 use palisade_plan::compose::{Project, Search};
 use palisade_state::{View, port::timeout};
 use palisade_workloads::spec::WorkloadSpec;
+use serde::de::DeserializeOwned;
 
 use super::matching::Wanted;
 use crate::{
@@ -111,7 +112,8 @@ pub struct Survey<'a> {
 impl<'a> Survey<'a> {
     pub async fn take(cx: &Context, nodes: &'a [Node], search: Search) -> Self {
         let question = Question::ComposeProjects(search);
-        let responses = join_all(nodes.iter().map(|node| ask(cx, node, &question))).await;
+        let responses =
+            join_all(nodes.iter().map(|node| ask::<Project>(cx, node, &question, ASK_LIMIT))).await;
 
         let mut survey = Self::default();
         for (node, response) in nodes.iter().zip(responses) {
@@ -130,10 +132,15 @@ impl<'a> Survey<'a> {
     }
 }
 
-async fn ask(cx: &Context, node: &Node, question: &Question) -> Result<Vec<Project>> {
+pub async fn ask<T: DeserializeOwned + Send + 'static>(
+    cx: &Context,
+    node: &Node,
+    question: &Question,
+    limit: Duration,
+) -> Result<Vec<T>> {
     if let Some(why) = obstacle(node) {
         return Err(Error::new(Code::Unavailable, why));
     }
-    let response = timeout(&*cx.rt, ASK_LIMIT, ask_all(cx, &node.id, question)).await;
+    let response = timeout(&*cx.rt, limit, ask_all(cx, &node.id, question)).await;
     response.unwrap_or_else(|| Err(Error::new(Code::Unavailable, "it does not respond")))
 }

@@ -14,6 +14,7 @@ mod image_data;
 mod images;
 mod instant;
 mod imports;
+mod leftovers;
 mod locks;
 mod numbers;
 mod parts;

@@ -27,23 +27,34 @@ impl NodeHistory for Engine {
 }
 
 fn beside_compose() -> World {
+    with_engine(Arc::new(Engine))
+}
+
+pub(super) fn with_engine(engine: Arc<dyn NodeHistory>) -> World {
     let world = World::with_volumes();
-    world.bench.context.provide::<dyn NodeHistory>(Arc::new(Engine)).unwrap();
+    world.bench.context.provide::<dyn NodeHistory>(engine).unwrap();
     for node in ["a", "b"] {
-        world.connect(node, &["compose-projects.v1", palisade_plan::Capability::History.name()]);
+        world.connect(
+            node,
+            &[
+                "compose-projects.v1",
+                "compose-leftovers.v1",
+                palisade_plan::Capability::History.name(),
+            ],
+        );
     }
     // A take-over puts the data on `a`, so the app's own is there too.
     world.bench.nodes.change("b", |node| node.schedulable = false);
     world
 }
 
-fn document(app: &str, volumes: &[&str]) -> Value {
+pub(super) fn document(app: &str, volumes: &[&str]) -> Value {
     let mount = |volume| json!({"volume": volume, "shared": true, "path": format!("/{volume}")});
     let task = json!({"image": "web:1", "mounts": Vec::from_iter(volumes.iter().map(mount))});
     json!({"app": app, "workloads": [spec("web", "serve", &json!({"task": task}))]})
 }
 
-fn starting_empty(mut document: Value) -> Value {
+pub(super) fn starting_empty(mut document: Value) -> Value {
     document["startEmpty"] = true.into();
     document
 }

@@ -1,4 +1,4 @@
-//! Scripts stop a project in order to copy or replace its data. This says which data on this machine is not the app's.
+//! Scripts stop a project in order to copy or replace its data. This says which data is not the app's.
 
 use palisade_client::Client;
 
@@ -6,7 +6,7 @@ use super::{Mounts, State};
 use crate::{
     commands::{
         app::{
-            compose_model::ComposeModel, project::ProjectFlags, responses::AppRecord,
+            compose_model::ComposeModel, leftovers, project::ProjectFlags, responses::AppRecord,
             target::Target,
         },
         uploads::{abridged, engine::Engine},
@@ -21,7 +21,11 @@ pub(in crate::commands::app) async fn warn_of_stale_data(
     (target, app): (&Target, &AppRecord),
     services: &[String],
 ) {
-    warn_of_docker_compose(project, target, app);
+    if app.exists() {
+        leftovers::warn_of_data(client, target).await;
+    } else {
+        warn_of_docker_compose(project, target);
+    }
     if let Err(failure) = warn_of_directories(client, project, (target, app), services).await {
         warn_of_failure(&failure);
     }
@@ -80,26 +84,18 @@ async fn warn_of_directories(
     Ok(())
 }
 
-/// A machine without a working engine has nothing of Docker Compose that a script could read.
-fn warn_of_docker_compose(project: &ProjectFlags, target: &Target, app: &AppRecord) {
+/// For a project that is no app. A machine without a working engine has nothing of Docker Compose that could keep running.
+fn warn_of_docker_compose(project: &ProjectFlags, target: &Target) {
     let Ok(engine) = Engine::find() else { return };
     let model = ComposeModel::of(&project.model().ok().flatten().unwrap_or_default());
     let name = model.name.as_ref().unwrap_or(&target.name);
 
-    if !app.exists() {
-        if let Ok(running @ [_, ..]) = engine.compose_containers(name).as_deref() {
-            say(format!(
-                "warning: Docker Compose keeps running {}, because the cluster has no app {}; `palisade up --take-over` \
-                 moves a project in",
-                abridged(running),
-                target.name
-            ));
-        }
-    } else if let Ok(volumes @ [_, ..]) = engine.compose_volumes(name).as_deref() {
+    if let Ok(running @ [_, ..]) = engine.compose_containers(name).as_deref() {
         say(format!(
-            "warning: the app does not use Docker's volume {}; `palisade volume cp VOLUME: NEW-DIRECTORY` fetches its \
-             present data",
-            abridged(volumes)
+            "warning: Docker Compose keeps running {}, because the cluster has no app {}; `palisade up --take-over` \
+             moves a project in",
+            abridged(running),
+            target.name
         ));
     }
 }

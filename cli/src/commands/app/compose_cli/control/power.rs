@@ -10,6 +10,7 @@ use crate::{
     commands::{
         app::{
             compose_cli::deploy::REMOVE_ORPHANS,
+            leftovers,
             mounts::{Mounts, warn_of_stale_data},
             power::{self, Change, Operation, Until},
             responses::{AppRecord, Workload, parse},
@@ -190,8 +191,9 @@ impl Services {
         if change.operation != Operation::Stop && !compose.dry_run {
             let mut services = change.services.clone();
             if change.operation == Operation::Start {
-                services =
-                    change.affected(&compose.session.client()?, &self.target, &self.app).await?;
+                let client = compose.session.client()?;
+                services = change.affected(&client, &self.target, &self.app).await?;
+                leftovers::warn_of_data(&client, &self.target).await;
             }
             Box::pin(self.send_files(compose, &services)).await?;
         }

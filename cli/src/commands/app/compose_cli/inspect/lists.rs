@@ -9,6 +9,7 @@ use super::{Deployed, Invocation};
 use crate::{
     commands::app::{
         images::docker_login,
+        leftovers,
         overview::{Container, Overview},
         status::{Fields, PsFlags, Template, print_once_each},
         target::Target,
@@ -61,6 +62,7 @@ impl Ps {
 
         let Deployed { client, mut selection, mut overview } =
             Deployed::read(compose, &self.flags.services).await?;
+        leftovers::warn_of_data(&client, &selection.target).await;
         if !self.orphans && selection.services.is_empty() {
             selection.services = selection.declared.keys().cloned().collect();
         }

@@ -1,0 +1,44 @@
+//! The check for old copies of apps' data. It asks the nodes, so it is no part of the cluster's self-check.
+
+use palisade_client::Client;
+use serde_json::Value;
+
+use super::finding;
+use crate::commands::app::leftovers::{Kind, Leftover, Leftovers};
+
+const CHECK: &str = "apps.leftovers";
+
+pub(super) async fn findings(client: &Client) -> Vec<Value> {
+    let unknown = |what: String| {
+        finding(
+            CHECK,
+            "info",
+            &format!("cannot look for old copies of apps' data{what}"),
+            "try again",
+        )
+    };
+    let Leftovers { items, unchecked } = match Leftovers::of_all(client).await {
+        Ok(found) => found,
+        Err(failure) => return vec![unknown(format!(": {}", failure.detail))],
+    };
+
+    let data = items.iter().filter(|leftover| leftover.kind != Kind::OldContainers);
+    let mut found = Vec::from_iter(
+        data.map(|leftover| finding(CHECK, "warning", &leftover.message, &fix(leftover))),
+    );
+    if !unchecked.is_empty() {
+        found.push(unknown(format!(" on {}", unchecked.join(", "))));
+    }
+    found
+}
+
+fn fix(Leftover { hint, commands, node_name, .. }: &Leftover) -> String {
+    if commands.is_empty() {
+        return hint.clone();
+    }
+    format!(
+        "{hint}; to make scripts that read the old copy fail, run these as root on {node_name}, except for a directory \
+         whose files you still edit: `{}`",
+        commands.join("`, `")
+    )
+}
