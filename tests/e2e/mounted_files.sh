@@ -80,6 +80,13 @@ echo "a file that one service generates reaches another's mount"
 dc run --rm web sh -c 'echo 2 >/code/static/a.css'
 is "$(deployed proxy 'cat /static/a.css')" 2 collectstatic
 
+echo "a directory within another is the same one, and never a link"
+deployed web 'echo photo >/code/static/upload.out'
+is "$(deployed proxy 'cat /static/upload.out')" photo "an upload"
+palisade stop proxy >/dev/null 2>&1; deployed web 'cd /code; mv static real; ln -s / static'
+palisade start proxy --timeout 10s >/dev/null 2>&1; palisade ps >../said 2>&1; says "has a link or a file in its path"
+palisade stop proxy >/dev/null 2>&1; deployed web 'cd /code; rm static; mv real static'; dc start proxy
+
 echo "a stop names the data that stays on the node"
 for command in stop kill; do
     dc $command db 2>../said; says "./data lacks what its service has written"

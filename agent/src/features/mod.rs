@@ -62,7 +62,11 @@ pub(crate) const FEATURES: &[Definition] = &[
     ("discovery", discovery::open, |_, _| vec![section::Discovery::CAPABILITY]),
     ("identity", identity::open, |_, _| vec![Capability::Identity]),
     // The last hook that prepares a start: it writes the files that the others add, and locks volumes when nothing is left to wait for.
-    ("content", content::open, |_, _| vec![section::VolumeLabels::CAPABILITY]),
+    ("content", content::open, |_, _| {
+        let subpaths =
+            crate::driver::docker::subpaths::are_possible().then_some(Capability::Subpaths);
+        [section::VolumeLabels::CAPABILITY].into_iter().chain(subpaths).collect()
+    }),
     ("ingress", ingress::open, |_, _| {
         vec![
             section::Ingress::CAPABILITY,

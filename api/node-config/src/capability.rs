@@ -78,6 +78,8 @@ pub enum Capability {
     InstantSnapshots,
     /// It lists the [leftovers](crate::compose::Leftovers) of Docker Compose.
     ComposeLeftovers,
+    /// It can mount one directory of a volume.
+    Subpaths,
 }
 
 impl Capability {
@@ -121,6 +123,7 @@ impl Capability {
             Self::BackupDeletion => "backup-deletion.v1",
             Self::InstantSnapshots => "instant-snapshots.v1",
             Self::ComposeLeftovers => "compose-leftovers.v1",
+            Self::Subpaths => "subpaths.v1",
         }
     }
 }

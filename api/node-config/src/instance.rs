@@ -358,6 +358,9 @@ pub struct MountSettings {
     /// If the agent creates the volume, it gives it a pool.
     #[serde(skip_serializing_if = "is_default")]
     pub pool: Option<crate::volumes::Pool>,
+    /// The directory of the volume that is mounted, in place of all of it.
+    #[serde(skip_serializing_if = "is_default")]
+    pub subpath: Option<String>,
     /// An empty volume gets the image's files at the mount's path.
     #[serde(skip_serializing_if = "is_default")]
     pub from_image: bool,

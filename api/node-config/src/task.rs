@@ -76,6 +76,7 @@ impl Task {
                 settings.mounts.values().filter_map(|mount| mount.pool).any(|pool| pool.is_instant),
                 Capability::InstantSnapshots,
             ),
+            (settings.mounts.values().any(|mount| mount.subpath.is_some()), Capability::Subpaths),
         ];
         let own = own.into_iter().filter_map(|(is_used, one)| is_used.then_some(one));
         own.chain(self.companions.iter().flat_map(|one| one.options.needs())).collect()

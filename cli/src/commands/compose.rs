@@ -71,6 +71,7 @@ impl Convert {
     pub(super) fn run(self, session: &Session) -> Outcome {
         let mut options = Options::default();
         (options.name, options.has_network) = (self.app, !self.no_network);
+        options.joins_directories_except = Some(std::collections::BTreeSet::new());
         (options.env_files, options.profiles) = (self.env_file, self.profile);
         if let [folder] = &self.file[..]
             && folder.is_dir()

@@ -70,6 +70,11 @@ pub struct Options {
     pub deployed_secrets: Vec<Secret>,
     /// The app is a preview or a staging copy, so `--var` and `--env-file` also replace the values of `env_file`.
     pub is_copy: bool,
+    /// Makes each mounted directory within another a part of that one's volume, except those that have volumes of these
+    /// short names. `None` keeps all separate.
+    pub joins_directories_except: Option<BTreeSet<String>>,
+    /// The app of which this one is a copy.
+    pub original: Option<String>,
     /// The addresses that `x-palisade.routes` may open although a Traefik middleware may protect them. `None` allows all.
     pub open_addresses: Option<BTreeSet<String>>,
 }

@@ -22,6 +22,7 @@ mod load;
 mod marks;
 mod merge;
 mod model;
+mod nesting;
 mod network;
 mod node;
 mod order;

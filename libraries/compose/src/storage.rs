@@ -5,7 +5,6 @@ use std::{
     io,
 };
 
-use palisade_plan::volume_names::DIRECTORY_PREFIX;
 use serde_json::{Value, json};
 
 use crate::{
@@ -13,6 +12,7 @@ use crate::{
     app::push,
     files::Files,
     keys::{NEEDS_APP, REMOVE},
+    nesting::{Nesting, volume_name},
     node::Node,
     paths, remote,
     service::{Context, Kind, Service},
@@ -28,8 +28,7 @@ const LENDERS_MAX: usize = 16;
 /// What all services together do with their mounts.
 #[derive(Default)]
 pub(crate) struct Usage<'a> {
-    /// The paths of the user's machine that a service may write to.
-    written: BTreeSet<String>,
+    directories: Nesting,
     /// The services that a `volumes_from` names.
     lenders: BTreeSet<&'a str>,
 }
@@ -72,16 +71,19 @@ impl<'a> Usage<'a> {
     where
         'a: 'n,
     {
-        let mut usage = Self::default();
+        let (mut usage, mut sources) = (Self::default(), BTreeMap::new());
         for service in services {
             let mounts =
                 service.child("volumes").items().into_iter().filter_map(|item| mount(&item));
-            let written = mounts.filter(|mount| mount.kind == Type::Bind && !mount.is_read_only);
-            usage.written.extend(written.filter_map(|mount| local(mount.source, variables)));
+            for mount in mounts.filter(|mount| mount.kind == Type::Bind) {
+                if let Some(source) = local(mount.source, variables) {
+                    *sources.entry(source).or_default() |= !mount.is_read_only;
+                }
+            }
             let lenders = service.child("volumes_from").texts();
             usage.lenders.extend(lenders.into_iter().filter_map(|text| text.split(':').next()));
         }
-        usage
+        Self { directories: Nesting::of(&sources, variables), ..usage }
     }
 }
 
@@ -450,21 +452,19 @@ impl<'a> Storage<'a, '_> {
         mount: &Mount,
         is_empty: bool,
     ) -> Result<Option<Value>, String> {
-        let (variables, written) = (self.context.variables, &self.context.usage.written);
-        let outer = written
-            .iter()
-            .find(|other| paths::below(source, other).is_some_and(|rest| !rest.is_empty()));
-        if let Some(outer) = outer {
+        let (variables, directories) = (self.context.variables, &self.context.usage.directories);
+        if let Some((outer, subpath)) = directories.part_of(source) {
+            return self.part(item, outer, subpath).map(Some);
+        }
+        if let Some(outer) = directories.separate_from(source) {
             item.warn(format!(
-                "is separate from {outer} here: what is written to one is not seen in the other"
+                "is separate from {outer} here: what is written to one is not seen in the other; the guide to \
+                 Compose files says how to join them"
             ));
         }
-        let mut entry = if written.contains(source) || !mount.is_read_only {
-            let directory = variables.working_directory();
-            let path =
-                directory.and_then(|directory| paths::below(source, &directory)).unwrap_or(source);
-            let name = path.trim_start_matches("./").replace("..", "up").replace('~', "home");
-            let entry = self.volume(item, &format!("{DIRECTORY_PREFIX}{name}"), source, true)?;
+
+        let mut entry = if directories.is_volume(source) || !mount.is_read_only {
+            let entry = self.volume(item, &volume_name(source, variables), source, true)?;
             let volume = entry["volume"].as_str().unwrap_or_default();
             item.warn(match is_empty {
                 true => format!("the data of {source} is kept in the app's volume {volume}, on a node"),
@@ -484,6 +484,18 @@ impl<'a> Storage<'a, '_> {
             entry["seed"] = json!(seed(self.service, self.context, source));
         }
         Ok(Some(entry))
+    }
+
+    /// A directory within the volume of `outer`. It has that one's seed, because its service may be the first to start.
+    fn part(&mut self, item: &Node<'a>, outer: &str, subpath: &str) -> Result<Value, String> {
+        let variables = self.context.variables;
+        let mut entry = self.volume(item, &volume_name(outer, variables), outer, true)?;
+        entry["subpath"] = json!(subpath);
+        if matches!(variables.host.entry(outer, 1), Ok(Entry::Directory(names)) if !names.is_empty())
+        {
+            entry["seed"] = json!(seed(self.service, self.context, outer));
+        }
+        Ok(entry)
     }
 }
 

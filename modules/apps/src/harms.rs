@@ -188,6 +188,9 @@ impl Update {
             return Ok(Some(harm.hint("build or restore the directory")));
         }
 
+        if mount.subpath.is_some() {
+            return self.changed_part(view, mount, spec);
+        }
         let directory = mount.volume.as_ref().filter(|name| name.starts_with(DIRECTORY_PREFIX));
         let replacement = data_mounts(spec).find(|new| new.path == *path);
         let (Some(old), Some(replacement)) = (directory, replacement) else { return Ok(None) };
@@ -209,6 +212,41 @@ impl Update {
         Ok(Some(harm.hint(format!(
             "to keep the data, undo the change, or declare the volume {old} and mount it as {old}:{path}"
         ))))
+    }
+
+    /// As [`Self::changed_directory`], for a directory within another's volume. That one may have left the project.
+    fn changed_part(
+        &self,
+        view: &View,
+        old: &MountEntry,
+        spec: &WorkloadSpec,
+    ) -> Result<Option<Harm>> {
+        let (Some(volume), Some(subpath)) = (&old.volume, &old.subpath) else { return Ok(None) };
+        let Some(new) = data_mounts(spec).find(|new| new.path == old.path) else { return Ok(None) };
+        let is_same = |new: &MountEntry| (&new.volume, &new.subpath) == (&old.volume, &old.subpath);
+        if old.read_only || self.new.iter().flat_map(data_mounts).any(is_same) {
+            return Ok(None);
+        }
+
+        let existing = apps::shared_volume_names(view, &self.app.tenant)?;
+        let full_name = |volume: &str| volume_names::of_shared_mount(&self.app.name, volume);
+        let exists = |volume: &String| existing.contains(&full_name(volume));
+        let has_moved =
+            new.volume != old.volume && new.subpath.is_none() && new.volume.iter().any(exists);
+        if !exists(volume) || has_moved {
+            return Ok(None);
+        }
+
+        let (service, path, name) = (&spec.name, &old.path, full_name(volume));
+        let message = format!(
+            "{service} would get other files at {path}, but its data is in {subpath} of {name}"
+        );
+        let harm = Harm::new(HarmKind::StrandData, format!("volume/{name}"), message);
+        Ok(Some(
+            harm.hint(
+                "to keep the data, undo the change, or first copy it with `palisade volume cp`",
+            ),
+        ))
     }
 
     /// A renamed service is a new workload, which gets neither the old one's own volumes nor its image's `VOLUME`.

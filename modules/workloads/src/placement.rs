@@ -69,16 +69,17 @@ pub(crate) fn check_policy(cx: &Context, view: &View, spec: &WorkloadSpec) -> Re
     problems.into_result()
 }
 
-/// A replica before 0.5.0 cannot read a spec with these fields.
+/// An older replica cannot read a spec with these fields.
 fn require_newer_replicas(view: &View, spec: &WorkloadSpec) -> Result<()> {
     for capability in spec.capabilities() {
-        let feature = match capability {
-            Capability::Lifecycle => "hooks, `unsetEnv` or `maxRestarts`",
-            Capability::DeviceRequests => "requests for GPUs",
-            Capability::RemoteVolumes => "remote volumes",
+        let (minor, feature) = match capability {
+            Capability::Lifecycle => (5, "hooks, `unsetEnv` or `maxRestarts`"),
+            Capability::DeviceRequests => (5, "requests for GPUs"),
+            Capability::RemoteVolumes => (5, "remote volumes"),
+            Capability::Subpaths => (7, "mounts with `subpath`"),
             _ => continue,
         };
-        palisade_contract::upgrade::require_release(view, 5, feature)?;
+        palisade_contract::upgrade::require_release(view, minor, feature)?;
     }
     Ok(())
 }

@@ -1,6 +1,6 @@
 //! Specs that run once, for the modules that run batch tasks and builds.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, btree_map::Entry};
 
 use palisade_contract::{
     Check, Context, InstanceId, Problems, Result, instance_options::InstanceOptions,
@@ -35,9 +35,6 @@ impl<'a> OneOff<'a> {
     /// Finds its problems, with their pointers below `at`.
     pub fn check(self, at: &str, problems: &mut Problems) {
         self.0.check(at, problems);
-        if self.0.task.volume_mounts().count() > self.0.volumes().len() {
-            problems.add(format!("{at}/task/mounts"), "must mount each volume once in a task");
-        }
         if self.0.has_credentials() {
             let field = if self.0.credentials.is_some() { "credentials" } else { "requires" };
             problems.add(
@@ -62,6 +59,13 @@ impl<'a> OneOff<'a> {
         tenancy::check_user(cx, tx.view(), spec, &mut problems)?;
         tenancy::check_container(cx, tx.view(), spec, &mut problems)?;
         problems.into_result()?;
+        if spec.task.volume_mounts().count() > spec.volumes().len() {
+            palisade_contract::upgrade::require_release(
+                tx.view(),
+                7,
+                "tasks that mount a volume twice",
+            )?;
+        }
         crate::tenant_limits::admit_task_volumes(tx.view(), spec)?;
         crate::placement::check_policy(cx, tx.view(), spec)
     }
@@ -108,8 +112,14 @@ impl<'a> OneOff<'a> {
     pub fn needs(self, name: &str) -> Needs {
         let (spec, mut needs) = (self.0, Needs::default());
         let mounts = spec.task.local_mounts().zip(spec.mounts(name, &BTreeMap::new()));
-        needs.volumes =
-            mounts.filter_map(|(entry, mount)| Some((spec.volume_of(entry)?, mount))).collect();
+        for (volume, mount) in
+            mounts.filter_map(|(entry, mount)| Some((spec.volume_of(entry)?, mount)))
+        {
+            match needs.volumes.entry(volume) {
+                Entry::Vacant(first) => _ = first.insert(mount),
+                Entry::Occupied(first) => needs.further_mounts.push((first.key().clone(), mount)),
+            }
+        }
         needs.writes_host_path = spec.task.written_host_path().is_some();
         needs.stops_within_ms = spec.stops_within_ms();
         needs.services = (spec.needs_plan() || spec.is_on_network()).then(|| {

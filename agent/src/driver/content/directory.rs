@@ -159,6 +159,13 @@ pub(crate) fn supersede(dir: &Path, deployed: &str) -> io::Result<()> {
     write_json(&dir.join(FOLLOWING), &following)
 }
 
+/// Whether a mount's seed updates its volume. The instance of a writable subpath is not replaced for a new seed, so its
+/// own can be outdated.
+pub(super) fn is_followed(spec: &InstanceSpec, mount: &palisade_proto::agent::Mount) -> bool {
+    let settings = crate::driver::settings::of(spec);
+    mount.read_only || settings.mounts.get(&mount.path).is_none_or(|own| own.subpath.is_none())
+}
+
 /// Only the instances of an app's workloads have this label.
 pub(super) fn is_service(spec: &InstanceSpec) -> bool {
     spec.labels.contains_key(palisade_history_wire::APP_LABEL)
@@ -169,13 +176,14 @@ impl Content {
     pub(crate) fn undo_tasks(&self, rt: &Rt, node: &NodeSpec) {
         let Some(uploads) = self.0.uploads.get() else { return };
         let mut seeds = BTreeMap::<&String, BTreeSet<UploadId>>::new();
-        for mount in
-            node.instances.iter().flat_map(|one| &one.mounts).filter(|one| !one.volume.is_empty())
-        {
-            seeds
-                .entry(&mount.volume)
-                .or_default()
-                .extend(UploadId::of_wire_seed(&mount.host_path));
+        for spec in &node.instances {
+            for mount in spec.mounts.iter().filter(|mount| !mount.volume.is_empty()) {
+                let seed = UploadId::of_wire_seed(&mount.host_path);
+                seeds
+                    .entry(&mount.volume)
+                    .or_default()
+                    .extend(seed.filter(|_| is_followed(spec, mount)));
+            }
         }
         for (id, mut all) in seeds {
             let Some(upload) = all.pop_first().filter(|_| all.is_empty()) else { continue };

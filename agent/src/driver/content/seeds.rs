@@ -50,7 +50,7 @@ impl Inner {
                 passable(&volumes.root)
                     .map_err(|error| io_problem("cannot create a volume", &error))?;
                 fill(uploads, &volumes.disks, upload, mount, dir.join("data")).await?;
-            } else {
+            } else if directory::is_followed(spec, mount) {
                 directory::follow(uploads, dir, upload, spec).await?;
             }
         }

@@ -18,7 +18,9 @@ use palisade_proto::agent::{Container, InstanceSpec};
 
 use super::{
     api::{Config, Image, Labels},
-    disk_limits, idle, selinux, tuning,
+    disk_limits, idle, selinux,
+    subpaths::Subpaths,
+    tuning,
     volumes::{self, Volume},
 };
 use crate::{
@@ -141,7 +143,7 @@ impl Plan<'_> {
         disk_limits::apply(spec, &mut host)?;
         host.mounts = Some(self.mounts(dir, &config)?);
         if self.has_selinux {
-            selinux::label_mounts(&mut host, spec)?;
+            selinux::label_mounts(&mut host, spec, &self.subpaths())?;
         }
         // For the default signal, the image's own applies.
         let signal = SignalName::parse(&spec.stop_signal).filter(|one| *one != SignalName::Term);
@@ -257,6 +259,10 @@ impl Plan<'_> {
         })
     }
 
+    fn subpaths(&self) -> Subpaths {
+        Subpaths::of(&self.context.dir, &self.start.spec, self.settings)
+    }
+
     fn mounts(&self, dir: &Path, config: &Config) -> Result<Vec<Mount>, Problem> {
         let spec = &self.start.spec;
         let working_dir =
@@ -273,8 +279,9 @@ impl Plan<'_> {
         // A volume for a `VOLUME` is mounted only as long as the image declares that.
         let (of_image, named): (Vec<_>, Vec<_>) =
             spec.mounts.iter().partition(|mount| image_path(&mount.volume_name).is_some());
+        let subpaths = self.subpaths();
         for mount in named {
-            mounts.push(bind(Path::new(&mount.host_path), Path::new(&mount.path), mount.read_only));
+            mounts.push(bind(&subpaths.source_of(mount), Path::new(&mount.path), mount.read_only));
         }
         for (name, content) in &spec.files {
             put(name, |path| work::write(dir, path, content, None, None))?;

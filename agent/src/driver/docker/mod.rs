@@ -47,6 +47,7 @@ mod selinux;
 mod settings;
 mod start;
 mod storage;
+pub(crate) mod subpaths;
 mod supervise;
 mod sweep;
 mod tuning;
@@ -559,6 +560,7 @@ impl Driver for DockerDriver {
                 return Err(Problem::new("STILL_RUNNING", "its container is still running"));
             }
             inner.discard_kept(&entry).await;
+            subpaths::release(&inner.context.dir, &record.id).await;
             inner.volumes.await_successor(&record);
             let removed = blocking(move || fs::remove_dir_all(&entry.dir)).await.flatten();
             if_found(removed)

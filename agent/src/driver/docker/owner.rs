@@ -4,7 +4,7 @@ use bollard::query_parameters::DownloadFromContainerOptions;
 use futures::StreamExt;
 use palisade_proto::agent::InstanceSpec;
 
-use super::{api, connection::Connection};
+use super::{api, connection::Connection, subpaths::Subpaths};
 use crate::{
     driver::{Problem, content, prepare::io_problem},
     system::blocking,
@@ -21,6 +21,7 @@ impl Connection {
         container: &str,
         user: &str,
         spec: &InstanceSpec,
+        subpaths: Subpaths,
     ) -> Result<(), Problem> {
         if spec.mounts.is_empty() {
             return Ok(());
@@ -39,7 +40,11 @@ impl Connection {
         let (spec, owner) = (spec.clone(), (uid, group.parse().unwrap_or(gid)));
         let given = blocking(move || {
             content::give_seeds(&spec)?;
-            content::set_owner(&content::mounts_to_own(&spec), owner)
+            content::set_owner(&content::mounts_to_own(&spec), owner)?;
+            let given = subpaths.give_empty(owner);
+            given.map_err(|error| {
+                io_problem("cannot give a directory to the instance's user", &error)
+            })
         })
         .await;
         given.map_err(|error| io_problem("cannot prepare the instance", &error))?

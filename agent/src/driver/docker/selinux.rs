@@ -3,22 +3,28 @@
 use bollard::models::{HostConfig, MountType};
 use palisade_proto::agent::InstanceSpec;
 
+use super::subpaths::Subpaths;
 use crate::driver::Problem;
 
 /// Has the engine label the agent's own files and volumes. Only the older `Binds` syntax can ask for that.
 ///
 /// Files get the private label of their container (`Z`). A volume gets the shared one (`z`), which stays right for the
 /// next container. A host path is left alone: a new label could lock the node's own services out of it.
-pub(super) fn label_mounts(host: &mut HostConfig, spec: &InstanceSpec) -> Result<(), Problem> {
+pub(super) fn label_mounts(
+    host: &mut HostConfig,
+    spec: &InstanceSpec,
+    subpaths: &Subpaths,
+) -> Result<(), Problem> {
     let (mut binds, mut others) = (Vec::new(), Vec::new());
     for mount in host.mounts.take().unwrap_or_default() {
         let source = mount.source.as_deref().unwrap_or_default();
-        let label = match spec.mounts.iter().find(|one| one.host_path == source) {
-            _ if mount.typ != Some(MountType::BIND) => None,
-            Some(one) if !one.volume.is_empty() => Some('z'),
-            Some(one) if !one.generated => None,
-            _ => Some('Z'),
-        };
+        let label =
+            match spec.mounts.iter().find(|one| subpaths.source_of(one).as_os_str() == source) {
+                _ if mount.typ != Some(MountType::BIND) => None,
+                Some(one) if !one.volume.is_empty() => Some('z'),
+                Some(one) if !one.generated => None,
+                _ => Some('Z'),
+            };
         let Some(label) = label else {
             others.push(mount);
             continue;

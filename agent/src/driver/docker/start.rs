@@ -20,6 +20,7 @@ use super::{
     devices, lock, now_ms,
     record::{Entry, Record, instances_dir},
     reuse,
+    subpaths::{self, Subpaths},
 };
 use crate::{
     driver::{
@@ -112,7 +113,7 @@ impl Inner {
         client.iter().for_each(|client| attach::configure(&mut body, client));
         engine.attach(spec, &mut body).await?;
         engine.fill_volumes(&self.context.node_id, (spec, settings), &image).await?;
-        let record = self.provide((&engine, &entry), record, start, (body, image)).await?;
+        let record = self.provide_pinned((&engine, &entry), record, start, (body, image)).await?;
         let new = record.container.clone().filter(|_| record.earlier.is_none());
         let started = self.launch((&engine, &entry), record, start, client).await;
         match (&started, new) {
@@ -140,6 +141,28 @@ impl Inner {
         Err(Problem::new(PREDECESSOR_AWAITED, why))
     }
 
+    fn subpaths(&self, start: &Start) -> Subpaths {
+        Subpaths::of(&self.context.dir, &start.spec, &crate::driver::settings::of(&start.spec))
+    }
+
+    /// As [`Inner::provide`], with the sources of its subpaths in place. The end of the run releases them.
+    async fn provide_pinned(
+        &self,
+        place: (&Connection, &Entry),
+        record: Record,
+        start: &Start,
+        request: (ContainerCreateBody, Image),
+    ) -> Result<Record, Problem> {
+        let provided = match self.subpaths(start).pin().await {
+            Ok(()) => self.provide(place, record, start, request).await,
+            Err(problem) => Err(problem),
+        };
+        if provided.is_err() {
+            subpaths::release(&self.context.dir, &start.spec.id).await;
+        }
+        provided
+    }
+
     /// Completes a record with a container that is ready to start: that of the previous run, or else a new one.
     async fn provide(
         &self,
@@ -163,7 +186,7 @@ impl Inner {
         let found = if keeps { engine.reusable(&last, spec, &body).await? } else { None };
         let (id, not_enforced) = if let Some(Inspected { id, state, config, .. }) = found {
             ports_are_free(start)?;
-            engine.give_content(&id, &config.user, spec).await?;
+            engine.give_content(&id, &config.user, spec, self.subpaths(start)).await?;
             let (started_at, oom_killed) = (state.started_at, state.oom_killed);
             record.earlier = Some(reuse::Earlier { started_at, oom_killed });
             (id, last.not_enforced)
@@ -233,7 +256,7 @@ impl Inner {
             if crate::driver::settings::of(spec).role == Role::Network {
                 engine.add_idle_program(&id).await?;
             }
-            engine.give_content(&id, &user, spec).await?;
+            engine.give_content(&id, &user, spec, self.subpaths(start)).await?;
             engine.add_links(&id, &working_dir, &spec.file_entries).await
         };
         if let Err(problem) = fill.await {

@@ -179,6 +179,7 @@ impl Inner {
                 tracing::error!(instance = record.id, %problem, "cannot record the end")
             }
         }
+        super::subpaths::release(&self.context.dir, &record.id).await;
         entry.update(note);
     }
 

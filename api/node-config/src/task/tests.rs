@@ -27,6 +27,7 @@ const ADDED: &[(&str, &str)] = &[
         r#"{"settings": {"mounts": {"/a": {"remote": {}, "readOnly": true}}}}"#,
     ),
     ("MountSettings.pool", r#"{"settings": {"mounts": {"/a": {"pool": {}}}}}"#),
+    ("MountSettings.subpath", r#"{"settings": {"mounts": {"/a": {"subpath": "b"}}}}"#),
     ("Settings.attaches_terminal", r#"{"settings": {"attachesTerminal": true}}"#),
     (
         "ContainerSettings.image_volumes_of",

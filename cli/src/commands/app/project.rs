@@ -101,7 +101,7 @@ impl ProjectFlags {
         let mut own = settings.clone();
         if !files.compose.is_empty() {
             self.complete(&mut options, &target, &current, &defaults);
-            options.is_copy = self.is_copy(client, &current, original.as_ref()).await?;
+            self.note_copy(client, &mut options, &current, original.as_ref()).await?;
             let mut app;
             (app, record) =
                 self.convert_for(client, &target, (&files, &options), &defaults).await?;
@@ -229,6 +229,19 @@ impl ProjectFlags {
         let named =
             AppFlags { app: None, ..self.app.clone() }.of_files(files, header, options).ok()?;
         (named.name != target.name).then(|| Target { name: named.name, ..target.clone() })
+    }
+
+    /// Tells the conversion whether the app is a copy, and of which.
+    async fn note_copy(
+        &self,
+        client: &Client,
+        options: &mut Options,
+        current: &AppRecord,
+        original: Option<&Target>,
+    ) -> Outcome {
+        options.is_copy = self.is_copy(client, current, original).await?;
+        options.original = original.filter(|_| options.is_copy).map(|app| app.name.clone());
+        Ok(())
     }
 
     /// Whether the app is a preview or a staging copy, or is about to become one.

@@ -228,6 +228,8 @@ pub(in crate::commands) struct Mount {
     pub shared: bool,
     pub from_image: bool,
     pub read_only: bool,
+    /// The directory of the volume that it mounts, if not all of it.
+    pub subpath: Option<String>,
 }
 
 #[cfg(test)]

@@ -15,7 +15,7 @@ use palisade_tunnel::{PROTOCOL, Role, Tunnel};
 use serde_json::{Value, json};
 
 use super::{
-    exchange::{Compared, Mention, Prepared, Remote},
+    exchange::{Compared, Mention, Prepared, Remote, is_undeployed},
     ignored::{Ignored, PLACEHOLDERS, is_ignored},
     name_of,
     pack::{Archive, pack},
@@ -118,6 +118,13 @@ pub(in crate::commands) fn each_volume_mount(
 /// Whether a seed is the digest of zeros that a converted file has.
 fn is_placeholder(seed: &str) -> bool {
     seed.trim_end_matches('0') == "sha256:"
+}
+
+/// Whether a service that is being deployed brings a volume's new files. One that only writes to a part of it does not.
+fn is_updated(app: &App, volume: &str) -> bool {
+    let seeds = app.seeds.iter().filter(|seed| seed.volume.as_deref() == Some(volume));
+    let mounts = seeds.flat_map(|seed| &seed.pointers).filter_map(|at| app.document.pointer(at));
+    mounts.map(lenient::read::<Mount>).any(|mount| mount.subpath.is_none() || mount.read_only)
 }
 
 /// An app's deploys, newest first, without its removals.
@@ -263,8 +270,13 @@ impl Directories<'_> {
         let is_deployer = Source::is_same_checkout(source.as_ref(), record.source.as_ref());
         for (volume, path) in paths {
             let (name, contents) = (full(volume), all.entry(volume.clone()).or_default());
-            let archive = if is_used(volume) {
-                let directory = Directory { volume: &name, path };
+            let directory = Directory { volume: &name, path };
+            let archive = if is_used(volume) && !is_updated(app, volume) {
+                if !is_undeployed(Path::new(path), contents.files.as_deref().unwrap_or_default()) {
+                    continue;
+                }
+                directory.unsent("deploy a service that mounts the whole directory too")?
+            } else if is_used(volume) {
                 Box::pin(self.update(&record, directory, contents, is_deployer)).await?
             } else {
                 say(format!("note: {path} {} copied into the volume {name}", self.verb()));

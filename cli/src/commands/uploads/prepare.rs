@@ -64,6 +64,9 @@ pub(in crate::commands) async fn prepare(
     };
     app.builds.retain(|build| is_needed(&build.pointers));
     app.seeds.retain(|seed| is_needed(&seed.pointers));
+    for seed in app.seeds.iter_mut().filter(|seed| seed.volume.is_some()) {
+        seed.pointers.retain(|pointer| choices.includes(&app.document, pointer));
+    }
 
     let mut has_volumes = false;
     each_volume_mount(&mut app.document, |_, _, _| has_volumes = true);

@@ -61,6 +61,9 @@ pub struct Bundle {
     pub changed_later: BTreeSet<String>,
     /// See [`Options::is_copy`].
     pub is_copy: bool,
+    /// See [`Options::original`].
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub original: Option<String>,
     variables: Values,
     env_files: Vec<String>,
     listed_in: Option<String>,
@@ -141,6 +144,7 @@ impl Bundle {
             profiles: options.profiles.clone(),
             changed_later: options.changed_later.clone(),
             is_copy: options.is_copy,
+            original: options.original.clone(),
             variables: options.variables.clone(),
             env_files: options.env_files.clone(),
             listed_in: options.listed_in.clone(),
@@ -175,6 +179,7 @@ impl Bundle {
             profiles: self.profiles.clone(),
             changed_later: self.changed_later.clone(),
             is_copy: self.is_copy,
+            original: self.original.clone(),
             variables: self.variables.clone(),
             env_files: self.env_files.clone(),
             listed_in: self.listed_in.clone(),

@@ -3,6 +3,7 @@
 mod app;
 mod keys;
 mod load;
+mod nesting;
 mod output;
 mod reference;
 mod references;

@@ -65,6 +65,7 @@ pub(super) fn copy(
     }
     if let Some(files) = &mut files {
         files.bundle.is_copy = true;
+        files.bundle.original = Some(origin.app.name.clone());
         files.bundle.changed_later.extend(own.keys().cloned());
         files.secrets = files.secrets.iter().filter_map(|name| copies.get(name).cloned()).collect();
     }

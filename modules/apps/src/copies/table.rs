@@ -135,7 +135,7 @@ pub const KEPT: &str = "
     /task/container/preStop/*: command env privileged user workingDir
     /task/files/*: content expand mode
     /task/identity/*: audience env ttl
-    /task/mounts/*: fromImage overlap path readOnly seed
+    /task/mounts/*: fromImage overlap path readOnly seed subpath
     /task/mounts/*/remote: driver name options secretOptions/*/secret
     /update: autoRevert canary canaryTraffic healthDeadline manualPromote maxSurge maxUnavailable
     /update: minHealthy order strategy waveSize

@@ -177,6 +177,7 @@ fn copy(cx: &MethodContext, tx: &mut Tx, held: &mut Held, from: &str) -> Result<
     let mut source = Held::read(cx, tx, &tenant, from)?;
     let mut basis = Basis::of(cx, tx, &mut source)?.ok_or_else(|| no_project(from))?;
     basis.bundle.is_copy = true;
+    basis.bundle.original = Some(from.to_owned());
     basis.bundle.changed_later.extend(held.record.variables.keys().cloned());
     held.options.deployed_secrets = source.options.deployed_secrets;
     held.options.open_addresses = source.options.open_addresses;

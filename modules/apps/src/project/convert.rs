@@ -9,7 +9,7 @@ use palisade_workloads::{apps, network, spec::RouteEntry};
 use serde_json::{Value, json};
 
 use super::{
-    counterpart, each_secret, import,
+    counterpart, each_secret, import, nesting,
     record::{CURRENT, Record},
     secrets_in,
     vault::{Files, Vault},
@@ -17,7 +17,7 @@ use super::{
 use crate::{
     access,
     document::{Document, Network},
-    records::{AppRow, Kind},
+    records::{APPS, AppRow, Kind, scoped},
 };
 
 /// What the cluster holds of an app, which need not exist.
@@ -92,6 +92,13 @@ impl Held {
         let mut options = self.options.clone();
         options.app_variables = self.vault.variables(record)?;
         options.app_templates = record.templates();
+        // A new copy can get its original's data, so it needs the same volumes.
+        if let Some(name) = bundle.original.as_ref().filter(|_| self.row.version == 0)
+            && let Some(original) = APPS.get(view, &scoped(&self.row.tenant, name))?
+        {
+            options.joins_directories_except =
+                nesting::joins_except(&cx.context, view, &original.value)?;
+        }
         let deployed = self.files.as_ref().map(|files| &files.bundle);
 
         let mut conversion = bundle.convert(deployed, &options);
@@ -172,6 +179,7 @@ fn options_of(cx: &MethodContext, view: &View, row: &AppRow) -> Result<Options> 
     // The release that limits restarts is also the first to unset variables.
     options.unsets_variables = apps::limits_restarts(&cx.context, view)?;
     options.omits_restart_limits = !options.unsets_variables;
+    options.joins_directories_except = nesting::joins_except(&cx.context, view, row)?;
     options.has_network = if row.is_up(&cx.context, view)? {
         row.latest(view)?.network == Network::Cluster
     } else {

@@ -42,6 +42,10 @@ fn is_directory(mount: &MountEntry) -> bool {
     mount.volume.as_ref().is_some_and(|name| name == "dir" || name.starts_with(DIRECTORY_PREFIX))
 }
 
+fn subpath_at<'s>(spec: &'s WorkloadSpec, path: &str) -> Option<&'s String> {
+    spec.task.mounts.iter().find(|mount| mount.path == path)?.subpath.as_ref()
+}
+
 impl Wanted<'_> {
     /// Each mount of a volume, with the name that it has for the first instance.
     pub fn mounts(&self) -> impl Iterator<Item = (String, &MountEntry)> {
@@ -92,7 +96,9 @@ impl Wanted<'_> {
         for container in &project.containers {
             let Some(spec) = self.spec_of(&container.service) else { continue };
             for data in &container.mounts {
-                if let Some(name) = volume_at(spec, container.number, &data.path)
+                // A part comes with the directory that it is in.
+                if subpath_at(spec, &data.path).is_none()
+                    && let Some(name) = volume_at(spec, container.number, &data.path)
                     && (image_path(&name).is_none() || (data.is_anonymous && self.is_new))
                 {
                     sources.entry(name).or_insert(data);
@@ -165,7 +171,11 @@ impl Wanted<'_> {
                 // This is what a read-only directory becomes if the user's machine lacks it.
                 let is_empty =
                     spec.is_some_and(|spec| spec.task.container.tmpfs.contains_key(path));
-                let is_copied = sources.values().any(|data| data.source == *source);
+                let subpath = spec.and_then(|spec| subpath_at(spec, path));
+                let is_copied = sources.values().any(|data| match subpath {
+                    Some(subpath) => format!("{}/{subpath}", data.source) == *source,
+                    None => data.source == *source,
+                });
                 if (*is_writable || is_empty) && !stays && !is_copied {
                     warnings
                         .insert(format!("{source}, which {service} has at {path}, is not copied"));
@@ -185,9 +195,13 @@ mod tests {
     fn matched(containers: &Value, existing: &[&str]) -> Matched {
         let shared =
             |volume: &str| json!({"volume": volume, "shared": true, "path": format!("/{volume}")});
+        let mut mounts = Vec::from(["db-data", "_media", "dir-data"].map(shared));
+        mounts.push(
+            json!({"volume": "dir-data", "shared": true, "path": "/a-part", "subpath": "logs"}),
+        );
         let spec = json!({
             "name": "my-shop-db", "app": {"name": "my-shop", "service": "db"},
-            "task": {"image": "db", "mounts": (["db-data", "_media", "dir-data"].map(shared))},
+            "task": {"image": "db", "mounts": mounts},
         });
         let volumes = ["my_shop_db_data", "media", "my_shop_unused"];
         let volumes = volumes.map(|name| json!({"source": name, "directory": "/v"}));
@@ -211,6 +225,15 @@ mod tests {
             json!({"my-shop_db-data": "my_shop_db_data", "_media": "media"})
         );
         assert_eq!(json!(found.unlocated), json!(["my-shop_dir-data"]));
+    }
+
+    #[test]
+    fn a_directory_within_another_comes_with_that() {
+        let bind = |source: &str, path: &str| json!({"source": source, "directory": source, "path": path, "isWritable": true});
+        let mounts = [bind("/srv/data/logs", "/a-part"), bind("/srv/data", "/dir-data")];
+        let found = matched(&json!([{"service": "db", "number": 1, "mounts": mounts}]), &[]);
+        assert_eq!(found.volumes["my-shop_dir-data"], "/srv/data");
+        assert!(found.warnings.is_empty(), "{:?}", found.warnings);
     }
 
     #[test]

@@ -24,7 +24,7 @@ use palisade_contract::{
     upgrade::require_release,
 };
 use palisade_inventory::NodeQuestions;
-use palisade_plan::compose::Search;
+use palisade_plan::{compose::Search, volume_names::of_shared_mount};
 use palisade_state::{Tx, View};
 use palisade_volumes::snapshots::Importing;
 use palisade_workloads::{
@@ -116,7 +116,25 @@ impl Completed {
     /// An app's last one.
     fn last(view: &View, app: &AppRow) -> Result<Option<Self>> {
         let in_history = app.deploys(view)?.iter().rev().find_map(Self::of);
-        Ok(in_history.into_iter().chain(app.taken_over.clone()).max_by_key(|one| one.at_ms))
+        let last = in_history.into_iter().chain(app.taken_over.clone()).max_by_key(|one| one.at_ms);
+        last.map(|last| Ok(last.with_parts(&app.name, &app.last_document(view)?))).transpose()
+    }
+
+    /// Adds the directories that were copied as parts of others, and that services write to, such as `./data` in `.`.
+    fn with_parts(mut self, app: &str, document: &Document) -> Self {
+        let volumes = &mut self.choice.volumes;
+        let mounts =
+            document.workloads.iter().filter_map(|spec| spec.value["task"]["mounts"].as_array());
+        for mount in mounts.flatten().filter(|mount| mount["readOnly"] != true) {
+            if let (Some(volume), Some(subpath)) =
+                (mount["volume"].as_str(), mount["subpath"].as_str())
+                && let volume = of_shared_mount(app, volume)
+                && let Some(source) = volumes.get(&volume).filter(|source| source.starts_with('/'))
+            {
+                volumes.insert(format!("{volume}/{subpath}"), format!("{source}/{subpath}"));
+            }
+        }
+        self
     }
 
     /// Moves the take-over of a deploy that leaves the history, if it has one, to its app.

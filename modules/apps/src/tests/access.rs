@@ -83,7 +83,7 @@ const OWN: &str = "
     HttpProbe: headers path port tls
     IdentityTokenSpec: audience env ttl
     LifecycleHook: command env user workingDir
-    MountSpec: fromImage overlap path
+    MountSpec: fromImage overlap path subpath
     NetworkEntry: aliases external internal unlisted
     PipelineSpec: reason schedule
     PipelineStep: after afterAny approvals attach cleanup count exclusive networks placement retries

@@ -89,3 +89,19 @@ fn the_old_copy_of_a_take_over_is_reported_until_it_is_gone() {
     created_again["createdAtMs"] = json!(u64::MAX);
     assert_eq!(engine.findings(&world, &[], &[data("/srv"), created_again]), json!([]));
 }
+
+#[test]
+fn data_within_the_projects_own_directory_can_be_renamed() {
+    let engine = Arc::new(Engine::default());
+    let world = with_engine(engine.clone());
+    world.connect("a", &["subpaths.v1"]);
+    let mut app = document("shop", &["dir"]);
+    app["workloads"][0]["task"]["mounts"][0]["subpath"] = "data".into();
+    let node = world.bench.nodes.change("a", |_| {});
+    app["takeOver"] = json!({"node": node, "project": "shop", "volumes": {"shop_dir": "/srv"}});
+    world.up(app);
+    world.pass(3);
+
+    let found = engine.findings(&world, &[], &["/srv", "/srv/data"].map(data));
+    assert_eq!(found[0]["commands"], json!(["mv -T '/srv/data' '/srv/data.before-palisade'"]));
+}

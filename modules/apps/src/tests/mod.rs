@@ -16,6 +16,7 @@ mod instant;
 mod imports;
 mod leftovers;
 mod locks;
+mod nesting;
 mod numbers;
 mod parts;
 mod previews;

@@ -45,6 +45,9 @@ pub enum Site<'a> {
 pub struct Needs {
     /// The mounts of its volumes, by the volumes' names. Each process of the same name gets them in turn.
     pub volumes: BTreeMap<String, Mount>,
+    /// Its other mounts of those volumes, each with the volume's key there.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub further_mounts: Vec<(String, Mount)>,
     /// It writes to a path of its node.
     pub writes_host_path: bool,
     /// It is exclusive, and has stopped this many milliseconds after its node's disconnection.
@@ -56,6 +59,18 @@ pub struct Needs {
 impl Needs {
     fn is_empty(&self) -> bool {
         *self == Self::default()
+    }
+
+    /// All mounts of its volumes. Only the first of each is told its volume's id.
+    fn into_mounts(self) -> Vec<Mount> {
+        let mut mounts = Vec::from_iter(self.volumes.values().cloned());
+        for (name, mut mount) in self.further_mounts {
+            if let Some(first) = self.volumes.get(&name) {
+                mount.volume.clone_from(&first.volume);
+                mounts.push(mount);
+            }
+        }
+        mounts
     }
 }
 

@@ -79,7 +79,7 @@ pub fn contribution(cx: &Context, view: &View, node: &NodeId) -> Result<NodeSpec
                 spec.wanted = Wanted::Offline;
             }
             if spec.wanted == Wanted::Up {
-                options.mounts.extend(needs.volumes.into_values());
+                options.mounts.extend(needs.into_mounts());
                 volumes::mark_used(view, &mut options.mounts)?;
                 volumes::mark_pools(view, &mut spec, &mut options)?;
                 gate::hold(view, &mut spec, &options.mounts)?;

@@ -103,8 +103,6 @@ fn refuse_unshared(spec: &WorkloadSpec) -> Result<()> {
         format!("its volume at {} is not shared, so only its instance can mount it", mount.path)
     } else if task.build.is_some() {
         "only its instances have the result of task.build".to_owned()
-    } else if task.volume_mounts().count() > spec.volumes().len() {
-        "it mounts a volume twice, which a task cannot".to_owned()
     } else {
         return Ok(());
     };

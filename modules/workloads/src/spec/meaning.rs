@@ -95,6 +95,15 @@ impl WorkloadSpec {
     }
 
     fn template(&self) -> Self {
+        let mut spec = self.canonical();
+        let companions = spec.init.iter_mut().chain(&mut spec.sidecars);
+        let of_companions = companions.flat_map(|companion| companion.mounts.iter_mut().flatten());
+        for mount in spec.task.mounts.iter_mut().chain(of_companions) {
+            if mount.ignores_new_seeds() {
+                mount.seed = None;
+            }
+        }
+
         Self {
             count: 1,
             autoscale: None,
@@ -115,6 +124,7 @@ impl WorkloadSpec {
             failover: None,
             snapshots: None,
             ..self.canonical()
+            ..spec
         }
     }
 

@@ -55,9 +55,29 @@ pub struct MountEntry {
     /// a volume, each instance gets a read-only copy. Only for containers.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub seed: Option<String>,
+    /// Mount only this directory of the volume, such as `public`. It is created if it is missing, and no part of it may be a
+    /// symbolic link. Only for containers, on nodes whose agent runs as root.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub subpath: Option<String>,
 }
 
 impl MountEntry {
+    /// Whether its `seed` only fills a new volume. A writable subpath often holds a database beside another service's code,
+    /// so it must not restart for each new version of that.
+    pub(super) const fn ignores_new_seeds(&self) -> bool {
+        self.subpath.is_some() && !self.read_only
+    }
+
+    fn check_subpath(&self, is_container: bool) -> Result<(), &'static str> {
+        match &self.subpath {
+            None => Ok(()),
+            Some(_) if self.volume.is_none() || !is_container => Err("needs volume and task.image"),
+            Some(_) if self.from_image => Err("cannot be used with fromImage"),
+            Some(path) if path.starts_with('/') => Err("must be relative to the volume"),
+            Some(path) => check_path(path, false),
+        }
+    }
+
     /// Whether it names a shared volume as `palisade volume ls` does, and not within its app.
     pub(crate) fn has_full_name(&self) -> bool {
         let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_".contains(&byte);
@@ -199,6 +219,9 @@ impl WorkloadSpec {
             }
             if mount.read_only && !is_container {
                 add("/readOnly", "is only for containers (task.image)");
+            }
+            if let Err(message) = mount.check_subpath(is_container) {
+                add("/subpath", message);
             }
             if let Err(message) = check_path(&mount.path, is_container) {
                 add("/path", message);

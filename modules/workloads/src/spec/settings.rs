@@ -265,6 +265,14 @@ impl WorkloadSpec {
         for mount in self.task.mounts.iter().filter(|mount| mount.from_image) {
             settings.mounts.entry(mount.path.clone()).or_default().from_image = true;
         }
+        for mount in self.task.mounts.iter().filter(|mount| mount.subpath.is_some()) {
+            settings
+                .mounts
+                .entry(mount.path.clone())
+                .or_default()
+                .subpath
+                .clone_from(&mount.subpath);
+        }
         settings
     }
 

@@ -34,6 +34,8 @@ pub(super) struct Mount {
     /// The source, from the project's directory.
     pub shown: String,
     pub target: String,
+    /// Each subpath of its volume that is mounted, with its path in the container. That of the whole source is empty.
+    pub places: Vec<(String, String)>,
     pub kind: Kind,
     pub is_writable: bool,
 }
@@ -128,10 +130,16 @@ pub(super) fn mounts(
 ) -> Vec<Mount> {
     let mut all = Vec::new();
     for (target, source) in sources {
-        let source = clean(&project.join(source));
-        let shown = relative(&source, project);
         let no_mount = document::Mount::default();
         let mount = task.mounts.iter().find(|mount| mount.path == target).unwrap_or(&no_mount);
+        // The node compares whole volumes, so a part stands for the directory that it is in.
+        let (mut source, subpath) =
+            (clean(&project.join(source)), mount.subpath.clone().unwrap_or_default());
+        if source.ends_with(&subpath) {
+            Path::new(&subpath).components().for_each(|_| _ = source.pop());
+        }
+        let shown = relative(&source, project);
+
         let kind = if let Some(name) = &mount.volume {
             if !is_volume_of(name, &source, project) {
                 warnings
@@ -151,7 +159,8 @@ pub(super) fn mounts(
             continue;
         };
         let is_writable = mount.volume.is_some() && !mount.read_only;
-        all.push(Mount { source, shown, target, kind, is_writable });
+        let places = vec![(subpath, target.clone())];
+        all.push(Mount { source, shown, target, places, kind, is_writable });
     }
     all
 }
@@ -213,6 +222,19 @@ mod tests {
                 (Kind::Text(_), false)
             ]
         ));
+    }
+
+    #[test]
+    fn a_part_of_a_volume_stands_for_the_whole_directory() {
+        let mount = json!({"path": "/backup", "volume": "dir", "subpath": "data/dumps"});
+        let document =
+            Document::of(&json!({"workloads": [{"name": "db", "task": {"mounts": [mount]}}]}));
+        let sources = BTreeMap::from([("/backup".to_owned(), PathBuf::from("data/dumps"))]);
+
+        let (_, _, task) = task_of(&document, "db").unwrap();
+        let found = mounts(sources, task, Path::new("/srv/shop"), &mut Vec::new());
+        assert_eq!(found[0].source, Path::new("/srv/shop"));
+        assert_eq!(found[0].places, [("data/dumps".to_owned(), "/backup".to_owned())]);
     }
 
     #[test]

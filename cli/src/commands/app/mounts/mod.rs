@@ -191,6 +191,7 @@ impl<'a> Mounts<'a> {
         let volume = self.volume_of(&mount);
         if let Some(at) = self.all.iter().position(|(other, _)| self.volume_of(other) == volume) {
             self.all[at].0.is_writable |= mount.is_writable;
+            self.all[at].0.places.extend(mount.places);
         } else if let (Some(volume), Kind::Volume { seed, .. }) = (volume, &mount.kind) {
             let remote = self.remote().volume(&volume, seed.as_deref());
             self.all.push((mount, remote));
@@ -223,7 +224,7 @@ impl<'a> Mounts<'a> {
                     differs.map(|differs| if differs { State::File } else { State::Current })
                 );
             }
-            let mention = Mention { line: command.join(" "), mount: mount.target.clone() };
+            let mention = Mention { line: command.join(" "), places: mount.places.clone() };
             let mut compared =
                 Compared::new(remote.clone(), &mount.source, self.is_deployer, mention)?;
             let is_new =

@@ -3,7 +3,10 @@
 //! # Invariants
 //! - `UPL-8` A local deletion removes no file from a volume that Git ignores, or that a command has written there.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    path::Path,
+};
 
 use palisade_mirror::{
     exchange::{Contents, Entry, Record, Survey},
@@ -26,7 +29,8 @@ const KEEPER: &str = "kept";
 #[derive(Clone, Default)]
 pub(in crate::commands) struct Mention {
     pub line: String,
-    pub mount: String,
+    /// Each mounted part of the directory, with its path in the container. The whole is the empty part.
+    pub places: Vec<(String, String)>,
 }
 
 impl Mention {
@@ -41,13 +45,21 @@ impl Mention {
     /// A bare word such as `postgres` or `1` is too common to count as a file's name.
     fn names(&self, path: &str) -> bool {
         let name = path.rsplit('/').next().unwrap_or(path);
-        self.has_word(&format!("{}/{path}", self.mount))
+        self.paths_in_container(path).any(|full| self.has_word(&full))
             || (name.contains('.') && self.has_word(name))
     }
 
     fn names_directory_of(&self, path: &str) -> bool {
-        let full = format!("{}/{path}", self.mount);
-        full.rsplit_once('/').is_some_and(|(directory, _)| self.has_word(directory))
+        self.paths_in_container(path).any(|full| {
+            full.rsplit_once('/').is_some_and(|(directory, _)| self.has_word(directory))
+        })
+    }
+
+    fn paths_in_container(&self, path: &str) -> impl Iterator<Item = String> {
+        self.places.iter().filter_map(move |(part, target)| {
+            let rest = Path::new(path).strip_prefix(part).ok()?;
+            Some(format!("{target}/{}", rest.display()))
+        })
     }
 }
 

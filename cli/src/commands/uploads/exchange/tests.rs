@@ -26,7 +26,7 @@ fn copy(sent: &str, now: &str) -> Survey {
 }
 
 fn sides(remote: Survey, local: &str, line: &str) -> Sides {
-    let mention = Mention { line: line.to_owned(), mount: "/m".to_owned() };
+    let mention = Mention { line: line.to_owned(), places: vec![(String::new(), "/m".to_owned())] };
     Sides { local: entries(local), remote, mention, ..Sides::default() }
 }
 
