@@ -20,6 +20,7 @@ use crate::{
         content::{Volumes, directory::SENT},
         prepare::io_problem,
     },
+    storage::snapshots::Pin,
     system::{blocking, durable, space::Space},
 };
 
@@ -37,7 +38,7 @@ pub(super) async fn run(
     if volume == source {
         return Err(Problem::new("INVALID_SPEC", "a volume cannot be filled from itself"));
     }
-    let (from, _pin, still) = match snapshot {
+    let (from, pin, still) = match snapshot {
         Some(snapshot) => {
             let (part, pin) = volumes.snapshot(source, snapshot).await?;
             (part.dir, Some(pin), None)
@@ -58,7 +59,7 @@ pub(super) async fn run(
     let (lock, dir) = volumes.lock_new(volume, true, pool).await?;
     pools::require_room(volumes, volume, "the copy", needed + SPARE_BYTES).await?;
     let (disks, volume) = (volumes.disks.clone(), volume.to_owned());
-    let work = move || {
+    let work = move || -> Result<Report, Problem> {
         let _lock = lock;
         require_space(&dir, needed)?;
         let mut report = Report::default();
@@ -69,7 +70,9 @@ pub(super) async fn run(
         disks.filled(&volume, Vec::new()).map_err(failed)?;
         Ok(report)
     };
-    blocking(work).await.map_err(failed)?
+    let report = blocking(work).await.map_err(failed)??;
+    pin.inspect(Pin::note_restored);
+    Ok(report)
 }
 
 fn require_space(dir: &Path, needed: u64) -> Result<(), Problem> {

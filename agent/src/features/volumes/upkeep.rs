@@ -10,10 +10,7 @@ use crate::{
     port::Rt,
     sections::Feed,
     storage::Disks,
-    system::{
-        blocking,
-        space::{Level, Space},
-    },
+    system::{blocking, space::Level},
 };
 
 const CHECK_EVERY: Duration = Duration::from_secs(10);
@@ -53,7 +50,7 @@ async fn empty_trash(rt: Rt, disks: Arc<Disks>) {
             (steady, steady_ms) = ((rt.now(), wall_ms), 0);
         }
         let emptied = blocking(move || {
-            let is_low = || Ok(Space::of(&disks.root)?.is_below(Level::Low));
+            let is_low = || Ok(disks.space_for_snapshots()?.is_below(Level::Low));
             if let Err(error) = disks.expire_snapshots((wall_ms, steady_ms), is_low) {
                 tracing::warn!(%error, "cannot delete a snapshot");
             }

@@ -232,7 +232,7 @@ impl Watcher {
         if let Err(error) = pool.keep_reserve() {
             tracing::warn!(volume = pool.id, %error, "cannot reserve space for a volume's writes");
         }
-        match pool.lacks_space() {
+        match pool.lacks_space(0) {
             Ok(true) => self.space_wanted.notify_one(),
             Ok(false) => {}
             Err(error) => {

@@ -22,7 +22,7 @@ use std::{
     os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, symlink},
     path::{Path, PathBuf},
     process::{Command, Output, Stdio},
-    sync::{Arc, Mutex},
+    sync::{Arc, Mutex, atomic::AtomicU64},
 };
 
 pub(crate) use group::{prepare_snapshots, snapshot_group, snapshot_paused};
@@ -90,6 +90,8 @@ pub(crate) struct Pool {
     /// Why it is nearly full, if it is.
     shortage: Mutex<Option<String>>,
     rates: Mutex<reserve::WriteRates>,
+    /// What it would give back to a node that is short of space, as of the last check.
+    returnable_bytes: AtomicU64,
 }
 
 /// The pools of a node.
@@ -100,7 +102,7 @@ pub(crate) struct Pools {
     recording: Mutex<()>,
     /// See [`Pools::shortages`].
     pub shortages_changed: Arc<Notify>,
-    /// Notified every few seconds while a pool [lacks space](Pool::lacks_space).
+    /// Notified every few seconds while a pool may [lack space](Pools::lacks_space).
     pub space_wanted: Arc<Notify>,
 }
 
@@ -235,6 +237,7 @@ impl Pool {
             held: Mutex::default(),
             shortage: Mutex::default(),
             rates: Mutex::default(),
+            returnable_bytes: AtomicU64::new(0),
             // A record that cannot be read must not keep the volume from being mounted.
             is_instant: Record::read(&home).is_ok_and(|record| record.is_instant),
             home,

@@ -7,10 +7,12 @@
 //! - `UNDO-9` A pool does not fill because of its snapshots.
 #![allow(clippy::disallowed_methods, reason = "real disks are never simulated")]
 
-use std::{collections::VecDeque, fs, io, path::Path, time::Instant};
+use std::{
+    collections::VecDeque, fs, io, path::Path, sync::atomic::Ordering::Relaxed, time::Instant,
+};
 
 use super::{
-    Pool,
+    Pool, Pools,
     growth::{Device, STEP_BYTES, roomy_size},
     is_mounted,
 };
@@ -142,15 +144,17 @@ impl Pool {
 
         let (usage, reserve_bytes) = (self.usage(device)?, self.reserve_bytes());
         let needed_bytes = device.allocated_bytes()?;
-        if device.size_bytes + STEP_BYTES > usage.size_with(needed_bytes, reserve_bytes) {
-            return Ok(());
+        if device.size_bytes + STEP_BYTES <= usage.size_with(needed_bytes, reserve_bytes) {
+            let size_bytes = usage.size_with(needed_bytes, reserve_bytes / 4 * 5);
+            self.grow(device, size_bytes / STEP_BYTES * STEP_BYTES)?;
         }
-        let size_bytes = usage.size_with(needed_bytes, reserve_bytes / 4 * 5);
-        self.grow(device, size_bytes / STEP_BYTES * STEP_BYTES)
+        let returnable_bytes = device.size_bytes.saturating_sub(roomy_size(usage.used_bytes));
+        self.returnable_bytes.store(returnable_bytes, Relaxed);
+        Ok(())
     }
 
-    /// Whether its snapshots must go.
-    pub(crate) fn lacks_space(&self) -> io::Result<bool> {
+    /// Whether its snapshots must go, if other pools give so many bytes back to the node.
+    pub(super) fn lacks_space(&self, returned_bytes: u64) -> io::Result<bool> {
         if palisade_state::planted::named("snapshots-fill-pool") {
             return Ok(false);
         }
@@ -159,7 +163,22 @@ impl Pool {
         let is_nearly_full =
             Space::of(&self.top)?.is_below(Level::Low) && lock(&self.shortage).is_some();
         let rate = lock(&self.rates).current();
-        Ok(is_nearly_full || self.usage(device)?.is_short(rate))
+        let mut usage = self.usage(device)?;
+        usage.node.free_bytes += returned_bytes;
+        Ok(is_nearly_full || usage.is_short(rate))
+    }
+}
+
+impl Pools {
+    /// What the pools give back as soon as the node is short of space. No snapshot goes for the sake of a reserve.
+    pub(crate) fn returnable_bytes(&self) -> u64 {
+        self.all_mounted().iter().map(|pool| pool.returnable_bytes.load(Relaxed)).sum()
+    }
+
+    /// Whether the snapshots in a pool must go.
+    pub(crate) fn lacks_space(&self, pool: &Pool) -> io::Result<bool> {
+        let own_bytes = pool.returnable_bytes.load(Relaxed);
+        pool.lacks_space(self.returnable_bytes().saturating_sub(own_bytes))
     }
 }
 

@@ -153,6 +153,7 @@ impl Shrinker {
         }
         match pool.shrink(&mut self.compacted_from)? {
             Shrunk::NotNow => Ok(0),
+            Shrunk::Partly if pool.owes_space()? => Ok(0),
             Shrunk::Partly => Ok(TICKS_PER_CHECK),
             Shrunk::Fully => {
                 self.surplus_checks = 0;

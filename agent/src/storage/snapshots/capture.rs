@@ -89,6 +89,7 @@ impl Source {
     /// Adds a plain volume to the forecast, and returns what any other takes outside its pool. `previous` is its last copy.
     fn measure(
         &mut self,
+        disks: &Disks,
         previous: Option<&Part>,
         forecast: &Forecast<'_>,
     ) -> io::Result<Estimate> {
@@ -96,7 +97,7 @@ impl Source {
         let stamps = || previous.map(Part::copied_stamps).unwrap_or_default();
         match self.pool() {
             Some(pool) if !pool.is_instant => stamps().estimate(&data),
-            Some(pool) if pool.lacks_space()? => Err(io::Error::new(
+            Some(pool) if disks.pools.lacks_space(pool)? => Err(io::Error::new(
                 io::ErrorKind::StorageFull,
                 "the node is too short of disk space to keep its snapshots",
             )),
@@ -205,7 +206,7 @@ impl<'a> Capturing<'a> {
 
         let forecast = Forecast::new(order, writers);
         let of_pools = in_parallel(&mut sources, |source| {
-            let measured = source.measure(previous(&source.id), &forecast);
+            let measured = source.measure(disks, previous(&source.id), &forecast);
             measured.map_err(|error| cannot_capture(&source.name, &error))
         })?;
         let mut needed = forecast.total()?;

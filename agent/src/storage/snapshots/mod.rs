@@ -18,7 +18,7 @@ mod space;
 mod tests;
 
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     fs, io,
     path::{Path, PathBuf},
     sync::{Arc, Mutex},
@@ -38,7 +38,7 @@ use super::{
 };
 use crate::system::{
     files::{read_json, write_json},
-    if_found, lock,
+    if_found, lock, now_ms,
 };
 
 const SNAPSHOTS: &str = "snapshots";
@@ -47,6 +47,8 @@ const RECORD: &str = "snapshot.json";
 const DROPPED: &str = "dropped-snapshots.json";
 const UNFINISHED: &str = "new";
 const DELETED: &str = "old";
+/// A restore fills its volumes in turn, and may be at another node for this long.
+const RESTORE_GAP_MS: u64 = 10 * 60_000;
 
 #[derive(Clone, Default, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
@@ -75,6 +77,8 @@ pub(super) struct Uses {
     pinned: Mutex<Vec<String>>,
     /// Those that were discarded while they were pinned.
     discarded: Mutex<BTreeSet<String>>,
+    /// When each snapshot last filled a volume, in wall-clock milliseconds.
+    restored_ms: Mutex<BTreeMap<String, u64>>,
     /// Held while files are deleted.
     deleting: Mutex<()>,
     /// Held while snapshots are copied out of pools.
@@ -85,6 +89,16 @@ pub(super) struct Uses {
 pub(crate) struct Pin {
     uses: Arc<Uses>,
     snapshot: String,
+}
+
+impl Pin {
+    /// Keeps the agent from deleting the snapshot on its own for a while. The space that one volume of a restore takes must
+    /// not cost it the others.
+    pub(crate) fn note_restored(&self) {
+        let mut restored_ms = lock(&self.uses.restored_ms);
+        restored_ms.retain(|_, at_ms| at_ms.abs_diff(now_ms()) < RESTORE_GAP_MS);
+        restored_ms.insert(self.snapshot.clone(), now_ms());
+    }
 }
 
 impl Drop for Pin {
@@ -302,6 +316,11 @@ impl Disks {
 
     /// Deletes a snapshot that the control plane has not discarded, and reports that. Returns whether it could.
     fn drop_snapshot(&self, parts: &[Part], snapshot: &str, reason: &str) -> io::Result<bool> {
+        let restored_ms = lock(&self.snapshots.restored_ms).get(snapshot).copied();
+        if restored_ms.is_some_and(|at_ms| at_ms.abs_diff(now_ms()) < RESTORE_GAP_MS) {
+            return Ok(false);
+        }
+
         for part in parts.iter().filter(|part| part.snapshot == snapshot) {
             // A full disk takes the record only afterwards.
             if !self.delete_unless_pinned(snapshot, &part.entry)? {

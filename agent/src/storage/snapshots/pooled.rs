@@ -66,7 +66,7 @@ impl Disks {
         let mut names = Vec::new();
         for pool in self.pools.all_mounted() {
             let mut has_dropped = false;
-            while pool.lacks_space()? && self.drop_next(&pool)? {
+            while self.pools.lacks_space(&pool)? && self.drop_next(&pool)? {
                 has_dropped = true;
                 pool.await_deletions()?;
             }

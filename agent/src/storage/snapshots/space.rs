@@ -81,6 +81,15 @@ fn shortage(space: Space, needed: Estimate) -> u64 {
 }
 
 impl Disks {
+    /// The node's disk, as the decisions about snapshots see it.
+    pub(crate) fn space_for_snapshots(&self) -> io::Result<Space> {
+        // A node that has never had a volume lacks the directory.
+        let mut space =
+            Space::of(self.root.ancestors().find(|dir| dir.exists()).unwrap_or(&self.root))?;
+        space.free_bytes += self.pools.returnable_bytes();
+        Ok(space)
+    }
+
     /// Protects the snapshots that must not make room for a capture.
     pub(super) fn pin_spared(&self, order: &Capture, parts: &[Part]) -> Vec<Pin> {
         let outranking = parts.iter().filter(|part| part.record.is_manual && !order.is_manual);

@@ -80,6 +80,14 @@ fn one_that_is_being_read_stays_until_that_ends_even_in_the_trash() {
 }
 
 #[test]
+fn one_that_is_being_restored_outlasts_the_shortage_that_its_first_volume_causes() {
+    let (_dir, disks) = three_snapshots();
+    disks.open_snapshot("vol_a", IDS[0]).unwrap().unwrap().1.note_restored();
+    disks.expire_snapshots((0, 0), || Ok(true)).unwrap();
+    assert_eq!(left(&disks), IDS[..1]);
+}
+
+#[test]
 fn old_snapshots_make_room_only_if_that_is_enough_and_an_unfinished_one_is_cleaned_up() {
     let (_dir, disks) = three_snapshots();
     let meter = Meter::default();

@@ -123,7 +123,6 @@ impl WorkloadSpec {
             backup: None,
             failover: None,
             snapshots: None,
-            ..self.canonical()
             ..spec
         }
     }

@@ -34,7 +34,7 @@ use crate::{
         prepare::io_problem,
     },
     storage::{Disks, pause::Writers, snapshots::Capturing},
-    system::{blocking, lock, space::Space},
+    system::{blocking, lock},
 };
 
 /// The files beside a volume's `data` that describe it.
@@ -140,8 +140,7 @@ fn run(
     enter: impl Fn(Phase),
 ) -> io::Result<Captured> {
     let cancelled = || io::Error::other("it was cancelled");
-    // A node that has never had a volume lacks the directory.
-    let space = Space::of(disks.root.ancestors().find(|dir| dir.exists()).unwrap_or(&disks.root))?;
+    let space = disks.space_for_snapshots()?;
     let mut capturing = Capturing::begin(disks, order, writers, space, meter)?;
     capturing.copy(writers, Duration::from_millis(order.expected_pause_ms_max))?;
     enter(Phase::Copied);
