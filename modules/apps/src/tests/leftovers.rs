@@ -85,6 +85,9 @@ fn the_old_copy_of_a_take_over_is_reported_until_it_is_gone() {
     ];
     assert_eq!(found[0]["commands"], json!(commands));
 
+    let found = engine.findings(&world, &[], &[data("/srv"), data("/srv/it's.before-palisade")]);
+    assert_eq!(lines(&found, &["/kind"]), ["oldCopy"], "Docker would create the directory again");
+
     let mut created_again = data("/srv/it's");
     created_again["createdAtMs"] = json!(u64::MAX);
     assert_eq!(engine.findings(&world, &[], &[data("/srv"), created_again]), json!([]));

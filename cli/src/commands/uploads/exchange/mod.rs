@@ -263,8 +263,12 @@ impl<'a> Compared<'a> {
 
     /// Carries out a plan. `shown` is the directory's name for the user.
     pub async fn send(&mut self, plan: Outgoing, shown: &str) -> Outcome {
-        let Outgoing { expected, record, kept, .. } = plan;
-        warn_of_kept(&kept, shown);
+        let Outgoing { expected, record, kept, is_replaced, .. } = plan;
+        if is_replaced {
+            self.keep(kept.into_iter().collect(), false).await?;
+        } else {
+            warn_of_kept(&kept, shown);
+        }
         if expected.is_empty() {
             if self.sides.is_read_only || (record.sent.is_empty() && record.own.files.is_empty()) {
                 return Ok(());

@@ -2,6 +2,7 @@
 //!
 //! # Invariants
 //! - `UPL-8` A local deletion removes no file from a volume that Git ignores, or that a command has written there.
+//!   Nor does a directory that has taken the place of the one that was sent.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -90,6 +91,8 @@ pub(in crate::commands) struct Outgoing {
     pub left: Vec<String>,
     /// Files that the directory no longer has, and of which the node may have the only copy.
     pub kept: Vec<String>,
+    /// The directory is not the one that was sent, so the node must remember to keep those.
+    pub(super) is_replaced: bool,
     pub(super) record: Record,
 }
 
@@ -248,6 +251,31 @@ impl Sides {
         below.into_iter().any(|(path, entry)| !entry.is_directory() && !is_placeholder(path))
     }
 
+    /// Whether the directory has nothing in common with what was sent. A fetch or `docker run -v` creates such a one where
+    /// the old one has been moved away. What it lacks was never deleted.
+    fn is_replaced(&self, zones: &Zones) -> bool {
+        let mut files = self
+            .local
+            .iter()
+            .filter(|(path, entry)| !entry.is_directory() && !is_placeholder(path));
+        !self.is_read_only
+            && !self.deletes_ignored
+            && files.all(|(path, _)| {
+                !self.remote.sent.files.contains_key(path) && !zones.is_tracked(path)
+            })
+    }
+
+    /// The files of the copy that the directory lacks, and that neither Git nor a local file of another name has.
+    fn only_in_copy(&self, zones: &Zones) -> BTreeSet<&String> {
+        let present = BTreeSet::from_iter(self.local.keys().map(|path| content(&self.local, path)));
+        let is_only_there = |path: &&String| {
+            !self.local.contains_key(*path)
+                && !zones.is_tracked(path)
+                && !present.contains(&content(&self.remote.entries, path))
+        };
+        self.remote.entries.keys().filter(is_only_there).collect()
+    }
+
     /// `is_data` says that the service writes in the path's zone, and `is_mixed` that it writes to its database.
     fn judge(&self, path: &str, zone: Zone<'_>, is_data: bool, is_mixed: bool) -> Verdict {
         let (wanted, now) = (content(&self.local, path), content(&self.remote.entries, path));
@@ -301,12 +329,20 @@ impl Sides {
         let written = self.written().filter(|path| !path.ends_with("-shm"));
         let databases = BTreeSet::from_iter(written.map(|path| database(path)));
 
+        let spared =
+            if self.is_replaced(zones) { self.only_in_copy(zones) } else { BTreeSet::new() };
         let mut plan = Outgoing::default();
         plan.record.own.id.clone_from(&self.checkout);
         for path in self.differences() {
             let (zone, wanted) = (zones.of(path), content(&self.local, path).map(str::to_owned));
             let is_private = self.is_own(path) && !zones.is_tracked(path);
-            match self.judge(path, zone, data.contains(&zone), databases.contains(database(path))) {
+            let mut verdict =
+                self.judge(path, zone, data.contains(&zone), databases.contains(database(path)));
+            if spared.contains(path) && matches!(verdict, Verdict::Send | Verdict::Conflict) {
+                verdict = Verdict::Keep;
+                plan.is_replaced = true;
+            }
+            match verdict {
                 Verdict::Send => {
                     let now = content(&self.remote.entries, path).map(str::to_owned);
                     plan.expected.insert(path.clone(), now);

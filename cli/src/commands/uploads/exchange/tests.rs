@@ -65,6 +65,22 @@ fn code_is_sent_and_local_data_is_not() {
 }
 
 #[test]
+fn a_directory_that_was_moved_away_and_created_again_deletes_nothing() {
+    let zones = zones();
+    for now in ["a=1 b=2", "a=1 b=2 written=9"] {
+        let plan = sides(copy("a=1 b=2", now), "new=3", "").outgoing(&zones);
+        assert!(plan.is_replaced);
+        assert_eq!(
+            summary([plan.expected.into_keys().collect(), plan.conflicts, plan.kept]),
+            "new||a b",
+            "UPL-8"
+        );
+    }
+    let plan = sides(copy("a=1 b=2", "a=1 b=2"), "a=1", "").outgoing(&zones);
+    assert_eq!(Vec::from_iter(plan.expected.into_keys()), ["b"]);
+}
+
+#[test]
 fn a_command_s_files_are_fetched_and_a_service_s_are_not() {
     let zones = zones();
     // The copy before and after, the directory, the command, and what is fetched|refused|unclear. `a=1` was sent.

@@ -20,6 +20,12 @@ use crate::{records::AppRow, take_over::Completed};
 /// What an old directory is to be renamed to, after its present name.
 const SUFFIX: &str = ".before-palisade";
 
+/// The name that we advise for a source, if that is a directory.
+pub fn renamed(source: impl AsRef<str>) -> Option<String> {
+    let source = source.as_ref();
+    source.starts_with('/').then(|| format!("{source}{SUFFIX}"))
+}
+
 /// What was found.
 #[derive(Clone, Copy, Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
@@ -109,6 +115,7 @@ impl Subject {
             let old = old_copy(taken, there);
             reported.extend(old.iter().map(|data| (&there.engine, &data.source)));
             found.extend(self.of_take_over(taken, node, there, &old));
+            found.extend(self.of_renamed(taken, node, there));
         }
 
         for (node, there) in answers.iter().filter(|(node, _)| is_visible(node)) {
@@ -210,6 +217,27 @@ impl Subject {
             found.push(self.finding(Kind::OldContainers, node, message, hint));
         }
         found
+    }
+
+    /// Not all scripts fail after a rename: Docker creates a missing directory empty, and an archive of the parent has the
+    /// renamed one.
+    fn of_renamed(&self, taken: &Completed, node: &Node, there: &Leftovers) -> Option<AppLeftover> {
+        let mut paths = Vec::from_iter(taken.choice.volumes.values().filter_map(renamed));
+        paths.retain(|path| there.data.iter().any(|data| data.source == *path));
+        if paths.is_empty() {
+            return None;
+        }
+
+        let message = format!(
+            "node {} still has old data of app {} in {}; a script that archives the parent directory, or that has Docker \
+             mount the former name, succeeds without the app's data",
+            node.name,
+            self.app.name,
+            paths.join(", ")
+        );
+        let hint = "once no script uses those places, delete the old data or move it away; run such scripts in a service \
+                    with `palisade compose exec` or `run` (docs/guides/compose.md#old-scripts)";
+        Some(self.finding(Kind::OldCopy, node, message, hint.to_owned()))
     }
 
     /// Whether a source is the project's own directory, or has that in it. The volume of `.` is `dir`, and that of `..`

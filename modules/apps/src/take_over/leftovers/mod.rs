@@ -115,7 +115,9 @@ async fn find(cx: &MethodContext, view: &View, input: &FindLeftovers) -> Result<
         if let Some(Completed { choice, .. }) = &subject.taken_over
             && let Some(node) = cx.context.ports.nodes.get()?.find(view, &choice.node)?
         {
-            questions.add(node, choice.volumes.values().cloned());
+            let sources = choice.volumes.values();
+            questions
+                .add(node, sources.clone().cloned().chain(sources.filter_map(findings::renamed)));
         }
         if subject.has_volumes()
             && let Entry::Vacant(entry) = visible.entry(subject.app.tenant.clone())
