@@ -264,7 +264,8 @@ impl Volumes {
             Some(pool) if !pool.has(pools::LIVE)? => {
                 Err(io::Error::other("this node has a standby copy that has not been promoted"))
             }
-            _ => Ok(()),
+            Some(pool) => pool.wake(),
+            None => Ok(()),
         }
     }
 

@@ -70,13 +70,18 @@ impl Device {
         Ok(self.sum("disk_used")? + self.sum("bytes_reserved")? + self.sum("bytes_pinned")?)
     }
 
+    /// What the contents of files take up, including those in snapshots and those that are being written.
+    pub(super) fn data_bytes(&self) -> io::Result<u64> {
+        Ok(self.counter("data", "bytes_used")? + self.counter("data", "bytes_reserved")?)
+    }
+
+    fn counter(&self, kind: &str, name: &str) -> io::Result<u64> {
+        let path = self.statistics.join("allocation").join(kind).join(name);
+        fs::read_to_string(path)?.trim().parse().map_err(io::Error::other)
+    }
+
     fn sum(&self, counter: &str) -> io::Result<u64> {
-        let mut bytes = 0;
-        for kind in ["data", "metadata", "system"] {
-            let path = self.statistics.join("allocation").join(kind).join(counter);
-            bytes += fs::read_to_string(path)?.trim().parse::<u64>().map_err(io::Error::other)?;
-        }
-        Ok(bytes)
+        ["data", "metadata", "system"].into_iter().map(|kind| self.counter(kind, counter)).sum()
     }
 }
 
@@ -215,7 +220,9 @@ impl Watcher {
             let Some(pool) = pool.upgrade() else { return };
 
             let is_check = tick == TICKS_PER_CHECK;
-            if can_grow || is_check {
+            if pool.is_idle() {
+                can_grow = true;
+            } else if can_grow || is_check {
                 let grown = pool.make_room(0);
                 can_grow = matches!(grown, Ok(true));
                 self.failure = grown.err();
@@ -229,7 +236,7 @@ impl Watcher {
     }
 
     fn tend_reserve(&self, pool: &Pool) {
-        if let Err(error) = pool.keep_reserve() {
+        if let Err(error) = pool.note_use().and_then(|()| pool.keep_reserve()) {
             tracing::warn!(volume = pool.id, %error, "cannot reserve space for a volume's writes");
         }
         match pool.lacks_space(0) {

@@ -22,7 +22,10 @@ use std::{
     os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, symlink},
     path::{Path, PathBuf},
     process::{Command, Output, Stdio},
-    sync::{Arc, Mutex, atomic::AtomicU64},
+    sync::{
+        Arc, Mutex,
+        atomic::{AtomicU32, AtomicU64},
+    },
 };
 
 pub(crate) use group::{prepare_snapshots, snapshot_group, snapshot_paused};
@@ -92,6 +95,8 @@ pub(crate) struct Pool {
     rates: Mutex<reserve::WriteRates>,
     /// What it would give back to a node that is short of space, as of the last check.
     returnable_bytes: AtomicU64,
+    /// For how many checks it has been a complete copy that no instance gets.
+    aside_checks: AtomicU32,
 }
 
 /// The pools of a node.
@@ -238,6 +243,7 @@ impl Pool {
             shortage: Mutex::default(),
             rates: Mutex::default(),
             returnable_bytes: AtomicU64::new(0),
+            aside_checks: AtomicU32::new(0),
             // A record that cannot be read must not keep the volume from being mounted.
             is_instant: Record::read(&home).is_ok_and(|record| record.is_instant),
             home,

@@ -11,14 +11,19 @@ use std::{
     collections::VecDeque, fs, io, path::Path, sync::atomic::Ordering::Relaxed, time::Instant,
 };
 
+use palisade_plan::{volume_names::is_aside, volumes::Pool as PoolKind};
+
 use super::{
-    Pool, Pools,
+    LIVE, Pool, Pools,
     growth::{Device, STEP_BYTES, roomy_size},
     is_mounted,
 };
-use crate::system::{
-    lock,
-    space::{Level, Space},
+use crate::{
+    storage::disks::describe,
+    system::{
+        lock,
+        space::{Level, Space},
+    },
 };
 
 /// The reserve lasts this long at the highest recent rate of writes.
@@ -30,6 +35,10 @@ const RATE_SECONDS: u64 = 20;
 const CHECKS_PER_RATE: usize = 4;
 /// The rates of 15 minutes are recent.
 const RECENT_RATES: usize = 180;
+/// A copy is idle after so many checks, by which a start has given it its name again.
+const IDLE_CHECKS: u32 = 3;
+/// An idle pool needs space only to delete its snapshots. Snapshots that hold on to less are not worth deleting either.
+const SMALL_BYTES: u64 = 128 << 20;
 const SECTOR_BYTES: u64 = 512;
 
 /// How fast a pool is written, in bytes per second.
@@ -125,8 +134,47 @@ impl Pool {
     /// The size that it grows or shrinks to when so many bytes are taken. It has a quarter more reserve than it needs, so
     /// that it does not grow at each check.
     pub(super) fn wanted_size(&self, device: &Device, needed_bytes: u64) -> io::Result<u64> {
+        if self.is_idle() {
+            return Ok((needed_bytes + SMALL_BYTES).max(PoolKind::SIZE_BYTES_MIN));
+        }
         let reserved = self.usage(device)?.size_with(needed_bytes, self.reserve_bytes() / 4 * 5);
         Ok(reserved.max(roomy_size(needed_bytes)))
+    }
+
+    /// Whether nothing writes to it. Each restore sets a pool aside, and those must not keep their spare space.
+    pub(super) fn is_idle(&self) -> bool {
+        self.aside_checks.load(Relaxed) >= IDLE_CHECKS
+    }
+
+    /// The watcher calls this at each check.
+    pub(super) fn note_use(&self) -> io::Result<()> {
+        let is_copy = self.is_instant && {
+            let disk = describe(&self.home, &self.id)?;
+            is_aside(&disk.label.name) && !disk.generations.is_empty()
+        };
+        let checks = self.aside_checks.load(Relaxed);
+        self.aside_checks.store(if is_copy { checks.saturating_add(1) } else { 0 }, Relaxed);
+        Ok(())
+    }
+
+    /// Gives it its spare space back before an instance starts with it.
+    pub(crate) fn wake(&self) -> io::Result<()> {
+        if self.aside_checks.swap(0, Relaxed) >= IDLE_CHECKS {
+            self.make_room(0)?;
+        }
+        Ok(())
+    }
+
+    /// Whether deleting all its snapshots would free an amount that matters. It reads the whole tree.
+    pub(crate) fn has_space_in_snapshots(&self) -> io::Result<bool> {
+        let mut live_bytes = 0;
+        if self.has_data()? {
+            live_bytes = palisade_mirror::disk_usage(&self.top.join(LIVE).join("data"))?;
+        }
+        let device = lock(&self.device);
+        let Some(device) = device.as_ref() else { return Ok(false) };
+        let held_bytes = device.data_bytes()?.saturating_sub(live_bytes);
+        Ok(held_bytes >= SMALL_BYTES.min(device.size_bytes / 8))
     }
 
     /// Measures the rate of writes, and grows the reserve to match. The watcher calls this at each check.
@@ -144,7 +192,9 @@ impl Pool {
 
         let (usage, reserve_bytes) = (self.usage(device)?, self.reserve_bytes());
         let needed_bytes = device.allocated_bytes()?;
-        if device.size_bytes + STEP_BYTES <= usage.size_with(needed_bytes, reserve_bytes) {
+        if !self.is_idle()
+            && device.size_bytes + STEP_BYTES <= usage.size_with(needed_bytes, reserve_bytes)
+        {
             let size_bytes = usage.size_with(needed_bytes, reserve_bytes / 4 * 5);
             self.grow(device, size_bytes / STEP_BYTES * STEP_BYTES)?;
         }

@@ -77,8 +77,12 @@ impl Disks {
         Ok(names)
     }
 
-    /// Returns whether the pool had a snapshot that could go.
+    /// Returns whether the pool had a snapshot that could go, and that was worth it.
     fn drop_next(&self, pool: &Pool) -> io::Result<bool> {
+        if pool.names(SNAPSHOT)?.is_empty() || !pool.has_space_in_snapshots()? {
+            return Ok(false);
+        }
+
         let parts = self.snapshot_parts()?;
         for snapshot in deletion_order(&parts) {
             let is_inside = |part: &Part| {

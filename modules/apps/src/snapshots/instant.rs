@@ -7,9 +7,7 @@ use std::collections::BTreeMap;
 
 use palisade_contract::{Finding, Result, Severity, risks::full_name, upgrade::require_release};
 use palisade_instances::{upkeep::Storage, volumes::VolumeRow};
-use palisade_plan::volumes::Pool;
 use palisade_state::{Tx, View};
-use palisade_units::size::rounded;
 use palisade_volumes::snapshots::Limits;
 use palisade_workloads::spec::SnapshotMode;
 
@@ -69,11 +67,10 @@ pub fn remedy(view: &View, app: &AppRow) -> Result<String> {
         ));
     }
 
-    let sizes = volumes.iter().map(|volume| Pool::size_for(volume.upkeep.bytes.unwrap_or(0)));
+    // The last measurement may be from before the app grew, so this names no size.
     Ok(format!(
-        "`{setting} --instant on` gives it instant snapshots: that copies its data once into about {} of new space, \
-         stops it for the last pass, and about halves its peak write rate",
-        rounded(sizes.fold(0, u64::saturating_add))
+        "`{setting} --instant on` gives it instant snapshots: that copies its data once, into half as much space \
+         again and at least 1 GiB a volume, stops it for the last pass, and about halves its peak write rate"
     ))
 }
 

@@ -151,7 +151,7 @@ fn a_volume_that_no_deploy_could_copy_is_reported_before_one_tries() {
     volume.upkeep.bytes = Some(10 << 30);
     tx.put(&VOLUMES, &id, &volume).unwrap();
     assert!(world.bench.store.apply(tx.build().unwrap().into()).unwrap().is_applied());
-    assert!(findings(&world).contains("about 16 GiB of new space"), "{}", findings(&world));
+    assert!(findings(&world).contains("shop has no undo"), "{}", findings(&world));
 
     give_btrfs(&world);
     set_mode(&world, "instant");

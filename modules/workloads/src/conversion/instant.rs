@@ -1,4 +1,4 @@
-//! Refuses `snapshots: instant` where the nodes lack btrfs or the space for it.
+//! Refuses a change of `snapshots` where the nodes lack btrfs, or the space to convert the volumes.
 
 use std::collections::BTreeMap;
 
@@ -25,43 +25,47 @@ const RESERVE_BYTES_MAX: u64 = 10 << 30;
 const GIVE_BTRFS: &str = "give the node what it lacks, and restart its agent";
 
 fn refusal(why: &str, fix: &str) -> Error {
-    Error::new(Code::InvalidState, format!("cannot turn on instant snapshots: {why}")).hint(fix)
+    Error::new(Code::InvalidState, format!("cannot convert the volumes: {why}")).hint(fix)
 }
 
-/// Admits some specs together, because their volumes can share a disk. Only those that newly ask for instant snapshots
-/// are checked, so that a disk which has filled blocks no update.
+/// Admits some specs together, because their volumes can share a disk. Only a change of the setting is checked, so that a
+/// disk which has filled blocks no update.
 pub(crate) fn admit(cx: &Context, view: &View, specs: &[&WorkloadSpec]) -> Result<()> {
-    let mut by_node: BTreeMap<NodeId, BTreeMap<String, VolumeRow>> = BTreeMap::new();
-    for spec in specs.iter().filter(|spec| spec.snapshots.is_some()) {
-        require_release(view, 7, "`snapshots`")?;
-        let has_asked = stored(view, spec)?.is_some_and(|old| old.storage() == Storage::Instant);
-        if has_asked || spec.needed_storage() != Storage::Instant {
+    let mut by_node: BTreeMap<NodeId, BTreeMap<String, (VolumeRow, Storage)>> = BTreeMap::new();
+    for spec in specs {
+        if spec.snapshots.is_some() {
+            require_release(view, 7, "`snapshots`")?;
+        }
+        let wanted = spec.needed_storage();
+        let was_instant = stored(view, spec)?.is_some_and(|old| old.storage() == Storage::Instant);
+        if was_instant == (wanted == Storage::Instant) || wanted.failover().is_some() {
             continue;
         }
 
-        if placed_volumes(view, spec)?.is_empty() {
+        if wanted == Storage::Instant && placed_volumes(view, spec)?.is_empty() {
             require_any_node(cx, view, spec)?;
         }
         for volume in volumes_to_convert(view, spec)? {
             if let Some(node) = volume.node.clone() {
-                by_node.entry(node).or_default().insert(volume.name.clone(), volume);
+                by_node.entry(node).or_default().insert(volume.name.clone(), (volume, wanted));
             }
         }
     }
 
     for (id, volumes) in by_node {
         let Some(node) = cx.ports.nodes.get()?.find(view, id.as_str())? else { continue };
-        if let Some(why) = objection(Storage::Instant, &node) {
+        if let Some(why) = volumes.values().find_map(|(_, wanted)| objection(*wanted, &node)) {
             return Err(refusal(&format!("node {}: {why}", node.name), GIVE_BTRFS));
         }
 
         let Some(disk) = disk(cx, view, &id)? else { continue };
-        let needed = pool_bytes(volumes.values());
+        let sizes = volumes.values().map(|(volume, wanted)| converted_bytes(volume, *wanted));
+        let needed = sizes.fold(0, u64::saturating_add);
         let reserve = RESERVE_BYTES_MAX.min(disk.size_bytes / 10);
         if needed.saturating_add(reserve) > disk.free_bytes {
             let [needed, reserve, free] = [needed, reserve, disk.free_bytes].map(rounded);
             let why = format!(
-                "the converted volumes need {needed} and {reserve} must stay free, but node {} has {free}",
+                "they need {needed} and {reserve} must stay free, but node {} has {free}",
                 node.name
             );
             let fix = "enlarge its disk, or free space; `palisade volume ls -o wide` and `palisade volume ls --deleted` \
@@ -72,10 +76,10 @@ pub(crate) fn admit(cx: &Context, view: &View, specs: &[&WorkloadSpec]) -> Resul
     Ok(())
 }
 
-/// The disk space that pools for these volumes take, by their last measurement.
-pub(super) fn pool_bytes<'a>(volumes: impl Iterator<Item = &'a VolumeRow>) -> u64 {
-    let sizes = volumes.map(|volume| Pool::size_for(volume.upkeep.bytes.unwrap_or(0)));
-    sizes.fold(0, u64::saturating_add)
+/// The disk space that a converted volume takes, by its last measurement.
+pub(super) fn converted_bytes(volume: &VolumeRow, wanted: Storage) -> u64 {
+    let bytes = volume.upkeep.bytes.unwrap_or(0);
+    if wanted == Storage::Plain { bytes } else { Pool::size_for(bytes) }
 }
 
 /// A workload that no node may take at all waits for one, as it does without the setting.

@@ -11,7 +11,7 @@ use palisade_instances::{
 };
 use palisade_state::{Tx, View};
 
-use self::instant::pool_bytes;
+use self::instant::converted_bytes;
 use crate::{
     records::{RECONCILE_KIND, TIMER_KIND, WorkloadRow},
     relocation::Group,
@@ -104,7 +104,8 @@ pub(crate) fn warning(view: &View, spec: &WorkloadSpec) -> Result<Option<String>
     let mut purpose = match spec.storage() {
         Storage::Paired(_) => "for failover".to_owned(),
         Storage::Instant => {
-            let size = palisade_units::size::rounded(pool_bytes(volumes.iter()));
+            let sizes = volumes.iter().map(|volume| converted_bytes(volume, Storage::Instant));
+            let size = palisade_units::size::rounded(sizes.fold(0, u64::saturating_add));
             format!("for instant snapshots, in {size} of new space")
         }
         _ => "to plain storage".to_owned(),

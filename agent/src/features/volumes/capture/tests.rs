@@ -174,6 +174,20 @@ async fn an_instant_snapshot_stays_in_its_pool_through_the_trash_until_it_is_del
 }
 
 #[tokio::test]
+async fn only_snapshots_that_hold_on_to_deleted_data_are_worth_deleting() {
+    let Some(node) = Node::with_snapshot_in(Pool::INSTANT).await else { return };
+    let pool = node.captures.volumes.disks.pools.get("vol_b").unwrap().unwrap();
+    let table = node.path("vol_b", "data/table");
+    let file = fs::File::create(&table).unwrap();
+    rustix::fs::fallocate(file, rustix::fs::FallocateFlags::empty(), 0, 200 << 20).unwrap();
+    pool.snapshot("snapshot-00000002").unwrap();
+    assert!(!pool.has_space_in_snapshots().unwrap());
+
+    fs::remove_file(table).unwrap();
+    assert!(pool.has_space_in_snapshots().unwrap());
+}
+
+#[tokio::test]
 async fn a_pairs_snapshot_leaves_its_pool_after_the_capture_has_ended() {
     let Some(node) = Node::with_snapshot_in(Pool::new(Some(Pool::SIZE_BYTES_MIN))).await else {
         return;
