@@ -109,7 +109,8 @@ async fn a_spec_becomes_healthy_instances_and_logs_quickly() {
     let mut inventory = first.inventory.unwrap();
     // These depend on the machine.
     inventory.drivers.retain(|name| !name.starts_with("failover."));
-    inventory.drivers.retain(|name| !["network.v1", "private-ports.v1"].contains(&name.as_str()));
+    let of_root = ["network.v1", "private-ports.v1", "subpaths.v1", "instant-snapshots.v1"];
+    inventory.drivers.retain(|name| !of_root.contains(&name.as_str()));
     assert_eq!(
         inventory.drivers,
         [
@@ -140,6 +141,7 @@ async fn a_spec_becomes_healthy_instances_and_logs_quickly() {
             "snapshots.v1",
             "compose-projects.v1",
             "backup-deletion.v1",
+            "compose-leftovers.v1",
             "spec-deltas.v1",
         ]
     );

@@ -67,6 +67,9 @@ fn a_running_project_returns_after_a_failure_and_then_moves_in_with_its_newest_d
         finish(Command::new("sh").args(["-c", command])).ok();
     }
     assert!(dev.home.path().join("server/data.before-palisade/log").exists());
+    run("ps").ok().says(&["server/data.before-palisade"]);
+    let remove = ["-c", "rm -r server/*.before-palisade"];
+    finish(Command::new("sh").args(remove).current_dir(dev.home.path())).ok();
     assert!(!run("ps").ok().stderr.contains("warning"));
     run("down").ok().says(&["would serve old data"]);
 }

@@ -144,7 +144,7 @@ fn unreadable(path: &Path, error: &io::Error) -> Failure {
 fn warn_of_kept(paths: &[String], shown: &str) {
     if !paths.is_empty() {
         say(format!(
-            "warning: {shown} no longer has {}, but its volume keeps what Git ignores or a command has written; \
+            "warning: {shown} no longer has {}, but its volume keeps what may have no other copy; \
              `palisade exec SERVICE -- rm FILE` deletes a file there",
             abridged(paths)
         ));
