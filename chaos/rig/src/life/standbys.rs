@@ -96,14 +96,17 @@ impl Team<'_> {
 
     pub(super) async fn instant(&mut self) -> Result<()> {
         self.resize_disks(INSTANT_DISK_MIB).await?;
+        // The nodes must first report their larger disks.
+        eventually(async || self.cli("app snapshots --instant on --dry-run").await).await?;
         self.cli("app snapshots --instant on").await?;
         self.cli("app snapshots --hourly off").await?;
         self.good_release(|_| {}).await?;
 
         let rows = self.shop().acknowledged.lock().await;
-        let id = self.cli("app snapshot -o name").await?;
+        let printed = self.cli("app snapshot -o name").await?;
+        let id = printed.lines().next().context("no snapshot is named")?;
         self.cli("exec db -- /busybox rm -f /data/rows").await?;
-        self.cli(&format!("app restore --to {} --yes", id.trim())).await?;
+        self.cli(&format!("app restore --to {id} --yes")).await?;
         self.check_kept(self.shop(), &rows).await?;
         drop(rows);
 
