@@ -105,7 +105,8 @@ fn offered(config: &Config, drivers: &[SharedDriver]) -> Vec<String> {
     match pools::lack() {
         Some(lack) => names.push(palisade_plan::Capabilities::failover_lack(lack)),
         None => names.extend(
-            [Capability::Failover, Capability::InstantSnapshots].map(|one| one.name().to_owned()),
+            [Capability::Failover, Capability::InstantSnapshots]
+                .map(|capability| capability.name().to_owned()),
         ),
     }
     for (plugin, capacity) in config.drivers.get(crate::config::RESOURCES).into_iter().flatten() {

@@ -19,10 +19,10 @@ pub(super) fn label_mounts(
     for mount in host.mounts.take().unwrap_or_default() {
         let source = mount.source.as_deref().unwrap_or_default();
         let label =
-            match spec.mounts.iter().find(|one| subpaths.source_of(one).as_os_str() == source) {
+            match spec.mounts.iter().find(|own| subpaths.source_of(own).as_os_str() == source) {
                 _ if mount.typ != Some(MountType::BIND) => None,
-                Some(one) if !one.volume.is_empty() => Some('z'),
-                Some(one) if !one.generated => None,
+                Some(own) if !own.volume.is_empty() => Some('z'),
+                Some(own) if !own.generated => None,
                 _ => Some('Z'),
             };
         let Some(label) = label else {

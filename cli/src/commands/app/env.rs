@@ -190,7 +190,7 @@ async fn print_values(session: &Session, which: Which, name: Option<String>) -> 
         (_, Some(text)) => text,
         (_, None) => values.into_values().map(|value| value + "\n").collect(),
     };
-    // A file needs the exact bytes, but whoever set a value must not control the terminal.
+    // A file needs the exact bytes, but the user who set a value must not control the terminal.
     let is_terminal = std::io::stdout().is_terminal();
     output::data(if is_terminal { output::visible(&page) } else { page.as_str().into() }.as_bytes())
 }

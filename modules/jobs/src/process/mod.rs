@@ -61,7 +61,7 @@ impl Needs {
         *self == Self::default()
     }
 
-    /// All mounts of its volumes. Only the first of each is told its volume's id.
+    /// All mounts of its volumes. Only the first mount of each volume has its id, so the others copy that.
     fn into_mounts(self) -> Vec<Mount> {
         let mut mounts = Vec::from_iter(self.volumes.values().cloned());
         for (name, mut mount) in self.further_mounts {

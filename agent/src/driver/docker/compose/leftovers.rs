@@ -72,7 +72,7 @@ mod tests {
             Survey { engine: String::new(), containers: Vec::new(), volumes: volumes.into() };
 
         let found = survey.leftovers(&[taken.clone(), path("gone"), path("shop")]).data;
-        let found = Vec::from_iter(found.into_iter().map(|one| (one.source, one.is_project)));
+        let found = Vec::from_iter(found.into_iter().map(|data| (data.source, data.is_project)));
         assert_eq!(found, [(taken, false), ("shop_db".to_owned(), false), (path("shop"), true)]);
     }
 }

@@ -94,11 +94,11 @@ fn serving(app: &Value) -> Answer {
 /// The last deploy that succeeded, or a later one that instances have reached or that has restored the data.
 fn running_number(app: &Value, snapshots: &[Value]) -> Option<u64> {
     let succeeded = app.items("/history").iter().find(|deploy| deploy["state"] == "done");
-    let reached = app.items("/instances").iter().filter_map(|one| one["deploy"].as_u64());
+    let reached = app.items("/instances").iter().filter_map(|instance| instance["deploy"].as_u64());
 
     // A restore sets data aside when it switches, and stays in force even if it then fails.
-    let set_aside = snapshots.iter().filter(|one| one["cause"] == "restore");
-    let restored = set_aside.filter_map(|one| one["beforeDeploy"].as_u64());
+    let set_aside = snapshots.iter().filter(|snapshot| snapshot["cause"] == "restore");
+    let restored = set_aside.filter_map(|snapshot| snapshot["beforeDeploy"].as_u64());
 
     let number =
         reached.chain(restored).chain(succeeded.map(|deploy| deploy.number("/version"))).max();
