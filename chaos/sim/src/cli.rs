@@ -332,14 +332,19 @@ impl Sim {
         for breach in small.ran.breaches.iter().take(3) {
             println!("  {}: {}", breach.check, breach.message);
         }
+        // The modes that choose these themselves refuse the flags.
+        let flag = |name, count, is_refused| {
+            if is_refused { String::new() } else { format!(" --{name} {count}") }
+        };
+        let clients = flag("clients", small.options.clients.to_string(), self.mixed);
+        let agents =
+            flag("agents", small.options.agents.to_string(), self.snapshots || self.backups);
         let kept: Vec<String> = small.kept.iter().map(usize::to_string).collect();
         println!(
-            "replay: {} --keep {} --until {} --clients {} --agents {} --trace",
+            "replay: {} --keep {} --until {}{clients}{agents} --trace",
             self.command(self.first_seed(options.plant)),
             if kept.is_empty() { "9999".to_owned() } else { kept.join(",") },
             small.options.length.as_millis(),
-            small.options.clients,
-            small.options.agents,
         );
     }
 

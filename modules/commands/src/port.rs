@@ -173,7 +173,8 @@ impl Commands for Port {
         if let Some((_, there)) = tx.by_index(&COMMANDS, BY_KEY, &keyed)?.pop() {
             return Ok(there);
         }
-        let node = cx.ports.nodes.get()?.find(tx.view(), request.node.as_str())?;
+        // As a read of the transaction: a removal sweeps a node's commands only once.
+        let node = cx.ports.nodes.get()?.find_in(tx, request.node.as_str())?;
         if node.is_none_or(|node| !node.is_member()) {
             return Err(Error::not_found("node", request.node.as_str()));
         }

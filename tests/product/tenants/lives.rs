@@ -273,3 +273,17 @@ fn after_a_teardown_nothing_names_the_tenant_but_its_tombstone() {
         .collect();
     assert!(found.is_empty(), "{found:?}");
 }
+
+#[test]
+fn a_command_for_a_node_that_is_removed_meanwhile_is_not_stored() {
+    let mut world = super::world::World::new();
+    let (node, _) = world.node("spare", "");
+    let id = palisade_contract::NodeId::parse(&node).unwrap();
+    let request = palisade_contract::CommandRequest::new(&id, "agent.ping", json!({}), "test");
+
+    let mut tx = palisade_state::Tx::new(world.view());
+    world.cx.ports.commands.get().unwrap().enqueue(&world.cx, &mut tx, &request).unwrap();
+    world.done(&admin(), "nodes.remove", &json!({"node": node, "force": true}));
+    let outcome = world.store.apply(tx.build().unwrap().into()).unwrap();
+    assert!(!outcome.is_applied(), "nothing would ever cancel it");
+}
