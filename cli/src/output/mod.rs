@@ -7,6 +7,7 @@
 mod cause;
 mod client_errors;
 mod columns;
+pub(crate) mod details;
 pub mod exit;
 pub mod failure;
 pub mod human;
@@ -220,7 +221,10 @@ pub fn complain(format: Format, failure: &Failure) {
             let _ =
                 writeln!(io::stderr().lock(), "{}", visible_json(&failure.document().to_string()));
         }
-        _ => say(failure.to_string()),
+        _ => {
+            say(details::shown(&failure.to_string()));
+            details::say_if_omitted();
+        }
     }
 }
 
@@ -354,7 +358,7 @@ pub fn cell(record: &Value, pointer: &str) -> String {
     match record.pointer(pointer) {
         None | Some(Value::Null) => "-".to_owned(),
         Some(Value::String(text)) if text.is_empty() => "-".to_owned(),
-        Some(Value::String(text)) => on_one_line(text.clone()),
+        Some(Value::String(text)) => on_one_line(details::shown(text).into_owned()),
         Some(other) => on_one_line(other.to_string()),
     }
 }

@@ -4,6 +4,7 @@
 //! A parser's error is a clause that the caller puts after the name of the field or flag.
 
 pub mod cpus;
+pub mod details;
 pub mod duration;
 pub mod size;
 pub mod template;

@@ -49,6 +49,8 @@ const NO_REPOSITORY: i32 = 10;
 const LOCKED: i32 = 11;
 const WRONG_PASSWORD: i32 = 12;
 const UPDATE: &str = "run `restic self-update --output /usr/local/bin/restic` there";
+/// From the message of S3's error `InvalidObjectState`.
+const ARCHIVED: &str = "is not valid for the object's";
 const LOCK_PAUSE: Duration = Duration::from_secs(2);
 const TICK: Duration = Duration::from_millis(500);
 /// Less input and output than this is no progress.
@@ -140,6 +142,12 @@ impl Printed {
         let fatal = self.fatal.iter().map(|line| line.trim_start_matches("Fatal:").trim());
         fatal.chain(self.complaints.iter().map(String::as_str)).collect::<Vec<_>>().join("; ")
     }
+}
+
+/// What restic has said, in one sentence. Its errors are chains, which end with the cause.
+fn summary(reason: &str) -> String {
+    let first = reason.split([';', '\n']).next().unwrap_or_default();
+    palisade_units::details::attach(first.rsplit(": ").next().unwrap_or_default().trim(), reason)
 }
 
 impl Reading<'_> {
@@ -311,8 +319,11 @@ impl Restic {
             if total >= progress.0 + PROGRESS_BYTES || cpu >= progress.2 + limit / 20 {
                 progress = (total, Instant::now(), cpu);
             } else if progress.1.elapsed() > limit {
-                let why =
-                    format!("made no progress for {} s. {}", limit.as_secs(), printed.reason());
+                let why = format!(
+                    "made no progress for {} s. {}",
+                    limit.as_secs(),
+                    summary(&printed.reason())
+                );
                 return Err(Problem::new(
                     "STORE_FAILED",
                     format!("the store {} {}", self.access.url, why.trim()),
@@ -345,12 +356,13 @@ impl Restic {
                 ]
                 .iter()
                 .any(|words| reason.contains(words));
+        let said = summary(reason);
         match subcommand {
             _ if code == Some(LOCKED) || reason.contains("already locked") => Problem::new(
                 "STORE_LOCKED",
                 format!(
                     "another restic process has locked {repository}; try again when it has ended, or in {} min if its \
-                     machine is down, when the lock has expired: {reason}",
+                     machine is down, when the lock has expired: {said}",
                     locks::minutes_left(reason)
                 ),
             ),
@@ -375,31 +387,40 @@ impl Restic {
                     "the store's password does not open {repository}; set the right one with `palisade volume-store set`"
                 ),
             ),
+            _ if reason.contains(ARCHIVED) => Problem::new(
+                "STORE_FAILED",
+                format!(
+                    "objects of {repository} are in an archive class such as Glacier, so they cannot be read; restore \
+                     them to a standard class, and remove the bucket's lifecycle rule"
+                ),
+            ),
             "check" => Problem::new(
                 "STORE_FAILED",
                 format!(
-                    "the repository {repository} fails its check; see `restic check --read-data`: {reason}; if it is \
+                    "the repository {repository} fails its check; see `restic check --read-data`: {said}; if it is \
                      damaged, rename it in the store, and run `palisade {}`",
                     self.command_to_start_over()
                 ),
             ),
             _ => {
-                let url = repository.split_once(':').and_then(|(_, url)| url.parse().ok());
-                let proxy = url.and_then(|url| proxy::outgoing().filter(|one| one.covers(&url)));
-                let route =
-                    proxy.map(|one| format!(" through the proxy {one}")).unwrap_or_default();
-                let space = Space::of(Path::new(&repository)).ok().map(|space| space.free_bytes);
-                let free =
-                    space.filter(|free| *free < PACKS_BYTES).map(palisade_units::size::rounded);
-                let full = free
-                    .map(|free| format!(", whose disk has only {free} free"))
-                    .unwrap_or_default();
-                let why =
-                    format!("restic {subcommand} failed on {repository}{route}{full}: {reason}");
+                let place = circumstances(&repository);
+                let why = format!("restic {subcommand} failed on {repository}{place}: {said}");
                 Problem::new("STORE_FAILED", why)
             }
         }
     }
+}
+
+/// What may explain a failure in a repository: a proxy, or a full disk.
+fn circumstances(repository: &str) -> String {
+    let url = repository.split_once(':').and_then(|(_, url)| url.parse().ok());
+    let proxy = url.and_then(|url| proxy::outgoing().filter(|one| one.covers(&url)));
+    let route = proxy.map(|one| format!(" through the proxy {one}")).unwrap_or_default();
+
+    let space = Space::of(Path::new(repository)).ok().map(|space| space.free_bytes);
+    let free = space.filter(|free| *free < PACKS_BYTES).map(palisade_units::size::rounded);
+    let full = free.map(|free| format!(", whose disk has only {free} free")).unwrap_or_default();
+    route + &full
 }
 
 fn inherited(has_proxy: bool) -> impl Iterator<Item = &'static str> {
@@ -454,6 +475,26 @@ mod tests {
     fn an_old_restic_does_not_make_a_repository_look_damaged() {
         let reason = "config cannot be loaded: unsupported repository version";
         assert!(restic().failure("check", Some(1), reason).message.ends_with(UPDATE));
+    }
+
+    #[test]
+    fn archived_objects_do_not_make_a_repository_look_damaged() {
+        let reason = "repository contains errors; Load(<data/1a2b>, 0, 0) failed: The operation is not valid for \
+                      the object's storage class";
+        let message = restic().failure("check", Some(1), reason).message;
+        assert!(message.contains("Glacier") && !message.contains("damaged"), "{message}");
+    }
+
+    #[test]
+    fn a_long_error_is_one_sentence_with_the_cause() {
+        let reason = "unable to open config file: Stat: The AWS Access Key Id you provided does not exist in our \
+                      records.\nIs there a repository at the following location?; s3:https://s3.example.com/backups";
+        let message = restic().failure("backup", Some(1), reason).message;
+        assert_eq!(
+            palisade_units::details::omit(&message),
+            "restic backup failed on //: The AWS Access Key Id you provided does not exist in our records."
+        );
+        assert!(message.contains("unable to open config file"));
     }
 
     fn locked(age: &str) -> Problem {
