@@ -136,6 +136,7 @@ async fn a_spec_becomes_healthy_instances_and_logs_quickly() {
             "route-rules.v1",
             "upload-limit.v1",
             "host.v1",
+            "host.agent-unit",
             "stores.v1",
             "lifecycle.v1",
             "snapshots.v1",

@@ -56,6 +56,8 @@ pub enum Capability {
     HostFiles,
     /// It allows that configuration to have systemd units.
     HostUnits,
+    /// It restarts after a change of its own unit, and undoes the change if it does not come back.
+    HostAgentUnit,
     /// It checks a store by using it, and locks a repository only under a [lease](crate::volumes::LOCK_LEASE).
     Stores,
     /// It runs the hooks of containers, unsets their images' variables, and limits restarts.
@@ -112,6 +114,7 @@ impl Capability {
             Self::HostSysctls => "host.sysctls",
             Self::HostFiles => "host.files",
             Self::HostUnits => "host.units",
+            Self::HostAgentUnit => "host.agent-unit",
             Self::Stores => "stores.v1",
             Self::Lifecycle => "lifecycle.v1",
             Self::DeviceRequests => "device-requests.v1",

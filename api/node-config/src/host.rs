@@ -25,6 +25,19 @@ pub const ALLOWED: [Capability; 4] = [
     Capability::HostUnits,
 ];
 
+/// The agent's own unit.
+pub const AGENT_UNIT: &str = "palisade-agent.service";
+/// A replica's unit.
+pub const REPLICA_UNIT: &str = "palisade.service";
+const UNIT_DIRECTORIES: [&str; 6] = [
+    "/etc/systemd/system",
+    "/etc/systemd/system.control",
+    "/run/systemd/system",
+    "/usr/local/lib/systemd/system",
+    "/usr/lib/systemd/system",
+    "/lib/systemd/system",
+];
+
 /// Each node's spec has a copy.
 const BYTES_MAX: usize = 128 << 10;
 const ENTRIES_MAX: usize = 256;
@@ -115,6 +128,20 @@ pub fn unit_path(name: &str) -> String {
     format!("/etc/systemd/system/{name}")
 }
 
+/// Whether systemd reads the file at this path for a unit: as its unit file, or as a drop-in for its name, for a prefix of
+/// its name or for its type.
+#[must_use]
+pub fn configures_unit(path: &str, unit: &str) -> bool {
+    let below = UNIT_DIRECTORIES.iter().find_map(|dir| path.strip_prefix(dir)?.strip_prefix('/'));
+    let Some(((stem, kind), below)) = unit.rsplit_once('.').zip(below) else { return false };
+    let Some((target, file)) = below.split_once(".d/") else { return below == unit };
+
+    let prefix = target.strip_suffix(&format!(".{kind}")).filter(|prefix| prefix.ends_with('-'));
+    let applies =
+        target == unit || target == kind || prefix.is_some_and(|prefix| stem.starts_with(prefix));
+    applies && file.rsplit_once('.').is_some_and(|(_, ending)| ending == "conf")
+}
+
 fn is_word(text: &str, more: &str) -> bool {
     let is_plain = |c: char| c.is_ascii_alphanumeric() || more.contains(c);
     (1..=255).contains(&text.len()) && !text.starts_with('-') && text.chars().all(is_plain)
@@ -199,7 +226,7 @@ impl Settings {
             let is_name =
                 is_word(name, "._-@:\\") && UNIT_TYPES.iter().any(|one| name.ends_with(one));
             require(is_name, "units", name, "must be a name with its type, such as chrony.service");
-            let is_ours = ["palisade.service", "palisade-agent.service"].contains(&name.as_str());
+            let is_ours = [REPLICA_UNIT, AGENT_UNIT].contains(&name.as_str());
             require(!is_ours, "units", name, "is Palisade's own unit");
             let is_twice = unit.content.is_some() && self.files.contains_key(&unit_path(name));
             require(!is_twice, "units", name, "has its content in `files` too");
@@ -215,6 +242,22 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn a_unit_is_configured_by_its_file_and_by_drop_ins_for_its_name_prefix_and_type() {
+        for (below, wanted) in [
+            ("palisade-agent.service", true),
+            ("palisade-agent.service.d/proxy.conf", true),
+            ("palisade-.service.d/proxy.conf", true),
+            ("service.d/limits.conf", true),
+            ("palisade-agent.service.d/notes.txt", false),
+            ("palisade.service.d/proxy.conf", false),
+            ("chrony.service", false),
+        ] {
+            assert_eq!(configures_unit(&unit_path(below), AGENT_UNIT), wanted, "{below}");
+        }
+        assert!(!configures_unit("/srv/palisade-agent.service", AGENT_UNIT));
+    }
 
     #[test]
     fn a_name_cannot_be_an_option_or_leave_its_directory() {

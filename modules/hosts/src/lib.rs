@@ -8,6 +8,7 @@
 
 mod cli;
 mod methods;
+mod own_units;
 mod records;
 mod rollout;
 #[cfg(test)]
@@ -73,7 +74,7 @@ impl Module for HostsModule {
         vec![StatusHandler { name: "hosts", handle: Arc::new(record_report) }]
     }
 
-    fn self_check(&self, _: &Context, view: &View) -> Result<Vec<Finding>> {
+    fn self_check(&self, cx: &Context, view: &View) -> Result<Vec<Finding>> {
         let halted =
             POOLS.all(view)?.into_iter().filter(|(_, row)| row.value.state == State::Halted);
         let finding = |(pool, row): (String, palisade_state::Versioned<records::PoolRow>)| {
@@ -90,7 +91,7 @@ impl Module for HostsModule {
                 count: None,
             }
         };
-        Ok(halted.map(finding).collect())
+        Ok(halted.map(finding).chain(own_units::findings(cx, view)?).collect())
     }
 
     fn node_spec(&self, _: &Context, view: &View, node: &Node) -> Result<NodeSpecPart> {

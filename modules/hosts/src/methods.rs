@@ -84,6 +84,9 @@ struct HostConfigRecord {
     /// In the response to a change: the settings that it adds, changes and removes.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     planned_changes: Vec<String>,
+    /// The settings that change a unit of Palisade where nothing would undo a mistake.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    warnings: Vec<String>,
 }
 
 impl ApplyHostConfig {
@@ -182,6 +185,7 @@ fn record(
         message.clear();
     }
     Ok(HostConfigRecord {
+        warnings: crate::own_units::warnings(&cx.context, view, pool, &settings)?,
         name,
         settings,
         state,

@@ -162,3 +162,23 @@ fn an_old_agent_or_a_misspelled_pool_is_no_success() {
     let input = json!({"pool": "defualt", "modules": ["nbd"]});
     assert!(world.bench.call("hostConfigs.apply", input).is_err());
 }
+
+#[test]
+fn a_drop_in_that_nothing_guards_is_applied_with_a_warning() {
+    let world = World::new(1);
+    let warnings = |unit: &str| {
+        let files =
+            json!({format!("/etc/systemd/system/{unit}.service.d/a.conf"): {"content": ""}});
+        let input = json!({"pool": "default", "files": files});
+        world.bench.call("hostConfigs.apply", input).unwrap()["warnings"].to_string()
+    };
+    assert!(warnings("palisade-agent").contains("before 0.7.0"));
+    assert!(warnings("palisade").contains("replicas' unit"));
+    let findings = HostsModule.self_check(&world.bench.context, &world.bench.view()).unwrap();
+    assert_eq!(findings[0].check, "hosts.unguarded");
+
+    world.bench.change_node("n0", &[], |node| {
+        node.facts.drivers.push(Capability::HostAgentUnit.name().to_owned());
+    });
+    assert_eq!(warnings("palisade-agent"), "null");
+}

@@ -43,6 +43,8 @@ pub(super) struct Journal {
     pub proven: Settings,
     /// The revision that was undone (`HOST-4`).
     pub undone: Option<u64>,
+    /// The revision whose files for the agent's own unit were restored, and why (`HOST-7`).
+    pub restored: Option<(u64, String)>,
 }
 
 impl Journal {

@@ -10,6 +10,7 @@ use std::{
 use palisade_plan::host::{self, Assigned, Settings, sysctl_path};
 
 use super::{
+    guard::{self, Change, Guard, Stage},
     journal::Journal,
     machine::Machine,
     pass::{EDITED, Failure, Pass, Seen, files_of},
@@ -35,6 +36,8 @@ pub(super) struct Host {
     /// What is on disk; absent until it has been read.
     journal: Option<Journal>,
     last: Option<Last>,
+    /// This process has changed its own unit, and waits to be restarted.
+    is_restarting: bool,
 }
 
 /// The last pass.
@@ -42,6 +45,7 @@ struct Last {
     revision: u64,
     is_undone: bool,
     is_proven: bool,
+    is_restarting: bool,
     /// When the wait for proof began, and when the last pass did.
     first_at: Duration,
     at: Duration,
@@ -53,19 +57,47 @@ struct Last {
 
 impl Host {
     pub fn new(machine: Machine, dir: PathBuf, allowed: Vec<&'static str>, boot: String) -> Self {
-        Self { machine, dir, allowed, boot, journal: None, last: None }
+        Self { machine, dir, allowed, boot, journal: None, last: None, is_restarting: false }
     }
 
-    /// Does what is due, and returns the node's conditions.
-    pub async fn tend(&mut self, wanted: &Assigned, now: Duration) -> Vec<Problem> {
+    /// Does what is due, and returns the node's conditions. It has none to report while a change of the agent's own unit
+    /// is undecided.
+    pub async fn tend(&mut self, wanted: &Assigned, now: Duration) -> Option<Vec<Problem>> {
         let (failures, drift) = match self.converge(wanted, now).await {
-            Ok(found) => found,
+            Ok(found) => found?,
             Err(error) => (vec![format!("cannot use {}: {error}", self.dir.display())], Vec::new()),
         };
         let tried = Vec::from_iter((wanted.revision > 0).then(|| wanted.revision.to_string()));
         let all = [(host::TRIED, tried), (host::FAILED, failures), (host::DRIFT, drift)];
         let all = all.into_iter().filter(|(_, lines)| !lines.is_empty());
-        all.map(|(code, lines)| Problem::new(code, lines.join("; "))).collect()
+        Some(all.map(|(code, lines)| Problem::new(code, lines.join("; "))).collect())
+    }
+
+    /// `HOST-7`: keeps a change of the agent's unit that has worked, or records that it was undone. Returns false while
+    /// that is undecided.
+    async fn settle_guard(&self, journal: &mut Journal) -> io::Result<bool> {
+        let (machine, guard) = (&self.machine, Guard { machine: &self.machine, dir: &self.dir });
+        match guard.stage()? {
+            None => Ok(true),
+            Some((Stage::Armed, change)) => {
+                let has_worked = (self.allowed.contains(&"files") || !change.allowed_files)
+                    // Otherwise the last agent has ended before systemd read the change.
+                    && machine.property(host::AGENT_UNIT, "NeedDaemonReload").await? != "yes"
+                    && (machine.can_connect)().await;
+                Ok(has_worked && guard.disarm().await?)
+            }
+            Some((Stage::Restoring, _)) => Ok(false),
+            Some((Stage::Restored, change)) => {
+                let why = format!(
+                    "its files were restored, because with them the agent did not connect and allow files within {} s; \
+                     see `journalctl -u palisade-agent`",
+                    guard::SECONDS
+                );
+                journal.restored = Some((change.revision, why));
+                journal.save(&self.dir).await?;
+                guard.remove().await.map(|()| true)
+            }
+        }
     }
 
     /// Returns what has failed, and what has drifted.
@@ -73,13 +105,21 @@ impl Host {
         &mut self,
         wanted: &Assigned,
         now: Duration,
-    ) -> io::Result<(Vec<String>, Vec<String>)> {
+    ) -> io::Result<Option<(Vec<String>, Vec<String>)>> {
         let mut journal = self.journal.take().map_or_else(|| Journal::load(&self.dir), Ok)?;
+        if self.is_restarting || !self.settle_guard(&mut journal).await? {
+            return Ok(None);
+        }
         let earlier = self.last.take().filter(|last| last.revision == wanted.revision);
         let mut last = self.apply(&mut journal, wanted, earlier, now).await?;
-        let is_cut_off = self.prove(&mut journal, wanted, &mut last, now).await?;
+        let is_cut_off =
+            !last.is_restarting && self.prove(&mut journal, wanted, &mut last, now).await?;
         // Undoes it, if that has just become due.
         let mut last = self.apply(&mut journal, wanted, Some(last), now).await?;
+        if last.is_restarting {
+            self.is_restarting = true;
+            return Ok(None);
+        }
         let (settings, mut failures) =
             self.permitted(if last.is_undone { &journal.proven } else { &wanted.settings });
         let drift = if last.failures.is_empty() {
@@ -92,7 +132,7 @@ impl Host {
         }
         failures.extend(last.failures.iter().map(|one| format!("{}: {}", one.setting, one.error)));
         (self.journal, self.last) = (Some(journal), Some(last));
-        Ok((failures, drift))
+        Ok(Some((failures, drift)))
     }
 
     /// Runs a pass if one is due.
@@ -117,14 +157,35 @@ impl Host {
         }
         let (machine, dir, is_first) = (&self.machine, &self.dir, earlier.is_none());
         let (failures, seen, restarted) = Default::default();
-        let mut pass = Pass { machine, dir, journal, is_first, is_undone, failures, seen };
+        let change = Change { revision, allowed_files: self.allowed.contains(&"files") };
+        let mut pass = Pass {
+            machine,
+            dir,
+            journal,
+            is_first,
+            is_undone,
+            change,
+            failures,
+            seen,
+            is_restarting: false,
+        };
         pass.run(&settings).await?;
-        let Pass { failures, seen, .. } = pass;
+        let Pass { failures, seen, is_restarting, .. } = pass;
         // A setting that works at last must be proven too.
         let same = earlier.filter(|last| !last.is_proven || last.failures.len() <= failures.len());
         let (first_at, is_proven) =
             same.map_or((now, false), |last| (last.first_at, last.is_proven));
-        Ok(Last { revision, is_undone, is_proven, first_at, at: now, failures, seen, restarted })
+        Ok(Last {
+            revision,
+            is_undone,
+            is_proven,
+            is_restarting,
+            first_at,
+            at: now,
+            failures,
+            seen,
+            restarted,
+        })
     }
 
     /// `HOST-4`: records a change as proven, or as to be undone. Returns whether it has cut the node off.

@@ -3,6 +3,7 @@
 use std::{collections::BTreeSet, fs, io, path::PathBuf, time::Duration};
 
 use futures::future::{BoxFuture, select_ok};
+use palisade_plan::host::AGENT_UNIT;
 
 use super::{files::Content, journal::UnitState};
 use crate::{
@@ -20,6 +21,8 @@ pub(super) struct Machine {
     pub root: PathBuf,
     /// What precedes the name of a program.
     pub programs: PathBuf,
+    /// The agent's process.
+    pub pid: u32,
     /// Whether a container engine runs.
     pub has_engine: Box<dyn Fn() -> bool + Send + Sync>,
     /// Whether a new connection to a replica succeeds. A stateful firewall lets the session's old one pass.
@@ -54,6 +57,7 @@ impl Machine {
         Self {
             root: "/".into(),
             programs: PathBuf::new(),
+            pid: std::process::id(),
             has_engine: Box::new(move || engine.as_ref().is_some_and(|one| one.is_available())),
             can_connect: Box::new(move || {
                 Box::pin(can_connect(rt.clone(), dir.clone(), identity.clone()))
@@ -139,9 +143,21 @@ impl Machine {
 
     /// How often systemd has restarted a service by itself.
     pub async fn restarts(&self, name: &str) -> Option<u64> {
+        self.property(name, "NRestarts").await.ok()?.parse().ok()
+    }
+
+    /// A property of a unit. It is empty if the unit has no such property.
+    pub async fn property(&self, unit: &str, name: &str) -> io::Result<String> {
         let shown =
-            self.run("systemctl", &["show", "--property=NRestarts", "--", name]).await.ok()?;
-        shown.lines().find_map(|line| line.strip_prefix("NRestarts=")?.parse().ok())
+            self.run("systemctl", &["show", &format!("--property={name}"), "--", unit]).await?;
+        let value = shown.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix('='));
+        Ok(value.unwrap_or_default().to_owned())
+    }
+
+    /// Whether this agent is the one that its unit runs.
+    pub async fn runs_in_unit(&self) -> io::Result<bool> {
+        Ok(self.path("run/systemd/system").exists()
+            && self.property(AGENT_UNIT, "MainPID").await? == self.pid.to_string())
     }
 
     pub async fn systemctl(&self, verb: &str, name: &str) -> io::Result<()> {

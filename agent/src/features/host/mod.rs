@@ -6,8 +6,11 @@
 //!   is removed.
 //! - `HOST-3` No instance starts before the node has tried its current configuration, also after a reboot.
 //! - `HOST-4` A change after which the node cannot open a new connection to a replica, or is not heard, is undone.
+//! - `HOST-7` A change of the agent's own unit counts as applied only after the agent has restarted with it and connected.
+//!   Otherwise it is undone before the node counts as lost.
 
 mod files;
+mod guard;
 mod journal;
 mod keeper;
 mod machine;
@@ -43,6 +46,8 @@ use crate::{
 /// The error of a start that must wait.
 const AWAITED: &str = "HOST_CONFIG_AWAITED";
 const START_PAUSE: Duration = Duration::from_millis(250);
+/// How often it checks whether a change of its own unit has worked.
+const UNDECIDED_PAUSE: Duration = Duration::from_secs(1);
 /// How often it looks for drift, and tries again what has failed.
 const CHECK_EVERY: Duration = Duration::from_secs(15);
 
@@ -64,7 +69,7 @@ struct Follower {
 pub(super) fn capabilities(config: &Config) -> Vec<Capability> {
     let all = host::KINDS.into_iter().zip(host::ALLOWED);
     let allowed = all.filter(|one| config.allows_host_config(one.0)).map(|one| one.1);
-    allowed.chain([section::Host::CAPABILITY]).collect()
+    allowed.chain([section::Host::CAPABILITY, Capability::HostAgentUnit]).collect()
 }
 
 pub(super) fn open(agent: &mut Agent) -> Hooks {
@@ -82,7 +87,10 @@ impl Follower {
             let wanted = lock(&self.status).wanted.clone();
             let mut is_idle = true;
             if let Some(wanted) = wanted {
-                let conditions = host.tend(&wanted, rt.now()).await;
+                let Some(conditions) = host.tend(&wanted, rt.now()).await else {
+                    rt.sleep(UNDECIDED_PAUSE).await;
+                    continue;
+                };
                 is_idle = conditions.is_empty();
                 let before = {
                     let mut status = lock(&self.status);

@@ -6,10 +6,11 @@ use std::{
     path::Path,
 };
 
-use palisade_plan::host::{Settings, sysctl_path, unit_path};
+use palisade_plan::host::{AGENT_UNIT, Settings, configures_unit, sysctl_path, unit_path};
 
 use super::{
     files::Content,
+    guard::{Change, Guard},
     journal::Journal,
     machine::{Machine, words},
 };
@@ -26,6 +27,9 @@ const ENGINE_NEEDS: [&str; 6] = [
     "net/bridge/bridge-nf-call-ip6tables",
     "br_netfilter",
 ];
+
+/// By absolute path.
+type Files = BTreeMap<String, Content>;
 
 /// What the kernel and systemd showed after a pass.
 #[derive(Default)]
@@ -54,12 +58,15 @@ pub(super) struct Pass<'a> {
     pub is_first: bool,
     /// It undoes a change that has cut the node off.
     pub is_undone: bool,
+    pub change: Change,
     pub failures: Vec<Failure>,
     pub seen: Seen,
+    /// It has changed the agent's own unit, and systemd is about to restart the agent.
+    pub is_restarting: bool,
 }
 
 /// The files of a configuration, with those of its units.
-pub(super) fn files_of(settings: &Settings) -> BTreeMap<String, Content> {
+pub(super) fn files_of(settings: &Settings) -> Files {
     let files = settings.files.iter().map(|(path, file)| {
         (path.clone(), Content::of_text(&file.content, file.permissions().unwrap_or(0o600)))
     });
@@ -67,6 +74,19 @@ pub(super) fn files_of(settings: &Settings) -> BTreeMap<String, Content> {
         Some((unit_path(name), Content::of_text(unit.content.as_ref()?, 0o644)))
     });
     files.chain(units).collect()
+}
+
+/// Has systemd read the agent's unit again, and restart it unless that would end the instances.
+async fn restart_agent(machine: &Machine) -> io::Result<()> {
+    machine.run("systemctl", &["daemon-reload"]).await?;
+    let mode = machine.property(AGENT_UNIT, "KillMode").await?;
+    if mode != "process" {
+        let why = format!(
+            "with KillMode={mode} a restart would end the instances; keep KillMode=process"
+        );
+        return Err(io::Error::other(why));
+    }
+    machine.run("systemctl", &["restart", "--no-block", "--", AGENT_UNIT]).await.map(drop)
 }
 
 /// The result of one setting. The outer error is the journal's, and ends the pass.
@@ -112,18 +132,10 @@ impl Pass<'_> {
             let result = self.remember_unit(name, &unit.restart_on).await?;
             self.note(name, result);
         }
-        for (path, earlier) in before.files.iter().filter(|(path, _)| !files.contains_key(*path)) {
-            let result = self.set_file(path, earlier).await?;
-            if result.is_ok() {
-                self.journal.files.remove(path);
-                self.journal.written.remove(path);
-            }
-            self.note(path, result);
-        }
-        for (path, content) in &files {
-            let result = self.set_file(path, content).await?;
-            self.note(path, result);
-        }
+        let removed = before.files.iter().filter(|(path, _)| !files.contains_key(*path));
+        let (own, others): (Vec<_>, Vec<_>) =
+            removed.chain(&files).partition(|(path, _)| configures_unit(path, AGENT_UNIT));
+        self.set_files(&others, &files).await?;
         self.follow_files(settings).await;
         for name in settings.units.keys() {
             let count = self.machine.restarts(name).await;
@@ -137,7 +149,64 @@ impl Pass<'_> {
                 tracing::warn!(module = name, %error, "a kernel module stays loaded until the next boot");
             }
         }
+        // These come last, because the agent restarts for them.
+        let result = self.set_own_files(&own, &files).await?;
+        self.note(AGENT_UNIT, result);
         if *self.journal == before { Ok(()) } else { self.save().await }
+    }
+
+    /// Gives each path its content. One that is not among `declared` gets what it had before, and is forgotten.
+    async fn set_files(&mut self, all: &[(&String, &Content)], declared: &Files) -> io::Result<()> {
+        for &(path, content) in all {
+            let result = self.set_file(path, content).await?;
+            if result.is_ok() && !declared.contains_key(path) {
+                self.journal.files.remove(path);
+                self.journal.written.remove(path);
+            }
+            self.note(path, result);
+        }
+        Ok(())
+    }
+
+    /// `HOST-7`: sets the files of the agent's own unit under a guard, and has the agent restarted.
+    async fn set_own_files(&mut self, own: &[(&String, &Content)], declared: &Files) -> Step {
+        let (machine, revision) = (self.machine, self.change.revision);
+        if let Some((_, why)) = self.journal.restored.as_ref().filter(|(of, _)| *of == revision) {
+            return Ok(Err(io::Error::other(why.clone())));
+        }
+        let mut earlier = Files::new();
+        for &(path, content) in own {
+            let now = attempt!(machine.file(path).await);
+            earlier.extend((now != *content).then(|| (path.clone(), now)));
+        }
+        if earlier.is_empty() || !attempt!(machine.runs_in_unit().await) {
+            return self.set_files(own, declared).await.map(Ok);
+        }
+
+        let guard = Guard { machine, dir: self.dir };
+        if let Err(error) = guard.arm(self.change, &earlier).await {
+            guard.remove().await?;
+            return Ok(Err(io::Error::other(format!(
+                "cannot set the timer that guards it: {error}"
+            ))));
+        }
+        self.set_files(own, declared).await?;
+        self.journal.changed.retain(|path| !earlier.contains_key(path));
+        self.save().await?;
+
+        let Err(error) = restart_agent(machine).await else {
+            self.is_restarting = true;
+            return Ok(Ok(()));
+        };
+        for (path, content) in earlier {
+            machine.set_file(&path, content).await?;
+        }
+        machine.run("systemctl", &["daemon-reload"]).await?;
+        let why = format!("its files were restored, because {error}");
+        self.journal.restored = Some((revision, why.clone()));
+        self.save().await?;
+        guard.disarm().await?;
+        Ok(Err(io::Error::other(why)))
     }
 
     async fn load(&mut self, name: &str) -> Step {

@@ -19,7 +19,7 @@ const PROGRAM: &str = r#"#!/bin/sh
 cd "$(dirname "$0")/.."
 for name; do :; done
 [ "$1" = show ] || echo "$*" >>calls
-[ "$1" != show ] || cat restarts
+[ "$1" != show ] || cat restarts properties
 [ "$(basename "$0")" != modprobe ] || [ ! -e confined ] || [ -n "$BY_SYSTEMD" ] || exit 1
 case "$(basename "$0") $1" in
 systemd-run*) while [ "$1" != modprobe ]; do shift; done; shift; BY_SYSTEMD=1 bin/modprobe "$@" ;;
@@ -32,6 +32,8 @@ modprobe*) mkdir -p "sys/module/$name" ;;
 *stop) rm -f "active-$name" ;;
 esac
 "#;
+
+const UNDECIDED: &str = "(undecided)";
 
 struct World {
     dir: tempfile::TempDir,
@@ -60,6 +62,7 @@ impl World {
         let machine = Machine {
             root,
             programs,
+            pid: 7,
             has_engine: Box::new(move || engine.exists()),
             can_connect: Box::new(move || Box::pin(std::future::ready(!firewall.exists()))),
         };
@@ -95,7 +98,7 @@ impl World {
         let wanted =
             json!({"revision": self.revision, "settings": settings, "isConfirmed": is_confirmed});
         let wanted: Assigned = serde_json::from_value(wanted).unwrap();
-        let all = self.host.tend(&wanted, now).await;
+        let Some(all) = self.host.tend(&wanted, now).await else { return UNDECIDED.to_owned() };
         all.into_iter().find(|one| one.code == code).map(|one| one.message).unwrap_or_default()
     }
 
@@ -296,4 +299,91 @@ async fn a_manual_edit_is_saved_before_its_file_is_replaced_or_removed() {
     world.write("etc/a", "second edit");
     assert_eq!(world.apply(&json!({})).await, "");
     assert_eq!([world.read("etc/a"), world.read("agent/edited/etc/a")], ["", "second edit"]);
+}
+
+const DROP_IN: &str = "etc/systemd/system/palisade-agent.service.d/flags.conf";
+
+impl World {
+    /// A host whose agent runs in its unit, which has a drop-in.
+    fn in_unit() -> Self {
+        let world = Self::new();
+        fs::create_dir_all(world.dir.path().join(DROP_IN).parent().unwrap()).unwrap();
+        world.write(DROP_IN, "theirs");
+        world.write("properties", "MainPID=7\nKillMode=process\n");
+        world
+    }
+
+    /// Runs what the guard's timer runs.
+    fn fire_timer(&self) {
+        let root = self.dir.path();
+        let mut shell = std::process::Command::new("sh");
+        shell.arg("restore").current_dir(root.join("agent/guard")).env("ROOT", root);
+        shell.env("PATH", format!("{}:/usr/bin:/bin", root.join("bin").display()));
+        assert!(shell.status().unwrap().success());
+    }
+
+    fn has_guard(&self) -> bool {
+        self.dir.path().join("enabled-palisade-restore-agent.timer").exists()
+    }
+
+    async fn failure(&mut self, settings: &Value) -> String {
+        self.tend(settings, true, Duration::ZERO, FAILED).await
+    }
+}
+
+fn with_drop_ins() -> Value {
+    let ours = json!({"content": "ours"});
+    json!({"files": {format!("/{DROP_IN}"): ours, "/etc/systemd/system/service.d/new.conf": ours}})
+}
+
+#[tokio::test]
+async fn a_change_of_the_agents_unit_counts_once_the_restarted_agent_connects() {
+    let (mut world, settings) = (World::in_unit(), with_drop_ins());
+    assert_eq!(world.apply(&settings).await, UNDECIDED, "HOST-7");
+    assert!(
+        world
+            .calls()
+            .ends_with("timer, daemon-reload, restart --no-block palisade-agent.service, ")
+    );
+    assert_eq!(world.failure(&settings).await, UNDECIDED, "the old process proves nothing");
+
+    world.write("active-firewall.service", "");
+    world.restart(&KINDS, "first");
+    assert_eq!(world.failure(&settings).await, UNDECIDED);
+    fs::remove_file(world.dir.path().join("active-firewall.service")).unwrap();
+    world.restart(&["sysctls"], "first");
+    assert_eq!(world.failure(&settings).await, UNDECIDED, "it would remove the file again");
+
+    world.restart(&KINDS, "first");
+    assert_eq!(world.failure(&settings).await, "");
+    assert!(!world.has_guard() && !world.calls().contains("palisade-agent"));
+    assert_eq!(world.read(DROP_IN), "ours");
+}
+
+#[tokio::test]
+async fn the_timer_restores_the_agents_unit_and_the_change_is_not_tried_again() {
+    let (mut world, settings) = (World::in_unit(), with_drop_ins());
+    world.apply(&settings).await;
+    world.calls();
+    world.fire_timer();
+    assert_eq!(world.read(DROP_IN), "theirs", "HOST-7");
+    assert!(!world.dir.path().join("etc/systemd/system/service.d/new.conf").exists());
+    assert!(world.calls().ends_with("restart --no-block palisade-agent.service, "));
+
+    for _ in 0..2 {
+        world.restart(&KINDS, "second");
+        assert!(world.failure(&settings).await.contains("its files were restored"));
+        assert_eq!((world.read(DROP_IN).as_str(), world.has_guard()), ("theirs", false));
+    }
+    assert_eq!(world.apply(&json!({})).await, "");
+    assert_eq!(world.read(DROP_IN), "theirs");
+}
+
+#[tokio::test]
+async fn the_agent_is_not_restarted_with_a_kill_mode_that_ends_the_instances() {
+    let mut world = World::in_unit();
+    world.write("properties", "MainPID=7\nKillMode=control-group\n");
+    assert!(world.apply(&with_drop_ins()).await.contains("KillMode=control-group"));
+    assert!(!world.has_guard() && !world.calls().contains("palisade-agent"));
+    assert_eq!(world.read(DROP_IN), "theirs");
 }
