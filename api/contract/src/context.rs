@@ -266,6 +266,27 @@ impl From<u64> for IfMatch {
 }
 
 impl MethodContext {
+    /// The name of the API token that `principal` is, in a record of `tenant`. The names of the cluster's own tokens are
+    /// only for callers who have `read_action` in the whole cluster.
+    ///
+    /// # Errors
+    /// A record cannot be read.
+    pub fn token_name(
+        &self,
+        view: &View,
+        principal: &str,
+        (tenant, read_action): (&str, &str),
+    ) -> Result<Option<String>> {
+        let Some(access) = self.context.ports.access.filled() else { return Ok(None) };
+        if let Some(name) = access.token_name(view, principal, tenant)? {
+            return Ok(Some(name));
+        }
+        let cluster = crate::Resource::cluster("cluster", "");
+        let may_know =
+            |_: &String| access.authorize(view, &self.principal, read_action, &cluster).is_ok();
+        Ok(access.token_name(view, principal, "")?.filter(may_know))
+    }
+
     /// Fails if `If-Match` specifies a revision other than the record's.
     ///
     /// # Errors

@@ -22,6 +22,7 @@ use crate::{
     records::{
         BATCHES, BatchRow, CallFootprint, HELD, HeldCall, Pin, PolicyRow, State, WISH, of_tenant,
     },
+    release::{self, Request},
 };
 
 /// The maximum number of items in a batch.
@@ -46,6 +47,8 @@ pub(crate) struct New<'a> {
     pub least: u32,
     /// The maximum number of required approvals, when no more approvers exist.
     pub most: Option<u32>,
+    /// The reconciler and key to wake when it ends, if a job waits for it.
+    pub wake: Option<(String, String)>,
 }
 
 /// Finds a pending batch for the same request by this caller, on the same resources.
@@ -101,8 +104,19 @@ fn asked_otherwise(row: &BatchRow, what: String) -> Error {
 /// Writes a batch. It is held if it needs any approval, and otherwise released immediately.
 pub(crate) fn make(cx: &Context, tx: &mut Tx, new: New<'_>) -> Result<BatchRow> {
     check_scope(&new.scope)?;
-    let New { tenant, created_by, scope, calls, seen, plan, reason, life_seconds, least, most } =
-        new;
+    let New {
+        tenant,
+        created_by,
+        scope,
+        calls,
+        seen,
+        plan,
+        reason,
+        life_seconds,
+        least,
+        most,
+        wake,
+    } = new;
     let policy = PolicyRow::of(tx, tenant)?;
     let required = policy.required(&scope).max(plan::required(&policy, &plan));
     let required = required.min(most.unwrap_or(u32::MAX)).max(least);
@@ -137,10 +151,11 @@ pub(crate) fn make(cx: &Context, tx: &mut Tx, new: New<'_>) -> Result<BatchRow> 
         required,
         approvals: vec![],
         ended: None,
-        wake: None,
+        wake,
     };
     row.digest = digest::of_batch(&row);
     if row.state == State::Held {
+        release::requester(cx, tx, &Request::of(&row))?;
         plan::check_size(&row)?;
         lifecycle::told(tx, &row, "approval.held", &created_by.name, "");
         tx.put(&BATCHES, &row.id, &row)?;

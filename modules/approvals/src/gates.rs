@@ -8,6 +8,7 @@ use crate::{
     lifecycle,
     policy::PolicyMode,
     records::{BATCHES, PolicyRow, State},
+    release::{self, Request},
     responses::not_found,
 };
 
@@ -76,7 +77,7 @@ impl Gates {
     /// Creates an approval and returns its id. It is released at once if nobody has to approve.
     ///
     /// # Errors
-    /// `INVALID_STATE` if too many approvals are pending.
+    /// `INVALID_STATE` if too many approvals are pending, and those of [`Self::check`].
     pub fn open(&self, cx: &Context, tx: &mut Tx, gate: Gate<'_>) -> Result<String> {
         let Gate { tenant, created_by, scope, reason, least, wake } = gate;
         let creator =
@@ -94,11 +95,27 @@ impl Gates {
             life_seconds: None,
             least,
             most: None,
+            wake: Some(wake),
         };
-        let mut row = batch::make(cx, tx, new)?;
-        row.wake = Some(wake);
-        tx.put(&BATCHES, &row.id, &row)?;
-        Ok(row.id)
+        Ok(batch::make(cx, tx, new)?.id)
+    }
+
+    /// Checks a gate that a job will open later, so that the call which submits the job can fail instead.
+    ///
+    /// # Errors
+    /// The gate would be held, and its requester may not ask for approval.
+    pub fn check(&self, cx: &Context, tx: &mut Tx, gate: &Gate<'_>) -> Result<()> {
+        if gate.least == 0 && self.required(tx, gate.tenant, &gate.scope.kind, 1)? == 0 {
+            return Ok(());
+        }
+        let request = Request {
+            id: "",
+            tenant: gate.tenant,
+            created_by: gate.created_by,
+            has_calls: false,
+            job_subject: Some(&gate.scope.subject),
+        };
+        release::requester(cx, tx, &request).map(drop)
     }
 
     /// The state of an approval, and why it ended.

@@ -250,6 +250,7 @@ fn create(
         life_seconds: input.life_seconds,
         least: input.required.unwrap_or(0),
         most: None,
+        wake: None,
     };
     if let Some(there) = batch::waiting(&cx.context, tx, &new)? {
         lifecycle::audited(tx, &there);
@@ -263,7 +264,7 @@ fn create(
             batch::run(known, &release::context(cx, &row), tx, who, call)?;
         }
     }
-    responses::record(&cx.context, tx.view(), &row, 0)
+    responses::record(cx, tx.view(), &row, 0)
 }
 
 fn list<'a>(
@@ -280,7 +281,7 @@ fn list<'a>(
         Ok((_, Versioned { value, stamp })) => {
             // Plans can be large, and a list is not for reviewing them.
             let value = BatchRow { plan: None, ..value };
-            wanted(&value).then(|| responses::record(&cx.context, view, &value, stamp.modified_rev))
+            wanted(&value).then(|| responses::record(cx, view, &value, stamp.modified_rev))
         }
         Err(corrupt) => Some(Err(corrupt.into())),
     })))
@@ -299,12 +300,12 @@ fn owned(
 fn get(cx: &MethodContext, view: &View, input: OneApproval) -> Result<ApprovalResponse> {
     let found = BATCHES.get(view, &input.approval)?;
     let found = owned(found, &input.approval, input.tenant.as_ref())?;
-    responses::record(&cx.context, view, &found.value, found.stamp.modified_rev)
+    responses::record(cx, view, &found.value, found.stamp.modified_rev)
 }
 
 fn shown_now(cx: &MethodContext, tx: &mut Tx, row: &BatchRow) -> Result<ApprovalResponse> {
     let revision = tx.get_versioned(&BATCHES, &row.id)?.map_or(0, |found| found.stamp.modified_rev);
-    responses::record(&cx.context, tx.view(), row, revision)
+    responses::record(cx, tx.view(), row, revision)
 }
 
 /// `QUO-1`
@@ -344,7 +345,7 @@ fn approve(
         lifecycle::told(tx, &row, "approval.approved", who, "");
     }
     release::if_approved(known, cx, tx, &mut row)?;
-    responses::record(&cx.context, tx.view(), &row, 0)
+    responses::record(cx, tx.view(), &row, 0)
 }
 
 /// Ensures that the approver has seen the batch, and that it has not changed since.
@@ -409,7 +410,7 @@ fn reject(cx: &MethodContext, tx: &mut Tx, input: EndApproval) -> Result<Approva
             .hint(format!("withdraw it instead with `palisade approval withdraw {}`", row.id)));
     }
     lifecycle::end(&cx.context, tx, &mut row, State::Rejected, who, &input.reason)?;
-    responses::record(&cx.context, tx.view(), &row, 0)
+    responses::record(cx, tx.view(), &row, 0)
 }
 
 fn withdraw(cx: &MethodContext, tx: &mut Tx, input: EndApproval) -> Result<ApprovalResponse> {
@@ -426,5 +427,5 @@ fn withdraw(cx: &MethodContext, tx: &mut Tx, input: EndApproval) -> Result<Appro
             .hint(format!("reject it instead with `palisade approval reject {}`", row.id)));
     }
     lifecycle::end(&cx.context, tx, &mut row, State::Withdrawn, who, &input.reason)?;
-    responses::record(&cx.context, tx.view(), &row, 0)
+    responses::record(cx, tx.view(), &row, 0)
 }

@@ -47,6 +47,7 @@ impl Approvals for Port {
             life_seconds: life,
             least: 0,
             most: None,
+            wake: None,
         };
         let row = batch::make(cx, tx, new)?;
         Ok(Batch {
@@ -113,7 +114,7 @@ impl Approvals for Port {
     fn hold(&self, cx: &MethodContext, tx: &mut Tx, call: Asked<'_>) -> Result<Value> {
         call_can_be_held(call)?;
         let row = self.held(cx, tx, call)?;
-        let record = responses::record(&cx.context, tx.view(), &row, 0)?;
+        let record = responses::record(cx, tx.view(), &row, 0)?;
         serde_json::to_value(record).map_err(Error::internal)
     }
 }
@@ -176,6 +177,7 @@ impl Port {
             life_seconds: None,
             least: 1,
             most,
+            wake: None,
         };
         if let Some(there) = batch::waiting(&cx.context, tx, &new)? {
             return Ok(there);

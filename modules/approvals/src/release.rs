@@ -1,7 +1,7 @@
 //! Releases a batch: repeats all checks, and then runs all of it or nothing.
 
 use palisade_contract::{
-    Code, Error, MethodContext, Result,
+    Code, Context, Error, MethodContext, Principal, Resource, Result,
     cause::{Cause, Source},
     effects::stale,
     tenants::whose_leave,
@@ -9,12 +9,38 @@ use palisade_contract::{
 use palisade_state::Tx;
 
 use crate::{
-    approvers::{counted, is_requester, resource},
+    approvers::{counted, is_requester},
     batch, gates, lifecycle,
     operations::Known,
     plan,
     records::{BATCHES, BatchRow, CallFootprint, State},
 };
+
+const REQUEST: &str = "compute:quorum:request";
+
+/// What the checks of a requester need to know of a batch.
+pub(crate) struct Request<'a> {
+    /// Empty if the batch does not exist yet.
+    pub id: &'a str,
+    pub tenant: &'a str,
+    pub created_by: &'a str,
+    pub has_calls: bool,
+    /// What the job works on, if one waits for the batch.
+    pub job_subject: Option<&'a str>,
+}
+
+impl<'a> Request<'a> {
+    pub fn of(row: &'a BatchRow) -> Self {
+        let job_scope = row.scope.first().filter(|_| row.wake.is_some());
+        Self {
+            id: &row.id,
+            tenant: &row.tenant,
+            created_by: &row.created_by,
+            has_calls: !row.calls.is_empty(),
+            job_subject: job_scope.map(|scope| scope.subject.as_str()),
+        }
+    }
+}
 
 /// Releases a batch if it has enough approvals. Otherwise it stays pending. `QUO-1`, `QUO-2`
 ///
@@ -68,26 +94,34 @@ pub(crate) fn context(cx: &MethodContext, row: &BatchRow) -> MethodContext {
     MethodContext { context: cx.context.caused_by(cause), ..cx.clone() }
 }
 
+/// The requester of a batch as it is now, if it may have the batch released. A new request passes here too, so that nobody
+/// approves one that must fail.
+pub(crate) fn requester(cx: &Context, tx: &mut Tx, request: &Request<'_>) -> Result<Principal> {
+    let access = cx.ports.access.get()?;
+    let creator = access.standing(tx, request.created_by)?;
+    if request.has_calls {
+        // Each call is authorized when it runs.
+        return Ok(creator);
+    }
+
+    // The methods that added the commands or the job were authorized at the time. Check here that the creator may act in
+    // the tenant.
+    let about = Resource::of_tenant("approval", request.id, request.tenant);
+    let roles = access.app_roles(tx.view(), &creator, request.tenant)?;
+    let app = request.job_subject.and_then(|subject| subject.strip_prefix("app/"));
+    if !app.is_some_and(|app| roles.covers(app)) {
+        access.authorize(tx.view(), &creator, REQUEST, &about)?;
+    }
+    cx.ports.tenant_writable(tx, &whose_leave(&**access, tx.view(), &creator, REQUEST, &about))?;
+    Ok(creator)
+}
+
 fn carry_out(known: &Known, cx: &MethodContext, tx: &mut Tx, row: &BatchRow) -> Result<()> {
     let ports = &cx.context.ports;
-    let access = ports.access.get()?;
-    let creator = access.standing(tx, &row.created_by)?;
-    if !is_requester(&**access, tx, row, &row.created_by)? {
+    let creator = requester(&cx.context, tx, &Request::of(row))?;
+    if !is_requester(&**ports.access.get()?, tx, row, &row.created_by)? {
         let detail = format!("{} was removed and created again after the request", row.created_by);
         return Err(Error::new(Code::Unauthenticated, detail));
-    }
-    if row.calls.is_empty() {
-        // The methods that added the commands were authorized at the time. Check here that the creator may still act in
-        // the tenant.
-        let about = resource(row);
-        let roles = access.app_roles(tx.view(), &creator, &row.tenant)?;
-        let app = row.scope.first().and_then(|scope| scope.subject.strip_prefix("app/"));
-        let is_job_of_own_app = row.wake.is_some() && app.is_some_and(|app| roles.covers(app));
-        if !is_job_of_own_app {
-            access.authorize(tx.view(), &creator, "compute:quorum:request", &about)?;
-        }
-        let leave = whose_leave(&**access, tx.view(), &creator, "compute:quorum:request", &about);
-        ports.tenant_writable(tx, &leave)?;
     }
     if row.wake.is_some()
         && ["stale-plan-released", "held-deploy-overwrites"]

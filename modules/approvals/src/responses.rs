@@ -1,7 +1,10 @@
 //! Response types for approval batches.
 
+use std::collections::BTreeMap;
+
 use palisade_contract::{
-    CommandId, Context, Error, Result, approvals::Scoped, effects::Effect, time::rfc3339,
+    CommandId, Context, Error, MethodContext, Result, approvals::Scoped, effects::Effect,
+    time::rfc3339,
 };
 use palisade_state::{Tx, View};
 use schemars::JsonSchema;
@@ -112,6 +115,9 @@ pub(crate) struct ApprovalResponse {
     /// has ended, and if a release before 0.4.0 created it.
     #[serde(skip_serializing_if = "Option::is_none")]
     plan: Option<Vec<Effect>>,
+    /// By principal, the names of the API tokens that have requested, approved or ended it.
+    #[serde(rename = "tokenNames", default, skip_serializing_if = "BTreeMap::is_empty")]
+    token_names: BTreeMap<String, String>,
 }
 
 /// The error for an unknown batch id.
@@ -122,12 +128,12 @@ pub(crate) fn not_found(id: &str) -> Error {
 
 /// Builds the response for a batch.
 pub(crate) fn record(
-    cx: &Context,
+    cx: &MethodContext,
     view: &View,
     row: &BatchRow,
     revision: u64,
 ) -> Result<ApprovalResponse> {
-    let approvals = approvals(cx, view, row)?;
+    let approvals = approvals(&cx.context, view, row)?;
     let approved = approvals.iter().filter(|one| one.counts).count();
     let record = ApprovalRecord {
         id: row.id.clone(),
@@ -161,7 +167,25 @@ pub(crate) fn record(
         revision,
     };
     let targets = row.seen.iter().map(|seen| seen.pinned.clone().unwrap_or_default()).collect();
-    Ok(ApprovalResponse { record, targets, plan: row.plan.clone() })
+    let token_names = token_names(cx, view, row)?;
+    Ok(ApprovalResponse { record, targets, plan: row.plan.clone(), token_names })
+}
+
+fn token_names(
+    cx: &MethodContext,
+    view: &View,
+    row: &BatchRow,
+) -> Result<BTreeMap<String, String>> {
+    let approvers = row.approvals.iter().map(|approval| &approval.principal);
+    let ender = row.ended.iter().map(|ended| &ended.by);
+
+    let mut names = BTreeMap::new();
+    for principal in approvers.chain(ender).chain([&row.created_by]) {
+        if let Some(name) = cx.token_name(view, principal, (&row.tenant, "compute:quorum:read"))? {
+            names.insert(principal.clone(), name);
+        }
+    }
+    Ok(names)
 }
 
 /// For an ended batch, only the digests are compared. Permissions are not checked again.

@@ -30,6 +30,11 @@ pub trait Action: Send + Sync + 'static {
     /// The progress of one node.
     type State: Clone + Default + PartialEq + Serialize + DeserializeOwned;
 
+    /// What the audit log says that it does. A record is permanent, so this must have nothing that could be a secret.
+    fn audited(_: &Self::Params) -> String {
+        Self::TEMPLATE.to_owned()
+    }
+
     /// Advances one node, and returns its result once there is one. It is called at most once in a transaction, and at
     /// least every second.
     ///

@@ -21,6 +21,8 @@ use crate::{
 
 const WAVES_MAX: usize = 50;
 const PREVIEW_MAX: usize = 20;
+/// How many nodes an audit record names. That keeps it within 32 KiB.
+const AUDITED_MAX: usize = 500;
 /// The lease that lets one disruptive operation run at a time.
 const LEASE: &str = "fleet/maintenance";
 
@@ -166,7 +168,7 @@ pub fn submit<A: Action>(
     }
     let mut job = JobRequest::new(A::TEMPLATE, &target.describe(), steps)?;
     job.created_by.clone_from(&cx.principal.name);
-    job.data = serde_json::to_value(params).map_err(Error::internal)?;
+    job.data = serde_json::to_value(&params).map_err(Error::internal)?;
     job.wake.push((history::KIND.to_owned(), history::KEY.to_owned()));
     let job = cx.context.service::<Jobs>()?.submit(&cx.context, tx, job)?;
     for (page, nodes) in (0..).zip(nodes.chunks(PAGE_NODES as usize)) {
@@ -174,7 +176,17 @@ pub fn submit<A: Action>(
         tx.put(&PAGES, &page_key(&job.id, page), &ids)?;
     }
     tx.put(&OPERATIONS, &job.id, &row)?;
+    tx.audited_as(format!("fleet/* job/{} {} on {}", job.id, A::audited(&params), audited(nodes)));
     Ok(responses::operation(job, row))
+}
+
+/// The nodes of an operation in its audit record.
+fn audited(nodes: &[Node]) -> String {
+    let names = Vec::from_iter(nodes.iter().take(AUDITED_MAX).map(|node| node.name.as_str()));
+    match nodes.len() - names.len() {
+        0 => names.join(", "),
+        more => format!("{} and {more} more", names.join(", ")),
+    }
 }
 
 /// What approvers see. The job has fixed its parameters and the ids of its nodes, so this cannot become stale.

@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
-use palisade_contract::{Check, MethodContext, Problems, Result, command::CommandKind};
+use palisade_contract::{
+    Check, MethodContext, Problems, Result, command::CommandKind, secrets::without_credentials,
+};
 use palisade_state::Tx;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -11,6 +13,7 @@ use serde_json::json;
 use crate::{Action, COMMAND_ROLES, NodeResult, OperationRecord, Pace, Request, Target, Turn};
 
 const COMMAND_BYTES_MAX: usize = 4096;
+const AUDITED_CHARS_MAX: usize = 100;
 const PARALLEL: u32 = 100;
 const LABEL: &str = "run";
 
@@ -101,6 +104,14 @@ impl Action for Run {
     type Params = Payload;
     /// Whether the command is enqueued.
     type State = bool;
+
+    /// Only the program, also if a whole command line or a variable was given in its place.
+    fn audited(params: &Payload) -> String {
+        let first = params.command.first().map_or("", String::as_str);
+        let program = first.split(|letter: char| letter.is_whitespace() || letter == '=').next();
+        let program = without_credentials(program.unwrap_or_default());
+        program.chars().take(AUDITED_CHARS_MAX).collect()
+    }
 
     fn poll(
         &self,

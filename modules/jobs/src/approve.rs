@@ -1,12 +1,12 @@
 //! The step that waits for an approval.
 
-use palisade_contract::{Result, approvals::Scoped};
+use palisade_contract::{Context, Error, Result, approvals::Scoped};
 use palisade_quorum::{
     State,
     gates::{Gate, Gates},
 };
-use palisade_scheduler::dag::{Outcome, StepSpec};
-use palisade_state::Tx;
+use palisade_scheduler::dag::{self, Outcome, StepSpec};
+use palisade_state::{Tx, json::from_value};
 use serde::Deserialize;
 use serde_json::json;
 
@@ -27,6 +27,21 @@ struct Input {
 #[must_use]
 pub fn approval_step(id: &str, scope: &Scoped, reason: &str, least: u32) -> StepSpec {
     StepSpec::new(id, KIND).input(json!({ "scope": scope, "reason": reason, "least": least }))
+}
+
+/// Refuses a job whose approval could never be released.
+pub(crate) fn check(
+    cx: &Context,
+    tx: &mut Tx,
+    (tenant, created_by): (&str, &str),
+    steps: &[dag::Step],
+) -> Result<()> {
+    for step in steps.iter().filter(|step| step.kind == KIND) {
+        let Input { scope, reason, least } = from_value(&step.input).map_err(Error::internal)?;
+        let gate = Gate { tenant, created_by, scope, reason, least, wake: Default::default() };
+        cx.service::<Gates>()?.check(cx, tx, &gate)?;
+    }
+    Ok(())
 }
 
 pub fn run(step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {

@@ -108,7 +108,7 @@ pub fn find(view: &View, id: &String, tenant: Option<&String>) -> Result<Version
 }
 
 fn list<'a>(
-    _: &'a MethodContext,
+    cx: &'a MethodContext,
     view: &'a View,
     ListJobs { tenant, job, active }: ListJobs,
     after: &str,
@@ -129,15 +129,20 @@ fn list<'a>(
     };
     Ok(Box::new(rows.filter_map(move |found| match found {
         Ok((_, Versioned { value, stamp })) => {
-            is_wanted(&value).then(|| responses::job(view, &value, stamp.modified_rev))
+            is_wanted(&value).then(|| with_name(cx, view, &value, stamp.modified_rev))
         }
         Err(corrupt) => Some(Err(corrupt.into())),
     })))
 }
 
-fn get(_: &MethodContext, view: &View, input: OneJob) -> Result<JobRecord> {
+fn with_name(cx: &MethodContext, view: &View, row: &JobRow, revision: u64) -> Result<JobRecord> {
+    let token_name = cx.token_name(view, &row.created_by, (&row.tenant, "compute:jobs:read"))?;
+    Ok(JobRecord { token_name, ..responses::job(view, row, revision)? })
+}
+
+fn get(cx: &MethodContext, view: &View, input: OneJob) -> Result<JobRecord> {
     let found = find(view, &input.job, input.tenant.as_ref())?;
-    responses::job(view, &found.value, found.stamp.modified_rev)
+    with_name(cx, view, &found.value, found.stamp.modified_rev)
 }
 
 fn steps<'a>(

@@ -86,6 +86,9 @@ pub struct JobRecord {
     pub parent: Option<String>,
     /// Who submitted it. Empty if the control plane did.
     pub created_by: String,
+    /// The name of the API token that submitted it, while that exists. Only `jobs.get` and `jobs.list` have it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub token_name: Option<String>,
     /// What started it. Unknown for a job from before release 0.5.0.
     pub source: Option<Source>,
     /// Why it was started. For a user's job, this is the reason given with it or with its request for approval, or empty.
@@ -175,6 +178,7 @@ pub fn job(view: &View, row: &JobRow, revision: u64) -> Result<JobRecord> {
         error: row.error.clone(),
         parent: row.parent.as_ref().map(|parent| parent.job.clone()),
         created_by: row.created_by.clone(),
+        token_name: None,
         source: row.source,
         reason: row.reason.clone(),
         approval: row.approval.clone(),

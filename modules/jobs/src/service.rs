@@ -111,6 +111,7 @@ impl Jobs {
         dag.steps().iter().try_for_each(|step| self.kind(&step.kind).map(drop))?;
         if !created_by.is_empty() {
             cx.ports.tenant_open(tx, &tenant)?;
+            crate::approve::check(cx, tx, (&tenant, &created_by), dag.steps())?;
             if LANES.get(tx.view(), &lane(&tenant))?.is_some_and(|row| row.value.open >= OPEN_MAX) {
                 let detail = format!("{OPEN_MAX} jobs are unfinished, which is the limit");
                 return Err(Error::new(Code::InvalidState, detail)

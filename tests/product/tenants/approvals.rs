@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 
 use super::{
     Place, place,
-    world::{Things, VICTIM, World, admin},
+    world::{Things, VICTIM, World, admin, requester},
 };
 
 /// All rows but those of what is held.
@@ -85,9 +85,9 @@ fn every_destructive_transaction_is_held_whoever_calls_it() {
             continue;
         }
         let (before, input) = (rows(&world), input(&name, &victim));
-        let id = held(&world, &admin(), &name, &input);
+        let id = held(&world, &requester(), &name, &input);
         assert_eq!(rows(&world), before, "QUO-6: {name} has changed something");
-        assert_eq!(held(&world, &admin(), &name, &input), id, "{name} is held once");
+        assert_eq!(held(&world, &requester(), &name, &input), id, "{name} is held once");
         let record = world.done(&admin(), "approvals.get", &json!({ "approval": id }));
         assert_eq!(record["tenant"], VICTIM, "{name} is about the victim's");
         assert_eq!(record["scope"][0]["kind"], name.as_str());
@@ -107,7 +107,7 @@ fn a_key_is_revoked_once_others_agree_where_the_cluster_asks_for_that() {
     world.done(&admin(), "approvalPolicies.set", &json!({"tenant": "_", "mode": "on"}));
     let revoke = json!({"key": "7b".repeat(32), "reason": "laptop lost"});
     let before = rows(&world);
-    let id = held(&world, &admin(), "pki.revoke", &revoke);
+    let id = held(&world, &requester(), "pki.revoke", &revoke);
     assert_eq!(rows(&world), before, "QUO-6");
     let record = world.done(&admin(), "approvals.get", &json!({ "approval": id }));
     assert_eq!(

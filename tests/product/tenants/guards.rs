@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 
 use super::{
     place,
-    world::{VICTIM, World, admin},
+    world::{VICTIM, World, admin, requester},
 };
 
 /// A cluster with one node and the tenant `lab`.
@@ -22,7 +22,7 @@ impl Lab {
     /// Calls a method in the tenant.
     pub fn try_call(&self, method: &str, mut input: Value) -> palisade_contract::Result<Value> {
         input["tenant"] = json!("lab");
-        let response = self.0.call(&admin(), method, &input, false);
+        let response = self.0.call(&requester(), method, &input, false);
         self.0.settle();
         response
     }

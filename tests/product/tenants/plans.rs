@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 
 use super::{
     guards::{Team, detached_volume},
-    world::admin,
+    world::{admin, requester},
 };
 
 /// A team whose policy covers only the loss of volumes and backups.
@@ -187,7 +187,7 @@ fn a_plan_has_values_and_only_the_names_of_secrets() {
 #[test]
 fn keeping_logs_for_less_time_waits() {
     let team = Team::new();
-    let call = |method, input| team.lab.0.done(&admin(), method, &input);
+    let call = |method, input| team.lab.0.done(&requester(), method, &input);
     call("approvalPolicies.set", json!({"tenant": "_", "mode": "on", "kinds": ["logs.remove"]}));
     call("telemetry.set", json!({"name": "long", "logRetentionSeconds": 1_000_000}));
     assert!(plan(&team).is_empty());

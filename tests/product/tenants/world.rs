@@ -81,6 +81,12 @@ pub fn admin() -> Caller {
     somebody("cluster-admin", "")
 }
 
+/// The built-in administrator. Unlike [`admin`], it still exists when an approval is released, so it may request one.
+pub fn requester() -> Caller {
+    let roles = vec!["cluster-admin".to_owned()];
+    Caller::Internal(Principal { name: "user/admin".to_owned(), roles, tenant: String::new() })
+}
+
 impl World {
     pub fn new() -> Self {
         let settings =

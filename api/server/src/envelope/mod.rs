@@ -452,6 +452,9 @@ impl Envelope {
             let value = built.insert(build(tx)?);
             tx.respond(json::bytes(value)?);
             let mut draft = call.audit(if approval::is_held(value) { "held" } else { "ok" });
+            if let Some(job) = started_job(value).filter(|_| call.resource.id.is_empty()) {
+                draft.resource.push_str(&job);
+            }
             if draft.tenant.is_empty() {
                 // A caller with no tenant can change a tenant's resource by id, without naming the tenant.
                 tx.tenant_told().clone_into(&mut draft.tenant);
@@ -462,6 +465,15 @@ impl Envelope {
         .await?;
         answered(committed, built)
     }
+}
+
+/// What follows the resource `KIND/*` in the audit record of a call whose response is a job. Jobs are soon deleted, so
+/// this has the job's subject too.
+fn started_job(response: &Value) -> Option<String> {
+    let id = response["id"].as_str().filter(|id| id.starts_with("jb_"))?;
+    let subject = without_credentials(response["subject"].as_str()?);
+    let subject: String = subject.chars().take(RECORDED_CHARS_MAX).collect();
+    Some(format!(" job/{id} {subject}").trim_end().to_owned())
 }
 
 /// One call in the pipeline.

@@ -32,7 +32,7 @@ impl Approvals {
                 format!("{}/{}", number(one, "/approved"), number(one, "/required"))
             }),
             computed("WHAT", Self::what),
-            Column::text("BY", "/createdBy"),
+            computed("BY", |one| who(one, "/createdBy")),
             Column::new("AGE", Cell::Age("/createdAt")),
             Column::text("NOT AFTER", "/notAfter").wide(),
             Column::text("REASON", "/reason").wide(),
@@ -50,6 +50,15 @@ impl View for Approvals {
 
     fn name(record: &Value) -> &str {
         text(record, "/id").unwrap_or("-")
+    }
+}
+
+/// The principal at a pointer. A token keeps its id beside its name, because it could be named after someone else.
+fn who(record: &Value, pointer: &str) -> String {
+    let principal = cell(record, pointer);
+    match record["tokenNames"].get(&principal) {
+        Some(name) => format!("{} ({principal})", cell(name, "")),
+        None => principal,
     }
 }
 
@@ -71,7 +80,7 @@ pub(crate) fn progress(record: &Value) -> String {
         "approval {id} needs {left} more {people} of {}, other than {}, by {} ({approved} of {required} have \
          approved): `palisade approval approve {id}`",
         whose(record),
-        cell(record, "/createdBy"),
+        who(record, "/createdBy"),
         cell(record, "/notAfter"),
     )
 }
@@ -84,7 +93,7 @@ pub(super) fn page(record: &Value) -> String {
         ("Id", cell(record, "/id")),
         ("State", cell(record, "/state")),
         ("Of", whose(record)),
-        ("By", cell(record, "/createdBy")),
+        ("By", who(record, "/createdBy")),
         ("Reason", cell(record, "/reason")),
         ("Created", cell(record, "/createdAt")),
         ("Not after", cell(record, "/notAfter")),
@@ -94,8 +103,8 @@ pub(super) fn page(record: &Value) -> String {
         page.push_str(&format!("{label:<10} {value}\n"));
     }
     if record.pointer("/ended").is_some_and(|ended| !ended.is_null()) {
-        let [at, by, why] =
-            ["at", "by", "why"].map(|field| cell(record, &format!("/ended/{field}")));
+        let [at, why] = ["/ended/at", "/ended/why"].map(|pointer| cell(record, pointer));
+        let by = who(record, "/ended/by");
         page.push_str(&format!("{:<10} {at} by {by}: {why}\n", "Ended"));
     }
     page.push('\n');
@@ -104,7 +113,7 @@ pub(super) fn page(record: &Value) -> String {
     let approvals = record.pointer("/approvals").and_then(Value::as_array);
     if let Some(all) = approvals.filter(|all| !all.is_empty()) {
         page.push('\n');
-        page.push_str(&approvers(all).render());
+        page.push_str(&approvers(record, all).render());
     }
     page
 }
@@ -150,14 +159,15 @@ fn plan(record: &Value) -> String {
     if lines.is_empty() { String::new() } else { format!("\nPLAN\n{}\n", lines.join("\n")) }
 }
 
-fn approvers(all: &[Value]) -> Table {
+fn approvers(record: &Value, all: &[Value]) -> Table {
     let mut table = Table::new(&["APPROVED BY", "AT", "COUNTS"]);
-    for one in all {
+    for (position, one) in all.iter().enumerate() {
+        let principal = who(record, &format!("/approvals/{position}/principal"));
         let counts = match text(one, "/why") {
             None => "yes".to_owned(),
             Some(_) => format!("no: {}", cell(one, "/why")),
         };
-        table.row(vec![cell(one, "/principal"), cell(one, "/at"), counts]);
+        table.row(vec![principal, cell(one, "/at"), counts]);
     }
     table
 }
