@@ -26,6 +26,10 @@ const SERVICE: &str = "com.docker.compose.service";
 const NUMBER: &str = "com.docker.compose.container-number";
 const DIRECTORY: &str = "com.docker.compose.project.working_dir";
 const ONE_OFF: &str = "com.docker.compose.oneoff";
+/// Compose and podman-compose set these on their containers. An image that Compose has built has the labels of its project
+/// and service, which every container of it inherits, but not these.
+const CONFIG_HASHES: [&str; 2] =
+    ["com.docker.compose.config-hash", "io.podman.compose.config-hash"];
 /// Entries of the form `SERVICE:CONDITION:RESTART`, separated by commas.
 const DEPENDS_ON: &str = "com.docker.compose.depends_on";
 /// Containers do not find each other by name on these.
@@ -97,7 +101,9 @@ impl Listed {
     /// The project of whose services it is one. Palisade's own containers can have the same labels.
     fn project(&self) -> Option<&str> {
         let label = |key| label(&self.labels, key);
-        let is_service = !label(SERVICE).is_empty() && label(ONE_OFF) != "True";
+        let is_service = !label(SERVICE).is_empty()
+            && label(ONE_OFF) != "True"
+            && CONFIG_HASHES.into_iter().any(|key| !label(key).is_empty());
         (is_service && label(LABEL_NODE).is_empty()).then(|| label(PROJECT))
     }
 
@@ -385,10 +391,22 @@ mod tests {
     use super::*;
 
     #[test]
+    fn the_labels_of_an_image_do_not_make_a_container_part_of_a_project() {
+        for (label, wanted) in
+            [(CONFIG_HASHES[0], Some("shop")), (CONFIG_HASHES[1], Some("shop")), ("other", None)]
+        {
+            let labels = json!({PROJECT: "shop", SERVICE: "web", label: "1a2b"});
+            let listed: Listed = serde_json::from_value(json!({"Labels": labels})).unwrap();
+            assert_eq!(listed.project(), wanted, "{label}");
+        }
+    }
+
+    #[test]
     fn a_project_has_neither_our_containers_nor_its_commands_and_those_count_as_writers() {
         let listed = |name: &str, (key, value): (&str, &str)| {
             let mount = json!({"Type": "bind", "Source": format!("/srv/{name}"), "RW": true});
-            let labels = json!({PROJECT: "my_shop", SERVICE: "db", key: value});
+            let labels =
+                json!({PROJECT: "my_shop", SERVICE: "db", CONFIG_HASHES[0]: "1a2b", key: value});
             let value =
                 json!({"Id": name, "State": "running", "Labels": labels, "Mounts": [mount]});
             serde_json::from_value(value).unwrap()
@@ -412,7 +430,7 @@ mod tests {
     fn a_project_of_another_name_is_found_by_its_directory() {
         let containers = [("prod", "/srv/Shop"), ("other", "/srv/workshop"), ("blog", "/srv/www")];
         let containers = containers.map(|(project, directory)| {
-            let labels = json!({PROJECT: project, SERVICE: "db", DIRECTORY: directory});
+            let labels = json!({PROJECT: project, SERVICE: "db", CONFIG_HASHES[0]: "1a2b", DIRECTORY: directory});
             serde_json::from_value(json!({"Id": project, "Labels": labels})).unwrap()
         });
         let survey = Survey {
@@ -440,7 +458,7 @@ mod tests {
             ("stranger", "", "running", json!({"bridge": {}})),
         ];
         let containers = containers.map(|(name, project, state, networks)| {
-            let labels = json!({PROJECT: project, SERVICE: name});
+            let labels = json!({PROJECT: project, SERVICE: name, CONFIG_HASHES[0]: "1a2b"});
             let settings = json!({"Networks": networks});
             let value =
                 json!({"Id": name, "State": state, "Labels": labels, "NetworkSettings": settings});

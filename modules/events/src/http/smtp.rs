@@ -99,6 +99,13 @@ impl Reply {
         Err(format!("the mail server refused {what}: {} {}", self.code, self.lines.join(" ")))
     }
 
+    /// Microsoft 365 uses 5.7.139 for a wrong password too, so only its words tell the two apart.
+    fn refuses_passwords(&self) -> bool {
+        let text = self.lines.join(" ");
+        let is_turned_off = text.contains("is disabled") || text.contains("security defaults");
+        text.starts_with("5.7.30 ") || (text.starts_with("5.7.139 ") && is_turned_off)
+    }
+
     fn offers(&self, mechanism: &str) -> bool {
         self.lines.iter().any(|line| {
             let line = line.to_ascii_uppercase();
@@ -153,9 +160,16 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Session<S> {
         };
 
         for step in steps {
-            match self.ask(&step).await?.code {
+            let reply = self.ask(&step).await?;
+            match reply.code {
                 235 => return Ok(()),
                 334 => {}
+                code if reply.refuses_passwords() => {
+                    return Err(format!(
+                        "the mail server accepts no password for this mailbox, because its Microsoft 365 organization \
+                         has turned that off ({code}); ask its admin for SMTP AUTH, or use another mail server"
+                    ));
+                }
                 // SEC-1: the reply's text may repeat what was sent.
                 code => {
                     return Err(format!("the mail server refused the user or password: {code}"));

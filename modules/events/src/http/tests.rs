@@ -363,3 +363,20 @@ async fn a_refused_login_does_not_quote_the_mail_server() {
     let error = mailed("smtps", &[], &encrypted).await.unwrap_err();
     assert_eq!(error, "the mail server refused the user or password: 535", "SEC-1");
 }
+
+#[tokio::test]
+async fn the_password_is_not_blamed_where_the_mail_server_takes_none() {
+    for (reply, is_blamed) in [
+        (
+            "535 5.7.139 Authentication unsuccessful, SmtpClientAuthentication is disabled for the Tenant.\r\n",
+            false,
+        ),
+        ("550 5.7.30 Basic authentication is not supported for Client Submission.\r\n", false),
+        ("535 5.7.139 Authentication unsuccessful, the user credentials were incorrect.\r\n", true),
+    ] {
+        let encrypted =
+            [("", "220 x\r\n"), (EHLO, "250-x\r\n250 AUTH LOGIN\r\n"), ("AUTH LOGIN\r\n", reply)];
+        let error = mailed("smtps", &[], &encrypted).await.unwrap_err();
+        assert_eq!(error.contains("refused the user or password"), is_blamed, "{error}");
+    }
+}

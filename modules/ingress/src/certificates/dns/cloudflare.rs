@@ -54,6 +54,11 @@ impl Record {
     }
 }
 
+/// Whether a name that Cloudflare has returned, perhaps in Unicode, is this one in ASCII.
+fn is_same(returned: &str, name: &str) -> bool {
+    idna::domain_to_ascii(returned).is_ok_and(|ascii| ascii.eq_ignore_ascii_case(name))
+}
+
 fn kind_of(address: IpAddr) -> &'static str {
     if address.is_ipv4() { "A" } else { "AAAA" }
 }
@@ -141,10 +146,15 @@ impl<'a> Api<'a> {
         let host = name.trim_start_matches(CHALLENGE_PREFIX);
         let domains: Vec<&str> = domains_of(host).filter(|domain| domain.contains('.')).collect();
         for domain in domains {
-            let path = format!("zones?name={}&status=active", encode(domain));
-            let zones: Vec<Zone> = self.list(&path).await?;
-            if let Some(zone) = zones.into_iter().find(|zone| zone.name == domain) {
-                return Ok(zone);
+            // Cloudflare keeps an international name in Unicode, and does not always find it by its ASCII form.
+            let mut forms = vec![domain.to_owned(), idna::domain_to_unicode(domain).0];
+            forms.dedup();
+            for form in forms {
+                let path = format!("zones?name={}&status=active", encode(&form));
+                let zones: Vec<Zone> = self.list(&path).await?;
+                if let Some(zone) = zones.into_iter().find(|zone| is_same(&zone.name, domain)) {
+                    return Ok(zone);
+                }
             }
         }
         Err(format!("Cloudflare shows no active zone for {host}; {PERMISSIONS}"))
@@ -158,7 +168,7 @@ impl<'a> Api<'a> {
             return Err(format!("the name has {PAGE_SIZE} or more records; delete some"));
         }
         // Callers delete from this list, so it does not rely on the filter.
-        records.retain(|record| record.name.eq_ignore_ascii_case(name));
+        records.retain(|record| is_same(&record.name, name));
         Ok(records)
     }
 
@@ -210,4 +220,31 @@ fn refuse_alias(records: &[Record]) -> Result<(), String> {
         );
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use palisade_test_support::serve_http;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn an_international_name_is_found_although_cloudflare_returns_it_in_unicode() {
+        let url = serve_http(|request| {
+            let result = match request.target.split_once('?') {
+                Some(("/zones", "name=b%C3%BCcher.test&status=active")) => {
+                    json!([{"id": "z", "name": "bücher.test"}])
+                }
+                Some(("/zones/z/dns_records", _)) => {
+                    json!([{"id": "r", "type": "TXT", "name": "_acme-challenge.bücher.test", "ttl": 1}])
+                }
+                _ => json!([]),
+            };
+            (200, json!({"result": result}).to_string())
+        });
+
+        let (api, name) = (Api::new(&url, "token"), "_acme-challenge.xn--bcher-kva.test");
+        let zone = api.zone_of(name).await.unwrap();
+        assert_eq!(api.records(&zone, name).await.unwrap().len(), 1);
+    }
 }
