@@ -87,7 +87,7 @@ impl Location<'_> {
     }
 
     /// The names of all clusters' backups.
-    async fn names(&self) -> Result<Vec<String>> {
+    pub(crate) async fn names(&self) -> Result<Vec<String>> {
         let bucket = self.bucket()?;
         if let Some(bucket) = bucket {
             let objects = bucket.list_where("", &|name| !name.contains('/')).await;

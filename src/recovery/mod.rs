@@ -1,5 +1,6 @@
 //! Disaster recovery: backup, restore, recovery from a surviving replica, and repair of a replica.
 
+mod down;
 pub(crate) mod location;
 mod metrics;
 mod module;
@@ -11,6 +12,7 @@ mod restore;
 mod risks;
 mod s3;
 mod schedule;
+mod servers;
 mod setting;
 mod source;
 mod unencrypted;

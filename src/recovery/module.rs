@@ -220,8 +220,9 @@ impl Module for Backups {
     }
 
     fn self_check(&self, cx: &Context, view: &View) -> Result<Vec<Finding>> {
-        let Some(source) = &self.source else { return Ok(vec![]) };
-        let mut found = schedule::findings(cx, view, source.schedule())?;
+        let mut found = Vec::from_iter(super::down::finding(cx, view)?);
+        let Some(source) = &self.source else { return Ok(found) };
+        found.extend(schedule::findings(cx, view, source.schedule())?);
         found.extend(unencrypted::finding(view, view.clock().now_ms, source.requires_encryption)?);
         let Err(error) = BackupKey::load(source.key_file()) else { return Ok(found) };
         found.push(Finding {

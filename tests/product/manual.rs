@@ -1,6 +1,7 @@
 //! The manual is true: its links resolve, its commands parse and its generated pages are current.
 //! `tests/e2e/manual.rs` runs its examples.
 
+mod checks_reference;
 mod cli_reference;
 mod commands;
 mod links;

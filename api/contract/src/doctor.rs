@@ -1,4 +1,6 @@
-//! Runs the self-checks of modules, for `doctor` and for notifications.
+//! The registry of checks, and the run of the modules' self-checks, for `doctor` and for notifications.
+
+mod checks;
 
 use std::{
     panic::{AssertUnwindSafe, catch_unwind},
@@ -7,9 +9,79 @@ use std::{
 
 use palisade_state::View;
 
+pub use self::checks::CHECKS;
 use crate::{Context, Finding, Module, Severity};
 
+/// The check that names a cause. The lines of its fix are the steps of the recovery, in their order.
+pub const SERVERS_DOWN: &str = "servers.down";
+
+/// What runs a check.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Source {
+    /// The self-check of the cluster.
+    Cluster,
+    /// The self-check, about the replica that runs it. The message begins with that replica's name.
+    OwnReplica,
+    /// The self-check, with a result that depends on the replica that runs it.
+    EachReplica,
+    /// `cluster.risks`, which only `doctor --production` reads.
+    Risks,
+    /// The CLI.
+    Client,
+}
+
+/// An entry of [`CHECKS`].
+#[derive(Clone, Copy, Debug)]
+#[non_exhaustive]
+pub struct Check {
+    /// The name in its findings. An ending in capitals stands for any text.
+    pub name: &'static str,
+    /// What a finding means.
+    pub meaning: &'static str,
+    /// What runs it.
+    pub source: Source,
+    /// Its warnings are errors with `--production`.
+    pub is_strict: bool,
+    /// A server that is down can cause it. The steps of [`SERVERS_DOWN`] then replace its own fix.
+    pub is_consequence: bool,
+}
+
+const fn check(name: &'static str, meaning: &'static str) -> Check {
+    Check { name, meaning, source: Source::Cluster, is_strict: false, is_consequence: false }
+}
+
+impl Check {
+    /// The check of a finding, unless it is a plugin's or a later release's.
+    #[must_use]
+    pub fn named(name: &str) -> Option<&'static Self> {
+        CHECKS.iter().find(|check| match check.name.find(char::is_uppercase) {
+            Some(end) => name.starts_with(&check.name[..end]),
+            None => check.name == name,
+        })
+    }
+
+    /// What runs the check with this name.
+    #[must_use]
+    pub fn source_of(name: &str) -> Source {
+        Self::named(name).map_or(Source::Cluster, |check| check.source)
+    }
+
+    const fn by(self, source: Source) -> Self {
+        Self { source, ..self }
+    }
+
+    const fn strict(self) -> Self {
+        Self { is_strict: true, ..self }
+    }
+
+    const fn consequence(self) -> Self {
+        Self { is_consequence: true, ..self }
+    }
+}
+
 /// Checks that concern only the replica that runs them. Their messages begin with its name.
+#[deprecated(since = "0.7.0", note = "use `Check::source_of`")]
 pub const OF_ITSELF: &[&str] = &[
     "api.certificate",
     "cluster.fault",

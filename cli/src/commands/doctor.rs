@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use futures::future::join_all;
 use palisade_client::{Address, BASE, Call, Client, ClientError};
-use palisade_contract::doctor::OF_ITSELF;
+use palisade_contract::doctor::{Check, Source};
 use serde_json::{Value, json};
 
 use super::survey::{ReplicaProbe, Survey, survey};
@@ -17,6 +17,7 @@ use crate::{
 mod layout;
 mod leftovers;
 mod members;
+mod no_quorum;
 mod production;
 
 /// The timeout of a request for one replica's local state.
@@ -47,12 +48,11 @@ impl Doctor {
                 findings.extend(cluster(client, budget, None).await);
             }
             Ok(client) => findings.extend(look(client, budget, context.as_deref()).await),
-            Err(failure) => findings.push(finding(
-                "context",
-                "error",
-                &failure.detail,
-                failure.hint.as_deref().unwrap_or(""),
-            )),
+            Err(failure) => {
+                let fix = failure.hint.as_deref().unwrap_or("");
+                findings.push(finding("context", "error", &failure.detail, fix));
+                findings.extend((failure.exit == Exit::Unavailable).then(no_quorum::all_down));
+            }
         }
         // A cluster that has not answered its self-check would only time out again.
         if let Ok(client) = &client
@@ -95,6 +95,9 @@ pub(super) async fn look(client: &Client, budget: Duration, context: Option<&str
     let asked = leader.or_else(|| seen.best().map(|one| one.address.clone()));
     let found = cluster(client, budget, asked).await;
     let found: Vec<Value> = found.into_iter().filter(|one| !is_said(&own, one)).collect();
+    if found.iter().any(|one| one["check"] == "cluster" && is_error(one)) {
+        findings.extend(no_quorum::cause(&seen));
+    }
     findings.extend(own);
     findings.extend(found);
     findings
@@ -207,7 +210,7 @@ async fn of_itself(client: &Client, one: &ReplicaProbe) -> Vec<Value> {
 }
 
 fn is_of_itself(finding: &Value) -> bool {
-    text(finding, "/check").is_some_and(|check| OF_ITSELF.contains(&check))
+    text(finding, "/check").is_some_and(|check| Check::source_of(check) == Source::OwnReplica)
 }
 
 /// Whether the replica that a finding concerns has already reported it.

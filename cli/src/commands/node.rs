@@ -152,6 +152,10 @@ impl Node {
 /// The round trip is from here through the control plane's state to the agent, and back.
 async fn ping(session: &Session, asked: &Ping) -> Outcome {
     let client = session.client()?;
+    if !asked.dry_run && !asked.no_wait {
+        let read = asked.whose.say(Call::get(format!("{BASE}/commands/none")));
+        crate::committed::require_readable(&client, read).await?;
+    }
     for node in session.each(&asked.nodes) {
         let begin = edge::now();
         let call = asked.whose.say(Call::post(format!("{BASE}/nodes/{}/ping", segment(node))));
@@ -191,6 +195,9 @@ impl Change {
                 continue;
             }
             print_change::<Nodes>(session, &answer.body, node, done, self.dry_run)?;
+            if action == "uncordon" && !self.dry_run {
+                say_if_bunched(&client, &cell(&answer.body, "/pool")).await;
+            }
             // A replica before 0.5.0 lists no harms.
             if let Some(left) = answer.body["volumesLeft"].as_array()
                 && crate::harms::listed(&answer.body).is_empty()
@@ -205,6 +212,23 @@ impl Change {
             }
         }
         Ok(())
+    }
+}
+
+/// Instances do not return to a node after its maintenance.
+async fn say_if_bunched(client: &palisade_client::Client, pool: &str) {
+    let call = Call::get(format!("{BASE}/rebalance")).query("pool", pool).query("maxMoves", 200);
+    // The node is uncordoned, and its operator need not be allowed to plan a rebalance. `doctor` says the same.
+    let Ok(plan) = client.call(call).await else { return };
+    let moves = plan.body["moves"].as_array().into_iter().flatten();
+    let bunched = Vec::from_iter(
+        moves.filter(|one| one["meetsSpread"] == true).map(|one| cell(one, "/instance")),
+    );
+    if !bunched.is_empty() {
+        output::say(format!(
+            "note: instances stay where they are, so their `spread` is not met: {}; run `palisade rebalance run --pool {pool}`",
+            palisade_contract::risks::abridged(&bunched)
+        ));
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use palisade_contract::{Finding, Result, Severity, node::Node};
+use palisade_contract::{Context, Finding, Result, Severity, node::Node};
 use palisade_inventory::NodeQuestions;
 use palisade_scheduler::resources::{Calls, excess};
 use palisade_state::View;
@@ -12,18 +12,22 @@ use crate::{
     ledger::{Ledger, NodeResources, on_node},
     plugins::INSTALLED,
     pools,
+    rebalance::Spread,
 };
 
 const NAMED_MAX: usize = 10;
 
-pub(crate) fn findings(engine: &Engine, view: &View) -> Result<Vec<Finding>> {
+pub(crate) fn findings(cx: &Context, view: &View) -> Result<Vec<Finding>> {
+    let (engine, mut spread) = (&*Engine::of(cx)?, Spread::default());
     let (mut broken, mut over, mut failing) = (Vec::new(), Vec::new(), Vec::new());
     let mut nodes = engine.nodes.list(view)?;
     nodes.retain(Node::is_member);
     for node in &nodes {
         let (id, name) = (node.id.as_str(), &node.name);
         let (ledger, resources) = (Ledger::of(view, id)?, NodeResources::of(view, node)?);
-        if !ledger.differences(&Ledger::sum(&on_node(view, id)?, 0)).is_empty() {
+        let allocations = on_node(view, id)?;
+        spread.add(&node.id, &allocations)?;
+        if !ledger.differences(&Ledger::sum(&allocations, 0)).is_empty() {
             broken.push(name.clone());
         }
         let (offered, topology) = resources.capacity(node, &pools::policy(view, &node.pool)?);
@@ -79,7 +83,11 @@ pub(crate) fn findings(engine: &Engine, view: &View) -> Result<Vec<Finding>> {
             fix: fix.to_owned(),
             count: Some(names.len() as u64),
         };
-    Ok(found.map(finding).chain(unknown_offers(engine, &nodes)).collect())
+    Ok(found
+        .map(finding)
+        .chain(unknown_offers(engine, &nodes))
+        .chain(spread.findings(cx, view)?)
+        .collect())
 }
 
 /// The finding for offers to plugins that this replica lacks.

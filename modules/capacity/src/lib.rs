@@ -173,7 +173,7 @@ impl Module for CapacityModule {
     }
 
     fn self_check(&self, cx: &Context, view: &View) -> Result<Vec<Finding>> {
-        check::findings(&*Engine::of(cx)?, view)
+        check::findings(cx, view)
     }
 
     fn tenant_deleted(&self, _: &Context, tx: &mut Tx, tenant: &str) -> Result<Sweep> {

@@ -1,12 +1,18 @@
 //! Proposes moves that even out a pool, and starts them on request.
 
-use std::{cmp::Reverse, collections::BTreeSet};
+use std::{
+    cmp::Reverse,
+    collections::{BTreeMap, BTreeSet},
+};
 
 use palisade_contract::{
-    Check, Context, InstanceId, Method, MethodContext, NodeId, Problems, Result, Verb,
+    Check, Context, Finding, InstanceId, Method, MethodContext, NodeId, Problems, Result, Severity,
+    Verb,
+    risks::{abridged, full_name},
 };
 use palisade_scheduler::placement::{
-    index::{Id, Index},
+    index::{Holding, Id, Index},
+    rules::Rules,
     strategy::load_ppm,
 };
 use palisade_state::{Tx, View};
@@ -15,7 +21,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     Engine,
-    ledger::DEMANDS,
+    ledger::{DEMANDS, DemandRow},
     moves::{Move, Mover, Progress},
     pools::{self, gate::Gate},
     request,
@@ -70,6 +76,8 @@ struct PlannedMove {
     to: String,
     /// What the move improves.
     reason: String,
+    /// Whether it is needed to meet the workload's `placement.spread`.
+    meets_spread: bool,
 }
 
 pub(crate) fn methods() -> Vec<Method> {
@@ -107,7 +115,7 @@ fn plan(cx: &Context, view: &View, input: &RebalanceRequest) -> Result<Rebalance
         let mut all = Vec::new();
         for (slot, host) in index.hosts().filter(|(_, host)| host.machine.ready) {
             let load = load_ppm(&host.machine, Default::default());
-            let plain = host.held.iter().filter(|(_, held)| !held.has_plugins && !held.preempted);
+            let plain = host.held.iter().filter(|(_, held)| is_movable(held));
             all.extend(plain.map(|(id, held)| {
                 (Reverse((index.copies(&held.group, slot, 0), load)), slot, id.clone())
             }));
@@ -133,6 +141,70 @@ fn plan(cx: &Context, view: &View, input: &RebalanceRequest) -> Result<Rebalance
         }
     }
     Ok(RebalancePlan { name, moves })
+}
+
+/// The allocations whose workloads have a `spread`: one for each pool, workload and node.
+#[derive(Default)]
+pub(crate) struct Spread(BTreeMap<String, BTreeMap<(String, String), InstanceId>>);
+
+impl Spread {
+    pub fn add(&mut self, node: &NodeId, rows: &[DemandRow]) -> Result<()> {
+        for DemandRow { demand, .. } in rows {
+            if !Rules::of(demand)?.spread.is_empty() {
+                let of_pool = self.0.entry(demand.pool.clone()).or_default();
+                of_pool.insert((demand.group.clone(), node.key()), demand.id.clone());
+            }
+        }
+        Ok(())
+    }
+
+    /// A finding for each pool in which a rebalance would meet a `spread` again.
+    pub fn findings(&self, cx: &Context, view: &View) -> Result<Vec<Finding>> {
+        let Some(mover) = cx.optional_service::<dyn Mover>() else { return Ok(Vec::new()) };
+        let (engine, mut findings) = (Engine::of(cx)?, Vec::new());
+        for (pool, allocations) in &self.0 {
+            let (gate, mut mirror) = (Gate::read(view, pool)?, engine.mirror(view)?);
+            let Some(state) = mirror.pools.get_mut(pool.as_str()) else { continue };
+            let index = &mut state.index;
+
+            let ready = index.hosts().filter(|(_, host)| host.machine.ready);
+            let slots = BTreeMap::from_iter(ready.map(|(slot, host)| (host.id.to_string(), slot)));
+            let mut bunched = Vec::new();
+            for ((_, node), id) in allocations.iter().take(CONSIDERED_MAX) {
+                let ready = slots.get(node).copied();
+                let id = Id::from(id.as_str());
+                let Some(slot) =
+                    ready.filter(|slot| index.host(*slot).held.get(&id).is_some_and(is_movable))
+                else {
+                    continue;
+                };
+                let mark = index.mark();
+                match consider((cx, view, &*mover), (&gate, index), slot, &id)? {
+                    Some(one) if one.meets_spread => {
+                        bunched.push(full_name(&one.tenant, &one.instance))
+                    }
+                    _ => index.roll_back_to(mark),
+                }
+            }
+            if !bunched.is_empty() {
+                findings.push(Finding {
+                    check: "workloads.bunched".to_owned(),
+                    severity: Severity::Warning,
+                    message: format!(
+                        "instances share a failure domain, although their workload's `spread` could be met: {}",
+                        abridged(&bunched)
+                    ),
+                    fix: format!("run `palisade rebalance run --pool {pool}`"),
+                    count: Some(bunched.len() as u64),
+                });
+            }
+        }
+        Ok(findings)
+    }
+}
+
+fn is_movable(held: &Holding) -> bool {
+    !held.has_plugins && !held.preempted
 }
 
 /// Moves an allocation tentatively if placing it again finds a clearly better node.
@@ -166,6 +238,8 @@ fn consider(
     let there = best
         .filter(|best| *best != slot)
         .and_then(|best| Some((best, index.merit(&request, &outside, best)?)));
+    let meets_spread =
+        here.as_ref().zip(there.as_ref()).is_some_and(|((now, _), (_, (then, _)))| then.1 < now.1);
     let reason = there.and_then(|(_, (balance, score))| match here {
         None => Some("its node no longer suits it"),
         Some((now, _)) if balance.0 < now.0 => Some("meets more of its preferences"),
@@ -187,5 +261,6 @@ fn consider(
         from,
         to,
         reason: reason.to_owned(),
+        meets_spread,
     }))
 }

@@ -22,6 +22,7 @@ mod failover;
 mod fill;
 mod grants;
 mod history;
+mod lost;
 mod methods;
 mod moving;
 mod observe;
@@ -44,6 +45,7 @@ use std::sync::Arc;
 
 pub use disks::restored::{await_confirmation, await_report, volume_ids};
 use futures::future::{BoxFuture, ready};
+pub use lost::LostData;
 use palisade_contract::{
     Catalog, CommandKind, Context, Finding, Method, Module, NodeId, Reconciler, Result, Sweep,
     cli::CliGroup,

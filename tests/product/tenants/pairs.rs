@@ -1,5 +1,6 @@
 //! The control plane's part in failover (`PAIR-1` to `PAIR-4`), with all built-in modules.
 
+mod doctor;
 mod faults;
 mod operations;
 mod protection;

@@ -6,6 +6,7 @@
 mod checks;
 mod clones;
 mod daily;
+mod dead_server;
 mod hosts;
 mod image_volume;
 mod moving_in;

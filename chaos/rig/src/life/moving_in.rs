@@ -31,6 +31,7 @@ impl Team<'_> {
             .run(&format!(
                 "{docker} run -d --name {app} --restart always --network none -v {app}_data:/data \
                  -l com.docker.compose.project={app} -l com.docker.compose.service=db \
+                 -l com.docker.compose.config-hash=1 \
                  {IMAGE} /busybox sh -c \"{PROGRAM}\""
             ))
             .await?;

@@ -71,6 +71,7 @@ pub(super) static OPERATIONS: &[Operation] = operations! {
     "drain" drain false "drain a node with its volumes",
     "node-rm" node_rm false "remove a node by mistake, and join it again",
     "image-volume" image_volume false "with data in an image's VOLUME, go back and return, then remove its node",
+    "dead-server" dead_server false "lose the database's node with its disk, and follow doctor's steps",
     "agent-stop" agent_stop false "stop an agent for a while",
     "ingress-stop" ingress_stop false "deploy while the agent of an ingress node is stopped",
     "password" password false "change the password of a route while the agent of an ingress node is stopped",
@@ -178,6 +179,14 @@ impl<'a> Team<'a> {
         self.check_all().await
     }
 
+    /// Takes a cluster backup in place of all earlier ones, and of the one that accompanies this operation.
+    pub(super) async fn replace_backups(&mut self) -> Result<()> {
+        let file = format!("backup-{}", self.performed);
+        self.world.run(&format!("rm -f {file} && palisade cluster backup {file}")).await?;
+        self.backups = vec![file];
+        Ok(())
+    }
+
     pub fn shop(&self) -> &Shop {
         &self.shops[self.tenant]
     }
@@ -193,7 +202,7 @@ impl<'a> Team<'a> {
         self.world.run(&self.line(args)).await
     }
 
-    async fn database(&self) -> Result<Value> {
+    pub(super) async fn database(&self) -> Result<Value> {
         let all =
             self.world.json(&format!("volume ls --tenant {}", self.shop().visitor.tenant)).await?;
         all.into_iter()

@@ -184,8 +184,12 @@ impl World {
 
     pub async fn switch_on(&self, node: usize) -> Result<()> {
         self.note(&format!("{} is switched on", node_name(node)));
-        self.engines[node].start(false).await?;
+        self.start_engine(node).await?;
         self.agents[node].start()
+    }
+
+    pub async fn start_engine(&self, node: usize) -> Result<()> {
+        self.engines[node].start(false).await
     }
 
     pub fn day(&self) -> u64 {

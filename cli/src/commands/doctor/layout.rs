@@ -1,9 +1,10 @@
 //! Fits the output of `doctor` to the terminal. A pipe and `-o wide` get one line for each finding.
 
+use palisade_contract::doctor::{Check, SERVERS_DOWN};
 use rustix::termios::tcgetwinsize;
 use serde_json::Value;
 
-use crate::output::{Format, Table, cell};
+use crate::output::{Format, Table, cell, text, visible};
 
 /// As wide as the column of severities.
 const INDENT: &str = "          ";
@@ -16,8 +17,45 @@ pub(super) fn width(format: Format) -> usize {
     }
 }
 
-/// A table if that fits, and otherwise a paragraph for each finding.
+/// The cause of the findings if they have one, and then the others.
 pub(super) fn findings(findings: &[Value], width: usize) -> String {
+    let Some(cause) = findings.iter().find(|one| one["check"] == SERVERS_DOWN) else {
+        return list(findings, width);
+    };
+    let others = findings.iter().filter(|one| *one != cause).cloned();
+    let (consequences, others): (Vec<Value>, Vec<Value>) = others.partition(is_consequence);
+
+    let mut page = headline(cause, "", width);
+    if !consequences.is_empty() {
+        page.push_str("  That can explain:\n");
+        page.extend(consequences.iter().map(|one| headline(one, "    ", width)));
+    }
+    page.push_str("  What to do, in this order:\n");
+    for (number, step) in (1..).zip(text(cause, "/fix").unwrap_or_default().lines()) {
+        page.push_str(&wrap(&visible(step), [&format!("    {number}. "), "       "], width));
+    }
+    if !others.is_empty() {
+        page.push_str(&format!("\n{}", list(&others, width)));
+    }
+    page
+}
+
+/// The fix of a consequence is left out, because it would treat a symptom, and can do harm at the wrong moment.
+fn is_consequence(finding: &Value) -> bool {
+    let check = text(finding, "/check").and_then(Check::named);
+    finding["severity"] != "ok" && check.is_some_and(|check| check.is_consequence)
+}
+
+/// A finding without its fix.
+fn headline(finding: &Value, indent: &str, width: usize) -> String {
+    let [severity, check, message] =
+        ["/severity", "/check", "/message"].map(|at| cell(finding, at));
+    let prefixes = [format!("{indent}{severity:<9} "), format!("{indent}{INDENT}")];
+    wrap(&format!("{check}: {message}"), [&prefixes[0], &prefixes[1]], width)
+}
+
+/// A table if that fits, and otherwise a paragraph for each finding.
+fn list(findings: &[Value], width: usize) -> String {
     let cells =
         |finding| ["/severity", "/check", "/message", "/fix"].map(|pointer| cell(finding, pointer));
     let mut table = Table::new(&["SEVERITY", "CHECK", "MESSAGE", "FIX"]);
@@ -30,12 +68,9 @@ pub(super) fn findings(findings: &[Value], width: usize) -> String {
     }
 
     let mut page = "SEVERITY  CHECK\n".to_owned();
-    for [severity, check, message, fix] in findings.iter().map(cells) {
-        page.push_str(&wrap(
-            &format!("{check}: {message}"),
-            [&format!("{severity:<9} "), INDENT],
-            width,
-        ));
+    for finding in findings {
+        page.push_str(&headline(finding, "", width));
+        let fix = cell(finding, "/fix");
         if fix != "-" {
             page.push_str(&wrap(&format!("fix: {fix}"), [INDENT, INDENT], width));
         }
@@ -90,5 +125,29 @@ mod tests {
                   `palisade volume backup`
         ");
         assert_eq!(findings(&all, usize::MAX).lines().count(), 3);
+    }
+
+    #[test]
+    fn a_cause_comes_first_and_its_steps_replace_the_fixes_of_its_consequences() {
+        let all = [
+            finding("replica a:7401", "ok", "ready", ""),
+            finding("replica b:7401", "error", "no response", "start it"),
+            finding("volumes.backup-late", "warning", "shop_db", "back it up"),
+            finding("nodes.disk-low", "warning", "node a", "enlarge it"),
+            finding(SERVERS_DOWN, "error", "server b is down", "Check it.\nReplace it."),
+        ];
+        insta::assert_snapshot!(findings(&all, usize::MAX), @r"
+        error     servers.down: server b is down
+          That can explain:
+            error     replica b:7401: no response
+            warning   volumes.backup-late: shop_db
+          What to do, in this order:
+            1. Check it.
+            2. Replace it.
+
+        SEVERITY  CHECK           MESSAGE  FIX
+        ok        replica a:7401  ready    -
+        warning   nodes.disk-low  node a   enlarge it
+        ");
     }
 }

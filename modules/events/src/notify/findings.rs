@@ -2,7 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use palisade_contract::{Finding, Severity, doctor::OF_ITSELF};
+use palisade_contract::{
+    Finding, Severity,
+    doctor::{Check, Source},
+};
 use palisade_state::{Table, shard::fnv1a_32};
 use serde::{Deserialize, Serialize};
 
@@ -11,8 +14,6 @@ use super::message::one_line;
 /// Announced problems by `<check>`, or by `<check>/<replica>` for those of one replica.
 pub(crate) const ANNOUNCED: Table<String, ProblemRow> = Table::new("announced_findings", &[]);
 
-/// Further checks whose result depends on the replica that runs them.
-const PER_REPLICA: [&str; 3] = ["backup.unscheduled", "cluster.clock-ahead", "secrets.key-lacking"];
 /// A problem that changes without getting worse is announced at most this often, in logical milliseconds.
 const UPDATE_MS: u64 = 60 * 60 * 1000;
 
@@ -57,7 +58,7 @@ pub(super) fn problems(
         if severity == Severity::Info {
             continue;
         }
-        let is_local = OF_ITSELF.contains(&check.as_str()) || PER_REPLICA.contains(&check.as_str());
+        let is_local = matches!(Check::source_of(&check), Source::OwnReplica | Source::EachReplica);
         let key = if is_local { format!("{check}/{replica}") } else { check.clone() };
         let (count, fingerprint) = (count.unwrap_or(1), fingerprint_of(&message));
 

@@ -1,5 +1,7 @@
 //! The differences between the records and the disks, for `doctor`.
 
+use std::collections::BTreeSet;
+
 use palisade_contract::{Context, Finding, Result, Severity, risks::full_name};
 use palisade_instances::{
     disks::{BY_ID, DISKS, DiskRow, UNREPORTED},
@@ -12,13 +14,13 @@ use palisade_plan::volume_names::Role;
 use palisade_state::{Tx, View};
 
 use super::{compare, empty};
-use crate::{claims::tenant_flag, failover};
+use crate::{LostData, claims::tenant_flag, failover};
 
 /// So many differences get a finding each.
 const FINDINGS_MAX: usize = 50;
 
 fn finding(check: &str, severity: Severity, message: String, fix: String) -> Finding {
-    Finding { check: format!("volumes.{check}"), severity, message, fix, count: None }
+    Finding { check: check.to_owned(), severity, message, fix, count: None }
 }
 
 pub(crate) fn node_name(cx: &Context, view: &View, id: &str) -> Result<Option<String>> {
@@ -52,7 +54,7 @@ fn missing(view: &View, volume: &VolumeRow, own: &DiskRow, what: &str) -> Result
         let message =
             format!("{what}, an earlier copy that nothing uses, is not on {node} any more");
         let fix = format!("if its disk is gone for good, forget it with {}", run("rm --force"));
-        return Ok(finding("missing", Severity::Info, message, fix));
+        return Ok(finding("volumes.missing", Severity::Info, message, fix));
     }
 
     let undelete = format!("`palisade volume undelete {id}`");
@@ -76,7 +78,7 @@ fn missing(view: &View, volume: &VolumeRow, own: &DiskRow, what: &str) -> Result
     let mut choices = Vec::from_iter(promotion(view, volume)?);
     choices.extend([back, format!("forget it with {}", run("rm --force"))]);
     Ok(finding(
-        "missing",
+        "volumes.missing",
         Severity::Error,
         format!("{what} is {state} {node}"),
         choices.join(", or "),
@@ -86,16 +88,33 @@ fn missing(view: &View, volume: &VolumeRow, own: &DiskRow, what: &str) -> Result
 fn conflict(volume: &VolumeRow, reason: Reason, what: &str) -> Finding {
     let (node, upkeep) = (&volume.node_name, &volume.upkeep);
     let (check, state) = match reason {
-        Reason::WentBack => ("older", format!("on {node} went back in time")),
-        Reason::Empty => ("empty", "is empty while its data exists elsewhere".to_owned()),
-        _ => ("conflict", format!("on {node} may lack the newest data")),
+        Reason::WentBack => ("volumes.older", format!("on {node} went back in time")),
+        Reason::Empty => ("volumes.empty", "is empty while its data exists elsewhere".to_owned()),
+        _ => ("volumes.conflict", format!("on {node} may lack the newest data")),
     };
     let fix = crate::released::conflict_fix(upkeep);
     let message = format!("{what} {state}, so no instance starts with it");
     finding(check, Severity::Error, message, fix.to_owned())
 }
 
-fn difference(cx: &Context, view: &View, volume: &VolumeRow) -> Result<Option<Finding>> {
+fn stranded(volume: &VolumeRow, lost: &LostData, what: &str) -> Finding {
+    let restore = format!("run {}", command("restore --switch", volume));
+    let fix = format!(
+        "join that machine again with its data directory; if it is gone, {}; or forget the volume with {}",
+        lost.restore_of(volume).unwrap_or(&restore),
+        command("rm --force", volume)
+    );
+    let message = format!("{what} is on {}, which was removed", volume.node_name);
+    finding("volumes.stranded", Severity::Warning, message, fix)
+}
+
+/// `lost` is read for the first volume that needs it.
+fn difference(
+    cx: &Context,
+    view: &View,
+    volume: &VolumeRow,
+    lost: &mut Option<LostData>,
+) -> Result<Option<Finding>> {
     let VolumeRow { id, name, tenant, node_name: node, upkeep, .. } = volume;
     let run = |verb: &str| command(verb, volume);
     let what = format!("volume {}", full_name(tenant, name));
@@ -118,7 +137,7 @@ fn difference(cx: &Context, view: &View, volume: &VolumeRow) -> Result<Option<Fi
              volumes/{id} out of the data directory of {other}, and restart its agent"
         );
         finding(
-            "cloned",
+            "volumes.cloned",
             Severity::Warning,
             format!("{what} is on {node}, and {other} has its directory too"),
             fix,
@@ -128,17 +147,11 @@ fn difference(cx: &Context, view: &View, volume: &VolumeRow) -> Result<Option<Fi
     } else if let Some(home) = volume.node.as_ref().filter(|_| volume.used && !volume.is_aside())
         && node_name(cx, view, home.as_str())?.is_none()
     {
-        let fix = format!(
-            "join that machine again with its data directory; if it is gone, run {}, or forget the volume with {}",
-            run("restore --switch"),
-            run("rm --force")
-        );
-        finding(
-            "stranded",
-            Severity::Warning,
-            format!("{what} is on {node}, which was removed"),
-            fix,
-        )
+        let lost = match lost {
+            Some(lost) => lost,
+            None => lost.insert(LostData::read(cx, view, &BTreeSet::new())?),
+        };
+        stranded(volume, lost, &what)
     } else if upkeep.is_found && !upkeep.is_contested {
         let keep = match volume.is_aside() {
             true if is_superseded(view, volume, &own)? => {
@@ -149,7 +162,7 @@ fn difference(cx: &Context, view: &View, volume: &VolumeRow) -> Result<Option<Fi
         };
         let fix = format!("{keep}, or delete it with {}", run("rm"));
         finding(
-            "found",
+            "volumes.found",
             Severity::Warning,
             format!("{node} has {what}, which the records lacked"),
             fix,
@@ -158,22 +171,27 @@ fn difference(cx: &Context, view: &View, volume: &VolumeRow) -> Result<Option<Fi
         && !volume.is_aside()
     {
         let fix = format!("remove the cause, and run {}", run("backup"));
-        finding("backup-failed", Severity::Warning, format!("{what}: {}", upkeep.failure), fix)
+        finding(
+            "volumes.backup-failed",
+            Severity::Warning,
+            format!("{what}: {}", upkeep.failure),
+            fix,
+        )
     } else if let Some(notice) = empty::notice(cx, view, volume)? {
-        finding("began-empty", Severity::Info, notice.message, notice.fix)
+        finding("volumes.began-empty", Severity::Info, notice.message, notice.fix)
     } else {
         return Ok(None);
     }))
 }
 
 pub(crate) fn all(cx: &Context, view: &View) -> Result<Vec<Finding>> {
-    let mut found = Vec::new();
+    let (mut found, mut lost) = (Vec::new(), None);
     for (_, row) in VOLUMES.all(view)?.into_iter().filter(|(_, row)| row.value.deletion.is_none()) {
         let volume = &row.value;
         if volume.is_unsent() && !volume.upkeep.is_missing {
             found.push(failover::observe::unsent(volume));
         } else if !volume.is_standby() {
-            found.extend(difference(cx, view, volume)?);
+            found.extend(difference(cx, view, volume, &mut lost)?);
         }
     }
     found.extend(failover::observe::findings(cx, view)?);
@@ -190,7 +208,12 @@ pub(crate) fn all(cx: &Context, view: &View) -> Result<Vec<Finding>> {
             "{} more volumes differ from their records",
             found.split_off(FINDINGS_MAX).len()
         );
-        found.push(finding("different", severity, message, "see `palisade volume ls`".to_owned()));
+        found.push(finding(
+            "volumes.different",
+            severity,
+            message,
+            "see `palisade volume ls`".to_owned(),
+        ));
     }
 
     let mut nodes = Vec::new();
@@ -204,7 +227,7 @@ pub(crate) fn all(cx: &Context, view: &View) -> Result<Vec<Finding>> {
         );
         let fix = "start their agents; if a machine is gone for good, run `palisade node rm --force NODE`, \
                    after which a volume that only it had starts empty";
-        found.push(finding("unreported", Severity::Warning, message, fix.to_owned()));
+        found.push(finding("volumes.unreported", Severity::Warning, message, fix.to_owned()));
     }
     Ok(found)
 }

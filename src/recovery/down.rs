@@ -1,0 +1,136 @@
+//! The finding for servers that are down, with the steps that bring everything back.
+
+use std::collections::BTreeSet;
+
+use palisade_contract::{
+    Context, Finding, Result, Severity, doctor::SERVERS_DOWN, node::Node, risks::abridged,
+};
+use palisade_state::View;
+use palisade_volumes::LostData;
+
+use super::servers::{self, Down, Replica};
+
+/// If more nodes are lost, the cause is hardly the machines, and the steps would fill pages.
+const NODES_MAX: usize = 10;
+
+pub(super) fn finding(cx: &Context, view: &View) -> Result<Option<Finding>> {
+    let (nodes, replicas) = (servers::nodes(cx, view)?, Replica::all(cx, view));
+    let down = Down::among(&nodes, &replicas);
+    if (down.nodes.is_empty() && down.replicas.is_empty()) || down.nodes.len() > NODES_MAX {
+        return Ok(None);
+    }
+
+    let ids = BTreeSet::from_iter(down.nodes.iter().map(|node| node.id.clone()));
+    let data = LostData::read(cx, view, &ids)?;
+    let ingress = palisade_ingress::serving_nodes(cx, view)?;
+    let has_routes = ingress.iter().any(|node| ids.contains(&node.id));
+
+    let mut steps = vec![
+        "Check the power and the network, and read `journalctl -u 'palisade*'` there. If the server returns, so does \
+         everything on it. Continue only if it is gone for good."
+            .to_owned(),
+    ];
+    steps.extend(data.promotions());
+    if !down.nodes.is_empty() {
+        let names = Vec::from_iter(down.nodes.iter().map(|node| node.name.as_str())).join(" ");
+        steps.push(format!("Remove it: run `palisade node rm --force {names}`."));
+    }
+    steps.extend(replacement(&down, &nodes, &replicas));
+    steps.extend(down.nodes.iter().filter_map(|node| labels(node)));
+    steps.extend(data.restores());
+    if has_routes {
+        steps.push("If your DNS records have the old server's address, change them.".to_owned());
+    }
+    steps.push("Check the result: run `palisade doctor --production`.".to_owned());
+
+    let names = names(&down);
+    Ok(Some(Finding {
+        check: SERVERS_DOWN.to_owned(),
+        // A replica alone is a warning in `cluster.member-silent` too.
+        severity: if down.nodes.is_empty() { Severity::Warning } else { Severity::Error },
+        message: message(&names, &down, &data),
+        fix: steps.join("\n"),
+        count: Some(names.len() as u64),
+    }))
+}
+
+/// A server has the name of its node, or else of its replica's host.
+fn names(down: &Down<'_>) -> Vec<String> {
+    let has_node = |replica: &Replica| down.nodes.iter().any(|node| replica.runs_on(&node.facts));
+    let hosts = down.replicas.iter().filter(|replica| !has_node(replica));
+    let nodes = down.nodes.iter().map(|node| node.name.clone());
+    Vec::from_iter(BTreeSet::from_iter(nodes.chain(hosts.map(|replica| replica.host.clone()))))
+}
+
+fn message(names: &[String], down: &Down<'_>, data: &LostData) -> String {
+    let mut message = match names {
+        [name] => format!("server {name} is down"),
+        names => format!("servers {} are down", names.join(", ")),
+    };
+    let mut contents =
+        Vec::from_iter(down.replicas.iter().map(|replica| format!("replica {}", replica.id)));
+    if !data.names().is_empty() {
+        contents.push(format!("the data of {}", abridged(data.names())));
+    }
+    if !contents.is_empty() {
+        message.push_str(&format!(", with {}", contents.join(" and ")));
+    }
+    message
+}
+
+/// The steps that put a new server in the place of each one that is down.
+fn replacement(down: &Down<'_>, nodes: &[Node], replicas: &[Replica]) -> Vec<String> {
+    let has_replica = |node: &Node| replicas.iter().any(|replica| replica.runs_on(&node.facts));
+    let (plain, pooled): (Vec<&Node>, Vec<&Node>) = down
+        .nodes
+        .iter()
+        .filter(|node| !has_replica(node))
+        .partition(|node| node.pool == "default" && node.tenant.is_empty());
+
+    let is_down = |replica: &Replica| down.replicas.iter().any(|other| other.id == replica.id);
+    let alive = replicas.iter().filter(|replica| replica.is_voter && !is_down(replica));
+    let mut arguments = Vec::from_iter(alive.map(|replica| format!("root@{}", replica.host)));
+    let voters = down.replicas.iter().filter(|replica| replica.is_voter).count();
+    let new_count = voters + plain.len();
+    for number in 1..=new_count {
+        let flag = if number > voters { "--node " } else { "" };
+        let suffix = if new_count > 1 { format!("_{number}") } else { String::new() };
+        arguments.push(format!("{flag}root@NEW_SERVER{suffix}"));
+    }
+    if !nodes.iter().any(has_replica) {
+        arguments.push("--dedicated".to_owned());
+    }
+
+    let mut steps = Vec::new();
+    if new_count > 0 {
+        steps.push(format!(
+            "Install a bare server in its place: run `palisade cluster install {}`. Write the servers as you did at \
+             first, and repeat flags such as --voter and --allow-run.",
+            arguments.join(" ")
+        ));
+    }
+    for Node { pool, tenant, .. } in pooled {
+        let owner = if tenant.is_empty() { String::new() } else { format!(" --tenant {tenant}") };
+        steps.push(format!(
+            "Unless pool {pool} rents its machines, join another: run `palisade join-token create --pool {pool}{owner}`."
+        ));
+    }
+    steps.dedup();
+    steps
+}
+
+/// Specs can choose a node by its labels.
+fn labels(node: &Node) -> Option<String> {
+    let quote = palisade_provider::bootstrap::quote;
+    let flags = node
+        .labels
+        .iter()
+        .map(|(key, value)| format!(" --label {}", quote(&format!("{key}={value}"))));
+    let flags = String::from_iter(flags);
+    (!flags.is_empty()).then(|| {
+        format!(
+            "Give the successor of {} its labels: run `palisade node set NEW_NODE{flags}`.",
+            node.name
+        )
+    })
+}
