@@ -45,12 +45,15 @@ pub(crate) fn is_allowed(kind: HarmKind) -> bool {
     ALLOWED.get().is_some_and(|kinds| kinds.contains(&kind))
 }
 
-/// Makes a client send the user's consent, and print the harms in its responses.
+/// Makes a client send the user's consent, print the harms in its responses, and note its writes.
 pub(crate) fn attach(mut client: Client) -> Client {
     for kind in ALLOWED.get().into_iter().flatten() {
         client = client.allowing(kind.name());
     }
-    client.observing_writes(print)
+    client.observing_writes(|call, answer| {
+        crate::committed::note(call);
+        print(call, answer);
+    })
 }
 
 /// The harms that a response lists, without those of a kind that only a later release knows.

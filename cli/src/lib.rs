@@ -23,6 +23,7 @@
 mod abbreviated;
 pub mod args;
 pub mod commands;
+mod committed;
 mod context_replicas;
 pub mod context_setting;
 pub mod declared;

@@ -127,6 +127,7 @@ impl Session {
     /// A session with these flags.
     #[must_use]
     pub fn new(global: Global) -> Self {
+        output::details::note(global.output);
         Self {
             global,
             count: 0.into(),
@@ -148,6 +149,9 @@ impl Session {
     fn run_pinned(&self, verb: std::pin::Pin<&mut dyn Future<Output = Outcome>>) -> Outcome {
         let runtime = super::small_runtime()?;
         let ended = runtime.block_on(verb).map_err(|error| self.locate(error));
+        if ended.is_ok() {
+            output::details::say_if_omitted();
+        }
         if ended.is_ok() && self.has_client.load(Ordering::Relaxed) {
             runtime.block_on(crate::context_replicas::learn(self, None));
         }
@@ -169,7 +173,7 @@ impl Session {
 
     /// Adds which of several names or files failed, and that the command did not go on.
     fn locate(&self, failure: Failure) -> Failure {
-        let failure = crate::hints::scoped_failure(failure);
+        let failure = crate::hints::scoped_failure(crate::committed::truthful(failure));
         let count = self.count.load(Ordering::Relaxed);
         let position = self.position.load(Ordering::Relaxed);
         if count < 2 || position == 0 {

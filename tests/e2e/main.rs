@@ -49,6 +49,7 @@ mod install;
 mod isolation;
 mod jobs;
 mod kills;
+mod least_roles;
 mod like_compose;
 mod limits;
 mod log_shipping;

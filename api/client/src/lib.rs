@@ -98,6 +98,18 @@ impl Call {
         Self::new(Method::GET, path)
     }
 
+    /// A `POST` request that changes nothing, for a query whose input is too large for a URL.
+    #[must_use]
+    pub fn post_query(path: impl Into<String>) -> Self {
+        Self { key: None, ..Self::new(Method::POST, path) }
+    }
+
+    /// Whether its success means that something has changed.
+    #[must_use]
+    pub fn is_write(&self) -> bool {
+        self.key.is_some() && !self.is_dry_run()
+    }
+
     /// A `POST` request.
     #[must_use]
     pub fn post(path: impl Into<String>) -> Self {

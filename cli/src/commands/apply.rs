@@ -17,6 +17,7 @@ use super::{
 };
 use crate::{
     Session,
+    committed::waited,
     output::{self, Exit, Failure, Format, Outcome, cell, number, text},
     session::Whose,
 };
@@ -93,11 +94,13 @@ impl Apply {
             announce(session, &name, &answer.body, self.dry_run)?;
             answers.push((name, answer.body));
         }
-        let records = if self.dry_run || self.no_wait {
-            answers.into_iter().map(|(_, body)| body).collect()
-        } else {
-            wait(&client, answers.iter().map(watch).collect(), session).await?;
+        let has_waited = !self.dry_run
+            && !self.no_wait
+            && waited(wait(&client, answers.iter().map(watch).collect(), session).await)?.is_some();
+        let records = if has_waited {
             reread(&client, session, answers).await?
+        } else {
+            answers.into_iter().map(|(_, body)| body).collect()
         };
         print(session, records, &pending.approvals)?;
         pending.outcome()

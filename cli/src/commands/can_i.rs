@@ -85,7 +85,7 @@ impl CanI {
             (self.resource, self.tenant) = (format!("{kind}/{name}"), tenant.map(str::to_owned));
         }
         self.tenant = self.tenant.or(session.default_tenant(&session.resolve()?)?);
-        let call = Call::post(format!("{BASE}/auth/can-i")).json(input(&self));
+        let call = Call::post_query(format!("{BASE}/auth/can-i")).json(input(&self));
         let answer = session.client()?.call(call).await?.body;
         let is_allowed = answer.pointer("/allowed") == Some(&Value::Bool(true));
         match session.format() {

@@ -63,7 +63,7 @@ enum Verb {
         #[arg(long, conflicts_with = "tenant")]
         unset: bool,
     },
-    /// Set the SSH servers through which the current context reaches its cluster
+    /// Set the SSH servers through which the current context reaches its cluster; with --addr, also its replicas
     SetSsh {
         /// SSH servers, in the order to try them
         #[arg(value_name = "[USER@]HOST", value_parser = destination, required_unless_present = "unset")]
@@ -80,7 +80,7 @@ enum Verb {
         /// Context name [default: the current context]
         name: Option<String>,
     },
-    /// Update the current context with the cluster's replica addresses and CA
+    /// Update the current context with the cluster's replica addresses and CA; --addr finds a cluster that has moved
     Refresh {
         /// Update only the CA, for a context that uses a load balancer or another name
         #[arg(long)]
@@ -273,8 +273,18 @@ fn set_ssh(global: &Global, path: &Path, name: &str, route: Option<Route>) -> Ou
     }
 
     let done = if route.is_some() { "connects through SSH" } else { "connects directly" };
-    let (contexts, _lock) = Contexts::hold(path)?;
-    contexts.named(name, path)?;
+    let (mut contexts, _lock) = Contexts::hold(path)?;
+    let mut context = contexts.named(name, path)?.clone();
+    // The route was tried with these, and a cluster that has moved needs both at once.
+    if let Some(list) = global.overrides().addr.filter(|_| route.is_some()) {
+        context.addrs = palisade_client::Address::parse_list(&list)
+            .map_err(ContextError::from)?
+            .iter()
+            .map(ToString::to_string)
+            .collect();
+        contexts.put(context);
+        contexts.save(path)?;
+    }
     SSH.set(path, name, route)?;
     say_done(global, name, done)
 }

@@ -212,6 +212,9 @@ impl Flags {
         if self.dry_run {
             return print_change::<Operations>(session, &plan, "-", &outline(&plan), true);
         }
+        if !self.no_wait {
+            crate::committed::require_readable(client, Call::get(path("none"))).await?;
+        }
         if !self.yes {
             confirm(&plan, has_downtime && input["force"] != true).await?;
         }

@@ -119,7 +119,12 @@ impl Instance {
                 let (record, got) = match (dry_run, no_wait) {
                     (true, _) => (sent, "would be sent"),
                     (false, true) => (sent, "will be sent"),
-                    (false, false) => (finished(session, &client, &sent).await?, "received"),
+                    (false, false) => {
+                        match crate::committed::waited(finished(session, &client, &sent).await)? {
+                            Some(finished) => (finished, "received"),
+                            None => (sent, "will be sent"),
+                        }
+                    }
                 };
                 match session.format() {
                     Format::Table | Format::Wide => {

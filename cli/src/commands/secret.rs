@@ -190,7 +190,10 @@ async fn rotate_key(session: &Session, no_wait: bool, dry_run: bool) -> Outcome 
     let look = async || {
         Ok(rotation(&client.list(Call::get(format!("{BASE}/secret-keys"))).await?, version))
     };
-    let key = session.until("palisade secret keys", look).await?;
+    let Some(key) = crate::committed::waited(session.until("palisade secret keys", look).await)?
+    else {
+        return print_change::<Keys>(session, &asked, &version.to_string(), "requested", false);
+    };
     let done = format!("encrypts all secrets, version {}", number(&key, "/version"));
     print_change::<Keys>(session, &key, &version.to_string(), &done, false)
 }

@@ -260,30 +260,34 @@ impl Change {
             );
         }
         if waiting {
-            let watch = match Goal::of(&record) {
-                _ if removing => Watch::new(name, Goal::Gone),
-                Goal::Healthy if operation == Restart => Watch::restarted(name, &before),
-                goal if matches!(operation, Rollback | Resume | Promote) => {
-                    Watch::new(name, goal).of_version(number(&record, "/version"))
+            let settle = async {
+                let watch = match Goal::of(&record) {
+                    _ if removing => Watch::new(name, Goal::Gone),
+                    Goal::Healthy if operation == Restart => Watch::restarted(name, &before),
+                    goal if matches!(operation, Rollback | Resume | Promote) => {
+                        Watch::new(name, goal).of_version(number(&record, "/version"))
+                    }
+                    goal => Watch::new(name, goal),
+                };
+                wait(client, vec![watch.of(&record)], session).await?;
+                let now = match operation {
+                    Restart | Start => instances(client, name, &self.whose).await?,
+                    _ => vec![],
+                };
+                check_not_all_stopped(name, &now)?;
+                if operation == Start && has_not_run(&before, &now) {
+                    output::say(crate::hints::scoped(&format!(
+                        "to run it again: `palisade workload restart {name}`"
+                    )));
+                    "has already finished".clone_into(&mut done);
                 }
-                goal => Watch::new(name, goal),
+                let as_record = matches!(session.format(), Format::Json | Format::Yaml);
+                if !removing && as_record {
+                    record = workload(client, name, &self.whose).await?;
+                }
+                Ok(())
             };
-            wait(client, vec![watch.of(&record)], session).await?;
-            let now = match operation {
-                Restart | Start => instances(client, name, &self.whose).await?,
-                _ => vec![],
-            };
-            check_not_all_stopped(name, &now)?;
-            if operation == Start && has_not_run(&before, &now) {
-                output::say(crate::hints::scoped(&format!(
-                    "to run it again: `palisade workload restart {name}`"
-                )));
-                "has already finished".clone_into(&mut done);
-            }
-            let as_record = matches!(session.format(), Format::Json | Format::Yaml);
-            if !removing && as_record {
-                record = workload(client, name, &self.whose).await?;
-            }
+            crate::committed::waited(Box::pin(settle).await)?;
         }
         print_change::<Workloads>(session, &record, name, &done, self.dry_run)
     }

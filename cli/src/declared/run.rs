@@ -40,7 +40,7 @@ impl Invocation<'_> {
             let (mut record, mut done) = (answer.body, self.command.spec.done);
             let planned = record["plannedChanges"].as_array().into_iter().flatten();
             planned.filter_map(Value::as_str).for_each(output::say);
-            if self.group.spec.name == copies::GROUP {
+            if self.group.spec.name == copies::GROUP || self.command.binding.verb != Verb::Get {
                 let warnings = record["warnings"].as_array().into_iter().flatten();
                 for warning in warnings {
                     output::say(format!("warning: {}", output::cell(warning, "")));
@@ -49,7 +49,11 @@ impl Invocation<'_> {
             match &self.command.spec.wait {
                 Some(wait) if self.is_set("no-wait") => done = done.and(Some(wait.started)),
                 Some(wait) if !self.is_set("dry-run") => {
-                    let last = self.wait(session, &client, wait, input, record.clone()).await?;
+                    let last = self.wait(session, &client, wait, input, record.clone()).await;
+                    let Some(last) = crate::committed::waited(last)? else {
+                        self.print(session, input, &record, done.and(Some(wait.started)))?;
+                        continue;
+                    };
                     if let Some(text) = (wait.warning)(&last) {
                         output::say(format!("warning: {text}"));
                     }

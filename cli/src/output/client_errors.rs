@@ -41,7 +41,8 @@ impl From<ClientError> for Failure {
                 .hint("check PALISADE_CACERT and the addresses: `palisade context show`"),
             ClientError::Spent { .. } | ClientError::Unreachable { .. } => {
                 Self::new(Exit::Unavailable, text).hint(
-                    "are the replicas running? `palisade doctor` checks each one; `palisade context show` lists them",
+                    "are the replicas running? `palisade doctor` checks each one; `palisade context show` lists them, and \
+                     `palisade context refresh --addr HOST:PORT` follows a cluster that has moved",
                 )
             }
             ClientError::Silent { .. } | ClientError::Broken(_) => {

@@ -101,7 +101,8 @@ pub(super) async fn in_cluster(
     for _ in 0..ROUNDS_MAX {
         let project = json!(local.bundle);
         let input = json!({ "project": project, "openRoutes": crate::harms::is_allowed(HarmKind::OpenRoute) });
-        let call = target.whose.say(Call::post(format!("{}/convert", target.path())).json(input));
+        let call =
+            target.whose.say(Call::post_query(format!("{}/convert", target.path())).json(input));
         let mut response: Response = match client.call(call).await {
             Err(error) if error.is("TOO_LARGE") => return Ok(not_kept("its files are too large")),
             // Commands such as `compose down` read the files without the permission to deploy them.

@@ -83,7 +83,7 @@ impl Scale {
         } else if self.wait.no_wait {
             "will scale"
         } else {
-            wait(&client, watches, session).await?;
+            crate::committed::waited(wait(&client, watches, session).await)?;
             "scaled"
         };
         let app = target.read(&client).await?;

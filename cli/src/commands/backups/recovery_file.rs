@@ -74,6 +74,17 @@ impl RecoveryFile {
         })
     }
 
+    /// The same with the access key in `AWS_ACCESS_KEY_ID` and `AWS_SECRET_ACCESS_KEY`, if that is another permanent key.
+    /// It is for a store that refuses the file's own key, which may have been rotated since.
+    #[must_use]
+    pub fn with_key_from_environment(&self) -> Option<Self> {
+        let variable = |name: &str| std::env::var(name).ok().filter(|value| !value.is_empty());
+        let mut other = self.clone();
+        other.point_at(&self.url, &variable).ok()?;
+        other.region.clone_from(&self.region);
+        (other != *self).then_some(other)
+    }
+
     /// Takes a store's URL, and its credentials from the environment. Without those it keeps its own for the same host.
     pub(super) fn point_at(
         &mut self,

@@ -46,7 +46,9 @@ impl Drain {
             .query_some("moveVolumes", self.move_volumes.then_some("true"));
         if !self.submit.dry_run {
             warn(&client, whose.say(plan)).await?;
-            let job = submitted(session, client.call(whose.say(call)).await?)?;
+            let call = whose.say(call);
+            self.submit.check(&client, &call).await?;
+            let job = submitted(session, client.call(call).await?)?;
             return self.submit.announce_and_wait(session, &client, &job).await;
         }
 

@@ -12,6 +12,7 @@ use super::{Jobs, below, duration, steps_done};
 use crate::{
     Session,
     commands::{approval::is_held, node::print_change},
+    committed::require_readable,
     output::{self, Exit, Failure, Format, Outcome, Progress, cell, human, text},
     session::Whose,
 };
@@ -40,9 +41,15 @@ pub(super) struct Submit {
 impl Submit {
     pub async fn send(&self, session: &Session, call: Call) -> Outcome {
         let client = session.client()?;
-        let job =
-            submitted(session, client.call(self.whose.say(call).dry_run(self.dry_run)).await?)?;
+        let call = self.whose.say(call);
+        self.check(&client, &call).await?;
+        let job = submitted(session, client.call(call.dry_run(self.dry_run)).await?)?;
         self.announce_and_wait(session, &client, &job).await
+    }
+
+    /// See [`require_job_readable`]. It applies only if the command will wait.
+    pub async fn check(&self, client: &Client, call: &Call) -> Outcome {
+        if self.no_wait || self.dry_run { Ok(()) } else { require_job_readable(client, call).await }
     }
 
     pub async fn announce_and_wait(
@@ -69,6 +76,17 @@ impl Submit {
             if text(&ended[0], "/state") == Some("cancelled") { "cancelled" } else { "has ended" };
         print_change::<Jobs>(session, &ended[0], "-", state, false)
     }
+}
+
+/// Refuses a call that submits a job, if the caller could not wait for that job.
+pub(crate) async fn require_job_readable(client: &Client, call: &Call) -> Outcome {
+    let read = Call::get(format!("{BASE}/jobs")).query("job", "none");
+    if require_readable(client, read.clone()).await.is_ok() {
+        return Ok(());
+    }
+    // The job may belong to another tenant than the caller's default one.
+    let planned = client.call(call.clone().dry_run(true)).await?.body;
+    require_readable(client, read.query_some("tenant", text(&planned, "/tenant"))).await
 }
 
 /// The job that a call has started. A held call fails, so that a script does not continue without its backup.

@@ -221,6 +221,7 @@ async fn run_file(
     // Without a valid name, the other route reports what is wrong with the file.
     let Some(name) = name.filter(|_| !value["schedule"].is_null()) else {
         let call = Call::post(format!("{BASE}/jobs")).json(value).dry_run(submit.dry_run);
+        submit.check(&client, &call).await?;
         let job = super::apply::send(&client, origin, call).await?.body;
         return submit.announce_and_wait(session, &client, &job).await;
     };
@@ -269,6 +270,14 @@ fn duration(record: &Value, now: Timestamp) -> String {
     }
 }
 
+/// Who submitted a job, with the name of an API token.
+fn creator(job: &Value) -> String {
+    match text(job, "/tokenName") {
+        Some(_) => format!("{} ({})", cell(job, "/tokenName"), cell(job, "/createdBy")),
+        None => cell(job, "/createdBy"),
+    }
+}
+
 /// `<succeeded>/<all>`
 fn steps_done(job: &Value) -> String {
     format!("{}/{}", number(job, "/steps/done"), number(job, "/steps/total"))
@@ -293,7 +302,7 @@ impl View for Jobs {
                 duration(job, now),
             ]);
             if wide {
-                row.extend(["/tenant", "/createdBy", "/parent"].map(|at| cell(job, at)));
+                row.extend([cell(job, "/tenant"), creator(job), cell(job, "/parent")]);
             }
             row.push(cell(job, if text(job, "/error").is_some() { "/error" } else { "/message" }));
             table.row(row);

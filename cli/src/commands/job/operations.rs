@@ -67,6 +67,7 @@ impl Deploy {
             .query_some("tenant", Whose::of(&spec.value).tenant)
             .json(json!({ "spec": spec.value, "approvals": self.approvals }));
         let client = session.client()?;
+        self.submit.check(&client, &call).await?;
         let job = apply::send(&client, &spec.origin, call.dry_run(self.submit.dry_run)).await?.body;
         self.submit.announce_and_wait(session, &client, &job).await
     }

@@ -131,7 +131,9 @@ impl Copy {
 
         let (client, path) = (session.client()?, path(volume, "import"));
         let call = Call::post(&path).json(json!({ "node": self.node, "switch": self.switch }));
-        let job = client.call(self.whose.say(call)).await?.body;
+        let call = self.whose.say(call);
+        super::follow::require_job_readable(&client, &call).await?;
+        let job = client.call(call).await?.body;
         if let Some(tenant) = text(&job, "/tenant") {
             output::say(format!("copying to {} (tenant {tenant})", cell(&job, "/subject")));
         }

@@ -170,6 +170,7 @@ async fn start(
     }
     let client = session.client()?;
     let call = submit.whose.say(Call::post(path(first, rest)).json(input)).dry_run(submit.dry_run);
+    submit.check(&client, &call).await?;
     let job = super::follow::submitted(session, client.call(call).await?)?;
     if submit.dry_run {
         output::say(format!(

@@ -81,8 +81,8 @@ impl Engine {
     /// The names of the running containers that Docker Compose has of a project.
     pub fn compose_containers(&self, project: &str) -> Outcome<Vec<String>> {
         let own = format!("label=com.docker.compose.project={project}");
-        // An agent's containers have the project's label too, but not this one.
-        let of_compose = "label=com.docker.compose.version";
+        // An agent's containers have the project's label too, and so do all of an image that Compose has built.
+        let of_compose = "label=com.docker.compose.config-hash";
         let args = ["ps", "--filter", &own, "--filter", of_compose, "--format", "{{.Names}}"];
         let listed = self.run(&args, Stdio::piped())?;
         Ok(listed.lines().map(str::to_owned).collect())

@@ -25,13 +25,14 @@ use crate::{
 };
 
 /// What opens the store. The key of the other cluster's state stays on this machine.
-fn source(path: &Path) -> Outcome<Value> {
-    let file = RecoveryFile::read(path)?;
+fn source(file: &RecoveryFile, path: &Path) -> Outcome<Value> {
     let password =
-        file.password.or_else(|| std::env::var("RESTIC_PASSWORD").ok()).ok_or_else(|| {
-            Failure::usage(format!("{} lacks the store's password", path.display()))
-                .hint("set RESTIC_PASSWORD to the one that the store was created with")
-        })?;
+        file.password.clone().or_else(|| std::env::var("RESTIC_PASSWORD").ok()).ok_or_else(
+            || {
+                Failure::usage(format!("{} lacks the store's password", path.display()))
+                    .hint("set RESTIC_PASSWORD to the one that the store was created with")
+            },
+        )?;
     Ok(json!({
         "lineage": file.lineage, "url": file.url, "region": file.region, "password": password,
         "accessKeyId": file.access_key_id, "secretAccessKey": file.secret_access_key,
@@ -46,17 +47,28 @@ pub(super) async fn restore(
     selector: Option<Selector>,
 ) -> Outcome {
     let tenant = request.target.whose.tenant.as_deref().filter(|tenant| *tenant != label(""));
-    let mut input = json!({ "app": request.target.name, "appTenant": tenant.unwrap_or_default(), "source": source(file)? });
+    let mut input = json!({ "app": request.target.name, "appTenant": tenant.unwrap_or_default() });
     match selector {
         Some(Selector::Id(id)) => input["snapshot"] = id.into(),
         Some(Selector::Until(time)) => input["untilMs"] = time.as_millisecond().max(0).into(),
         None => {}
     }
-    let read = Call::post(format!("{BASE}/app-backups/read")).json(input);
-    let job = follow::submitted(session, client.call(read).await?)?;
-    if let Some(failure) = follow::failure_at_end(session, client, &job).await? {
-        return Err(failure);
-    }
+    let mut read = async |recovery: &RecoveryFile| {
+        input["source"] = source(recovery, file)?;
+        let call = Call::post(format!("{BASE}/app-backups/read")).json(input.clone());
+        let job = follow::submitted(session, client.call(call).await?)?;
+        let failure = follow::failure_at_end(session, client, &job).await?;
+        Outcome::Ok(failure.map_or(Ok(job), Err))
+    };
+    let saved = RecoveryFile::read(file)?;
+    let job = match (read(&saved).await?, saved.with_key_from_environment()) {
+        (Err(failure), Some(other)) => {
+            output::say("trying the access key in AWS_ACCESS_KEY_ID");
+            // The file's own failure says more if the key was not the cause.
+            read(&other).await?.map_err(|_| failure)?
+        }
+        (job, _) => job?,
+    };
 
     let input = request.input(json!({ "readJob": parse::<Identity>(&job)?.id }));
     let call = Call::post(format!("{BASE}/app-backups/restore")).json(input);

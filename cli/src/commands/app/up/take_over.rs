@@ -205,7 +205,7 @@ impl Request {
         if let Some(whose) = &self.up.use_data {
             input["useData"] = whose.as_str().into();
         }
-        let call = Call::post(format!("{}/find-compose", project.target.path()));
+        let call = Call::post_query(format!("{}/find-compose", project.target.path()));
         match client.call(call.json(input)).await {
             // A replica before 0.6.0 has no such route.
             Err(error) if error.is("NOT_FOUND") => Ok(Found::default()),
