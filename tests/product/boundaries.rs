@@ -167,6 +167,7 @@ fn only_the_trash_deletes_the_data_of_volumes() {
         ("driver/process/lifecycle.rs", 1, "an instance's directory, which only links to volumes"),
         ("features/logs/archive.rs", 1, "logs"),
         ("features/discovery/sync.rs", 1, "the files of service discovery"),
+        ("features/host/guard.rs", 1, "the earlier files of the agent's unit"),
         ("features/upgrade/store.rs", 1, "binaries"),
         ("uploads/backup.rs", 1, "a staging directory for restored uploads"),
         ("uploads/store.rs", 1, "such a directory that an earlier run has left"),

@@ -115,7 +115,7 @@ fn redeem(
     let place = crate::rebuilt::place_of(tx, &request.facts.hostname)?;
     let (name, pool, inherited_labels) = match place.filter(|_| token.tenant.is_empty()) {
         Some(place) => (place.name, place.pool, place.labels),
-        None => (choose_name(&id, request), token.pool.clone(), BTreeMap::new()),
+        None => (choose_name(tx, &id, request)?, token.pool.clone(), BTreeMap::new()),
     };
     if let Some((_, taken)) = tx.by_index(&NODES, "name", &name)?.into_iter().next() {
         check_takeover(cx, tx, &token, &taken)?;
@@ -175,13 +175,14 @@ fn spend(
     Ok(tx.put(&JOIN_TOKENS, &token.id, &*token)?)
 }
 
-fn choose_name(id: &NodeId, request: &JoinRequest) -> String {
-    if request.name.is_empty() {
-        let tail: String = id.as_str().chars().skip(id.as_str().len() - 6).collect();
-        name_from_hostname(&request.facts.hostname).unwrap_or_else(|| format!("node-{tail}"))
-    } else {
-        request.name.clone()
+fn choose_name(tx: &mut Tx, id: &NodeId, request: &JoinRequest) -> Result<String> {
+    if !request.name.is_empty() {
+        return Ok(request.name.clone());
     }
+    let tail: String = id.as_str().chars().skip(id.as_str().len() - 6).collect();
+    let hostname = &request.facts.hostname;
+    let name = name_from_hostname(hostname).unwrap_or_else(|| format!("node-{tail}"));
+    crate::rebuilt::avoid_inherited(tx, name, hostname)
 }
 
 /// `PKI-11`: a cluster that was restored from before a CA rotation knows neither a node's key nor its issuer. The machine

@@ -19,6 +19,9 @@ use crate::{
     records::{NODES, live_node},
 };
 
+/// Leaves room for a number in a node's name.
+const STEM_CHARS_MAX: usize = 56;
+
 /// Gives each new machine the place of a former node, while there are any. A machine gets the node of its own name, or
 /// else first one of those `with_data`.
 ///
@@ -73,4 +76,25 @@ pub(crate) fn place_of(tx: &mut Tx, hostname: &str) -> Result<Option<Successor>>
         }
     }
     Ok(None)
+}
+
+/// A free name for a machine whose host name a rebuild has given to another machine's node. Any other name stays as it is.
+pub(crate) fn avoid_inherited(tx: &mut Tx, name: String, hostname: &str) -> Result<String> {
+    let places = Rebuild::read(tx.view())?.map(|rebuild| rebuild.successors).unwrap_or_default();
+    let is_heir = |node: &Node| {
+        node.facts.hostname != hostname
+            && places
+                .iter()
+                .any(|place| place.name == name && place.hostname == node.facts.hostname)
+    };
+    if !tx.by_index(&NODES, "name", &name)?.iter().any(|(_, taken)| is_heir(&taken.node)) {
+        return Ok(name);
+    }
+
+    let stem: String = name.chars().take(STEM_CHARS_MAX).collect();
+    let mut number = 2;
+    while !tx.by_index(&NODES, "name", &format!("{stem}-{number}"))?.is_empty() {
+        number += 1;
+    }
+    Ok(format!("{stem}-{number}"))
 }

@@ -16,6 +16,7 @@ const WORK_DIR: &str = "/run/palisade-install";
 /// A symbolic link into `deploy/`, which `cargo package` replaces with the file.
 const AGENT_UNIT: &str = include_str!("palisade-agent.service");
 const SHUTDOWN_UNIT: &str = include_str!("palisade-shutdown.service");
+const STOPS_LATER: &str = include_str!("palisade-shutdown.conf");
 
 /// What to install. It has no `Debug`, because it holds the join token.
 #[derive(Clone, Default)]
@@ -102,12 +103,15 @@ impl Install {
              printf %s {join_unit} >/etc/systemd/system/palisade-join.service\n\
              printf %s {agent_unit} >/etc/systemd/system/palisade-agent.service\n\
              printf %s {shutdown_unit} >/etc/systemd/system/palisade-shutdown.service\n\
+             for unit in wg-quick@.service libpod-.scope; do mkdir -p /etc/systemd/system/$unit.d\n\
+             printf %s {stops_later} >/etc/systemd/system/$unit.d/palisade.conf; done\n\
              systemctl enable palisade-join.service palisade-agent.service\n",
             setup = quote(&self.setup),
             url = quote(&self.binary_url),
             sha256 = self.sha256,
             join_unit = quote(&join_unit),
             shutdown_unit = quote(SHUTDOWN_UNIT),
+            stops_later = quote(STOPS_LATER),
             agent_unit = quote(&AGENT_UNIT[AGENT_UNIT.find("[Unit]").unwrap_or(0)..]),
         ))
     }

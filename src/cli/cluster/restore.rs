@@ -85,7 +85,10 @@ impl From<RestoreError> for Failure {
 
 impl Restore {
     pub(super) async fn run(self, session: &Session) -> Outcome {
-        let recovery = self.recovery_file.as_deref().map(RecoveryFile::read).transpose()?;
+        let recovery = match &self.recovery_file {
+            Some(path) => Some(read_recovery_file(path).await?),
+            None => None,
+        };
         let file = match (&self.file, &recovery) {
             (Some(file), _) => file.clone(),
             (None, Some(recovery)) => newest_backup(recovery, Path::new(".")).await?,
@@ -159,12 +162,7 @@ impl Restore {
 
 /// Finds the newest backup in the store. It saves one from a bucket in `downloads`.
 pub(super) async fn newest_backup(recovery: &RecoveryFile, downloads: &Path) -> Outcome<PathBuf> {
-    let location = Location {
-        url: &recovery.url,
-        region: recovery.region.as_deref().unwrap_or_default(),
-        access_key_id: recovery.access_key_id.as_deref().unwrap_or_default(),
-        secret_access_key: recovery.secret_access_key.as_deref().unwrap_or_default(),
-    };
+    let location = location(recovery);
     let failure = match location.newest(&recovery.lineage, downloads).await {
         Ok(Some(file)) => return Ok(file),
         Ok(None) => Failure::new(
@@ -176,7 +174,33 @@ pub(super) async fn newest_backup(recovery: &RecoveryFile, downloads: &Path) -> 
             None => Failure::new(Exit::Error, error.detail),
         },
     };
-    Err(failure.hint("if the store's URL or access key has changed, edit it in the recovery file"))
+    Err(failure.hint(
+        "if the store's access key has changed, set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY; edit a new URL in the \
+         recovery file",
+    ))
+}
+
+fn location(recovery: &RecoveryFile) -> Location<'_> {
+    Location {
+        url: &recovery.url,
+        region: recovery.region.as_deref().unwrap_or_default(),
+        access_key_id: recovery.access_key_id.as_deref().unwrap_or_default(),
+        secret_access_key: recovery.secret_access_key.as_deref().unwrap_or_default(),
+    }
+}
+
+/// Reads a recovery file. The access key in the environment replaces its own, if only that one opens the store.
+pub(super) async fn read_recovery_file(path: &Path) -> Outcome<RecoveryFile> {
+    let saved = RecoveryFile::read(path)?;
+    let Some(other) = saved.with_key_from_environment() else { return Ok(saved) };
+    // If neither works, the first use of the file says why.
+    if location(&saved).names().await.is_ok() || location(&other).names().await.is_err() {
+        return Ok(saved);
+    }
+    output::say(
+        "the store refuses the recovery file's access key, so the one in AWS_ACCESS_KEY_ID is used",
+    );
+    Ok(other)
 }
 
 fn print(

@@ -102,7 +102,7 @@ fn add_early_state_backups(site: &Site) {
 }
 
 fn lose_the_workstation(site: &Site) {
-    site.shell("rm -r contexts.toml clusters palisade-default project; rm -rf recovery");
+    site.shell("cp contexts.toml teammate.toml; rm -r contexts.toml clusters palisade-default project; rm -rf recovery");
 }
 
 fn the_new_cluster_has_backups_of_its_own(site: &Site, old: &BTreeSet<String>) {
@@ -115,6 +115,16 @@ fn the_new_cluster_has_backups_of_its_own(site: &Site, old: &BTreeSet<String>) {
         let has_new = all.difference(old).any(|path| path.contains(directory));
         assert!(has_new, "nothing is new in {directory}: {all:#?}");
     }
+}
+
+fn a_teammate_follows_the_report(site: &Site, report: &str) {
+    let teammate = format!(
+        "export PALISADE_CONTEXT_FILE=$PWD/teammate.toml; palisade() {{ {BINARY} \"$@\"; }}"
+    );
+    let update = report.lines().find(|line| line.contains("palisade context refresh")).unwrap();
+    let advice = site.shell(&format!("{teammate}; ! palisade doctor --timeout 1s")).stdout;
+    assert!(advice.starts_with("error     servers.down"), "{advice}");
+    site.shell(&format!("{teammate}; {update}; palisade app show shop"));
 }
 
 #[test]
@@ -138,6 +148,12 @@ fn the_recovery_file_alone_brings_an_app_back_on_another_server() {
         assert_eq!(inside(site, "db", "printenv WORD"), "sesame\n");
         assert_eq!(fs::read(site.path(&format!("10.79.0.2/{blob}"))).unwrap(), sent);
         the_new_cluster_has_backups_of_its_own(site, &old);
+        a_teammate_follows_the_report(site, &report.stdout);
+
+        // The new server has inherited the node's name, which was the old one's host name.
+        site.on(3, "hostname host-1");
+        site.run("cluster install root@10.79.0.2 --node root@10.79.0.3").ok();
+        assert_eq!(site.run("node ls -o name").ok().stdout, "node/host-1\nnode/host-1-2\n");
     });
 }
 

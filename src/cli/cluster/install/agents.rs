@@ -71,7 +71,7 @@ async fn remove(dead: &Node, client: &Client) -> Outcome {
         volumes.filter_map(Value::as_str).filter(|name| !is_copy(name)).collect();
     if !volumes.is_empty() {
         output::say(format!(
-            "warning: it had the volumes {}; bring each back with `palisade volume restore VOLUME --switch`",
+            "warning: it had the volumes {}; `palisade doctor` has the commands that bring them back",
             volumes.join(", ")
         ));
     }

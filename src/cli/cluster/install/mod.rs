@@ -7,6 +7,7 @@ mod agents;
 mod check;
 mod compose;
 mod download;
+mod engine;
 mod firewall;
 mod host;
 mod ingress;
@@ -373,6 +374,10 @@ impl Install {
 
             target.has_new_tools = target.missing_tools() != missed;
             self.report_missing_tools(target)?;
+            if target.runs_agent && target.facts.agent.is_none() && !self.permissions.names_engine()
+            {
+                engine::prove(&target.machine).await?;
+            }
         }
 
         let wireguard =

@@ -20,7 +20,7 @@ use super::{
 const STAGE: &str = "/usr/local/lib/palisade-staged";
 
 /// What a package gets if it lacks them.
-const FILES: [(&str, &str); 5] = [
+const FILES: [(&str, &str); 7] = [
     ("install", include_str!("../../../../deploy/packaging/install")),
     ("lib/sysusers.d/palisade.conf", include_str!("../../../../deploy/palisade.sysusers")),
     ("lib/systemd/system/palisade.service", include_str!("../../../../deploy/palisade.service")),
@@ -32,7 +32,10 @@ const FILES: [(&str, &str); 5] = [
         "lib/systemd/system/palisade-shutdown.service",
         include_str!("../../../../deploy/palisade-shutdown.service"),
     ),
+    ("lib/systemd/system/wg-quick@.service.d/palisade.conf", STOPS_LATER),
+    ("lib/systemd/system/libpod-.scope.d/palisade.conf", STOPS_LATER),
 ];
+const STOPS_LATER: &str = include_str!("../../../../deploy/palisade-shutdown.conf");
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Kind {

@@ -65,6 +65,11 @@ pub(super) fn set(config: &mut Value, keys: &[&str], value: Value) {
 }
 
 impl Permissions {
+    /// Whether the agents get another container engine than the machine's Docker, or none.
+    pub fn names_engine(&self) -> bool {
+        self.driver_options.iter().any(|(driver, key, _)| driver == "docker" && key == "socket")
+    }
+
     pub fn is_empty(&self) -> bool {
         *self == Self::default()
     }

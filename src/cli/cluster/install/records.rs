@@ -68,6 +68,11 @@ impl Cluster {
     }
 }
 
+#[derive(Clone, Debug, Default, Deserialize)]
+pub(super) struct NodeFacts {
+    pub hostname: Option<String>,
+}
+
 #[derive(Clone, Debug, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct Node {
@@ -76,6 +81,8 @@ pub(super) struct Node {
     pub pool: String,
     pub tenant: String,
     pub agent_version: String,
+    #[serde(default)]
+    pub facts: NodeFacts,
     pub status: NodeStatus,
     pub revision: u64,
 }

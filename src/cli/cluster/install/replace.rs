@@ -106,6 +106,10 @@ fn replaced_node(
     let name = plain_name(&target.facts.hostname);
     let Some(node) = nodes.iter().find(|node| node.name == name) else { return Ok(None) };
     if node.status.replica.is_some() {
+        // In a rebuild, a machine inherits the name of a former node. The cluster then gives this one another.
+        if node.facts.hostname.as_deref().is_some_and(|own| plain_name(own) != name) {
+            return Ok(None);
+        }
         return Err(format!(
             "a node named {name} is connected; change this machine's host name, or try again if that node has just died"
         ));

@@ -43,6 +43,7 @@ pub(super) enum Manager {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Tool {
     Engine,
+    Client,
     Buildx,
     Restic,
     Nftables,
@@ -53,8 +54,9 @@ pub(super) enum Tool {
 }
 
 impl Tool {
-    pub const ALL: [Self; 8] = [
+    pub const ALL: [Self; 9] = [
         Self::Engine,
+        Self::Client,
         Self::Buildx,
         Self::Restic,
         Self::Nftables,
@@ -68,6 +70,7 @@ impl Tool {
     pub fn name(self) -> &'static str {
         match self {
             Self::Engine => "a container engine",
+            Self::Client => "Docker's client",
             Self::Buildx => "Docker's client with buildx",
             Self::Restic => "restic",
             Self::Nftables => "nftables",
@@ -84,6 +87,7 @@ impl Tool {
             Self::Engine => {
                 "has dockerd || [ -S /run/docker.sock ] || [ -S /run/podman/podman.sock ]"
             }
+            Self::Client => "! has dockerd || has docker",
             Self::Buildx => "has dockerd && docker buildx version >/dev/null 2>&1",
             Self::Restic => "has restic",
             Self::Nftables => "has nft",
@@ -105,7 +109,7 @@ pub(super) struct Packages {
     manager: Manager,
     pub names: Vec<&'static str>,
     /// Those of `names` that only some releases of Debian and Ubuntu have.
-    optional: &'static [&'static str],
+    optional: Vec<&'static str>,
     /// The unit of the new engine.
     engine: Option<&'static str>,
 }
@@ -117,32 +121,38 @@ impl Packages {
         let gets_podman = facts.has_podman || manager == Manager::Dnf;
         let gets_docker = tools.contains(&Tool::Engine) && !gets_podman;
 
-        let mut packages = Self { manager, names: Vec::new(), optional: &[], engine: None };
+        let mut packages = Self { manager, names: Vec::new(), optional: Vec::new(), engine: None };
+        let docker = if gets_docker { Some("docker.io") } else { facts.docker_package.as_deref() };
+        let [client, buildx] = client_packages(docker);
         for tool in tools {
             match tool {
                 Tool::Engine if gets_docker => {
                     // Docker only recommends AppArmor's parser, but needs it on a kernel with AppArmor.
                     packages.names.extend(["docker.io", "apparmor"]);
+                    // Since Debian 13, the client is a package of its own.
+                    packages.add_optional(client);
                     packages.engine = Some("docker");
                 }
                 Tool::Engine => {
                     packages.names.push("podman");
                     packages.engine = Some("podman.socket");
                 }
+                Tool::Client => packages.add_optional(client),
                 Tool::Buildx => {
-                    let engine = if gets_docker {
-                        Some("docker.io")
-                    } else {
-                        facts.docker_package.as_deref()
-                    };
-                    packages.optional = build_packages(engine);
-                    packages.names.extend(packages.optional);
+                    packages.add_optional(client);
+                    packages.add_optional(buildx);
                 }
                 Tool::Iptables if manager == Manager::Dnf => packages.names.push("iptables-nft"),
                 _ => packages.names.push(tool.name()),
             }
         }
         if packages.names.is_empty() { None } else { Some(packages) }
+    }
+
+    fn add_optional(&mut self, name: Option<&'static str>) {
+        let new = name.filter(|name| !self.optional.contains(name));
+        self.optional.extend(new);
+        self.names.extend(new);
     }
 
     /// One broken source fails the update, although the others may have the packages.
@@ -195,11 +205,11 @@ impl Packages {
 }
 
 /// The client and buildx for an engine's package. Those of Docker's repository conflict with the distribution's.
-fn build_packages(engine: Option<&str>) -> &'static [&'static str] {
+fn client_packages(engine: Option<&str>) -> [Option<&'static str>; 2] {
     match engine {
-        Some("docker-ce") => &["docker-ce-cli", "docker-buildx-plugin"],
-        Some(_) => &["docker-cli", "docker-buildx"],
-        None => &[],
+        Some("docker-ce") => ["docker-ce-cli", "docker-buildx-plugin"].map(Some),
+        Some(_) => ["docker-cli", "docker-buildx"].map(Some),
+        None => [None, None],
     }
 }
 
@@ -274,7 +284,10 @@ mod tests {
             let packages = Packages::providing(&[Tool::Engine, Tool::Restic], &facts);
             packages.map(|packages| packages.names.join(" "))
         };
-        assert_eq!(names(Some(Manager::Apt), false).unwrap(), "docker.io apparmor restic");
+        assert_eq!(
+            names(Some(Manager::Apt), false).unwrap(),
+            "docker.io apparmor docker-cli restic"
+        );
         assert_eq!(names(Some(Manager::Apt), true).unwrap(), "podman restic");
         assert_eq!(names(Some(Manager::Dnf), false).unwrap(), "podman restic");
         assert_eq!(names(None, false), None);
@@ -305,6 +318,13 @@ mod tests {
         let mut facts = Facts { manager: Some(Manager::Apt), ..Facts::default() };
         let both = [Tool::Engine, Tool::Buildx];
         assert_eq!(installed(&both, &facts, ubuntu), "docker.io apparmor docker-buildx\n");
+
+        let debian_13 =
+            r#"case $* in update* | *--simulate*) ;; *) shift 5; echo "$*" >installed ;; esac"#;
+        assert_eq!(
+            installed(&[Tool::Engine], &facts, debian_13),
+            "docker.io apparmor docker-cli\n"
+        );
 
         facts.has_podman = true;
         assert_eq!(installed(&both, &facts, ubuntu), "podman\n");

@@ -82,7 +82,8 @@ remove_rules() {
 remove_program() {
     if has dpkg && dpkg --search /usr/bin/palisade >/dev/null 2>&1; then dpkg --remove palisade; fi
     for dir in /usr/local/lib/systemd/system /etc/systemd/system; do
-        rm -f $dir/palisade.service $dir/palisade-agent.service $dir/palisade-shutdown.service
+        rm -f $dir/palisade.service $dir/palisade-agent.service $dir/palisade-shutdown.service \
+            $dir/wg-quick@.service.d/palisade.conf $dir/libpod-.scope.d/palisade.conf
     done
     cd /usr/local || exit
     rm -rf bin/palisade lib/palisade-staged lib/sysusers.d/palisade.conf share/doc/palisade share/man/man1/palisade*.1.gz \

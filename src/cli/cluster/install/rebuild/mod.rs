@@ -25,9 +25,11 @@ use palisade_cli::{
 };
 use palisade_client::{BASE, Call, Client};
 use serde::de::DeserializeOwned;
+use serde_json::json;
 
-use self::{disposable::DisposableApp, replica::Marker, report::Report};
+use self::{disposable::DisposableApp, replica::Marker, report::Report, responses::Store};
 use super::{CONTINUE, Install, WAIT_DEFAULT, package::Package, records::decode};
+use crate::cli::cluster::restore::read_recovery_file;
 
 /// The flags of `cluster install` for a rebuild.
 #[derive(Debug, clap::Args)]
@@ -60,7 +62,7 @@ impl Install {
         package: &Package,
         file: &Path,
     ) -> Outcome {
-        let recovery = RecoveryFile::read(file)?;
+        let recovery = Box::pin(read_recovery_file(file)).await?;
         let mut targets = Box::pin(self.inspect()).await?;
         let marker = match Marker::find(&targets, &recovery.lineage).await? {
             Some(marker) => self.resume(session, &targets, marker)?,
@@ -77,7 +79,8 @@ impl Install {
         let client = state.client(session.timeout().unwrap_or(WAIT_DEFAULT))?;
 
         let rest = async {
-            let Recovery { problems, not_started } = recover(&client, session.wait_limit()).await?;
+            let Recovery { problems, not_started } =
+                recover(&client, &recovery, session.wait_limit()).await?;
             // The current context may be that of another cluster.
             let palisade = format!("`palisade --context {} ", state.context.name);
             let with_context = |line: &String| line.replace("`palisade ", &palisade);
@@ -98,6 +101,22 @@ impl Install {
     }
 }
 
+/// Gives the restored stores the access key that has just opened the backups. Returns the paths of those that had another.
+async fn renew_key(client: &Client, file: &RecoveryFile) -> Outcome<Vec<String>> {
+    let Some(id) = &file.access_key_id else { return Ok(Vec::new()) };
+    let mut paths = Vec::new();
+    for store in list::<Store>(client, "volume-stores").await? {
+        if store.url == file.url && store.access_key_id != *id {
+            let path = format!("{BASE}/volume-stores/{}", store.name);
+            let key = json!({ "accessKeyId": id, "secretAccessKey": file.secret_access_key });
+            client.call(Call::put(&path).json(key)).await?;
+            output::say(format!("store {} now has the access key {id}", store.name));
+            paths.push(path);
+        }
+    }
+    Ok(paths)
+}
+
 /// What is not back.
 struct Recovery {
     problems: Vec<String>,
@@ -106,11 +125,16 @@ struct Recovery {
 }
 
 /// Restores the data, ends the rebuild, and waits for the workloads.
-async fn recover(client: &Client, limit: Duration) -> Outcome<Recovery> {
+async fn recover(client: &Client, file: &RecoveryFile, limit: Duration) -> Outcome<Recovery> {
+    let rekeyed = renew_key(client, file).await?;
     let lacks = data::restore(client).await?;
     lacks.problems.iter().for_each(output::say);
     // One app that cannot come back must not leave the others without backups and certificates.
     client.call(Call::post(format!("{BASE}/rebuild/finish"))).await?;
+    for path in rekeyed {
+        // The check of a store writes to it, which a cluster may do only now.
+        client.call(Call::put(path).json(json!({}))).await?;
+    }
     let workloads = serving::wait(client, limit, &lacks).await?;
 
     for volume in get::<data::Status>(client, "rebuild").await?.empty_volumes {

@@ -34,6 +34,8 @@ pub(super) struct Report {
     dns: BTreeMap<String, Vec<String>>,
     /// The credentials of the backup that work.
     access: Vec<String>,
+    /// The command that points another user's context at this cluster.
+    context_update: String,
     warnings: Vec<String>,
     pub not_started: Vec<String>,
     pub problems: Vec<String>,
@@ -103,6 +105,17 @@ async fn host_path_warnings(client: &Client) -> Outcome<Vec<String>> {
     Ok(warnings)
 }
 
+/// A context keeps its token and its CA, so it needs only the way to the new servers.
+fn context_update(state: &State) -> String {
+    let addresses = state.context.addrs.join(",").replace("https://", "");
+    match &state.route {
+        Some(route) => {
+            format!("palisade context set-ssh {} --addr {addresses}", route.destinations.join(" "))
+        }
+        None => format!("palisade context refresh --addr {addresses}"),
+    }
+}
+
 impl Report {
     pub async fn read(
         client: &Client,
@@ -123,6 +136,7 @@ impl Report {
             volumes: restored_backups(client, &as_of).await?,
             dns: BTreeMap::new(),
             access: restored_access(client, &as_of).await?,
+            context_update: context_update(state),
             warnings: host_path_warnings(client).await?,
             not_started: Vec::new(),
             problems: Vec::new(),
@@ -218,10 +232,16 @@ impl Report {
         let records =
             self.dns.iter().map(|(host, addresses)| format!("{host} -> {}", addresses.join(", ")));
         match &self.rehearsal_login {
-            None => section(
-                "change these DNS records, unless they lead to a public address that has moved here",
-                records.collect(),
-            ),
+            None => {
+                section(
+                    "everyone else with a context for the old cluster runs",
+                    vec![self.context_update.clone()],
+                );
+                section(
+                    "change these DNS records, unless they lead to a public address that has moved here",
+                    records.collect(),
+                );
+            }
             Some(login) => {
                 section(
                     "leave DNS as it is, and try the sites through your hosts file",

@@ -190,6 +190,14 @@ pub(super) struct Route {
     pub problem: String,
 }
 
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(super) struct Store {
+    pub name: String,
+    pub url: String,
+    pub access_key_id: String,
+}
+
 #[cfg(test)]
 mod tests {
     use palisade_test_support::OpenApi;

@@ -33,7 +33,13 @@ async fn recover_app(mut app: Value) -> Recovery {
         (200, body)
     });
     let client = stub::client(vec![server.address()], Duration::from_secs(30));
-    Box::pin(recover(&client, Duration::ZERO)).await.unwrap()
+    Box::pin(recover(
+        &client,
+        &palisade_cli::commands::backups::RecoveryFile::default(),
+        Duration::ZERO,
+    ))
+    .await
+    .unwrap()
 }
 
 #[tokio::test]
