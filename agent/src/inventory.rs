@@ -100,6 +100,7 @@ fn offered(config: &Config, drivers: &[SharedDriver]) -> Vec<String> {
     let mut all = BTreeSet::from([Capability::Access, Capability::Assignments]);
     all.extend(FEATURES.iter().flat_map(|(_, _, offers)| offers(config, drivers)));
     all.insert(Capability::Lifecycle);
+    all.insert(Capability::KvmRequests);
     all.extend(docker::allowed_capabilities(config));
     names.extend(all.into_iter().map(|one| one.name().to_owned()));
     match pools::lack() {

@@ -143,6 +143,7 @@ async fn a_spec_becomes_healthy_instances_and_logs_quickly() {
             "compose-projects.v1",
             "backup-deletion.v1",
             "compose-leftovers.v1",
+            "kvm-requests.v1",
             "spec-deltas.v1",
         ]
     );

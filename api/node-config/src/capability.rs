@@ -82,6 +82,8 @@ pub enum Capability {
     ComposeLeftovers,
     /// It can mount one directory of a volume.
     Subpaths,
+    /// It knows a container's request for KVM. The node's settings decide whether the container gets it.
+    KvmRequests,
 }
 
 impl Capability {
@@ -127,6 +129,7 @@ impl Capability {
             Self::InstantSnapshots => "instant-snapshots.v1",
             Self::ComposeLeftovers => "compose-leftovers.v1",
             Self::Subpaths => "subpaths.v1",
+            Self::KvmRequests => "kvm-requests.v1",
         }
     }
 }

@@ -298,6 +298,9 @@ pub struct ContainerSettings {
     /// The devices that it asks the engine for.
     #[serde(skip_serializing_if = "is_default")]
     pub device_requests: Vec<DeviceRequest>,
+    /// It gets `/dev/kvm` if the node offers that.
+    #[serde(skip_serializing_if = "is_default")]
+    pub kvm: bool,
 }
 
 /// The names and resolver of a container's network.

@@ -67,6 +67,7 @@ impl Task {
             (!settings.container.post_start.is_empty(), Capability::Lifecycle),
             (!settings.container.pre_stop.is_empty(), Capability::Lifecycle),
             (!settings.container.device_requests.is_empty(), Capability::DeviceRequests),
+            (settings.container.kvm, Capability::KvmRequests),
             (
                 settings.mounts.values().any(|mount| mount.remote.is_some()),
                 Capability::RemoteVolumes,

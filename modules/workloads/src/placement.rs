@@ -77,6 +77,7 @@ fn require_newer_replicas(view: &View, spec: &WorkloadSpec) -> Result<()> {
             Capability::DeviceRequests => (5, "requests for GPUs"),
             Capability::RemoteVolumes => (5, "remote volumes"),
             Capability::Subpaths => (7, "mounts with `subpath`"),
+            Capability::KvmRequests => (7, "containers with `kvm`"),
             _ => continue,
         };
         palisade_contract::upgrade::require_release(view, minor, feature)?;

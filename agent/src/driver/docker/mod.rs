@@ -28,6 +28,7 @@ mod hooks;
 mod idle;
 mod image_config;
 mod images;
+mod kvm;
 mod links;
 mod load;
 mod log_files;

@@ -1,6 +1,6 @@
 //! Starts a run: checks the spec, gets the image, creates the container and starts it.
 
-use std::{fs, os::unix::fs::DirBuilderExt, sync::Arc};
+use std::{fs, os::unix::fs::DirBuilderExt, path::Path, sync::Arc};
 
 use bollard::{models::ContainerCreateBody, query_parameters::CreateContainerOptions};
 use futures::FutureExt;
@@ -17,7 +17,7 @@ use super::{
     attach,
     connection::Connection,
     create::{self, Plan},
-    devices, lock, now_ms,
+    devices, kvm, lock, now_ms,
     record::{Entry, Record, instances_dir},
     reuse,
     subpaths::{self, Subpaths},
@@ -181,6 +181,7 @@ impl Inner {
         let requests =
             devices::requests(&settings.container.device_requests, &spec.assigned_devices);
         engine.add_device_requests(&requests, &mut body).await?;
+        kvm::add(&self.settings, &settings.container, Path::new(kvm::DEVICE), &mut body);
         engine.add_remote_volumes(start, &settings, &mut body).await?;
         engine.label_config(spec, &mut body).await?;
         let found = if keeps { engine.reusable(&last, spec, &body).await? } else { None };

@@ -21,6 +21,7 @@ const ADDED: &[(&str, &str)] = &[
         "ContainerSettings.device_requests",
         r#"{"settings": {"container": {"deviceRequests": [{}]}}}"#,
     ),
+    ("ContainerSettings.kvm", r#"{"settings": {"container": {"kvm": true}}}"#),
     ("MountSettings.remote", r#"{"settings": {"mounts": {"/a": {"remote": {}}}}}"#),
     (
         "MountSettings.read_only",

@@ -127,7 +127,7 @@ pub const KEPT: &str = "
     /routes/*/redirect: keepPath status to
     /task: expand image name resources secrets user workingDir build/command build/timeout
     /task/container: capAdd capDrop dns dnsOptions dnsSearch domainName extraHosts freshOnRestart
-    /task/container: groupAdd hostname imageHealthCheck init keepImageVolumes pidsLimit
+    /task/container: groupAdd hostname imageHealthCheck init keepImageVolumes kvm pidsLimit
     /task/container: portVariables pull pullSecret/secret readOnly runtime securityOpt shmSize
     /task/container: stdinOpen sysctls tmpfs tty ulimits/*/hard ulimits/*/soft unsetEnv
     /task/container/deviceRequests/*: capabilities count driver ids options

@@ -120,6 +120,15 @@ fn access_to_the_node_is_refused_in_each_task() {
 }
 
 #[test]
+fn kvm_is_no_access_to_the_node() {
+    let written = json!({"name": "vm", "task": {"container": {"kvm": true}}});
+    let spec = Desired::parse(&written).unwrap().spec;
+    for case in [Case::Preview, Case::Test, Case::Without(Permit::Node)] {
+        assert!(refusals(case, &spec).is_empty());
+    }
+}
+
+#[test]
 fn a_clone_has_neither_the_networks_nor_the_container_names_of_its_source() {
     let mut spec = json!({
         "network": "cluster", "networks": {"back": {"name": "data", "external": true}},

@@ -70,7 +70,7 @@ const OWN: &str = "
     CompanionSpec: name resources user workingDir
     ContainerSpec: capDrop dnsOptions dnsSearch domainName freshOnRestart groupAdd hostname
     ContainerSpec: imageHealthCheck init keepImageVolumes pidsLimit portVariables pull readOnly
-    ContainerSpec: shmSize stdinOpen tmpfs tty unsetEnv
+    ContainerSpec: kvm shmSize stdinOpen tmpfs tty unsetEnv
     CredentialsSpec: issue revoke
     DisconnectSpec: exclusive keep replaceAfter stopAfter
     DiscoverySpec: includeUnhealthy

@@ -142,6 +142,9 @@ pub struct ContainerSettings {
     /// GPUs and CDI devices. The instance runs only on a node that allows them. They are not reserved for it.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub device_requests: Vec<DeviceRequest>,
+    /// Get `/dev/kvm` on a node that offers it with `docker.allowKvm`. On other nodes, the container runs without it.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub kvm: bool,
 }
 
 impl ContainerSettings {

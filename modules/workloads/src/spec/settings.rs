@@ -101,6 +101,7 @@ impl ContainerSettings {
         all.post_start.clone_from(&self.post_start);
         all.pre_stop.clone_from(&self.pre_stop);
         all.device_requests.clone_from(&self.device_requests);
+        all.kvm = self.kvm;
         all
     }
 
