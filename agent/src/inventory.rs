@@ -9,6 +9,7 @@ use std::{
 
 use palisade_plan::{
     Capability,
+    driver::DriverCapability,
     wire::{Level, PULL_ONLY},
 };
 use palisade_proto::agent::{Disk, Interface, Inventory};
@@ -85,17 +86,7 @@ pub fn with_drivers(config: &Config, drivers: &[SharedDriver]) -> Inventory {
 fn offered(config: &Config, drivers: &[SharedDriver]) -> Vec<String> {
     let mut names = Vec::new();
     for driver in drivers.iter().filter(|driver| driver.is_available()) {
-        names.push(driver.name().to_owned());
-        let (name, has_content) = (driver.name(), driver.takes_content());
-        names.extend((name == docker::NAME).then(|| PULL_ONLY.to_owned()));
-        let levels = [
-            (Level::Secrets, driver.takes_secrets()),
-            (Level::Options, has_content),
-            (Level::StopAfter, has_content && driver.kill_target(&Default::default()).is_some()),
-            // Only the built-in drivers read settings.
-            (Level::Settings, has_content && ["process", docker::NAME].contains(&name)),
-        ];
-        names.extend(levels.iter().filter(|one| one.1).map(|(level, _)| level.name(name)));
+        names.extend(entries_of(driver));
     }
     let mut all = BTreeSet::from([Capability::Access, Capability::Assignments]);
     all.extend(FEATURES.iter().flat_map(|(_, _, offers)| offers(config, drivers)));
@@ -116,6 +107,25 @@ fn offered(config: &Config, drivers: &[SharedDriver]) -> Vec<String> {
     let roots = config.file_roots.iter();
     names.extend(roots.map(|root| format!("{}{}", palisade_plan::FILE_ROOT, root.display())));
     names
+}
+
+/// A driver's name at each level that it understands, and its capabilities.
+fn entries_of(driver: &SharedDriver) -> Vec<String> {
+    let name = driver.name();
+    let has_watchdog = driver.takes_content() && driver.kill_target(&Default::default()).is_some();
+    // A task at this level can also have `stopAfter`, or a volume with a standby.
+    let takes_settings = has_watchdog && driver.takes_settings();
+    let entries = [
+        (name.to_owned(), true),
+        (PULL_ONLY.to_owned(), name == docker::NAME),
+        (Level::Secrets.name(name), driver.takes_secrets()),
+        (Level::Options.name(name), driver.takes_content()),
+        (Level::StopAfter.name(name), has_watchdog),
+        (Level::Settings.name(name), takes_settings),
+        (DriverCapability::Network.entry(name), takes_settings && driver.joins_network()),
+        (DriverCapability::Resize.entry(name), driver.can_resize()),
+    ];
+    entries.into_iter().filter_map(|(entry, is_offered)| is_offered.then_some(entry)).collect()
 }
 
 /// As [`refresh`], with the drivers that are available now.

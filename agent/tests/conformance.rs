@@ -1,4 +1,4 @@
-//! The conformance suite, run against each built-in driver and engine.
+//! The conformance suite, run against each built-in driver and engine, and against a third party's driver.
 
 use std::sync::Arc;
 
@@ -7,7 +7,11 @@ use palisade_test_engine::{BUSYBOX, Engine};
 
 use crate::{
     docker::{Node, in_container},
-    support::{Rig, shim},
+    support::{
+        Rig,
+        sandbox::{self, Sandbox},
+        shim,
+    },
 };
 
 #[tokio::test]
@@ -22,6 +26,7 @@ async fn containers_conform(engine: &Engine, node: &str) {
     let node = Node::new(engine, node);
     let open = async || Arc::new(node.open().await) as SharedDriver;
     conformance::run(open, |spec| in_container(spec, BUSYBOX)).await;
+    conformance::run_network(open().await, |spec| in_container(spec, BUSYBOX)).await;
     assert_eq!(node.containers(), 0);
 }
 
@@ -35,4 +40,13 @@ async fn the_docker_driver_conforms_on_docker() {
 async fn the_docker_driver_conforms_on_podman() {
     let Some(engine) = palisade_test_engine::podman() else { return };
     containers_conform(&engine, "conformance").await;
+}
+
+#[tokio::test]
+async fn a_third_party_driver_with_its_own_network_conforms() {
+    let Some(_network) = sandbox::enter_network() else { return };
+    let rig = Rig::new();
+    let open = async || Arc::new(Sandbox::new(rig.dir.path())) as SharedDriver;
+    conformance::run(open, sandbox::add_image).await;
+    conformance::run_network(open().await, sandbox::add_image).await;
 }

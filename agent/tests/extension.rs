@@ -12,11 +12,14 @@ use std::{
 use futures::future::{BoxFuture, pending, ready};
 use palisade_agent::{
     TokioRuntime,
+    config::Config,
     daemon::run_with_drivers,
     driver::{
         Driver, DriverContext, DriverFactory, Instance, Problem, ProcessDriver, SharedDriver,
         SignalName, Start, Usage, docker::DockerFactory, log,
     },
+    inventory,
+    watchdog::{Processes, Watchdogs},
 };
 use palisade_proto::agent::{ExecCheck, HealthCheck, InstancePhase, health_check::Kind};
 use serde_json::json;
@@ -26,7 +29,9 @@ use crate::{
     support::{
         Agent, Rig,
         gateway::{Ca, Fake, Script},
-        kill_all, node, script, shim, spawn, until,
+        kill_all, node,
+        sandbox::{self, Sandbox},
+        script, shim, spawn, until,
     },
 };
 
@@ -203,4 +208,44 @@ async fn an_instance_reports_a_failed_resize_until_it_restarts() {
         assert_eq!(reported.and_then(|one| one.message.parse().ok()) == facts.ok(), has_failed);
         spec.spec_version += 1;
     }
+}
+
+#[tokio::test]
+async fn a_driver_is_offered_with_what_it_says_it_can_do() {
+    let (rig, runtime) = (Rig::new(), Runtime::default());
+    runtime.is_up.store(true, Ordering::SeqCst);
+    let remote = Remote(ProcessDriver::new(rig.dir.path().join("remote"), shim()), runtime);
+    let drivers: [SharedDriver; 2] = [Arc::new(remote), Arc::new(Sandbox::new(rig.dir.path()))];
+
+    let mut offered = inventory::with_drivers(&Config::new(rig.dir.path()), &drivers).drivers;
+    offered.retain(|entry| matches!(entry.split('.').next(), Some("remote" | "sandbox")));
+    let expected = [
+        "remote",
+        "sandbox",
+        "sandbox.secrets",
+        "sandbox.v2",
+        "sandbox.v3",
+        "sandbox.v4",
+        "sandbox.network",
+        "sandbox.resize",
+    ];
+    assert_eq!(offered, expected);
+}
+
+/// Fail-over relies on this to stop a primary whose agent cannot.
+#[tokio::test]
+async fn a_watchdog_kills_the_instance_of_an_added_driver() {
+    let Some(_network) = sandbox::enter_network() else { return };
+    let rig = Rig::new();
+    let driver = Sandbox::new(rig.dir.path());
+    let mut spec = script("one", "exec sleep 100");
+    sandbox::add_image(&mut spec);
+    let target = driver.kill_target(&spec).unwrap();
+    let start = Start { spec, run: 1, restarts: 0, node: "node-1".into(), secrets: [].into() };
+    driver.start(start).await.unwrap();
+
+    let watchdogs = Processes::new(&rig.dir.path().join("watchdogs"), shim());
+    watchdogs.arm("one", target, &|| Duration::ZERO).unwrap();
+    assert_eq!(rig.end("one").await.signal, 9);
+    watchdogs.disarm("one");
 }

@@ -119,6 +119,7 @@ async fn a_spec_becomes_healthy_instances_and_logs_quickly() {
             "process.v2",
             "process.v3",
             "process.v4",
+            "process.resize",
             "plan.v1",
             "assignments",
             "ingress.v1",

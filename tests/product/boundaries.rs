@@ -147,6 +147,7 @@ fn only_the_documented_files_hold_the_name_of_another_crates_table() {
 fn only_the_trash_deletes_the_data_of_volumes() {
     let allowed = [
         ("driver/content/directory.rs", 1, "an upload's files on their way into a volume"),
+        ("driver/conformance/capabilities.rs", 1, "the temporary directory of a check"),
         ("driver/content/filling.rs", 2, "an image's files on their way into an empty volume"),
         ("driver/content/generated.rs", 1, "the files of a spec"),
         ("storage/pools/subvolumes.rs", 1, "a temporary snapshot, or one that was copied"),

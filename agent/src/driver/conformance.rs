@@ -14,16 +14,20 @@ use std::time::Duration;
 use palisade_proto::agent::{self as wire, InstanceSpec, SecretUse};
 use tokio::time::{sleep, timeout};
 
+pub use self::network::run_network;
 use super::{
     Cause, Driver, End, Instance, Process, SecretValue, SharedDriver, SignalName, Start, log,
 };
+
+mod capabilities;
+mod network;
 
 const LIMIT: Duration = Duration::from_secs(60);
 const POLL: Duration = Duration::from_millis(20);
 /// Waits in a way that lets the shell run its traps at once.
 const IDLE: &str = "while :; do sleep 1 & wait $!; done";
 
-/// Runs all checks.
+/// Runs the checks for all drivers, and those for what this one says it can do. See also [`run_network`].
 ///
 /// `open` creates the driver. It is called again, after the first driver was dropped, as an agent that restarts would, and
 /// must use the same directory. `adapt` adds what the driver needs to a spec whose `command` is set, such as an image.
@@ -34,12 +38,15 @@ pub async fn run(open: impl AsyncFn() -> SharedDriver, adapt: impl Fn(&mut Insta
     let driver = open().await;
     assert!(driver.is_available(), "the driver is not available");
     let suite = Suite { driver: driver.as_ref(), adapt: &adapt };
+    suite.claims_are_complete();
     suite.an_unknown_instance_is_no_error().await;
     futures::join!(
         suite.exits_logs_and_runs(),
         suite.a_stop_is_recorded_and_signalled(),
         suite.a_missing_program_is_not_started(),
         suite.secrets_files_and_exec(),
+        suite.a_resize_keeps_the_run(),
+        suite.a_sidecar_shares_a_mount_and_ends_alone(),
     );
     let script = format!("trap 'echo later; exit 7' USR1; echo early; {IDLE}");
     let before = suite.launch(suite.start("adopted", &script, 3)).await;
@@ -131,6 +138,12 @@ impl Suite<'_> {
     async fn remove(&self, id: &str) {
         self.driver.remove(id).await.unwrap();
         assert_eq!(self.driver.inspect(id).await, Ok(None), "nothing is left of {id}");
+    }
+
+    async fn kill_and_remove(&self, id: &str) {
+        self.driver.kill(id).await.unwrap();
+        self.end(id).await;
+        self.remove(id).await;
     }
 
     async fn an_unknown_instance_is_no_error(&self) {
@@ -226,8 +239,6 @@ impl Suite<'_> {
         let command = ["sh", "-c", &script].map(str::to_owned).to_vec();
         assert_eq!(driver.exec(id, command).await, Ok(5), "exec has the instance's environment");
         assert!(driver.usage(id).await.is_none_or(|usage| usage.memory_bytes > 0));
-        driver.kill(id).await.unwrap();
-        self.end(id).await;
-        self.remove(id).await;
+        self.kill_and_remove(id).await;
     }
 }

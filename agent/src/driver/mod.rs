@@ -23,11 +23,12 @@ mod listeners;
 pub mod log;
 pub(crate) mod machine;
 mod meter;
+pub mod network;
 pub(crate) mod prepare;
 mod process;
 mod secret;
 pub(crate) mod segments;
-pub(crate) mod settings;
+pub mod settings;
 mod shim_command;
 mod signal;
 mod size;
@@ -207,6 +208,11 @@ pub trait Driver: Send + Sync + 'static {
         Box::pin(std::future::ready(Err(Problem::new("UNSUPPORTED", why))))
     }
 
+    /// Whether it implements [`Driver::resize`]. If not, a change of CPU or memory replaces the instance.
+    fn can_resize(&self) -> bool {
+        false
+    }
+
     /// Gives a running instance the `resources`, `cpus` and `memory_nodes` of this spec, unless it has them.
     /// `None`: the driver cannot.
     fn resize(
@@ -319,6 +325,12 @@ pub trait Driver: Send + Sync + 'static {
         None
     }
 
+    /// Whether it attaches instances to the cluster network, as [`network`] describes. This needs
+    /// [`Driver::takes_settings`].
+    fn joins_network(&self) -> bool {
+        false
+    }
+
     /// Why its instances cannot be on the cluster network, if the driver attaches instances to it.
     fn network_problem(&self) -> Option<String> {
         None
@@ -409,10 +421,17 @@ pub trait Driver: Send + Sync + 'static {
         false
     }
 
+    /// Whether it reads [`settings::of`] a task, and either applies each setting or refuses the start. It then gets init
+    /// tasks, sidecars and shared mounts too. This needs [`Driver::takes_content`] and a [`Driver::kill_target`].
+    fn takes_settings(&self) -> bool {
+        false
+    }
+
     /// The node has a new spec with these tasks, of any driver. It must not block.
     fn follow(&self, _tasks: &[wire::InstanceSpec]) {}
 
-    /// How a watchdog kills this instance. Only a driver that can say so gets instances with `disconnect.stopAfter`.
+    /// How a watchdog kills this instance. Only a driver that can say so gets instances with `disconnect.stopAfter` or
+    /// `failover`.
     fn kill_target(&self, _spec: &wire::InstanceSpec) -> Option<Target> {
         None
     }

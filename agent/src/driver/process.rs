@@ -169,6 +169,10 @@ impl Driver for ProcessDriver {
         self.run(move |inner| inner.signal(&id, signal))
     }
 
+    fn can_resize(&self) -> bool {
+        true
+    }
+
     fn resize(
         &self,
         spec: &palisade_proto::agent::InstanceSpec,
@@ -358,6 +362,10 @@ impl Driver for ProcessDriver {
     }
 
     fn takes_content(&self) -> bool {
+        true
+    }
+
+    fn takes_settings(&self) -> bool {
         true
     }
 

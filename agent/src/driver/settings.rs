@@ -1,20 +1,16 @@
 //! Reads what a task's spec carries in its labels and in its driver's name.
 
-use std::{collections::BTreeSet, net::Ipv4Addr};
+use std::collections::BTreeSet;
 
-use palisade_plan::{
-    disks::PAUSED_LABEL,
-    instance::{Settings, instance_of},
-    network::Cidr,
-    wire,
-};
+pub use palisade_plan::instance::{Role, Settings, instance_of};
+use palisade_plan::{disks::PAUSED_LABEL, wire};
 use palisade_proto::agent::{InstanceSpec, NodeSpec};
-use serde::{Deserialize, Serialize};
 
 use super::Problem;
 
-/// The settings of an instance. The engine starts none for which [`read`] fails.
-pub(crate) fn of(spec: &InstanceSpec) -> Settings {
+/// The settings of a task. The agent starts none whose settings it cannot read.
+#[must_use]
+pub fn of(spec: &InstanceSpec) -> Settings {
     read(spec).unwrap_or_default()
 }
 
@@ -53,38 +49,6 @@ pub(crate) fn paused(node: &NodeSpec) -> impl Fn(&InstanceSpec) -> bool {
     let marked = node.instances.iter().filter(|one| one.labels.contains_key(PAUSED_LABEL));
     let ids: BTreeSet<&str> = marked.map(|one| one.id.as_str()).collect();
     move |task: &InstanceSpec| ids.contains(instance_of(&task.id))
-}
-
-/// A container's place on the network.
-#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
-pub(crate) struct Attachment {
-    pub(crate) address: Ipv4Addr,
-    pub(crate) subnet: Cidr,
-    pub(crate) mtu: u16,
-}
-
-impl Attachment {
-    /// The label in which the driver gets it.
-    pub(crate) const LABEL: &str = "palisade.attachment";
-
-    /// `None` if the container needs none.
-    ///
-    /// # Errors
-    /// It needs one, and has not been through the network's start hook.
-    pub(crate) fn of(spec: &InstanceSpec) -> Result<Option<Self>, Problem> {
-        if !needs_address(&of(spec)) {
-            return Ok(None);
-        }
-        let attachment =
-            spec.labels.get(Self::LABEL).and_then(|json| serde_json::from_str(json).ok());
-        let why = "this agent does not follow the plan of the cluster network";
-        attachment.map(Some).ok_or_else(|| Problem::new("UNSUPPORTED", why))
-    }
-}
-
-/// The other tasks of an instance join the network of the container that has the address.
-fn needs_address(settings: &Settings) -> bool {
-    settings.cluster_network && settings.network_of.is_none() && !settings.host.no_network
 }
 
 /// Whether it is on the cluster network.

@@ -41,6 +41,9 @@ impl Engine {
             );
         } else if settings::needs_rules(spec) && !(takes_content && has("network")) {
             return unsupported("this agent installs no network rules");
+        } else if settings::is_attached(spec) && !driver.joins_network() {
+            // `RULE-3` A replica before 0.7.0 does not check this when it places an instance.
+            return unsupported("its driver does not support the cluster network");
         } else if has_options(spec) && !takes_content {
             return unsupported("its driver takes no mounts, file options or health options");
         }

@@ -29,6 +29,7 @@ use palisade_proto::agent::{
 };
 
 pub mod gateway;
+pub mod sandbox;
 
 const LIMIT: Duration = Duration::from_secs(60);
 const STEP: Duration = Duration::from_millis(10);

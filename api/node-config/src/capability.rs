@@ -2,6 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use crate::driver::{self, DriverCapability};
+
 /// Something that only some agents support, because of their release, their configuration or their machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[non_exhaustive]
@@ -163,6 +165,13 @@ impl<'a> Capabilities<'a> {
     #[must_use]
     pub fn has_driver(self, name: &str) -> bool {
         self.0.iter().any(|one| one == name)
+    }
+
+    /// Whether the driver of this name, without a level, has a capability. Agents before 0.7.0 do not report these, so a
+    /// built-in driver counts as having all that a valid spec can ask of it.
+    #[must_use]
+    pub fn driver_has(self, name: &str, capability: DriverCapability) -> bool {
+        driver::is_built_in(name) || self.has_driver(&capability.entry(name))
     }
 
     /// The entry with which a machine that joins states a serial number or a machine id.

@@ -12,6 +12,7 @@ mod capability;
 pub mod compose;
 pub mod container;
 pub mod disks;
+pub mod driver;
 pub mod facts;
 pub mod failover;
 pub mod host;

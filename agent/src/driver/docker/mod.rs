@@ -352,6 +352,10 @@ impl Driver for DockerDriver {
         Box::pin(self.signal(id, SignalName::Kill).map(|sent| sent.map(drop)))
     }
 
+    fn can_resize(&self) -> bool {
+        true
+    }
+
     fn resize(
         &self,
         spec: &palisade_proto::agent::InstanceSpec,
@@ -483,6 +487,10 @@ impl Driver for DockerDriver {
         Some(self.inner.engine().ok()?.socket.clone())
     }
 
+    fn joins_network(&self) -> bool {
+        true
+    }
+
     fn network_problem(&self) -> Option<String> {
         self.inner.engine().ok()?.network_problem()
     }
@@ -588,6 +596,10 @@ impl Driver for DockerDriver {
     }
 
     fn takes_content(&self) -> bool {
+        true
+    }
+
+    fn takes_settings(&self) -> bool {
         true
     }
 

@@ -13,8 +13,8 @@ use tokio::time::timeout;
 use super::{NAME, api, connection::Connection, settings::Settings};
 use crate::{
     config::{Config, Layout},
-    driver::{DriverContext, Problem, prepare::io_problem, settings::Attachment},
-    system::links::{bridge_name, mac_address, prepare_bridge, route_loopback},
+    driver::{DriverContext, Problem, network::Attachment, prepare::io_problem},
+    system::links::route_loopback,
 };
 
 /// The first Docker that has the gateway mode `nat-unprotected`. Version 27 refuses it.
@@ -56,15 +56,17 @@ impl Connection {
         if let Some(why) = self.network_problem() {
             return Err(Problem::new(UNAVAILABLE, why));
         }
-        let name = bridge_name(attachment.subnet);
+        let name = attachment.bridge();
         self.ensure_network(&name, attachment).await?;
-        prepare_bridge(attachment.subnet, attachment.mtu)
-            .and_then(|()| if self.is_podman { route_loopback(&name) } else { Ok(()) })
-            .map_err(|error| io_problem(&format!("cannot set up the bridge {name}"), &error))?;
+        attachment.prepare_bridge()?;
+        if self.is_podman {
+            route_loopback(&name)
+                .map_err(|error| io_problem(&format!("cannot set up the bridge {name}"), &error))?;
+        }
         let ipv4_address = Some(attachment.address.to_string());
         let endpoint = EndpointSettings {
             ipam_config: Some(EndpointIpamConfig { ipv4_address, ..EndpointIpamConfig::default() }),
-            mac_address: Some(mac_address(attachment.address)),
+            mac_address: Some(attachment.mac_address()),
             ..EndpointSettings::default()
         };
         body.host_config.get_or_insert_default().network_mode = Some(name.clone());

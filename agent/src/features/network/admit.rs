@@ -8,10 +8,7 @@ use tokio::time::timeout;
 
 use super::{Network, Outcome, lock, private};
 use crate::{
-    driver::{
-        Problem,
-        settings::{self, Attachment},
-    },
+    driver::{Problem, network::Attachment, settings},
     engine::{Feature, Hook, Launch, PENDING_PAUSE},
 };
 
@@ -112,9 +109,7 @@ impl Network {
         drop(timeout(PATIENCE, outcomes.wait_for(|now| now.admits(spec, &settings).is_ok())).await);
         let admitted = outcomes.borrow().admits(spec, &settings);
         if let Some(attachment) = admitted.map_err(|why| Problem::new(PENDING, why))? {
-            let json = serde_json::to_string(&attachment);
-            let json = json.map_err(|error| Problem::new("INVALID_SPEC", error.to_string()))?;
-            spec.labels.insert(Attachment::LABEL.to_owned(), json);
+            attachment.add_to(spec)?;
         }
         Ok(())
     }

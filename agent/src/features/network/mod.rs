@@ -258,6 +258,11 @@ impl Network {
         self.drivers.get(docker::NAME)
     }
 
+    /// The drivers that attach instances to the network.
+    fn attaching_drivers(&self) -> Vec<SharedDriver> {
+        self.drivers.values().filter(|driver| driver.joins_network()).cloned().collect()
+    }
+
     /// Decides whether the node may act on a plan. Rules and a route for a range that the node already uses would cut
     /// it off from those addresses. A node that has joined stays, also across a restart, so that its traffic continues.
     fn join(&self, range: Cidr) -> Result<(), String> {
@@ -327,12 +332,9 @@ impl Network {
             None => trial.is_undone,
         };
         report.public_key = outcome.public_key;
-        let engine = self.containers().and_then(|driver| driver.network_problem());
-        report.problems =
-            [trial.problem(), outcome.lacks, outcome.network, outcome.private, engine]
-                .into_iter()
-                .flatten()
-                .collect();
+        let own = [trial.problem(), outcome.lacks, outcome.network, outcome.private];
+        let of_drivers = self.drivers.values().map(|driver| driver.network_problem());
+        report.problems = own.into_iter().chain(of_drivers).flatten().collect();
         report.problems.dedup();
         let plan = self.plan();
         if plan.range.is_some() && self.has_joined.load(Ordering::SeqCst) {

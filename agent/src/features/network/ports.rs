@@ -18,22 +18,30 @@ use crate::system::links;
 /// The process that has each address of the plan.
 pub(super) type Holders = BTreeMap<Ipv4Addr, u32>;
 
-/// It asks the driver's records, and not the engine.
-pub(super) async fn holders(plan: &Plan, driver: Option<&SharedDriver>) -> Holders {
+/// It asks the drivers' records, and not the engine.
+pub(super) async fn holders(plan: &Plan, drivers: &[SharedDriver]) -> Holders {
     let mut holders = Holders::new();
-    let Some(driver) = driver else { return holders };
-    for (id, attachment) in &plan.instances {
-        for id in [companion_id(id, NETWORK), id.clone()] {
-            if driver.address_of(&id) == Some(attachment.address.into())
-                && let Ok(Some(instance)) = driver.inspect(&id).await
-                && let Process::Running { pid: pid @ 1.., .. } = instance.process
-            {
+    for driver in drivers {
+        for (id, attachment) in &plan.instances {
+            if let Some(pid) = holder(driver, id, attachment.address).await {
                 holders.insert(attachment.address, pid);
-                break;
             }
         }
     }
     holders
+}
+
+/// The process of an instance that has its address, if this driver runs it.
+async fn holder(driver: &SharedDriver, instance: &str, address: Ipv4Addr) -> Option<u32> {
+    for id in [companion_id(instance, NETWORK), instance.to_owned()] {
+        if driver.address_of(&id) == Some(address.into())
+            && let Ok(Some(task)) = driver.inspect(&id).await
+            && let Process::Running { pid: pid @ 1.., .. } = task.process
+        {
+            return Some(pid);
+        }
+    }
+    None
 }
 
 /// The ports that have been found, each with the process and the network namespace that it was found for.

@@ -178,7 +178,7 @@ impl Worker {
         let reachable = lock(&self.network.reach).limit(plan);
         let plan = &*reachable;
         let bridges = links::bridges().map_err(failed("list the node's bridges"))?;
-        let holders = ports::holders(plan, self.network.containers()).await;
+        let holders = ports::holders(plan, &self.network.attaching_drivers()).await;
         let known = self.ports.clone();
         let (found, bridges) = blocking(move || (known.updated(&holders, &bridges), bridges))
             .await
@@ -234,7 +234,7 @@ impl Worker {
         for bridge in bridges {
             let name = &bridge.name;
             if !wanted.contains(name) {
-                if let Some(driver) = self.network.containers() {
+                for driver in self.network.attaching_drivers() {
                     driver.remove_network(name).await.map_err(|problem| problem.message)?;
                 }
                 links::delete(name).map_err(failed(&format!("delete the bridge {name}")))?;

@@ -4,6 +4,7 @@
 //! stands for a peer: a veth pair has the name of the WireGuard device.
 
 mod lab;
+mod third_party;
 
 use std::sync::Arc;
 

@@ -352,6 +352,10 @@ impl Driver for Rig {
         Some(Target::Process(PathBuf::from(&spec.id)))
     }
 
+    fn joins_network(&self) -> bool {
+        self.driver == "docker"
+    }
+
     fn takes_content(&self) -> bool {
         true
     }
