@@ -13,8 +13,8 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// Why a task for which [`lacks_agent`] is true fails.
-pub(crate) const AGENTS_TOO_OLD: &str = "its output can only be delivered by an agent of version 0.3 or later; upgrade \
-    the agents, or run it with `palisade run --no-wait` and read its log";
+pub(crate) const AGENTS_TOO_OLD: &str = "its output can only be delivered by an agent of version 0.3 or later, with a \
+    driver that supports it; upgrade the agents, or run it with `palisade run --no-wait` and read its log";
 
 /// Why a task for which [`lacks_terminal`] is true fails.
 pub(crate) const NO_TERMINAL: &str =

@@ -7,6 +7,7 @@ use palisade_contract::{
     ports::Demand,
 };
 use palisade_inventory::NodeQuestions;
+use palisade_plan::driver::DriverCapability;
 use palisade_scheduler::placement::{Amount, cpumem};
 use palisade_state::{Tx, View};
 
@@ -60,9 +61,9 @@ pub(crate) fn run(
     let node =
         row.node().map(|node| engine.nodes.find(&view, node.as_str())).transpose()?.flatten();
     let Some(node) = node.filter(Node::applies_its_spec) else { return Ok(None) };
-    let driver = demand.driver.split(['.', '+']).next();
+    let driver = demand.driver.split(['.', '+']).next().unwrap_or_default();
     if !node.supports(Capability::Assignments)
-        || !matches!(driver, Some("process" | "docker"))
+        || !node.capabilities().driver_has(driver, DriverCapability::Resize)
         || !is_live_change(&row.limits, &limits)
         || row.pin.is_some() != cpumem::is_pinned(&demand.resources)
         || request::for_plugins(&row.demand) != request::for_plugins(demand)

@@ -15,6 +15,7 @@ use palisade_contract::{
 use palisade_drain::{DrainOptions, Drains};
 use palisade_inventory::NodeQuestions;
 use palisade_jobs::{JobRecord, JobState, Jobs};
+use palisade_plan::driver::DriverCapability;
 use palisade_provider::Offer;
 use palisade_state::{Tx, View};
 
@@ -45,13 +46,17 @@ fn size(amount: Amount) -> Size {
 fn imagined(cx: &Context, pool: &PoolSpec, flavor: &Flavor, offer: &Offer, driver: &str) -> Node {
     let Size { cpu_milli, memory_bytes } = Size::of(offer);
     let threads = u32::try_from(offer.vcpu).unwrap_or(u32::MAX);
+    // Its agent is assumed to offer all that the request needs.
+    let mut drivers: Vec<String> = driver.split('+').map(str::to_owned).collect();
+    let name = driver.split(['.', '+']).next().unwrap_or_default();
+    drivers.extend(DriverCapability::ALL.iter().map(|capability| capability.entry(name)));
     let facts = HostFacts {
         threads,
         cores: threads,
         memory_bytes: offer.memory_bytes,
         offered_cpu_milli: cpu_milli,
         offered_memory_bytes: memory_bytes,
-        drivers: driver.split('+').map(str::to_owned).collect(),
+        drivers,
         port_first: 20_000,
         port_last: 29_999,
         labels: flavor.labels.clone(),

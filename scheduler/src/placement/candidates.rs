@@ -1,7 +1,9 @@
 //! Stage 1: whether a node may take an ask at all.
 
 use palisade_plan::{
-    Capabilities, Capability, host,
+    Capabilities, Capability,
+    driver::{DriverCapability, is_built_in},
+    host,
     wire::{self, Level},
 };
 
@@ -47,28 +49,43 @@ pub fn misfit(machine: &Machine, class: &Class) -> Option<String> {
     }
     // After a plus sign comes what the agent must support besides the driver.
     let (driver, capabilities) = class.driver.split_once('+').unwrap_or((&class.driver, ""));
-    let has = |name: &str| Capabilities::of(&machine.drivers).has_driver(name);
-    if !has(driver) {
-        let base = wire::driver(driver);
-        return Some(match Level::of(driver) {
-            _ if base == "docker" && !has(base) => {
-                "lacks driver docker: its agent reaches no Docker or Podman engine".to_owned()
-            }
-            Level::Settings if has(base) => {
-                "needs an agent of version 0.3 or later for the settings in this spec".to_owned()
-            }
-            Level::StopAfter if has(base) => {
-                "needs a newer agent for disconnect.stopAfter or exclusive".to_owned()
-            }
-            Level::Options if has(base) => {
-                "needs a newer agent for mounts, file options or health options".to_owned()
-            }
-            Level::Options => format!("lacks driver {base}"),
-            _ => format!("lacks driver {driver}"),
-        });
+    let offered = Capabilities::of(&machine.drivers);
+    if !offered.has_driver(driver) {
+        return Some(lack_of_driver(offered, driver));
     }
-    let missing = capabilities.split_terminator('+').find(|name| !has(name))?;
-    Some(lack_of(missing))
+
+    let base = wire::driver(driver);
+    let mut capabilities = capabilities.split_terminator('+');
+    let mut of_driver = capabilities.clone().filter_map(DriverCapability::needed_for);
+    if let Some(missing) = of_driver.find(|needed| !offered.driver_has(base, *needed)) {
+        return Some(format!("its driver {base} does not support {missing}"));
+    }
+    capabilities.find(|name| !offered.has_driver(name)).map(lack_of)
+}
+
+/// What to say of a node that does not offer a driver at the level in this name.
+fn lack_of_driver(offered: Capabilities<'_>, driver: &str) -> String {
+    let base = wire::driver(driver);
+    if !offered.has_driver(base) {
+        return match base {
+            "docker" => "lacks driver docker: its agent reaches no Docker or Podman engine".into(),
+            _ => format!("lacks driver {base}"),
+        };
+    }
+
+    let level = Level::of(driver);
+    let features = match level {
+        Level::Secrets => "secrets",
+        Level::Options => "mounts, file options or health options",
+        Level::StopAfter => "disconnect.stopAfter or exclusive",
+        Level::Settings => "the settings in this spec",
+        _ => return format!("lacks driver {driver}"),
+    };
+    match level {
+        _ if !is_built_in(base) => format!("its driver {base} does not support {features}"),
+        Level::Settings => format!("needs an agent of version 0.3 or later for {features}"),
+        _ => format!("needs a newer agent for {features}"),
+    }
 }
 
 /// What to say of a node that lacks the capability of this name.

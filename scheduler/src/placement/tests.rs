@@ -401,3 +401,22 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn the_cluster_network_needs_a_driver_that_joins_it_or_a_built_in_one() {
+    let reason = |needed: &str, offered: &str| {
+        let drivers = offered.split(' ').map(str::to_owned).collect();
+        let mut class = ask("1", 1, 1).class;
+        needed.clone_into(&mut class.driver);
+        super::candidates::misfit(&Machine { drivers, ..machine("n", 1000, 1 << 30) }, &class)
+    };
+    let needed = "microvm.v4+network.v1";
+    assert_eq!(reason(needed, "docker network.v1").unwrap(), "lacks driver microvm");
+    assert_eq!(
+        reason(needed, "microvm microvm.v4 docker.network network.v1").unwrap(),
+        "its driver microvm does not support the cluster network"
+    );
+    assert_eq!(reason(needed, "microvm microvm.v4 microvm.network network.v1"), None);
+    // An agent before 0.7.0 reports no capabilities of its drivers.
+    assert_eq!(reason("docker.v4+network.v1", "docker docker.v4 network.v1"), None);
+}

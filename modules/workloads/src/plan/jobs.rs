@@ -9,7 +9,7 @@ use palisade_contract::{
     node::{InstancePhase, Node},
 };
 use palisade_inventory::NodeQuestions;
-use palisade_plan::wire::PULL_ONLY;
+use palisade_plan::{Capability, driver::DriverCapability, wire::PULL_ONLY};
 
 use super::{
     Action, Cluster, Job, JobEnd, ReconcilePlan,
@@ -51,8 +51,13 @@ pub(crate) fn needs_build(
 
 /// Whether a node's agent can run a spec.
 pub(crate) fn can_run(node: &Node, spec: &WorkloadSpec) -> bool {
-    node.capabilities().has_driver(&spec.wanted_driver())
-        && spec.capabilities().into_iter().all(|capability| node.supports(capability))
+    let offered = node.capabilities();
+    let is_supported = |capability: Capability| {
+        let of_driver = DriverCapability::needed_for(capability.name());
+        offered.has(capability)
+            && of_driver.is_none_or(|needed| offered.driver_has(&spec.driver, needed))
+    };
+    offered.has_driver(&spec.wanted_driver()) && spec.capabilities().into_iter().all(is_supported)
 }
 
 /// Whether a node has something to pull or build before it runs a spec.

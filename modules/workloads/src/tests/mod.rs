@@ -34,6 +34,7 @@ mod shared;
 mod signals;
 mod successors;
 mod templates;
+mod third_party;
 mod verdicts;
 mod volume_removal;
 mod volumes;

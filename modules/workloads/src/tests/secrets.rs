@@ -137,7 +137,10 @@ fn a_node_is_told_which_version_of_a_secret_and_needs_to_know_of_secrets() {
     world.apply(secretive("web", "acme", "db"));
     world.settle(&["a"]);
     let why = world.workload("web")["status"]["misfits"].to_string();
-    assert!(why.contains("process.secrets"), "a node that does not know secrets takes none: {why}");
+    assert!(
+        why.contains("newer agent for secrets"),
+        "a node that does not know secrets takes none: {why}"
+    );
     teach(&world);
     world.settle(&["a"]);
     assert_eq!(world.phase("web"), "running");
