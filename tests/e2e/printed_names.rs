@@ -66,6 +66,7 @@ const LISTS: &[(&str, Names)] = &[
     ("offer ls", Unique("offer withdraw --dry-run")),
     ("pool ls", Unique("pool show")),
     ("principal ls", Unique("principal show")),
+    ("machine pools", Unique("provider-pool show")),
     ("provider ls", Unique("provider show")),
     ("provider-pool ls", Unique("provider-pool show")),
     ("reservation ls", Unique("reservation rm --dry-run")),

@@ -149,8 +149,35 @@ fn adopt() -> CliCommand {
         .wait(CliWait::new("show", settled).started("is being adopted"))
 }
 
+/// Each flavor of a pool with its offer, and the offer's price if it is known.
+fn flavors(pool: &Value) -> String {
+    let items = |field: &str| pool[field].as_array().into_iter().flatten();
+    let describe = |flavor: &Value| {
+        let (name, id) = (text(flavor, "/name"), text(flavor, "/offer"));
+        let offer = items("offers").find(|offer| offer["id"] == id).unwrap_or(&Value::Null);
+        match offer["pricePerHour"].as_f64() {
+            Some(price) => format!("{name} ({id}, {price} {}/h)", text(offer, "/currency")),
+            None => format!("{name} ({id})"),
+        }
+    };
+    items("flavors").map(describe).collect::<Vec<_>>().join(", ")
+}
+
+fn tenant() -> CliArg {
+    CliArg::flag("tenant", "The tenant").value_name("NAME")
+}
+
+fn owned_pools() -> CliCommand {
+    CliCommand::new("pools", "machines.pools").kind("provider-pool").args([tenant()]).columns([
+        CliColumn::text("NAME", "/name"),
+        CliColumn::text("TENANT", "/tenant"),
+        CliColumn::new("MACHINES", Cell::Count("/machines")),
+        CliColumn::text("MAX", "/max"),
+        CliColumn::new("FLAVORS", Cell::Computed(flavors)),
+    ])
+}
+
 fn machine() -> CliGroup {
-    let tenant = || CliArg::flag("tenant", "The tenant").value_name("NAME");
     let one = || [CliArg::positional("machine", "The machine's name"), tenant()];
     let change = |name, method, done| {
         let wait = CliWait::new("show", settled).started("is changing").warning(kept_server);
@@ -202,4 +229,5 @@ fn machine() -> CliGroup {
                 .args(force("Do not drain its node, and delete the volumes on it")),
         )
         .command(usage)
+        .command(owned_pools())
 }

@@ -319,7 +319,7 @@ fn providers(all: &mut BTreeMap<&'static str, Vec<Case>>) {
     for name in ["machines.get", "machines.start", "machines.stop", "machines.remove"] {
         all.insert(name, of("machine", &["m"], &json!({})));
     }
-    for name in ["machines.list", "machines.usage"] {
+    for name in ["machines.list", "machines.usage", "machines.pools"] {
         all.insert(name, list(Expect::Own, []));
     }
 }

@@ -12,7 +12,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use super::records;
+use super::{owned_pools, records};
 use crate::{
     clients::{Clients, check_user_data},
     cost::{self, Spending},
@@ -95,10 +95,10 @@ struct EndMachine {
 
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-struct ListMachines {
+pub(super) struct ListMachines {
     /// Return only this tenant's.
     #[serde(default)]
-    tenant: Option<String>,
+    pub(super) tenant: Option<String>,
 }
 
 impl Check for OneMachine {}
@@ -390,6 +390,9 @@ pub fn methods(clients: &Arc<Clients>) -> Vec<Method> {
         Method::listing(group, "usage", READ, usage)
             .summary("List the periods for which machines were rented, with their cost.")
             .rest(Verb::Get, "/machine-usage"),
+        Method::listing(group, "pools", READ, owned_pools::list)
+            .summary("List the provider pools that a tenant owns, with their flavors and machines.")
+            .rest(Verb::Get, "/machine-pools"),
     ];
     let on = |input: &Value| {
         let text = |field: &str| input[field].as_str().unwrap_or_default();

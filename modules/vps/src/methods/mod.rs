@@ -3,6 +3,7 @@
 mod accounts;
 mod adopt;
 mod machines;
+mod owned_pools;
 mod pools;
 
 use std::sync::Arc;

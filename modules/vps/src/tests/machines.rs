@@ -291,3 +291,31 @@ fn offers_are_filtered() {
         assert_eq!(Vec::from_iter(ids).join(" "), expected);
     }
 }
+
+#[test]
+fn a_tenant_lists_its_own_pools_and_nothing_of_their_account() {
+    let mut world = cloud();
+    world.change_pool(&json!({"name": "own", "owner": "acme", "max": 2}));
+    world.change_pool(&json!({"name": "other", "owner": "zenith"}));
+    let machine = json!({"machine": "m", "tenant": "acme", "pool": "own"});
+    world.call("machines.create", machine).unwrap();
+    world.create("of-cluster");
+
+    let offers = world.call("providerAccounts.offers", json!({"name": "a"})).unwrap();
+    let offers = offers["offers"].as_array().unwrap();
+    assert!(offers.len() > 1, "the account has offers that the pool does not use");
+    let small = offers.iter().find(|offer| offer["id"] == "small").unwrap();
+    let expected = json!([{
+        "name": "own",
+        "tenant": "acme",
+        "flavors": [{"name": "first", "offer": "small", "image": "debian-12", "labels": {}}],
+        "offers": [small],
+        "machines": ["m"],
+        "max": 2,
+    }]);
+    assert_eq!(world.call("machines.pools", json!({"tenant": "acme"})).unwrap(), expected);
+
+    let all = world.call("machines.pools", json!({})).unwrap();
+    let names: Vec<_> = all.as_array().unwrap().iter().map(|pool| text(pool, "/name")).collect();
+    assert_eq!(names, ["other", "own", "p"]);
+}
