@@ -140,6 +140,18 @@ fn the_page_about_modules_has_this_example() {
     );
 }
 
+/// `.ci/plugin` builds that manifest, which takes too long for a test.
+#[test]
+fn the_manifest_on_that_page_has_the_dependencies_of_this_example() {
+    let page = include_str!("../../../docs/internals/modules.md");
+    let documented = page.split("```toml\n").nth(1).unwrap().split("```").next().unwrap();
+    let dependencies = |manifest: &str| {
+        let manifest: toml::Table = manifest.parse().unwrap();
+        manifest["dependencies"].as_table().unwrap().keys().cloned().collect::<Vec<_>>()
+    };
+    assert_eq!(dependencies(documented), dependencies(include_str!("../Cargo.toml")));
+}
+
 /// A cluster of this binary, which is stopped when it is dropped.
 struct Cluster {
     dir: tempfile::TempDir,
