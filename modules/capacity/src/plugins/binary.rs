@@ -35,6 +35,8 @@ const PAUSE: Duration = Duration::from_secs(10);
 const HANGS_AFTER: Duration = Duration::from_secs(5);
 /// How long a timeout is reported if its verb is not called again. It is longer than the pause between retries.
 const TIMEOUT_REPORTED_FOR: Duration = Duration::from_secs(60);
+/// The verbs whose response is not used, so that a plugin need not print one.
+const WITHOUT_RESPONSE: [&str; 2] = ["remove-node", "set-node-resource-info"];
 
 struct Binary {
     name: String,
@@ -206,6 +208,7 @@ impl Binary {
             return Err(if words.is_empty() { how } else { format!("{how}: {}", words.join(" ")) });
         }
         match verbs {
+            Some(_) if is_silent && WITHOUT_RESPONSE.contains(&verb) => Ok(Some(Value::Null)),
             Some(_) if is_silent => Err("printed nothing".to_owned()),
             // The first generation read both streams as one, and took no output for an empty response.
             None if is_silent => Ok(Some(serde_json::from_slice(&stderr).unwrap_or_default())),

@@ -60,6 +60,18 @@ async fn both_generations_are_understood() {
 }
 
 #[tokio::test]
+async fn a_verb_without_a_response_may_print_nothing() {
+    let verbs =
+        r#"[ "$1" = verbs ] && { echo '["remove-node", "set-node-resource-info"]'; exit; }"#;
+    let (_dir, silent) = plugin(verbs, "echo log >&2", 20_000);
+    assert_eq!(silent.remove_node("a").await, Ok(()));
+    assert_eq!(silent.set_node_info("a", &json!({}), &json!({})).await, Ok(()));
+
+    let (_dir, failing) = plugin(verbs, "exit 1", 20_000);
+    assert!(failing.remove_node("a").await.unwrap_err().contains("exited with code 1"));
+}
+
+#[tokio::test]
 async fn a_bad_response_is_an_error_that_names_the_plugin_and_the_verb() {
     for (body, expected) in [
         ("true", "printed nothing"),
