@@ -22,6 +22,8 @@ use crate::{
 pub const KIND: &str = "audit.checkpoint";
 const KEY: &str = "chain";
 const EVERY: Duration = Duration::from_secs(3600);
+/// A record that waits this long for a checkpoint has missed at least two.
+const OVERDUE: Duration = Duration::from_secs(3 * 3600);
 /// How soon to check again while the audit log is empty.
 const SOON: Duration = Duration::from_secs(60);
 /// Checkpoints that are kept: more than a year of them.
@@ -106,6 +108,24 @@ pub(crate) fn contradicted(view: &View) -> Result<Option<u64>> {
         }
     }
     Ok(None)
+}
+
+/// The number of records after the last signed checkpoint, if the oldest of them is [`OVERDUE`].
+pub(crate) fn overdue(view: &View) -> Result<Option<u64>> {
+    let (mut covered, mut signed_at_ms) = (0, None);
+    for row in CHECKPOINTS.page(view, &[], None) {
+        let (size, row) = row?;
+        if row.value.note.is_some() {
+            (covered, signed_at_ms) = (size, Some(row.value.at_ms));
+        }
+    }
+    let Some(oldest) = view.audit(covered + 1).next() else { return Ok(None) };
+
+    // A busy cluster no longer has the first of these records in memory. It came soon after the checkpoint.
+    let is_trimmed = oldest.seq > covered + 1;
+    let since_ms = signed_at_ms.filter(|_| is_trimmed).unwrap_or(oldest.at_ms);
+    let waited = Duration::from_millis(view.clock().wall_ms.saturating_sub(since_ms));
+    Ok((waited >= OVERDUE).then(|| view.last_audit() - covered))
 }
 
 /// Whether anything is not signed that has been noted.

@@ -22,7 +22,7 @@ use schemars::JsonSchema;
 use serde::Serialize;
 
 pub use checkpoint::KIND;
-use checkpoint::{CHECKPOINTS, Checkpoints, contradicted, formation};
+use checkpoint::{CHECKPOINTS, Checkpoints, contradicted, formation, overdue};
 pub use sinks::AuditSinks;
 
 const CHAIN_READ: &str = "compute:audit-chain:read";
@@ -121,7 +121,7 @@ impl Module for AuditModule {
     }
 
     fn self_check(&self, _: &Context, view: &View) -> Result<Vec<Finding>> {
-        let finding = |size: u64| Finding {
+        let mismatch = |size: u64| Finding {
             check: "audit.checkpoint".to_owned(),
             severity: Severity::Error,
             message: format!(
@@ -132,6 +132,21 @@ impl Module for AuditModule {
                 .to_owned(),
             count: None,
         };
-        Ok(contradicted(view)?.map(finding).into_iter().collect())
+        let uncovered = |count: u64| Finding {
+            check: "audit.uncovered".to_owned(),
+            severity: Severity::Warning,
+            message: format!(
+                "no audit checkpoint has been signed for three hours, so no signature covers the \
+                 records from number {} on",
+                view.last_audit() - count + 1
+            ),
+            fix: format!(
+                "search the replicas' logs for errors of {KIND}; until then, keep a signed copy \
+                 from `palisade audit export`"
+            ),
+            count: Some(count),
+        };
+        let findings = [contradicted(view)?.map(mismatch), overdue(view)?.map(uncovered)];
+        Ok(findings.into_iter().flatten().collect())
     }
 }

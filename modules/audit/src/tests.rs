@@ -3,18 +3,26 @@
 use std::sync::Arc;
 
 use futures::{StreamExt, executor::block_on};
-use palisade_contract::{Context, MethodContext, Principal, past::Seal};
-use palisade_state::{Store, Tx, command::AuditDraft, memory::MemoryStore, step::StepRuntime};
+use palisade_contract::{Context, MethodContext, Module, Principal, Severity, past::Seal};
+use palisade_state::{
+    Store, Tx,
+    command::{AuditDraft, Kind, Trim},
+    limits::AUDIT_MAX,
+    memory::MemoryStore,
+    step::StepRuntime,
+};
 use serde_json::{Value, json};
 
 use crate::{
-    checkpoint,
+    AuditModule, checkpoint,
     export::{Asked, export},
     key::ClusterSeal,
     note::Verifier,
     statement::key_name,
     verify::{Flaw, Report, verify},
 };
+
+const HOUR_MS: u64 = 3_600_000;
 
 struct World {
     store: Arc<MemoryStore>,
@@ -259,4 +267,44 @@ fn a_well_chained_record_behind_the_signed_end_is_found() {
     let added = format!("{}{}\n", world.export(None, Some(8)), whole.lines().last().unwrap());
     let flaw = world.verified(&added).unwrap_err();
     assert!(flaw.seq == Some(9) && flaw.what.contains("it was added"), "AUDIT-3: {flaw}");
+}
+
+#[test]
+fn doctor_warns_of_records_without_a_signed_checkpoint_after_three_hours() {
+    let world = World::new();
+    let findings = || AuditModule.self_check(&world.cx.context, &world.store.view()).unwrap();
+    world.record(2);
+    world.checkpoint();
+    world.store.set_clock_ahead(10 * HOUR_MS);
+    assert_eq!(findings(), [], "an idle cluster needs no new checkpoint");
+
+    world.record(1);
+    world.store.set_clock_ahead(13 * HOUR_MS - 1);
+    world.record(2);
+    assert_eq!(findings(), []);
+
+    world.store.set_clock_ahead(13 * HOUR_MS);
+    world.run(checkpoint::note);
+    let found = findings();
+    let [finding] = found.as_slice() else { panic!("{found:?}") };
+    assert_eq!((finding.check.as_str(), finding.severity), ("audit.uncovered", Severity::Warning));
+    assert_eq!(finding.count, Some(3), "a checkpoint without a signature covers nothing");
+
+    world.checkpoint();
+    assert_eq!(findings(), []);
+}
+
+#[test]
+fn doctor_warns_although_only_recent_records_are_still_in_memory() {
+    let world = World::new();
+    world.record(1);
+    world.checkpoint();
+    world.record(1);
+    world.store.set_clock_ahead(3 * HOUR_MS);
+    world.record(AUDIT_MAX as u64);
+    world.store.apply(Kind::Trim(Trim { events_below: 0, audit_below: 3 }).into()).unwrap();
+
+    let view = world.store.view();
+    assert_eq!(view.first_audit(), Some(3));
+    assert_eq!(checkpoint::overdue(&view).unwrap(), Some(AUDIT_MAX as u64 + 1));
 }
