@@ -5,7 +5,9 @@ use std::{ffi::OsString, process::ExitCode};
 use clap::{Parser, Subcommand};
 use palisade_chaos_bench::Bench;
 use palisade_chaos_common::{checks, cli::USAGE};
-use palisade_chaos_rig::{App, Database, Failover, Ingress, Life, Network, Run, Snapshots, Soak};
+use palisade_chaos_rig::{
+    App, Database, Failover, Ingress, Life, Network, Run, Snapshots, Soak, Vm,
+};
 use palisade_chaos_sim::Sim;
 
 /// Drives real Palisade clusters into trouble and judges what they did.
@@ -15,7 +17,7 @@ use palisade_chaos_sim::Sim;
     version,
     arg_required_else_help = true,
     max_term_width = 100,
-    after_help = "Exit codes of run, app, database, failover, ingress, life, network, snapshots and soak: 0 passed, 1 a check failed, 2 usage, 3 incomplete\n(a fault was skipped or a \
+    after_help = "Exit codes of run, app, database, failover, ingress, life, network, snapshots, vm and soak: 0 passed, 1 a check failed, 2 usage, 3 incomplete\n(a fault was skipped or a \
      check had nothing to check, for lack of privileges or time).\nExit codes of sim: 0 passed, 1 a check \
      failed, 2 usage.\nExit codes of bench: 0 measured, 2 usage, 3 something could not be measured."
 )]
@@ -42,6 +44,8 @@ enum Verb {
     Failover(Failover),
     /// Take and restore snapshots of an app with three databases under faults, and check that each shows one moment
     Snapshots(Snapshots),
+    /// Update, restore and move the example's virtual machine, cut its power, and check its synced records
+    Vm(Vm),
     /// Run a steady load for a long time and check for resource leaks
     Soak(Soak),
     /// Simulate whole clusters in virtual time, with faults determined by a seed
@@ -78,6 +82,7 @@ pub fn main(args: impl IntoIterator<Item = OsString>) -> ExitCode {
         Verb::Life(life) => life.run(),
         Verb::Failover(failover) => failover.run(),
         Verb::Snapshots(snapshots) => snapshots.run(),
+        Verb::Vm(vm) => vm.run(),
         Verb::Soak(soak) => soak.run(),
         Verb::Sim(sim) => sim.run().unwrap_or_else(|message| {
             eprintln!("error: {message}");

@@ -18,6 +18,7 @@
 //! and checks. They share [`rig`] and `report`, and those with containers use the Docker engines in `database::engine`.
 //! [`Failover`] cuts the power of whole [`machines`], which `bench swarm` uses too.
 //! [`Snapshots`] takes an app back to its snapshots under faults.
+//! [`Vm`] takes a virtual machine through updates, restores and power cuts.
 //! [`Soak`] runs `load` for a long time and checks for resource leaks.
 
 mod app;
@@ -45,6 +46,8 @@ mod schedule;
 mod seed;
 mod snapshots;
 mod soak;
+mod store;
+mod vm;
 mod watch;
 
 pub use app::{App, app_fault_list};
@@ -57,3 +60,4 @@ pub use network::{Network, network_fault_list};
 pub use report::Latencies;
 pub use snapshots::Snapshots;
 pub use soak::Soak;
+pub use vm::Vm;

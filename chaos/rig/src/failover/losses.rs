@@ -10,11 +10,11 @@ use crate::ingress::judge::Check;
 pub(super) const NO_GAPS: Check =
     ("gaps", "a volume lacks only the last writes before its own machine lost power");
 /// The default of `maxLag`.
-const LAG_MAX: Duration = Duration::from_secs(60);
+pub(crate) const LAG_MAX: Duration = Duration::from_secs(60);
 
 /// A write that the site has acknowledged.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Write {
+pub(crate) struct Write {
     pub number: u64,
     pub sent: Micros,
     pub acknowledged: Micros,

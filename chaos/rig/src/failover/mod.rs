@@ -24,9 +24,11 @@ use palisade_chaos_common::{
     random::Random,
 };
 
-use self::{
-    cuts::Cuts,
-    site::{MACHINES, Site},
+use self::{cuts::Cuts, site::Site};
+pub(crate) use self::{
+    losses::{LAG_MAX, Write},
+    site::{MACHINES, PUBLIC_ADDRESS, numbers},
+    writer::Writer,
 };
 use crate::{
     app::has_example,

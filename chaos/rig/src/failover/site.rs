@@ -16,8 +16,8 @@ use crate::{
     rig::tool,
 };
 
-pub(super) const MACHINES: usize = 3;
-pub(super) const PUBLIC_ADDRESS: Ipv4Addr = Ipv4Addr::new(10, 77, 0, 50);
+pub(crate) const MACHINES: usize = 3;
+pub(crate) const PUBLIC_ADDRESS: Ipv4Addr = Ipv4Addr::new(10, 77, 0, 50);
 /// The app's two volumes. No service mounts both, so they fail over separately.
 pub(super) const DATABASE: &str = "notes_dir-data";
 pub(super) const UPLOADS: &str = "notes_uploads";
@@ -39,7 +39,7 @@ pub(super) struct Site<'a> {
 }
 
 /// Reads the names of notes, one on each line.
-pub(super) fn numbers(text: &str) -> Result<BTreeSet<u64>> {
+pub(crate) fn numbers(text: &str) -> Result<BTreeSet<u64>> {
     text.lines()
         .map(|line| line.parse::<u64>().with_context(|| format!("{line:?} is not a note")))
         .collect()
@@ -89,7 +89,7 @@ impl<'a> Site<'a> {
     /// Starts the numbered writes, and waits for the first.
     pub async fn start_writer(&mut self) -> Result<Writer> {
         let ca_pem = until(async || self.machines.run("palisade ingress ca").await).await?;
-        let writer = Writer::start(&ca_pem, self.clock)?;
+        let writer = Writer::start("notes.localhost", &ca_pem, self.clock)?;
         self.until_written(&writer).await?;
         Ok(writer)
     }

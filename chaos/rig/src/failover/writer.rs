@@ -17,12 +17,11 @@ use tokio::task::JoinHandle;
 use super::{losses::Write, say, site::PUBLIC_ADDRESS};
 use crate::http;
 
-const HOST: &str = "notes.localhost";
 /// An outage can seem longer by this much.
 const REQUEST_LIMIT: Duration = Duration::from_secs(3);
 const PAUSE: Duration = Duration::from_millis(200);
 
-pub(super) struct Writer {
+pub(crate) struct Writer {
     clock: Clock,
     /// A note's number is its place here. A failed write is not repeated.
     operations: Arc<Mutex<Vec<Operation>>>,
@@ -36,15 +35,15 @@ impl Drop for Writer {
 }
 
 impl Writer {
-    pub fn start(ca_pem: &str, clock: Clock) -> Result<Self> {
+    pub fn start(host: &'static str, ca_pem: &str, clock: Clock) -> Result<Self> {
         let client = Client::builder()
             .tls_backend_preconfigured(http::tls(ca_pem)?)
             .no_proxy()
-            .resolve(HOST, SocketAddr::from((PUBLIC_ADDRESS, 443)))
+            .resolve(host, SocketAddr::from((PUBLIC_ADDRESS, 443)))
             .timeout(REQUEST_LIMIT)
             .build()?;
         let operations = Arc::new(Mutex::new(Vec::new()));
-        let task = clock::spawn(keep_writing(client, clock, Arc::clone(&operations)));
+        let task = clock::spawn(keep_writing(client, host, clock, Arc::clone(&operations)));
         Ok(Self { clock, operations, task })
     }
 
@@ -74,11 +73,16 @@ impl Writer {
     }
 }
 
-async fn keep_writing(client: Client, clock: Clock, operations: Arc<Mutex<Vec<Operation>>>) {
+async fn keep_writing(
+    client: Client,
+    host: &str,
+    clock: Clock,
+    operations: Arc<Mutex<Vec<Operation>>>,
+) {
     let mut last_news = String::new();
     for number in 0..u64::MAX {
         let invoked = clock.micros();
-        let (outcome, news) = match put(&client, number).await {
+        let (outcome, news) = match put(&client, host, number).await {
             Ok(()) => {
                 (Outcome::Ok { revision: None, value: None, version: None }, "succeed".to_owned())
             }
@@ -99,8 +103,8 @@ async fn keep_writing(client: Client, clock: Clock, operations: Arc<Mutex<Vec<Op
     }
 }
 
-async fn put(client: &Client, number: u64) -> Result<()> {
-    let response = client.put(format!("https://{HOST}/{number}")).body("a note").send().await?;
+async fn put(client: &Client, host: &str, number: u64) -> Result<()> {
+    let response = client.put(format!("https://{host}/{number}")).body("a note").send().await?;
     let status = response.status();
     response.bytes().await?;
     ensure!(status == StatusCode::CREATED, "status {status}");

@@ -21,7 +21,7 @@ use super::Binary;
 pub(crate) struct Shell {
     dir: PathBuf,
     /// How long a line may take.
-    limit: Duration,
+    pub(crate) limit: Duration,
     pub(crate) env: Vec<(OsString, OsString)>,
 }
 

@@ -17,16 +17,15 @@ use super::{Snapshots, Step, timeline::Contents};
 use crate::{
     app::images,
     database::{engine::Engine, image::Postgres},
-    enclosure,
     failover::say,
     ingress::scenario::until,
     net::Host,
-    rig::{self, Binary, Disks, Folder, Member, Rig, Shell, Volume, spaces, words},
+    rig::{self, Binary, Disks, Folder, Member, Rig, Shell, Volume, spaces},
+    store,
 };
 
 pub(super) const APP: &str = "shop";
 pub(super) const NODES: usize = 2;
-const STORE_PORT: u16 = 9000;
 /// The size of pgbench's tables at scale 1.
 const SCALE_MIB: u64 = 15;
 
@@ -70,19 +69,6 @@ impl Snapshots {
     }
 }
 
-fn start_store(dir: &Path) -> Result<Member> {
-    let rclone = enclosure::tool("rclone")
-        .context("the store needs rclone 1.65 or later; run this with `.ci/conda rclone,restic`")?;
-    let (files, address) = (dir.join("store"), format!("--addr={}:{STORE_PORT}", spaces::HUB));
-    fs::create_dir_all(files.join("backups"))?;
-
-    let args =
-        words(&[&"serve", &"s3", &"--config=", &"--auth-key=chaos,example", &address, &files]);
-    let store = Member::new("the store".to_owned(), &rclone, args, dir.join("logs/store.log"));
-    store.start()?;
-    Ok(store)
-}
-
 impl<'a> Site<'a> {
     pub async fn start(
         options: &'a Snapshots,
@@ -101,7 +87,7 @@ impl<'a> Site<'a> {
 
         let needs_store =
             |step| matches!(step, &(Step::Backups | Step::FullDisk | Step::HangStore));
-        let store = options.steps.iter().any(needs_store).then(|| start_store(dir)).transpose()?;
+        let store = options.steps.iter().any(needs_store).then(|| store::start(dir)).transpose()?;
         // A node sees only the mounts from before its engine's start.
         let mut disks = Vec::new();
         if options.steps.iter().any(|step| matches!(step, Step::FullDisk | Step::ShortDisk)) {
@@ -137,13 +123,7 @@ impl<'a> Site<'a> {
             until(async || self.shell.run(line).await).await?;
         }
         if self.store.is_some() {
-            // The schedule must not start a backup during the run.
-            let line = format!(
-                "AWS_ACCESS_KEY_ID=chaos AWS_SECRET_ACCESS_KEY=example \
-                 palisade cluster backups set s3:http://{}:{STORE_PORT}/backups/chaos --schedule @yearly",
-                spaces::HUB
-            );
-            self.shell.run(&line).await?;
+            store::use_for_backups(&self.shell).await?;
         }
 
         let project = self.rig.dir.join(APP);
@@ -252,8 +232,9 @@ impl<'a> Site<'a> {
         // Exit status 3 means that a file of the running app has vanished.
         let line = format!(
             "AWS_ACCESS_KEY_ID=chaos AWS_SECRET_ACCESS_KEY=example RESTIC_PASSWORD=example \
-             restic --cache-dir peer-cache --repo s3:http://{}:{STORE_PORT}/backups/peer {args} || [ $? = 3 ]",
-            spaces::HUB
+             restic --cache-dir peer-cache --repo s3:http://{}:{}/backups/peer {args} || [ $? = 3 ]",
+            spaces::HUB,
+            store::PORT
         );
         self.shell.run(&line).await.map(drop)
     }
