@@ -20,6 +20,7 @@ pub const CHECKS: &[Check] = &[
     check("audit.checkpoint", "The audit log contradicts a signed checkpoint."),
     check("audit.sink-failing", "Audit records cannot be delivered to a sink."),
     check("audit.sink-missing", "An audit sink has missed records."),
+    check("audit.uncovered", "No checkpoint has covered some audit records for three hours."),
     check("backup.consistency", "Backups stop services, and take an app's volumes at different moments."),
     check("backup.key", "A replica cannot load its key for backups of the cluster's state.").by(OwnReplica).strict(),
     check("backup.keys-differ", "The replicas encrypt backups with different keys.").by(Client),
