@@ -170,7 +170,7 @@ fn tenant() -> CliArg {
 fn owned_pools() -> CliCommand {
     CliCommand::new("pools", "machines.pools").kind("provider-pool").args([tenant()]).columns([
         CliColumn::text("NAME", "/name"),
-        CliColumn::text("TENANT", "/tenant"),
+        CliColumn::text("OWNER", "/owner"),
         CliColumn::new("MACHINES", Cell::Count("/machines")),
         CliColumn::text("MAX", "/max"),
         CliColumn::new("FLAVORS", Cell::Computed(flavors)),

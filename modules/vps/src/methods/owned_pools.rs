@@ -21,7 +21,7 @@ pub(super) struct OwnedProviderPool {
     /// The pool's name.
     name: String,
     /// The owning tenant. Empty for the cluster.
-    tenant: String,
+    owner: String,
     /// The kinds of machines that it may rent.
     flavors: Vec<Flavor>,
     /// The offers of those flavors, as the provider last listed them.
@@ -40,7 +40,7 @@ fn show(view: &View, pool: PoolSpec) -> Result<OwnedProviderPool> {
     let machines = MACHINES.by_index(view, "pool", &pool.name)?;
     Ok(OwnedProviderPool {
         name: pool.name,
-        tenant: pool.tenant,
+        owner: pool.tenant,
         flavors: pool.flavors,
         offers,
         machines: machines.into_iter().map(|(_, machine)| machine.value.name).collect(),

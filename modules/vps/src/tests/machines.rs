@@ -307,7 +307,7 @@ fn a_tenant_lists_its_own_pools_and_nothing_of_their_account() {
     let small = offers.iter().find(|offer| offer["id"] == "small").unwrap();
     let expected = json!([{
         "name": "own",
-        "tenant": "acme",
+        "owner": "acme",
         "flavors": [{"name": "first", "offer": "small", "image": "debian-12", "labels": {}}],
         "offers": [small],
         "machines": ["m"],
