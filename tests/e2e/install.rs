@@ -182,7 +182,7 @@ fn a_cluster_is_installed_and_upgraded_and_an_interrupted_run_continues() {
             .says(&["tcp dport 443 accept"]);
         assert_eq!(of_nodes(site, "/name"), ["host-1", "host-2", "host-3", "host-4"]);
         let commands = site.take_commands();
-        assert_eq!(commands.matches("docker.io").count(), 4, "{commands}");
+        assert_eq!(commands.matches("--no-upgrade docker.io").count(), 4, "{commands}");
         assert_eq!(commands.matches("enable docker").count(), 4, "{commands}");
         site.run("cluster install 10.79.0.1 --dry-run").ok().says(&["found cluster"]);
         site.run("cluster install 10.79.0.1 10.79.0.2 10.79.0.4")

@@ -139,9 +139,10 @@ impl Kind {
         };
         let mut script = format!(
             "umask 022; rm -rf {STAGE}; mkdir -p {STAGE}; cd {STAGE}; trap 'rm -rf {STAGE}' EXIT\n\
-             cat >received\n{unpack}\nmkdir -p lib/systemd/system lib/sysusers.d share\n"
+             cat >received\n{unpack}\nmkdir -p share\n"
         );
         for (name, text) in FILES {
+            script.push_str(&format!("mkdir -p \"$(dirname {name})\"\n"));
             script.push_str(&format!("[ -e {name} ] || printf %s {} >{name}\n", quote(text)));
         }
         script.push_str(
