@@ -16,10 +16,12 @@ use super::{
     restore::{Restore, workloads},
 };
 use crate::{
+    admit,
     contents::{self, AppPart, VolumeKind},
     project::{secrets_in, vault},
-    records::AppRow,
+    records::{AppRow, Kind},
     resolve::Resolved,
+    responses::{Change, MemberChange},
     steps::images::{service, serving_node},
 };
 
@@ -79,6 +81,7 @@ pub fn volumes(
             format!("no data would go back: {}", warnings.join("; ")),
         ));
     }
+    authorize_workloads(cx, view, app)?;
     rehearse(&cx.context, view, &app.tenant, &volumes)?;
 
     for volume in app.data_volumes(view)? {
@@ -129,6 +132,18 @@ fn authorize(cx: &MethodContext, view: &View, app: &AppRow, volume: &str) -> Res
     Ok(())
 }
 
+/// The switch writes each workload that has to stop, even if the deploy leaves its spec as it is.
+fn authorize_workloads(cx: &MethodContext, view: &View, app: &AppRow) -> Result<()> {
+    let mut tx = Tx::new(view.clone());
+    for member in app.members.iter().filter(|member| member.kind == Kind::Workload) {
+        let workload = admit::own_workload(&mut tx, &app.tenant, &app.name, &member.name)?;
+        if workload.is_some_and(|workload| workload.spec.wanted == Wanted::Up) {
+            admit::authorize(cx, &tx, &app.tenant, &MemberChange::new(member, Change::Updated))?;
+        }
+    }
+    Ok(())
+}
+
 /// As [`restore`], for the newest backups of an app's volumes.
 pub fn restore_backups(
     cx: &MethodContext,
@@ -145,6 +160,7 @@ pub fn restore_backups(
     for name in backups.names() {
         authorize(cx, view, app, name)?;
     }
+    authorize_workloads(cx, view, app)?;
     let mut trial = Tx::new(view.clone());
     Replacing::begin_from_backups(&cx.context, &mut trial, "", &app.tenant, &backups)?;
 

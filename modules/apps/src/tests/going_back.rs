@@ -196,6 +196,19 @@ fn a_missing_image_fails_a_restore_before_it_stops_anything_and_a_repeat_succeed
 }
 
 #[test]
+fn a_restore_of_the_present_deploy_is_refused_at_once_without_the_right_to_change_its_workloads() {
+    let world = world();
+    let snapshot =
+        world.call("apps.snapshots", json!({"app": "shop"}))["snapshots"][0]["id"].clone();
+
+    world.rights.deny(Some(("compute:workloads:*", "shop-db")));
+    for input in [json!({"app": "shop", "snapshot": snapshot}), plain_restore()] {
+        let refusal = world.refusal("apps.rollback", input);
+        assert!(refusal.starts_with("ACCESS_DENIED"), "{refusal}");
+    }
+}
+
+#[test]
 fn a_stopped_app_gets_its_data_back_without_its_image() {
     let world = world();
     world.up(shop("v2"));

@@ -23,8 +23,11 @@ impl Rights {
 
 impl Access for Rights {
     fn authorize(&self, _: &View, _: &Principal, action: &str, on: &Resource) -> Result<()> {
+        let covers = |denied: &str| {
+            denied.strip_suffix('*').map_or(denied == action, |prefix| action.starts_with(prefix))
+        };
         match *self.denied.lock().unwrap() {
-            Some((denied, name)) if denied == action && on.to_string().contains(name) => {
+            Some((denied, name)) if covers(denied) && on.to_string().contains(name) => {
                 Err(Error::new(Code::AccessDenied, format!("may not {action} on {on}")))
             }
             _ => Ok(()),
