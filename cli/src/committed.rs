@@ -36,7 +36,7 @@ pub(crate) fn waited<T>(outcome: Outcome<T>) -> Outcome<Option<T>> {
     }
 }
 
-/// Refuses to start work whose result the caller could not read. `read` asks for a result that does not exist.
+/// Refuses to start work whose result the caller could not read. `read` is a cheap call that needs the same action.
 pub(crate) async fn require_readable(client: &Client, read: Call) -> Outcome {
     match client.call(read).await {
         Err(error) if error.is("ACCESS_DENIED") => Err(Failure::from(error)

@@ -72,6 +72,28 @@ fn work_is_refused_before_it_starts(cluster: &Cluster) {
     }
 }
 
+fn an_app_changes_only_if_its_job_can_be_followed(cluster: &Cluster) {
+    let actions =
+        ["apps:deploy", "apps:read", "apps:remove", "workloads:write", "workloads:remove"];
+    cluster.caller("deployer", &actions);
+    let write = |seconds: u32| {
+        let task = format!("task: {{command: [sleep, '{seconds}']}}");
+        cluster.0.home.write("shop.yaml", format!("name: api\ncount: 0\n{task}\n"));
+    };
+    for seconds in [1, 2] {
+        write(seconds);
+        cluster.admin("up -p shop -f shop.yaml").ok();
+    }
+
+    write(3);
+    let jobs = cluster.records("job").len();
+    for line in ["up -p shop -f shop.yaml", "app rollback shop", "down -p shop"] {
+        cluster.run_as("deployer", line).ends(5).says(&["nothing was started"]);
+        assert_eq!(cluster.records("job").len(), jobs, "CLI-2: {line}");
+    }
+    cluster.run_as("deployer", "app rollback shop --no-wait").ok();
+}
+
 fn the_audit_log_names_the_jobs(cluster: &Cluster) {
     let records = cluster.records("audit");
     let resource = |method: &str| {
@@ -109,6 +131,7 @@ fn the_exit_code_agrees_with_what_has_happened() {
 
     changes_succeed(&cluster);
     work_is_refused_before_it_starts(&cluster);
+    an_app_changes_only_if_its_job_can_be_followed(&cluster);
     the_audit_log_names_the_jobs(&cluster);
     a_request_that_must_fail_is_refused(&cluster);
 }

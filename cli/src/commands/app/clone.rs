@@ -114,7 +114,9 @@ async fn take_snapshot(
 ) -> Outcome<String> {
     let call = Call::post(format!("{}/snapshots", source.path()))
         .json(json!({ "message": format!("for clone {clone}") }));
-    let job = follow::submitted(session, client.call(source.whose.say(call)).await?)?;
+    let call = source.whose.say(call);
+    follow::require_job_readable(client, &call).await?;
+    let job = follow::submitted(session, client.call(call).await?)?;
     if let Some(failure) = follow::failure_at_end(session, client, &job).await? {
         return Err(failure);
     }
@@ -130,7 +132,9 @@ async fn deploy(
     call: Call,
     wait: Wait,
 ) -> Outcome {
-    let plan = Plan::new(client.call(target.whose.say(call).dry_run(wait.dry_run)).await?.body)?;
+    let call = target.whose.say(call);
+    wait.check(client, &call).await?;
+    let plan = Plan::new(client.call(call.dry_run(wait.dry_run)).await?.body)?;
     if wait.dry_run {
         return print_preview(session, &plan);
     }

@@ -174,6 +174,7 @@ impl Removal {
             limit_grace(session, target, &plan, grace).await?;
         }
 
+        self.wait.check(client, &call).await?;
         let answer = client.call(call.dry_run(self.wait.dry_run)).await?;
         if is_held(session, &answer)? {
             return Ok(());

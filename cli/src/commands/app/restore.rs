@@ -189,6 +189,7 @@ async fn restore_volumes(session: &Session, client: &Client, calls: Vec<Call>) -
     // A job waits for its instances to be healthy, and those may need another job's.
     let mut jobs = Vec::new();
     for call in calls {
+        follow::require_job_readable(client, &call).await?;
         jobs.push(follow::submitted(session, client.call(call).await?)?);
     }
     for job in &jobs {

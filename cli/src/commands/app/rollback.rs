@@ -73,7 +73,7 @@ impl Rollback {
         }
 
         let input = json!({ "version": to, "runSteps": run_steps });
-        let plan = submit(client, &target, input, wait.dry_run).await?;
+        let plan = submit(client, &target, input, wait).await?;
         if wait.dry_run {
             return print_preview(session, &plan);
         }
@@ -86,10 +86,12 @@ pub(super) async fn submit(
     client: &Client,
     target: &Target,
     input: Value,
-    dry_run: bool,
+    wait: Wait,
 ) -> Outcome<Plan> {
     let call = Call::post(format!("{}/rollback", target.own_path(client).await?)).json(input);
-    Plan::new(client.call(target.whose.say(call).dry_run(dry_run)).await?.body)
+    let call = target.whose.say(call);
+    wait.check(client, &call).await?;
+    Plan::new(client.call(call.dry_run(wait.dry_run)).await?.body)
 }
 
 /// Which snapshot an app returns to.
@@ -115,7 +117,7 @@ impl WithData {
             Choice::Snapshot(id) => json!({ "snapshot": id }),
             Choice::Version(version) => json!({ "version": version, "withData": true }),
         };
-        let preview = submit(client, &self.target, self.input(choice), true).await?;
+        let preview = submit(client, &self.target, self.input(choice), Wait::DRY_RUN).await?;
         if preview.is_unchanged() {
             // The app has returned there already, and a warning says so.
             plan::warn(&preview, Detail::Others);
@@ -146,7 +148,7 @@ impl WithData {
 
         // With the id, a deploy that ends meanwhile cannot change which moment returns.
         let input = self.input(json!({ "snapshot": snapshot.id }));
-        let mut plan = submit(client, &self.target, input, false).await?;
+        let mut plan = submit(client, &self.target, input, self.wait).await?;
         plan.omit_warnings_of(&preview);
         self.wait.deploy(session, client, self.target, plan).await
     }

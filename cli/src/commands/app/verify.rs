@@ -43,7 +43,9 @@ impl Verify {
         };
         let call = Call::post(format!("{}/verify", target.own_path(client).await?))
             .json(json!({ "snapshot": snapshot, "permit": self.permit }));
-        let job = follow::submitted(session, client.call(target.whose.say(call)).await?)?;
+        let call = target.whose.say(call);
+        follow::require_job_readable(client, &call).await?;
+        let job = follow::submitted(session, client.call(call).await?)?;
         let failure = follow::failure_at_end(session, client, &job).await?;
         follow::say_warnings(client, &job).await?;
 

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use palisade_client::Client;
+use palisade_client::{Call, Client};
 use serde_json::Value;
 
 use super::{
@@ -15,7 +15,10 @@ use super::{
 };
 use crate::{
     Session,
-    commands::{node::print_change, spec_diff::Disclosure, uploads::TakenDirectories},
+    commands::{
+        job::follow::require_job_readable, node::print_change, spec_diff::Disclosure,
+        uploads::TakenDirectories,
+    },
     output::{self, Outcome, cell, style::Style},
 };
 
@@ -31,6 +34,13 @@ pub(super) struct Wait {
 }
 
 impl Wait {
+    pub const DRY_RUN: Self = Self { no_wait: false, dry_run: true };
+
+    /// Refuses `call` if the command would wait for its job, and may not read that.
+    pub async fn check(&self, client: &Client, call: &Call) -> Outcome {
+        if self.no_wait || self.dry_run { Ok(()) } else { require_job_readable(client, call).await }
+    }
+
     /// Follows a deploy of a whole app that the cluster has accepted, and prints the app's URLs.
     pub async fn deploy(
         &self,

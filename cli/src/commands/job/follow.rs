@@ -80,7 +80,7 @@ impl Submit {
 
 /// Refuses a call that submits a job, if the caller could not wait for that job.
 pub(crate) async fn require_job_readable(client: &Client, call: &Call) -> Outcome {
-    let read = Call::get(format!("{BASE}/jobs")).query("job", "none");
+    let read = Call::get(format!("{BASE}/jobs")).query("active", true).query("limit", 1);
     if require_readable(client, read.clone()).await.is_ok() {
         return Ok(());
     }

@@ -11,6 +11,7 @@ use crate::{
             responses::{Change, Plan, Step, printable},
             rollback::submit,
             target::Target,
+            wait::Wait,
         },
         job::below,
         released,
@@ -29,7 +30,7 @@ impl Whole {
     /// Returns `None`, and says why, if the caller cannot deploy the app now. Data must be recoverable even then.
     pub async fn prepare(client: &Client, target: &Target, choice: Value) -> Outcome<Option<Self>> {
         let input = json!({ "backups": choice });
-        let obstacle = match submit(client, target, input.clone(), true).await {
+        let obstacle = match submit(client, target, input.clone(), Wait::DRY_RUN).await {
             Ok(preview) if preview.approvals == 0 => {
                 warn_of_changes(&preview);
                 return Ok(Some(Self { input, preview }));
@@ -56,7 +57,7 @@ impl Whole {
 
     /// Returns the number of its deploy, once the app serves.
     pub async fn run(self, session: &Session, client: &Client, target: &Target) -> Outcome<u64> {
-        let plan = submit(client, target, self.input, false).await?;
+        let plan = submit(client, target, self.input, Wait::default()).await?;
         follow::to_end(session, client, target, &plan, None).await?;
 
         let Some(job) = plan.job_reference() else { return Ok(plan.version) };

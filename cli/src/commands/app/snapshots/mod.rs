@@ -172,6 +172,7 @@ impl Take {
         let (client, target) = (&session.client()?, self.named.target()?);
         let call = Call::post(format!("{}/snapshots", target.own_path(client).await?))
             .json(json!({ "message": self.message.unwrap_or_default(), "backup": self.backup }));
+        follow::require_job_readable(client, &target.whose.say(call.clone())).await?;
         let job = follow::submitted(session, record::call(client, &target, call, "0.6.0").await?)?;
         let failure = follow::failure_at_end(session, client, &job).await?;
         follow::say_warnings(client, &job).await?;

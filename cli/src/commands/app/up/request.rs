@@ -186,8 +186,11 @@ impl Request {
         }
         project.print_notes();
         if !plan.is_unchanged() || has_notes {
-            plan =
-                send(client, &project, Call::put(project.target.path()), &project.document).await?;
+            let call = Call::put(project.target.path());
+            if !plan.is_unchanged() {
+                self.wait.check(client, &call.clone().json(project.document.clone())).await?;
+            }
+            plan = send(client, &project, call, &project.document).await?;
         }
         let healthy = selection.only.as_ref().map(|only| only - &selection.start_only);
         Ok(Some(Deploy { target: project.target, plan, report: self.report, taken, healthy }))
