@@ -35,7 +35,8 @@ pub(super) fn finding(cx: &Context, view: &View) -> Result<Option<Finding>> {
         let names = Vec::from_iter(down.nodes.iter().map(|node| node.name.as_str())).join(" ");
         steps.push(format!("Remove it: run `palisade node rm --force {names}`."));
     }
-    steps.extend(replacement(&down, &nodes, &replicas));
+    let was_recovered = cx.store.status().epoch > 0;
+    steps.extend(replacement(&down, &nodes, &replicas, was_recovered));
     steps.extend(down.nodes.iter().filter_map(|node| labels(node)));
     steps.extend(data.restores());
     if has_routes {
@@ -79,7 +80,12 @@ fn message(names: &[String], down: &Down<'_>, data: &LostData) -> String {
 }
 
 /// The steps that put a new server in the place of each one that is down.
-fn replacement(down: &Down<'_>, nodes: &[Node], replicas: &[Replica]) -> Vec<String> {
+fn replacement(
+    down: &Down<'_>,
+    nodes: &[Node],
+    replicas: &[Replica],
+    was_recovered: bool,
+) -> Vec<String> {
     let has_replica = |node: &Node| replicas.iter().any(|replica| replica.runs_on(&node.facts));
     let (plain, pooled): (Vec<&Node>, Vec<&Node>) = down
         .nodes
@@ -90,8 +96,9 @@ fn replacement(down: &Down<'_>, nodes: &[Node], replicas: &[Replica]) -> Vec<Str
     let is_down = |replica: &Replica| down.replicas.iter().any(|other| other.id == replica.id);
     let alive = replicas.iter().filter(|replica| replica.is_voter && !is_down(replica));
     let mut arguments = Vec::from_iter(alive.map(|replica| format!("root@{}", replica.host)));
-    let voters = down.replicas.iter().filter(|replica| replica.is_voter).count();
-    let new_count = voters + plain.len();
+    let lost_voters = down.replicas.iter().filter(|replica| replica.is_voter).count();
+    let new_count = lost_voters + plain.len();
+    let voters = new_voters(replicas.len(), lost_voters, new_count, was_recovered);
     for number in 1..=new_count {
         let flag = if number > voters { "--node " } else { "" };
         let suffix = if new_count > 1 { format!("_{number}") } else { String::new() };
@@ -119,6 +126,12 @@ fn replacement(down: &Down<'_>, nodes: &[Node], replicas: &[Replica]) -> Vec<Str
     steps
 }
 
+/// How many of the new servers get a replica. `cluster recover` has removed the replicas of the servers that are down,
+/// and so left a cluster of one.
+fn new_voters(members: usize, lost_voters: usize, servers: usize, was_recovered: bool) -> usize {
+    if was_recovered && members == 1 && servers >= 2 { 2 } else { lost_voters }
+}
+
 /// Specs can choose a node by its labels.
 fn labels(node: &Node) -> Option<String> {
     let quote = palisade_provider::bootstrap::quote;
@@ -133,4 +146,17 @@ fn labels(node: &Node) -> Option<String> {
             node.name
         )
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_recovered_cluster_returns_to_three_replicas() {
+        assert_eq!(new_voters(1, 0, 2, true), 2);
+        assert_eq!(new_voters(1, 0, 1, true), 0, "two replicas are no safer than one");
+        assert_eq!(new_voters(1, 0, 2, false), 0, "it never had more than one");
+        assert_eq!(new_voters(3, 1, 3, true), 1);
+    }
 }

@@ -370,7 +370,8 @@ fn may_count(cx: &MethodContext, tx: &mut Tx, row: &BatchRow) -> Result<()> {
     let who = &cx.principal.name;
     let refused = |why: String| {
         Error::new(Code::AccessDenied, format!("{who} does not count as an approver of {}: {why}", row.id))
-            .hint("another operator must approve it: you cannot approve twice, or approve your own request")
+            .hint("another operator must approve it; principals count as one if one has created the other, and `palisade doctor` \
+                   says if too few remain")
     };
     let own = Hand::now(&*access, tx, who)?;
     if let Some(why) = own.same(&Hand::creator(&*access, tx, row)?) {

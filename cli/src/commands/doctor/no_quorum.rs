@@ -43,7 +43,8 @@ pub(super) fn cause(seen: &Survey) -> Option<Value> {
              `palisade cluster recover /var/lib/palisade --yes` and `systemctl start palisade`. It may lack the last \
              changes; without --yes, the command shows what it has."
         ),
-        "Run `palisade doctor` again, which then has the steps for the servers and the data."
+        "Wait two minutes, until the other nodes count as lost. Then run `palisade doctor` again, which has the steps \
+         for the servers and the data."
             .to_owned(),
     ];
     let message =

@@ -226,7 +226,7 @@ pub(crate) fn all(cx: &Context, view: &View) -> Result<Vec<Finding>> {
             nodes.join(", ")
         );
         let fix = "start their agents; if a machine is gone for good, run `palisade node rm --force NODE`, \
-                   after which a volume that only it had starts empty";
+                   after which a volume that only it knew of starts empty";
         found.push(finding("volumes.unreported", Severity::Warning, message, fix.to_owned()));
     }
     Ok(found)

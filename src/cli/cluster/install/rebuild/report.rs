@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use palisade_cli::output::{self, Format, Outcome, cell};
 use palisade_client::{BASE, Call, Client};
-use palisade_contract::scope;
+use palisade_contract::{host::host_of, scope};
 use serde::Serialize;
 use serde_json::json;
 
@@ -34,8 +34,8 @@ pub(super) struct Report {
     dns: BTreeMap<String, Vec<String>>,
     /// The credentials of the backup that work.
     access: Vec<String>,
-    /// The command that points another user's context at this cluster.
-    context_update: String,
+    /// The commands that point another user's context at this cluster: a direct one, and one with SSH.
+    context_updates: [String; 2],
     warnings: Vec<String>,
     pub not_started: Vec<String>,
     pub problems: Vec<String>,
@@ -106,14 +106,16 @@ async fn host_path_warnings(client: &Client) -> Outcome<Vec<String>> {
 }
 
 /// A context keeps its token and its CA, so it needs only the way to the new servers.
-fn context_update(state: &State) -> String {
+fn context_updates(state: &State) -> [String; 2] {
     let addresses = state.context.addrs.join(",").replace("https://", "");
-    match &state.route {
-        Some(route) => {
-            format!("palisade context set-ssh {} --addr {addresses}", route.destinations.join(" "))
-        }
-        None => format!("palisade context refresh --addr {addresses}"),
-    }
+    let destinations = match &state.route {
+        Some(route) => route.destinations.clone(),
+        None => addresses.split(',').map(|one| format!("root@{}", host_of(one))).collect(),
+    };
+    [
+        format!("palisade context refresh --addr {addresses}"),
+        format!("palisade context set-ssh {} --addr {addresses}", destinations.join(" ")),
+    ]
 }
 
 impl Report {
@@ -136,7 +138,7 @@ impl Report {
             volumes: restored_backups(client, &as_of).await?,
             dns: BTreeMap::new(),
             access: restored_access(client, &as_of).await?,
-            context_update: context_update(state),
+            context_updates: context_updates(state),
             warnings: host_path_warnings(client).await?,
             not_started: Vec::new(),
             problems: Vec::new(),
@@ -234,8 +236,8 @@ impl Report {
         match &self.rehearsal_login {
             None => {
                 section(
-                    "everyone else with a context for the old cluster runs",
-                    vec![self.context_update.clone()],
+                    "everyone else with a context for the old cluster runs the first of these, or the second if it uses SSH",
+                    self.context_updates.to_vec(),
                 );
                 section(
                     "change these DNS records, unless they lead to a public address that has moved here",
