@@ -34,6 +34,8 @@ pub(super) struct Leases {
     by_pair: BTreeMap<String, Lease>,
     /// The tasks of instances with volumes. One that leaves the spec stays here while it is on the node.
     users: BTreeMap<String, User>,
+    /// The tasks that this agent has seen in a spec. Any other is from an earlier agent, and its volumes are unknown.
+    known: BTreeSet<String>,
     /// The machine is shutting down, so nothing may run with the volumes of a pair.
     is_closed: bool,
 }
@@ -239,6 +241,8 @@ impl Engine {
             }
         }
 
+        self.leases.known.retain(|id| self.observed.contains_key(id));
+        self.leases.known.extend(node.instances.iter().map(|task| task.id.clone()));
         self.leases.users.retain(|id, _| self.observed.contains_key(id));
         for task in &node.instances {
             let Some(volumes) = by_instance.get(instance_of(&task.id)) else { continue };
@@ -343,7 +347,9 @@ impl Engine {
 
     fn writers(&self, pair: &str) -> Writers {
         let Some(lease) = self.leases.by_pair.get(pair) else { return Writers::default() };
-        let is_used = self.leases.users_of(lease).iter().any(|id| self.may_run(id));
+        let users = self.leases.users_of(lease);
+        let unknown = self.observed.keys().filter(|id| !self.leases.known.contains(*id));
+        let is_used = users.iter().chain(unknown).any(|id| self.may_run(id));
         let stopped_for = match lease.pair.phase {
             Phase::Switch(attempt) if !is_used => Some(attempt),
             _ => None,

@@ -225,6 +225,26 @@ fn a_planned_switch_waits_for_a_slow_stop_and_loses_nothing() {
 }
 
 #[test]
+fn a_planned_switch_waits_for_a_task_that_left_the_spec_under_an_earlier_agent() {
+    let mut world = World::paired();
+    world.machines[A].state().is_stubborn = true;
+    world.order(A, Order { has_instance: false, ..primary(1) });
+    world.stop_agent(A);
+    world.start_agent(A);
+
+    let phase = Phase::Switch(7);
+    world.order(A, Order { phase, has_instance: false, ..primary(1) });
+    world.order(B, Order { phase, ..standby(1) });
+    world.pass(5);
+    assert!(world.machines[A].runs());
+    assert_eq!(world.report(B).progress, Progress::Ready, "HA-1");
+
+    world.machines[A].end_run();
+    world.pass(2);
+    assert_eq!(world.report(B).progress, Progress::Switched(7));
+}
+
+#[test]
 fn a_section_from_before_a_promotion_changes_no_disk() {
     let mut world = World::paired();
     world.decide_takeover();
