@@ -131,6 +131,24 @@ fn a_service_that_has_run_on_its_volume_is_not_downgraded() {
 }
 
 #[test]
+fn the_deploy_after_a_cancelled_one_starts_no_older_version_on_the_way() {
+    let world = World::new();
+    let data = json!({"task": {"mounts": [{"volume": "data", "path": "data"}]}});
+    let up = |program| world.up(json!({"app": "shop", "workloads": [spec("db", program, &data)]}));
+    up("v1");
+    up("sick");
+    cancel(&world);
+    world.effects();
+
+    up("v3");
+    world.pass(8);
+    let mut starts = world.effects();
+    starts.retain(|effect| effect.starts_with("start "));
+    assert_eq!(starts, ["start shop-db-1 v3"]);
+    assert_eq!(world.state(), "running");
+}
+
+#[test]
 fn a_first_deploy_that_is_taken_back_leaves_only_its_volumes() {
     let world = World::new();
     up_atomic(&world, shop("v1", "false"));

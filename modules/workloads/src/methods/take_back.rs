@@ -248,9 +248,7 @@ impl Deployed {
         rows: &[InstanceRow],
         good: u64,
     ) -> Result<bool> {
-        let has_data = now.spec.task.writes()
-            || now.spec.writes_remotely()
-            || rows.iter().any(|row| row.keeps_image_data(&now.spec));
+        let has_data = now.spec.writes() || rows.iter().any(|row| row.keeps_image_data(&now.spec));
         if !has_data || self.spec(tx, good)?.is_some_and(|old| old.same_but_for_size(&now.spec)) {
             return Ok(false);
         }

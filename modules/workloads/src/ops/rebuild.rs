@@ -316,6 +316,14 @@ pub(super) fn swap(
         }
         None => return Ok(Outcome::Waiting),
     };
+    // `APP-5`: the next update starts from here, so that no older version gets the data in between.
+    let is_replaced = is_superseded && !step.cancelling && matches!(outcome, Outcome::Cancelled);
+    if is_replaced && row.seen.has_run() {
+        let spec = version(tx, row, row.version)?.spec;
+        if spec.writes() || row.keeps_image_data(&spec) {
+            return Ok(outcome);
+        }
+    }
     // The agent may not undo this stop: clients would keep the address of the version that has failed.
     row.instance.apply(Event::SwitchOff, step.now_ms);
     exchange(step, row);

@@ -16,6 +16,11 @@ impl WorkloadSpec {
             .filter_map(|mount| mount.remote.as_ref())
     }
 
+    /// Whether it keeps data in a mount, on its node or elsewhere.
+    pub(crate) fn writes(&self) -> bool {
+        self.task.writes() || self.writes_remotely()
+    }
+
     pub(crate) fn writes_remotely(&self) -> bool {
         self.written_remote_volumes().next().is_some()
     }
