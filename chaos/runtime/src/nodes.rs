@@ -280,6 +280,12 @@ impl Nodes {
         waiting.into_iter().for_each(Waker::wake);
     }
 
+    /// Whether an incarnation is frozen.
+    #[must_use]
+    pub fn is_frozen(&self, life: Incarnation) -> bool {
+        self.state().lives.get(&life).is_some_and(|known| known.frozen)
+    }
+
     fn holds_back(&self, life: Incarnation, cx: &Context<'_>) -> bool {
         let mut state = self.state();
         match state.lives.get_mut(&life) {

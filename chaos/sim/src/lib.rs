@@ -507,7 +507,8 @@ fn end_faults(world: &World) {
             disk.set_sync((150, 900));
             disk.files().set_capacity(None);
         }
-        if let Some(life) = world.life(id) {
+        if let Some(life) = world.life(id).filter(|life| world.nodes.is_frozen(*life)) {
+            world.fleet().into_iter().for_each(|fleet| fleet.note_thaw(id));
             world.nodes.freeze(life, false);
         }
     }

@@ -118,11 +118,6 @@ pub(crate) async fn run(world: &Arc<World>, seed: u64) -> Duration {
         }
     }
 
-    // The caller ends all faults now.
-    for (id, _) in faults.iter().filter(|(_, fault)| matches!(fault, Lasting::Frozen)) {
-        world.fleet().into_iter().for_each(|fleet| fleet.note_thaw(*id));
-    }
-
     for check in ["LIVE-1", "LIVE-2", "LIVE-3"] {
         let problem = problems.remove(check);
         let is_live = problem.is_none();
