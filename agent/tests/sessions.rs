@@ -83,6 +83,42 @@ async fn hello(gateway: &Fake, count: usize) {
         .await;
 }
 
+/// What an agent reports on every machine.
+const OFFERED: &[&str] = &[
+    "process",
+    "process.secrets",
+    "process.v2",
+    "process.v3",
+    "process.v4",
+    "process.resize",
+    "plan.v1",
+    "assignments",
+    "ingress.v1",
+    "volumes.v2",
+    "uploads.v1",
+    "volumes.v1",
+    "history.v1",
+    "identity.v1",
+    "shipping.v2",
+    "access.v2",
+    "directories.v1",
+    "image-volumes.v1",
+    "default-certificate.v1",
+    "public-addresses.v1",
+    "route-rules.v1",
+    "upload-limit.v1",
+    "host.v1",
+    "host.agent-unit",
+    "stores.v1",
+    "lifecycle.v1",
+    "snapshots.v1",
+    "compose-projects.v1",
+    "backup-deletion.v1",
+    "compose-leftovers.v1",
+    "kvm-requests.v1",
+    "spec-deltas.v1",
+];
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_spec_becomes_healthy_instances_and_logs_quickly() {
     let ca = Ca::new();
@@ -111,43 +147,7 @@ async fn a_spec_becomes_healthy_instances_and_logs_quickly() {
     inventory.drivers.retain(|name| !name.starts_with("failover."));
     let of_root = ["network.v1", "private-ports.v1", "subpaths.v1", "instant-snapshots.v1"];
     inventory.drivers.retain(|name| !of_root.contains(&name.as_str()));
-    assert_eq!(
-        inventory.drivers,
-        [
-            "process",
-            "process.secrets",
-            "process.v2",
-            "process.v3",
-            "process.v4",
-            "process.resize",
-            "plan.v1",
-            "assignments",
-            "ingress.v1",
-            "volumes.v2",
-            "uploads.v1",
-            "volumes.v1",
-            "history.v1",
-            "identity.v1",
-            "shipping.v2",
-            "access.v2",
-            "directories.v1",
-            "image-volumes.v1",
-            "default-certificate.v1",
-            "public-addresses.v1",
-            "route-rules.v1",
-            "upload-limit.v1",
-            "host.v1",
-            "host.agent-unit",
-            "stores.v1",
-            "lifecycle.v1",
-            "snapshots.v1",
-            "compose-projects.v1",
-            "backup-deletion.v1",
-            "compose-leftovers.v1",
-            "kvm-requests.v1",
-            "spec-deltas.v1",
-        ]
-    );
+    assert_eq!(inventory.drivers, OFFERED);
     assert_eq!(inventory.address, "127.0.0.1");
     assert!(inventory.isolation.contains_key("memory"));
     until("heartbeats", async || {
