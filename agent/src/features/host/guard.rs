@@ -1,7 +1,7 @@
 //! `HOST-7`: a systemd timer that restores the files of the agent's unit, unless the restarted agent connects in time.
 //!
-//! The timer and its script are on disk, so they need no agent, and also work after a reboot. A file's name says how far
-//! things are: whoever first renames or removes `armed` decides whether the change stays.
+//! The timer and its script are on disk, so they need no agent, and also work after a reboot. A file's name records the
+//! state: the first process to rename or remove `armed` decides whether the change stays.
 
 use std::{collections::BTreeMap, fs, io, path::Path};
 

@@ -21,7 +21,7 @@ impl Team<'_> {
 
         self.check_named(&["servers.down", &node_name(node)]).await?;
         let findings = world.json("doctor").await?;
-        let cause = findings.iter().find(|one| one["check"] == "servers.down");
+        let cause = findings.iter().find(|finding| finding["check"] == "servers.down");
         for step in text(cause.context("doctor names no cause")?, "fix").lines() {
             self.follow_step(step, node).await?;
         }

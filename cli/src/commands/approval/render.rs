@@ -32,7 +32,7 @@ impl Approvals {
                 format!("{}/{}", number(one, "/approved"), number(one, "/required"))
             }),
             computed("WHAT", Self::what),
-            computed("BY", |one| who(one, "/createdBy")),
+            computed("BY", |approval| who(approval, "/createdBy")),
             Column::new("AGE", Cell::Age("/createdAt")),
             Column::text("NOT AFTER", "/notAfter").wide(),
             Column::text("REASON", "/reason").wide(),

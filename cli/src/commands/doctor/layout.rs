@@ -19,7 +19,7 @@ pub(super) fn width(format: Format) -> usize {
 
 /// The cause of the findings if they have one, and then the others.
 pub(super) fn findings(findings: &[Value], width: usize) -> String {
-    let Some(cause) = findings.iter().find(|one| one["check"] == SERVERS_DOWN) else {
+    let Some(cause) = findings.iter().find(|finding| finding["check"] == SERVERS_DOWN) else {
         return list(findings, width);
     };
     let others = findings.iter().filter(|one| *one != cause).cloned();
