@@ -52,8 +52,12 @@ impl Site {
     }
 
     fn node(&self) -> Node {
+        self.node_named("n1")
+    }
+
+    fn node_named(&self, name: &str) -> Node {
         let world = &self.0.0;
-        world.cx.ports.nodes.get().unwrap().find(&world.view(), "n1").unwrap().unwrap()
+        world.cx.ports.nodes.get().unwrap().find(&world.view(), name).unwrap().unwrap()
     }
 
     fn deploy(&self, volumes: &[&str]) {
@@ -71,7 +75,11 @@ impl Site {
 
     /// Sends the node's complete list.
     fn report(&self, incarnation: &str, disks: Value) {
-        let (cx, node) = (&self.0.0.cx, self.node());
+        self.report_from(&self.node(), incarnation, disks);
+    }
+
+    fn report_from(&self, node: &Node, incarnation: &str, disks: Value) {
+        let cx = &self.0.0.cx;
         let session = node.session.clone().unwrap().id;
         let report =
             json!({"disks": disks, "after": "", "isLast": true, "incarnation": incarnation})
@@ -180,6 +188,28 @@ fn a_restored_cluster_does_not_start_empty_beside_a_deletion_that_it_forgot() {
         site.accept();
         site.report("second", json!({"vol_deleted": trashed()}));
         assert!(!site.waits());
+    }
+}
+
+#[test]
+fn a_restored_volume_goes_to_the_only_node_that_has_its_directory() {
+    for has_own_directory in [false, true] {
+        let mut site = Site::new();
+        site.deploy(&["data"]);
+        site.0.0.node("n2", "");
+
+        // It counts as used once its node has been removed and has joined again, whatever that node has.
+        let mut volume = site.volume();
+        let id = volume.id.clone();
+        (volume.used, volume.upkeep.is_unconfirmed) = (true, true);
+        block_on(site.0.0.cx.commit(|tx| Ok(tx.put(&VOLUMES, &id, &volume)?))).unwrap();
+
+        let directory = json!({ id: disk(&["a"]) });
+        site.report("first", if has_own_directory { directory.clone() } else { json!({}) });
+        site.report_from(&site.node_named("n2"), "first", directory);
+        let home = if has_own_directory { "n1" } else { "n2" };
+        assert_eq!(site.volume().node_name, home, "VOL-13");
+        assert!(!site.volume().upkeep.is_unconfirmed);
     }
 }
 

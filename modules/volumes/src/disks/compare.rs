@@ -2,7 +2,7 @@
 
 use palisade_contract::{Context, Result, node::Node};
 use palisade_instances::{
-    disks::{DISKS, Disk, DiskRow},
+    disks::{DISKS, Disk, DiskRow, UNREPORTED},
     pairs::{self, Restored},
     upkeep::{Storage, UPKEEP_KIND},
     volumes::{self, VOLUMES, VolumeRow},
@@ -64,7 +64,7 @@ pub(super) fn relocate(cx: &Context, tx: &mut Tx, node: &Node, row: &DiskRow) ->
     let home = volume.node.as_ref().map(|id| cx.ports.nodes.get()?.find_in(tx, id.as_str()));
     let is_removed = home.transpose()?.flatten().is_none_or(|home| !home.may_hold_data());
     let is_own = node.tenant.is_empty() || node.tenant == volume.tenant;
-    if !is_own || !(is_removed || conflict::is_unused(tx, &volume)?) {
+    if !is_own || !(is_removed || conflict::is_unused(tx, &volume)? || is_misplaced(tx, &volume)?) {
         return Ok(());
     }
     tx.delete(&DISKS, &volume.disk_key())?;
@@ -75,6 +75,15 @@ pub(super) fn relocate(cx: &Context, tx: &mut Tx, node: &Node, row: &DiskRow) ->
     volume.used |= !row.disk.generations.is_empty();
     claims::save(tx, std::slice::from_ref(&volume))?;
     conflict::settle(cx, tx, &volume)
+}
+
+/// Whether a restored record names a node that has never reported its directory, and that is not about to. Such a record
+/// can count as used, because a removed node of that name might have written to it.
+fn is_misplaced(tx: &mut Tx, volume: &VolumeRow) -> Result<bool> {
+    let Some(home) = volume.node.as_ref().filter(|_| volume.upkeep.is_unconfirmed) else {
+        return Ok(false);
+    };
+    Ok(tx.get(&UNREPORTED, &home.key())?.is_none() && tx.get(&DISKS, &volume.disk_key())?.is_none())
 }
 
 /// Learns what happened to a volume after the backup from which the cluster was restored.
