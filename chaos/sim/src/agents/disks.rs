@@ -106,8 +106,15 @@ impl Rig {
         else {
             return Ok(false);
         };
-        let is_guarded = home.state().volumes.get(source).is_some_and(ledger::holds_database);
-        let is_in_use = is_last && is_guarded && home.user_of(source).is_some();
+        let is_database = home.state().volumes.get(source).is_some_and(ledger::holds_database);
+        let epoch = self.fleet.epoch();
+        // A restored control plane may have no record of such a run, so only its agent can refuse.
+        let is_from_before_restore =
+            |user: &String| home.state().procs.get(user).is_some_and(|proc| proc.epoch < epoch);
+        let is_in_use = is_last
+            && home
+                .user_of(source)
+                .is_some_and(|user| is_database || is_from_before_restore(&user));
         if home.state().life == 0 || is_in_use {
             return Err(Problem::new("UNAVAILABLE", "the source is away or in use"));
         }

@@ -245,6 +245,7 @@ async fn a_container_is_paused_with_its_exec_sessions_and_not_after_its_end() {
         ..InstanceSpec::default()
     };
     node.run(Arc::new(DockerDriver::open(context).await.unwrap()), spec).await;
+    assert!(node.is_locked().await, "VOL-4: no last pass reads a volume beside a running instance");
     let container = engine.run(&["ps", "-q", "--filter", "label=palisade.node=paused"]);
     let container = container.trim();
     engine.run(&["exec", "--detach", container, "sleep", "600"]);

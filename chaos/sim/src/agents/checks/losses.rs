@@ -19,6 +19,8 @@ pub(super) struct Losses {
     begun: BTreeMap<String, Duration>,
     /// Instances that were listed as `lost`.
     listed: BTreeSet<String>,
+    /// Instances whose node the operator has removed.
+    removed: BTreeSet<String>,
 }
 
 impl Losses {
@@ -28,7 +30,11 @@ impl Losses {
 
     /// The operator has given these instances up with their node.
     pub(super) fn abandon(&mut self, instances: Vec<String>) {
-        self.listed.extend(instances);
+        self.removed.extend(instances);
+    }
+
+    pub(super) fn was_removed(&self, instance: &str) -> bool {
+        self.removed.contains(instance)
     }
 
     /// A restore brings back the losses of its backup, without any event.
@@ -56,6 +62,7 @@ impl Losses {
 
     pub(super) fn may_have_abandoned(&self, node: &str, instance: &str) -> bool {
         self.listed.contains(instance)
+            || self.was_removed(instance)
             || self.was_lost(node, self.begun.get(instance).copied().unwrap_or_else(now))
     }
 }

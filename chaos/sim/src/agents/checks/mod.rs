@@ -79,6 +79,8 @@ pub(super) struct Process {
     cpu_milli: u64,
     /// The control plane may have given it up with its node, or a restore may have made it forget this run.
     pub(super) is_abandoned: bool,
+    /// The operator has removed its node, and so has vouched that it has stopped.
+    was_removed: bool,
     /// It dates from before a restore, and no spec of the new epoch wants it yet.
     is_unconfirmed: bool,
     /// In addition, the backup has no record of it on this node.
@@ -218,6 +220,7 @@ impl Fleet {
                     boot: state.boot,
                     cpu_milli: cpu(&proc.spec).min(resized),
                     is_abandoned: is_unconfirmed || checks.losses.may_have_abandoned(&node, id),
+                    was_removed: checks.losses.was_removed(id),
                     is_unconfirmed,
                     is_forgotten: is_unconfirmed && !is_recorded(),
                 });

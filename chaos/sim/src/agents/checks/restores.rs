@@ -187,10 +187,11 @@ impl Fleet {
     }
 }
 
-/// An instance without volumes is given up with its node, and nothing can stop it until that returns. The pull of an
-/// image runs none of the app's code.
+/// An instance without volumes is given up with its lost node, and any instance with its removed node. Nothing can stop
+/// it until that returns. The pull of an image runs none of the app's code.
 fn is_checked(process: &Process) -> bool {
-    let is_out_of_reach = process.is_abandoned && process.spec.mounts.is_empty();
+    let is_out_of_reach =
+        process.was_removed || (process.is_abandoned && process.spec.mounts.is_empty());
     is_of_snapshot_app(&process.spec.workload)
         && !is_out_of_reach
         && process.spec.driver != PULL_ONLY
@@ -198,7 +199,18 @@ fn is_checked(process: &Process) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use palisade_proto::agent::InstanceSpec;
+
     use super::*;
+
+    #[test]
+    fn a_switch_need_not_wait_for_a_writer_whose_node_was_removed() {
+        let mut spec = InstanceSpec { workload: "album-db".to_owned(), ..InstanceSpec::default() };
+        spec.mounts.push(Default::default());
+        let lost = Process { spec: spec.into(), is_abandoned: true, ..Process::default() };
+        assert!(is_checked(&lost));
+        assert!(!is_checked(&Process { was_removed: true, ..lost }));
+    }
 
     #[test]
     fn pauses_show_one_moment_only_if_all_overlap() {
