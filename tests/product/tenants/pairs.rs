@@ -289,6 +289,20 @@ fn a_restored_cluster_follows_a_promotion_that_it_has_forgotten() {
 }
 
 #[test]
+fn a_restored_cluster_finishes_a_promotion_that_the_disk_has_not_heard_of() {
+    let mut site = Site::new();
+    let standby = site.pair().standby_ids().remove(0);
+    site.disks.insert(("n2", standby), disk("db-1.data~standby", &["a"]));
+    site.lose("n1");
+    assert_eq!(site.roles(), ["n2", "n1"]);
+
+    restore(site.world());
+    site.run();
+    site.bring_back("n1");
+    assert_eq!(site.writers(), ["n2"], "PAIR-4");
+}
+
+#[test]
 fn a_restored_cluster_keeps_the_unsent_writes_of_a_former_primary_that_it_does_not_know() {
     let mut site = Site::new();
     restore(site.world());

@@ -101,7 +101,9 @@ fn catch_up(tx: &mut Tx, volume: &mut VolumeRow, before: Option<&Disk>, disk: &D
     let is_promoted = disk.is_current() && !before.is_some_and(Disk::is_current);
     volume.used |= is_written;
     if volume.deletion.is_none() && !volume.is_aside() {
-        volume.upkeep.is_contested |= has_successor(disk);
+        // The records already knew this standby when they promoted it, and its label has yet to follow.
+        let awaits_label = disk.is_standby() && !is_written && before.is_some_and(Disk::is_standby);
+        volume.upkeep.is_contested |= has_successor(disk) && !awaits_label;
     } else if (is_written || is_promoted) && !planted::named("restore-keeps-deleting") {
         let upkeep = &mut volume.upkeep;
         (upkeep.is_incomplete, upkeep.expires_ms) = (false, None);
