@@ -3,7 +3,7 @@
 use std::{io, path::PathBuf, sync::Arc, time::Duration};
 
 use palisade_units::size::rounded;
-use tokio::time::timeout;
+use tokio::time::{Instant, sleep, timeout};
 
 use super::{Agent, backup};
 use crate::{
@@ -21,6 +21,9 @@ const VOLUME_FULL: &str = "VOLUME_FULL";
 const SNAPSHOTS_DROPPED: &str = "SNAPSHOTS_DROPPED";
 /// How long the node still reports a deletion of snapshots once its pools have space again.
 const DROPPED_REPORTED_FOR: Duration = Duration::from_hours(1);
+/// How long a pool may take to begin shrinking. A copy that has just been filled does so after 20 s.
+const SHRINKING_WAIT: Duration = Duration::from_secs(40);
+const ROOM_POLL: Duration = Duration::from_secs(1);
 
 pub(super) fn start(agent: &mut Agent) {
     let disks = agent.content.volumes().disks;
@@ -85,30 +88,53 @@ pub(super) async fn readable_dir(volumes: &Volumes, id: &str) -> Result<PathBuf,
     found.await.flatten().map_err(|error| io_problem("cannot read the volume", &error))
 }
 
-/// Grows a volume's pool for `what` is to fill it, if it has one.
+/// Why a pool cannot take so many bytes now.
+struct Shortage {
+    missing_bytes: u64,
+    /// The node's other pools have that much spare space.
+    may_end: bool,
+    why: String,
+}
+
+/// Grows a volume's pool, if it has one.
+fn try_growing(disks: &Disks, id: &str, bytes: u64) -> io::Result<Option<Shortage>> {
+    let Some(pool) = disks.pools.get(id)? else { return Ok(None) };
+    pool.make_room(bytes)?;
+    let missing_bytes = bytes.saturating_sub(Space::of(&pool.top)?.free_bytes);
+    if missing_bytes == 0 {
+        return Ok(None);
+    }
+    let may_end = disks.pools.spare_bytes_beside(&pool)? >= missing_bytes;
+    Ok(Some(Shortage { missing_bytes, may_end, why: pool.describe_shortage()? }))
+}
+
+/// Grows a volume's pool for `what` is to fill it, if it has one. Growth that leaves the node short of space makes
+/// other pools shrink, so this waits for as long as they give something back.
 pub(super) async fn require_room(
     volumes: &Volumes,
     id: &str,
     what: &str,
     bytes: u64,
 ) -> Result<(), Problem> {
-    let (disks, id) = (volumes.disks.clone(), id.to_owned());
-    let shortage = blocking(move || -> io::Result<Option<String>> {
-        let Some(pool) = disks.pools.get(&id)? else { return Ok(None) };
-        pool.make_room(bytes)?;
-        if Space::of(&pool.top)?.free_bytes >= bytes {
-            return Ok(None);
-        }
-        pool.describe_shortage().map(Some)
-    });
+    let (mut least_missing_bytes, mut progressed_at) = (u64::MAX, Instant::now());
+    loop {
+        let (disks, id) = (volumes.disks.clone(), id.to_owned());
+        let shortage = blocking(move || try_growing(&disks, &id, bytes)).await.flatten();
+        let shortage = shortage.map_err(|error| io_problem("cannot grow the volume", &error))?;
+        let Some(Shortage { missing_bytes, may_end, why }) = shortage else { return Ok(()) };
 
-    match shortage.await.flatten() {
-        Ok(None) => Ok(()),
-        Ok(Some(why)) => {
-            let message = format!("not enough space: {what} needs {}, and {why}", rounded(bytes));
-            Err(Problem::new("NO_SPACE", message))
+        if missing_bytes < least_missing_bytes {
+            (least_missing_bytes, progressed_at) = (missing_bytes, Instant::now());
         }
-        Err(error) => Err(io_problem("cannot grow the volume", &error)),
+        if !may_end || progressed_at.elapsed() >= SHRINKING_WAIT {
+            let message = format!(
+                "not enough space: {what} needs {}, and {why}; purge volumes that `palisade volume ls --deleted` lists, \
+                 or delete what `palisade app snapshots` lists as set aside",
+                rounded(bytes)
+            );
+            return Err(Problem::new("NO_SPACE", message));
+        }
+        sleep(ROOM_POLL).await;
     }
 }
 

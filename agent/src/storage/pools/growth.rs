@@ -114,7 +114,10 @@ pub(super) fn first_size(home: &Path, size_bytes_max: Option<u64>) -> io::Result
     let size_bytes_max = size_bytes_max.map(|bytes| bytes.max(SIZE_BYTES_MIN));
     let size_bytes = next_size(0, 0, size_bytes_max, Space::of(home)?);
     if size_bytes < SIZE_BYTES_MIN {
-        let why = format!("the node's disk cannot spare {}", rounded(SIZE_BYTES_MIN));
+        let why = format!(
+            "the node's disk cannot spare {}; purge volumes that `palisade volume ls --deleted` lists",
+            rounded(SIZE_BYTES_MIN)
+        );
         return Err(io::Error::new(io::ErrorKind::StorageFull, why));
     }
     Ok(size_bytes)

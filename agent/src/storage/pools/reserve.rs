@@ -225,6 +225,19 @@ impl Pools {
         self.all_mounted().iter().map(|pool| pool.returnable_bytes.load(Relaxed)).sum()
     }
 
+    /// The most that the other pools with instant snapshots could give back to the node.
+    pub(crate) fn spare_bytes_beside(&self, pool: &Pool) -> io::Result<u64> {
+        let mut bytes = 0;
+        for other in
+            self.all_mounted().iter().filter(|other| other.is_instant && other.id != pool.id)
+        {
+            if let Some(device) = lock(&other.device).as_ref() {
+                bytes += device.size_bytes.saturating_sub(device.used_bytes()?);
+            }
+        }
+        Ok(bytes)
+    }
+
     /// Whether the snapshots in a pool must go.
     pub(crate) fn lacks_space(&self, pool: &Pool) -> io::Result<bool> {
         let own_bytes = pool.returnable_bytes.load(Relaxed);
