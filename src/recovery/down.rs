@@ -22,8 +22,6 @@ pub(super) fn finding(cx: &Context, view: &View) -> Result<Option<Finding>> {
 
     let ids = BTreeSet::from_iter(down.nodes.iter().map(|node| node.id.clone()));
     let data = LostData::read(cx, view, &ids)?;
-    let ingress = palisade_ingress::serving_nodes(cx, view)?;
-    let has_routes = ingress.iter().any(|node| ids.contains(&node.id));
 
     let mut steps = vec![
         "Check the power and the network, and read `journalctl -u 'palisade*'` there. If the server returns, so does \
@@ -39,8 +37,12 @@ pub(super) fn finding(cx: &Context, view: &View) -> Result<Option<Finding>> {
     steps.extend(replacement(&down, &nodes, &replicas, was_recovered));
     steps.extend(down.nodes.iter().filter_map(|node| labels(node)));
     steps.extend(data.restores());
-    if has_routes {
-        steps.push("If your DNS records have the old server's address, change them.".to_owned());
+    if !down.nodes.is_empty() {
+        steps.push(
+            "If DNS records or clients have the old server's address, change them. `palisade instance ls` shows where \
+             the published ports are now."
+                .to_owned(),
+        );
     }
     steps.push("Check the result: run `palisade doctor --production`.".to_owned());
 

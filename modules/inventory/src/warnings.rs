@@ -33,7 +33,8 @@ const KINDS: [Kind; 15] = [
         check: "nodes.disk-low",
         severity: Severity::Warning,
         what: "is short of free space",
-        fix: "enlarge the disk, or move a volume with `palisade volume move`; `palisade volume ls` shows their sizes. \
+        fix: "enlarge the disk, or move a volume with `palisade volume move`; `palisade volume ls` shows their sizes, and with `--deleted` the trash. \
+              `palisade app snapshots` lists what restores have set aside, and `palisade app rm-snapshot` deletes it. \
               The agent deletes unused images, old logs and then the trash by itself",
     },
     Kind {
