@@ -119,6 +119,8 @@ fn step(cx: &Context, tx: &mut Tx, key: &String) -> Result<()> {
     for (id, bytes) in &sizes {
         if let Some(mut volume) = tx.get(&VOLUMES, id)?
             && bytes.is_some()
+            // Its job is still filling it.
+            && !volume.upkeep.is_incomplete
             && volume.node.as_ref() == Some(&node.id)
             && volume.upkeep.bytes != *bytes
         {
