@@ -20,6 +20,8 @@ pub struct LostData {
     without_backup: BTreeMap<String, Vec<String>>,
     /// Each with the ids of its volumes.
     restores: Vec<(Vec<String>, String)>,
+    /// The ids of the volumes of clones, by the step that fills them again.
+    refreshes: BTreeMap<String, Vec<String>>,
 }
 
 /// The volumes with backups of one app, or of a tenant's workloads outside apps.
@@ -52,7 +54,7 @@ impl LostData {
                 || palisade_state::planted::named("advice-ignores-backups")
             {
                 if is_lost {
-                    found.without_backup.entry(volume.tenant).or_default().push(volume.name);
+                    found.add_without_backup(cx, view, volume)?;
                 }
                 continue;
             }
@@ -72,6 +74,18 @@ impl LostData {
             found.restores.push((unit.lost.into_iter().map(|volume| volume.id).collect(), step));
         }
         Ok(found)
+    }
+
+    fn add_without_backup(&mut self, cx: &Context, view: &View, volume: VolumeRow) -> Result<()> {
+        let apps = cx.optional_service::<dyn AppSnapshots>();
+        let refresh = apps.map(|apps| apps.refresh_of(view, &volume.tenant, &volume.name));
+        match refresh.transpose()?.flatten() {
+            Some(command) => {
+                self.refreshes.entry(format!("run `{command}`")).or_default().push(volume.id);
+            }
+            None => self.without_backup.entry(volume.tenant).or_default().push(volume.name),
+        }
+        Ok(())
     }
 
     /// Whether a standby has the volume's data. It notes the step if a user must promote that.
@@ -104,7 +118,8 @@ impl LostData {
         self.promotions.iter().cloned()
     }
 
-    /// The steps for all other data. A restore waits for its services, and those for all their volumes, so it comes last.
+    /// The steps for all other data. A restore waits for its services, and those for all their volumes, so it comes late.
+    /// A clone needs its source.
     pub fn restores(&self) -> impl Iterator<Item = String> {
         let given_up = self.without_backup.iter().map(|(tenant, names)| {
             format!(
@@ -116,13 +131,16 @@ impl LostData {
         });
         let restores =
             self.restores.iter().map(|(_, step)| format!("Restore the backups: {step}."));
-        given_up.chain(restores)
+        let refreshes =
+            self.refreshes.keys().map(|step| format!("Give the clone new data: {step}."));
+        given_up.chain(restores).chain(refreshes)
     }
 
-    /// How to restore one of the volumes, if it has a backup.
+    /// How to restore one of the volumes, if it has a backup or belongs to a clone.
     pub(crate) fn restore_of(&self, volume: &VolumeRow) -> Option<&str> {
-        let found = self.restores.iter().find(|(ids, _)| ids.contains(&volume.id));
-        found.map(|(_, step)| step.as_str())
+        let restores = self.restores.iter().map(|(ids, step)| (step, ids));
+        let found = restores.chain(&self.refreshes).find(|(_, ids)| ids.contains(&volume.id));
+        found.map(|(step, _)| step.as_str())
     }
 }
 

@@ -87,6 +87,9 @@ pub struct Cloned {
     pub sources: rights::Sources,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub before_refresh: Option<refresh::BeforeRefresh>,
+    /// The ids of the volumes that its last refresh has moved to the trash.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub trashed: Vec<String>,
 }
 
 /// The test of a backup that a clone exists for.

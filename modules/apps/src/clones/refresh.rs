@@ -8,7 +8,10 @@ use std::collections::BTreeSet;
 use palisade_contract::{Code, Context, Error, MethodContext, Result, upgrade::require_release};
 use palisade_state::{Tx, View};
 use palisade_volumes::snapshots::Part;
-use palisade_workloads::{apps, shared, volume_users::discard_volume};
+use palisade_workloads::{
+    apps, shared,
+    volume_users::{discard_volume, purge_deleted},
+};
 use serde::{Deserialize, Serialize};
 
 use super::{Cloned, OnlyIn, create::Origin};
@@ -148,9 +151,15 @@ pub fn planned_volumes(
     Ok(all.iter().map(|volume| MemberChange::of_volume(volume, Change::Updated)).collect())
 }
 
-/// Of the data that a restore has replaced, returns what is kept as a snapshot. That of a refresh goes to the trash, or a
-/// nightly one would fill the disk.
-pub fn discard(tx: &mut Tx, app: &AppRow, deploy: u64, replaced: Vec<Part>) -> Result<Vec<Part>> {
+/// Of the data that a restore has replaced, returns what is kept as a snapshot. That of a refresh goes to the trash, in
+/// place of that of the refresh before, or a nightly one would fill the disk.
+pub fn discard(
+    cx: &Context,
+    tx: &mut Tx,
+    app: &AppRow,
+    deploy: u64,
+    replaced: Vec<Part>,
+) -> Result<Vec<Part>> {
     if !is_refresh(app, deploy) {
         return Ok(replaced);
     }
@@ -162,9 +171,17 @@ pub fn discard(tx: &mut Tx, app: &AppRow, deploy: u64, replaced: Vec<Part>) -> R
         }
     }
 
-    for part in &replaced {
-        discard_volume(tx, &part.volume)?;
+    let mut row = AppRow::read_or_new(tx, &app.tenant, &app.name)?;
+    if let Some(cloned) = &mut row.cloned {
+        for id in std::mem::take(&mut cloned.trashed) {
+            purge_deleted(cx, tx, &id)?;
+        }
+        for part in replaced {
+            discard_volume(tx, &part.volume)?;
+            cloned.trashed.push(part.volume);
+        }
     }
+    tx.put(&APPS, &row.key(), &row)?;
     Ok(Vec::new())
 }
 

@@ -157,6 +157,15 @@ impl AppSnapshots for ForVolumes {
         Ok(apps_with(view, tenant, volume)?.into_iter().next().map(|app| app.name))
     }
 
+    fn refresh_of(&self, view: &View, tenant: &str, volume: &str) -> Result<Option<String>> {
+        let app = apps_with(view, tenant, volume)?.into_iter().next();
+        let Some(clone) = app.filter(|app| app.cloned.is_some() && app.trial().is_none()) else {
+            return Ok(None);
+        };
+        let source = APPS.get(view, &scoped(tenant, clone.original_name()))?;
+        Ok(source.map(|_| crate::clones::refresh::command(&clone)))
+    }
+
     fn start_backup(
         &self,
         cx: &Context,

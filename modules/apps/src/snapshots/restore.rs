@@ -267,7 +267,7 @@ fn switch(
     for (member, _) in removals(tx, app, &staying)? {
         parts.extend(set_aside_image_volumes(step.cx, tx, &app.tenant, &member.name)?);
     }
-    let parts = crate::clones::refresh::discard(tx, app, deploy.version, parts)?;
+    let parts = crate::clones::refresh::discard(step.cx, tx, app, deploy.version, parts)?;
     if let Some(way_back) = (Snapshot { parts, ..ran }).keep_as_replaced(step, tx, app)? {
         step.output("note", format!("the data until now is kept; {way_back}"));
     }

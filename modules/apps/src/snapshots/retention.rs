@@ -20,8 +20,8 @@ const REPAIR_MS: u64 = 2 * 3_600_000;
 /// A deploy begins a new burst if the one before is this long ago.
 const BURST_GAP_MS: u64 = 30 * 60_000;
 const DAY_MS: u64 = 24 * 3_600_000;
-/// The most that the last day's snapshots may add to those that other rules keep. Each counts with its full size, because
-/// only its node knows how much it shares.
+/// The most that the last day's snapshots may add to those that other rules keep. A copy counts with its full size,
+/// because only its node knows how much it shares.
 const RECENT_BYTES_MAX: u64 = 2 << 30;
 /// Each has a row with a whole deploy, so their number needs a limit even if they are empty.
 const RECENT_COUNT_MAX: usize = 50;
@@ -43,6 +43,7 @@ const fn kept_on_nodes(occasion: Occasion) -> usize {
 struct Candidate {
     occasion: Occasion,
     at_ms: u64,
+    /// The size of the parts that are copies. An instant one takes only what is overwritten later.
     bytes: u64,
     /// The nodes have all its parts.
     is_on_nodes: bool,
@@ -52,7 +53,9 @@ impl Candidate {
     fn of(view: &View, snapshot: &Snapshot) -> Result<Self> {
         let (mut bytes, mut is_on_nodes) = (0_u64, true);
         for part in &snapshot.parts {
-            bytes = bytes.saturating_add(part.bytes);
+            if !part.is_instant(view)? {
+                bytes = bytes.saturating_add(part.bytes);
+            }
             is_on_nodes &= part.node_name(view)?.is_some();
         }
         Ok(Self { occasion: snapshot.occasion, at_ms: snapshot.at_ms, bytes, is_on_nodes })
@@ -75,11 +78,15 @@ fn kept(all: &[Candidate], now_ms: u64) -> BTreeSet<usize> {
     recent.sort_by_key(|(_, one)| one.occasion != Occasion::Manual);
     let mut bytes = 0_u64;
     for (position, one) in recent.into_iter().take(RECENT_COUNT_MAX) {
-        bytes = bytes.saturating_add(one.bytes);
-        if bytes > RECENT_BYTES_MAX {
-            break;
+        // Any deploy of a burst can be the bad one, and all that follow it attempts at a repair.
+        if one.occasion == Occasion::Deploy && now_ms.saturating_sub(one.at_ms) < REPAIR_MS {
+            kept.insert(position);
+            continue;
         }
-        kept.insert(position);
+        bytes = bytes.saturating_add(one.bytes);
+        if bytes <= RECENT_BYTES_MAX {
+            kept.insert(position);
+        }
     }
     kept
 }

@@ -1,7 +1,11 @@
 //! What a clone keeps when it gets newer data or is removed, and who may lift its limits.
 
+use palisade_instances::{
+    disks::{DISKS, DiskRow},
+    volumes::{VOLUMES, VolumeRow},
+};
 use palisade_state::Tx;
-use palisade_volumes::snapshots::EXPORT;
+use palisade_volumes::{LostData, snapshots::EXPORT};
 use serde_json::{Value, json};
 
 use super::world::{World, changes, lines};
@@ -288,4 +292,47 @@ fn only_a_clone_of_the_source_with_all_its_steps_is_refreshed() {
     world.run("apps.snapshot", json!({"app": "shop"}));
     let refusal = world.refusal("apps.clone", input(json!({"refresh": true})));
     assert!(refusal.contains("lacks the step wipe"), "{refusal}");
+}
+
+/// The record of the clone's present volume.
+fn data_of_staging(world: &World) -> VolumeRow {
+    palisade_instances::volumes::find(&world.bench.view(), "", "staging_data").unwrap().unwrap()
+}
+
+#[test]
+fn a_refresh_purges_only_what_the_refresh_before_has_left_in_the_trash() {
+    let (world, _keys) = with_staging();
+    let first = data_of_staging(&world);
+    refresh(&world);
+    let second = data_of_staging(&world);
+
+    // The node has moved the first to its trash, which also has an earlier volume of that name.
+    world.bench.commit(|tx: &mut Tx| {
+        for id in [first.id.as_str(), "vol_earlier"] {
+            let mut row = DiskRow::default();
+            (row.node, row.id) = (first.node.as_ref().unwrap().key(), id.to_owned());
+            (row.name, row.disk.trash_ms) = ("staging_data~old-a".to_owned(), Some((1, 2)));
+            tx.put(&DISKS, &row.key(), &row)?;
+        }
+        Ok(tx.delete(&VOLUMES, &first.id)?)
+    });
+    refresh(&world);
+
+    let is_purged = |id: &str| {
+        let found = VOLUMES.get(&world.bench.view(), &id.to_owned()).unwrap();
+        found.and_then(|row| row.value.deletion).is_some_and(|deletion| deletion.purges)
+    };
+    assert!(is_purged(&first.id));
+    assert!(!is_purged(&second.id) && !is_purged("vol_earlier"));
+}
+
+#[test]
+fn a_clone_whose_node_is_down_is_refreshed_instead_of_starting_empty() {
+    let (world, _keys) = with_staging();
+    let down = [data_of_staging(&world).node.unwrap()].into();
+    let lost = LostData::read(&world.bench.context, &world.bench.view(), &down).unwrap();
+
+    let mut steps = Vec::from_iter(lost.restores());
+    assert!(steps.pop().unwrap().contains("`palisade app clone shop staging --refresh`"));
+    assert!(steps.iter().all(|step| !step.contains("staging")), "{steps:?}");
 }

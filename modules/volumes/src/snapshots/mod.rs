@@ -30,6 +30,7 @@ use palisade_contract::{
 };
 use palisade_instances::{
     disks::DISKS,
+    upkeep::Storage,
     volumes::{self, VOLUMES, VolumeRow},
 };
 use palisade_plan::{snapshots::AGE_MAX, volumes::Backup};
@@ -54,6 +55,11 @@ const UNREPORTED_MS: u64 = 60_000;
 pub trait AppSnapshots: Send + Sync {
     /// The app that has the volume of this name.
     fn app_of(&self, view: &View, tenant: &str, volume: &str) -> Result<Option<String>>;
+
+    /// If the volume of this name belongs to a clone, the command that fills it again from the clone's source.
+    fn refresh_of(&self, _view: &View, _tenant: &str, _volume: &str) -> Result<Option<String>> {
+        Ok(None)
+    }
 
     /// Starts a backup of an app's volumes that have this schedule. Fails with `CONFLICT` if that must wait.
     /// A new volume's first backup `is_early`: the schedule is not due.
@@ -210,6 +216,11 @@ impl Part {
     /// The name of the copy that still has it, if that is not the volume which instances get.
     pub fn copy_name(&self, view: &View) -> Result<Option<String>> {
         Ok(self.holder(view)?.filter(VolumeRow::is_aside).map(|copy| copy.name))
+    }
+
+    /// Whether a node still has it in the pool of its volume, where it shares its data.
+    pub fn is_instant(&self, view: &View) -> Result<bool> {
+        Ok(self.holder(view)?.is_some_and(|volume| volume.storage() == Storage::Instant))
     }
 
     /// The name of the node that still has it.

@@ -23,12 +23,13 @@ enum Fate {
     Purged,
 }
 
-/// An automatic deletion only discards a spare copy, such as the source of a finished move.
+/// An automatic deletion only discards a spare copy, such as the source of a finished move or a clone's old data.
 fn fate(volume: &VolumeRow) -> Fate {
     match &volume.deletion {
+        None => Fate::Kept,
+        Some(deletion) if deletion.is_automatic => Fate::Kept,
         Some(deletion) if deletion.purges => Fate::Purged,
-        Some(deletion) if !deletion.is_automatic => Fate::Trashed,
-        _ => Fate::Kept,
+        Some(_) => Fate::Trashed,
     }
 }
 

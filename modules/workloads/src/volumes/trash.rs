@@ -5,11 +5,11 @@ use std::cmp::Reverse;
 use palisade_contract::{Context, Error, NodeId, Result, time::rfc3339};
 use palisade_instances::{
     disks::{BY_ID, DISKS, DiskRow},
-    volumes::{BY_NAME, VolumeRow},
+    volumes::{BY_NAME, Deletion, VOLUMES, VolumeRow},
 };
 use palisade_inventory::NodeQuestions;
 use palisade_plan::volume_names::{Role, plain_name};
-use palisade_state::View;
+use palisade_state::{Tx, View};
 
 use super::status::{VolumePhase, VolumeState, VolumeStatus, record};
 
@@ -92,6 +92,20 @@ pub fn find_deleted(
         found if found.len() > 1 => Err(ambiguous(id_or_name)),
         mut found => Ok(found.remove(0)),
     }
+}
+
+/// Starts to purge the volume with this id, if it is in the trash.
+///
+/// # Errors
+/// A record cannot be read.
+pub fn purge_deleted(cx: &Context, tx: &mut Tx, id: &String) -> Result<()> {
+    if tx.get(&VOLUMES, id)?.is_some() {
+        return Ok(());
+    }
+    let Some(mut volume) = named(cx, tx.view(), id, None)?.pop() else { return Ok(()) };
+    let mut how = Deletion::default();
+    (how.is_automatic, how.purges) = (true, true);
+    super::delete::begin(tx, &mut volume, how)
 }
 
 pub(super) fn ambiguous(name: &str) -> Error {

@@ -35,6 +35,8 @@ fn promise(history: &[Candidate], position: usize) -> Option<&'static str> {
         && older.iter().rfind(is_alike).is_none_or(|last| one.at_ms - last.at_ms >= BURST_GAP_MS)
     {
         Some("it is from before a burst of deploys")
+    } else if one.occasion == Occasion::Deploy && now_ms - one.at_ms < REPAIR_MS {
+        Some("the deploys since may be attempts at a repair")
     } else if !older.iter().any(is_of_same_day) {
         Some("it is the first of its day")
     } else {
@@ -74,7 +76,7 @@ fn a_snapshot_is_kept_until_its_stated_limit_passes() {
             }
         }
     }
-    assert_eq!(promises.len(), 5, "{promises:?}");
+    assert_eq!(promises.len(), 6, "{promises:?}");
 }
 
 /// Snapshots of one size, a minute apart, with the newest first.
@@ -91,8 +93,9 @@ fn series(occasions: &[Occasion], bytes: u64) -> Vec<Candidate> {
 }
 
 #[test]
-fn a_large_app_keeps_only_the_counts_and_the_start_of_the_burst() {
+fn a_large_app_keeps_a_whole_burst_and_later_only_the_counts_and_its_start() {
     let all = series(&[Occasion::Deploy; 9], 3 << 30);
+    assert_eq!(kept(&all, all[0].at_ms).len(), 9);
     assert_eq!(Vec::from_iter(kept(&all, DAY_MS)), [0, 1, 2, 3, 4, 8]);
 }
 
