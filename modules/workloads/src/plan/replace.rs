@@ -259,6 +259,7 @@ impl ReconcilePlan<'_> {
                     || origin.vacancy.node.is_some()
             });
             vacant.sort_by_key(|origin| (!origin.vacancy.stopped, origin.vacancy.number));
+            vacant.extend(self.places_taken_from(source));
             vacant.resize_with(count.min(self.batch_max + 1), Origin::default);
         }
 
@@ -272,6 +273,22 @@ impl ReconcilePlan<'_> {
             self.create(&mut batch, source, origin, trial)?;
         }
         Ok(())
+    }
+
+    /// `SAFE-2`: where an earlier version that keeps its nodes returns to after a halt. An instance leaves no vacancy if its
+    /// successor exists already, so only that still knows the node.
+    fn places_taken_from(&self, earlier: &WorkloadRow) -> Vec<Origin> {
+        let has_taken_place = |row: &&InstanceRow| {
+            row.version > earlier.version
+                && row.trial.is_some()
+                && self.predecessor(row).is_none()
+                && earlier.spec.keeps_node()
+        };
+        let origin = |row: &InstanceRow| {
+            let node = row.place.as_ref().map(|place| place.node_name.clone());
+            Origin { vacancy: Vacancy { node, ..Vacancy::default() }, ..Origin::default() }
+        };
+        self.counted().filter(has_taken_place).map(origin).collect()
     }
 
     /// Whether a successor is to go to the node of its predecessor.

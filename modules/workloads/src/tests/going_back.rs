@@ -207,3 +207,34 @@ fn auto_revert_does_not_keep_fewer_backups() {
     assert_eq!(spec["task"]["command"][0], "v1");
     assert_eq!(spec["backup"]["keep"]["last"], 30);
 }
+
+#[test]
+fn the_old_version_returns_to_the_node_with_the_host_path_that_it_reads() {
+    let reader = |program| {
+        let mut spec = spec(program, &json!({"count": 1}));
+        spec["task"]["image"] = json!("web:1");
+        spec["task"]["mounts"] = json!([{"hostPath": "/srv", "path": "/srv", "readOnly": true}]);
+        spec["update"] = json!({"maxUnavailable": 1, "maxSurge": 1, "healthDeadline": "8s"});
+        spec
+    };
+    let cluster = Cluster::new(&["a", "b"]);
+    for name in ["a", "b"] {
+        cluster.world.change_node(name, |node| {
+            node.facts.drivers.extend(["docker", "docker.v2"].map(str::to_owned));
+            node.schedulable = name == "b";
+        });
+    }
+    cluster.apply(reader("v1"));
+    cluster.world.change_node("a", |node| node.schedulable = true);
+
+    cluster.apply(reader("hang"));
+    assert_eq!(cluster.programs(), ["hang"]);
+    cluster.pass(20);
+    assert!(cluster.programs().contains(&"v1".to_owned()), "{:?}", cluster.world.lines());
+    let is_at_home = |instance: &Value| instance["nodeName"] == "b";
+    assert!(
+        cluster.world.instances().iter().all(is_at_home),
+        "SAFE-2: {:?}",
+        cluster.world.lines()
+    );
+}
