@@ -24,6 +24,8 @@ use crate::system::{
 const SIZE_BYTES_MIN: u64 = palisade_plan::volumes::Pool::SIZE_BYTES_MIN;
 /// Sizes are multiples of this.
 pub(super) const STEP_BYTES: u64 = 16 << 20;
+/// The spare space of a pool that a job fills. The job says beforehand how much it needs.
+const FILLING_SPARE_BYTES: u64 = 512 << 20;
 const TICK: Duration = Duration::from_millis(100);
 pub(super) const TICKS_PER_CHECK: u32 = 50;
 /// A nearly full primary keeps an outdated round for so many checks. A standby that keeps up needs it for one or two.
@@ -85,11 +87,6 @@ impl Device {
     }
 }
 
-/// A pool grows when less than this is unallocated.
-fn headroom(needed_bytes: u64) -> u64 {
-    (roomy_size(needed_bytes) - needed_bytes) / 2
-}
-
 /// The size at which so many bytes are well short of making the pool grow.
 pub(super) fn roomy_size(needed_bytes: u64) -> u64 {
     palisade_plan::volumes::Pool::size_for(needed_bytes)
@@ -102,9 +99,8 @@ pub(super) fn mounted_size(top: &Path) -> io::Result<u64> {
 }
 
 /// The size to grow to. Growth never makes the node delete logs or purge its trash.
-fn next_size(image_bytes: u64, needed_bytes: u64, size_bytes_max: Option<u64>, node: Space) -> u64 {
-    let wanted = roomy_size(needed_bytes);
-    let allowed = wanted.min(size_bytes_max.unwrap_or(u64::MAX));
+fn next_size(image_bytes: u64, wanted_bytes: u64, size_bytes_max: Option<u64>, node: Space) -> u64 {
+    let allowed = wanted_bytes.min(size_bytes_max.unwrap_or(u64::MAX));
     let more = allowed.saturating_sub(image_bytes).min(node.free_bytes);
     let affordable = more.saturating_sub(node.after(more).shortage(Level::Logs));
     (image_bytes + affordable) / STEP_BYTES * STEP_BYTES
@@ -112,8 +108,10 @@ fn next_size(image_bytes: u64, needed_bytes: u64, size_bytes_max: Option<u64>, n
 
 pub(super) fn first_size(home: &Path, size_bytes_max: Option<u64>) -> io::Result<u64> {
     let size_bytes_max = size_bytes_max.map(|bytes| bytes.max(SIZE_BYTES_MIN));
-    let size_bytes = next_size(0, 0, size_bytes_max, Space::of(home)?);
-    if size_bytes < SIZE_BYTES_MIN {
+    let node = Space::of(home)?;
+    // Other pools may have taken all that growth can have. They give it back once this one needs it.
+    let size_bytes = next_size(0, roomy_size(0), size_bytes_max, node).max(SIZE_BYTES_MIN);
+    if node.after(size_bytes).is_below(Level::Trash) {
         let why = format!(
             "the node's disk cannot spare {}; purge volumes that `palisade volume ls --deleted` lists",
             rounded(SIZE_BYTES_MIN)
@@ -136,15 +134,21 @@ impl Pool {
         let mut device = lock(&self.device);
         let Some(device) = device.as_mut() else { return Ok(false) };
         let needed_bytes = device.allocated_bytes()?.saturating_add(bytes);
-        if needed_bytes.saturating_add(headroom(needed_bytes)) <= device.size_bytes {
+        let spare_bytes = match self.is_instant && !self.was_used()? {
+            true => FILLING_SPARE_BYTES,
+            false => roomy_size(needed_bytes) - needed_bytes,
+        };
+        // It grows once half of the spare space is allocated.
+        if needed_bytes.saturating_add(spare_bytes / 2) <= device.size_bytes {
             return Ok(true);
         }
 
         let image = self.home.join(IMAGE);
         let image_bytes = fs::metadata(&image)?.len();
         let size_bytes_max = Record::read(&self.home)?.size_bytes_max;
+        let wanted_bytes = needed_bytes.saturating_add(spare_bytes);
         let size_bytes =
-            next_size(image_bytes, needed_bytes, size_bytes_max, Space::of(&self.home)?);
+            next_size(image_bytes, wanted_bytes, size_bytes_max, Space::of(&self.home)?);
         if size_bytes <= device.size_bytes || !is_mounted(&self.home)? {
             return Ok(false);
         }
@@ -308,7 +312,7 @@ mod tests {
     fn a_pool_grows_within_its_size_and_what_the_node_can_spare() {
         let next_gib = |needed: u64, limit: Option<u64>, free: u64| {
             let node = Space { size_bytes: 100 << 30, free_bytes: free << 30, ..Space::default() };
-            next_size(9 << 30, needed << 30, limit.map(|gib| gib << 30), node) >> 30
+            next_size(9 << 30, roomy_size(needed << 30), limit.map(|gib| gib << 30), node) >> 30
         };
         assert_eq!(next_gib(8, None, 50), 12);
         assert_eq!(next_gib(8, Some(10), 50), 10);

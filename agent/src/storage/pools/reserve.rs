@@ -84,9 +84,20 @@ struct Usage {
     size_bytes: u64,
     used_bytes: u64,
     node: Space,
+    /// No instance gets it, so it needs no spare space.
+    is_copy: bool,
 }
 
 impl Usage {
+    /// The size that it shrinks to when the node is short of space.
+    fn least_size(self) -> u64 {
+        let wanted = match self.is_copy {
+            true => self.used_bytes + SMALL_BYTES,
+            false => roomy_size(self.used_bytes),
+        };
+        self.size_bytes.min(wanted)
+    }
+
     /// The size that the pool could have while its node stays at a level.
     fn size_at(self, level: Level) -> u64 {
         let kept_free = Space { free_bytes: 0, ..self.node }.shortage(level);
@@ -105,7 +116,7 @@ impl Usage {
     fn is_short(self, rate: u64) -> bool {
         // Snapshots cannot hold on to more than there is.
         let imminent_bytes = rate.saturating_mul(FREEING_SECONDS).min(self.used_bytes);
-        self.size_bytes.min(roomy_size(self.used_bytes)) > self.size_at(Level::Low)
+        self.least_size() > self.size_at(Level::Low)
             || self.used_bytes + imminent_bytes > self.size_bytes.max(self.size_at(Level::Logs))
     }
 }
@@ -121,7 +132,26 @@ fn written_bytes(device: &Device) -> io::Result<u64> {
 impl Pool {
     fn usage(&self, device: &Device) -> io::Result<Usage> {
         let node = Space::of(&self.home)?;
-        Ok(Usage { size_bytes: device.size_bytes, used_bytes: device.used_bytes()?, node })
+        let (size_bytes, used_bytes) = (device.size_bytes, device.used_bytes()?);
+        Ok(Usage { size_bytes, used_bytes, node, is_copy: self.is_copy()? })
+    }
+
+    /// Whether an instance has had it.
+    pub(super) fn was_used(&self) -> io::Result<bool> {
+        self.home.join("user.json").try_exists()
+    }
+
+    /// Whether a job may still be filling it, and so needs the space that it has asked for.
+    pub(super) fn is_being_filled(&self) -> io::Result<bool> {
+        Ok(self.is_instant && !self.was_used()? && !self.is_copy()?)
+    }
+
+    /// Whether it has instant snapshots, is complete, and is not the volume that instances get.
+    fn is_copy(&self) -> io::Result<bool> {
+        Ok(self.is_instant && {
+            let disk = describe(&self.home, &self.id)?;
+            is_aside(&disk.label.name) && !disk.generations.is_empty()
+        })
     }
 
     fn reserve_bytes(&self) -> u64 {
@@ -148,10 +178,7 @@ impl Pool {
 
     /// The watcher calls this at each check.
     pub(super) fn note_use(&self) -> io::Result<()> {
-        let is_copy = self.is_instant && {
-            let disk = describe(&self.home, &self.id)?;
-            is_aside(&disk.label.name) && !disk.generations.is_empty()
-        };
+        let is_copy = self.is_copy()?;
         let checks = self.aside_checks.load(Relaxed);
         self.aside_checks.store(if is_copy { checks.saturating_add(1) } else { 0 }, Relaxed);
         Ok(())
@@ -180,7 +207,7 @@ impl Pool {
     /// Measures the rate of writes, and grows the reserve to match. The watcher calls this at each check.
     pub(super) fn keep_reserve(&self) -> io::Result<()> {
         // Filling a new volume is much faster than its instances will be.
-        if !self.is_instant || !self.home.join("user.json").try_exists()? {
+        if !self.is_instant || !self.was_used()? {
             return Ok(());
         }
         let mut device = lock(&self.device);
@@ -198,8 +225,8 @@ impl Pool {
             let size_bytes = usage.size_with(needed_bytes, reserve_bytes / 4 * 5);
             self.grow(device, size_bytes / STEP_BYTES * STEP_BYTES)?;
         }
-        let returnable_bytes = device.size_bytes.saturating_sub(roomy_size(usage.used_bytes));
-        self.returnable_bytes.store(returnable_bytes, Relaxed);
+        let least_bytes = Usage { size_bytes: device.size_bytes, ..usage }.least_size();
+        self.returnable_bytes.store(device.size_bytes - least_bytes, Relaxed);
         Ok(())
     }
 
@@ -257,7 +284,7 @@ mod tests {
     /// On a disk of 100 GiB, a percent is 1 GiB.
     fn usage(size_gib: u64, used_gib: u64, free_gib: u64) -> Usage {
         let node = Space { size_bytes: 100 * GIB, free_bytes: free_gib * GIB, ..Space::default() };
-        Usage { size_bytes: size_gib * GIB, used_bytes: used_gib * GIB, node }
+        Usage { size_bytes: size_gib * GIB, used_bytes: used_gib * GIB, node, is_copy: false }
     }
 
     #[test]
@@ -285,6 +312,7 @@ mod tests {
         assert!(!usage(15, 10, 11).is_short(0));
         assert!(usage(15, 10, 9).is_short(0), "UNDO-9");
         assert!(!usage(30, 10, 2).is_short(0), "shrinking is enough");
+        assert!(!Usage { is_copy: true, ..usage(15, 10, 9) }.is_short(0), "a copy shrinks further");
 
         assert!(!usage(60, 56, 11).is_short(100 * MIB));
         assert!(usage(60, 56, 11).is_short(200 * MIB), "UNDO-9");

@@ -48,7 +48,7 @@ impl Pool {
     fn is_oversized(&self) -> io::Result<bool> {
         let mut device = lock(&self.device);
         let Some(device) = device.as_mut() else { return Ok(false) };
-        if !is_mounted(&self.home)? {
+        if !is_mounted(&self.home)? || self.is_being_filled()? {
             return Ok(false);
         }
         // A resize can outlive the agent that began it.
