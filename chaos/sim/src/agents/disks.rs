@@ -107,14 +107,8 @@ impl Rig {
             return Ok(false);
         };
         let is_database = home.state().volumes.get(source).is_some_and(ledger::holds_database);
-        let epoch = self.fleet.epoch();
-        // A restored control plane may have no record of such a run, so only its agent can refuse.
-        let is_from_before_restore =
-            |user: &String| home.state().procs.get(user).is_some_and(|proc| proc.epoch < epoch);
-        let is_in_use = is_last
-            && home
-                .user_of(source)
-                .is_some_and(|user| is_database || is_from_before_restore(&user));
+        let is_guarded = |user: String| is_database || self.fleet.may_have_forgotten(home, &user);
+        let is_in_use = is_last && home.user_of(source).is_some_and(is_guarded);
         if home.state().life == 0 || is_in_use {
             return Err(Problem::new("UNAVAILABLE", "the source is away or in use"));
         }

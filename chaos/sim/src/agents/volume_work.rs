@@ -1,5 +1,5 @@
 //! Copies and backups on a simulated machine. It does not refuse a last pass beside a running instance, as a real agent
-//! would, and so cannot hide a control plane that asks for one. The exception is a run that a cluster restore may have forgotten.
+//! would, and so cannot hide a control plane that asks for one. The exception is a run that the control plane may have forgotten.
 
 use std::time::Duration;
 

@@ -12,7 +12,11 @@ use super::{
     Snapshot, data::Homes, overlaps::Jobs, protections::Protections, stops::Allowed,
     tasks::Outcomes,
 };
-use crate::{agents::Fleet, runtime::true_wall_ms, world::World};
+use crate::{
+    agents::{Fleet, machine::Machine},
+    runtime::true_wall_ms,
+    world::World,
+};
 
 /// A backup of the cluster, and what the checks knew of its records then.
 #[derive(Clone)]
@@ -95,6 +99,13 @@ impl Fleet {
     pub(super) fn nodes_unaware_of_restore(&self) -> BTreeSet<String> {
         let unaware = self.machines().filter(|machine| machine.state().epoch() < self.epoch());
         unaware.filter_map(|machine| machine.node_id()).collect()
+    }
+
+    /// Whether the control plane may have no record of an instance's run, after a restore or the removal of its node.
+    pub(crate) fn may_have_forgotten(&self, machine: &Machine, instance: &str) -> bool {
+        let began_in = machine.state().procs.get(instance).map(|proc| proc.epoch);
+        began_in.is_some_and(|epoch| epoch < self.epoch())
+            || self.checks().losses.was_removed(instance)
     }
 
     /// The operator is about to remove a machine's node by force. That gives up its processes and its host paths.
