@@ -129,7 +129,7 @@ pub(super) async fn require_room(
         if !may_end || progressed_at.elapsed() >= SHRINKING_WAIT {
             let message = format!(
                 "not enough space: {what} needs {}, and {why}; purge volumes that `palisade volume ls --deleted` lists, \
-                 or delete what `palisade app snapshots` lists as set aside",
+                 where `palisade app rm-snapshot` also puts data that was set aside",
                 rounded(bytes)
             );
             return Err(Problem::new("NO_SPACE", message));
