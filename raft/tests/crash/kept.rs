@@ -3,7 +3,7 @@
 //!
 //! The check uses record versions, which exist nowhere else once a snapshot covers the log.
 
-use std::time::Duration;
+use std::{collections::BTreeSet, sync::Mutex, time::Duration};
 
 use palisade_raft::{
     Replica,
@@ -67,11 +67,15 @@ impl Kept {
     }
 }
 
-/// Reports whenever the history advances.
-pub async fn tell(replica: &Replica) {
+/// Reports whenever the history passes one of the `written` revisions. Entries after that one may have changed nothing,
+/// and history passes those in memory alone.
+pub async fn tell(replica: &Replica, written: &Mutex<BTreeSet<u64>>) {
     let mut told = Kept::default();
     loop {
-        if let Some(now) = Kept::up_to(&replica.history().status(), u64::MAX)
+        let status = replica.history().status();
+        let reaches = status.versions.map_or(0, |(_, through)| through);
+        let last = written.lock().unwrap().range(..=reaches).next_back().copied();
+        if let Some(now) = last.and_then(|last| Kept::up_to(&status, last))
             && now != told
         {
             told = now;

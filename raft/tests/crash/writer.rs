@@ -1,6 +1,12 @@
 //! The child: a replica alone in its cluster, and four writers that report each acknowledgement.
 
-use std::{io::Read, path::Path, sync::Arc, time::Duration};
+use std::{
+    collections::BTreeSet,
+    io::Read,
+    path::Path,
+    sync::{Arc, Mutex},
+    time::Duration,
+};
 
 use palisade_raft::{
     FormError, Identity, LogSizes, Member, Replica, ReplicaOptions, StartError, TokioRuntime,
@@ -51,18 +57,12 @@ pub async fn form(replica: &Replica) -> Result<(), FormError> {
     replica.form(&[member]).await
 }
 
-/// One writer. It stops at the first write that is not acknowledged.
-pub async fn write_on(
-    replica: Arc<Replica>,
-    writer: usize,
-    from: u64,
-    report: impl Fn(usize, u64),
-) {
+/// One writer. It adds its revisions to `written`, and stops at the first write that is not acknowledged.
+async fn write_on(replica: &Replica, writer: usize, from: u64, written: &Mutex<BTreeSet<u64>>) {
     for number in from + 1.. {
-        if replica.propose(model::transaction(writer, number)).await.is_err() {
-            return;
-        }
-        report(writer, number);
+        let Ok(outcome) = replica.propose(model::transaction(writer, number)).await else { return };
+        written.lock().unwrap().insert(outcome.revision);
+        println!("acked {writer} {number}");
     }
 }
 
@@ -103,12 +103,11 @@ async fn run(dir: &Path, acked: Counts) {
         return eprintln!("lost: {what}");
     }
     println!("\nrecovered {} {}", model::text(&found), replica.status().term);
-    let report = |writer, number| println!("acked {writer} {number}");
-    let writing =
-        (0..WRITERS).map(|writer| write_on(replica.clone(), writer, found[writer], report));
+    let written = Mutex::default();
+    let writing = (0..WRITERS).map(|writer| write_on(&replica, writer, found[writer], &written));
     let telling = async {
         if wanted.is_some() {
-            kept::tell(&replica).await;
+            kept::tell(&replica, &written).await;
         }
     };
     futures::future::join(futures::future::join_all(writing), telling).await;
