@@ -232,6 +232,35 @@ impl ReconcilePlan<'_> {
         count: usize,
         trial: Option<Trial>,
     ) -> Result<()> {
+        self.fill_with(source, count, trial, Vec::new())
+    }
+
+    /// As [`Self::fill`], for a rollout on hold.
+    ///
+    /// `SAFE-2`: an instance leaves no vacancy if its successor exists already, so only that still knows the node.
+    pub(super) fn refill(&mut self, source: &WorkloadRow, count: usize) -> Result<()> {
+        let has_taken_place = |row: &&InstanceRow| {
+            row.trial.is_some()
+                && (row.version > source.version || !row.is_good())
+                && self.predecessor(row).is_none()
+                && source.spec.keeps_node()
+        };
+        let origin = |row: &InstanceRow| {
+            let node = row.place.as_ref().map(|place| place.node_name.clone());
+            Origin { vacancy: Vacancy { node, ..Vacancy::default() }, ..Origin::default() }
+        };
+        let taken = self.counted().filter(has_taken_place).map(origin).collect();
+        self.fill_with(source, count, None, taken)
+    }
+
+    /// The places in `others` are filled after the vacancies.
+    fn fill_with(
+        &mut self,
+        source: &WorkloadRow,
+        count: usize,
+        trial: Option<Trial>,
+        others: Vec<Origin>,
+    ) -> Result<()> {
         let origin = |(old, vacancy): (&InstanceId, &Vacancy)| Origin {
             old: Some(old.clone()),
             vacancy: vacancy.clone(),
@@ -259,7 +288,7 @@ impl ReconcilePlan<'_> {
                     || origin.vacancy.node.is_some()
             });
             vacant.sort_by_key(|origin| (!origin.vacancy.stopped, origin.vacancy.number));
-            vacant.extend(self.places_taken_from(source));
+            vacant.extend(others);
             vacant.resize_with(count.min(self.batch_max + 1), Origin::default);
         }
 
@@ -273,22 +302,6 @@ impl ReconcilePlan<'_> {
             self.create(&mut batch, source, origin, trial)?;
         }
         Ok(())
-    }
-
-    /// `SAFE-2`: where an earlier version that keeps its nodes returns to after a halt. An instance leaves no vacancy if its
-    /// successor exists already, so only that still knows the node.
-    fn places_taken_from(&self, earlier: &WorkloadRow) -> Vec<Origin> {
-        let has_taken_place = |row: &&InstanceRow| {
-            row.version > earlier.version
-                && row.trial.is_some()
-                && self.predecessor(row).is_none()
-                && earlier.spec.keeps_node()
-        };
-        let origin = |row: &InstanceRow| {
-            let node = row.place.as_ref().map(|place| place.node_name.clone());
-            Origin { vacancy: Vacancy { node, ..Vacancy::default() }, ..Origin::default() }
-        };
-        self.counted().filter(has_taken_place).map(origin).collect()
     }
 
     /// Whether a successor is to go to the node of its predecessor.

@@ -284,7 +284,7 @@ impl ReconcilePlan<'_> {
                 Some((version, spec)) => WorkloadRow { version, spec, ..self.workload.clone() },
                 None => self.workload.clone(),
             };
-            self.fill(&source, held.restore, None)?;
+            self.refill(&source, held.restore)?;
         }
 
         let canaries = std::mem::take(&mut held.step.create);

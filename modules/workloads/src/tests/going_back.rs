@@ -208,15 +208,16 @@ fn auto_revert_does_not_keep_fewer_backups() {
     assert_eq!(spec["backup"]["keep"]["last"], 30);
 }
 
-#[test]
-fn the_old_version_returns_to_the_node_with_the_host_path_that_it_reads() {
-    let reader = |program| {
-        let mut spec = spec(program, &json!({"count": 1}));
-        spec["task"]["image"] = json!("web:1");
-        spec["task"]["mounts"] = json!([{"hostPath": "/srv", "path": "/srv", "readOnly": true}]);
-        spec["update"] = json!({"maxUnavailable": 1, "maxSurge": 1, "healthDeadline": "8s"});
-        spec
-    };
+fn reader(program: &str) -> Value {
+    let mut spec = spec(program, &json!({"count": 1}));
+    spec["task"]["image"] = json!("web:1");
+    spec["task"]["mounts"] = json!([{"hostPath": "/srv", "path": "/srv", "readOnly": true}]);
+    spec["update"] = json!({"maxUnavailable": 1, "maxSurge": 1, "healthDeadline": "8s"});
+    spec
+}
+
+/// A cluster in which `first` reads a host path on node `b`, and node `a` is empty.
+fn reading_on_b(first: Value) -> Cluster {
     let cluster = Cluster::new(&["a", "b"]);
     for name in ["a", "b"] {
         cluster.world.change_node(name, |node| {
@@ -224,17 +225,37 @@ fn the_old_version_returns_to_the_node_with_the_host_path_that_it_reads() {
             node.schedulable = name == "b";
         });
     }
-    cluster.apply(reader("v1"));
+    cluster.apply(first);
     cluster.world.change_node("a", |node| node.schedulable = true);
+    cluster
+}
 
+#[track_caller]
+fn assert_all_on_b(cluster: &Cluster) {
+    let is_at_home = |instance: &Value| instance["nodeName"] == "b";
+    let world = &cluster.world;
+    assert!(world.instances().iter().all(is_at_home), "SAFE-2: {:?}", world.lines());
+}
+
+#[test]
+fn the_old_version_returns_to_the_node_with_the_host_path_that_it_reads() {
+    let cluster = reading_on_b(reader("v1"));
     cluster.apply(reader("hang"));
     assert_eq!(cluster.programs(), ["hang"]);
     cluster.pass(20);
     assert!(cluster.programs().contains(&"v1".to_owned()), "{:?}", cluster.world.lines());
-    let is_at_home = |instance: &Value| instance["nodeName"] == "b";
-    assert!(
-        cluster.world.instances().iter().all(is_at_home),
-        "SAFE-2: {:?}",
-        cluster.world.lines()
-    );
+    assert_all_on_b(&cluster);
+}
+
+#[test]
+fn a_paused_rollout_without_a_good_version_stays_on_the_node_with_its_host_path() {
+    let mut unproven = reader("v1");
+    unproven["update"] = json!({"minHealthy": "60s"});
+    let cluster = reading_on_b(reader("hang"));
+    cluster.apply(unproven);
+    cluster.apply(reader("hang"));
+    cluster.act("pause");
+    cluster.pass(2);
+    assert_eq!(cluster.programs(), ["hang", "hang"]);
+    assert_all_on_b(&cluster);
 }
