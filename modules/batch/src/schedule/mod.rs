@@ -143,9 +143,10 @@ pub fn schedule_keys(view: &View) -> Result<Vec<String>> {
 pub fn skip_runs_before_restore(tx: &mut Tx, key: &str, now_ms: u64) -> Result<()> {
     let key = key.to_owned();
     let Some(mut row) = tx.get(&SCHEDULES, &key)? else { return Ok(()) };
+    // The machine that restores may not know the time zone. That must not fail the restore.
+    let Ok(()) = row.follow(wall_clock::last_correction(tx.view())?) else { return Ok(()) };
     let due = row.next_ms.filter(|due_ms| *due_ms <= now_ms).zip(row.pipeline.schedule.as_ref());
     let Some((due_ms, spec)) = due else { return Ok(()) };
-    // The machine that restores may not know the time zone. That must not fail the restore.
     let Ok(next_ms) = spec.next_after(now_ms) else { return Ok(()) };
     row.next_ms = next_ms;
     row.message = format!(
@@ -202,20 +203,27 @@ fn correction_ms(view: &View) -> Result<Option<u64>> {
     Ok(wall_clock::last_correction(view)?.map(|last| last.at_ms))
 }
 
-/// Moves the next run back after the cluster's clock was set back. The due time that was handled last is not repeated,
-/// so a daily job that ran early does not run twice.
+impl ScheduleRow {
+    /// Moves the next run back if the cluster's clock was set back. The due time that was handled last is not repeated,
+    /// so a daily job that ran early does not run twice.
+    fn follow(&mut self, correction: Option<wall_clock::Correction>) -> Result<()> {
+        let news = correction.filter(|last| self.correction_ms != Some(last.at_ms));
+        let spec = self.pipeline.schedule.as_ref().filter(|_| self.paused.is_none());
+        if let Some((correction, spec)) = news.zip(spec) {
+            let mut next_ms = spec.next_after(correction.to_ms)?;
+            if let Some(handled_ms) = self.last_due_ms.filter(|due_ms| next_ms == Some(*due_ms)) {
+                next_ms = spec.next_after(handled_ms)?;
+            }
+            self.next_ms = next_ms.into_iter().chain(self.next_ms).min();
+        }
+        self.correction_ms = correction.map(|last| last.at_ms);
+        Ok(())
+    }
+}
+
 fn rewind(tx: &mut Tx, key: &String) -> Result<()> {
     let Some(mut row) = tx.get(&SCHEDULES, key)? else { return Ok(()) };
-    let correction = wall_clock::last_correction(tx.view())?;
-    let spec = row.pipeline.schedule.as_ref().filter(|_| row.paused.is_none());
-    if let Some((correction, spec)) = correction.zip(spec) {
-        let mut next_ms = spec.next_after(correction.to_ms)?;
-        if let Some(handled_ms) = row.last_due_ms.filter(|due_ms| next_ms == Some(*due_ms)) {
-            next_ms = spec.next_after(handled_ms)?;
-        }
-        row.next_ms = next_ms.into_iter().chain(row.next_ms).min();
-    }
-    row.correction_ms = correction.map(|last| last.at_ms);
+    row.follow(wall_clock::last_correction(tx.view())?)?;
     Ok(tx.put(&SCHEDULES, key, &row)?)
 }
 

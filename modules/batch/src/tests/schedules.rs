@@ -166,3 +166,20 @@ fn a_daily_job_that_ran_early_does_not_run_twice() {
     let schedule = world.call("schedules.get", json!({"name": "p"}));
     assert_eq!(schedule["nextRunAt"], "2023-11-15T22:20:00.000Z");
 }
+
+#[test]
+fn a_restore_skips_the_due_times_that_a_clock_correction_brings_back() {
+    let world = scheduled("true", &json!({"cron": "0 * * * * *"}));
+    world.bench.store.set_clock_ahead(3_600_000);
+    world.bench.advance(60_000);
+    world.settle();
+    let early = world.jobs().len();
+
+    // The backup has the correction, but the schedule has not noticed it yet.
+    world.bench.store.correct_clock().unwrap();
+    world.bench.advance(60_000);
+    let now_ms = world.bench.view().clock().wall_ms;
+    world.bench.commit(|tx| crate::skip_runs_before_restore(tx, "/p", now_ms));
+    world.settle();
+    assert_eq!(world.jobs().len(), early, "CRON-1: {:?}", world.jobs());
+}
