@@ -223,3 +223,24 @@ async fn a_spec_whose_options_an_older_replica_left_out_starts_nothing() {
     agent.handle.offer(node(1, 1, vec![stripped])).await;
     assert_eq!(agent.reaches("a", InstancePhase::Failed).await.code, "UNSUPPORTED");
 }
+
+#[tokio::test]
+async fn an_instance_that_a_spec_has_removed_does_not_start_on_its_volume_while_that_spec_cannot_be_saved()
+ {
+    let rig = Rig::new();
+    let agent = Agent::start(&rig).await;
+    agent.handle.offer(node(1, 1, vec![with_volume("a", "exec sleep 100")])).await;
+    let pid = agent.reaches("a", InstancePhase::Healthy).await.pid;
+
+    let file = rig.dir.path().join("nodespec.bin");
+    fs::remove_file(&file).unwrap();
+    fs::create_dir(&file).unwrap();
+    agent.handle.offer(node(2, 2, vec![])).await;
+    assert_eq!(agent.snapshot().await.generation, 1);
+
+    crate::support::kill(pid);
+    let is_decided = |one: &InstanceStatus| one.restarts > 0 || one.code == "VOLUME_AWAITED";
+    assert_eq!(status(&agent, "a start or a wait", is_decided).await.restarts, 0, "VOL-12");
+    fs::remove_dir(&file).unwrap();
+    agent.forgets("a").await;
+}

@@ -49,7 +49,16 @@ impl Engine {
             return Some(problem);
         }
 
-        let labels = &self.instance_spec(instance_of(id))?.labels;
+        let spec = self.instance_spec(instance_of(id))?;
+        // `VOL-12`: the control plane counts it as gone, so it may have moved the volumes.
+        if let Some((newer, _)) = &self.unstored
+            && spec.mounts.iter().any(|mount| !mount.volume.is_empty())
+            && newer.instances.iter().all(|other| other.id != spec.id)
+        {
+            return Some(Problem::new(AWAITED, "it was removed, but the agent cannot save that"));
+        }
+
+        let labels = &spec.labels;
         if let Some(why) = labels.get(WAIT_LABEL) {
             return Some(Problem::new(AWAITED, why.clone()));
         }
