@@ -184,6 +184,34 @@ async fn never_and_on_failure_let_a_finished_program_rest() {
 }
 
 #[tokio::test]
+async fn a_task_that_succeeded_before_it_was_switched_off_is_reported_as_exited() {
+    let rig = Rig::new();
+    let agent = Agent::start(&rig).await;
+    let stops_cleanly = "trap 'exit 0' TERM; echo up; while :; do sleep 0.02; done";
+    let mut specs =
+        vec![script("early", "exit 0"), script("late", stops_cleanly), script("service", "exit 0")];
+    for spec in &mut specs {
+        spec.restart.as_mut().unwrap().set_mode(RestartMode::Never);
+    }
+    agent.handle.offer(node(1, 1, specs.clone())).await;
+    agent.reaches("early", InstancePhase::Exited).await;
+    agent.reaches("service", InstancePhase::Exited).await;
+    rig.log_has("late", "up").await;
+
+    for spec in &mut specs {
+        spec.set_wanted(Wanted::Offline);
+        if spec.id != "service" {
+            spec.labels.insert("palisade.task".to_owned(), "true".to_owned());
+        }
+    }
+    agent.handle.offer(node(2, 2, specs)).await;
+    agent.reaches("late", InstancePhase::Stopped).await;
+    let status = agent.snapshot().await.status;
+    let phases = Vec::from_iter(status.instances.iter().map(|one| one.phase()));
+    assert_eq!(phases, [InstancePhase::Exited, InstancePhase::Stopped, InstancePhase::Stopped]);
+}
+
+#[tokio::test]
 async fn one_instance_that_cannot_start_does_not_stop_another() {
     let rig = Rig::new();
     let agent = Agent::start(&rig).await;

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, time::Duration};
 use palisade_plan::{
     container::HOOK_RUNNING,
     facts::Facts,
-    instance::{IMAGE_HEALTH_CHECK, IMAGE_VOLUME},
+    instance::{IMAGE_HEALTH_CHECK, IMAGE_VOLUME, TASK_LABEL},
     released_text::Remark,
 };
 use palisade_proto::agent::{
@@ -224,6 +224,14 @@ pub fn phase(
         }
         (Process::Running { .. }, _) => plain(InstancePhase::Stopping),
         (_, None) => plain(InstancePhase::Stopping),
+        // `JOB-5`: the control plane would take a stop for a failed attempt, and repeat the task.
+        (Process::Ended(end), Some(spec))
+            if end.success()
+                && instance.stop_asked.is_none()
+                && spec.labels.contains_key(TASK_LABEL) =>
+        {
+            plain(InstancePhase::Exited)
+        }
         (_, Some(_)) if !up => plain(InstancePhase::Stopped),
         (Process::Prepared, _) => plain(InstancePhase::Pending),
         (_, Some(spec)) if awaits_first_run(spec, seen) => plain(InstancePhase::Pending),

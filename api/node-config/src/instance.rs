@@ -39,6 +39,10 @@ pub const RESIZING_TEXT: &str = "waiting for its new CPU or memory";
 /// Precedes the reason in the message of an instance that still runs with its old CPU or memory.
 pub const RESIZE_FAILED_TEXT: &str = "cannot change its CPU or memory";
 
+/// The label of a job's process that is switched off. If it had succeeded before its agent heard of that, the agent
+/// reports it as exited, not as stopped. An agent before 0.7.0 ignores it.
+pub const TASK_LABEL: &str = "palisade.task";
+
 /// The label of a spec whose `task.command` is no entrypoint, so that a one-off command replaces it.
 pub const NO_ENTRYPOINT_LABEL: &str = "palisade.no-entrypoint";
 /// The label of a spec with the name that its container should have in the engine. For a sidecar, a dot and the

@@ -12,6 +12,7 @@ use palisade_contract::{
     secrets::SecretUsers,
 };
 use palisade_instances::{Absence, NodeSpecs, Report, Seen, gate, volumes};
+use palisade_plan::instance::TASK_LABEL;
 use palisade_state::{Tx, View};
 
 use super::{ACTIVE, BY_SECRET, KEPT, LOGS_KEPT, PLACING, PROCESSES, Phase, Process};
@@ -83,6 +84,8 @@ pub fn contribution(cx: &Context, view: &View, node: &NodeId) -> Result<NodeSpec
                 volumes::mark_used(view, &mut options.mounts)?;
                 volumes::mark_pools(view, &mut spec, &mut options)?;
                 gate::hold(view, &mut spec, &options.mounts)?;
+            } else {
+                spec.labels.insert(TASK_LABEL.to_owned(), "true".to_owned());
             }
             for one in spec.secret_env.values_mut() {
                 let secret = SecretRef { secret: one.secret.clone() };
