@@ -177,8 +177,18 @@ fn check(cx: &Context, view: &View, copies: &[VolumeRow]) -> Result<()> {
             "volume {} is needed on {} too, but is on {}",
             other.name, node.name, other.node_name
         );
-        return Err(Error::new(Code::InvalidState, detail)
-            .hint("name it as well, or delete it with `palisade volume rm`"));
+        let mut whole = copies.to_vec();
+        for volume in group.volumes.iter().filter(stays) {
+            let rivals = conflict::rivals(&mut Tx::new(view.clone()), volume)?;
+            whole.extend(rivals.into_iter().find(|rival| rival.node == first.node));
+        }
+        let hint = if whole.len() > copies.len() {
+            let (all, flag) = (claims::names(&whole), claims::tenant_flag(&first.tenant));
+            format!("choose the copies on that node together: `palisade volume switch {all}{flag}`")
+        } else {
+            "name it as well, or delete it with `palisade volume rm`".to_owned()
+        };
+        return Err(Error::new(Code::InvalidState, detail).hint(hint));
     }
 
     let mut leaves = false;

@@ -254,3 +254,34 @@ fn half_of_a_restored_group_waits_for_the_rest() {
     assert!(site.waits());
     site.advises("volumes.empty", "restore db-1.wal db-1.data --store default --switch");
 }
+
+#[test]
+fn a_switch_to_one_of_an_instances_copies_on_another_node_names_the_rest() {
+    let mut site = Site::new();
+    site.deploy(&["data", "wal"]);
+    let mut other = site.node();
+    site.0.0.node("n2", "");
+    other.id = site.node_named("n2").id;
+    site.0.0.open(&other.id, &other.facts);
+
+    let (mut own, mut found) = (json!({}), json!({}));
+    for (name, copy) in [(DATA, "vol_data"), ("db-1.wal", "vol_wal")] {
+        let id = volumes::find(&site.0.0.view(), "lab", name).unwrap().unwrap().id;
+        let label = json!({"name": name, "tenant": "lab"});
+        own[id] = json!({"label": label, "generations": ["a", "b"]});
+        found[copy] = json!({"label": label, "generations": ["a", "c"]});
+    }
+    site.report("first", own);
+    site.report_from(&site.node_named("n2"), "first", found);
+
+    let name =
+        |id: &str| VOLUMES.get(&site.0.0.view(), &id.to_owned()).unwrap().unwrap().value.name;
+    let (data, wal) = (name("vol_data"), name("vol_wal"));
+    let hint =
+        site.0.try_call("volumes.switch", json!({"volume": data})).unwrap_err().hint.unwrap();
+    assert!(
+        hint.contains(&format!("`palisade volume switch {data} {wal} --tenant lab`")),
+        "{hint}"
+    );
+    site.0.call("volumes.switch", json!({"volume": data, "with": [wal]}));
+}

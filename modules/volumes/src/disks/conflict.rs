@@ -31,7 +31,7 @@ pub(crate) fn is_unused(tx: &mut Tx, volume: &VolumeRow) -> Result<bool> {
 }
 
 /// The rivals for a volume's plain name.
-fn rivals(tx: &mut Tx, of: &VolumeRow) -> Result<Vec<VolumeRow>> {
+pub(crate) fn rivals(tx: &mut Tx, of: &VolumeRow) -> Result<Vec<VolumeRow>> {
     let all = tx.by_index(&VOLUMES, CONTESTED, of.plain_name())?.into_iter().map(|(_, row)| row);
     Ok(all
         .filter(|copy| copy.tenant == of.tenant && copy.is_aside() && copy.deletion.is_none())
