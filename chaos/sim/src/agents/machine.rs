@@ -18,7 +18,7 @@ use palisade_plan::{
     failover::FaultKind,
     wire::{Level, PULL_ONLY},
 };
-use palisade_proto::agent::{Command, InstanceSpec, Inventory, NodeSpec};
+use palisade_proto::agent::{Command, InstanceSpec, Inventory, NodeSpec, Wanted};
 use tokio::sync::{Notify, oneshot};
 
 use super::{
@@ -339,7 +339,8 @@ impl Machine {
         let mut state = self.state();
         // A start may still come from the spec that the stored one has just replaced.
         let mut stored = state.spec.iter().flat_map(|spec| &spec.instances);
-        let epoch = if stored.any(|spec| spec.id == id) { state.epoch() } else { 0 };
+        let is_wanted = stored.any(|spec| spec.id == id && spec.wanted() != Wanted::Offline);
+        let epoch = if is_wanted { state.epoch() } else { 0 };
         state.procs.insert(id.to_owned(), Proc { epoch, ..proc });
         drop(state);
         self.changed.notify_waiters();

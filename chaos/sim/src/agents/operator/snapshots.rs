@@ -178,7 +178,10 @@ impl Owner {
 
         loop {
             let document = document(&release, self.has_backups());
-            let Some(started) = self.request("apps.up", document).await else { continue };
+            let Some(started) = self.request("apps.up", document).await else {
+                self.return_volumes().await;
+                continue;
+            };
             let Some(job) = started["job"].as_str() else { break };
             let has_succeeded = self.await_end(job).await;
             self.update_targets().await;
@@ -191,6 +194,21 @@ impl Owner {
         }
         self.release = release;
         self.await_serving().await;
+    }
+
+    /// Moves the volumes back to their services' nodes. A drain takes them away while no workload pins them, as after a
+    /// restore to a time before the first deploy.
+    async fn return_volumes(&mut self) {
+        let listed = self.session.fleet.list("volumes.list", json!({})).unwrap_or_default();
+        for (number, (_, volumes)) in (1..).zip(SERVICES) {
+            let home = format!("machine-{number}");
+            for name in volumes.iter().map(|volume| format!("{APP}_{volume}")) {
+                let is_away = |one: &Value| one["name"] == name && one["nodeName"] != home;
+                if self.session.is_over() && listed.iter().any(is_away) {
+                    self.request("volumes.move", json!({ "volume": name, "to": home })).await;
+                }
+            }
+        }
     }
 
     /// Takes a snapshot, or cancels one during its pause.

@@ -104,6 +104,19 @@ impl Admin {
         }
     }
 
+    /// Switches to a copy, together with the others that a refusal names.
+    async fn switch_to(&mut self, copy: &Value) {
+        let mut input = json!({ "volume": copy["id"], "tenant": text(copy, "/tenant") });
+        let Err(refusal) = self.session.call("volumes.switch", input.clone()).await else { return };
+        let hint = refusal.hint.unwrap_or_default();
+        let Some((_, command)) = hint.split_once("together: `palisade volume switch ") else {
+            return;
+        };
+        let others = command.split([' ', '`']).take_while(|word| is_aside(word)).skip(1);
+        input["with"] = others.collect();
+        self.session.submit("volumes.switch", input).await;
+    }
+
     /// Gives each other volume that waits the data that was written last. If its owner had deleted that, it starts empty.
     async fn choose_copies(&mut self, live: &[Value]) {
         let fleet = self.session.fleet.clone();
@@ -126,8 +139,7 @@ impl Admin {
                     && directory(&fleet, copy).is_some_and(is_last)
             };
             if let Some(right) = best(live.iter().filter(has_last_write)) {
-                let input = json!({ "volume": right["id"], "tenant": tenant });
-                self.session.submit("volumes.switch", input).await;
+                self.switch_to(right).await;
             } else if volume["used"] == false {
                 let input = json!({ "volume": volume["id"], "tenant": tenant });
                 self.session.submit("volumes.switch", input).await;
