@@ -118,7 +118,7 @@ export async function people(target, browser) {
     await admin("approval policy set shop --require 1=1");
     await ada.ok("secret rm key");
     const [{ id, digest }] = JSON.parse(await ada.ok("approval ls --state held -o json"));
-    await laptop.fails(`approval approve ${id} --digest ${digest}`, /same identity|own/);
+    await laptop.fails(`approval approve ${id} --digest ${digest}`, /does not count as an approver.*it created the request/);
     await bob.ok(`approval approve ${id} --digest ${digest}`);
     await ada.ok(`approval wait ${id}`);
     await admin("approval policy set shop --off");
