@@ -10,7 +10,7 @@ use futures::future::BoxFuture;
 use palisade_contract::{
     Code, Error, Periodic, ReconcileContext, Reconciler, Result, Run, ShardBy, past::Seal,
 };
-use palisade_state::{Formation, Table, Tx, View};
+use palisade_state::{Formation, Table, Tx, View, WorkRow};
 use serde::{Deserialize, Serialize};
 
 use crate::{
@@ -112,6 +112,12 @@ pub(crate) fn contradicted(view: &View) -> Result<Option<u64>> {
 
 /// The number of records after the last signed checkpoint, if the oldest of them is [`OVERDUE`].
 pub(crate) fn overdue(view: &View) -> Result<Option<u64>> {
+    // The timer stands still while the cluster is off, so old records can still be waiting for their first run.
+    let is_on_time = |run: &WorkRow| run.attempts == 0 && run.due_ms > view.clock().now_ms;
+    if view.work(KIND, KEY).is_some_and(is_on_time) {
+        return Ok(None);
+    }
+
     let (mut covered, mut signed_at_ms) = (0, None);
     for row in CHECKPOINTS.page(view, &[], None) {
         let (size, row) = row?;

@@ -295,6 +295,18 @@ fn doctor_warns_of_records_without_a_signed_checkpoint_after_three_hours() {
 }
 
 #[test]
+fn the_time_for_which_the_cluster_was_off_makes_no_checkpoint_overdue() {
+    let world = World::new();
+    world.record(1);
+    world.run(|tx| Ok(tx.enqueue_after(checkpoint::KIND, "chain", HOUR_MS)?));
+    world.store.set_clock_ahead(48 * HOUR_MS);
+    assert_eq!(checkpoint::overdue(&world.store.view()).unwrap(), None);
+
+    world.store.advance(HOUR_MS);
+    assert_eq!(checkpoint::overdue(&world.store.view()).unwrap(), Some(1));
+}
+
+#[test]
 fn doctor_warns_although_only_recent_records_are_still_in_memory() {
     let world = World::new();
     world.record(1);
