@@ -53,8 +53,8 @@ pub(super) fn has_rented_peer(fleet: &Fleet) -> bool {
 /// Observations from earlier checks.
 #[derive(Default)]
 pub(super) struct Addresses {
-    /// The address of each instance.
-    given: BTreeMap<String, String>,
+    /// The address of each instance, by machine. After a restore, one id can run on a second machine.
+    given: BTreeMap<String, BTreeMap<String, String>>,
     /// For each machine, the generation of its plan, and whom each address in it belonged to when the plan arrived.
     known: BTreeMap<String, (u64, BTreeMap<String, String>)>,
 }
@@ -75,11 +75,12 @@ impl Addresses {
                 self.known.remove(name);
                 continue;
             };
-            let given =
-                plan.instances.iter().map(|(id, one)| (id.clone(), one.address.to_string()));
-            self.given.extend(given);
+            let given = self.given.entry(name.clone()).or_default();
+            given.extend(
+                plan.instances.iter().map(|(id, one)| (id.clone(), one.address.to_string())),
+            );
             for (id, _) in machine.state().procs.iter().filter(|(_, proc)| proc.runs()) {
-                let Some(address) = self.given.get(id) else { continue };
+                let Some(address) = given.get(id) else { continue };
                 let other = running.insert(address.clone(), id.clone());
                 let message = || format!("{id} and {other:?} both run with {address}");
                 fleet.eyes.verify("MESH-1", other.is_none(), message);
