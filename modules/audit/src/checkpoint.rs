@@ -10,7 +10,7 @@ use futures::future::BoxFuture;
 use palisade_contract::{
     Code, Error, Periodic, ReconcileContext, Reconciler, Result, Run, ShardBy, past::Seal,
 };
-use palisade_state::{Formation, Table, Tx, View, WorkRow};
+use palisade_state::{Formation, Table, Tx, View, queue::WorkRow};
 use serde::{Deserialize, Serialize};
 
 use crate::{
