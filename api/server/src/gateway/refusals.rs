@@ -3,7 +3,7 @@
 //! # Invariants
 //! - `GATE-9` An agent whose fence is above this cluster's is reported as `FENCED`, whether or not it was sent a spec.
 
-use palisade_contract::node::Condition;
+use palisade_contract::node::{Condition, InstancePhase, NodeStatus};
 use palisade_proto::agent::{SpecRefused, Status};
 use palisade_state::Fence;
 
@@ -16,6 +16,8 @@ pub(super) struct Refusals {
     /// The fence in the agent's hello.
     agent_fence: Fence,
     is_fenced: bool,
+    /// The agent still follows a spec from before the cluster was restored.
+    is_outdated: bool,
     /// The generation and fence of the last spec that was sent.
     sent: Option<(u64, Fence)>,
     /// The last refusal, with the generation and fence of the refused spec.
@@ -25,7 +27,8 @@ pub(super) struct Refusals {
 impl Refusals {
     pub(super) fn new(epoch: u64, agent_fence: Fence) -> Self {
         let is_fenced = agent_fence.epoch > epoch;
-        Self { epoch, agent_fence, is_fenced, sent: None, refused: None }
+        let is_outdated = agent_fence.epoch < epoch;
+        Self { epoch, agent_fence, is_fenced, is_outdated, sent: None, refused: None }
     }
 
     /// Compares the fence of the stored spec, read after the session opened, with the agent's. Two restores can have
@@ -59,6 +62,16 @@ impl Refusals {
     pub(super) fn reported(&mut self, status: &Status) {
         let followed = self.sent.filter(|(generation, _)| *generation == status.generation);
         self.refused.take_if(|(refused, _)| followed.is_some_and(|spec| spec != *refused));
+        self.is_outdated &= followed.is_none_or(|(_, fence)| fence.epoch < self.epoch);
+    }
+
+    /// `SAFE-8`: a report on a spec from before a restore confirms no stop and no generation. The restored cluster counts
+    /// its own generations, and a spec that starts the instance again may be on its way.
+    pub(super) fn discount(&self, status: &mut NodeStatus) {
+        if self.is_outdated {
+            status.generation = 0;
+            status.instances.retain(|instance| instance.phase != InstancePhase::Stopped);
+        }
     }
 
     pub(super) fn condition(&self) -> Option<Condition> {
@@ -118,6 +131,28 @@ mod tests {
         refusals.sent(3, fence(0, 10));
         refusals.refused(&refusal(3, fence(0, 10)));
         assert_eq!(code(&refusals), None);
+    }
+
+    #[test]
+    fn a_report_on_a_spec_from_before_a_restore_confirms_no_stop() {
+        use palisade_proto::agent::{InstancePhase as Phase, InstanceStatus};
+        let confirms = |refusals: &mut Refusals, generation| {
+            let id = "in_01kdvdnc2hrme0e9jykyqzbs4s".to_owned();
+            let stopped = InstanceStatus { id, phase: Phase::Stopped.into(), ..Default::default() };
+            let report = Status { generation, instances: vec![stopped], ..Status::default() };
+            refusals.reported(&report);
+            let mut status = convert::status_from_wire(report);
+            refusals.discount(&mut status);
+            (status.generation, status.instances.len())
+        };
+
+        let mut refusals = Refusals::new(1, fence(0, 50));
+        refusals.sent(9, fence(1, 1));
+        assert_eq!(confirms(&mut refusals, 77), (0, 0));
+        assert_eq!(confirms(&mut refusals, 9), (9, 1));
+        refusals.sent(10, fence(1, 1));
+        assert_eq!(confirms(&mut refusals, 9), (9, 1));
+        assert_eq!(confirms(&mut Refusals::new(1, fence(1, 1)), 9), (9, 1));
     }
 
     #[test]

@@ -61,7 +61,8 @@ impl Reports {
         }
     }
 
-    pub(super) fn take_status(&mut self, status: NodeStatus) {
+    pub(super) fn take_status(&mut self, mut status: NodeStatus) {
+        self.refusals.discount(&mut status);
         self.newest = Some(status.clone());
         self.status = Some(status);
     }
