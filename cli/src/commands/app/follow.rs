@@ -58,7 +58,7 @@ async fn watch(
 ) -> Outcome<(Job, Vec<Step>)> {
     let (mut progress, mut reported) = (Progress::new(), BTreeSet::new());
     let mut since = edge::now();
-    let mut next_report = SLOW_STEP;
+    let (begin, mut stall) = (since, Stall::default());
     loop {
         let now: Job = parse(&client.call(below(job, "")).await?.body)?;
         let mut steps: Vec<Step> = parse_all(&client.list(below(job, "/steps")).await?)?;
@@ -67,7 +67,6 @@ async fn watch(
         for step in steps.iter().filter(|step| step.state == JobState::Done) {
             if reported.insert(step.name.clone()) {
                 since = edge::now();
-                next_report = SLOW_STEP;
                 if let Some(line) = result(step)
                     && !Style::current().is_quiet
                 {
@@ -94,11 +93,10 @@ async fn watch(
             )));
         }
 
-        if since.elapsed() >= next_report {
-            for line in running.clone().filter_map(|step| slow(job, step, next_report)) {
+        if let Some(time) = stall.observe(&steps, begin.elapsed()) {
+            for line in running.clone().filter_map(|step| slow(job, step, time)) {
                 progress.line(&line);
             }
-            next_report *= 2;
         }
 
         let mut lines = Vec::from_iter(running.filter_map(activity));
@@ -110,6 +108,33 @@ async fn watch(
             progress.update(&lines.join("; "));
         }
         pause(since).await;
+    }
+}
+
+/// Notices when a deploy makes no progress. A message that a step has shown before is none.
+#[derive(Default)]
+struct Stall {
+    seen: BTreeSet<(String, bool, String)>,
+    progressed_at: Duration,
+    /// The length at which it was last reported.
+    reported: Duration,
+}
+
+impl Stall {
+    /// Returns the time without progress when that reaches [`SLOW_STEP`], and each time that it doubles.
+    fn observe(&mut self, steps: &[Step], now: Duration) -> Option<Duration> {
+        for step in steps {
+            let state = (step.name.clone(), step.state == JobState::Done, step.message.clone());
+            if self.seen.insert(state) {
+                (self.progressed_at, self.reported) = (now, Duration::ZERO);
+            }
+        }
+        let due = SLOW_STEP.max(self.reported * 2);
+        if now < self.progressed_at + due {
+            return None;
+        }
+        self.reported = due;
+        Some(due)
     }
 }
 
@@ -306,6 +331,24 @@ mod tests {
                 expected
             );
         }
+    }
+
+    #[test]
+    fn a_deploy_is_slow_only_while_its_steps_report_nothing_new() {
+        let mut stall = Stall::default();
+        let mut observe = |message: &str, seconds: u64| {
+            let step = json!({"name": "wait:db", "state": "running", "message": message});
+            let reported = stall.observe(&[parse(&step).unwrap()], Duration::from_secs(seconds));
+            reported.map(|time| time.as_secs())
+        };
+        assert_eq!(observe("copying: 1 GiB", 0), None);
+        assert_eq!(observe("copying: 2 GiB", 70), None);
+        assert_eq!(observe("starting", 140), None);
+        assert_eq!(observe("restarting", 150), None);
+
+        assert_eq!(observe("starting", 210), Some(60));
+        assert_eq!(observe("restarting", 211), None);
+        assert_eq!(observe("starting", 270), Some(120));
     }
 
     #[test]
