@@ -108,25 +108,32 @@ fn is_outgrown(view: &View, app: &AppRow) -> Result<bool> {
     Ok(copied_by_node.into_values().any(|bytes| !Limits::AUTOMATIC.allow_copying(bytes)))
 }
 
+/// Says so if the app counts on a snapshot before each deploy, and has outgrown plain volumes.
+pub fn undo_finding(view: &View, app: &AppRow) -> Result<Option<Finding>> {
+    let counts_on_it = app.snapshots.before_deploy == BeforeDeploy::Auto
+        && !app.members.is_empty()
+        && !app.is_disposable();
+    if !counts_on_it || !is_outgrown(view, app)? {
+        return Ok(None);
+    }
+    Ok(Some(Finding {
+        check: "apps.no-undo".to_owned(),
+        severity: Severity::Warning,
+        message: format!(
+            "app {} has no undo: its volumes are too large or too busy for a snapshot before each deploy",
+            full_name(&app.tenant, &app.name)
+        ),
+        fix: remedy(view, app)?,
+        count: None,
+    }))
+}
+
 /// The findings of `doctor --production` for the apps that have outgrown plain volumes.
 pub fn undo_findings(view: &View) -> Result<Vec<Finding>> {
     let mut findings = Vec::new();
     for (_, row) in APPS.all(view)? {
-        let app = row.value;
-        let counts_on_it = app.snapshots.before_deploy == BeforeDeploy::Auto
-            && !app.members.is_empty()
-            && !app.is_disposable();
-        if counts_on_it && findings.len() < FINDINGS_MAX && is_outgrown(view, &app)? {
-            findings.push(Finding {
-                check: "apps.no-undo".to_owned(),
-                severity: Severity::Warning,
-                message: format!(
-                    "app {} has no undo: its volumes are too large or too busy for a snapshot before each deploy",
-                    full_name(&app.tenant, &app.name)
-                ),
-                fix: remedy(view, &app)?,
-                count: None,
-            });
+        if findings.len() < FINDINGS_MAX {
+            findings.extend(undo_finding(view, &row.value)?);
         }
     }
     Ok(findings)

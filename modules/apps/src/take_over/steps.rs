@@ -20,7 +20,7 @@ use crate::{
     admit::removals,
     records::Kind,
     resolve::Resolved,
-    snapshots::Snapshot,
+    snapshots::{Snapshot, instant},
     steps::{
         Running,
         images::{self, service},
@@ -81,7 +81,11 @@ fn import(
     own: &mut TakeOver,
 ) -> Result<Outcome> {
     if own.stage == Stage::Switched {
-        return Ok(step.after_commit(tx)?.unwrap_or(Outcome::Done));
+        let outcome = step.after_commit(tx)?.unwrap_or(Outcome::Done);
+        if outcome == Outcome::Done {
+            warn_if_no_undo(step, tx, running)?;
+        }
+        return Ok(outcome);
     }
     let importing = match &own.importing {
         Some(importing) => importing,
@@ -126,6 +130,19 @@ fn import(
         ),
     );
     step.await_commit(tx)
+}
+
+/// Adds to the step's warning, so that the user learns of it before the next deploy goes on without a snapshot.
+fn warn_if_no_undo(step: &mut Step<'_>, tx: &Tx, running: &Running) -> Result<()> {
+    let Some(finding) = instant::undo_finding(tx.view(), &running.app)? else { return Ok(()) };
+    let mut warning = format!("{}; {}", finding.message, finding.fix);
+    let steps = step.jobs.steps(tx.view(), &step.reference.job)?;
+    let own = steps.iter().find(|other| other.kind == IMPORT);
+    if let Some(earlier) = own.and_then(|own| own.output.get("warning")?.as_str()) {
+        warning = format!("{earlier}; {warning}");
+    }
+    step.output("warning", warning);
+    Ok(())
 }
 
 /// `ADOPT-3`: lists the volumes that the project's data has replaced as a snapshot. Returns a sentence for the step's note.

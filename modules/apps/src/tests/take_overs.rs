@@ -142,6 +142,21 @@ fn a_take_over_of_an_app_with_data_needs_a_choice() {
 }
 
 #[test]
+fn a_take_over_says_if_the_app_is_too_large_for_an_undo() {
+    for (gib, is_too_large) in [(1, false), (3, true)] {
+        let world = beside_compose();
+        world.imported_bytes.set(gib << 30);
+        let deploy = world.up(world.taking_over(document("shop", &["db", "media"]), None));
+        world.pass(3);
+
+        assert_eq!(world.state(), "running");
+        let steps = world.call("jobs.steps", json!({"job": deploy["job"]})).to_string();
+        let warns = steps.contains("has no undo") && steps.contains("shop --instant on");
+        assert_eq!(warns, is_too_large, "{steps}");
+    }
+}
+
+#[test]
 fn a_take_over_never_replaces_a_volume_that_another_app_uses() {
     let world = beside_compose();
     world.up(starting_empty(document("shop", &["db", "media"])));

@@ -78,10 +78,14 @@ impl World {
                     data: Value::Null,
                 })
             } else {
-                Answer::Succeeded(CommandResult {
-                    data: json!({"isDone": true, "backups": self.use_store(work)}),
-                    ..CommandResult::default()
-                })
+                let mut data = json!({"isDone": true, "backups": self.use_store(work)});
+                if let Some(copies) = work["copies"].as_array()
+                    && work["kind"] == "importProject"
+                {
+                    let bytes = vec![self.imported_bytes.get(); copies.len()];
+                    data["captured"] = json!({"bytes": bytes, "pauseMs": 0});
+                }
+                Answer::Succeeded(CommandResult { data, ..CommandResult::default() })
             };
 
             let mut tx = Tx::new(self.bench.view());

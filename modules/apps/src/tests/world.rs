@@ -45,6 +45,8 @@ pub struct World {
     pub slow_work: Cell<&'static str>,
     /// The code with which [`Self::failing_work`] fails.
     pub failure_code: Cell<&'static str>,
+    /// The size of each volume that a take-over copies.
+    pub imported_bytes: Cell<u64>,
     /// The backups in the store, by volume, the newest first.
     pub(super) stored: RefCell<BTreeMap<String, Vec<Value>>>,
     /// Work on volumes that fails, or `pull`.
@@ -163,6 +165,7 @@ impl World {
             effects: RefCell::default(),
             slow_work: Cell::new(""),
             failure_code: Cell::new("NO_SPACE"),
+            imported_bytes: Cell::new(0),
             stored: RefCell::default(),
             failing_work: Cell::new(""),
             tag: Cell::new(1),
