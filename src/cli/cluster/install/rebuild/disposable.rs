@@ -9,10 +9,11 @@ use serde_json::Value;
 use super::{decode, list, responses::Named, scoped};
 
 #[derive(Default, Deserialize)]
-#[serde(default)]
+#[serde(default, rename_all = "camelCase")]
 pub(super) struct DisposableApp {
     tenant: String,
     name: String,
+    copy_of: Option<String>,
     clone: Option<Value>,
     preview: Option<Value>,
     members: Vec<Named>,
@@ -50,11 +51,14 @@ impl DisposableApp {
     pub fn explanation(&self) -> String {
         let Self { tenant, name, .. } = self;
         let kind = if self.clone.is_some() { "clone" } else { "preview" };
-        format!(
-            "app {}: a {kind} has no backups; remove it with `palisade down --app {name} --volumes --tenant {}`, \
-             and create it again",
-            scoped(tenant, name),
-            scope::label(tenant)
-        )
+        let scope = format!("--tenant {}", scope::label(tenant));
+        let removal = format!("remove it with `palisade down --app {name} --volumes {scope}`");
+        let advice = match self.copy_of.as_ref().filter(|_| self.clone.is_some()) {
+            Some(source) => format!(
+                "fill it again with `palisade app clone {source} {name} --refresh {scope}`, or {removal}"
+            ),
+            None => format!("{removal}, and create it again"),
+        };
+        format!("app {}: a {kind} has no backups; {advice}", scoped(tenant, name))
     }
 }

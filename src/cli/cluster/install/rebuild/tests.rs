@@ -45,12 +45,15 @@ async fn recover_app(mut app: Value) -> Recovery {
 #[tokio::test]
 async fn a_clone_or_a_preview_is_left_out_and_fails_nothing() {
     for kind in ["clone", "preview"] {
-        let Recovery { problems, not_started } = recover_app(json!({kind: {}})).await;
+        let Recovery { problems, not_started } =
+            recover_app(json!({kind: {}, "copyOf": "live"})).await;
 
         assert_eq!(problems, [""; 0]);
         assert_eq!(not_started.len(), 1);
         assert!(not_started[0].contains(&format!("a {kind} has no backups")));
         assert!(not_started[0].contains("`palisade down --app shop --volumes --tenant _`"));
+        let refresh = "`palisade app clone live shop --refresh --tenant _`";
+        assert_eq!(not_started[0].contains(refresh), kind == "clone");
     }
 }
 
