@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use crate::driver::{self, DriverCapability};
 
 /// Something that only some agents support, because of their release, their configuration or their machine.
+// A new variant goes last, because programs can compare and cast the released ones.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[non_exhaustive]
 pub enum Capability {
@@ -58,8 +59,6 @@ pub enum Capability {
     HostFiles,
     /// It allows that configuration to have systemd units.
     HostUnits,
-    /// It restarts after a change of its own unit, and undoes the change if it does not come back.
-    HostAgentUnit,
     /// It checks a store by using it, and locks a repository only under a [lease](crate::volumes::LOCK_LEASE).
     Stores,
     /// It runs the hooks of containers, unsets their images' variables, and limits restarts.
@@ -86,6 +85,8 @@ pub enum Capability {
     Subpaths,
     /// It knows a container's request for KVM. The node's settings decide whether the container gets it.
     KvmRequests,
+    /// It restarts after a change of its own unit, and undoes the change if it does not come back.
+    HostAgentUnit,
 }
 
 impl Capability {
@@ -118,7 +119,6 @@ impl Capability {
             Self::HostSysctls => "host.sysctls",
             Self::HostFiles => "host.files",
             Self::HostUnits => "host.units",
-            Self::HostAgentUnit => "host.agent-unit",
             Self::Stores => "stores.v1",
             Self::Lifecycle => "lifecycle.v1",
             Self::DeviceRequests => "device-requests.v1",
@@ -132,6 +132,7 @@ impl Capability {
             Self::ComposeLeftovers => "compose-leftovers.v1",
             Self::Subpaths => "subpaths.v1",
             Self::KvmRequests => "kvm-requests.v1",
+            Self::HostAgentUnit => "host.agent-unit",
         }
     }
 }
