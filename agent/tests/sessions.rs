@@ -108,7 +108,6 @@ const OFFERED: &[&str] = &[
     "route-rules.v1",
     "upload-limit.v1",
     "host.v1",
-    "host.agent-unit",
     "stores.v1",
     "lifecycle.v1",
     "snapshots.v1",
@@ -116,6 +115,7 @@ const OFFERED: &[&str] = &[
     "backup-deletion.v1",
     "compose-leftovers.v1",
     "kvm-requests.v1",
+    "host.agent-unit",
     "spec-deltas.v1",
 ];
 

@@ -25,9 +25,15 @@ severity, a message and a fix. `-o json` prints all findings as a flat list. Plu
 |---|---|---|
 ";
 
-/// Literals near findings that look like the name of a check: those of reconcilers, events and methods.
-const OTHER_NAMES: &[&str] =
-    &["audit.sinks", "state.backup", "volume.evacuate", "workloads.outage"];
+/// Literals near findings that look like the name of a check: those of reconcilers, events, methods and steps.
+const OTHER_NAMES: &[&str] = &[
+    "app.prepare",
+    "app.withdraw",
+    "audit.sinks",
+    "state.backup",
+    "volume.evacuate",
+    "workloads.outage",
+];
 
 fn notes(check: &Check) -> String {
     let notes = [
