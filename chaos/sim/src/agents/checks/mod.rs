@@ -334,7 +334,10 @@ impl Fleet {
     /// What is not yet as it must be when the operator has finished.
     pub(super) fn unsettled_by_operator(&self, view: &View) -> Vec<Breach> {
         let (snapshot, running) = (self.observe(), self.processes());
-        let mut unsettled = status::unsettled(self, &snapshot, &running);
+        let cpu = super::operator::CPU_MILLI;
+        let full = self.machines().filter(|machine| !judge::has_room(machine, view, cpu, 0));
+        let full = Vec::from_iter(full.map(|machine| machine.name.clone()));
+        let mut unsettled = status::unsettled(self, &snapshot, &running, &full);
         let reservation = self.pair().and_then(|pair| pair.reservation);
         let has_owner = |id: &str| {
             let is_reserved = reservation.as_ref().is_some_and(|held| held.id.as_str() == id);

@@ -17,6 +17,7 @@ use super::{
         rows::text,
     },
     Key, Process, RELEASE, Snapshot,
+    snapshot::Instance,
 };
 
 /// How long beyond a node's grace period a report may be out of date, in logical time. It covers the loss of a worker.
@@ -81,8 +82,21 @@ impl Status {
     }
 }
 
-/// At the end every workload has its instances, exactly the healthy ones run, and no job or spare machine is left.
-pub(super) fn unsettled(fleet: &Fleet, snapshot: &Snapshot, running: &[Process]) -> Vec<Breach> {
+/// Whether an instance says that it waits for the node with its volume, and that is one of the `full` machines.
+pub(super) fn lacks_room(instance: &Instance, full: &[String]) -> bool {
+    let is_named = |name: &String| instance.reason.contains(&format!(" {name}: holds volume "));
+    instance.node.is_empty() && full.iter().any(is_named)
+}
+
+/// At the end every workload has its instances, exactly the healthy ones run, and no job or spare machine is left. Only
+/// an instance whose volume is on one of the `full` machines may still wait.
+pub(super) fn unsettled(
+    fleet: &Fleet,
+    snapshot: &Snapshot,
+    running: &[Process],
+    full: &[String],
+) -> Vec<Breach> {
+    let waiting = Vec::from_iter(snapshot.instances.iter().filter(|one| lacks_room(one, full)));
     let mut found = machines(fleet, snapshot);
     let mut add = |check, message| found.push(Breach { check, message });
     for job in fleet.list("jobs.list", json!({ "active": true })).unwrap_or_default() {
@@ -93,7 +107,8 @@ pub(super) fn unsettled(fleet: &Fleet, snapshot: &Snapshot, running: &[Process])
     for (key @ (tenant, name), workload) in &snapshot.workloads {
         let (listed, count) = (snapshot.instances_of(key).len(), workload.count);
         let is_rolling = workload.is_up && workload.rollout == "progressing";
-        if listed != count || is_rolling || workload.phase == "removing" {
+        let is_blocked = waiting.iter().any(|one| one.key == *key);
+        if (listed != count || is_rolling) && !is_blocked || workload.phase == "removing" {
             let state = format!("{} {}: {}", workload.phase, workload.rollout, workload.message);
             add("quiet", format!("{tenant}/{name} has {listed} of {count} instances: {state}"));
         }
@@ -110,6 +125,7 @@ pub(super) fn unsettled(fleet: &Fleet, snapshot: &Snapshot, running: &[Process])
                 }
             }
             ("stopped" | "failed", None) => {}
+            ("pending", None) if lacks_room(one, full) => {}
             ("healthy", None) => add("SAFE-8", format!("{name}, but does not run")),
             ("stopped" | "failed", Some(_)) => add("SAFE-8", format!("{name}, but runs")),
             _ => add("quiet", format!("{name}: {}", one.reason)),

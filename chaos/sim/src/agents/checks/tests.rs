@@ -52,6 +52,18 @@ fn snapshot(workload: Workload, instances: &[(&str, u64)]) -> Snapshot {
 }
 
 #[test]
+fn an_instance_may_wait_at_the_end_only_for_the_full_machine_with_its_volume() {
+    let may_wait = |reason: &str, full: &str| {
+        let instance = Instance { reason: reason.to_owned(), ..Instance::default() };
+        status::lacks_room(&instance, &[full.to_owned()])
+    };
+    let pinned = "fits on no node: m1: holds volume db, but cannot take the instance: 0 free";
+    assert!(may_wait(pinned, "m1"));
+    assert!(!may_wait(pinned, "m2"));
+    assert!(!may_wait("fits on no node: m1: needs 0.1 CPUs, 0 free", "m1"));
+}
+
+#[test]
 fn a_host_path_has_one_writer_on_each_machine() {
     let beside = |machine: &str, read_only| {
         let old = process("a", "m1", with_host_path(read_only));

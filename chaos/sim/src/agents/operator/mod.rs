@@ -33,7 +33,7 @@ use palisade_chaos_common::random::Random;
 use palisade_contract::{Code, Principal};
 use serde_json::{Value, json};
 
-pub(crate) use self::specs::Kind;
+pub(crate) use self::specs::{CPU_MILLI, Kind};
 pub(super) use self::{
     nodes::URGENT,
     snapshots::{APP as SNAPSHOT_APP, is_of_app as is_of_snapshot_app},

@@ -11,7 +11,7 @@ use super::super::{
 /// The pool of rented machines.
 pub(super) const CLOUD: &str = "cloud";
 /// What an instance or a task requests, unless an update doubles it.
-pub(super) const CPU_MILLI: u64 = 100;
+pub(crate) const CPU_MILLI: u64 = 100;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Kind {
