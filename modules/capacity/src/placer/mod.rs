@@ -146,6 +146,7 @@ impl Pass<'_> {
             pool.queues.insert(key, queue);
             stored?;
         }
+        preempt::withdraw(self.cx, tx, &mut self.batch, pool, &emptied)?;
         self.drop_reasons(tx, pool, &emptied)?;
         pools::usage::settle(tx, self.name, pool.index.tenants())?;
         if calls_plugins {

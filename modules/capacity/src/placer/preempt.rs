@@ -1,16 +1,22 @@
 //! Frees capacity for requests that do not fit, by taking allocations of lower priority off one node. They are evicted
 //! if their disruption budgets allow that. Otherwise they are moved if they fit on other nodes, which uses no budget.
-//! The request is placed once they are released, and until then it says what it waits for (`SAFE-8`).
+//! The request is placed once they are released, and until then it says what it waits for (`SAFE-8`). If it stops
+//! waiting before that, they stay.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 use palisade_contract::{Context, InstanceId, NodeId, Result, ports::Misfit};
 use palisade_scheduler::placement::index::{Eviction, Id, Index, Outside, Request};
 use palisade_state::{Tx, View};
 use serde_json::json;
 
+use super::batch::Batch;
 use crate::{
     ledger::DEMANDS,
+    mirror::PoolState,
     moves::{Blocker, Move, Mover, Occupant, Progress},
     pools::gate::Gate,
     relocate::Replacement,
@@ -239,10 +245,8 @@ impl Attempt<'_> {
     /// Counts the waiting requests that fit once the preempted allocations have left.
     fn covered(&mut self, tx: &mut Tx, outside: &Outside, waiting: &[Id]) -> Result<usize> {
         let mut leaving = BTreeMap::<usize, Vec<Id>>::new();
-        for (slot, host) in self.index.hosts() {
-            for (id, _) in host.held.iter().filter(|(_, holding)| holding.preempted) {
-                leaving.entry(slot).or_default().push(id.clone());
-            }
+        for (slot, id) in self.index.preempted() {
+            leaving.entry(slot).or_default().push(id);
         }
         self.index.lift_preempted();
         let placed = self.index.place(self.request, outside, waiting);
@@ -290,6 +294,37 @@ pub(super) fn run(
     }
     attempt.index.roll_back_to(mark);
     Ok((if preempted > 0 { Some(Status::UnderWay) } else { attempt.obstacle }, preempted > 0))
+}
+
+/// Ends the preemptions that no waiting request can use. Otherwise an allocation that cannot leave would close its node
+/// to its own and lower priorities for ever. The queues in `emptied` no longer wait.
+pub(super) fn withdraw(
+    cx: &Context,
+    tx: &mut Tx,
+    batch: &mut Batch,
+    pool: &PoolState,
+    emptied: &BTreeSet<Arc<str>>,
+) -> Result<()> {
+    let mut needless = pool.index.preempted();
+    for (_, queue) in pool.queues.iter().filter(|(key, _)| !emptied.contains(*key)) {
+        if needless.is_empty() {
+            break;
+        }
+        let request = pool.gate.admit(&pool.index, &queue.demand, &queue.request).request;
+        needless.retain(|(slot, id)| !pool.index.may_displace(&request, *slot, id));
+    }
+
+    for (_, id) in needless.iter().take(EVICTIONS_MAX) {
+        let Some(mut row) = tx.get(&DEMANDS, &id.to_string())? else { continue };
+        if std::mem::take(&mut row.preempted) && batch.takes(&row) {
+            tx.put(&DEMANDS, &id.to_string(), &row)?;
+            // A drain that needs the move requests it again.
+            cx.service::<dyn Mover>()?.cancel(tx, &row.demand.id)?;
+            // The next run can use the node again.
+            batch.is_incomplete = true;
+        }
+    }
+    Ok(())
 }
 
 /// How many of the waiting requests preemption would place. They are placed tentatively, and nothing is evicted.

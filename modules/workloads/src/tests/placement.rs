@@ -116,6 +116,29 @@ fn a_higher_priority_preempts_within_the_budget() {
 }
 
 #[test]
+fn a_preemption_ends_when_no_higher_priority_waits_for_the_node() {
+    let nodes = ["a", "b"];
+    let world = World::new(&nodes);
+    for node in nodes {
+        let drivers = ["process.v2".to_owned(), "process.v3".to_owned()];
+        world.change_node(node, |node| node.facts.drivers.extend(drivers));
+    }
+    let on = |node: &str, priority: i64| json!({"priority": priority, "placement": {"includes": [node]}});
+    let cannot_leave =
+        json!({"disconnect": {"exclusive": true}, "disruptionBudget": {"minAvailable": 1}});
+    run(&world, &nodes, sized("low", 1, 1.0, &cannot_leave));
+    run(&world, &nodes, sized("high", 1, 4.0, &on("a", 10)));
+    run(&world, &nodes, sized("huge", 1, 8.0, &on("b", 10)));
+    run(&world, &nodes, sized("other", 1, 1.0, &on("a", 0)));
+    assert_eq!([nodes_of(&world, "low"), nodes_of(&world, "other")], ["-a", "-"]);
+
+    world.call("workloads.remove", json!({"workload": "high"})).unwrap();
+    world.settle(&nodes);
+    assert_eq!([nodes_of(&world, "low"), nodes_of(&world, "other")], ["a", "a"]);
+    world.books_balance();
+}
+
+#[test]
 fn preemption_waits_briefly_for_a_node_that_may_reconnect() {
     let world = World::new(&["a", "b"]);
     world.change_node("b", |node| {

@@ -26,16 +26,30 @@ impl Index {
         self.priorities.keys().next().is_some_and(|lowest| *lowest < request.rules.priority)
     }
 
-    /// Tentatively removes the allocations that are already being evicted, and returns how many there are.
-    pub fn lift_preempted(&mut self) -> usize {
-        let leaving: Vec<(usize, Id)> = self
-            .hosts()
+    /// The allocations that are being evicted, each with its node.
+    #[must_use]
+    pub fn preempted(&self) -> Vec<(usize, Id)> {
+        self.hosts()
+            .filter(|(_, host)| !host.preempted.is_empty())
             .flat_map(|(slot, host)| host.held.iter().map(move |(id, held)| (slot, id, held)))
             .filter(|(.., holding)| holding.preempted)
             .map(|(slot, id, _)| (slot, id.clone()))
-            .collect();
+            .collect()
+    }
+
+    /// Tentatively removes the allocations that are already being evicted, and returns how many there are.
+    pub fn lift_preempted(&mut self) -> usize {
+        let leaving = self.preempted();
         leaving.iter().for_each(|(slot, id)| self.lift(*slot, id));
         leaving.len()
+    }
+
+    /// Whether an allocation has to yield to a request, on a node that suits the request.
+    #[must_use]
+    pub fn may_displace(&self, request: &Request, slot: usize, id: &Id) -> bool {
+        let host = &self.hosts[slot];
+        host.held.get(id).is_some_and(|holding| yields(holding, request))
+            && Judge::new(self, request, &Outside::default()).unsuited(host).is_none()
     }
 
     /// For each node that the rules allow, what could be evicted there: lowest priority first, then newest first.
