@@ -96,7 +96,8 @@ pub(super) fn unsettled(
     running: &[Process],
     full: &[String],
 ) -> Vec<Breach> {
-    let waiting = Vec::from_iter(snapshot.instances.iter().filter(|one| lacks_room(one, full)));
+    let waiting =
+        Vec::from_iter(snapshot.instances.iter().filter(|instance| lacks_room(instance, full)));
     let mut found = machines(fleet, snapshot);
     let mut add = |check, message| found.push(Breach { check, message });
     for job in fleet.list("jobs.list", json!({ "active": true })).unwrap_or_default() {
@@ -107,7 +108,7 @@ pub(super) fn unsettled(
     for (key @ (tenant, name), workload) in &snapshot.workloads {
         let (listed, count) = (snapshot.instances_of(key).len(), workload.count);
         let is_rolling = workload.is_up && workload.rollout == "progressing";
-        let is_blocked = waiting.iter().any(|one| one.key == *key);
+        let is_blocked = waiting.iter().any(|instance| instance.key == *key);
         if (listed != count || is_rolling) && !is_blocked || workload.phase == "removing" {
             let state = format!("{} {}: {}", workload.phase, workload.rollout, workload.message);
             add("quiet", format!("{tenant}/{name} has {listed} of {count} instances: {state}"));
