@@ -30,8 +30,11 @@ use crate::{
 /// The reconciler; its keys are names of tenants that are being deleted.
 pub const SWEEP_KIND: &str = "tenancy.sweep";
 
-/// The retry interval of a teardown that is waiting for a module.
+/// The retry interval after a module's failure, and the longest one of a teardown that is waiting for a module.
 pub const SWEEP_EVERY: Duration = Duration::from_secs(30);
+
+/// The shortest retry interval of a teardown that is waiting for a module.
+const PAUSE_MIN: Duration = Duration::from_secs(1);
 
 /// Maximum number of passes in one run. A later run handles the rest.
 const PASSES_MAX: usize = 20;
@@ -73,6 +76,8 @@ enum Pass {
     Went,
     /// Nothing was removed, and something is left.
     Waits,
+    /// Nothing was removed, and a module failed.
+    Failed,
 }
 
 impl Reconciler for Teardown {
@@ -99,7 +104,8 @@ impl Reconciler for Teardown {
                 match self.pass(cx, key).await? {
                     Pass::Done => return Ok(Run::Done),
                     Pass::Went => {}
-                    Pass::Waits => return Ok(Run::After(SWEEP_EVERY)),
+                    Pass::Waits => return Ok(Run::After(pause(&cx.view(), key)?)),
+                    Pass::Failed => return Ok(Run::After(SWEEP_EVERY)),
                 }
             }
             Ok(Run::Again)
@@ -110,6 +116,15 @@ impl Reconciler for Teardown {
 fn is_deleting(view: &View, tenant: &str) -> Result<bool> {
     let row = TENANTS.get(view, &tenant.to_owned())?;
     Ok(row.is_some_and(|row| row.value.state == State::Deleting))
+}
+
+/// How long a teardown waits before it asks the modules again: a tenth of the time that it has taken so far. Modules do
+/// not announce that they are ready, and each try costs a write.
+fn pause(view: &View, tenant: &str) -> Result<Duration> {
+    let deletion = TENANTS.get(view, &tenant.to_owned())?.and_then(|row| row.value.deleted);
+    let since_ms = deletion.map_or(0, |deletion| deletion.at_logical_ms);
+    let taken = Duration::from_millis(view.clock().now_ms.saturating_sub(since_ms));
+    Ok((taken / 10).clamp(PAUSE_MIN, SWEEP_EVERY))
 }
 
 impl Teardown {
@@ -132,7 +147,13 @@ impl Teardown {
                 }
             }
         }
-        let pass = if cx.committed_rev() > begun { Pass::Went } else { Pass::Waits };
+        let pass = if cx.committed_rev() > begun {
+            Pass::Went
+        } else if found.failures.is_empty() {
+            Pass::Waits
+        } else {
+            Pass::Failed
+        };
         if found == TeardownRow::default() {
             // A removal by one module can create work for an earlier one, so finish only after a pass that removed
             // nothing.

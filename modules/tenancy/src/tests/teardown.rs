@@ -144,6 +144,21 @@ fn leftover_charges_are_deleted_with_the_tenant() {
     assert!(world.findings().is_empty(), "{:?}", world.findings());
 }
 
+/// A job ends a moment after its last charge has woken the teardown, and that wakes nobody.
+#[test]
+fn a_teardown_waits_for_a_module_at_most_a_tenth_longer_than_it_must() {
+    let world = World::new();
+    world.create("acme", json!({}));
+    world.things.waits.store(true, Ordering::Relaxed);
+    world.remove("acme");
+    let pause = || world.sweep("acme").unwrap().unwrap();
+    assert_eq!(pause(), Run::After(Duration::from_secs(1)));
+    world.advance(Duration::from_secs(40));
+    assert_eq!(pause(), Run::After(Duration::from_secs(4)));
+    world.advance(Duration::from_mins(10));
+    assert_eq!(pause(), Run::After(SWEEP_EVERY));
+}
+
 #[test]
 fn a_slow_teardown_is_reported_with_what_remains() {
     let world = World::new();
