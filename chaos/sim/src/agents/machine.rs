@@ -280,6 +280,12 @@ impl Machine {
         (state.earlier_nodes, state.may_join) = (state.earlier_nodes + 1, false);
     }
 
+    /// Whether it is rented and has never been a node, so that its pool has yet to set it up.
+    pub(crate) fn awaits_setup(&self) -> bool {
+        let state = self.state();
+        state.tenure != Tenure::Owned && state.identity.is_none() && state.earlier_nodes == 0
+    }
+
     /// Whether it has left an earlier node, and has no spec of its new one yet.
     pub(crate) fn is_joining_again(&self) -> bool {
         let state = self.state();

@@ -32,6 +32,8 @@ mod orders;
 mod programs;
 mod relations;
 mod replica;
+#[cfg(test)]
+mod restore_tests;
 mod rows;
 mod store;
 mod test_commands;

@@ -6,7 +6,7 @@ use serde_json::json;
 
 use super::Admin;
 use crate::{
-    agents::machine::{Machine, Tenure},
+    agents::machine::Machine,
     mix::{Activity, Mix},
     nodes::now,
     runtime::world_sleep,
@@ -97,12 +97,8 @@ impl Admin {
         let is_member = |id: &String| nodes.get(id).is_some_and(|node| node.phase != "retired");
 
         for machine in Vec::from_iter(fleet.machines().cloned()) {
-            let is_rented = machine.state().tenure != Tenure::Owned;
-            match machine.node_id() {
-                Some(id) if is_member(&id) => {}
-                // Its pool has yet to set it up.
-                None if is_rented => {}
-                _ => self.join_again(&machine).await,
+            if !machine.awaits_setup() && !machine.node_id().is_some_and(|id| is_member(&id)) {
+                self.join_again(&machine).await;
             }
         }
         for (id, node) in nodes.iter().filter(|(id, _)| is_member(id)) {
