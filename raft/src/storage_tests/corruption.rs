@@ -5,6 +5,7 @@ use std::{
     collections::BTreeMap,
     path::{Path, PathBuf},
     sync::Arc,
+    time::{Duration, Instant},
 };
 
 use openraft::RaftLogReader;
@@ -13,7 +14,7 @@ use palisade_state::{Machine, Position, ReplicaId, Store, Txn, View, command::Wr
 use crate::{
     Disk, Identity, LogSizes, Member, Replica, ReplicaOptions, StartError, TokioRuntime, Tuning,
     Wires,
-    disk::DirLock,
+    disk::StdFiles,
     fault::chain,
     recovery,
     storage_tests::nobody::Nobody,
@@ -29,7 +30,7 @@ fn options(dir: &Path) -> ReplicaOptions {
 
 /// A replica that is alone in its cluster, with small segments and many snapshots.
 pub(super) fn options_on(disk: Disk, dir: &Path) -> ReplicaOptions {
-    let ms = std::time::Duration::from_millis;
+    let ms = Duration::from_millis;
     ReplicaOptions {
         dir: dir.to_owned(),
         disk,
@@ -77,8 +78,8 @@ async fn fill(replica: &Replica, rows: &mut Rows, range: std::ops::Range<u64>) {
 
 /// A directory with sealed segments, two snapshots and a log after them. With `in_order`, the replica is stopped
 /// instead of killed.
-async fn sound(dir: &Path, in_order: bool) -> Rows {
-    let replica = Replica::<TokioExecutor>::start(options(dir)).await.unwrap();
+async fn sound(disk: Disk, dir: &Path, in_order: bool) -> Rows {
+    let replica = Replica::<TokioExecutor>::start(options_on(disk, dir)).await.unwrap();
     let member = Member { id: ReplicaId(1), peer_addr: "1".into(), api_addr: "1".into() };
     replica.form(&[member]).await.unwrap();
     let mut rows = Rows::new();
@@ -91,6 +92,17 @@ async fn sound(dir: &Path, in_order: bool) -> Rows {
         replica.shutdown().await;
     }
     rows
+}
+
+/// Waits until nothing else holds the disk. The threads for the log, history and snapshots outlive a replica's runtime,
+/// and may still rename or remove files.
+#[expect(clippy::disallowed_methods, reason = "these threads run on the real clock")]
+fn await_last_use(files: &Arc<StdFiles>) {
+    let deadline = Instant::now() + Duration::from_mins(2);
+    while Arc::strong_count(files) > 1 {
+        assert!(Instant::now() < deadline, "a thread of the replica never ends");
+        std::thread::yield_now();
+    }
 }
 
 fn dice(seed: u64, limit: u64) -> u64 {
@@ -238,20 +250,18 @@ async fn any_decay_of_any_file_loses_nothing_or_is_refused_with_file_and_offset(
     for in_order in [true, false] {
         let dir = home.path().join(format!("sound-{in_order}"));
         // A replica that is not stopped ends with its runtime, like a killed process.
-        let made = dir.clone();
+        let (made, files) = (dir.clone(), Arc::new(StdFiles));
+        let disk = Disk::over(files.clone());
         let rows = std::thread::scope(|scope| {
             let made = scope.spawn(move || {
                 let runtime = tokio::runtime::Runtime::new().unwrap();
-                let rows = runtime.block_on(sound(&made, in_order));
+                let rows = runtime.block_on(sound(disk, &made, in_order));
                 runtime.shutdown_background();
                 rows
             });
             made.join().unwrap()
         });
-        // Its log's thread has ended when its lock is free.
-        while DirLock::acquire(&dir).is_err() {
-            std::thread::yield_now();
-        }
+        await_last_use(&files);
         images.push((dir, rows));
     }
     let (mut refused, mut recovered) = (0, 0);
