@@ -5,7 +5,7 @@ mod nodes;
 
 use std::{collections::BTreeSet, fs, path::Path};
 
-use super::packaging::{published, sources};
+use super::workspace::{packages, sources};
 
 /// A crate and everything that it links, as far as the workspace's manifests show.
 fn linked(packages: &[serde_json::Value], name: &str) -> BTreeSet<String> {
@@ -27,7 +27,7 @@ fn linked(packages: &[serde_json::Value], name: &str) -> BTreeSet<String> {
 
 #[test]
 fn dependencies_point_one_way() {
-    let packages = published();
+    let packages = packages();
     for package in &packages {
         let name = package["name"].as_str().unwrap();
         let banned: &[&str] = match name {
@@ -61,7 +61,7 @@ fn dependencies_point_one_way() {
 
 #[test]
 fn a_directory_links_no_directory_above_it() {
-    let packages = published();
+    let packages = packages();
     let directory = |name: &str| {
         let package = packages.iter().find(|package| package["name"] == name)?;
         let path = Path::new(package["manifest_path"].as_str().unwrap());
@@ -300,7 +300,7 @@ fn the_strings_of_the_node_contract_are_in_one_place() {
         "docker.pull",
     ];
     let strings = Vec::from_iter(names.chain(marks.map(str::to_owned)));
-    for package in published() {
+    for package in packages() {
         let dir = Path::new(package["manifest_path"].as_str().unwrap()).with_file_name("src");
         for file in sources(&dir) {
             let is_test = file.strip_prefix(&dir).unwrap().to_str().unwrap().contains("tests");

@@ -8,7 +8,7 @@ use palisade_chaos_rig::rig::{Rig, words};
 
 use super::{Line, Meter, median};
 
-const EXAMPLE: &str = include_str!("hello.yaml");
+const EXAMPLE: &str = include_str!("../../../examples/hello.yaml");
 /// What the example calls itself.
 const NAME: &str = "hello";
 const INSTANCES: u64 = 3;

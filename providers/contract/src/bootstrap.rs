@@ -14,9 +14,9 @@ const READ_UUID: &str = "cat /sys/class/dmi/id/product_uuid";
 /// Holds one directory for each attempt, and the link `last`.
 const WORK_DIR: &str = "/run/palisade-install";
 /// A symbolic link into `deploy/`, which `cargo package` replaces with the file.
-const AGENT_UNIT: &str = include_str!("palisade-agent.service");
-const SHUTDOWN_UNIT: &str = include_str!("palisade-shutdown.service");
-const STOPS_LATER: &str = include_str!("palisade-shutdown.conf");
+const AGENT_UNIT: &str = include_str!("../../../deploy/palisade-agent.service");
+const SHUTDOWN_UNIT: &str = include_str!("../../../deploy/palisade-shutdown.service");
+const STOPS_LATER: &str = include_str!("../../../deploy/palisade-shutdown.conf");
 
 /// What to install. It has no `Debug`, because it holds the join token.
 #[derive(Clone, Default)]

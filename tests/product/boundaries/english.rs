@@ -135,7 +135,7 @@ fn each_way_to_search_for_words_is_noticed() {
 #[test]
 fn only_released_modules_parse_our_own_text() {
     let mut files = Vec::new();
-    for package in published() {
+    for package in packages() {
         let dir = Path::new(package["manifest_path"].as_str().unwrap()).with_file_name("src");
         for file in sources(&dir) {
             let path = file.strip_prefix(env!("CARGO_MANIFEST_DIR")).unwrap().to_str().unwrap();

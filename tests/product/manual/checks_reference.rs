@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, fs};
 use palisade_contract::doctor::{CHECKS, Check, Source};
 
 use super::markdown::root;
-use crate::packaging::sources;
+use crate::workspace::sources;
 
 const HEAD: &str = "\
 <!-- Generated from api/contract/src/doctor/checks.rs. Do not edit. -->
