@@ -12,9 +12,9 @@ use palisade_agent::{
     driver::{DriverFactory, docker::DockerFactory},
     sections::Handler,
 };
+pub use palisade_builtin::Assembled;
 use palisade_contract::{Code, Error, Module, Result};
 use palisade_iam::Bootstrap;
-pub use palisade_modules::Assembled;
 
 use crate::recovery::{Backups, Source};
 
@@ -66,8 +66,8 @@ impl Settings {
         Self { bootstrap: None, node_lost: palisade_inventory::LOST_GRACE, backups: None }
     }
 
-    fn built_in(&self) -> palisade_modules::Settings {
-        palisade_modules::Settings {
+    fn built_in(&self) -> palisade_builtin::Settings {
+        palisade_builtin::Settings {
             version: env!("CARGO_PKG_VERSION"),
             bootstrap: self.bootstrap.clone(),
             node_lost: self.node_lost,
@@ -155,7 +155,7 @@ impl Builder {
 
     /// All modules, for reading their declarations. Much faster than [`Builder::assemble`].
     pub(crate) fn unchecked(&self) -> Vec<Arc<dyn Module>> {
-        let mut all = palisade_modules::unchecked(Settings::offline().built_in());
+        let mut all = palisade_builtin::unchecked(Settings::offline().built_in());
         all.extend(self.added().cloned());
         all
     }
@@ -181,7 +181,7 @@ impl Builder {
         #[cfg(server)]
         more.insert(0, Arc::new(Containers));
         more.extend(self.added().cloned());
-        palisade_modules::assemble(built_in, more)
+        palisade_builtin::assemble(built_in, more)
     }
 }
 

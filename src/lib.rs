@@ -1,5 +1,5 @@
 //! The `palisade` binary as a library. This crate wires together consensus (`palisade-raft`), the API server, the
-//! built-in modules (`palisade-modules`) and the node agent (`palisade-agent`).
+//! built-in modules (`palisade-builtin`) and the node agent (`palisade-agent`).
 //!
 //! Start at [`Builder`]. It collects a third party's modules, plugins and drivers, and [`Builder::run`] passes them to
 //! [`cli`]. That builds one command tree from the client commands of `palisade-cli`, the commands that modules declare,

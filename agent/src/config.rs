@@ -193,7 +193,7 @@ impl Config {
         durable::write(&path, &bytes, 0o644).map_err(io_error)
     }
 
-    /// Lets the node's pool configure this [kind](palisade_plan::host::KINDS) of setting on the host.
+    /// Lets the node's pool configure this [kind](palisade_node_config::host::KINDS) of setting on the host.
     pub fn allow_host_config(&mut self, kind: &str) {
         self.drivers
             .entry(HOST_CONFIG.to_owned())

@@ -32,7 +32,7 @@ pub(crate) fn check() -> Result<(), ConfigError> {
 /// How long the node keeps a deleted volume.
 pub(crate) fn trash_keep_ms() -> Result<u64, ConfigError> {
     variable(TRASH_KEEP)?.map_or(Ok(TRASH_KEEP_MS), |text| {
-        palisade_units::duration::parse(&text)
+        palisade_values::duration::parse(&text)
             .map_err(|why| invalid(format!("{TRASH_KEEP} is `{text}`: {why}")))
     })
 }

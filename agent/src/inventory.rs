@@ -7,7 +7,7 @@ use std::{
     path::Path,
 };
 
-use palisade_plan::{
+use palisade_node_config::{
     Capability,
     driver::DriverCapability,
     wire::{Level, PULL_ONLY},
@@ -69,7 +69,7 @@ pub(crate) fn with_claims(config: &Config) -> Inventory {
     let claims = serials.iter().map(String::as_str).chain(others).map(text);
     let claims =
         claims.map(|one| one.trim_end_matches('\0').to_owned()).filter(|one| !one.is_empty());
-    let drivers = claims.map(|one| palisade_plan::Capabilities::claim(&one)).collect();
+    let drivers = claims.map(|one| palisade_node_config::Capabilities::claim(&one)).collect();
     Inventory { drivers, ..collect(config) }
 }
 
@@ -95,17 +95,18 @@ fn offered(config: &Config, drivers: &[SharedDriver]) -> Vec<String> {
     all.extend(docker::allowed_capabilities(config));
     names.extend(all.into_iter().map(|one| one.name().to_owned()));
     match pools::lack() {
-        Some(lack) => names.push(palisade_plan::Capabilities::failover_lack(lack)),
+        Some(lack) => names.push(palisade_node_config::Capabilities::failover_lack(lack)),
         None => names.extend(
             [Capability::Failover, Capability::InstantSnapshots]
                 .map(|capability| capability.name().to_owned()),
         ),
     }
     for (plugin, capacity) in config.drivers.get(crate::config::RESOURCES).into_iter().flatten() {
-        names.push(palisade_plan::Capabilities::resource_offer(plugin, capacity));
+        names.push(palisade_node_config::Capabilities::resource_offer(plugin, capacity));
     }
     let roots = config.file_roots.iter();
-    names.extend(roots.map(|root| format!("{}{}", palisade_plan::FILE_ROOT, root.display())));
+    names
+        .extend(roots.map(|root| format!("{}{}", palisade_node_config::FILE_ROOT, root.display())));
     names
 }
 

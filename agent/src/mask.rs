@@ -12,7 +12,7 @@ use std::{
 };
 
 use futures::future::{Either, select};
-use palisade_plan::instance::instance_of;
+use palisade_node_config::instance::instance_of;
 use palisade_proto::agent::{Status, Up, up::Msg};
 use serde_json::Value;
 use tokio::sync::mpsc;
@@ -155,7 +155,7 @@ impl Mask {
 fn status(all: &mut BTreeMap<String, Held>, status: &mut Status) {
     for condition in &mut status.conditions {
         // Facts quote no secret, and a password such as `postgres` must not change the paths among them.
-        if condition.code != palisade_plan::facts::CONDITION {
+        if condition.code != palisade_node_config::facts::CONDITION {
             hide_any(all, &mut condition.message);
         }
     }

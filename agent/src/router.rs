@@ -22,7 +22,7 @@ use futures::{
     future::{Either, select},
     stream::{self, BoxStream},
 };
-use palisade_plan::ingress::{Report, Settings, Update};
+use palisade_node_config::ingress::{Report, Settings, Update};
 use palisade_router::{
     control::{BINARY_VARIABLE, Dir, Event, Plan, Reader, Request, Served, Status, Writer},
     discovery::Identify,
@@ -83,7 +83,7 @@ pub(crate) struct Router {
     pub(crate) plan: watch::Sender<Option<Arc<Plan>>>,
     pub(crate) state: watch::Sender<State>,
     /// What to report about the node's network; `None` until that is known.
-    pub(crate) network: watch::Sender<Option<palisade_plan::network::Report>>,
+    pub(crate) network: watch::Sender<Option<palisade_node_config::network::Report>>,
     /// The ingress's settings, and whether the plan lacks them for now.
     ingress: Mutex<(Option<Settings>, bool)>,
     requests: Mutex<Option<mpsc::Sender<Request>>>,

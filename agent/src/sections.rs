@@ -10,7 +10,7 @@ use std::{
     },
 };
 
-use palisade_plan::section::Section;
+use palisade_node_config::section::Section;
 use palisade_proto::agent::NodeSpec;
 use serde::{Deserialize, de::DeserializeOwned};
 use serde_json::Value;

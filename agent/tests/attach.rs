@@ -7,7 +7,7 @@ use palisade_agent::driver::{
     attach::{Attachment, Input},
     log,
 };
-use palisade_plan::instance::{LABEL, SUFFIX};
+use palisade_node_config::instance::{LABEL, SUFFIX};
 use palisade_test_engine::{BUSYBOX, Engine};
 
 use crate::{

@@ -20,7 +20,7 @@ pub fn serving(name: &str) -> String {
 /// Gives a spec the settings that a replica sends in its label.
 pub fn set(spec: &mut InstanceSpec, settings: &Value) {
     spec.driver = format!("{}.v4", spec.driver.trim_end_matches(".v4"));
-    spec.labels.insert(palisade_plan::instance::LABEL.into(), settings.to_string());
+    spec.labels.insert(palisade_node_config::instance::LABEL.into(), settings.to_string());
 }
 
 /// A task of the instance `a`, with its volume at `v`.

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-pub use palisade_units::{duration::parse_flag as duration, size::parse as size};
+pub use palisade_values::{duration::parse_flag as duration, size::parse as size};
 
 /// A duration that is more than zero.
 pub(crate) fn positive_duration(text: &str) -> Result<Duration, String> {

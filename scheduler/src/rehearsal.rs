@@ -8,7 +8,7 @@ use palisade_contract::{
     node_spec::{self, NodeSpecPart},
     rebuild::{NOT_STARTED, Rebuild},
 };
-use palisade_plan::{disks::WAIT_LABEL, instance::opens_node, wire::PULL_ONLY};
+use palisade_node_config::{disks::WAIT_LABEL, instance::opens_node, wire::PULL_ONLY};
 use palisade_state::View;
 
 /// Makes all ports private, and keeps the instances from starting that the cluster network cannot confine.

@@ -130,7 +130,7 @@ struct Settings {
     #[arg(long)]
     allow_upgrade: bool,
     /// Let the pool's host configuration set these, separated by commas; files and units run as root
-    #[arg(long, value_name = "KINDS", value_delimiter = ',', value_parser = palisade_plan::host::KINDS)]
+    #[arg(long, value_name = "KINDS", value_delimiter = ',', value_parser = palisade_node_config::host::KINDS)]
     allow_host_config: Vec<String>,
     /// TCP port for the standby copies of volumes with failover [default: 7421]
     #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..))]

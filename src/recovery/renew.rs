@@ -14,25 +14,25 @@ pub(crate) struct NewMachines {
     pub rehearsal_users: Option<BTreeMap<String, String>>,
 }
 
-/// See [`palisade_modules::restored::prepare`].
+/// See [`palisade_builtin::restored::prepare`].
 pub(super) fn prepare(reborn: &mut Reborn, awaits_agents: bool) -> Result<()> {
     let (view, times) = (reborn.view(), (reborn.as_of_ms(), edge::wall_ms()));
-    palisade_modules::restored::prepare(view, times, awaits_agents, &mut |tx| {
+    palisade_builtin::restored::prepare(view, times, awaits_agents, &mut |tx| {
         reborn.commit(edge::wall_ms(), tx).map_err(Error::internal)?;
         Ok(reborn.view())
     })
 }
 
-/// See [`palisade_modules::restored::revoke`].
+/// See [`palisade_builtin::restored::revoke`].
 pub(super) fn revoke(reborn: &mut Reborn, backup: &View, trust: Trust<'_>) -> Result<Vec<String>> {
     let views = (backup, reborn.view());
-    palisade_modules::restored::revoke(views, trust, edge::wall_ms(), &mut |tx| {
+    palisade_builtin::restored::revoke(views, trust, edge::wall_ms(), &mut |tx| {
         reborn.commit(edge::wall_ms(), tx).map_err(Error::internal)?;
         Ok(reborn.view())
     })
 }
 
-/// See [`palisade_modules::restored::rebuild`].
+/// See [`palisade_builtin::restored::rebuild`].
 pub(super) fn rebuild(
     reborn: &mut Reborn,
     epoch: u64,
@@ -43,7 +43,7 @@ pub(super) fn rebuild(
     rebuild.as_of_ms = reborn.as_of_ms();
     rebuild.rehearsal_users.clone_from(&machines.rehearsal_users);
 
-    palisade_modules::restored::rebuild(reborn.view(), rebuild, &machines.hostnames, &mut |tx| {
+    palisade_builtin::restored::rebuild(reborn.view(), rebuild, &machines.hostnames, &mut |tx| {
         reborn.commit(edge::wall_ms(), tx).map_err(Error::internal)?;
         Ok(reborn.view())
     })

@@ -126,7 +126,7 @@ exec docker "$@"
     let builder = dev.home.write("builder", script);
     fs::set_permissions(&builder, fs::Permissions::from_mode(0o755)).unwrap();
     diff(&[("PALISADE_BUILDER", builder.to_str().unwrap())]).ok().says(&["the nodes' platform"]);
-    let own = palisade_plan::uploads::image_architecture(std::env::consts::ARCH);
+    let own = palisade_node_config::uploads::image_architecture(std::env::consts::ARCH);
     let asked = fs::read_to_string(dev.home.path().join("asked")).unwrap();
     assert!(asked.contains(&format!("--platform=linux/{own} ")), "{asked}");
 }

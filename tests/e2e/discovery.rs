@@ -226,7 +226,9 @@ fn a_bundle_gets_its_file_and_a_credential(cluster: &Machines) {
     assert_eq!(read("board.conf").unwrap(), "Lobby 10.78.0.13:8200\n");
     let (user, secret) = received.trim().split_once(' ').unwrap();
     let plan = cluster.run("plan n2 --json").ok().stdout;
-    assert!(palisade_plan::Plan::parse(plan.as_bytes()).unwrap().bundles.contains_key("board"));
+    assert!(
+        palisade_node_config::Plan::parse(plan.as_bytes()).unwrap().bundles.contains_key("board")
+    );
     assert!(!plan.contains(secret));
     assert!(cluster.run("plan --without n3").stdout.contains("board"));
 

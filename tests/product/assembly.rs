@@ -79,7 +79,7 @@ fn the_method_table_is_the_committed_one() {
 fn built_in_modules_are_in_their_order() {
     let registry = assembled(&Builder::new()).unwrap().registry;
     let mut names: Vec<&str> = registry.modules().iter().map(|module| module.name()).collect();
-    let mut order = palisade_modules::ORDER.to_vec();
+    let mut order = palisade_builtin::ORDER.to_vec();
     names.retain(|name| order.contains(name));
     order.retain(|name| names.contains(name));
     assert_eq!(names, order);

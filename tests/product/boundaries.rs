@@ -44,7 +44,7 @@ fn dependencies_point_one_way() {
         };
         let linked = linked(&packages, name);
         let is_module = package["manifest_path"].as_str().unwrap().contains("/modules/");
-        if (is_module && name != "palisade-modules") || name == "palisade-scheduler" {
+        if (is_module && name != "palisade-builtin") || name == "palisade-scheduler" {
             assert!(!linked.contains("palisade-api"), "{name} links the server");
         }
         let direct = package["dependencies"].as_array().unwrap();

@@ -2,8 +2,8 @@
 
 use std::{sync::Arc, time::Duration};
 
+use palisade_builtin::{ORDER, Settings, assemble};
 use palisade_contract::Module;
-use palisade_modules::{ORDER, Settings, assemble};
 
 struct Last;
 

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use futures::executor::block_on;
+use palisade_builtin::restored::{TableFate, undeclared_steps};
 use palisade_contract::{SessionId, node::Wanted, restored::Trust};
-use palisade_modules::restored::{TableFate, undeclared_steps};
 use palisade_state::{Fence, Table, Tx, View};
 use serde_json::{Value, json};
 
@@ -25,7 +25,7 @@ fn commit(world: &World, tx: Tx) -> View {
 
 pub(super) fn restore(world: &World) {
     let now_ms = world.view().clock().wall_ms;
-    palisade_modules::restored::prepare(world.view(), (0, now_ms), false, &mut |tx| {
+    palisade_builtin::restored::prepare(world.view(), (0, now_ms), false, &mut |tx| {
         Ok(commit(world, tx))
     })
     .unwrap();
@@ -33,7 +33,7 @@ pub(super) fn restore(world: &World) {
 
 fn revoke(world: &World, trust: Trust<'_>) {
     let views = (&world.view(), world.view());
-    palisade_modules::restored::revoke(views, trust, 0, &mut |tx| Ok(commit(world, tx))).unwrap();
+    palisade_builtin::restored::revoke(views, trust, 0, &mut |tx| Ok(commit(world, tx))).unwrap();
 }
 
 /// `RES-4`

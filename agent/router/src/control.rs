@@ -12,7 +12,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use palisade_plan::ingress::{Report, Settings, Update};
+use palisade_node_config::ingress::{Report, Settings, Update};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use tokio::{
     io::{AsyncBufReadExt, AsyncWriteExt, BufReader},

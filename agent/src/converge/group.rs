@@ -9,7 +9,7 @@
 
 use std::{borrow::Cow, time::Duration};
 
-use palisade_plan::{
+use palisade_node_config::{
     facts::Facts,
     instance::{NETWORK, Role},
     released_text::Remark,

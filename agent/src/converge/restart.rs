@@ -2,7 +2,7 @@
 
 use std::{collections::VecDeque, time::Duration};
 
-use palisade_plan::instance::Role;
+use palisade_node_config::instance::Role;
 use palisade_proto::agent::{InstanceSpec, RestartMode};
 use palisade_state::port::backoff;
 

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use palisade_plan::{
+use palisade_node_config::{
     container::HOOK_RUNNING,
     facts::Facts,
     instance::{IMAGE_HEALTH_CHECK, IMAGE_VOLUME, TASK_LABEL},

@@ -207,7 +207,7 @@ fn only_the_main_task_stays_down_at_the_restart_limit() {
     for (role, restarts, again) in [("main", 1, true), ("main", 2, false), ("sidecar", 2, true)] {
         let mut spec = InstanceSpec { driver: "process.v4".into(), ..wanted("a") };
         let settings = serde_json::json!({"role": role, "maxRestarts": 2});
-        spec.labels.insert(palisade_plan::instance::LABEL.into(), settings.to_string());
+        spec.labels.insert(palisade_node_config::instance::LABEL.into(), settings.to_string());
         let ended = seen(Instance { restarts, ..instance("a", exited(0)) });
 
         assert_eq!(plan_one("a", Some(&spec), &ended, at(0)).is_some(), again);

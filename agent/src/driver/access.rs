@@ -7,7 +7,7 @@ use futures::{
     future::BoxFuture,
     stream::{BoxStream, FuturesUnordered},
 };
-use palisade_plan::access::Environment;
+use palisade_node_config::access::Environment;
 pub use palisade_tunnel::{Channel, Data, Size, Start as Command};
 use serde::{Deserialize, Serialize};
 use tokio::{io::AsyncWrite, net::TcpStream};

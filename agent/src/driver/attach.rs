@@ -17,7 +17,7 @@ use std::{
 };
 
 use futures::{channel::oneshot, future::BoxFuture, stream::BoxStream};
-use palisade_plan::instance::{Attach, Role};
+use palisade_node_config::instance::{Attach, Role};
 use palisade_proto::agent::InstanceSpec;
 use tokio::{
     io::{AsyncWrite, AsyncWriteExt},
@@ -214,7 +214,7 @@ fn has_run(instance: &Instance) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use palisade_plan::instance::LABEL;
+    use palisade_node_config::instance::LABEL;
 
     use super::*;
 

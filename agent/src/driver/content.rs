@@ -16,7 +16,7 @@ use std::{
     sync::{Arc, OnceLock},
 };
 
-use palisade_plan::uploads::UploadId;
+use palisade_node_config::uploads::UploadId;
 use palisade_proto::agent::{InstanceSpec, Mount, health_check::Kind};
 
 use super::{Problem, Start, prepare::io_problem};

@@ -313,7 +313,7 @@ pub trait Driver: Send + Sync + 'static {
     /// Builds an image for the client of a tunnel. Dropping the future cancels the build.
     fn build_image<'a>(
         &'a self,
-        _grant: palisade_plan::builds::Grant,
+        _grant: palisade_node_config::builds::Grant,
         _tunnel: &'a mut palisade_tunnel::Tunnel,
     ) -> BoxFuture<'a, Result<(), palisade_tunnel::Failure>> {
         let why = format!("the driver {} does not support builds", self.name());

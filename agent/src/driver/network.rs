@@ -11,7 +11,7 @@
 
 use std::net::Ipv4Addr;
 
-use palisade_plan::network::Cidr;
+use palisade_node_config::network::Cidr;
 use palisade_proto::agent::InstanceSpec;
 use serde::{Deserialize, Serialize};
 

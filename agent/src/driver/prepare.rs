@@ -8,9 +8,9 @@ use std::{
     path::Path,
 };
 
-use palisade_plan::instance::{Role, instance_of};
+use palisade_node_config::instance::{Role, instance_of};
 use palisade_proto::agent as wire;
-use palisade_units::template::port_variable;
+use palisade_values::template::port_variable;
 
 use super::{
     Problem, SignalName, Start, content,

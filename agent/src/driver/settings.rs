@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 
-pub use palisade_plan::instance::{Role, Settings, instance_of};
-use palisade_plan::{disks::PAUSED_LABEL, wire};
+pub use palisade_node_config::instance::{Role, Settings, instance_of};
+use palisade_node_config::{disks::PAUSED_LABEL, wire};
 use palisade_proto::agent::{InstanceSpec, NodeSpec};
 
 use super::Problem;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use palisade_plan::disks;
+use palisade_node_config::disks;
 
 use super::{Engine, Hook, Input, driver_name, observe::INSPECT_AGAIN};
 use crate::{

@@ -5,7 +5,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use palisade_plan::wire::Level;
+use palisade_node_config::wire::Level;
 use palisade_proto::agent::{InstanceSpec, Wanted};
 
 use super::{Engine, Handle, Input, driver_name};

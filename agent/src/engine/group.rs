@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use palisade_plan::instance::{NETWORK, Role, companion_id, instance_of};
+use palisade_node_config::instance::{NETWORK, Role, companion_id, instance_of};
 
 use super::Engine;
 use crate::{

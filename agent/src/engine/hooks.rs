@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use palisade_plan::{instance::instance_of, wire::Level};
+use palisade_node_config::{instance::instance_of, wire::Level};
 use palisade_proto::agent::{InstanceSpec, Wanted};
 
 use super::{Assignment, Engine, Feature, Hook, Launch, Leaving, driver_name};

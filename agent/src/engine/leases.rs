@@ -12,7 +12,7 @@ use std::{
     time::Duration,
 };
 
-use palisade_plan::{
+use palisade_node_config::{
     disks::AWAITED,
     failover::{GRACE, LEASE, Pair, Phase, Role},
     instance::instance_of,

@@ -73,7 +73,8 @@ impl Engine {
                 status: self.status_of(&spec.id, now)?,
             })
         };
-        let is_task = |spec: &&InstanceSpec| !spec.id.ends_with(palisade_plan::instance::NETWORK);
+        let is_task =
+            |spec: &&InstanceSpec| !spec.id.ends_with(palisade_node_config::instance::NETWORK);
         self.spec
             .iter()
             .flat_map(|spec| &spec.instances)

@@ -5,7 +5,7 @@ use std::{
     time::Duration,
 };
 
-use palisade_plan::{
+use palisade_node_config::{
     facts::{self, Facts},
     instance::instance_of,
     released_text::Remarks,

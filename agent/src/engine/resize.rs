@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use palisade_plan::{
+use palisade_node_config::{
     facts::Facts,
     released_text::{Remark, Resize},
 };

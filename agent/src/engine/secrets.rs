@@ -11,7 +11,7 @@ use std::{
     time::Duration,
 };
 
-use palisade_plan::wire::Level;
+use palisade_node_config::wire::Level;
 use palisade_proto::agent::{InstanceSpec, NodeSpec, Secret, SecretUse, SecretsWanted, Wanted, up};
 
 use super::Engine;

@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use palisade_plan::{
+use palisade_node_config::{
     disks::{AWAITED, CHECK_WAIT, CHECKED_LABEL, WAIT_LABEL},
     instance::instance_of,
 };

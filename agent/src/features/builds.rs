@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use palisade_plan::builds::Grant;
+use palisade_node_config::builds::Grant;
 use palisade_tunnel::{Control, Tunnel};
 
 use super::{Agent, Hooks};

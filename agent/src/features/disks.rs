@@ -7,7 +7,7 @@ use std::{
     time::Duration,
 };
 
-use palisade_units::size::rounded;
+use palisade_values::size::rounded;
 use serde::Serialize;
 use serde_json::json;
 

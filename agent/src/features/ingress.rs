@@ -14,7 +14,7 @@ use futures::{
     future::{BoxFuture, Either, pending, select},
     stream,
 };
-use palisade_plan::ingress::{Report, Route, Update};
+use palisade_node_config::ingress::{Report, Route, Update};
 use palisade_proto::agent::{IngressReport, ingress_client::IngressClient};
 use palisade_router::{control::Dir, process::protected_routes};
 use tokio::{

@@ -28,7 +28,7 @@ mod zombies;
 use std::sync::Arc;
 
 use futures::future::BoxFuture;
-use palisade_plan::{
+use palisade_node_config::{
     Capability,
     section::{self, Section},
 };

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use futures::future::BoxFuture;
-use palisade_plan::uploads::{STORE_COMMAND, Transfer, UploadId};
+use palisade_node_config::uploads::{STORE_COMMAND, Transfer, UploadId};
 use palisade_tunnel::Tunnel;
 use serde_json::{Value, json};
 

@@ -9,7 +9,7 @@
 use std::{collections::VecDeque, sync::Arc, time::Duration};
 
 use futures::future::{Either, select};
-use palisade_plan::Capability;
+use palisade_node_config::Capability;
 use palisade_proto::agent::{
     Contact, Down, Goodbye, Heartbeat, Hello, Inventory, ReadmitRequest, Up, Welcome,
     WitnessOrders, WitnessReport, down, up,

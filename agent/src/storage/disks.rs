@@ -8,7 +8,7 @@ use std::{
     sync::{Arc, Mutex, MutexGuard},
 };
 
-use palisade_plan::disks::{CHECK_WAIT, Disk, PAGE_MAX, Report};
+use palisade_node_config::disks::{CHECK_WAIT, Disk, PAGE_MAX, Report};
 use serde_json::Value;
 use tokio::sync::Notify;
 

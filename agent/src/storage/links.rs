@@ -8,7 +8,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use palisade_plan::disks::Label;
+use palisade_node_config::disks::Label;
 use sha2::{Digest, Sha256};
 
 use super::disks::{Disks, PREFIX};

@@ -8,7 +8,7 @@
 
 use std::{fs, io, os::unix::fs::DirBuilderExt, sync::MutexGuard};
 
-use palisade_plan::disks::{CHANGED, Removal};
+use palisade_node_config::disks::{CHANGED, Removal};
 
 use super::{
     disks::{Changes, Disks, PREFIX, describe},

@@ -6,7 +6,7 @@ use std::{
     net::{IpAddr, Ipv4Addr, Ipv6Addr},
 };
 
-use palisade_plan::network::Cidr;
+use palisade_node_config::network::Cidr;
 use palisade_wireguard::{
     DEVICE,
     netlink::{CREATE, DUMP, EXCLUSIVE, Message, allowing, array, attribute},

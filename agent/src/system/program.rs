@@ -45,6 +45,6 @@ pub(crate) async fn run(program: &str, args: &[&str], input: &str) -> io::Result
     let text = String::from_utf8_lossy(&output.stderr);
     let words: Vec<_> = text.split_whitespace().filter(|word| !word.starts_with('^')).collect();
     let text: String = words.join(" ").chars().take(MESSAGE_CHARS_MAX).collect();
-    let reason = palisade_units::details::attach(&text, &text);
+    let reason = palisade_values::details::attach(&text, &text);
     Err(io::Error::other(format!("{program} failed ({}): {reason}", output.status)))
 }

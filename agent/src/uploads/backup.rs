@@ -7,7 +7,7 @@ use std::{
     path::PathBuf,
 };
 
-use palisade_plan::uploads::UploadId;
+use palisade_node_config::uploads::UploadId;
 use palisade_tunnel::Failure;
 
 use super::{Uploads, require_space, transfer::on_disk};

@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, fs, io, time::Duration};
 
 use futures::FutureExt;
-use palisade_plan::{
+use palisade_node_config::{
     section::{self, Section},
     uploads::UploadId,
 };

@@ -6,7 +6,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use palisade_plan::{
+use palisade_node_config::{
     builds::{Built, Grant},
     uploads::UploadId,
 };

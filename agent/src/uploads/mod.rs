@@ -22,7 +22,7 @@ use std::{
 };
 
 use futures::{FutureExt, channel::oneshot, future::Shared};
-use palisade_plan::uploads::UploadId;
+use palisade_node_config::uploads::UploadId;
 use palisade_tunnel::{Control, Failure, Tunnel};
 use tokio::time::{Instant, sleep, timeout};
 

@@ -18,7 +18,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use palisade_plan::uploads::{UploadId, hex_of};
+use palisade_node_config::uploads::{UploadId, hex_of};
 use serde::Deserialize;
 use sha2::{Digest, Sha256};
 

@@ -7,7 +7,7 @@ use std::{
     sync::{Arc, Mutex},
 };
 
-use palisade_plan::uploads::{Transfer, UploadId};
+use palisade_node_config::uploads::{Transfer, UploadId};
 use palisade_tunnel::{Control, Failure, Role, Tunnel, blobs};
 use serde_json::json;
 use sha2::{Digest, Sha256};

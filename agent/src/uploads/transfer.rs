@@ -2,7 +2,7 @@
 
 use std::io;
 
-use palisade_plan::uploads::{Transfer, UploadId};
+use palisade_node_config::uploads::{Transfer, UploadId};
 use palisade_tunnel::{Control, Failure, Receiver, Tunnel, blobs};
 
 use super::{

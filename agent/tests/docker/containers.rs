@@ -7,7 +7,7 @@ use palisade_agent::{
     health::{NetProber, Probe, Prober},
     watchdog::{Processes, Watchdogs},
 };
-use palisade_plan::container::DiskLimits;
+use palisade_node_config::container::DiskLimits;
 use palisade_proto::agent::{Port, Resources, TcpCheck, health_check::Kind};
 use palisade_test_engine::{BUSYBOX, Engine};
 use tokio::net::TcpStream;

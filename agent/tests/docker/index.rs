@@ -6,7 +6,7 @@ use std::{
 };
 
 use palisade_agent::driver::Driver;
-use palisade_plan::uploads::image_architecture;
+use palisade_node_config::uploads::image_architecture;
 use palisade_test_engine::{Engine, Image, REGISTRY};
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};

@@ -2,7 +2,7 @@
 
 use palisade_agent::driver::Driver;
 use palisade_history_wire::APP_LABEL;
-use palisade_plan::instance::CONTAINER_NAME_LABEL;
+use palisade_node_config::instance::CONTAINER_NAME_LABEL;
 use palisade_test_engine::{BUSYBOX, Engine};
 
 use super::{Node, kill, launch, run_of};

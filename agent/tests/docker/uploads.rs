@@ -3,7 +3,7 @@
 use std::{fs, process::Command};
 
 use palisade_agent::{driver::Driver, uploads::Uploads};
-use palisade_plan::uploads::UploadId;
+use palisade_node_config::uploads::UploadId;
 use palisade_test_engine::{Engine, Image};
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
@@ -33,7 +33,7 @@ async fn loads_for_one_tenant(engine: &Engine) {
         &node,
         &Command::new("tar").arg("-cC").arg(files.root()).arg(".").output().unwrap().stdout,
     );
-    let own = palisade_plan::uploads::image_architecture(std::env::consts::ARCH);
+    let own = palisade_node_config::uploads::image_architecture(std::env::consts::ARCH);
     let digest = store(&node, config(own, &[&layer]).to_string().as_bytes());
     let foreign = store(&node, config("mips", &[&layer]).to_string().as_bytes());
     let run = |id: &str, digest: &str, tenant: &str| {

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use palisade_units::duration;
+use palisade_values::duration;
 use rustls::{AlertDescription, CertificateError};
 use serde::Deserialize;
 use serde_json::Value;

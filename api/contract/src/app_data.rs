@@ -1,7 +1,7 @@
 //! The checks of an app's data that release 0.4.0 made, on the JSON of its API. Replicas now use [`crate::harms`].
 //! Clients need these for older replicas, and for files that they do not deploy.
 
-use palisade_plan::{
+use palisade_node_config::{
     instance::IMAGE_VOLUME_TEXT,
     uploads::IMAGE_PREFIX,
     volume_names::{self, DIRECTORY_PREFIX},

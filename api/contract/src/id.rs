@@ -77,7 +77,7 @@ impl InstanceId {
     /// What an agent calls one of the instance's init tasks or sidecars. It is only for logs and tunnels.
     #[must_use]
     pub fn with_task(&self, task: &str) -> Self {
-        Self(palisade_plan::instance::companion_id(&self.0, task))
+        Self(palisade_node_config::instance::companion_id(&self.0, task))
     }
 
     /// Parses an id, or what [`InstanceId::with_task`] returns.

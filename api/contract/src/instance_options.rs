@@ -1,7 +1,7 @@
 //! What an instance has in addition to its [`InstanceSpec`](crate::node::InstanceSpec).
 
-use palisade_plan::wire::Level;
-pub use palisade_plan::{
+use palisade_node_config::wire::Level;
+pub use palisade_node_config::{
     task::{Companion, Container, File, HealthOptions, InstanceOptions, Mount, PullPolicy, Task},
     wire::{COMPANION_SECRET, reference_key},
 };

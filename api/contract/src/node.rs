@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-pub use palisade_plan::{Capabilities, Capability};
+pub use palisade_node_config::{Capabilities, Capability};
 use palisade_state::Fence;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -396,7 +396,7 @@ pub struct InstanceSpec {
 /// it, so it is never asked to start such an instance without them.
 #[must_use]
 pub fn with_secrets(driver: &str) -> String {
-    palisade_plan::wire::Level::Secrets.name(driver)
+    palisade_node_config::wire::Level::Secrets.name(driver)
 }
 
 /// A fencing token.

@@ -101,7 +101,7 @@ pub fn unmounted_volume(warning: &str) -> Option<&str> {
 /// Whether a warning of a removal's plan says that data stays behind in an image's `VOLUME`. A replica before 0.7.0 sends
 /// no `warningCodes`.
 pub(crate) fn leaves_image_data(warning: &str) -> bool {
-    warning.contains(palisade_plan::instance::IMAGE_VOLUME_TEXT)
+    warning.contains(palisade_node_config::instance::IMAGE_VOLUME_TEXT)
 }
 
 /// The method in the `reason` of a stored `workload.applied` event, and the version that it has restored, if any.

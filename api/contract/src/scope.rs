@@ -13,7 +13,7 @@
 
 use std::collections::BTreeSet;
 
-use palisade_plan::uploads::UploadId;
+use palisade_node_config::uploads::UploadId;
 use palisade_state::{Table, View, planted};
 use serde::{Serialize, de::DeserializeOwned};
 use serde_json::Value;

@@ -18,7 +18,7 @@ pub struct TransferTarget {
 }
 
 impl TransferTarget {
-    /// `transfer` is the text of a `palisade_plan::uploads::Transfer`.
+    /// `transfer` is the text of a `palisade_node_config::uploads::Transfer`.
     #[must_use]
     pub fn new(node: NodeId, transfer: String) -> Self {
         Self { node, transfer }

@@ -148,7 +148,7 @@ async fn an_agent_that_takes_deltas_gets_a_whole_spec_first_in_each_session() {
     use palisade_proto::agent::{Inventory, SpecDelta};
     let world = world().await;
     let node = agent::joined(&world).await;
-    let drivers = vec![palisade_plan::Capability::SpecDeltas.name().to_owned()];
+    let drivers = vec![palisade_node_config::Capability::SpecDeltas.name().to_owned()];
     let inventory = Some(Inventory { drivers, ..Inventory::default() });
     put_spec(&world, &node.id, 1, 10);
     for next in [2, 3] {

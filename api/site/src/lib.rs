@@ -32,4 +32,4 @@ pub use image::{Image, check_url, parse_public_key, parse_sha256, parse_signatur
 pub use section::{BOOTS_MAX, Boot, Machine, Section, parse_mac, parse_uuid, same_uuid};
 
 /// A site lists this among the `drivers` of its inventory.
-pub const CAPABILITY: &str = palisade_plan::Capability::Site.name();
+pub const CAPABILITY: &str = palisade_node_config::Capability::Site.name();

@@ -9,10 +9,10 @@ use palisade_api::{
     envelope::{CallOptions, Caller, Reply},
     pki::{Authority, Identity},
 };
+use palisade_builtin::{Assembled, Settings, assemble};
 use palisade_chaos_common::clock::{self, Clock};
 use palisade_console::{Console, proxy::https_client};
 use palisade_contract::{Context, Principal, Registry};
-use palisade_modules::{Assembled, Settings, assemble};
 use palisade_raft::TokioRuntime;
 use palisade_state::{Txn, command::Write, key::joined, memory::MemoryStore};
 use palisade_testing::Bench;

@@ -4,13 +4,13 @@
 use std::{sync::Arc, time::Duration};
 
 use anyhow::{Context, Result, ensure};
+use palisade_builtin::{Settings, assemble};
 use palisade_chaos_common::clock::Clock;
 use palisade_contract::{
     NodeId,
     node::{NodePhase, NodeStatus},
     node_spec::{NODE_SPEC_KIND, NODE_SPECS},
 };
-use palisade_modules::{Settings, assemble};
 use palisade_testing::Bench;
 use serde_json::{Value, json};
 
@@ -54,8 +54,8 @@ impl Cluster {
             bench.node(&name, 4000, 1 << 32);
             bench.nodes.change(&name, |node| {
                 node.phase = NodePhase::Ready;
-                node.facts.drivers.push(palisade_plan::CAPABILITY.to_owned());
-                node.facts.drivers.push(format!("{}/etc", palisade_plan::FILE_ROOT));
+                node.facts.drivers.push(palisade_node_config::CAPABILITY.to_owned());
+                node.facts.drivers.push(format!("{}/etc", palisade_node_config::FILE_ROOT));
             })
         };
         let nodes = (0..nodes).map(node).collect();

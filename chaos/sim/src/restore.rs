@@ -32,7 +32,7 @@ pub(crate) fn disks(backup: &View, epoch: u64, members: &[Member]) -> Result<Vec
         Formation { cluster, lineage, epoch },
     );
     let times = (reborn.as_of_ms(), true_wall_ms());
-    palisade_modules::restored::prepare(reborn.view(), times, true, &mut |tx| {
+    palisade_builtin::restored::prepare(reborn.view(), times, true, &mut |tx| {
         reborn.commit(true_wall_ms(), tx).map_err(Error::internal)?;
         Ok(reborn.view())
     })?;

@@ -100,7 +100,7 @@ fn parse_since(text: &str) -> Result<Timestamp, String> {
     if let Ok(time) = parse_time(text)?.parse() {
         return Ok(time);
     }
-    let age = palisade_units::duration::parse_flag(text)?;
+    let age = palisade_values::duration::parse_flag(text)?;
     Timestamp::now().checked_sub(age).map_err(|_| "that is too long ago".to_owned())
 }
 

@@ -135,7 +135,7 @@ pub(super) fn print(format: Format, history: &Value) -> Outcome {
         output::data(list(history, "/instances").iter().map(name).collect::<String>().as_bytes())?;
     } else {
         let (since, until) = (cell(history, "/since"), cell(history, "/until"));
-        let step = palisade_units::duration::exact(number(history, "/stepSeconds") * 1000);
+        let step = palisade_values::duration::exact(number(history, "/stepSeconds") * 1000);
         let page = page(history, format == Format::Wide);
         output::say(match page.is_empty() {
             true => format!("no samples from {since} to {until}; nodes take one every 10s"),

@@ -169,7 +169,7 @@ impl Why {
 /// Reads an age or a time.
 fn instant(text: Option<&str>, default: Timestamp) -> Outcome<Timestamp> {
     let Some(text) = text else { return Ok(default) };
-    let age = palisade_units::duration::parse(text)
+    let age = palisade_values::duration::parse(text)
         .ok()
         .and_then(|ms| Timestamp::now().checked_sub(std::time::Duration::from_millis(ms)).ok());
     age.or(text.parse().ok()).ok_or_else(|| {

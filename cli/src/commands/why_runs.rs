@@ -2,7 +2,7 @@
 
 use futures::StreamExt;
 use palisade_client::{BASE, Call, Client, segment};
-use palisade_plan::volume_names::is_aside;
+use palisade_node_config::volume_names::is_aside;
 use serde_json::{Value, json};
 
 use super::{

@@ -20,7 +20,7 @@ pub(crate) fn shown(message: &str) -> Cow<'_, str> {
     if ARE_WANTED.load(Ordering::Relaxed) {
         return Cow::Borrowed(message);
     }
-    let short = palisade_units::details::omit(message);
+    let short = palisade_values::details::omit(message);
     WERE_OMITTED.fetch_or(matches!(short, Cow::Owned(_)), Ordering::Relaxed);
     short
 }

@@ -1,7 +1,7 @@
 //! Numbers and times as people read them.
 
 use jiff::Timestamp;
-pub use palisade_units::{
+pub use palisade_values::{
     cpus::rounded as cpus,
     duration::{age as span, timeout as limit},
     size::rounded as bytes,

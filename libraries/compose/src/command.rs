@@ -1,6 +1,6 @@
 //! `entrypoint` and `command`.
 
-use palisade_plan::instance::NO_ENTRYPOINT_LABEL;
+use palisade_node_config::instance::NO_ENTRYPOINT_LABEL;
 use serde_json::{Value, json};
 
 use crate::{node::Node, service::Context, version1};

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, net::IpAddr};
 
-use palisade_units::size;
+use palisade_values::size;
 use serde_json::{Map, Value, json};
 
 use crate::{devices, node::Node, storage};

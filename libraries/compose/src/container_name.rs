@@ -1,6 +1,6 @@
 //! `container_name`, as the name that the node's engine shows. It is a label, so that a change restarts nothing.
 
-use palisade_plan::instance::{CONTAINER_NAME_LABEL, is_container_name};
+use palisade_node_config::instance::{CONTAINER_NAME_LABEL, is_container_name};
 use serde_json::{Map, json};
 
 use crate::{

@@ -1,6 +1,6 @@
 //! `deploy` and its short forms: replicas, resources, restarts, placement and updates.
 
-use palisade_units::{cpus, duration, size};
+use palisade_values::{cpus, duration, size};
 use serde_json::{Value, json};
 
 use crate::{

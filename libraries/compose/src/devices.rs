@@ -1,6 +1,6 @@
 //! `gpus`, reservations of devices, and CDI names in `devices`, as `task.container.deviceRequests`.
 
-use palisade_plan::container::{CDI, DeviceRequest, is_cdi_name};
+use palisade_node_config::container::{CDI, DeviceRequest, is_cdi_name};
 
 use crate::node::Node;
 

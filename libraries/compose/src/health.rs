@@ -1,6 +1,6 @@
 //! `healthcheck`.
 
-use palisade_units::duration::exact;
+use palisade_values::duration::exact;
 use serde_json::{Value, json};
 
 use crate::{node::Node, service::Target};

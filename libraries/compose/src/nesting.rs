@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use palisade_plan::volume_names::DIRECTORY_PREFIX;
+use palisade_node_config::volume_names::DIRECTORY_PREFIX;
 
 use crate::{Entry, paths, to_name, variables::Variables};
 

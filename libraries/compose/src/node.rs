@@ -2,7 +2,7 @@
 
 use std::{cell::RefCell, collections::BTreeSet, fmt::Display, ops::RangeInclusive};
 
-use palisade_units::duration;
+use palisade_values::duration;
 use serde_json::Value;
 
 use crate::Finding;

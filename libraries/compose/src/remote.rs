@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use palisade_plan::container::{LOCAL_DRIVER, RemoteVolume};
+use palisade_node_config::container::{LOCAL_DRIVER, RemoteVolume};
 
 use crate::{Secret, keys::NEEDS_APP, node::Node, service::Context, to_name};
 

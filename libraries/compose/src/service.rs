@@ -319,6 +319,6 @@ fn stop(service: &Node, spec: &mut Value) {
         spec["stopSignal"] = json!(signal);
     }
     if let Some(ms) = service.child("stop_grace_period").duration() {
-        spec["stopGrace"] = json!(palisade_units::duration::exact(ms));
+        spec["stopGrace"] = json!(palisade_values::duration::exact(ms));
     }
 }

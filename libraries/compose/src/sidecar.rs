@@ -1,7 +1,7 @@
 //! `network_mode: service:NAME`. Two containers share a network only within one instance, so the service becomes a
 //! sidecar of the other.
 
-use palisade_units::{cpus, size};
+use palisade_values::{cpus, size};
 use serde_json::{Value, json};
 
 use crate::{

@@ -515,8 +515,10 @@ pub(crate) fn add_mount(task: &mut Value, mount: Value) -> Result<(), String> {
 }
 
 fn tmpfs_options(tmpfs: &Node, is_read_only: bool) -> String {
-    let size =
-        tmpfs.child("size").parse(palisade_units::size::parse).map(|bytes| format!("size={bytes}"));
+    let size = tmpfs
+        .child("size")
+        .parse(palisade_values::size::parse)
+        .map(|bytes| format!("size={bytes}"));
     let mode =
         crate::files::mode(&tmpfs.child("mode"), 0o7777).map(|mode| format!("mode={mode:o}"));
     [size, mode, is_read_only.then(|| "ro".to_owned())]

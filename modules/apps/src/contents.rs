@@ -5,7 +5,7 @@
 
 use palisade_contract::{Context, Result};
 use palisade_instances::volumes::VolumeRow;
-use palisade_plan::{
+use palisade_node_config::{
     disks::plain_name,
     volume_names::{DIRECTORY_PREFIX, image_path},
 };

@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use palisade_contract::{Code, Context, Error, Result, upgrade::require_release};
-use palisade_plan::volume_names::{from_docker_name, is_docker_name, of_shared_mount};
+use palisade_node_config::volume_names::{from_docker_name, is_docker_name, of_shared_mount};
 use palisade_state::View;
 use palisade_workloads::{apps, shared, spec::WorkloadSpec};
 use serde_json::{Value, json};
@@ -211,7 +211,7 @@ fn choose(
 
 /// Why `down --volumes` keeps one of an app's volumes, if it does.
 pub fn reason_to_keep(view: &View, row: &AppRow, volume: &str) -> Result<Option<String>> {
-    let volume = palisade_plan::disks::plain_name(volume);
+    let volume = palisade_node_config::disks::plain_name(volume);
     match row.kind_of(volume) {
         VolumeKind::Directory => return Ok(Some("it holds a directory of the project".to_owned())),
         VolumeKind::External => return Ok(Some("it is external".to_owned())),

@@ -1,12 +1,12 @@
 //! Records a deploy and submits its job, and records the result when the job has ended.
 
 use futures::future::BoxFuture;
+use palisade_approvals::gates::{self, Gates};
 use palisade_contract::{
     Context, MethodContext, ReconcileContext, Reconciler, Result, Run, ShardBy, approvals::Scoped,
     effects::Effect,
 };
 use palisade_jobs::{JobRequest, Jobs, StepSpec, approval_step};
-use palisade_quorum::gates::{self, Gates};
 use palisade_state::{Tx, View};
 use serde_json::{Value, json};
 

@@ -7,7 +7,7 @@ use palisade_contract::{
     Context, Error, Result,
     harms::{Harm, HarmCheck, HarmKind},
 };
-use palisade_plan::{
+use palisade_node_config::{
     instance::IMAGE_VOLUME_TEXT,
     uploads::IMAGE_PREFIX,
     volume_names::{self, DIRECTORY_PREFIX},

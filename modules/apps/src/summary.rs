@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use palisade_contract::{MethodContext, Result};
-use palisade_plan::uploads::IMAGE_PREFIX;
+use palisade_node_config::uploads::IMAGE_PREFIX;
 use palisade_state::View;
 use palisade_workloads::{
     apps::{self, Current},

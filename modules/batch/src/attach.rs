@@ -6,7 +6,7 @@ use palisade_contract::{
     node::{InstanceSpec, Node},
     ports::Demand,
 };
-use palisade_plan::{Capability, instance::Attach};
+use palisade_node_config::{Capability, instance::Attach};
 use palisade_state::View;
 use palisade_workloads::spec::WorkloadSpec;
 use schemars::JsonSchema;

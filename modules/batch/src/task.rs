@@ -5,7 +5,7 @@ use palisade_jobs::{
     Outcome, Step,
     process::{Phase, Process, Site},
 };
-use palisade_plan::Capability;
+use palisade_node_config::Capability;
 use palisade_state::{Tx, json::from_value};
 use palisade_workloads::{
     spec::{Span, WorkloadSpec},

@@ -1,7 +1,7 @@
 //! The commands `pool`, `reservation`, `offer` and `rebalance`.
 
 use palisade_contract::cli::{Cell, CliArg, CliColumn, CliCommand, CliGroup};
-use palisade_units::{cpus, size};
+use palisade_values::{cpus, size};
 use serde_json::{Value, json};
 
 pub(crate) fn groups() -> Vec<CliGroup> {

@@ -9,7 +9,7 @@ use palisade_contract::{
     node::NodeStatus,
 };
 use palisade_inventory::NodeQuestions;
-use palisade_plan::images::{CONDITION, REPORTED_MAX};
+use palisade_node_config::images::{CONDITION, REPORTED_MAX};
 use palisade_scheduler::placement::rules::{Candidate, EXTENSION, PlacementExtension, Rules};
 use palisade_state::{Declared, Index, Table, Tx, View};
 use serde::{Deserialize, Serialize};

@@ -105,7 +105,7 @@ impl PoolState {
         all.sort_by_key(|(_, queue)| {
             // An instance that follows its standby must get the capacity that was kept for it.
             let fails_over =
-                queue.demand.driver.contains(palisade_plan::Capability::Failover.name());
+                queue.demand.driver.contains(palisade_node_config::Capability::Failover.name());
             (-queue.request.rules.priority, !fails_over, queue.ids.first())
         });
         all.into_iter().map(|(key, _)| key.clone()).collect()

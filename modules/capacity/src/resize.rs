@@ -7,7 +7,7 @@ use palisade_contract::{
     ports::Demand,
 };
 use palisade_inventory::NodeQuestions;
-use palisade_plan::driver::DriverCapability;
+use palisade_node_config::driver::DriverCapability;
 use palisade_scheduler::placement::{Amount, cpumem};
 use palisade_state::{Tx, View};
 

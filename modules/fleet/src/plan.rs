@@ -2,12 +2,12 @@
 
 use std::collections::BTreeMap;
 
+use palisade_approvals::gates::Gates;
 use palisade_contract::{
     Check, Context, Error, MethodContext, Problems, Result, approvals::Scoped, effects::Effect,
     node::Node,
 };
 use palisade_jobs::{Edge, HeldJob, JobRequest, Jobs, StepSpec, approval_step};
-use palisade_quorum::gates::Gates;
 use palisade_state::Tx;
 use schemars::JsonSchema;
 use serde::Deserialize;

@@ -11,7 +11,7 @@ pub fn parse(name: &str, text: &str, now_ms: u64) -> Result<u64> {
     if let Ok(time) = text.parse::<Timestamp>() {
         return Ok(u64::try_from(time.as_millisecond()).unwrap_or(0));
     }
-    palisade_units::duration::parse(text).map(|ms| now_ms.saturating_sub(ms)).map_err(|_| {
+    palisade_values::duration::parse(text).map(|ms| now_ms.saturating_sub(ms)).map_err(|_| {
         Error::new(
             Code::InvalidInput,
             format!("{name} is {:?}, which is not a time", abridged(text)),

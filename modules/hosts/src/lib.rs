@@ -23,7 +23,7 @@ use palisade_contract::{
     node::{Node, NodeStatus},
     node_spec::{self, NodeSpecPart},
 };
-use palisade_plan::{
+use palisade_node_config::{
     host::{self, Assigned},
     section::{self, Section},
 };

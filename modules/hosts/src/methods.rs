@@ -9,7 +9,7 @@ use palisade_contract::{
     input::pointer_segment,
     method::Records,
 };
-use palisade_plan::host::{File, Settings, Unit};
+use palisade_node_config::host::{File, Settings, Unit};
 use palisade_state::{Tx, View};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};

@@ -2,7 +2,7 @@
 
 use palisade_contract::{Context, Finding, Result, Severity, risks::abridged};
 use palisade_inventory::NodeQuestions;
-use palisade_plan::{
+use palisade_node_config::{
     Capability,
     host::{AGENT_UNIT, REPLICA_UNIT, Settings, configures_unit},
 };

@@ -1,7 +1,7 @@
 //! The stored configurations, and how far each node is.
 
 use palisade_contract::{NodeId, Result, node::Node};
-use palisade_plan::host::Settings;
+use palisade_node_config::host::Settings;
 use palisade_state::{Table, View};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};

@@ -7,7 +7,7 @@ use palisade_contract::{
     node::{Capability, Condition, NodePhase, NodeSession, NodeStatus},
     node_spec,
 };
-use palisade_plan::{
+use palisade_node_config::{
     host::{Assigned, FAILED, TRIED},
     section::{Host, Section},
 };

@@ -8,7 +8,7 @@ use palisade_contract::{
     node_spec::{self, NodeSpecPart},
     upgrade::require_upgraded,
 };
-use palisade_plan::identity::TTL_SECONDS_MAX;
+use palisade_node_config::identity::TTL_SECONDS_MAX;
 use palisade_state::View;
 use serde_json::{Value, json};
 

@@ -7,7 +7,7 @@ use palisade_contract::{
     Code, Context, Error, Result, SecretRef,
     identity::{DISCOVERY_PATH, JWKS_PATH},
 };
-use palisade_plan::identity::TTL_SECONDS_MAX;
+use palisade_node_config::identity::TTL_SECONDS_MAX;
 use palisade_state::{Table, Tx, View};
 use serde::{Deserialize, Serialize};
 use serde_json::json;

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use futures::future::BoxFuture;
 use palisade_contract::{Code, Context, Error, ReconcileContext, Reconciler, Result, Run, ShardBy};
-use palisade_plan::ingress::{Candidate, Handshake, Route, Target};
+use palisade_node_config::ingress::{Candidate, Handshake, Route, Target};
 use palisade_state::{Tx, View};
 use palisade_workloads::{
     routing::{RoutedInstance, RoutedWorkload, routed},

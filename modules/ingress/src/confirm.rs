@@ -5,7 +5,7 @@
 use std::collections::BTreeSet;
 
 use palisade_contract::{Context, Result};
-use palisade_plan::ingress::Candidate;
+use palisade_node_config::ingress::Candidate;
 use palisade_state::Tx;
 use palisade_workloads::{
     routing::RoutedWorkload,

@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, sync::Arc};
 use palisade_contract::{
     Code, Context, Error, NodeId, Result, SecretBytes, feed::IngressFeed, rebuild::Rebuild,
 };
-use palisade_plan::ingress::{Certificate, Report, Update};
+use palisade_node_config::ingress::{Certificate, Report, Update};
 use palisade_state::{ChangeSet, Tx, View};
 use palisade_workloads::routing;
 

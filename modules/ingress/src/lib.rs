@@ -48,7 +48,7 @@ use palisade_contract::{
     tenants,
 };
 use palisade_inventory::LabelGuard;
-use palisade_plan::section::{self, Section};
+use palisade_node_config::section::{self, Section};
 use palisade_state::{Declared, Tx, View};
 use palisade_workloads::routing::Routing;
 

@@ -6,7 +6,7 @@ use palisade_contract::{
     node_spec::invalidate,
 };
 use palisade_inventory::NodeQuestions;
-use palisade_plan::ingress::Settings;
+use palisade_node_config::ingress::Settings;
 use palisade_state::{Tx, View};
 
 use crate::{

@@ -8,7 +8,7 @@ use palisade_contract::{
     upgrade::require_release,
 };
 use palisade_inventory::NodeQuestions;
-use palisade_plan::ingress::{Backend, Candidate, Report, Target};
+use palisade_node_config::ingress::{Backend, Candidate, Report, Target};
 use palisade_state::{Tx, View};
 
 use crate::{

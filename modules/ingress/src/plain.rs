@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use palisade_contract::{Code, Error, Result};
-use palisade_plan::ingress::Route;
+use palisade_node_config::ingress::Route;
 use palisade_state::Tx;
 use palisade_workloads::spec::{RouteEntry, WorkloadSpec};
 

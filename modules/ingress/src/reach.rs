@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use palisade_contract::{Context, Result, node::Node};
 use palisade_inventory::NodeQuestions;
-use palisade_plan::{
+use palisade_node_config::{
     ingress::{Candidate, Report, Unreachable},
     released_text::closed_tcp_port,
 };

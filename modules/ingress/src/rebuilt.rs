@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, net::IpAddr};
 
 use palisade_contract::{Result, rebuild::Successor};
-use palisade_plan::ingress::{Backend, BasicAuth, Passwords};
+use palisade_node_config::ingress::{Backend, BasicAuth, Passwords};
 use palisade_state::Tx;
 
 use crate::records::{ADDRESSES, ONLY, SETTINGS};

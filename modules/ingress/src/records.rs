@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use palisade_contract::{NodeId, Result};
-use palisade_plan::ingress::{Backend, Report, Route};
+use palisade_node_config::ingress::{Backend, Report, Route};
 use palisade_state::{Declared, Index, Table, View};
 use palisade_workloads::spec::RouteEntry;
 use serde::{Deserialize, Serialize};

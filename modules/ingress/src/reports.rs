@@ -6,7 +6,7 @@ use std::{
 };
 
 use palisade_contract::{Context, Result, node::Node};
-use palisade_plan::ingress::{Report, Unreachable};
+use palisade_node_config::ingress::{Report, Unreachable};
 use palisade_state::{Record, View};
 
 use crate::records::REPORTS;

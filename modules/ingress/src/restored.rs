@@ -5,7 +5,7 @@
 //!   The node reports it before it gets the restored table.
 
 use palisade_contract::{Result, restored::Change};
-use palisade_plan::ingress::Route;
+use palisade_node_config::ingress::Route;
 use palisade_state::{Tx, View, planted};
 use palisade_workloads::spec::WorkloadSpec;
 

@@ -8,7 +8,7 @@ use palisade_contract::{
     secrets::is_kept,
     upgrade::require_release,
 };
-use palisade_plan::ingress::{Backend, Passwords};
+use palisade_node_config::ingress::{Backend, Passwords};
 use palisade_state::{ChangeSet, Tx, View};
 use palisade_workloads::spec::{RouteEntry, WorkloadSpec};
 

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use futures::future::BoxFuture;
 use palisade_contract::{ReconcileContext, Reconciler, Result, Run, ShardBy, node_spec};
-use palisade_plan::ingress::KEY;
+use palisade_node_config::ingress::KEY;
 use palisade_state::Tx;
 
 use crate::{

@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use palisade_plan::ingress::Route;
+use palisade_node_config::ingress::Route;
 use palisade_workloads::{routing::RoutedWorkload, spec::RouteEntry};
 
 use crate::{

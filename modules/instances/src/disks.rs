@@ -7,8 +7,8 @@ use palisade_contract::{
     node::{Capability, Node},
     upgrade::require_release,
 };
-pub use palisade_plan::disks::Disk;
-use palisade_plan::{
+pub use palisade_node_config::disks::Disk;
+use palisade_node_config::{
     disks::plain_name,
     volume_names::{Role, is_aside},
 };

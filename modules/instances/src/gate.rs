@@ -31,7 +31,7 @@
 use std::collections::BTreeSet;
 
 use palisade_contract::{Result, instance_options::Mount, node::InstanceSpec, scope};
-use palisade_plan::disks::{CHECKED_LABEL, WAIT_LABEL};
+use palisade_node_config::disks::{CHECKED_LABEL, WAIT_LABEL};
 use palisade_state::{View, planted};
 
 use crate::{

@@ -6,7 +6,7 @@ use palisade_contract::{
     InstanceId, NodeId,
     node::{Exit, InstancePhase, InstanceResources, RestartMode},
 };
-use palisade_plan::{
+use palisade_node_config::{
     facts::Facts,
     released_text::{Remark, Remarks, Resize},
 };

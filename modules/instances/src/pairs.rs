@@ -6,7 +6,7 @@ mod readiness;
 mod status;
 
 use palisade_contract::{InstanceId, NodeId, Result, node::Node};
-use palisade_plan::{
+use palisade_node_config::{
     failover::{LeaseLimit, Problem, Progress},
     volume_names::Role,
 };

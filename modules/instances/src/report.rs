@@ -10,7 +10,7 @@ use palisade_contract::{
     node::{InstancePhase, InstanceStatus, NodeStatus},
     node_spec::{self, NODE_SPEC_KIND},
 };
-use palisade_plan::facts::{self, Facts};
+use palisade_node_config::facts::{self, Facts};
 use palisade_state::{Tx, View};
 
 use crate::{Event, Instance, Seen};
@@ -135,7 +135,7 @@ const EXIT_CODES: [&str; 6] = [
     "SIGNALED",
     "OUT_OF_MEMORY",
     "EXIT_UNKNOWN",
-    palisade_plan::container::HOOK_FAILED,
+    palisade_node_config::container::HOOK_FAILED,
 ];
 
 impl Instance {

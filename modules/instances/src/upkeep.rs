@@ -3,8 +3,8 @@
 //! Each of them fills a new volume, and then swaps names. A volume that no instance is to get has a `~` in its name.
 
 use palisade_contract::{Context, InstanceId, NodeId, Result, node::Node};
-pub use palisade_plan::volumes::Backup;
-use palisade_plan::{
+pub use palisade_node_config::volumes::Backup;
+use palisade_node_config::{
     Capability,
     volume_names::{self, Role},
     volumes::Pool,

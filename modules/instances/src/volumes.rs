@@ -15,7 +15,7 @@ use palisade_contract::{
     node::{Capability, InstanceSpec},
     ports::{Demand, Misfit},
 };
-use palisade_plan::{
+use palisade_node_config::{
     volume_names,
     wire::{self, Level},
 };

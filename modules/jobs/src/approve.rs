@@ -1,10 +1,10 @@
 //! The step that waits for an approval.
 
-use palisade_contract::{Context, Error, Result, approvals::Scoped};
-use palisade_quorum::{
+use palisade_approvals::{
     State,
     gates::{Gate, Gates},
 };
+use palisade_contract::{Context, Error, Result, approvals::Scoped};
 use palisade_scheduler::dag::{self, Outcome, StepSpec};
 use palisade_state::{Tx, json::from_value};
 use serde::Deserialize;

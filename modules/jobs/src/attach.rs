@@ -1,7 +1,7 @@
 //! Finds the task whose standard streams a client asks for.
 
 use palisade_contract::{Check, Code, Error, MethodContext, Result, uploads::TransferTarget};
-use palisade_plan::instance::Attach;
+use palisade_node_config::instance::Attach;
 use palisade_state::View;
 use schemars::JsonSchema;
 use serde::Deserialize;

@@ -27,11 +27,11 @@ use std::{collections::BTreeSet, sync::Arc};
 
 pub use approve::approval_step;
 use futures::future::{BoxFuture, ready};
+use palisade_approvals::gates::GatePlans;
 use palisade_contract::{
     Catalog, Context, Method, Module, Reconciler, Result, SecretRef, StatusHandler, Sweep,
     node::Node, node_spec::NodeSpecPart, removal::Loss, scope::owner_in, secrets::SecretUsers,
 };
-use palisade_quorum::gates::GatePlans;
 pub use palisade_scheduler::dag::{Dag, EDGES_MAX, Edge, Outcome, PlanError, STEPS_MAX, StepSpec};
 use palisade_state::{Declared, Tx, View};
 pub use plans::{HeldJob, Planner, images_note};

@@ -2,10 +2,10 @@
 
 use std::{collections::BTreeSet, sync::PoisonError};
 
+use palisade_approvals::gates::GatePlans;
 use palisade_contract::{
     Code, Context, Error, Principal, Result, approvals::Scoped, effects::Effect,
 };
-use palisade_quorum::gates::GatePlans;
 use palisade_scheduler::dag;
 use palisade_state::Tx;
 use serde_json::Value;

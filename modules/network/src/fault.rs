@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use palisade_contract::{Context, Result};
 use palisade_inventory::NodeQuestions;
-use palisade_plan::network::{ProbeState, Report};
+use palisade_node_config::network::{ProbeState, Report};
 use palisade_state::View;
 use palisade_workloads::{
     network::{NetworkFault, Standing},

@@ -2,7 +2,7 @@
 
 use std::net::Ipv4Addr;
 
-use palisade_plan::network::Cidr;
+use palisade_node_config::network::Cidr;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 

@@ -36,7 +36,7 @@ use palisade_contract::{
     Catalog, Context, Error, Finding, Method, Module, Reconciler, Result, StatusHandler,
     cli::CliGroup, feed::NetworkReports, node::Node, node_spec::NodeSpecPart,
 };
-use palisade_plan::section::{self, Section};
+use palisade_node_config::section::{self, Section};
 use palisade_state::{Declared, View};
 use palisade_workloads::network::Network;
 

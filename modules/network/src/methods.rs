@@ -7,7 +7,7 @@ use palisade_contract::{
     removal::{Removable, refuse_if_needed},
     upgrade::require_release,
 };
-use palisade_plan::network::{Cidr, DEFAULT_PORT};
+use palisade_node_config::network::{Cidr, DEFAULT_PORT};
 use palisade_state::{Tx, View};
 use palisade_workloads::network::{Standing, require_upgraded};
 use schemars::JsonSchema;

@@ -8,7 +8,7 @@ use std::{
 
 use palisade_contract::{Context, Error, NodeId, Result};
 use palisade_inventory::NodeQuestions;
-use palisade_plan::network::{self as wire, Attachment, Peer, Plan, Profile, Service};
+use palisade_node_config::network::{self as wire, Attachment, Peer, Plan, Profile, Service};
 use palisade_state::{View, limits::VALUE_BYTES_MAX};
 use palisade_workloads::network::{Standing, is_isolated};
 use serde::Serialize;

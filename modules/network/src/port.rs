@@ -5,7 +5,7 @@ use palisade_contract::{
     Context, ReconcileContext, Reconciler, Result, Run, ShardBy, upgrade::require_release,
 };
 use palisade_inventory::NodeQuestions;
-use palisade_plan::network::{Probe, ProbeState};
+use palisade_node_config::network::{Probe, ProbeState};
 use palisade_state::{Tx, View};
 
 use crate::{

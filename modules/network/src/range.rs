@@ -4,7 +4,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddrV4};
 
 use palisade_contract::{Code, Context, Error, Result};
 use palisade_inventory::NodeQuestions;
-use palisade_plan::network::Cidr;
+use palisade_node_config::network::Cidr;
 use palisade_state::{Tx, View};
 
 use crate::{

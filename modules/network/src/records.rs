@@ -6,7 +6,7 @@ use std::{
 };
 
 use palisade_contract::{NodeId, Result};
-use palisade_plan::network::{Cidr, Report};
+use palisade_node_config::network::{Cidr, Report};
 use palisade_state::{Declared, Index, Table, Tx, View, key::after_prefix};
 use palisade_workloads::network::Standing;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use palisade_contract::{
     Code, Context, Error, NodeId, Result, feed::NetworkReports, node::NodeStatus,
 };
-use palisade_plan::network::{ProbeState, Report};
+use palisade_node_config::network::{ProbeState, Report};
 use palisade_state::Tx;
 
 use crate::{

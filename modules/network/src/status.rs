@@ -7,7 +7,7 @@ use palisade_contract::{
     node::{Capability, Node},
 };
 use palisade_inventory::NodeQuestions;
-use palisade_plan::network::{DEFAULT_PORT, Probe, ProbeState};
+use palisade_node_config::network::{DEFAULT_PORT, Probe, ProbeState};
 use palisade_state::View;
 use schemars::JsonSchema;
 use serde::Serialize;

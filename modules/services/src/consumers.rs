@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use palisade_contract::Result;
-use palisade_plan::{Consumer, Link, Plan};
+use palisade_node_config::{Consumer, Link, Plan};
 use palisade_workloads::{
     apps::access::is_in_isolated_app,
     directory::ResidentGroup,

@@ -1,7 +1,7 @@
 //! The JSON files that consumers and receivers read.
 
 use palisade_contract::node::Node;
-use palisade_plan::{Endpoint, File};
+use palisade_node_config::{Endpoint, File};
 use serde::Serialize;
 use serde_json::{Value, json};
 

@@ -9,7 +9,7 @@ use palisade_contract::{
     node::{Capability, Node},
     node_spec::NodeSpecPart,
 };
-use palisade_plan::{
+use palisade_node_config::{
     Plan,
     section::{self, Section},
 };

@@ -6,7 +6,7 @@ use std::{
 };
 
 use palisade_contract::{Context, NodeId, Result, node::Node};
-use palisade_plan::{Endpoint, Service};
+use palisade_node_config::{Endpoint, Service};
 use palisade_state::View;
 use palisade_workloads::directory::WorkloadDirectory;
 

@@ -6,7 +6,7 @@ use palisade_contract::{
     InstanceId, NodeId,
     node::{InstancePhase, InstanceSpec},
 };
-use palisade_plan::Files;
+use palisade_node_config::Files;
 use palisade_state::{Declared, Index, Table, View};
 use palisade_workloads::credentials::Issuer;
 use schemars::JsonSchema;

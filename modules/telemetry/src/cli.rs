@@ -17,7 +17,7 @@ fn applies_to(rule: &Value) -> String {
 }
 
 fn retention(record: &Value) -> String {
-    let exact = |seconds: u64| palisade_units::duration::exact(seconds.saturating_mul(1000));
+    let exact = |seconds: u64| palisade_values::duration::exact(seconds.saturating_mul(1000));
     record["logRetentionSeconds"].as_u64().map_or_else(|| "-".to_owned(), exact)
 }
 

@@ -4,7 +4,7 @@ use palisade_contract::{
     Code, Error, Result,
     cli::{Cell, CliArg, CliColumn, CliCommand, CliGroup, CliWait, Progress},
 };
-use palisade_units::{cpus, size};
+use palisade_values::{cpus, size};
 use serde_json::{Value, json};
 
 use crate::responses::threads;

@@ -10,7 +10,7 @@ use palisade_contract::{
     tenants::{Amounts, Charging},
 };
 use palisade_state::{Tx, View};
-use palisade_units::{cpus::exact as cpus, size::exact as bytes};
+use palisade_values::{cpus::exact as cpus, size::exact as bytes};
 
 use crate::{
     SWEEP_KIND,

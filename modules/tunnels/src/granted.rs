@@ -4,7 +4,7 @@ use palisade_contract::{
     Check, Code, Error, MethodContext, Problems, Resource, Result, app_access,
     uploads::TransferTarget,
 };
-use palisade_plan::{Capability, access::Transfer};
+use palisade_node_config::{Capability, access::Transfer};
 use palisade_state::View;
 use palisade_workloads::placed::{self, Placed};
 use schemars::JsonSchema;

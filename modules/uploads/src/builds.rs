@@ -13,7 +13,7 @@ use palisade_contract::{
     uploads::TransferTarget,
 };
 use palisade_inventory::NodeQuestions;
-use palisade_plan::{builds::Grant, uploads::image_architecture};
+use palisade_node_config::{builds::Grant, uploads::image_architecture};
 use palisade_state::View;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};

@@ -14,7 +14,7 @@ use palisade_contract::{
     waking::Waker,
 };
 use palisade_inventory::NodeQuestions;
-use palisade_plan::uploads::STORE_COMMAND;
+use palisade_node_config::uploads::STORE_COMMAND;
 use palisade_state::{Tx, View};
 use schemars::JsonSchema;
 use serde::Deserialize;
@@ -159,7 +159,7 @@ fn charge(tables: &SpecTables, tx: &mut Tx, row: &mut UploadRow) -> Result<()> {
     if row.bytes <= quota.left() {
         return quota.free(tx, row.bytes);
     }
-    let (size, refusal) = (palisade_units::size::rounded(row.bytes), quota.refusal());
+    let (size, refusal) = (palisade_values::size::rounded(row.bytes), quota.refusal());
     let message =
         format!("it has {size}, and {}; {}", refusal.detail, refusal.hint.unwrap_or_default());
     row.failure = row.stored.pop().map(|node| Failure { node, message, count: 0, retry_at_ms: 0 });

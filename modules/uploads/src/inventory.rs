@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use palisade_contract::{Context, NodeId, Result};
-use palisade_plan::uploads::UploadId;
+use palisade_node_config::uploads::UploadId;
 use palisade_state::{Tx, View};
 
 use crate::{

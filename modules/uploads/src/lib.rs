@@ -79,11 +79,11 @@ impl Module for UploadsModule {
         spare.sort_by_key(|(_, row)| row.stamp.created_rev);
         if !spare.is_empty() {
             let ids = spare.into_iter().map(|(id, _)| id.as_str()).collect();
-            part.host_config.insert(palisade_plan::uploads::SPARE_KEY.to_owned(), ids);
+            part.host_config.insert(palisade_node_config::uploads::SPARE_KEY.to_owned(), ids);
         }
         if !kept.is_empty() {
             let ids: Vec<String> = kept.into_iter().map(|(id, _)| id).collect();
-            part.host_config.insert(palisade_plan::uploads::KEY.to_owned(), ids.into());
+            part.host_config.insert(palisade_node_config::uploads::KEY.to_owned(), ids.into());
         }
         Ok(part)
     }

@@ -11,7 +11,7 @@ use palisade_contract::{
     uploads::TransferTarget,
 };
 use palisade_inventory::NodeQuestions;
-use palisade_plan::uploads::{Transfer, UploadId, hex_of, image_architecture};
+use palisade_node_config::uploads::{Transfer, UploadId, hex_of, image_architecture};
 use palisade_state::{Tx, View};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};

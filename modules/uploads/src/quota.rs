@@ -3,7 +3,7 @@
 use palisade_contract::{Code, Error, Result};
 use palisade_state::{Tx, View};
 use palisade_tenancy::Limits;
-use palisade_units::size::rounded;
+use palisade_values::size::rounded;
 
 use crate::{
     collect::{BATCH_MAX, SpecTables},

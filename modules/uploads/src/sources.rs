@@ -6,7 +6,7 @@ use palisade_contract::{
     node_spec,
     uploads::{TransferTarget, UploadSources},
 };
-use palisade_plan::uploads::{Transfer, UploadId};
+use palisade_node_config::uploads::{Transfer, UploadId};
 use palisade_state::{Tx, View};
 
 use crate::{

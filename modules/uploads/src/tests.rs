@@ -15,7 +15,7 @@ use palisade_contract::{
     uploads::UploadSources,
     waking::Waker,
 };
-use palisade_plan::uploads::{CAPABILITY, KEY, Transfer, UploadId};
+use palisade_node_config::uploads::{CAPABILITY, KEY, Transfer, UploadId};
 use palisade_state::{Declared, Fence, Table};
 use palisade_testing::Bench;
 use serde_json::{Value, json};

@@ -18,7 +18,7 @@ use palisade_instances::{
     volumes::{self, VolumeRow},
 };
 use palisade_jobs::{Jobs, Outcome, Step, StepSpec};
-use palisade_plan::volumes::{Consistency, Work};
+use palisade_node_config::volumes::{Consistency, Work};
 use palisade_state::{Tx, View, json::from_value};
 use palisade_workloads::{
     spec::{BackupConsistency, BackupSpec, Span},

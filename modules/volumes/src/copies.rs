@@ -3,7 +3,7 @@
 use palisade_contract::{Code, Context, Error, NodeId, Result, node::Node};
 use palisade_instances::volumes::{self, VolumeRow};
 use palisade_jobs::{Outcome, Step};
-use palisade_plan::{volume_names::Role, volumes::Work};
+use palisade_node_config::{volume_names::Role, volumes::Work};
 use palisade_state::{Tx, View};
 use palisade_workloads::{
     apps::Apps,

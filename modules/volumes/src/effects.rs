@@ -5,7 +5,7 @@ use palisade_contract::{
     effects::{Effect, REMOVES_VOLUMES},
 };
 use palisade_instances::volumes::VolumeRow;
-use palisade_plan::volumes::LISTED_MAX;
+use palisade_node_config::volumes::LISTED_MAX;
 use palisade_state::Tx;
 use palisade_workloads::volume_users::retention;
 use serde_json::{Value, json};

@@ -5,7 +5,7 @@ use std::{ops::ControlFlow, time::Duration};
 use palisade_contract::{Check, CommandKind, CommandRequest, CommandState, Error, NodeId, Result};
 use palisade_inventory::NodeQuestions;
 use palisade_jobs::{Outcome, Step};
-use palisade_plan::volumes::{Order, Pool, Report, WORK_COMMAND, Work};
+use palisade_node_config::volumes::{Order, Pool, Report, WORK_COMMAND, Work};
 use palisade_state::{Tx, View, json::from_value};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -87,7 +87,7 @@ pub(crate) struct Handled {
 impl Handled {
     /// Adds the amounts to what a step is `doing`. `total_bytes` is ignored if the work has passed it.
     pub(crate) fn describe(self, doing: &str, total_bytes: u64) -> String {
-        let [size, total] = [self.bytes, total_bytes].map(palisade_units::size::rounded);
+        let [size, total] = [self.bytes, total_bytes].map(palisade_values::size::rounded);
         let mut amounts = Vec::new();
         match self.bytes {
             0 => {}

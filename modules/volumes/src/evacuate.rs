@@ -8,7 +8,7 @@ use palisade_instances::{
     volumes::{VOLUMES, VolumeRow},
 };
 use palisade_jobs::{JobRecord, JobState, Outcome, Step};
-use palisade_plan::volume_names::Role;
+use palisade_node_config::volume_names::Role;
 use palisade_state::{Tx, View};
 use palisade_workloads::volume_users::moves_in_drain;
 use serde::{Deserialize, Serialize};

@@ -6,7 +6,7 @@ use std::ops::ControlFlow::{Break, Continue};
 use palisade_contract::{Code, Context, Error, NodeId, Result, node::Node};
 use palisade_instances::volumes::VolumeRow;
 use palisade_jobs::{Jobs, Outcome, Step, StepSpec};
-use palisade_plan::{volume_names::Role, volumes::Work};
+use palisade_node_config::{volume_names::Role, volumes::Work};
 use palisade_state::{Tx, View};
 use palisade_workloads::volume_users::{Group, require_volume_quota};
 use serde::{Deserialize, Serialize};

@@ -8,7 +8,7 @@ use palisade_contract::{
 };
 use palisade_instances::volumes::VOLUMES;
 use palisade_jobs::Jobs;
-use palisade_plan::volumes::{
+use palisade_node_config::volumes::{
     Order, StoreAccess, Transfer, UPLOADS_REPOSITORY, WORK_COMMAND, Work,
 };
 use palisade_state::{Tx, View, json::from_value};

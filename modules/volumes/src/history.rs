@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 
 use palisade_contract::{Result, Sweep, scope::Lookup, tenants::SWEEP_MAX};
 use palisade_instances::volumes::{BY_NAME, VOLUMES};
-use palisade_plan::{
+use palisade_node_config::{
     volume_names,
     volumes::{Backup, LISTED_MAX},
 };

@@ -7,7 +7,7 @@ use std::ops::ControlFlow::{Break, Continue};
 use palisade_contract::{Code, Context, Error, NodeId, Result, node::Node};
 use palisade_instances::{gate, volumes::VolumeRow};
 use palisade_jobs::{Jobs, Outcome, Step, StepSpec};
-use palisade_plan::{volume_names, volumes::Work};
+use palisade_node_config::{volume_names, volumes::Work};
 use palisade_state::{Tx, View, json::from_value};
 use palisade_workloads::volume_users::{self, Group};
 use serde::{Deserialize, Serialize};

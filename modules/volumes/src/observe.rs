@@ -7,7 +7,7 @@ use palisade_instances::volumes::{VOLUMES, VolumeRow};
 use palisade_metrics::{Collectors, Samples, Scrape, Tally};
 use palisade_state::View;
 use palisade_tenancy::Limits;
-use palisade_units::size::rounded;
+use palisade_values::size::rounded;
 use palisade_workloads::volume_users::{Users, policy};
 
 use crate::{history, stores};

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use palisade_contract::{Code, Error, Result, node::Node, time::rfc3339};
 use palisade_instances::volumes::VolumeRow;
 use palisade_jobs::Step;
-use palisade_plan::volumes::{Backup, Work};
+use palisade_node_config::volumes::{Backup, Work};
 use palisade_state::{Tx, View};
 use serde::{Deserialize, Serialize};
 
@@ -176,7 +176,7 @@ pub(crate) fn time(backup: &Backup) -> String {
 
 pub(crate) fn describe(backup: &Backup) -> String {
     let created = time(backup);
-    let (id, size) = (&backup.id, palisade_units::size::rounded(backup.bytes));
+    let (id, size) = (&backup.id, palisade_values::size::rounded(backup.bytes));
     let empty = if backup.is_empty { ", no files" } else { "" };
     let doubt = if backup.is_doubtful { ", doubtful" } else { "" };
     format!("{id} ({created}, {size}{empty}{doubt}, consistency: {})", backup.consistency)

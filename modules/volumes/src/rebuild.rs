@@ -13,7 +13,7 @@ use palisade_instances::{
     upkeep::UPKEEP_KIND,
     volumes::{self, VOLUMES, VolumeRow},
 };
-use palisade_plan::volumes::{StoreAccess, Work};
+use palisade_node_config::volumes::{StoreAccess, Work};
 use palisade_state::{Tx, View};
 use palisade_uploads::Inventory;
 use palisade_workloads::volume_users::Group;

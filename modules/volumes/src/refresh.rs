@@ -8,7 +8,7 @@ use palisade_contract::{
     upgrade::require_release,
 };
 use palisade_jobs::{Edge, JobRequest, Jobs, Outcome, Step, StepSpec};
-use palisade_plan::volumes::Work;
+use palisade_node_config::volumes::Work;
 use palisade_state::{Tx, View};
 use serde_json::json;
 

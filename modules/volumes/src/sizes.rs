@@ -10,7 +10,7 @@ use palisade_contract::{
 };
 use palisade_instances::volumes::{VOLUMES, VolumeRow};
 use palisade_inventory::NodeQuestions;
-use palisade_plan::volumes::{MEASURE_COMMAND, MEASURED_MAX};
+use palisade_node_config::volumes::{MEASURE_COMMAND, MEASURED_MAX};
 use palisade_state::{Table, Tx, View, json::from_value};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};

@@ -228,7 +228,7 @@ fn start_step(step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
 
     let nodes = BTreeSet::from_iter(new.iter().map(|volume| volume.node_name.as_str()));
     let node = Vec::from_iter(nodes).join(", ");
-    let rest = match input.keep_ms.map(palisade_units::duration::exact) {
+    let rest = match input.keep_ms.map(palisade_values::duration::exact) {
         _ if old.is_empty() => String::new(),
         _ if input.keep_ms == Some(0) => format!(
             "; {kept} goes to the trash, and `palisade volume rm {kept} --purge{flag}` frees its space"

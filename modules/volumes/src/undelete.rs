@@ -9,7 +9,7 @@ use palisade_instances::{
     volumes::{self, VOLUMES, VolumeRow},
 };
 use palisade_jobs::{Outcome, Step, StepSpec};
-use palisade_plan::{
+use palisade_node_config::{
     volume_names::{Role, owner, shared_scope},
     volumes::Work,
 };

@@ -15,7 +15,7 @@ use palisade_instances::{
     volumes::{VOLUMES, VolumeRow, find_in},
 };
 use palisade_inventory::NodeQuestions;
-use palisade_plan::volume_names::Role;
+use palisade_node_config::volume_names::Role;
 use palisade_state::{Tx, View};
 use palisade_workloads::{
     backup_setting,

@@ -15,7 +15,7 @@ use palisade_contract::{
 use palisade_drain::{DrainOptions, Drains};
 use palisade_inventory::NodeQuestions;
 use palisade_jobs::{JobRecord, JobState, Jobs};
-use palisade_plan::driver::DriverCapability;
+use palisade_node_config::driver::DriverCapability;
 use palisade_provider::Offer;
 use palisade_state::{Tx, View};
 

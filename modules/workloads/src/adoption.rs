@@ -8,7 +8,7 @@ use std::path::Path;
 
 use palisade_contract::{Result, upgrade::require_release};
 use palisade_instances::volumes::{self, VOLUMES, VolumeRow};
-use palisade_plan::volume_names::image_path;
+use palisade_node_config::volume_names::image_path;
 use palisade_state::View;
 
 use crate::{

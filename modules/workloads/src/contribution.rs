@@ -19,7 +19,7 @@ use palisade_instances::{
     gate,
     volumes::{self, VolumeRow},
 };
-use palisade_plan::{
+use palisade_node_config::{
     disks::{OFFER_LABEL, PAUSED_LABEL},
     wire::{self, Level},
 };

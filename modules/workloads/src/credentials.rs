@@ -10,9 +10,9 @@ use palisade_contract::{
 };
 use palisade_history_wire::TENANT_LABEL;
 use palisade_instances::volumes::{VOLUMES, shared_scope};
-use palisade_plan::instance::{NETWORK, companion_id};
+use palisade_node_config::instance::{NETWORK, companion_id};
 use palisade_state::View;
-use palisade_units::template::{escape, port_variable};
+use palisade_values::template::{escape, port_variable};
 use serde::{Deserialize, Serialize};
 
 use crate::{

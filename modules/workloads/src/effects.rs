@@ -45,7 +45,7 @@ pub fn of_volume(name: &str, id: &str, purges: bool) -> Effect {
 
 /// How a spec backs a volume up. Its count is ignored, because scaling needs no approval.
 pub(crate) fn rules<'a>(spec: &'a WorkloadSpec, volume: &str) -> Option<&'a BackupSpec> {
-    if palisade_plan::volume_names::image_path(volume).is_some() {
+    if palisade_node_config::volume_names::image_path(volume).is_some() {
         return spec
             .backup
             .as_ref()

@@ -7,7 +7,7 @@ use palisade_instances::{
     gate,
     volumes::{self, OF_IMAGE, VOLUMES, VolumeRow},
 };
-use palisade_plan::volume_names::{image_path, of_image_path, owner, within_instance};
+use palisade_node_config::volume_names::{image_path, of_image_path, owner, within_instance};
 use palisade_state::{Tx, View};
 
 use crate::{

@@ -5,7 +5,7 @@ use palisade_capacity::{
     service::{Groups, Pools},
 };
 use palisade_contract::{Context, Problems, Result};
-use palisade_plan::Capability;
+use palisade_node_config::Capability;
 use palisade_state::View;
 
 use crate::{

@@ -14,7 +14,7 @@ use palisade_instances::{
     volumes::{self, VolumeRow, shared_scope},
 };
 use palisade_inventory::NodeQuestions;
-pub(crate) use palisade_plan::volume_names::owner;
+pub(crate) use palisade_node_config::volume_names::owner;
 use palisade_state::View;
 
 use crate::{
@@ -317,7 +317,7 @@ impl Group {
         let is_short =
             |disk: &FileSystem| bytes > disk.free_bytes.saturating_add(disk.size_bytes / 50);
         Ok(disk(cx, view, &node.id)?.filter(is_short).map(|disk| {
-            let [free, size] = [disk.free_bytes, bytes].map(palisade_units::size::rounded);
+            let [free, size] = [disk.free_bytes, bytes].map(palisade_values::size::rounded);
             format!("node {} has too little free space: {free} for data that was last measured at {size}", node.name)
         }))
     }

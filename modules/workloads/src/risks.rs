@@ -11,7 +11,7 @@ use palisade_contract::{
     standby::StandbyStatus,
 };
 use palisade_instances::volumes;
-use palisade_plan::volume_names::image_path;
+use palisade_node_config::volume_names::image_path;
 use palisade_state::View;
 
 use crate::{

@@ -143,7 +143,7 @@ impl<'a> OneOff<'a> {
         let mut rules = self.0.placement.rules();
         rules.priority = self.0.priority;
         rules.listens = self.0.listens();
-        rules.image = self.0.task.image.as_deref().map_or(0, palisade_plan::images::key);
+        rules.image = self.0.task.image.as_deref().map_or(0, palisade_node_config::images::key);
         rules.count = self.0.placement.counts_nodes().into();
         rules.attach(&mut demand);
         demand

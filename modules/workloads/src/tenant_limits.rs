@@ -34,7 +34,7 @@ fn missing(view: &View, tenant: &str, resources: &Resources) -> Result<Vec<Missi
     let mut missing = Vec::new();
     // Pinned cores are a limit, and a higher `cpu-limit` would pin more of them.
     if request.cpu_limit_milli == 0 && !cpumem::is_pinned(resources) {
-        let written = palisade_units::cpus::exact;
+        let written = palisade_values::cpus::exact;
         missing.push(Missing { field: "cpu-limit", rule: limits.cpu, written });
     }
     if request.memory_limit_bytes == 0 {
@@ -100,7 +100,7 @@ pub fn require_volume_quota(view: &View, tenant: &str, restored: &[String]) -> R
         return Ok(());
     }
 
-    let [used, quota] = [used, quota].map(palisade_units::size::rounded);
+    let [used, quota] = [used, quota].map(palisade_values::size::rounded);
     let detail = format!(
         "tenant {tenant} can get no new volume: its volumes take {used}, and its quota is {quota}"
     );

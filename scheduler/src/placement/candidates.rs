@@ -1,6 +1,6 @@
 //! Stage 1: whether a node may take an ask at all.
 
-use palisade_plan::{
+use palisade_node_config::{
     Capabilities, Capability,
     driver::{DriverCapability, is_built_in},
     host,

@@ -64,7 +64,7 @@ pub struct Rules {
     /// Where its fixed TCP ports are opened. A node that has [reserved](super::reserved) one of them does not take it.
     #[serde(skip_serializing_if = "is_default")]
     pub listens: Vec<SocketAddr>,
-    /// The [key](palisade_plan::images::key) of its container image; 0 without one.
+    /// The [key](palisade_node_config::images::key) of its container image; 0 without one.
     #[serde(skip_serializing_if = "is_default")]
     pub image: u32,
 }

@@ -1,7 +1,7 @@
 //! Sizes and CPUs as JSON values: numbers, or strings such as `512MB` and `500m`.
 
-use palisade_units::{cpus, size};
-pub use palisade_units::{
+use palisade_values::{cpus, size};
+pub use palisade_values::{
     cpus::{MAX as CPUS_MAX, exact as cpus},
     size::{MAX as BYTES_MAX, rounded_down as bytes},
 };

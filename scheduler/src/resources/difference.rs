@@ -23,7 +23,7 @@ pub fn difference(old: &Value, new: &Value) -> Option<Value> {
 fn of_amounts(old: &Value, new: &Value) -> Option<Value> {
     let whole = |value: &Value| match value {
         Value::Null => Some(0),
-        Value::String(text) => i64::try_from(palisade_units::size::parse(text).ok()?).ok(),
+        Value::String(text) => i64::try_from(palisade_values::size::parse(text).ok()?).ok(),
         _ => value.as_i64(),
     };
     let fraction = |value: &Value| if value.is_null() { Some(0.0) } else { value.as_f64() };

@@ -42,7 +42,7 @@ const CHECKSUM: &str = "content-md5";
 /// The part size that the variable's value stands for.
 pub(super) fn part_size(value: Option<OsString>) -> Result<u64> {
     let Some(value) = value.filter(|value| !value.is_empty()) else { return Ok(PART_DEFAULT) };
-    let bytes = value.to_str().and_then(|text| palisade_units::size::parse(text).ok());
+    let bytes = value.to_str().and_then(|text| palisade_values::size::parse(text).ok());
     bytes.filter(|bytes| (PART_MIN..=PART_MAX).contains(bytes)).ok_or(S3Error::PartSize)
 }
 

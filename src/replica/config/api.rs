@@ -32,7 +32,7 @@ impl ApiConfig {
 
     pub(crate) fn absence_limit(&self) -> Result<AbsenceLimit, String> {
         let ms =
-            self.node_absence_max.as_deref().map_or(Ok(u64::MAX), palisade_units::duration::parse);
+            self.node_absence_max.as_deref().map_or(Ok(u64::MAX), palisade_values::duration::parse);
         let ms = ms.map_err(|why| format!("nodeAbsenceMax: {why}"))?;
         Ok(AbsenceLimit::new(Duration::from_millis(ms)))
     }

@@ -8,7 +8,7 @@ use palisade_instances::{
     disks::UNREPORTED,
     volumes::{self, VOLUMES, VolumeRow},
 };
-use palisade_plan::disks::{CHECKED_LABEL, WAIT_LABEL};
+use palisade_node_config::disks::{CHECKED_LABEL, WAIT_LABEL};
 use palisade_state::Table;
 use serde_json::{Value, json};
 

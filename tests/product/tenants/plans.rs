@@ -81,7 +81,7 @@ fn node_for_backups(team: &Team) -> NodeId {
 fn enable_store_checks(team: &Team) {
     let world = &team.lab.0;
     let mut node = world.cx.ports.nodes.get().unwrap().find(&world.view(), "n1").unwrap().unwrap();
-    node.facts.drivers.push(palisade_plan::disks::CAPABILITY.to_owned());
+    node.facts.drivers.push(palisade_node_config::disks::CAPABILITY.to_owned());
     world.open(&node.id, &node.facts);
 }
 

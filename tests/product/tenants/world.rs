@@ -11,6 +11,7 @@ use palisade_api::{
     pki::{Authority, Identity},
 };
 use palisade_audit::key::ClusterSeal;
+use palisade_builtin::Assembled;
 use palisade_contract::{
     CommandRequest, Context, NodeId, Principal, ReconcileContext, Registry, Result, SessionId,
     When,
@@ -20,7 +21,6 @@ use palisade_contract::{
     node_spec::NODE_SPECS,
     ports::{Credential, JoinRequest},
 };
-use palisade_modules::Assembled;
 use palisade_scheduler::migrate;
 use palisade_secrets::keyring::KeyRing;
 use palisade_state::{

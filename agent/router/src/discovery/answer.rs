@@ -11,7 +11,7 @@ use hickory_proto::{
     rr::{DNSClass, Name, RData, Record, RecordType, rdata::SRV},
     serialize::binary::{BinEncodable, BinEncoder},
 };
-use palisade_plan::Service;
+use palisade_node_config::Service;
 
 use super::{Member, Plan, port_names, reach::Reach, redirect::Subnet, resolv_conf::OWN_DOMAIN};
 

@@ -6,7 +6,7 @@ use std::{
     sync::Arc,
 };
 
-use palisade_plan::{Link, Service};
+use palisade_node_config::{Link, Service};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
@@ -41,7 +41,7 @@ pub struct Plan {
     /// The ports that the node's instances listen on, and the tenants that each instance may belong to.
     pub ports: BTreeMap<u32, BTreeSet<String>>,
     /// The instances, profiles and services of the cluster network.
-    pub network: palisade_plan::network::Plan,
+    pub network: palisade_node_config::network::Plan,
     /// The resolvers that a container has instead of the node's, by instance id.
     pub upstreams: BTreeMap<String, Vec<SocketAddr>>,
     /// The users of the isolated tenants that have processes on the node.

@@ -13,7 +13,7 @@ use std::{
 };
 
 use futures::{StreamExt, stream};
-use palisade_plan::{Endpoint, Service};
+use palisade_node_config::{Endpoint, Service};
 use rustix::net::sockopt::{set_socket_linger, set_tcp_quickack};
 use tokio::{
     net::{TcpSocket, lookup_host},

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, net::SocketAddr, sync::Arc};
 
-use palisade_plan::Service;
+use palisade_node_config::Service;
 
 use super::{Member, Plan, Problem, balance::Port, local_port, port_names};
 

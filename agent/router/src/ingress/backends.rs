@@ -8,7 +8,7 @@ use std::{
     },
 };
 
-use palisade_plan::ingress::{Backend, Candidate};
+use palisade_node_config::ingress::{Backend, Candidate};
 
 use super::{
     Entries, Shared,

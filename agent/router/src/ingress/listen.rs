@@ -11,7 +11,7 @@ use std::{
 };
 
 use http::StatusCode;
-use palisade_plan::{
+use palisade_node_config::{
     ingress::Settings,
     released_text::{TCP_ROUTE, cannot_listen},
 };

@@ -38,7 +38,7 @@ use std::{
     time::Instant,
 };
 
-use palisade_plan::ingress::{Report, Settings, Update};
+use palisade_node_config::ingress::{Report, Settings, Update};
 use tokio::sync::watch;
 
 pub(crate) use self::listen::Place;

@@ -9,7 +9,7 @@ use std::{
 };
 
 use futures::future::try_join_all;
-use palisade_plan::ingress::{Candidate, Handshake, Unreachable};
+use palisade_node_config::ingress::{Candidate, Handshake, Unreachable};
 use tokio::{
     io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt},
     net::TcpStream,

@@ -5,7 +5,7 @@ use std::{
     sync::{Arc, Mutex, atomic::Ordering::SeqCst},
 };
 
-use palisade_plan::ingress::{AddressReport, Report, Settings, Unreachable};
+use palisade_node_config::ingress::{AddressReport, Report, Settings, Unreachable};
 use tokio::sync::watch;
 
 use super::{backends::Change, balance::Instance, lock};

@@ -10,7 +10,7 @@ use std::{
 };
 
 use ipnet::IpNet;
-use palisade_plan::ingress::{self as plan, Settings};
+use palisade_node_config::ingress::{self as plan, Settings};
 use rustls::sign::CertifiedKey;
 
 use super::{

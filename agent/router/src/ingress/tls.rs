@@ -6,7 +6,7 @@ use std::{
     sync::{Arc, LazyLock},
 };
 
-use palisade_plan::ingress::Certificate;
+use palisade_node_config::ingress::Certificate;
 use rustls::{
     ServerConfig,
     crypto::ring,

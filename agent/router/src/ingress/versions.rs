@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use palisade_plan::ingress as plan;
+use palisade_node_config::ingress as plan;
 
 use super::table::Route;
 

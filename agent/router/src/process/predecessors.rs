@@ -9,7 +9,7 @@ use std::{
 };
 
 use futures::future::select;
-use palisade_plan::ingress::{Report, Update};
+use palisade_node_config::ingress::{Report, Update};
 use tokio::{
     net::UnixStream,
     sync::{mpsc, watch},

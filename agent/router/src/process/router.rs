@@ -7,7 +7,7 @@ use futures::{
     future::join,
     stream::{self, BoxStream, SelectAll},
 };
-use palisade_plan::ingress::{Report, Update};
+use palisade_node_config::ingress::{Report, Update};
 use tokio::{
     net::{UnixListener, UnixStream},
     signal::unix::{SignalKind, signal},

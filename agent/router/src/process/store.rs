@@ -12,7 +12,7 @@ use std::{
     time::Duration,
 };
 
-use palisade_plan::ingress::{Route, Update};
+use palisade_node_config::ingress::{Route, Update};
 use serde::Serialize;
 use tokio::{
     sync::{Notify, watch},

@@ -2,7 +2,7 @@
 
 use std::{fs, os::unix::fs::PermissionsExt, path::Path};
 
-use palisade_plan::{
+use palisade_node_config::{
     instance::{NETWORK, companion_id},
     wire::{Level, settings_label},
 };

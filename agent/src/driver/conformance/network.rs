@@ -2,7 +2,7 @@
 
 use std::net::{IpAddr, Ipv4Addr};
 
-use palisade_plan::network::Cidr;
+use palisade_node_config::network::Cidr;
 use palisade_proto::agent::InstanceSpec;
 use tokio::time::{sleep, timeout};
 

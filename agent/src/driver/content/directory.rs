@@ -14,7 +14,7 @@ use palisade_mirror::{
     listing::{Listing, list},
     merge::{Merge, Sent},
 };
-use palisade_plan::uploads::UploadId;
+use palisade_node_config::uploads::UploadId;
 use palisade_proto::agent::{InstanceSpec, NodeSpec};
 use serde::{Deserialize, Serialize};
 

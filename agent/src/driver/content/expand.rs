@@ -2,9 +2,9 @@
 
 use std::{cell::Cell, collections::BTreeMap};
 
-use palisade_plan::wire::referenced_secret;
+use palisade_node_config::wire::referenced_secret;
 use palisade_proto::agent::SecretUse;
-use palisade_units::template::{self, Part, port_variable};
+use palisade_values::template::{self, Part, port_variable};
 
 use super::Secrets;
 use crate::driver::{Problem, SecretValue, Start, given_secrets::arg_key};
@@ -40,7 +40,7 @@ impl Expander {
         let fixed = [
             ("PALISADE_ADDRESS", address),
             ("PALISADE_NODE", &start.node),
-            ("PALISADE_INSTANCE", palisade_plan::instance::instance_of(&spec.id)),
+            ("PALISADE_INSTANCE", palisade_node_config::instance::instance_of(&spec.id)),
             ("PALISADE_INSTANCE_NAME", &spec.name),
             ("PALISADE_INSTANCE_NUMBER", number),
             ("PALISADE_WORKLOAD", &spec.workload),

@@ -9,7 +9,7 @@ use std::{
     path::Path,
 };
 
-use palisade_plan::instance::instance_of;
+use palisade_node_config::instance::instance_of;
 use palisade_proto::agent::{InstanceSpec, Mount};
 use rustix::fs::{
     AtFlags, Dir, FileType, Gid, Mode, OFlags, Stat, Uid, chownat, fstat, open, openat,

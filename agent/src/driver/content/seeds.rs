@@ -6,7 +6,7 @@ use std::{
     sync::Arc,
 };
 
-use palisade_plan::uploads::UploadId;
+use palisade_node_config::uploads::UploadId;
 use palisade_proto::agent::{InstanceSpec, Mount};
 
 use super::{Disks, Inner, directory};

@@ -23,7 +23,7 @@ use std::{
 };
 
 use palisade_history_wire::{APP_LABEL, TENANT_LABEL};
-use palisade_plan::{
+use palisade_node_config::{
     disks::{AWAITED, Label, Removal},
     instance::instance_of,
     volumes::Pool,

@@ -182,7 +182,7 @@ async fn spool(
         {
             let why = format!(
                 "its disk has space for a copy of less than {}, and no file was changed; copy less at once, or free space",
-                palisade_units::size::rounded(bytes)
+                palisade_values::size::rounded(bytes)
             );
             return Err(io::Error::new(io::ErrorKind::StorageFull, why));
         }

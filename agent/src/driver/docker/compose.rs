@@ -11,7 +11,7 @@ use std::{
 use bytes::Bytes;
 use futures::future::join_all;
 use hyper::{Method, StatusCode};
-use palisade_plan::compose::{Container, Data, Project, Search};
+use palisade_node_config::compose::{Container, Data, Project, Search};
 use serde::{Deserialize, Serialize, de::IgnoredAny};
 use serde_json::{Value, json};
 

@@ -9,7 +9,7 @@ use bollard::models::{
     ContainerCreateBody, ContainerUpdateBody, DeviceMapping, HealthConfig, HostConfig,
     HostConfigLogConfig, Mount, MountType,
 };
-use palisade_plan::{
+use palisade_node_config::{
     container::is_cdi_name,
     instance::{Role, Settings, device, instance_of},
     volume_names::image_path,

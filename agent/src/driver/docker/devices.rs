@@ -1,7 +1,7 @@
 //! Asks the engine for GPUs and CDI devices.
 
 use bollard::models::{self, ContainerCreateBody};
-use palisade_plan::container::{CDI, DeviceRequest, is_cdi_name};
+use palisade_node_config::container::{CDI, DeviceRequest, is_cdi_name};
 use serde_json::Value;
 
 use super::{api, connection::Connection};

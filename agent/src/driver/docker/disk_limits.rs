@@ -1,7 +1,7 @@
 //! Gives a container the limits on size and I/O that resource plugins have assigned to it.
 
 use bollard::models::{HostConfig, ThrottleDevice};
-use palisade_plan::container::DiskLimits;
+use palisade_node_config::container::DiskLimits;
 use palisade_proto::agent::InstanceSpec;
 
 use crate::driver::Problem;

@@ -15,7 +15,7 @@ use bollard::{
     query_parameters::CreateContainerOptions,
 };
 use hyper::Method;
-use palisade_plan::instance::Settings;
+use palisade_node_config::instance::Settings;
 use palisade_proto::agent::{InstanceSpec, Mount};
 use tokio::time::timeout;
 

@@ -5,7 +5,7 @@
 use std::{sync::Arc, time::Duration};
 
 use bollard::models::ExecConfig;
-use palisade_plan::container::{HOOK_FAILED, LifecycleHook};
+use palisade_node_config::container::{HOOK_FAILED, LifecycleHook};
 use tokio::time::{sleep, timeout};
 
 use super::{

@@ -7,7 +7,7 @@ use std::{
 };
 
 use bollard::query_parameters::RemoveImageOptions;
-use palisade_plan::{
+use palisade_node_config::{
     images,
     uploads::{IMAGE_PREFIX, UploadId},
 };

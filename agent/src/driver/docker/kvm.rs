@@ -5,7 +5,7 @@
 use std::{fs, os::unix::fs::MetadataExt, path::Path};
 
 use bollard::models::{ContainerCreateBody, DeviceMapping};
-use palisade_plan::instance::ContainerSettings;
+use palisade_node_config::instance::ContainerSettings;
 
 use super::settings::Settings;
 

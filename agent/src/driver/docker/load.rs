@@ -10,7 +10,7 @@ use std::{
 use bollard::{errors::Error, query_parameters::ImportImageOptions};
 use bytes::Bytes;
 use futures::{StreamExt, future::join, stream};
-use palisade_plan::uploads::{IMAGE_PREFIX, UploadId, image_architecture};
+use palisade_node_config::uploads::{IMAGE_PREFIX, UploadId, image_architecture};
 use serde_json::json;
 use tokio::sync::mpsc;
 

@@ -459,7 +459,10 @@ impl Driver for DockerDriver {
         // The engine may have given the address away before the end of its last holder is recorded.
         let holders = entries.iter().filter(|entry| entry.read(has_it));
         let newest = holders.max_by_key(|entry| entry.read(|record| record.started_at_ms))?;
-        Some(newest.read(|record| palisade_plan::instance::instance_of(&record.id).to_owned()))
+        Some(
+            newest
+                .read(|record| palisade_node_config::instance::instance_of(&record.id).to_owned()),
+        )
     }
 
     fn address_of(&self, id: &str) -> Option<std::net::IpAddr> {
@@ -477,7 +480,7 @@ impl Driver for DockerDriver {
 
     fn build_image<'a>(
         &'a self,
-        grant: palisade_plan::builds::Grant,
+        grant: palisade_node_config::builds::Grant,
         tunnel: &'a mut palisade_tunnel::Tunnel,
     ) -> BoxFuture<'a, Result<(), palisade_tunnel::Failure>> {
         Box::pin(self.inner.build_image(grant, tunnel))

@@ -13,7 +13,7 @@ use std::{
 
 use hyper::Method;
 use palisade_history_wire::{APP_LABEL, TENANT_LABEL};
-use palisade_plan::instance::{CONTAINER_NAME_LABEL, companion_id, is_container_name};
+use palisade_node_config::instance::{CONTAINER_NAME_LABEL, companion_id, is_container_name};
 use palisade_proto::agent::InstanceSpec;
 use tokio::time::timeout;
 

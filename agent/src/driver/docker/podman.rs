@@ -4,7 +4,7 @@ use std::net::{IpAddr, Ipv4Addr};
 
 use bollard::models::{ContainerCreateBody, ContainerUpdateBody};
 use hyper::Method;
-use palisade_plan::instance::Settings;
+use palisade_node_config::instance::Settings;
 use serde_json::{Value, json};
 
 use super::{

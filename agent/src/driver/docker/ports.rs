@@ -7,7 +7,7 @@ use std::{
 };
 
 use bollard::models::PortBinding;
-use palisade_plan::instance::Settings;
+use palisade_node_config::instance::Settings;
 use palisade_proto::agent::{Container, InstanceSpec};
 
 use super::{api::Image, create, record::Record};

@@ -15,7 +15,7 @@ use std::{
     time::Duration,
 };
 
-use palisade_plan::container::LifecycleHook;
+use palisade_node_config::container::LifecycleHook;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
 

@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 
 use bollard::models::{ContainerCreateBody, VolumeCreateRequest};
-use palisade_plan::{
+use palisade_node_config::{
     container::{LOCAL_DRIVER, RemoteVolume},
     instance::Settings,
     wire::reference_key,

@@ -4,7 +4,7 @@
 //! same one. The hash covers secrets, so it is only in the engine, which has their values anyway (`SEC-12`).
 
 use bollard::models::ContainerCreateBody;
-use palisade_plan::instance::{NETWORK, Role, Settings, instance_of};
+use palisade_node_config::instance::{NETWORK, Role, Settings, instance_of};
 use palisade_proto::agent::InstanceSpec;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};

@@ -1,6 +1,6 @@
 //! The node's settings of the driver, and what they allow a container.
 
-use palisade_plan::{Capability, container::is_cdi_name, instance};
+use palisade_node_config::{Capability, container::is_cdi_name, instance};
 use palisade_proto::agent::InstanceSpec;
 use serde::Deserialize;
 

@@ -4,7 +4,7 @@ use std::{fs, os::unix::fs::DirBuilderExt, path::Path, sync::Arc};
 
 use bollard::{models::ContainerCreateBody, query_parameters::CreateContainerOptions};
 use futures::FutureExt;
-use palisade_plan::{
+use palisade_node_config::{
     instance::{Role, Settings, instance_of},
     volume_names::image_path,
 };
@@ -89,7 +89,7 @@ impl Inner {
         if was_started(&entry.get(), start)? {
             return Ok(());
         }
-        if spec.driver == palisade_plan::wire::PULL_ONLY {
+        if spec.driver == palisade_node_config::wire::PULL_ONLY {
             return pulled(&entry, record).await;
         }
         let _permit = self.starts.acquire().await;

@@ -16,7 +16,7 @@ use std::{
     path::{Component, Path, PathBuf},
 };
 
-use palisade_plan::instance::Settings;
+use palisade_node_config::instance::Settings;
 use palisade_proto::agent::{InstanceSpec, Mount};
 use rustix::{
     fs::{Gid, Mode, OFlags, Uid, fchown, fstat, mkdirat, open, openat},

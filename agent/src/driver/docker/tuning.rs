@@ -1,7 +1,7 @@
 //! Adds a spec's container settings to the request that creates the container.
 
 use bollard::models::{ContainerCreateBody, HostConfig, ResourcesUlimits};
-use palisade_plan::instance::{ContainerSettings, HostSettings, Settings};
+use palisade_node_config::instance::{ContainerSettings, HostSettings, Settings};
 
 /// Absent if it is empty, so that the engine's default applies.
 fn given<T: IntoIterator + Default + PartialEq>(all: T) -> Option<T> {

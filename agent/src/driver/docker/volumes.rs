@@ -21,7 +21,7 @@ use bollard::{
     models::{ContainerCreateBody, Mount, MountType},
     query_parameters::RemoveVolumeOptions,
 };
-use palisade_plan::failover::ImageCheck;
+use palisade_node_config::failover::ImageCheck;
 use palisade_proto::agent::InstanceSpec;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -390,7 +390,7 @@ impl Connection {
 
 #[cfg(test)]
 mod tests {
-    use palisade_plan::released_text::Remarks;
+    use palisade_node_config::released_text::Remarks;
 
     use super::*;
 

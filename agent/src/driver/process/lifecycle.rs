@@ -13,7 +13,7 @@ use std::{
     time::Duration,
 };
 
-use palisade_plan::instance::Attach;
+use palisade_node_config::instance::Attach;
 use rustix::{
     event::{PollFd, PollFlags, Timespec, poll},
     fs::{FlockOperation, flock},

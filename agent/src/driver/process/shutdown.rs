@@ -9,7 +9,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use palisade_plan::instance::instance_of;
+use palisade_node_config::instance::instance_of;
 
 use super::{Inner, ProcessDriver, lifecycle::signal_all};
 use crate::driver::{Instance, Problem, Process, files::StopMark, prepare::io_problem};

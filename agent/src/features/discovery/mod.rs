@@ -31,7 +31,7 @@ use futures::{
     channel::oneshot,
     future::{BoxFuture, Shared, select},
 };
-use palisade_plan::{Plan, instance::instance_of};
+use palisade_node_config::{Plan, instance::instance_of};
 use palisade_proto::agent::NodeSpec;
 use palisade_router::discovery::{Discovery, hash};
 use tokio::{sync::Notify, task::AbortHandle};

@@ -8,10 +8,10 @@ use std::{
     sync::{Arc, atomic::Ordering},
 };
 
-use palisade_plan::instance::instance_of;
+use palisade_node_config::instance::instance_of;
 use palisade_proto::agent::{File, InstanceSpec, Mount};
 use palisade_router::discovery::{container_resolv_conf, local_port, port_names, search_domains};
-use palisade_units::template::port_variable;
+use palisade_values::template::port_variable;
 
 use super::{
     Inner, lock,

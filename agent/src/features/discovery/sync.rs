@@ -13,7 +13,7 @@ use std::{
     time::Duration,
 };
 
-use palisade_plan::{File, Files};
+use palisade_node_config::{File, Files};
 use rustix::process::{Pid, Signal, getegid, geteuid, kill_process_group};
 use serde::{Deserialize, Serialize};
 use tokio::{

@@ -7,7 +7,7 @@ use std::{
     time::Duration,
 };
 
-use palisade_plan::{ingress::Settings, section};
+use palisade_node_config::{ingress::Settings, section};
 use palisade_proto::agent::NodeSpec;
 use palisade_router::{
     control::{self, Dir},

@@ -7,7 +7,7 @@ use std::{
     sync::Arc,
 };
 
-use palisade_plan::{Consumer, Files, Plan, Service};
+use palisade_node_config::{Consumer, Files, Plan, Service};
 use palisade_proto::agent::{InstanceSpec, NodeSpec};
 
 use super::hash;

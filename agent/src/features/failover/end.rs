@@ -7,7 +7,7 @@ use std::{
 };
 
 use futures::future::{BoxFuture, Either, pending, select};
-use palisade_plan::failover::{
+use palisade_node_config::failover::{
     self as plan, Member, Pair, PairReport, Phase, Problem, ProblemKind, Progress, RENEW_INTERVAL,
     Role,
 };

@@ -3,7 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use futures::future::BoxFuture;
-use palisade_plan::failover::{Fault, FaultKind, Role};
+use palisade_node_config::failover::{Fault, FaultKind, Role};
 use palisade_state::planted;
 
 use super::{Failover, reports};

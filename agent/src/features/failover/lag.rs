@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use palisade_plan::failover::{LeaseLimit, Phase, RENEW_INTERVAL, TAKEOVER_WAIT};
+use palisade_node_config::failover::{LeaseLimit, Phase, RENEW_INTERVAL, TAKEOVER_WAIT};
 use palisade_state::planted;
 
 use super::{

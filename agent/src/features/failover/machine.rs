@@ -6,7 +6,7 @@ use std::{
 };
 
 use futures::future::BoxFuture;
-use palisade_plan::failover::{Fault, FaultKind};
+use palisade_node_config::failover::{Fault, FaultKind};
 use rustix::{
     fs::{Access, Mode, OFlags},
     io::{Errno, pread, pwrite},

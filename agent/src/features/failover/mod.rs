@@ -32,7 +32,7 @@ use futures::{
     future::{AbortHandle, BoxFuture, abortable},
     stream::BoxStream,
 };
-use palisade_plan::{
+use palisade_node_config::{
     failover::{Answer, Fault, Pairs, Peer, Report, Role},
     section::{self, Section},
 };

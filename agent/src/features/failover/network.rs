@@ -17,7 +17,7 @@ use futures::{
     stream::{self, BoxStream},
 };
 use palisade_https::names;
-use palisade_plan::failover::{Answer, DEFAULT_PORT, Peer, Report};
+use palisade_node_config::failover::{Answer, DEFAULT_PORT, Peer, Report};
 use palisade_proto::agent::{FailoverReport, failover_client::FailoverClient};
 use rustls_pki_types::ServerName;
 use tokio::{

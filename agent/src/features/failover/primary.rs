@@ -10,7 +10,7 @@ use futures::{
     FutureExt, StreamExt,
     future::{BoxFuture, join_all},
 };
-use palisade_plan::failover::{GRACE, RENEW_INTERVAL};
+use palisade_node_config::failover::{GRACE, RENEW_INTERVAL};
 use palisade_state::planted;
 
 use super::{

@@ -4,7 +4,7 @@ use std::{io, time::Duration};
 
 use futures::FutureExt;
 use palisade_metrics::Samples;
-use palisade_plan::{
+use palisade_node_config::{
     disks::plain_name,
     failover::{Fault, Problem, ProblemKind, RENEW_INTERVAL, Report, Role},
 };

@@ -7,7 +7,7 @@
 use std::{collections::BTreeSet, io, time::Duration};
 
 use futures::{FutureExt, StreamExt, future::join_all, stream::FuturesUnordered};
-use palisade_plan::failover::{Answer, Report, Role, Shutdown};
+use palisade_node_config::failover::{Answer, Report, Role, Shutdown};
 use palisade_state::planted;
 
 use super::{Failover, end::End};

@@ -11,7 +11,7 @@ use futures::{
     FutureExt,
     future::{Either, join, join_all, select},
 };
-use palisade_plan::failover::{Pair, Phase, Problem, ProblemKind, ROUND_INTERVAL};
+use palisade_node_config::failover::{Pair, Phase, Problem, ProblemKind, ROUND_INTERVAL};
 use palisade_state::{planted, port::backoff};
 
 use super::{

@@ -9,7 +9,7 @@ use std::{fmt, time::Duration};
 
 use bytes::Bytes;
 use futures::{future::BoxFuture, stream::BoxStream};
-use palisade_plan::disks::Label;
+use palisade_node_config::disks::Label;
 use serde::{Deserialize, Serialize};
 
 /// Names a round on both nodes.

@@ -5,7 +5,7 @@
 
 use std::{collections::BTreeMap, fs, io, path::Path};
 
-use palisade_plan::host::{AGENT_UNIT, unit_path};
+use palisade_node_config::host::{AGENT_UNIT, unit_path};
 use serde::{Deserialize, Serialize};
 
 use super::{files::Content, machine::Machine};

@@ -6,7 +6,7 @@ use std::{
     path::Path,
 };
 
-use palisade_plan::host::Settings;
+use palisade_node_config::host::Settings;
 use serde::{Deserialize, Serialize};
 
 use super::files::Content;

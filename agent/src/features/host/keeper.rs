@@ -7,7 +7,7 @@ use std::{
     time::Duration,
 };
 
-use palisade_plan::host::{self, Assigned, Settings, sysctl_path};
+use palisade_node_config::host::{self, Assigned, Settings, sysctl_path};
 
 use super::{
     guard::{self, Change, Guard, Stage},

@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, fs, io, path::PathBuf, time::Duration};
 
 use futures::future::{BoxFuture, select_ok};
-use palisade_plan::host::AGENT_UNIT;
+use palisade_node_config::host::AGENT_UNIT;
 
 use super::{files::Content, journal::UnitState};
 use crate::{

@@ -25,7 +25,7 @@ use std::{
 };
 
 use futures::future::select;
-use palisade_plan::{
+use palisade_node_config::{
     Capability,
     host::{self, Assigned},
     section::{self, Section},

@@ -6,7 +6,7 @@ use std::{
     path::Path,
 };
 
-use palisade_plan::host::{AGENT_UNIT, Settings, configures_unit, sysctl_path, unit_path};
+use palisade_node_config::host::{AGENT_UNIT, Settings, configures_unit, sysctl_path, unit_path};
 
 use super::{
     files::Content,

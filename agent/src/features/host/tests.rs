@@ -7,7 +7,7 @@ use std::{
     time::Duration,
 };
 
-use palisade_plan::host::{Assigned, DRIFT, FAILED, KINDS};
+use palisade_node_config::host::{Assigned, DRIFT, FAILED, KINDS};
 use serde_json::{Value, json};
 
 use super::{

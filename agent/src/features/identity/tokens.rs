@@ -13,7 +13,9 @@ use std::{
     time::Duration,
 };
 
-use palisade_plan::identity::{CONTAINER_DIR, DIR_VARIABLE, PROCESS_DIR, REQUEST_TOKENS_MAX};
+use palisade_node_config::identity::{
+    CONTAINER_DIR, DIR_VARIABLE, PROCESS_DIR, REQUEST_TOKENS_MAX,
+};
 use palisade_proto::agent::{
     IdentityToken, IdentityTokenWanted, InstanceSpec, Mount, NodeSpec, Wanted,
 };
@@ -270,7 +272,7 @@ fn replace(dir: &Path, name: &str, content: &[u8]) -> io::Result<()> {
 #[cfg(test)]
 mod tests {
     use futures::FutureExt;
-    use palisade_plan::instance::LABEL;
+    use palisade_node_config::instance::LABEL;
 
     use super::*;
 

@@ -14,7 +14,7 @@ use palisade_history_wire::{
     APP_LABEL, TENANT_LABEL,
     logs::{Position, Run},
 };
-use palisade_plan::instance::{NETWORK, instance_of};
+use palisade_node_config::instance::{NETWORK, instance_of};
 use palisade_proto::agent::InstanceSpec;
 use serde::{Deserialize, Serialize};
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use palisade_plan::instance::{Settings, instance_of};
+use palisade_node_config::instance::{Settings, instance_of};
 use palisade_proto::agent::{InstanceSpec, NodeSpec};
 use tokio::time::timeout;
 

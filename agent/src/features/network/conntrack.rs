@@ -7,7 +7,7 @@ use std::{
     net::Ipv4Addr,
 };
 
-use palisade_plan::network::{Cidr, Plan};
+use palisade_node_config::network::{Cidr, Plan};
 use palisade_wireguard::netlink::{DUMP, Message, allowing, array, attribute};
 use rustix::{io::Errno, net::netlink::NETFILTER};
 

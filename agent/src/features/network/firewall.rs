@@ -10,7 +10,7 @@ use std::{
     time::Duration,
 };
 
-use palisade_plan::{
+use palisade_node_config::{
     instance::{NETWORK, companion_id},
     network::Cidr,
 };

@@ -11,7 +11,7 @@ use std::{
     sync::atomic::{AtomicUsize, Ordering},
 };
 
-use palisade_plan::{Capability, network::Cidr};
+use palisade_node_config::{Capability, network::Cidr};
 
 use super::program;
 use crate::driver::SharedDriver;

@@ -5,7 +5,7 @@
 
 use std::{fmt::Write as _, io};
 
-use palisade_plan::network::Cidr;
+use palisade_node_config::network::Cidr;
 use palisade_router::discovery::LOCAL_ADDRESSES;
 use palisade_wireguard::DEVICE;
 

@@ -37,7 +37,7 @@ use std::{
 };
 
 use futures::future::join4;
-use palisade_plan::{
+use palisade_node_config::{
     network::{Cidr, Plan, Report},
     section,
 };

@@ -6,7 +6,7 @@ use std::{
     net::Ipv4Addr,
 };
 
-use palisade_plan::{
+use palisade_node_config::{
     instance::{NETWORK, companion_id},
     network::Plan,
 };

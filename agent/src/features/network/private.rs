@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, net::IpAddr, path::Path};
 
-use palisade_plan::instance::Settings;
+use palisade_node_config::instance::Settings;
 use palisade_proto::agent::InstanceSpec;
 use palisade_router::discovery::hash;
 

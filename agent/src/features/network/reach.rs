@@ -9,7 +9,7 @@ use std::{
     time::Duration,
 };
 
-use palisade_plan::network::{Plan, Service};
+use palisade_node_config::network::{Plan, Service};
 use palisade_router::tunnel::{State, Status};
 use rustix::net::{AddressFamily, SocketFlags, SocketType, ipproto, socket_with};
 use tokio::{

@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, io, path::PathBuf, sync::atomic::Ordering, time::Duration};
 
 use futures::{StreamExt, future::ready, stream::FuturesUnordered};
-use palisade_plan::network::Cidr;
+use palisade_node_config::network::Cidr;
 use tokio::{
     net::{TcpStream, lookup_host},
     time::{Instant, sleep_until, timeout_at},

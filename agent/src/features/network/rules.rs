@@ -8,7 +8,7 @@ use std::{
     net::{IpAddr, Ipv4Addr},
 };
 
-use palisade_plan::network::{Cidr, Plan, Profile};
+use palisade_node_config::network::{Cidr, Plan, Profile};
 use palisade_router::discovery::{LOCAL_ADDRESSES, hash};
 use palisade_wireguard::DEVICE;
 

@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use palisade_plan::network::{Cidr, Plan};
+use palisade_node_config::network::{Cidr, Plan};
 
 /// The probes that fail before a change is undone.
 const MISSES_MAX: u8 = 4;

@@ -10,7 +10,7 @@ use std::{
 };
 
 use futures::{StreamExt, stream};
-use palisade_plan::network::{Cidr, Plan, Probe, ProbeState, Report};
+use palisade_node_config::network::{Cidr, Plan, Probe, ProbeState, Report};
 use palisade_router::tunnel::{self, Config, Implementation, Peer, State, Status, Subnet};
 
 use crate::{

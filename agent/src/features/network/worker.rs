@@ -9,7 +9,7 @@ use std::{
     time::Duration,
 };
 
-use palisade_plan::network::{Cidr, Plan};
+use palisade_node_config::network::{Cidr, Plan};
 use tokio::time::{Instant, timeout};
 
 use super::{

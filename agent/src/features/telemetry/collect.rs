@@ -148,8 +148,9 @@ const COUNTERS: [(&str, &str, Value); 6] = [
 ];
 
 fn of_instances(instances: &[Listed], usage: &BTreeMap<String, Counters>, samples: &mut Samples) {
-    let is_main =
-        |one: &&Listed| palisade_plan::instance::instance_of(&one.status.id) == one.status.id;
+    let is_main = |one: &&Listed| {
+        palisade_node_config::instance::instance_of(&one.status.id) == one.status.id
+    };
     let phases = instances.iter().filter(is_main).map(|one| one.status.phase());
     let by_phase = samples.gauge("palisade_agent_instances", "Instances on this node by phase.");
     by_phase.count("phase", &PHASES, phases);

@@ -6,7 +6,7 @@ use std::{
 };
 
 use palisade_history_wire::usage::{Load, NODE, SAMPLE_MS};
-use palisade_plan::instance::instance_of;
+use palisade_node_config::instance::instance_of;
 use palisade_router::control::Served;
 
 use super::frame::{self, Record};

@@ -10,7 +10,7 @@ use std::{
 
 use futures::future::BoxFuture;
 use palisade_mirror::{Meter, local::Stamps};
-use palisade_plan::volumes::{
+use palisade_node_config::volumes::{
     Backup, Consistency, LISTED_MAX, Order, Pool, Report, StoreAccess, Work,
 };
 use palisade_state::json::from_value;
@@ -169,7 +169,7 @@ fn require_space(needed: u64, free: u64) -> Result<(), Problem> {
     if needed.saturating_add(SPARE_BYTES) <= free {
         return Ok(());
     }
-    let [needed, spare, free] = [needed, SPARE_BYTES, free].map(palisade_units::size::rounded);
+    let [needed, spare, free] = [needed, SPARE_BYTES, free].map(palisade_values::size::rounded);
     let message = format!(
         "not enough space: the backup needs {needed} and {spare} must stay free, but the node has {free}; choose \
          another with --node, or purge volumes that `palisade volume ls --deleted` lists"

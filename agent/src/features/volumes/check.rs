@@ -6,7 +6,7 @@ use std::{
 };
 
 use futures::future::try_join_all;
-use palisade_plan::volumes::{Report, StoreAccess};
+use palisade_node_config::volumes::{Report, StoreAccess};
 
 use super::objects::{Content, Objects};
 use crate::{
@@ -19,7 +19,7 @@ const PROBE: Content = Content {
     md5: "RjlEpOj8uarl045QqsCLMA==",
 };
 
-/// See [`palisade_plan::volumes::Work::CheckStore`].
+/// See [`palisade_node_config::volumes::Work::CheckStore`].
 pub(super) async fn run(
     access: &StoreAccess,
     work_id: &str,

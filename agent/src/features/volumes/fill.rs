@@ -6,8 +6,8 @@ use palisade_mirror::{
     Meter, disk_usage,
     local::{Activity, Copier},
 };
-use palisade_plan::volumes::{Pool, Report};
-use palisade_units::size::rounded;
+use palisade_node_config::volumes::{Pool, Report};
+use palisade_values::size::rounded;
 
 use super::{
     backup::SPARE_BYTES,
@@ -28,7 +28,7 @@ fn failed(error: io::Error) -> Problem {
     io_problem("cannot fill the volume", &error)
 }
 
-/// See [`palisade_plan::volumes::Work::Fill`].
+/// See [`palisade_node_config::volumes::Work::Fill`].
 pub(super) async fn run(
     volumes: &Volumes,
     (volume, pool): (&str, Option<Pool>),

@@ -4,7 +4,7 @@
 
 use std::{collections::BTreeMap, sync::Mutex, time::Duration};
 
-use palisade_plan::volumes::StoreAccess;
+use palisade_node_config::volumes::StoreAccess;
 use tokio::time::timeout;
 
 use super::{objects::Objects, restic::Restic, snapshot::Snapshot};

@@ -6,7 +6,7 @@
 
 use std::{io, thread, time::Duration};
 
-use palisade_plan::volumes::StoreAccess;
+use palisade_node_config::volumes::StoreAccess;
 use rustix::{io::Errno, system, thread::UnshareFlags};
 use tokio::process::{Child, Command};
 

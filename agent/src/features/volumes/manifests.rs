@@ -4,7 +4,7 @@
 
 use std::{cmp::Reverse, collections::BTreeMap};
 
-use palisade_plan::volumes::{MANIFESTS_PREFIX, Report};
+use palisade_node_config::volumes::{MANIFESTS_PREFIX, Report};
 use palisade_tunnel::{Channel, Data};
 
 use super::{

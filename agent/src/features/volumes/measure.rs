@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, fs, io};
 
-use palisade_plan::volumes::MEASURED_MAX;
+use palisade_node_config::volumes::MEASURED_MAX;
 use serde_json::{Value, json};
 
 use crate::{

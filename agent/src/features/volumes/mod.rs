@@ -41,7 +41,7 @@ use futures::{
     future::{BoxFuture, Shared},
 };
 use palisade_mirror::Meter;
-use palisade_plan::volumes::{
+use palisade_node_config::volumes::{
     LOCK_LEASE, MEASURE_COMMAND, Order, Report, Transfer, WORK_COMMAND, WORK_LEASE, Work,
 };
 use palisade_state::json::from_value;

@@ -9,7 +9,7 @@ use std::{
     time::Duration,
 };
 
-use palisade_plan::volumes::StoreAccess;
+use palisade_node_config::volumes::StoreAccess;
 use reqwest::{RequestBuilder, StatusCode, Url};
 use rusty_s3::{Bucket, Credentials, S3Action, UrlStyle, actions::ListObjectsV2};
 

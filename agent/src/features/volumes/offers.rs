@@ -7,7 +7,7 @@ use std::{
 };
 
 use palisade_history_wire::TENANT_LABEL;
-use palisade_plan::{
+use palisade_node_config::{
     disks::{Label, OFFER_LABEL},
     instance::instance_of,
     volume_names::{self, Role},

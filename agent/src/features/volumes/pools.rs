@@ -2,7 +2,7 @@
 
 use std::{io, path::PathBuf, sync::Arc, time::Duration};
 
-use palisade_units::size::rounded;
+use palisade_values::size::rounded;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::{Agent, backup};

@@ -13,13 +13,13 @@ use palisade_mirror::{
     Meter, disk_usage,
     local::{Activity, Copier},
 };
-use palisade_plan::{
+use palisade_node_config::{
     compose::Import,
     snapshots::Captured,
     volumes::{Order, Report},
 };
 use palisade_state::planted;
-use palisade_units::size::rounded;
+use palisade_values::size::rounded;
 use serde::{Deserialize, Serialize};
 
 use super::{VolumeWork, backup::SPARE_BYTES, pools, transfer::Note};
@@ -204,7 +204,7 @@ impl Projects {
 }
 
 impl VolumeWork {
-    /// See [`palisade_plan::volumes::Work::ImportProject`].
+    /// See [`palisade_node_config::volumes::Work::ImportProject`].
     pub(super) async fn import_project(
         &self,
         order: &Order,

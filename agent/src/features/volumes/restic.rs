@@ -12,7 +12,7 @@ use std::{
 use futures::{StreamExt, stream};
 use palisade_https::proxy;
 use palisade_mirror::Meter;
-use palisade_plan::volumes::{StoreAccess, UPLOADS_REPOSITORY};
+use palisade_node_config::volumes::{StoreAccess, UPLOADS_REPOSITORY};
 use serde_json::Value;
 use tokio::{
     io::{AsyncBufReadExt, AsyncRead, AsyncWriteExt, BufReader},
@@ -147,7 +147,7 @@ impl Printed {
 /// What restic has said, in one sentence. Its errors are chains, which end with the cause.
 fn summary(reason: &str) -> String {
     let first = reason.split([';', '\n']).next().unwrap_or_default();
-    palisade_units::details::attach(first.rsplit(": ").next().unwrap_or_default().trim(), reason)
+    palisade_values::details::attach(first.rsplit(": ").next().unwrap_or_default().trim(), reason)
 }
 
 impl Reading<'_> {
@@ -418,7 +418,7 @@ fn circumstances(repository: &str) -> String {
     let route = proxy.map(|one| format!(" through the proxy {one}")).unwrap_or_default();
 
     let space = Space::of(Path::new(repository)).ok().map(|space| space.free_bytes);
-    let free = space.filter(|free| *free < PACKS_BYTES).map(palisade_units::size::rounded);
+    let free = space.filter(|free| *free < PACKS_BYTES).map(palisade_values::size::rounded);
     let full = free.map(|free| format!(", whose disk has only {free} free")).unwrap_or_default();
     route + &full
 }
@@ -491,7 +491,7 @@ mod tests {
                       records.\nIs there a repository at the following location?; s3:https://s3.example.com/backups";
         let message = restic().failure("backup", Some(1), reason).message;
         assert_eq!(
-            palisade_units::details::omit(&message),
+            palisade_values::details::omit(&message),
             "restic backup failed on //: The AWS Access Key Id you provided does not exist in our records."
         );
         assert!(message.contains("unable to open config file"));

@@ -1,6 +1,6 @@
 //! Deletes a volume's unfinished snapshots, and the backups that no rule keeps.
 
-use palisade_plan::volumes::{Backup, Report};
+use palisade_node_config::volumes::{Backup, Report};
 use palisade_state::json::from_value;
 use serde::Deserialize;
 
@@ -10,7 +10,7 @@ use super::{
 };
 use crate::driver::Problem;
 
-/// See [`palisade_plan::volumes::Work::Expire`].
+/// See [`palisade_node_config::volumes::Work::Expire`].
 pub(super) struct Retention<'a> {
     pub keep: &'a [(String, u32)],
     /// Without it, the rules apply to all of this cluster's backups.

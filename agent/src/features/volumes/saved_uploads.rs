@@ -3,7 +3,7 @@
 //! Each upload is one snapshot of its blobs, tagged with its digest. None has the tag of a volume's backup, so no agent
 //! lists it as one.
 
-use palisade_plan::{
+use palisade_node_config::{
     uploads::{UploadId, hex_of},
     volumes::{Report, UPLOADS_REPOSITORY},
 };

@@ -1,6 +1,6 @@
 //! What the tags of a restic snapshot record about a backup.
 
-use palisade_plan::volumes::Backup;
+use palisade_node_config::volumes::Backup;
 use serde::Deserialize;
 
 pub(super) const COMPLETE: &str = "complete";

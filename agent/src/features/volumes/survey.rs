@@ -1,7 +1,7 @@
 //! Finds the repositories of a store without the cluster's records. restic cannot list them, so this reads the store's
 //! directory or bucket.
 
-use palisade_plan::volumes::{Backup, Report, Repository};
+use palisade_node_config::volumes::{Backup, Report, Repository};
 
 use super::{backup::Store, objects::Objects};
 use crate::driver::Problem;

@@ -9,7 +9,7 @@ use std::{
 };
 
 use palisade_mirror::{Link, Meter, Source, Summary, Target, over, receive, send};
-use palisade_plan::volumes::{Order, Pool, Report, Transfer};
+use palisade_node_config::volumes::{Order, Pool, Report, Transfer};
 use palisade_tunnel::{Control, Failure, Tunnel};
 use serde::{Deserialize, Serialize};
 

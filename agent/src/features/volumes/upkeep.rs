@@ -2,7 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use palisade_plan::section::{Section, VolumeLabels};
+use palisade_node_config::section::{Section, VolumeLabels};
 use tokio::time::{sleep, timeout};
 
 use crate::{

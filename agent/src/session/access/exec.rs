@@ -3,7 +3,7 @@
 use std::pin::pin;
 
 use futures::{StreamExt, future::select};
-use palisade_plan::access::{Environment, Transfer};
+use palisade_node_config::access::{Environment, Transfer};
 use palisade_tunnel::{Control, Failure, Message, Start, Tunnel};
 use tokio::io::AsyncWriteExt;
 

@@ -10,7 +10,7 @@ use futures::{
     FutureExt,
     future::{BoxFuture, Shared, select},
 };
-use palisade_plan::{access::Transfer, instance::Attach};
+use palisade_node_config::{access::Transfer, instance::Attach};
 use palisade_proto::agent::{TunnelRequest, Up, tunnel_request::Purpose};
 use palisade_tunnel::{Channel, Control, Failure, Message, Start, Tunnel, carry};
 use tokio::sync::{Semaphore, mpsc, oneshot};

@@ -7,7 +7,7 @@ use futures::{
     future::{join, join_all},
     stream,
 };
-use palisade_plan::instance::instance_of;
+use palisade_node_config::instance::instance_of;
 use palisade_proto::agent::{Up, Usage, UsageReport, up};
 use tokio::sync::mpsc;
 

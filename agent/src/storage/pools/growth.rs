@@ -11,7 +11,7 @@ use std::{
     time::Duration,
 };
 
-use palisade_units::size::rounded;
+use palisade_values::size::rounded;
 use rustix::fs::FallocateFlags;
 use tokio::sync::Notify;
 
@@ -21,7 +21,7 @@ use crate::system::{
     space::{Level, Space},
 };
 
-const SIZE_BYTES_MIN: u64 = palisade_plan::volumes::Pool::SIZE_BYTES_MIN;
+const SIZE_BYTES_MIN: u64 = palisade_node_config::volumes::Pool::SIZE_BYTES_MIN;
 /// Sizes are multiples of this.
 pub(super) const STEP_BYTES: u64 = 16 << 20;
 /// The spare space of a pool that a job fills. The job says beforehand how much it needs.
@@ -89,7 +89,7 @@ impl Device {
 
 /// The size at which so many bytes are well short of making the pool grow.
 pub(super) fn roomy_size(needed_bytes: u64) -> u64 {
-    palisade_plan::volumes::Pool::size_for(needed_bytes)
+    palisade_node_config::volumes::Pool::size_for(needed_bytes)
 }
 
 /// The size of the file system that is mounted here.

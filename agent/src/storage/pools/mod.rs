@@ -29,7 +29,7 @@ use std::{
 };
 
 pub(crate) use group::{prepare_snapshots, snapshot_group, snapshot_paused};
-use palisade_plan::{disks::Disk, volumes::Pool as PoolKind};
+use palisade_node_config::{disks::Disk, volumes::Pool as PoolKind};
 use rustix::fs::{Access, IFlags};
 use serde::{Deserialize, Serialize};
 #[cfg(test)]

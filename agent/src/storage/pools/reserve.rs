@@ -11,7 +11,7 @@ use std::{
     collections::VecDeque, fs, io, path::Path, sync::atomic::Ordering::Relaxed, time::Instant,
 };
 
-use palisade_plan::{volume_names::is_aside, volumes::Pool as PoolKind};
+use palisade_node_config::{volume_names::is_aside, volumes::Pool as PoolKind};
 
 use super::{
     LIVE, Pool, Pools,

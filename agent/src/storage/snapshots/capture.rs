@@ -13,7 +13,7 @@ use palisade_mirror::{
     Meter,
     local::{Activity, Copier, Estimate, Pass, Stamps},
 };
-use palisade_plan::snapshots::{Capture, Captured};
+use palisade_node_config::snapshots::{Capture, Captured};
 
 use super::{
     Disks, Part, Pin, RECORD, Record, SNAPSHOTS, STAMPS, UNFINISHED,

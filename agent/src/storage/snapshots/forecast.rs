@@ -9,8 +9,8 @@ use std::{
 };
 
 use palisade_mirror::local::{Estimate, Stamps};
-use palisade_plan::snapshots::Capture;
-use palisade_units::size::rounded;
+use palisade_node_config::snapshots::Capture;
+use palisade_values::size::rounded;
 
 use crate::{storage::pause::Writers, system::lock};
 

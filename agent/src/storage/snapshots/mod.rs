@@ -27,7 +27,7 @@ use std::{
 
 pub(crate) use capture::Capturing;
 use palisade_mirror::local::Stamps;
-use palisade_plan::snapshots::{Capture, Captured, DROPPED_MAX, is_id};
+use palisade_node_config::snapshots::{Capture, Captured, DROPPED_MAX, is_id};
 use serde::{Deserialize, Serialize};
 
 use super::{

@@ -6,8 +6,8 @@ use std::{
 };
 
 use palisade_mirror::local::Estimate;
-use palisade_plan::snapshots::{AGE_MAX, Capture};
-use palisade_units::size::rounded;
+use palisade_node_config::snapshots::{AGE_MAX, Capture};
+use palisade_values::size::rounded;
 
 use super::{Disks, Part, Pin};
 use crate::{

@@ -3,7 +3,7 @@
 use http::StatusCode;
 use maud::{Markup, html};
 use palisade_contract::scope;
-use palisade_plan::volume_names::is_aside;
+use palisade_node_config::volume_names::is_aside;
 use serde_json::{Value, json};
 
 use super::{apps, routes, volumes};

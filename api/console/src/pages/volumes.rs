@@ -2,7 +2,7 @@
 
 use maud::{Markup, html};
 use palisade_contract::scope;
-use palisade_plan::volume_names::is_aside;
+use palisade_node_config::volume_names::is_aside;
 use serde_json::{Value, json};
 
 use super::{Page, instance};

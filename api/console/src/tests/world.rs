@@ -17,12 +17,12 @@ use palisade_api::{
     envelope::{CallOptions, Caller, Reply},
     pki::{Authority, Identity},
 };
+use palisade_builtin::{Settings, assemble};
 use palisade_client::edge;
 use palisade_contract::{
     Catalog, CliVerb, Context, Method, MethodContext, Module, Principal, Registry, Verb,
     input::Nothing,
 };
-use palisade_modules::{Settings, assemble};
 use palisade_state::{
     Command, Outcome, ReplicaId, Runtime, Store, StoreError, View, Watch, memory::MemoryStore,
     port::ClusterStatus,

@@ -112,14 +112,14 @@ impl CliArg {
     /// Takes a size such as `512Mi`, for a field in bytes.
     #[must_use]
     pub fn size(self) -> Self {
-        self.value_name("SIZE").parser(|text| palisade_units::size::parse(text).map(Value::from))
+        self.value_name("SIZE").parser(|text| palisade_values::size::parse(text).map(Value::from))
     }
 
     /// Takes a duration such as `1m30s`, for a field in whole seconds.
     #[must_use]
     pub fn seconds(self) -> Self {
         self.value_name("DURATION").parser(|text| {
-            let duration = palisade_units::duration::parse_flag(text)?;
+            let duration = palisade_values::duration::parse_flag(text)?;
             let seconds = (duration.subsec_nanos() == 0).then(|| duration.as_secs().into());
             seconds.ok_or_else(|| "must be a whole number of seconds".to_owned())
         })

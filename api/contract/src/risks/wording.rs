@@ -1,6 +1,6 @@
 //! The loss of a machine in words, for `doctor --production` and the console.
 
-use palisade_units::size::rounded;
+use palisade_values::size::rounded;
 
 use super::{DataLoss, DataProtection, InstanceLoss, InstanceOutlook, MachineLoss};
 

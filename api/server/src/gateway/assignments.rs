@@ -1,6 +1,6 @@
 //! Adds what the resource plugins assigned to an instance, such as cores and devices, to its spec on the wire.
 
-use palisade_plan::container::DiskLimits;
+use palisade_node_config::container::DiskLimits;
 use palisade_proto::agent as wire;
 use serde_json::{Value, json};
 

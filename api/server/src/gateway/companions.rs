@@ -1,7 +1,7 @@
 //! Sends an instance's init tasks and sidecars as instances of their own, and puts each one's settings into its label.
 
 use palisade_contract::instance_options::{COMPANION_SECRET, Companion, Task};
-use palisade_plan::{
+use palisade_node_config::{
     container::DiskLimits,
     instance::{ContainerSettings, NETWORK, Role, Settings, companion_id},
     wire::settings_label,
@@ -153,7 +153,7 @@ fn companion(
 
 #[cfg(test)]
 mod tests {
-    use palisade_plan::wire::LABEL;
+    use palisade_node_config::wire::LABEL;
     use serde_json::json;
 
     use super::*;

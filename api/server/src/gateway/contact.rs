@@ -10,7 +10,7 @@ use palisade_contract::{
     node::HostFacts,
     node_spec::{self, NODE_SPEC_KIND},
 };
-use palisade_plan::wire::Level;
+use palisade_node_config::wire::Level;
 use palisade_proto::agent::{Contact, down::Msg};
 
 use super::{Core, NODES_TABLE, sessions::SessionHandle};

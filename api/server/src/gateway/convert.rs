@@ -139,7 +139,7 @@ pub fn spec_to_wire(record: &NodeSpecRecord) -> wire::NodeSpec {
 
 /// All of a stored spec but its instances.
 pub(super) fn without_instances(record: &NodeSpecRecord) -> wire::NodeSpec {
-    let plan = record.spec.host_config.get(palisade_plan::KEY);
+    let plan = record.spec.host_config.get(palisade_node_config::KEY);
     wire::NodeSpec {
         generation: record.generation,
         hash: hex::decode(&record.hash).unwrap_or_default(),
@@ -163,7 +163,7 @@ pub(super) fn sources(node: &NodeSpecPart) -> impl Iterator<Item = Source<'_>> {
 /// An instance and its companions for the wire.
 pub(super) fn tasks_to_wire((spec, options, assigned): Source<'_>) -> Vec<wire::InstanceSpec> {
     let mut instance = instance_to_wire(spec);
-    instance.labels.remove(palisade_plan::container::DiskLimits::LABEL);
+    instance.labels.remove(palisade_node_config::container::DiskLimits::LABEL);
     if let Some(options) = options {
         super::instance_options::apply(options, &mut instance);
     }

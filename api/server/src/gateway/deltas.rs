@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use palisade_contract::{node::HostFacts, node_spec::NodeSpecRecord};
-use palisade_plan::{Capabilities, Capability};
+use palisade_node_config::{Capabilities, Capability};
 use palisade_proto::agent::{Fence, NodeSpec, SpecDelta, SpecEdit};
 use palisade_state::planted;
 use sha2::{Digest as _, Sha256};

@@ -4,7 +4,7 @@ use palisade_contract::{
     Code, Error, Result, SecretBytes,
     identity::{TokenIssuer, TokenWanted},
 };
-use palisade_plan::identity::REQUEST_TOKENS_MAX;
+use palisade_node_config::identity::REQUEST_TOKENS_MAX;
 use palisade_proto::agent::{
     IdentityToken, IdentityTokens, IdentityTokensWanted, workload_identity_server::WorkloadIdentity,
 };

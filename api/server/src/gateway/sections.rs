@@ -9,7 +9,7 @@ pub(super) fn to_wire(spec: &NodeSpecPart) -> Vec<u8> {
     let inactive = json!({ "active": false });
     let is_content = |section: &str, key: &str, value: &Value| match (section, key) {
         ("site", "boot") => *value != inactive,
-        ("hostConfig", palisade_plan::KEY) => false,
+        ("hostConfig", palisade_node_config::KEY) => false,
         _ => true,
     };
     let mut sections = Map::new();
@@ -36,7 +36,7 @@ mod tests {
     #[test]
     fn only_sections_with_content_are_sent() {
         let mut spec = NodeSpecPart::merged([]);
-        spec.host_config.insert(palisade_plan::KEY.to_owned(), json!({}));
+        spec.host_config.insert(palisade_node_config::KEY.to_owned(), json!({}));
         assert!(to_wire(&spec).is_empty());
         spec.telemetry.insert("logLevel".to_owned(), json!("debug"));
         spec.daemon = Some(json!({ "sha256": "00" }));

@@ -18,7 +18,7 @@ use palisade_agent::{
 };
 use palisade_chaos_common::clock::{self, Clock};
 use palisade_chaos_rig::http::{self, BASE, Http, Request};
-use palisade_plan::{Capability, wire::Level};
+use palisade_node_config::{Capability, wire::Level};
 use palisade_proto::agent::{
     CommandOutcome, CommandUpdate, Heartbeat, Hello, InstancePhase, InstanceSpec, InstanceStatus,
     Inventory, JoinRequest, NodeSpec, Status, Up, Wanted, down, gateway_client::GatewayClient, up,

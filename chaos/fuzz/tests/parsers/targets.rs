@@ -7,7 +7,7 @@ use palisade_compose::{Entry, Host};
 use palisade_contract::input::decode;
 use palisade_document::{Limits, parse};
 use palisade_filter::{Filter, Known, Order};
-use palisade_units::{cpus, duration, size, template};
+use palisade_values::{cpus, duration, size, template};
 use palisade_workloads::spec::WorkloadSpec;
 use serde_json::json;
 

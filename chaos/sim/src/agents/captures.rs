@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, ops::Range, time::Duration};
 
 use palisade_agent::driver::Problem;
-use palisade_plan::snapshots::{Capture, Captured, Stage};
+use palisade_node_config::snapshots::{Capture, Captured, Stage};
 use palisade_proto::agent::InstanceSpec;
 
 use super::{

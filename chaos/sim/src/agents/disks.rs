@@ -8,7 +8,7 @@ use futures::{
 };
 use palisade_agent::driver::Problem;
 use palisade_contract::{NodeId, SessionId, volumes::VolumeReports};
-use palisade_plan::disks::{CHANGED, Disk, LABELS_KEY, Label, Removal, Report};
+use palisade_node_config::disks::{CHANGED, Disk, LABELS_KEY, Label, Removal, Report};
 use palisade_proto::agent::{InstanceSpec, NodeSpec, Welcome};
 use palisade_state::Tx;
 use serde_json::{Value, json};

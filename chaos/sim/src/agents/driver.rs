@@ -13,7 +13,7 @@ use palisade_agent::{
     spec::{SpecError, SpecStore},
     watchdog::Target,
 };
-use palisade_plan::failover::FaultKind;
+use palisade_node_config::failover::FaultKind;
 use palisade_proto::agent::{InstanceSpec, NodeSpec, Wanted};
 use rcgen::KeyPair;
 
@@ -71,9 +71,10 @@ impl Rig {
     pub(super) fn check_start(&self, start: &Start) {
         let id = &start.spec.id;
         // `ENG-3`
-        let main = self.stored(palisade_plan::instance::instance_of(id));
-        let is_paused =
-            main.is_some_and(|main| main.labels.contains_key(palisade_plan::disks::PAUSED_LABEL));
+        let main = self.stored(palisade_node_config::instance::instance_of(id));
+        let is_paused = main.is_some_and(|main| {
+            main.labels.contains_key(palisade_node_config::disks::PAUSED_LABEL)
+        });
         let mut stored = self.stored(id);
         if let Some(spec) = stored.as_mut().filter(|_| is_paused) {
             spec.set_wanted(Wanted::Up);

@@ -13,7 +13,7 @@ use palisade_agent::{
     fence::Fence,
 };
 use palisade_chaos_common::random::Random;
-use palisade_plan::{
+use palisade_node_config::{
     Capability,
     failover::FaultKind,
     wire::{Level, PULL_ONLY},

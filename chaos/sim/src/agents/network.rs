@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use palisade_contract::{Context, NodeId, Result, feed::NetworkReports};
-use palisade_plan::{
+use palisade_node_config::{
     network::{KEY, Plan},
     wire,
 };

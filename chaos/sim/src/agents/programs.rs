@@ -23,7 +23,7 @@ pub(super) fn variable<'a>(spec: &'a InstanceSpec, name: &str) -> &'a str {
 /// After how long a process ends by itself, and with which signal. Signal 0 is a success.
 pub(super) fn own_end(spec: &InstanceSpec) -> Option<(Duration, i32)> {
     let (millis, signal) = match spec.command.first().map_or("", String::as_str) {
-        _ if spec.driver == palisade_plan::wire::PULL_ONLY => (200, 0),
+        _ if spec.driver == palisade_node_config::wire::PULL_ONLY => (200, 0),
         CRASH => (2_000, 11),
         WORK => (3_000, 0),
         RETRIED if variable(spec, "PALISADE_ATTEMPT") == "1" => (500, 11),

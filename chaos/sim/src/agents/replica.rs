@@ -12,8 +12,8 @@ use palisade_api::{
     GatewayOptions, LocalApi, LocalOptions,
     pki::{Authority, Identity},
 };
+use palisade_builtin::{Assembled, Settings};
 use palisade_contract::{Context, Error, Running};
-use palisade_modules::{Assembled, Settings};
 use palisade_scheduler::{
     migrate,
     worker::{Options, Worker},
@@ -187,7 +187,7 @@ async fn serves(
         test_commands::module(),
         cloud::module(fleet, rt.clone()),
     ];
-    let Assembled { registry, server } = palisade_modules::assemble(settings, more)?;
+    let Assembled { registry, server } = palisade_builtin::assemble(settings, more)?;
     let context = Context::new(rt.clone(), store).with_registry(&registry);
     context.provide(super::widgets::manager(rt.clone()))?;
     context.ports.secret_keys.fill(Arc::new(Keys(rt.clone())))?;

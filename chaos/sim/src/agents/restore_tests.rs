@@ -1,6 +1,6 @@
 //! Tests of what the simulator assumes about a machine after a cluster restore, or after its node was removed.
 
-use palisade_plan::network::KEY;
+use palisade_node_config::network::KEY;
 use palisade_proto::agent::{Fence, InstanceSpec, NodeSpec, Wanted};
 use palisade_state::Machine as States;
 use serde_json::json;

@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, sync::MutexGuard};
 
 use palisade_agent::driver::Problem;
-use palisade_plan::volumes::{Backup, Consistency, Work};
+use palisade_node_config::volumes::{Backup, Consistency, Work};
 
 use super::{
     super::{nodes::lock, runtime::true_wall_ms},

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use futures::{FutureExt, future::BoxFuture};
 use palisade_agent::{commands::Executor, driver::Problem};
-use palisade_plan::volumes::{Backup, Order, Report, WORK_COMMAND, Work};
+use palisade_node_config::volumes::{Backup, Order, Report, WORK_COMMAND, Work};
 use serde_json::{Value, json};
 
 use super::{super::runtime::world_sleep, driver::Rig};

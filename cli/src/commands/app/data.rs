@@ -3,7 +3,7 @@
 use palisade_client::{BASE, Call, Client};
 use palisade_compose::PROJECT_LABEL;
 use palisade_contract::{app_data, harms::HarmKind};
-use palisade_plan::instance::IMAGE_VOLUME_TEXT;
+use palisade_node_config::instance::IMAGE_VOLUME_TEXT;
 use serde_json::Value;
 
 use super::{

@@ -105,7 +105,8 @@ fn pulled_tasks(document: &Value) -> Vec<String> {
         }
     }
     tasks.retain(|task| {
-        image(task).is_some_and(|image| !image.starts_with(palisade_plan::uploads::IMAGE_PREFIX))
+        image(task)
+            .is_some_and(|image| !image.starts_with(palisade_node_config::uploads::IMAGE_PREFIX))
     });
     tasks
 }

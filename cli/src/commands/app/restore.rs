@@ -9,7 +9,7 @@ mod whole;
 use std::{collections::BTreeMap, path::PathBuf};
 
 use palisade_client::{Call, Client};
-use palisade_plan::volume_names::is_aside;
+use palisade_node_config::volume_names::is_aside;
 use serde_json::json;
 
 use self::{plan::RestorePlan, released::Origin, uploads::Uploads, whole::Whole};

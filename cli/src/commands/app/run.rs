@@ -317,8 +317,8 @@ impl RunFlags {
         let current = mounts.as_ref().map(Mounts::current_volumes).unwrap_or_default();
         let (mut spec, volumes) = local.prepare(&client, self.images(), &current).await?;
         let image = lenient::read::<Spec>(&spec).task.image;
-        let is_upload =
-            image.is_some_and(|image| image.starts_with(palisade_plan::uploads::IMAGE_PREFIX));
+        let is_upload = image
+            .is_some_and(|image| image.starts_with(palisade_node_config::uploads::IMAGE_PREFIX));
         if let Some(Value::Object(container)) = spec.pointer_mut("/task/container") {
             // With the service's own labels, a proxy would take the task for one of its backends.
             let labels = self.label.iter().map(|(key, value)| (key.clone(), json!(value)));

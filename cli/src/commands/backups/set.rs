@@ -6,7 +6,7 @@ use std::{
 };
 
 use palisade_client::{BASE, Call, Client, edge, segment};
-use palisade_plan::volumes::provider_warning;
+use palisade_node_config::volumes::provider_warning;
 use serde::Deserialize;
 use serde_json::{Value, json};
 

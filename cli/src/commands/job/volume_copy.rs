@@ -11,7 +11,7 @@ use std::{
 use futures::future::{Either, select};
 use palisade_client::{BASE, Call, Client, edge};
 use palisade_mirror::{Link, Meter, Source, Summary, Target, over, receive, send};
-use palisade_plan::volume_names::{from_docker_name, is_docker_name, is_id};
+use palisade_node_config::volume_names::{from_docker_name, is_docker_name, is_id};
 use palisade_tunnel::{Control, PROTOCOL, Role, Tunnel};
 use serde_json::{Value, json};
 

@@ -178,7 +178,7 @@ async fn print_once(shared: &Shared<'_>, instance: &Value, flags: &LogFlags) -> 
 /// If the main task is wanted and waits for an init task, says so and returns the flags for that task's log.
 fn for_init_task(instance: &Value, flags: &LogFlags) -> Option<LogFlags> {
     let message = text(instance, "/status/message").filter(|_| flags.task.is_none())?;
-    let task = palisade_plan::released_text::Remarks::parse("", message).init_task?;
+    let task = palisade_node_config::released_text::Remarks::parse("", message).init_task?;
     output::say(format!(
         "--- {} has not started; this is the log of its init task {task}",
         cell(instance, "/name")

@@ -32,7 +32,7 @@ pub(in crate::commands) struct Target<'a> {
 
 /// Reads `--since` and `--until`. The replica reads durations, since its clock is closer to those of the nodes.
 pub(crate) fn parse_time(text: &str) -> Result<String, String> {
-    if palisade_units::duration::parse(text).is_ok() || text.parse::<Timestamp>().is_ok() {
+    if palisade_values::duration::parse(text).is_ok() || text.parse::<Timestamp>().is_ok() {
         return Ok(text.to_owned());
     }
     let local = text.parse::<civil::DateTime>().and_then(|time| time.to_zoned(TimeZone::system()));

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use jiff::Timestamp;
 use palisade_client::{BASE, Call, Client, segment};
-use palisade_units::template::{self, Part};
+use palisade_values::template::{self, Part};
 use serde_json::Value;
 
 use crate::{

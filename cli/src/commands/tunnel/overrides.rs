@@ -2,7 +2,7 @@
 
 use std::env::{self, VarError};
 
-use palisade_plan::access::Environment;
+use palisade_node_config::access::Environment;
 
 use crate::output::{Failure, Outcome};
 

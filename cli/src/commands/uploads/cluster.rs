@@ -2,7 +2,7 @@
 
 use palisade_client::{BASE, Call, Client};
 use palisade_compose::Build;
-use palisade_plan::{
+use palisade_node_config::{
     builds::{Built, Request},
     uploads::image_architecture,
 };

@@ -10,7 +10,7 @@ use palisade_mirror::{
     merge::Merge,
     over,
 };
-use palisade_plan::volume_names;
+use palisade_node_config::volume_names;
 use palisade_tunnel::{PROTOCOL, Role, Tunnel};
 use serde_json::{Value, json};
 

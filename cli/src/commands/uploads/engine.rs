@@ -11,7 +11,7 @@ use std::{
 };
 
 use palisade_compose::Secret;
-use palisade_plan::uploads::hex_of;
+use palisade_node_config::uploads::hex_of;
 use palisade_tunnel::saved::Saved;
 
 use crate::output::{Exit, Failure, Outcome, say, style::Style};

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use palisade_client::{BASE, Call, Client, ClientError};
 use palisade_compose::{App, LocalImage};
-use palisade_plan::uploads::{IMAGE_PREFIX, image_architecture};
+use palisade_node_config::uploads::{IMAGE_PREFIX, image_architecture};
 use serde_json::Value;
 
 use super::{

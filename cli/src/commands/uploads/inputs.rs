@@ -7,7 +7,7 @@ use std::{
 };
 
 use palisade_compose::Build;
-use palisade_plan::builds::Request;
+use palisade_node_config::builds::Request;
 use serde_json::json;
 use sha2::{Digest, Sha256};
 

@@ -18,7 +18,7 @@ use std::path::{Path, PathBuf};
 
 use clap::Subcommand;
 use palisade_client::{BASE, Call, Client, segment};
-use palisade_plan::uploads::IMAGE_PREFIX;
+use palisade_node_config::uploads::IMAGE_PREFIX;
 use serde_json::{Value, json};
 
 pub(super) use self::directories::{DirectoryFlags, abridged, deployed_seed, each_volume_mount};

@@ -12,7 +12,7 @@ use std::{
 
 use futures::future::{Either, select};
 use palisade_client::{BASE, Call, Client, edge};
-use palisade_plan::{builds::Built, uploads::hex_of};
+use palisade_node_config::{builds::Built, uploads::hex_of};
 use palisade_tunnel::{self as tunnel, PROTOCOL, Role, Tunnel, blobs};
 use serde_json::{Value, json};
 

@@ -1,6 +1,6 @@
 //! The kinds of value that a key can have, and how each is read into its canonical form.
 
-use palisade_units::{duration, size};
+use palisade_values::{duration, size};
 use serde_json::{Map, Value, json};
 
 use crate::{

@@ -38,7 +38,8 @@ pub(super) fn convert<'a>(options: &'a Labels, route: &mut Value) -> Vec<&'a str
     for (key, value) in options {
         let known = VALUES.iter().find(|one| one.0 == key && !value.is_empty()).map(|one| one.1);
         let custom = key.strip_prefix("customresponseheaders.");
-        match known.or(custom.filter(|name| palisade_plan::ingress::header_problem(name).is_none()))
+        match known
+            .or(custom.filter(|name| palisade_node_config::ingress::header_problem(name).is_none()))
         {
             Some(name) => headers.push((name, Vec::from_iter(value.split_whitespace()).join(" "))),
             None if STS.contains(&key.as_str()) || FLAGS.iter().any(|flag| flag.0 == key) => {}

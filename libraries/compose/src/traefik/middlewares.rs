@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use palisade_plan::ingress::Passwords;
+use palisade_node_config::ingress::Passwords;
 use serde_json::{Value, json};
 
 use super::{Labels, Project, bare, below, headers, is_true, list, redirect::Redirect};

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use palisade_plan::volume_names::{is_docker_name, of_shared_mount};
+use palisade_node_config::volume_names::{is_docker_name, of_shared_mount};
 use palisade_volumes::snapshots::Replacement;
 use serde_json::json;
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use palisade_contract::{Code, Context, Error, Result};
-use palisade_plan::instance::opens_node;
+use palisade_node_config::instance::opens_node;
 use palisade_state::View;
 use palisade_workloads::{
     apps,

@@ -2,7 +2,7 @@
 //!
 //! The result is what the app stores, so its job, a rollback and a partial deploy need no rule of their own.
 
-use palisade_plan::instance::CONTAINER_NAME_LABEL;
+use palisade_node_config::instance::CONTAINER_NAME_LABEL;
 use serde_json::{Map, Value, json};
 
 use super::Rewriter;

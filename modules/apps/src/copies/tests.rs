@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use palisade_batch::Pipeline;
-use palisade_plan::instance::CONTAINER_NAME_LABEL;
+use palisade_node_config::instance::CONTAINER_NAME_LABEL;
 use palisade_state::json::from_value;
 use palisade_workloads::{apps::Desired, spec::WorkloadSpec};
 use schemars::SchemaGenerator;

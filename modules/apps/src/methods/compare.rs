@@ -4,7 +4,7 @@ use palisade_contract::{
     Check, Code, Error, MethodContext, Problems, Result, uploads::TransferTarget,
 };
 use palisade_inventory::NodeQuestions;
-use palisade_plan::{Capability, uploads::hex_of, volumes::Transfer};
+use palisade_node_config::{Capability, uploads::hex_of, volumes::Transfer};
 use palisade_state::View;
 use schemars::JsonSchema;
 use serde::Deserialize;

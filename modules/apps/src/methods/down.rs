@@ -2,7 +2,7 @@
 
 use palisade_contract::{Check, MethodContext, Resource, Result};
 use palisade_jobs::Jobs;
-use palisade_plan::volume_names;
+use palisade_node_config::volume_names;
 use palisade_state::{Tx, View};
 use palisade_workloads::{VolumeStatus, WarningCode, apps};
 use schemars::JsonSchema;

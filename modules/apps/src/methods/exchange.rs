@@ -1,11 +1,11 @@
 //! `apps.exchange`.
 
+use palisade_approvals::gates::{self, Gates};
 use palisade_contract::{
     Check, Code, Error, MethodContext, Problems, Resource, Result, uploads::TransferTarget,
 };
 use palisade_inventory::NodeQuestions;
-use palisade_plan::{Capability, uploads::hex_of, volume_names, volumes::Transfer};
-use palisade_quorum::gates::{self, Gates};
+use palisade_node_config::{Capability, uploads::hex_of, volume_names, volumes::Transfer};
 use palisade_state::{Tx, View};
 use palisade_workloads::{apps::access::app_of_instance, placed};
 use schemars::JsonSchema;

@@ -186,7 +186,7 @@ fn lock_record(lock: &Lock) -> LockRecord {
 
 fn preview_record(preview: &Preview) -> PreviewRecord {
     PreviewRecord {
-        lifetime: palisade_units::duration::exact(preview.lifetime_ms),
+        lifetime: palisade_values::duration::exact(preview.lifetime_ms),
         expires_at: rfc3339(preview.expires_at_ms),
     }
 }

@@ -2,15 +2,15 @@
 
 use std::collections::BTreeMap;
 
+use palisade_approvals::gates::{self, Gates};
 use palisade_contract::{
     Check, Code, Error, MethodContext, Problems, Result, abridged, approvals::Scoped,
     tenants::Charging, upgrade::require_release,
 };
 use palisade_jobs::{JobRecord, JobRequest, Jobs, StepSpec, approval_step};
-use palisade_plan::instance::NO_ENTRYPOINT_LABEL;
-use palisade_quorum::gates::{self, Gates};
+use palisade_node_config::instance::NO_ENTRYPOINT_LABEL;
 use palisade_state::{Tx, View};
-use palisade_units::template;
+use palisade_values::template;
 use palisade_workloads::{
     apps,
     spec::{EnvValue, WorkloadSpec},

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 
 use palisade_contract::{Context, Result, node::Capability, upgrade::require_release};
 use palisade_inventory::NodeQuestions;
-use palisade_plan::volume_names::shared;
+use palisade_node_config::volume_names::shared;
 use palisade_state::View;
 use palisade_workloads::apps::shared_volume_names;
 use serde_json::{Value, json};

@@ -10,7 +10,7 @@ use palisade_contract::{
     harms::{self, Harm, HarmCheck, HarmKind},
 };
 use palisade_instances::volumes::VolumeRow;
-use palisade_plan::volume_names::Role;
+use palisade_node_config::volume_names::Role;
 use palisade_state::{Changes, Tx, View};
 use palisade_volumes::snapshots::{Part, check_volumes, deleted_volumes, removed_copies};
 

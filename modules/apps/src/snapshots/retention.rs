@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use palisade_contract::{Context, Result};
 use palisade_jobs::Step;
-use palisade_plan::snapshots::AGE_MAX;
+use palisade_node_config::snapshots::AGE_MAX;
 use palisade_state::{Tx, View};
 use palisade_volumes::snapshots::discard;
 

@@ -6,7 +6,7 @@ use palisade_contract::{
     verdict::{Goal, NETWORK_PATIENCE_MS, Reason, State, Verdict},
 };
 use palisade_jobs::{Outcome, Step};
-use palisade_plan::container::HOOK_RUNNING;
+use palisade_node_config::container::HOOK_RUNNING;
 use palisade_state::Tx;
 use palisade_workloads::{InstanceRecord, RolloutState, apps, verdict::Facts};
 use serde::{Deserialize, Serialize};

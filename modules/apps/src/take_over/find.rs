@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use futures::future::BoxFuture;
 use palisade_contract::{Check, MethodContext, Problems, Result, node::Node};
-use palisade_plan::compose::Project;
+use palisade_node_config::compose::Project;
 use palisade_state::{Tx, View};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};

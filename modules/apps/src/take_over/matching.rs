@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use palisade_plan::{
+use palisade_node_config::{
     compose::{Data, Project},
     volume_names::{DIRECTORY_PREFIX, image_path, is_docker_name, of_shared_mount},
 };

@@ -24,7 +24,7 @@ use palisade_contract::{
     upgrade::require_release,
 };
 use palisade_inventory::NodeQuestions;
-use palisade_plan::{compose::Search, volume_names::of_shared_mount};
+use palisade_node_config::{compose::Search, volume_names::of_shared_mount};
 use palisade_state::{Tx, View};
 use palisade_volumes::snapshots::Importing;
 use palisade_workloads::{

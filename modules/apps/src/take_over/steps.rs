@@ -5,7 +5,7 @@
 use palisade_contract::{Error, Result, node::InstancePhase};
 use palisade_inventory::NodeQuestions;
 use palisade_jobs::{JobState, Jobs, Outcome, Step, StepSpec};
-use palisade_plan::compose::Import;
+use palisade_node_config::compose::Import;
 use palisade_state::{Tx, planted};
 use palisade_volumes::snapshots::{Importing, Part};
 use palisade_workloads::{

@@ -10,7 +10,7 @@ use palisade_contract::{
 use palisade_history_wire::Question;
 use palisade_instances::{node_history::ask_all, volumes::VOLUMES};
 use palisade_inventory::NodeQuestions;
-use palisade_plan::compose::{Project, Search};
+use palisade_node_config::compose::{Project, Search};
 use palisade_state::{View, port::timeout};
 use palisade_workloads::spec::WorkloadSpec;
 use serde::de::DeserializeOwned;

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use palisade_contract::rebuild::Rebuild;
-use palisade_plan::disks::WAIT_LABEL;
+use palisade_node_config::disks::WAIT_LABEL;
 use serde_json::{Value, json};
 
 use super::world::{World, spec};

@@ -88,7 +88,7 @@ fn a_renamed_directory_needs_consent() {
 #[test]
 fn a_service_with_data_in_its_images_volume_is_marked_and_not_renamed() {
     let world = World::new();
-    world.remark.set(palisade_plan::instance::IMAGE_VOLUME_TEXT);
+    world.remark.set(palisade_node_config::instance::IMAGE_VOLUME_TEXT);
     let task = json!({"task": {"image": "postgres", "container": {"keepImageVolumes": true}}});
     let named = |name| json!({"app": "shop", "workloads": [spec(name, "v1", &task)]});
     world.up(named("db"));

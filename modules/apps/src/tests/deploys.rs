@@ -284,7 +284,7 @@ fn a_rollback_lifts_no_protection_or_maintenance_unasked() {
 #[test]
 fn a_size_that_is_not_in_force_fails_the_deploy() {
     let world = World::with_shop();
-    world.remark.set(palisade_plan::instance::RESIZE_FAILED_TEXT);
+    world.remark.set(palisade_node_config::instance::RESIZE_FAILED_TEXT);
     world.settle();
     world.up(shop("v1", "true"));
     world.pass(20);

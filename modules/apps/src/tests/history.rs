@@ -5,7 +5,7 @@ use palisade_instances::{
     pairs::{Member, PAIRS, PairRow},
     volumes::VOLUMES,
 };
-use palisade_plan::disks::Disk;
+use palisade_node_config::disks::Disk;
 use palisade_state::Tx;
 use serde_json::{Value, json};
 

@@ -1,7 +1,7 @@
 //! The volume for an image's `VOLUME` in the jobs that move and replace an app's data.
 
 use palisade_instances::volumes::{VOLUMES, VolumeRow};
-use palisade_plan::Capability;
+use palisade_node_config::Capability;
 use palisade_workloads::volume_users::{give_to_next_instance, moves_in_drain};
 use serde_json::{Value, json};
 

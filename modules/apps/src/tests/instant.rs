@@ -1,7 +1,7 @@
 //! `snapshots: instant`, and the apps that have outgrown plain volumes.
 
 use palisade_instances::{upkeep::Storage, volumes::VOLUMES};
-use palisade_plan::{Capabilities, Capability, snapshots::OUTGROWN};
+use palisade_node_config::{Capabilities, Capability, snapshots::OUTGROWN};
 use palisade_state::Tx;
 use serde_json::{Value, json};
 

@@ -39,7 +39,7 @@ pub(super) fn with_engine(engine: Arc<dyn NodeHistory>) -> World {
             &[
                 "compose-projects.v1",
                 "compose-leftovers.v1",
-                palisade_plan::Capability::History.name(),
+                palisade_node_config::Capability::History.name(),
             ],
         );
     }

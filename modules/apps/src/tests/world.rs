@@ -132,7 +132,7 @@ impl World {
             stub("uploads"),
             Arc::new(palisade_tenancy::Tenancy::default()),
             Arc::new(palisade_commands::CommandsModule::default()),
-            Arc::new(palisade_quorum::QuorumModule::default()),
+            Arc::new(palisade_approvals::QuorumModule::default()),
             Arc::new(palisade_jobs::JobsModule::default()),
             Arc::new(palisade_workloads::WorkloadsModule),
             Arc::new(palisade_batch::BatchModule),

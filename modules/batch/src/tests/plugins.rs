@@ -4,7 +4,7 @@ use std::sync::{Arc, Mutex};
 
 use futures::future::{BoxFuture, ready};
 use palisade_contract::{Context, Module, Result, node::InstanceResources, node_spec};
-use palisade_plan::Capabilities;
+use palisade_node_config::Capabilities;
 use palisade_scheduler::resources::{Manager, Plugin};
 use serde_json::{Value, json};
 

@@ -75,7 +75,7 @@ impl World {
             stub("iam"),
             Arc::new(palisade_tenancy::Tenancy::default()),
             Arc::new(palisade_commands::CommandsModule::default()),
-            Arc::new(palisade_quorum::QuorumModule::default()),
+            Arc::new(palisade_approvals::QuorumModule::default()),
             Arc::new(palisade_jobs::JobsModule::default()),
             Arc::new(palisade_workloads::WorkloadsModule),
             Arc::new(crate::BatchModule),
@@ -331,7 +331,7 @@ impl World {
             }),
             message: match code {
                 0 if program == "rigid" && spec.resources.cpu_request_milli == 1500 => {
-                    palisade_plan::instance::RESIZE_FAILED_TEXT.to_owned()
+                    palisade_node_config::instance::RESIZE_FAILED_TEXT.to_owned()
                 }
                 0 => String::new(),
                 _ => format!("{program} failed"),

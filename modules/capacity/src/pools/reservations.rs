@@ -114,8 +114,8 @@ pub(super) fn amount(cpu: &str, memory: &str, problems: &mut Problems) -> Amount
         positive.map_err(|message| problems.add(at, message)).unwrap_or(0)
     };
     Amount {
-        cpu_milli: read("/cpu", palisade_units::cpus::parse(cpu)),
-        memory_bytes: read("/memory", palisade_units::size::parse(memory)),
+        cpu_milli: read("/cpu", palisade_values::cpus::parse(cpu)),
+        memory_bytes: read("/memory", palisade_values::size::parse(memory)),
     }
 }
 

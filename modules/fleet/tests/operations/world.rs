@@ -109,12 +109,12 @@ impl World {
             stub("iam"),
             Arc::new(palisade_tenancy::Tenancy::default()),
             Arc::new(palisade_commands::CommandsModule::default()),
-            Arc::new(palisade_quorum::QuorumModule::default()),
+            Arc::new(palisade_approvals::QuorumModule::default()),
             Arc::new(palisade_jobs::JobsModule::default()),
             Arc::new(palisade_workloads::WorkloadsModule),
             Arc::new(palisade_drain::DrainModule),
             Arc::new(palisade_fleet::FleetModule),
-            Arc::new(palisade_rollout::RolloutModule),
+            Arc::new(palisade_agent_upgrades::RolloutModule),
         ])
         .unwrap();
         let modules: Vec<&dyn Module> = registry.modules().iter().map(|module| &**module).collect();

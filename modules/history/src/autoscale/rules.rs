@@ -2,7 +2,7 @@
 
 use std::collections::VecDeque;
 
-use palisade_units::duration;
+use palisade_values::duration;
 use palisade_workloads::{autoscale::Decision, spec::AutoscaleSpec};
 
 /// The time between two decisions.

@@ -12,7 +12,7 @@ use palisade_history_wire::{
     logs::{self, Query, Runs, Source},
 };
 use palisade_state::port::timeout;
-use palisade_units::size::rounded;
+use palisade_values::size::rounded;
 use palisade_workloads::known::Known;
 
 use super::{

@@ -121,7 +121,7 @@ pub(super) fn listed<'a>(names: impl IntoIterator<Item = &'a str>) -> String {
 pub(super) fn duration(ms: u64) -> String {
     match ms {
         0..1000 => format!("{ms}ms"),
-        _ => palisade_units::duration::age(i64::try_from(ms / 1000).unwrap_or(i64::MAX)),
+        _ => palisade_values::duration::age(i64::try_from(ms / 1000).unwrap_or(i64::MAX)),
     }
 }
 

@@ -20,7 +20,7 @@ use palisade_contract::{
     Check, Code, Error, Method, MethodContext, Problems, Resource, Result, Verb, time::rfc3339,
 };
 use palisade_state::{View, outbox::Event};
-use palisade_units::size::rounded;
+use palisade_values::size::rounded;
 use palisade_workloads::known::Known;
 use schemars::JsonSchema;
 use serde::Deserialize;

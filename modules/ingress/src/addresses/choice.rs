@@ -7,7 +7,7 @@ use palisade_contract::{
     node::{Capability, Node},
 };
 use palisade_inventory::NodeQuestions;
-use palisade_plan::ingress::{AddressReport, Report};
+use palisade_node_config::ingress::{AddressReport, Report};
 use palisade_state::View;
 
 use super::{AddressRow, Delivery};

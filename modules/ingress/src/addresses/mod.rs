@@ -10,7 +10,7 @@ pub mod status;
 use std::net::IpAddr;
 
 use palisade_contract::{NodeId, Result};
-use palisade_plan::ingress::{Claim, PublicAddress};
+use palisade_node_config::ingress::{Claim, PublicAddress};
 use palisade_state::{Tx, View};
 use serde::{Deserialize, Serialize};
 

@@ -6,7 +6,7 @@ use futures::future::BoxFuture;
 use palisade_contract::{
     Context, ReconcileContext, Reconciler, Result, Run, ShardBy, node::Node, node_spec::invalidate,
 };
-use palisade_plan::ingress::Claim;
+use palisade_node_config::ingress::Claim;
 use palisade_provider::{Class, FloatingIps};
 use palisade_state::{Tx, View, planted, port::backoff_ms};
 use serde_json::json;

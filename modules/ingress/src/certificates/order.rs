@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use palisade_contract::{Error, ReconcileContext, Result, Run};
 use palisade_inventory::NodeQuestions;
-use palisade_plan::ingress::Report;
+use palisade_node_config::ingress::Report;
 use palisade_state::{Tx, View, planted};
 use serde_json::json;
 

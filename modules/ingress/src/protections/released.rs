@@ -4,7 +4,7 @@
 //! used, and not once, because a replica of 0.4.0 may add routes until the upgrade has ended.
 
 use palisade_contract::{Error, Result, upgrade::require_release};
-use palisade_plan::ingress::Route;
+use palisade_node_config::ingress::Route;
 use palisade_state::{View, json::from_value};
 use palisade_workloads::spec::{RouteEntry, WorkloadSpec};
 use serde_json::json;

@@ -12,7 +12,7 @@ use palisade_contract::{
     node::{Node, NodePhase},
 };
 use palisade_inventory::LabelGuard;
-use palisade_plan::ingress::Claim;
+use palisade_node_config::ingress::Claim;
 use palisade_provider::{Class, FloatingIps, async_trait};
 
 use super::*;

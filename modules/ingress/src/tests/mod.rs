@@ -25,7 +25,7 @@ use palisade_contract::{
     node::{InstanceStatus, NodeSession, NodeStatus},
     node_spec::{self, NodeSpecRecord},
 };
-use palisade_plan::ingress::{AddressReport, CAPABILITY, KEY, Report, Settings, Table};
+use palisade_node_config::ingress::{AddressReport, CAPABILITY, KEY, Report, Settings, Table};
 use palisade_scheduler::NodeControllers;
 use palisade_state::Tx;
 use palisade_testing::{Bench, FakeSecrets, stub};
@@ -84,9 +84,11 @@ impl World {
             bench.nodes.change(name, |node| {
                 node.facts
                     .drivers
-                    .push(palisade_plan::Capability::PublicAddresses.name().to_owned());
+                    .push(palisade_node_config::Capability::PublicAddresses.name().to_owned());
                 node.facts.drivers.push(CAPABILITY.to_owned());
-                node.facts.drivers.push(palisade_plan::Capability::RouteRules.name().to_owned());
+                node.facts
+                    .drivers
+                    .push(palisade_node_config::Capability::RouteRules.name().to_owned());
                 node.session =
                     Some(NodeSession { id, replica: 1, agent_incarnation: String::new() });
                 node.labels

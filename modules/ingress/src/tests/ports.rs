@@ -21,7 +21,7 @@ impl World {
 #[test]
 fn an_instance_gets_no_port_of_the_ingress_until_that_is_released() {
     let world = World::with_ingress(json!({}));
-    let driver = palisade_plan::wire::Level::Settings.name("process");
+    let driver = palisade_node_config::wire::Level::Settings.name("process");
     world.bench.nodes.change("edge-1", |node| node.facts.drivers.push(driver));
     assert_eq!(world.on_edge("", "https", json!({"port": 443})), None);
     assert_eq!(world.on_edge("", "udp", json!({"port": 80, "protocol": "udp"})), Some(80));

@@ -286,7 +286,7 @@ fn private() -> Value {
     routed(json!({"allow": ["192.0.2.1"]}))
 }
 
-fn served(world: &World) -> Vec<palisade_plan::ingress::Route> {
+fn served(world: &World) -> Vec<palisade_node_config::ingress::Route> {
     world.table().backends.remove("/web").unwrap().routes
 }
 

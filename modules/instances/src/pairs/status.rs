@@ -2,7 +2,7 @@
 
 use palisade_contract::{Context, Result, ports::Nodes, scope};
 use palisade_inventory::NodeQuestions;
-use palisade_plan::failover::ProblemKind;
+use palisade_node_config::failover::ProblemKind;
 use palisade_state::View;
 
 use super::{End, PairRow, Stage};

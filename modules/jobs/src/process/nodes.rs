@@ -12,7 +12,7 @@ use palisade_contract::{
     secrets::SecretUsers,
 };
 use palisade_instances::{Absence, NodeSpecs, Report, Seen, gate, volumes};
-use palisade_plan::instance::TASK_LABEL;
+use palisade_node_config::instance::TASK_LABEL;
 use palisade_state::{Tx, View};
 
 use super::{ACTIVE, BY_SECRET, KEPT, LOGS_KEPT, PLACING, PROCESSES, Phase, Process};

@@ -115,7 +115,7 @@ fn a_requirement_leads_to_the_workload_that_provides_it() {
 
 /// The plan of service discovery.
 fn discovery(world: &World, node: usize) -> Value {
-    world.spec(node).spec.host_config[palisade_plan::KEY].clone()
+    world.spec(node).spec.host_config[palisade_node_config::KEY].clone()
 }
 
 #[test]

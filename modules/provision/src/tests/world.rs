@@ -149,7 +149,7 @@ impl World {
             Arc::new(Stub("iam", vec![])),
             Arc::new(palisade_capacity::CapacityModule),
             Arc::new(palisade_commands::CommandsModule::default()),
-            Arc::new(palisade_quorum::QuorumModule::default()),
+            Arc::new(palisade_approvals::QuorumModule::default()),
             Arc::new(palisade_pki::PkiModule::default()),
             Arc::new(palisade_jobs::JobsModule::default()),
             Arc::new(palisade_metal::MetalModule::new(transport.clone())),

@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use palisade_contract::{Result, node::Node};
 use palisade_inventory::NodeQuestions;
-use palisade_plan::Endpoint;
+use palisade_node_config::Endpoint;
 use palisade_state::View;
 use palisade_workloads::directory::{SPEC_BYTES_MAX, WorkloadDirectory};
 

@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use palisade_contract::node::Node;
-use palisade_plan::{Endpoint, File, Files};
-use palisade_units::template::escape;
+use palisade_node_config::{Endpoint, File, Files};
+use palisade_values::template::escape;
 use serde_json::Value;
 
 use super::{

@@ -11,7 +11,7 @@ use palisade_contract::{
     upgrade::require_upgraded,
 };
 use palisade_state::{Tx, View};
-use palisade_units::template::{self, Part};
+use palisade_values::template::{self, Part};
 
 use super::{instance::DRIVER, spec::Bundle};
 use crate::{

@@ -1,6 +1,6 @@
 //! References in a bundle's texts, such as `${setting.hostname}`. A value that is put in is not expanded again.
 
-use palisade_units::template::{self, Part};
+use palisade_values::template::{self, Part};
 use serde_json::Value;
 
 /// Bytes of one expanded text.

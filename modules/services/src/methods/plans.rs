@@ -8,7 +8,7 @@ use palisade_contract::{
     node_spec,
 };
 use palisade_inventory::NodeQuestions;
-use palisade_plan::{File, Files, KEY, Plan};
+use palisade_node_config::{File, Files, KEY, Plan};
 use palisade_state::{View, json::from_value};
 use palisade_workloads::directory::WorkloadDirectory;
 use schemars::JsonSchema;

@@ -215,7 +215,7 @@ fn an_instance_restarts_when_it_changes_and_a_preview_changes_nothing() {
     );
     assert_eq!(preview["instances"][0]["phase"], "healthy");
     assert_eq!(
-        palisade_plan::Plan::parse(preview["plan"].to_string().as_bytes()).unwrap(),
+        palisade_node_config::Plan::parse(preview["plan"].to_string().as_bytes()).unwrap(),
         world.plan("a")
     );
     assert_eq!(world.host_file("a", "/etc/x"), "one");

@@ -15,7 +15,7 @@ use palisade_contract::{
     node::{InstancePhase, InstanceStatus, Node, NodePhase, NodeStatus, RestartMode},
     node_spec::{self, NodeSpecRecord},
 };
-use palisade_plan::{CAPABILITY, KEY, Plan};
+use palisade_node_config::{CAPABILITY, KEY, Plan};
 use palisade_scheduler::NodeControllers;
 use palisade_state::Tx;
 use palisade_testing::{Bench, stub};

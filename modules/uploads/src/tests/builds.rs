@@ -8,7 +8,7 @@ use palisade_contract::{
     access::{UsageReport, UsageReports, UsageSource},
     node::Capability,
 };
-use palisade_plan::builds::Grant;
+use palisade_node_config::builds::Grant;
 use palisade_state::View;
 use serde_json::json;
 

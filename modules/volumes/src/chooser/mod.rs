@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use palisade_contract::{Code, Context, Error, Result};
 use palisade_instances::volumes;
-use palisade_plan::volumes::Backup;
+use palisade_node_config::volumes::Backup;
 use palisade_state::{View, planted};
 use palisade_workloads::volume_users::policy;
 use schemars::JsonSchema;

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use palisade_plan::volumes::Backup;
+use palisade_node_config::volumes::Backup;
 
 use crate::{history::History, snapshots::Part};
 

@@ -8,7 +8,7 @@ use palisade_instances::{
     volumes::{self, VOLUMES, VolumeRow},
 };
 use palisade_inventory::NodeQuestions;
-use palisade_plan::volume_names::Role;
+use palisade_node_config::volume_names::Role;
 use palisade_state::{Tx, planted};
 use palisade_workloads::volume_users::{Users, discard_volume, wake_deletion};
 use serde_json::json;

@@ -11,7 +11,7 @@ use palisade_instances::{
     gate::{self, Reason},
     volumes::{self, BY_NAME, CONTESTED, VOLUMES, VolumeRow},
 };
-use palisade_plan::volume_names::Role;
+use palisade_node_config::volume_names::Role;
 use palisade_state::Tx;
 use palisade_workloads::volume_users::{Users, discard_volume};
 

@@ -11,7 +11,7 @@ use palisade_instances::{
     gate,
     volumes::{self, BY_NAME, VOLUMES, VolumeRow},
 };
-use palisade_plan::disks::plain_name;
+use palisade_node_config::disks::plain_name;
 use palisade_state::{Table, Tx, View};
 use serde::{Deserialize, Serialize};
 

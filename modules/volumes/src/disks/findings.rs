@@ -10,7 +10,7 @@ use palisade_instances::{
     volumes::{self, VOLUMES, VolumeRow},
 };
 use palisade_inventory::NodeQuestions;
-use palisade_plan::volume_names::Role;
+use palisade_node_config::volume_names::Role;
 use palisade_state::{Tx, View};
 
 use super::{compare, empty};

@@ -7,7 +7,7 @@ use palisade_instances::{
     disks::{DISKS, DiskRow, UNREPORTED},
     volumes::{VOLUMES, VolumeRow},
 };
-use palisade_plan::disks::{LABELS_KEY, Label, PAGE_MAX};
+use palisade_node_config::disks::{LABELS_KEY, Label, PAGE_MAX};
 use palisade_state::View;
 use serde_json::json;
 

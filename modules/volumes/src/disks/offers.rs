@@ -2,7 +2,7 @@
 
 use palisade_contract::{Context, Result};
 use palisade_instances::volumes::{self, VolumeRow};
-use palisade_plan::{snapshots::AGE_MAX, volume_names::Role};
+use palisade_node_config::{snapshots::AGE_MAX, volume_names::Role};
 use palisade_state::Tx;
 use palisade_workloads::volume_users::Offer;
 

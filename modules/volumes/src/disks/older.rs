@@ -9,7 +9,7 @@ use palisade_instances::{
     disks::{Disk, DiskRow},
     volumes::{VOLUMES, VolumeRow},
 };
-use palisade_plan::volumes::Backup;
+use palisade_node_config::volumes::Backup;
 use palisade_state::{Tx, View, planted};
 
 use super::{

@@ -8,7 +8,7 @@ use palisade_instances::{
     disks::{self, BY_ID, DISKS, Disk, DiskRow, UNREPORTED},
     volumes::VOLUMES,
 };
-use palisade_plan::disks::{GENERATIONS_MAX, PAGE_MAX, Report};
+use palisade_node_config::disks::{GENERATIONS_MAX, PAGE_MAX, Report};
 use palisade_state::Tx;
 use serde_json::json;
 

@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 
 use palisade_contract::{Context, NodeId, Result};
 use palisade_instances::pairs::{self, PairRow};
-use palisade_plan::failover::{FaultKind, Report};
+use palisade_node_config::failover::{FaultKind, Report};
 use palisade_state::{Tx, planted};
 use palisade_workloads::Residents;
 

@@ -8,7 +8,7 @@
 
 use palisade_contract::{Result, ports::Nodes, upgrade::require_release};
 use palisade_instances::pairs::PairRow;
-use palisade_plan::failover::{LeaseLimit, PairReport};
+use palisade_node_config::failover::{LeaseLimit, PairReport};
 use palisade_state::{View, planted};
 
 /// A promise up to this age is the one that is due, so the primary needs no lease.

@@ -8,7 +8,7 @@ use palisade_instances::{
     volumes::VolumeRow,
 };
 use palisade_jobs::{Jobs, Outcome, Step, StepSpec};
-use palisade_plan::failover::Progress;
+use palisade_node_config::failover::Progress;
 use palisade_state::{Tx, View, planted};
 use palisade_workloads::volume_users::Users;
 use serde::{Deserialize, Serialize};

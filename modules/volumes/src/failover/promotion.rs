@@ -6,7 +6,7 @@ use palisade_contract::{
 };
 use palisade_instances::{pairs::PairRow, volumes::VolumeRow};
 use palisade_jobs::Jobs;
-use palisade_plan::volume_names::Role;
+use palisade_node_config::volume_names::Role;
 use palisade_state::Tx;
 use palisade_workloads::volume_users::{Group, Users};
 use serde_json::json;

@@ -6,7 +6,7 @@ use palisade_contract::{
     volumes::PairReports,
 };
 use palisade_instances::pairs::{self, IN_SYNC_MS, Lag, PairRow, Reported, Stage};
-use palisade_plan::failover::{Answer, PairReport, Problem, Progress, Report, Role};
+use palisade_node_config::failover::{Answer, PairReport, Problem, Progress, Report, Role};
 use palisade_state::{Tx, planted};
 
 use super::{lease_limit, records};

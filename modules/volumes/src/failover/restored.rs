@@ -9,7 +9,7 @@ use palisade_instances::{
     pairs::{self, PAIRS, PAIRS_KIND, PairRow, Restored},
     volumes::VolumeRow,
 };
-use palisade_plan::volume_names::Role;
+use palisade_node_config::volume_names::Role;
 use palisade_state::{Tx, planted};
 
 use super::{members, promotion, records, reservation};

@@ -5,7 +5,7 @@ use palisade_instances::{
     pairs::{self, End, PairRow, Stage},
     volumes::{VOLUMES, VolumeRow},
 };
-use palisade_plan::{
+use palisade_node_config::{
     disks::Label,
     failover::{Member, Pair, Pairs, Peer, Phase, Role, Unsent},
     section::{Failover, Section},

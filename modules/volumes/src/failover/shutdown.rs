@@ -7,7 +7,7 @@
 use palisade_contract::{Context, NodeId, Result, upgrade::require_release, volumes::Shutdowns};
 use palisade_instances::pairs::{self, Departure, PairRow};
 use palisade_jobs::Jobs;
-use palisade_plan::failover::Shutdown;
+use palisade_node_config::failover::Shutdown;
 use palisade_state::{Tx, planted};
 
 use super::{members, planned, records};

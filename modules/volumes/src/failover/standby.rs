@@ -10,7 +10,7 @@ use palisade_instances::{
     volumes::VolumeRow,
 };
 use palisade_inventory::NodeQuestions;
-use palisade_plan::{failover::ProblemKind, volume_names::Role};
+use palisade_node_config::{failover::ProblemKind, volume_names::Role};
 use palisade_state::{Tx, View, planted};
 use palisade_workloads::volume_users::{Destination, Group, discard_volume};
 use serde_json::json;

@@ -13,7 +13,7 @@ use palisade_contract::{
 };
 use palisade_instances::volumes::{VOLUMES, VolumeRow};
 use palisade_jobs::{JobRecord, Jobs};
-use palisade_plan::{volume_names::is_id, volumes::Transfer};
+use palisade_node_config::{volume_names::is_id, volumes::Transfer};
 use palisade_state::{Tx, View};
 use palisade_workloads::volume_users::{Group, find, find_deleted};
 use schemars::JsonSchema;

@@ -12,7 +12,7 @@ use palisade_contract::{Code, Context, Error, NodeId, Result, upgrade::require_r
 use palisade_instances::volumes::{VOLUMES, VolumeRow};
 use palisade_inventory::NodeQuestions;
 use palisade_jobs::{Outcome, Step};
-use palisade_plan::{
+use palisade_node_config::{
     snapshots::{Capture, Captured, OUTGROWN, Stage},
     volumes::Work,
 };

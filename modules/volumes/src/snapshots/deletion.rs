@@ -8,7 +8,7 @@ use palisade_contract::{
 };
 use palisade_instances::volumes::{self, VolumeRow};
 use palisade_jobs::{JobRecord, Outcome, Step, StepSpec};
-use palisade_plan::volumes::{Backup, Work};
+use palisade_node_config::volumes::{Backup, Work};
 use palisade_state::Tx;
 use palisade_workloads::volume_users::discard_volume;
 use serde::{Deserialize, Serialize};

@@ -2,7 +2,7 @@
 
 use palisade_contract::{Context, Result};
 use palisade_instances::volumes::{OF_IMAGE, VOLUMES};
-use palisade_plan::volume_names::Role;
+use palisade_node_config::volume_names::Role;
 use palisade_state::Tx;
 use palisade_workloads::volume_users::is_left_over;
 

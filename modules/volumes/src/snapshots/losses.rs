@@ -95,7 +95,7 @@ pub(crate) fn announce_move(
     sources: &[VolumeRow],
     keep_ms: u64,
 ) -> Result<()> {
-    let time = palisade_units::duration::exact(keep_ms);
+    let time = palisade_values::duration::exact(keep_ms);
     let when = format!("{time} after the move, when the copy on the earlier node is deleted");
     harms::report(cx, harms_of(cx, view, sources, |_| true, &when)?);
     announce_switch(cx, view, &[], sources)
@@ -107,7 +107,7 @@ pub fn announce_conversions(cx: &Context, view: &View, specs: &[&WorkloadSpec]) 
     for spec in specs {
         sources.extend(volumes_to_convert(view, spec)?);
     }
-    let time = palisade_units::duration::exact(crate::moving::KEEP_MS);
+    let time = palisade_values::duration::exact(crate::moving::KEEP_MS);
     let when = format!("{time} after the conversion, when the earlier copy is deleted");
     harms::report(cx, harms_of(cx, view, &sources, |_| true, &when)?);
     Ok(())

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use palisade_contract::{Code, Context, Error, NodeId, Result};
 use palisade_instances::volumes::{VOLUMES, VolumeRow};
 use palisade_jobs::{Outcome, Step};
-use palisade_plan::volumes::Work;
+use palisade_node_config::volumes::Work;
 use palisade_state::{Tx, View};
 use palisade_workloads::backup_setting;
 use serde::{Deserialize, Serialize};

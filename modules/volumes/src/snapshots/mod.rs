@@ -33,7 +33,7 @@ use palisade_instances::{
     upkeep::Storage,
     volumes::{self, VOLUMES, VolumeRow},
 };
-use palisade_plan::{snapshots::AGE_MAX, volumes::Backup};
+use palisade_node_config::{snapshots::AGE_MAX, volumes::Backup};
 use palisade_state::{Changes, Tx, View};
 pub use project::Importing;
 pub use replace::{Replacement, Replacing};

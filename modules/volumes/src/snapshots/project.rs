@@ -8,7 +8,7 @@ use std::{
 use palisade_contract::{Code, Error, NodeId, Result, node::Node};
 use palisade_instances::volumes::{self, VOLUMES};
 use palisade_jobs::{Outcome, Step};
-use palisade_plan::{compose::Import, volume_names::Role, volumes::Work};
+use palisade_node_config::{compose::Import, volume_names::Role, volumes::Work};
 use palisade_state::Tx;
 use palisade_workloads::{
     apps::take_over::storage_of,
@@ -114,7 +114,7 @@ impl Importing {
         for volume in exchange.old.iter().filter(|volume| !volume.used) {
             discard_volume(tx, &volume.id)?;
         }
-        step.say(format!("copied {}", palisade_units::size::rounded(sizes.iter().sum())));
+        step.say(format!("copied {}", palisade_values::size::rounded(sizes.iter().sum())));
         Ok(Outcome::Done)
     }
 

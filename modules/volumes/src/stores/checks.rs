@@ -10,7 +10,7 @@ use palisade_contract::{
     Context, Finding, NodeId, Result, Severity, node::Capability, upgrade::require_release,
 };
 use palisade_jobs::{JobState, Jobs, Outcome, Step};
-use palisade_plan::volumes::{Report, Work};
+use palisade_node_config::volumes::{Report, Work};
 use palisade_state::{Tx, View};
 
 use super::{STORES, directory};

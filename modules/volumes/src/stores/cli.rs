@@ -3,7 +3,7 @@
 use palisade_contract::cli::{
     CliArg, CliColumn, CliCommand, CliGroup, CliWait, Progress, text_file,
 };
-use palisade_plan::volumes::provider_warning;
+use palisade_node_config::volumes::provider_warning;
 use serde_json::Value;
 
 use super::methods::SECRET_BYTES_MAX;

@@ -4,14 +4,14 @@ use std::collections::BTreeMap;
 
 use palisade_contract::node::{Capability, Node};
 use palisade_inventory::NodeQuestions;
-use palisade_plan::volumes::{LOCK_LEASE, WORK_LEASE};
+use palisade_node_config::volumes::{LOCK_LEASE, WORK_LEASE};
 
 /// The time for an order that was under way, and for the kill.
 const MARGIN_SECONDS: u64 = 10;
 /// So many fit in the message to the agent. The locks of further hosts only expire.
 const HOSTS_MAX: usize = 2000;
 
-/// See [`palisade_plan::volumes::StoreAccess::fenced_in_seconds`]. `nodes` are those that may use the store.
+/// See [`palisade_node_config::volumes::StoreAccess::fenced_in_seconds`]. `nodes` are those that may use the store.
 pub(crate) fn by_host(nodes: &[Node], now_ms: u64) -> BTreeMap<String, i64> {
     let (absent, present): (Vec<&Node>, Vec<&Node>) =
         nodes.iter().partition(|node| !node.is_presumed_running());

@@ -9,7 +9,7 @@ use palisade_contract::{
 use palisade_instances::disks;
 use palisade_inventory::NodeQuestions;
 use palisade_jobs::{JobRecord, JobRequest, Jobs, Outcome, Step, StepSpec};
-use palisade_plan::volumes::{MANIFESTS_PREFIX, Repository, UPLOADS_REPOSITORY, Work};
+use palisade_node_config::volumes::{MANIFESTS_PREFIX, Repository, UPLOADS_REPOSITORY, Work};
 use palisade_state::Tx;
 use serde_json::{Value, json};
 

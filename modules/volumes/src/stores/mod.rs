@@ -9,7 +9,7 @@ pub(crate) mod setting;
 pub(crate) mod sources;
 
 use palisade_contract::{Code, Context, Error, Result, SecretRef, node::Node};
-use palisade_plan::volumes::{Order, StoreAccess, Work};
+use palisade_node_config::volumes::{Order, StoreAccess, Work};
 use palisade_state::{Table, View};
 use serde::{Deserialize, Serialize};
 

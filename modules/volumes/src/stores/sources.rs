@@ -12,7 +12,7 @@ use palisade_contract::{
     secrets::{AppSecrets, KeptSecret},
 };
 use palisade_jobs::{JobRecord, JobRequest, Jobs, Outcome, Step, StepSpec};
-use palisade_plan::volumes::{Order, StoreAccess, Work};
+use palisade_node_config::volumes::{Order, StoreAccess, Work};
 use palisade_state::{Tx, View};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};

@@ -6,7 +6,7 @@ use palisade_contract::{
     Check, Code, Error, Method, MethodContext, Nothing, Problems, Resource, Result, Verb,
 };
 use palisade_jobs::{JobRecord, JobRequest, Jobs};
-use palisade_plan::uploads::{UploadId, hex_of};
+use palisade_node_config::uploads::{UploadId, hex_of};
 use palisade_state::Tx;
 use palisade_workloads::backup_setting;
 use schemars::JsonSchema;

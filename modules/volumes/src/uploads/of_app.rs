@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use palisade_contract::{Context, Result};
 use palisade_jobs::StepSpec;
-use palisade_plan::uploads::{IMAGE_PREFIX, UploadId};
+use palisade_node_config::uploads::{IMAGE_PREFIX, UploadId};
 use palisade_state::View;
 use palisade_uploads::Inventory;
 use palisade_workloads::{backup_setting, spec::WorkloadSpec};

@@ -4,7 +4,7 @@ use std::ops::ControlFlow::Break;
 
 use palisade_contract::{Context, Result};
 use palisade_jobs::{Outcome, Step};
-use palisade_plan::volumes::Work;
+use palisade_node_config::volumes::Work;
 use palisade_state::{Tx, View};
 use palisade_uploads::Inventory;
 

@@ -7,13 +7,13 @@ use std::{
 
 use palisade_contract::{Error, Result};
 use palisade_jobs::{Edge, Outcome, Step, StepSpec};
-use palisade_plan::{
+use palisade_node_config::{
     uploads::UploadId,
     volumes::{Report, Work},
 };
 use palisade_state::{Tx, View};
-use palisade_units::size::rounded;
 use palisade_uploads::{Adoption, Inventory};
+use palisade_values::size::rounded;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 

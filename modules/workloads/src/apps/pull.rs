@@ -5,7 +5,7 @@ use palisade_jobs::{
     Outcome, Step,
     process::{Phase, Site},
 };
-use palisade_plan::wire::PULL_ONLY;
+use palisade_node_config::wire::PULL_ONLY;
 use palisade_state::Tx;
 
 use crate::{

@@ -2,7 +2,7 @@
 
 use palisade_contract::{Context, Result, upgrade::require_release};
 use palisade_inventory::NodeQuestions;
-use palisade_plan::Capability;
+use palisade_node_config::Capability;
 use palisade_state::View;
 
 /// Whether all replicas and ready nodes support `maxRestarts`. Earlier releases ran Compose files without their limits,

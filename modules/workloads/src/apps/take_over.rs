@@ -9,7 +9,7 @@ use palisade_instances::{
     volumes,
 };
 use palisade_jobs::{Outcome, Step, process::Site};
-use palisade_plan::volume_names::of_image_path;
+use palisade_node_config::volume_names::of_image_path;
 use palisade_state::{Tx, View};
 
 use super::Current;

@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 use palisade_contract::{Code, Context, Error, NodeId, Result, upgrade::require_release};
 use palisade_instances::{upkeep::Storage, volumes::VolumeRow};
 use palisade_inventory::NodeQuestions;
-use palisade_plan::volumes::Pool;
+use palisade_node_config::volumes::Pool;
 use palisade_state::View;
-use palisade_units::size::rounded;
+use palisade_values::size::rounded;
 
 use super::volumes_to_convert;
 use crate::{

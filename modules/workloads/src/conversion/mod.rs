@@ -105,7 +105,7 @@ pub(crate) fn warning(view: &View, spec: &WorkloadSpec) -> Result<Option<String>
         Storage::Paired(_) => "for failover".to_owned(),
         Storage::Instant => {
             let sizes = volumes.iter().map(|volume| converted_bytes(volume, Storage::Instant));
-            let size = palisade_units::size::rounded(sizes.fold(0, u64::saturating_add));
+            let size = palisade_values::size::rounded(sizes.fold(0, u64::saturating_add));
             format!("for instant snapshots, in {size} of new space")
         }
         _ => "to plain storage".to_owned(),

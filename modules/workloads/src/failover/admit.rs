@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, path::Path};
 use palisade_contract::{Code, Context, Error, Result, upgrade::require_release};
 use palisade_inventory::NodeQuestions;
 use palisade_state::View;
-use palisade_units::size::rounded;
+use palisade_values::size::rounded;
 
 use crate::{
     conversion::instant,

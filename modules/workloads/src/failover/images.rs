@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use palisade_contract::{Context, NodeId, Result, cause::Cause};
 use palisade_inventory::NodeQuestions;
 use palisade_jobs::{JobRequest, Jobs, StepSpec};
-use palisade_plan::{images, wire::PULL_ONLY};
+use palisade_node_config::{images, wire::PULL_ONLY};
 use palisade_state::{Table, Tx, View};
 use serde::{Deserialize, Serialize};
 use serde_json::json;

@@ -313,8 +313,10 @@ fn explain_moves(
             volumes.announce_moves(cluster.cx, &cluster.view, node, Some(&volume.id))?;
         }
 
-        let size =
-            volume.upkeep.bytes.map(|bytes| format!(" ({})", palisade_units::size::rounded(bytes)));
+        let size = volume
+            .upkeep
+            .bytes
+            .map(|bytes| format!(" ({})", palisade_values::size::rounded(bytes)));
         let effect = match destination {
             Ok(node) => format!(
                 "so volume {name}{} moves to {}; it is copied while {} serves, which then stops for the last pass",

@@ -11,9 +11,9 @@ use palisade_jobs::{
     Outcome, Step,
     process::{Phase, Process, Site},
 };
-use palisade_plan::{failover::ImageCheck, uploads::UploadId, wire::PULL_ONLY};
+use palisade_node_config::{failover::ImageCheck, uploads::UploadId, wire::PULL_ONLY};
 use palisade_state::{Tx, json::from_value};
-use palisade_units::template::port_variable;
+use palisade_values::template::port_variable;
 
 use super::power::{back_up, downtime};
 use crate::{

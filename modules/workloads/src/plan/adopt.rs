@@ -9,7 +9,7 @@ use palisade_contract::{
     InstanceId, Result,
     node::{InstancePhase, Node},
 };
-use palisade_plan::Capability;
+use palisade_node_config::Capability;
 use palisade_scheduler::placement::rules::{Affinity, Candidate, Constraint};
 
 use super::{Cluster, demand::demand, hold};

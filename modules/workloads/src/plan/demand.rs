@@ -59,7 +59,7 @@ pub(crate) fn rules(workload: &WorkloadRow) -> Rules {
     let mut rules = spec.placement.rules();
     rules.priority = spec.priority;
     rules.listens = spec.listens();
-    rules.image = spec.task.image.as_deref().map_or(0, palisade_plan::images::key);
+    rules.image = spec.task.image.as_deref().map_or(0, palisade_node_config::images::key);
 
     if spec.placement.counts_nodes() {
         rules.count = workload.count();

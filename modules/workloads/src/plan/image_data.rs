@@ -10,7 +10,7 @@ use palisade_contract::{
 };
 use palisade_instances::volumes::{self, pin_to};
 use palisade_inventory::NodeQuestions;
-use palisade_plan::{Capability, instance::IMAGE_VOLUME_TEXT, volume_names::image_path};
+use palisade_node_config::{Capability, instance::IMAGE_VOLUME_TEXT, volume_names::image_path};
 
 use super::{
     Cluster, ReconcilePlan,

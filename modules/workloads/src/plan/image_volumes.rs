@@ -13,7 +13,7 @@ use palisade_instances::{
     volumes::{self, VolumeRow},
 };
 use palisade_inventory::NodeQuestions;
-use palisade_plan::volume_names::{image_path, of_image_path, owner, within_instance};
+use palisade_node_config::volume_names::{image_path, of_image_path, owner, within_instance};
 
 use super::{Cluster, ReconcilePlan, replace::Cause, volumes::FIRST_USER_POLL_MS};
 use crate::{

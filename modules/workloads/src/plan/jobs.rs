@@ -9,7 +9,7 @@ use palisade_contract::{
     node::{InstancePhase, Node},
 };
 use palisade_inventory::NodeQuestions;
-use palisade_plan::{Capability, driver::DriverCapability, wire::PULL_ONLY};
+use palisade_node_config::{Capability, driver::DriverCapability, wire::PULL_ONLY};
 
 use super::{
     Action, Cluster, Job, JobEnd, ReconcilePlan,

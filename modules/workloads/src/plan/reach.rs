@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use palisade_contract::Result;
-use palisade_plan::ingress::Unreachable;
+use palisade_node_config::ingress::Unreachable;
 use palisade_state::planted;
 
 use crate::{

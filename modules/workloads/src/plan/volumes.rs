@@ -96,7 +96,7 @@ impl ReconcilePlan<'_> {
         let seconds = self.wall_ms.saturating_sub(backup.at_ms) / 60_000 * 60;
         let age = match i64::try_from(seconds).unwrap_or(i64::MAX) {
             0 => "under a minute".to_owned(),
-            seconds => palisade_units::duration::age(seconds),
+            seconds => palisade_values::duration::age(seconds),
         };
         let (names, id) = (saved.join(" "), backup.id);
         Ok(format!(

@@ -5,7 +5,7 @@ use palisade_contract::{
     node::{InstancePhase, NodeStatus},
 };
 use palisade_instances::{Report, Seen};
-use palisade_plan::released_text::Remark;
+use palisade_node_config::released_text::Remark;
 use palisade_state::{Tx, View};
 
 use super::digest::Pins;
@@ -81,7 +81,7 @@ fn is_healthy_at_start(view: &View, row: &InstanceRow, seen: &Seen) -> Result<bo
     }
     let version = versions::get(view, &row.workload, row.version)?;
     Ok(version.is_some_and(|version| {
-        let has_check = seen.code == palisade_plan::instance::IMAGE_HEALTH_CHECK
+        let has_check = seen.code == palisade_node_config::instance::IMAGE_HEALTH_CHECK
             || !version.spec.task.container.post_start.is_empty();
         version.spec.health.is_none() && !has_check && version.spec.update.min_healthy.ms() == 0
     }))

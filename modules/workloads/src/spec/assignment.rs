@@ -9,7 +9,7 @@ use palisade_contract::{
     ports::{Demand, PortRequest},
 };
 use palisade_instances::volumes;
-use palisade_plan::{Capability, uploads::UploadId};
+use palisade_node_config::{Capability, uploads::UploadId};
 use palisade_scheduler::placement::cpumem;
 
 use super::{MountEntry, PortEntry, PortRef, WorkloadSpec};

@@ -8,7 +8,7 @@ use palisade_contract::{
     Check, Problems, Result, SecretRef,
     instance_options::{Companion, Task},
 };
-use palisade_plan::instance::Role;
+use palisade_node_config::instance::Role;
 use palisade_scheduler::placement::cpumem::{self, Request};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};

@@ -8,9 +8,9 @@ use palisade_contract::{
     input::nearest,
     instance_options::{Container, PullPolicy},
 };
-use palisade_plan::container::{DeviceRequest, LifecycleHook};
-use palisade_plan::instance::{is_safe_security_option, is_safe_sysctl, is_safe_ulimit};
-use palisade_plan::uploads::UploadId;
+use palisade_node_config::container::{DeviceRequest, LifecycleHook};
+use palisade_node_config::instance::{is_safe_security_option, is_safe_sysctl, is_safe_ulimit};
+use palisade_node_config::uploads::UploadId;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 

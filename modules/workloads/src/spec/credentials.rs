@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 
 use palisade_contract::Problems;
-use palisade_units::template::{self, Part};
+use palisade_values::template::{self, Part};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::json;

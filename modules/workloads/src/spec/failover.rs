@@ -2,7 +2,7 @@
 
 use palisade_contract::{Check, Problems, node::RestartPolicy};
 use palisade_instances::upkeep::Failover;
-use palisade_plan::volumes::Pool;
+use palisade_node_config::volumes::Pool;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 

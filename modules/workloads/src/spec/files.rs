@@ -8,7 +8,7 @@ use palisade_contract::{
     input::{nearest, pointer_segment},
     instance_options::{File, reference_key},
 };
-use palisade_units::template::{self, Part, port_variable};
+use palisade_values::template::{self, Part, port_variable};
 use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 

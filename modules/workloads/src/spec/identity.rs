@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, path::Path};
 
 use palisade_contract::{Problems, input::pointer_segment};
-use palisade_plan::identity::{
+use palisade_node_config::identity::{
     CONTAINER_DIR, DIR_VARIABLE, Identity, PROCESS_DIR, TTL_SECONDS_MAX, Token,
 };
 use schemars::JsonSchema;

@@ -1,7 +1,7 @@
 //! `maxRestarts`, and the hooks of a container.
 
 use palisade_contract::{Problems, input::pointer_segment, node::RestartMode};
-use palisade_plan::container::LifecycleHook;
+use palisade_node_config::container::LifecycleHook;
 
 use super::{ContainerSettings, WorkloadSpec, check::at_most, container::LIST_MAX};
 

@@ -7,7 +7,7 @@ use palisade_contract::{
     id::{NAME_RULE, is_name},
 };
 use palisade_instances::volumes;
-use palisade_plan::container::RemoteVolume;
+use palisade_node_config::container::RemoteVolume;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 

@@ -8,7 +8,7 @@ use std::{
 };
 
 use palisade_contract::Problems;
-use palisade_plan::instance::PortSettings;
+use palisade_node_config::instance::PortSettings;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 

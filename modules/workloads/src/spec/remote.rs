@@ -1,7 +1,7 @@
 //! `task.mounts[].remote`: storage outside the cluster. It has no record, and ties an instance to no node.
 
 use palisade_contract::Problems;
-use palisade_plan::container::RemoteVolume;
+use palisade_node_config::container::RemoteVolume;
 
 use super::WorkloadSpec;
 

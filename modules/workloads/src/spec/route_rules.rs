@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, net::IpAddr};
 
 use palisade_contract::{Problems, id::is_name, input::pointer_segment};
-use palisade_plan::ingress::{Rules, header_problem};
+use palisade_node_config::ingress::{Rules, header_problem};
 use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer, Serialize};
 

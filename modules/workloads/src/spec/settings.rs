@@ -3,8 +3,8 @@
 use std::net::IpAddr;
 
 use palisade_contract::{Problems, input::pointer_segment};
-use palisade_plan::instance::{self, HostSettings, Settings};
-use palisade_units::size;
+use palisade_node_config::instance::{self, HostSettings, Settings};
+use palisade_values::size;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 

@@ -1,6 +1,6 @@
 //! Spans of time as people write them: `10s`, `1m30s`, `250ms`.
 
-use palisade_units::duration;
+use palisade_values::duration;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 

@@ -1,7 +1,7 @@
 //! Uploads in a spec: an image that starts with `palisade.local/`, and a mount's `seed`.
 
 use palisade_contract::Problems;
-use palisade_plan::uploads::{IMAGE_PREFIX, hex_of};
+use palisade_node_config::uploads::{IMAGE_PREFIX, hex_of};
 
 use super::TaskSpec;
 

@@ -3,7 +3,7 @@
 
 use palisade_contract::{NodeId, Result, node::NodeStatus, node_spec};
 use palisade_instances::{NodeSpecs, Seen};
-use palisade_plan::released_text::{Remark, Resize};
+use palisade_node_config::released_text::{Remark, Resize};
 use palisade_state::View;
 
 use crate::records::{InstanceRow, Phase};

@@ -9,7 +9,7 @@ use palisade_contract::{
 };
 use palisade_instances::{Loss, State, Stop};
 use palisade_inventory::NodeQuestions;
-use palisade_plan::disks::AWAITED;
+use palisade_node_config::disks::AWAITED;
 use palisade_scheduler::rehearsal;
 use palisade_state::View;
 use schemars::JsonSchema;

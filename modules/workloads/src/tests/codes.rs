@@ -1,7 +1,7 @@
 //! The codes beside our texts, and the rows of 0.6.0 that lack them.
 
 use palisade_contract::rebuild::Rebuild;
-use palisade_plan::disks::{AWAITED, WAIT_LABEL};
+use palisade_node_config::disks::{AWAITED, WAIT_LABEL};
 
 use super::{
     cluster::{Cluster, spec},

@@ -1,6 +1,6 @@
 //! Init tasks, sidecars, container settings and ports, up to what an agent is sent.
 
-use palisade_plan::instance::{IMAGE_VOLUME, Role};
+use palisade_node_config::instance::{IMAGE_VOLUME, Role};
 
 use super::*;
 

@@ -4,7 +4,7 @@ use palisade_contract::{
     Context, SecretBytes,
     identity::{TokenIssuer, TokenWanted},
 };
-use palisade_plan::identity::CAPABILITY;
+use palisade_node_config::identity::CAPABILITY;
 use palisade_state::View;
 
 use super::*;

@@ -2,7 +2,7 @@
 
 use palisade_contract::node::NodePhase;
 use palisade_instances::volumes::{VOLUMES, VolumeRow, find_in};
-use palisade_plan::{Capability, instance::IMAGE_VOLUME};
+use palisade_node_config::{Capability, instance::IMAGE_VOLUME};
 
 use super::{volumes::set_phase, *};
 

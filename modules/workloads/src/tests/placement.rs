@@ -265,7 +265,7 @@ fn the_facts_of_a_report_count_instead_of_its_message() {
         let mut status = world.status_of("a");
         status.instances[0].message = message.to_owned();
         status.conditions.push(palisade_contract::node::Condition {
-            code: palisade_plan::facts::CONDITION.to_owned(),
+            code: palisade_node_config::facts::CONDITION.to_owned(),
             message: json!({ status.instances[0].id.key(): facts }).to_string(),
         });
         world.report_as("a", &status);
@@ -285,7 +285,7 @@ fn a_resize_counts_only_when_the_agent_has_made_it() {
     let verdict = || world.call("workloads.verdict", json!({"workload": "web"})).unwrap();
     assert_eq!(verdict()["reason"], "resizing");
     let mut failed = world.status_of("a");
-    failed.instances[0].message = palisade_plan::instance::RESIZE_FAILED_TEXT.to_owned();
+    failed.instances[0].message = palisade_node_config::instance::RESIZE_FAILED_TEXT.to_owned();
     world.report_as("a", &failed);
     assert_eq!((world.phase("web"), world.ready()), ("degraded".into(), 1));
     assert_eq!(verdict()["reason"], "resizeFailed");

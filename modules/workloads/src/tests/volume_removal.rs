@@ -58,7 +58,8 @@ fn a_removed_machine_that_joins_again_has_the_data_of_an_images_volume() {
     let world = World::new(&[]);
     let join = || {
         world.bench.node("a", 4000, 4 * GIB);
-        let drivers = ["docker", "docker.v4", palisade_plan::Capability::ImageVolumes.name()];
+        let drivers =
+            ["docker", "docker.v4", palisade_node_config::Capability::ImageVolumes.name()];
         world.change_node("a", |node| node.facts.drivers.extend(drivers.map(str::to_owned)));
     };
     join();
@@ -67,7 +68,7 @@ fn a_removed_machine_that_joins_again_has_the_data_of_an_images_volume() {
     );
     world.bench.settle();
     let mut status = world.status_of("a");
-    status.instances[0].code = palisade_plan::instance::IMAGE_VOLUME.into();
+    status.instances[0].code = palisade_node_config::instance::IMAGE_VOLUME.into();
     world.report_as("a", &status);
     world.bench.settle();
     let left = crate::volume_users::with_image_data(&world.bench.view(), &world.node_id("a"));

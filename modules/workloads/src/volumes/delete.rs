@@ -14,7 +14,7 @@ use palisade_instances::{
     upkeep::{UPKEEP_KIND, VolumeJobs},
 };
 use palisade_inventory::NodeQuestions;
-use palisade_plan::disks::Removal;
+use palisade_node_config::disks::Removal;
 use palisade_state::{Tx, View};
 use schemars::JsonSchema;
 use serde::Deserialize;

@@ -3,7 +3,7 @@
 
 use palisade_contract::{Context, Result};
 use palisade_instances::volumes::{self, VolumeRow};
-use palisade_plan::volume_names::{self, within_instance};
+use palisade_node_config::volume_names::{self, within_instance};
 use palisade_state::{Tx, View};
 
 use super::{delete::holders, users::Users};

@@ -9,7 +9,7 @@ use palisade_contract::{
     time::rfc3339,
 };
 use palisade_instances::{gate, upkeep::VolumeJobs};
-use palisade_plan::volume_names::{Role, plain_name};
+use palisade_node_config::volume_names::{Role, plain_name};
 use palisade_state::View;
 use schemars::JsonSchema;
 use serde::Serialize;

@@ -8,7 +8,7 @@ use palisade_instances::{
     volumes::{BY_NAME, Deletion, VOLUMES, VolumeRow},
 };
 use palisade_inventory::NodeQuestions;
-use palisade_plan::volume_names::{Role, plain_name};
+use palisade_node_config::volume_names::{Role, plain_name};
 use palisade_state::{Tx, View};
 
 use super::status::{VolumePhase, VolumeState, VolumeStatus, record};

@@ -15,7 +15,7 @@ use palisade_jobs::{
     Edge, JobRequest, Outcome, Step, StepSpec,
     process::{Phase, Process, Site},
 };
-use palisade_plan::wire::PULL_ONLY;
+use palisade_node_config::wire::PULL_ONLY;
 use palisade_state::{Tx, View};
 
 use super::{

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use palisade_contract::ports::Misfit;
-use palisade_plan::{Capabilities, Capability};
+use palisade_node_config::{Capabilities, Capability};
 
 use super::{Host, Index, Outside, Request};
 use crate::{

@@ -29,7 +29,7 @@ use super::{
 use crate::resources::{Fit, Fits};
 
 /// What an agent lists among its drivers if it applies cores, devices and changed limits.
-pub const CAPABILITY: &str = palisade_plan::Capability::Assignments.name();
+pub const CAPABILITY: &str = palisade_node_config::Capability::Assignments.name();
 
 /// The id of an allocation.
 pub type Id = Arc<str>;

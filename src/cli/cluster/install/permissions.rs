@@ -149,6 +149,6 @@ mod tests {
         expected.allow_run = false;
         expected.allowed_host_paths.clear();
         assert_eq!(applied(&granted, "--allow-run=off --allow-host-path none"), expected);
-        assert_eq!(HOST_CONFIG_KINDS[..4], palisade_plan::host::KINDS);
+        assert_eq!(HOST_CONFIG_KINDS[..4], palisade_node_config::host::KINDS);
     }
 }

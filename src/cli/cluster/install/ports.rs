@@ -239,7 +239,7 @@ mod tests {
     #[test]
     #[cfg(target_os = "linux")]
     fn the_agents_port_for_failover_is_not_taken_for_a_replicas() {
-        assert_eq!(FAILOVER_PORT, palisade_plan::failover::DEFAULT_PORT);
+        assert_eq!(FAILOVER_PORT, palisade_node_config::failover::DEFAULT_PORT);
         let endpoint = Endpoint { protocol: Protocol::Tcp, host: "a".into(), port: FAILOVER_PORT };
         let ports = Ports { peer: 7411, api: 7401, wireguard: None };
         assert_eq!(ports.purpose(&endpoint), Purpose::Failover);

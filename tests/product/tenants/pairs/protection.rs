@@ -3,7 +3,7 @@
 use futures::executor::block_on;
 use palisade_contract::volumes::PairReports;
 use palisade_instances::pairs::PAIRS;
-use palisade_plan::failover::{Answer, LeaseLimit};
+use palisade_node_config::failover::{Answer, LeaseLimit};
 use palisade_state::Tx;
 use serde_json::json;
 

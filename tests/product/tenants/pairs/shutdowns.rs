@@ -2,7 +2,7 @@
 
 use futures::executor::block_on;
 use palisade_contract::{SessionId, node::NodeSession, volumes::PairReports};
-use palisade_plan::failover::Answer;
+use palisade_node_config::failover::Answer;
 use palisade_state::Tx;
 use serde_json::json;
 

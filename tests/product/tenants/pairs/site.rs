@@ -16,7 +16,7 @@ use palisade_instances::{
     pairs::{self, PAIRS_KIND, PairRow},
     volumes::{self, VOLUMES, VolumeRow},
 };
-use palisade_plan::{
+use palisade_node_config::{
     disks::WAIT_LABEL,
     failover::{Answer, Pairs, Phase, Role},
     section::{Failover, Section},

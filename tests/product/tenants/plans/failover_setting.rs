@@ -8,7 +8,7 @@ use palisade_contract::{
     node_spec::{self, NodeSpecRecord},
 };
 use palisade_instances::volumes::{self, VolumeRow};
-use palisade_plan::{
+use palisade_node_config::{
     failover::ImageCheck,
     instance::IMAGE_VOLUME,
     volumes::{Consistency, Order, WORK_COMMAND, Work},

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 
 use palisade_contract::node::Capability;
 use palisade_instances::volumes::{VOLUMES, VolumeRow};
-use palisade_plan::volumes::{Backup, Work};
+use palisade_node_config::volumes::{Backup, Work};
 
 use super::*;
 

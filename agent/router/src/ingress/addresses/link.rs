@@ -14,7 +14,7 @@ use nix::{
     ifaddrs::getifaddrs,
     sys::socket::{LinkAddr, MsgFlags, bind, sendto},
 };
-use palisade_plan::ingress::Claim;
+use palisade_node_config::ingress::Claim;
 use palisade_wireguard::netlink::array;
 use rustix::{
     io::Errno,

@@ -16,7 +16,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use palisade_plan::ingress::{AddressReport, Claim, PublicAddress};
+use palisade_node_config::ingress::{AddressReport, Claim, PublicAddress};
 use tokio::task::JoinHandle;
 
 use self::{interface::Assigned, link::Link};

@@ -4,7 +4,7 @@
 //! redirect, so a tenant reaches only its own instances this way.
 
 use http::{HeaderMap, HeaderValue, Method, Response, StatusCode, header};
-use palisade_plan::ingress::ForwardAuth;
+use palisade_node_config::ingress::ForwardAuth;
 use tokio::time::timeout;
 
 use super::{Content, INVALID, Outbound, Refusal, Shared, Visit, alias, remove_aliases};

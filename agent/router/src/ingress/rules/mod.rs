@@ -24,7 +24,7 @@ use http::{
     uri::{Authority, PathAndQuery},
 };
 use ipnet::IpNet;
-use palisade_plan::ingress::{self as plan, Backend, Passwords, Redirect};
+use palisade_node_config::ingress::{self as plan, Backend, Passwords, Redirect};
 
 pub(super) use self::{basic_auth::Verifier, compress::Gzip};
 use super::{

@@ -23,7 +23,7 @@ use std::{
 use http_body_util::Empty;
 use hyper::client::conn::http2;
 use hyper_util::rt::{TokioExecutor, TokioIo};
-use palisade_plan::ingress::{Backend, Certificate, Report, Settings, Update};
+use palisade_node_config::ingress::{Backend, Certificate, Report, Settings, Update};
 use rustls::pki_types::{CertificateDer, pem::PemObject};
 use serde_json::{Value, from_value, json};
 use tokio::{

@@ -4,7 +4,7 @@ use std::io::Write;
 
 use base64::{Engine, prelude::BASE64_STANDARD};
 use http_body_util::BodyExt;
-use palisade_plan::ingress::Passwords;
+use palisade_node_config::ingress::Passwords;
 use tokio::net::TcpListener;
 
 use super::*;

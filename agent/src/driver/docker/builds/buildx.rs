@@ -7,7 +7,7 @@ use std::{
     sync::Mutex,
 };
 
-use palisade_plan::builds::{Grant, Request};
+use palisade_node_config::builds::{Grant, Request};
 use palisade_tunnel::{Channel, Chunks, Failure, Sender};
 use serde_json::Value;
 use sha2::{Digest, Sha256};

@@ -14,7 +14,7 @@ use futures::{
     FutureExt,
     future::{Either, select},
 };
-use palisade_plan::{
+use palisade_node_config::{
     builds::{Built, Grant, Request},
     uploads::UploadId,
 };

@@ -11,7 +11,7 @@ use std::{
 use bollard::query_parameters::RemoveImageOptions;
 use futures::StreamExt;
 use hyper::Method;
-use palisade_plan::{
+use palisade_node_config::{
     builds::Request,
     uploads::{IMAGE_PREFIX, UploadId},
 };

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, fs, io, path::Path, time::UNIX_EPOCH};
 
-use palisade_plan::compose::{Leftover, Leftovers};
+use palisade_node_config::compose::{Leftover, Leftovers};
 
 use super::{Listed, Survey};
 

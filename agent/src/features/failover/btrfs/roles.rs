@@ -7,8 +7,8 @@ use std::{
     process::Stdio,
 };
 
-use palisade_plan::disks::Disk;
-use palisade_units::size::rounded;
+use palisade_node_config::disks::Disk;
+use palisade_values::size::rounded;
 
 use super::{
     Btrfs, DESCRIPTION, Error, ErrorKind, Round, Volume, rounds, snapshot_name, whole_rounds,

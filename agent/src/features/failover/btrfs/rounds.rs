@@ -2,7 +2,7 @@
 
 use std::{io, sync::Arc};
 
-use palisade_plan::disks::Disk;
+use palisade_node_config::disks::Disk;
 
 use super::{
     Btrfs, DESCRIPTION, Error, ErrorKind, Round, Stored, Volume, no_round, snapshot_name,

@@ -113,7 +113,7 @@ fn begin(
         None => {
             btrfs.require_not_deleted(volume)?;
             let disks = &btrfs.volumes.disks;
-            let kind = palisade_plan::volumes::Pool::new(volume.size_bytes_max);
+            let kind = palisade_node_config::volumes::Pool::new(volume.size_bytes_max);
             let pool = disks.pools.create(&volume.id, kind)?;
             disks.change(&volume.id, |disk| {
                 disk.label = volume.label.clone();

@@ -4,7 +4,7 @@ use std::{fs, os::unix::fs::MetadataExt, path::PathBuf, time::Duration};
 
 use bytes::Bytes;
 use futures::TryStreamExt;
-use palisade_plan::{
+use palisade_node_config::{
     disks::{Label, Removal},
     volumes::Pool as Settings,
 };

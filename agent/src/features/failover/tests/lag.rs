@@ -1,6 +1,6 @@
 //! The wait and the lag of a standby whose primary's leases have a limit.
 
-use palisade_plan::failover::{LeaseLimit, Phase, Progress};
+use palisade_node_config::failover::{LeaseLimit, Phase, Progress};
 
 use super::world::{A, B, Order, World, standby};
 

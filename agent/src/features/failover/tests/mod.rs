@@ -6,7 +6,7 @@ mod machine;
 mod tls;
 mod world;
 
-use palisade_plan::failover::{Phase, ProblemKind, Progress, Role};
+use palisade_node_config::failover::{Phase, ProblemKind, Progress, Role};
 use palisade_proto::agent::NodeSpec;
 
 use self::world::{A, B, Order, World, primary, standby};

@@ -12,7 +12,7 @@ use futures::{
     future::{BoxFuture, pending, ready},
     stream::{self, BoxStream},
 };
-use palisade_plan::failover::{
+use palisade_node_config::failover::{
     Answer, LeaseLimit, PairReport, Peer, Phase, Progress, Report, Role,
 };
 use palisade_proto::agent::{InstanceSpec, Mount, NodeSpec};

@@ -15,7 +15,7 @@ use std::{
 };
 
 use palisade_mirror::Meter;
-use palisade_plan::{
+use palisade_node_config::{
     snapshots::{Capture, Captured, OUTGROWN, Stage, is_id},
     volumes::{Report, WORK_LEASE},
 };

@@ -2,7 +2,7 @@
 
 use std::{fs, path::PathBuf};
 
-use palisade_plan::volumes::Pool;
+use palisade_node_config::volumes::Pool;
 use palisade_proto::agent::{Container, InstanceSpec};
 use palisade_test_engine::Image;
 use palisade_test_support::{Need, has, has_programs, has_root};

@@ -32,7 +32,7 @@ fn record(generation: u64, variants: &[u8], plan: u8, telemetry: u8) -> NodeSpec
         node.instances.insert(id.clone(), InstanceSpec { id, ..spec });
     }
     let text = |variant: u8| (variant > 0).then(|| json!(variant.to_string().repeat(1000)));
-    node.host_config.extend(text(plan).map(|text| (palisade_plan::KEY.to_owned(), text)));
+    node.host_config.extend(text(plan).map(|text| (palisade_node_config::KEY.to_owned(), text)));
     node.telemetry.extend(text(telemetry).map(|text| ("key".to_owned(), text)));
     record
 }

@@ -13,7 +13,7 @@ use std::{
     time::Duration,
 };
 
-use palisade_plan::disks::{CHECK_WAIT, CHECKED_LABEL};
+use palisade_node_config::disks::{CHECK_WAIT, CHECKED_LABEL};
 use palisade_proto::agent::{InstanceSpec, Mount};
 use serde_json::json;
 

@@ -10,7 +10,7 @@ use std::{
     time::Duration,
 };
 
-use palisade_plan::{volume_names::is_aside, wire::PULL_ONLY};
+use palisade_node_config::{volume_names::is_aside, wire::PULL_ONLY};
 use palisade_state::{Store, View};
 
 use super::{

@@ -6,7 +6,7 @@ use palisade_instances::{
     pairs::{PairRow, Stage},
     volumes::VOLUMES,
 };
-use palisade_plan::disks::plain_name;
+use palisade_node_config::disks::plain_name;
 use palisade_proto::agent::InstanceSpec;
 use palisade_state::Store;
 use serde_json::{Value, json};

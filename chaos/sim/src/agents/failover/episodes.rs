@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use palisade_chaos_common::random::Random;
 use palisade_instances::pairs::{PairRow, Stage};
-use palisade_plan::failover::FaultKind;
+use palisade_node_config::failover::FaultKind;
 use palisade_state::Store;
 use serde_json::{Value, json};
 

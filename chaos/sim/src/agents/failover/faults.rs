@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use palisade_agent::failover::Checks;
-use palisade_plan::failover::{Fault, FaultKind};
+use palisade_node_config::failover::{Fault, FaultKind};
 
 use super::{
     partition::Partition,

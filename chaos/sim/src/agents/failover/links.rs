@@ -6,7 +6,7 @@ use bytes::Bytes;
 use futures::{FutureExt, StreamExt, TryFutureExt, future::BoxFuture, stream::BoxStream};
 use palisade_agent::failover::{Failover, Transport};
 use palisade_contract::NodeId;
-use palisade_plan::failover::{Answer, DEFAULT_PORT, Peer, Report};
+use palisade_node_config::failover::{Answer, DEFAULT_PORT, Peer, Report};
 use tokio::sync::{mpsc, oneshot};
 
 use super::trace;

@@ -9,7 +9,7 @@ use futures::{FutureExt, StreamExt};
 use palisade_agent::failover::storage::{
     Chunks, Error, ErrorKind, Pending, Promises, Round, Storage, Stored, Takeover, Volume,
 };
-use palisade_plan::{disks::Disk, failover::FaultKind};
+use palisade_node_config::{disks::Disk, failover::FaultKind};
 use serde::{Deserialize, Serialize};
 
 use super::{journal::WriteId, trace};

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use palisade_client::{BASE, Call, segment};
-use palisade_plan::volume_names;
+use palisade_node_config::volume_names;
 use serde_json::Value;
 
 use crate::{

@@ -7,7 +7,7 @@ use std::{
 };
 
 use palisade_compose::to_app_name;
-use palisade_plan::volume_names::DIRECTORY_PREFIX;
+use palisade_node_config::volume_names::DIRECTORY_PREFIX;
 use serde_json::Value;
 
 use crate::commands::{

@@ -7,7 +7,7 @@ mod stale;
 use std::path::{Path, PathBuf};
 
 use palisade_client::{Call, Client};
-use palisade_plan::volume_names;
+use palisade_node_config::volume_names;
 use serde_json::Value;
 
 use self::find::{Kind, Mount};

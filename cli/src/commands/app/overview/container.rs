@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use jiff::Timestamp;
 use palisade_contract::node::{InstancePhase, RestartMode, Wanted};
-use palisade_plan::{released_text::Remarks, volume_names};
+use palisade_node_config::{released_text::Remarks, volume_names};
 use serde::Serialize;
 
 use super::records::{Instance, InstanceStatus, LastExit, Spec, Step, Task};
@@ -197,7 +197,7 @@ impl Container {
     /// Identifies it among all containers, past and present.
     pub fn id(&self) -> String {
         match self.task() {
-            Some(task) => palisade_plan::instance::companion_id(&self.instance_id, task),
+            Some(task) => palisade_node_config::instance::companion_id(&self.instance_id, task),
             None => self.instance_id.clone(),
         }
     }

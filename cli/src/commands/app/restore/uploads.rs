@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use palisade_client::{BASE, Call, Client, segment};
-use palisade_plan::uploads::{IMAGE_PREFIX, hex_of};
+use palisade_node_config::uploads::{IMAGE_PREFIX, hex_of};
 use serde::Serialize;
 use serde_json::{Value, json};
 

@@ -1,7 +1,7 @@
 //! The spec of a command's service as the user's files have it, for a run that does not use the deployed one.
 
 use palisade_client::Client;
-use palisade_plan::volume_names;
+use palisade_node_config::volume_names;
 use serde_json::{Value, json};
 
 use crate::{

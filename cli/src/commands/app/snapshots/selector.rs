@@ -62,7 +62,7 @@ impl Selector {
 
 /// A time without a fraction includes its whole second, because printed times are rounded down.
 fn parse_time(text: &str, now: &Zoned) -> Option<Timestamp> {
-    if let Ok(age_ms) = palisade_units::duration::parse(text) {
+    if let Ok(age_ms) = palisade_values::duration::parse(text) {
         return now.timestamp().checked_sub(Duration::from_millis(age_ms)).ok();
     }
     let time = match text.parse::<Timestamp>() {

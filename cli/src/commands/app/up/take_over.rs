@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use palisade_client::{Call, Client, edge};
-use palisade_plan::volume_names::{DIRECTORY_PREFIX, shared};
+use palisade_node_config::volume_names::{DIRECTORY_PREFIX, shared};
 use serde::Deserialize;
 use serde_json::{Value, json};
 

@@ -1,7 +1,7 @@
 //! What `watch` does to the running containers of a service.
 
 use palisade_client::{BASE, Call, Client, segment};
-use palisade_plan::access::Environment;
+use palisade_node_config::access::Environment;
 use palisade_tunnel::{Channel, Control, Data, Message, Start, Tunnel};
 use serde_json::json;
 

@@ -1,7 +1,7 @@
 //! What the response of a deploy says about the app's volumes.
 
 use palisade_contract::{MethodContext, Result};
-use palisade_plan::volume_names::{image_path, is_aside};
+use palisade_node_config::volume_names::{image_path, is_aside};
 use palisade_state::View;
 use palisade_workloads::{apps, spec::WorkloadSpec};
 

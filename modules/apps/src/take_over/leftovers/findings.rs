@@ -7,7 +7,7 @@ use std::{
 
 use palisade_contract::{Result, node::Node, time::rfc3339};
 use palisade_instances::volumes::VOLUMES;
-use palisade_plan::{
+use palisade_node_config::{
     compose::{Leftover, Leftovers},
     volume_names::{is_aside, is_docker_name, shared, shared_scope},
 };

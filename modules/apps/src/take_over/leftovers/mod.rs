@@ -16,7 +16,7 @@ use palisade_contract::{
 };
 use palisade_history_wire::Question;
 use palisade_inventory::NodeQuestions;
-use palisade_plan::compose::Leftovers;
+use palisade_node_config::compose::Leftovers;
 use palisade_state::View;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};

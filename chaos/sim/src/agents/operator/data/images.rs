@@ -4,7 +4,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use palisade_plan::disks::CHECKED_LABEL;
+use palisade_node_config::disks::CHECKED_LABEL;
 use palisade_proto::agent::NodeSpec;
 use palisade_state::Store;
 use serde_json::json;

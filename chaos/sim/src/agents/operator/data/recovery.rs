@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use palisade_plan::volume_names::{is_aside, plain_name};
+use palisade_node_config::volume_names::{is_aside, plain_name};
 use serde_json::{Value, json};
 
 use super::Admin;

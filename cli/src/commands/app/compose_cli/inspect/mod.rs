@@ -91,7 +91,7 @@ impl Deployed {
 fn parse_time(text: &str) -> Result<Timestamp, String> {
     let time = if let Ok(seconds) = text.parse::<f64>() {
         jiff::SignedDuration::try_from_secs_f64(seconds).and_then(Timestamp::from_duration)
-    } else if let Ok(age) = palisade_units::duration::parse_flag(text) {
+    } else if let Ok(age) = palisade_values::duration::parse_flag(text) {
         Timestamp::now().checked_sub(age)
     } else {
         search::parse_time(text)?.parse::<Timestamp>()

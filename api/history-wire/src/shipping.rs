@@ -10,7 +10,7 @@ use serde_json::Value;
 pub const KEY: &str = "logShipping";
 
 /// The entry of a node's `drivers` that says that its agent sends the headers of a [`Destination`].
-pub const HEADERS_CAPABILITY: &str = palisade_plan::Capability::ShippingHeaders.name();
+pub const HEADERS_CAPABILITY: &str = palisade_node_config::Capability::ShippingHeaders.name();
 
 const HEADER_BYTES_MAX: usize = 1024;
 const URL_BYTES_MAX: usize = 1024;

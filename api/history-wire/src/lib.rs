@@ -10,7 +10,7 @@ pub mod usage;
 use serde::{Deserialize, Serialize};
 
 /// The entry of a node's `drivers` that says that its agent keeps history.
-pub const CAPABILITY: &str = palisade_plan::Capability::History.name();
+pub const CAPABILITY: &str = palisade_node_config::Capability::History.name();
 
 /// The transfer of a tunnel that carries a [`Question`].
 pub const TRANSFER: &str = "history";
@@ -37,9 +37,9 @@ pub enum Question {
     /// Which tags have moved in the node's engine. It has pairs of a tag and the digest that runs under it. The response
     /// has a pair of the tag and its new digest for each that has moved.
     MovedTags(Vec<(String, String)>),
-    /// What Docker Compose has of an app in the node's engine. The response has each [`palisade_plan::compose::Project`].
-    ComposeProjects(palisade_plan::compose::Search),
+    /// What Docker Compose has of an app in the node's engine. The response has each [`palisade_node_config::compose::Project`].
+    ComposeProjects(palisade_node_config::compose::Search),
     /// Which of these sources of take-overs still exist, and which volumes the engine has. The response is one
-    /// [`palisade_plan::compose::Leftovers`].
+    /// [`palisade_node_config::compose::Leftovers`].
     ComposeLeftovers(Vec<String>),
 }
