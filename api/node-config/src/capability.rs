@@ -4,6 +4,38 @@ use std::collections::BTreeMap;
 
 use crate::driver::{self, DriverCapability};
 
+/// What every agent offers, whatever its machine and settings, so nothing checks for these.
+///
+/// Agents still advertise them, because a replica of 0.7.0 does check. Stored placement requests also name them.
+pub const BASELINE: &[&str] = &[
+    "plan.v1",
+    "assignments",
+    "ingress.v1",
+    "route-rules.v1",
+    "volumes.v1",
+    "volumes.v2",
+    "uploads.v1",
+    "upload-limit.v1",
+    "history.v1",
+    "identity.v1",
+    "shipping.v2",
+    "image-volumes.v1",
+    "default-certificate.v1",
+    "public-addresses.v1",
+    "access.v2",
+    "directories.v1",
+    "spec-deltas.v1",
+    "host.v1",
+    "host.agent-unit",
+    "stores.v1",
+    "lifecycle.v1",
+    "snapshots.v1",
+    "compose-projects.v1",
+    "compose-leftovers.v1",
+    "backup-deletion.v1",
+    "kvm-requests.v1",
+];
+
 /// Something that only some agents support, because of their release, their configuration or their machine.
 // A new variant goes last, because programs can compare and cast the released ones.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -87,6 +119,8 @@ pub enum Capability {
     KvmRequests,
     /// It restarts after a change of its own unit, and undoes the change if it does not come back.
     HostAgentUnit,
+    /// It runs the present release. Each new field of a task, section or command needs this.
+    PresentRelease,
 }
 
 impl Capability {
@@ -133,6 +167,7 @@ impl Capability {
             Self::Subpaths => "subpaths.v1",
             Self::KvmRequests => "kvm-requests.v1",
             Self::HostAgentUnit => "host.agent-unit",
+            Self::PresentRelease => "release.0.8",
         }
     }
 }

@@ -8,7 +8,7 @@
 
 pub mod access;
 pub mod builds;
-mod capability;
+pub mod capability;
 pub mod compose;
 pub mod container;
 pub mod disks;
