@@ -27,7 +27,7 @@ jobs:
         with:
           persist-credentials: false
       - run: git config --global --add safe.directory "$PWD"
-      - run: apt-get update && apt-get install -y debootstrap && cargo install --locked cargo-deb --version 3.8.0
+      - run: apt-get update && apt-get install -y debootstrap dpkg-dev
       - run: deploy/release
       - uses: actions/upload-artifact@v4
         with:
