@@ -71,7 +71,7 @@ fn a_directory_links_no_directory_above_it() {
     for package in &packages {
         let name = package["name"].as_str().unwrap();
         let above: &[&str] = match directory(name).unwrap().as_str() {
-            "libraries" => &["cli", "agent", "modules", "scheduler", "raft"],
+            "libraries" => &["cli", "agent", "modules", "providers", "scheduler", "api", "raft"],
             "api" | "modules" | "scheduler" | "agent" => &["cli"],
             _ => &[],
         };
