@@ -2,7 +2,7 @@
 //!
 //! [`Access::authorize`](crate::ports::Access::authorize) allows such a role only the [`ACTIONS`] on its apps. A call on a
 //! part of an app, such as an instance, passes only through [`authorize`]. So code that does not know these roles denies
-//! them. That includes a replica before 0.5.0, to which they are roles that do not exist.
+//! them.
 
 use std::fmt;
 

@@ -1,7 +1,7 @@
 //! The approvals interface for modules and the request pipeline: batches of destructive work that wait for enough
 //! approvers.
 
-mod released;
+mod stored;
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-pub use self::released::{audited, audited_subjects};
+pub use self::stored::{audited, audited_subjects};
 use crate::{
     command::Command,
     context::{Context, MethodContext, Principal},

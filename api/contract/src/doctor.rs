@@ -80,17 +80,6 @@ impl Check {
     }
 }
 
-/// Checks that concern only the replica that runs them. Their messages begin with its name.
-#[deprecated(since = "0.7.0", note = "use `Check::source_of`")]
-pub const OF_ITSELF: &[&str] = &[
-    "api.certificate",
-    "cluster.fault",
-    "cluster.replica",
-    "cluster.no-space",
-    "backup.key",
-    "capacity.plugin-hanging",
-];
-
 /// The findings of these modules, worst first. A self-check that fails is a finding too.
 #[must_use]
 pub fn findings(modules: &[Weak<dyn Module>], cx: &Context, view: &View) -> Vec<Finding> {

@@ -35,7 +35,7 @@ pub trait TokenIssuer: Send + Sync {
     /// Checks that a spec may ask for tokens.
     ///
     /// # Errors
-    /// `INVALID_STATE` if workload identity is not enabled, or a replica is too old.
+    /// `INVALID_STATE` if workload identity is not enabled.
     fn admit(&self, view: &View) -> Result<()>;
 
     /// The JSON document at [`DISCOVERY_PATH`] or [`JWKS_PATH`]. Anyone may read them.

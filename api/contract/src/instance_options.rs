@@ -6,8 +6,7 @@ pub use palisade_node_config::{
     wire::{COMPANION_SECRET, reference_key},
 };
 
-/// The driver name for an instance with mounts, file options, expansion or health options. It implies secrets. Older
-/// agents do not offer it, so they never get an instance whose settings they would ignore.
+/// The driver name for an instance with mounts, file options, expansion or health options. It implies secrets.
 #[must_use]
 pub fn with_options(driver: &str) -> String {
     Level::Options.name(driver)

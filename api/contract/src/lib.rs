@@ -74,8 +74,6 @@ pub use events::{CloudEvent, EventSink};
 pub use extension::{Extension, Registered};
 pub use id::{CommandId, InstanceId, NodeId, SessionId, WorkloadId};
 pub use input::{Check, Nothing, Problems};
-/// The released name of [`lifecycle`].
-pub use lifecycle as life;
 pub use lifecycle::Running;
 pub use method::{Binding, Handler, Method, MethodKind, Resource, Verb, Watched};
 pub use module::{

@@ -140,7 +140,7 @@ pub trait VolumeReports: Send + Sync {
     /// Stores a report. One that says nothing new leaves the transaction empty.
     ///
     /// # Errors
-    /// The report is malformed, the node has another session, or a replica is too old.
+    /// The report is malformed, or the node has another session.
     fn report(
         &self,
         cx: &Context,

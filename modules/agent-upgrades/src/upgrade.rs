@@ -102,10 +102,6 @@ fn verdict(reply: Result<Value, NodeResult>) -> NodeResult {
             let version = data["agentVersion"].as_str().unwrap_or("unknown");
             NodeResult::succeeded(format!("runs the new binary, version {version}"))
         }
-        Err(failure) if failure.code == "UNSUPPORTED" => NodeResult::failed(
-            "ROLLED_BACK",
-            "the new binary is too old to confirm an upgrade, so the node returns to the previous one",
-        ),
         Err(failure) => failure,
     }
 }

@@ -185,13 +185,6 @@ impl Turn<'_> {
         let result = command.result.unwrap_or_default();
         Ok(Some(match command.state {
             CommandState::Succeeded => Ok(result.data),
-            _ if result.code == "UNSUPPORTED" => Err(NodeResult::failed(
-                &result.code,
-                format!(
-                    "the agent is too old for {}; install a newer binary on the node and restart the agent",
-                    command.kind
-                ),
-            )),
             _ => Err(NodeResult::failed(&result.code, result.message)),
         }))
     }

@@ -7,7 +7,7 @@ use std::{
 
 use palisade_contract::{
     Check, Context, InstanceId, MethodContext, NodeId, Problems, Result, command::CommandKind,
-    released_text::split_step_line, upgrade::require_release,
+    released_text::split_step_line,
 };
 use palisade_drain::{DrainOptions, Drains};
 use palisade_inventory::{NodeQuestions, Uncordon};
@@ -83,7 +83,6 @@ pub fn submit(cx: &MethodContext, tx: &mut Tx, input: Input) -> Result<Operation
     let downtime = in_place::downtime(&cx.context, tx.view(), &nodes)?;
     let mut in_place = BTreeMap::new();
     if input.in_place {
-        require_release(tx.view(), 6, "reboots in place")?;
         in_place.extend(downtime.iter().map(|node| (node.id.clone(), node.stateless.clone())));
     }
 

@@ -91,7 +91,7 @@ impl Module for HostsModule {
                 count: None,
             }
         };
-        Ok(halted.map(finding).chain(own_units::findings(cx, view)?).collect())
+        Ok(halted.map(finding).chain(own_units::findings(view)?).collect())
     }
 
     fn node_spec(&self, _: &Context, view: &View, node: &Node) -> Result<NodeSpecPart> {

@@ -185,7 +185,7 @@ fn record(
         message.clear();
     }
     Ok(HostConfigRecord {
-        warnings: crate::own_units::warnings(&cx.context, view, pool, &settings)?,
+        warnings: Vec::from_iter(crate::own_units::warning(&settings)),
         name,
         settings,
         state,

@@ -4,8 +4,7 @@ use std::{collections::BTreeSet, time::Duration};
 
 use futures::future::BoxFuture;
 use palisade_contract::{
-    Context, NodeId, ReconcileContext, Reconciler, Result, Run, ShardBy,
-    node::{Capability, Node},
+    Context, NodeId, ReconcileContext, Reconciler, Result, Run, ShardBy, node::Node,
     node_spec::invalidate,
 };
 use palisade_inventory::NodeQuestions;
@@ -127,25 +126,20 @@ fn next_wave(cx: &Context, tx: &mut Tx, pool: &str, row: &mut PoolRow) -> Result
     let view = tx.view().clone();
     let settings = SETTINGS.get(&view, &key(pool, row.revision))?;
     let needs = settings.map(|one| one.value.needs()).unwrap_or_default();
-    let is_empty = needs.is_empty();
     let (mut due, mut away) = (Vec::new(), 0);
     for node in nodes_of(cx, &view, pool)? {
         let target = TARGETS.get(&view, &key(pool, &node.id))?.map_or(0, |one| one.value);
-        match (node.can_be_asked(), node.supports(Capability::Host)) {
-            _ if target == row.revision => {}
-            (false, _) => away += 1,
-            (true, false) if is_empty => {}
-            (true, false) => {
-                let why =
-                    format!("the agent of node {} is too old for host configuration", node.name);
-                (row.state, row.message) = (State::Halted, why);
-                return Ok(());
-            }
+        if target == row.revision {
+            continue;
+        }
+        if node.can_be_asked() {
             // A node that has an unproven revision is the best test of its correction.
-            (true, true) => due.push((target <= row.proven, node.id)),
+            due.push((target <= row.proven, node.id));
+        } else {
+            away += 1;
         }
     }
-    if due.is_empty() && away > 0 && row.wave.is_empty() && !is_empty {
+    if due.is_empty() && away > 0 && row.wave.is_empty() && !needs.is_empty() {
         row.message = "waiting for a connected node to try it on".to_owned();
         return Ok(());
     }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use palisade_contract::{
     Module, NodeId, Registry, SessionId,
-    node::{Capability, Condition, NodePhase, NodeSession, NodeStatus},
+    node::{Condition, NodePhase, NodeSession, NodeStatus},
     node_spec,
 };
 use palisade_node_config::{
@@ -43,7 +43,6 @@ impl World {
         let id = SessionId::mint(&*self.bench.context.rt);
         self.bench.change_node(&name, &[node_spec::NODE_SPEC_KIND], |node| {
             node.session = Some(NodeSession { id, replica: 1, agent_incarnation: String::new() });
-            node.facts.drivers.push(Capability::Host.name().to_owned());
         });
         self.pass();
     }
@@ -154,11 +153,8 @@ fn a_node_that_fails_or_disappears_halts_the_change() {
 }
 
 #[test]
-fn an_old_agent_or_a_misspelled_pool_is_no_success() {
+fn a_misspelled_pool_is_no_success() {
     let world = World::new(1);
-    world.bench.change_node("n0", &[], |node| node.facts.drivers.clear());
-    world.apply("1");
-    assert!(world.shown()["message"].as_str().unwrap().contains("too old"));
     let input = json!({"pool": "defualt", "modules": ["nbd"]});
     assert!(world.bench.call("hostConfigs.apply", input).is_err());
 }
@@ -172,13 +168,8 @@ fn a_drop_in_that_nothing_guards_is_applied_with_a_warning() {
         let input = json!({"pool": "default", "files": files});
         world.bench.call("hostConfigs.apply", input).unwrap()["warnings"].to_string()
     };
-    assert!(warnings("palisade-agent").contains("before 0.7.0"));
+    assert_eq!(warnings("palisade-agent"), "null");
     assert!(warnings("palisade").contains("replicas' unit"));
     let findings = HostsModule.self_check(&world.bench.context, &world.bench.view()).unwrap();
     assert_eq!(findings[0].check, "hosts.unguarded");
-
-    world.bench.change_node("n0", &[], |node| {
-        node.facts.drivers.push(Capability::HostAgentUnit.name().to_owned());
-    });
-    assert_eq!(warnings("palisade-agent"), "null");
 }

@@ -2,7 +2,7 @@
 
 use palisade_contract::{
     Check, Code, Error, Method, MethodContext, Problem, Problems, Resource, Result, Verb, Watched,
-    app_access::AppRole, time::rfc3339, upgrade::require_release,
+    app_access::AppRole, time::rfc3339,
 };
 use palisade_state::{Tx, Versioned, View};
 use schemars::JsonSchema;
@@ -185,16 +185,10 @@ fn signs_in_to(view: &View, principal: &PrincipalRow, tenant: &str) -> Result<bo
         || bindings.iter().any(|one| one.tenant == tenant))
 }
 
-/// An older replica would deny every call with such a role, and fail its deploys.
-pub(crate) fn require_app_roles(view: &View) -> Result<()> {
-    require_release(view, 5, "roles for apps")
-}
-
 /// Looks up a role and checks that it can be granted in `tenant`. A custom role's row joins the read set, so that it
 /// cannot be removed concurrently.
 pub(crate) fn role(tx: &mut Tx, name: &str, tenant: &str) -> Result<Allows> {
     if let Some(role) = AppRole::parse(name) {
-        require_app_roles(tx.view())?;
         return Ok(Allows::App(role));
     }
 

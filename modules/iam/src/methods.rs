@@ -257,9 +257,6 @@ fn given(cx: &MethodContext, tx: &mut Tx, input: &CreateToken) -> Result<String>
 fn create(cx: &MethodContext, tx: &mut Tx, input: CreateToken) -> Result<TokenRecord> {
     let clock = tx.view().clock();
     let tenant = given(cx, tx, &input)?;
-    if input.roles.iter().any(|role| role.starts_with(ROLE_PREFIX)) {
-        crate::bindings::require_app_roles(tx.view())?;
-    }
     if let Some((taken, _)) = tx.by_index(&API_TOKENS, "name", &input.name)?.into_iter().next() {
         let error = Error::new(
             Code::Conflict,

@@ -6,7 +6,6 @@ use palisade_contract::{
     identity::{TokenIssuer, TokenWanted},
     node::{Node, Wanted},
     node_spec::{self, NodeSpecPart},
-    upgrade::require_upgraded,
 };
 use palisade_node_config::identity::TTL_SECONDS_MAX;
 use palisade_state::View;
@@ -23,7 +22,6 @@ pub(crate) struct Service;
 
 impl TokenIssuer for Service {
     fn admit(&self, view: &View) -> Result<()> {
-        require_upgraded(view, "workload identity")?;
         Issuer::of(view)?.map(drop).ok_or_else(|| disabled(Code::InvalidState))
     }
 

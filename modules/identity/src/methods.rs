@@ -4,7 +4,6 @@ use palisade_contract::{
     Check, Code, Error, MethodContext, Nothing, Problems, Result,
     identity::{DISCOVERY_PATH, JWKS_PATH},
     time::rfc3339,
-    upgrade::require_upgraded,
 };
 use palisade_state::{Tx, View};
 use schemars::JsonSchema;
@@ -166,7 +165,6 @@ pub(crate) fn enable(
     tx: &mut Tx,
     input: IdentitySettings,
 ) -> Result<IdentityRecord> {
-    require_upgraded(tx.view(), "workload identity")?;
     let found = tx.get_versioned(&ISSUER, &KEY.to_owned())?;
     cx.check_if_match(found.as_ref().map_or(0, |found| found.stamp.modified_rev))?;
     let new = || Issuer { rotate_every_seconds: ROTATE_SECONDS_DEFAULT, ..Issuer::default() };

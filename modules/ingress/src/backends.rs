@@ -178,7 +178,6 @@ fn update(cx: &Context, tx: &mut Tx, key: &str) -> Result<bool> {
         crate::plain::keep(tx, &before.backend.routes, &mut row.backend.routes)?;
     }
 
-    row.inherited = protections::released::inherited(tx.view(), before.as_ref(), &row);
     row.secret_versions = crate::rules::secret_versions(cx, tx.view(), tenant, &row.backend)?;
     crate::restored::carry(tx, stored, &workload.spec, &mut row)?;
     let has_asked = confirm::ask(cx, tx, before.as_ref(), &unconfirmed, &mut row)?;

@@ -7,10 +7,7 @@ use palisade_contract::cli::{
 };
 use serde_json::Value;
 
-use crate::{
-    addresses::status::{IngressAddress, IngressAddressState},
-    released,
-};
+use crate::addresses::status::{IngressAddress, IngressAddressState};
 
 const PEM_BYTES_MAX: u64 = 32 * 1024;
 
@@ -52,10 +49,7 @@ fn started(ingress: &Value) -> Progress {
     nodes.retain(|node| node["connected"] == true && !problems(node).is_empty());
     let describe =
         |node: &Value| format!("{}: {}", node["name"].as_str().unwrap_or("?"), problems(node));
-    match nodes
-        .iter()
-        .find(|node| node["starting"] == true || released::is_starting(&problems(node)))
-    {
+    match nodes.iter().find(|node| node["starting"] == true) {
         Some(node) => Progress::Waiting(describe(node)),
         None if nodes.is_empty() => Progress::Done,
         None => {
@@ -353,13 +347,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_starting_node_is_known_by_its_field_or_by_the_text_of_0_6_0() {
+    fn a_starting_node_is_known_by_its_field() {
         let waits = |mut node: Value| {
             node["connected"] = json!(true);
             matches!(started(&json!({ "nodes": [node] })), Progress::Waiting(_))
         };
         assert!(waits(json!({"problems": ["reworded"], "starting": true})));
-        assert!(waits(json!({"problems": ["it has not applied the settings yet"]})));
         assert!(!waits(json!({"problems": ["cannot listen for HTTP on port 80"]})));
     }
 }

@@ -41,7 +41,7 @@ fn opened_routes(_: &Context, tx: &mut Tx, changes: &Changes) -> Result<Vec<Harm
         let Some(row) = change.after else { continue };
         let before = match change.before {
             Some(before) => Some(before),
-            None => crate::protections::released::of_address(
+            None => crate::protections::stored::of_address(
                 tx.view(),
                 &row.tenant,
                 &row.route.address(),
@@ -146,7 +146,7 @@ fn users_of_auth(tx: &mut Tx, change: &SpecChange, tenant: &str, auth: &str) -> 
         candidates.insert(row.holder);
         candidates.extend(row.requests.into_keys());
     }
-    // A route of release 0.4.0 may have no such row yet.
+    // A route that 0.4.0 stored may have no such row yet.
     for found in ROUTES.by_index_behind(tx.view(), WITH_RULES, ONLY, "") {
         let row = found?.1.value;
         if asks(&row.route) {
@@ -166,7 +166,7 @@ fn users_of_auth(tx: &mut Tx, change: &SpecChange, tenant: &str, auth: &str) -> 
         let harm = Harm::new(HarmKind::BreakAuth, format!("route/{user}"), message).possibly_temporary().hint(format!(
             "first remove workload {name}, or give its route another protection; `moveTo` passes a route to another workload"
         ));
-        // Release 0.4.0 accepts this only in a change of one member of an app.
+        // Only a change of one member of an app may do this with a mere warning.
         let was_accepted = change.after.as_ref().is_some_and(|spec| spec.app.is_some());
         harms.push(if was_accepted { harm } else { harm.needing_explicit_consent() });
     }

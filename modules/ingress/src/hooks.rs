@@ -15,11 +15,6 @@ use crate::{
 
 pub struct Hooks;
 
-/// A replica before 0.3.0 cannot read a spec with routes.
-pub fn require_upgraded(view: &View) -> Result<()> {
-    palisade_contract::upgrade::require_upgraded(view, "ingress")
-}
-
 /// Whether an address or network is IPv6 or loopback, from which no container on the cluster network connects.
 fn excludes_containers(proxy: &str) -> bool {
     let (address, prefix) = proxy.split_once('/').unwrap_or((proxy, "32"));
@@ -29,12 +24,8 @@ fn excludes_containers(proxy: &str) -> bool {
 
 impl Routing for Hooks {
     fn admit(&self, cx: &Context, tx: &mut Tx, spec: &WorkloadSpec) -> Result<()> {
-        require_upgraded(tx.view())?;
         crate::shares::admit_routes(cx, tx, spec)?;
         crate::rules::admit(cx, tx, spec)?;
-        if spec.routes.iter().any(|route| !route.move_to.is_empty()) {
-            palisade_contract::upgrade::require_release(tx.view(), 4, "`moveTo` for routes")?;
-        }
         tx.enqueue(backends::KIND, &scoped(&spec.tenant, &spec.name))?;
         owners::admit(tx, spec)
     }
@@ -120,7 +111,7 @@ impl Routing for Hooks {
         let node = cx.ports.nodes.get()?.find(&view, id.as_str())?;
         let settings = SettingsRow::read(&view)?;
         if let Some(report) = get(&REPORTS, &view, id.as_str())? {
-            // It may have stopped being an ingress node, or its agent may support more settings now.
+            // It may have stopped being an ingress node, or its address may have changed.
             let wanted = match &node {
                 Some(node) => members::settings_of(&view, &settings, node)?,
                 None => None,

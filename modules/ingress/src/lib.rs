@@ -23,7 +23,6 @@ mod protections;
 mod reach;
 mod rebuilt;
 mod records;
-mod released;
 mod reports;
 mod restored;
 mod rules;

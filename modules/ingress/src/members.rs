@@ -1,10 +1,6 @@
 //! Which nodes are ingress nodes, how they listen, and what they have reported.
 
-use palisade_contract::{
-    Context, NodeId, Result,
-    node::{Capability, Node},
-    node_spec::invalidate,
-};
+use palisade_contract::{Context, NodeId, Result, node::Node, node_spec::invalidate};
 use palisade_inventory::NodeQuestions;
 use palisade_node_config::ingress::Settings;
 use palisade_state::{Tx, View};
@@ -50,19 +46,8 @@ pub fn problems(view: &View, row: &SettingsRow, node: &Node) -> Result<Vec<Probl
     if !node.can_be_asked() {
         return only("its agent is not connected, so it gets no new routes and may be down");
     }
-    if !node.supports(Capability::Ingress) {
-        return only("its agent cannot run an ingress; upgrade it to 0.3.0 or later");
-    }
 
-    let mut report = get(&REPORTS, view, node.id.as_str())?.unwrap_or_default();
-    if !row.default_certificate.is_empty() && !node.supports(Capability::DefaultCertificate) {
-        report.problems.push("its agent serves no default certificate; upgrade it".to_owned());
-    }
-    if !row.proxy_protocol.is_empty() && !node.supports(Capability::PublicAddresses) {
-        report.problems.push("its agent does not accept the PROXY protocol; upgrade it".to_owned());
-    }
-    report.problems.extend(crate::rules::node_problem(view, node)?);
-
+    let report = get(&REPORTS, view, node.id.as_str())?.unwrap_or_default();
     let is_current = settings_of(view, row, node)?.as_ref() == Some(&report.settings);
     let has_no_router = report.settings == Settings::default() && !report.problems.is_empty();
     if !is_current && !has_no_router {
@@ -83,7 +68,7 @@ pub enum Problem {
 impl std::fmt::Display for Problem {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(match self {
-            Self::Starting => crate::released::STARTING,
+            Self::Starting => "it has not applied the settings yet",
             Self::Other(text) => text,
         })
     }
@@ -111,15 +96,10 @@ pub fn settings_of(view: &View, row: &SettingsRow, node: &Node) -> Result<Option
     settings.https_port = row.https_port;
     settings.trusted_proxies = row.trusted_proxies.clone();
     settings.access_log = row.access_log;
-
-    if node.supports(Capability::DefaultCertificate) {
-        settings.default_certificate.clone_from(&row.default_certificate);
-    }
-    if node.supports(Capability::PublicAddresses) {
-        settings.proxy_protocol.clone_from(&row.proxy_protocol);
-        for address in crate::addresses::all(view)? {
-            settings.addresses.extend(address.on_node(&node.id));
-        }
+    settings.default_certificate.clone_from(&row.default_certificate);
+    settings.proxy_protocol.clone_from(&row.proxy_protocol);
+    for address in crate::addresses::all(view)? {
+        settings.addresses.extend(address.on_node(&node.id));
     }
     Ok(Some(settings))
 }

@@ -3,10 +3,7 @@
 use std::{collections::BTreeSet, net::IpAddr, sync::Arc};
 
 use futures::future::BoxFuture;
-use palisade_contract::{
-    Context, ReconcileContext, Reconciler, Result, Run, ShardBy, node::Node,
-    upgrade::require_release,
-};
+use palisade_contract::{Context, ReconcileContext, Reconciler, Result, Run, ShardBy, node::Node};
 use palisade_inventory::NodeQuestions;
 use palisade_node_config::ingress::{Backend, Candidate, Report, Target};
 use palisade_state::{Tx, View};
@@ -71,7 +68,7 @@ fn keep_others(
     let view = tx.view();
     // Nodes on one machine cannot listen at the same time.
     let is_local = row.listen.parse().is_ok_and(|ip: IpAddr| ip.is_loopback());
-    if is_local || require_release(view, 4, "move of the ingress").is_err() {
+    if is_local {
         return Ok(());
     }
 

@@ -320,7 +320,7 @@ pub struct BackendRow {
     /// The protections that ingress nodes had then, and those routes lack.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub kept: Vec<Route>,
-    /// Of release 0.4.0. See [`crate::protections::released`].
+    /// Only rows that 0.4.0 stored have this. See [`crate::protections::stored`].
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub inherited: Vec<Inherited>,
 }

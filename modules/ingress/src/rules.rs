@@ -1,12 +1,9 @@
-//! What the settings of routes need from the cluster: routers that know them, passwords, and forward auth's route.
+//! What the settings of routes need from the cluster: passwords and forward auth's route.
 
 use std::{collections::BTreeSet, sync::Arc};
 
 use palisade_contract::{
-    Check, Code, Context, Error, Problems, Result, SecretRef,
-    node::{Capability, Node},
-    secrets::is_kept,
-    upgrade::require_release,
+    Check, Code, Context, Error, Problems, Result, SecretRef, secrets::is_kept,
 };
 use palisade_node_config::ingress::{Backend, Passwords};
 use palisade_state::{ChangeSet, Tx, View};
@@ -14,10 +11,7 @@ use palisade_workloads::spec::{RouteEntry, WorkloadSpec};
 
 use crate::{
     harms::{live_spec, serving_addresses},
-    members,
-    records::{
-        BACKENDS, BY_SECRET, ONLY, ROUTES, SettingsRow, WITH_RULES, get, scoped, secrets_of,
-    },
+    records::{BACKENDS, BY_SECRET, ROUTES, SettingsRow, get, scoped, secrets_of},
 };
 
 /// The secrets module's table. Its keys are `<tenant>/<name>`.
@@ -51,23 +45,9 @@ fn check_own_ports(settings: &SettingsRow, spec: &WorkloadSpec, problems: &mut P
     }
 }
 
-/// Refuses settings that a replica would drop, or with which a route would only return 503.
+/// Refuses settings with which a route would only return 503.
 pub fn admit(cx: &Context, tx: &mut Tx, spec: &WorkloadSpec) -> Result<()> {
     let view = &tx.view().clone();
-    let mut is_new = false;
-    for route in spec.routes.iter().filter(|route| route.has_rules()) {
-        require_release(view, 4, "route settings such as `allow`, `redirect` and `sticky`")?;
-        is_new |= get(&ROUTES, view, &route.address())?.is_none_or(|row| !row.route.has_rules());
-    }
-
-    let nodes = if is_new { members::active(cx, view)? } else { Vec::new() };
-    if let Some((node, _)) = nodes.iter().find(|(node, _)| !node.supports(Capability::RouteRules)) {
-        let detail =
-            format!("ingress node {} is too old for the settings of these routes", node.name);
-        let hint = "an admin must upgrade the agents of all ingress nodes first";
-        return Err(Error::new(Code::InvalidState, detail).hint(hint));
-    }
-
     let mut problems = Problems::default();
     check_own_ports(&SettingsRow::read(view)?, spec, &mut problems);
     for (position, name) in spec.route_secrets() {
@@ -241,15 +221,4 @@ pub fn problems(
     };
     problems.push(format!("it returns 503, because its forward auth {} {why}", auth.route));
     Ok(problems)
-}
-
-/// The problem of an ingress node that is too old for some route.
-pub fn node_problem(view: &View, node: &Node) -> Result<Option<String>> {
-    if node.supports(Capability::RouteRules) {
-        return Ok(None);
-    }
-    let found = ROUTES.by_index_behind(view, WITH_RULES, ONLY, "").next().transpose()?;
-    Ok(found.map(|(address, _)| {
-        format!("its agent is too old for the settings of routes such as {address}; upgrade it")
-    }))
 }

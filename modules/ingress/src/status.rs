@@ -25,8 +25,7 @@ pub fn issuer_name(issuer: &str) -> &str {
     issuer.strip_prefix("https://").and_then(|rest| rest.split('/').next()).unwrap_or(issuer)
 }
 
-/// A CLI before 0.7.0 looks for these words, and waits while they are all that is wrong with a route.
-const ORDERING: &str = palisade_contract::released_text::CERTIFICATE_IS_ORDERED;
+const ORDERING: &str = "its certificate is being ordered";
 const STILL_PLAIN: &str = "it is still served over plain HTTP";
 const RETIRING: &str = "the uploaded certificate is served until it has a successor";
 

@@ -66,7 +66,7 @@ pub(crate) fn session_confirmed(tx: &mut Tx, id: &NodeId) -> Result<()> {
     let mut after = before.clone();
     let mut known = after.agents.iter_mut().skip_while(|run| run.incarnation != *incarnation);
     match known.next() {
-        // A replica of an earlier release admitted it.
+        // Only a session that an earlier release stored can be that of a quarantined agent.
         Some(run) if run.quarantined => {}
         Some(first) => {
             for copy in known.filter(|run| !run.quarantined) {

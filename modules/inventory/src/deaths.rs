@@ -5,7 +5,6 @@ use std::{net::IpAddr, time::Duration};
 use palisade_contract::{
     NodeId, Result, SessionId,
     node::{Node, NodePhase},
-    upgrade::require_release,
 };
 use palisade_state::{Tx, View, key::after_prefix};
 
@@ -23,14 +22,14 @@ const CANDIDATES_MAX: usize = 32;
 const MOVE_MS: u64 = 5000;
 
 /// An operator who has chosen a grace period gets exactly that.
-fn is_enabled(view: &View, lost_grace: Duration) -> bool {
-    lost_grace == LOST_GRACE && require_release(view, 5, "detection of dead machines").is_ok()
+fn is_enabled(lost_grace: Duration) -> bool {
+    lost_grace == LOST_GRACE
 }
 
 /// See [`palisade_contract::ports::Nodes::watched_by`]. A pool's nodes form a ring in the order of their ids.
 pub(crate) fn watched_by(view: &View, witness: &Node, lost_grace: Duration) -> Result<Vec<Node>> {
     let mut watched = Vec::new();
-    if !is_enabled(view, lost_grace) {
+    if !is_enabled(lost_grace) {
         return Ok(watched);
     }
 
@@ -72,7 +71,7 @@ pub(crate) fn machine_died(
         // The session may have ended with its replica, on the same machine.
         None => before.node.phase == NodePhase::Unhealthy && !before.agent_left,
     };
-    if !is_current || !is_enabled(tx.view(), lost_grace) {
+    if !is_current || !is_enabled(lost_grace) {
         return Ok(());
     }
 

@@ -12,7 +12,7 @@ pub(crate) const DISK_LOW: &str = "DISK_LOW";
 const BYTES_MAX: usize = 8192;
 const COUNT_MAX: usize = 16;
 
-/// Empty if the agent is too old, or has not measured them yet.
+/// Empty if the agent has not measured them yet.
 pub(crate) fn reported(status: &NodeStatus) -> Vec<FileSystem> {
     let found = status
         .conditions

@@ -30,7 +30,6 @@ mod rebuilt;
 mod reconcilers;
 mod records;
 mod refused;
-mod released;
 mod restored;
 mod returning;
 mod teardown;

@@ -117,7 +117,7 @@ struct NodeResponse {
     /// The volumes whose data stays on the machine. Only in the response to a removal, and absent if there are none.
     #[serde(rename = "volumesLeft", skip_serializing_if = "Option::is_none")]
     volumes_left: Option<Vec<String>>,
-    /// The file systems that it uses. Absent unless an agent of 0.4.0 or later is connected.
+    /// The file systems that it uses. Absent unless its agent is connected.
     #[serde(rename = "fileSystems", skip_serializing_if = "Option::is_none")]
     file_systems: Option<Vec<palisade_contract::node::FileSystem>>,
 }

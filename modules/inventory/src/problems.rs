@@ -12,11 +12,10 @@ use palisade_state::Tx;
 use crate::{
     lifecycle::{self, WORKLOADS_KIND},
     records::{NodeRow, live_node, store},
-    released,
 };
 
 pub(crate) const DISK_FULL: &str = "DISK_FULL";
-pub(crate) const NOT_STORED: &str = "SPEC_NOT_STORED";
+const NOT_STORED: &str = "SPEC_NOT_STORED";
 const FENCED: &str = "FENCED";
 const REFUSED: &str = "SPEC_REFUSED";
 /// The agent has found that it could not store a spec, without having been sent one.
@@ -31,8 +30,7 @@ const MOVE_AFTER_MS: u64 = 5_000;
 fn reported(status: &NodeStatus) -> Option<Condition> {
     let of_node =
         [FENCED, REFUSED, READ_ONLY, DISK_FULL, NOT_STORED].into_iter().find_map(|code| {
-            let found =
-                status.conditions.iter().find(|condition| released::code_of(condition) == code)?;
+            let found = status.conditions.iter().find(|condition| condition.code == code)?;
             Some((if code == READ_ONLY { NOT_STORED } else { code }, found.message.as_str()))
         });
     // The last free blocks can hold the spec and still not an instance's files.

@@ -93,7 +93,7 @@ impl Reconciler for OrphanedSessions {
                     break;
                 }
                 let orphans = orphans(&cx.view())?;
-                // A leader of 0.5.0 ends the workers of a replica on a dead machine early. That replica's agents must
+                // The leader ends the workers of a replica on a dead machine early. That replica's agents must
                 // not look like a mass loss while they move.
                 if orphans.is_empty() || crate::deaths::is_recent(&cx.view())? {
                     return Ok(Run::Done);

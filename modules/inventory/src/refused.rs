@@ -2,9 +2,7 @@
 //!
 //! They are stored, because an agent and `doctor` may talk to different replicas.
 
-use palisade_contract::{
-    Finding, NodeId, Result, Severity, node::Node, pki::RefusedMachine, upgrade::require_release,
-};
+use palisade_contract::{Finding, NodeId, Result, Severity, node::Node, pki::RefusedMachine};
 use palisade_state::{Table, Tx, View};
 use serde::{Deserialize, Serialize};
 
@@ -56,8 +54,7 @@ pub(crate) fn note(tx: &mut Tx, id: &NodeId, machine: &RefusedMachine) -> Result
         Some(found) => machine.is_copy && found.value.node.is_member(),
         None => true,
     };
-    // An older replica does not know the table.
-    if !is_unexpected || require_release(tx.view(), 5, "record of refused machines").is_err() {
+    if !is_unexpected {
         return Ok(());
     }
 

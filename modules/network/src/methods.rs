@@ -5,11 +5,10 @@ use std::net::Ipv4Addr;
 use palisade_contract::{
     Check, Code, Error, Method, MethodContext, Nothing, Problems, Resource, Result, Verb,
     removal::{Removable, refuse_if_needed},
-    upgrade::require_release,
 };
 use palisade_node_config::network::{Cidr, DEFAULT_PORT};
 use palisade_state::{Tx, View};
-use palisade_workloads::network::{Standing, require_upgraded};
+use palisade_workloads::network::Standing;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -134,7 +133,6 @@ fn store(cx: &MethodContext, tx: &mut Tx, settings: &Settings) -> Result<Network
 }
 
 fn enable(cx: &MethodContext, tx: &mut Tx, input: EnableNetwork) -> Result<NetworkRecord> {
-    require_upgraded(tx.view())?;
     let found = tx.get_versioned(&SETTINGS, &ONLY.to_owned())?;
     cx.check_if_match(found.as_ref().map_or(0, |row| row.stamp.modified_rev))?;
     let (before, view) = (found.map(|row| row.value), tx.view().clone());
@@ -175,7 +173,6 @@ fn disable(cx: &MethodContext, tx: &mut Tx, _: Nothing) -> Result<NetworkRecord>
     let found = tx.get_versioned(&SETTINGS, &ONLY.to_owned())?;
     cx.check_if_match(found.as_ref().map_or(0, |row| row.stamp.modified_rev))?;
     if let Some(row) = found {
-        require_release(tx.view(), 4, "`network disable`")?;
         refuse_while_needed(cx, tx)?;
         tx.delete(&SETTINGS, &ONLY.to_owned())?;
         topics::wake_members(tx, EVERY_NODE)?;

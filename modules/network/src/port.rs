@@ -1,9 +1,7 @@
 //! Undoes a change of the WireGuard port after which nodes no longer reach each other.
 
 use futures::future::BoxFuture;
-use palisade_contract::{
-    Context, ReconcileContext, Reconciler, Result, Run, ShardBy, upgrade::require_release,
-};
+use palisade_contract::{Context, ReconcileContext, Reconciler, Result, Run, ShardBy};
 use palisade_inventory::NodeQuestions;
 use palisade_node_config::network::{Probe, ProbeState};
 use palisade_state::{Tx, View};
@@ -14,7 +12,7 @@ use crate::{
 };
 
 const KIND: &str = "network.port";
-/// An agent of 0.3.0 can take 15 s to reach its peers again.
+/// How long the nodes have to reach their peers again.
 const LIMIT_MS: u64 = 30_000;
 const POLL_MS: u64 = 1000;
 /// This keeps the settings small. The nodes take turns, so that as many as possible have a pair.
@@ -41,7 +39,7 @@ pub fn change(tx: &mut Tx, settings: &mut Settings, port: u16) -> Result<()> {
         None => (settings.port, working_pairs(tx.view())?),
     };
     settings.port = port;
-    if port != previous && !pairs.is_empty() && require_release(tx.view(), 4, "port test").is_ok() {
+    if port != previous && !pairs.is_empty() {
         settings.start_check(tx.view());
         let (check, until_ms) = (settings.check, tx.view().clock().now_ms + LIMIT_MS);
         settings.port_change = Some(PortChange { previous, pairs, check, until_ms });

@@ -121,12 +121,7 @@ impl NodeNetworkState {
             return vec!["it is lost".to_owned()];
         }
         let Some(ReportRow { report, .. }) = &self.reported else {
-            let is_old =
-                ["0.1.", "0.2."].iter().any(|old| self.node.agent_version.starts_with(old));
-            return vec![match is_old {
-                true => "its agent has no cluster network; upgrade it to 0.3.0 or later".to_owned(),
-                false => NOT_REPORTED.to_owned(),
-            }];
+            return vec![NOT_REPORTED.to_owned()];
         };
         let mut problems = report.problems.clone();
         if problems.is_empty() && !self.is_capable() {

@@ -116,8 +116,7 @@ fn nodes_of_old(
                     "{} has no certificate of the new CA yet; its own ends at {ends}",
                     node.name
                 ),
-                loses: "its agent will be rejected until it replaces its certificate, which needs 0.4.0 \
-                     or later; its instances keep running"
+                loses: "its agent will be rejected until it replaces its certificate; its instances keep running"
                     .to_owned(),
             });
         }

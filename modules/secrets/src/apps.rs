@@ -9,7 +9,7 @@ use palisade_state::{Tx, View};
 
 use crate::{
     Modules,
-    methods::{self, SetRequest},
+    methods::{self, SetSecret},
     records::{SECRETS, SecretRow},
 };
 
@@ -42,7 +42,7 @@ impl AppSecrets for Modules {
         name: &str,
         content: &SecretBytes,
     ) -> Result<()> {
-        let input = SetRequest::new(tenant, name, content);
+        let input = SetSecret::new(tenant, name, content);
         let mut problems = Problems::default();
         input.check(&format!("/secrets/{name}"), &mut problems);
         problems.into_result()?;

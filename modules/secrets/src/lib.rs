@@ -13,7 +13,6 @@ pub mod keyring;
 mod methods;
 mod port;
 mod records;
-mod released;
 mod rotation;
 mod spread;
 
@@ -38,7 +37,6 @@ use palisade_state::{Declared, Tx, View};
 
 pub use methods::{ListSecrets, OneSecret, SECRETS_MAX, SecretRecord};
 pub use records::KeyState;
-pub use released::SetSecret;
 pub use rotation::{RotationRecord, SecretKeyRecord, forget_holders, lose_keys, needed_keys};
 
 use records::{HOLDERS, RING, SECRETS};

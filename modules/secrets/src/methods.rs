@@ -46,8 +46,7 @@ pub(crate) const WRITE_RESTRICTED: &str = "compute:control-plane-secrets:write";
 // Must not derive `Debug`, because it holds a secret (`SEC-1`).
 #[derive(Clone, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-#[schemars(rename = "SetSecret")]
-pub(crate) struct SetRequest {
+pub(crate) struct SetSecret {
     /// The name, unique within its tenant: 1 to 63 lower-case letters, digits and hyphens,
     /// beginning and ending with a letter or digit.
     pub secret: String,
@@ -73,7 +72,7 @@ pub(crate) struct SetRequest {
     pub only_if_changed: bool,
 }
 
-impl SetRequest {
+impl SetSecret {
     pub(crate) fn new(tenant: &str, name: &str, content: &SecretBytes) -> Self {
         Self {
             secret: name.to_owned(),
@@ -95,7 +94,7 @@ impl SetRequest {
     }
 }
 
-impl Check for SetRequest {
+impl Check for SetSecret {
     fn check(&self, at: &str, problems: &mut Problems) {
         if !is_name(&self.secret) {
             problems.add(format!("{at}/secret"), format!("must have {NAME_RULE}"));
@@ -276,7 +275,7 @@ pub(crate) fn set(
     modules: &Modules,
     cx: &MethodContext,
     tx: &mut Tx,
-    input: SetRequest,
+    input: SetSecret,
 ) -> Result<Response> {
     let content = SecretBytes::new(input.content().unwrap_or_default());
     let key = SecretRow::key_of(&input.tenant, &input.secret);
@@ -358,7 +357,7 @@ fn may_run_workloads(cx: &MethodContext, view: &View, tenant: &str) -> bool {
 }
 
 /// Instances that use the secret could not start again once it is restricted.
-fn refuse_if_on_nodes(modules: &Modules, tx: &mut Tx, input: &SetRequest) -> Result<()> {
+fn refuse_if_on_nodes(modules: &Modules, tx: &mut Tx, input: &SetSecret) -> Result<()> {
     let users = modules.users(tx, &input.tenant, &SecretRef { secret: input.secret.clone() })?;
     if users.nodes.is_empty() {
         return Ok(());

@@ -80,7 +80,7 @@ impl SecretRow {
         let lineage = view.formation().map_or("", |formation| formation.lineage.as_str());
         let version = self.version.to_string();
         let mut bound = b"palisade secret v1".to_vec();
-        // `SEC-17`: an older replica, which would ignore the restriction, cannot decrypt the value.
+        // `SEC-17`: the value cannot be decrypted without its restriction.
         let restriction = self.control_plane_only.then_some("control plane only");
         for part in
             [lineage, &self.tenant, &self.name, &version, key].into_iter().chain(restriction)

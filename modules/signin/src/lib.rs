@@ -36,9 +36,6 @@ use palisade_contract::{
 };
 use palisade_state::{Declared, Tx, View};
 
-/// The feature's name in the error for a cluster with older replicas.
-const FEATURE: &str = "sign-in through identity providers";
-
 /// The changes that remove a restored state's rules which `trust` does not cover. The iam module removes their grants.
 ///
 /// # Errors

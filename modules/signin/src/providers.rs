@@ -7,7 +7,6 @@ use palisade_contract::{
     id::{NAME_RULE, is_name},
     input::Nothing,
     secrets::{KeptSecret, SecretBytes, SecretRef},
-    upgrade::{require_release, require_upgraded},
 };
 use palisade_iam::sessions;
 use palisade_provider::http::{SystemHttp, is_allowed_url};
@@ -271,10 +270,6 @@ fn check_kind(old: &Provider, input: &SetIdentityProvider, problems: &mut Proble
 }
 
 fn set(cx: &MethodContext, tx: &mut Tx, input: SetIdentityProvider) -> Result<Provider> {
-    require_upgraded(tx.view(), crate::FEATURE)?;
-    if input.owner_claim.is_some() {
-        require_release(tx.view(), 4, "owner claims")?;
-    }
     let before = tx.get_versioned(&PROVIDERS, &input.provider)?;
     cx.check_if_match(before.as_ref().map_or(0, |row| row.stamp.modified_rev))?;
     // An admin of a provider can impersonate anyone who signs in through it.

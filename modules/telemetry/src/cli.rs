@@ -21,11 +21,6 @@ fn retention(record: &Value) -> String {
     record["logRetentionSeconds"].as_u64().map_or_else(|| "-".to_owned(), exact)
 }
 
-fn shipping(record: &Value) -> String {
-    let note = if record["isAgentTooOld"] == true { " (agent too old)" } else { "" };
-    format!("{}{note}", record["shipLogs"].as_str().unwrap_or("-"))
-}
-
 /// It is checked here too, so that a private key is never sent.
 fn ca_file(path: &str) -> Result<Value, String> {
     let mut bytes = Vec::new();
@@ -73,7 +68,7 @@ pub(crate) fn group() -> CliGroup {
         [
             CliColumn::new("LOG-RETENTION", Cell::Computed(retention)),
             CliColumn::new("LOG-BUDGET", Cell::Size("/logBudgetBytes")),
-            CliColumn::new("SHIP-LOGS", Cell::Computed(shipping)),
+            CliColumn::text("SHIP-LOGS", "/shipLogs"),
         ]
     };
     let rule = || {

@@ -13,8 +13,8 @@ mod wake;
 use std::sync::Arc;
 
 use palisade_contract::{
-    Catalog, Context, Finding, Method, Module, Reconciler, Result, SecretRef, cli::CliGroup,
-    node::Node, node_spec::NodeSpecPart, secrets::SecretUsers,
+    Catalog, Context, Method, Module, Reconciler, Result, SecretRef, cli::CliGroup, node::Node,
+    node_spec::NodeSpecPart, secrets::SecretUsers,
 };
 use palisade_state::{Declared, Tx, View};
 
@@ -55,15 +55,10 @@ impl Module for TelemetryModule {
         if tenant.is_empty() { logs::secret_users(tx, secret) } else { Ok(SecretUsers::default()) }
     }
 
-    fn self_check(&self, cx: &Context, view: &View) -> Result<Vec<Finding>> {
-        Ok(logs::finding(cx, view)?.into_iter().collect())
-    }
-
     fn node_spec(&self, cx: &Context, view: &View, node: &Node) -> Result<NodeSpecPart> {
         let rules = rules::Rules::read(view)?;
         let (mut settings, _) = rules.resolve(node);
-        settings.log_shipping =
-            logs::for_agent(cx, view, &settings)?.filter(|to| !logs::drops_headers(node, to));
+        settings.log_shipping = logs::for_agent(cx, view, &settings)?;
         let section = serde_json::to_value(settings).and_then(serde_json::from_value);
         let telemetry = section.map_err(palisade_contract::Error::internal)?;
         Ok(NodeSpecPart { telemetry, ..NodeSpecPart::default() })

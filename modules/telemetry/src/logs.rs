@@ -1,12 +1,9 @@
-//! The settings for instances' logs: their checks, who may ship logs, and the finding for agents that are too old.
+//! The settings for instances' logs: their checks, and who may ship logs.
 
 use std::ops::RangeInclusive;
 
 use palisade_contract::{
-    Code, Context, Error, Finding, MethodContext, NodeId, Problems, Resource, Result, SecretRef,
-    Severity,
-    node::{Capability, Node},
-    node_spec,
+    Code, Context, Error, MethodContext, NodeId, Problems, Resource, Result, SecretRef, node_spec,
     secrets::SecretUsers,
 };
 use palisade_history_wire::{
@@ -16,7 +13,7 @@ use palisade_history_wire::{
 use palisade_state::{Tx, View};
 use rustls::pki_types::{CertificateDer, pem::PemObject};
 
-use crate::rules::{RULES, Rule, Rules, Settings};
+use crate::rules::{RULES, Rule, Settings};
 
 /// Needed besides `compute:telemetry:write`, because shipping sends every tenant's logs out of the cluster.
 pub(crate) const SHIP: &str = "compute:log-shipping:write";
@@ -27,7 +24,6 @@ pub(crate) const CA_BYTES_MAX: usize = 32 * 1024;
 const RETENTION_SECONDS: RangeInclusive<u64> = 3600..=RETENTION_DAYS_MAX * 86_400;
 const BUDGET_BYTES_MIN: u64 = 64 << 20;
 const HEADERS_MAX: usize = 16;
-const NAMES_SHOWN: usize = 10;
 
 /// Checks the log settings of a request.
 pub(crate) fn check(settings: &Settings, at: &str, problems: &mut Problems) {
@@ -112,14 +108,8 @@ fn secret_of(settings: &Settings) -> Option<SecretRef> {
     settings.log_shipping.as_ref()?.auth_secret.clone().map(|secret| SecretRef { secret })
 }
 
-/// Refuses settings that an older replica would drop, or whose secret no agent could get.
+/// Refuses settings whose secret no agent could get.
 pub(crate) fn admit(cx: &MethodContext, tx: &mut Tx, settings: &Settings) -> Result<()> {
-    if settings.is_about_logs() {
-        palisade_contract::upgrade::require_upgraded(tx.view(), "settings for instances' logs")?;
-    }
-    if settings.log_shipping.as_ref().is_some_and(Destination::has_headers) {
-        palisade_contract::upgrade::require_release(tx.view(), 4, "headers for log shipping")?;
-    }
     let Some(secret) = secret_of(settings) else { return Ok(()) };
     let secrets = cx.context.ports.secrets.get()?;
     secrets.require(tx, "", &secret)?;
@@ -157,34 +147,4 @@ pub(crate) fn secret_users(tx: &mut Tx, secret: &SecretRef) -> Result<SecretUser
         users.nodes.extend(node_spec::nodes(tx.view()).iter().filter_map(|id| NodeId::parse(id)));
     }
     Ok(users)
-}
-
-/// Whether the node's agent is too old for some of its settings.
-pub(crate) fn are_ignored(node: &Node, settings: &Settings) -> bool {
-    let mut wanted = settings.clone();
-    wanted.log_shipping.take_if(|to| to.url == OFF);
-    (wanted.is_about_logs() && !node.supports(Capability::History))
-        || wanted.log_shipping.is_some_and(|to| drops_headers(node, &to))
-}
-
-/// Such an agent ships nothing: without the headers, its lines could reach another tenant of the receiver.
-pub(crate) fn drops_headers(node: &Node, to: &Destination) -> bool {
-    to.has_headers() && !node.supports(Capability::ShippingHeaders)
-}
-
-pub(crate) fn finding(cx: &Context, view: &View) -> Result<Option<Finding>> {
-    let (rules, nodes) = (Rules::read(view)?, cx.ports.nodes.get()?.list(view)?);
-    let old = nodes.iter().filter(|node| are_ignored(node, &rules.resolve(node).0));
-    let names: Vec<&str> = old.map(|node| node.name.as_str()).collect();
-    let more = if names.len() > NAMES_SHOWN { ", …" } else { "" };
-    let shown = names[..names.len().min(NAMES_SHOWN)].join(", ");
-    Ok((!names.is_empty()).then(|| Finding {
-        check: "telemetry.agent-too-old".to_owned(),
-        severity: Severity::Warning,
-        message: format!(
-            "these nodes' agents are too old to ship logs or to apply a log retention or budget: {shown}{more}"
-        ),
-        fix: "upgrade their agents; `palisade telemetry nodes` shows all of them".to_owned(),
-        count: Some(names.len() as u64),
-    }))
 }

@@ -103,7 +103,7 @@ struct NodeTelemetry {
     metrics_address: Option<String>,
     #[serde(flatten)]
     logs: LogSettings,
-    /// Whether the agent is too old for the settings for instances' logs, and ignores them.
+    /// Always false: all supported agents apply the settings for instances' logs.
     is_agent_too_old: bool,
     /// The rules that these settings come from.
     rules: Vec<String>,
@@ -359,7 +359,7 @@ fn nodes<'a>(
     Ok(Box::new(nodes.into_iter().map(move |node| {
         let (settings, rules) = all.resolve(&node);
         Ok(NodeTelemetry {
-            is_agent_too_old: logs::are_ignored(&node, &settings),
+            is_agent_too_old: false,
             logs: LogSettings::of(&settings),
             id: node.id.key(),
             name: node.name,

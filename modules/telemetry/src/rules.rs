@@ -42,12 +42,6 @@ pub(crate) struct Settings {
 }
 
 impl Settings {
-    /// Whether it has a setting for instances' logs.
-    pub fn is_about_logs(&self) -> bool {
-        self.log_retention_seconds.or(self.log_budget_bytes).is_some()
-            || self.log_shipping.is_some()
-    }
-
     /// These settings, and the other's where these have none.
     fn or(self, other: &Self) -> Self {
         Self {

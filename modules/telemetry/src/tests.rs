@@ -100,21 +100,6 @@ fn a_destination_is_one_setting_and_holds_only_the_name_of_its_secret() {
 }
 
 #[test]
-fn doctor_names_the_agents_that_are_too_old_for_their_settings() {
-    let world = World::new();
-    let findings =
-        || TelemetryModule.self_check(&world.bench.context, &world.bench.view()).unwrap();
-    world.after("telemetry.set", json!({"name": "all", "logLevel": "warn", "shipLogs": "off"}));
-    assert_eq!(findings(), []);
-    let rule =
-        json!({"name": "rack", "selector": ["rack=7"], "shipLogs": "syslog+tcp://logs.test"});
-    world.after("telemetry.set", rule);
-    let capability = palisade_history_wire::CAPABILITY.to_owned();
-    world.bench.nodes.change("a", |node| node.facts.drivers.push(capability));
-    assert!(findings()[0].message.ends_with(": b"), "{:?}", findings());
-}
-
-#[test]
 fn a_bad_rule_is_refused_and_changes_nothing() {
     let world = World::new();
     let with = |field: &str, value: Value| json!({"name": "r", "logLevel": "info", field: value});

@@ -59,7 +59,7 @@ fn not_isolated(view: &View, all: &[TenantRow], found: &mut Vec<Finding>) -> Res
             "tenancy.not-isolated",
             Severity::Warning,
             format!("tenants can run processes as root on nodes: {}", named(names.iter().copied())),
-            "upgrade all replicas and agents, run `palisade tenant set-isolation NAME on`, then restart the tenant's \
+            "run `palisade tenant set-isolation NAME on`, then restart the tenant's \
              workloads; `off` keeps the current behaviour and ends this warning",
             names.len(),
         ));
@@ -69,7 +69,7 @@ fn not_isolated(view: &View, all: &[TenantRow], found: &mut Vec<Finding>) -> Res
             "tenancy.default-isolation",
             Severity::Info,
             "new tenants are not isolated: they can run processes as root on nodes".to_owned(),
-            "upgrade all replicas and agents, then run `palisade tenant set-default-isolation on`",
+            "run `palisade tenant set-default-isolation on`",
             1,
         ));
     }
@@ -156,9 +156,7 @@ fn strangers(
                 "resources belong to tenants that do not exist: {}",
                 named(unknown.iter().copied())
             ),
-            "a replica of an earlier version created them; once all replicas run this version, \
-             create those tenants with `palisade tenant create` so that their users can make \
-             changes",
+            "create those tenants with `palisade tenant create` so that their users can make changes",
             unknown.len(),
         ));
     }
@@ -171,7 +169,7 @@ fn strangers(
                 "resources belong to tenants that were deleted: {}",
                 named(dead.iter().copied())
             ),
-            "a replica of an earlier version created them; remove them individually",
+            "remove them individually",
             dead.len(),
         ));
     }

@@ -57,8 +57,7 @@ pub(crate) struct Settings {
     epoch: Option<u64>,
 }
 
-/// By tenant. A tenant without a row is not isolated, and nobody has chosen that. These are not fields of the tenant's row,
-/// because an older replica would drop them when it writes that row.
+/// By tenant. A tenant without a row is not isolated, and nobody has chosen that.
 pub(crate) const ISOLATION: Table<String, Isolation> = Table::new("tenant_isolation", &[]);
 
 /// One row, under [`SETTINGS_KEY`].

@@ -1,6 +1,6 @@
 //! A tenant's default and required resource limits, which keep work without `resources` from escaping its quotas.
 
-use palisade_contract::{Check, MethodContext, Problems, Result, upgrade::require_release};
+use palisade_contract::{Check, MethodContext, Problems, Result};
 use palisade_state::{Table, Tx, View};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -50,7 +50,7 @@ pub struct Limits {
     pub hosts: Option<u64>,
 }
 
-/// By tenant. These are not fields of the tenant's row, because an older replica would drop them when it writes that row.
+/// By tenant.
 pub(crate) const LIMITS: Table<String, Limits> = Table::new("tenant_limits", &[]);
 
 impl Limits {
@@ -192,9 +192,6 @@ pub(crate) fn set(cx: &MethodContext, tx: &mut Tx, input: SetTenantLimits) -> Re
         upload_bytes: input.upload_quota.unwrap_or(before.upload_bytes),
         hosts: input.host_quota.or(before.hosts),
     };
-    if input.upload_quota.flatten().or(input.host_quota).is_some() {
-        require_release(tx.view(), 4, "quota for uploads or host names")?;
-    }
     if after != before {
         tx.put(&LIMITS, &row.name, &after)?;
         write(cx, tx, &row, "tenant.updated")?;

@@ -4,7 +4,7 @@ use palisade_contract::{
     Check, Code, Error, MethodContext, Problems, Resource, Result, app_access,
     uploads::TransferTarget,
 };
-use palisade_node_config::{Capability, access::Transfer};
+use palisade_node_config::access::Transfer;
 use palisade_state::View;
 use palisade_workloads::placed::{self, Placed};
 use schemars::JsonSchema;
@@ -55,7 +55,8 @@ pub(crate) fn exec(cx: &MethodContext, view: &View, input: ExecWith) -> Result<T
         return Err(Error::new(Code::AccessDenied, detail).hint("run it without --user"));
     }
     let user = input.user.as_deref().unwrap_or_default();
-    target(cx, view, found, Transfer::Exec { instance: task.as_str(), user })
+    let transfer = Transfer::Exec { instance: task.as_str(), user };
+    Ok(TransferTarget::new(found.node, transfer.to_string()))
 }
 
 /// The engine works as root, on paths that the container can change meanwhile. So this is only for those who can be root.
@@ -66,7 +67,7 @@ pub(crate) fn files(cx: &MethodContext, view: &View, input: Exec) -> Result<Tran
         let detail = format!("cannot copy the files of {} as root: {why}", found.name);
         return Err(Error::new(Code::Unsupported, detail).hint("run `tar` in the instance"));
     }
-    target(cx, view, found, Transfer::Files(task.as_str()))
+    Ok(TransferTarget::new(found.node, Transfer::Files(task.as_str()).to_string()))
 }
 
 /// Why the caller could not make the instance's workload run as `user`.
@@ -83,17 +84,3 @@ fn refusal(cx: &MethodContext, view: &View, found: &Placed, user: &str) -> Resul
     }
 }
 
-fn target(
-    cx: &MethodContext,
-    view: &View,
-    found: Placed,
-    transfer: Transfer,
-) -> Result<TransferTarget> {
-    let node = cx.context.ports.nodes.get()?.find(view, found.node.as_str())?;
-    if node.is_some_and(|node| !node.supports(Capability::Access)) {
-        let detail = format!("the agent of node {} is too old for this", found.node_name);
-        return Err(Error::new(Code::Unsupported, detail)
-            .hint("upgrade the agent, or leave out --user, --env and --workdir"));
-    }
-    Ok(TransferTarget::new(found.node, transfer.to_string()))
-}

@@ -9,7 +9,6 @@ use palisade_contract::{
     node::{NodeStatus, Wanted},
     node_spec,
 };
-use palisade_state::command::{Kind, ReplicaReport};
 use serde_json::{Value, json};
 
 use super::world::{World, admin};
@@ -350,7 +349,7 @@ fn a_preview_gets_a_host_below_productions_and_expires_with_its_secret() {
 }
 
 #[test]
-fn the_role_needs_a_valid_pattern_and_upgraded_replicas() {
+fn the_role_needs_a_valid_pattern() {
     let world = World::new();
     let refusal = |role: &str| {
         let input = json!({"name": "ci", "secretSha256": "0".repeat(64), "roles": [role]});
@@ -359,12 +358,4 @@ fn the_role_needs_a_valid_pattern_and_upgraded_replicas() {
     for role in ["app:", "app:*", "app:-*", "app:shop*", "app:a-*-b", "app:a--b"] {
         assert_eq!(refusal(role), Code::InvalidInput, "{role}");
     }
-
-    // A replica of 0.4.0 looks among the built-in roles, and then for a custom role, which has a plain name.
-    assert!(palisade_iam::Role::parse("app:shop").is_none());
-    assert!(!palisade_contract::id::is_name("app:shop"));
-    let old =
-        ReplicaReport { replica: 1, format_max: 1, version: "0.4.0".into(), ..Default::default() };
-    assert!(world.store.apply(Kind::Report(old).into()).unwrap().is_applied());
-    assert_eq!(refusal("app:shop"), Code::InvalidState);
 }

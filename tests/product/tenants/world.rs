@@ -15,7 +15,7 @@ use palisade_builtin::Assembled;
 use palisade_contract::{
     CommandRequest, Context, NodeId, Principal, ReconcileContext, Registry, Result, SessionId,
     When,
-    life::Running,
+    lifecycle::Running,
     module::Run,
     node::{HostFacts, NodeSession, NodeStatus},
     node_spec::NODE_SPECS,

@@ -13,7 +13,7 @@ enum Grant {
     Implies,
     /// This field of the input stands for `--allow`.
     Flag(&'static str),
-    /// It succeeded without consent in release 0.4.0, and so gets a warning. Do not use this for a new method.
+    /// It succeeds without consent, with a warning, because scripts rely on that. Do not use this for a new method.
     Tolerates,
 }
 

@@ -102,7 +102,7 @@ const PAGE_IDS: Table<String, Ids> = Table::new(PAGES.name(), &[]);
 /// # Errors
 /// A record cannot be read.
 pub fn head(view: &View, node: &str) -> Result<Option<Head>> {
-    // Both exist only if a replica of an earlier release wrote the record, which is then the newer one.
+    // Both exist only if an earlier release stored the record, which is then the newer one.
     let key = node.to_owned();
     match RECORD_HEADS.get(view, &key)? {
         Some(row) => Ok(Some(row.value)),

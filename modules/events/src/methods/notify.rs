@@ -3,7 +3,6 @@
 use palisade_contract::{
     Check, Code, Error, Method, MethodContext, Problems, Resource, Result, Verb,
     id::{NAME_RULE, is_name, mint},
-    upgrade::require_release,
 };
 use palisade_state::Tx;
 use schemars::JsonSchema;
@@ -184,7 +183,6 @@ async fn set(cx: MethodContext, input: SetNotifications) -> Result<SubscriptionR
 
 fn store(cx: &MethodContext, tx: &mut Tx, input: SetNotifications) -> Result<SubscriptionRecord> {
     let view = tx.view().clone();
-    require_release(&view, 5, "notifications")?;
     may_read_events(cx, &view, "")?;
     if let Some(access) = cx.context.ports.access.filled() {
         access.authorize(

@@ -47,7 +47,7 @@ fn a_node_counts_once_its_new_binary_confirms_and_a_rollback_halts_the_rest() {
 }
 
 #[test]
-fn upgrades_take_turns_and_an_old_agent_fails_clearly() {
+fn upgrades_take_turns_and_report_a_failure() {
     let world = World::new(1);
     let (first, second) = (upgrade(&world), upgrade(&world));
     assert_eq!(section(&world, "n0").unwrap()["operation"], first);
@@ -58,9 +58,7 @@ fn upgrades_take_turns_and_an_old_agent_fails_clearly() {
     assert_eq!(world.ended(&first), ["cancelled", "n0 skipped"]);
     world.answer("n0", &failed("UNSUPPORTED"));
     let results = world.call("fleet.results", json!({ "operation": second }));
-    assert!(
-        results[0]["result"]["message"].as_str().unwrap().contains("too old for daemon.upgrade")
-    );
+    assert_eq!(results[0]["result"]["code"], "UNSUPPORTED");
 }
 
 #[test]

@@ -76,7 +76,6 @@ impl World {
         bench.change_node("a", &[], |node| {
             let id = palisade_contract::SessionId::mint(&*bench.context.rt);
             node.session = Some(NodeSession { id, replica: 1, agent_incarnation: String::new() });
-            node.facts.drivers.push(palisade_history_wire::CAPABILITY.to_owned());
         });
         bench.call("tenants.create", json!({"name": "acme", "quotas": quotas})).unwrap();
         let world = Self { bench, node, agent, _registry: registry };

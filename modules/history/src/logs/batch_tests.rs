@@ -14,7 +14,7 @@ use palisade_contract::{
     time::rfc3339,
 };
 use palisade_history_wire::{
-    CAPABILITY, Question,
+    Question,
     logs::{Batch, Item, Span},
 };
 use palisade_testing::Bench;
@@ -24,14 +24,11 @@ use serde_json::{Value, json};
 use super::{SearchLogs, merge::Reader, query_of};
 
 /// Each node has 300 lines of two instances, three in a millisecond, and a gap among them.
-struct Agents {
-    old: Option<NodeId>,
-}
+struct Agents;
 
 impl NodeHistory for Agents {
     fn ask(&self, node: NodeId, question: Vec<u8>) -> BoxFuture<'static, Result<ByteStream>> {
         let Ok(Question::Logs(query)) = serde_json::from_slice(&question) else { panic!() };
-        let is_batched = query.is_batched && self.old.as_ref() != Some(&node);
         let (mut items, mut batch) = (vec![Item::Count(300)], Batch::default());
         for number in 0..300 {
             let (source, at_ms, stderr) = (number / 7 % 2, number as u64 / 3, number % 5 == 0);
@@ -40,7 +37,7 @@ impl NodeHistory for Agents {
                 items.extend(batch.take().map(Item::Lines));
                 items.push(Item::Gap { source, at_ms });
             }
-            if is_batched {
+            if query.is_batched {
                 batch.add_line(source, at_ms, stderr, line);
             } else {
                 let data = line.into_bytes().into();
@@ -54,18 +51,16 @@ impl NodeHistory for Agents {
 }
 
 /// The response for four instances on two nodes.
-fn search(input: Value, has_old_agent: bool) -> Vec<Value> {
+fn search(input: Value) -> Vec<Value> {
     let bench = Bench::new(&[]);
     let nodes = ["n1", "n2"].map(|name| {
         bench.node(name, 4000, 4 << 30);
         bench.nodes.change(name, |node| {
             let id = SessionId::mint(&*bench.context.rt);
             node.session = Some(NodeSession { id, replica: 1, agent_incarnation: String::new() });
-            node.facts.drivers.push(CAPABILITY.to_owned());
         })
     });
-    let old = has_old_agent.then(|| nodes[0].clone());
-    bench.context.provide::<dyn NodeHistory>(Arc::new(Agents { old })).unwrap();
+    bench.context.provide::<dyn NodeHistory>(Arc::new(Agents)).unwrap();
     let known = |number: usize| -> Known {
         serde_json::from_value(json!({
             "id": format!("in_{number:026}"), "name": format!("web-{number}"), "workload": "web", "tenant": "",
@@ -105,18 +100,17 @@ fn unbatched(entries: &[Value]) -> Vec<Value> {
 }
 
 #[test]
-fn batches_keep_the_order_of_all_nodes_also_beside_an_old_agent() {
-    let single = search(json!({}), false);
+fn batches_keep_the_order_of_all_nodes() {
+    let single = search(json!({}));
     assert_eq!(single.len(), 4 + 600 + 2 + 1);
-    let batched = search(json!({"batches": true}), false);
+    let batched = search(json!({"batches": true}));
     assert_eq!(batched.len(), 4 + 3 + 2 + 1);
     assert_eq!(unbatched(&batched), single);
-    assert_eq!(unbatched(&search(json!({"batches": true}), true)), single);
 }
 
 #[test]
 fn a_tail_is_the_same_with_batches() {
-    let tail = search(json!({"tail": 10, "batches": true}), false);
+    let tail = search(json!({"tail": 10, "batches": true}));
     assert_eq!(tail.len(), 4 + 10 + 1);
-    assert_eq!(tail, search(json!({"tail": 10}), false));
+    assert_eq!(tail, search(json!({"tail": 10})));
 }

@@ -6,9 +6,9 @@
 mod events;
 mod exits;
 mod fold;
-mod released;
 mod response;
 mod sentences;
+mod stored;
 mod subject;
 #[cfg(test)]
 mod tests;

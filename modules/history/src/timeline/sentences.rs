@@ -7,8 +7,8 @@ use super::{
     events::Decoded,
     exits::EXITED,
     fold::{Actor, Folding, Item, listed},
-    released,
     response::Level::{self, Error, Info, Warning},
+    stored,
 };
 
 /// The codes of failures that are the exit of a process.
@@ -32,7 +32,7 @@ pub(super) fn item(event: &Decoded, instance: &str, node: &str) -> Item {
     match event.kind.as_str() {
         "instance.failed" if EXIT_CODES.contains(&event.text("code")) => as_exit(event, &mut item),
         "instance.oom" => item.memory_limit = event.data["memoryLimitBytes"].as_u64(),
-        "instance.healthy" if released::repeats_last_exit(&item.detail) => item.detail.clear(),
+        "instance.healthy" if stored::repeats_last_exit(&item.detail) => item.detail.clear(),
         "workload.autoscaled" => {
             item.what = format!("The autoscaler {}", std::mem::take(&mut item.detail));
             item.folding = Folding::Never;

@@ -14,7 +14,7 @@ use palisade_contract::{
     node::NodeSession,
     ports::{Access, Credential},
 };
-use palisade_history_wire::{CAPABILITY, Question};
+use palisade_history_wire::Question;
 use palisade_state::{Tx, View};
 use palisade_testing::Bench;
 use palisade_workloads::WorkloadsModule;
@@ -89,7 +89,6 @@ fn world() -> (Bench, NodeId) {
     let node = bench.change_node("n1", &[palisade_capacity::NODES_KIND], |node| {
         let id = SessionId::mint(&*bench.context.rt);
         node.session = Some(NodeSession { id, replica: 1, agent_incarnation: String::new() });
-        node.facts.drivers.push(CAPABILITY.to_owned());
     });
     apply(&bench, "acme", "web", "one");
     apply(&bench, "other", "web", "one");

@@ -2,10 +2,7 @@
 
 use std::{net::IpAddr, sync::Arc};
 
-use palisade_contract::{
-    Context, Result,
-    node::{Capability, Node},
-};
+use palisade_contract::{Context, Result, node::Node};
 use palisade_inventory::NodeQuestions;
 use palisade_node_config::ingress::{AddressReport, Report};
 use palisade_state::View;
@@ -80,9 +77,6 @@ fn obstacle(
                 node.name
             )
         });
-    }
-    if !node.supports(Capability::PublicAddresses) {
-        return Some("its agent is too old; upgrade it".to_owned());
     }
     state?.problem.clone()
 }

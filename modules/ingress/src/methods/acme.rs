@@ -3,7 +3,7 @@
 
 use palisade_contract::{
     Check, Code, Error, Method, MethodContext, Problems, Resource, Result, Verb, effects::Effect,
-    removal::Loss, upgrade::require_release,
+    removal::Loss,
 };
 use palisade_provider::http::is_allowed_url;
 use palisade_state::Tx;
@@ -169,7 +169,6 @@ pub fn all() -> Vec<Method> {
 }
 
 fn set_eab(cx: &MethodContext, tx: &mut Tx, input: SetExternalAccount) -> Result<IngressRecord> {
-    require_release(tx.view(), 4, "external account binding")?;
     let row = stored(cx, tx)?;
     if matches!(row.issuer.as_str(), "" | LOCAL) {
         return Err(Error::new(Code::InvalidState, "the ingress has no ACME directory").hint(
@@ -183,10 +182,6 @@ fn set_eab(cx: &MethodContext, tx: &mut Tx, input: SetExternalAccount) -> Result
 }
 
 fn set_dns(cx: &MethodContext, tx: &mut Tx, input: SetDnsDomain) -> Result<IngressRecord> {
-    require_release(tx.view(), 4, "DNS challenges")?;
-    if input.cloudflare_token.is_some() || input.name_server.is_some() {
-        require_release(tx.view(), 6, "Cloudflare DNS or choice of a name server")?;
-    }
     let mut row = stored(cx, tx)?;
     let domain = bare(&input.domain).to_ascii_lowercase();
 

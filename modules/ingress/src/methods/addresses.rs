@@ -4,7 +4,6 @@ use std::net::IpAddr;
 
 use palisade_contract::{
     Check, Code, Context, Error, Method, MethodContext, Problems, Resource, Result, Verb,
-    upgrade::require_release,
 };
 use palisade_inventory::NodeQuestions;
 use palisade_provider::FloatingIps;
@@ -88,7 +87,6 @@ pub fn all() -> Vec<Method> {
 }
 
 fn set(cx: &MethodContext, tx: &mut Tx, input: SetIngressAddress) -> Result<IngressRecord> {
-    require_release(tx.view(), 5, "public addresses")?;
     let settings = stored(cx, tx)?;
     if !settings.enabled {
         return Err(Error::new(Code::InvalidState, "the ingress is off")

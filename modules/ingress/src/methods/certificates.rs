@@ -2,7 +2,7 @@
 
 use palisade_contract::{
     Check, Code, Error, Method, MethodContext, Problems, Result, Verb, Watched, method::Records,
-    removal::Loss, scope, upgrade::require_release,
+    removal::Loss, scope,
 };
 use palisade_state::{Tx, View};
 use palisade_workloads::spec::host_problem;
@@ -13,7 +13,7 @@ use serde_json::json;
 use super::{OfTenant, ROUTES_READ, ROUTES_WRITE, of_tenant};
 use crate::{
     certificates::{self, keys},
-    hooks, owners,
+    owners,
     records::{CERTIFICATES, CertificateRow, SettingsRow, UPLOADED, hosts_under, wildcard_of},
     status::{certificate_problem, issuer_name, time},
 };
@@ -172,7 +172,6 @@ fn invalid(detail: impl Into<String>) -> Error {
 
 fn add(cx: &MethodContext, tx: &mut Tx, input: AddCertificate) -> Result<AddedCertificates> {
     let AddCertificate { tenant, chain, key } = input;
-    hooks::require_upgraded(tx.view())?;
     cx.context.ports.tenant_open(tx, &tenant)?;
 
     let (issued, mut names) = keys::inspect(&chain, &key, UPLOADED).map_err(invalid)?;
@@ -264,8 +263,7 @@ fn require_successors(view: &View, mut hosts: Vec<String>, tenant: &str) -> Resu
             scope::label(tenant)
         )));
     }
-    require_release(view, 4, "way to serve a certificate until it has a successor")
-        .map_err(|error| error.hint("upgrade all replicas first, or add --force"))
+    Ok(())
 }
 
 fn remove(cx: &MethodContext, tx: &mut Tx, input: RemoveCertificate) -> Result<RouteCertificate> {

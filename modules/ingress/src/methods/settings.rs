@@ -7,7 +7,7 @@ use std::{
 
 use palisade_contract::{
     Check, Code, Context, Error, Method, MethodContext, Nothing, Problems, Resource, Result, Verb,
-    effects::Effect, upgrade::require_release,
+    effects::Effect,
 };
 use palisade_inventory::NodeQuestions;
 use palisade_provider::http::is_allowed_url;
@@ -22,7 +22,7 @@ use crate::{
     addresses::{self, status::IngressAddress},
     backends,
     certificates::{self, keys},
-    hooks, members, moving,
+    members, moving,
     records::{
         CERTIFICATES, CertificateRow, DnsDomain, ISSUERS, LOCAL, ONLY, ROUTES, SETTINGS,
         SettingsRow, get, wildcard_of,
@@ -366,7 +366,6 @@ fn issuer(before: &SettingsRow, input: &EnableIngress) -> Result<String> {
 }
 
 fn enable(cx: &MethodContext, tx: &mut Tx, input: EnableIngress) -> Result<IngressRecord> {
-    hooks::require_upgraded(tx.view())?;
     let before = stored(cx, tx)?;
 
     let issuer = issuer(&before, &input)?;
@@ -406,9 +405,6 @@ fn enable(cx: &MethodContext, tx: &mut Tx, input: EnableIngress) -> Result<Ingre
     }
     row.trusted_proxies.retain(|proxy| proxy != "none");
     row.proxy_protocol.retain(|proxy| proxy != "none");
-    if !row.proxy_protocol.is_empty() {
-        require_release(tx.view(), 5, "PROXY protocol")?;
-    }
     super::addresses::check_settings(tx, &row)?;
     check(&cx.context, tx, &before, &row)?;
 
@@ -436,7 +432,6 @@ fn default_certificate(view: &View, host: String) -> Result<String> {
     if host == "none" {
         return Ok(String::new());
     }
-    require_release(view, 4, "default certificate")?;
 
     let mut names = wildcard_of(&host).into_iter().chain([host.clone()]);
     let exists = names.any(|name| view.row(CERTIFICATES.name(), name.as_bytes()).is_some());

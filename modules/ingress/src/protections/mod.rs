@@ -7,7 +7,7 @@
 //! # Invariants
 //! - `ING-9` An address that is served loses no protection without consent.
 
-pub mod released;
+pub mod stored;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -101,7 +101,7 @@ pub fn request(
         let is_holder = crate::owners::held(tx, spec, address)?.is_some();
         let found = match stored(tx, &spec.tenant, address)? {
             Some(row) => Some(row),
-            None => released::of_address(tx.view(), &spec.tenant, address)?,
+            None => stored::of_address(tx.view(), &spec.tenant, address)?,
         };
         let first = || new.filter(|_| is_holder).map(|new| ProtectionRow::new(spec, new));
         let Some(mut row) = found.or_else(first) else { continue };
@@ -135,7 +135,7 @@ pub fn reconcile(
         let own = newest.get(address);
         let found = match stored(tx, &spec.tenant, address)? {
             Some(row) => Some(row),
-            None => released::of_served(tx.view(), spec, address, served)?,
+            None => stored::of_served(tx.view(), spec, address, served)?,
         };
         let Some(mut row) = found.or_else(|| own.map(|own| ProtectionRow::new(spec, own))) else {
             continue;
@@ -150,8 +150,7 @@ pub fn reconcile(
             // A revert has brought back a route that was given up. Giving it up again needs new consent.
             row.requests.retain(|name, asked| *name != spec.name || asked.is_some());
             let is_source = row.source == spec.name;
-            spares_newest =
-                row.grants(&spec.name, own) || (is_source && released::has_old_replica(tx.view()));
+            spares_newest = row.grants(&spec.name, own);
             if is_source || spares_newest {
                 row.raise(&spec.name, own);
                 row.source.clone_from(&spec.name);
@@ -186,7 +185,7 @@ pub fn of_workload(tx: &mut Tx, spec: &WorkloadSpec) -> Result<Vec<RouteEntry>> 
     for (address, _) in tx.by_index(&ROUTES, BY_WORKLOAD, &scoped(&spec.tenant, &spec.name))? {
         let found = match stored(tx, &spec.tenant, &address)? {
             Some(row) => Some(row),
-            None => released::of_address(tx.view(), &spec.tenant, &address)?,
+            None => stored::of_address(tx.view(), &spec.tenant, &address)?,
         };
         if let Some(row) = found.filter(|row| row.source == spec.name) {
             routes.push(row.route);

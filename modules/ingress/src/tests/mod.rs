@@ -25,7 +25,7 @@ use palisade_contract::{
     node::{InstanceStatus, NodeSession, NodeStatus},
     node_spec::{self, NodeSpecRecord},
 };
-use palisade_node_config::ingress::{AddressReport, CAPABILITY, KEY, Report, Settings, Table};
+use palisade_node_config::ingress::{AddressReport, KEY, Report, Settings, Table};
 use palisade_scheduler::NodeControllers;
 use palisade_state::Tx;
 use palisade_testing::{Bench, FakeSecrets, stub};
@@ -82,13 +82,6 @@ impl World {
             bench.node(name, 1_000_000, 1 << 40);
             let id = SessionId::mint(&*bench.context.rt);
             bench.nodes.change(name, |node| {
-                node.facts
-                    .drivers
-                    .push(palisade_node_config::Capability::PublicAddresses.name().to_owned());
-                node.facts.drivers.push(CAPABILITY.to_owned());
-                node.facts
-                    .drivers
-                    .push(palisade_node_config::Capability::RouteRules.name().to_owned());
                 node.session =
                     Some(NodeSession { id, replica: 1, agent_incarnation: String::new() });
                 node.labels

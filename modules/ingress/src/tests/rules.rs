@@ -1,6 +1,6 @@
 //! The settings of routes.
 
-use palisade_contract::{SecretRef, node::Capability, secrets::Secrets};
+use palisade_contract::{SecretRef, secrets::Secrets};
 
 use super::*;
 
@@ -108,20 +108,9 @@ fn settings_change_without_a_restart() {
 }
 
 #[test]
-fn an_old_ingress_node_keeps_settings_from_being_added() {
-    let (world, _) = world();
-    world.bench.nodes.change("edge-2", |node| {
-        node.facts.drivers.retain(|name| name != Capability::RouteRules.name());
-    });
-    apply(&world, json!({})).unwrap();
-    has(refusal(&world, json!({"allow": ["10.0.0.1"]})), "edge-2 is too old");
-}
-
-#[test]
-fn a_changed_secret_and_an_old_node_read_no_unrelated_row() {
+fn a_changed_secret_reads_no_unrelated_row() {
     let (world, _) = world();
     apply(&world, json!({"sticky": true})).unwrap();
-    world.bench.nodes.change("edge-2", |node| node.facts.drivers.clear());
     let mut tx = Tx::new(world.bench.view());
     for name in [crate::records::BACKENDS.name(), crate::records::ROUTES.name()] {
         let table = palisade_state::Table::<String, Value>::new(name, &[]);
@@ -132,8 +121,6 @@ fn a_changed_secret_and_an_old_node_read_no_unrelated_row() {
     let changes = [Arc::new(palisade_state::ChangeSet { rows, ..Default::default() })];
     let view = world.bench.view();
     assert!(crate::rules::with_changed_secret(&view, &changes).unwrap().is_empty());
-    let node = world.bench.context.ports.nodes.get().unwrap().find(&view, "edge-2").unwrap();
-    has(crate::rules::node_problem(&view, &node.unwrap()).unwrap().unwrap(), "a.test/");
 }
 
 #[test]

@@ -34,7 +34,6 @@ fn connected() -> (World, NodeId) {
 #[test]
 fn each_problem_makes_the_node_unhealthy_and_says_what_to_do_until_it_ends() {
     for (reported, message, code, fix) in [
-        ("SPEC_NOT_STORED", NO_SPACE, "DISK_FULL", "free up space"),
         ("SPEC_NOT_STORED", "Read-only file system (os error 30)", "SPEC_NOT_STORED", "writable"),
         ("DISK_FULL", "any words", "DISK_FULL", "free up space"),
         ("READ_ONLY_DATA_DIR", "/data is read-only", "SPEC_NOT_STORED", "volume cp"),
@@ -68,7 +67,7 @@ fn each_problem_makes_the_node_unhealthy_and_says_what_to_do_until_it_ends() {
 #[test]
 fn a_connected_node_with_a_problem_is_not_lost_and_a_new_session_does_not_make_it_ready() {
     let (world, id) = connected();
-    report(&world, &id, &with("SPEC_NOT_STORED", NO_SPACE));
+    report(&world, &id, &with("DISK_FULL", NO_SPACE));
     world.store.advance(3_600_000);
     assert!(world.is_silent(|tx| crate::lifecycle::lose(tx, &id, crate::LOST_GRACE).map(drop)));
     let session = world.open(&id, 2);

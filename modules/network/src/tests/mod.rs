@@ -78,7 +78,7 @@ impl World {
         self.nodes.push(self.bench.node(&format!("n{number}"), 2000, 1 << 40));
         let id = SessionId::mint(&*self.bench.context.rt);
         self.change(number, |node| {
-            let drivers = ["docker", "docker.v4", "process.v4", palisade_node_config::CAPABILITY];
+            let drivers = ["docker", "docker.v4", "process.v4", "plan.v1"];
             let drivers = drivers.into_iter().chain([CAPABILITY, PRIVATE_PORTS_CAPABILITY]);
             node.facts.drivers.extend(drivers.map(str::to_owned));
             node.facts.address = format!("192.0.{}.{}", 2 + number / 250, 1 + number % 250);

@@ -2,9 +2,7 @@
 
 use std::sync::Arc;
 
-use palisade_contract::{
-    Check, Code, Error, Method, MethodContext, Problems, Result, Verb, upgrade::require_release,
-};
+use palisade_contract::{Check, Code, Error, Method, MethodContext, Problems, Result, Verb};
 use palisade_provider::{Offer, capability};
 use palisade_state::Tx;
 use schemars::JsonSchema;
@@ -102,7 +100,6 @@ fn adopt(
     tx: &mut Tx,
     input: AdoptServer,
 ) -> Result<MachineRecord> {
-    require_release(tx.view(), 5, "adoption of servers")?;
     let pool = tx.get(&POOLS, &input.name)?.ok_or_else(|| records::no_pool(&input.name))?.spec;
     cx.context.ports.tenant_open(tx, &pool.tenant)?;
     let account = records::account(tx, &pool.account)?;

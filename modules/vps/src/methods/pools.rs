@@ -7,7 +7,6 @@ use palisade_contract::{
     method::Records,
     removal::{Removable, refuse_if_needed},
     time::rfc3339,
-    upgrade::require_release,
 };
 use palisade_provider::capability;
 use palisade_state::{Tx, View};
@@ -127,9 +126,6 @@ fn apply(
 ) -> Result<ProviderPoolRecord> {
     cx.context.ports.tenant_open(tx, &spec.tenant)?;
     check_account(clients, cx, tx, &spec)?;
-    if spec.bootstrap.as_ref().is_some_and(|bootstrap| bootstrap.max_attempts.is_some()) {
-        require_release(tx.view(), 5, "`bootstrap.maxAttempts`")?;
-    }
     if spec.bootstrap.is_some() {
         cx.context.service::<dyn Fleet>()?.ensure_pool(&cx.context, tx, &spec)?;
     }

@@ -1,4 +1,4 @@
-//! A batch in an audit record. The released format has only one string for a record's resource.
+//! A batch in an audit record. The stored format has only one string for a record's resource.
 
 use super::Scoped;
 

@@ -1,33 +1,18 @@
 //! Migrates the routes of release 0.4.0, which has no row for an address's protections.
 //!
 //! An address without a row gets one from the routes that its workload serves. This happens when the address is first
-//! used, and not once, because a replica of 0.4.0 may add routes until the upgrade has ended.
+//! used.
 
-use palisade_contract::{Error, Result, upgrade::require_release};
+use palisade_contract::{Error, Result};
 use palisade_node_config::ingress::Route;
 use palisade_state::{View, json::from_value};
 use palisade_workloads::spec::{RouteEntry, WorkloadSpec};
 use serde_json::json;
 
 use crate::{
-    records::{BACKENDS, BackendRow, Inherited, ProtectionRow, ROUTES, RouteRow, get, scoped},
+    records::{BACKENDS, BackendRow, ProtectionRow, ROUTES, RouteRow, get, scoped},
     restored::address,
 };
-
-/// Such a replica changes specs without recording a request, after checks of its own.
-pub fn has_old_replica(view: &View) -> bool {
-    require_release(view, 5, "rows for protections").is_err()
-}
-
-/// The part of a backend's row that an old replica needs to keep a returned route protected.
-pub fn inherited(view: &View, before: Option<&BackendRow>, after: &BackendRow) -> Vec<Inherited> {
-    let Some(before) = before.filter(|_| has_old_replica(view)) else { return Vec::new() };
-    let is_protected = |kept: &&Inherited| {
-        let mut routes = after.backend.routes.iter();
-        routes.any(|route| route.rules.is_guarded() && address(route) == address(&kept.route))
-    };
-    before.inherited.iter().filter(is_protected).cloned().collect()
-}
 
 /// The row that an address of this tenant would have.
 pub fn of_address(view: &View, tenant: &str, address: &str) -> Result<Option<ProtectionRow>> {
