@@ -15,9 +15,7 @@ const MOUNTED: &str = "site-1.uploads";
 fn rebuilt(lost: &[&str]) -> World {
     let mut world = World::new();
     world.node("new", "");
-    let mut node = world.cx.ports.nodes.get().unwrap().list(&world.view()).unwrap().remove(0);
-    node.facts.drivers.extend(["volumes.v1", "volumes.v2"].map(str::to_owned));
-    world.open(&node.id, &node.facts);
+    let node = world.cx.ports.nodes.get().unwrap().list(&world.view()).unwrap().remove(0);
 
     let store = json!({"store": "default", "url": "/nowhere", "password": "a-long-password"});
     world.done(&admin(), "volumeStores.set", &store);

@@ -9,7 +9,6 @@ use palisade_contract::{
     Check, Code, Context, Error, MethodContext, NodeId, Problems, Result,
     access::UsageSource,
     node::{Capability, Node},
-    upgrade::require_release,
     uploads::TransferTarget,
 };
 use palisade_inventory::NodeQuestions;
@@ -19,13 +18,11 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    copies::is_reachable,
     methods::check_name,
     quota::node_limit,
     records::{BY_FAMILY, UPLOADS, UploadRow},
 };
 
-const FEATURE: &str = "builds on nodes";
 /// The idle CPU of the node with an image's cache counts this many times.
 const CACHE_WEIGHT: u64 = 2;
 /// How many digests of inputs an image keeps.
@@ -95,11 +92,10 @@ impl Check for StartBuild {
 
 /// `BUILD-2` A build shares the node's engine, so the node must have the same owner.
 fn builds_for(node: &Node, tenant: &str) -> bool {
-    node.tenant == tenant && node.supports(Capability::Builds) && is_reachable(node)
+    node.tenant == tenant && node.supports(Capability::Builds) && node.can_be_asked()
 }
 
 fn find_builder(cx: &Context, view: &View, id: &str, tenant: &str) -> Result<Node> {
-    require_release(view, 5, FEATURE)?;
     let nodes = cx.ports.nodes.get()?.list(view)?;
     let found = nodes.into_iter().find(|node| node.id.as_str() == id && builds_for(node, tenant));
     found.ok_or_else(|| Error::not_found("builder", id).hint("run the command again"))
@@ -127,7 +123,6 @@ fn no_builder(tenant: &str, architecture: Option<&str>) -> Error {
 }
 
 pub(crate) async fn rank(cx: MethodContext, view: View, input: FindBuilders) -> Result<Builders> {
-    require_release(&view, 5, FEATURE)?;
     let tenant = input.tenant.unwrap_or_default();
     let mut nodes = cx.context.ports.nodes.get()?.list(&view)?;
     nodes.retain(|node| builds_for(node, &tenant) && node.can_take_work());

@@ -9,9 +9,7 @@ use std::{
 use futures::future::BoxFuture;
 use palisade_contract::{
     Check, CommandKind, CommandRequest, CommandState, Context, NodeId, ReconcileContext,
-    Reconciler, Result, Run, ShardBy,
-    node::{Capability, Node},
-    waking::Waker,
+    Reconciler, Result, Run, ShardBy, node::Node, waking::Waker,
 };
 use palisade_inventory::NodeQuestions;
 use palisade_node_config::uploads::STORE_COMMAND;
@@ -53,23 +51,9 @@ pub(crate) fn command_kind() -> CommandKind {
     kind.retry_safe().roles(&["cluster-admin"])
 }
 
-pub(crate) fn stores_uploads(node: &Node) -> bool {
-    node.supports(Capability::Uploads)
-}
-
 /// Whether a tenant's data may be on this node.
 pub(crate) fn is_open_to(node: &Node, tenant: &str) -> bool {
     node.tenant.is_empty() || node.tenant == tenant
-}
-
-/// Whether the node can send or receive an upload now.
-pub(crate) fn is_reachable(node: &Node) -> bool {
-    node.can_be_asked() && stores_uploads(node)
-}
-
-/// Whether a copy on this node needs no replacement. A short absence does not count.
-fn is_in_service(node: &Node) -> bool {
-    node.is_in_service() && stores_uploads(node)
 }
 
 /// The best node for another copy.
@@ -77,7 +61,7 @@ pub(crate) fn choose(cx: &Context, view: &View, row: &UploadRow) -> Result<Optio
     let mut nodes = cx.ports.nodes.get()?.list(view)?;
     nodes.retain(|node| {
         node.applies_its_spec()
-            && is_reachable(node)
+            && node.can_be_asked()
             && is_open_to(node, &row.tenant)
             && !row.stored.contains(&node.id)
     });
@@ -142,7 +126,7 @@ fn follow_fetch(cx: &Context, view: &View, row: &mut UploadRow) -> Result<()> {
             Some(result) if !result.message.is_empty() => result.message,
             _ => format!("its command ended as {}", sent.state.word()),
         },
-        Some(_) if node.as_ref().is_some_and(is_reachable) => return Ok(()),
+        Some(_) if node.as_ref().is_some_and(Node::can_be_asked) => return Ok(()),
         _ => "its agent has disconnected".to_owned(),
     };
     let name = node.map_or_else(|| id.to_string(), |node| node.name);
@@ -182,9 +166,9 @@ fn step(cx: &Context, tables: &SpecTables, tx: &mut Tx, id: &String) -> Result<O
     }
     holders.retain(Node::may_hold_data);
     // A copy on a node that is lost or draining stays until it has been replaced.
-    let is_enough = holders.iter().filter(|node| is_in_service(node)).count() >= COPIES;
+    let is_enough = holders.iter().filter(|node| node.is_in_service()).count() >= COPIES;
     if is_enough {
-        holders.retain(is_in_service);
+        holders.retain(Node::is_in_service);
         holders.truncate(COPIES);
         row.failure = None;
     }
@@ -193,9 +177,9 @@ fn step(cx: &Context, tables: &SpecTables, tx: &mut Tx, id: &String) -> Result<O
         return save(tx, id, None).map(|()| None);
     }
     // A node that has deleted a spare upload must not get it again.
-    let is_enough = is_enough || (row.is_spare && holders.iter().any(is_in_service));
+    let is_enough = is_enough || (row.is_spare && holders.iter().any(Node::is_in_service));
     let mut wait_ms = None;
-    if !is_enough && row.fetch.is_none() && holders.iter().any(is_reachable) {
+    if !is_enough && row.fetch.is_none() && holders.iter().any(Node::can_be_asked) {
         let retry_at_ms = row.failure.as_ref().map_or(0, |failure| failure.retry_at_ms);
         wait_ms = retry_at_ms.checked_sub(view.clock().now_ms).filter(|ms| *ms > 0);
         if wait_ms.is_none()

@@ -3,13 +3,13 @@
 use std::collections::BTreeMap;
 
 use palisade_contract::{Context, NodeId, Result};
+use palisade_inventory::NodeQuestions;
 use palisade_node_config::uploads::UploadId;
 use palisade_state::{Tx, View};
 
 use crate::{
     collect::{self, SpecTables},
-    copies::{self, is_reachable},
-    methods,
+    copies, methods,
     records::{UPLOADS, UploadRow, save},
 };
 
@@ -77,7 +77,7 @@ impl Inventory {
     pub fn holders(&self, cx: &Context, view: &View, id: &UploadId) -> Result<Vec<NodeId>> {
         let Some(row) = UPLOADS.get(view, &id.to_string())? else { return Ok(Vec::new()) };
         let holders = methods::holders(cx, view, &row.value)?;
-        Ok(holders.into_iter().filter(is_reachable).map(|node| node.id).collect())
+        Ok(holders.into_iter().filter(NodeQuestions::can_be_asked).map(|node| node.id).collect())
     }
 
     /// Has a node confirm an upload that it has got from elsewhere (`UPL-2`). One without a record gets `name`, and is
@@ -104,7 +104,7 @@ impl Inventory {
     /// See [`Adoption`].
     pub fn adoption(&self, cx: &Context, tx: &mut Tx, id: &UploadId) -> Result<Adoption> {
         let row = tx.get(&UPLOADS, &id.to_string())?.unwrap_or_default();
-        if methods::holders(cx, tx.view(), &row)?.iter().any(is_reachable) {
+        if methods::holders(cx, tx.view(), &row)?.iter().any(NodeQuestions::can_be_asked) {
             return Ok(Adoption::Confirmed);
         }
         Ok(match (row.fetch, row.failure) {

@@ -4,11 +4,7 @@ use std::{cmp::Reverse, collections::BTreeMap};
 
 use palisade_contract::{
     Check, Code, Context, Error, Method, MethodContext, Problems, Resource, Result, Verb, Watched,
-    access::TUNNEL,
-    method::Records,
-    node::{Capability, Node},
-    time::rfc3339,
-    uploads::TransferTarget,
+    access::TUNNEL, method::Records, node::Node, time::rfc3339, uploads::TransferTarget,
 };
 use palisade_inventory::NodeQuestions;
 use palisade_node_config::uploads::{Transfer, UploadId, hex_of, image_architecture};
@@ -20,7 +16,7 @@ use serde_json::Value;
 use crate::{
     builds::{self, FinishedBuild},
     collect::{self, SpecTables},
-    copies::{self, is_open_to, is_reachable, stores_uploads},
+    copies::{self, is_open_to},
     quota::{Quota, node_limit},
     records::{BY_TENANT, UPLOADS, UploadRow, save},
 };
@@ -264,7 +260,7 @@ pub(crate) fn holders(cx: &Context, view: &View, row: &UploadRow) -> Result<Vec<
 pub(crate) fn state(cx: &Context, view: &View, row: &UploadRow) -> Result<UploadState> {
     Ok(match () {
         () if row.fetch.is_some() => UploadState::Copying,
-        () if holders(cx, view, row)?.iter().any(is_reachable) => UploadState::Ready,
+        () if holders(cx, view, row)?.iter().any(Node::can_be_asked) => UploadState::Ready,
         () if row.bytes == 0 => UploadState::Incomplete,
         () => UploadState::Unavailable,
     })
@@ -359,8 +355,7 @@ fn begin(
     let builder = build.map(|build| build.record(cx, &view, &mut row)).transpose()?;
     if matches!(state(cx, &view, &row)?, UploadState::Incomplete | UploadState::Unavailable) {
         let receiver = if builder.is_some() { builder } else { copies::choose(cx, &view, &row)? };
-        let Some(receiver) = receiver else { return Err(no_receiver(cx, &view, &row)?) };
-        row.receiver = Some(receiver.id);
+        row.receiver = Some(receiver.ok_or_else(|| no_receiver(&row))?.id);
     }
     save(tx, &id.to_string(), Some(&row))?;
     let quota_left = quota.as_ref().map(Quota::left);
@@ -419,24 +414,12 @@ pub(crate) fn new_row(
     Ok(UploadRow { tenant, digest, name, architecture, created_at_ms, ..UploadRow::default() })
 }
 
-fn no_receiver(cx: &Context, view: &View, row: &UploadRow) -> Result<Error> {
-    let nodes = nodes_of(cx, view, &row.tenant)?;
-    let is_old = |node: &&Node| node.can_be_asked() && !stores_uploads(node);
-    Ok(match nodes.iter().find(is_old) {
-        Some(old) => {
-            let detail = format!(
-                "no node can store {}: the agent of {} is version {}, which is too old for uploads",
-                row.name, old.name, old.agent_version
-            );
-            Error::new(Code::Unsupported, detail)
-                .hint("upgrade the agents; their instances keep running meanwhile")
-        }
-        None => Error::new(Code::InvalidState, format!("no node is ready to store {}", row.name))
-            .hint("check `palisade node ls`, or join a node"),
-    })
+fn no_receiver(row: &UploadRow) -> Error {
+    Error::new(Code::InvalidState, format!("no node is ready to store {}", row.name))
+        .hint("check `palisade node ls`, or join a node")
 }
 
-fn send(cx: &MethodContext, view: &View, input: OneUpload) -> Result<TransferTarget> {
+fn send(_: &MethodContext, view: &View, input: OneUpload) -> Result<TransferTarget> {
     let id = id_of(input.tenant.as_ref(), &input.digest)?;
     let row = UPLOADS.get(view, &id.to_string())?.ok_or_else(|| not_found(&id))?;
     let node = row.value.receiver.ok_or_else(|| {
@@ -444,9 +427,7 @@ fn send(cx: &MethodContext, view: &View, input: OneUpload) -> Result<TransferTar
             "call uploads.begin, and send data only if its state is incomplete or unavailable",
         )
     })?;
-    let receiver = cx.context.ports.nodes.get()?.find(view, node.as_str())?;
-    let can_limit = receiver.is_some_and(|node| node.supports(Capability::UploadLimit));
-    let transfer = match node_limit(view, id.tenant())?.filter(|_| can_limit) {
+    let transfer = match node_limit(view, id.tenant())? {
         Some(bytes) => Transfer::ReceiveWithin(id, bytes),
         None => Transfer::Receive(id),
     };

@@ -6,11 +6,12 @@ use palisade_contract::{
     node_spec,
     uploads::{TransferTarget, UploadSources},
 };
+use palisade_inventory::NodeQuestions;
 use palisade_node_config::uploads::{Transfer, UploadId};
 use palisade_state::{Tx, View};
 
 use crate::{
-    copies::{self, is_reachable},
+    copies,
     records::{UPLOADS, save},
 };
 
@@ -68,7 +69,13 @@ impl UploadSources for Sources {
         };
         let mut holders = Vec::new();
         for holder in row.stored.iter().filter(|holder| *holder != node) {
-            holders.extend(cx.ports.nodes.get()?.find(view, holder.as_str())?.filter(is_reachable));
+            holders.extend(
+                cx.ports
+                    .nodes
+                    .get()?
+                    .find(view, holder.as_str())?
+                    .filter(NodeQuestions::can_be_asked),
+            );
         }
         // Nodes start at different holders.
         let first: usize = node.as_str().bytes().map(usize::from).sum();

@@ -10,12 +10,12 @@ use palisade_contract::{
     SessionId,
     command::Answer,
     instance_options::{Container, Task},
-    node::{Capability, Node, NodePhase, NodeSession},
+    node::{Node, NodePhase, NodeSession},
     node_spec::{NODE_SPECS, NodeSpecRecord},
     uploads::UploadSources,
     waking::Waker,
 };
-use palisade_node_config::uploads::{CAPABILITY, KEY, Transfer, UploadId};
+use palisade_node_config::uploads::{KEY, Transfer, UploadId};
 use palisade_state::{Declared, Fence, Table};
 use palisade_testing::Bench;
 use serde_json::{Value, json};
@@ -88,7 +88,6 @@ impl World {
         self.bench.node(name, 1000, 1 << 30);
         let id = SessionId::mint(&*self.bench.context.rt);
         self.change(name, |node| {
-            node.facts.drivers.push(CAPABILITY.to_owned());
             node.facts.arch = "x86_64".to_owned();
             node.session = Some(NodeSession { id, replica: 1, agent_incarnation: String::new() });
         });
@@ -206,15 +205,13 @@ fn a_failed_copy_is_reported_and_tried_on_another_node() {
 }
 
 #[test]
-fn a_wrong_architecture_an_old_agent_and_another_tenants_node_are_refused() {
+fn a_wrong_architecture_and_another_tenants_node_are_refused() {
     let world = World::new(&["n1"]);
     world.change("n1", |node| node.facts.arch = "aarch64".to_owned());
     let refused = world.call("begin", '1').unwrap_err();
     assert_eq!(refused.detail, "the image web is for amd64, but the nodes are arm64");
     world.change("n1", |node| (node.facts.arch, node.tenant) = ("x86_64".into(), "b".into()));
     assert_eq!(world.call("begin", '1').unwrap_err().detail, "no node is ready to store web");
-    world.change("n1", |node| (node.facts.drivers, node.tenant) = Default::default());
-    assert_eq!(world.call("begin", '1').unwrap_err().code, Code::Unsupported);
 }
 
 #[test]
@@ -307,8 +304,6 @@ fn a_quota_refuses_by_the_measured_size_and_deletes_only_spare_uploads() {
     assert_eq!(world.call("begin", '4').unwrap()["quotaLeft"], 13);
     let id = UploadId::new("a", &digest('4')).unwrap();
     let transfer = || Transfer::parse(world.call("send", '4').unwrap()["transfer"].as_str()?);
-    assert_eq!(transfer(), Some(Transfer::Receive(id.clone())), "an old agent");
-    world.change("n1", |node| node.facts.drivers.push(Capability::UploadLimit.name().to_owned()));
     assert_eq!(transfer(), Some(Transfer::ReceiveWithin(id, 40)));
     world.bench.commit(|tx| Ok(tx.put(&SPECS, &"web".to_owned(), &digest('2'))?));
     world.call("complete", '4').unwrap();

@@ -8,11 +8,7 @@
 
 use std::ops::ControlFlow::{Break, Continue};
 
-use palisade_contract::{
-    Code, Context, Error, NodeId, Result,
-    node::{Capability, Node},
-    upgrade::require_release,
-};
+use palisade_contract::{Code, Context, Error, NodeId, Result, node::Node};
 use palisade_instances::{
     disks, gate,
     volumes::{self, VolumeRow},
@@ -207,9 +203,6 @@ pub(crate) fn prepare(
 
     let required = workload.as_ref().map(|_| spec.consistency);
     spec.consistency = consistency.unwrap_or(spec.consistency);
-    if spec.consistency == BackupConsistency::Pause {
-        require_release(&view, 6, "backups with a pause")?;
-    }
 
     for volume in &mut all {
         if volume.is_aside() {
@@ -228,7 +221,7 @@ pub(crate) fn prepare(
     }
 
     let store = stores::choose(&view, store, &node)?.name;
-    let steps = steps(&view, &spec, &all);
+    let steps = steps(&spec, &all);
     let volumes = all.iter().map(|volume| volume.id.clone()).collect();
     let data = Data {
         volumes,
@@ -246,10 +239,9 @@ pub(crate) fn prepare(
     Prepared::new(("backup", &claims::names(&all)), steps, &data, all)
 }
 
-fn steps(view: &View, spec: &BackupSpec, all: &[VolumeRow]) -> Vec<StepSpec> {
+fn steps(spec: &BackupSpec, all: &[VolumeRow]) -> Vec<StepSpec> {
     let tidies =
-        all.iter().any(|volume| crate::released::unsuccessful_backup(&volume.upkeep).is_some())
-            && disks::require_upgraded(view).is_ok();
+        all.iter().any(|volume| crate::released::unsuccessful_backup(&volume.upkeep).is_some());
     let mut steps = Vec::new();
     if tidies {
         steps.push(StepSpec::new("tidy", TIDY));
@@ -577,20 +569,11 @@ fn delete_expired(
 ) -> Result<Outcome> {
     claims::tell(step, volumes, "deleting expired backups", Handled::default());
     let (cx, is_thorough) = (step.cx, step.spec.kind == TIDY);
-    let node = cx.ports.nodes.get()?.find(tx.view(), data.node.as_str())?;
-    let can_spare = node.is_some_and(|node| node.supports(Capability::Snapshots))
-        && require_release(tx.view(), 6, "snapshots").is_ok();
 
     for volume in volumes.iter().skip(memo.errand.round as usize) {
         let (store, name) = (data.store.clone(), volume.name.clone());
-        // VOL-9: an agent of 0.3.0 records no lineage, and would apply the rules to all backups of the name.
+        // VOL-9: backups that 0.3.0 made have no lineage, so the rules would apply to all backups of the name.
         let like = volume.upkeep.last_backup.clone().filter(|backup| !backup.lineage.is_empty());
-        if like.is_none() && step.spec.kind != TIDY {
-            step.output(
-                "warning",
-                "no expired backup was deleted: upgrade the node's agent to 0.4.0",
-            );
-        }
 
         let work = |view: &View| {
             // The rules would count a part of a failed group, and delete the last whole one for it.
@@ -603,9 +586,6 @@ fn delete_expired(
             // VOL-9: without the mark, the setting's rules would also apply to the backups that a spec has kept.
             let own = policy(view, volume)?.filter(|own| like.is_of_setting || !own.is_of_setting);
             let keep = own.map(|own| own.spec.rules()).unwrap_or_default();
-            if !can_spare {
-                return Ok(Work::PruneLineage { store, name, keep, like });
-            }
             let spared = snapshots::retention::spared(cx, view, volume)?;
             Ok(Work::Expire { store, name, keep, like, spared, is_thorough })
         };

@@ -1,11 +1,6 @@
 //! Gives volumes to one job at a time, and tidies up when that has ended, however it ended.
 
-use palisade_contract::{
-    Code, Context, Error, Result,
-    node::{Capability, Node},
-    node_spec,
-    upgrade::require_upgraded,
-};
+use palisade_contract::{Code, Context, Error, Result, node::Node, node_spec};
 use palisade_instances::{
     gate,
     upkeep::UPKEEP_KIND,
@@ -19,7 +14,6 @@ use serde::{Serialize, de::DeserializeOwned};
 
 use crate::errand::Handled;
 
-pub(crate) const FEATURE: &str = "backups and moves of volumes";
 /// The most volumes of one job.
 pub(crate) const VOLUMES_MAX: usize = 64;
 
@@ -52,7 +46,6 @@ impl Prepared {
     /// `by` is empty for the control plane.
     pub(crate) fn submit(mut self, cx: &Context, tx: &mut Tx, by: &str) -> Result<JobRecord> {
         by.clone_into(&mut self.request.created_by);
-        require_upgraded(tx.view(), FEATURE)?;
         if self.volumes.len() > 2 * VOLUMES_MAX {
             return Err(Error::new(
                 Code::TooLarge,
@@ -231,15 +224,7 @@ pub(crate) fn home(cx: &Context, view: &View, volume: &VolumeRow) -> Result<Node
         None if volume.node.is_none() => {
             (format!("volume {name} has no node and no data yet"), "start its instance first")
         }
-        Some(found) if found.can_be_asked() => {
-            if found.supports(Capability::VolumeWork) {
-                return Ok(found);
-            }
-            (
-                format!("volume {name} is on {node}, whose agent is too old for this"),
-                "upgrade the agent; its instances keep running meanwhile",
-            )
-        }
+        Some(found) if found.can_be_asked() => return Ok(found),
         _ => (
             format!("volume {name} is on {node}, whose agent is not connected"),
             "bring the node back, or use `palisade volume restore`",

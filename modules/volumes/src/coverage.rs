@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use palisade_contract::{Context, Result, node::Capability, time::rfc3339};
+use palisade_contract::{Context, Result, time::rfc3339};
 use palisade_instances::volumes::{self, VOLUMES, VolumeRow};
 use palisade_inventory::NodeQuestions;
 use palisade_state::{Tx, View};
@@ -117,11 +117,7 @@ fn group(cx: &Context, view: &View, first: &VolumeRow, policy: Policy) -> Result
 
     let mut stops = Vec::new();
     let consistency = policy.spec.consistency;
-    let is_agent_old =
-        claims::home(cx, view, first).is_ok_and(|node| !node.supports(Capability::Snapshots));
-    let needs_stop = consistency == BackupConsistency::Stop
-        || (consistency == BackupConsistency::Pause && is_agent_old);
-    if needs_stop && !backup::reads_snapshot(consistency, &members) {
+    if consistency == BackupConsistency::Stop && !backup::reads_snapshot(consistency, &members) {
         stops = Users::of(&mut Tx::new(view.clone()), &members)?.interrupted();
         stops.sort();
     }

@@ -80,7 +80,6 @@ impl VolumeGrants for Grants {
             }
             Work::Verify { store, name, .. }
             | Work::Prune { store, name, .. }
-            | Work::PruneLineage { store, name, .. }
             | Work::Expire { store, name, .. }
             | Work::DeleteBackup { store, name, .. }
             | Work::List { store, name }
@@ -106,7 +105,7 @@ impl VolumeGrants for Grants {
         let store = stores::choose(view, Some(store), &node)?;
 
         let mut access = stores::access(cx, view, &store, &order)?;
-        crate::rebuild::limit_access(view, &node, &order.work, &mut access)?;
+        crate::rebuild::limit_access(view, &order.work, &mut access)?;
         for name in names {
             if history::expects(view, (&order.tenant, name), &store)? {
                 access.known.push(name.clone());

@@ -54,7 +54,6 @@ use palisade_contract::{
     node_spec::NodeSpecPart,
     scope::Lookup,
     secrets::{SecretRef, SecretUsers},
-    upgrade::require_upgraded,
     volumes::{Loss, NodeVolumes, PairReports, Switches, VolumeGrants, VolumeReports},
 };
 use palisade_instances::{
@@ -113,7 +112,6 @@ impl VolumeJobs for VolumesModule {
     }
 
     fn check_store(&self, view: &View, store: Option<&str>) -> Result<()> {
-        require_upgraded(view, claims::FEATURE)?;
         stores::check(view, store)
     }
 }

@@ -4,10 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use palisade_contract::{
     Code, Context, Error, Finding, Method, MethodContext, Nothing, Resource, Result, Severity,
-    Verb,
-    node::{Capability, Node},
-    rebuild::Rebuild,
-    time::rfc3339,
+    Verb, rebuild::Rebuild, time::rfc3339,
 };
 use palisade_instances::{
     upkeep::UPKEEP_KIND,
@@ -206,27 +203,14 @@ pub(crate) fn earlier_backups(
 }
 
 /// `REBUILD-1`, `REBUILD-3`: every use of a store by a node passes here.
-pub(crate) fn limit_access(
-    view: &View,
-    node: &Node,
-    work: &Work,
-    access: &mut StoreAccess,
-) -> Result<()> {
+pub(crate) fn limit_access(view: &View, work: &Work, access: &mut StoreAccess) -> Result<()> {
     let Some(rebuild) = Rebuild::read(view)? else { return Ok(()) };
     access.cluster_suffix = rebuild.backup_suffix();
     if only_reads(work) || palisade_state::planted::named("passive-cluster-writes") {
         return Ok(());
     }
 
-    Rebuild::require_active(view, "write to a store")?;
-    if !node.supports(Capability::Snapshots) {
-        let detail = format!(
-            "the agent of node {} is too old for the backups of a rebuilt cluster; upgrade it",
-            node.name
-        );
-        return Err(Error::new(Code::InvalidState, detail));
-    }
-    Ok(())
+    Rebuild::require_active(view, "write to a store")
 }
 
 /// Such work does not even lock a repository.

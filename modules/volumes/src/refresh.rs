@@ -2,11 +2,7 @@
 
 use std::ops::ControlFlow::{Break, Continue};
 
-use palisade_contract::{
-    Context, Error, NodeId, Result, SecretBytes,
-    node::{Capability, Node},
-    upgrade::require_release,
-};
+use palisade_contract::{Context, Error, NodeId, Result, SecretBytes, node::Node};
 use palisade_jobs::{Edge, JobRequest, Jobs, Outcome, Step, StepSpec};
 use palisade_node_config::volumes::Work;
 use palisade_state::{Tx, View};
@@ -45,8 +41,6 @@ pub(crate) fn request(
 
     // Only a restored cluster can lack the record of a snapshot that its store has.
     if epoch(view).is_some()
-        && node.supports(Capability::Snapshots)
-        && require_release(view, 7, "search for manifests").is_ok()
         && let Some(apps) = cx.optional_service::<dyn AppSnapshots>()
         && let Some(app) = apps.app_of(view, tenant, name)?
     {
@@ -75,7 +69,7 @@ fn list(step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
     if backups.iter().any(|backup| !backup.is_empty) {
         empty::found_backups(step.cx, tx, volume, &store)?;
     }
-    // A job of an earlier release has no input.
+    // A step that an earlier release stored has no input.
     if step.input::<Option<bool>>()? == Some(true) {
         let newest_ms = backups.first().map_or(0, |backup| backup.at_ms);
         let known = history::of(tx.view(), volume)?.unwrap_or_default();

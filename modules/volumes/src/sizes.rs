@@ -5,8 +5,7 @@ use std::{collections::BTreeMap, time::Duration};
 use futures::future::BoxFuture;
 use palisade_contract::{
     Check, CommandKind, CommandRequest, Context, NodeId, ReconcileContext, Reconciler, Result, Run,
-    ShardBy,
-    node::{Capability, Node},
+    ShardBy, node::Node,
 };
 use palisade_instances::volumes::{VOLUMES, VolumeRow};
 use palisade_inventory::NodeQuestions;
@@ -52,10 +51,6 @@ pub(crate) fn command_kind() -> CommandKind {
         .roles(&["cluster-admin"])
 }
 
-fn can_measure(node: &Node) -> bool {
-    node.can_be_asked() && node.supports(Capability::VolumeWork)
-}
-
 fn send(cx: &Context, tx: &mut Tx, node: &NodeId, after: &str) -> Result<()> {
     // This form of key wakes the reconciler when the command has finished.
     let command = format!("{KIND}:{node}:{}", tx.view().revision());
@@ -72,7 +67,9 @@ fn send(cx: &Context, tx: &mut Tx, node: &NodeId, after: &str) -> Result<()> {
 /// Has a volume's node measure its volumes now, unless it is doing that.
 pub(crate) fn request(cx: &Context, tx: &mut Tx, volume: &VolumeRow) -> Result<()> {
     let node = volume.node.as_ref().map(|id| cx.ports.nodes.get()?.find(tx.view(), id.as_str()));
-    let Some(node) = node.transpose()?.flatten().filter(can_measure) else { return Ok(()) };
+    let Some(node) = node.transpose()?.flatten().filter(NodeQuestions::can_be_asked) else {
+        return Ok(());
+    };
     match tx.get(&SURVEYS, &node.id.key())?.and_then(|survey| survey.command) {
         Some(_) => Ok(()),
         None => send(cx, tx, &node.id, ""),
@@ -106,7 +103,7 @@ fn step(cx: &Context, tx: &mut Tx, key: &String) -> Result<()> {
 
     let Some(command) = survey.as_ref().and_then(|survey| survey.command.as_ref()) else {
         let is_due = survey.is_none_or(|last| last.began_ms + EVERY_MS <= view.clock().now_ms);
-        return if is_due && can_measure(&node) { send(cx, tx, &node.id, "") } else { Ok(()) };
+        return if is_due && node.can_be_asked() { send(cx, tx, &node.id, "") } else { Ok(()) };
     };
     let sent = cx.ports.commands.get()?.by_key(&view, &node.id, command)?;
     if sent.as_ref().is_some_and(|sent| !sent.state.is_finished()) {

@@ -37,7 +37,7 @@ impl Site {
         site.0.0.done(&admin(), "volumeStores.set", &store);
 
         let mut node = site.node();
-        let capabilities = ["volumes.v1", "volumes.v2", "process.v3", "process.v4"];
+        let capabilities = ["process.v3", "process.v4"];
         node.facts.drivers.extend(capabilities.map(str::to_owned));
         site.0.0.open(&node.id, &node.facts);
         site

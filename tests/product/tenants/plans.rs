@@ -73,16 +73,9 @@ fn node_for_backups(team: &Team) -> NodeId {
     let (world, node) = (&team.lab.0, team.lab.0.nodes().remove(0));
     let mut facts =
         world.cx.ports.nodes.get().unwrap().find(&world.view(), "n1").unwrap().unwrap().facts;
-    facts.drivers.extend(["volumes.v1", "process.v3", "process.v4"].map(str::to_owned));
+    facts.drivers.extend(["process.v3", "process.v4"].map(str::to_owned));
     world.open(&node, &facts);
     node
-}
-
-fn enable_store_checks(team: &Team) {
-    let world = &team.lab.0;
-    let mut node = world.cx.ports.nodes.get().unwrap().find(&world.view(), "n1").unwrap().unwrap();
-    node.facts.drivers.push(palisade_node_config::disks::CAPABILITY.to_owned());
-    world.open(&node.id, &node.facts);
 }
 
 fn cluster_admins(team: &mut Team) -> [palisade_api::envelope::Caller; 2] {
@@ -349,7 +342,6 @@ fn a_new_schedule_waits_if_only_the_count_keeps_backups() {
 fn a_store_with_backups_moves_only_with_approval() {
     let mut team = careful();
     node_for_backups(&team);
-    enable_store_checks(&team);
     let [ada, bob] = cluster_admins(&mut team);
     let world = &team.lab.0;
     world.done(&admin(), "approvalPolicies.set", &json!({"tenant": "_", "mode": "on"}));

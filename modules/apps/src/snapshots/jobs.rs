@@ -4,7 +4,7 @@ use palisade_contract::{Code, Context, Error, Result, SecretBytes, harms::Harm};
 use palisade_jobs::{Edge, JobRecord, JobRequest, Jobs, StepSpec, UnfinishedJob};
 use palisade_state::{Tx, View};
 use palisade_volumes::snapshots::{
-    AppSnapshots, Aside, Part, await_state, plan_backup, save_uploads,
+    AppSnapshots, Aside, Part, plan_backup, save_uploads, state_backup_step,
 };
 use serde_json::json;
 
@@ -56,8 +56,9 @@ pub fn submit(
     let mut steps = vec![StepSpec::new("snapshot", TAKE).input(json!(taking))];
     if is_backup {
         add_backup_steps(cx, tx, app, &taking, &mut steps)?;
-        let state = await_state(tx.view()).filter(|_| !by.is_empty());
-        steps.extend(state.map(|step| step.after("manifest", Edge::AfterOk)));
+        if !by.is_empty() {
+            steps.push(state_backup_step().after("manifest", Edge::AfterOk));
+        }
     }
     let mut request = JobRequest::new(template, &app.name, steps)?;
     request.tenant.clone_from(&app.tenant);

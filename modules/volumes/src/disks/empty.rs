@@ -5,7 +5,7 @@
 
 use std::cmp::Reverse;
 
-use palisade_contract::{Context, Result, upgrade::require_release};
+use palisade_contract::{Context, Result};
 use palisade_instances::{
     disks::{DISKS, DiskRow, UNREPORTED},
     gate,
@@ -209,10 +209,7 @@ fn record(
 ) -> Result<()> {
     let key = history::key((tenant, name));
     let current = volumes::find_in(tx, tenant, name)?;
-    if current.as_ref().is_some_and(|volume| volume.used)
-        || tx.get(&HISTORIES, &key)?.is_some()
-        || require_release(tx.view(), 5, "found backups").is_err()
-    {
+    if current.as_ref().is_some_and(|volume| volume.used) || tx.get(&HISTORIES, &key)?.is_some() {
         return Ok(());
     }
 

@@ -2,7 +2,7 @@
 
 use palisade_contract::{
     Code, Context, Error, NodeId, Result, SessionId, id::is_name, node::Node, node_spec,
-    upgrade::require_release, volumes::VolumeReports,
+    volumes::VolumeReports,
 };
 use palisade_instances::{
     disks::{self, BY_ID, DISKS, Disk, DiskRow, UNREPORTED},
@@ -61,7 +61,6 @@ impl VolumeReports for Reports {
         json: &[u8],
     ) -> Result<()> {
         let (view, nodes) = (tx.view().clone(), cx.ports.nodes.get()?);
-        disks::require_upgraded(&view)?;
         let report =
             (json.len() <= REPORT_BYTES_MAX).then(|| serde_json::from_slice::<Report>(json));
         let report = report
@@ -94,10 +93,8 @@ impl VolumeReports for Reports {
             ));
         }
 
-        // An older replica would not repeat the incarnation, and the agent would wait for it.
-        let is_repeated = is_word(&report.incarnation, 40)
-            && require_release(&view, 5, "checks of volumes").is_ok();
-        let incarnation = if is_repeated { report.incarnation.as_str() } else { "" };
+        let incarnation =
+            if is_word(&report.incarnation, 40) { report.incarnation.as_str() } else { "" };
         let sender = Sender { node: &node, is_first, incarnation };
         for (id, mut disk) in report.disks {
             if id.starts_with("vol_") && is_word(&id, 40) && !id.contains('~') {

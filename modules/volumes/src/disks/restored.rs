@@ -84,9 +84,8 @@ fn step(cx: &Context, tx: &mut Tx, key: &str) -> Result<bool> {
     };
 
     let view = tx.view().clone();
-    let node = cx.ports.nodes.get()?.find(&view, key)?.filter(NodeQuestions::is_member);
     let is_expected = tx.get(&UNREPORTED, &id.key())?;
-    if let Some(node) = node.filter(|node| disks::is_capable(node) || !node.has_current_reports()) {
+    if let Some(node) = cx.ports.nodes.get()?.find(&view, key)?.filter(NodeQuestions::is_member) {
         if is_expected == Some(true) && !node.is_presumed_running() {
             tx.put(&UNREPORTED, &id.key(), &false)?;
             tx.enqueue(KIND, NEW_VOLUMES)?;

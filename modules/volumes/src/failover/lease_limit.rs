@@ -6,7 +6,7 @@
 //! # Invariants
 //! - `PAIR-5` No lease is granted beyond the pair's committed limit, and a takeover leaves that limit as it is.
 
-use palisade_contract::{Result, ports::Nodes, upgrade::require_release};
+use palisade_contract::{Result, ports::Nodes};
 use palisade_instances::pairs::PairRow;
 use palisade_node_config::failover::{LeaseLimit, PairReport};
 use palisade_state::{View, planted};
@@ -17,15 +17,6 @@ const FRESH_MS: u64 = 3000;
 const STEP_MS: u64 = 7000;
 /// After so long without a promise, the limit is lifted, which ends those writes.
 const LIMIT_MS_MAX: u64 = 60_000;
-
-/// The limit on which a standby can rely. Replicas before 0.6.0 ignore it.
-pub(super) fn in_force(view: &View, pair: &PairRow) -> Option<LeaseLimit> {
-    pair.lease_limit.filter(|_| is_supported(view))
-}
-
-fn is_supported(view: &View) -> bool {
-    require_release(view, 6, "limit on leases").is_ok()
-}
 
 /// `PAIR-5`
 pub(super) fn allows(pair: &PairRow, report: &PairReport) -> bool {
@@ -42,7 +33,7 @@ pub(super) fn follow(
     report: &PairReport,
 ) -> Result<()> {
     // A leader whose disk fills up could no longer raise a limit, and the standby's agent may fail on the same disk.
-    let mut may_limit = is_supported(view);
+    let mut may_limit = true;
     for end in pair.ends() {
         may_limit &= !nodes.file_systems(view, &end.node)?.iter().any(|disk| disk.low);
     }

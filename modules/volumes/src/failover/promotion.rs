@@ -41,7 +41,7 @@ pub(super) fn obstacle(
 ) -> Result<Option<String>> {
     if !node.supports(Capability::Failover) {
         let capabilities = node.capabilities();
-        let why = capabilities.failover_lacks().unwrap_or("its agent is too old");
+        let why = capabilities.failover_lacks().unwrap_or("its agent does not offer failover");
         return Ok(Some(why.to_owned()));
     }
     if !node.schedulable {

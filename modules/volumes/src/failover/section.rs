@@ -45,7 +45,7 @@ fn pair(view: &View, row: &PairRow, role: Role) -> Result<Pair> {
         Some(peer(&row.primary))
     };
     if role == Role::Standby {
-        pair.lease_limit = super::lease_limit::in_force(view, row);
+        pair.lease_limit = row.lease_limit;
     }
     for recorded in &row.members {
         pair.members.push(member(view, recorded, role)?);

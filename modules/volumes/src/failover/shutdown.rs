@@ -4,7 +4,7 @@
 //! - `PAIR-6` A reboot causes no takeover that loses writes. A primary switches to its standby, sends it a last round,
 //!   or is waited for. A standby leaves its pair's term, so it is not promoted before it has caught up.
 
-use palisade_contract::{Context, NodeId, Result, upgrade::require_release, volumes::Shutdowns};
+use palisade_contract::{Context, NodeId, Result, volumes::Shutdowns};
 use palisade_instances::pairs::{self, Departure, PairRow};
 use palisade_jobs::Jobs;
 use palisade_node_config::failover::Shutdown;
@@ -27,13 +27,11 @@ pub(super) fn advance(
 ) -> Result<Option<String>> {
     let Some(node) = cx.ports.nodes.get()?.find_in(tx, node.as_str())? else { return Ok(None) };
 
-    // An older replica would forget to uncordon the node.
-    let is_understood = require_release(tx.view(), 6, "hand-over at a shutdown").is_ok();
     let is_current = match &node.session {
         Some(session) => session.agent_incarnation == shutdown.agent,
         None => shutdown.agent.len() <= AGENT_BYTES_MAX,
     };
-    if !is_understood || !is_current {
+    if !is_current {
         return Ok(None);
     }
 

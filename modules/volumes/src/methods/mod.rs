@@ -5,10 +5,7 @@ mod inputs;
 use std::collections::BTreeMap;
 
 use palisade_contract::{
-    Code, Error, Method, MethodContext, Resource, Result, Verb,
-    access::TUNNEL,
-    time::rfc3339,
-    upgrade::{require_release, require_upgraded},
+    Code, Error, Method, MethodContext, Resource, Result, Verb, access::TUNNEL, time::rfc3339,
     uploads::TransferTarget,
 };
 use palisade_instances::volumes::{VOLUMES, VolumeRow};
@@ -75,7 +72,7 @@ struct VolumeBackup {
     /// Another cluster made it.
     foreign: bool,
     /// Tells apart the volumes that have had this name. Moves and restores keep it, unless they go back to older
-    /// data. Empty before release 0.4.0.
+    /// data. Empty for a backup that was made before release 0.4.0.
     lineage: String,
     /// It lacks the consistency that the workload's spec asks for, as when `before` did not run.
     doubtful: bool,
@@ -210,7 +207,6 @@ fn backups(cx: &MethodContext, view: &View, input: ListVolumeBackups) -> Result<
 
 fn find_backups(cx: &MethodContext, tx: &mut Tx, input: FindVolumeBackups) -> Result<JobRecord> {
     let (view, tenant) = (tx.view().clone(), input.tenant.unwrap_or_default());
-    require_upgraded(&view, claims::FEATURE)?;
     let name = name_of(cx, &view, &tenant, input.volume)?;
     let node = fill::site(&cx.context, &view, (&tenant, std::slice::from_ref(&name)), None)?;
     let wanted = input.store.or(history::of(&view, (&tenant, &name))?.map(|known| known.store));
@@ -278,7 +274,6 @@ fn restore_together(
     (tenant, names): (&str, &[String]),
     choice: BackupChoice,
 ) -> Result<JobRecord> {
-    require_release(tx.view(), 7, "switch for several nodes")?;
     let is_named = |name: &str| names.iter().any(|other| other == name);
     let (backups, _) = NewestBackups::choose(&cx.context, tx.view(), tenant, choice, is_named)?;
     if let Some(name) = names.iter().find(|name| backups.names().all(|found| found != *name)) {

@@ -8,7 +8,7 @@ use std::{
     ops::ControlFlow::{Break, Continue},
 };
 
-use palisade_contract::{Code, Context, Error, NodeId, Result, upgrade::require_release};
+use palisade_contract::{Code, Context, Error, NodeId, Result};
 use palisade_instances::volumes::{VOLUMES, VolumeRow};
 use palisade_inventory::NodeQuestions;
 use palisade_jobs::{Outcome, Step};
@@ -19,7 +19,7 @@ use palisade_node_config::{
 use palisade_state::{Tx, View, planted};
 use serde::{Deserialize, Serialize};
 
-use super::{Local, Part, capable_home};
+use super::{Local, Part};
 use crate::{
     claims::VOLUMES_MAX,
     errand::{self, Errand, Handled},
@@ -90,7 +90,6 @@ pub struct Capturing {
 impl Capturing {
     /// Plans a capture. The error says why there can be none now.
     pub fn new(cx: &Context, view: &View, volumes: &[VolumeRow], limits: Limits) -> Result<Self> {
-        require_release(view, 6, "snapshots")?;
         if volumes.len() > VOLUMES_MAX {
             return Err(Error::new(
                 Code::TooLarge,
@@ -105,7 +104,7 @@ impl Capturing {
                     format!("volume {} is missing, or in conflict with another copy", volume.name);
                 return Err(Error::new(Code::InvalidState, detail).hint("see `palisade doctor`"));
             }
-            errands.insert(capable_home(cx, view, volume)?.id, Errand::at_round(FIRST_ROUND));
+            errands.insert(claims::home(cx, view, volume)?.id, Errand::at_round(FIRST_ROUND));
         }
 
         let id = new_id(cx);
@@ -142,8 +141,7 @@ impl Capturing {
 
     /// Whether a pause that has failed gets a second attempt.
     fn may_retry(&self, cx: &Context, view: &View) -> Result<bool> {
-        // An older leader would take the rounds of a second attempt for completed ones.
-        if self.is_retry || require_release(view, 7, "second attempts of snapshots").is_err() {
+        if self.is_retry {
             return Ok(false);
         }
         for id in self.errands.keys() {

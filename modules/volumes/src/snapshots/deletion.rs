@@ -3,9 +3,7 @@
 
 use std::ops::ControlFlow::{Break, Continue};
 
-use palisade_contract::{
-    Code, Context, Error, MethodContext, NodeId, Result, node::Capability, rebuild::Rebuild,
-};
+use palisade_contract::{Code, Context, Error, MethodContext, NodeId, Result, rebuild::Rebuild};
 use palisade_instances::volumes::{self, VolumeRow};
 use palisade_jobs::{JobRecord, Outcome, Step, StepSpec};
 use palisade_node_config::volumes::{Backup, Work};
@@ -103,11 +101,6 @@ fn plan_backup(
         Some(home) => home,
         None => fill::site(cx, view, (tenant, std::slice::from_ref(&part.name)), None)?,
     };
-    if !node.supports(Capability::BackupDeletion) {
-        let detail = format!("the agent of node {} is too old to delete a backup", node.name);
-        return Err(Error::new(Code::InvalidState, detail)
-            .hint("upgrade the agent; its instances keep running meanwhile"));
-    }
     Ok(NamedBackup { node: node.id, store, name: part.name.clone(), id: backup.id })
 }
 

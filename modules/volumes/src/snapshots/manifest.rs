@@ -10,7 +10,7 @@ use palisade_state::{Tx, View};
 use palisade_workloads::backup_setting;
 use serde::{Deserialize, Serialize};
 
-use super::{Local, Part, Stored, capable_home};
+use super::{Local, Part, Stored};
 use crate::{
     claims,
     errand::{Errand, PATIENT},
@@ -104,7 +104,7 @@ impl SavingManifest {
             if writer.is_err()
                 && let Some(volume) = VOLUMES.get(view, &part.volume)?
             {
-                writer = capable_home(cx, view, &volume.value)
+                writer = claims::home(cx, view, &volume.value)
                     .map(|node| (part.volume.clone(), node.id));
             }
         }

@@ -10,7 +10,6 @@ pub(crate) mod losses;
 mod manifest;
 mod newest;
 mod project;
-mod released;
 mod replace;
 pub(crate) mod retention;
 pub(crate) mod state;
@@ -26,7 +25,7 @@ pub use newest::{BackupChoice, NewestBackups};
 use palisade_contract::{
     Code, Context, Error, NodeId, Result, SecretBytes,
     harms::{FindHarms, Harm, HarmCheck},
-    node::{Capability, Node},
+    node::Node,
 };
 use palisade_instances::{
     disks::DISKS,
@@ -38,7 +37,7 @@ use palisade_state::{Changes, Tx, View};
 pub use project::Importing;
 pub use replace::{Replacement, Replacing};
 use serde::{Deserialize, Serialize};
-pub use state::{StateBackup, StateBackups, await_state};
+pub use state::{StateBackup, StateBackups, state_backup_step};
 pub use upload::{Uploading, plan_backup};
 
 pub use crate::chooser::{BackupPlan, PlannedBackup};
@@ -199,8 +198,8 @@ impl Part {
         Ok((is_there && volume.deletion.is_none() && !volume.upkeep.is_missing).then_some(volume))
     }
 
-    /// Forgets its capture if the node has deleted that, and returns whether it did. An agent before release 0.7.0
-    /// reports only its last deletions, so a record that does not note one would look whole again later.
+    /// Forgets its capture if the node has deleted that, and returns whether it did. A node that cannot list its
+    /// snapshots reports only its last deletions, so a record that does not note one would look whole again later.
     pub fn forget_if_dropped(&mut self, view: &View) -> Result<bool> {
         let Some(id) = self.capture() else { return Ok(false) };
         let Some(volume) = VOLUMES.get(view, &self.volume)? else { return Ok(false) };
@@ -249,7 +248,7 @@ impl Part {
             )
             .hint("`palisade app snapshots` lists the snapshots, and where they are")
         };
-        capable_home(cx, view, &self.holder(view)?.ok_or_else(gone)?)
+        claims::home(cx, view, &self.holder(view)?.ok_or_else(gone)?)
     }
 
     /// The name of the store that still has it, and the backup there.
@@ -281,19 +280,6 @@ pub fn skip_trash(tx: &mut Tx, id: &String) -> Result<()> {
         tx.put(&VOLUMES, id, &volume)?;
     }
     Ok(())
-}
-
-/// The node of a volume, if its agent can work with snapshots now.
-fn capable_home(cx: &Context, view: &View, volume: &VolumeRow) -> Result<Node> {
-    let node = claims::home(cx, view, volume)?;
-    if node.supports(Capability::Snapshots) {
-        return Ok(node);
-    }
-    Err(Error::new(
-        Code::InvalidState,
-        format!("the agent of node {} is too old for snapshots", node.name),
-    )
-    .hint("upgrade the agent; its instances keep running meanwhile"))
 }
 
 /// The volumes of a tenant that instances have used and still get, among those whose names pass a test.

@@ -73,7 +73,7 @@ impl NewestBackups {
         Ok((found, BackupPlan::new(view, tenant, &chosen)?))
     }
 
-    pub(super) fn grouped(
+    fn grouped(
         view: &View,
         tenant: &str,
         choice: BackupChoice,

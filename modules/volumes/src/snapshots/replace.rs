@@ -191,7 +191,7 @@ impl Replacing {
     }
 
     /// The volumes that are to be replaced.
-    pub(super) fn replaced(&self, step: &Step<'_>, tx: &mut Tx) -> Result<Vec<VolumeRow>> {
+    fn replaced(&self, step: &Step<'_>, tx: &mut Tx) -> Result<Vec<VolumeRow>> {
         claims::claimed(tx, &step.reference.job, &self.old)
     }
 
@@ -208,7 +208,7 @@ impl Replacing {
     }
 
     /// Gives all copies their names. Returns the volumes that they replace, as the parts of another snapshot.
-    pub fn switch_with(&self, step: &Step<'_>, tx: &mut Tx, proof: Proof) -> Result<Vec<Part>> {
+    pub fn switch(&self, step: &Step<'_>, tx: &mut Tx, proof: Proof) -> Result<Vec<Part>> {
         let job = &step.reference.job;
         let mut exchange = Exchange::claimed(tx, job, &self.old, &self.copy_ids())?;
         if let Some(copy) = exchange.new.iter().find(|copy| copy.upkeep.is_missing) {

@@ -1,7 +1,7 @@
 //! Waits for the backup of the cluster's state that a backup by hand has made due. A rebuild reads the app's specs from
 //! that, so without it the new backup would come back with an earlier deploy.
 
-use palisade_contract::{Result, upgrade::require_release};
+use palisade_contract::Result;
 use palisade_jobs::{Outcome, Step, StepSpec};
 use palisade_state::{Tx, View};
 
@@ -26,10 +26,10 @@ pub trait StateBackups: Send + Sync {
     fn progress(&self, view: &View) -> Result<StateBackup>;
 }
 
-/// The step that waits, if all replicas know it.
+/// The step that waits for that backup.
 #[must_use]
-pub fn await_state(view: &View) -> Option<StepSpec> {
-    require_release(view, 7, "waits for the state").is_ok().then(|| StepSpec::new("state", AWAIT))
+pub fn state_backup_step() -> StepSpec {
+    StepSpec::new("state", AWAIT)
 }
 
 pub(crate) fn step(step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {

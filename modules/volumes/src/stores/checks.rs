@@ -6,9 +6,7 @@ use std::{
     ops::ControlFlow::{Break, Continue},
 };
 
-use palisade_contract::{
-    Context, Finding, NodeId, Result, Severity, node::Capability, upgrade::require_release,
-};
+use palisade_contract::{Context, Finding, NodeId, Result, Severity};
 use palisade_jobs::{JobState, Jobs, Outcome, Step};
 use palisade_node_config::volumes::{Report, Work};
 use palisade_state::{Tx, View};
@@ -34,18 +32,8 @@ pub(super) fn step(step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
         return Ok(Outcome::Failed(format!("there was no response within {CHECK_SECONDS} s")));
     }
 
-    let found = step.cx.ports.nodes.get()?.find(tx.view(), node.as_str())?;
-    let is_supported = found.is_some_and(|node| node.supports(Capability::Stores))
-        && require_release(tx.view(), 5, "write checks of stores").is_ok();
     let polled = errand.poll_with(step, tx, (&node, PATIENT), |view| {
-        if is_supported {
-            return Ok(Work::CheckStore {
-                store: store.clone(),
-                expected: expected(view, &store)?,
-            });
-        }
-        // No repository sorts after this, so the node lists only the top directory.
-        Ok(Work::Survey { store: store.clone(), after: "~".to_owned() })
+        Ok(Work::CheckStore { store: store.clone(), expected: expected(view, &store)? })
     })?;
     step.remember(&(errand, end_ms))?;
 

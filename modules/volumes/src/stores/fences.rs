@@ -2,9 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use palisade_contract::node::{Capability, Node};
+use palisade_contract::node::Node;
 use palisade_inventory::NodeQuestions;
-use palisade_node_config::volumes::{LOCK_LEASE, WORK_LEASE};
+use palisade_node_config::volumes::LOCK_LEASE;
 
 /// The time for an order that was under way, and for the kill.
 const MARGIN_SECONDS: u64 = 10;
@@ -30,9 +30,8 @@ pub(crate) fn by_host(nodes: &[Node], now_ms: u64) -> BTreeMap<String, i64> {
 }
 
 fn fenced_in_seconds(node: &Node, now_ms: u64) -> i64 {
-    let lease = if node.supports(Capability::Stores) { LOCK_LEASE } else { WORK_LEASE };
     // Clocks may differ in rate by a tenth.
-    let stops_within_seconds = lease.as_secs() * 11 / 10 + MARGIN_SECONDS;
+    let stops_within_seconds = LOCK_LEASE.as_secs() * 11 / 10 + MARGIN_SECONDS;
     // A node that was connected when it was removed has no such time.
     let absent_ms = now_ms.saturating_sub(node.away_since_ms().unwrap_or(now_ms));
     stops_within_seconds.cast_signed() - (absent_ms / 1000).cast_signed()
@@ -49,17 +48,14 @@ mod tests {
         let node = json!({
             "id": "nd_01arz3ndektsv4rrffq69g5fav", "name": host, "pool": "default", "phase": phase,
             "schedulable": true, "joinedAtMs": 0, "disconnectedAtMs": disconnected_at_ms,
-            "facts": {"hostname": host, "drivers": [Capability::Stores.name()]},
+            "facts": {"hostname": host},
         });
         from_value(&node).unwrap()
     }
 
     #[test]
     fn a_host_is_fenced_when_the_leases_of_all_its_nodes_have_run_out() {
-        let mut old_agent = node("old", "lost", Some(0));
-        old_agent.facts.drivers.clear();
         let nodes = [
-            old_agent,
             node("away", "unhealthy", Some(0)),
             node("lost", "lost", Some(0)),
             node("removed", "retired", None),
@@ -68,7 +64,7 @@ mod tests {
             node("twins", "lost", Some(100_000)),
             node("twins", "lost", Some(0)),
         ];
-        let wanted = json!({"lost": -91, "old": 470, "removed": 109, "twins": 9});
+        let wanted = json!({"lost": -91, "removed": 109, "twins": 9});
         assert_eq!(json!(by_host(&nodes, 200_000)), wanted, "LOCK-1");
     }
 }

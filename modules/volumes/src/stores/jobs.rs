@@ -3,8 +3,7 @@
 use std::ops::ControlFlow::{Break, Continue};
 
 use palisade_contract::{
-    Code, Error, MethodContext, NodeId, Result, SecretRef, node::Capability, secrets::KeptSecret,
-    time::rfc3339,
+    Code, Error, MethodContext, NodeId, Result, SecretRef, secrets::KeptSecret, time::rfc3339,
 };
 use palisade_instances::disks;
 use palisade_inventory::NodeQuestions;
@@ -39,23 +38,19 @@ pub(super) fn submit(
     (template, kind): (&'static str, &str),
     (store, wanted): (&StoreRow, Option<&String>),
 ) -> Result<JobRecord> {
-    disks::require_upgraded(tx.view())?;
     let with_volumes = palisade_workloads::nodes_with_volumes(tx.view())?;
     let able = cx.context.ports.nodes.get()?.list(tx.view())?.into_iter().filter(|node| {
         node.applies_its_spec()
             && node.tenant == store.nodes_of
-            && disks::is_capable(node)
             && wanted.is_none_or(|name| *name == node.name)
     });
 
     // A node with volumes is the most likely to have restic.
-    let node = able.min_by_key(|node| {
-        (!node.can_be_asked(), !with_volumes.contains(&node.id), !node.supports(Capability::Stores))
-    });
+    let node = able.min_by_key(|node| (!node.can_be_asked(), !with_volumes.contains(&node.id)));
     let node = node.ok_or_else(|| {
         let named = wanted.map(|name| format!(" named {name}")).unwrap_or_default();
         Error::new(Code::InvalidState, format!("no node{named} can read store {}", store.name))
-            .hint("that needs a ready node with an agent of 0.4.0 or later; see `palisade node ls`")
+            .hint("that needs a ready node; see `palisade node ls`")
     })?;
 
     let mut request = JobRequest::new(template, &store.name, vec![StepSpec::new(template, kind)])?;

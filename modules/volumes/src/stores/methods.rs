@@ -10,7 +10,6 @@ use palisade_contract::{
     method::Records,
     removal::refuse_if_needed,
     secrets::KeptSecret,
-    upgrade::require_upgraded,
 };
 use palisade_instances::volumes::VOLUMES;
 use palisade_jobs::{JobRecord, Jobs};
@@ -337,7 +336,7 @@ fn start_check(
         row.password_job = Some(job.map_err(|error| error.hint(hint))?.id);
     }
 
-    // A store can be set before any node can check it, and during an upgrade.
+    // A store can be set before any node can check it.
     let job = tx.attempt(|tx| jobs::submit(cx, tx, jobs::CHECK, (row, None)));
     row.check_job = job.ok().map(|job| job.id);
     Ok(())
@@ -348,7 +347,6 @@ pub(super) fn set(
     tx: &mut Tx,
     input: SetVolumeStore,
 ) -> Result<VolumeStoreRecord> {
-    require_upgraded(tx.view(), claims::FEATURE)?;
     let before = tx.get_versioned(&STORES, &input.store)?;
     cx.check_if_match(before.as_ref().map_or(0, |row| row.stamp.modified_rev))?;
 

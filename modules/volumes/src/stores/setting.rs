@@ -5,7 +5,6 @@
 use palisade_contract::{
     Check, Code, Context, Error, Finding, Method, MethodContext, Nothing, Problems, Resource,
     Result, SecretBytes, Severity, Verb, rebuild::Rebuild, secrets::KeptSecret, time::rfc3339,
-    upgrade::require_release,
 };
 use palisade_instances::{upkeep::UPKEEP_KIND, volumes::VOLUMES};
 use palisade_state::{Tx, View};
@@ -236,21 +235,14 @@ fn get(_: &MethodContext, view: &View, _: Nothing) -> Result<BackupSettingRecord
 }
 
 fn set(cx: &MethodContext, tx: &mut Tx, input: SetBackups) -> Result<BackupSettingRecord> {
-    require_release(tx.view(), 5, "backup setting")?;
     // The caller waits for the backup of the state that follows.
     Rebuild::require_active(tx.view(), "make backups")?;
     let mut setting = tx.get(&SETTING, &KEY.to_owned())?.unwrap_or_default();
-    let upgraded = require_release(tx.view(), 6, "backups with a pause");
-    if let Some(verifies) = input.verify {
-        require_release(tx.view(), 6, "tests of backups")?;
-        setting.verifies = verifies;
-    } else if setting.store.is_empty() {
-        setting.verifies = upgraded.is_ok();
-    }
+    let is_new = setting.store.is_empty();
+    setting.verifies = input.verify.unwrap_or(is_new || setting.verifies);
     if input.consistency.is_some() {
-        upgraded?;
         setting.consistency = input.consistency;
-    } else if setting.store.is_empty() && upgraded.is_ok() {
+    } else if is_new {
         setting.consistency = Some(BackupConsistency::Pause);
     }
 
@@ -265,7 +257,7 @@ fn set(cx: &MethodContext, tx: &mut Tx, input: SetBackups) -> Result<BackupSetti
         let store = tx.get(&STORES, &setting.store)?.unwrap_or_default();
         setting.saved_url = store.url;
         setting.saved_access_key_id = store.access_key_id;
-    } else if setting.store.is_empty() {
+    } else if is_new {
         return Err(Error::new(Code::InvalidState, "the cluster's backups have no store yet")
             .hint("run `palisade cluster backups set URL`"));
     }
@@ -412,7 +404,7 @@ pub(crate) fn finding(view: &View) -> Result<Option<Finding>> {
 pub(crate) fn stop_finding(view: &View) -> Result<Option<Finding>> {
     let is_undecided =
         backup_setting::read(view)?.is_some_and(|setting| setting.consistency.is_none());
-    Ok((is_undecided && require_release(view, 6, "backups with a pause").is_ok()).then(|| Finding {
+    Ok(is_undecided.then(|| Finding {
         check: "backup.consistency".to_owned(),
         severity: Severity::Info,
         message: "backups stop services, and take an app's volumes at different moments".to_owned(),

@@ -88,7 +88,7 @@ impl BackupSource {
     ) -> Result<JobRecord> {
         let node = able_nodes(&cx.context, tx.view(), "")?.into_iter().next().ok_or_else(|| {
             Error::new(Code::InvalidState, "no node can read the backup")
-                .hint("that needs a connected node of no tenant, with an agent of 0.6.0 or later")
+                .hint("that needs a connected node of no tenant")
         })?;
 
         let mut request = JobRequest::new("read-backup", app, vec![StepSpec::new("read", READ)])?;

@@ -10,8 +10,7 @@ use palisade_workloads::backup_setting;
 use super::{UPLOAD_BACKUPS, routes::Routes};
 
 /// Why an upload is [`omitted`].
-pub(crate) const NO_ROUTE: &str =
-    "no node that keeps this upload has both an agent of 0.6.0 or later and a store";
+pub(crate) const NO_ROUTE: &str = "no node that keeps this upload has a store";
 
 /// The tenants and names of the uploads in use that the setting cannot back up.
 pub(crate) fn omitted(cx: &Context, view: &View) -> Result<BTreeSet<(String, String)>> {
@@ -69,7 +68,7 @@ pub(crate) fn all(cx: &Context, view: &View) -> Result<Vec<Finding>> {
             check: "backup.uploads-omitted".to_owned(),
             severity: Severity::Warning,
             message: format!("backups leave out {name}{}: {NO_ROUTE}", of_tenant(tenant)),
-            fix: "upgrade the agents; a tenant's own nodes also need a store with `--nodes-of TENANT`"
+            fix: "give a tenant's own nodes a store with `palisade volume-store set --nodes-of TENANT`"
                 .to_owned(),
             count: Some(omitted.len() as u64),
         });

@@ -13,7 +13,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    require_upgraded, schedule, subject,
+    schedule, subject,
     transfer::{self, Item, RESTORE},
 };
 use crate::{
@@ -86,8 +86,6 @@ pub(crate) fn all() -> Vec<Method> {
 }
 
 fn save(cx: &MethodContext, tx: &mut Tx, _: Nothing) -> Result<UploadBackupJobs> {
-    // With this code, `cluster backups now` only warns during an upgrade.
-    require_upgraded(tx.view()).map_err(|error| Error::new(Code::Unsupported, error.detail))?;
     if backup_setting::read(tx.view())?.is_none() {
         return Err(Error::new(Code::InvalidState, "the cluster's backups are off")
             .hint("turn them on with `palisade cluster backups set URL`"));
@@ -97,7 +95,6 @@ fn save(cx: &MethodContext, tx: &mut Tx, _: Nothing) -> Result<UploadBackupJobs>
 }
 
 fn restore(cx: &MethodContext, tx: &mut Tx, input: RestoreUploads) -> Result<JobRecord> {
-    require_upgraded(tx.view())?;
     stores::require(tx.view(), None)?;
 
     let tenant = input.tenant.unwrap_or_default();

@@ -13,9 +13,9 @@ mod transfer;
 
 use std::collections::BTreeMap;
 
-use palisade_contract::{NodeId, Result, upgrade::require_release};
+use palisade_contract::{NodeId, Result};
 use palisade_jobs::{Jobs, StepSpec};
-use palisade_state::{Table, Tx, View};
+use palisade_state::{Table, Tx};
 use serde::{Deserialize, Serialize};
 
 /// How the backups of one tenant's uploads have gone. Times are wall-clock milliseconds.
@@ -49,10 +49,6 @@ fn in_turn(tenant: &str, steps: Vec<StepSpec>) -> Vec<StepSpec> {
 /// What follows the template in the title of a tenant's job.
 fn subject(tenant: &str) -> String {
     if tenant.is_empty() { "of the cluster".to_owned() } else { format!("of tenant {tenant}") }
-}
-
-fn require_upgraded(view: &View) -> Result<()> {
-    require_release(view, 6, "backups of uploads")
 }
 
 pub(crate) fn register(jobs: &Jobs) {

@@ -63,7 +63,7 @@ pub fn try_restore_uploads(
     view: &View,
     specs: &[WorkloadSpec],
 ) -> Result<Vec<StepSpec>> {
-    if backup_setting::read(view)?.is_none() || super::require_upgraded(view).is_err() {
+    if backup_setting::read(view)?.is_none() {
         return Ok(Vec::new());
     }
     let optional =

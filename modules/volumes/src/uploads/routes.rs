@@ -1,9 +1,6 @@
 //! Chooses the nodes that carry a tenant's uploads to and from stores.
 
-use palisade_contract::{
-    Context, NodeId, Result,
-    node::{Capability, Node},
-};
+use palisade_contract::{Context, NodeId, Result, node::Node};
 use palisade_inventory::NodeQuestions;
 use palisade_state::View;
 use palisade_workloads::backup_setting::{KEY, SETTING};
@@ -24,11 +21,7 @@ pub(super) struct Routes(Vec<Route>);
 /// The nodes that can do this work for a tenant now, the best first.
 pub(crate) fn able_nodes(cx: &Context, view: &View, tenant: &str) -> Result<Vec<Node>> {
     let mut nodes = cx.ports.nodes.get()?.list(view)?;
-    nodes.retain(|node| {
-        node.can_be_asked()
-            && node.supports(Capability::Snapshots)
-            && (node.tenant.is_empty() || node.tenant == tenant)
-    });
+    nodes.retain(|node| node.can_be_asked() && (node.tenant.is_empty() || node.tenant == tenant));
 
     // A node with volumes is the most likely to have restic.
     let with_volumes = palisade_workloads::nodes_with_volumes(view)?;

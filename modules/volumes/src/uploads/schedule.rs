@@ -12,7 +12,7 @@ use palisade_workloads::backup_setting::{self, BackupSetting, KEY};
 use super::{
     UPLOAD_BACKUPS, UploadBackups, key,
     prune::{BACKUPS_KEPT, PRUNE},
-    require_upgraded, subject,
+    subject,
     transfer::{self, Item, SAVE},
 };
 
@@ -133,17 +133,9 @@ fn check(cx: &Context, tx: &mut Tx, setting: &BackupSetting) -> Result<()> {
     Ok(())
 }
 
-/// The setting, if it is on and all replicas know these backups.
-fn setting(view: &View) -> Result<Option<BackupSetting>> {
-    Ok(backup_setting::read(view)?.filter(|_| require_upgraded(view).is_ok()))
-}
-
 /// The setting has changed.
 pub(crate) fn wake(tx: &mut Tx) -> Result<()> {
-    if require_upgraded(tx.view()).is_ok() {
-        tx.enqueue(KIND, KEY)?;
-    }
-    Ok(())
+    Ok(tx.enqueue(KIND, KEY)?)
 }
 
 /// See the module documentation.
@@ -163,12 +155,12 @@ impl Reconciler for Schedule {
     }
 
     fn keys(&self, view: &View) -> Result<Vec<String>> {
-        Ok(Vec::from_iter(setting(view)?.map(|_| KEY.to_owned())))
+        Ok(Vec::from_iter(backup_setting::read(view)?.map(|_| KEY.to_owned())))
     }
 
     fn run<'a>(&'a self, cx: &'a ReconcileContext, _: &'a str) -> BoxFuture<'a, Result<Run>> {
         Box::pin(async move {
-            let Some(setting) = setting(&cx.view())? else { return Ok(Run::Done) };
+            let Some(setting) = backup_setting::read(&cx.view())? else { return Ok(Run::Done) };
             cx.commit(|tx| check(&cx.context, tx, &setting)).await?;
             Ok(Run::After(CHECK_EVERY))
         })

@@ -192,8 +192,7 @@ impl Progress {
         match &self.error {
             Some(error) => error.clone(),
             None if self.tried.is_empty() => {
-                "not on any connected node, and no agent of 0.6.0 or later can use a store"
-                    .to_owned()
+                "not on any connected node, and no connected node can use a store".to_owned()
             }
             None => "not on any connected node, and not in a backup".to_owned(),
         }

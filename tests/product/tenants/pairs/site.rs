@@ -99,8 +99,7 @@ impl Site {
 
         for name in NODES {
             let mut node = site.node(name);
-            let capabilities =
-                ["volumes.v1", "volumes.v2", "process.v3", "process.v4", "failover.v1"];
+            let capabilities = ["process.v3", "process.v4", "failover.v1"];
             node.facts.drivers.extend(capabilities.map(str::to_owned));
             site.world().open(&node.id, &node.facts);
         }

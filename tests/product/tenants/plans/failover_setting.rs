@@ -19,16 +19,8 @@ use palisade_workloads::WorkloadsModule;
 use super::*;
 
 const NODES: [&str; 3] = ["n1", "n2", "n3"];
-const DRIVERS: [&str; 8] = [
-    "process.v3",
-    "process.v4",
-    "docker",
-    "docker.v2",
-    "docker.v4",
-    PULL_ONLY,
-    "plan.v1",
-    "volumes.v1",
-];
+const DRIVERS: [&str; 6] =
+    ["process.v3", "process.v4", "docker", "docker.v2", "docker.v4", PULL_ONLY];
 
 struct Site {
     team: Team,
@@ -207,7 +199,7 @@ fn what_cannot_fail_over_is_refused_before_anything_changes() {
     let limited = |limits: Value| with(service("db"), "failover", limits);
     for (workloads, why) in [
         (vec![on("db", &["n1"])], "only n1 can take it"),
-        (vec![on("db", &["n1", "n3"])], "n3: its agent is too old"),
+        (vec![on("db", &["n1", "n3"])], "n3: its agent does not offer failover"),
         (vec![service("web"), limited(json!(false))], "differ in `failover`"),
         (vec![limited(json!({"size": "1MiB"}))], "at least 256MiB"),
         (vec![limited(json!({"maxLag": "5s"}))], "at least 45s"),

@@ -7,7 +7,6 @@ mod uploads;
 
 use std::collections::BTreeMap;
 
-use palisade_contract::node::Capability;
 use palisade_instances::volumes::{VOLUMES, VolumeRow};
 use palisade_node_config::volumes::{Backup, Work};
 
@@ -64,8 +63,7 @@ impl Site {
                 self.stored.entry((store, name)).or_default().insert(0, backup.clone());
                 json!([backup])
             }
-            Work::PruneLineage { store, name, like, .. }
-            | Work::Expire { store, name, like, .. } => {
+            Work::Expire { store, name, like, .. } => {
                 let all = self.stored.entry((store, name)).or_default();
                 all.retain(|one| one.is_foreign || one.id == like.id);
                 json!(all)
@@ -97,18 +95,9 @@ impl Site {
         lacking
     }
 
-    /// Changes the default store, has an agent of this release check it, and returns its record.
+    /// Changes the default store, has the agent check it, and returns its record.
     fn set_store(&mut self, mut input: Value) -> Value {
         let world = &self.team.lab.0;
-        let mut node =
-            world.cx.ports.nodes.get().unwrap().find(&world.view(), "n1").unwrap().unwrap();
-        if !node.supports(Capability::Stores) {
-            for capability in [Capability::Disks, Capability::Stores] {
-                node.facts.drivers.push(capability.name().to_owned());
-            }
-            world.open(&node.id, &node.facts);
-        }
-
         input["store"] = json!("default");
         world.done(&admin(), "volumeStores.set", &input);
         world.settle();
@@ -173,7 +162,6 @@ impl Site {
 #[test]
 fn a_node_checks_a_store_each_time_it_is_set() {
     let mut site = Site::new();
-    enable_store_checks(&site.team);
     let store = json!({"store": "default"});
     for is_wrong in [true, true, false] {
         site.fails = if is_wrong { |_| true } else { |_| false };

@@ -35,9 +35,11 @@ fn coverage(site: &Site) -> Value {
 fn a_tenants_volumes_are_backed_up_together_each_night_until_it_is_turned_off() {
     let site = site_with(Value::Null);
     let group = json!({
-        "tenant": "lab", "volumes": [DATA, WAL], "schedule": "0 3 * * *", "stops": ["db-1"], "lastBackupAt": null,
+        "tenant": "lab", "volumes": [DATA, WAL], "schedule": "0 3 * * *", "stops": [], "lastBackupAt": null,
     });
     assert_eq!(coverage(&site), json!({"groups": [group], "omitted": []}));
+    set(&site, &json!({"consistency": "stop"})).unwrap();
+    assert_eq!(coverage(&site)["groups"][0]["stops"], json!(["db-1"]));
     let next =
         || site.team.lab.call("volumes.get", json!({"volume": DATA}))["nextBackupAt"].clone();
     assert!(next().as_str().unwrap().contains("T03:00:00"));
@@ -67,7 +69,7 @@ fn a_spec_opts_out_or_takes_only_the_schedule() {
 fn its_rules_apply_only_to_the_backups_that_were_made_under_them() {
     let mut site = site_with(Value::Null);
     site.fails = |work| match work {
-        Work::PruneLineage { keep, like, .. } => keep.is_empty() || !like.is_of_setting,
+        Work::Expire { keep, like, .. } => keep.is_empty() || !like.is_of_setting,
         _ => false,
     };
     assert_eq!(site.run("backup", json!({"consistency": "live"})), "", "VOL-9");
