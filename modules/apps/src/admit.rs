@@ -395,7 +395,7 @@ impl DeployPlan {
     }
 }
 
-/// Whether a deploy has nothing to change in a spec. Only since 0.5.0 do Compose files get `update.waveSize`, and the same
+/// Whether a deploy has nothing to change in a spec. Specs stored before 0.5.0 lack `update.waveSize`, and the same
 /// files must not run their steps again for that. It comes or goes with the next change, and has no effect before one.
 pub fn is_same(now: &WorkloadSpec, wanted: &WorkloadSpec) -> bool {
     let mut wanted = wanted.clone();

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use palisade_contract::{Code, Context, Error, Result, upgrade::require_release};
+use palisade_contract::{Code, Context, Error, Result};
 use palisade_node_config::volume_names::{from_docker_name, is_docker_name, of_shared_mount};
 use palisade_state::View;
 use palisade_workloads::{apps, shared, spec::WorkloadSpec};
@@ -14,11 +14,6 @@ use crate::{
     document::{Document, VolumeEntry},
     records::{APPS, AppRow, scoped},
 };
-
-/// An older replica would drop what this file records.
-pub fn require_upgraded(view: &View) -> Result<()> {
-    require_release(view, 4, "record of an app's source and volumes")
-}
 
 /// Each member's short name, with each spec or scheduled step that it has.
 pub fn specs(document: &mut Document) -> Vec<(String, &mut Value)> {
@@ -106,7 +101,7 @@ pub fn identify(
     let mut warnings = Vec::new();
     let mut keys = BTreeSet::new();
     each_shared(document, |name| keys.extend(name.as_str().map(str::to_owned)));
-    if keys.is_empty() || require_upgraded(view).is_err() {
+    if keys.is_empty() {
         return Ok(warnings);
     }
 

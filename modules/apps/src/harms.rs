@@ -39,11 +39,6 @@ struct Update {
 }
 
 fn find(cx: &Context, tx: &mut Tx, changes: &Changes) -> Result<Vec<Harm>> {
-    // A client cannot consent while it may reach a replica before 0.4.0. It checks by itself then.
-    if crate::data::require_upgraded(tx.view()).is_err() {
-        return Ok(Vec::new());
-    }
-
     let mut harms = Vec::new();
     for change in changes.of(&APPS)? {
         let (Some(before), Some(after)) = (change.before, change.after) else { continue };
@@ -74,7 +69,7 @@ fn find(cx: &Context, tx: &mut Tx, changes: &Changes) -> Result<Vec<Harm>> {
         let mut found = update.changed_directories(tx.view())?;
         found.extend(update.renamed_services(cx, tx)?);
         for harm in found {
-            // Release 0.4.0 accepts these in a rollback.
+            // A rollback returns to what the app has had before, so it needs no explicit consent.
             let was_accepted = deploy.cause != Cause::Up;
             harms.push(if was_accepted { harm } else { harm.needing_explicit_consent() });
         }
@@ -109,7 +104,7 @@ fn contested_adoptions(view: &View, specs: &[WorkloadSpec]) -> Result<Vec<Harm>>
 fn failed_target(cx: &Context, view: &View, app: &AppRow, target: u64) -> Result<Option<Harm>> {
     let Some(deploy) = DEPLOYS.get(view, &numbered(&app.key(), target))? else { return Ok(None) };
     let has_succeeded = deploy.value.progress(cx, view)?.state == State::Done;
-    if has_succeeded || !HarmKind::FailedDeploy.is_supported(view) {
+    if has_succeeded {
         return Ok(None);
     }
 

@@ -106,7 +106,7 @@ impl Module for AppsModule {
         lock::checks()
             .into_iter()
             .chain(harms::checks())
-            .chain([preview::shared_data_check(), snapshots::harms::check()])
+            .chain([preview::shared_data::check(), snapshots::harms::check()])
             .collect()
     }
 

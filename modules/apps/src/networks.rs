@@ -5,9 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use palisade_contract::{
-    Code, Error, MethodContext, Result, harms::HarmKind, upgrade::require_release,
-};
+use palisade_contract::{Code, Error, MethodContext, Result, harms::HarmKind};
 use palisade_state::Tx;
 use palisade_workloads::{
     apps::access::newest_specs,
@@ -114,7 +112,6 @@ struct Applicant<'a> {
     unnamed: BTreeSet<String>,
     is_limited: bool,
     has_consent: bool,
-    is_supported: bool,
 }
 
 impl Applicant<'_> {
@@ -126,9 +123,7 @@ impl Applicant<'_> {
         let was_apart = self.unnamed.contains(key);
         let needs_consent = self.row.is_copy() || (was_apart && !members.is_empty());
 
-        let reason = if !self.is_supported {
-            "a replica is older than 0.6.0".to_owned()
-        } else if self.row.cloned.is_some() {
+        let reason = if self.row.cloned.is_some() {
             "a clone shares no network".to_owned()
         } else if self.row.is_copy() && !is_external {
             "a copy has its own in its place".to_owned()
@@ -185,7 +180,6 @@ pub fn settle(
         unnamed: unnamed.map(|(key, _)| key).collect(),
         is_limited: access::is_limited(cx, tx.view(), &row.tenant)?,
         has_consent: cx.context.consent().explicit_kinds().contains(&HarmKind::JoinNetwork),
-        is_supported: require_release(tx.view(), 6, "networks that apps share").is_ok(),
     };
 
     let mut warnings = BTreeMap::new();
@@ -223,7 +217,6 @@ mod tests {
             unnamed: ["old".to_owned()].into(),
             is_limited: false,
             has_consent: false,
-            is_supported: true,
         }
     }
 

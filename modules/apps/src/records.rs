@@ -345,7 +345,7 @@ pub struct DeployRow {
     pub watchers: BTreeMap<String, Vec<u32>>,
     /// Its result, which outlasts its job.
     pub result: Option<Progress>,
-    /// What it has changed. Absent once it has succeeded, in a removal, and if a replica ran 0.4.0 at its submit.
+    /// What it has changed. Absent once it has succeeded, in a removal, and in rows stored while a replica ran 0.4.0.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub journal: Option<Journal>,
     #[serde(skip_serializing_if = "Scope::is_default")]

@@ -1,8 +1,6 @@
 //! The first deploy of a clone.
 
-use palisade_contract::{
-    Code, Error, MethodContext, Result, app_access::SECRET_SEPARATOR, upgrade::require_release,
-};
+use palisade_contract::{Code, Error, MethodContext, Result, app_access::SECRET_SEPARATOR};
 use palisade_state::{Tx, View};
 use schemars::JsonSchema;
 use serde::Deserialize;
@@ -143,7 +141,6 @@ impl Origin {
 
     /// As [`Self::authorize`], and refuses a name that is not free.
     fn admit(&self, cx: &MethodContext, view: &View, new: &AppRow) -> Result<()> {
-        require_release(view, 6, "clones")?;
         self.authorize(cx, view)?;
 
         if new.version > 0 {

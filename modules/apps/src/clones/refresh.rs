@@ -5,7 +5,7 @@
 
 use std::collections::BTreeSet;
 
-use palisade_contract::{Code, Context, Error, MethodContext, Result, upgrade::require_release};
+use palisade_contract::{Code, Context, Error, MethodContext, Result};
 use palisade_state::{Tx, View};
 use palisade_volumes::snapshots::Part;
 use palisade_workloads::{
@@ -55,8 +55,6 @@ pub fn start(
     mut request: Request,
 ) -> Result<Changed> {
     let view = tx.view().clone();
-    // An older leader would start the services again after a step has failed.
-    require_release(&view, 7, "refreshes of clones")?;
     origin.authorize(cx, &view)?;
     require_steps(origin, &row, &request)?;
 

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use palisade_contract::{
     Check, Code, Error, Method, MethodContext, Problems, Resource, Result, Verb, abridged,
-    secrets::is_kept, upgrade::require_release,
+    secrets::is_kept,
 };
 use palisade_jobs::JobRecord;
 use palisade_state::{Tx, View, json::from_value};
@@ -85,7 +85,6 @@ pub fn methods() -> [Method; 2] {
 
 /// The app that a restore creates or replaces, if it may.
 fn target(cx: &MethodContext, tx: &mut Tx, tenant: &str, app: &str) -> Result<AppRow> {
-    require_release(tx.view(), 6, "restores from other clusters")?;
     let resource = Resource::of_tenant("app", app, tenant);
     cx.context.ports.access.get()?.authorize(tx.view(), &cx.principal, DEPLOY, &resource)?;
     cx.context.ports.tenant_open(tx, tenant)?;

@@ -4,7 +4,7 @@ use palisade_contract::{
     Check, Code, Error, MethodContext, Problems, Result, uploads::TransferTarget,
 };
 use palisade_inventory::NodeQuestions;
-use palisade_node_config::{Capability, uploads::hex_of, volumes::Transfer};
+use palisade_node_config::{uploads::hex_of, volumes::Transfer};
 use palisade_state::View;
 use schemars::JsonSchema;
 use serde::Deserialize;
@@ -47,10 +47,6 @@ pub fn compare(cx: &MethodContext, view: &View, input: CompareDirectory) -> Resu
         let detail = format!("volume {name} is on {home}, whose agent is not connected");
         return Err(Error::new(Code::InvalidState, detail).hint("try again when the node is back"));
     };
-    if !node.supports(Capability::Directories) {
-        let detail = format!("the agent of {home} is too old to update the files of volume {name}");
-        return Err(Error::new(Code::InvalidState, detail).hint("upgrade that agent"));
-    }
 
     Ok(TransferTarget::new(
         node.id,

@@ -5,7 +5,7 @@ use palisade_contract::{
     Check, Code, Error, MethodContext, Problems, Resource, Result, uploads::TransferTarget,
 };
 use palisade_inventory::NodeQuestions;
-use palisade_node_config::{Capability, uploads::hex_of, volume_names, volumes::Transfer};
+use palisade_node_config::{uploads::hex_of, volume_names, volumes::Transfer};
 use palisade_state::{Tx, View};
 use palisade_workloads::{apps::access::app_of_instance, placed};
 use schemars::JsonSchema;
@@ -105,9 +105,5 @@ pub fn exchange(cx: &MethodContext, view: &View, input: ExchangeFiles) -> Result
         let detail = format!("the agent of {home} is not connected");
         return Err(Error::new(Code::InvalidState, detail).hint("try again when the node is back"));
     };
-    if !node.supports(Capability::Snapshots) {
-        let detail = format!("the agent of {home} is older than 0.6.0");
-        return Err(Error::new(Code::InvalidState, detail).hint("upgrade that agent"));
-    }
     Ok(TransferTarget::new(node.id, transfer.to_string()))
 }

@@ -1,6 +1,6 @@
 //! `apps.lock` and `apps.unlock`.
 
-use palisade_contract::{Check, MethodContext, Problems, Result, upgrade::require_release};
+use palisade_contract::{Check, MethodContext, Problems, Result};
 use palisade_state::{Tx, Versioned};
 use schemars::JsonSchema;
 use serde::Deserialize;
@@ -46,7 +46,6 @@ pub fn lock(cx: &MethodContext, tx: &mut Tx, input: LockApp) -> Result<AppRecord
     let LockApp { app, tenant, message } = input;
     let mut found = super::found(tx.get_versioned(&APPS, &scoped(&tenant, &app))?, &app)?;
     cx.check_if_match(found.stamp.modified_rev)?;
-    require_release(tx.view(), 5, "deploy locks")?;
 
     // A team may share one credential, so not even its holder replaces a lock.
     if let Some(lock) = &found.value.lock {

@@ -86,9 +86,8 @@ impl Check for DeployProject {
 }
 
 fn no_project(app: &str) -> Error {
-    Error::new(Code::NotFound, format!("the cluster has no Compose files of app {app}")).hint(
-        "check the name with `palisade app ls`; `palisade up` of 0.6.0 or later stores the files",
-    )
+    Error::new(Code::NotFound, format!("the cluster has no Compose files of app {app}"))
+        .hint("check the name with `palisade app ls`; `palisade up` stores the files")
 }
 
 pub fn get(cx: &MethodContext, view: &View, input: GetAppDocument) -> Result<AppProject> {

@@ -3,7 +3,6 @@
 use palisade_contract::{
     Check, MethodContext, Problems, Result,
     id::{NAME_RULE, is_name},
-    upgrade::require_release,
 };
 use palisade_jobs::{JobRecord, JobRequest, Jobs, StepSpec};
 use palisade_state::Tx;
@@ -54,7 +53,6 @@ impl Check for PullAppImages {
 
 pub fn pull(cx: &MethodContext, tx: &mut Tx, input: PullAppImages) -> Result<JobRecord> {
     let PullAppImages { app, tenant, services, if_missing } = input;
-    require_release(tx.view(), 5, "pulls without a deploy")?;
     cx.context.ports.tenant_open(tx, &tenant)?;
 
     let entries = services.into_iter().map(|spec| StepEntry {

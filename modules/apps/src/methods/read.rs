@@ -63,16 +63,16 @@ pub struct GetAppDocument {
 pub struct AppDefaults {
     /// Where its containers would be.
     pub network: Network,
-    /// Whether `apps.up` takes `source`, `volumes`, `together` and `switchVolumes`. It does once all replicas run 0.4.0 or later.
+    /// Whether `apps.up` takes `source`, `volumes`, `together` and `switchVolumes`. Always true.
     #[serde(rename = "takesSource")]
     pub takes_source: bool,
-    /// Whether `apps.up` takes `part`, `commit` and `expires`. It does once all replicas run 0.5.0 or later.
+    /// Whether `apps.up` takes `part`, `commit` and `expires`. Always true.
     #[serde(rename = "takesPart")]
     pub takes_part: bool,
-    /// Whether `maxRestarts` works on every ready node. It does once all replicas and agents run 0.5.0 or later.
+    /// Whether `maxRestarts` works on every ready node. Always true.
     #[serde(rename = "limitsRestarts")]
     pub limits_restarts: bool,
-    /// Whether the cluster converts and keeps Compose projects. It does once all replicas run 0.6.0 or later.
+    /// Whether the cluster converts and keeps Compose projects. It does once it has its encryption key.
     #[serde(rename = "takesProject")]
     pub takes_project: bool,
     /// Whether only the encryption key is missing for that, as it is in a cluster's first seconds.
@@ -86,11 +86,12 @@ pub fn defaults(cx: &MethodContext, view: &View, _: ListApps) -> Result<AppDefau
     let can_encrypt = crate::project::vault::Vault::can_encrypt(&cx.context, view);
     Ok(AppDefaults {
         network: if is_enabled { Network::Cluster } else { Network::Node },
-        takes_source: crate::data::require_upgraded(view).is_ok(),
-        takes_part: palisade_contract::upgrade::require_release(view, 5, "partial deploys").is_ok(),
+        // The CLI of 0.7.0 silently drops settings unless these three are set.
+        takes_source: true,
+        takes_part: true,
+        limits_restarts: true,
         takes_project: can_encrypt == Some(true),
         awaits_key: can_encrypt == Some(false),
-        limits_restarts: palisade_workloads::apps::limits_restarts(&cx.context, view)?,
     })
 }
 

@@ -1,8 +1,6 @@
 //! `apps.rollback` and `apps.restorePlan`.
 
-use palisade_contract::{
-    Check, Code, Error, MethodContext, Problems, Result, upgrade::require_release,
-};
+use palisade_contract::{Check, Code, Error, MethodContext, Problems, Result};
 use palisade_state::{Tx, View, json::from_value};
 use palisade_volumes::snapshots::BackupChoice;
 use palisade_workloads::spec::RouteEntry;
@@ -89,8 +87,6 @@ impl Check for PlanAppRestore {}
 
 pub fn restore_plan(cx: &MethodContext, view: &View, input: PlanAppRestore) -> Result<RestorePlan> {
     let row = super::found(APPS.get(view, &scoped(&input.tenant, &input.app))?, &input.app)?.value;
-    // An older replica would run the restore without the plan's choices.
-    require_release(view, 7, "plans for restores")?;
 
     // A role for one app must not learn of volumes outside it.
     let choice = BackupChoice::new(input.store, None, true);
@@ -187,7 +183,6 @@ fn to_backups(
     row: &AppRow,
     choice: BackupChoice,
 ) -> Result<Changed> {
-    require_release(tx.view(), 6, "restores of whole apps")?;
     check_idle(cx, tx, row)?;
     let Some(good) = row.last_good(&cx.context, tx.view())? else {
         let detail = format!("app {} is down, or none of its deploys has succeeded", row.name);

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use palisade_approvals::gates::{self, Gates};
 use palisade_contract::{
     Check, Code, Error, MethodContext, Problems, Result, abridged, approvals::Scoped,
-    tenants::Charging, upgrade::require_release,
+    tenants::Charging,
 };
 use palisade_jobs::{JobRecord, JobRequest, Jobs, StepSpec, approval_step};
 use palisade_node_config::instance::NO_ENTRYPOINT_LABEL;
@@ -175,9 +175,6 @@ pub fn run(cx: &MethodContext, tx: &mut Tx, input: RunInApp) -> Result<JobRecord
     command::authorize(&cx.context, tx.view(), &cx.principal, tenant, app)?;
     cx.context.ports.tenant_open(tx, tenant)?;
     crate::gate::admit_command(&cx.context, tx.view(), &row)?;
-    if input.detach || input.publish {
-        require_release(tx.view(), 5, "commands that detach or publish ports")?;
-    }
 
     // A removal that failed or was not approved leaves services running.
     let latest = row.latest(tx.view())?;

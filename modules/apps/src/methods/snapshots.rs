@@ -6,7 +6,6 @@ use palisade_contract::{
     Check, Code, Context, Error, MethodContext, Problems, Resource, Result, abridged,
     effects::{Effect, REMOVES_VOLUMES},
     time::rfc3339,
-    upgrade::require_release,
 };
 use palisade_jobs::{JobRecord, Jobs};
 use palisade_state::{Tx, View};
@@ -262,7 +261,6 @@ pub fn take(cx: &MethodContext, tx: &mut Tx, input: TakeAppSnapshot) -> Result<J
     let app =
         super::found(tx.get_versioned(&APPS, &scoped(&input.tenant, &input.app))?, &input.app)?
             .value;
-    require_release(tx.view(), 6, "snapshots")?;
 
     let mut taking = Taking::default();
     if input.backup {
@@ -285,7 +283,6 @@ pub fn delete(cx: &MethodContext, tx: &mut Tx, input: DeleteAppSnapshot) -> Resu
     let app =
         super::found(tx.get_versioned(&APPS, &scoped(&input.tenant, &input.app))?, &input.app)?
             .value;
-    require_release(tx.view(), 7, "deletion of snapshots")?;
     crate::lock::require_unlocked(&app)?;
 
     // It also finds one that is no longer whole, so that a deletion which has failed half way can be repeated.
@@ -347,7 +344,6 @@ pub fn set(cx: &MethodContext, tx: &mut Tx, input: SetAppSnapshots) -> Result<Ap
     let found =
         super::found(tx.get_versioned(&APPS, &scoped(&input.tenant, &input.app))?, &input.app)?;
     cx.check_if_match(found.stamp.modified_rev)?;
-    require_release(tx.view(), 6, "snapshots")?;
 
     let mut app = found.value;
     let settings = &mut app.snapshots;

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use palisade_compose::{Conversion, References};
 use palisade_contract::{
     Check, Code, Error, MethodContext, Problems, Result, abridged, secrets::SECRET_BYTES_MAX,
-    time::rfc3339, upgrade::require_release,
+    time::rfc3339,
 };
 use palisade_state::{Tx, View};
 use schemars::JsonSchema;
@@ -182,9 +182,7 @@ impl SetAppVariables {
             }
         }
 
-        // An older replica would take a template for the value, and drop both marks.
-        let is_upgraded = require_release(view, 7, "references between variables").is_ok();
-        let templates = self.templates(is_upgraded, warnings);
+        let templates = self.templates(warnings);
         for (name, value) in values {
             let template = templates.get(name);
             let new = Variable {
@@ -192,7 +190,7 @@ impl SetAppVariables {
                 set_by: cx.principal.name.clone(),
                 set_at_ms: view.clock().wall_ms,
                 is_copied: false,
-                is_imported: is_upgraded && !self.set.contains_key(name),
+                is_imported: !self.set.contains_key(name),
                 is_template: template.is_some(),
             };
             match record.variables.get_mut(name) {
@@ -213,22 +211,16 @@ impl SetAppVariables {
     }
 
     /// The lines of `text` that keep their references. It warns of those that do not.
-    fn templates(&self, is_upgraded: bool, warnings: &mut Vec<String>) -> BTreeMap<String, String> {
+    fn templates(&self, warnings: &mut Vec<String>) -> BTreeMap<String, String> {
         let References { mut templates, ordered, .. } = References::of(&self.text);
         templates.retain(|name, _| !self.set.contains_key(name));
 
-        let mut warn = |names: Vec<String>, why: &str| {
-            if !names.is_empty() {
-                let names = names.join(", ");
-                warnings.push(format!(
-                    "the references in {names} will not follow later changes, because {why}"
-                ));
-            }
-        };
-        warn(Vec::from_iter(ordered), "the file sets those variables again or further down");
-        if !is_upgraded {
-            let names = std::mem::take(&mut templates).into_keys().collect();
-            warn(names, "a replica is older than 0.7.0; import the file again after the upgrade");
+        if !ordered.is_empty() {
+            let names = Vec::from_iter(ordered).join(", ");
+            warnings.push(format!(
+                "the references in {names} will not follow later changes, because the file sets those variables again \
+                 or further down"
+            ));
         }
         templates
     }

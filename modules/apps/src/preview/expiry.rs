@@ -6,7 +6,6 @@ use palisade_contract::{
     Code, Context, Error, MethodContext, Principal, Result,
     harms::{Consent, HarmKind},
     secrets::UnusedSecrets,
-    upgrade::require_release,
 };
 use palisade_jobs::Jobs;
 use palisade_state::{Tx, View};
@@ -32,7 +31,6 @@ pub fn renew(tx: &mut Tx, row: &mut AppRow, asked_ms: Option<u64>) -> Result<()>
     let present_ms = row.preview.as_ref().map(|preview| preview.lifetime_ms);
     let Some(lifetime_ms) = asked_ms.or(present_ms) else { return Ok(()) };
 
-    require_release(tx.view(), 5, "previews")?;
     if row.version > 0
         && row.preview.is_none()
         && !palisade_state::planted::named("any-app-expires")

@@ -6,10 +6,9 @@
 mod expiry;
 pub mod hosts;
 mod isolation;
-mod shared_data;
+pub mod shared_data;
 mod staging;
 
 pub use expiry::{SYSTEM, due_in_ms, remove, remove_if_due, remove_secrets, renew, system_caller};
 pub use isolation::isolate;
-pub use shared_data::check as shared_data_check;
 pub use staging::{Claim, claims_of_clone, fixed_ports, separate, with_own_hosts};

@@ -4,7 +4,7 @@
 
 use std::collections::BTreeSet;
 
-use palisade_contract::{Result, upgrade::require_release};
+use palisade_contract::Result;
 use palisade_state::Tx;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -106,7 +106,6 @@ pub fn separate(
     let Some(name) = row.original.as_ref().map(|original| original.name.as_str()).or(named) else {
         return Ok(Vec::new());
     };
-    require_release(tx.view(), 6, "staging copies")?;
     let other = AppRow::read_or_new(tx, &row.tenant, name)?;
     let theirs = other.last_document(tx.view())?;
     // One folder can hold the files of unrelated apps.

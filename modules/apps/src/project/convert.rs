@@ -176,9 +176,7 @@ fn options_of(cx: &MethodContext, view: &View, row: &AppRow) -> Result<Options> 
     let mut options = Options::default();
     options.name = Some(row.name.clone());
     options.updates_in_waves = true;
-    // The release that limits restarts is also the first to unset variables.
-    options.unsets_variables = apps::limits_restarts(&cx.context, view)?;
-    options.omits_restart_limits = !options.unsets_variables;
+    options.unsets_variables = true;
     options.joins_directories_except = nesting::joins_except(&cx.context, view, row)?;
     options.has_network = if row.is_up(&cx.context, view)? {
         row.latest(view)?.network == Network::Cluster

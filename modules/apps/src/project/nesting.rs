@@ -4,7 +4,7 @@
 
 use std::collections::BTreeSet;
 
-use palisade_contract::{Context, Result, node::Capability, upgrade::require_release};
+use palisade_contract::{Context, Result, node::Capability};
 use palisade_inventory::NodeQuestions;
 use palisade_node_config::volume_names::shared;
 use palisade_state::View;
@@ -40,11 +40,9 @@ fn has_subpath(value: &Value) -> bool {
     }
 }
 
-/// A project must stay deployable during an upgrade, and with agents that do not run as root.
+/// A project must stay deployable with agents that do not run as root.
 fn is_supported(cx: &Context, view: &View) -> Result<bool> {
     let mut nodes = cx.ports.nodes.get()?.list(view)?;
     nodes.retain(|node| node.applies_its_spec() && node.capabilities().has_driver("docker"));
-    Ok(require_release(view, 7, "mounts with `subpath`").is_ok()
-        && !nodes.is_empty()
-        && nodes.iter().all(|node| node.supports(Capability::Subpaths)))
+    Ok(!nodes.is_empty() && nodes.iter().all(|node| node.supports(Capability::Subpaths)))
 }

@@ -133,7 +133,7 @@ pub fn check_keeps_variables(old: &Document, new: &Document) -> Result<()> {
         if entry(&new, before.name).is_some_and(|after| !has_values(after.value)) {
             let detail = format!("{} would lose the app's variables", before.name);
             return Err(Error::new(Code::InvalidState, detail).hint(
-                "deploy its Compose file with Palisade 0.6.0 or later, or first remove the variables with `palisade env unset`",
+                "deploy its Compose file with `palisade up`, or first remove the variables with `palisade env unset`",
             ));
         }
     }

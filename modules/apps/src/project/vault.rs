@@ -13,7 +13,6 @@ use palisade_compose::Bundle;
 use palisade_contract::{
     Code, Context, Error, MethodContext, Result, SecretBytes, SecretRef,
     secrets::{APP_FILES_PREFIX, APP_VALUE_PREFIX, AppSecrets, KeptSecret, Secrets, is_kept},
-    upgrade::require_release,
 };
 use palisade_state::{Tx, View};
 use serde::{Deserialize, Serialize};
@@ -73,7 +72,6 @@ pub struct Vault {
 
 impl Vault {
     pub fn new(cx: &Context, view: &View, app: &AppRow) -> Result<Self> {
-        require_release(view, 6, "the files and variables of apps")?;
         Ok(Self {
             secrets: cx.ports.secrets.get()?.clone(),
             service: cx.service::<dyn AppSecrets>()?,
@@ -85,7 +83,7 @@ impl Vault {
         })
     }
 
-    /// Whether this replica has the key. `None` until all replicas are upgraded.
+    /// Whether this replica has the key. `None` without the module of secrets.
     pub fn can_encrypt(cx: &Context, view: &View) -> Option<bool> {
         Self::new(cx, view, &AppRow::default())
             .ok()

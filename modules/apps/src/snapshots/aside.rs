@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use palisade_contract::{Context, Result, upgrade::require_release};
+use palisade_contract::{Context, Result};
 use palisade_state::Tx;
 use palisade_volumes::snapshots::{Aside, Part, new_id};
 
@@ -11,11 +11,6 @@ use crate::records::AppRow;
 
 /// See [`palisade_volumes::snapshots::AppSnapshots::keep_aside`].
 pub fn keep(cx: &Context, tx: &mut Tx, aside: &Aside<'_>) -> Result<Vec<String>> {
-    // An older replica would take a partial snapshot for a moment of the whole app.
-    if require_release(tx.view(), 7, "partial snapshots").is_err() {
-        return Ok(Vec::new());
-    }
-
     let mut by_app: BTreeMap<String, (AppRow, Vec<Part>)> = BTreeMap::new();
     for part in &aside.parts {
         let owner = apps_with(tx.view(), aside.tenant, &part.name)?.into_iter().next();

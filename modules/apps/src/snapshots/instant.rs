@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use palisade_contract::{Finding, Result, Severity, risks::full_name, upgrade::require_release};
+use palisade_contract::{Finding, Result, Severity, risks::full_name};
 use palisade_instances::{upkeep::Storage, volumes::VolumeRow};
 use palisade_state::{Tx, View};
 use palisade_volumes::snapshots::Limits;
@@ -30,7 +30,6 @@ pub fn choose(view: &View, app: &mut AppRow, mode: SnapshotMode) -> Result<Vec<S
     if is_instant == app.has_instant_snapshots() || app.is_disposable() {
         return Ok(Vec::new());
     }
-    require_release(view, 7, "instant snapshots")?;
 
     let is_first_time = app.snapshots.is_instant.replace(is_instant).is_none();
     let mut notes = Vec::new();
@@ -76,9 +75,7 @@ pub fn remedy(view: &View, app: &AppRow) -> Result<String> {
 
 /// Records what a capture has shown. A user may have changed the row since the caller read it.
 pub fn note_outgrown(tx: &mut Tx, app: &AppRow, is_outgrown: bool) -> Result<()> {
-    // An older replica would drop the field.
-    if require_release(tx.view(), 7, "instant snapshots").is_ok()
-        && let Some(mut row) = tx.get(&APPS, &app.key())?
+    if let Some(mut row) = tx.get(&APPS, &app.key())?
         && row.snapshots.is_outgrown != is_outgrown
     {
         row.snapshots.is_outgrown = is_outgrown;

@@ -1,6 +1,6 @@
 //! The steps that take a snapshot, and send it to stores.
 
-use palisade_contract::{Code, Error, Result, upgrade::require_release};
+use palisade_contract::{Code, Error, Result};
 use palisade_jobs::{Outcome, Step};
 use palisade_state::{Tx, View};
 use palisade_volumes::snapshots::{Capturing, Limits, Uploading};
@@ -56,11 +56,7 @@ pub fn precedes_deploy(
         BeforeDeploy::Off => false,
     };
 
-    Ok(may_change_data
-        && is_wanted
-        && app.version > 0
-        && require_release(view, 6, "snapshots").is_ok()
-        && !app.data_volumes(view)?.is_empty())
+    Ok(may_change_data && is_wanted && app.version > 0 && !app.data_volumes(view)?.is_empty())
 }
 
 /// Plans the capture of an app's volumes. The error says why there can be none.

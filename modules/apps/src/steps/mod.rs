@@ -18,7 +18,7 @@ use serde_json::Value;
 pub use tasks::Pulling;
 use undo::unless_doomed;
 pub use wait::Watching;
-pub use workloads::{Applying, begin_removal, gone_within_ms, write as write_workload};
+pub use workloads::{Applying, begin_removal, gone_within_ms, write_workload};
 
 use crate::{
     admit,

@@ -95,7 +95,7 @@ pub fn apply(step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
 }
 
 /// Gives a workload the deploy's spec, unless it has that.
-pub fn write(
+pub fn write_workload(
     step: &Step<'_>,
     tx: &mut Tx,
     running: &Running,
@@ -124,7 +124,7 @@ pub fn write(
     Ok(change)
 }
 
-/// As [`write()`], and notes the change in the journal.
+/// As [`write_workload`], and notes the change in the journal.
 pub(super) fn store(
     step: &mut Step<'_>,
     tx: &mut Tx,
@@ -132,7 +132,7 @@ pub(super) fn store(
     item: &mut Item<Desired>,
     current: Option<&Current>,
 ) -> Result<Change> {
-    let change = write(step, tx, running, item, current)?;
+    let change = write_workload(step, tx, running, item, current)?;
     if change != Change::Unchanged
         && let Some(versions) = Deployed::written(tx, step.tenant, &item.member.name)?
     {

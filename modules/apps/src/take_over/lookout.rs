@@ -6,8 +6,8 @@
 use futures::future::BoxFuture;
 use palisade_contract::{
     Context, Error, MethodContext, ReconcileContext, Reconciler, Result, Run, ShardBy,
-    upgrade::require_release,
 };
+use palisade_inventory::NodeQuestions;
 use palisade_jobs::{Outcome, Step};
 use palisade_state::{Tx, View};
 use palisade_workloads::spec::WorkloadSpec;
@@ -68,8 +68,6 @@ impl Lookout {
             || request.cause != Cause::Up
             || app.is_disposable()
             || specs.iter().all(|spec| spec.task.image.is_none())
-            // An older replica cannot run the step. Until it is upgraded, only the CLI looks.
-            || require_release(view, 7, "check for the data of Docker Compose").is_err()
             || !Wanted::of(&cx.context, view, app, &specs, &request.document.volumes)?.lacks_data()
         {
             return Ok(None);
@@ -77,9 +75,10 @@ impl Lookout {
 
         let (mut nodes, mut unchecked) = (Vec::new(), Vec::new());
         for node in survey::nodes(cx, view, &app.tenant, None)? {
-            match survey::obstacle(&node) {
-                Some(why) => unchecked.push(format!("{} ({why})", node.name)),
-                None => nodes.push(node.id.key()),
+            if node.can_be_asked() {
+                nodes.push(node.id.key());
+            } else {
+                unchecked.push(format!("{} ({})", node.name, survey::NOT_CONNECTED));
             }
         }
         warnings.extend(warning(&unchecked));

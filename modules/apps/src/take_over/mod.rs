@@ -19,9 +19,7 @@ mod survey;
 use std::collections::BTreeMap;
 
 use palisade_contract::{
-    Code, Context, Error, MethodContext, Problems, Resource, Result,
-    node::{Capability, Node},
-    upgrade::require_release,
+    Code, Context, Error, MethodContext, Problems, Resource, Result, node::Node,
 };
 use palisade_inventory::NodeQuestions;
 use palisade_node_config::{compose::Search, volume_names::of_shared_mount};
@@ -139,9 +137,7 @@ impl Completed {
 
     /// Moves the take-over of a deploy that leaves the history, if it has one, to its app.
     pub fn keep(tx: &mut Tx, app: &mut AppRow, deploy: &DeployRow) -> Result<()> {
-        if let Some(completed) = Self::of(deploy)
-            && require_release(tx.view(), 7, "lasting record of a take-over").is_ok()
-        {
+        if let Some(completed) = Self::of(deploy) {
             app.taken_over = Some(completed);
             tx.put(&APPS, &app.key(), app)?;
         }
@@ -232,13 +228,9 @@ impl Choice {
         let refuse =
             |detail: String, hint: &str| Err(Error::new(Code::InvalidState, detail).hint(hint));
         let view = tx.view().clone();
-        require_release(&view, 6, "take-overs of Compose projects")?;
         let (app, node, specs) = (&row.name, self.node(cx, &view)?, resolved.specs());
         if row.is_disposable() {
             return refuse(format!("app {app} is a preview or a clone"), "omit --take-over");
-        }
-        if self.replace {
-            require_release(&view, 7, "take-overs that replace an app's data")?;
         }
         crate::gate::admit_take_over(&view, row, self)?;
 
@@ -254,10 +246,9 @@ impl Choice {
         if !node.tenant.is_empty() && node.tenant != row.tenant {
             return Err(Error::not_found("node", &self.node));
         }
-        if !node.can_be_asked() || !node.supports(Capability::ComposeProjects) {
-            let detail =
-                format!("the agent of {} is not connected, or older than 0.6.0", node.name);
-            return refuse(detail, "start or upgrade it");
+        if !node.can_be_asked() {
+            let detail = format!("the agent of {} is not connected", node.name);
+            return refuse(detail, "start it");
         }
         let is_foreign = |volume: &&String| specs.iter().all(|spec| !gets_volume(spec, volume));
         if let Some(volume) = self.volumes.keys().find(is_foreign) {

@@ -3,10 +3,7 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use futures::future::join_all;
-use palisade_contract::{
-    Code, Context, Error, MethodContext, Result,
-    node::{Capability, Node},
-};
+use palisade_contract::{Code, Context, Error, MethodContext, Result, node::Node};
 use palisade_history_wire::Question;
 use palisade_instances::{node_history::ask_all, volumes::VOLUMES};
 use palisade_inventory::NodeQuestions;
@@ -90,16 +87,8 @@ pub fn nodes(
     Ok(nodes)
 }
 
-/// Why a node cannot be asked now.
-pub fn obstacle(node: &Node) -> Option<&'static str> {
-    if !node.supports(Capability::ComposeProjects) {
-        Some("its agent is older than 0.6.0")
-    } else if !node.can_be_asked() {
-        Some("the node is not connected")
-    } else {
-        None
-    }
-}
+/// Why a node was not checked.
+pub const NOT_CONNECTED: &str = "the node is not connected";
 
 /// What the nodes have answered.
 #[derive(Default)]
@@ -138,8 +127,8 @@ pub async fn ask<T: DeserializeOwned + Send + 'static>(
     question: &Question,
     limit: Duration,
 ) -> Result<Vec<T>> {
-    if let Some(why) = obstacle(node) {
-        return Err(Error::new(Code::Unavailable, why));
+    if !node.can_be_asked() {
+        return Err(Error::new(Code::Unavailable, NOT_CONNECTED));
     }
     let response = timeout(&*cx.rt, limit, ask_all(cx, &node.id, question)).await;
     response.unwrap_or_else(|| Err(Error::new(Code::Unavailable, "it does not respond")))

@@ -77,7 +77,7 @@ fn each_method_says_what_an_ordinary_app_lacks() {
 fn a_clone_has_no_route_until_its_step_has_succeeded() {
     let (world, _keys) = World::with_keys();
     for node in ["a", "b"] {
-        world.connect(node, &["volumes.v1", "snapshots.v1"]);
+        world.connect(node, &[]);
     }
     let document = |app, scrub| {
         let db =

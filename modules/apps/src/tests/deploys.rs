@@ -54,7 +54,7 @@ fn waves_arrive_with_the_first_change_after_an_upgrade() {
     assert_eq!(changes(&world.up(shop_in_waves("v2")))[1], "unchanged shop-db");
     let web = world.call("workloads.get", json!({"workload": "shop-web"}));
     assert_eq!(web["spec"]["update"]["waveSize"], 10);
-    assert_eq!(world.up(shop("v2", "true"))["change"], "unchanged", "an older CLI");
+    assert_eq!(world.up(shop("v2", "true"))["change"], "unchanged", "a spec without waves");
 }
 
 #[test]

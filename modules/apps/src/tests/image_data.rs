@@ -1,7 +1,6 @@
 //! The volume for an image's `VOLUME` in the jobs that move and replace an app's data.
 
 use palisade_instances::volumes::{VOLUMES, VolumeRow};
-use palisade_node_config::Capability;
 use palisade_workloads::volume_users::{give_to_next_instance, moves_in_drain};
 use serde_json::{Value, json};
 
@@ -21,9 +20,6 @@ fn shop(has_queue: bool) -> Value {
 /// Only the node `a` takes instances.
 fn world() -> World {
     let world = World::with_volumes();
-    for node in ["a", "b"] {
-        world.connect(node, &[Capability::ImageVolumes.name()]);
-    }
     world.bench.nodes.change("b", |node| node.schedulable = false);
     world
 }

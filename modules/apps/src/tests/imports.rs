@@ -1,6 +1,5 @@
 //! Variables that are imported from a file.
 
-use palisade_state::command::{Kind, ReplicaReport};
 use serde_json::{Value, json};
 
 use super::world::World;
@@ -96,20 +95,6 @@ fn references_must_lead_to_values() {
 
     let response = world.call("apps.setVariables", import("A=1\nB=$A\nA=2"));
     assert!(response["warnings"][0].as_str().unwrap().contains("references in B will not"));
-}
-
-#[test]
-fn references_wait_for_all_replicas() {
-    let (world, _keys) = World::with_keys();
-    let old =
-        ReplicaReport { replica: 1, format_max: 1, version: "0.6.0".into(), ..Default::default() };
-    assert!(world.bench.store.apply(Kind::Report(old).into()).unwrap().is_applied());
-    let response = world.call("apps.setVariables", import(ENV));
-    assert!(response["warnings"][0].as_str().unwrap().contains("references in URL will not"));
-
-    world.set(json!({"PASSWORD": "second"}));
-    world.run("apps.deploy", project(""));
-    assert_eq!(world.value_in("shop-web", "URL"), "db://shop:first@db");
 }
 
 #[test]

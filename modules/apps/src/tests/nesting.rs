@@ -7,7 +7,7 @@ use super::world::{World, spec};
 fn world(capabilities: &[&str]) -> (World, tempfile::TempDir) {
     let (world, keys) = World::with_keys();
     for node in ["a", "b"] {
-        world.connect(node, &[&["volumes.v1", "snapshots.v1"], capabilities].concat());
+        world.connect(node, capabilities);
     }
     (world, keys)
 }
@@ -40,7 +40,7 @@ fn shop(mut inner: Value, seed: char) -> Value {
 
 #[test]
 fn an_app_and_its_copies_keep_separate_volumes_until_those_are_gone() {
-    let (world, _keys) = world(&["uploads.v1"]);
+    let (world, _keys) = world(&[]);
     assert_eq!(world.inner_mount("shop", None), "dir-site-public");
     world.up(shop(json!({"volume": "dir-site-public"}), 'a'));
     for node in ["a", "b"] {
@@ -59,7 +59,7 @@ fn an_app_and_its_copies_keep_separate_volumes_until_those_are_gone() {
 
 #[test]
 fn new_files_restart_no_service_that_only_writes_to_a_part() {
-    let (world, _keys) = world(&["uploads.v1", "subpaths.v1"]);
+    let (world, _keys) = world(&["subpaths.v1"]);
     let part = |subpath: &str| json!({"volume": "dir-site", "subpath": subpath});
     world.up(shop(part("public"), 'a'));
     assert_eq!(world.state(), "running");

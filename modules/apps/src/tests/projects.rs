@@ -169,7 +169,7 @@ fn a_lock_refuses_a_variable_whether_or_not_it_is_used() {
 }
 
 #[test]
-fn an_older_client_cannot_drop_the_variables() {
+fn a_plain_document_cannot_drop_the_variables() {
     let (world, _keys) = deployed();
     let mut document = world.call("apps.document", json!({"app": "shop"}));
     document["app"] = json!("shop");

@@ -40,7 +40,7 @@ secrets: {key: {file: key.txt}}
 fn shop() -> (World, tempfile::TempDir) {
     let (world, keys) = World::with_keys();
     for node in ["a", "b"] {
-        world.connect(node, &["volumes.v1", "snapshots.v1"]);
+        world.connect(node, &[]);
     }
     set(&world, "shop", json!({"PAY_KEY": "live", "MAIL_KEY": "live"}));
     let files = json!({"compose.yaml": COMPOSE, "key.txt": "secret"});

@@ -33,16 +33,6 @@ fn beside_compose() -> World {
 pub(super) fn with_engine(engine: Arc<dyn NodeHistory>) -> World {
     let world = World::with_volumes();
     world.bench.context.provide::<dyn NodeHistory>(engine).unwrap();
-    for node in ["a", "b"] {
-        world.connect(
-            node,
-            &[
-                "compose-projects.v1",
-                "compose-leftovers.v1",
-                palisade_node_config::Capability::History.name(),
-            ],
-        );
-    }
     // A take-over puts the data on `a`, so the app's own is there too.
     world.bench.nodes.change("b", |node| node.schedulable = false);
     world

@@ -42,7 +42,7 @@ impl World {
                 self.effects.borrow_mut().push(format!("{name} gets {id}"));
                 vec![chosen]
             }
-            "list" | "prune" | "pruneLineage" | "expire" => all.clone(),
+            "list" | "prune" | "expire" => all.clone(),
             _ => Vec::new(),
         }
     }

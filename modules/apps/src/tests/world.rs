@@ -95,11 +95,11 @@ impl World {
         world
     }
 
-    /// With agents that take snapshots.
+    /// With connected agents, which can work on volumes.
     pub fn with_volumes() -> Self {
         let world = Self::new();
         for node in ["a", "b"] {
-            world.connect(node, &["volumes.v1", "snapshots.v1"]);
+            world.connect(node, &[]);
         }
         world
     }

@@ -6,11 +6,7 @@ mod marks;
 mod request;
 mod volumes;
 
-use palisade_contract::{
-    Code, Context, Error, MethodContext, Result,
-    input::decode,
-    upgrade::{require_release, require_upgraded},
-};
+use palisade_contract::{Code, Context, Error, MethodContext, Result, input::decode};
 use palisade_state::{Tx, View, planted};
 use palisade_volumes::snapshots::{announce_conversions, restore_uploads, try_restore_uploads};
 use palisade_workloads::{routing, shared};
@@ -192,9 +188,7 @@ fn data_phase(
             let mut changes = plan.changes().filter(|member| member.service == service);
             changes.any(|member| member.change != Change::Unchanged)
         };
-        let proves = restore.backups.is_none()
-            && !planted::named("restore-skips-pull")
-            && require_release(view, 7, "proof of images").is_ok();
+        let proves = restore.backups.is_none() && !planted::named("restore-skips-pull");
         let images = images::steps(resolved, images::PROVE, |service| proves && is_new(service));
         let uploads = restore_uploads(cx, view, &resolved.specs())?;
         return Ok(DataPhase::AfterUploads(uploads, Box::new(DataPhase::Restore(images))));
@@ -218,8 +212,6 @@ fn submit(cx: &MethodContext, tx: &mut Tx, compared: Compared) -> Result<Changed
         compared;
     let Request { tenant, document, .. } = &request;
 
-    // A replica before 0.3.0 can neither run a deploy nor keep a workload in its app.
-    require_upgraded(tx.view(), "apps")?;
     changed.warnings.extend(crate::lock::check(cx, &before.row)?);
     copies::checks::preview_deploy(&cx.context, tx.view(), &before.row, &resolved)?;
     request.check_take_over(cx, tx, &before, &resolved)?;
@@ -272,7 +264,7 @@ fn submit(cx: &MethodContext, tx: &mut Tx, compared: Compared) -> Result<Changed
         network: changed.network,
         is_tentative: is_unchanged,
         lookout,
-        ..request.to_row(tx.view())?
+        ..request.to_row()
     };
     if row.last_good(&cx.context, tx.view())?.is_none() || planted::named("failed-variables-stay") {
         record.write(tx, &row, CURRENT)?;

@@ -2,9 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use palisade_contract::{
-    MethodContext, Problems, Result, instance_options::PullPolicy, upgrade::require_release,
-};
+use palisade_contract::{MethodContext, Problems, Result, instance_options::PullPolicy};
 use palisade_state::{Tx, View};
 use palisade_workloads::{
     network,
@@ -141,9 +139,6 @@ impl Request {
         }
         row.cloned = self.cloned.take().or(row.cloned.take());
         self.cloned.clone_from(&row.cloned);
-        if self.document.steps.iter().any(|step| step.only_in.is_some()) {
-            require_release(tx.view(), 6, "steps with onlyIn")?;
-        }
 
         self.check_specs(network)?;
         if row.version == 0 && row.forbids(clones::Permit::Network) {
@@ -161,10 +156,6 @@ impl Request {
         }
 
         let view = tx.view();
-        let shares_node = !self.document.together.is_empty();
-        if self.source.is_some() || !self.document.volumes.is_empty() || shares_node {
-            data::require_upgraded(view)?;
-        }
         // A backup's document names its volumes already, although they may not exist yet.
         if self.restore.is_none() || self.cloned.is_some() {
             let filled = Vec::from_iter(self.take_over.iter().flat_map(|own| own.volumes.keys()));
@@ -174,7 +165,7 @@ impl Request {
             let resolved = self.resolver(network).all()?;
             choice.place(cx, view, row, (&mut self.document, &resolved))?;
         }
-        if shares_node {
+        if !self.document.together.is_empty() {
             let specs = self.resolver(network).all()?.specs();
             warnings.extend(data::keep_together(
                 &cx.context,
@@ -221,9 +212,6 @@ impl Request {
         tx: &mut Tx,
         before: &Before,
     ) -> Result<Vec<String>> {
-        if self.part.is_some() || !self.document.absent.is_empty() {
-            require_release(tx.view(), 5, "partial deploys")?;
-        }
         let Some(part) = &self.part else { return Ok(Vec::new()) };
         let Merged { document, mut scope, digests, warnings } =
             part::merge(&cx.context, tx, &before.row, part, &self.document)?;
@@ -293,15 +281,11 @@ impl Request {
         Ok(plan)
     }
 
-    /// Its record. A replica before 0.5.0 would drop a journal, and cannot take a deploy back.
-    pub(super) fn to_row(&self, view: &View) -> Result<DeployRow> {
-        let journal = match require_release(view, 5, "atomic deploys") {
-            Ok(()) if self.restore.is_some() || self.take_over.is_some() => None,
-            Ok(()) => Some(Journal { is_atomic: self.is_atomic, ..Journal::default() }),
-            Err(refusal) if self.is_atomic => return Err(refusal),
-            Err(_) => None,
-        };
-        Ok(DeployRow {
+    /// Its record. A restore or a take-over cannot be taken back, so it has no journal.
+    pub(super) fn to_row(&self) -> DeployRow {
+        let journal = (self.restore.is_none() && self.take_over.is_none())
+            .then(|| Journal { is_atomic: self.is_atomic, ..Journal::default() });
+        DeployRow {
             cause: self.cause,
             commit: self.commit.clone(),
             digests: self.digests.clone(),
@@ -313,7 +297,7 @@ impl Request {
                 ..self.scope.clone()
             },
             ..DeployRow::default()
-        })
+        }
     }
 
     /// The members whose tags are resolved again.

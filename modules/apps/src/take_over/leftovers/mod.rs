@@ -10,10 +10,7 @@ use std::{
 };
 
 use futures::future::{BoxFuture, join_all};
-use palisade_contract::{
-    Check, MethodContext, Result,
-    node::{Capability, Node},
-};
+use palisade_contract::{Check, MethodContext, Result, node::Node};
 use palisade_history_wire::Question;
 use palisade_inventory::NodeQuestions;
 use palisade_node_config::compose::Leftovers;
@@ -79,9 +76,9 @@ impl FindLeftovers {
 struct Questions(BTreeMap<String, (Node, BTreeSet<String>)>);
 
 impl Questions {
-    /// Other checks report a node that is away or outdated.
+    /// Other checks report a node that is away.
     fn add(&mut self, node: Node, sources: impl Iterator<Item = String>) {
-        if node.can_be_asked() && node.supports(Capability::ComposeLeftovers) {
+        if node.can_be_asked() {
             self.0.entry(node.id.key()).or_insert((node, BTreeSet::new())).1.extend(sources);
         }
     }
