@@ -216,7 +216,7 @@ async fn run_parts(
     started: oneshot::Sender<HandOver>,
 ) -> Result<(), RunError> {
     let mut transport = GrpcTransport::new(agent.rt.clone());
-    for (name, open, _) in FEATURES {
+    for (name, open) in FEATURES {
         let Some(feature) = open(&mut agent) else { continue };
         engine = engine.with_feature(name, feature.clone());
         transport.features.push(feature);

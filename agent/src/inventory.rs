@@ -8,7 +8,8 @@ use std::{
 };
 
 use palisade_node_config::{
-    Capability,
+    Capabilities, Capability,
+    capability::BASELINE,
     driver::DriverCapability,
     wire::{Level, PULL_ONLY},
 };
@@ -17,7 +18,7 @@ use palisade_proto::agent::{Disk, Interface, Inventory};
 use crate::{
     config::{Config, split_server},
     driver::{SharedDriver, boot_id_or_empty, docker},
-    features::FEATURES,
+    features,
     storage::pools,
     system::links::{interface_addresses, is_public_address},
 };
@@ -69,7 +70,7 @@ pub(crate) fn with_claims(config: &Config) -> Inventory {
     let claims = serials.iter().map(String::as_str).chain(others).map(text);
     let claims =
         claims.map(|one| one.trim_end_matches('\0').to_owned()).filter(|one| !one.is_empty());
-    let drivers = claims.map(|one| palisade_node_config::Capabilities::claim(&one)).collect();
+    let drivers = claims.map(|one| Capabilities::claim(&one)).collect();
     Inventory { drivers, ..collect(config) }
 }
 
@@ -88,25 +89,22 @@ fn offered(config: &Config, drivers: &[SharedDriver]) -> Vec<String> {
     for driver in drivers.iter().filter(|driver| driver.is_available()) {
         names.extend(entries_of(driver));
     }
-    let mut all = BTreeSet::from([Capability::Access, Capability::Assignments]);
-    all.extend(FEATURES.iter().flat_map(|(_, _, offers)| offers(config, drivers)));
-    all.insert(Capability::Lifecycle);
-    all.insert(Capability::KvmRequests);
+    names.extend(BASELINE.iter().copied().map(str::to_owned));
+
+    let mut all = BTreeSet::from([Capability::PresentRelease]);
+    all.extend(features::capabilities(config, drivers));
     all.extend(docker::allowed_capabilities(config));
-    names.extend(all.into_iter().map(|one| one.name().to_owned()));
+    all.extend(docker::subpaths::are_possible().then_some(Capability::Subpaths));
     match pools::lack() {
-        Some(lack) => names.push(palisade_node_config::Capabilities::failover_lack(lack)),
-        None => names.extend(
-            [Capability::Failover, Capability::InstantSnapshots]
-                .map(|capability| capability.name().to_owned()),
-        ),
+        Some(lack) => names.push(Capabilities::failover_lack(lack)),
+        None => all.extend([Capability::Failover, Capability::InstantSnapshots]),
     }
+    names.extend(all.into_iter().map(|one| one.name().to_owned()));
+
     for (plugin, capacity) in config.drivers.get(crate::config::RESOURCES).into_iter().flatten() {
-        names.push(palisade_node_config::Capabilities::resource_offer(plugin, capacity));
+        names.push(Capabilities::resource_offer(plugin, capacity));
     }
-    let roots = config.file_roots.iter();
-    names
-        .extend(roots.map(|root| format!("{}{}", palisade_node_config::FILE_ROOT, root.display())));
+    names.extend(config.file_roots.iter().map(|root| Capabilities::file_root(root.display())));
     names
 }
 

@@ -83,7 +83,7 @@ async fn hello(gateway: &Fake, count: usize) {
         .await;
 }
 
-/// What an agent reports on every machine.
+/// What an agent reports on every machine. A replica of 0.7.0 checks for these strings.
 const OFFERED: &[&str] = &[
     "process",
     "process.secrets",
@@ -94,29 +94,30 @@ const OFFERED: &[&str] = &[
     "plan.v1",
     "assignments",
     "ingress.v1",
+    "route-rules.v1",
+    "volumes.v1",
     "volumes.v2",
     "uploads.v1",
-    "volumes.v1",
+    "upload-limit.v1",
     "history.v1",
     "identity.v1",
     "shipping.v2",
-    "access.v2",
-    "directories.v1",
     "image-volumes.v1",
     "default-certificate.v1",
     "public-addresses.v1",
-    "route-rules.v1",
-    "upload-limit.v1",
+    "access.v2",
+    "directories.v1",
+    "spec-deltas.v1",
     "host.v1",
+    "host.agent-unit",
     "stores.v1",
     "lifecycle.v1",
     "snapshots.v1",
     "compose-projects.v1",
-    "backup-deletion.v1",
     "compose-leftovers.v1",
+    "backup-deletion.v1",
     "kvm-requests.v1",
-    "host.agent-unit",
-    "spec-deltas.v1",
+    "release.0.8",
 ];
 
 #[tokio::test(flavor = "multi_thread")]

@@ -28,10 +28,7 @@ mod zombies;
 use std::sync::Arc;
 
 use futures::future::BoxFuture;
-use palisade_node_config::{
-    Capability,
-    section::{self, Section},
-};
+use palisade_node_config::Capability;
 
 use crate::{
     commands::Executors,
@@ -48,60 +45,45 @@ use crate::{
 
 /// A feature's hooks, if it has any.
 type Hooks = Option<Arc<dyn Feature>>;
-type Offers = fn(&Config, &[SharedDriver]) -> Vec<Capability>;
-type Definition = (&'static str, fn(&mut Agent) -> Hooks, Offers);
+type Definition = (&'static str, fn(&mut Agent) -> Hooks);
 
-/// Each feature's name, the function that opens it, and the capabilities that it gives the node.
+/// Each feature's name, and the function that opens it.
 pub(crate) const FEATURES: &[Definition] = &[
     // First, so that nothing is prepared for a start that must wait for another instance.
-    ("handover", handover::open, |_, _| vec![Capability::ImageVolumes]),
-    ("host", host::open, |config, _| host::capabilities(config)),
-    ("logs", logs::open, |_, _| vec![Capability::History]),
+    ("handover", handover::open),
+    ("host", host::open),
+    ("logs", logs::open),
     // The router serves an instance's names only once the network has admitted it.
-    ("network", network::open, |_, drivers| network::capabilities(drivers)),
-    ("discovery", discovery::open, |_, _| vec![section::Discovery::CAPABILITY]),
-    ("identity", identity::open, |_, _| vec![Capability::Identity]),
+    ("network", network::open),
+    ("discovery", discovery::open),
+    ("identity", identity::open),
     // The last hook that prepares a start: it writes the files that the others add, and locks volumes when nothing is left to wait for.
-    ("content", content::open, |_, _| {
-        let subpaths =
-            crate::driver::docker::subpaths::are_possible().then_some(Capability::Subpaths);
-        [section::VolumeLabels::CAPABILITY].into_iter().chain(subpaths).collect()
-    }),
-    ("ingress", ingress::open, |_, _| {
-        vec![
-            section::Ingress::CAPABILITY,
-            Capability::RouteRules,
-            Capability::DefaultCertificate,
-            Capability::PublicAddresses,
-        ]
-    }),
-    ("uploads", uploads::open, |_, _| vec![section::Uploads::CAPABILITY, Capability::UploadLimit]),
-    ("volumes", volumes::open, |_, _| {
-        vec![
-            Capability::VolumeWork,
-            Capability::Directories,
-            Capability::Stores,
-            Capability::Snapshots,
-            Capability::ComposeProjects,
-            Capability::BackupDeletion,
-            Capability::ComposeLeftovers,
-        ]
-    }),
-    // The inventory offers its capability, which depends on the machine.
-    ("failover", failover::open, |_, _| vec![]),
-    ("shipping", shipping::open, |_, _| vec![Capability::ShippingHeaders]),
-    ("site", site::open, |config, _| config.site.iter().map(|_| Capability::Site).collect()),
-    ("builds", builds::open, |_, _| vec![]),
-    ("usage", usage::open, |_, _| vec![]),
-    ("telemetry", telemetry::open, |_, _| vec![]),
-    ("disks", disks::open, |_, _| vec![]),
-    ("read-only", read_only::open, |_, _| vec![]),
-    ("zombies", zombies::open, |_, _| vec![]),
-    ("grace", grace::open, |_, _| vec![]),
-    ("ssh", ssh::open, |_, _| vec![]),
-    ("plugins", plugins::open, |_, _| vec![]),
-    ("upgrade", upgrade::open, |_, _| vec![]),
+    ("content", content::open),
+    ("ingress", ingress::open),
+    ("uploads", uploads::open),
+    ("volumes", volumes::open),
+    ("failover", failover::open),
+    ("shipping", shipping::open),
+    ("site", site::open),
+    ("builds", builds::open),
+    ("usage", usage::open),
+    ("telemetry", telemetry::open),
+    ("disks", disks::open),
+    ("read-only", read_only::open),
+    ("zombies", zombies::open),
+    ("grace", grace::open),
+    ("ssh", ssh::open),
+    ("plugins", plugins::open),
+    ("upgrade", upgrade::open),
 ];
+
+/// The capabilities of features that depend on the machine or on its settings.
+pub(crate) fn capabilities(config: &Config, drivers: &[SharedDriver]) -> Vec<Capability> {
+    let mut all = host::capabilities(config);
+    all.extend(network::capabilities(drivers));
+    all.extend(config.site.is_some().then_some(Capability::Site));
+    all
+}
 
 /// What features share, and where they add their commands and tasks.
 pub(crate) struct Agent {

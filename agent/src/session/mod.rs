@@ -9,7 +9,6 @@
 use std::{collections::VecDeque, sync::Arc, time::Duration};
 
 use futures::future::{Either, select};
-use palisade_node_config::Capability;
 use palisade_proto::agent::{
     Contact, Down, Goodbye, Heartbeat, Hello, Inventory, ReadmitRequest, Up, Welcome,
     WitnessOrders, WitnessReport, down, up,
@@ -323,7 +322,7 @@ impl Session {
         // `SEC-16`
         let [control, bulk] = [control, bulk].map(|out| self.engine.mask.guard(&self.rt, out));
         let mut link = Link { control, bulk, down };
-        let inventory = self.facts();
+        let inventory = (self.inventory)();
         let hello = self.hello(inventory.clone()).await;
         let epoch = Fence::of(hello.fence.as_ref()).epoch;
         let greeted = self.rt.now();
@@ -374,13 +373,6 @@ impl Session {
         self.transport.tunnel(server.to_owned(), self.identity.clone(), id)
     }
 
-    /// The inventory, with the capability of the session itself.
-    fn facts(&self) -> Inventory {
-        let mut facts = (self.inventory)();
-        facts.drivers.push(Capability::SpecDeltas.name().to_owned());
-        facts
-    }
-
     /// Whether a driver has become available or unavailable since this inventory.
     fn is_stale(&self, told: &Inventory) -> bool {
         self.drivers.values().any(|driver| {
@@ -399,6 +391,7 @@ impl Session {
             hash: snapshot.hash,
             fence: Some(snapshot.fence.to_wire()),
             status: Some(snapshot.status),
+            // A replica of 0.7.0 sends no commands and opens no tunnels without these.
             takes_commands: true,
             serves_access: true,
             lacks_sections: self.engine.sections().current() == Default::default(),
@@ -502,7 +495,7 @@ impl Session {
 
     /// Sends the inventory if it differs from the one that was sent last.
     fn send_inventory(&self, link: &Link, told: &mut Inventory) {
-        let facts = self.facts();
+        let facts = (self.inventory)();
         if facts != *told
             && link.control.try_send(message(up::Msg::Inventory(facts.clone()))).is_ok()
         {

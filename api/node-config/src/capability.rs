@@ -246,6 +246,12 @@ impl<'a> Capabilities<'a> {
         offers.filter_map(|offer| offer.split_once('=')).collect()
     }
 
+    /// The entry with which an agent names a directory below which it writes the files of bundles.
+    #[must_use]
+    pub fn file_root(directory: impl std::fmt::Display) -> String {
+        format!("{}{directory}", Self::FILE_ROOT)
+    }
+
     /// The directories below which it writes the files of bundles.
     pub fn file_roots(self) -> impl Iterator<Item = &'a str> {
         self.0.iter().filter_map(|one| one.strip_prefix(Self::FILE_ROOT))

@@ -5,14 +5,12 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use serde_json::Value;
 
-use crate::{Capability, disks, failover, host, ingress, network, uploads};
+use crate::{disks, failover, host, ingress, network, uploads};
 
 /// One entry of `hostConfig`.
 pub trait Section {
     /// Its key.
     const KEY: &'static str;
-    /// What an agent reports if it follows the section. Other agents ignore the section.
-    const CAPABILITY: Capability;
     /// Its content.
     type Config: Serialize + DeserializeOwned;
 
@@ -43,7 +41,6 @@ pub struct Discovery;
 
 impl Section for Discovery {
     const KEY: &'static str = crate::KEY;
-    const CAPABILITY: Capability = Capability::Plan;
     type Config = crate::Plan;
 }
 
@@ -53,7 +50,6 @@ pub struct Ingress;
 
 impl Section for Ingress {
     const KEY: &'static str = ingress::KEY;
-    const CAPABILITY: Capability = Capability::Ingress;
     type Config = ingress::Settings;
 }
 
@@ -63,7 +59,6 @@ pub struct Network;
 
 impl Section for Network {
     const KEY: &'static str = network::KEY;
-    const CAPABILITY: Capability = Capability::Network;
     type Config = network::Plan;
 }
 
@@ -73,7 +68,6 @@ pub struct Uploads;
 
 impl Section for Uploads {
     const KEY: &'static str = uploads::KEY;
-    const CAPABILITY: Capability = Capability::Uploads;
     type Config = Vec<uploads::UploadId>;
 }
 
@@ -83,7 +77,6 @@ pub struct SpareUploads;
 
 impl Section for SpareUploads {
     const KEY: &'static str = uploads::SPARE_KEY;
-    const CAPABILITY: Capability = Capability::Uploads;
     type Config = Vec<uploads::UploadId>;
 }
 
@@ -93,7 +86,6 @@ pub struct VolumeLabels;
 
 impl Section for VolumeLabels {
     const KEY: &'static str = disks::LABELS_KEY;
-    const CAPABILITY: Capability = Capability::Disks;
     type Config = BTreeMap<String, disks::Label>;
 }
 
@@ -103,7 +95,6 @@ pub struct Failover;
 
 impl Section for Failover {
     const KEY: &'static str = "failover";
-    const CAPABILITY: Capability = Capability::Failover;
     type Config = failover::Pairs;
 }
 
@@ -113,6 +104,5 @@ pub struct Host;
 
 impl Section for Host {
     const KEY: &'static str = host::KEY;
-    const CAPABILITY: Capability = Capability::Host;
     type Config = host::Assigned;
 }

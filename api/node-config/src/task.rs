@@ -36,10 +36,10 @@ pub struct Task {
     /// The agent stops the instance when it has been cut off for so many milliseconds.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub stop_after_ms: Option<u64>,
-    /// The settings that need an agent with [`Level::Settings`](crate::wire::Level::Settings).
+    /// The settings that need a driver with [`Level::Settings`](crate::wire::Level::Settings).
     #[serde(skip_serializing_if = "Settings::is_default")]
     pub settings: Settings,
-    /// Its init tasks and sidecars, in the order in which they start. They need such an agent too.
+    /// Its init tasks and sidecars, in the order in which they start. They need such a driver too.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub companions: Vec<Companion>,
 }
@@ -50,24 +50,16 @@ pub use Task as InstanceOptions;
 impl Task {
     /// What its agent must support besides the driver, derived from the fields that it and its companions use.
     ///
-    /// An agent ignores a field that it does not know. So each new field needs a new capability here, and a test fails
-    /// until it has one.
+    /// An agent ignores a field that it does not know. So each new field needs [`Capability::PresentRelease`] here, and
+    /// a test fails until it does.
     #[must_use]
     pub fn needs(&self) -> BTreeSet<Capability> {
         let settings = &self.settings;
         let has_private_ports = !settings.private_ports.is_empty();
         let own = [
-            (settings.container.image_volumes_of.is_some(), Capability::ImageVolumes),
             (settings.cluster_network, Capability::Network),
-            (settings.attaches_terminal, Capability::Access),
             (has_private_ports && !settings.cluster_network, Capability::PrivatePorts),
-            (!settings.identity.tokens.is_empty(), Capability::Identity),
-            (settings.max_restarts.is_some(), Capability::Lifecycle),
-            (!settings.container.unset_env.is_empty(), Capability::Lifecycle),
-            (!settings.container.post_start.is_empty(), Capability::Lifecycle),
-            (!settings.container.pre_stop.is_empty(), Capability::Lifecycle),
             (!settings.container.device_requests.is_empty(), Capability::DeviceRequests),
-            (settings.container.kvm, Capability::KvmRequests),
             (
                 settings.mounts.values().any(|mount| mount.remote.is_some()),
                 Capability::RemoteVolumes,

@@ -68,8 +68,7 @@ struct Follower {
 
 pub(super) fn capabilities(config: &Config) -> Vec<Capability> {
     let all = host::KINDS.into_iter().zip(host::ALLOWED);
-    let allowed = all.filter(|one| config.allows_host_config(one.0)).map(|one| one.1);
-    allowed.chain([section::Host::CAPABILITY, Capability::HostAgentUnit]).collect()
+    all.filter(|one| config.allows_host_config(one.0)).map(|one| one.1).collect()
 }
 
 pub(super) fn open(agent: &mut Agent) -> Hooks {

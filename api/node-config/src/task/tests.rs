@@ -2,46 +2,12 @@
 
 use super::*;
 
-/// The fields that the levels and capabilities of 0.3.0 cover: a type and its fields on each line. Never add to it.
-const RELEASED: &str = include_str!("fields-0.3.0.txt");
+/// The fields that the oldest agent in the upgrade window knows: a type and its fields on each line. Add to it only
+/// when the window moves.
+const KNOWN: &str = include_str!("fields-0.7.0.txt");
 
-/// Each later field, and a task that uses only that field.
-const ADDED: &[(&str, &str)] = &[
-    ("ContainerSettings.unset_env", r#"{"settings": {"container": {"unsetEnv": ["A"]}}}"#),
-    ("Settings.max_restarts", r#"{"settings": {"maxRestarts": 1}}"#),
-    (
-        "ContainerSettings.post_start",
-        r#"{"settings": {"container": {"postStart": [{"command": []}]}}}"#,
-    ),
-    (
-        "ContainerSettings.pre_stop",
-        r#"{"settings": {"container": {"preStop": [{"command": []}]}}}"#,
-    ),
-    (
-        "ContainerSettings.device_requests",
-        r#"{"settings": {"container": {"deviceRequests": [{}]}}}"#,
-    ),
-    ("ContainerSettings.kvm", r#"{"settings": {"container": {"kvm": true}}}"#),
-    ("MountSettings.remote", r#"{"settings": {"mounts": {"/a": {"remote": {}}}}}"#),
-    (
-        "MountSettings.read_only",
-        r#"{"settings": {"mounts": {"/a": {"remote": {}, "readOnly": true}}}}"#,
-    ),
-    ("MountSettings.pool", r#"{"settings": {"mounts": {"/a": {"pool": {}}}}}"#),
-    ("MountSettings.subpath", r#"{"settings": {"mounts": {"/a": {"subpath": "b"}}}}"#),
-    ("Settings.attaches_terminal", r#"{"settings": {"attachesTerminal": true}}"#),
-    (
-        "ContainerSettings.image_volumes_of",
-        r#"{"settings": {"container": {"imageVolumesOf": "a"}}}"#,
-    ),
-];
-
-/// Later fields that ask for what released agents always do.
-const IMPLIED: &[&str] = &["ContainerSettings.fresh_on_restart"];
-
-/// Later fields that no agent gets. The gateway calculates released fields from them.
-const GATEWAY_ONLY: &[&str] =
-    &["Companion.has_separate_cpu_limit", "Companion.has_separate_memory_limit"];
+/// Each later field as `Type.field`, and the JSON of a task that uses only that field.
+const ADDED: &[(&str, &str)] = &[];
 
 /// `Type.field` for each field in the files that define a task.
 fn fields() -> BTreeSet<String> {
@@ -59,29 +25,49 @@ fn fields() -> BTreeSet<String> {
     all
 }
 
+fn needs(task: &str) -> BTreeSet<Capability> {
+    serde_json::from_str::<Task>(task).unwrap().needs()
+}
+
 #[test]
-fn each_new_field_needs_a_capability_that_released_agents_lack() {
+fn each_new_field_needs_the_present_release() {
     let mut left = fields();
-    for (name, own) in RELEASED.lines().map(|line| line.split_once(' ').unwrap()) {
+    for (name, own) in KNOWN.lines().map(|line| line.split_once(' ').unwrap()) {
         assert!(own.split(' ').all(|field| left.remove(&format!("{name}.{field}"))), "{name}");
     }
-    assert!(IMPLIED.iter().chain(GATEWAY_ONLY).all(|field| left.remove(*field)));
     for (field, task) in ADDED {
-        let needs = serde_json::from_str::<Task>(task).unwrap().needs();
-        // Later capabilities are appended to the enum.
-        assert!(needs.last() > Some(&Capability::Site), "{field} has no new capability");
+        assert!(needs(task).contains(&Capability::PresentRelease), "`Task::needs` ignores {field}");
         assert!(left.remove(*field), "{field} does not exist");
     }
     assert!(
         left.is_empty(),
-        "add {left:?} to `Task::needs`, with a new capability, and to `ADDED`"
+        "add {left:?} to `Task::needs`, with `PresentRelease`, and to `ADDED`"
     );
 }
 
 #[test]
+fn a_task_needs_what_only_some_machines_can_do() {
+    use Capability::{
+        DeviceRequests, Failover, InstantSnapshots, Network, RemoteVolumes, Subpaths,
+    };
+    let cases: [(&str, &[Capability]); 7] = [
+        (r#"{"maxRestarts": 1, "attachesTerminal": true, "container": {"kvm": true}}"#, &[]),
+        (r#"{"clusterNetwork": true}"#, &[Network]),
+        (r#"{"container": {"deviceRequests": [{}]}}"#, &[DeviceRequests]),
+        (r#"{"mounts": {"/a": {"remote": {}}}}"#, &[RemoteVolumes]),
+        (r#"{"mounts": {"/a": {"pool": {}}}}"#, &[Failover]),
+        (r#"{"mounts": {"/a": {"pool": {"isInstant": true}}}}"#, &[Failover, InstantSnapshots]),
+        (r#"{"mounts": {"/a": {"subpath": "b"}}}"#, &[Subpaths]),
+    ];
+    for (settings, expected) in cases {
+        let task = format!(r#"{{"settings": {settings}}}"#);
+        assert_eq!(Vec::from_iter(needs(&task)), expected, "{settings}");
+    }
+}
+
+#[test]
 fn an_instance_needs_what_its_companions_need() {
-    let task =
-        r#"{"companions": [{"options": {"settings": {"identity": {"tokens": {"a": {}}}}}}]}"#;
-    assert_eq!(serde_json::from_str::<Task>(task).unwrap().needs(), [Capability::Identity].into());
+    let task = r#"{"companions": [{"options": {"settings": {"clusterNetwork": true}}}]}"#;
+    assert_eq!(needs(task), [Capability::Network].into());
     assert_eq!(Task::default().needs(), BTreeSet::new());
 }
