@@ -136,7 +136,7 @@ pub async fn join(rt: &Rt, options: JoinOptions) -> Result<Joined, JoinError> {
     };
     let is_usable = identity.usable(i64::try_from(rt.wall_ms() / 1000).unwrap_or(i64::MAX));
     match (standing(rt, &options, &identity).await, is_usable) {
-        (Ok(Standing::Removed), _) | (Ok(Standing::Unknown | Standing::Foreign), false) => {
+        (Ok(Standing::Removed), _) | (Ok(Standing::Foreign), false) => {
             return join_as_new(rt, options).await;
         }
         (Ok(Standing::Foreign), true) => {
@@ -149,7 +149,7 @@ pub async fn join(rt: &Rt, options: JoinOptions) -> Result<Joined, JoinError> {
         (Err(error), true) => {
             tracing::info!(%error, "did not check whether the cluster still knows this node")
         }
-        (Ok(_), _) => {}
+        (Ok(Standing::Member), _) => {}
     }
     Ok(Joined { node_id: identity.node_id, node_name: identity.node_name, already: true })
 }
@@ -161,8 +161,6 @@ enum Standing {
     Removed,
     /// It belongs to another cluster.
     Foreign,
-    /// The replica is too old to say.
-    Unknown,
 }
 
 /// Asks the first server that responds, and stores the new certificate if it sends one. The pins identify the server, so
@@ -196,7 +194,6 @@ async fn standing(
             }
             Err((Code::Unauthenticated, _)) => return Ok(Standing::Removed),
             Err((Code::NotFound, _)) => return Ok(Standing::Foreign),
-            Err((Code::Unimplemented, _)) => return Ok(Standing::Unknown),
             Err((Code::PermissionDenied | Code::FailedPrecondition, message)) => {
                 return Err(JoinError::NotReadmitted { node: identity.node_name.clone(), message });
             }
@@ -359,7 +356,7 @@ fn refusal(status: &tonic::Status, token: &Token) -> JoinError {
         Code::FailedPrecondition => {
             "fix the reported problem (the machine, the pool or the clock) and run join again"
         }
-        Code::Unimplemented => "the server is not a Palisade gateway, or is older than this agent",
+        Code::Unimplemented => "the server is not a Palisade gateway",
         _ => "check the control plane's log, which has more detail about this error",
     };
     JoinError::Refused {

@@ -42,7 +42,6 @@ mod mask;
 pub mod plan;
 pub mod port;
 mod readmission;
-mod released;
 mod router;
 pub mod sections;
 pub mod session;

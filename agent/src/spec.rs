@@ -58,7 +58,7 @@ pub fn judge(held: Option<&NodeSpec>, new: &NodeSpec) -> Result<Verdict, Problem
             if held == new {
                 return Ok(Verdict::Same);
             }
-            // An older version drops the sections when it stores a spec.
+            // A spec that an earlier release saved may lack its sections.
             if held.sections.is_empty() && *held == (NodeSpec { sections: vec![], ..new.clone() }) {
                 return Ok(Verdict::New);
             }

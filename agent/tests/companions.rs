@@ -151,5 +151,5 @@ async fn an_instance_is_not_started_without_its_settings() {
     let agent = Agent::start(&rig).await;
     let spec = InstanceSpec { driver: "process.v4".into(), ..script("a", "sleep 600") };
     agent.handle.offer(node(1, 1, vec![spec])).await;
-    assert!(agent.shows("a", "UNSUPPORTED").await.message.contains("older replica"));
+    assert!(agent.shows("a", "UNSUPPORTED").await.message.contains("lacks its settings"));
 }

@@ -216,15 +216,6 @@ async fn an_instance_that_stays_unhealthy_is_restarted_and_says_why() {
 }
 
 #[tokio::test]
-async fn a_spec_whose_options_an_older_replica_left_out_starts_nothing() {
-    let rig = Rig::new();
-    let agent = Agent::start(&rig).await;
-    let stripped = InstanceSpec { mounts: vec![], ..with_volume("a", "exec sleep 100") };
-    agent.handle.offer(node(1, 1, vec![stripped])).await;
-    assert_eq!(agent.reaches("a", InstancePhase::Failed).await.code, "UNSUPPORTED");
-}
-
-#[tokio::test]
 async fn an_instance_that_a_spec_has_removed_does_not_start_on_its_volume_while_that_spec_cannot_be_saved()
  {
     let rig = Rig::new();

@@ -64,7 +64,7 @@ struct Inner {
     uploads: OnceLock<Uploads>,
 }
 
-/// Whether a spec has anything that an older agent would ignore.
+/// Whether a spec has anything that only a driver that takes content can apply.
 pub(crate) fn has_options(spec: &InstanceSpec) -> bool {
     let in_check = spec.health.as_ref().is_some_and(|check| {
         check.restart_after_ms > 0

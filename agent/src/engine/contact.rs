@@ -5,7 +5,6 @@
 
 use std::{sync::Arc, time::Duration};
 
-use palisade_node_config::wire::Level;
 use palisade_proto::agent::{InstanceSpec, Wanted};
 
 use super::{Engine, Handle, Input, driver_name};
@@ -80,11 +79,6 @@ impl Engine {
     /// `AGENT-4`, `STANDBY-1`: sets a task's watchdog to the earlier of its deadlines, if it has any.
     pub(super) fn arm(&self, spec: &InstanceSpec) -> Result<(), Problem> {
         let ends_at = self.contact.ends_at(spec);
-        if ends_at.is_none() && Level::of(&spec.driver) == Level::StopAfter {
-            let why = "an older replica sent this instance without its stopAfter";
-            return Err(Problem::new("UNSUPPORTED", why));
-        }
-
         let grace = Duration::from_millis(spec.stop_grace_ms);
         let deadlines =
             [ends_at.map(|at| at.saturating_add(grace)), self.leases.kills_at(&spec.id)];

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use palisade_node_config::{instance::instance_of, wire::Level};
+use palisade_node_config::instance::instance_of;
 use palisade_proto::agent::{InstanceSpec, Wanted};
 
 use super::{Assignment, Engine, Feature, Hook, Launch, Leaving, driver_name};
@@ -35,14 +35,10 @@ impl Engine {
         self.arm(spec)?;
         let has = |name| self.features.keys().any(|key| key.1 == name);
         let takes_content = driver.takes_content() && has("content");
-        if !has_options(spec) && Level::of(&spec.driver) == Level::Options {
-            return unsupported(
-                "an older replica sent this instance without its mounts, files or health options: upgrade it",
-            );
-        } else if settings::needs_rules(spec) && !(takes_content && has("network")) {
+        if settings::needs_rules(spec) && !(takes_content && has("network")) {
             return unsupported("this agent installs no network rules");
         } else if settings::is_attached(spec) && !driver.joins_network() {
-            // `RULE-3` A replica before 0.7.0 does not check this when it places an instance.
+            // `RULE-3` Placement checks this too, but a stored instance may not have passed that check.
             return unsupported("its driver does not support the cluster network");
         } else if has_options(spec) && !takes_content {
             return unsupported("its driver takes no mounts, file options or health options");

@@ -383,7 +383,6 @@ impl Engine {
             true => Ok(()),
             false => self.parts.store.save(&new).await,
         };
-        // It stands beside `SPEC_NOT_STORED`, which is all that a replica of 0.4.0 knows.
         let no_space = stored.as_ref().err().and_then(SpecError::lack_of_space);
         self.set_condition("DISK_FULL", no_space);
         match stored {

@@ -174,7 +174,7 @@ impl Engine {
         if let Some(group) = self.group(&status.id, now) {
             group.add_facts(&mut facts, now);
         }
-        // A driver's `Problem` is a released type, which has no field for the port.
+        // A driver's `Problem` has no field for the port.
         facts.taken_port = Remarks::parse(&status.code, &status.message).taken_port;
         facts
     }

@@ -11,7 +11,6 @@ use std::{
     time::Duration,
 };
 
-use palisade_node_config::wire::Level;
 use palisade_proto::agent::{InstanceSpec, NodeSpec, Secret, SecretUse, SecretsWanted, Wanted, up};
 
 use super::Engine;
@@ -139,11 +138,6 @@ impl Secrets {
     /// `SEC-13` Checks that an instance's secrets have arrived. The error has the problem to report, if there is one
     /// yet.
     pub(super) fn ready(&self, spec: &InstanceSpec, now: Duration) -> Result<(), Option<Problem>> {
-        if spec.secret_env.is_empty() && Level::of(&spec.driver) == Level::Secrets {
-            let why =
-                "the replica that sent the spec omitted its secrets: it runs an earlier release";
-            return Err(Some(Problem::new("SECRET_REFUSED", why)));
-        }
         let Some(lacking) = spec.secret_env.values().find(|one| self.value(one).is_none()) else {
             return Ok(());
         };
@@ -279,13 +273,6 @@ mod tests {
         assert_eq!(secrets.due(NOW + PATIENCE), Some(NOW + PAUSE_MAX));
         let said = secrets.ready(&spec(1).instances[0], NOW + PATIENCE).unwrap_err().unwrap();
         assert_eq!(said.code, "SECRET_AWAITED");
-    }
-
-    #[test]
-    fn a_spec_whose_secrets_an_earlier_release_left_out_starts_nothing() {
-        let stripped = InstanceSpec { driver: "process.secrets".into(), ..InstanceSpec::default() };
-        let said = Secrets::default().ready(&stripped, NOW).unwrap_err().unwrap();
-        assert_eq!(said.code, "SECRET_REFUSED", "SEC-13");
     }
 
     #[test]

@@ -125,22 +125,6 @@ impl Transport for GrpcTransport {
         })
     }
 
-    fn readmit(
-        &self,
-        server: String,
-        identity: Identity,
-        request: ReadmitRequest,
-    ) -> BoxFuture<'static, Result<Option<Renewed>, String>> {
-        let standing = self.standing(server, identity, request);
-        Box::pin(async move {
-            match standing.await? {
-                Standing::Accepted => Ok(None),
-                Standing::Renewed(renewed) => Ok(Some(renewed)),
-                Standing::Superseded(reason) => Err(reason),
-            }
-        })
-    }
-
     fn standing(
         &self,
         server: String,
@@ -159,9 +143,6 @@ impl Transport for GrpcTransport {
                 }
                 Err(status) if status.metadata().contains_key(SUPERSEDED) => {
                     Ok(Standing::Superseded(describe(&status)))
-                }
-                Err(status) if status.code() == tonic::Code::Unimplemented => {
-                    Err("the replica is older than 0.4.0; upgrade it, and keep this node's data directory".to_owned())
                 }
                 Err(status) => Err(describe(&status)),
             }

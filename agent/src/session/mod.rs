@@ -78,25 +78,14 @@ pub trait Transport: Send + Sync + 'static {
         csr_der: Vec<u8>,
     ) -> futures::future::BoxFuture<'static, Result<Renewed, String>>;
 
-    /// Requests a certificate in place of one that the server may no longer accept. `None` if it still does.
-    fn readmit(
+    /// Requests a certificate in place of one that the server may no longer accept. It also tells a clone that it is one.
+    fn standing(
         &self,
         _server: String,
         _identity: Identity,
         _request: ReadmitRequest,
-    ) -> futures::future::BoxFuture<'static, Result<Option<Renewed>, String>> {
-        Box::pin(std::future::ready(Ok(None)))
-    }
-
-    /// As [`Transport::readmit`], and also tells a clone that it is one.
-    fn standing(
-        &self,
-        server: String,
-        identity: Identity,
-        request: ReadmitRequest,
     ) -> futures::future::BoxFuture<'static, Result<Standing, String>> {
-        let response = self.readmit(server, identity, request);
-        Box::pin(async move { Ok(response.await?.map_or(Standing::Accepted, Standing::Renewed)) })
+        Box::pin(std::future::ready(Ok(Standing::Accepted)))
     }
 
     /// Tests whether the machine at `host:port` answers. The caller limits the time.
@@ -116,23 +105,11 @@ pub trait Transport: Send + Sync + 'static {
 
     /// The features that serve its tunnels.
     fn features(&self) -> Vec<Arc<dyn Feature>> {
-        Vec::from_iter(self.uploads().map(|uploads| Arc::new(uploads.clone()) as _))
+        Vec::new()
     }
 
     /// The uploads that its tunnels carry, if they carry any.
     fn uploads(&self) -> Option<&crate::uploads::Uploads> {
-        None
-    }
-
-    /// Not used: see [`Transport::features`].
-    #[deprecated(note = "use Transport::features")]
-    fn history(&self) -> Option<&crate::released::History> {
-        None
-    }
-
-    /// Not used: see [`Transport::features`].
-    #[deprecated(note = "use Transport::features")]
-    fn volumes(&self) -> Option<&crate::released::VolumeWork> {
         None
     }
 

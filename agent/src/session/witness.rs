@@ -38,7 +38,7 @@ const RETRY_ROUNDS: u32 = 10;
 /// How late the response to a heartbeat may be before the replica's machine is probed.
 const RESPONSE_LIMIT: Duration = Duration::from_millis(500);
 const CALL_LIMIT: Duration = Duration::from_secs(3);
-/// The interval between requests for orders until one succeeds. None does with a replica before 0.5.0.
+/// The interval between requests for orders until one succeeds.
 const ASK_AGAIN: Duration = Duration::from_secs(30);
 
 /// The result of a probe.

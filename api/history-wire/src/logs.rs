@@ -95,7 +95,7 @@ pub struct Query {
     pub tail: Option<u64>,
     /// The caller will ask again, so a line that is still being written can wait.
     pub is_followed: bool,
-    /// The caller reads [`Item::Lines`]. An older agent ignores this.
+    /// The caller reads [`Item::Lines`].
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_batched: bool,
 }

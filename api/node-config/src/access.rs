@@ -58,7 +58,7 @@ pub struct Environment {
     pub env: BTreeMap<String, String>,
     /// The working directory. Empty: the task's.
     pub working_dir: String,
-    /// The tunnel ends once the command has started, and its output is discarded. Agents before 0.5.0 refuse this.
+    /// The tunnel ends once the command has started, and its output is discarded.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub detach: bool,
 }

@@ -203,8 +203,8 @@ impl<'a> Capabilities<'a> {
         self.0.iter().any(|one| one == name)
     }
 
-    /// Whether the driver of this name, without a level, has a capability. Agents before 0.7.0 do not report these, so a
-    /// built-in driver counts as having all that a valid spec can ask of it.
+    /// Whether the driver of this name, without a level, has a capability. A built-in driver counts as having all that a
+    /// valid spec can ask of it, because stored inventories may lack these entries.
     #[must_use]
     pub fn driver_has(self, name: &str, capability: DriverCapability) -> bool {
         driver::is_built_in(name) || self.has_driver(&capability.entry(name))
@@ -227,7 +227,7 @@ impl<'a> Capabilities<'a> {
         format!("{}{clause}", Self::FAILOVER_LACK)
     }
 
-    /// Why it does not have [`Capability::Failover`], as a clause. An agent before 0.5.0 does not say.
+    /// Why it does not have [`Capability::Failover`], as a clause.
     #[must_use]
     pub fn failover_lacks(self) -> Option<&'a str> {
         self.0.iter().find_map(|entry| entry.strip_prefix(Self::FAILOVER_LACK))

@@ -1,4 +1,4 @@
-//! The projects that Docker Compose has in a node's engine. All of it needs [`crate::Capability::ComposeProjects`].
+//! The projects that Docker Compose has in a node's engine.
 
 use serde::{Deserialize, Serialize};
 
@@ -14,7 +14,7 @@ pub struct Search {
     /// The engine's volumes that the app's files identify by `name`, or as external.
     pub named: Vec<String>,
     /// The last parts of the path of the app's directory, in lower case. If no project has the app's name, those that were
-    /// started in such a directory count. An agent before 0.7.0 ignores it.
+    /// started in such a directory count.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub folder: String,
 }
@@ -81,7 +81,7 @@ pub struct Import {
     pub copies: Vec<(String, String, Option<Pool>)>,
 }
 
-/// What a script on a node could take for an app's data. It needs [`crate::Capability::ComposeLeftovers`].
+/// What a script on a node could take for an app's data.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 #[non_exhaustive]

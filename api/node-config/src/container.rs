@@ -129,8 +129,7 @@ pub struct DiskLimits {
 }
 
 impl DiskLimits {
-    /// The label of a task that holds them, as JSON. Only the gateway sets it. An agent before 0.5.0 ignores it, and
-    /// runs the task without these limits.
+    /// The label of a task that holds them, as JSON. Only the gateway sets it.
     pub const LABEL: &str = "palisade.diskLimits";
 }
 

@@ -64,7 +64,7 @@ pub struct Disk {
     /// A random id for each start of a writer and each checkpoint, the newest last. Empty in a copy that is not
     /// completely filled.
     pub generations: Vec<String>,
-    /// How many generations were added, also those that have left the list. An agent of 0.4.0 does not count them.
+    /// How many generations were added, also those that have left the list. Descriptions that 0.4.0 stored lack this.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub generation_count: Option<u64>,
     /// If it is in the trash: since when and until when, in milliseconds of the node's wall clock.
@@ -82,7 +82,7 @@ pub struct Disk {
     /// The ids of the last snapshots that the agent deleted on its own, because of their age or for space.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub dropped_snapshots: Vec<String>,
-    /// In a report: the ids of all its snapshots, including those that are being captured. Absent before release 0.7.0.
+    /// In a report: the ids of all its snapshots, including those that are being captured.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub snapshots: Option<Vec<String>>,
 }
@@ -171,7 +171,7 @@ impl Disk {
 pub struct Removal {
     /// The volume's id.
     pub volume: String,
-    /// The newest generation that the cluster knows. A replica before 0.4.0 names none.
+    /// The newest generation that the cluster knows, if it knows any.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub generation: Option<String>,
     /// Delete it at once, also from the trash.
@@ -200,7 +200,7 @@ pub struct Report {
     pub after: Option<String>,
     /// It is the last page of the complete list.
     pub is_last: bool,
-    /// Random for each start of the agent. It comes back in [`CHECKED_LABEL`]. Empty before release 0.5.0.
+    /// Random for each start of the agent. It comes back in [`CHECKED_LABEL`].
     #[serde(skip_serializing_if = "String::is_empty")]
     pub incarnation: String,
 }

@@ -1,7 +1,7 @@
 //! What an agent reports about its instances as fields, beside the messages that are for people.
 //!
-//! The released status of an instance cannot grow, so these travel in one condition of the node, which replicas before
-//! 0.6.0 ignore. It is not masked: it must hold no output of a program, and no other text that could quote a secret.
+//! They travel in one condition of the node. It is not masked: it must hold no output of a program, and no other text
+//! that could quote a secret.
 
 use serde::{Deserialize, Serialize};
 

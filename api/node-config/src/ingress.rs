@@ -88,7 +88,7 @@ pub struct Update {
 #[non_exhaustive]
 pub struct Backend {
     /// Its routes. Several have the same host and path, or TCP port, while versions with different settings serve it. Each
-    /// then has its own [`Route::port`]. A router of 0.3.0 uses the last.
+    /// then has its own [`Route::port`].
     #[serde(with = "rules::closed")]
     pub routes: Vec<Route>,
     /// The users of its routes' basic auth, by the name of their secret. They are never in the cluster's state.

@@ -40,13 +40,13 @@ pub const RESIZING_TEXT: &str = "waiting for its new CPU or memory";
 pub const RESIZE_FAILED_TEXT: &str = "cannot change its CPU or memory";
 
 /// The label of a job's process that is switched off. If it had succeeded before its agent heard of that, the agent
-/// reports it as exited, not as stopped. An agent before 0.7.0 ignores it.
+/// reports it as exited, not as stopped.
 pub const TASK_LABEL: &str = "palisade.task";
 
 /// The label of a spec whose `task.command` is no entrypoint, so that a one-off command replaces it.
 pub const NO_ENTRYPOINT_LABEL: &str = "palisade.no-entrypoint";
 /// The label of a spec with the name that its container should have in the engine. For a sidecar, a dot and the
-/// sidecar's name follow. An agent before 0.6.0 ignores it.
+/// sidecar's name follow.
 pub const CONTAINER_NAME_LABEL: &str = "palisade.container-name";
 
 /// Whether a container can get this name. It must not pass for an id, or for a name that the agent needs.
@@ -168,7 +168,7 @@ pub struct Settings {
     /// The streams that its client gets are those of a terminal. Only for containers.
     #[serde(skip_serializing_if = "is_default")]
     pub attaches_terminal: bool,
-    /// The identity tokens that it gets. They need an agent with [`crate::identity::CAPABILITY`].
+    /// The identity tokens that it gets.
     #[serde(skip_serializing_if = "is_default")]
     pub identity: crate::identity::Identity,
     /// After so many restarts, the main task is not restarted again.

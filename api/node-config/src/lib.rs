@@ -1,7 +1,7 @@
 //! The contract between the control plane and a node.
 //!
 //! A node's spec has [tasks](task::Task) and [sections](section::Section). Its agent reports [`Capabilities`], and gets only
-//! what it supports. [`wire`] has the strings that carry all this through the released protocol. The other modules define
+//! what it supports. [`wire`] has the strings that carry all this through the agent protocol. The other modules define
 //! the content of each section.
 //!
 //! Maps are ordered, so equal values have equal bytes. Readers ignore fields that they do not know.

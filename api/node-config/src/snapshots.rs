@@ -1,6 +1,4 @@
 //! What the control plane asks agents to do for snapshots. `docs/internals/snapshots.md` describes the design.
-//!
-//! All of it needs [`crate::Capability::Snapshots`].
 
 use std::time::Duration;
 

@@ -1,6 +1,6 @@
 //! Uploads: images and files that users send to the nodes without a registry.
 //!
-//! The released agent protocol has no fields for them, so they travel in text fields. This file has those encodings.
+//! The agent protocol has no fields for them, so they travel in text fields. This file has those encodings.
 
 use std::fmt;
 
@@ -145,7 +145,7 @@ pub enum Transfer {
     Receive(UploadId),
     /// It sends the parts that another agent asks for.
     Send(UploadId),
-    /// As `Receive`, while the node has at most so many bytes of the tenant. It needs [`crate::Capability::UploadLimit`].
+    /// As `Receive`, while the node has at most so many bytes of the tenant.
     ReceiveWithin(UploadId, u64),
 }
 

@@ -35,7 +35,7 @@ pub const LISTED_MAX: usize = 100;
 
 /// An agent stops any work that no order has followed for this long.
 pub const WORK_LEASE: Duration = Duration::from_secs(600);
-/// With [`crate::Capability::Stores`], it stops work that [locks a repository](Work::locks_repository) after this long.
+/// It stops work that [locks a repository](Work::locks_repository) after this long.
 pub const LOCK_LEASE: Duration = Duration::from_secs(90);
 
 /// What the owner of a store must set up at its provider, judging by the store's URL.
@@ -135,24 +135,23 @@ pub enum Work {
     /// As `Prune`, but only among the backups that `like` can push out (`VOL-9`). Only an agent
     /// whose `Verify` returns a lineage knows this work.
     PruneLineage { store: String, name: String, keep: Vec<(String, u32)>, like: Backup },
-    /// Takes a volume out of the trash. This and the following need [`crate::disks::CAPABILITY`].
+    /// Takes a volume out of the trash.
     Undelete { volume: String },
     /// Lists some of the store's repositories, of all tenants: those whose paths come after `after`.
     Survey { store: String, after: String },
     /// Fails if the store's candidate password does not open all its repositories, or it should have some and has none.
     TryPassword { store: String },
     /// Looks for the `expected` backups, and writes, reads and deletes a small object. `expected` maps a
-    /// [`Repository::path`] to the id of a backup, or to nothing for any. It needs [`crate::Capability::Stores`].
+    /// [`Repository::path`] to the id of a backup, or to nothing for any.
     CheckStore { store: String, expected: BTreeMap<String, Option<String>> },
-    /// One stage of a capture. This and the next two need [`crate::Capability::Snapshots`].
+    /// One stage of a capture.
     Capture(Capture),
     /// Fills a new volume from a snapshot of `source`, which is on the same node. Without a snapshot, it reads `source`
     /// itself, with which nothing may run.
     Fill { volume: String, source: String, snapshot: Option<String> },
     /// Deletes these snapshots of all the node's volumes. That ends their captures and pauses, if any are under way.
     Discard { snapshots: Vec<String> },
-    /// Adds the tenant's uploads with these digests to its [`UPLOADS_REPOSITORY`], unless they are there. This and the
-    /// next two need [`crate::Capability::Snapshots`].
+    /// Adds the tenant's uploads with these digests to its [`UPLOADS_REPOSITORY`], unless they are there.
     SaveUploads { store: String, digests: Vec<String> },
     /// Notes which of this cluster's saved uploads are no longer `needed`, and deletes those of which that was noted before
     /// `before_ms`. Each entry of `needed` is the start of a digest's hexadecimal part.
@@ -160,7 +159,7 @@ pub enum Work {
     /// Brings saved uploads back to the node.
     RestoreUploads { store: String, digests: Vec<String> },
     /// As `PruneLineage`, but it keeps the backups with the ids in `spared`. It looks for unused data only if it deletes
-    /// something, or `is_thorough`. This and the next two need [`crate::Capability::Snapshots`].
+    /// something, or `is_thorough`.
     Expire {
         store: String,
         name: String,
@@ -186,12 +185,11 @@ pub enum Work {
         snapshot: Option<String>,
         until_ms: Option<u64>,
     },
-    /// Reports the sizes in [`Report::captured`]. This and the next need [`crate::Capability::ComposeProjects`].
+    /// Reports the sizes in [`Report::captured`].
     ImportProject(crate::compose::Import),
     /// Starts the containers that this job's `ImportProject` has stopped, with their restart policies.
     ResumeProject,
-    /// Deletes one of this cluster's backups, and lists those that are left. It needs
-    /// [`crate::Capability::BackupDeletion`].
+    /// Deletes one of this cluster's backups, and lists those that are left.
     DeleteBackup { store: String, name: String, backup: String },
 }
 
@@ -270,7 +268,7 @@ pub struct Backup {
     /// The cluster's epoch, if the cluster had been restored or recovered.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub epoch: Option<u64>,
-    /// No spec had rules for it, so those of the cluster's backup setting may delete it. An agent before 0.5.0 drops this.
+    /// No spec had rules for it, so those of the cluster's backup setting may delete it.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_of_setting: bool,
 }
@@ -315,7 +313,7 @@ pub struct Report {
     pub is_done: bool,
     /// The bytes that it has handled.
     pub bytes: u64,
-    /// The files that it has handled, while it is not done. Absent before release 0.7.0.
+    /// The files that it has handled, while it is not done.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub files: Option<u64>,
     /// The source of a copy has never been used, so there is nothing to copy.
@@ -373,7 +371,7 @@ pub struct StoreAccess {
     /// For the host name of each lost or removed node, the seconds until it has certainly stopped its restic processes.
     /// The number is negative if that time has passed.
     pub fenced_in_seconds: BTreeMap<String, i64>,
-    /// What follows the lineage in the host name of a rebuilt cluster's snapshots. An agent before 0.6.0 ignores it.
+    /// What follows the lineage in the host name of a rebuilt cluster's snapshots.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub cluster_suffix: String,
     /// What [`Work::SaveManifest`] saves.
@@ -401,8 +399,7 @@ pub enum Transfer {
     ReceiveIntoPool { volume: String, work: String, is_trusted: bool, pool: Pool },
     /// As `Export`, from a snapshot of the volume.
     ExportSnapshot { volume: String, snapshot: String, path: String },
-    /// It exchanges files between a volume and the user's directory that it stands for. `seed` is as in `Compare`. This
-    /// and the next need [`crate::Capability::Snapshots`].
+    /// It exchanges files between a volume and the user's directory that it stands for. `seed` is as in `Compare`.
     Exchange { volume: String, tenant: String, seed: String, may_write: bool },
     /// The same for the read-only copies that a task mounts.
     ExchangeCopies { task: String, may_write: bool },

@@ -1,5 +1,5 @@
 //! How a task's newer fields travel in the agent protocol's closed messages: a suffix on the driver's name, JSON in a
-//! label, and prefixes on the keys of secrets. These strings are released, and only this file has them.
+//! label, and prefixes on the keys of secrets. Saved specs hold these strings, and only this file has them.
 
 use crate::instance::Settings;
 
@@ -12,13 +12,13 @@ pub const COMPANION_SECRET: &str = "=task:";
 /// Starts the keys of `secret_env` that only `${secret:name}` refers to.
 const REFERENCE: &str = "=secret:";
 
-/// The driver of a run that only pulls its image. Older agents do not offer it, and pull when they start.
+/// The driver of a run that only pulls its image.
 pub const PULL_ONLY: &str = "docker.pull";
 
 /// What a driver must understand of a task. Each level includes the earlier ones. An agent offers its drivers under one
 /// name for each level, so it never gets a task whose fields it would ignore.
 ///
-/// There will be no more levels: a new field needs a [`Capability`](crate::Capability).
+/// There will be no more levels: a new field needs [`PresentRelease`](crate::Capability::PresentRelease).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[non_exhaustive]
 pub enum Level {
@@ -83,7 +83,7 @@ pub fn settings_label(driver: &str, settings: &Settings) -> Option<(String, Stri
 /// Reads a task's settings from its labels. They count only with the driver's suffix, which a user cannot write.
 ///
 /// # Errors
-/// The label is missing or invalid. The message says what to upgrade.
+/// The label is missing or invalid.
 pub fn settings<'a>(
     driver: &str,
     label: impl FnOnce(&str) -> Option<&'a String>,
@@ -91,8 +91,7 @@ pub fn settings<'a>(
     if Level::of(driver) != Level::Settings {
         return Ok(Settings::default());
     }
-    let text = label(LABEL)
-        .ok_or("an older replica sent this instance without its settings: upgrade it")?;
+    let text = label(LABEL).ok_or("the instance's spec lacks its settings")?;
     serde_json::from_str(text).map_err(|error| {
         format!("this agent cannot read the instance's settings ({error}): upgrade it")
     })

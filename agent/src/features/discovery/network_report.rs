@@ -22,7 +22,7 @@ pub(super) async fn report(channel: Channel, router: &Router) {
         let sent = timeout(CALL_LIMIT, client.report(NetworkReport { json })).await;
         match sent.unwrap_or_else(|_| Err(Status::deadline_exceeded("no response in time"))) {
             Ok(_) => (pause, logged) = (RETRY_MIN, None),
-            // The replica is of an older release, or has no network module.
+            // The replica's binary has no network module.
             Err(status) if status.code() == Code::Unimplemented => break,
             Err(status) => {
                 let reason = describe(&status);

@@ -32,7 +32,7 @@ pub(super) struct Reach {
     /// The names of the peers that have failed the tunnel's probe.
     peers: BTreeSet<String>,
     /// The echoes that each member has missed since its last reply. One that has never replied is not here, because
-    /// an older agent's rules drop echoes.
+    /// a firewall may drop echoes.
     misses: BTreeMap<Ipv4Addr, u8>,
 }
 

@@ -36,7 +36,7 @@ async fn send_reports(channel: Channel, session: &str, work: &VolumeWork) {
         (VolumesClient::new(channel), RETRY_MIN, String::new());
     loop {
         let Err(status) = follow(&mut client, session, work).await;
-        // The replica is of an older release, or has no volumes module.
+        // The replica's binary has no volumes module.
         if status.code() == Code::Unimplemented {
             return;
         }

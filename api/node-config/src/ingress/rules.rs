@@ -110,8 +110,8 @@ pub fn header_problem(name: &str) -> Option<&'static str> {
 /// Encodes routes so that a reader that ignores their rules cannot serve them.
 ///
 /// Such a route names a port that no target has. It still holds its host and path, so its requests get 503 and do not
-/// reach a less specific route. Only a reader that sees the rules restores the port. This covers every way to a router:
-/// through an older replica or agent, from the stored table, and from its successor.
+/// reach a less specific route. Only a reader that sees the rules restores the port. A router can outlive any upgrade,
+/// and gets routes from its agent, from the stored table, and from its successor.
 pub(super) mod closed {
     use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
