@@ -54,7 +54,7 @@ mod token;
 pub mod uploads;
 pub mod watchdog;
 
-pub use features::{discovery as services, failover, logs as history, telemetry, volumes};
+pub use features::{discovery, failover, logs, telemetry, volumes};
 pub use identity::{FileIdentities, Grant, Identity, IdentityError, IdentityStore};
 pub use system::{
     TokioRuntime,

@@ -8,7 +8,7 @@ use futures::{
     stream::{BoxStream, FuturesUnordered},
 };
 use palisade_node_config::access::Environment;
-pub use palisade_tunnel::{Channel, Data, Size, Start as Command};
+pub use palisade_tunnel::{Channel, Command, Data, Size};
 use serde::{Deserialize, Serialize};
 use tokio::{io::AsyncWrite, net::TcpStream};
 

@@ -14,10 +14,10 @@ use hickory_proto::{
 use palisade_agent::{
     TokioRuntime,
     config::Config,
+    discovery::Services,
     driver::{ProcessDriver, SharedDriver, content::Content},
     engine::{Engine, Handle, Parts},
     health::NetProber,
-    services::Services,
     spec::FileSpecStore,
 };
 use palisade_proto::agent::{InstanceSpec, NodeSpec};

@@ -106,7 +106,7 @@ pub struct Companion {
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub has_separate_memory_limit: bool,
     /// Its container, mounts and files, and its role.
-    pub options: InstanceOptions,
+    pub options: Task,
 }
 
 impl Companion {

@@ -15,7 +15,7 @@ mod tcp;
 #[cfg(test)]
 mod tests;
 
-pub use message::{Channel, Chunks, Control, Data, Failure, Message, Size, Start};
+pub use message::{Channel, Chunks, Command, Control, Data, Failure, Message, Size};
 pub use read_ahead::ReadAhead;
 pub use socket::{Error, Receiver, Sender, Tunnel};
 pub use tcp::carry;

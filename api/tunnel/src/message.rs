@@ -74,7 +74,7 @@ pub enum Control {
     /// From the agent, first: the instance can be reached.
     Ready,
     /// From the client, first: run the command, or connect to the port.
-    Start(Start),
+    Start(Command),
     /// From the client: its terminal has a new size.
     Resize(Size),
     /// The sender has no more data.
@@ -94,7 +94,7 @@ pub enum Control {
 /// What to run. Port forwarding uses no field.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Start {
+pub struct Command {
     /// The program and its arguments.
     pub command: Vec<String>,
     /// Run it on a terminal of this size. Without one it gets pipes.

@@ -21,12 +21,12 @@ async fn tcp_pair() -> (TcpStream, TcpStream) {
 #[test]
 fn control_messages_are_the_documented_json() {
     let size = Size { columns: 80, rows: 24 };
-    let start = Start { command: vec!["sh".into()], terminal: Some(size), term: None };
+    let start = Command { command: vec!["sh".into()], terminal: Some(size), term: None };
     let terminal = json!({"columns": 80, "rows": 24});
     for (control, text) in [
         (Control::Ready, json!({"type": "ready"})),
         (Control::Start(start), json!({"type": "start", "command": ["sh"], "terminal": terminal})),
-        (Control::Start(Start::default()), json!({"type": "start"})),
+        (Control::Start(Command::default()), json!({"type": "start"})),
         (Control::Resize(size), json!({"type": "resize", "columns": 80, "rows": 24})),
         (Control::Eof, json!({"type": "eof"})),
         (Control::Exit { code: 3 }, json!({"type": "exit", "code": 3})),

@@ -4,7 +4,7 @@ use std::pin::pin;
 
 use futures::{StreamExt, future::select};
 use palisade_node_config::access::{Environment, Transfer};
-use palisade_tunnel::{Control, Failure, Message, Start, Tunnel};
+use palisade_tunnel::{Command, Control, Failure, Message, Tunnel};
 use tokio::io::AsyncWriteExt;
 
 use crate::driver::{
@@ -22,7 +22,7 @@ const END_OF_INPUT: u8 = 4;
 pub(super) async fn run(
     driver: &SharedDriver,
     (id, granted): (&str, Option<Transfer<'_>>),
-    command: Start,
+    command: Command,
     tunnel: &mut Tunnel,
     detached: &mut Option<Execution>,
 ) -> Result<Option<Control>, Failure> {
@@ -91,7 +91,7 @@ fn environment(message: &Message) -> Result<Environment, String> {
     }
 }
 
-fn file_action(start: &Start) -> Result<(FileAction, &str), String> {
+fn file_action(start: &Command) -> Result<(FileAction, &str), String> {
     match start.command.as_slice() {
         [action, path] if action == "stat" => Ok((FileAction::Stat, path)),
         [action, path] if action == "read" => Ok((FileAction::Read, path)),
@@ -144,7 +144,7 @@ async fn relay(
     select(pin!(inbound), pin!(outbound)).await.factor_first().0
 }
 
-fn check(start: &Start) -> Result<(), String> {
+fn check(start: &Command) -> Result<(), String> {
     let words = || start.command.iter().chain(&start.term);
     let bytes: usize = words().map(|word| word.len() + 1).sum();
     if start.command.first().is_none_or(String::is_empty) {
@@ -165,9 +165,9 @@ mod tests {
     #[test]
     fn a_command_that_cannot_run_is_refused_with_the_reason() {
         let checked = |words: &[&str]| {
-            check(&Start {
+            check(&Command {
                 command: words.iter().map(|&it| it.into()).collect(),
-                ..Start::default()
+                ..Command::default()
             })
         };
         assert_eq!(checked(&["sh", ""]), Ok(()));

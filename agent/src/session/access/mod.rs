@@ -12,7 +12,7 @@ use futures::{
 };
 use palisade_node_config::{access::Transfer, instance::Attach};
 use palisade_proto::agent::{TunnelRequest, Up, tunnel_request::Purpose};
-use palisade_tunnel::{Channel, Control, Failure, Message, Start, Tunnel, carry};
+use palisade_tunnel::{Channel, Command, Control, Failure, Message, Tunnel, carry};
 use tokio::sync::{Semaphore, mpsc, oneshot};
 
 use crate::{
@@ -157,7 +157,7 @@ async fn serve(
 }
 
 /// Says that the tunnel is ready, and waits for the client's start. `None`: the client has closed it instead.
-async fn ready(tunnel: &mut Tunnel) -> Result<Option<Start>, Failure> {
+async fn ready(tunnel: &mut Tunnel) -> Result<Option<Command>, Failure> {
     tunnel.sender.send(Control::Ready).await?;
     match tunnel.next().await? {
         Some(Message::Control(Control::Start(start))) => Ok(Some(start)),

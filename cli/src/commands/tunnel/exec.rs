@@ -11,7 +11,7 @@ use futures::{
     stream::{self, BoxStream},
 };
 use palisade_client::{BASE, Call, Client, edge, segment};
-use palisade_tunnel::{Channel, Control, Data, Message, Receiver, Start, Tunnel};
+use palisade_tunnel::{Channel, Command, Control, Data, Message, Receiver, Tunnel};
 use serde_json::{Value, json};
 use tokio::{
     io::{AsyncWrite, AsyncWriteExt},
@@ -131,7 +131,7 @@ impl Exec {
         let mut outgoing = self.outgoing()?;
         let terminal = self.tty.then(terminal::size);
         let term = std::env::var("TERM").ok().filter(|_| self.tty);
-        sender.send(Control::Start(Start { command: self.argv.clone(), terminal, term })).await?;
+        sender.send(Control::Start(Command { command: self.argv.clone(), terminal, term })).await?;
         if !self.is_plain() {
             let mut environment = self.overrides.environment()?;
             environment.detach = self.detach;

@@ -8,7 +8,7 @@ use futures::{
     stream::{self, FuturesUnordered},
 };
 use palisade_client::{BASE, Call, Client, edge, segment};
-use palisade_tunnel::{Channel, Control, Error, Message, Start, Tunnel, carry};
+use palisade_tunnel::{Channel, Command, Control, Error, Message, Tunnel, carry};
 use tokio::net::{TcpListener, TcpStream};
 
 use super::{open, unexpected};
@@ -121,7 +121,7 @@ async fn accept(client: &Client, call: Call, listener: TcpListener) -> Outcome {
 
 async fn connect(client: &Client, call: Call, stream: TcpStream) -> Outcome {
     let mut tunnel = open(client, call).await?;
-    tunnel.sender.send(Control::Start(Start::default())).await?;
+    tunnel.sender.send(Control::Start(Command::default())).await?;
     match carry(stream, Channel::Input, &mut tunnel).await {
         // The local program has gone away, which is no news to the user.
         Err(Error::Forwarded(_)) => return Ok(()),

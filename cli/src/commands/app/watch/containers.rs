@@ -2,7 +2,7 @@
 
 use palisade_client::{BASE, Call, Client, segment};
 use palisade_node_config::access::Environment;
-use palisade_tunnel::{Channel, Control, Data, Message, Start, Tunnel};
+use palisade_tunnel::{Channel, Command, Control, Data, Message, Tunnel};
 use serde_json::json;
 
 use super::rules::{Changes, Exec};
@@ -116,7 +116,7 @@ impl<'a> Containers<'a> {
         let call = self.whose.say(call.query_some("user", exec.user.as_ref()));
         let Tunnel { sender, receiver } = &mut tunnel::open(self.client, call).await?;
         sender
-            .send(Control::Start(Start { command: exec.command.clone(), ..Start::default() }))
+            .send(Control::Start(Command { command: exec.command.clone(), ..Command::default() }))
             .await?;
         sender.send(Data::new(Channel::Input, json!(environment).to_string().as_bytes())).await?;
         // The command may have ended already. The other direction reports a broken tunnel.

@@ -9,7 +9,7 @@ use std::{
 
 use futures::future::{pending, select};
 use palisade_client::{BASE, Call, Client, segment};
-use palisade_tunnel::{Channel, Control, Data, Message, Receiver, Sender, Start, Tunnel};
+use palisade_tunnel::{Channel, Command, Control, Data, Message, Receiver, Sender, Tunnel};
 use serde_json::Value;
 
 use super::{End, Kind, no_space, split};
@@ -142,7 +142,7 @@ impl<'a> Remote<'a> {
         let call = Whose::of(self.instance).say(call.query_some("task", self.task));
         let Tunnel { sender, receiver } = &mut open(self.client, call).await?;
         let command = command.into_iter().map(str::to_owned).collect();
-        sender.send(Control::Start(Start { command, ..Start::default() })).await?;
+        sender.send(Control::Start(Command { command, ..Command::default() })).await?;
         let (down, up) = (pin!(receive(receiver, output)), pin!(send(sender, input)));
         let (code, errors) = select(down, up).await.factor_first().0?;
         let what = format!("cannot {action} {path:?} in {}", cell(self.instance, "/name"));

@@ -2,7 +2,7 @@
 
 use jiff::{SignedDuration, Timestamp, tz::TimeZone};
 use palisade_client::{BASE, Call, segment};
-use palisade_tunnel::{Channel, Control, Message, Start, Tunnel};
+use palisade_tunnel::{Channel, Command, Control, Message, Tunnel};
 
 use super::{Deployed, Invocation};
 use crate::{
@@ -78,7 +78,7 @@ async fn list(deployed: &Deployed, container: &Container) -> Outcome<String> {
     let call = deployed.overview.whose.say(call.query_some("task", container.task()));
     let Tunnel { sender, receiver } = &mut tunnel::open(&deployed.client, call).await?;
     let command = ["sh", "-c", SCRIPT].map(str::to_owned).to_vec();
-    sender.send(Control::Start(Start { command, ..Start::default() })).await?;
+    sender.send(Control::Start(Command { command, ..Command::default() })).await?;
 
     let mut text = Vec::new();
     while text.len() < OUTPUT_BYTES_MAX {
