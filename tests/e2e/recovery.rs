@@ -187,16 +187,11 @@ fn a_backup_that_cannot_be_used_or_written_is_refused_and_changes_nothing() {
     assert!(page.contains("Revision") && page.contains("SHA-256"), "{page}");
     assert!(!home.path().join("a.backup.part").exists());
     assert_eq!(fs::read(home.path().join("a.backup")).unwrap()[8], 2, "the CLI asks for format 2");
-    for (query, agent, format) in [
-        ("", "palisade/0.1.0", 1),
-        ("", "palisade/0.2.0", 2),
-        ("?format=1", "palisade/0.2.0", 1),
-        ("?format=2", "curl/8", 2),
-    ] {
+    for (query, format) in [("", 1), ("?format=1", 1), ("?format=2", 2)] {
         let path = format!("{BASE}/cluster/backup{query}");
-        let answer = replicas.api.send(0, "GET", &path, &[("User-Agent", agent)], b"").unwrap();
+        let answer = replicas.api.send(0, "GET", &path, &[], b"").unwrap();
         let start = format!("PALBKUP1{}", char::from(format));
-        assert!(answer.body.contains(&start), "{query} {agent}");
+        assert!(answer.body.contains(&start), "{query}");
     }
     assert_eq!(
         replicas.api.get(0, &format!("{BASE}/cluster/backup?format=3")).unwrap().status,

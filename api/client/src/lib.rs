@@ -298,13 +298,13 @@ impl Client {
         Self { patience: limit, ..self }
     }
 
-    /// Sets the tenant of the calls that name none. A replica that does not support this refuses them.
+    /// Sets the tenant of the calls that name none.
     #[must_use]
     pub fn with_default_tenant(self, default_tenant: Option<String>) -> Self {
         Self { default_tenant, ..self }
     }
 
-    /// Lets its calls do a kind of harm, such as `strand-data`. A replica before 0.5.0 ignores that.
+    /// Lets its calls do a kind of harm, such as `strand-data`.
     #[must_use]
     pub fn allowing(mut self, harm: &str) -> Self {
         self.allowed_harms.push(harm.to_owned());

@@ -20,8 +20,7 @@ pub(crate) fn out_of_time(peer: &Peer) -> Option<Error> {
     let words = peer.out_of_time.as_ref()?;
     Some(Error::new(Code::Unauthenticated, words.clone()).hint(match &peer.role {
         PeerRole::Node(_) => {
-            "an agent of 0.4.0 or later renews it automatically; upgrade an older agent on its machine, \
-             and keep its data directory"
+            "the agent renews it automatically; if it does not, upgrade it on its machine, and keep its data directory"
         }
         PeerRole::Replica(_) => {
             "if the clocks are correct, restart the replica so that it renews its certificate"

@@ -82,8 +82,7 @@ impl Place {
     }
 
     async fn session(&self) -> Session {
-        let hello = Hello { takes_commands: true, ..Hello::default() };
-        agent::open(&self.world, &self.node, hello).await.unwrap()
+        agent::open(&self.world, &self.node, Hello::default()).await.unwrap()
     }
 
     /// Breaks the session, and waits until the state records that.
@@ -166,17 +165,6 @@ async fn what_waits_goes_down_in_order_when_the_agent_comes() {
     assert_eq!(place.row("a").state, CommandState::Failed);
     assert_eq!(place.row("a").result.unwrap().code, "CODE");
     assert_eq!(sent(&mut session).await.id, second.as_str());
-}
-
-#[tokio::test]
-async fn an_agent_that_takes_no_commands_is_sent_none() {
-    let place = place().await;
-    place.enqueue("acme.paint", "a");
-    let mut session = agent::open(&place.world, &place.node, Hello::default()).await.unwrap();
-    for seq in 1..5 {
-        assert_eq!(session.beat(seq).await, []);
-    }
-    assert_eq!(place.row("a").state, CommandState::Pending);
 }
 
 #[tokio::test]

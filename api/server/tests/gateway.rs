@@ -144,16 +144,13 @@ async fn a_spec_is_pushed_when_it_is_newer_than_what_the_agent_has() {
 }
 
 #[tokio::test]
-async fn an_agent_that_takes_deltas_gets_a_whole_spec_first_in_each_session() {
-    use palisade_proto::agent::{Inventory, SpecDelta};
+async fn an_agent_gets_a_whole_spec_first_in_each_session() {
+    use palisade_proto::agent::SpecDelta;
     let world = world().await;
     let node = agent::joined(&world).await;
-    let drivers = vec![palisade_node_config::Capability::SpecDeltas.name().to_owned()];
-    let inventory = Some(Inventory { drivers, ..Inventory::default() });
     put_spec(&world, &node.id, 1, 10);
     for next in [2, 3] {
-        let hello = Hello { inventory: inventory.clone(), ..Hello::default() };
-        let mut session = agent::open(&world, &node, hello).await.unwrap();
+        let mut session = agent::open(&world, &node, Hello::default()).await.unwrap();
         let Some(Msg::NodeSpec(whole)) = session.next().await else { panic!("no spec") };
         assert_eq!(SpecDelta::of(&whole), Ok(None));
         put_spec(&world, &node.id, next, 10);

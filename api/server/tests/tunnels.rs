@@ -32,22 +32,10 @@ async fn failure(tunnel: &mut Tunnel) -> Failure {
 }
 
 #[tokio::test]
-async fn an_old_agent_is_asked_nothing_and_the_client_learns_why() {
-    let world = world().await;
-    let node = agent::joined(&world).await;
-    let mut session = agent::open(&world, &node, Hello::default()).await.unwrap();
-    let failure = failure(&mut exec(&world, &node).await).await;
-    assert_eq!(failure.code, "UNSUPPORTED");
-    assert!(failure.detail.contains("too old"), "{failure:?}");
-    assert_eq!(session.beat(1).await, []);
-}
-
-#[tokio::test]
 async fn only_the_asked_agent_opens_a_tunnel_and_it_ends_with_the_session() {
     let world = world().await;
     let node = agent::joined(&world).await;
-    let hello = Hello { serves_access: true, ..Hello::default() };
-    let mut session = agent::open(&world, &node, hello).await.unwrap();
+    let mut session = agent::open(&world, &node, Hello::default()).await.unwrap();
     let relay = format!("{}/{}/exec", node.id, instance());
     assert!(connect(&world, None, &relay).await.is_err());
     assert!(connect(&world, Some(&node.identity), &relay).await.is_err());

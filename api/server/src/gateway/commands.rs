@@ -35,8 +35,6 @@ const BACKOFF_MAX: Duration = Duration::from_secs(5);
 
 /// The commands of one session.
 pub(super) struct Handover {
-    /// Whether the agent supports commands.
-    takes: bool,
     fence: Fence,
     /// The commands that the agent was sent, or asked about, in this session.
     told: BTreeSet<CommandId>,
@@ -73,9 +71,8 @@ enum Act {
 }
 
 impl Handover {
-    pub(super) fn new(takes: bool, fence: Fence) -> Self {
+    pub(super) fn new(fence: Fence) -> Self {
         Self {
-            takes,
             fence,
             told: BTreeSet::new(),
             unknown: BTreeSet::new(),
@@ -117,7 +114,7 @@ impl Handover {
             self.writing = Some(self.take_in(core, handle, id, answer));
             return;
         }
-        if !self.look || !self.takes {
+        if !self.look {
             return;
         }
         let Ok(deliveries) = core.context.ports.deliveries.get() else { return };

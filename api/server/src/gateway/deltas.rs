@@ -5,8 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use palisade_contract::{node::HostFacts, node_spec::NodeSpecRecord};
-use palisade_node_config::{Capabilities, Capability};
+use palisade_contract::node_spec::NodeSpecRecord;
 use palisade_proto::agent::{Fence, NodeSpec, SpecDelta, SpecEdit};
 use palisade_state::planted;
 use sha2::{Digest as _, Sha256};
@@ -17,8 +16,8 @@ use super::convert;
 type Digest = [u8; 16];
 
 /// Turns the specs of one session into messages.
+#[derive(Default)]
 pub(super) struct Deltas {
-    is_wanted: bool,
     last: Option<Summary>,
 }
 
@@ -34,23 +33,18 @@ struct Summary {
 }
 
 impl Deltas {
-    pub(super) fn new(facts: &HostFacts) -> Self {
-        let is_wanted = Capabilities::of(&facts.drivers).has(Capability::SpecDeltas);
-        Self { is_wanted, last: None }
-    }
-
     /// The message for a spec. It must be sent, because the next one builds on it.
     pub(super) fn message(&mut self, record: &NodeSpecRecord) -> NodeSpec {
-        if self.is_wanted {
-            match diff(self.last.take().as_ref(), record) {
-                Ok((message, summary)) => {
-                    self.last = Some(summary);
-                    return message;
-                }
-                Err(error) => tracing::error!(%error, "failed to compute the delta of a node spec"),
+        match diff(self.last.take().as_ref(), record) {
+            Ok((message, summary)) => {
+                self.last = Some(summary);
+                message
+            }
+            Err(error) => {
+                tracing::error!(%error, "failed to compute the delta of a node spec");
+                convert::spec_to_wire(record)
             }
         }
-        convert::spec_to_wire(record)
     }
 }
 

@@ -8,7 +8,7 @@
 //!   last one that it knows.
 
 use std::{
-    sync::{Arc, Mutex, PoisonError, atomic::Ordering},
+    sync::{Arc, Mutex, PoisonError},
     time::Duration,
 };
 
@@ -112,8 +112,6 @@ struct Has {
     generation: u64,
     fence: Fence,
     hash: Vec<u8>,
-    /// Its spec has no sections, perhaps because an older version stored it.
-    lacks_sections: bool,
 }
 
 impl Has {
@@ -199,7 +197,6 @@ impl Session {
             tracing::warn!(node = %self.node, host, address, "refused the session of a cloned agent");
             End::Quarantined
         })?;
-        self.handle.serves_access.store(hello.serves_access, Ordering::Release);
         self.core.sessions.insert(self.handle.clone());
         if let Some(why) = self.core.sends_away() {
             // The redirect of all sessions may have happened before this one was registered.
@@ -211,15 +208,13 @@ impl Session {
             generation: hello.generation,
             fence: convert::fence_from_wire(hello.fence.as_ref()),
             hash: std::mem::take(&mut hello.hash),
-            lacks_sections: hello.lacks_sections,
         };
         let refusals = Refusals::new(self.fence.epoch, has.fence);
-        let mut reports =
-            Reports::new(Handover::new(hello.takes_commands, self.fence), contacts, refusals);
+        let mut reports = Reports::new(Handover::new(self.fence), contacts, refusals);
         if let Some(status) = hello.status {
             reports.take_status(convert::status_from_wire(status));
         }
-        Ok(Box::new(Opened { has, deltas: Deltas::new(&facts), reports }))
+        Ok(Box::new(Opened { has, deltas: Deltas::default(), reports }))
     }
 
     /// Welcomes the agent, and sends a new welcome whenever the replicas change.
@@ -349,7 +344,7 @@ impl Session {
     }
 
     /// Checks in this replica's view that the node still has this session, and returns any spec that its agent lacks.
-    fn look(&self, has: &mut Has, reports: &mut Reports) -> Result<Option<NodeSpecRecord>, End> {
+    fn look(&self, has: &Has, reports: &mut Reports) -> Result<Option<NodeSpecRecord>, End> {
         reports.again();
         let view = self.core.context.store.view();
         match self.authenticate(&view) {
@@ -367,16 +362,7 @@ impl Session {
         let lacking = node_spec::head(&view, self.node.as_str()).and_then(|head| {
             let Some(head) = head else { return Ok(None) };
             reports.refusals.stored(head.fence);
-            if has.lacks(&head) {
-                return node_spec::read(&view, self.node.as_str());
-            }
-            if !has.lacks_sections {
-                return Ok(None);
-            }
-            let record = node_spec::read(&view, self.node.as_str())?;
-            let record = record.filter(|record| !super::sections::to_wire(&record.spec).is_empty());
-            has.lacks_sections = record.is_some();
-            Ok(record)
+            if has.lacks(&head) { node_spec::read(&view, self.node.as_str()) } else { Ok(None) }
         });
         match lacking {
             Ok(record) => Ok(record),
@@ -438,7 +424,6 @@ impl Has {
             generation: record.generation,
             fence: record.fence,
             hash: hex::decode(&record.hash).unwrap_or_default(),
-            lacks_sections: false,
         }
     }
 }

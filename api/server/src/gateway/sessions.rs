@@ -5,7 +5,7 @@ use std::{
     pin::Pin,
     sync::{
         Arc, Mutex, MutexGuard, PoisonError,
-        atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering},
+        atomic::{AtomicU64, AtomicUsize, Ordering},
     },
     task::{Context as TaskContext, Poll},
     time::Duration,
@@ -58,8 +58,6 @@ pub(crate) struct SessionHandle {
     pub(crate) over: Stop,
     logs: Mutex<BTreeMap<u64, LogSink>>,
     next_log: AtomicU64,
-    /// Whether the agent opens tunnels and reports usage.
-    pub(super) serves_access: AtomicBool,
     pub(super) tunnels: super::tunnels::Awaited,
     pub(super) usage: super::usage::Awaited,
 }
@@ -97,7 +95,6 @@ impl SessionHandle {
             over: Stop::default(),
             logs: Mutex::default(),
             next_log: AtomicU64::new(1),
-            serves_access: AtomicBool::new(false),
             tunnels: Default::default(),
             usage: Default::default(),
         }

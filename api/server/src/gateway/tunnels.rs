@@ -10,7 +10,7 @@
 use std::{
     collections::BTreeMap,
     pin::pin,
-    sync::{Arc, Mutex, atomic::Ordering},
+    sync::{Arc, Mutex},
     time::Duration,
 };
 
@@ -300,11 +300,6 @@ impl Core {
     }
 
     async fn ask_agent(&self, session: &SessionHandle, target: &Target) -> Result<Tunnel> {
-        if !session.serves_access.load(Ordering::Acquire) {
-            let detail = "the agent on the instance's node is too old for exec and port-forward";
-            return Err(Error::new(Code::Unsupported, detail)
-                .hint("upgrade the agent; its instances keep running meanwhile"));
-        }
         let (id, (sender, receiver)) = (self.context.rt.random(), oneshot::channel());
         {
             let mut awaited = lock(&session.tunnels.0);

@@ -2,7 +2,7 @@
 
 use std::{
     collections::BTreeMap,
-    sync::{Mutex, Weak, atomic::Ordering},
+    sync::{Mutex, Weak},
     time::Duration,
 };
 
@@ -115,9 +115,6 @@ pub(crate) async fn local(core: &Core, nodes: Vec<NodeId>) -> UsageReports {
 
 async fn ask(core: &Core, node: &NodeId) -> Result<UsageReport, String> {
     let session = core.sessions.get(node).ok_or("its agent is not connected")?;
-    if !session.serves_access.load(Ordering::Acquire) {
-        return Err("its agent is too old to report usage; upgrade it".to_owned());
-    }
     let (id, report) = session.usage.add();
     let asking = async {
         let request = Down { msg: Some(Msg::UsageRequest(wire::UsageRequest { id })) };

@@ -19,13 +19,8 @@ pub(super) fn findings(view: &View, status: &ClusterStatus, own_ms: u64) -> Resu
             span(ahead_ms),
             status.replica
         );
-        let is_upgraded = |format: Option<u32>| format.is_some_and(|max| max >= wall_clock::FORMAT);
-        let fix = if status.members.iter().all(|member| is_upgraded(member.format_max)) {
-            "set the right time on every replica; the cluster's clock then follows within seconds"
-        } else {
-            "set the right time on every replica, and upgrade all of them to 0.3.0 or later; until \
-             then the cluster's clock cannot go back"
-        };
+        let fix =
+            "set the right time on every replica; the cluster's clock then follows within seconds";
         found.push(warning("cluster.clock-ahead", message, fix));
     }
     let last = wall_clock::last_correction(view)?;
@@ -74,7 +69,6 @@ mod tests {
         store.set_clock_ahead(365 * REPORTED_MS);
         let [ahead] = &found(0).unwrap()[..] else { panic!("not one finding") };
         assert!(ahead.message.contains("365 days ahead of replica 1"), "{ahead:?}");
-        assert!(ahead.fix.contains("upgrade"), "no replica has reported its format: {ahead:?}");
 
         store.correct_clock().unwrap();
         let [corrected] = &found(0).unwrap()[..] else { panic!("not one finding") };

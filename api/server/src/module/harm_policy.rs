@@ -3,7 +3,6 @@
 use palisade_contract::{
     Check, Method, MethodContext, Nothing, Resource, Result, Verb,
     harms::{POLICY, POLICY_KEY, Policy},
-    upgrade::require_release,
 };
 use palisade_state::{Tx, View};
 use schemars::JsonSchema;
@@ -41,9 +40,6 @@ fn get(_: &MethodContext, view: &View, _: Nothing) -> Result<Policy> {
 }
 
 fn set(cx: &MethodContext, tx: &mut Tx, input: SetHarmPolicy) -> Result<Policy> {
-    if input.strict {
-        require_release(tx.view(), 5, "strict mode")?;
-    }
     let key = POLICY_KEY.to_owned();
     let mut policy = tx.get(&POLICY, &key)?.unwrap_or_default();
     if policy.strict != input.strict {

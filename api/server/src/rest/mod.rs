@@ -335,9 +335,7 @@ impl Rest {
             page: query.page.clone(),
             at: query.at,
         };
-        let mut input = self.input(incoming, &route, parameters, query, body).await?;
-        request::imply_backup_format(headers, below, &mut input);
-        request::imply_switch_volumes(headers, &route.id, &mut input);
+        let input = self.input(incoming, &route, parameters, query, body).await?;
         let scoped = is_stream.then(|| self.envelope.within(&route, input.clone(), &who));
         let streamed = scoped.transpose()?.map(|scoped| (scoped, who.principal.clone()));
         let from = incoming.parts.extensions.get().map(|from: &Origin| from.0.to_canonical());

@@ -294,20 +294,6 @@ pub(crate) fn if_match(headers: &HeaderMap) -> Result<Option<u64>> {
     })
 }
 
-/// Asks for backup format 2 on behalf of the client of release 0.2.0, which expects an encrypted backup but does not
-/// know the parameter.
-pub(crate) fn imply_backup_format(headers: &HeaderMap, path: &str, input: &mut serde_json::Value) {
-    if path != "/cluster/backup" {
-        return;
-    }
-    let agent = headers.get(header::USER_AGENT).and_then(|value| value.to_str().ok());
-    if agent.is_some_and(|agent| agent.starts_with("palisade/0.2."))
-        && let Some(fields) = input.as_object_mut()
-    {
-        fields.entry("format").or_insert(2.into());
-    }
-}
-
 /// The kinds of harm that the caller allows.
 pub(crate) fn allowed_harms(headers: &HeaderMap) -> Result<Vec<HarmKind>> {
     let mut kinds = Vec::new();
@@ -319,21 +305,6 @@ pub(crate) fn allowed_harms(headers: &HeaderMap) -> Result<Vec<HarmKind>> {
         }
     }
     Ok(kinds)
-}
-
-/// The client of release 0.3.0 checks a deploy itself, and cannot say that its user has passed `--switch-volumes`.
-pub(crate) fn imply_switch_volumes(
-    headers: &HeaderMap,
-    method: &str,
-    input: &mut serde_json::Value,
-) {
-    if method == "apps.up"
-        && let Some(agent) = headers.get(header::USER_AGENT)
-        && agent.as_bytes().starts_with(b"palisade/0.3.")
-        && let Some(fields) = input.as_object_mut()
-    {
-        fields.entry("switchVolumes").or_insert(true.into());
-    }
 }
 
 /// Refuses a body of another type than JSON.
@@ -379,15 +350,6 @@ pub(crate) fn merge(
 mod tests {
     use super::*;
     use http::HeaderValue;
-
-    #[test]
-    fn only_a_client_that_cannot_consent_switches_volumes_unasked() {
-        for (agent, is_implied) in [("palisade/0.3.0", true), ("palisade/0.4.0", false)] {
-            let mut input = serde_json::json!({});
-            imply_switch_volumes(&headers("user-agent", agent), "apps.up", &mut input);
-            assert_eq!(input["switchVolumes"] == true, is_implied);
-        }
-    }
 
     fn headers(name: &'static str, value: &str) -> HeaderMap {
         let mut headers = HeaderMap::new();

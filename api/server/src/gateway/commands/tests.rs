@@ -46,7 +46,7 @@ fn act(handover: &Handover, sent_over: Option<u8>, retry_safe: bool) -> Act {
 
 #[test]
 fn what_is_done_about_a_command_depends_on_over_which_session_it_was_sent() {
-    let mut handover = Handover::new(true, Fence::NONE);
+    let mut handover = Handover::new(Fence::NONE);
     let id = command(None, false).id;
     for retry_safe in [false, true] {
         assert_eq!(act(&handover, None, retry_safe), Act::Mark, "GATE-6: noted before it is sent");

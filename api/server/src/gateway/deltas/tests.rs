@@ -8,11 +8,6 @@ use tonic_prost::prost::Message;
 
 use super::*;
 
-fn deltas() -> Deltas {
-    let drivers = vec![Capability::SpecDeltas.name().to_owned()];
-    Deltas::new(&HostFacts { drivers, ..HostFacts::default() })
-}
-
 /// A spec with one instance for each variant but 0. Variant 0 of the plan or the telemetry is none.
 fn record(generation: u64, variants: &[u8], plan: u8, telemetry: u8) -> NodeSpecRecord {
     let hash = format!("{generation:02x}");
@@ -43,7 +38,7 @@ proptest! {
     fn each_delta_gives_the_whole_spec(
         specs in prop::collection::vec((prop::collection::vec(0..5u8, 0..8), 0..3u8, 0..3u8), 2..6),
     ) {
-        let (mut deltas, mut base) = (deltas(), None);
+        let (mut deltas, mut base) = (Deltas::default(), None);
         for (generation, (variants, plan, telemetry)) in (1..).zip(specs) {
             let record = record(generation, &variants, plan, telemetry);
             let mut spec = deltas.message(&record);
@@ -61,7 +56,7 @@ proptest! {
 
 #[test]
 fn the_size_of_a_delta_follows_the_change() {
-    let (mut deltas, mut variants) = (deltas(), [1; 2000]);
+    let (mut deltas, mut variants) = (Deltas::default(), [1; 2000]);
     let whole = deltas.message(&record(1, &variants, 1, 1)).encoded_len();
     (variants[500], variants[1500]) = (2, 0);
     let delta = deltas.message(&record(2, &variants, 1, 1));
@@ -71,14 +66,4 @@ fn the_size_of_a_delta_follows_the_change() {
     assert!(bytes < 300 && whole > 300_000, "{bytes} of {whole}");
     let kept = deltas.last.unwrap().instances;
     assert_eq!(kept.capacity() * size_of_val(&kept[0]), 1999 * 20);
-}
-
-#[test]
-fn an_agent_without_the_capability_gets_whole_specs() {
-    let mut deltas = Deltas::new(&HostFacts::default());
-    for generation in 1..3 {
-        let record = record(generation, &[1, 3], 1, 1);
-        assert_eq!(deltas.message(&record), convert::spec_to_wire(&record));
-    }
-    assert!(deltas.last.is_none());
 }
