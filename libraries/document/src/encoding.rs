@@ -1,43 +1,64 @@
-//! Turns a file's bytes into text, whatever its encoding and line endings.
+//! Turns a file's bytes into text, whatever its line endings.
 
 use std::{borrow::Cow, fmt};
 
-/// Bytes that are not text.
+use encoding_rs::{DecoderResult, Encoding, UTF_8};
+
+/// Bytes that are not text. Offsets count the bytes of the file.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct EncodingError {
-    encoding: &'static str,
-    offset: usize,
+pub enum EncodingError {
+    /// A byte sequence that the encoding does not have.
+    Malformed {
+        /// The encoding's name.
+        encoding: &'static str,
+        /// Where the sequence starts.
+        offset: usize,
+    },
+    /// The character NUL.
+    Nul {
+        /// Where it starts.
+        offset: usize,
+    },
 }
 
 impl fmt::Display for EncodingError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "not valid {}: invalid byte at offset {}", self.encoding, self.offset)
+        match self {
+            Self::Malformed { encoding, offset } => {
+                write!(f, "not valid {encoding}: invalid byte at offset {offset}")
+            }
+            Self::Nul { offset } => write!(
+                f,
+                "not text: NUL at offset {offset}, as in a binary file or in UTF-16 without a byte order mark"
+            ),
+        }
     }
 }
 
 impl std::error::Error for EncodingError {}
 
-/// Decodes UTF-8 or UTF-16, drops a byte order mark, and turns every line ending into `\n`.
+/// Decodes UTF-8, or UTF-16 that has a byte order mark. Drops the mark, and turns every line ending into `\n`.
 ///
 /// # Errors
-/// The bytes are in neither encoding.
+/// The bytes are malformed, or contain a NUL. The error is about the first of these.
 pub fn decode(bytes: &[u8]) -> Result<String, EncodingError> {
-    let invalid = |encoding, offset| EncodingError { encoding, offset };
-    let utf16 = |unit: fn([u8; 2]) -> u16| {
-        let (pairs, rest) = bytes.as_chunks::<2>();
-        let mut text = String::new();
-        for letter in char::decode_utf16(pairs.iter().copied().map(unit)) {
-            text.push(letter.map_err(|_| invalid("UTF-16", 2 * text.encode_utf16().count()))?);
-        }
-        if rest.is_empty() { Ok(text) } else { Err(invalid("UTF-16", bytes.len() - 1)) }
+    let (encoding, mark) = Encoding::for_bom(bytes).unwrap_or((UTF_8, 0));
+    let mut decoder = encoding.new_decoder_with_bom_removal();
+    let capacity = decoder.max_utf8_buffer_length_without_replacement(bytes.len());
+    let mut text = String::with_capacity(capacity.unwrap_or_default());
+    let (result, _) = decoder.decode_to_string_without_replacement(bytes, &mut text, true);
+
+    let (name, byte_length): (_, fn(&str) -> usize) = if encoding == UTF_8 {
+        ("UTF-8", str::len)
+    } else {
+        ("UTF-16", |text| 2 * text.encode_utf16().count())
     };
-    // Without a byte order mark, UTF-16 shows in the zero byte of its first ASCII character.
-    let text: Cow<'_, str> = match bytes {
-        [0xff, 0xfe, 0, 0, ..] => return Err(invalid("UTF-8 or UTF-16", 2)),
-        [0xff, 0xfe, ..] | [1..0x80, 0, ..] => utf16(u16::from_le_bytes)?.into(),
-        [0xfe, 0xff, ..] | [0, 1..0x80, ..] => utf16(u16::from_be_bytes)?.into(),
-        _ => str::from_utf8(bytes).map_err(|error| invalid("UTF-8", error.valid_up_to()))?.into(),
-    };
+    if let Some((before, _)) = text.split_once('\0') {
+        return Err(EncodingError::Nul { offset: mark + byte_length(before) });
+    }
+    if result != DecoderResult::InputEmpty {
+        return Err(EncodingError::Malformed { encoding: name, offset: mark + byte_length(&text) });
+    }
     Ok(normalize(&text).into_owned())
 }
 

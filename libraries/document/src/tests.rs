@@ -27,14 +27,19 @@ fn the_language_is_guessed() {
     }
 }
 
+/// Little-endian, then big-endian.
+fn utf16(text: &str) -> [Vec<u8>; 2] {
+    [u16::to_le_bytes, u16::to_be_bytes].map(|bytes| text.encode_utf16().flat_map(bytes).collect())
+}
+
 #[test]
 fn encoding_and_line_endings_do_not_change_the_text() {
     let text = "name: é😀\ncount: 2\n";
     for mark in ["", "\u{feff}"] {
         for ending in ["\n", "\r\n", "\r"] {
             let saved = format!("{mark}{}", text.replace('\n', ending));
-            let utf16 = |bytes: fn(u16) -> [u8; 2]| saved.encode_utf16().flat_map(bytes).collect();
-            for bytes in [utf16(u16::to_le_bytes), utf16(u16::to_be_bytes), Vec::from(&*saved)] {
+            assert_eq!(decode(saved.as_bytes()).unwrap(), text, "{saved:?}");
+            for bytes in utf16(&format!("\u{feff}{saved}")) {
                 assert_eq!(decode(&bytes).unwrap(), text, "{bytes:?}");
             }
             assert_eq!(read(Language::Yaml, &saved), read(Language::Yaml, text));
@@ -49,6 +54,18 @@ fn what_is_not_text_is_refused_with_the_offset() {
     for broken in [b"\xff\xfea\0\x00\xd8b\0".as_slice(), b"\xff\xfea\0b"] {
         let error = decode(broken).unwrap_err();
         assert_eq!(error.to_string(), "not valid UTF-16: invalid byte at offset 4");
+    }
+    let error = decode(b"\xef\xbb\xbfa\xc3").unwrap_err();
+    assert_eq!(error.to_string(), "not valid UTF-8: invalid byte at offset 4");
+}
+
+#[test]
+fn a_nul_is_refused_and_so_is_utf16_without_a_mark() {
+    let [little, big] = utf16("name: é");
+    let [marked, _] = utf16("\u{feff}😀\0");
+    let utf32 = b"\xff\xfe\0\0a\0\0\0".to_vec();
+    for (bytes, offset) in [(little, 1), (big, 0), (marked, 6), (utf32, 2), ("é\0".into(), 2)] {
+        assert_eq!(decode(&bytes), Err(EncodingError::Nul { offset }), "{bytes:?}");
     }
 }
 

@@ -1,7 +1,8 @@
 //! The users of an htpasswd file.
 
-use std::{collections::BTreeMap, fmt};
+use std::{borrow::Cow, collections::BTreeMap, fmt};
 
+use encoding_rs::{Encoding, UTF_8, mem::decode_latin1};
 use serde::{Deserialize, Serialize};
 
 /// A check at either limit takes about a second. Caddy's default cost is 14.
@@ -55,16 +56,15 @@ impl Passwords {
     }
 }
 
-/// UTF-8, or else the UTF-16 that PowerShell's `>` writes, or else Latin-1.
-fn decode(file: &[u8]) -> String {
-    let wide = |rest: &[u8], unit: fn([u8; 2]) -> u16| {
-        String::from_utf16_lossy(&Vec::from_iter(rest.as_chunks().0.iter().copied().map(unit)))
-    };
-    match (str::from_utf8(file), file) {
-        (Ok(text), _) => text.to_owned(),
-        (_, [0xff, 0xfe, rest @ ..]) => wide(rest, u16::from_le_bytes),
-        (_, [0xfe, 0xff, rest @ ..]) => wide(rest, u16::from_be_bytes),
-        _ => file.iter().copied().map(char::from).collect(),
+/// UTF-16 by its byte order mark, as PowerShell's `>` writes it, or else UTF-8, or else Latin-1.
+///
+/// It refuses nothing, because the file is a stored secret, and its users would be locked out.
+fn decode(file: &[u8]) -> Cow<'_, str> {
+    match Encoding::for_bom(file) {
+        Some((utf16, _)) if utf16 != UTF_8 => {
+            utf16.decode_with_bom_removal(file.as_chunks::<2>().0.as_flattened()).0
+        }
+        _ => str::from_utf8(file).map_or_else(|_| decode_latin1(file), Cow::Borrowed),
     }
 }
 
@@ -91,4 +91,23 @@ fn check(hash: &str) -> Result<(), &'static str> {
     };
     let is_digit = |byte: u8| byte.is_ascii_alphanumeric() || b"./+=".contains(&byte);
     (digest.len() == length && digest.bytes().all(is_digit)).then_some(()).ok_or(DAMAGED)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_user_is_found_in_each_encoding() {
+        let line = "jörg:{SHA}W6ph5Mm5Pz8GgiULbPgzG37mj9g=";
+        let marked = format!("\u{feff}{line}");
+        let utf16 = |bytes: fn(u16) -> [u8; 2]| marked.encode_utf16().flat_map(bytes).collect();
+        let latin1 = line.chars().map(|letter| u8::try_from(letter).unwrap()).collect();
+        let files: [Vec<u8>; 4] =
+            [utf16(u16::to_le_bytes), utf16(u16::to_be_bytes), marked.as_str().into(), latin1];
+        for file in files {
+            let (passwords, problem) = Passwords::parse(&file);
+            assert!(passwords.users.contains_key("jörg") && problem.is_none(), "{file:?}");
+        }
+    }
 }
