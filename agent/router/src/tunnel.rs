@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use palisade_wireguard::Tunnel;
 pub use palisade_wireguard::{
-    Config, DEVICE, Implementation, Peer, PeerStatus, State, Status, Subnet, key_file, public_key,
+    Config, DEVICE, Implementation, Peer, PeerStatus, State, Status, key_file, public_key,
 };
 use tokio::{sync::watch, time::timeout};
 

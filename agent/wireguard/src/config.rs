@@ -2,41 +2,17 @@
 
 use std::{
     collections::BTreeMap,
-    fmt,
     net::{Ipv4Addr, SocketAddr},
     path::PathBuf,
 };
 
+use palisade_node_config::network::Cidr;
 use serde::{Deserialize, Serialize};
+
+use crate::stored;
 
 /// Fits a link of 1,500 bytes, over IPv4 or IPv6.
 const DEFAULT_MTU: u16 = 1420;
-
-/// A range of IPv4 addresses.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
-pub struct Subnet {
-    /// Its first address.
-    pub network: Ipv4Addr,
-    /// The length of its prefix.
-    pub prefix: u8,
-}
-
-impl Subnet {
-    /// The subnet of this length that has the address.
-    #[must_use]
-    pub fn new(address: Ipv4Addr, prefix: u8) -> Self {
-        let prefix = prefix.min(32);
-        let mask = u32::MAX.checked_shl(u32::from(32 - prefix)).unwrap_or(0);
-        Self { network: (address.to_bits() & mask).into(), prefix }
-    }
-}
-
-impl fmt::Display for Subnet {
-    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(out, "{}/{}", self.network, self.prefix)
-    }
-}
 
 /// A node's side of the tunnel.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -46,7 +22,8 @@ pub struct Config {
     /// Has the private key, and the addresses at which peers were last reached.
     pub dir: PathBuf,
     /// The cluster's range.
-    pub range: Subnet,
+    #[serde(with = "stored::range")]
+    pub range: Cidr,
     /// This node's own address in it.
     pub address: Ipv4Addr,
     /// The UDP port to listen on.
@@ -67,7 +44,7 @@ pub struct Config {
 impl Config {
     /// A tunnel without peers.
     #[must_use]
-    pub fn new(dir: PathBuf, range: Subnet, address: Ipv4Addr, port: u16) -> Self {
+    pub fn new(dir: PathBuf, range: Cidr, address: Ipv4Addr, port: u16) -> Self {
         let peers = BTreeMap::new();
         Self { dir, range, address, port, mtu: DEFAULT_MTU, userspace: false, check: 0, peers }
     }
@@ -90,7 +67,8 @@ pub struct Peer {
     /// Its own address in the range, which is probed.
     pub address: Ipv4Addr,
     /// The only other addresses that it may send from.
-    pub subnets: Vec<Subnet>,
+    #[serde(with = "stored::ranges")]
+    pub subnets: Vec<Cidr>,
     /// Where it may be reached, the most likely first. With none, this node waits for the peer to send first.
     pub endpoints: Vec<SocketAddr>,
 }
@@ -101,13 +79,13 @@ impl Peer {
     pub fn new(
         public_key: String,
         address: Ipv4Addr,
-        subnets: Vec<Subnet>,
+        subnets: Vec<Cidr>,
         endpoints: Vec<SocketAddr>,
     ) -> Self {
         Self { public_key, address, subnets, endpoints }
     }
 
-    pub(crate) fn allowed(&self) -> Vec<Subnet> {
-        self.subnets.iter().copied().chain([Subnet::new(self.address, 32)]).collect()
+    pub(crate) fn allowed(&self) -> Vec<Cidr> {
+        self.subnets.iter().copied().chain([Cidr::new(self.address, 32)]).collect()
     }
 }

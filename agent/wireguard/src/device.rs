@@ -2,8 +2,10 @@
 
 use std::{collections::BTreeMap, io, net::SocketAddr};
 
+use palisade_node_config::network::Cidr;
+
 use crate::{
-    Config, Implementation, Subnet,
+    Config, Implementation,
     kernel::Kernel,
     key::Key,
     link::{self, Routes},
@@ -78,7 +80,7 @@ impl Device {
     pub(crate) async fn set_peer(
         &mut self,
         key: Key,
-        allowed: &[Subnet],
+        allowed: &[Cidr],
         endpoint: Option<SocketAddr>,
     ) -> io::Result<()> {
         match &mut self.engine {

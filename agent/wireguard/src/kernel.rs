@@ -6,10 +6,11 @@ use std::{
     net::{IpAddr, SocketAddr},
 };
 
+use palisade_node_config::network::Cidr;
 use rustix::net::netlink::GENERIC;
 
 use crate::{
-    DEVICE, Subnet, context,
+    DEVICE, context,
     device::{KEEPALIVE_SECONDS, PeerActivity},
     key::Key,
     netlink::{DUMP, Message, array, attribute, attributes},
@@ -91,15 +92,15 @@ impl Kernel {
     pub(crate) fn set_peer(
         &self,
         key: Key,
-        allowed: &[Subnet],
+        allowed: &[Cidr],
         endpoint: Option<SocketAddr>,
     ) -> io::Result<()> {
-        let add = |list: Message, subnet: &Subnet| {
+        let add = |list: Message, subnet: &Cidr| {
             list.with_nested(0, |entry| {
                 entry
                     .with(WGALLOWEDIP_A_FAMILY, &AF_INET.to_ne_bytes())
-                    .with(WGALLOWEDIP_A_IPADDR, &subnet.network.octets())
-                    .with(WGALLOWEDIP_A_CIDR_MASK, &[subnet.prefix])
+                    .with(WGALLOWEDIP_A_IPADDR, &subnet.first().octets())
+                    .with(WGALLOWEDIP_A_CIDR_MASK, &[subnet.prefix()])
             })
         };
         self.change_peer(key, WGPEER_F_REPLACE_ALLOWEDIPS, |peer| {

@@ -22,6 +22,7 @@ pub mod netlink;
 mod peers;
 mod probe;
 mod status;
+mod stored;
 mod tun;
 mod tunnel;
 mod udp;
@@ -29,7 +30,7 @@ mod userspace;
 
 use std::{fmt::Display, io};
 
-pub use config::{Config, Peer, Subnet};
+pub use config::{Config, Peer};
 pub use key::{key_file, public_key};
 pub use status::{Implementation, PeerStatus, State, Status};
 pub use tunnel::Tunnel;

@@ -2,10 +2,11 @@
 
 use std::{io, net::Ipv4Addr};
 
+use palisade_node_config::network::Cidr;
 use rustix::io::Errno;
 
 use crate::{
-    DEVICE, Subnet, context,
+    DEVICE, context,
     netlink::{CREATE, EXCLUSIVE, Message, REPLACE, allowing, array, attribute, is},
 };
 
@@ -100,20 +101,20 @@ pub(crate) struct Routes {
 }
 
 impl Routes {
-    fn to(self, subnet: Subnet) -> Message {
+    fn to(self, subnet: Cidr) -> Message {
         let header = [
-            [AF_INET, subnet.prefix, 0, 0],
+            [AF_INET, subnet.prefix(), 0, 0],
             [RT_TABLE_MAIN, RTPROT_STATIC, RT_SCOPE_LINK, RTN_UNICAST],
             [0; 4],
         ];
         Message::new(&header.concat())
-            .with(RTA_DST, &subnet.network.octets())
+            .with(RTA_DST, &subnet.first().octets())
             .with(RTA_OIF, &self.index.to_ne_bytes())
             .with(RTA_PREFSRC, &self.source.octets())
     }
 
     /// Adds the address and the route to the range, if they are missing.
-    pub(crate) fn ensure(self, range: Subnet) -> io::Result<()> {
+    pub(crate) fn ensure(self, range: Cidr) -> io::Result<()> {
         let header = [[AF_INET, 32, 0, 0], self.index.to_ne_bytes()].concat();
         let address = Message::new(&header).with(IFA_LOCAL, &self.source.octets());
         allowing(address.send(None, RTM_NEWADDR, CREATE | EXCLUSIVE), &[Errno::EXIST])
@@ -123,11 +124,11 @@ impl Routes {
     }
 
     /// Gives a peer's subnets routes with a lower MTU than the device's, or removes those routes.
-    pub(crate) fn limit(self, subnets: &[Subnet], mtu: Option<u16>) -> io::Result<()> {
+    pub(crate) fn limit(self, subnets: &[Cidr], mtu: Option<u16>) -> io::Result<()> {
         subnets.iter().try_for_each(|subnet| self.limit_one(*subnet, mtu))
     }
 
-    fn limit_one(self, subnet: Subnet, mtu: Option<u16>) -> io::Result<()> {
+    fn limit_one(self, subnet: Cidr, mtu: Option<u16>) -> io::Result<()> {
         let sent = match mtu.map(|mtu| u32::from(mtu).to_ne_bytes()) {
             None => self.to(subnet).send(None, RTM_DELROUTE, 0),
             Some(mtu) => self

@@ -8,9 +8,10 @@ use gotatun::{
     x25519::PublicKey,
 };
 use ipnetwork::IpNetwork;
+use palisade_node_config::network::Cidr;
 
 use crate::{
-    Config, Subnet, context,
+    Config, context,
     device::{KEEPALIVE_SECONDS, PeerActivity},
     key::Key,
     tun, udp,
@@ -40,11 +41,11 @@ impl Userspace {
     pub(crate) async fn set_peer(
         &mut self,
         key: Key,
-        allowed: &[Subnet],
+        allowed: &[Cidr],
         endpoint: Option<SocketAddr>,
     ) -> io::Result<()> {
         let allowed =
-            allowed.iter().map(|subnet| IpNetwork::new(subnet.network.into(), subnet.prefix));
+            allowed.iter().map(|subnet| IpNetwork::new(subnet.first().into(), subnet.prefix()));
         let allowed = allowed.collect::<Result<Vec<_>, _>>().map_err(io::Error::other)?;
         let mut peer = Peer::new(key.into()).with_allowed_ips(allowed.clone());
         (peer.endpoint, peer.keepalive) = (endpoint, Some(KEEPALIVE_SECONDS));

@@ -17,9 +17,10 @@ use std::{
     time::Duration,
 };
 
+use palisade_node_config::network::Cidr;
 use palisade_test_support::{Need, Network, has, has_programs, has_root};
 use palisade_wireguard::{
-    Config, Implementation, Peer, PeerStatus, State, Status, Subnet, Tunnel, public_key,
+    Config, Implementation, Peer, PeerStatus, State, Status, Tunnel, public_key,
 };
 use tokio::sync::watch;
 
@@ -107,7 +108,7 @@ fn network() -> Option<(Node, Machine, Node)> {
         machine.run(&format!(
             "ip address add 10.0.{n}.2/24 dev eth0; ip route add default via 10.0.{n}.1"
         ));
-        let mut config = Config::new(dir.path().into(), Subnet::new(inner(0), 16), inner(n), PORT);
+        let mut config = Config::new(dir.path().into(), Cidr::new(inner(0), 16), inner(n), PORT);
         config.userspace = n == 2;
         Node { machine, config, running: None, _dir: dir }
     });
@@ -118,7 +119,7 @@ fn network() -> Option<(Node, Machine, Node)> {
 
 impl Node {
     fn set_peer(&mut self, key: String, number: u8) {
-        let subnets = vec![Subnet::new([10, 210, number, 0].into(), 24)];
+        let subnets = vec![Cidr::new([10, 210, number, 0].into(), 24)];
         self.config
             .peers
             .insert("peer".into(), Peer::new(key, inner(number), subnets, vec![outer(number)]));

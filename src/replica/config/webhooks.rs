@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use palisade_events::http::{HttpsOptions, Range};
+use palisade_events::http::{HttpsOptions, parse_range};
 use serde::{Deserialize, Serialize};
 
 /// The `[webhooks]` section.
@@ -27,10 +27,8 @@ impl WebhooksConfig {
     /// # Errors
     /// An address range is invalid.
     pub(crate) fn options(&self) -> Result<HttpsOptions, String> {
-        let allow: Result<Vec<Range>, String> =
-            self.allow.iter().map(|range| range.parse()).collect();
         Ok(HttpsOptions {
-            allow: allow?,
+            allow: self.allow.iter().map(|range| parse_range(range)).collect::<Result<_, _>>()?,
             plain_to_loopback: self.plain_to_loopback,
             ca_file: self.ca_file.clone(),
         })

@@ -10,8 +10,8 @@ use std::{
 };
 
 use futures::{StreamExt, stream};
-use palisade_node_config::network::{Cidr, Plan, Probe, ProbeState, Report};
-use palisade_router::tunnel::{self, Config, Implementation, Peer, State, Status, Subnet};
+use palisade_node_config::network::{Plan, Probe, ProbeState, Report};
+use palisade_router::tunnel::{self, Config, Implementation, Peer, State, Status};
 
 use crate::{
     config::Layout,
@@ -30,10 +30,6 @@ pub(crate) struct Tunnel {
     dir: PathBuf,
     /// The addresses of the endpoints that are host names.
     resolved: Arc<Mutex<BTreeMap<String, Vec<SocketAddr>>>>,
-}
-
-fn subnet(cidr: &Cidr) -> Subnet {
-    Subnet::new(cidr.first(), cidr.prefix())
 }
 
 impl Tunnel {
@@ -77,8 +73,7 @@ impl Tunnel {
 
     /// `None` if the node is not on the network.
     pub(crate) fn config(&self, plan: &Plan) -> Option<Config> {
-        let range = subnet(plan.range.as_ref()?);
-        let mut config = Config::new(self.dir.clone(), range, plan.address?, plan.port);
+        let mut config = Config::new(self.dir.clone(), plan.range?, plan.address?, plan.port);
         config.mtu = plan.mtu.unwrap_or(config.mtu);
         config.check = plan.check;
         config.userspace =
@@ -89,7 +84,7 @@ impl Tunnel {
             Err(_) => resolved.get(endpoint).cloned().unwrap_or_default(),
         };
         config.peers.extend(plan.peers.iter().filter_map(|(name, peer)| {
-            let subnets = peer.subnets.iter().map(subnet).collect();
+            let subnets = peer.subnets.clone();
             let endpoints = peer.endpoints.iter().flat_map(addresses).collect();
             Some((
                 name.clone(),

@@ -2,52 +2,49 @@
 
 use std::{fmt, net::Ipv4Addr, str::FromStr};
 
+use ipnet::Ipv4Net;
 use serde::{Deserialize, Serialize};
 
-/// A range of IPv4 addresses, such as `10.208.0.0/12`.
+/// A range of IPv4 addresses, such as `10.208.0.0/12`. Unlike an [`Ipv4Net`], it never has host bits.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
-pub struct Cidr {
-    first: u32,
-    prefix: u8,
-}
+pub struct Cidr(Ipv4Net);
 
 impl Cidr {
     /// The range of this prefix length that contains `address`. A length above 32 counts as 32.
     #[must_use]
     pub fn new(address: Ipv4Addr, prefix: u8) -> Self {
-        let prefix = prefix.min(32);
-        Self { first: address.to_bits() & !host_mask(prefix), prefix }
+        Self(Ipv4Net::new_assert(address, prefix.min(32)).trunc())
     }
 
     /// The prefix length.
     #[must_use]
     pub fn prefix(self) -> u8 {
-        self.prefix
+        self.0.prefix_len()
     }
 
     /// Its lowest address.
     #[must_use]
     pub fn first(self) -> Ipv4Addr {
-        self.first.into()
+        self.0.network()
     }
 
     /// Its highest address.
     #[must_use]
     pub fn last(self) -> Ipv4Addr {
-        (self.first | host_mask(self.prefix)).into()
+        self.0.broadcast()
     }
 
     /// Its first host, which is the gateway of a subnet.
     #[must_use]
     pub fn gateway(self) -> Ipv4Addr {
-        self.first.saturating_add(1).into()
+        self.first().to_bits().saturating_add(1).into()
     }
 
     /// Whether it contains this address.
     #[must_use]
     pub fn contains(self, address: Ipv4Addr) -> bool {
-        (self.first()..=self.last()).contains(&address)
+        self.0.contains(&address)
     }
 
     /// Whether the two have an address in common.
@@ -57,14 +54,11 @@ impl Cidr {
     }
 }
 
-fn host_mask(prefix: u8) -> u32 {
-    u32::MAX.checked_shr(prefix.into()).unwrap_or(0)
-}
-
 impl FromStr for Cidr {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
+        // The parser of `ipnet` would take `010` for ten, which other programs read as octal.
         let parts = text.split_once('/').and_then(|(address, prefix)| {
             Some((address.parse::<Ipv4Addr>().ok()?, prefix.parse::<u8>().ok()?))
         });
@@ -95,7 +89,7 @@ impl From<Cidr> for String {
 
 impl fmt::Display for Cidr {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}/{}", self.first(), self.prefix)
+        write!(f, "{}", self.0)
     }
 }
 

@@ -29,6 +29,7 @@ use http::{Method, Request, Response, StatusCode, Uri, header};
 use http_body_util::{BodyExt, Full};
 use hyper::{body::Incoming, client::conn::http1};
 use hyper_util::rt::TokioIo;
+use ipnet::IpNet;
 use palisade_contract::events::{Mail, Post, Posted, Webhooks};
 use palisade_state::{Rt, Runtime, port::timeout};
 use rustls::pki_types::{CertificateDer, ServerName, pem::PemObject};
@@ -40,7 +41,7 @@ use tokio_rustls::TlsConnector;
 
 use crate::outcome::LIMIT;
 
-pub use policy::{Range, may_reach};
+pub use policy::{may_reach, parse_range};
 
 /// The maximum length of a URL.
 const URL_MAX: usize = 2_048;
@@ -81,7 +82,7 @@ pub fn url_problem(text: &str) -> Option<String> {
 #[derive(Clone, Debug, Default)]
 pub struct HttpsOptions {
     /// Address ranges that are allowed in addition to public addresses.
-    pub allow: Vec<Range>,
+    pub allow: Vec<IpNet>,
     /// Allows `http://` to loopback addresses, which must also be in `allow`.
     pub plain_to_loopback: bool,
     /// CA certificates to trust in addition to the system's.
@@ -92,7 +93,7 @@ pub struct HttpsOptions {
 pub struct Https {
     rt: Rt,
     tls: Arc<rustls::ClientConfig>,
-    allow: Vec<Range>,
+    allow: Vec<IpNet>,
     plain_to_loopback: bool,
 }
 

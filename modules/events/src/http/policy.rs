@@ -4,67 +4,18 @@
 //! - `EVT-4` Nothing is sent to a non-public address unless the settings allow its range. The check applies to the
 //!   address that is connected to, never to a host name.
 
-use std::{
-    fmt,
-    net::{IpAddr, Ipv4Addr, Ipv6Addr},
-    str::FromStr,
-};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-/// A range of addresses, such as `10.0.0.0/8`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Range {
-    base: IpAddr,
-    bits: u8,
-}
+use ipnet::{IpNet, Ipv4Net};
 
-impl Range {
-    /// Whether an address is in it.
-    #[must_use]
-    pub fn has(&self, address: IpAddr) -> bool {
-        match (self.base, plain(address)) {
-            (IpAddr::V4(base), IpAddr::V4(address)) => same(
-                u128::from(base.to_bits()) << 96,
-                u128::from(address.to_bits()) << 96,
-                self.bits,
-            ),
-            (IpAddr::V6(base), IpAddr::V6(address)) => {
-                same(base.to_bits(), address.to_bits(), self.bits)
-            }
-            _ => false,
-        }
-    }
-}
-
-fn same(one: u128, other: u128, bits: u8) -> bool {
-    let differs = (one ^ other).leading_zeros();
-    differs >= u32::from(bits)
-}
-
-impl FromStr for Range {
-    type Err = String;
-
-    fn from_str(text: &str) -> Result<Self, String> {
-        let wrong = || format!("{text:?} is not an address range such as 10.0.0.0/8 or fd00::/8");
-        let (base, bits) = text.split_once('/').ok_or_else(wrong)?;
-        let base: IpAddr = base.parse().map_err(|_| wrong())?;
-        let bits: u8 = bits.parse().map_err(|_| wrong())?;
-        let most = if base.is_ipv4() { 32 } else { 128 };
-        if bits > most { Err(wrong()) } else { Ok(Self { base, bits }) }
-    }
-}
-
-impl fmt::Display for Range {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}/{}", self.base, self.bits)
-    }
-}
-
-/// Converts an IPv4-mapped IPv6 address to IPv4.
-fn plain(address: IpAddr) -> IpAddr {
-    match address {
-        IpAddr::V6(v6) => v6.to_ipv4_mapped().map_or(address, IpAddr::V4),
-        IpAddr::V4(_) => address,
-    }
+/// Parses a range of addresses, such as `10.0.0.0/8`.
+///
+/// # Errors
+/// It is not one. Unlike the parser of `ipnet`, this refuses `010`, which other programs read as octal.
+pub fn parse_range(text: &str) -> Result<IpNet, String> {
+    text.split_once('/')
+        .and_then(|(base, bits)| IpNet::new(base.parse().ok()?, bits.parse().ok()?).ok())
+        .ok_or_else(|| format!("{text:?} is not an address range such as 10.0.0.0/8 or fd00::/8"))
 }
 
 /// The non-public IPv4 ranges (IANA Special-Purpose Address Registry; RFC 6890), including multicast.
@@ -89,10 +40,7 @@ const NOT_PUBLIC: [(Ipv4Addr, u8); 16] = [
 ];
 
 fn is_public_v4(address: Ipv4Addr) -> bool {
-    let within = |(base, bits): &(Ipv4Addr, u8)| {
-        Range { base: IpAddr::V4(*base), bits: *bits }.has(IpAddr::V4(address))
-    };
-    !NOT_PUBLIC.iter().any(within)
+    !NOT_PUBLIC.iter().any(|&(base, bits)| Ipv4Net::new_assert(base, bits).contains(&address))
 }
 
 /// The IPv4 address that an IPv6 one leads to: NAT64 (RFC 6052) and 6to4 (RFC 3056).
@@ -119,13 +67,13 @@ fn is_public_v6(address: Ipv6Addr) -> bool {
 
 /// `EVT-4` Whether an address may be connected to.
 #[must_use]
-pub fn may_reach(address: IpAddr, allowed: &[Range]) -> bool {
-    let address = plain(address);
+pub fn may_reach(address: IpAddr, allowed: &[IpNet]) -> bool {
+    let address = address.to_canonical();
     let is_public = match address {
         IpAddr::V4(v4) => is_public_v4(v4),
         IpAddr::V6(v6) => is_public_v6(v6),
     };
-    is_public || allowed.iter().any(|range| range.has(address))
+    is_public || allowed.iter().any(|range| range.contains(&address))
 }
 
 #[cfg(test)]
@@ -133,7 +81,7 @@ mod tests {
     use super::*;
 
     fn may(address: &str, allowed: &[&str]) -> bool {
-        let allowed: Vec<Range> = allowed.iter().map(|range| range.parse().unwrap()).collect();
+        let allowed: Vec<_> = allowed.iter().map(|range| parse_range(range).unwrap()).collect();
         may_reach(address.parse().unwrap(), &allowed)
     }
 
@@ -222,8 +170,8 @@ mod tests {
         assert!(may("10.1.2.3", &["10.1.0.0/16"]) && may("::ffff:10.1.2.3", &["10.1.0.0/16"]));
         assert!(!may("10.2.2.3", &["10.1.0.0/16"]) && !may("127.0.0.1", &["10.1.0.0/16", "::/0"]));
         assert!(may("fd00::1", &["fd00::/8"]) && !may("fe80::1", &["fd00::/8"]));
-        for wrong in ["10.0.0.0", "10.0.0.0/33", "a/8", "::/129", ""] {
-            assert!(wrong.parse::<Range>().is_err(), "{wrong}");
+        for wrong in ["10.0.0.0", "10.0.0.0/33", "a/8", "::/129", "010.0.0.0/8", ""] {
+            assert!(parse_range(wrong).is_err(), "{wrong}");
         }
     }
 }
