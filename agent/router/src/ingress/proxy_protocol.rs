@@ -8,6 +8,7 @@ use std::{
 };
 
 use http::StatusCode;
+use ppp::{v1, v2};
 use tokio::{
     io::{AsyncRead, AsyncReadExt},
     time::timeout,
@@ -15,14 +16,9 @@ use tokio::{
 
 use super::{connection::Accepted, record::refused};
 
-const V1_START: &[u8] = b"PROXY ";
 const V1_BYTES_MAX: usize = 107;
-const V2_START: &[u8; 12] = b"\r\n\r\n\0\r\nQUIT\n";
+/// Version 2, with the command `LOCAL`.
 const V2_LOCAL: u8 = 0x20;
-const V2_PROXY: u8 = 0x21;
-const V2_UNSPECIFIED: u8 = 0x00;
-const V2_TCP4: u8 = 0x11;
-const V2_TCP6: u8 = 0x21;
 
 /// Turns a load balancer's connection into its client's, or closes it.
 pub(super) async fn identify(accepted: Accepted) -> Option<Accepted> {
@@ -52,62 +48,55 @@ pub(super) async fn identify(accepted: Accepted) -> Option<Accepted> {
 /// Reads the header and nothing after it. It names no client if the connection is the load balancer's own.
 async fn read(socket: &mut (impl AsyncRead + Unpin)) -> io::Result<Option<IpAddr>> {
     // No header is shorter.
-    let mut start = [0_u8; 12];
-    socket.read_exact(&mut start).await?;
+    let mut header = vec![0_u8; v2::PROTOCOL_PREFIX.len()];
+    socket.read_exact(&mut header).await?;
 
-    let parsed = if start == *V2_START {
+    if header == v2::PROTOCOL_PREFIX {
         let mut fixed = [0_u8; 4];
         socket.read_exact(&mut fixed).await?;
-        let [command, transport, high, low] = fixed;
+        let [command, _, high, low] = fixed;
         let mut body = vec![0_u8; u16::from_be_bytes([high, low]).into()];
         socket.read_exact(&mut body).await?;
-        parse_v2(command, transport, &body)
-    } else if start.starts_with(V1_START) {
-        let mut line = start.to_vec();
-        while !line.ends_with(b"\n") && line.len() < V1_BYTES_MAX {
-            line.push(socket.read_u8().await?);
+        // The protocol says to ignore the address family of such a header, but `ppp` checks it.
+        if command == V2_LOCAL {
+            return Ok(None);
         }
-        parse_v1(&line)
-    } else {
-        None
-    };
+        return client_v2(&[&header[..], &fixed, &body].concat());
+    }
 
-    match parsed.ok_or(ErrorKind::InvalidData)? {
-        Header::Client(client) => Ok(Some(client)),
-        Header::Local => Ok(None),
+    if !header.starts_with(b"PROXY ") {
+        return Err(ErrorKind::InvalidData.into());
+    }
+    while !header.ends_with(b"\n") && header.len() < V1_BYTES_MAX {
+        header.push(socket.read_u8().await?);
+    }
+    match v1::Header::try_from(&header[..]).map_err(|_| ErrorKind::InvalidData)?.addresses {
+        v1::Addresses::Tcp4(both) => Ok(Some(both.source_address.into())),
+        v1::Addresses::Tcp6(both) => Ok(Some(both.source_address.into())),
+        v1::Addresses::Unknown => Ok(None),
     }
 }
 
-enum Header {
-    Client(IpAddr),
-    Local,
-}
-
-fn parse_v1(line: &[u8]) -> Option<Header> {
-    let line = std::str::from_utf8(line).ok()?.strip_suffix("\r\n")?;
-    let words: Vec<&str> = line.split(' ').collect();
-    match words[..] {
-        [_, "UNKNOWN", ..] => Some(Header::Local),
-        [_, "TCP4", source, _, _, _] => Some(Header::Client(IpAddr::V4(source.parse().ok()?))),
-        [_, "TCP6", source, _, _, _] => Some(Header::Client(IpAddr::V6(source.parse().ok()?))),
-        _ => None,
+fn client_v2(header: &[u8]) -> io::Result<Option<IpAddr>> {
+    let header = v2::Header::try_from(header).map_err(|_| ErrorKind::InvalidData)?;
+    match (header.protocol, header.addresses) {
+        (v2::Protocol::Stream, v2::Addresses::IPv4(both)) => Ok(Some(both.source_address.into())),
+        (v2::Protocol::Stream, v2::Addresses::IPv6(both)) => Ok(Some(both.source_address.into())),
+        (v2::Protocol::Unspecified, v2::Addresses::Unspecified) => Ok(None),
+        _ => Err(ErrorKind::InvalidData.into()),
     }
-}
-
-/// The body has two addresses and two ports, and then extensions, which are ignored.
-fn parse_v2(command: u8, transport: u8, body: &[u8]) -> Option<Header> {
-    let client = match (command, transport) {
-        (V2_LOCAL, _) | (V2_PROXY, V2_UNSPECIFIED) => return Some(Header::Local),
-        (V2_PROXY, V2_TCP4) if body.len() >= 12 => IpAddr::from(*body.first_chunk::<4>()?),
-        (V2_PROXY, V2_TCP6) if body.len() >= 36 => IpAddr::from(*body.first_chunk::<16>()?),
-        _ => return None,
-    };
-    Some(Header::Client(client))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    const V2_START: &[u8; 12] = b"\r\n\r\n\0\r\nQUIT\n";
+    const V2_PROXY: u8 = 0x21;
+    const V2_UNSPECIFIED: u8 = 0x00;
+    const V2_TCP4: u8 = 0x11;
+    const V2_UDP4: u8 = 0x12;
+    const V2_TCP6: u8 = 0x21;
 
     fn v2(command: u8, transport: u8, length: u8) -> Vec<u8> {
         [V2_START.to_vec(), vec![command, transport, 0, length], vec![1; length.into()]].concat()
@@ -119,10 +108,13 @@ mod tests {
             (b"PROXY TCP4 192.0.2.1 192.0.2.2 1 2\r\n".to_vec(), Some("192.0.2.1")),
             (b"PROXY TCP6 2001:db8::1 ::1 1 2\r\n".to_vec(), Some("2001:db8::1")),
             (b"PROXY UNKNOWN\r\n".to_vec(), None),
+            (b"PROXY UNKNOWN ::1 ::1 1 2\r\n".to_vec(), None),
             (v2(V2_PROXY, V2_TCP4, 12), Some("1.1.1.1")),
             (v2(V2_PROXY, V2_TCP6, 50), Some("101:101:101:101:101:101:101:101")),
             (v2(V2_LOCAL, V2_TCP4, 12), None),
+            (v2(V2_LOCAL, V2_TCP4, 0), None),
             (v2(V2_LOCAL, V2_UNSPECIFIED, 0), None),
+            (v2(V2_PROXY, V2_UNSPECIFIED, 0), None),
         ] {
             bytes.extend(b"GET");
             let mut rest = bytes.as_slice();
@@ -141,6 +133,7 @@ mod tests {
             b"PROXY UNKNOWN\n".to_vec(),
             format!("PROXY UNKNOWN {}\r\n", "x".repeat(100)).into_bytes(),
             v2(V2_PROXY, V2_TCP4, 11),
+            v2(V2_PROXY, V2_UDP4, 12),
             v2(0x31, V2_TCP4, 12),
         ] {
             let error = read(&mut bytes.as_slice()).await.unwrap_err();
