@@ -1,7 +1,13 @@
-//! OTLP over HTTP, with binary protobuf. The messages have the fields of `opentelemetry.proto` that the agent uses.
+//! OTLP over HTTP, with binary protobuf.
 
 use std::{collections::VecDeque, time::Duration};
 
+use opentelemetry_proto::tonic::{
+    collector::logs::v1::{ExportLogsServiceRequest, ExportLogsServiceResponse},
+    common::v1::{AnyValue, KeyValue, any_value::Value},
+    logs::v1::{LogRecord, ResourceLogs, ScopeLogs},
+    resource::v1::Resource,
+};
 use palisade_history_wire::shipping::{self, Destination, Endpoint};
 use prost::Message;
 use reqwest::{
@@ -28,76 +34,16 @@ const RESPONSE_BYTES_MAX: usize = 64 * 1024;
 /// Enough to find a few bad lines in the largest batch. A batch of nothing but bad lines must not take for ever.
 const SPLITS_MAX: usize = 40;
 
-#[derive(Clone, PartialEq, Message)]
-pub(super) struct ExportRequest {
-    #[prost(message, repeated, tag = "1")]
-    pub resource_logs: Vec<ResourceLogs>,
-}
-
-#[derive(Clone, PartialEq, Message)]
-pub(super) struct ResourceLogs {
-    #[prost(message, optional, tag = "1")]
-    pub resource: Option<Resource>,
-    #[prost(message, repeated, tag = "2")]
-    pub scope_logs: Vec<ScopeLogs>,
-}
-
-#[derive(Clone, PartialEq, Message)]
-pub(super) struct Resource {
-    #[prost(message, repeated, tag = "1")]
-    pub attributes: Vec<KeyValue>,
-}
-
-#[derive(Clone, PartialEq, Message)]
-pub(super) struct ScopeLogs {
-    #[prost(message, repeated, tag = "2")]
-    pub log_records: Vec<LogRecord>,
-}
-
-#[derive(Clone, PartialEq, Message)]
-pub(super) struct LogRecord {
-    #[prost(fixed64, tag = "1")]
-    pub time_unix_nano: u64,
-    #[prost(message, optional, tag = "5")]
-    pub body: Option<AnyValue>,
-    #[prost(message, repeated, tag = "6")]
-    pub attributes: Vec<KeyValue>,
-    #[prost(fixed64, tag = "11")]
-    pub observed_time_unix_nano: u64,
-}
-
-#[derive(Clone, PartialEq, Message)]
-pub(super) struct KeyValue {
-    #[prost(string, tag = "1")]
-    pub key: String,
-    #[prost(message, optional, tag = "2")]
-    pub value: Option<AnyValue>,
-}
-
-/// A `oneof`, so an empty string is encoded too.
-#[derive(Clone, PartialEq, Message)]
-pub(super) struct AnyValue {
-    #[prost(string, optional, tag = "1")]
-    pub string_value: Option<String>,
-}
-
-#[derive(Clone, PartialEq, Message)]
-struct ExportResponse {
-    #[prost(message, optional, tag = "1")]
-    partial_success: Option<PartialSuccess>,
-}
-
-#[derive(Clone, PartialEq, Message)]
-struct PartialSuccess {
-    #[prost(int64, tag = "1")]
-    rejected_log_records: i64,
+fn string(text: impl Into<String>) -> AnyValue {
+    AnyValue { value: Some(Value::StringValue(text.into())) }
 }
 
 /// The attributes that have a value.
 fn attributes(all: &[(&str, &str)]) -> Vec<KeyValue> {
     let attribute = |&(key, value): &(&str, &str)| KeyValue {
         key: key.to_owned(),
-        value: Some(AnyValue { string_value: Some(value.to_owned()) }),
+        value: Some(string(value)),
+        ..KeyValue::default()
     };
     all.iter().filter(|(_, value)| !value.is_empty()).map(attribute).collect()
 }
@@ -114,7 +60,7 @@ fn resource(log: &Kept, node: &str) -> Resource {
         ("palisade.instance", &log.owner.name),
         ("palisade.node", node),
     ]);
-    Resource { attributes }
+    Resource { attributes, ..Resource::default() }
 }
 
 fn record(line: &Line, now_ms: u64) -> LogRecord {
@@ -124,9 +70,10 @@ fn record(line: &Line, now_ms: u64) -> LogRecord {
             .at_ms
             .saturating_mul(1_000_000)
             .saturating_add(line.ordinal.min(999_999).into()),
-        body: Some(AnyValue { string_value: Some(String::from_utf8_lossy(&line.text).into()) }),
+        body: Some(string(String::from_utf8_lossy(&line.text))),
         attributes: attributes(&[("log.iostream", stream(line)), ("palisade.partial", partial)]),
         observed_time_unix_nano: now_ms.saturating_mul(1_000_000),
+        ..LogRecord::default()
     }
 }
 
@@ -171,9 +118,10 @@ impl Otlp {
         let resource_logs = lines.chunk_by(|a, b| std::ptr::eq(a.0, b.0)).map(|same| {
             let log_records = same.iter().map(|(_, line)| record(line, now_ms)).collect();
             let resource = Some(resource(same[0].0, &self.node));
-            ResourceLogs { resource, scope_logs: vec![ScopeLogs { log_records }] }
+            let scope_logs = vec![ScopeLogs { log_records, ..ScopeLogs::default() }];
+            ResourceLogs { resource, scope_logs, ..ResourceLogs::default() }
         });
-        ExportRequest { resource_logs: resource_logs.collect() }.encode_to_vec()
+        ExportLogsServiceRequest { resource_logs: resource_logs.collect() }.encode_to_vec()
     }
 
     async fn post(&self, body: Vec<u8>) -> Result<Response, Failure> {
@@ -271,6 +219,7 @@ async fn rejected(mut response: Response) -> Result<u64, Failure> {
         }
         body.extend_from_slice(&chunk);
     }
-    let partial = ExportResponse::decode(body.as_slice()).ok().and_then(|all| all.partial_success);
+    let partial =
+        ExportLogsServiceResponse::decode(body.as_slice()).ok().and_then(|all| all.partial_success);
     Ok(partial.map_or(0, |partial| u64::try_from(partial.rejected_log_records).unwrap_or(0)))
 }

@@ -11,6 +11,10 @@ use std::{
 };
 
 use futures::future::{BoxFuture, join};
+use opentelemetry_proto::tonic::{
+    collector::logs::v1::ExportLogsServiceRequest,
+    common::v1::{AnyValue, any_value::Value},
+};
 use palisade_history_wire::logs::Position;
 use prost::Message;
 use tokio::{
@@ -20,7 +24,6 @@ use tokio::{
 
 use super::{
     Stats,
-    otlp::ExportRequest,
     queue::Queue,
     shipper::{RECEIVER_TIMEOUT, Shipper},
     sink::Sink,
@@ -154,7 +157,7 @@ impl World {
 struct Collector {
     /// A status with more headers, and a body. An empty status never responds.
     script: Mutex<VecDeque<(&'static str, Vec<u8>)>>,
-    accepted: Mutex<Vec<ExportRequest>>,
+    accepted: Mutex<Vec<ExportLogsServiceRequest>>,
 }
 
 impl Collector {
@@ -189,7 +192,10 @@ impl Collector {
             } else if request.len() > 4096 {
                 return ("413 Too Large", vec![]);
             }
-            self.accepted.lock().unwrap().push(ExportRequest::decode(&*request).unwrap());
+            self.accepted
+                .lock()
+                .unwrap()
+                .push(ExportLogsServiceRequest::decode(&*request).unwrap());
             ("200 OK", vec![])
         });
         if status.is_empty() {
@@ -211,8 +217,13 @@ impl Collector {
         let all = self.accepted.lock().unwrap().clone().into_iter();
         let scopes = all.flat_map(|one| one.resource_logs).flat_map(|one| one.scope_logs);
         let records = scopes.flat_map(|one| one.log_records);
-        records.map(|one| one.body.unwrap().string_value.unwrap()).collect()
+        records.map(|one| string(one.body)).collect()
     }
+}
+
+fn string(value: Option<AnyValue>) -> String {
+    let Some(Value::StringValue(text)) = value.unwrap().value else { panic!("not a string") };
+    text
 }
 
 #[tokio::test]
@@ -248,9 +259,8 @@ async fn lines_outlast_a_failing_receiver_and_a_restart() {
     assert_eq!((shipper.failure(), shipper.recent_drop(), world.counts()), (None, None, [4, 0, 0]));
     let resource = collector.accepted.lock().unwrap()[0].resource_logs[0].resource.clone();
     let attributes = resource.unwrap().attributes.into_iter();
-    let pairs: Vec<_> = attributes
-        .map(|one| format!("{}={}", one.key, one.value.unwrap().string_value.unwrap()))
-        .collect();
+    let pairs: Vec<_> =
+        attributes.map(|one| format!("{}={}", one.key, string(one.value))).collect();
     for pair in ["tenant=acme", "app=shop", "workload=web", "instance=web-1", "node=node-a"] {
         assert!(pairs.contains(&format!("palisade.{pair}")), "{pairs:?}");
     }
