@@ -59,6 +59,7 @@ fn no_file_is_longer_than_a_person_reads() {
     every(|name, text| {
         let lines = text.lines().count();
         let is_made = name.ends_with(".lock")
+            || name.ends_with(".rs.inc")
             || name.ends_with(".schema.json")
             || name.contains("openapi")
             || name.contains("/snapshots/");

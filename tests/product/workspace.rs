@@ -9,7 +9,8 @@ use std::{
 use serde_json::Value;
 
 /// Packages that only test or demonstrate the product.
-const NOT_PRODUCT: [&str; 3] = ["palisade-fuzz", "palisade-test-support", "plugin-widgets"];
+const NOT_PRODUCT: [&str; 4] =
+    ["palisade-fuzz", "palisade-protocols", "palisade-test-support", "plugin-widgets"];
 
 /// The workspace's packages, apart from those.
 pub(crate) fn packages() -> Vec<Value> {

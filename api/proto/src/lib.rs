@@ -7,7 +7,7 @@ mod delta;
 /// Version 1 of the agent protocol.
 pub mod agent {
     #![allow(missing_docs, clippy::all, clippy::pedantic)]
-    tonic::include_proto!("palisade.agent.v1");
+    include!("../proto/agent.rs.inc");
 
     /// A refusal has this key in its metadata if the node has connected with a newer certificate than the caller's. The
     /// caller is then a copy, and stops its instances.

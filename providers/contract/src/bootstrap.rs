@@ -13,7 +13,6 @@ const HOST_KEY: &str = "hostKey";
 const READ_UUID: &str = "cat /sys/class/dmi/id/product_uuid";
 /// Holds one directory for each attempt, and the link `last`.
 const WORK_DIR: &str = "/run/palisade-install";
-/// A symbolic link into `deploy/`, which `cargo package` replaces with the file.
 const AGENT_UNIT: &str = include_str!("../../../deploy/palisade-agent.service");
 const SHUTDOWN_UNIT: &str = include_str!("../../../deploy/palisade-shutdown.service");
 const STOPS_LATER: &str = include_str!("../../../deploy/palisade-shutdown.conf");

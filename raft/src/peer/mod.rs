@@ -45,7 +45,7 @@ pub use self::tls::{PeerTls, TlsError};
     reason = "generated; documented in proto/peer.proto"
 )]
 pub mod wire {
-    tonic::include_proto!("palisade.raft.v1");
+    include!("../../proto/peer.rs.inc");
 }
 
 /// Why a call to a peer failed.
