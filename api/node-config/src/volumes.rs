@@ -132,9 +132,6 @@ pub enum Work {
     /// Fills a new volume from the backup that [`Backup::choose`] returns for `backup`. The report ends with that one.
     /// Before it are the newest of each other lineage, and a newer doubtful or empty one.
     Restore { store: String, name: String, backup: Option<String>, volume: String },
-    /// As `Prune`, but only among the backups that `like` can push out (`VOL-9`). Only an agent
-    /// whose `Verify` returns a lineage knows this work.
-    PruneLineage { store: String, name: String, keep: Vec<(String, u32)>, like: Backup },
     /// Takes a volume out of the trash.
     Undelete { volume: String },
     /// Lists some of the store's repositories, of all tenants: those whose paths come after `after`.
@@ -158,14 +155,18 @@ pub enum Work {
     PruneUploads { store: String, needed: Vec<String>, before_ms: u64 },
     /// Brings saved uploads back to the node.
     RestoreUploads { store: String, digests: Vec<String> },
-    /// As `PruneLineage`, but it keeps the backups with the ids in `spared`. It looks for unused data only if it deletes
-    /// something, or `is_thorough`.
+    /// As `Prune`, but only among the backups that `like` can push out (`VOL-9`), and it keeps those with the ids in
+    /// `spared`. It looks for unused data only if it deletes something, or `is_thorough`.
+    // Commands that 0.4.0 and 0.5.0 queued have the other name, and lack the last two fields.
+    #[serde(alias = "pruneLineage")]
     Expire {
         store: String,
         name: String,
         keep: Vec<(String, u32)>,
         like: Backup,
+        #[serde(default)]
         spared: Vec<String>,
+        #[serde(default)]
         is_thorough: bool,
     },
     /// Saves [`StoreAccess::manifest`], and deletes this cluster's manifests of the app whose backups have all gone. `parts`
@@ -202,7 +203,6 @@ impl Work {
             Self::Snapshot { .. }
                 | Self::Verify { .. }
                 | Self::Prune { .. }
-                | Self::PruneLineage { .. }
                 | Self::SaveUploads { .. }
                 | Self::Expire { .. }
                 | Self::DeleteBackup { .. }
@@ -432,6 +432,15 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn a_queued_prune_of_a_lineage_is_read_as_an_expiry() {
+        let like = Backup::default();
+        let queued =
+            json!({"kind": "pruneLineage", "store": "s", "name": "v", "keep": [], "like": like});
+        let work = serde_json::from_value(queued).unwrap();
+        assert!(matches!(work, Work::Expire { spared, .. } if spared.is_empty()));
+    }
 
     #[test]
     fn a_restore_prefers_files_then_this_cluster_then_a_backup_without_doubt() {

@@ -108,10 +108,6 @@ pub(super) async fn carry_out(
             let retention = Retention { keep, like: None, spared: &[], is_thorough: true };
             store.prune(name, retention, &mut report).await?
         }
-        Work::PruneLineage { name, keep, like, .. } => {
-            let retention = Retention { keep, like: Some(like), spared: &[], is_thorough: true };
-            store.prune(name, retention, &mut report).await?
-        }
         Work::Expire { name, keep, like, spared, is_thorough, .. } => {
             let retention = Retention { keep, like: Some(like), spared, is_thorough: *is_thorough };
             store.prune(name, retention, &mut report).await?

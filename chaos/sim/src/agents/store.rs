@@ -72,10 +72,7 @@ impl Rig {
                 (saved.backup, saved.is_verified) = (backup.clone(), true);
                 vec![backup.clone()]
             }
-            Work::List { name, .. }
-            | Work::Prune { name, .. }
-            | Work::PruneLineage { name, .. }
-            | Work::Expire { name, .. }
+            Work::List { name, .. } | Work::Prune { name, .. } | Work::Expire { name, .. }
                 if is_of_snapshot_app(name) =>
             {
                 self.fleet.store().backups(name)
