@@ -395,13 +395,10 @@ impl DeployPlan {
     }
 }
 
-/// Whether a deploy has nothing to change in a spec. Specs stored before 0.5.0 lack `update.waveSize`, and the same
-/// files must not run their steps again for that. It comes or goes with the next change, and has no effect before one.
+/// Whether a deploy has nothing to change in a spec.
 pub fn is_same(now: &WorkloadSpec, wanted: &WorkloadSpec) -> bool {
     let mut wanted = wanted.clone();
-    if now.update.wave_size.is_some() != wanted.update.wave_size.is_some() {
-        wanted.update.wave_size = now.update.wave_size;
-    }
+    crate::stored::ignore_new_wave_size(now, &mut wanted);
     now.same_meaning(&wanted)
 }
 

@@ -50,6 +50,7 @@ mod responses;
 mod snapshots;
 mod stalled;
 mod steps;
+mod stored;
 mod summary;
 mod take_over;
 #[cfg(test)]

@@ -241,7 +241,7 @@ pub(crate) fn prepare(
 
 fn steps(spec: &BackupSpec, all: &[VolumeRow]) -> Vec<StepSpec> {
     let tidies =
-        all.iter().any(|volume| crate::released::unsuccessful_backup(&volume.upkeep).is_some());
+        all.iter().any(|volume| crate::stored::unsuccessful_backup(&volume.upkeep).is_some());
     let mut steps = Vec::new();
     if tidies {
         steps.push(StepSpec::new("tidy", TIDY));

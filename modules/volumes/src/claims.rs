@@ -76,7 +76,7 @@ pub(crate) fn tidy(cx: &Context, tx: &mut Tx, id: &String) -> Result<Option<Volu
     let upkeep = &mut volume.upkeep;
     upkeep.failure = match cx.service::<Jobs>()?.get(tx.view(), &job)? {
         Some(job) if !job.is_finished() => return Ok(Some(volume)),
-        Some(job) => crate::released::failure_text(&job),
+        Some(job) => crate::stored::failure_text(&job),
         None => String::new(),
     };
 

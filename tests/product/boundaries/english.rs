@@ -1,4 +1,4 @@
-//! No decision reads our own English. Only `released` modules parse it, for older peers and stored rows.
+//! No decision reads our own English. Only `released` and `stored` modules parse it, for older peers and stored rows.
 
 use super::*;
 
@@ -152,7 +152,8 @@ fn only_released_modules_parse_our_own_text() {
 
     let gone = ALLOWED.iter().filter(|(file, ..)| files.iter().all(|(path, _)| path != file));
     let mut problems = Vec::from_iter(gone.map(|(file, ..)| format!("{file} does not exist")));
-    for (path, code) in files.iter().filter(|(path, _)| !path.contains("/released")) {
+    let may_parse = |path: &str| path.contains("/released") || path.contains("/stored");
+    for (path, code) in files.iter().filter(|(path, _)| !may_parse(path)) {
         // Its text may name a volume, a host path or an image's data, so only the file that writes it may spell it.
         if code.contains("Blocker::Volume(")
             && !path.starts_with("modules/workloads/src/plan/moves")

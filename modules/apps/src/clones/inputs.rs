@@ -15,12 +15,11 @@ use crate::{
         carry::Carry,
         convert::{Held, refuse},
         each_secret, patch,
-        record::{RECORDS, Record, Variable},
+        record::{Record, Variable},
         secrets_in,
         vault::{self, Vault},
     },
     records::AppRow,
-    snapshots::Snapshot,
 };
 
 /// The name of an app's secret with this content. An earlier app of its name may have left one with another.
@@ -86,18 +85,7 @@ pub fn drop_copied(tx: &mut Tx, clone: &AppRow, record: &mut Record) -> Result<(
     if palisade_state::planted::named("clone-forgets-own-values") {
         record.variables.clear();
     }
-
-    // 0.6.0 did not mark its copies, but they have the author and the time of the source's variable.
-    let source = AppRow::read_or_new(tx, &clone.tenant, clone.original_name())?;
-    let rows = tx.scan(&RECORDS, format!("{}/", source.key()).as_bytes())?;
-    let of_snapshots = Snapshot::all(tx, &source)?.into_iter().map(|snapshot| snapshot.record);
-    for theirs in rows.into_iter().map(|(_, row)| row.record).chain(of_snapshots) {
-        record.variables.retain(|name, own| {
-            let theirs = theirs.variables.get(name);
-            theirs.is_none_or(|one| (&one.set_by, one.set_at_ms) != (&own.set_by, own.set_at_ms))
-        });
-    }
-    Ok(())
+    crate::stored::drop_unmarked_copies(tx, clone, record)
 }
 
 /// The name of the clone's copy of a secret. `None` if it is not the source's own, and so stays shared.

@@ -92,7 +92,7 @@ fn conflict(volume: &VolumeRow, reason: Reason, what: &str) -> Finding {
         Reason::Empty => ("volumes.empty", "is empty while its data exists elsewhere".to_owned()),
         _ => ("volumes.conflict", format!("on {node} may lack the newest data")),
     };
-    let fix = crate::released::conflict_fix(upkeep);
+    let fix = crate::stored::conflict_fix(upkeep);
     let message = format!("{what} {state}, so no instance starts with it");
     finding(check, Severity::Error, message, fix.to_owned())
 }
@@ -167,7 +167,7 @@ fn difference(
             format!("{node} has {what}, which the records lacked"),
             fix,
         )
-    } else if crate::released::unsuccessful_backup(upkeep) == Some(crate::released::Ending::Failed)
+    } else if crate::stored::unsuccessful_backup(upkeep) == Some(crate::stored::Ending::Failed)
         && !volume.is_aside()
     {
         let fix = format!("remove the cause, and run {}", run("backup"));

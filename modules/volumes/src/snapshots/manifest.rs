@@ -127,7 +127,7 @@ impl SavingManifest {
         if let Outcome::Failed(why) = &outcome
             && let Some(mut volume) = tx.get(&VOLUMES, &self.volume)?
         {
-            volume.upkeep.failure = crate::released::manifest_failure(why);
+            volume.upkeep.failure = crate::stored::manifest_failure(why);
             claims::save(tx, &[volume])?;
         }
         Ok(outcome)

@@ -240,7 +240,7 @@ impl Uploading {
             Some(job) => self.failures.push(format!(
                 "{}: {}",
                 job.subject,
-                crate::released::failure_text(&job)
+                crate::stored::failure_text(&job)
             )),
         }
         Ok(true)

@@ -1,4 +1,4 @@
-//! The released format keeps the outcome of a volume's last job, and its conflict, as sentences. Only this file reads them.
+//! A volume's stored row keeps the outcome of its last job, and its conflict, as sentences. Only this file reads them.
 
 use palisade_instances::upkeep::Upkeep;
 use palisade_jobs::{JobRecord, JobState};
