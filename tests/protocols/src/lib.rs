@@ -16,12 +16,12 @@ const GENERATED: [(&str, &str); 2] = [
 fn the_committed_code_matches_the_protocol_files() {
     for (name, generated) in GENERATED {
         let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..").join(name);
-        if env::var_os("PALISADE_GOLDEN").is_some_and(|value| value == "write") {
+        if env::var_os("UPDATE_GOLDEN").is_some() {
             fs::write(&path, generated).unwrap();
         }
         assert!(
             fs::read_to_string(&path).unwrap() == generated,
-            "{name} is out of date; run `PALISADE_GOLDEN=write cargo test -p palisade-protocols`"
+            "{name} is out of date; run `UPDATE_GOLDEN=1 cargo test -p palisade-protocols`"
         );
     }
 }
