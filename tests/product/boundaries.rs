@@ -113,7 +113,7 @@ fn strings_after<'a>(code: &'a str, start: &'a str) -> impl Iterator<Item = &'a 
 #[test]
 fn only_the_documented_files_hold_the_name_of_another_crates_table() {
     let (root, mut found) = (Path::new(env!("CARGO_MANIFEST_DIR")), BTreeSet::new());
-    let tables = super::tenants::World::new().registry.tables().clone();
+    let tables = crate::world::World::new().registry.tables().clone();
     let modules = fs::read_dir(root.join("modules")).unwrap().map(|entry| entry.unwrap().path());
     for dir in modules.chain([root.join("api/server"), root.join("scheduler")]) {
         let read = |path| (fs::read_to_string(&path).unwrap(), path);

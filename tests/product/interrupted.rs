@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 
 use crate::{
     restored::restore,
-    tenants::{World, admin},
+    world::{World, admin},
 };
 
 /// One ingress node, which runs `db`.

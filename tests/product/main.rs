@@ -8,6 +8,7 @@
 
 mod assembly;
 mod boundaries;
+mod failover;
 mod interrupted;
 mod manual;
 mod matrix;
@@ -18,4 +19,6 @@ mod surface;
 mod tables;
 mod tenants;
 mod tooling;
+mod volumes;
 mod workspace;
+mod world;

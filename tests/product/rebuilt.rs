@@ -5,7 +5,7 @@ use palisade_contract::{NodeId, rebuild::Rebuild};
 use palisade_instances::volumes::{VOLUMES, VolumeRow};
 use serde_json::json;
 
-use crate::tenants::{World, admin};
+use crate::world::{World, admin};
 
 const OF_IMAGE: &str = "site-1.VOLUME-html";
 const MOUNTED: &str = "site-1.uploads";

@@ -8,7 +8,7 @@ use palisade_contract::{SessionId, node::Wanted, restored::Trust};
 use palisade_state::{Fence, Table, Tx, View};
 use serde_json::{Value, json};
 
-use crate::tenants::{World, admin, furnished};
+use crate::world::{World, admin, furnished};
 
 /// Commits a transaction of a restore.
 fn commit(world: &World, tx: Tx) -> View {

@@ -10,23 +10,17 @@ mod harms;
 mod limits;
 mod lives;
 mod needed;
-mod old_data;
-mod pairs;
-mod past;
 mod plans;
 mod scopes;
 mod surprises;
-mod world;
 
 use palisade_api::envelope::Caller;
 use palisade_contract::{Code, MethodKind};
 use serde_json::{Value, json};
 
-pub(super) use self::world::{World, admin};
-use self::{
-    fixtures::{Case, Expect, fixtures},
-    world::{INTRUDER, Things, VICTIM, somebody},
-};
+use self::fixtures::{Case, Expect, fixtures};
+use crate::world::{INTRUDER, Place, Things, VICTIM, place, somebody};
+pub(super) use crate::world::{World, admin, furnished};
 
 /// What nobody of another tenant may be told, if he did not say it himself.
 fn canaries(victim: &Things) -> Vec<String> {
@@ -46,25 +40,6 @@ fn canaries(victim: &Things) -> Vec<String> {
     );
     all.extend(victim.instances.iter().map(|one| one["id"].as_str().unwrap().to_owned()));
     all
-}
-
-struct Place {
-    world: World,
-    victim: Things,
-    intruder: Things,
-}
-
-/// A world with two tenants' things in it.
-pub(super) fn furnished() -> World {
-    place().world
-}
-
-fn place() -> Place {
-    let mut world = World::new();
-    world.node("shared-1", "");
-    let victim = world.tenant(VICTIM, "vault-1", "ledger");
-    let intruder = world.tenant(INTRUDER, "attic-1", "web");
-    Place { world, victim, intruder }
 }
 
 /// Everybody who can be bound to a tenant, and a cluster-admin whom a record of its own binds to one.

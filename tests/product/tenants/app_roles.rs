@@ -11,7 +11,7 @@ use palisade_contract::{
 };
 use serde_json::{Value, json};
 
-use super::world::{World, admin};
+use crate::world::{World, admin};
 
 const DRIVERS: &str = "docker docker.v2 docker.v3 docker.v4 docker.secrets plan.v1";
 

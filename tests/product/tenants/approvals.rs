@@ -4,10 +4,7 @@ use palisade_api::envelope::{CallOptions, Caller};
 use palisade_contract::{Handler, MethodKind};
 use serde_json::{Value, json};
 
-use super::{
-    Place, place,
-    world::{Things, VICTIM, World, admin, requester},
-};
+use crate::world::{Place, Things, VICTIM, World, admin, place, requester};
 
 /// All rows but those of what is held.
 fn rows(world: &World) -> Vec<String> {

@@ -5,12 +5,7 @@ use palisade_api::envelope::Caller;
 use palisade_contract::{NodeId, node::NodeStatus};
 use serde_json::{Value, json};
 
-use super::{
-    Place,
-    guards::Team,
-    place,
-    world::{VICTIM, World, admin},
-};
+use crate::world::{Place, Team, VICTIM, World, admin, place};
 
 fn ask(world: &World, who: &Caller, method: &str, input: &Value) -> Value {
     let calls = json!([{"method": method, "input": input}]);

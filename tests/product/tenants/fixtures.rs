@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use serde_json::{Value, json};
 
-use super::world::{INTRUDER, Things, VICTIM};
+use crate::world::{INTRUDER, Things, VICTIM};
 
 /// What is to be answered.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -3,85 +3,7 @@
 use palisade_contract::Code;
 use serde_json::{Value, json};
 
-use super::{
-    place,
-    world::{VICTIM, World, admin, requester},
-};
-
-/// A cluster with one node and the tenant `lab`.
-pub(super) struct Lab(pub World);
-
-impl Lab {
-    pub fn new() -> Self {
-        let mut world = World::new();
-        world.node("n1", "");
-        world.done(&admin(), "tenants.create", &json!({"name": "lab"}));
-        Self(world)
-    }
-
-    /// Calls a method in the tenant.
-    pub fn try_call(&self, method: &str, mut input: Value) -> palisade_contract::Result<Value> {
-        input["tenant"] = json!("lab");
-        let response = self.0.call(&requester(), method, &input, false);
-        self.0.settle();
-        response
-    }
-
-    #[track_caller]
-    pub fn call(&self, method: &str, input: Value) -> Value {
-        self.try_call(method, input).unwrap()
-    }
-
-    #[track_caller]
-    fn refusal(&self, method: &str, input: Value) -> String {
-        let error = self.try_call(method, input).unwrap_err();
-        assert_eq!(error.code, Code::InvalidState, "{error}");
-        error.detail
-    }
-}
-
-/// A [`Lab`] with two operators, so that one can approve what the other requests.
-pub(super) struct Team {
-    pub lab: Lab,
-    pub requester: palisade_api::envelope::Caller,
-    approver: palisade_api::envelope::Caller,
-}
-
-impl Team {
-    pub fn new() -> Self {
-        let mut lab = Lab::new();
-        let [requester, approver] =
-            ["ada", "bob"].map(|name| lab.0.token(name, "operator", "lab").0);
-        Self { lab, requester, approver }
-    }
-
-    /// Submits a job, and returns its id.
-    pub fn submit(&self, method: &str, input: &Value) -> String {
-        let job = self.lab.0.done(&self.requester, method, input);
-        self.lab.0.settle();
-        job["id"].as_str().unwrap().to_owned()
-    }
-
-    pub fn deploy(&self, spec: &Value) -> String {
-        self.submit(
-            "workloads.deploy",
-            &json!({"workload": spec["name"], "spec": spec, "approvals": 1}),
-        )
-    }
-
-    /// Approves the only pending request, and returns it.
-    pub fn approve(&self) -> Value {
-        let held = self.lab.call("approvals.list", json!({"state": "held"}))["items"][0].clone();
-        let input = json!({"approval": held["id"], "digest": held["digest"]});
-        let approved = self.lab.0.done(&self.approver, "approvals.approve", &input);
-        self.lab.0.settle();
-        approved
-    }
-
-    fn web(&self) -> Value {
-        self.lab.call("workloads.get", json!({"workload": "web"}))["spec"].clone()
-    }
-}
+use crate::world::{Lab, Team, VICTIM, admin, place, requester};
 
 fn web(program: &str) -> Value {
     json!({"name": "web", "task": {"command": [program]}})
@@ -309,7 +231,7 @@ fn the_output_of_a_fleet_command_is_only_for_those_who_may_run_one() {
         ("commands.get", json!({"command": id})),
     ] {
         for role in ["viewer", "operator", "cluster-admin"] {
-            let shown = world.done(&super::world::somebody(role, ""), method, &input).to_string();
+            let shown = world.done(&crate::world::somebody(role, ""), method, &input).to_string();
             assert!(shown.contains("succeeded"), "{shown}");
             assert_eq!(shown.contains("marker"), role == "cluster-admin", "{role}: {shown}");
         }
@@ -318,7 +240,7 @@ fn the_output_of_a_fleet_command_is_only_for_those_who_may_run_one() {
 
 #[test]
 fn only_an_admin_changes_or_removes_a_secret_of_the_control_plane() {
-    use super::world::somebody;
+    use crate::world::somebody;
 
     let Lab(world) = Lab::new();
     for (tenant, owner) in [("", admin()), ("lab", somebody("tenant-admin", "lab"))] {

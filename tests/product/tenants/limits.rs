@@ -3,7 +3,7 @@
 use palisade_contract::Code;
 use serde_json::{Value, json};
 
-use super::{guards::Lab, world::admin};
+use crate::world::{Lab, admin};
 
 const MIB: u64 = 1 << 20;
 

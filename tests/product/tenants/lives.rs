@@ -3,10 +3,7 @@
 use palisade_contract::{Code, node::NodeStatus};
 use serde_json::{Value, json};
 
-use super::{
-    Place, place,
-    world::{INTRUDER, VICTIM, admin},
-};
+use crate::world::{INTRUDER, Place, VICTIM, admin, place};
 
 fn spec(name: &str, count: u32, cpu: f64) -> Value {
     json!({
@@ -276,7 +273,7 @@ fn after_a_teardown_nothing_names_the_tenant_but_its_tombstone() {
 
 #[test]
 fn a_command_for_a_node_that_is_removed_meanwhile_is_not_stored() {
-    let mut world = super::world::World::new();
+    let mut world = crate::world::World::new();
     let (node, _) = world.node("spare", "");
     let id = palisade_contract::NodeId::parse(&node).unwrap();
     let request = palisade_contract::CommandRequest::new(&id, "agent.ping", json!({}), "test");

@@ -2,10 +2,7 @@
 
 use serde_json::{Value, json};
 
-use super::{
-    guards::Lab,
-    world::{World, admin},
-};
+use crate::world::{Lab, World, admin};
 
 fn call(world: &World, method: &str, input: &Value) -> Value {
     let response = world.done(&admin(), method, input);

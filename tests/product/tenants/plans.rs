@@ -1,8 +1,5 @@
 //! An approval is for a fixed plan (`QUO-7`), and a call is destructive by its effects, with all built-in modules.
 
-mod failover_setting;
-mod restores;
-
 use futures::executor::block_on;
 use palisade_contract::{
     Code, NodeId, SessionId,
@@ -11,10 +8,8 @@ use palisade_contract::{
 use palisade_state::{Fence, Table};
 use serde_json::{Value, json};
 
-use super::{
-    guards::{Team, detached_volume},
-    world::{admin, requester},
-};
+use super::guards::detached_volume;
+use crate::world::{Team, admin, db, node_for_backups, requester};
 
 /// A team whose policy covers only the loss of volumes and backups.
 fn careful() -> Team {
@@ -62,20 +57,6 @@ fn assert_stale(team: &Team, why: &str) {
 fn put(team: &Team, table: &'static str, key: &str, row: &Value) {
     let table = Table::<String, Value>::new(table, &[]);
     block_on(team.lab.0.cx.commit(|tx| Ok(tx.put(&table, &key.to_owned(), row)?))).unwrap();
-}
-
-fn db(last: u32) -> Value {
-    let task = json!({"command": ["db"], "mounts": [{"volume": "data", "path": "data"}]});
-    json!({"name": "db", "count": 0, "task": task, "backup": {"keep": {"last": last}}})
-}
-
-fn node_for_backups(team: &Team) -> NodeId {
-    let (world, node) = (&team.lab.0, team.lab.0.nodes().remove(0));
-    let mut facts =
-        world.cx.ports.nodes.get().unwrap().find(&world.view(), "n1").unwrap().unwrap().facts;
-    facts.drivers.extend(["process.v3", "process.v4"].map(str::to_owned));
-    world.open(&node, &facts);
-    node
 }
 
 fn cluster_admins(team: &mut Team) -> [palisade_api::envelope::Caller; 2] {

@@ -6,12 +6,8 @@ use palisade_contract::{Code, Handler, Method, Principal, fields, scope};
 use palisade_state::Table;
 use serde_json::{Value, json};
 
-use super::{
-    Place,
-    fixtures::fixtures,
-    place,
-    world::{INTRUDER, VICTIM, World, admin},
-};
+use super::fixtures::fixtures;
+use crate::world::{INTRUDER, Place, VICTIM, World, admin, place};
 
 /// What the name in a method's path means when a cluster-admin gives no tenant.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -5,7 +5,7 @@ use palisade_contract::Code;
 use palisade_state::Table;
 use serde_json::{Value, json};
 
-use super::{guards::Lab, world::admin};
+use crate::world::{Lab, admin};
 
 const DAY_MS: u64 = 86_400_000;
 

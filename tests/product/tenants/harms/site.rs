@@ -7,7 +7,7 @@ use palisade_contract::{Result, harms::HarmKind, node::NodeStatus, node_spec};
 use palisade_state::Table;
 use serde_json::{Value, json};
 
-use crate::tenants::world::{Things, VICTIM, World, admin};
+use crate::world::{Things, VICTIM, World, admin};
 
 const KEPT_BACKUPS: u32 = 30;
 

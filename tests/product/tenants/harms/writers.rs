@@ -13,7 +13,7 @@ use super::{
     Row,
     site::{Site, auth_user, in_tenant, kinds_of_damage, spec},
 };
-use crate::tenants::world::admin;
+use crate::world::admin;
 
 /// The rows that a harmful call writes.
 #[derive(Clone)]

@@ -7,10 +7,17 @@ mod uploads;
 
 use std::collections::BTreeMap;
 
+use futures::executor::block_on;
+use palisade_contract::{
+    NodeId, SessionId,
+    command::{Answer, CommandResult},
+};
 use palisade_instances::volumes::{VOLUMES, VolumeRow};
 use palisade_node_config::volumes::{Backup, Work};
+use palisade_state::{Fence, Table};
+use serde_json::{Value, json};
 
-use super::*;
+use crate::world::{Team, admin, db, node_for_backups};
 
 const DATA: &str = "db-1.data";
 const WAL: &str = "db-1.wal";

@@ -25,10 +25,7 @@ use palisade_node_config::{
 use palisade_state::{Fence, Tx, json::from_value};
 use serde_json::{Value, json};
 
-use crate::tenants::{
-    guards::Lab,
-    world::{World, admin},
-};
+use crate::world::{Lab, World, admin};
 
 pub const DATA: &str = "db-1.data";
 const NODES: [&str; 3] = ["n1", "n2", "n3"];

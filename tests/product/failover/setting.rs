@@ -2,8 +2,10 @@
 
 use std::time::Duration;
 
+use futures::executor::block_on;
 use palisade_contract::{
-    Module as _,
+    Module as _, SessionId,
+    command::{Answer, CommandResult},
     node::{Capability, InstancePhase, InstanceSpec, InstanceStatus, Node, NodeStatus, Wanted},
     node_spec::{self, NodeSpecRecord},
 };
@@ -14,9 +16,11 @@ use palisade_node_config::{
     volumes::{Consistency, Order, WORK_COMMAND, Work},
     wire::PULL_ONLY,
 };
+use palisade_state::Fence;
 use palisade_workloads::WorkloadsModule;
+use serde_json::{Value, json};
 
-use super::*;
+use crate::world::{Team, admin};
 
 const NODES: [&str; 3] = ["n1", "n2", "n3"];
 const DRIVERS: [&str; 6] =

@@ -1,5 +1,9 @@
 //! All built-in modules of a replica on a kernel in memory, with things of two tenants in it.
 
+mod lab;
+mod past;
+mod place;
+
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD};
@@ -33,7 +37,11 @@ use palisade_state::{
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 
-use super::past::Still;
+use self::past::Still;
+pub use self::{
+    lab::{Lab, Team, db, node_for_backups},
+    place::{Place, furnished, place},
+};
 
 pub const VICTIM: &str = "victim-corp";
 pub const INTRUDER: &str = "intruder";

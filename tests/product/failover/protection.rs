@@ -51,8 +51,7 @@ fn each_command_that_ends_the_protection_warns() {
         ("nodes.remove", json!({"node": "n2", "force": true}), true),
         ("volumes.remove", json!({"volume": standby, "tenant": "lab"}), true),
     ] {
-        let response =
-            site.world().call(&crate::tenants::world::admin(), method, &input, true).unwrap();
+        let response = site.world().call(&crate::world::admin(), method, &input, true).unwrap();
         let mut harms = response["harms"].as_array().into_iter().flatten();
         let has_warning =
             harms.any(|harm| harm["kind"] == "end-failover" && harm["allowed"] == false);

@@ -4,6 +4,7 @@ mod doctor;
 mod faults;
 mod operations;
 mod protection;
+mod setting;
 mod shutdowns;
 mod site;
 

@@ -12,7 +12,7 @@ use palisade_node_config::disks::{CHECKED_LABEL, WAIT_LABEL};
 use palisade_state::Table;
 use serde_json::{Value, json};
 
-use super::{guards::Lab, world::admin};
+use crate::world::{Lab, admin};
 
 const DATA: &str = "db-1.data";
 
