@@ -18,7 +18,7 @@ static ALLOWED: OnceLock<Vec<HarmKind>> = OnceLock::new();
 /// A command such as `up` makes dry runs before its real call, and prints each harm once.
 static PRINTED: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
 
-/// The flag, for the root of the command tree. [`Global`](crate::Global) is a released struct, which cannot grow.
+/// The flag, for the root of the command tree.
 #[must_use]
 pub fn flag() -> clap::Arg {
     let kinds = Vec::from_iter(HarmKind::ALL.iter().map(|kind| kind.name())).join(", ");

@@ -1,5 +1,5 @@
 //! Reads `NAME@TENANT`, which `-o name` prints for a resource outside the caller's own tenant. It becomes `--tenant`
-//! before the command runs, so that replicas of every release understand it. Refuses a name of another kind.
+//! before the command runs. Refuses a name of another kind.
 
 use std::ffi::OsString;
 

@@ -74,11 +74,11 @@ pub(super) fn open(link: &str) {
 
 /// The console of a replica, which reads and checks files as the CLI does.
 pub(crate) fn console(registry: &Registry) -> Arc<Console> {
-    Console::with_app_update_parser(registry, parse_specs, Box::new(parse_app), check_app)
+    Console::new(registry, parse_specs, parse_app, check_app)
 }
 
 /// Reads the specs that a user pastes into the console.
-pub(crate) fn parse_specs(text: &str) -> Result<Vec<Value>, String> {
+fn parse_specs(text: &str) -> Result<Vec<Value>, String> {
     commands::parse_specs(text).map_err(|failure| failure.detail)
 }
 
@@ -89,7 +89,7 @@ fn parse_app(
     has_network: bool,
     current: &Value,
 ) -> Result<(Value, Vec<String>), String> {
-    commands::parse_app_update(text, name, has_network, current).map_err(|failure| failure.detail)
+    commands::parse_app(text, name, has_network, current).map_err(|failure| failure.detail)
 }
 
 /// Refuses in the console what `palisade up` refuses without `--switch-volumes`.

@@ -213,9 +213,6 @@ pub(crate) async fn first_steps(dir: &ReplicaDir, rt: Rt, neighbours: &Neighbour
         write_secret(&path, content)
             .map_err(|error| failed(&format!("cannot write {}", path.display()), &error))?;
     }
-    if lacks_secrets(dir) {
-        return Err(Failure::new(Exit::Error, "the cluster did not send a CA key to this replica"));
-    }
     tracing::info!(replica = %dir.identity.replica, "the cluster admitted this replica");
     Ok(())
 }
@@ -226,8 +223,9 @@ fn check_pair(secrets: &[(String, Vec<u8>)]) -> Outcome {
         let found = secrets.iter().find(|(name, _)| name == wanted);
         found.and_then(|(_, content)| std::str::from_utf8(content).ok())
     };
-    // Older releases do not send the certificate.
-    let (Some(cert), Some(key)) = (text("ca.pem"), text("ca.key")) else { return Ok(()) };
+    let (Some(cert), Some(key)) = (text("ca.pem"), text("ca.key")) else {
+        return Err(Failure::new(Exit::Error, "the cluster did not send its CA to this replica"));
+    };
     match palisade_api::pki::Authority::from_pem(cert, key) {
         Ok(_) => Ok(()),
         Err(error) => Err(Failure::caused("the cluster's CA is being rotated", &error)

@@ -51,12 +51,8 @@ use crate::{
 pub type SpecParser = fn(&str) -> Result<Vec<Value>, String>;
 
 /// Parses the text of an app's files into its document and notes for the user, or says what is wrong with it. It also gets
-/// the app's name, and whether the app is on the cluster network.
-pub type AppParser = fn(&str, &str, bool) -> Result<(Value, Vec<String>), String>;
-
-/// An [`AppParser`] that also gets the record of the deployed app, or null for a new one.
-pub type AppUpdateParser =
-    Box<dyn Fn(&str, &str, bool, &Value) -> Result<(Value, Vec<String>), String> + Send + Sync>;
+/// the app's name, whether the app is on the cluster network, and the record of the deployed app, or null for a new one.
+pub type AppParser = fn(&str, &str, bool, &Value) -> Result<(Value, Vec<String>), String>;
 
 /// Says which data a deploy would leave behind, if any. It gets the record and the document of the deployed app, then the
 /// new document and its plan.
@@ -66,39 +62,18 @@ pub type AppDataCheck = fn(&Value, &Value, &Value, &Value) -> Result<(), String>
 pub struct Console {
     lists: Vec<List>,
     parse_specs: SpecParser,
-    parse_app: AppUpdateParser,
+    parse_app: AppParser,
     check_app: AppDataCheck,
     cache: cache::Cache,
 }
 
 impl Console {
-    /// A console for these modules, which takes an app only as the JSON of its document.
+    /// A console for these modules.
     #[must_use]
-    pub fn new(registry: &Registry, parse_specs: SpecParser) -> Arc<Self> {
-        Self::with_app_parser(registry, parse_specs, |text, _, _| {
-            let fields = serde_json::from_str(text).map_err(|error| error.to_string())?;
-            Ok((Value::Object(fields), Vec::new()))
-        })
-    }
-
-    /// A console for these modules, which also reads the files of apps.
-    #[must_use]
-    pub fn with_app_parser(
+    pub fn new(
         registry: &Registry,
         parse_specs: SpecParser,
         parse_app: AppParser,
-    ) -> Arc<Self> {
-        let parse_app: AppUpdateParser =
-            Box::new(move |text, name, has_network, _| parse_app(text, name, has_network));
-        Self::with_app_update_parser(registry, parse_specs, parse_app, |_, _, _, _| Ok(()))
-    }
-
-    /// As [`Self::with_app_parser`], with a parser and a check that can refuse a text which would harm the deployed app.
-    #[must_use]
-    pub fn with_app_update_parser(
-        registry: &Registry,
-        parse_specs: SpecParser,
-        parse_app: AppUpdateParser,
         check_app: AppDataCheck,
     ) -> Arc<Self> {
         let (lists, cache) = (List::declared(registry), Default::default());

@@ -169,7 +169,12 @@ impl Replica {
             open: Arc::new(true.into()),
         };
         let server = ApiServer::start(options).await?;
-        server.mount(Console::new(&registry, |_| Err("the benchmark applies nothing".to_owned())));
+        server.mount(Console::new(
+            &registry,
+            |_| Err("the benchmark applies nothing".to_owned()),
+            |_, _, _, _| Err("the benchmark deploys nothing".to_owned()),
+            |_, _, _, _| Ok(()),
+        ));
         let mut replica = Self { server, http, cookie: String::new(), _registry: registry };
         let token =
             json!({ "name": "bench", "roles": ["cluster-admin"], "secretSha256": SECRET_SHA256 });

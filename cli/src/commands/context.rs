@@ -300,7 +300,7 @@ fn set_tenant(global: &Global, path: &Path, name: &str, tenant: Option<&str>) ->
     say_done(global, name, done.as_deref().unwrap_or("has no default tenant"))
 }
 
-/// Checks that the cluster supports a default tenant, and that the caller can act in this one.
+/// Checks that the caller can act in a tenant.
 async fn check_tenant(global: &Global, tenant: &str) -> Outcome {
     if tenant != CLUSTER && !is_name(tenant) {
         return Err(Failure::usage(format!("a tenant's name must be {NAME_RULE}"))
@@ -308,16 +308,7 @@ async fn check_tenant(global: &Global, tenant: &str) -> Outcome {
     }
     let client =
         Session::new(global.clone()).client()?.with_default_tenant(Some(tenant.to_owned()));
-    let me = match client.call(Call::get(format!("{BASE}/auth/whoami"))).await {
-        Err(error) if error.is("INVALID_INPUT") => {
-            return Err(Failure::new(
-                Exit::Error,
-                "this cluster does not support a default tenant",
-            )
-            .hint("upgrade its replicas, or pass --tenant to each command"));
-        }
-        answer => answer?.body,
-    };
+    let me = client.call(Call::get(format!("{BASE}/auth/whoami"))).await?.body;
     let has_role = |scope: &str| {
         me["holds"].as_array().into_iter().flatten().any(|held| held["tenant"] == scope)
     };

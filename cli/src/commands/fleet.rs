@@ -218,7 +218,6 @@ impl Flags {
         if !self.yes {
             confirm(&plan, has_downtime && input["force"] != true).await?;
         }
-        // A replica before 0.6.0 would refuse the field.
         if has_downtime {
             input["inPlace"] = json!(true);
         }

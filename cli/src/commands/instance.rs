@@ -176,7 +176,10 @@ impl Instances {
 
     /// Leaves out that the node cannot enforce limits. That holds for all its instances, and `doctor` reports it.
     fn own_message(instance: &Value) -> String {
-        let own = super::released::without_unenforced_limits(&cell(instance, "/status/message"));
+        let message = cell(instance, "/status/message");
+        let parts =
+            message.split("; ").filter(|part| !part.starts_with("this node cannot enforce"));
+        let own = Vec::from_iter(parts).join("; ");
         if own.is_empty() { "-".to_owned() } else { own }
     }
 

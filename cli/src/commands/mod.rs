@@ -31,11 +31,11 @@ mod pki;
 mod plan;
 mod plan_warnings;
 mod principal;
-mod released;
 mod responses;
 mod secret;
 mod spec_diff;
 mod spec_file;
+mod stored;
 mod subscription;
 mod support;
 pub mod survey;
@@ -53,8 +53,7 @@ mod workload;
 mod workload_history;
 
 pub use app::{
-    AppCommand, ComposeCommand, check_app_update, names::arguments::expand_service_names,
-    parse_app, parse_app_update,
+    AppCommand, ComposeCommand, check_app_update, names::arguments::expand_service_names, parse_app,
 };
 pub use job::{volume_stores::VolumeStoreCommand, volumes::VolumeCommand};
 pub use spec_file::{TEXT_FIELDS, parse_specs};

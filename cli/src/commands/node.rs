@@ -198,18 +198,6 @@ impl Change {
             if action == "uncordon" && !self.dry_run {
                 say_if_bunched(&client, &cell(&answer.body, "/pool")).await;
             }
-            // A replica before 0.5.0 lists no harms.
-            if let Some(left) = answer.body["volumesLeft"].as_array()
-                && crate::harms::listed(&answer.body).is_empty()
-            {
-                let left: Vec<&str> = left.iter().filter_map(Value::as_str).collect();
-                output::say(format!(
-                    "warning: these volumes stay on the machine: {}. To use them again, join it with the same data \
-                     directory and `--name {}`",
-                    left.join(", "),
-                    cell(&answer.body, "/name")
-                ));
-            }
         }
         Ok(())
     }

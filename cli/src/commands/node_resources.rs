@@ -123,7 +123,7 @@ pub(super) async fn warn(session: &Session, node: &str, whose: &Whose) -> Outcom
     if !matches!(session.format(), Format::Table | Format::Wide) {
         return Ok(());
     }
-    // The node was shown. The caller may lack this permission, or the replica this method.
+    // The node was shown. The caller may lack this permission.
     let call = whose.say(Call::get(path(node, "resources")));
     let Ok(answer) = session.client()?.call(call).await else { return Ok(()) };
     if let Some(slots @ 2..) = answer.body["buildSlots"].as_u64() {

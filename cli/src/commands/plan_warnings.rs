@@ -2,8 +2,6 @@
 
 use serde::Deserialize;
 
-use super::released;
-
 /// What a warning is about, as far as a command acts on it.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(tag = "code", rename_all = "camelCase")]
@@ -39,10 +37,7 @@ struct Lists {
 impl From<Lists> for Warnings {
     fn from(lists: Lists) -> Self {
         let mut codes = lists.warning_codes.into_iter();
-        let with_meaning = |text: String| {
-            let meaning = codes.next().unwrap_or_else(|| released::warning_meaning(&text));
-            Warning { text, meaning }
-        };
+        let with_meaning = |text| Warning { text, meaning: codes.next().unwrap_or(Meaning::Other) };
         Self(lists.warnings.into_iter().map(with_meaning).collect())
     }
 }
@@ -59,22 +54,14 @@ mod tests {
     }
 
     #[test]
-    fn the_codes_and_the_texts_of_0_6_0_have_the_same_meanings() {
+    fn each_warning_has_the_meaning_of_its_code() {
         let unmounts = Meaning::UnmountsVolume { volume: "shop_data".to_owned() };
         let expected = [Meaning::Routine, Meaning::Routine, unmounts, Meaning::Other];
 
-        let released = json!({"warnings": [
-            "the update discards any files written by web-1; only files in a volume (task.mounts) are kept",
-            "the plan does not ask resource plugin gpu; `palisade pool fit` does",
-            "the new instances do not mount volume shop_data; its data is kept until `palisade volume rm`",
-            "update.canary has no effect, because two instances must not write to one host path",
-        ]});
-        assert_eq!(meanings(released), expected);
-
-        let reworded = json!({"warnings": ["a", "b", "c", "d"], "warningCodes": [
+        let plan = json!({"warnings": ["a", "b", "c", "d"], "warningCodes": [
             {"code": "discardsFiles"}, {"code": "pluginNotAsked"},
             {"code": "unmountsVolume", "volume": "shop_data"}, {"code": "addedLater", "port": 1},
         ]});
-        assert_eq!(meanings(reworded), expected);
+        assert_eq!(meanings(plan), expected);
     }
 }

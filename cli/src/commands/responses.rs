@@ -89,7 +89,6 @@ pub(super) struct Volume {
     /// An instance has run with it.
     pub used: bool,
     pub bytes: Option<u64>,
-    /// A replica before 0.5.0 does not send it.
     pub standby: Option<StandbyStatus>,
     /// The ids of the snapshots that it holds, if it is a copy that was replaced.
     pub snapshots: Vec<String>,
@@ -120,8 +119,8 @@ impl Volume {
 #[serde(rename_all = "camelCase")]
 pub(super) struct KnownBackups {
     pub store: String,
-    /// A replica before 0.5.0 does not send it.
-    pub default_store: Option<String>,
+    /// The store that a restore reads by default.
+    pub default_store: String,
     /// The cluster was restored, and has not read the store since.
     #[serde(default)]
     pub outdated: bool,
@@ -134,15 +133,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_volumes_of_older_and_newer_replicas_are_read() {
+    fn a_volume_can_have_null_and_unknown_fields() {
         let records = json!([
             {"id": "a", "name": "shop_data", "state": "deleting", "node": null, "bytes": null},
             {"id": "b", "name": "shop_data", "state": "aNewState", "aNewField": [1]},
         ]);
         let volumes: Vec<Volume> = decode(&records).unwrap();
         assert_eq!(Volume::find(&volumes, "shop_data").unwrap().id, "b");
-
-        let known: KnownBackups = decode(&json!({"store": "s3", "backups": []})).unwrap();
-        assert_eq!(known.default_store, None);
     }
 }

@@ -256,10 +256,7 @@ impl Set {
         }
         let (tenant, name) = owned(&self.secret, self.tenant.as_deref())?;
         let mut input = Self::input(tenant, &content);
-        // An older replica refuses the field, so it is sent only if it is set.
-        if self.control_plane_only {
-            input["controlPlaneOnly"] = true.into();
-        }
+        input["controlPlaneOnly"] = self.control_plane_only.into();
         let mut call = Call::put(path(name)).json(input);
         if let Some(revision) = self.if_match {
             call = call.if_match(revision);
@@ -283,20 +280,14 @@ async fn await_routes(session: &Session, client: &Client, secret: &Value) -> Out
     if !secret["usedBy"].to_string().contains("workload/") {
         return Ok(());
     }
-    let is_pending = |route: &&Value| {
-        let problem = route["problem"].as_str().unwrap_or_default();
-        let unconfirmed = route["unconfirmedSecret"]
-            .as_str()
-            .or(palisade_contract::released_text::unconfirmed_secret(problem));
-        unconfirmed.is_some_and(|name| secret["name"] == name)
-    };
+    let is_pending = |route: &&Value| route["unconfirmedSecret"] == secret["name"];
     let tenant = secret["tenant"].as_str().unwrap_or_default();
     let look = async || {
         let call = Call::get(format!("{BASE}/routes"))
             .query("tenant", palisade_contract::scope::label(tenant));
         let routes = match client.list(call).await {
-            // The caller may not read routes, or the cluster is too old to have them.
-            Err(error) if error.is("ACCESS_DENIED") || error.is("NOT_FOUND") => Vec::new(),
+            // The caller may not read routes.
+            Err(error) if error.is("ACCESS_DENIED") => Vec::new(),
             listed => listed?,
         };
         Ok(match routes.iter().find(is_pending) {

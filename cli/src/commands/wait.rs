@@ -2,11 +2,10 @@
 //!
 //! The replica gives the verdict. [`Watch::next`] decides only how long to wait for each reason.
 
-mod released;
 #[cfg(test)]
 mod tests;
 
-use std::{collections::BTreeMap, time::Duration};
+use std::time::Duration;
 
 use palisade_client::{BASE, Call, Client, edge, segment};
 use palisade_contract::{
@@ -85,8 +84,6 @@ pub(super) struct Watch {
     version: Option<u64>,
     /// The command changed the workload.
     is_change: bool,
-    /// For [`released`]: the runs that are to be replaced, by instance.
-    before: BTreeMap<String, String>,
     standing: Option<Standing>,
 }
 
@@ -106,7 +103,6 @@ impl Watch {
             goal,
             version: None,
             is_change: false,
-            before: BTreeMap::new(),
             standing: None,
         }
     }
@@ -131,36 +127,22 @@ impl Watch {
         Self { version: Some(version).filter(|version| *version != 0), ..self }
     }
 
-    /// Waits until these instances run again: a restart changes no version, and right after it all still look healthy.
-    pub fn restarted(name: &str, instances: &[Value]) -> Self {
-        Self { before: released::runs(instances), ..Self::new(name, Goal::Restarted) }
-    }
-
     async fn verdict(&self, client: &Client) -> Outcome<Verdict> {
         let call = Call::get(format!("{BASE}/workloads/{}/verdict", segment(&self.id)))
             .query("goal", self.goal.parameter())
             .query_some("version", self.version);
-        match client.call(self.whose.say(call)).await {
-            Ok(response) => {
-                return from_value(&response.body).map_err(|error| {
-                    Failure::new(Exit::Error, format!("cannot read the replica's verdict: {error}"))
-                });
-            }
-            // The workload is gone, or the replica does not have the method.
-            Err(error) if error.is("NOT_FOUND") => {}
-            Err(error) => return Err(error.into()),
-        }
-
         let name = &self.name;
-        match released::verdict(client, self).await {
-            Err(failure) if failure.exit == Exit::NotFound => Ok(match self.goal {
+        match client.call(self.whose.say(call)).await {
+            Err(error) if error.is("NOT_FOUND") => Ok(match self.goal {
                 Goal::Gone => Verdict::new(Reason::Reached, format!("{name} was removed")),
                 _ => Verdict::new(
                     Reason::Removed,
                     format!("workload {name:?} was removed during the wait"),
                 ),
             }),
-            found => found,
+            response => from_value(&response?.body).map_err(|error| {
+                Failure::new(Exit::Error, format!("cannot read the replica's verdict: {error}"))
+            }),
         }
     }
 

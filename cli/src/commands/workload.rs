@@ -238,7 +238,7 @@ impl Change {
         let removing = operation == Remove;
         let waiting = !self.dry_run && !self.no_wait && operation != Pause;
         let before = match operation {
-            Restart | Start if waiting => instances(client, name, &self.whose).await?,
+            Start if waiting => instances(client, name, &self.whose).await?,
             _ => vec![],
         };
         let call = self.whose.say(call);
@@ -263,7 +263,7 @@ impl Change {
             let settle = async {
                 let watch = match Goal::of(&record) {
                     _ if removing => Watch::new(name, Goal::Gone),
-                    Goal::Healthy if operation == Restart => Watch::restarted(name, &before),
+                    Goal::Healthy if operation == Restart => Watch::new(name, Goal::Restarted),
                     goal if matches!(operation, Rollback | Resume | Promote) => {
                         Watch::new(name, goal).of_version(number(&record, "/version"))
                     }

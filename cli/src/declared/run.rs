@@ -124,8 +124,7 @@ impl Invocation<'_> {
         if let Some(tenant) = tenant.filter(|_| known.contains("tenant")) {
             key.insert("tenant".to_owned(), tenant.clone());
         }
-        // A finished put needs no poll, which an older replica may lack, and the caller's role may not allow.
-        let cannot_poll = ["UNSUPPORTED", "ACCESS_DENIED"];
+        // A finished put needs no poll, which the caller's role may not allow.
         let is_put =
             self.command.binding.verb == Verb::Put && (wait.progress)(&response) == Progress::Done;
         let is_delete = self.command.binding.verb == Verb::Delete;
@@ -134,7 +133,7 @@ impl Invocation<'_> {
                 let record = match client.call(show.call(key.clone(), false)?).await {
                     Err(error)
                         if (is_delete && error.is("NOT_FOUND"))
-                            || (is_put && cannot_poll.iter().any(|code| error.is(code))) =>
+                            || (is_put && error.is("ACCESS_DENIED")) =>
                     {
                         return Ok(ControlFlow::Break(response.clone()));
                     }

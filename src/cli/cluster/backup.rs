@@ -95,11 +95,6 @@ impl Backup {
             );
         }
         let (info, protection) = write(&session.client()?, &self.file).await?;
-        if protection == Protection::None {
-            output::say(
-                "warning: this backup is not encrypted; take another once every replica is upgraded",
-            );
-        }
         output::say(
             "to restore, you need this file and the cluster's pki/backup.key; store them separately",
         );
@@ -128,16 +123,6 @@ impl Drop for Part {
     }
 }
 
-/// Asks for an encrypted backup.
-async fn download(client: &Client) -> Outcome<reqwest::Response> {
-    let call = Call::get(format!("{BASE}/cluster/backup"));
-    match client.stream(call.clone().query("format", FORMAT)).await {
-        // A replica before 0.3.0 does not know the parameter, and sends the newest format that it has.
-        Err(error) if error.is("INVALID_INPUT") => Ok(client.stream(call).await?),
-        other => Ok(other?),
-    }
-}
-
 /// Downloads and verifies a backup.
 pub(super) async fn write(client: &Client, path: &Path) -> Outcome<(Info, Protection)> {
     let mut name = path.as_os_str().to_owned();
@@ -146,7 +131,8 @@ pub(super) async fn write(client: &Client, path: &Path) -> Outcome<(Info, Protec
     let failed = |what: &str, error: &std::io::Error| {
         Failure::caused(format!("cannot {what} {}", part.0.display()), error)
     };
-    let body = download(client).await?;
+    let call = Call::get(format!("{BASE}/cluster/backup")).query("format", FORMAT);
+    let body = client.stream(call).await?;
     let mut options = fs::OpenOptions::new();
     let opened = options.write(true).create(true).truncate(true).mode(0o600).open(&part.0);
     let mut file = opened.map_err(|error| failed("create", &error))?;

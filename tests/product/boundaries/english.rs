@@ -61,6 +61,8 @@ const ALLOWED: &[(&str, usize, &str)] = &[
     ("modules/audit/src/statement.rs", 1, "a signed statement"),
     ("src/replica/pki_files.rs", 1, "the header of next.pem"),
     // These only adjust a text for display.
+    ("cli/src/commands/app/up/take_over.rs", 1, "a note that a take-over makes untrue"),
+    ("cli/src/commands/instance.rs", 1, "a remark that `doctor` reports instead"),
     ("api/console/src/format.rs", 1, "a word that the heading has"),
     ("cli/src/hints.rs", 1, "a command, to add --tenant"),
     ("modules/history/src/timeline/fold.rs", 1, "a verb, for its plural"),

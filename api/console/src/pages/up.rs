@@ -55,7 +55,7 @@ async fn defaults(visit: &Visit) -> Fetched<AppDefaults> {
 }
 
 async fn project(visit: &Visit, name: &str) -> Fetched<Option<Value>> {
-    if !defaults(visit).await?.takes_project {
+    if defaults(visit).await?.awaits_key {
         return Ok(None);
     }
     match visit.get("apps.project", json!({ "app": name })).await {
@@ -205,7 +205,7 @@ struct Deploy {
 }
 
 impl Deploy {
-    /// The cluster converts a Compose file, once all its replicas can.
+    /// The cluster converts a Compose file, once it has its encryption key.
     async fn of(visit: &Visit, current: &Value, form: &Value) -> Fetched<Self> {
         let [name, text, file] = ["/app", "/text", "/file"].map(|field| form.text(field));
         let defaults = defaults(visit).await?;
@@ -216,7 +216,7 @@ impl Deploy {
                 notes: Vec::new(),
             });
         }
-        if defaults.takes_project && palisade_compose::is_compose_text(text) {
+        if !defaults.awaits_key && palisade_compose::is_compose_text(text) {
             let input = json!({ "files": { "compose.yaml": text }, "compose": ["compose.yaml"] });
             return Ok(Self { method: "apps.deploy", input, notes: Vec::new() });
         }

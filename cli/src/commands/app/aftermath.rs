@@ -28,7 +28,7 @@ struct Culprit {
 }
 
 impl Aftermath {
-    /// It is empty for a removal, and with replicas before 0.5.0.
+    /// It is empty for a removal.
     pub fn of(steps: &[Step]) -> Self {
         let kinds = ["app.undo", "app.resume", "app.withdraw", "app.handBack"];
         let last = steps.iter().filter(|step| kinds.contains(&step.kind.as_str()));

@@ -56,13 +56,11 @@ impl CloneApp {
             None if self.wait.dry_run => None,
             None => Some(take_snapshot(session, client, &source, &target.name).await?),
         };
-        let mut input = json!({ "from": source.name, "snapshot": snapshot, "expires": self.expires, "permit": self.permit });
-        // A replica before 0.7.0 refuses the field.
-        if self.refresh {
-            input["refresh"] = true.into();
-        }
+        let input = json!({
+            "from": source.name, "snapshot": snapshot, "expires": self.expires, "permit": self.permit, "refresh": self.refresh,
+        });
         let call = Call::post(format!("{}/clone", target.path())).json(input);
-        deploy(session, client, target, call, self.wait).await.map_err(explain_old_replica)
+        deploy(session, client, target, call, self.wait).await
     }
 }
 
@@ -93,17 +91,6 @@ async fn check_target(client: &Client, source: &Target, target: &Target, refresh
             Err(Failure::new(Exit::Conflict, format!("app {name} exists already")).hint(hint))
         }
     }
-}
-
-fn explain_old_replica(failure: Failure) -> Failure {
-    if failure.problems.iter().any(|(at, _)| at == "/refresh") {
-        return Failure::new(
-            Exit::Error,
-            "the replica is older than 0.7.0, so it cannot refresh a clone",
-        )
-        .hint("upgrade the cluster");
-    }
-    failure
 }
 
 async fn take_snapshot(

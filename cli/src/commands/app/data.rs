@@ -2,7 +2,7 @@
 
 use palisade_client::{BASE, Call, Client};
 use palisade_compose::PROJECT_LABEL;
-use palisade_contract::{app_data, harms::HarmKind};
+use palisade_contract::app_data;
 use palisade_node_config::instance::IMAGE_VOLUME_TEXT;
 use serde_json::Value;
 
@@ -30,20 +30,9 @@ pub(super) fn check_renames(plan: &Value, deployed: &Value, document: &Value) ->
 
 /// `down` keeps an app's data, but the next `up` cannot find what is in an image's `VOLUME`.
 pub(super) fn check_removal(plan: &Plan) -> Outcome {
-    let harms = crate::harms::listed(&plan.json);
-    let mut services = Vec::new();
-    for (member, record) in plan.members.iter().zip(items(&plan.json, "members")) {
-        let subject = format!("workload/{}", member.name);
-        // A replica before 0.5.0 lists no harms.
-        let leaves_data = if harms.is_empty() {
-            app_data::leaves_data(record)
-        } else {
-            harms.iter().any(|harm| harm.kind == HarmKind::StrandData && harm.subject == subject)
-        };
-        if leaves_data {
-            services.push(member.service.as_str());
-        }
-    }
+    let members = plan.members.iter().zip(items(&plan.json, "members"));
+    let leaving = members.filter(|(_, record)| app_data::leaves_data(record));
+    let services = Vec::from_iter(leaving.map(|(member, _)| member.service.as_str()));
     if services.is_empty() || !matches!(plan.change, Change::Removed | Change::Updated) {
         return Ok(());
     }
@@ -126,13 +115,13 @@ mod tests {
     #[test]
     fn a_renamed_service_does_not_leave_its_images_data_behind() {
         let with = |name: &str, image: &str| json!({"workloads": [{"name": name, "task": {"image": image}}]});
-        for (warning, image, is_refused) in [
-            (IMAGE_VOLUME_TEXT, "postgres:17", true),
-            (IMAGE_VOLUME_TEXT, "nginx", false),
-            ("", "postgres", false),
+        for (code, image, is_refused) in [
+            ("leavesImageData", "postgres:17", true),
+            ("leavesImageData", "nginx", false),
+            ("other", "postgres", false),
         ] {
             let plan = json!({"members": [
-                {"kind": "workload", "service": "db", "change": "removed", "plan": {"warnings": [warning]}},
+                {"kind": "workload", "service": "db", "change": "removed", "plan": {"warningCodes": [{"code": code}]}},
                 {"kind": "workload", "service": "pg", "change": "created"},
             ]});
             assert_eq!(
@@ -163,11 +152,11 @@ mod tests {
 
     #[test]
     fn a_removal_that_strands_data_is_refused() {
-        let plan = |warning| {
-            let member = json!({"service": "db", "plan": {"warnings": [warning]}});
+        let plan = |code| {
+            let member = json!({"service": "db", "plan": {"warningCodes": [{"code": code}]}});
             Plan::new(json!({"change": "removed", "members": [member]})).unwrap()
         };
-        assert!(check_removal(&plan(IMAGE_VOLUME_TEXT)).is_err());
-        assert!(check_removal(&plan("something else")).is_ok());
+        assert!(check_removal(&plan("leavesImageData")).is_err());
+        assert!(check_removal(&plan("other")).is_ok());
     }
 }

@@ -15,7 +15,6 @@ use super::{
     power,
     responses::{Change, Plan, printable},
     target::{AppFlags, Target},
-    up::{parts_need_upgrade, takes_parts},
     wait::{Report, Wait, announce},
 };
 use crate::{
@@ -116,9 +115,6 @@ impl Removal {
 
         let present = Vec::from_iter(app.services().intersection(services).cloned());
         if !present.is_empty() {
-            if !takes_parts(&client, target).await? {
-                return Err(parts_need_upgrade());
-            }
             let part = json!({ "only": [], "remove": present });
             let call = Call::put(target.path()).json(json!({ "tenant": app.tenant, "part": part }));
             let done = format!("no longer has {}", present.join(", "));

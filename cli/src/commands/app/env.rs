@@ -158,9 +158,12 @@ impl Which {
     async fn find(self, client: &Client) -> Outcome<(Target, String)> {
         let target =
             AppFlags { app: self.app, whose: self.whose, ..AppFlags::default() }.require(&[])?;
-        if !target.defaults_with_key(client).await?.takes_project {
-            return Err(Failure::new(Exit::Conflict, "the cluster cannot keep an app's variables yet")
-                .hint("upgrade all replicas to 0.6.0; `palisade doctor` shows whether one lacks the encryption key"));
+        if target.defaults_with_key(client).await?.awaits_key {
+            return Err(Failure::new(
+                Exit::Conflict,
+                "the cluster cannot keep an app's variables yet",
+            )
+            .hint("`palisade doctor` shows which replica lacks the encryption key"));
         }
         let path = target.own_path(client).await?;
         Ok((target, path))

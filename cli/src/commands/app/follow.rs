@@ -19,7 +19,7 @@ use crate::{
             below,
             follow::{interruptible, pause},
         },
-        released,
+        stored,
         wait::log_of_removed,
     },
     output::{self, Exit, Failure, Outcome, Progress, cell, style::Style},
@@ -163,7 +163,7 @@ fn result(step: &Step) -> Option<String> {
     match split(step) {
         ("", name) => Some(format!("{name}: completed")),
         ("remove", name) => Some(format!("{name}: removed")),
-        ("data", "snapshot") if released::is_skipped(&step.message) => None,
+        ("data", "snapshot") if stored::is_skipped(&step.message) => None,
         ("wait" | "pull", _) | ("data", "snapshot" | "switch" | "take-over") => activity(step),
         _ => None,
     }
@@ -279,11 +279,7 @@ pub(super) async fn with_certificates(client: &Client, target: &Target) -> Outco
     let (begin, mut progress) = (edge::now(), Progress::new());
     loop {
         let app = target.read(client).await?;
-        match app
-            .urls
-            .iter()
-            .find(|url| url.awaits_certificate || released::awaits_certificate(&url.problem))
-        {
+        match app.urls.iter().find(|url| url.awaits_certificate) {
             Some(url) if begin.elapsed() < CERTIFICATE_LIMIT => {
                 progress.update(&format!("{}: waiting for its certificate", printable(&url.url)));
             }

@@ -202,7 +202,7 @@ async fn add_rebuilt(client: &Client, project: &mut Project) -> Outcome {
     let target = &project.target;
     let call = target.whose.say(Call::get(format!("{}/images", target.path())));
     let moved: MovedTags = match client.call(call).await {
-        // The app has just been removed, or the replica is too old to ask its nodes.
+        // The app has just been removed.
         Err(error) if error.is("NOT_FOUND") => return Ok(()),
         response => parse(&response?.body)?,
     };

@@ -47,7 +47,7 @@ impl Leftovers {
         Call::get(format!("{BASE}/app-leftovers"))
     }
 
-    /// There are none for an app that does not exist, with a replica before 0.7.0, or without the permission.
+    /// There are none for an app that does not exist, or without the permission.
     async fn read(client: &Client, call: Call) -> Outcome<Self> {
         match client.call(call).await {
             Err(error) if error.is("NOT_FOUND") || error.is("ACCESS_DENIED") => Ok(Self::default()),

@@ -54,7 +54,7 @@ use serde_json::Value;
 
 pub use self::{
     compose_cli::ComposeCommand,
-    pasted::{check_app_update, parse_app, parse_app_update},
+    pasted::{check_app_update, parse_app},
 };
 use self::{
     power::{Operation, Power},

@@ -9,24 +9,13 @@ use crate::{
 };
 
 /// Parses a Compose file or specs into an app's document, and notes for the user. The text may be someone else's, so it
-/// sees neither this machine's files nor its environment.
+/// sees neither this machine's files nor its environment. `current` is the app's record, or null. The document has `app`
+/// and `tenant` if the text names them.
 ///
 /// # Errors
-/// The text is invalid, or needs a build, files or secrets that only `palisade up` can provide.
-pub fn parse_app(text: &str, name: &str, has_network: bool) -> Outcome<(Value, Vec<String>)> {
-    let (mut document, notes) = parse_app_update(text, name, has_network, &Value::Null)?;
-    if let Some(fields) = document.as_object_mut() {
-        fields.retain(|key, _| key != "app" && key != "tenant");
-    }
-    Ok((document, notes))
-}
-
-/// As [`parse_app`], for an app that may be deployed. `current` is its record, or null. The document has `app` and
-/// `tenant` if the text names them.
-///
-/// # Errors
-/// As [`parse_app`], or the app would lose a route because a label cannot be converted.
-pub fn parse_app_update(
+/// The text is invalid, or needs a build, files or secrets that only `palisade up` can provide. Or the app would lose a
+/// route because a label cannot be converted.
+pub fn parse_app(
     text: &str,
     name: &str,
     has_network: bool,
@@ -81,7 +70,8 @@ mod tests {
             "atomic: VALUE\n---\nname: web\ntask: {image: a}",
             "x-palisade: {atomic: VALUE}\nservices: {web: {image: a}}",
         ] {
-            let parse = |value: &str| parse_app(&file.replace("VALUE", value), "shop", true);
+            let parse =
+                |value: &str| parse_app(&file.replace("VALUE", value), "shop", true, &Value::Null);
             assert_eq!(parse("true").unwrap().0["atomic"], true);
             assert_eq!(parse("false").unwrap().0.get("atomic"), None);
             assert!(parse("maybe").unwrap_err().to_string().contains("must be true or false"));
@@ -91,7 +81,7 @@ mod tests {
     #[test]
     fn a_pasted_header_is_kept() {
         let text = "app: site\ntenant: shop\n---\nname: web\ntask: {image: a}";
-        let (document, _) = parse_app_update(text, "blog", true, &Value::Null).unwrap();
+        let (document, _) = parse_app(text, "blog", true, &Value::Null).unwrap();
         assert_eq!([&document["app"], &document["tenant"]], ["site", "shop"]);
     }
 
@@ -100,24 +90,25 @@ mod tests {
         let labels = ["rule=Host(`a.test`)", "middlewares=auth@file"]
             .map(|label| format!("traefik.http.routers.r.{label}"));
         let text = json!({"services": {"web": {"image": "a", "labels": labels}}}).to_string();
-        parse_app(&text, "shop", true).unwrap();
+        parse_app(&text, "shop", true, &Value::Null).unwrap();
         let current = json!({"urls": [{"url": "https://a.test/", "service": "web"}]});
-        let detail = parse_app_update(&text, "shop", true, &current).unwrap_err().detail;
+        let detail = parse_app(&text, "shop", true, &current).unwrap_err().detail;
         assert!(detail.contains("https://a.test/ would lose its route"), "{detail}");
     }
 
     #[test]
     fn a_pasted_text_is_a_compose_file_or_specs_and_reads_nothing_else() {
         let compose = "services: {web: {image: 'web:${PATH:-1}'}}";
-        let (document, _) = parse_app(compose, "shop", true).unwrap();
+        let (document, _) = parse_app(compose, "shop", true, &Value::Null).unwrap();
         assert_eq!(document["workloads"][0]["task"]["image"], "web:1");
         let specs = "name: web\nafter: [migrate]\ntask: {image: a}\n---\nname: migrate\noneOff: true\ntask: {image: a}";
-        let (document, _) = parse_app(specs, "shop", false).unwrap();
+        let (document, _) = parse_app(specs, "shop", false, &Value::Null).unwrap();
         assert_eq!(document["steps"][0]["spec"]["name"], "migrate");
         assert!(document["after"]["web"]["migrate"].is_string());
         for keys in ["build: .", "image: a, env_file: Cargo.toml"] {
             let failure =
-                parse_app(&format!("services: {{web: {{{keys}}}}}"), "shop", true).unwrap_err();
+                parse_app(&format!("services: {{web: {{{keys}}}}}"), "shop", true, &Value::Null)
+                    .unwrap_err();
             assert!(failure.detail.contains("palisade up"), "{}", failure.detail);
         }
     }

@@ -110,7 +110,6 @@ fn warnings(plan: &Plan, detail: Detail) -> Vec<String> {
 
 #[cfg(test)]
 mod tests {
-    use palisade_contract::released_text::{discards_files, unmounts_volume};
     use serde_json::json;
 
     use super::*;
@@ -119,18 +118,19 @@ mod tests {
         warnings(&Plan::new(plan.clone()).unwrap(), Detail::Others)
     }
 
-    fn update(warning: &str) -> Value {
-        json!({"members": [{"service": "db", "change": "updated", "plan": {"warnings": [warning]}}]})
+    fn update(meaning: &Value) -> Value {
+        let plan = json!({"warnings": ["a warning"], "warningCodes": [meaning]});
+        json!({"members": [{"service": "db", "change": "updated", "plan": plan}]})
     }
 
     #[test]
     fn an_ordinary_update_has_no_warning() {
-        assert!(shown(&update(&discards_files("shop-db-1"))).is_empty());
+        assert!(shown(&update(&json!({"code": "discardsFiles"}))).is_empty());
     }
 
     #[test]
     fn a_renamed_volume_is_reported_once() {
-        let mut plan = update(&unmounts_volume("shop_data"));
+        let mut plan = update(&json!({"code": "unmountsVolume", "volume": "shop_data"}));
         assert_eq!(shown(&plan).len(), 1);
         plan["harms"] = json!([{"subject": "volume/shop_data"}]);
         assert!(shown(&plan).is_empty());

@@ -82,27 +82,12 @@ impl Operation {
         whose: &Whose,
         dry_run: bool,
     ) -> Outcome<Answer> {
-        let call = |operation: Self| {
-            let path = format!("{BASE}/workloads/{}/{}", segment(workload), operation.verb());
-            whose.say(Call::post(path)).dry_run(dry_run)
-        };
-
+        let mut call =
+            Call::post(format!("{BASE}/workloads/{}/{}", segment(workload), self.verb()));
         if self != Self::Stop {
-            let answer = client.call(call(self).json(json!({ "revive": true }))).await;
-            match answer.map_err(Failure::from) {
-                Err(failure) if failure.problems.iter().any(|(at, _)| at == "/revive") => {}
-                answer => return answer,
-            }
-            output::say(format!(
-                "warning: the replica is older than 0.4.0, so instances of {workload} that have exited or were stopped one by one may stay down"
-            ));
+            call = call.json(json!({ "revive": true }));
         }
-
-        let answer = client.call(call(self)).await?;
-        if self == Self::Restart && !answer.held && Goal::of(&answer.body) == Goal::Stopped {
-            return Ok(client.call(call(Self::Start)).await?);
-        }
-        Ok(answer)
+        Ok(client.call(whose.say(call).dry_run(dry_run)).await?)
     }
 }
 
@@ -294,7 +279,7 @@ impl Change {
             if self.until != Until::Accepted && !self.dry_run {
                 let watch = match operation {
                     Operation::Stop => Watch::new(&service.workload, Goal::Stopped),
-                    _ => Watch::restarted(&service.workload, &replaced),
+                    _ => Watch::new(&service.workload, Goal::Restarted),
                 };
                 open.push(Accepted {
                     service,

@@ -21,7 +21,7 @@ use crate::{
     commands::{
         compose,
         responses::{
-            document::{Document, Source, Spec, has_source_field},
+            document::{Document, Source, Spec},
             lenient,
         },
         variables::{Settings, VariableFlags},
@@ -92,9 +92,8 @@ impl ProjectFlags {
             target.defaults_with_key(client).await?
         };
 
-        let original = self
-            .original(&files, &specs.header, &naming, &target)
-            .filter(|_| defaults.takes_project);
+        let original =
+            self.original(&files, &specs.header, &naming, &target).filter(|_| !defaults.awaits_key);
 
         let mut document = json!({});
         let (mut compose, mut record) = (None, None);
@@ -125,7 +124,7 @@ impl ProjectFlags {
         if let Some(tenant) = &target.whose.tenant {
             document["tenant"] = json!(palisade_contract::scope::stored(tenant));
         }
-        add_source(&mut document, &files, &current, &defaults);
+        add_source(&mut document, &files, &current);
         if let Some(original) = original {
             document["copyOf"] = json!(original.name);
         }
@@ -164,12 +163,8 @@ impl ProjectFlags {
     ) {
         options.name = Some(target.name.clone());
         options.has_network = has_network(defaults, current);
-        options.omits_restart_limits = !defaults.limits_restarts;
-        // The release that limits restarts is also the first to unset variables.
-        options.unsets_variables = defaults.limits_restarts;
-        // Waves and partial deploys need the same release of the replicas.
-        options.updates_in_waves = defaults.takes_part;
-        options.omits_network_names = !defaults.takes_project && !defaults.awaits_key;
+        options.unsets_variables = true;
+        options.updates_in_waves = true;
         options.served = served(current).collect();
 
         let changed = self.run_changes.as_ref().map(|changes| &changes.service);
@@ -188,14 +183,11 @@ impl ProjectFlags {
         (files, options): (&Files, &Options),
         defaults: &Defaults,
     ) -> Outcome<(palisade_compose::App, Option<Record>)> {
-        let mut converted = None;
-        if defaults.takes_project {
-            converted =
-                Box::pin(conversion::in_cluster(client, target, &files.compose, options)).await?;
-        } else if defaults.awaits_key {
-            converted =
-                conversion::not_kept("a replica lacks the encryption key; see `palisade doctor`");
-        }
+        let converted = if defaults.awaits_key {
+            conversion::not_kept("a replica lacks the encryption key; see `palisade doctor`")
+        } else {
+            Box::pin(conversion::in_cluster(client, target, &files.compose, options)).await?
+        };
         let (app, record) = match converted {
             Some((app, record)) => (app, Some(record)),
             None => (compose::project(&files.compose, options)?, None),
@@ -392,28 +384,14 @@ fn has_network(defaults: &Defaults, current: &AppRecord) -> bool {
     network == "cluster"
 }
 
-/// Adds the commit and the source to a document, and leaves out what older replicas would refuse.
-fn add_source(document: &mut Value, files: &Files, current: &AppRecord, defaults: &Defaults) {
-    if defaults.takes_part
-        && let Some(commit) = files.directory.as_deref().and_then(Commit::of)
-    {
+/// Adds the commit and the source to a document.
+fn add_source(document: &mut Value, files: &Files, current: &AppRecord) {
+    let directory = files.directory.as_deref();
+    if let Some(commit) = directory.and_then(Commit::of) {
         document["commit"] = json!(commit);
     }
-
-    if defaults.takes_source {
-        let source = files.directory.as_deref().and_then(Source::of);
-        document["source"] = json!(source.map(|source| source.added_to(current)));
-        return;
-    }
-
-    for (field, what) in [
-        ("volumes", "a volume's `name` and `external` have no effect"),
-        ("together", "services that share a host can get different nodes"),
-    ] {
-        if document.as_object_mut().and_then(|all| all.remove(field)).is_some() {
-            output::say(format!("warning: {what} until all replicas are upgraded"));
-        }
-    }
+    document["source"] =
+        json!(directory.and_then(Source::of).map(|source| source.added_to(current)));
 }
 
 /// Compose files declare no variables, so a misspelt name would otherwise go unnoticed.
@@ -444,16 +422,9 @@ pub(super) fn names(document: &Value) -> impl Iterator<Item = (String, &str)> {
 }
 
 impl Project {
-    /// Whether the cluster notices stranded data. Replicas that take no source, those before 0.4.0, do not.
-    pub fn is_checked_by_cluster(&self) -> bool {
-        has_source_field(&self.document)
-    }
-
     /// Lets a service start without its files.
     pub fn allow_switch(&mut self) {
-        if self.is_checked_by_cluster() {
-            self.document["switchVolumes"] = true.into();
-        }
+        self.document["switchVolumes"] = true.into();
     }
 
     /// Says where the deploy does not have the values that the user may expect.

@@ -38,20 +38,12 @@ pub(super) struct Identity {
     pub tenant: Option<String>,
 }
 
-/// The settings that a new app would have, and what the cluster's releases can do.
+/// The settings that a new app would have.
 #[derive(Default, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub(super) struct Defaults {
     pub network: String,
-    /// All replicas run 0.4.0 or later.
-    pub takes_source: bool,
-    /// All replicas run 0.5.0 or later.
-    pub takes_part: bool,
-    /// All replicas and agents run 0.5.0 or later.
-    pub limits_restarts: bool,
-    /// All replicas run 0.6.0 or later.
-    pub takes_project: bool,
-    /// Only the encryption key is missing for that.
+    /// The replica lacks the encryption key, so it cannot keep projects or variables.
     pub awaits_key: bool,
 }
 
@@ -70,7 +62,7 @@ pub(super) struct AppRecord {
     pub message: String,
     pub healthy: u32,
     pub desired: u32,
-    /// `None` if 0.3.0 deployed it last.
+    /// Apps that 0.3.0 stored lack this until their next deploy.
     pub source: Option<Source>,
     pub lock: Option<Lock>,
     pub preview: Option<Preview>,
@@ -507,11 +499,5 @@ mod tests {
         plan.omit_kept_volumes();
         assert!(plan.has_member_with(Change::Other) && !plan.has_member_with(Change::Kept));
         assert_eq!(plan.json["members"], json!([members[0]]));
-    }
-
-    #[test]
-    fn a_replica_takes_only_what_it_announces() {
-        let defaults: Defaults = parse(&json!({"network": "node", "takesSource": true})).unwrap();
-        assert!(defaults.takes_source && !defaults.takes_part && !defaults.limits_restarts);
     }
 }

@@ -2,17 +2,16 @@
 
 mod foreign;
 mod plan;
-mod released;
 mod uploads;
 mod whole;
 
-use std::{collections::BTreeMap, path::PathBuf};
+use std::path::PathBuf;
 
 use palisade_client::{Call, Client};
 use palisade_node_config::volume_names::is_aside;
 use serde_json::json;
 
-use self::{plan::RestorePlan, released::Origin, uploads::Uploads, whole::Whole};
+use self::{plan::RestorePlan, uploads::Uploads, whole::Whole};
 use super::{
     Named,
     responses::{Job, parse, printable},
@@ -104,25 +103,17 @@ impl Restore {
         let stores = Stores { session, client, whose: app.whose(), wanted: self.store.clone() };
         let uploads = Uploads::of_app(client, &stores.whose, &app).await?;
         let has_only_uploads = app.volumes.is_empty() && !uploads.is_empty();
-        let batches = stores.batches(app.volumes).await?;
+        let volumes = stores.with_backups(app.volumes).await?;
 
         let plan = RestorePlan::read(client, target, self.store.as_deref()).await?;
-        let calls = match &plan {
-            Some(plan) => Vec::from_iter(self.without_deploy(&stores, plan)),
-            None => released::calls(&self, &stores, &batches),
-        };
-        self.check(client, &calls).await?;
-
-        let choice = json!({ "store": self.store, "node": self.node, "only": self.only });
-        let whole =
-            if calls.is_empty() { None } else { Whole::prepare(client, target, choice).await? };
-        let has_warned = match &plan {
-            Some(plan) => plan.print(client, target).await?,
-            None => {
-                let version = whole.as_ref().and_then(Whole::deploy).unwrap_or(app.version);
-                released::warn(&stores, target, version, &batches).await?
-            }
-        };
+        let call = self.without_deploy(&stores, &plan);
+        let mut whole = None;
+        if let Some(call) = &call {
+            self.check(client, call).await?;
+            let choice = json!({ "store": self.store, "node": self.node, "only": self.only });
+            whole = Whole::prepare(client, target, choice).await?;
+        }
+        let has_warned = plan.print(client, target).await?;
         if has_warned && !self.dry_run {
             self.consent.confirm().await?;
         }
@@ -137,27 +128,24 @@ impl Restore {
                 output::say(format!("warning: {}", lack.detail));
             }
 
-            match whole.filter(|_| lack.is_none()) {
-                Some(whole) => {
-                    done =
-                        format!("restored, version {}", whole.run(session, client, target).await?);
-                }
-                None => restore_volumes(session, client, calls).await?,
+            if let Some(whole) = whole.filter(|_| lack.is_none()) {
+                done = format!("restored, version {}", whole.run(session, client, target).await?);
+            } else if let Some(call) = call {
+                restore_volumes(session, client, call).await?;
             }
             if lack.is_some() {
-                let data = if batches.is_empty() { "" } else { " has its data back, but" };
+                let data = if volumes.is_empty() { "" } else { " has its data back, but" };
                 let detail = format!("app {}{data} lacks built images or sent files", app.name);
                 return Err(Failure::new(Exit::Error, detail)
                     .hint("run `palisade up` in the app's project to send them again"));
             }
         }
-        if batches.is_empty() && !has_only_uploads {
+        if volumes.is_empty() && !has_only_uploads {
             let detail = format!("no volume of app {} has a backup", app.name);
             return Err(Failure::new(Exit::NotFound, detail)
                 .hint("`palisade volume-store show NAME` lists what a store has"));
         }
 
-        let volumes = Vec::from_iter(batches.into_values().flatten());
         let result = json!({ "name": app.name, "tenant": app.tenant, "volumes": volumes });
         print_change::<Apps>(session, &result, "-", &done, self.dry_run)
     }
@@ -172,56 +160,44 @@ impl Restore {
         Some(stores.whose.say(Call::post(path(first, "restore")).json(input)))
     }
 
-    /// Fails unless the cluster would accept each call.
-    async fn check(&self, client: &Client, calls: &[Call]) -> Outcome {
-        for call in calls {
-            let job: Job = parse(&client.call(call.clone().dry_run(true)).await?.body)?;
-            if self.dry_run {
-                output::say(format!("would restore {}", printable(&job.subject)));
-            }
+    /// Fails unless the cluster would accept the call.
+    async fn check(&self, client: &Client, call: &Call) -> Outcome {
+        let job: Job = parse(&client.call(call.clone().dry_run(true)).await?.body)?;
+        if self.dry_run {
+            output::say(format!("would restore {}", printable(&job.subject)));
         }
         Ok(())
     }
 }
 
 /// Restores the volumes of an app that cannot be deployed now.
-async fn restore_volumes(session: &Session, client: &Client, calls: Vec<Call>) -> Outcome {
-    // A job waits for its instances to be healthy, and those may need another job's.
-    let mut jobs = Vec::new();
-    for call in calls {
-        follow::require_job_readable(client, &call).await?;
-        jobs.push(follow::submitted(session, client.call(call).await?)?);
-    }
-    for job in &jobs {
-        follow::wait(session, client, job).await?;
-        say_outputs(client, job).await?;
-    }
-    Ok(())
+async fn restore_volumes(session: &Session, client: &Client, call: Call) -> Outcome {
+    follow::require_job_readable(client, &call).await?;
+    let job = follow::submitted(session, client.call(call).await?)?;
+    follow::wait(session, client, &job).await?;
+    say_outputs(client, &job).await
 }
 
 impl Stores<'_> {
-    /// The names of the volumes that have backups, for each job.
-    async fn batches(&self, mut volumes: Vec<Volume>) -> Outcome<BTreeMap<Origin, Vec<String>>> {
+    /// The names of the volumes that have backups.
+    async fn with_backups(&self, mut volumes: Vec<Volume>) -> Outcome<Vec<String>> {
         volumes.retain(|volume| !is_aside(&volume.name) && !volume.is_deleting());
 
-        let mut batches: BTreeMap<Origin, Vec<String>> = BTreeMap::new();
-        for Volume { name, node_name, .. } in volumes {
-            match self.find(&name).await? {
-                Some(store) => {
-                    batches.entry(Origin { node: node_name, store }).or_default().push(name)
-                }
-                None => {
-                    output::say(format!("warning: volume {name} has no backup, and stays as it is"))
-                }
+        let mut names = Vec::new();
+        for Volume { name, .. } in volumes {
+            if self.has_backup(&name).await? {
+                names.push(name);
+            } else {
+                output::say(format!("warning: volume {name} has no backup, and stays as it is"));
             }
         }
-        Ok(batches)
+        Ok(names)
     }
 
-    /// The store to restore a volume from. A restored cluster may not know its newest backups, or any of them.
-    async fn find(&self, volume: &str) -> Outcome<Option<String>> {
+    /// Reads the store if it must, because a restored cluster may not know a volume's newest backups, or any of them.
+    async fn has_backup(&self, volume: &str) -> Outcome<bool> {
         let input = match self.known(volume).await? {
-            Some((store, false)) => return Ok(Some(store)),
+            Some((_, false)) => return Ok(true),
             Some((store, true)) => json!({ "store": store, "keepNewer": true }),
             None => json!({ "store": self.wanted }),
         };
@@ -231,7 +207,7 @@ impl Stores<'_> {
             Err(error) if error.is("ACCESS_DENIED") && self.known(volume).await?.is_some() => {}
             job => follow::wait(self.session, self.client, &job?.body).await?,
         }
-        Ok(self.known(volume).await?.map(|(store, _)| store))
+        Ok(self.known(volume).await?.is_some())
     }
 
     /// The store that is known to have backups of a volume, and whether that knowledge is outdated.
@@ -242,7 +218,7 @@ impl Stores<'_> {
             response => response?.body,
         };
         let known: KnownBackups = decode(&body)?;
-        let mut stores = known.default_store.into_iter().chain([known.store]);
+        let mut stores = [known.default_store, known.store].into_iter();
         let store = stores.find(|store| self.wanted.as_ref().is_none_or(|wanted| wanted == store));
         Ok(store.map(|store| (store, known.outdated)))
     }

@@ -188,7 +188,7 @@ impl Run {
     }
 }
 
-/// A Compose service that the app lacks, as it does one with a profile. Replicas since 0.4.0 take it as a one-off step.
+/// A Compose service that the app lacks, as it does one with a profile. The cluster takes it as a one-off step.
 async fn undeployed(
     client: &Client,
     project: ProjectFlags,
@@ -351,12 +351,9 @@ impl RunFlags {
     ) -> Outcome<i32> {
         let terminal = is_container && !self.detach && self.streams.has_terminal();
         body["terminal"] = json!(terminal);
-        if self.detach {
-            body["detach"] = json!(true);
-        }
+        body["detach"] = json!(self.detach);
         let call = target.whose.say(Call::post(format!("{}/run", target.path())).json(body));
-        let response = session.client()?.call(call).await;
-        let job = response.map_err(|error| explain_old_replica(error.into()))?.body;
+        let job = session.client()?.call(call).await?.body;
 
         if self.detach {
             output::data(format!("{}\n", parse::<Identity>(&job)?.id).as_bytes())?;
@@ -369,16 +366,4 @@ impl RunFlags {
         };
         job::run::in_foreground(session, &job, input).await
     }
-}
-
-/// This program sends only valid values for these fields, so a replica that refuses one does not know it.
-fn explain_old_replica(failure: Failure) -> Failure {
-    if failure.problems.iter().any(|(at, _)| at == "/publish" || at == "/detach") {
-        return Failure::new(
-            Exit::Error,
-            "the replica is older than 0.5.0, so it cannot run the command in this way",
-        )
-        .hint("upgrade the cluster, or use `palisade app run SERVICE COMMAND`");
-    }
-    failure
 }

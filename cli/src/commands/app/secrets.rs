@@ -1,4 +1,5 @@
-//! Stores the secrets that a Compose file takes from files and variables. Only before 0.6.0 does the client name them.
+//! Stores the secrets that a Compose file takes from files and variables. The client names them only for a project
+//! that the cluster cannot keep.
 //!
 //! A new value gets a new name, such as `shop--key--4`. So it is rolled out like any other change, a deploy that fails
 //! leaves the running instances their value, and a rollback finds the old one.

@@ -82,7 +82,6 @@ impl Specs {
     ) -> Outcome<BTreeMap<String, String>> {
         spec_file::substitute(&mut self.sources, settings)?;
 
-        // Replicas before 0.5.0 refuse the field, so it is sent only if it is true.
         match (self.header.atomic, document.as_object_mut()) {
             (Some(true), Some(fields)) => _ = fields.insert("atomic".to_owned(), true.into()),
             (Some(false), Some(fields)) => _ = fields.remove("atomic"),

@@ -9,8 +9,8 @@ use super::target::Target;
 use crate::{
     commands::{
         logs::search::{self, Entry, Sink},
-        released,
         responses::document::{Document, Task},
+        stored,
     },
     output::{self, Exit, Failure, Outcome},
 };
@@ -48,7 +48,7 @@ pub(super) async fn reporting<T>(
             .query("app", &target.name)
             .query_some("task", task)
             .query("since", format!("{}ms", (began.elapsed() + MARGIN).as_millis()))
-            .query("grep", released::STOP_HOOK)
+            .query("grep", stored::STOP_HOOK)
             .query("tail", LINES_MAX);
         let mut sink = Warnings;
         let reading = Box::pin(search::read(client, target.whose.say(call), false, &mut sink));
@@ -86,7 +86,7 @@ impl Sink for Warnings {
     fn take(&mut self, entry: Entry, _json: &[u8]) -> Outcome {
         if entry.kind == "missing" {
             warn_of_unknown(&Failure::new(Exit::Unavailable, entry.text));
-        } else if let Some(failure) = released::stop_hook_failure(&entry.text) {
+        } else if let Some(failure) = stored::stop_hook_failure(&entry.text) {
             output::say(format!("warning: {} was stopped, although {failure}", entry.instance));
         }
         Ok(())

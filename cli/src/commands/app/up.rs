@@ -11,7 +11,7 @@ use clap::ValueEnum;
 
 pub(super) use self::{
     flags::{CreateFlags, UpFlags},
-    request::{Request, parts_need_upgrade, takes_parts},
+    request::Request,
     selection::{declared, main_of, member_of},
 };
 use super::{

@@ -123,16 +123,9 @@ async fn back_up_everything(session: &Session, client: &Client, limit: Duration)
 
 /// Returns whether nothing has failed.
 async fn back_up_uploads(session: &Session, client: &Client) -> Outcome<bool> {
-    let started = match client.call(Call::post(path("/uploads")).json(json!({}))).await {
-        Err(error) if error.is("NOT_FOUND") || error.is("UNSUPPORTED") => {
-            output::say(
-                "warning: backups lack built images and sent files until all replicas run 0.6.0",
-            );
-            return Ok(true);
-        }
-        Err(error) => Err(Failure::from(error)),
-        Ok(response) => follow::submitted(session, response),
-    };
+    let response = client.call(Call::post(path("/uploads")).json(json!({}))).await;
+    let started =
+        response.map_err(Failure::from).and_then(|response| follow::submitted(session, response));
 
     let mut failures = Vec::new();
     match started {

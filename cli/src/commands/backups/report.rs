@@ -19,9 +19,7 @@ pub(super) struct Setting {
     pub region: String,
     pub schedule: String,
     pub time_zone: String,
-    /// A replica before 0.6.0 does not send it, and always stops instances.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    consistency: Option<String>,
+    consistency: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     verify_bytes_max: Option<u64>,
     pub next_at: Option<String>,
@@ -90,14 +88,7 @@ pub(super) fn path(rest: &str) -> String {
 
 /// Makes a call, and decodes its response.
 pub(super) async fn fetch<T: DeserializeOwned>(client: &Client, call: Call) -> Outcome<T> {
-    let body = match client.call(call).await {
-        Err(error) if error.is("NOT_FOUND") => {
-            return Err(
-                Failure::from(error).hint("the backup setting needs release 0.5.0 on all replicas")
-            );
-        }
-        response => response?.body,
-    };
+    let body = client.call(call).await?.body;
     palisade_state::json::from_value(&body)
         .map_err(|error| Failure::caused("cannot read the response", &error))
 }
@@ -151,12 +142,9 @@ impl Report {
         }
 
         let Coverage { groups, omitted } = &self.coverage;
-        let (effect, remedy) = match self.setting.consistency.as_deref() {
-            Some("pause") => (
-                "pause",
-                "remove `backup.consistency: stop` from their spec, or upgrade their agents",
-            ),
-            Some(_) if self.setting.enabled => {
+        let (effect, remedy) = match self.setting.consistency.as_str() {
+            "pause" => ("pause", "remove `backup.consistency: stop` from their spec"),
+            _ if self.setting.enabled => {
                 ("stop", "run `palisade cluster backups set --consistency pause`")
             }
             _ => ("stop", "set `backup.consistency` in their spec"),

@@ -100,13 +100,8 @@ impl Set {
     fn with_options(&self, mut input: Value) -> Value {
         input["schedule"] = json!(self.schedule);
         input["timeZone"] = json!(self.time_zone);
-        // A replica before 0.6.0 would refuse the field.
-        if let Some(when) = &self.verify {
-            input["verify"] = json!(when == "weekly");
-        }
-        if let Some(consistency) = &self.consistency {
-            input["consistency"] = json!(consistency);
-        }
+        input["verify"] = json!(self.verify.as_ref().map(|when| when == "weekly"));
+        input["consistency"] = json!(self.consistency);
         input
     }
 

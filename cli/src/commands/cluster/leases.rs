@@ -5,7 +5,7 @@ use serde_json::Value;
 
 use crate::{
     Session,
-    output::{self, Column, Exit, Failure, Outcome, Table, View},
+    output::{self, Column, Outcome, Table, View},
 };
 
 /// Flags of `cluster leases`.
@@ -22,20 +22,8 @@ impl Leases {
     pub async fn run(self, session: &Session) -> Outcome {
         let call = Call::get(format!("{BASE}/cluster/shards")).query("leases", true);
         let call = if self.local { call.local() } else { call };
-        let body = match session.client()?.call(call).await {
-            Err(error) if error.is("INVALID_INPUT") => Value::Null,
-            response => response?.body,
-        };
-
-        let Some(leases) = body["leases"].as_array() else {
-            return Err(Failure::new(
-                Exit::Error,
-                "the replica that responded does not list its leases",
-            )
-            .hint(
-                "upgrade all replicas to 0.7.0; `palisade cluster upgrade` shows their releases",
-            ));
-        };
+        let body = session.client()?.call(call).await?.body;
+        let leases = body["leases"].as_array().map_or(&[][..], Vec::as_slice);
         output::print_list::<Self>(session.format(), leases)
     }
 }

@@ -46,14 +46,7 @@ pub(super) async fn run(
 }
 
 async fn fetch(client: &Client) -> Outcome<RiskReport> {
-    let body = match client.call(Call::get(format!("{BASE}/cluster/risks"))).await {
-        Err(error) if error.is("NOT_FOUND") => {
-            return Err(
-                Failure::from(error).hint("--production needs release 0.5.0 on all replicas")
-            );
-        }
-        response => response?.body,
-    };
+    let body = client.call(Call::get(format!("{BASE}/cluster/risks"))).await?.body;
     palisade_state::json::from_value(&body)
         .map_err(|error| Failure::new(Exit::Error, format!("cannot read the response: {error}")))
 }

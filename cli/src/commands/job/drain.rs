@@ -34,11 +34,7 @@ impl Drain {
     pub async fn run(self, session: &Session) -> Outcome {
         let seconds = self.deadline.as_secs() + u64::from(self.deadline.subsec_nanos() > 0);
         let path = format!("{BASE}/nodes/{}/drain", segment(&self.node));
-        let mut input = json!({ "deadlineSeconds": seconds, "force": self.force });
-        // An older replica refuses the field.
-        if self.move_volumes {
-            input["moveVolumes"] = true.into();
-        }
+        let input = json!({ "deadlineSeconds": seconds, "force": self.force, "moveVolumes": self.move_volumes });
         let call = Call::post(path.clone()).json(input);
         let (client, whose) = (session.client()?, &self.submit.whose);
         let plan = Call::get(format!("{path}-plan"))
@@ -53,17 +49,10 @@ impl Drain {
         }
 
         let mut job = client.call(whose.say(call).dry_run(true)).await?.body;
-        match client.call(whose.say(plan)).await.map_err(Failure::from) {
-            Ok(plan) => job["plan"] = plan.body,
-            // The node exists, so it is the route that is missing.
-            Err(failure) if failure.exit == Exit::NotFound => {
-                output::say("warning: this replica is too old to show what the drain would do");
-            }
-            Err(failure) => return Err(failure),
-        }
+        job["plan"] = client.call(whose.say(plan)).await?.body;
         self.submit.announce_and_wait(session, &client, &job).await?;
-        match (session.format(), job.get("plan")) {
-            (Format::Table | Format::Wide, Some(plan)) => output::data(render(plan).as_bytes()),
+        match session.format() {
+            Format::Table | Format::Wide => output::data(render(&job["plan"]).as_bytes()),
             _ => Ok(()),
         }
     }
@@ -79,7 +68,7 @@ async fn warn(client: &Client, plan: Call) -> Outcome {
         }
         Err(failure) => match failure.exit {
             Exit::Unavailable | Exit::TimedOut => return Err(failure),
-            // The replica is too old, or the node is unknown, which the drain itself reports.
+            // The node is unknown, which the drain itself reports.
             Exit::NotFound => {}
             _ => output::say(format!("warning: cannot preview the drain: {}", failure.detail)),
         },

@@ -163,11 +163,7 @@ impl Job {
                 logs::print(&client, &job, step.as_deref(), follow).await
             }
             Verb::Cancel { jobs, children, skip_cleanup, submit } => {
-                let mut input = json!({ "children": children });
-                // Replicas of an earlier release refuse the field.
-                if skip_cleanup {
-                    input["skipCleanup"] = true.into();
-                }
+                let input = json!({ "children": children, "skipCleanup": skip_cleanup });
                 for job in session.each(&jobs) {
                     let call = Call::post(format!("{}/cancel", path(job)));
                     submit.cancel(session, call.json(input.clone()), children).await?;

@@ -3,7 +3,7 @@
 use std::{ops::ControlFlow, pin::pin, time::Duration};
 
 use futures::future::{Either, select};
-use palisade_client::{BASE, Call, Client, ClientError, edge};
+use palisade_client::{BASE, Call, Client, edge};
 use palisade_tunnel::Tunnel;
 use serde_json::{Map, Value, json};
 
@@ -108,7 +108,7 @@ impl Run {
             return self.submit.send(session, call).await;
         }
         let client = session.client()?;
-        let job = client.call(self.submit.whose.say(call)).await.map_err(not_submitted)?.body;
+        let job = client.call(self.submit.whose.say(call)).await?.body;
         let input = if self.stdin { Input::Pipe } else { Input::Empty };
         let step = interruptible(session, &job, stream(&client, &job, input)).await;
         let step = step.map_err(|failure| match self.stdin {
@@ -182,7 +182,6 @@ pub(in crate::commands) async fn in_background(session: &Session, job: &Value) -
 /// Why the task of a finished step has failed.
 fn failure_code(step: &Value) -> Option<&str> {
     text(step, "/output/failureCode")
-        .or_else(|| palisade_contract::released_text::failure_code(text(step, "/message")?))
 }
 
 /// Ends with a task's exit code, which is not one of this program's own. The output is flushed by now.
@@ -211,20 +210,6 @@ async fn cancel(client: &Client, job: &Value) -> Outcome {
         Err(error) if !error.is("INVALID_STATE") => Err(error.into()),
         _ => Ok(()),
     }
-}
-
-/// Explains the refusal of a replica that does not know `attach`.
-fn not_submitted(error: ClientError) -> Failure {
-    let failure = Failure::from(error);
-    if !failure
-        .problems
-        .iter()
-        .any(|(_, why)| palisade_contract::released_text::is_unknown_field(why, "attach"))
-    {
-        return failure;
-    }
-    Failure::new(Exit::Error, "the replica is too old to deliver a task's output without loss")
-        .hint("upgrade the cluster to 0.3 or later, or use --no-wait and `palisade job logs`")
 }
 
 /// What has become of an attempt.

@@ -212,23 +212,15 @@ impl VolumeCommand {
         session.run(async {
             match self {
                 Self::Backup(Backup { volumes, store, consistency, new_repository, submit }) => {
-                    let mut input = json!({ "store": store, "consistency": consistency });
-                    if new_repository {
-                        input["newRepository"] = true.into();
-                    }
+                    let input = json!({ "store": store, "consistency": consistency, "newRepository": new_repository });
                     start(session, &submit, (&volumes, "backups"), input).await
                 }
                 Self::Restore(Restore { volumes, backup, store, into, node, only, switch, submit }) => {
-                    let mut input = json!({ "backup": backup, "store": store, "into": into, "node": node, "switch": switch });
-                    // An older replica would refuse the field.
-                    if only {
-                        input["only"] = true.into();
-                    }
+                    let input = json!({ "backup": backup, "store": store, "into": into, "node": node, "only": only, "switch": switch });
                     start(session, &submit, (&volumes, "restore"), input).await
                 }
                 Self::Switch(Switch { volumes, only, submit }) => {
-                    let input = if only { json!({ "only": true }) } else { json!({}) };
-                    start(session, &submit, (&volumes, "switch"), input).await
+                    start(session, &submit, (&volumes, "switch"), json!({ "only": only })).await
                 }
                 Self::Move(Move { volume, to, keep, submit }) => {
                     start(session, &submit, (&[volume], "move"), json!({ "to": to, "keepSeconds": keep.as_secs() })).await

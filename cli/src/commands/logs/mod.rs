@@ -74,7 +74,7 @@ fn parse_tail(text: &str) -> Result<u32, std::num::ParseIntError> {
 }
 
 impl LogFlags {
-    /// Whether the logs are merged by time, which takes replicas and agents of 0.3.0.
+    /// Whether the logs are merged by time.
     pub(super) fn is_search(&self) -> bool {
         self.timestamps || self.includes_removed()
     }

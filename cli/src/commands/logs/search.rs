@@ -165,21 +165,14 @@ pub(in crate::commands) async fn read(
     }
 }
 
-/// Starts a search. With `batches`, it asks for them, and asks again without if the replica is too old.
+/// Starts a search. With `batches`, an entry can have many lines.
 async fn open(
     client: &Client,
     call: Call,
     batches: bool,
 ) -> Result<BoxStream<'static, std::io::Result<bytes::Bytes>>, ClientError> {
-    let is_too_old = |error: &ClientError| {
-        error.refusal().is_some_and(|why| why.problems.iter().any(|(at, _)| at == "/batches"))
-    };
-    let response =
-        match client.stream(call.clone().query_some("batches", batches.then_some(true))).await {
-            Err(error) if is_too_old(&error) => client.stream(call).await,
-            other => other,
-        };
-    Ok(client.chunks(response?))
+    let response = client.stream(call.query_some("batches", batches.then_some(true))).await?;
+    Ok(client.chunks(response))
 }
 
 /// Prints what is kept of something that a lookup did not find. Fails with `unknown` if there is nothing.

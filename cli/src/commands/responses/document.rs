@@ -45,12 +45,6 @@ impl Document {
     }
 }
 
-/// Whether a request is for replicas that take a source, which are those since 0.4.0. The CLI sends them the field even
-/// if it is null.
-pub(in crate::commands) fn has_source_field(request: &Value) -> bool {
-    request.get("source").is_some()
-}
-
 /// Reads each object of a document as a `T`, at any depth. This finds tasks and mounts wherever a spec or a pipeline has
 /// them. An object of another kind lacks the fields of `T`, so it gives the default.
 pub(in crate::commands) fn at_any_depth<T: DeserializeOwned + Default>(json: &Value) -> Vec<T> {

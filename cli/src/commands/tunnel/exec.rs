@@ -96,7 +96,6 @@ impl Exec {
 
     /// Runs the command, and returns its exit code.
     pub(in crate::commands) async fn exit_code(self, client: &Client) -> Outcome<i32> {
-        // A path of its own, which an older replica or agent refuses instead of ignoring the flags.
         let verb = if self.is_plain() { "exec" } else { "exec-with" };
         let call = Call::get(format!("{BASE}/instances/{}/{verb}", segment(&self.instance)));
         let call = call.query_some("user", self.overrides.user.as_ref());
@@ -116,9 +115,6 @@ impl Exec {
             let code = match output::text(&failure.document(), "/code") {
                 Some("COMMAND_NOT_FOUND") => NOT_FOUND,
                 Some("COMMAND_NOT_EXECUTABLE") => NOT_EXECUTABLE,
-                Some("INVALID_INPUT") if self.detach => {
-                    return Err(failure.note("agents before 0.5.0 refuse --detach"));
-                }
                 _ => return Err(failure),
             };
             output::say(failure.to_string());

@@ -112,14 +112,6 @@ impl Cluster<'_> {
         let call =
             self.call("builders").query("name", name).query_some("architecture", architecture);
         let found = match self.client.call(call).await {
-            // Such a replica takes the end of the path for a digest.
-            Err(error) if error.is("INVALID_INPUT") => {
-                return Err(Failure::new(
-                    Exit::Error,
-                    "the replicas are too old to build on a node",
-                )
-                .hint("upgrade the cluster, or leave out --build-on"));
-            }
             Err(error) if error.is("ACCESS_DENIED") => {
                 return Err(Failure::from(error).hint(
                     "this credential cannot build on a node; leave out --build-on, or use an operator's credential",

@@ -339,7 +339,7 @@ impl Directories<'_> {
             let prepared = compared.prepare_deploy(seed, self.flags, is_dry_run).await?;
             Ok(Some((compared, prepared)))
         };
-        // Without this, as with an older cluster, the node's stricter comparison decides, and reports what is wrong.
+        // If this fails, the node's stricter comparison decides, and reports what is wrong.
         let Ok(Some((compared, mut prepared))) = exchange().await else {
             return self.changes(app, directory, contents, listing, &Prepared::default()).await;
         };

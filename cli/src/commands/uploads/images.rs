@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use palisade_client::{BASE, Call, Client, ClientError};
+use palisade_client::{BASE, Call, Client};
 use palisade_compose::{App, LocalImage};
 use palisade_node_config::uploads::{IMAGE_PREFIX, image_architecture};
 use serde_json::Value;
@@ -308,7 +308,7 @@ pub(in crate::commands) fn foreign_platform(architectures: &[String]) -> Option<
     architectures.first().map(|common| format!("linux/{common}"))
 }
 
-/// The most common is first. There are none if the replicas are too old to say, or the caller may not ask.
+/// The most common is first. There are none if the caller may not ask.
 pub(in crate::commands) async fn node_architectures(
     client: &Client,
     tenant: Option<&str>,
@@ -316,7 +316,7 @@ pub(in crate::commands) async fn node_architectures(
     let call = Call::get(format!("{BASE}/uploads/platforms")).query_some("tenant", tenant);
     match client.call(call).await {
         Ok(answer) => Ok(parse::<Platforms>(&answer.body)?.architectures),
-        Err(ClientError::Refused(refusal)) if !refusal.retryable => Ok(Vec::new()),
+        Err(error) if error.is("ACCESS_DENIED") => Ok(Vec::new()),
         Err(error) => Err(error.into()),
     }
 }

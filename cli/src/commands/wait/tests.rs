@@ -1,7 +1,6 @@
 //! Tests of when a wait ends, and with which result. The workloads module tests the verdicts.
 
 use palisade_client::stub::{Stub, client};
-use palisade_contract::released_text::plugin_not_asked;
 
 use super::*;
 
@@ -48,47 +47,15 @@ fn a_problem_that_has_passed_gets_its_time_again() {
     }
 }
 
-fn running() -> Value {
-    json!({"version": 2, "count": 1, "status": {"phase": "running", "healthy": 1, "upToDate": 1}})
-}
-
-fn instance(phase: &str, pid: u64) -> Value {
-    json!({"id": "in_1", "status": {"phase": phase, "pid": pid}})
-}
-
 #[test]
-fn a_missing_method_is_not_a_missing_workload() {
-    let missing = (404, json!({"code": "NOT_FOUND", "detail": "there is nothing here"}));
-    let old =
-        vec![missing.clone(), (200, running()), (200, json!({"items": [instance("healthy", 1)]}))];
-    for (replies, goal, reason) in [
-        (old.clone(), Goal::Healthy, Reason::Reached),
-        (old, Goal::Gone, Reason::Progressing),
-        (vec![missing.clone()], Goal::Healthy, Reason::Removed),
-        (vec![missing], Goal::Gone, Reason::Reached),
-    ] {
-        let client = client(vec![Stub::new(replies).address()], Duration::from_secs(30));
+fn a_missing_workload_ends_the_wait() {
+    let missing = (404, json!({"code": "NOT_FOUND", "detail": "there is no workload web"}));
+    for (goal, reason) in [(Goal::Healthy, Reason::Removed), (Goal::Gone, Reason::Reached)] {
+        let stub = Stub::new(vec![missing.clone()]);
+        let client = client(vec![stub.address()], Duration::from_secs(30));
         let watch = Watch::new("web", goal);
         let verdict = crate::small_runtime().unwrap().block_on(watch.verdict(&client)).unwrap();
         assert_eq!(verdict.reason, reason);
-    }
-}
-
-#[test]
-fn on_an_older_replica_a_restart_is_over_when_every_process_is_another_one() {
-    let watch = Watch::restarted("web", &[instance("healthy", 1)]);
-    let reason = |pid| released::reason(&watch, &running(), &[instance("healthy", pid)]);
-    assert_eq!((reason(1), reason(2)), (Reason::Progressing, Reason::Reached));
-}
-
-#[test]
-fn on_an_older_replica_a_halt_fails_an_apply_but_not_a_scale() {
-    let mut workload = running();
-    workload["status"]["rollout"] = json!({"state": "halted"});
-    let instances = [instance("healthy", 1), instance("crashLoop", 0)];
-    for (version, reason) in [(0, Reason::Reached), (1, Reason::Superseded), (2, Reason::Halted)] {
-        let watch = Watch::new("web", Goal::Healthy).of_version(version);
-        assert_eq!(released::reason(&watch, &workload, &instances), reason);
     }
 }
 
@@ -103,7 +70,10 @@ fn a_log_adds_only_what_is_new() {
 #[test]
 fn a_new_workload_shows_its_warnings() {
     for (change, count) in [("created", 1), ("updated", 1), ("unchanged", 0)] {
-        let plan = json!({"warnings": [plugin_not_asked("gpu"), "paths will return 404"]});
+        let plan = json!({
+            "warnings": ["gpu was not asked", "paths will return 404"],
+            "warningCodes": [{"code": "pluginNotAsked"}, {"code": "other"}],
+        });
         assert_eq!(plan_warnings(&json!({"change": change, "plan": plan})).len(), count);
     }
 }

@@ -1,9 +1,6 @@
 //! Checks that the machines reach each other's ports, and says how to open those that they do not.
 
-use palisade_cli::{
-    commands::cluster::upgrade::is_older,
-    output::{self, Exit, Failure, Outcome},
-};
+use palisade_cli::output::{self, Exit, Failure, Outcome};
 use palisade_provider::bootstrap::quote;
 use serde_json::json;
 
@@ -13,8 +10,6 @@ use super::{
     probe::{Endpoint, FINDINGS, Finding, Protocol},
 };
 
-/// The first release that has `cluster probe-ports`.
-const PROBES_SINCE: &str = "0.5.0";
 /// Where agents send the standby copies of volumes.
 const FAILOVER_PORT: u16 = 7421;
 
@@ -91,11 +86,6 @@ fn findings(target: &Target, text: &str) -> Outcome<Vec<Finding>> {
 /// Fails if a replica cannot be reached, and notes where the cluster network or failover would not work.
 pub(super) async fn check(targets: &mut [Target], ports: Ports) -> Outcome {
     if targets.len() == 1 {
-        return Ok(());
-    }
-    let mut versions = targets.iter().filter_map(|target| target.facts.version.as_deref());
-    if let Some(old) = versions.find(|version| is_older(version, PROBES_SINCE)) {
-        output::say(format!("the ports are not checked, because a machine has release {old}"));
         return Ok(());
     }
 

@@ -14,7 +14,7 @@ use crate::{
         },
         command::finished,
     },
-    output::{self, Exit, Failure, Outcome},
+    output::{self, Outcome},
 };
 
 /// The instances of these services that have a process. Empty `services` stand for all.
@@ -88,10 +88,7 @@ pub(super) async fn limit_stops(
     }
 
     for command in &sent {
-        finished(session, client, command).await.map_err(|failure| match failure.exit {
-            Exit::Error => failure.hint("-t and `kill` need agents of 0.5.0 or later"),
-            _ => failure,
-        })?;
+        finished(session, client, command).await?;
     }
     Ok(())
 }
@@ -102,37 +99,10 @@ async fn send_grace(
     instance: &Instance,
     grace: Duration,
 ) -> Outcome<Option<Value>> {
-    let (path, whose) = (path(instance), instance.whose());
-    let call = Call::post(format!("{path}/grace")).json(json!({ "seconds": grace.as_secs() }));
-    match client.call(whose.say(call)).await {
-        Err(error) if error.is("NOT_FOUND") => {}
-        answer => return Ok(Some(answer?.body)),
-    }
-
-    match client.call(whose.say(Call::get(path))).await {
+    let call =
+        Call::post(format!("{}/grace", path(instance))).json(json!({ "seconds": grace.as_secs() }));
+    match client.call(instance.whose().say(call)).await {
         Err(error) if error.is("NOT_FOUND") => Ok(None),
-        Err(error) => Err(error.into()),
-        Ok(_) => Err(Failure::new(Exit::Error, "-t and `kill` need replicas of 0.5.0 or later")
-            .hint("upgrade the cluster, or stop the services without -t")),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use palisade_client::stub::{Stub, client};
-
-    use super::*;
-
-    #[test]
-    fn an_old_replica_is_told_from_an_instance_that_is_gone() {
-        let missing = (404, json!({"code": "NOT_FOUND", "detail": "not found"}));
-        let instance = Instance::new(json!({"id": "in_1"})).unwrap();
-        for (lookup, is_refused) in [(missing.clone(), false), ((200, instance.json.clone()), true)]
-        {
-            let stub = Stub::new(vec![missing.clone(), lookup]);
-            let client = client(vec![stub.address()], Duration::from_secs(30));
-            let sent = send_grace(&client, &instance, Duration::ZERO);
-            assert_eq!(crate::small_runtime().unwrap().block_on(sent).is_err(), is_refused);
-        }
+        response => Ok(Some(response?.body)),
     }
 }

@@ -29,17 +29,11 @@ pub(super) struct PlannedBackup {
 }
 
 impl RestorePlan {
-    /// `None` while a replica is older than 0.7.0.
-    pub async fn read(
-        client: &Client,
-        target: &Target,
-        store: Option<&str>,
-    ) -> Outcome<Option<Self>> {
+    pub async fn read(client: &Client, target: &Target, store: Option<&str>) -> Outcome<Self> {
         let path = format!("{}/restore-plan", target.own_path(client).await?);
-        match client.call(target.whose.say(Call::get(path).query_some("store", store))).await {
-            Err(error) if error.is("NOT_FOUND") || error.is("INVALID_STATE") => Ok(None),
-            response => Ok(Some(parse(&response?.body)?)),
-        }
+        parse(
+            &client.call(target.whose.say(Call::get(path).query_some("store", store))).await?.body,
+        )
     }
 
     /// Returns whether there was a warning.

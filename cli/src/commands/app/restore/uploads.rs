@@ -98,7 +98,7 @@ impl Uploads {
         let input = json!({ "uploads": Vec::from_iter(self.0.values()) });
         let call = whose.say(Call::post(format!("{BASE}/upload-restores")).json(input));
         let job = match client.call(call).await {
-            // The cluster has no store, or a replica of an earlier release.
+            // The cluster has no store.
             Err(error) if error.is("NOT_FOUND") || error.is("INVALID_STATE") => {
                 let mut lost = self.lost(client, whose).await?;
                 lost.retain(|upload| !upload.optional);

@@ -14,7 +14,6 @@ use crate::{
             wait::Wait,
         },
         job::below,
-        released,
         responses::decode,
     },
     output::{self, Exit, Outcome, cell},
@@ -23,7 +22,6 @@ use crate::{
 /// A restore that the cluster would accept.
 pub(super) struct Whole {
     input: Value,
-    preview: Plan,
 }
 
 impl Whole {
@@ -33,14 +31,11 @@ impl Whole {
         let obstacle = match submit(client, target, input.clone(), Wait::DRY_RUN).await {
             Ok(preview) if preview.approvals == 0 => {
                 warn_of_changes(&preview);
-                return Ok(Some(Self { input, preview }));
+                return Ok(Some(Self { input }));
             }
             Ok(_) => "a deploy needs approval".to_owned(),
             Err(failure) if matches!(failure.exit, Exit::Unavailable | Exit::TimedOut) => {
                 return Err(failure);
-            }
-            Err(failure) if released::refuses_backups_field(&failure.detail) => {
-                "a replica is older than 0.6.0".to_owned()
             }
             Err(refusal) => refusal.detail,
         };
@@ -48,11 +43,6 @@ impl Whole {
             "note: the volumes are switched without stopping the whole app, because {obstacle}"
         ));
         Ok(None)
-    }
-
-    /// The number of the deploy that the app keeps.
-    pub fn deploy(&self) -> Option<u64> {
-        self.preview.rollback_to
     }
 
     /// Returns the number of its deploy, once the app serves.

@@ -157,8 +157,8 @@ impl Local {
     }
 }
 
-/// Refuses a step for clones in any other app. The cluster does so when it converts the files, but a replica before 0.7.0
-/// does not, and some projects are converted here.
+/// Refuses a step for clones in any other app. The cluster does so when it converts the files, but some projects are
+/// converted here.
 fn check_may_run(project: &Project, service: &str) -> Outcome {
     let steps = Document::of(&project.document).steps;
     let is_for_clones =

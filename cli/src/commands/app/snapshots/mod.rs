@@ -58,7 +58,7 @@ impl List {
                 .json(json!({ "beforeDeploy": self.before_deploy, "hourly": hourly }));
             AppSnapshots::new(follow::submitted(
                 session,
-                record::call(&client, &target, call, "0.6.0").await?,
+                record::call(&client, &target, call).await?,
             )?)?
         } else {
             AppSnapshots::read(&client, &target).await?
@@ -104,7 +104,7 @@ async fn convert(
     let call = Call::post(format!("{}/snapshot-mode", target.own_path(client).await?))
         .json(json!({ "mode": mode }))
         .dry_run(wait.dry_run);
-    let plan = Plan::new(record::call(client, &target, call, "0.7.0").await?.body)?;
+    let plan = Plan::new(record::call(client, &target, call).await?.body)?;
     if wait.dry_run {
         return print_preview(session, &plan);
     }
@@ -173,7 +173,7 @@ impl Take {
         let call = Call::post(format!("{}/snapshots", target.own_path(client).await?))
             .json(json!({ "message": self.message.unwrap_or_default(), "backup": self.backup }));
         follow::require_job_readable(client, &target.whose.say(call.clone())).await?;
-        let job = follow::submitted(session, record::call(client, &target, call, "0.6.0").await?)?;
+        let job = follow::submitted(session, record::call(client, &target, call).await?)?;
         let failure = follow::failure_at_end(session, client, &job).await?;
         follow::say_warnings(client, &job).await?;
 

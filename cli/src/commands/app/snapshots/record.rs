@@ -9,7 +9,7 @@ use serde_json::Value;
 
 use crate::{
     commands::app::{responses::parse, target::Target},
-    output::{Failure, Outcome},
+    output::Outcome,
 };
 
 /// The response of `apps.snapshots`.
@@ -77,20 +77,13 @@ fn timestamp<'de, D: Deserializer<'de>>(from: D) -> Result<Timestamp, D::Error> 
     String::deserialize(from)?.parse::<Timestamp>().map_err(Error::custom)
 }
 
-/// Makes a call about an app's snapshots, and tells a missing app from an older cluster.
-pub(super) async fn call(
-    client: &Client,
-    target: &Target,
-    call: Call,
-    release: &str,
-) -> Outcome<Answer> {
-    match client.call(target.whose.say(call)).await {
-        Err(error) if error.is("NOT_FOUND") => {
-            target.read(client).await?;
-            Err(Failure::from(error).hint(format!("this needs release {release} on all replicas")))
-        }
-        response => Ok(response?),
+/// Makes a call about an app's snapshots. A missing app gets the error of other commands, with its hint.
+pub(super) async fn call(client: &Client, target: &Target, call: Call) -> Outcome<Answer> {
+    let response = client.call(target.whose.say(call)).await;
+    if response.as_ref().is_err_and(|error| error.is("NOT_FOUND")) {
+        target.read(client).await?;
     }
+    Ok(response?)
 }
 
 impl AppSnapshots {
@@ -101,7 +94,7 @@ impl AppSnapshots {
 
     pub async fn read(client: &Client, target: &Target) -> Outcome<Self> {
         let path = format!("{}/snapshots", target.own_path(client).await?);
-        Self::new(call(client, target, Call::get(path), "0.6.0").await?.body)
+        Self::new(call(client, target, Call::get(path)).await?.body)
     }
 
     /// Names the newest snapshot after the one that a command has chosen, because it may lose fewer writes.

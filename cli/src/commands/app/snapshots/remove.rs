@@ -83,10 +83,8 @@ impl Remove {
         let call = Call::delete(path).query_some("backups", self.backups.then_some("true"));
         let answer = match client.call(target.whose.say(call).dry_run(self.dry_run)).await {
             Err(error) if error.is("NOT_FOUND") => {
-                return Err(Failure::from(error).hint(format!(
-                    "`palisade app snapshots {}` lists them; deleting one needs release 0.7.0 on all replicas",
-                    target.argument()
-                )));
+                return Err(Failure::from(error)
+                    .hint(format!("`palisade app snapshots {}` lists them", target.argument())));
             }
             response => response?,
         };

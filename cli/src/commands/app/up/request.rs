@@ -26,7 +26,6 @@ use crate::{
             responses::{Plan, printable},
             secrets::{self, Missing},
             source,
-            target::Target,
             wait::{Deploy, Report, Wait},
         },
         responses::document::{Document, secrets_in},
@@ -147,7 +146,7 @@ impl Request {
             return Ok(None);
         }
 
-        self.add_part(client, &mut project, &selection).await?;
+        selection.add_to(&mut project.document);
         let taken = Box::pin(self.settle_take_over(client, &mut project, &chosen)).await?;
         let from_files = &chosen - &selection.keep;
         project.check_complete(&from_files)?;
@@ -156,7 +155,7 @@ impl Request {
         let mut plan =
             Box::pin(self.prepare(session, client, &mut project, &missing, from_files)).await?;
         if self.revise(&mut project, &mut selection, &plan)? {
-            self.add_part(client, &mut project, &selection).await?;
+            selection.add_to(&mut project.document);
             plan = preview(client, &project, &missing).await?;
         }
 
@@ -212,7 +211,11 @@ impl Request {
         }
 
         project.print_warnings();
-        self.add_expiry(client, project).await?;
+        // Even without the flag, so that a preview which expires during the build returns as a preview.
+        let present = project.current.preview.as_ref().map(|preview| preview.lifetime.as_str());
+        if let Some(lifetime) = self.expires.as_deref().or(present) {
+            project.document["expires"] = lifetime.into();
+        }
         if self.up.atomic {
             project.document["atomic"] = true.into();
         }
@@ -228,20 +231,6 @@ impl Request {
             );
         }
         data::warn_of_plain_workloads(client, project).await
-    }
-
-    /// Repeats a preview's lifetime even without the flag, so that one which expires during the build returns as a preview.
-    async fn add_expiry(&self, client: &Client, project: &mut Project) -> Outcome {
-        let present = project.current.preview.as_ref().map(|preview| preview.lifetime.as_str());
-        let Some(lifetime) = self.expires.as_deref().or(present) else { return Ok(()) };
-
-        // Previews and partial deploys need the same release.
-        if !takes_parts(client, &project.target).await? {
-            let detail = "a replica is older than 0.5.0, and has no previews";
-            return Err(Failure::new(Exit::Conflict, detail).hint("upgrade all replicas first"));
-        }
-        project.document["expires"] = lifetime.into();
-        Ok(())
     }
 
     /// The deployed services that the files lack under any profile. It warns of them if they stay.
@@ -266,39 +255,6 @@ impl Request {
             Vec::from_iter(orphans).join(", ")
         ));
         Ok(BTreeSet::new())
-    }
-
-    /// Adds the selection to the document. A replica before 0.5.0 gets the whole document, if that changes the same services.
-    async fn add_part(
-        &self,
-        client: &Client,
-        project: &mut Project,
-        selection: &Selection,
-    ) -> Outcome {
-        if *selection == Selection::default() {
-            return Ok(());
-        }
-        if takes_parts(client, &project.target).await? {
-            project.document["part"] = json!(selection);
-            return Ok(());
-        }
-
-        let all = members(&project.document);
-        let dropped = &project.current.services() - &all;
-        let is_whole =
-            selection.only.as_ref().is_none_or(|only| *only == all && dropped == selection.remove);
-        let forces = self.create.force_recreate
-            || self.up.renew_anon_volumes
-            || self.up.always_recreate_deps;
-        if !is_whole || forces || !selection.keep.is_empty() {
-            return Err(parts_need_upgrade());
-        }
-        for service in &selection.recreate {
-            output::say(format!(
-                "warning: until all replicas are upgraded, {service} may not start again"
-            ));
-        }
-        Ok(())
     }
 
     /// Drops the secrets and notes of other members, and the notes that are true only of a plain `palisade up`.
@@ -340,10 +296,6 @@ impl Request {
 
         // Before the build, so that a mistake in the files costs no time and changes nothing.
         let plan = preview(client, project, missing).await?;
-        if !self.may_strand() && !project.is_checked_by_cluster() {
-            data::check_directories(&project.current.json, &project.deployed, &project.document)?;
-            data::check_renames(&plan.json, &project.deployed, &project.document)?;
-        }
         if self.wait.dry_run {
             return Ok(plan);
         }
@@ -405,19 +357,6 @@ fn concerns(path: &str, document: &Value, chosen: &BTreeSet<String>) -> bool {
         let Some((shorter, _)) = service.rsplit_once('.') else { return true };
         service = shorter;
     }
-}
-
-/// Whether the cluster can deploy a part of an app.
-pub(in crate::commands::app) async fn takes_parts(
-    client: &Client,
-    target: &Target,
-) -> Outcome<bool> {
-    Ok(target.defaults(client).await?.takes_part)
-}
-
-pub(in crate::commands::app) fn parts_need_upgrade() -> Failure {
-    let detail = "a replica is older than 0.5.0, and can only make a whole app match its files";
-    Failure::new(Exit::Conflict, detail).hint("upgrade all replicas first")
 }
 
 pub(super) async fn preview(

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use serde::Serialize;
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use super::request::Request;
 use crate::{
@@ -158,6 +158,13 @@ impl Request {
 }
 
 impl Selection {
+    /// Makes it the `part` of a request. A plain `up` has none.
+    pub fn add_to(&self, document: &mut Value) {
+        if *self != Self::default() {
+            document["part"] = json!(self);
+        }
+    }
+
     /// The members that are deployed.
     pub fn chosen(&self, document: &Value) -> BTreeSet<String> {
         self.only.clone().unwrap_or_else(|| members(document))
@@ -205,8 +212,6 @@ impl Selection {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
-
     use super::*;
     use crate::commands::app::{
         project::keep_single_counts,

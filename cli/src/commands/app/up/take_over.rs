@@ -15,7 +15,6 @@ use crate::{
             project::{Project, names},
             responses::{JobState, parse, printable},
         },
-        released,
         responses::{
             document::{Document, VolumeEntry, at_any_depth},
             lenient,
@@ -30,8 +29,7 @@ use crate::{
 struct Found {
     projects: Vec<Offer>,
     unchecked: Vec<String>,
-    /// A replica before 0.7.0 sends none, and does not look for the data again when it deploys.
-    verdict: Option<Verdict>,
+    verdict: Verdict,
 }
 
 #[derive(Default, Deserialize)]
@@ -43,11 +41,8 @@ struct Verdict {
 
 impl Found {
     /// Why the app may not start without the projects' data.
-    fn refusal(&self, app: &str) -> Option<Failure> {
-        let Some(Verdict { refusal, hint }) = &self.verdict else {
-            let offer = self.projects.iter().find(|offer| offer.has_data)?;
-            return Some(released::refuse_for_compose(app, !offer.take_over.is_null()));
-        };
+    fn refusal(&self) -> Option<Failure> {
+        let Verdict { refusal, hint } = &self.verdict;
         Some(Failure::new(Exit::Conflict, printable(refusal.as_ref()?)).hint(printable(hint)))
     }
 }
@@ -58,7 +53,6 @@ struct Offer {
     name: String,
     node_name: String,
     running: bool,
-    has_data: bool,
     /// The request that takes it over, which goes back to the cluster as it is. Null if the caller may not make it.
     take_over: Value,
     warnings: Vec<String>,
@@ -125,7 +119,8 @@ impl Offer {
             let Some(path) = found else { return true };
             *path = Some(seed.path.clone());
             let volume = seed.volume.as_deref().unwrap_or_default();
-            app.notes.retain(|note| !released::is_about_directory_volume(&note.message, volume));
+            // The converter's note that the directory goes to this volume has no code.
+            app.notes.retain(|note| !note.message.contains(&format!(" volume {volume},")));
             for pointer in &seed.pointers {
                 if let Some(Value::Object(mount)) = project.document.pointer_mut(pointer) {
                     mount.remove("seed");
@@ -164,16 +159,12 @@ impl Request {
         chosen: &BTreeSet<String>,
     ) -> Outcome<TakenDirectories> {
         if self.create.start_empty {
-            // Compose files without a record mean a replica before 0.6.0, which does not take this field.
-            if project.record.is_some() || project.compose.is_none() {
-                project.document["startEmpty"] = true.into();
-            }
+            project.document["startEmpty"] = true.into();
             return Ok(TakenDirectories::new());
         }
         let found = self.find_compose(client, project, chosen).await?;
         // Otherwise the deploy looks again, and has this warning itself.
-        let is_last_look = found.verdict.is_none() || self.up.take_over.is_some();
-        if is_last_look && !found.unchecked.is_empty() {
+        if self.up.take_over.is_some() && !found.unchecked.is_empty() {
             let nodes = found.unchecked.join(", ");
             say(format!(
                 "warning: cannot look for data of Docker Compose on {}",
@@ -206,12 +197,8 @@ impl Request {
             input["useData"] = whose.as_str().into();
         }
         let call = Call::post_query(format!("{}/find-compose", project.target.path()));
-        match client.call(call.json(input)).await {
-            // A replica before 0.6.0 has no such route.
-            Err(error) if error.is("NOT_FOUND") => Ok(Found::default()),
-            Err(error) => Err(project.explain(error.into())),
-            Ok(response) => parse(&response.body),
-        }
+        let response = client.call(call.json(input)).await;
+        parse(&response.map_err(|error| project.explain(error.into()))?.body)
     }
 
     async fn choose_offer<'a>(
@@ -220,7 +207,7 @@ impl Request {
         found: &'a Found,
     ) -> Outcome<Option<&'a Offer>> {
         let (app, is_asked) = (&project.target.name, self.up.take_over.is_some());
-        let (offers, refusal) = (found.projects.as_slice(), found.refusal(app));
+        let (offers, refusal) = (found.projects.as_slice(), found.refusal());
         let refuse =
             |detail: String, hint: &str| Err(Failure::new(Exit::Conflict, detail).hint(hint));
         let titles = Vec::from_iter(offers.iter().map(Offer::title)).join(", and ");

@@ -57,9 +57,7 @@ impl<'a> Remote<'a> {
         let path: PathBuf = base.join(written).components().collect();
         let mut output = io::Cursor::new([0; TEXT_BYTES_MAX]);
         if let Err(failure) = self.run(STAT, &path, io::empty(), &mut output).await {
-            // An older replica lacks the route.
-            let is_lacking =
-                matches!(text(&failure.document(), "/code"), Some("UNSUPPORTED" | "NOT_FOUND"));
+            let is_lacking = text(&failure.document(), "/code") == Some("UNSUPPORTED");
             if !is_lacking || self.without_engine.is_some() {
                 return Err(failure);
             }

@@ -26,7 +26,7 @@ pub(in crate::commands::uploads) struct Prepared {
 }
 
 impl Prepared {
-    /// Whether the node can be told to keep files. One whose agent is older than 0.6.0 cannot.
+    /// Whether the node can be told to keep files. That needs a comparison with its files.
     pub const fn can_keep(&self) -> bool {
         self.foreign.is_some()
     }

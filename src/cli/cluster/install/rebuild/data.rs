@@ -30,8 +30,6 @@ pub(super) struct Status {
     pub as_of: String,
     lost_volumes: Vec<Group>,
     lost_uploads: Vec<Upload>,
-    /// A replica before 0.7.0 does not send it.
-    #[serde(default)]
     pub empty_volumes: Vec<String>,
 }
 

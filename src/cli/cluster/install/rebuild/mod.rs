@@ -5,11 +5,11 @@
 
 mod data;
 mod disposable;
-mod released;
 mod replica;
 mod report;
 mod responses;
 mod serving;
+mod stored;
 #[cfg(test)]
 mod tests;
 

@@ -143,7 +143,7 @@ fn refuse_old_addresses(targets: &[Target], head: &BackupHead) -> Outcome {
     Ok(())
 }
 
-/// An older release would take a rehearsal for the real cluster.
+/// This program writes the replica's directory, which another release may read differently.
 fn require_own_release(targets: &[Target]) -> Outcome {
     let other = targets.iter().find(|target| target.facts.version.as_deref() != Some(VERSION));
     let Some(other) = other else { return Ok(()) };

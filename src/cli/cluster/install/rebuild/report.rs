@@ -62,7 +62,7 @@ async fn restored_backups(client: &Client, as_of: &str) -> Outcome<BTreeMap<Stri
             continue;
         }
         for (key, backup) in steps.iter().flat_map(|step| &step.output) {
-            if let Some(volume) = super::released::restored_volume(key) {
+            if let Some(volume) = super::stored::restored_volume(key) {
                 backups.insert(scoped(&job.tenant, volume), cell(backup, ""));
             }
         }

@@ -144,7 +144,6 @@ pub(super) struct Mount {
 #[serde(rename_all = "camelCase", default)]
 pub(super) struct Instance {
     pub workload_id: String,
-    /// A replica before 0.7.0 does not send it.
     pub refused_by_rehearsal: bool,
     pub status: InstanceStatus,
 }

@@ -8,7 +8,7 @@ use palisade_contract::verdict::{Reason, State, Verdict};
 
 use super::{
     data::Lacks,
-    get, list, released,
+    get, list,
     responses::{Ingress, Instance, Workload},
     scoped,
 };
@@ -86,10 +86,7 @@ impl Workloads {
                 .map(|instance| (instance, instance.status.message.as_str()))
                 .find(|(_, message)| !message.is_empty());
             match explained {
-                Some((instance, message))
-                    if instance.refused_by_rehearsal
-                        || released::is_refused_by_rehearsal(message) =>
-                {
+                Some((instance, message)) if instance.refused_by_rehearsal => {
                     found.not_started.push(format!("{name}: {message}"))
                 }
                 _ => found.judge(client, &name, &workload, explained.unzip().1, is_held).await?,

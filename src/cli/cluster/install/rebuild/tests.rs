@@ -19,7 +19,7 @@ async fn recover_app(mut app: Value) -> Recovery {
         let path = line.split([' ', '?']).nth(1).unwrap();
         let body = match path.strip_prefix(palisade_client::BASE).unwrap() {
             "/rebuild" => {
-                json!({"asOf": "", "lostUploads": [], "lostVolumes": [{"tenant": "", "names": volumes}]})
+                json!({"asOf": "", "lostUploads": [], "emptyVolumes": [], "lostVolumes": [{"tenant": "", "names": volumes}]})
             }
             "/apps" => json!({"items": [app]}),
             "/apps/shop" => app.clone(),

@@ -16,7 +16,7 @@ use crate::{
             power,
             responses::{Job, parse},
             target::Target,
-            up::{Request, main_of, member_of, takes_parts},
+            up::{Request, main_of, member_of},
             wait::Deploy,
             watch,
         },
@@ -280,10 +280,8 @@ impl Foreground<'_> {
         let plan = &self.deploy.plan;
         while let Some(job) = self.job().await?.filter(|job| !job.has_ended()) {
             if job.cancelled_by.is_none() {
-                let mut call = Call::post(format!("{BASE}/jobs/{}/cancel", plan.job));
-                if takes_parts(self.client, self.target()).await? {
-                    call = call.json(json!({ "skipCleanup": true }));
-                }
+                let call = Call::post(format!("{BASE}/jobs/{}/cancel", plan.job))
+                    .json(json!({ "skipCleanup": true }));
                 match self.client.call(Whose::of(&plan.json).say(call)).await {
                     // It has just ended.
                     Err(error) if error.is("INVALID_STATE") => break,

@@ -219,13 +219,7 @@ impl Pull {
         client: &Client,
         call: Call,
     ) -> Outcome<Vec<String>> {
-        let job = match client.call(call).await {
-            Err(error) if error.is("NOT_FOUND") => {
-                return Err(Failure::from(error)
-                    .hint("with replicas before 0.5.0, run `palisade up --pull` instead"));
-            }
-            response => response?.body,
-        };
+        let job = client.call(call).await?.body;
         let ended = async {
             let begin = edge::now();
             while !parse::<Job>(&client.call(below(&job, "")).await?.body)?.has_ended() {
