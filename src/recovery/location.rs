@@ -10,7 +10,7 @@ use palisade_cli::output::failure::chain;
 use palisade_client::edge;
 use palisade_contract::Result;
 use palisade_raft::backup::Info;
-use rusty_s3::Credentials;
+use palisade_s3::Credentials;
 
 use super::{
     s3::{S3Error, Store},

@@ -22,16 +22,6 @@ pub fn system_bundle() -> Option<&'static Path> {
     known.into_iter().map(Path::new).find(|path| path.exists())
 }
 
-/// An S3 response with Amazon's XML namespace, which its parser requires. Google Cloud Storage uses another.
-#[must_use]
-pub fn with_s3_namespace(xml: &str) -> String {
-    xml.replacen(
-        "http://doc.s3.amazonaws.com/2006-03-01",
-        "http://s3.amazonaws.com/doc/2006-03-01/",
-        1,
-    )
-}
-
 /// The valid certificates in a PEM text.
 #[must_use]
 pub fn roots(pem: &[u8]) -> RootCertStore {

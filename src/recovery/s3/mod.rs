@@ -1,28 +1,22 @@
 //! Uploads backups to an S3 bucket, verifies them, and prunes old ones.
 //!
 //! # Invariants
-//! - `S3-1` No secret and no signed URL gets into an error, a log or the state.
 //! - `S3-2` An object counts as a backup only when the server vouches for all of it: it is sent under its MD5, which
 //!   is signed, and must be listed with its length.
 
-mod download;
-mod upload;
-
 use std::{
+    ffi::OsString,
     fs, io,
     os::unix::fs::MetadataExt,
     path::{Path, PathBuf},
-    pin::pin,
-    sync::Arc,
     time::Duration,
 };
 
 use palisade_client::edge;
 use palisade_raft::backup::Info;
-use reqwest::{Method, Url, header::HeaderMap};
-use rusty_s3::{Bucket, BucketError, Credentials, S3Action, UrlStyle, actions::ListObjectsV2};
+use palisade_s3::{Client, Credentials};
+use reqwest::Url;
 use serde::Deserialize;
-use tokio::sync::Notify;
 
 use super::{
     schedule::{END, file_name, is_scheduled},
@@ -31,12 +25,10 @@ use super::{
 use crate::replica::dir::S3Config;
 
 const CONNECT_LIMIT: Duration = Duration::from_secs(10);
-/// How long a request may make no progress: the server takes none of its body, and sends no response.
-const SILENCE_LIMIT: Duration = Duration::from_secs(60);
-/// How long a signature is valid, allowing for clock skew.
-const SIGNED_FOR: Duration = Duration::from_secs(900);
-/// Maximum number of bytes read from an error response.
-const REFUSAL_MAX: usize = 64 << 10;
+const PART_SIZE_VARIABLE: &str = "PALISADE_S3_PART_SIZE";
+/// S3's limits.
+const PART_MIN: u64 = 5 << 20;
+const PART_MAX: u64 = 5 << 30;
 
 /// Why a backup did not get into its bucket.
 #[derive(Debug, thiserror::Error)]
@@ -76,60 +68,12 @@ pub enum S3Error {
     /// The client cannot be made.
     #[error("cannot create an HTTP client: {0}")]
     Client(String),
-    /// The server was not reached, or the connection broke.
-    #[error("cannot {op} in {place}")]
-    Send {
-        /// The operation that failed.
-        op: &'static str,
-        /// Endpoint and bucket.
-        place: String,
-        /// The cause.
-        #[source]
-        source: reqwest::Error,
-    },
-    /// It took too long.
-    #[error("cannot {op} in {place}: timed out after {} s", limit.as_secs())]
-    Slow {
-        /// The operation that failed.
-        op: &'static str,
-        /// Endpoint and bucket.
-        place: String,
-        /// How long it may take.
-        limit: Duration,
-    },
-    /// The server returned an error.
-    #[error("cannot {op} in {place}: the server returned {status} {code}")]
-    Refused {
-        /// The operation that failed.
-        op: &'static str,
-        /// Endpoint and bucket.
-        place: String,
-        /// The HTTP status.
-        status: u16,
-        /// The S3 error code.
-        code: String,
-    },
-    /// The listing cannot be read.
-    #[error("cannot read the list of objects in {place}: {why}")]
-    List {
-        /// Endpoint and bucket.
-        place: String,
-        /// The cause.
-        why: String,
-    },
+    /// A request or a local file operation failed.
+    #[error(transparent)]
+    Request(#[from] palisade_s3::Error),
     /// The part size cannot be used.
-    #[error("{} must be a size from 5MiB to 5GiB, such as 64MiB", upload::PART_SIZE_VARIABLE)]
+    #[error("{PART_SIZE_VARIABLE} must be a size from 5MiB to 5GiB, such as 64MiB")]
     PartSize,
-    /// A successful response lacks something.
-    #[error("cannot {op} in {place}: the response has no {what}")]
-    Incomplete {
-        /// The operation that failed.
-        op: &'static str,
-        /// Endpoint and bucket.
-        place: String,
-        /// What is missing.
-        what: &'static str,
-    },
     /// The uploaded object is missing or has the wrong size.
     #[error("{object} was uploaded with {sent} bytes, but the server lists {found}")]
     NotWhole {
@@ -152,26 +96,12 @@ pub enum S3Error {
     /// The backup cannot be written.
     #[error(transparent)]
     Backup(#[from] palisade_raft::backup::BackupError),
-    /// A local file operation failed.
-    #[error("cannot {op} {}", file.display())]
-    File {
-        /// The operation that failed.
-        op: &'static str,
-        /// The file.
-        file: PathBuf,
-        /// The I/O error.
-        #[source]
-        source: io::Error,
-    },
-    /// A thread that prepares the upload panicked.
-    #[error("a thread that prepares the upload panicked")]
-    Panicked,
 }
 
 type Result<T> = std::result::Result<T, S3Error>;
 
 fn file_error(op: &'static str, file: &Path) -> impl FnOnce(io::Error) -> S3Error {
-    move |source| S3Error::File { op, file: file.to_owned(), source }
+    move |source| palisade_s3::Error::file(op, file)(source).into()
 }
 
 /// The file that `credentialsFile` names.
@@ -215,20 +145,19 @@ fn tls(config: &S3Config) -> Result<rustls::ClientConfig> {
     Ok(made)
 }
 
-/// A client for one bucket, with its credentials.
+/// The part size that the variable's value stands for.
+fn part_size(value: Option<OsString>) -> Result<u64> {
+    let Some(value) = value.filter(|value| !value.is_empty()) else {
+        return Ok(palisade_s3::PART_DEFAULT);
+    };
+    let bytes = value.to_str().and_then(|text| palisade_values::size::parse(text).ok());
+    bytes.filter(|bytes| (PART_MIN..=PART_MAX).contains(bytes)).ok_or(S3Error::PartSize)
+}
+
+/// The backups under one prefix of a bucket.
 pub(super) struct Store {
-    http: reqwest::Client,
-    bucket: Bucket,
-    credentials: Credentials,
+    client: Client,
     prefix: String,
-    /// The endpoint and bucket, for messages.
-    place: String,
-    /// See [`SILENCE_LIMIT`]. reqwest's `read_timeout` cannot do this: it runs from the start of the request.
-    silence: Duration,
-    /// Notified each time the server takes a piece of an upload.
-    progress: Arc<Notify>,
-    /// Larger files are uploaded in parts of this size.
-    part_bytes: u64,
 }
 
 impl Store {
@@ -241,69 +170,20 @@ impl Store {
         if !endpoint.username().is_empty() || endpoint.password().is_some() {
             return Err(S3Error::Endpoint);
         }
-        let (name, region) = (config.bucket.clone(), config.region.clone());
-        let bucket = Bucket::new(endpoint, UrlStyle::Path, name, region);
-        let bucket = bucket.map_err(|_: BucketError| S3Error::Endpoint)?;
         let http = palisade_https::outgoing(tls(config)?)
             .connect_timeout(CONNECT_LIMIT)
             .build()
             .map_err(|error| S3Error::Client(error.without_url().to_string()))?;
-        Ok(Self {
+        let client = Client::new(
             http,
-            bucket,
-            credentials,
-            prefix: config.prefix.clone(),
-            place: format!("bucket {} at {}", config.bucket, config.endpoint),
-            silence: SILENCE_LIMIT,
-            progress: Arc::default(),
-            part_bytes: upload::part_size(std::env::var_os(upload::PART_SIZE_VARIABLE))?,
-        })
-    }
-
-    /// Sends a small signed request, and returns the response's body.
-    async fn send(&self, op: &'static str, request: reqwest::RequestBuilder) -> Result<String> {
-        let (_, body) = self.exchange(op, (SILENCE_LIMIT, self.silence), request).await?;
-        Ok(body)
-    }
-
-    /// Sends a signed request that may take `limit` in all, and `silence` without progress.
-    async fn exchange(
-        &self,
-        op: &'static str,
-        (limit, silence): (Duration, Duration),
-        request: reqwest::RequestBuilder,
-    ) -> Result<(HeaderMap, String)> {
-        let place = || self.place.clone();
-        // `S3-1`
-        let failed = |error: reqwest::Error| S3Error::Send {
-            op,
-            place: place(),
-            source: error.without_url(),
-        };
-        let whole = async {
-            let response = request.send().await.map_err(failed)?;
-            let (status, headers) = (response.status(), response.headers().clone());
-            let body = response.text().await;
-            if status.is_success() {
-                return Ok((headers, body.map_err(failed)?));
-            }
-            let code = code_of(&body.unwrap_or_default());
-            Err(S3Error::Refused { op, place: place(), status: status.as_u16(), code })
-        };
-        let slow = |limit| Err(S3Error::Slow { op, place: place(), limit });
-        let stalled = async {
-            while edge::within(silence, self.progress.notified()).await.is_some() {}
-            slow(silence)
-        };
-        let (whole, stalled) = (pin!(whole), pin!(stalled));
-        let ended = edge::within(limit, futures::future::select(whole, stalled)).await;
-        ended.map_or_else(|| slow(limit), |first| first.factor_first().0)
-    }
-
-    fn signed<'a>(&'a self, action: &impl S3Action<'a>) -> Url {
-        let now = i64::try_from(edge::wall_ms()).unwrap_or(i64::MAX);
-        let now = jiff::Timestamp::from_millisecond(now).unwrap_or_default();
-        action.sign_with_time(SIGNED_FOR, &now)
+            &config.endpoint,
+            &config.bucket,
+            Some(&config.region),
+            Some(credentials),
+        );
+        let mut client = client.map_err(|_| S3Error::Endpoint)?;
+        client.part_bytes = part_size(std::env::var_os(PART_SIZE_VARIABLE))?;
+        Ok(Self { client, prefix: config.prefix.clone() })
     }
 
     /// The names and sizes of this lineage's scheduled backups under the prefix, oldest first.
@@ -317,51 +197,20 @@ impl Store {
         start: &str,
         is_wanted: &(dyn Fn(&str) -> bool + Sync),
     ) -> Result<Vec<(String, u64)>> {
-        let mut found = vec![];
-        let mut next: Option<String> = None;
-        loop {
-            let mut action = self.bucket.list_objects_v2(Some(&self.credentials));
-            action.with_prefix(format!("{}{start}", self.prefix));
-            if let Some(token) = next.take() {
-                action.with_continuation_token(token);
-            }
-            let request = self.http.request(Method::GET, self.signed(&action));
-            let text =
-                palisade_https::with_s3_namespace(&self.send("list objects", request).await?);
-            let parsed = ListObjectsV2::parse_response(&text).map_err(|error| S3Error::List {
-                place: self.place.clone(),
-                why: error.to_string(),
-            })?;
-            for object in parsed.contents {
-                let name = object.key.strip_prefix(&self.prefix).unwrap_or("");
-                if is_wanted(name) {
-                    found.push((object.key.clone(), object.size.unwrap_or(0)));
-                }
-            }
-            next = parsed.next_continuation_token;
-            if next.is_none() {
-                found.sort();
-                return Ok(found);
-            }
-        }
+        let mut found = self.client.list(&format!("{}{start}", self.prefix), None).await?.objects;
+        found.retain(|(key, _)| is_wanted(key.strip_prefix(&self.prefix).unwrap_or("")));
+        found.sort();
+        Ok(found)
     }
 
-    async fn delete(&self, object: &str) -> Result<()> {
-        let action = self.bucket.delete_object(Some(&self.credentials), object);
-        let request = self.http.request(Method::DELETE, self.signed(&action));
-        self.send("delete an object", request).await.map(drop)
-    }
-}
+    /// Saves a backup in a directory, and returns its path.
+    pub(super) async fn save(&self, name: &str, directory: &Path) -> Result<PathBuf> {
+        let (object, path) = (format!("{}{name}", self.prefix), directory.join(name));
 
-/// The code in an S3 error document; nothing else of it is shown, because it may quote what was sent.
-fn code_of(body: &str) -> String {
-    let body: String = body.chars().take(REFUSAL_MAX).collect();
-    let code = body.split_once("<Code>").and_then(|(_, rest)| rest.split_once("</Code>"));
-    let code = code.map_or("", |(code, _)| code);
-    if !code.is_empty() && code.len() <= 64 && code.chars().all(|c| c.is_ascii_alphanumeric()) {
-        code.to_owned()
-    } else {
-        "without an S3 error code".to_owned()
+        let part = Scratch(path.with_extension("backup.part"));
+        self.client.download(&object, &part.0).await?;
+        fs::rename(&part.0, &path).map_err(file_error("create", &path))?;
+        Ok(path)
     }
 }
 
@@ -400,11 +249,12 @@ impl Store {
         let (series, created_ms) = (draft.series()?, draft.head.created_ms);
         let scratch = Scratch(scratch);
         let path = scratch.0.clone();
-        let info = edge::blocking(move || draft.write(&path)).await.ok_or(S3Error::Panicked)??;
+        let info = edge::blocking(move || draft.write(&path)).await;
+        let info = info.ok_or(palisade_s3::Error::Panicked)??;
         let bytes = info.file_bytes;
         let object = format!("{}{}", self.prefix, file_name(&series, created_ms));
-        if let Err(error) = self.upload(&object, &scratch.0, bytes).await {
-            return Err(self.discard(&object, error).await);
+        if let Err(error) = self.client.upload(&object, &scratch.0, bytes).await {
+            return Err(self.discard(&object, error.into()).await);
         }
         let kept = |error| S3Error::Kept { object: object.clone(), source: Box::new(error) };
         let all = self.list(&series).await.map_err(kept)?;
@@ -422,14 +272,14 @@ impl Store {
         let all: Vec<_> = all.into_iter().filter(|(other, _)| *other <= object).collect();
         let surplus = all.len().saturating_sub(usize::try_from(keep).unwrap_or(usize::MAX));
         for (old, _) in all.iter().take(surplus).filter(|(old, _)| *old != object) {
-            self.delete(old).await.map_err(kept)?;
+            self.client.delete(old).await.map_err(|error| kept(error.into()))?;
         }
-        Ok((format!("s3://{}/{object}", self.bucket.name()), info))
+        Ok((format!("s3://{}/{object}", self.client.name()), info))
     }
 
     /// A partial object must not pass for a backup, or count towards the retention limit.
     async fn discard(&self, object: &str, error: S3Error) -> S3Error {
-        if let Err(left) = self.delete(object).await {
+        if let Err(left) = self.client.delete(object).await {
             tracing::debug!(error = %left, "could not clean up after a failed upload");
         }
         error

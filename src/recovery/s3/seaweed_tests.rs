@@ -8,6 +8,8 @@ use std::{
 
 use palisade_raft::backup::BackupReader;
 use palisade_state::{Machine, snapshot::hash};
+use reqwest::{Method, Response};
+use rusty_s3::{Bucket, S3Action, UrlStyle};
 use sha2::{Digest, Sha256};
 
 use super::{
@@ -23,6 +25,9 @@ struct Seaweed {
     process: Child,
     dir: tempfile::TempDir,
     config: S3Config,
+    /// For the requests that the product never sends.
+    bucket: Bucket,
+    key: Credentials,
 }
 
 impl Drop for Seaweed {
@@ -60,11 +65,12 @@ impl Seaweed {
             credentials_file: Some(credentials),
             ca_file: None,
         };
-        let server = Self { process, dir, config };
-        let store = server.store();
+        let bucket =
+            Bucket::new(config.endpoint.parse().unwrap(), UrlStyle::Path, "backups", "us-east-1");
+        let key = Credentials::new("key", "secret");
+        let server = Self { process, dir, config, bucket: bucket.unwrap(), key };
         for _ in 0..600 {
-            let url = store.signed(&store.bucket.create_bucket(&store.credentials));
-            if store.send("create a bucket", store.http.put(url)).await.is_ok() {
+            if server.send(Method::PUT, server.bucket.create_bucket(&server.key)).await.is_ok() {
                 return server;
             }
             edge::sleep(Duration::from_millis(200)).await;
@@ -76,11 +82,25 @@ impl Seaweed {
         Store::open(&self.config).unwrap()
     }
 
+    fn store_with_parts(&self, part_bytes: u64) -> Store {
+        let mut store = self.store();
+        store.client.part_bytes = part_bytes;
+        store
+    }
+
+    async fn send<'a>(
+        &self,
+        method: Method,
+        action: impl S3Action<'a>,
+    ) -> reqwest::Result<Response> {
+        let http = palisade_https::client(tls(&self.config).unwrap()).build()?;
+        http.request(method, action.sign(Duration::from_secs(900))).send().await?.error_for_status()
+    }
+
     /// Returns the object's ETag.
     async fn download(&self, object: &str, to: &mut impl Write) -> String {
-        let store = self.store();
-        let url = store.signed(&store.bucket.get_object(Some(&store.credentials), object));
-        let mut response = store.http.get(url).send().await.unwrap().error_for_status().unwrap();
+        let action = self.bucket.get_object(Some(&self.key), object);
+        let mut response = self.send(Method::GET, action).await.unwrap();
         while let Some(chunk) = response.chunk().await.unwrap() {
             to.write_all(&chunk).unwrap();
         }
@@ -88,10 +108,9 @@ impl Seaweed {
     }
 
     async fn open_uploads(&self) -> usize {
-        let store = self.store();
-        let mut action = store.bucket.get_object(Some(&store.credentials), "");
+        let mut action = self.bucket.get_object(Some(&self.key), "");
         action.query_mut().insert("uploads", "");
-        let text = store.send("list uploads", store.http.get(store.signed(&action))).await.unwrap();
+        let text = self.send(Method::GET, action).await.unwrap().text().await.unwrap();
         assert!(text.contains("ListMultipartUploadsResult"), "{text}");
         text.matches("<UploadId>").count()
     }
@@ -103,7 +122,7 @@ async fn backups_in_one_or_many_parts_are_restorable_and_pruned() {
     let (server, view) = (Seaweed::start().await, large_view(12));
     let scratch = server.dir.path().join("scratch");
     for (created_ms, part_bytes) in [(1_000, 1 << 30), (2_000, 5 << 20), (3_000, 5 << 20)] {
-        let store = Store { part_bytes, ..server.store() };
+        let store = server.store_with_parts(part_bytes);
         let written = store.write(2, scratch.clone(), draft(created_ms, view.clone())).await;
         let object = written.unwrap().0.replace("s3://backups/", "");
         let copy = server.dir.path().join("copy");
@@ -118,11 +137,12 @@ async fn backups_in_one_or_many_parts_are_restorable_and_pruned() {
 
     // The file ends within its second part.
     fs::File::create(&scratch).unwrap().set_len(6 << 20).unwrap();
-    let store = Store { part_bytes: 5 << 20, ..server.store() };
-    let error = store.upload("cut", &scratch, 12 << 20).await.unwrap_err();
+    let store = server.store_with_parts(5 << 20);
+    let error = store.client.upload("cut", &scratch, 12 << 20).await.unwrap_err();
     assert!(error.to_string().contains("upload a part"), "{error}");
     assert_eq!(server.open_uploads().await, 0, "the upload was aborted");
-    store.begin("open").await.unwrap();
+    let begin = server.bucket.create_multipart_upload(Some(&server.key), "open");
+    server.send(Method::POST, begin).await.unwrap();
     assert_eq!(server.open_uploads().await, 1, "the check above can fail");
 }
 
@@ -137,7 +157,7 @@ async fn a_file_over_5_gib_is_uploaded_with_the_default_part_size() {
     for offset in (0..BYTES).step_by(1 << 20) {
         file.write_all_at(&offset.to_le_bytes(), offset).unwrap();
     }
-    server.store().upload("large", &path, BYTES).await.unwrap();
+    server.store().client.upload("large", &path, BYTES).await.unwrap();
     let (mut sent, mut stored) = (Sha256::new(), Sha256::new());
     io::copy(&mut fs::File::open(&path).unwrap(), &mut sent).unwrap();
     let tag = server.download("large", &mut stored).await;

@@ -3,11 +3,12 @@ use std::{
     io::{BufRead, BufReader, Read, Write},
     net::{SocketAddr, TcpListener, TcpStream},
     os::unix::fs::PermissionsExt,
-    sync::{Mutex, PoisonError},
+    sync::{Arc, Mutex, PoisonError},
 };
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use palisade_raft::backup::{BackupHead, BackupKey, BackupReader, Encryption};
+use palisade_s3::Error;
 use palisade_state::{Store as _, Table, Tx, View, command::FORMAT, memory::MemoryStore};
 use sha2::{Digest, Sha256};
 
@@ -506,7 +507,8 @@ async fn exposed_credentials_are_refused_and_secrets_are_never_shown() {
 #[tokio::test]
 async fn a_backup_larger_than_a_part_is_uploaded_in_parts_and_a_failed_upload_is_aborted() {
     let world = World::new();
-    let store = Store { part_bytes: 400 << 10, ..Store::open(&world.config).unwrap() };
+    let mut store = Store::open(&world.config).unwrap();
+    store.client.part_bytes = 400 << 10;
     let write = |created_ms| store.write(1, world.scratch(), draft(created_ms, large_view(1)));
     *held(&world.server.trouble) = Trouble::Once;
     write(1_000).await.unwrap();
@@ -548,20 +550,18 @@ async fn the_newest_backup_of_a_lineage_is_downloaded_from_a_stores_url() {
 
 #[test]
 fn parts_stay_within_the_limits_of_s3() {
-    let size = |text: &str| upload::part_size(Some(text.into())).ok();
+    let size = |text: &str| part_size(Some(text.into())).ok();
     assert!(size("").unwrap() < 5_000_000_000);
     assert_eq!(["5MiB", "4MiB", "6GiB", "large"].map(size), [Some(5 << 20), None, None, None]);
-    assert_eq!(upload::parts(11, 5).collect::<Vec<_>>(), [0..5, 5..10, 10..11]);
-    assert_eq!(upload::parts(10, 5).count(), 2);
-    assert_eq!(upload::parts((1 << 40) + 1, 5 << 20).count(), 10_000);
 }
 
-async fn upload(trouble: Trouble, bytes: u64, silence: Duration) -> Result<()> {
+async fn upload(trouble: Trouble, bytes: u64, silence: Duration) -> std::result::Result<(), Error> {
     let world = World::new();
     *held(&world.server.trouble) = trouble;
     fs::File::create(world.scratch()).unwrap().set_len(bytes).unwrap();
-    let store = Store { silence, ..Store::open(&world.config).unwrap() };
-    store.upload("object", &world.scratch(), bytes).await
+    let mut client = Store::open(&world.config).unwrap().client;
+    client.silence = silence;
+    client.upload("object", &world.scratch(), bytes).await
 }
 
 #[tokio::test]
@@ -573,7 +573,7 @@ async fn an_upload_may_outlast_the_silence_limit_while_it_makes_progress() {
 async fn an_upload_without_progress_is_given_up() {
     let silence = Duration::from_millis(50);
     let error = upload(Trouble::Silent, 1, silence).await.unwrap_err();
-    assert!(matches!(error, S3Error::Slow { limit, .. } if limit == silence), "{error}");
+    assert!(matches!(error, Error::Slow { limit, .. } if limit == silence), "{error}");
 }
 
 #[tokio::test]

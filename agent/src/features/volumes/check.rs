@@ -8,16 +8,13 @@ use std::{
 use futures::future::try_join_all;
 use palisade_node_config::volumes::{Report, StoreAccess};
 
-use super::objects::{Content, Objects};
+use super::objects::Objects;
 use crate::{
     driver::Problem,
     system::{if_found, now_ms},
 };
 
-const PROBE: Content = Content {
-    text: "Palisade wrote this file to check the store. You can delete it.\n",
-    md5: "RjlEpOj8uarl045QqsCLMA==",
-};
+const PROBE: &str = "Palisade wrote this file to check the store. You can delete it.\n";
 
 /// See [`palisade_node_config::volumes::Work::CheckStore`].
 pub(super) async fn run(
@@ -75,7 +72,7 @@ async fn has_snapshot(objects: &Objects, repository: &str, id_prefix: &str) -> i
 async fn write_and_read(objects: &Objects, name: &str) -> Result<(), Problem> {
     objects.write(name, PROBE).await.map_err(|error| objects.problem("write to", &error))?;
     let text = objects.read(name).await.map_err(|error| objects.problem("read from", &error))?;
-    if text != PROBE.text {
+    if text != PROBE {
         let error = io::Error::other("a file differs from what was written");
         return Err(objects.problem("read from", &error));
     }
@@ -129,11 +126,11 @@ mod tests {
 
     #[tokio::test]
     async fn an_append_only_bucket_passes() {
-        let (access, server) = bucket(vec![(200, LISTED), (200, ""), (200, PROBE.text), (403, "")]);
+        let (access, server) = bucket(vec![(200, LISTED), (200, ""), (200, PROBE), (403, "")]);
         assert!(run(&access, "work", &BTreeMap::new()).await.unwrap().is_unpruned);
 
         let requests = server.join().unwrap();
-        assert!(requests[1].contains(PROBE.md5), "{requests:?}");
+        assert!(requests[1].contains("content-md5: RjlEpOj8uarl045QqsCLMA=="), "{requests:?}");
         for (request, method) in requests[1..].iter().zip(["PUT", "GET", "DELETE"]) {
             let start = format!("{method} /bucket/a%20b/.palisade-check-work-");
             assert!(request.starts_with(&start), "{request}");

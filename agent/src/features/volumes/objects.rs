@@ -5,20 +5,21 @@ use std::{
     fs,
     io::{self, ErrorKind, Write},
     path::{Path, PathBuf},
-    sync::OnceLock,
     time::Duration,
 };
 
 use palisade_node_config::volumes::StoreAccess;
-use reqwest::{RequestBuilder, StatusCode, Url};
-use rusty_s3::{Bucket, Credentials, S3Action, UrlStyle, actions::ListObjectsV2};
+use palisade_s3::{Client, Credentials};
+use reqwest::StatusCode;
 
 use crate::{driver::Problem, system::blocking};
 
-const SIGNED_FOR: Duration = Duration::from_secs(900);
-const RETRIES: u32 = 4;
-/// It doubles with each retry.
-const RETRY_PAUSE: Duration = Duration::from_millis(250);
+const RETRY_PAUSES: [Duration; 4] = [
+    Duration::from_millis(250),
+    Duration::from_millis(500),
+    Duration::from_secs(1),
+    Duration::from_secs(2),
+];
 
 /// The files of one store. Paths are relative to its URL.
 ///
@@ -35,14 +36,6 @@ pub(super) struct Objects {
 pub(super) struct Listing {
     pub directories: Vec<String>,
     pub files: Vec<String>,
-}
-
-/// The text of a new file.
-#[derive(Clone, Copy)]
-pub(super) struct Content {
-    pub text: &'static str,
-    /// In base64. A bucket with Object Lock refuses a write without it.
-    pub md5: &'static str,
 }
 
 impl Objects {
@@ -79,17 +72,17 @@ impl Objects {
         blocking(move || list_directory(&directory)).await?
     }
 
-    pub(super) async fn write(&self, path: &str, content: Content) -> io::Result<()> {
+    pub(super) async fn write(&self, path: &str, text: &'static str) -> io::Result<()> {
         if let Some(s3) = &self.s3 {
-            return s3.write(path, content).await;
+            return s3.client.write(&s3.key(path), text).await.map_err(to_io);
         }
         let path = self.on_disk(path);
-        blocking(move || write_file(&path, content.text)).await?
+        blocking(move || write_file(&path, text)).await?
     }
 
     pub(super) async fn read(&self, path: &str) -> io::Result<String> {
         if let Some(s3) = &self.s3 {
-            return s3.read(path).await;
+            return s3.client.read(&s3.key(path)).await.map_err(to_io);
         }
         let path = self.on_disk(path);
         blocking(move || fs::read_to_string(path)).await?
@@ -97,7 +90,7 @@ impl Objects {
 
     pub(super) async fn delete(&self, path: &str) -> io::Result<()> {
         if let Some(s3) = &self.s3 {
-            return s3.delete(path).await;
+            return s3.client.delete(&s3.key(path)).await.map_err(to_io);
         }
         let path = self.on_disk(path);
         blocking(move || fs::remove_file(path)).await?
@@ -129,14 +122,9 @@ fn write_file(path: &Path, text: &str) -> io::Result<()> {
 }
 
 struct S3 {
-    client: reqwest::Client,
-    endpoint: Url,
-    bucket: String,
+    client: Client,
     /// Empty, or ends with a slash.
     prefix: String,
-    key: Option<Credentials>,
-    /// From the store's settings, or else from the first error that names it.
-    region: OnceLock<String>,
 }
 
 /// Decodes `%XX`, as restic does in a store's URL.
@@ -151,17 +139,28 @@ fn decode(text: &str) -> Option<String> {
     String::from_utf8(bytes).ok()
 }
 
-/// The bucket's region, if an error names it.
-async fn region_in(response: reqwest::Response) -> Option<String> {
-    if let Some(header) = response.headers().get("x-amz-bucket-region") {
-        return header.to_str().ok().map(str::to_owned);
-    }
-    let text = response.text().await.ok()?;
-    Some(text.split_once("<Region>")?.1.split_once('<')?.0.to_owned())
-}
+/// Leaves out the operation and the bucket, which [`Objects::problem`] adds.
+fn to_io(error: palisade_s3::Error) -> io::Error {
+    use palisade_s3::Error::{List, Refused, Send, Slow};
 
-fn unreachable(error: reqwest::Error) -> io::Error {
-    io::Error::other(error.without_url())
+    match error {
+        Refused { status, .. } if error.is_busy() => {
+            io::Error::other(format!("the server returned {status}; try again later"))
+        }
+        Refused { status, .. } => {
+            let kind = match status {
+                StatusCode::NOT_FOUND => ErrorKind::NotFound,
+                _ => ErrorKind::PermissionDenied,
+            };
+            let why =
+                format!("the server returned {status}; check the store's URL, key and --region");
+            io::Error::new(kind, why)
+        }
+        Send { source, .. } => io::Error::other(source),
+        Slow { limit, .. } => io::Error::other(format!("timed out after {} s", limit.as_secs())),
+        List { why, .. } => io::Error::other(why),
+        other => io::Error::other(other),
+    }
 }
 
 impl S3 {
@@ -179,116 +178,26 @@ impl S3 {
             Some(file) => palisade_https::roots(&fs::read(file)?),
             None => palisade_https::system_roots(),
         };
-        let client = palisade_https::outgoing(palisade_https::tls(roots)?);
+        let http = palisade_https::outgoing(palisade_https::tls(roots)?).build()?;
 
-        Ok(Self {
-            client: client.timeout(Duration::from_secs(access.timeout_seconds)).build()?,
-            endpoint: format!("{scheme}//{host}").parse()?,
-            bucket: bucket.to_owned(),
-            prefix: decode(prefix).ok_or("its URL has an invalid % escape")?,
-            key: key.map(|(id, secret)| Credentials::new(id, secret)),
-            region: variable("AWS_DEFAULT_REGION").map_or_else(OnceLock::new, OnceLock::from),
-        })
+        let (endpoint, region) = (format!("{scheme}//{host}"), variable("AWS_DEFAULT_REGION"));
+        let key = key.map(|(id, secret)| Credentials::new(id, secret));
+        let mut client = Client::new(http, &endpoint, bucket, region.as_deref(), key)?;
+        client.silence = Duration::from_secs(access.timeout_seconds);
+        client.retry_pauses = &RETRY_PAUSES;
+        Ok(Self { client, prefix: decode(prefix).ok_or("its URL has an invalid % escape")? })
     }
 
-    /// Returns the body of the response. It calls `request` for each attempt, because the signature covers the region.
-    async fn send(
-        &self,
-        request: &(dyn Fn(&Bucket) -> RequestBuilder + Sync),
-    ) -> io::Result<String> {
-        let mut retries = 0;
-        loop {
-            let region = self.region.get().cloned().unwrap_or("us-east-1".to_owned());
-            let bucket =
-                Bucket::new(self.endpoint.clone(), UrlStyle::Path, self.bucket.clone(), region);
-            let bucket = bucket.map_err(io::Error::other)?;
-            let response = request(&bucket).send().await.map_err(unreachable)?;
-
-            let status = response.status();
-            if status.is_success() {
-                return response.text().await.map_err(unreachable);
-            }
-            if status.is_server_error() || status == StatusCode::TOO_MANY_REQUESTS {
-                if retries == RETRIES {
-                    return Err(io::Error::other(format!(
-                        "the server returned {status}; try again later"
-                    )));
-                }
-                tokio::time::sleep(RETRY_PAUSE * 2_u32.pow(retries)).await;
-                retries += 1;
-                continue;
-            }
-            if let Some(named) = region_in(response).await
-                && self.region.set(named).is_ok()
-            {
-                continue;
-            }
-
-            let kind = match status {
-                StatusCode::NOT_FOUND => ErrorKind::NotFound,
-                _ => ErrorKind::PermissionDenied,
-            };
-            let why =
-                format!("the server returned {status}; check the store's URL, key and --region");
-            return Err(io::Error::new(kind, why));
-        }
+    fn key(&self, path: &str) -> String {
+        format!("{}{path}", self.prefix)
     }
 
     async fn list(&self, directory: &str) -> io::Result<Listing> {
-        let prefix = format!("{}{directory}", self.prefix);
-        let mut listing = Listing::default();
-        let mut token: Option<String> = None;
-        loop {
-            let request = |bucket: &Bucket| {
-                let mut action = bucket.list_objects_v2(self.key.as_ref());
-                action.with_prefix(prefix.clone());
-                action.with_delimiter("/");
-                if let Some(token) = token.clone() {
-                    action.with_continuation_token(token);
-                }
-                self.client.get(action.sign(SIGNED_FOR))
-            };
-            let text = palisade_https::with_s3_namespace(&self.send(&request).await?);
-            let page = ListObjectsV2::parse_response(&text).map_err(io::Error::other)?;
-
-            listing
-                .directories
-                .extend(page.common_prefixes.iter().map(|found| base_name(&found.prefix)));
-            listing.files.extend(page.contents.iter().map(|found| base_name(&found.key)));
-            token = page.next_continuation_token;
-            if token.is_none() {
-                return Ok(listing);
-            }
-        }
-    }
-
-    async fn write(&self, path: &str, content: Content) -> io::Result<()> {
-        let object = format!("{}{path}", self.prefix);
-        let request = |bucket: &Bucket| {
-            let mut action = bucket.put_object(self.key.as_ref(), &object);
-            action.headers_mut().insert("content-md5", content.md5);
-            self.client
-                .put(action.sign(SIGNED_FOR))
-                .header("content-md5", content.md5)
-                .body(content.text)
-        };
-        self.send(&request).await.map(drop)
-    }
-
-    async fn read(&self, path: &str) -> io::Result<String> {
-        let object = format!("{}{path}", self.prefix);
-        let request = |bucket: &Bucket| {
-            self.client.get(bucket.get_object(self.key.as_ref(), &object).sign(SIGNED_FOR))
-        };
-        self.send(&request).await
-    }
-
-    async fn delete(&self, path: &str) -> io::Result<()> {
-        let object = format!("{}{path}", self.prefix);
-        let request = |bucket: &Bucket| {
-            self.client.delete(bucket.delete_object(self.key.as_ref(), &object).sign(SIGNED_FOR))
-        };
-        self.send(&request).await.map(drop)
+        let found = self.client.list(&self.key(directory), Some("/")).await.map_err(to_io)?;
+        Ok(Listing {
+            directories: found.prefixes.iter().map(|prefix| base_name(prefix)).collect(),
+            files: found.objects.iter().map(|(key, _)| base_name(key)).collect(),
+        })
     }
 }
 

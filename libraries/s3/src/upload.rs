@@ -1,7 +1,6 @@
-//! Uploading a file: in one request, or as a multipart upload that is aborted if it fails.
+//! Writing an object: in one request, or as a multipart upload that is aborted if it fails.
 
 use std::{
-    ffi::OsString,
     fmt::Write as _,
     fs,
     io::{self, Read, Seek, SeekFrom},
@@ -14,19 +13,16 @@ use std::{
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use futures::StreamExt;
 use md5::{Digest, Md5};
-use palisade_client::edge;
-use reqwest::header::{CONTENT_LENGTH, CONTENT_TYPE, ETAG, HeaderMap};
+use reqwest::{
+    StatusCode,
+    header::{CONTENT_LENGTH, CONTENT_TYPE, ETAG, HeaderMap},
+};
 use rusty_s3::{S3Action, actions::CreateMultipartUpload};
 use tokio::sync::{Notify, mpsc};
 
-use super::{Result, S3Error, Store, code_of, file_error};
+use crate::{Client, Error, Result, SIGNED_FOR, with_amazon_namespace};
 
-pub(super) const PART_SIZE_VARIABLE: &str = "PALISADE_S3_PART_SIZE";
-/// Below 5 GB, which is the most that S3 takes in one request.
-const PART_DEFAULT: u64 = 4 << 30;
-/// S3's limits.
-const PART_MIN: u64 = 5 << 20;
-const PART_MAX: u64 = 5 << 30;
+/// S3's limit.
 const PARTS_MAX: u64 = 10_000;
 /// How long the upload of one part may take.
 const UPLOAD_LIMIT: Duration = Duration::from_secs(6 * 3600);
@@ -37,35 +33,46 @@ const RETRY_PAUSES: [Duration; 2] = [Duration::from_millis(200), Duration::from_
 const CHUNK: usize = 256 << 10;
 const WAITING_MAX: usize = 4;
 /// The one checksum that all stores take. Cloudflare R2 refuses a part with `x-amz-checksum-sha256`.
+/// A bucket with Object Lock refuses a write without it.
 const CHECKSUM: &str = "content-md5";
 
-/// The part size that the variable's value stands for.
-pub(super) fn part_size(value: Option<OsString>) -> Result<u64> {
-    let Some(value) = value.filter(|value| !value.is_empty()) else { return Ok(PART_DEFAULT) };
-    let bytes = value.to_str().and_then(|text| palisade_values::size::parse(text).ok());
-    bytes.filter(|bytes| (PART_MIN..=PART_MAX).contains(bytes)).ok_or(S3Error::PartSize)
-}
-
 /// The parts of a file. They are larger than `part_bytes` if there would be too many.
-pub(super) fn parts(bytes: u64, part_bytes: u64) -> impl Iterator<Item = Range<u64>> {
+fn parts(bytes: u64, part_bytes: u64) -> impl Iterator<Item = Range<u64>> {
     let size = part_bytes.max(bytes.div_ceil(PARTS_MAX));
     (0..bytes.div_ceil(size)).map(move |index| index * size..bytes.min((index + 1) * size))
 }
 
-impl Store {
+impl Client {
+    /// Writes a small object.
+    ///
+    /// # Errors
+    /// The request failed.
+    pub async fn write(&self, object: &str, text: &str) -> Result<()> {
+        let sum = STANDARD.encode(Md5::digest(text).as_slice());
+        let request = || {
+            let mut action = self.bucket().put_object(self.credentials.as_ref(), object);
+            action.headers_mut().insert(CHECKSUM, sum.clone());
+            self.http.put(action.sign(SIGNED_FOR)).header(CHECKSUM, &sum).body(text.to_owned())
+        };
+        self.send("put an object", &request).await.map(drop)
+    }
+
     /// Uploads a file of this length.
-    pub(super) async fn upload(&self, object: &str, file: &Path, bytes: u64) -> Result<()> {
-        let credentials = Some(&self.credentials);
+    ///
+    /// # Errors
+    /// The file cannot be read, or a request failed.
+    pub async fn upload(&self, object: &str, file: &Path, bytes: u64) -> Result<()> {
+        let credentials = self.credentials.as_ref();
         if bytes <= self.part_bytes {
-            let action = self.bucket.put_object(credentials, object);
+            let action = self.bucket().put_object(credentials, object);
             return self.put("put an object", action, file, 0..bytes).await.map(drop);
         }
         let upload = self.begin(object).await?;
         let sent = self.send_parts(object, &upload, file, bytes).await;
         if sent.is_err() {
-            let action = self.bucket.abort_multipart_upload(credentials, object, &upload);
-            let request = self.http.delete(self.signed(&action));
-            if let Err(error) = self.send("abort a multipart upload", request).await {
+            let action = self.bucket().abort_multipart_upload(credentials, object, &upload);
+            let request = || self.http.delete(action.sign(SIGNED_FOR));
+            if let Err(error) = self.send("abort a multipart upload", &request).await {
                 tracing::warn!(%error, object, "the parts of a failed upload remain in the bucket");
             }
         }
@@ -73,21 +80,22 @@ impl Store {
     }
 
     /// Starts a multipart upload, and returns its id.
-    pub(super) async fn begin(&self, object: &str) -> Result<String> {
+    async fn begin(&self, object: &str) -> Result<String> {
         let op = "start a multipart upload";
-        let action = self.bucket.create_multipart_upload(Some(&self.credentials), object);
-        let request = self.http.post(self.signed(&action));
-        let text = self.send(op, request.header(CONTENT_LENGTH, 0)).await?;
-        let parsed =
-            CreateMultipartUpload::parse_response(&palisade_https::with_s3_namespace(&text));
+        let request = || {
+            let action = self.bucket().create_multipart_upload(self.credentials.as_ref(), object);
+            self.http.post(action.sign(SIGNED_FOR)).header(CONTENT_LENGTH, 0)
+        };
+        let text = self.send(op, &request).await?;
+        let parsed = CreateMultipartUpload::parse_response(&with_amazon_namespace(&text));
         Ok(parsed.map_err(|_| self.incomplete(op, "upload id"))?.upload_id().to_owned())
     }
 
     async fn send_parts(&self, object: &str, upload: &str, file: &Path, bytes: u64) -> Result<()> {
-        let (op, credentials) = ("upload a part", Some(&self.credentials));
+        let (op, credentials) = ("upload a part", self.credentials.as_ref());
         let mut document = String::from("<CompleteMultipartUpload>");
         for (number, range) in (1..).zip(parts(bytes, self.part_bytes)) {
-            let action = self.bucket.upload_part(credentials, object, number, upload);
+            let action = self.bucket().upload_part(credentials, object, number, upload);
             let headers = self.put(op, action, file, range).await?;
             let tag = headers.get(ETAG).and_then(|tag| tag.to_str().ok());
             let tag = tag.ok_or_else(|| self.incomplete(op, "ETag"))?;
@@ -101,14 +109,14 @@ impl Store {
         document.push_str("</CompleteMultipartUpload>");
         let op = "complete a multipart upload";
         let tags = std::iter::empty::<&str>();
-        let action = self.bucket.complete_multipart_upload(credentials, object, upload, tags);
-        let request = self.http.post(self.signed(&action)).header(CONTENT_TYPE, "application/xml");
+        let action = self.bucket().complete_multipart_upload(credentials, object, upload, tags);
+        let request =
+            self.http.post(action.sign(SIGNED_FOR)).header(CONTENT_TYPE, "application/xml");
         let limits = (COMPLETE_LIMIT, COMPLETE_LIMIT);
         let (_, text) = self.exchange(op, limits, request.body(document)).await?;
         // S3 sends the status before it knows the result.
         if text.contains("<Error>") {
-            let (place, code) = (self.place.clone(), code_of(&text));
-            return Err(S3Error::Refused { op, place, status: 200, code });
+            return Err(self.refused(op, StatusCode::OK, &text));
         }
         Ok(())
     }
@@ -122,34 +130,36 @@ impl Store {
         range: Range<u64>,
     ) -> Result<HeaderMap> {
         let content = read(file, &range)?;
-        let sum = edge::blocking(move || checksum(content));
-        let sum = sum.await.ok_or(S3Error::Panicked)?.map_err(file_error("read", file))?;
+        let sum = tokio::task::spawn_blocking(move || checksum(content));
+        let sum = sum.await.map_err(|_| Error::Panicked)?.map_err(Error::file("read", file))?;
         action.headers_mut().insert(CHECKSUM, sum.clone());
         let mut pauses = RETRY_PAUSES.into_iter();
         loop {
             let request = self
                 .http
-                .put(self.signed(&action))
+                .put(action.sign(SIGNED_FOR))
                 .header(CHECKSUM, &sum)
                 .header(CONTENT_LENGTH, range.end - range.start)
                 .body(
                     body(read(file, &range)?, self.progress.clone())
-                        .map_err(file_error("read", file))?,
+                        .map_err(Error::file("read", file))?,
                 );
             let error = match self.exchange(op, (UPLOAD_LIMIT, self.silence), request).await {
                 Ok((headers, _)) => return Ok(headers),
                 Err(error) => error,
             };
-            let is_transient =
-                matches!(error, S3Error::Send { .. } | S3Error::Refused { status: 500.., .. });
+            let is_transient = match &error {
+                Error::Refused { status, .. } => status.is_server_error(),
+                other => matches!(other, Error::Send { .. }),
+            };
             let Some(pause) = pauses.next().filter(|_| is_transient) else { return Err(error) };
             tracing::info!(%error, "retrying an upload");
-            edge::sleep(pause).await;
+            tokio::time::sleep(pause).await;
         }
     }
 
-    fn incomplete(&self, op: &'static str, what: &'static str) -> S3Error {
-        S3Error::Incomplete { op, place: self.place.clone(), what }
+    fn incomplete(&self, op: &'static str, what: &'static str) -> Error {
+        Error::Incomplete { op, place: self.place.clone(), what }
     }
 }
 
@@ -165,15 +175,15 @@ fn checksum(mut content: io::Take<fs::File>) -> io::Result<String> {
 }
 
 fn read(path: &Path, range: &Range<u64>) -> Result<io::Take<fs::File>> {
-    let mut file = fs::File::open(path).map_err(file_error("read", path))?;
-    file.seek(SeekFrom::Start(range.start)).map_err(file_error("read", path))?;
+    let mut file = fs::File::open(path).map_err(Error::file("read", path))?;
+    file.seek(SeekFrom::Start(range.start)).map_err(Error::file("read", path))?;
     Ok(file.take(range.end - range.start))
 }
 
 /// A request body that is read on a thread of its own.
 fn body(mut content: io::Take<fs::File>, progress: Arc<Notify>) -> io::Result<reqwest::Body> {
     let (pieces, taken) = mpsc::channel::<io::Result<Vec<u8>>>(WAITING_MAX);
-    edge::try_thread(move || {
+    let reader = std::thread::Builder::new().spawn(move || {
         loop {
             let mut piece = Vec::with_capacity(CHUNK);
             let piece = match content.by_ref().take(CHUNK as u64).read_to_end(&mut piece) {
@@ -186,10 +196,24 @@ fn body(mut content: io::Take<fs::File>, progress: Arc<Notify>) -> io::Result<re
                 return;
             }
         }
-    })?;
+    });
+    reader
+        .map_err(|error| io::Error::new(error.kind(), format!("cannot start a thread: {error}")))?;
     let stream = futures::stream::unfold(taken, |mut taken| async move {
         let piece = taken.recv().await?;
         Some((piece, taken))
     });
     Ok(reqwest::Body::wrap_stream(stream.inspect(move |_| progress.notify_one())))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn parts_cover_the_file_and_stay_within_the_limit_of_s3() {
+        assert_eq!(parts(11, 5).collect::<Vec<_>>(), [0..5, 5..10, 10..11]);
+        assert_eq!(parts(10, 5).count(), 2);
+        assert_eq!(parts((1 << 40) + 1, 5 << 20).count(), 10_000);
+    }
 }
