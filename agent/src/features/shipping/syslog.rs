@@ -4,18 +4,14 @@
 //! side of the connection. A receiver closes its own side once it has read everything; one that dies resets it.
 //! A proxy hides that difference: see `Syslog::settle`.
 
-use std::{
-    io,
-    net::{Ipv4Addr, Ipv6Addr, SocketAddr},
-    sync::Arc,
-    time::Duration,
-};
+use std::{io, sync::Arc, time::Duration};
 
 use palisade_history_wire::shipping::{Endpoint, Protocol};
+use palisade_syslog::{Connection, Framing, Header, field};
 use rustls_pki_types::ServerName;
 use tokio::{
     io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt},
-    net::{TcpStream, UdpSocket, lookup_host},
+    net::TcpStream,
 };
 use tokio_rustls::{TlsConnector, client::TlsStream};
 
@@ -25,8 +21,7 @@ use crate::{
     port::{Rt, timeout},
 };
 
-/// Facility `user`, severity `info`, version 1.
-const START: &str = "<14>1";
+const FACILITY_USER: u8 = 1;
 /// Palisade has no enterprise number, so this has the one that RFC 5612 reserves for examples.
 const SD_ID: &str = "palisade@32473";
 /// Below the default limit of rsyslog, which would read the rest of a longer message as a new one.
@@ -36,12 +31,6 @@ const VALUE_CHARS_MAX: usize = 128;
 const PARTIAL: &str = " partial=\"true\"";
 /// How long the receiver gets to show that it had closed the connection before the last write.
 const REFUSAL_WAIT: Duration = Duration::from_millis(250);
-
-/// A header field: printable ASCII, or `-`.
-fn field(text: &str, max: usize) -> String {
-    let printable = |letter: char| if letter.is_ascii_graphic() { letter } else { '_' };
-    if text.is_empty() { "-".to_owned() } else { text.chars().take(max).map(printable).collect() }
-}
 
 /// The structured data of a log, without the closing bracket.
 fn structured_data(log: &Kept, node: &str) -> String {
@@ -65,7 +54,7 @@ fn structured_data(log: &Kept, node: &str) -> String {
 fn timestamp(line: &Line) -> String {
     let micros = line.at_ms.saturating_mul(1000).saturating_add(line.ordinal.min(999).into());
     let at = i64::try_from(micros).ok().and_then(|at| jiff::Timestamp::from_microsecond(at).ok());
-    at.map_or_else(|| "-".to_owned(), |at| format!("{at:.6}"))
+    at.map(|at| format!("{at:.6}")).unwrap_or_default()
 }
 
 /// Splits after at most `max` bytes, and not within a UTF-8 character.
@@ -79,11 +68,17 @@ fn split(data: &[u8], max: usize) -> (&[u8], &[u8]) {
 
 /// The messages of a log's lines. A line that does not fit in `max` bytes becomes several.
 pub(super) fn messages(log: &Kept, lines: &[Line], node: &str, max: usize) -> Vec<Vec<u8>> {
-    let names =
-        [field(node, 255), field(&log.owner.workload, 48), field(&log.owner.name, 128)].join(" ");
     let (data, mut all) = (structured_data(log, node), Vec::new());
     for line in lines {
-        let head = format!("{START} {} {names} {} {data}", timestamp(line), stream(line));
+        let header = Header {
+            facility: FACILITY_USER,
+            timestamp: &timestamp(line),
+            host: node,
+            app: &log.owner.workload,
+            process: &log.owner.name,
+            message_id: stream(line),
+        };
+        let head = format!("{header} {data}");
         let space = max.saturating_sub(head.len() + PARTIAL.len() + 2).max(64);
         let mut rest = line.text.as_slice();
         loop {
@@ -102,12 +97,6 @@ pub(super) fn messages(log: &Kept, lines: &[Line], node: &str, max: usize) -> Ve
 trait Stream: AsyncRead + AsyncWrite + Send + Sync + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Sync + Unpin> Stream for T {}
-
-enum Connection {
-    Stream(Box<dyn Stream>),
-    Proxied(Box<TlsStream<TcpStream>>),
-    Datagrams(UdpSocket),
-}
 
 pub(super) struct Syslog {
     rt: Rt,
@@ -136,21 +125,12 @@ impl Syslog {
     async fn connect(&self) -> io::Result<Connection> {
         let address = (self.endpoint.host.as_str(), self.endpoint.port);
         if self.endpoint.protocol == Protocol::SyslogUdp {
-            let found = lookup_host(address).await?.next();
-            let to = found.ok_or_else(|| io::Error::other("the name has no address"))?;
-            let from = match to {
-                SocketAddr::V4(_) => SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0)),
-                SocketAddr::V6(_) => SocketAddr::from((Ipv6Addr::UNSPECIFIED, 0)),
-            };
-            let socket = UdpSocket::bind(from).await?;
-            socket.connect(to).await?;
-            return Ok(Connection::Datagrams(socket));
+            Connection::udp(address).await
+        } else if self.endpoint.is_tls {
+            Ok(Connection::Tls(Box::new(self.connect_tls().await?)))
+        } else {
+            TcpStream::connect(address).await.map(Connection::Tcp)
         }
-        if !self.endpoint.is_tls {
-            return Ok(Connection::Stream(Box::new(TcpStream::connect(address).await?)));
-        }
-        let stream = Box::new(self.connect_tls().await?);
-        Ok(if self.is_proxied { Connection::Proxied(stream) } else { Connection::Stream(stream) })
     }
 
     async fn connect_tls(&self) -> io::Result<TlsStream<TcpStream>> {
@@ -165,21 +145,13 @@ impl Syslog {
             Some(open) => open,
             None => self.connect().await?,
         };
-        let all = |max| -> Vec<Vec<u8>> {
-            let of_logs =
-                batch.parts.iter().map(|(log, lines)| messages(log, lines, &self.node, max));
-            of_logs.flatten().collect()
+        let max = match connection {
+            Connection::Local(_) | Connection::Udp(_) => DATAGRAM_BYTES_MAX,
+            Connection::Tcp(_) | Connection::Tls(_) => STREAM_BYTES_MAX,
         };
-        match self.connection.insert(connection) {
-            Connection::Stream(stream) => write(stream, all(STREAM_BYTES_MAX)).await,
-            Connection::Proxied(stream) => write(stream, all(STREAM_BYTES_MAX)).await,
-            Connection::Datagrams(socket) => {
-                for message in all(DATAGRAM_BYTES_MAX) {
-                    socket.send(&message).await?;
-                }
-                Ok(())
-            }
-        }
+        let all = batch.parts.iter().flat_map(|(log, lines)| messages(log, lines, &self.node, max));
+        let all = Vec::from_iter(all);
+        self.connection.insert(connection).send(&all, Framing::Counted).await
     }
 
     pub fn is_settled(&self) -> bool {
@@ -188,23 +160,26 @@ impl Syslog {
 
     pub async fn settle(&mut self) -> io::Result<()> {
         match self.connection.take() {
-            None => Ok(()),
-            Some(Connection::Datagrams(socket)) => {
+            None | Some(Connection::Local(_)) => Ok(()),
+            Some(Connection::Udp(socket)) => {
                 self.rt.sleep(REFUSAL_WAIT).await;
                 socket.take_error()?.map_or(Ok(()), Err)
             }
-            Some(Connection::Stream(mut stream)) => {
-                self.check_open(&mut stream).await?;
-                stream.shutdown().await?;
-                closed(&mut stream).await
-            }
-            Some(Connection::Proxied(mut stream)) => {
+            Some(Connection::Tls(mut stream)) if self.is_proxied => {
                 self.check_open(&mut stream).await?;
                 end_tls(&mut stream).await?;
                 // A proxy closes in the same way when the receiver dies, so check that it still reads.
                 end_tls(&mut self.connect_tls().await?).await
             }
+            Some(Connection::Tls(stream)) => self.end(stream).await,
+            Some(Connection::Tcp(stream)) => self.end(stream).await,
         }
+    }
+
+    async fn end(&self, mut stream: impl Stream) -> io::Result<()> {
+        self.check_open(&mut stream).await?;
+        stream.shutdown().await?;
+        closed(&mut stream).await
     }
 
     async fn check_open(&self, stream: &mut impl Stream) -> io::Result<()> {
@@ -215,16 +190,6 @@ impl Syslog {
     pub fn reset(&mut self) {
         self.connection = None;
     }
-}
-
-async fn write(stream: &mut impl Stream, messages: Vec<Vec<u8>>) -> io::Result<()> {
-    let mut frames = Vec::new();
-    for message in messages {
-        frames.extend_from_slice(format!("{} ", message.len()).as_bytes());
-        frames.extend_from_slice(&message);
-    }
-    stream.write_all(&frames).await?;
-    stream.flush().await
 }
 
 /// Leaves TCP open, because a proxy responds to its end without waiting for the receiver.
