@@ -12,7 +12,7 @@
 //!   It also has the `backup` module, which [`Builder::assemble`] adds to the built-in ones.
 //!
 //! All three build on the private `replica` module, which defines a replica's directory: its identity, configuration,
-//! keys and journals. [`init`] creates such directories and [`replica_dir`] reads them. A lock and the journals keep
+//! keys and journals. Its `init` creates such directories and its `dir` reads them. A lock and the journals keep
 //! [`serve`] from starting in a directory that [`recovery`] is changing.
 //!
 //! The client build has no `serve`, no `dev` and no agent. `build.rs` says when it is chosen.
@@ -28,14 +28,3 @@ mod replica;
 pub mod serve;
 
 pub use builder::Builder;
-pub use palisade_cli::output;
-pub use palisade_client::{self as client, context_file, edge, secret};
-pub use replica::{
-    config::{
-        api as api_config, audit as audit_config, consensus as consensus_config,
-        limits as limits_config, plugins as plugins_config, webhooks as webhooks_config,
-    },
-    dir as replica_dir, init,
-};
-#[cfg(server)]
-pub use serve::log;

@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-pub use palisade_values::{duration::parse_flag as duration, size::parse as size};
+use palisade_values::duration;
 
 /// A duration that is more than zero.
 pub(crate) fn positive_duration(text: &str) -> Result<Duration, String> {
-    let time = duration(text)?;
+    let time = duration::parse_flag(text)?;
     if time.is_zero() { Err("must be greater than 0".to_owned()) } else { Ok(time) }
 }
 

@@ -103,7 +103,7 @@ struct Settings {
     #[arg(long, value_name = "CPUS", value_parser = milli)]
     offer_cpu: Option<u64>,
     /// Memory available to workloads, such as 4GiB [default: 80% of the memory]
-    #[arg(long, value_name = "SIZE", value_parser = palisade_cli::args::size)]
+    #[arg(long, value_name = "SIZE", value_parser = palisade_values::size::parse)]
     offer_memory: Option<u64>,
     /// Capacity for a resource plugin, such as 'gpu={"prod_count_map":{"a100":2}}'; repeatable
     #[arg(long, value_name = "PLUGIN=JSON", value_parser = palisade_cli::args::resource)]

@@ -7,12 +7,12 @@ use jiff::Timestamp;
 use palisade_client::{
     BASE, Call, Client, context_file::write_private, secret::NewSecret, segment,
 };
+use palisade_values::duration;
 use serde_json::{Value, json};
 
 use super::{can_i::CanI, node::print_change, token::List};
 use crate::{
     Session,
-    args::duration,
     output::{self, Failure, Format, Outcome, Table, View, cell, human, text},
     watch::watch,
 };
@@ -57,7 +57,7 @@ struct Create {
     #[arg(long, conflicts_with_all = ["roles", "tenant"])]
     principal: Option<String>,
     /// How long the token is valid [default: until revoked]
-    #[arg(long, value_name = "DURATION", value_parser = duration)]
+    #[arg(long, value_name = "DURATION", value_parser = duration::parse_flag)]
     ttl: Option<std::time::Duration>,
     /// Write the token to this new file (mode 0600) instead of stdout
     #[arg(long, value_name = "FILE")]

@@ -5,6 +5,7 @@ use std::{fmt::Write as _, time::Duration};
 use clap::Subcommand;
 use jiff::Timestamp;
 use palisade_client::{BASE, Call, Client, edge, segment};
+use palisade_values::duration;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
@@ -14,7 +15,7 @@ use super::{
 };
 use crate::{
     Session,
-    args::{duration, positive_duration},
+    args::positive_duration,
     output::{
         self, Exit, Failure, Format, Outcome, Progress, Table, View, cell, human, number, text,
     },
@@ -51,7 +52,7 @@ enum Verb {
         #[command(flatten)]
         flags: Flags,
         /// How long each drain may take
-        #[arg(long, value_name = "DURATION", value_parser = duration, default_value = "1h")]
+        #[arg(long, value_name = "DURATION", value_parser = duration::parse_flag, default_value = "1h")]
         drain_deadline: Duration,
         /// At that deadline, stop what is left and reboot instead of failing
         #[arg(long)]
@@ -111,7 +112,7 @@ struct Flags {
     #[arg(long, value_name = "COUNT|PERCENT", default_value = "0")]
     max_failures: String,
     /// Time between waves
-    #[arg(long, value_name = "DURATION", value_parser = duration, default_value = "0s")]
+    #[arg(long, value_name = "DURATION", value_parser = duration::parse_flag, default_value = "0s")]
     pause: Duration,
     /// Do not ask when every node is selected, or when instances will be down
     #[arg(short, long)]

@@ -3,12 +3,12 @@
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use clap::Subcommand;
 use palisade_client::{Answer, BASE, Call, Client, edge, segment};
+use palisade_values::duration;
 use serde_json::{Value, json};
 
 use super::{approval::is_held, node::print_change};
 use crate::{
     Session,
-    args::duration,
     kinds::{owned, qualified},
     output::{
         self, Cell, Column, Failure, Format, Outcome, Table, View, cell, computed, number, text,
@@ -169,7 +169,7 @@ struct Rotate {
     #[arg(long, value_name = "SECRET")]
     secret_ref: Option<String>,
     /// How long the old secret also signs; use 0 if it was leaked
-    #[arg(long, default_value = "1d", value_name = "DURATION", value_parser = duration)]
+    #[arg(long, default_value = "1d", value_name = "DURATION", value_parser = duration::parse_flag)]
     overlap: std::time::Duration,
     /// Show what would happen without changing anything
     #[arg(long)]

@@ -7,12 +7,12 @@ use jiff::Timestamp;
 use palisade_client::{
     BASE, Call, Client, context_file::write_private, secret::NewSecret, segment,
 };
+use palisade_values::duration;
 use serde_json::{Value, json};
 
 use super::node::print_change;
 use crate::{
     Session,
-    args::duration,
     output::{self, Failure, Format, Outcome, Table, View, cell, human, text},
     session::{Narrow, Whose},
     watch::WatchFlag,
@@ -72,7 +72,7 @@ struct Create {
     #[arg(long)]
     tenant: Option<String>,
     /// How long the token is valid, at most 24h
-    #[arg(long, value_name = "DURATION", default_value = "2h", value_parser = duration)]
+    #[arg(long, value_name = "DURATION", default_value = "2h", value_parser = duration::parse_flag)]
     ttl: std::time::Duration,
     /// How many nodes can join with the token
     #[arg(long, default_value_t = 1)]

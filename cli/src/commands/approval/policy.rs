@@ -4,11 +4,11 @@ use std::time::Duration;
 
 use clap::Subcommand;
 use palisade_client::{BASE, Call, segment};
+use palisade_values::duration;
 use serde_json::{Value, json};
 
 use crate::{
     Session,
-    args::duration,
     commands::{access::words, approval::is_held, node::print_change},
     output::{self, Outcome, Table, View, cell, human, number, text},
     session::{Narrow, Read},
@@ -60,7 +60,7 @@ struct Set {
     #[arg(long = "kind", value_name = "KIND")]
     kinds: Vec<String>,
     /// How long a pending request waits before it expires [default: 1d]
-    #[arg(long, value_name = "DURATION", value_parser = duration)]
+    #[arg(long, value_name = "DURATION", value_parser = duration::parse_flag)]
     life: Option<Duration>,
     /// Update only if the policy is at this revision (see `-o json`); 0: only if no policy is set
     #[arg(long, value_name = "REVISION")]

@@ -4,12 +4,12 @@ use std::time::Duration;
 
 use palisade_client::{BASE, Call};
 use palisade_contract::scope;
+use palisade_values::duration;
 use serde_json::{Map, Value, json};
 
 use super::{Approvals, progress};
 use crate::{
     Session,
-    args::duration,
     commands::node::print_change,
     output::{self, Failure, Outcome, text},
 };
@@ -36,7 +36,7 @@ pub(super) struct Request {
     #[arg(long, default_value_t, hide_default_value = true)]
     reason: String,
     /// How long the request waits before it expires, at least 1m [default: set by the policy]
-    #[arg(long = "for", value_name = "DURATION", value_parser = duration)]
+    #[arg(long = "for", value_name = "DURATION", value_parser = duration::parse_flag)]
     life: Option<Duration>,
     /// Require this many approvals if the policy requires fewer
     #[arg(long, value_name = "COUNT")]

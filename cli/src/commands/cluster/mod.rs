@@ -10,9 +10,6 @@ pub mod trust;
 pub mod upgrade;
 pub mod view;
 
-/// The former name of [`view`].
-pub use view as look;
-
 use palisade_client::Call;
 use serde_json::Value;
 

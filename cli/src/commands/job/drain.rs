@@ -3,12 +3,12 @@
 use std::time::Duration;
 
 use palisade_client::{BASE, Call, Client, segment};
+use palisade_values::duration;
 use serde_json::{Value, json};
 
 use super::follow::{Submit, submitted};
 use crate::{
     Session,
-    args::duration,
     output::{self, Exit, Failure, Format, Outcome, Table, cell},
 };
 
@@ -18,7 +18,7 @@ pub struct Drain {
     /// Name or ID
     node: String,
     /// How long the drain may take
-    #[arg(long, value_name = "DURATION", value_parser = duration, default_value = "1h")]
+    #[arg(long, value_name = "DURATION", value_parser = duration::parse_flag, default_value = "1h")]
     deadline: Duration,
     /// Take over from earlier drains; at the deadline, stop what is left instead of failing
     #[arg(long)]

@@ -5,12 +5,12 @@ use std::time::Duration;
 use clap::Subcommand;
 use jiff::Timestamp;
 use palisade_client::{BASE, Call, Client, segment};
+use palisade_values::duration;
 use serde_json::{Value, json};
 
 use super::{below, follow::Submit, volume_copy::Copy};
 use crate::{
     Global, Session,
-    args::duration,
     commands::responses::{KnownBackups, decode},
     output::{self, Format, Outcome, Table, cell, human, number, text},
     session::Whose,
@@ -145,7 +145,7 @@ pub struct Move {
     #[arg(long, value_name = "NODE")]
     to: Option<String>,
     /// How long the source is kept once the instances are healthy
-    #[arg(long, value_name = "DURATION", value_parser = duration, default_value = "24h")]
+    #[arg(long, value_name = "DURATION", value_parser = duration::parse_flag, default_value = "24h")]
     keep: Duration,
     #[command(flatten)]
     submit: Submit,

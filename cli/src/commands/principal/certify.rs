@@ -7,12 +7,12 @@ use std::{
 
 use palisade_certs::{self as pki, Authority};
 use palisade_client::{Call, context_file::write_private, edge};
+use palisade_values::duration;
 use serde_json::json;
 
 use super::{Principals, enrol, path_of};
 use crate::{
     Session,
-    args::duration,
     commands::node::print_change,
     output::{self, Failure, Format, Outcome},
 };
@@ -29,7 +29,7 @@ pub(super) struct Certify {
     #[arg(long, value_name = "FILE")]
     out: PathBuf,
     /// How long the certificate is valid
-    #[arg(long, value_name = "DURATION", default_value = "90d", value_parser = duration)]
+    #[arg(long, value_name = "DURATION", default_value = "90d", value_parser = duration::parse_flag)]
     ttl: Duration,
     /// Do not contact a replica or enrol the key; for admin, who can use any key until one is enrolled
     #[arg(long)]

@@ -4,12 +4,12 @@ use std::{fs, io, time::Duration};
 
 use clap::ArgGroup;
 use palisade_client::{BASE, Call};
+use palisade_values::duration;
 use serde_json::{Value, json};
 
 use super::Subscriptions;
 use crate::{
     Session,
-    args::duration,
     commands::node::print_change,
     output::{Failure, Outcome},
 };
@@ -45,7 +45,7 @@ pub(super) struct Notify {
     #[arg(long, value_name = "FILE", requires = "service")]
     password_file: Option<String>,
     /// Shortest time between two messages [default: 1m]
-    #[arg(long, value_name = "DURATION", value_parser = duration, requires = "service")]
+    #[arg(long, value_name = "DURATION", value_parser = duration::parse_flag, requires = "service")]
     interval: Option<Duration>,
     /// URL to request every minute while the cluster works, or -
     #[arg(long, value_name = "URL")]
