@@ -70,9 +70,7 @@ fn the_released_names_of_renamed_commands_work_and_are_hidden() {
     };
     for (old, new, rest) in [
         ("token", "join-token", "create --ttl 1h"),
-        ("tokens", "join-token", "ls"),
         ("image", "disk-image", "rm debian"),
-        ("images", "disk-image", "ls"),
         ("plan", "bundle-plan", "web-1 --json"),
         ("job run", "job submit", "-f a.yaml --now"),
         ("workload history", "workload versions", "web"),
@@ -173,7 +171,7 @@ fn a_tip_names_the_current_command() {
     assert!(tip("system prune").contains("unused images"));
     assert_eq!(tip("app show --app shop"), "pass the app's name without '--app'");
     assert!(tip("api-token create ci --app shop").contains("--role app:APP"));
-    assert!(command().try_get_matches_from(["palisade", "app", "history", "shop"]).is_ok());
+    assert_eq!(tip("app history shop"), "did you mean 'app show'?");
 }
 
 #[test]

@@ -16,7 +16,7 @@ fn counterpart(root: &Command, parent: &str, word: &str) -> Option<String> {
         ("", "rollback" | "undo") => "did you mean 'app rollback' or 'workload rollback'?",
         ("" | "app", "deploy") => "use 'palisade up'",
         ("", "status") => "did you mean 'ps', 'app ls' or 'cluster status'?",
-        ("app", "status") => "did you mean 'app show'?",
+        ("app", "status" | "history") => "did you mean 'app show'?",
         ("" | "app", "backup" | "backups") => {
             "did you mean 'cluster backups now' or 'app snapshot --backup'?"
         }

@@ -94,7 +94,7 @@ pub enum Command {
     #[command(visible_alias = "commands")]
     Command(command::Command),
     /// Manage join tokens for new nodes
-    #[command(name = "join-token", visible_alias = "join-tokens", aliases = ["token", "tokens"])]
+    #[command(name = "join-token", visible_alias = "join-tokens", alias = "token")]
     Token(token::Token),
     /// Manage API tokens
     #[command(visible_alias = "api-tokens")]

@@ -46,9 +46,7 @@ pub struct Top {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 enum Part {
-    #[value(alias = "node")]
     Nodes,
-    #[value(alias = "instance")]
     Instances,
 }
 

@@ -130,12 +130,8 @@ impl Group {
     fn command(&self) -> Command {
         let CliGroup { name, about, aliases, .. } = &self.spec;
         let default = || format!("Manage {} (module {})", output::many(name), self.module);
-        let command = Command::new(self.name());
-        let command = if self.name() == *name {
-            command.visible_aliases(aliases)
-        } else {
-            command.alias(name).aliases(aliases)
-        };
+        let command = Command::new(self.name()).visible_aliases(aliases);
+        let command = if self.name() == *name { command } else { command.alias(name) };
         command
             .about(about.map_or_else(default, str::to_owned))
             .subcommand_required(true)

@@ -69,7 +69,6 @@ fn image() -> CliGroup {
     ]);
     CliGroup::new("image")
         .about("Manage signed disk images for physical machines")
-        .alias("images")
         .columns([
             CliColumn::text("NAME", "/name"),
             CliColumn::text("TENANT", "/tenant"),

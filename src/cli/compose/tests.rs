@@ -76,7 +76,7 @@ fn our_own_commands_keep_their_meaning() {
         "top",
         "run -- ls",
         "-o json volumes ls",
-        "images -o name ls",
+        "volumes -o name ls",
         "events -h",
         "nodes",
         "--context compose ps",

@@ -153,7 +153,7 @@ enum Verb {
         flag: WatchFlag,
     },
     /// Show an app's services, URLs, volumes and deploys
-    #[command(visible_alias = "get", alias = "history")]
+    #[command(visible_alias = "get")]
     Show(Named),
     /// Run a command once with a service's image, variables, volumes and network
     Run(Box<run::Run>),
