@@ -2,7 +2,8 @@
 
 use std::{collections::BTreeMap, fs, io, marker::PhantomData, path::Path};
 
-use palisade_client::{context_file::write_private, ssh::Route};
+use palisade_client::ssh::Route;
+use palisade_files::Writer;
 use serde::{Serialize, de::DeserializeOwned};
 
 use crate::output::{Failure, Outcome, say};
@@ -61,11 +62,9 @@ impl<T: Serialize + DeserializeOwned + PartialEq> Setting<T> {
         }
 
         let path = context_file.with_added_extension(self.extension);
-        let temporary = path.with_added_extension(format!("{}.tmp", std::process::id()));
         let write = || -> io::Result<()> {
             let text = format!("{}\n", serde_json::to_string_pretty(&all)?);
-            write_private(&temporary, text.as_bytes())?;
-            fs::rename(&temporary, &path)
+            Writer::new(0o600).hidden().write(&path, text.as_bytes())
         };
         write().map_err(|error| Failure::caused(format!("cannot write {}", path.display()), &error))
     }

@@ -2,7 +2,6 @@
 
 use std::{
     fs, io,
-    io::Write,
     path::{Path, PathBuf},
 };
 
@@ -172,24 +171,17 @@ impl Identity {
                 expected: Box::new(self.clone()),
             }),
             None if has_log(dir)? => Err(IdentityError::Missing { file }),
-            None => self.write(dir, &file).map_err(|source| IdentityError::Io {
-                op: "write",
-                file,
-                source,
-            }),
+            None => {
+                self.write(&file).map_err(|source| IdentityError::Io { op: "write", file, source })
+            }
         }
     }
 
-    fn write(&self, dir: &Path, file: &Path) -> io::Result<()> {
+    fn write(&self, file: &Path) -> io::Result<()> {
         let mut content = File { format: FORMAT, identity: self.clone(), crc32: None };
         content.crc32 = Some(content.sum()?);
         let text = serde_json::to_vec_pretty(&content)?;
-        let temporary = dir.join("identity.json.tmp");
-        let mut out = fs::File::create(&temporary)?;
-        out.write_all(&text)?;
-        out.sync_all()?;
-        fs::rename(&temporary, file)?;
-        fs::File::open(dir)?.sync_all()
+        palisade_files::replace(file, &text, 0o644)
     }
 
     /// The identity stored in log segments. The cluster id is hashed, because a segment has only 16 bytes for it.

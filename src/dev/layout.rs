@@ -188,7 +188,7 @@ impl Layout {
         let path = self.marker();
         let text = serde_json::to_string_pretty(record)
             .map_err(|error| Failure::caused("cannot encode dev.json", &error))?;
-        replace(&path, text.as_bytes())
+        palisade_files::replace(&path, text.as_bytes(), 0o644)
             .map_err(|error| Failure::caused(format!("cannot write {}", path.display()), &error))
     }
 
@@ -220,15 +220,6 @@ impl Layout {
         }
         Ok(())
     }
-}
-
-/// Replaces a file atomically.
-pub(super) fn replace(path: &Path, bytes: &[u8]) -> io::Result<()> {
-    let mut name = path.as_os_str().to_owned();
-    name.push(".tmp");
-    let temporary = PathBuf::from(name);
-    fs::write(&temporary, bytes)?;
-    fs::rename(temporary, path)
 }
 
 #[cfg(test)]

@@ -5,8 +5,6 @@ use std::{fs, io, path::Path};
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 use serde::{Deserialize, Serialize};
 
-use super::layout::replace;
-
 /// One process of one boot.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -50,7 +48,7 @@ impl ProcessId {
     }
 
     pub(super) fn write(&self, path: &Path) -> io::Result<()> {
-        replace(path, &serde_json::to_vec(self)?)
+        palisade_files::replace(path, &serde_json::to_vec(self)?, 0o644)
     }
 }
 

@@ -4,7 +4,7 @@ use std::fs;
 
 use serde::{Deserialize, Serialize};
 
-use super::layout::{Layout, replace};
+use super::layout::Layout;
 
 /// `run/state.json`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -47,6 +47,6 @@ impl RunState {
         // If this fails, a waiting process still notices when the supervisor exits.
         let _ = serde_json::to_vec(self)
             .map_err(std::io::Error::from)
-            .and_then(|bytes| replace(&layout.state(), &bytes));
+            .and_then(|bytes| palisade_files::replace(&layout.state(), &bytes, 0o644));
     }
 }

@@ -407,10 +407,10 @@ impl Recovery {
     fn set_aside(&self) -> Result<(), RecoverError> {
         let (dir, aside) = (&self.dir.path, self.plan.journal.aside(&self.dir.path));
         fs::create_dir_all(&aside).map_err(io_error("create", &aside))?;
-        files::sync_dir(dir).map_err(io_error("create", &aside))?;
+        palisade_files::sync_dir(dir).map_err(io_error("create", &aside))?;
         for name in CONFIGURATION {
             // Durable before the originals are replaced.
-            let copy = |bytes: Vec<u8>| files::replace(&aside.join(name), &bytes, 0o644);
+            let copy = |bytes: Vec<u8>| palisade_files::replace(&aside.join(name), &bytes, 0o644);
             fs::read(dir.join(name)).and_then(copy).map_err(io_error("copy", &dir.join(name)))?;
         }
         let data = self.dir.data();
@@ -424,7 +424,7 @@ impl Recovery {
         let identity = serde_json::to_string(&self.identity()).map_err(io::Error::other);
         for (name, text) in [("replica.toml", config), ("identity.json", identity)] {
             let path = self.dir.path.join(name);
-            text.and_then(|text| files::replace(&path, text.as_bytes(), 0o644))
+            text.and_then(|text| palisade_files::replace(&path, text.as_bytes(), 0o644))
                 .map_err(io_error("write", &path))?;
         }
         Ok(())

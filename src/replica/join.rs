@@ -235,14 +235,7 @@ fn check_pair(secrets: &[(String, Vec<u8>)]) -> Outcome {
 
 /// Writes a file durably under its name, or not at all.
 pub(crate) fn write_secret(path: &Path, content: &[u8]) -> io::Result<()> {
-    use std::{io::Write as _, os::unix::fs::OpenOptionsExt as _};
-    let temporary = path.with_extension("tmp");
-    let mut options = fs::OpenOptions::new();
-    let mut file = options.write(true).create(true).truncate(true).mode(0o600).open(&temporary)?;
-    file.write_all(content)?;
-    file.sync_all()?;
-    fs::rename(&temporary, path)?;
-    path.parent().map_or(Ok(()), |dir| fs::File::open(dir)?.sync_all())
+    palisade_files::replace(path, content, 0o600)
 }
 
 /// Builds an identity from the fields of the cluster's response.

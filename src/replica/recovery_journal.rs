@@ -14,8 +14,6 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use serde_json::Value;
 use sha2::{Digest, Sha256};
 
-use super::files;
-
 /// The journal's name in a replica's directory.
 pub const MARKER: &str = "recovery.json";
 
@@ -175,7 +173,7 @@ pub(crate) fn write_journal(file: PathBuf, journal: &impl Serialize) -> Result<(
             let sum = sum(fields)?;
             fields.insert(SUM.to_owned(), sum.into());
         }
-        files::replace(&file, &serde_json::to_vec_pretty(&value)?, 0o644)
+        palisade_files::replace(&file, &serde_json::to_vec_pretty(&value)?, 0o644)
     };
     write().map_err(|source| JournalError::Io { op: "write", file: file.clone(), source })
 }

@@ -1,11 +1,8 @@
-//! Crash-safe file writes: write a temporary file, sync it, rename it, and sync the directory.
+//! The agent's own records. A write that finds the disk full takes its space from the reserve.
 
-use std::{
-    fs::{self, File, OpenOptions},
-    io::{self, Write},
-    os::unix::fs::OpenOptionsExt,
-    path::{Path, PathBuf},
-};
+use std::{fs, io, path::Path};
+
+use palisade_files::{Durability, Writer};
 
 use crate::system::{if_found, space::reserve};
 
@@ -17,26 +14,17 @@ pub(crate) fn write(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
 
 /// As [`write`], but a crash can bring the old content back until the directory is next synced.
 pub(crate) fn write_content(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
-    swap(path, bytes, mode, sync)
+    count_sync();
+    swap(path, bytes, mode, Durability::Content)
 }
 
 /// Replaces `path` atomically but leaves its durability to the kernel.
 pub(crate) fn replace(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
-    swap(path, bytes, mode, |_| Ok(()))
+    swap(path, bytes, mode, Durability::None)
 }
 
-fn swap(path: &Path, bytes: &[u8], mode: u32, sync: fn(&File) -> io::Result<()>) -> io::Result<()> {
-    let aside = aside(path);
-    reserve::with(path, || {
-        // A leftover file may have another mode, so create a new one.
-        if_found(fs::remove_file(&aside))?;
-        let mut file = OpenOptions::new().write(true).create_new(true).mode(mode).open(&aside)?;
-        if let Err(error) = file.write_all(bytes).and_then(|()| sync(&file)) {
-            return fs::remove_file(&aside).and(Err(error));
-        }
-        drop(file);
-        fs::rename(&aside, path)
-    })
+fn swap(path: &Path, bytes: &[u8], mode: u32, durability: Durability) -> io::Result<()> {
+    reserve::with(path, || Writer::new(mode).durability(durability).write(path, bytes))
 }
 
 /// The content, or `None` when there is no such file.
@@ -50,43 +38,17 @@ pub(crate) fn remove(path: &Path) -> io::Result<()> {
 }
 
 fn sync_parent(path: &Path) -> io::Result<()> {
-    match path.parent() {
-        Some(parent) if !parent.as_os_str().is_empty() => sync(&File::open(parent)?),
-        _ => Ok(()),
-    }
+    count_sync();
+    palisade_files::sync_parent(path)
 }
 
-fn sync(file: &File) -> io::Result<()> {
+fn count_sync() {
     #[cfg(test)]
     SYNCS.set(SYNCS.get() + 1);
-    file.sync_all()
 }
 
 #[cfg(test)]
 thread_local! {
     /// The syncs of this thread.
     pub(crate) static SYNCS: std::cell::Cell<u32> = const { std::cell::Cell::new(0) };
-}
-
-fn aside(path: &Path) -> PathBuf {
-    let mut name = path.file_name().unwrap_or_default().to_os_string();
-    name.push(".new");
-    path.with_file_name(name)
-}
-
-#[cfg(test)]
-mod tests {
-    use std::os::unix::fs::PermissionsExt;
-
-    use super::*;
-
-    #[test]
-    fn a_second_write_replaces_the_first_and_its_mode() {
-        let dir = tempfile::tempdir().unwrap();
-        let path = dir.path().join("file");
-        write(&path, b"one", 0o644).unwrap();
-        write(&path, b"two", 0o600).unwrap();
-        assert_eq!(read(&path).unwrap().unwrap(), b"two");
-        assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
-    }
 }

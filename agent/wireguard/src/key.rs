@@ -1,9 +1,9 @@
 //! The node's private key, which never leaves it. The file has the format of `wg genkey`.
 
 use std::{
-    fs::{self, DirBuilder, File},
-    io::{self, Write},
-    os::unix::fs::{DirBuilderExt, OpenOptionsExt},
+    fs::{self, DirBuilder},
+    io,
+    os::unix::fs::DirBuilderExt,
     path::{Path, PathBuf},
 };
 
@@ -57,17 +57,11 @@ pub fn public_key(dir: &Path) -> io::Result<String> {
 
 /// Writes a file that only its owner can read, atomically and durably.
 pub(crate) fn replace(dir: &Path, name: &str, bytes: &[u8]) -> io::Result<()> {
-    let (path, aside) = (dir.join(name), dir.join(format!("{name}.new")));
-    let write = || {
-        DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
-        let mut file =
-            File::options().write(true).create(true).truncate(true).mode(0o600).open(&aside)?;
-        file.write_all(bytes)?;
-        file.sync_all()?;
-        fs::rename(&aside, &path)?;
-        File::open(dir)?.sync_all()
-    };
-    write().map_err(context(format!("cannot write {}", path.display())))
+    let path = dir.join(name);
+    let created = DirBuilder::new().recursive(true).mode(0o700).create(dir);
+    created
+        .and_then(|()| palisade_files::replace(&path, bytes, 0o600))
+        .map_err(context(format!("cannot write {}", path.display())))
 }
 
 #[cfg(test)]

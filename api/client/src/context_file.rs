@@ -11,6 +11,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use palisade_files::Writer;
 use serde::{Deserialize, Serialize};
 
 use crate::{Address, AddressError, SYSTEM_CAS};
@@ -229,8 +230,9 @@ impl Contexts {
     /// See [`ContextError`].
     pub fn hold(path: &Path) -> Result<(Self, fs::File), ContextError> {
         let io_error = |source| ContextError::Io { op: "write", path: path.to_owned(), source };
+        create_folder(path).map_err(io_error)?;
         // Lock a separate file, because the context file itself is replaced.
-        let lock = beside(path, "lock").map_err(io_error)?;
+        let lock = path.with_added_extension("lock");
         let lock = fs::OpenOptions::new()
             .append(true)
             .create(true)
@@ -241,17 +243,15 @@ impl Contexts {
         Ok((Self::load(path)?, lock))
     }
 
-    /// Writes the file atomically.
+    /// Writes the file atomically. If others can write it too, [hold](Self::hold) it first.
     ///
     /// # Errors
     /// See [`ContextError`].
     pub fn save(&self, path: &Path) -> Result<(), ContextError> {
         let io_error = |source| ContextError::Io { op: "write", path: path.to_owned(), source };
         let text = toml::to_string(self).map_err(|error| io_error(io::Error::other(error)))?;
-        let temporary = beside(path, &format!("{}.tmp", std::process::id())).map_err(io_error)?;
-        let _ = fs::remove_file(&temporary);
-        write_private(&temporary, text.as_bytes()).map_err(io_error)?;
-        fs::rename(&temporary, path).map_err(io_error)
+        create_folder(path).map_err(io_error)?;
+        Writer::new(0o600).hidden().write(path, text.as_bytes()).map_err(io_error)
     }
 
     /// The context with this name.
@@ -309,12 +309,8 @@ impl Contexts {
     }
 }
 
-/// Appends an extension to the path, and creates its directory if necessary.
-fn beside(path: &Path, ending: &str) -> io::Result<PathBuf> {
-    if let Some(folder) = path.parent().filter(|folder| !folder.as_os_str().is_empty()) {
-        fs::create_dir_all(folder)?;
-    }
-    Ok(path.with_added_extension(ending))
+fn create_folder(file: &Path) -> io::Result<()> {
+    file.parent().map_or(Ok(()), fs::create_dir_all)
 }
 
 /// Durably writes a new file that only its owner can read.

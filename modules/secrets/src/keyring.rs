@@ -10,8 +10,7 @@
 use std::{
     collections::BTreeMap,
     fmt, fs, io,
-    io::Write as _,
-    os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _},
+    os::unix::fs::PermissionsExt as _,
     path::{Path, PathBuf},
     sync::{Arc, Mutex, MutexGuard, PoisonError},
 };
@@ -90,18 +89,7 @@ pub fn write(dir: &Path, name: &str, content: &[u8]) -> io::Result<bool> {
     if id_in(name) != Some(id_of(&key).as_str()) {
         return Ok(false);
     }
-    let (path, fresh) = (dir.join(name), dir.join(format!("{name}.tmp")));
-    // A leftover temporary file could have a different mode.
-    match fs::remove_file(&fresh) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-        _ => {}
-    }
-    let mut options = fs::OpenOptions::new();
-    let mut file = options.write(true).create_new(true).mode(0o600).open(&fresh)?;
-    file.write_all(content)?;
-    file.sync_all()?;
-    fs::rename(&fresh, &path)?;
-    fs::File::open(dir)?.sync_all()?;
+    palisade_files::replace(&dir.join(name), content, 0o600)?;
     Ok(true)
 }
 

@@ -1,7 +1,7 @@
 //! Writes a backup of a view to a sink, one chunk at a time.
 
 use std::{
-    fs::{self, File},
+    fs,
     io::Write,
     os::unix::fs::OpenOptionsExt,
     path::{Path, PathBuf},
@@ -115,10 +115,8 @@ fn write(
     let written = write_part(&part, head, view, encryption).and_then(|()| {
         let info = BackupReader::open(&part)?.info().clone();
         fs::rename(&part, path).map_err(BackupError::io("rename", &part))?;
-        let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty());
-        let dir = dir.unwrap_or(Path::new("."));
-        let synced = File::open(dir).and_then(|dir| dir.sync_all());
-        synced.map_err(BackupError::io("sync", dir))?;
+        palisade_files::sync_parent(path)
+            .map_err(BackupError::io("sync the directory of", path))?;
         Ok(info)
     });
     if written.is_err() {

@@ -9,11 +9,12 @@
 
 use std::{
     fs, io,
-    io::Write,
     os::unix::fs::FileExt,
     path::{Path, PathBuf},
     sync::Arc,
 };
+
+use palisade_files::sync_dir;
 
 use crate::Identity;
 
@@ -53,10 +54,6 @@ pub(super) enum Opened {
     Book(Book),
     /// A newer release wrote it, so it is left unchanged.
     Newer(String),
-}
-
-fn sync_dir(dir: &Path) -> io::Result<()> {
-    fs::File::open(dir)?.sync_all()
 }
 
 fn number(name: &str) -> Option<u64> {
@@ -166,12 +163,7 @@ impl Place {
         fs::create_dir_all(&dir)?;
         let Identity { cluster, lineage, .. } = self.identity.as_ref().clone();
         let text = serde_json::to_vec_pretty(&About { format, cluster, lineage })?;
-        let temporary = dir.join("about.json.tmp");
-        let mut out = fs::File::create(&temporary)?;
-        out.write_all(&text)?;
-        out.sync_all()?;
-        fs::rename(&temporary, self.about())?;
-        sync_dir(&dir)?;
+        palisade_files::replace(&self.about(), &text, 0o644)?;
         sync_dir(&self.data)
     }
 

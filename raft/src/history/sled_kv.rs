@@ -21,6 +21,8 @@ use std::{
     },
 };
 
+use palisade_files::sync_dir;
+
 use super::kv::{Changes, Pair, Shelf, ShelfError, Shelved};
 
 const CACHE_BYTES: u64 = 8 << 20;
@@ -68,10 +70,6 @@ fn caught<T>(work: impl FnOnce() -> Result<T, sled::Error>) -> Result<Shelved<T>
         let text = text.or_else(|| panic.downcast_ref::<&str>().map(|text| (*text).to_owned()));
         format!("sled panicked: {}", text.as_deref().unwrap_or("no reason given"))
     })
-}
-
-fn sync_dir(dir: &Path) -> io::Result<()> {
-    fs::File::open(dir)?.sync_all()
 }
 
 impl SledShelf {

@@ -160,9 +160,7 @@ pub(super) async fn write(client: &Client, path: &Path) -> Outcome<(Info, Protec
     // Verify the file as it was written to disk.
     let written = inspect(&part.0, None).map_err(unusable)?;
     fs::rename(&part.0, path).map_err(|error| failed("rename", &error))?;
-    let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
-    let synced = fs::File::open(dir).and_then(|dir| dir.sync_all());
-    synced.map_err(|error| failed("sync", &error))?;
+    palisade_files::sync_parent(path).map_err(|error| failed("sync", &error))?;
     Ok(written)
 }
 

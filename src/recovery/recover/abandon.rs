@@ -43,7 +43,7 @@ pub(super) fn back_to(dir: &Path, until: Option<Stage>) -> Result<Option<Journal
     }
     let marker = dir.join(MARKER);
     fs::remove_file(&marker).map_err(io_error("remove", &marker))?;
-    files::sync_dir(dir).map_err(io_error("remove", &marker))?;
+    palisade_files::sync_dir(dir).map_err(io_error("remove", &marker))?;
     Ok(Some(journal))
 }
 
@@ -59,7 +59,7 @@ fn undo_step_after(dir: &Path, journal: &Journal) -> Result<(), RecoverError> {
             if set_aside.exists() {
                 files::rename_once(&set_aside, &data).map_err(io_error("rename", &set_aside))?;
             }
-            files::sync_dir(dir).map_err(io_error("rename", &set_aside))?;
+            palisade_files::sync_dir(dir).map_err(io_error("rename", &set_aside))?;
             for name in CONFIGURATION {
                 gone(fs::remove_file(aside.join(name)), &aside.join(name))?;
             }
@@ -68,7 +68,8 @@ fn undo_step_after(dir: &Path, journal: &Journal) -> Result<(), RecoverError> {
         Stage::SetAside => files::rename_once(&data, &next).map_err(io_error("rename", &data)),
         Stage::Placed => {
             for name in CONFIGURATION {
-                let put_back = |bytes: Vec<u8>| files::replace(&dir.join(name), &bytes, 0o644);
+                let put_back =
+                    |bytes: Vec<u8>| palisade_files::replace(&dir.join(name), &bytes, 0o644);
                 let kept = aside.join(name);
                 fs::read(&kept).and_then(put_back).map_err(io_error("restore", &kept))?;
             }

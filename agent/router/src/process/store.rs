@@ -6,12 +6,13 @@
 use std::{
     fs::{self, File},
     io::{self, BufRead, BufReader, BufWriter, Write},
-    os::unix::fs::{FileExt, OpenOptionsExt},
+    os::unix::fs::FileExt,
     path::{Path, PathBuf},
     sync::{Arc, Mutex},
     time::Duration,
 };
 
+use palisade_files::Writer;
 use palisade_node_config::ingress::{Route, Update};
 use serde::Serialize;
 use tokio::{
@@ -228,16 +229,19 @@ fn read_table(dir: &Path) -> io::Result<(Update, u64)> {
 
 /// Replaces a file with one line, atomically and durably. Returns its length.
 fn replace(dir: &Path, name: &str, value: &impl Serialize) -> io::Result<u64> {
-    let aside = dir.join(format!("{name}.new"));
-    let file = File::options().write(true).create(true).truncate(true).mode(0o600).open(&aside)?;
-    let mut writer = BufWriter::new(&file);
-    serde_json::to_writer(&mut writer, value)?;
-    writer.write_all(b"\n")?;
-    writer.flush()?;
-    file.sync_all()?;
-    fs::rename(aside, dir.join(name))?;
-    File::open(dir)?.sync_all()?;
-    Ok(file.metadata()?.len())
+    let mut length = 0;
+    Writer::new(0o600).write_with(&dir.join(name), |file| {
+        let mut writer = BufWriter::new(&*file);
+        serde_json::to_writer(&mut writer, value)?;
+        writer.write_all(
+            b"
+",
+        )?;
+        writer.flush()?;
+        length = file.metadata()?.len();
+        Ok(())
+    })?;
+    Ok(length)
 }
 
 fn remove(dir: &Path, name: &str) -> io::Result<()> {

@@ -6,14 +6,15 @@
 use std::{
     ffi::{OsStr, OsString},
     fs::File,
-    io::{self, Read, Write},
+    io::{self, Read},
     os::{
-        fd::OwnedFd,
-        unix::fs::{MetadataExt, fchown},
+        fd::{AsFd, OwnedFd},
+        unix::fs::MetadataExt,
     },
     path::{Component, Path, PathBuf},
 };
 
+use palisade_files::{Durability, Writer};
 use rustix::{
     fs::{AtFlags, Mode, OFlags, fchmod, fsync, linkat, mkdirat, open, openat, renameat, unlinkat},
     io::Errno,
@@ -116,26 +117,9 @@ impl Place {
     pub(super) fn replace(&self, wanted: &Wanted, is_durable: bool) -> io::Result<()> {
         let dir = self.open_parent(true)?;
         let aside = format!(".palisade-{:016x}", hash(&[&self.name().to_string_lossy()]));
-        unlink(&dir, aside.as_ref())?;
-        let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
-        let mut file = File::from(openat(&dir, &aside, flags, Mode::from_raw_mode(0o600))?);
-        let mut write = || {
-            file.write_all(wanted.content)?;
-            fchown(&file, Some(wanted.owner.0), Some(wanted.owner.1))?;
-            fchmod(&file, Mode::from_raw_mode(wanted.mode))?;
-            if is_durable {
-                file.sync_all()?;
-            }
-            io::Result::Ok(renameat(&dir, &aside, &dir, self.name())?)
-        };
-        if let Err(error) = write() {
-            unlink(&dir, aside.as_ref())?;
-            return Err(error);
-        }
-        if is_durable {
-            fsync(&dir)?;
-        }
-        Ok(())
+        let durability = if is_durable { Durability::Full } else { Durability::None };
+        let writer = Writer::new(wanted.mode).owner(wanted.owner).temporary(&aside);
+        writer.durability(durability).write_in(dir.as_fd(), self.name(), wanted.content)
     }
 
     fn original_name(&self) -> OsString {

@@ -1,12 +1,13 @@
 //! Reads and replaces one file of the host. Everything here blocks.
 
 use std::{
-    fs::{self, File, Permissions},
-    io::{self, Write},
-    os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt, fchown, symlink},
+    fs::{self, Permissions},
+    io,
+    os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt},
     path::{Path, PathBuf},
 };
 
+use palisade_files::Writer;
 use serde::{Deserialize, Serialize};
 
 use crate::system::if_found;
@@ -56,26 +57,19 @@ impl Content {
 
     /// Replaces what is at the path in one step. A link there is replaced, and not followed.
     pub fn write(&self, path: &Path) -> io::Result<()> {
-        let (dir, name) = path.parent().zip(path.file_name()).ok_or(io::ErrorKind::InvalidInput)?;
-        // Programs that read a whole directory skip a name with a leading dot.
-        let aside = dir.join(format!(".{}.palisade", name.display()));
-        if_found(fs::remove_file(&aside))?;
-        let created = match self {
-            Self::Absent => return if_found(fs::remove_file(path)).map(drop),
-            Self::Link(target) => create_directories(dir).and_then(|()| symlink(target, &aside)),
-            Self::File { hex, mode, owner } => create_directories(dir).and_then(|()| {
-                let mut file =
-                    File::options().write(true).create_new(true).mode(0o600).open(&aside)?;
-                file.write_all(&hex::decode(hex).map_err(io::Error::other)?)?;
-                fchown(&file, Some(owner.0), Some(owner.1))?;
-                file.set_permissions(Permissions::from_mode(*mode))?;
-                file.sync_all()
-            }),
-        };
-        if let Err(error) = created.and_then(|()| fs::rename(&aside, path)) {
-            return if_found(fs::remove_file(&aside)).and(Err(error));
+        let dir = path.parent().ok_or(io::ErrorKind::InvalidInput)?;
+        match self {
+            Self::Absent => if_found(fs::remove_file(path)).map(drop),
+            Self::Link(target) => {
+                create_directories(dir)?;
+                Writer::new(0o777).hidden().link(path, target)
+            }
+            Self::File { hex, mode, owner } => {
+                create_directories(dir)?;
+                let content = hex::decode(hex).map_err(io::Error::other)?;
+                Writer::new(*mode).owner(*owner).hidden().write(path, &content)
+            }
         }
-        File::open(dir)?.sync_all()
     }
 }
 

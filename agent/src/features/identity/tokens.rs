@@ -5,14 +5,13 @@
 
 use std::{
     collections::BTreeMap,
-    fs,
-    io::{self, Write as _},
-    os::unix::fs::PermissionsExt,
+    fs, io,
     path::Path,
     sync::{Arc, Mutex},
     time::Duration,
 };
 
+use palisade_files::{Durability, Writer};
 use palisade_node_config::identity::{
     CONTAINER_DIR, DIR_VARIABLE, PROCESS_DIR, REQUEST_TOKENS_MAX,
 };
@@ -27,7 +26,7 @@ use tokio::{
 use crate::driver::content::Generated;
 use crate::{
     driver::{Problem, prepare::io_problem, settings},
-    system::{if_found, lock},
+    system::lock,
 };
 
 /// The code of a task whose start waits for a token.
@@ -261,12 +260,8 @@ fn replace(dir: &Path, name: &str, content: &[u8]) -> io::Result<()> {
     if !crate::driver::prepare::id_is_sound(name) {
         return Err(io::Error::new(io::ErrorKind::InvalidInput, "the token's name is invalid"));
     }
-    let aside = dir.join(".new");
-    if_found(fs::remove_file(&aside))?;
-    let mut file = fs::File::create_new(&aside)?;
-    file.write_all(content)?;
-    file.set_permissions(fs::Permissions::from_mode(0o444))?;
-    fs::rename(&aside, dir.join(name))
+    let writer = Writer::new(0o444).exact_mode().temporary(".new").durability(Durability::None);
+    writer.write(&dir.join(name), content)
 }
 
 #[cfg(test)]

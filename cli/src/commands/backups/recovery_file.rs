@@ -1,8 +1,9 @@
 //! The recovery file: where a cluster's backups are, and the keys that open them.
 
-use std::{fs, io, io::Write, path::Path};
+use std::{fs, io, path::Path};
 
 use palisade_client::edge;
+use palisade_files::Writer;
 use serde::{Deserialize, Serialize};
 
 use crate::output::{Failure, Outcome};
@@ -127,19 +128,15 @@ impl RecoveryFile {
     }
 
     fn write(&self, path: &Path, replaces: bool) -> io::Result<()> {
-        let directory =
-            path.parent().filter(|parent| *parent != Path::new("")).unwrap_or(Path::new("."));
-        fs::create_dir_all(directory)?;
-        let mut file = tempfile::NamedTempFile::new_in(directory)?;
-        writeln!(file, "{}", serde_json::to_string_pretty(self)?)?;
-        file.as_file().sync_all()?;
-
-        if replaces {
-            file.persist(path)?;
-        } else {
-            file.persist_noclobber(path)?;
-        }
-        fs::File::open(directory)?.sync_all()
+        path.parent().map_or(Ok(()), fs::create_dir_all)?;
+        let text = format!(
+            "{}
+",
+            serde_json::to_string_pretty(self)?
+        );
+        let writer = Writer::new(0o600).hidden();
+        let writer = if replaces { writer } else { writer.keep_existing() };
+        writer.write(path, text.as_bytes())
     }
 }
 

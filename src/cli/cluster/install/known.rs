@@ -13,7 +13,6 @@ use palisade_client::segment;
 use serde::{Deserialize, Serialize};
 
 use super::{records::Cluster, ssh::Machine, state::failed};
-use crate::replica::files;
 
 const FILE: &str = "machines.json";
 
@@ -66,7 +65,7 @@ impl KnownMachines {
         let path = self.dir.join(FILE);
         let write = || -> io::Result<()> {
             fs::create_dir_all(&self.dir)?;
-            files::replace(&path, &serde_json::to_vec_pretty(self)?, 0o600)
+            palisade_files::replace(&path, &serde_json::to_vec_pretty(self)?, 0o600)
         };
         write().map_err(|error| failed("write", &path, &error))
     }

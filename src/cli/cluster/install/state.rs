@@ -29,12 +29,12 @@ use palisade_client::{
     context_file::{Context, ContextError, Contexts, Secret, write_private},
     ssh::Route,
 };
+use palisade_files::sync_dir;
 use serde::{Deserialize, Serialize};
 
 use super::{adopt, check::Target, records::Cluster};
 use crate::replica::{
     dir::{IDENTITY, ReplicaDir},
-    files::sync_dir,
     init::{InitOptions, init},
 };
 
