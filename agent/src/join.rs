@@ -12,6 +12,7 @@ use std::{
     time::Duration,
 };
 
+use palisade_backoff::backoff;
 use palisade_proto::agent::{JoinRequest, JoinResponse, gateway_client::GatewayClient};
 
 use crate::{
@@ -297,7 +298,7 @@ async fn ask(
         if matches!(last, Some(JoinError::Connect(ConnectError::Pin { .. }))) {
             break;
         }
-        rt.sleep(Duration::from_millis(200 << round)).await;
+        rt.sleep(backoff(Duration::from_millis(200), round, Duration::MAX)).await;
     }
     Err(last.unwrap_or(JoinError::NoServer))
 }

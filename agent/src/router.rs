@@ -22,6 +22,7 @@ use futures::{
     future::{Either, select},
     stream::{self, BoxStream},
 };
+use palisade_backoff::doubled;
 use palisade_node_config::ingress::{Report, Settings, Update};
 use palisade_router::{
     control::{BINARY_VARIABLE, Dir, Event, Plan, Reader, Request, Served, Status, Writer},
@@ -281,7 +282,7 @@ impl Router {
                 drop(plans.wait_for(|plan| plan.iter().any(|plan| plan.is_needed())).await);
                 continue;
             }
-            pause = if began.elapsed() > RETRY_MAX { RETRY_MIN } else { RETRY_MAX.min(pause * 2) };
+            pause = if began.elapsed() > RETRY_MAX { RETRY_MIN } else { doubled(pause, RETRY_MAX) };
             sleep(pause).await;
         }
     }

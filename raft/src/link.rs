@@ -14,10 +14,8 @@ use std::{
     time::Duration,
 };
 
-use palisade_state::{
-    Rt,
-    port::{backoff, jittered},
-};
+use palisade_backoff::backoff;
+use palisade_state::{Rt, port::jittered};
 
 use crate::{fault::chain, metrics::Metrics, peer::PeerError};
 

@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use palisade_backoff::backoff;
+
 /// The initial backoff, in check intervals.
 const PAUSE: u32 = 8;
 /// A restart reads at most this multiple of the minimum log size, however large snapshots are.
@@ -57,7 +59,8 @@ impl Schedule {
         if put_off > self.put_off {
             self.put_off = put_off;
             self.since = self.covered;
-            self.not_before = now + self.every * PAUSE * 2_u32.pow(self.failures.min(DOUBLINGS));
+            let doublings = self.failures.min(DOUBLINGS);
+            self.not_before = now + backoff(self.every * PAUSE, doublings, Duration::MAX);
             self.failures += 1;
         }
         let limit = bytes.clamp(self.least, self.least.saturating_mul(LOG_MAX));

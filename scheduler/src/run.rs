@@ -157,7 +157,7 @@ async fn put_off(cx: &ReconcileContext, attempts: u32, error: Error) -> Result<R
 }
 
 fn backoff(attempts: u32) -> Duration {
-    palisade_state::port::backoff(BACKOFF_FIRST, attempts, BACKOFF_MAX)
+    palisade_backoff::backoff(BACKOFF_FIRST, attempts, BACKOFF_MAX)
 }
 
 fn millis(duration: Duration) -> u64 {

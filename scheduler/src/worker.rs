@@ -22,13 +22,14 @@ use futures::{
     future::BoxFuture,
     select_biased,
 };
+use palisade_backoff::backoff;
 use palisade_contract::{Context, Reconciler, Registry, ShardBy};
 use palisade_state::{
     Fence, Name, Role, View, WatchEvent,
     command::{FenceCheck, Finish},
     lease::singleton_lease,
     limits::SESSION_MS,
-    port::{backoff, jittered},
+    port::jittered,
     shard::{Shard, shard_of},
 };
 

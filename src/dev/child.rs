@@ -13,6 +13,7 @@ use std::{
     time::Duration,
 };
 
+use palisade_backoff::doubled;
 use palisade_cli::output::{Failure, Outcome};
 use palisade_client::edge;
 use rustix::process::Signal;
@@ -132,7 +133,7 @@ async fn keep(recipe: Recipe, first: Child, stop: Arc<Stop>, ended: mpsc::Unboun
         }
         let _ = ended.send(Ended { name: recipe.name.clone(), how });
         let _ = edge::within(pause, stop.wait()).await;
-        pause = (pause * 2).min(PAUSE_MAX);
+        pause = doubled(pause, PAUSE_MAX);
     }
     let _ = fs::remove_file(recipe.layout.pid_file(&recipe.name));
 }

@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use palisade_backoff::doubled;
+
 use crate::{
     command::{Conflict, Fenced, Outcome, Superseded, Verdict},
     port::{Runtime, Store, StoreError, jittered, timeout},
@@ -114,7 +116,7 @@ async fn tries<E>(
             }
             Err(CommitError::Conflict(_)) => {
                 rt.sleep(jittered(rt, backoff)).await;
-                backoff = backoff.saturating_mul(2);
+                backoff = doubled(backoff, Duration::MAX);
                 view = match left() {
                     None => store.linearizable().await?,
                     // Nothing has been applied at this point.

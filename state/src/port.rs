@@ -62,18 +62,6 @@ pub async fn timeout<T: Send>(
     }
 }
 
-/// Exponential backoff: `first`, doubled this many times, and at most `max`.
-#[must_use]
-pub fn backoff(first: Duration, doublings: u32, max: Duration) -> Duration {
-    first.saturating_mul(2_u32.saturating_pow(doublings)).min(max)
-}
-
-/// [`backoff`] in milliseconds.
-#[must_use]
-pub fn backoff_ms(first: u64, doublings: u32, max: u64) -> u64 {
-    first.saturating_mul(2_u64.saturating_pow(doublings)).min(max)
-}
-
 /// A random duration between 0.5 and 1.5 times `base`, so that retries do not synchronize.
 #[must_use]
 pub fn jittered(rt: &dyn Runtime, base: Duration) -> Duration {

@@ -2,9 +2,9 @@
 
 use std::{collections::VecDeque, time::Duration};
 
+use palisade_backoff::backoff;
 use palisade_node_config::instance::Role;
 use palisade_proto::agent::{InstanceSpec, RestartMode};
-use palisade_state::port::backoff;
 
 use crate::driver::{Cause, Details, End, Instance, Problem, Process, settings};
 

@@ -11,6 +11,7 @@ use std::{
     time::Duration,
 };
 
+use palisade_backoff::doubled;
 use palisade_proto::agent::{InstanceSpec, NodeSpec, Secret, SecretUse, SecretsWanted, Wanted, up};
 
 use super::Engine;
@@ -211,7 +212,7 @@ impl Engine {
         }
         let pause = self.secrets.pause.unwrap_or(PAUSE_FIRST);
         self.secrets.ask_at = now + pause;
-        self.secrets.pause = Some((pause * 2).min(PAUSE_MAX));
+        self.secrets.pause = Some(doubled(pause, PAUSE_MAX));
     }
 }
 

@@ -14,6 +14,7 @@ use futures::{
     future::{BoxFuture, Either, pending, select},
     stream,
 };
+use palisade_backoff::doubled;
 use palisade_node_config::ingress::{Report, Route, Update};
 use palisade_proto::agent::{IngressReport, ingress_client::IngressClient};
 use palisade_router::{control::Dir, process::protected_routes};
@@ -82,7 +83,7 @@ async fn follow(channel: Channel, router: &Router, dir: &Path) {
             logged = Some(reason);
         }
         sleep(pause).await;
-        pause = RETRY_MAX.min(pause * 2);
+        pause = doubled(pause, RETRY_MAX);
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use palisade_state::port::backoff_ms;
+use palisade_backoff::backoff_ms;
 
 use crate::port::Runtime;
 

@@ -8,6 +8,7 @@ use std::{
     time::Duration,
 };
 
+use palisade_backoff::doubled;
 use rustix::event::{EventfdFlags, eventfd};
 use tokio::io::{Interest, unix::AsyncFd};
 
@@ -74,7 +75,7 @@ async fn wait_v1(dir: &Path, known: u64) -> io::Result<()> {
         pause = match pause {
             Some(pause) if pause < Duration::from_secs(5) => {
                 tokio::time::sleep(pause).await;
-                Some(pause * 2)
+                Some(doubled(pause, Duration::MAX))
             }
             _ => {
                 event.async_io(Interest::READABLE, |mut file| file.read(&mut [0; 8])).await?;

@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use palisade_backoff::backoff;
+
 const PAUSE_FIRST: Duration = Duration::from_millis(25);
 const PAUSE_MAX: Duration = Duration::from_secs(1);
 
@@ -41,8 +43,8 @@ impl Tries {
         if !self.failed.is_multiple_of(self.count) {
             return Duration::ZERO;
         }
-        let doublings = u32::try_from(self.rounds() - 1).unwrap_or(u32::MAX).min(10);
-        let pause = (PAUSE_FIRST * 2_u32.pow(doublings)).min(PAUSE_MAX);
+        let doublings = u32::try_from(self.rounds() - 1).unwrap_or(u32::MAX);
+        let pause = backoff(PAUSE_FIRST, doublings, PAUSE_MAX);
         // Half is fixed and half is random, so that many clients do not retry at the same time.
         let jittered = pause / 2 + pause / 2 * u32::try_from(dice).unwrap_or(0) / 1000;
         after.unwrap_or_default().max(jittered)

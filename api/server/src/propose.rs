@@ -6,6 +6,7 @@
 
 use std::time::Duration;
 
+use palisade_backoff::doubled;
 use palisade_contract::{Context, Error, Result};
 use palisade_state::{
     StoreError, Tx, Txn, Verdict, View,
@@ -61,7 +62,7 @@ pub(crate) async fn commit_once(
                     return Err(CommitError::Store(StoreError::Unknown));
                 }
                 cx.rt.sleep(jittered(&*cx.rt, backoff)).await;
-                backoff = backoff.saturating_mul(2);
+                backoff = doubled(backoff, Duration::MAX);
                 view = cx.store.view();
             }
             // The first proposal may still be applied.
@@ -111,7 +112,7 @@ pub(crate) async fn known(
         match asked.unwrap_or(Err(StoreError::Unknown)) {
             Err(StoreError::Unknown) if cx.rt.now() + backoff < deadline => {
                 cx.rt.sleep(jittered(&*cx.rt, backoff)).await;
-                backoff = backoff.saturating_mul(2);
+                backoff = doubled(backoff, Duration::MAX);
             }
             ended => break ended?,
         }

@@ -8,6 +8,7 @@
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use futures::future::BoxFuture;
+use palisade_backoff::backoff_ms;
 use palisade_contract::{
     Catalog, Context, Finding, Module, Periodic, ReconcileContext, Reconciler, Registered, Result,
     Run, Severity, ShardBy,
@@ -15,7 +16,7 @@ use palisade_contract::{
     time::rfc3339,
     waking::{Waker, Watching},
 };
-use palisade_state::{Declared, Table, View, audit::AuditRecord, port::backoff_ms, port::timeout};
+use palisade_state::{Declared, Table, View, audit::AuditRecord, port::timeout};
 use serde::{Deserialize, Serialize};
 
 use crate::checkpoint::formation;

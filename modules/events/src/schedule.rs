@@ -1,6 +1,7 @@
 //! The retry schedule: exponential backoff with jitter, for a limited time.
 
-use palisade_state::{port::backoff_ms, shard::fnv1a_32};
+use palisade_backoff::backoff_ms;
+use palisade_state::shard::fnv1a_32;
 
 /// Milliseconds before the second attempt.
 const FIRST_MS: u64 = 5_000;

@@ -3,6 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use futures::future::BoxFuture;
+use palisade_backoff::backoff_ms;
 use palisade_contract::{Context, ReconcileContext, Reconciler, Result, Run, ShardBy};
 use palisade_inventory::ProductUuid;
 use palisade_provider::http::Http;
@@ -186,7 +187,7 @@ fn decide(
         Err(failure) if failure.reason.is_temporary() && operation.failures + 1 < FAILURES_MAX => {
             operation.failures += 1;
             operation.last_error.clone_from(&failure.message);
-            Ok(Next::Wait(500 << operation.failures))
+            Ok(Next::Wait(backoff_ms(500, operation.failures, u64::MAX)))
         }
         Err(failure) => Err(failure.clone()),
     })

@@ -7,6 +7,7 @@ use std::{
 };
 
 use futures::future::BoxFuture;
+use palisade_backoff::backoff_ms;
 use palisade_contract::{
     Check, CommandKind, CommandRequest, CommandState, Context, NodeId, ReconcileContext,
     Reconciler, Result, Run, ShardBy, node::Node, waking::Waker,
@@ -131,7 +132,7 @@ fn follow_fetch(cx: &Context, view: &View, row: &mut UploadRow) -> Result<()> {
     };
     let name = node.map_or_else(|| id.to_string(), |node| node.name);
     let count = row.failure.as_ref().map_or(0, |failure| failure.count).saturating_add(1);
-    let retry_at_ms = view.clock().now_ms + RETRY_MS_MAX.min(500 << count.min(12));
+    let retry_at_ms = view.clock().now_ms + backoff_ms(500, count, RETRY_MS_MAX);
     let message = format!("node {name} could not store it: {reason}");
     (row.fetch, row.failure) = (None, Some(Failure { node: id, message, count, retry_at_ms }));
     Ok(())

@@ -4,6 +4,7 @@
 
 use std::{sync::Arc, time::Duration};
 
+use palisade_backoff::doubled;
 use palisade_state::port::timeout;
 use tokio::sync::oneshot;
 
@@ -109,7 +110,7 @@ impl Refill {
                 unanswered = 0;
             }
             self.tell(&lacking, &misfits);
-            pause = if lacking.is_empty() { PAUSE_FIRST } else { (pause * 2).min(PAUSE_MAX) };
+            pause = if lacking.is_empty() { PAUSE_FIRST } else { doubled(pause, PAUSE_MAX) };
         }
     }
 

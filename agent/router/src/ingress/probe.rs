@@ -9,6 +9,7 @@ use std::{
 };
 
 use futures::future::try_join_all;
+use palisade_backoff::doubled;
 use palisade_node_config::ingress::{Candidate, Handshake, Unreachable};
 use tokio::{
     io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt},
@@ -160,7 +161,7 @@ impl Probe {
                     }
                 }
                 sleep(pause).await;
-                pause = limits.avoid.min(pause * 2);
+                pause = doubled(pause, limits.avoid);
             }
         });
         Self(task.abort_handle())

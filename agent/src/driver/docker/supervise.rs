@@ -3,6 +3,7 @@
 use std::{pin::pin, sync::Arc, time::Duration};
 
 use futures::future::{Either, select};
+use palisade_backoff::doubled;
 use tokio::time::timeout;
 
 use super::{
@@ -61,7 +62,7 @@ impl Inner {
             }
             // The log has ended, so the container has probably exited.
             let _ = timeout(pause, entry.check.notified()).await;
-            pause = (pause * 2).min(PAUSE_MAX);
+            pause = doubled(pause, PAUSE_MAX);
         }
     }
 

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use palisade_backoff::doubled;
 use palisade_proto::agent::{NetworkReport, network_client::NetworkClient};
 use tokio::time::{sleep, timeout};
 use tonic::{Code, Status, transport::Channel};
@@ -31,7 +32,7 @@ pub(super) async fn report(channel: Channel, router: &Router) {
                     logged = Some(reason);
                 }
                 sleep(pause).await;
-                pause = RETRY_MAX.min(pause * 2);
+                pause = doubled(pause, RETRY_MAX);
                 reports.mark_changed();
             }
         }

@@ -13,6 +13,7 @@ use std::{
     time::Duration,
 };
 
+use palisade_backoff::doubled;
 use palisade_node_config::{File, Files};
 use rustix::process::{Pid, Signal, getegid, geteuid, kill_process_group};
 use serde::{Deserialize, Serialize};
@@ -164,7 +165,7 @@ impl Inner {
                 continue;
             }
             backoff = match outcome {
-                Err(_) => (backoff * 2).clamp(Duration::from_secs(1), CHECK_EVERY),
+                Err(_) => doubled(backoff, CHECK_EVERY).max(Duration::from_secs(1)),
                 Ok(_) => Duration::ZERO,
             };
             pause = backoff;

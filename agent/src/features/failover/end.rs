@@ -7,11 +7,11 @@ use std::{
 };
 
 use futures::future::{BoxFuture, Either, pending, select};
+use palisade_backoff::backoff;
 use palisade_node_config::failover::{
     self as plan, Member, Pair, PairReport, Phase, Problem, ProblemKind, Progress, RENEW_INTERVAL,
     Role,
 };
-use palisade_state::port::backoff;
 use tokio::sync::Notify;
 
 use super::{

@@ -11,8 +11,9 @@ use futures::{
     FutureExt,
     future::{Either, join, join_all, select},
 };
+use palisade_backoff::backoff;
 use palisade_node_config::failover::{Pair, Phase, Problem, ProblemKind, ROUND_INTERVAL};
-use palisade_state::{planted, port::backoff};
+use palisade_state::planted;
 
 use super::{
     end::{Activity, Comparison, End, RETRY_FIRST, State, group_of, last_common, volume_of},

@@ -11,6 +11,7 @@ use std::{
     time::Duration,
 };
 
+use palisade_backoff::doubled;
 use palisade_files::{Durability, Writer};
 use palisade_node_config::identity::{
     CONTAINER_DIR, DIR_VARIABLE, PROCESS_DIR, REQUEST_TOKENS_MAX,
@@ -160,7 +161,7 @@ impl Tokens {
                         tracing::warn!(instance, token, reason, "no identity token; retrying");
                     }
                     (entry.early_at, entry.due_at) = (now + entry.retry, now + entry.retry);
-                    entry.retry = (entry.retry * 2).min(entry.ttl / 8).clamp(RETRY_MIN, RETRY_MAX);
+                    entry.retry = doubled(entry.retry, entry.ttl / 8).clamp(RETRY_MIN, RETRY_MAX);
                     entry.problem = Some(reason);
                 }
             }

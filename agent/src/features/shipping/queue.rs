@@ -2,6 +2,7 @@
 
 use std::{collections::BTreeMap, io, mem, path::PathBuf, sync::Arc, time::Duration};
 
+use palisade_backoff::doubled;
 use palisade_history_wire::logs::Position;
 use serde::{Deserialize, Serialize};
 
@@ -195,7 +196,7 @@ impl Queue {
         let checked = chunk.lines.iter().skip(before.position.is_none().into());
         self.taken_gaps += checked.filter(|line| line.is_after_gap).count() as u64;
         let max = if log.is_live { IDLE_MAX } else { IDLE_REMOVED_MAX };
-        let pause = self.idle.remove(&log.id).map_or(IDLE_MIN, |(_, pause)| max.min(pause * 2));
+        let pause = self.idle.remove(&log.id).map_or(IDLE_MIN, |(_, pause)| doubled(pause, max));
         if chunk.lines.is_empty() && !chunk.has_more {
             self.idle.insert(log.id.clone(), (now + pause, pause));
         }

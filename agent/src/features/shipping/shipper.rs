@@ -6,6 +6,8 @@ use std::{
     time::Duration,
 };
 
+use palisade_backoff::doubled;
+
 use super::{
     Stats,
     queue::{Batch, Queue},
@@ -161,7 +163,7 @@ impl Shipper {
         self.stats.lock().failures += 1;
         self.failure = Some(failure.why);
         let pause = self.retry.mul_f64(0.5 + (self.rt.random() % 500) as f64 / 1000.0);
-        self.retry = RETRY_MAX.min(self.retry * 2);
+        self.retry = doubled(self.retry, RETRY_MAX);
         pause.max(failure.retry_after.min(RETRY_AFTER_MAX))
     }
 }

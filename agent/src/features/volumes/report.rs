@@ -3,6 +3,7 @@
 use std::{convert::Infallible, time::Duration};
 
 use futures::future::join;
+use palisade_backoff::doubled;
 use palisade_proto::agent::{VolumeReport, volumes_client::VolumesClient};
 use tokio::time::{sleep, timeout};
 use tonic::{Code, Status, transport::Channel};
@@ -45,7 +46,7 @@ async fn send_reports(channel: Channel, session: &str, work: &VolumeWork) {
             tracing::warn!(reason = logged, "cannot report the node's volumes; retrying");
         }
         sleep(pause).await;
-        pause = RETRY_MAX.min(pause * 2);
+        pause = doubled(pause, RETRY_MAX);
     }
 }
 

@@ -12,6 +12,7 @@ use std::{
 };
 
 use futures::future::BoxFuture;
+use palisade_backoff::doubled;
 use palisade_contract::{
     Code, CommandId, CommandResult, Error, Result, SessionId,
     command::{Answer, Command},
@@ -250,8 +251,8 @@ impl Handover {
         };
         let error_chain = chain(&error);
         tracing::warn!(node = %handle.node, error = %error_chain, "failed to record the result of a command");
-        let longer = self.backoff.map_or(BACKOFF_FIRST, |pause| pause.saturating_mul(2));
-        self.backoff = Some(longer.min(BACKOFF_MAX));
+        let longer = self.backoff.map_or(BACKOFF_FIRST, |pause| doubled(pause, BACKOFF_MAX));
+        self.backoff = Some(longer);
     }
 
     /// `GATE-7`.

@@ -13,6 +13,7 @@ use std::{
 };
 
 use futures::{StreamExt, future::BoxFuture};
+use palisade_backoff::doubled;
 use palisade_contract::{
     Code, NodeId, Result,
     node::{HostFacts, NodeSession},
@@ -399,7 +400,7 @@ impl Session {
                 Err(error) if error.retryable => {
                     let rt = &self.core.context.rt;
                     rt.sleep(jittered(&**rt, wait)).await;
-                    wait = wait.saturating_mul(2).min(BACKOFF_MAX);
+                    wait = doubled(wait, BACKOFF_MAX);
                 }
                 Err(error) => {
                     tracing::error!(node = %self.node, error = %chain(&error), "failed to close a session");

@@ -5,6 +5,7 @@ use std::{collections::BTreeMap, pin::pin, time::Duration};
 use base64::{Engine, engine::general_purpose::STANDARD};
 use futures::{StreamExt, stream::BoxStream};
 use jiff::{SignedDuration, Timestamp, civil, tz::TimeZone};
+use palisade_backoff::backoff_ms;
 use palisade_client::{BASE, Call, Client, ClientError, edge};
 use palisade_contract::{events::wording, time::rfc3339};
 use serde::Deserialize;
@@ -146,7 +147,7 @@ pub(in crate::commands) async fn print(
             Some(_) => output::say("the log stream was interrupted; trying another replica"),
         }
         resumes_at = printer.resume();
-        edge::sleep(Duration::from_millis(100 << attempt.min(5))).await;
+        edge::sleep(Duration::from_millis(backoff_ms(100, attempt, 3200))).await;
     }
     let detail = format!("the log stream was interrupted {RECONNECTS_MAX} times");
     Err(Failure::new(Exit::Unavailable, detail).hint("run `palisade doctor` to check for problems"))

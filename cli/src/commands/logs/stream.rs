@@ -7,6 +7,7 @@ use std::{
 };
 
 use futures::StreamExt;
+use palisade_backoff::backoff_ms;
 use palisade_client::{Client, edge};
 
 use super::{LogFlags, Source, marks::Marks};
@@ -108,7 +109,7 @@ impl Log {
             output::say(format!(
                 "the log stream of {name} was interrupted; trying another replica"
             ));
-            edge::sleep(Duration::from_millis(100 << attempt.min(5))).await;
+            edge::sleep(Duration::from_millis(backoff_ms(100, attempt, 3200))).await;
         }
         let detail = format!("the log stream of {name} was interrupted {RECONNECTS_MAX} times");
         Err(Failure::new(Exit::Unavailable, detail)

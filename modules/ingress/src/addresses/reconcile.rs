@@ -3,12 +3,13 @@
 use std::time::Duration;
 
 use futures::future::BoxFuture;
+use palisade_backoff::backoff_ms;
 use palisade_contract::{
     Context, ReconcileContext, Reconciler, Result, Run, ShardBy, node::Node, node_spec::invalidate,
 };
 use palisade_node_config::ingress::Claim;
 use palisade_provider::{Class, FloatingIps};
-use palisade_state::{Tx, View, planted, port::backoff_ms};
+use palisade_state::{Tx, View, planted};
 use serde_json::json;
 
 use super::{AddressRow, Delivery, Holder, KIND, addresses_of, choice};

@@ -29,8 +29,7 @@ const MESSAGE_CHARS_MAX: usize = 600;
 
 /// The wait after the failure with this number. Rejections stay under five an hour, which is Let's Encrypt's limit.
 pub(super) fn backoff_ms(kind: Kind, count: u32) -> u64 {
-    let doubled =
-        |first, max| palisade_state::port::backoff_ms(first, count.saturating_sub(1), max);
+    let doubled = |first, max| palisade_backoff::backoff_ms(first, count.saturating_sub(1), max);
     match kind {
         Kind::Unreachable | Kind::NoAccount => doubled(5000, 15 * MINUTE_MS),
         Kind::Busy(wait) => backoff_ms(Kind::Limited(Some(wait)), count)

@@ -1,9 +1,10 @@
 //! Applies the result of a call to the machine's record.
 
+use palisade_backoff::backoff_ms;
 use palisade_contract::{Context, Result};
 use palisade_inventory::Provisioning;
 use palisade_provider::{self as provider, Class, Machine, Offer, Power, State, capability};
-use palisade_state::{Tx, port::backoff_ms};
+use palisade_state::Tx;
 
 use super::{
     Step,
@@ -183,7 +184,7 @@ fn failed(
     }
     let backoff_ms = match class {
         _ if is_unavailable || class.is_permanent() => BACKOFF_MAX_MS,
-        Class::Locked => (1000 << row.failures.min(10)).min(15_000),
+        Class::Locked => backoff_ms(1000, row.failures, 15_000),
         _ => backoff_ms(2000, row.failures, BACKOFF_MAX_MS),
     };
     (row.failures, row.retry_at_ms) =

@@ -4,6 +4,7 @@
 
 use std::collections::BTreeSet;
 
+use palisade_backoff::backoff_ms;
 use palisade_contract::{Context, NodeId, Result, cause::Cause};
 use palisade_inventory::NodeQuestions;
 use palisade_jobs::{JobRequest, Jobs, StepSpec};
@@ -84,7 +85,7 @@ pub(crate) fn tend(cx: &Context, tx: &mut Tx, workload: &WorkloadRow, rows: &Row
     let mut last = tx.get(&PULLS, &key)?.unwrap_or_default();
     if let Some(job) = last.job.take() {
         let Some(end) = Snapshot::new(cx, tx.view()).job_end(&job)? else { return Ok(()) };
-        let retry_ms = last.retry_ms.map_or(RETRY_MS_MIN, |ms| RETRY_MS_MAX.min(2 * ms));
+        let retry_ms = last.retry_ms.map_or(RETRY_MS_MIN, |ms| backoff_ms(ms, 1, RETRY_MS_MAX));
         last.retry_ms = end.failure.is_some().then_some(retry_ms);
         last.due_ms = now_ms + last.retry_ms.unwrap_or(REFRESH_MS);
         last.failure = end.failure;

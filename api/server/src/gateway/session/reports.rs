@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use futures::future::BoxFuture;
+use palisade_backoff::doubled;
 use palisade_contract::{
     Result,
     node::{HostFacts, NodeStatus},
@@ -161,8 +162,9 @@ impl Session {
                 if !error.retryable {
                     return;
                 }
-                let longer = reports.backoff.map_or(BACKOFF_FIRST, |b| b.saturating_mul(2));
-                reports.backoff = Some(longer.min(BACKOFF_MAX));
+                let longer =
+                    reports.backoff.map_or(BACKOFF_FIRST, |last| doubled(last, BACKOFF_MAX));
+                reports.backoff = Some(longer);
                 reports.facts = reports.facts.take().or(written.facts);
                 reports.status.clone_from(&reports.newest);
             }

@@ -13,8 +13,9 @@ use std::{
     time::Duration,
 };
 
+use palisade_backoff::backoff_ms;
 use palisade_contract::{Context, ReconcileContext, Result, Run};
-use palisade_state::{Tx, View, port::backoff_ms};
+use palisade_state::{Tx, View};
 
 use super::{
     acme::{Kind, Refusal},
