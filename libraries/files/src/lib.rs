@@ -22,8 +22,8 @@ use std::{
 
 use rustix::{
     fs::{
-        AtFlags, Mode, OFlags, RenameFlags, fsync, linkat, open, openat, renameat, renameat_with,
-        symlinkat, unlinkat,
+        AtFlags, CWD, Mode, OFlags, RenameFlags, fsync, linkat, open, openat, renameat,
+        renameat_with, symlinkat, unlinkat,
     },
     io::Errno,
 };
@@ -84,7 +84,7 @@ pub struct Writer<'a> {
 
 impl<'a> Writer<'a> {
     /// One that writes as [`replace`] does.
-    pub fn new(mode: u32) -> Self {
+    pub const fn new(mode: u32) -> Self {
         Self {
             mode,
             ignores_umask: false,
@@ -162,6 +162,16 @@ impl<'a> Writer<'a> {
     pub fn link(self, path: &Path, target: &Path) -> io::Result<()> {
         let (dir, name) = split(path)?;
         self.swap(dir.as_fd(), name, |temporary| Ok(symlinkat(target, &dir, temporary)?))
+    }
+
+    /// Removes a file if it exists, and what a crash has left of a write to it. It syncs nothing.
+    ///
+    /// # Errors
+    /// One of them cannot be removed.
+    pub fn remove(self, path: &Path) -> io::Result<()> {
+        let name = path.file_name().ok_or(io::ErrorKind::InvalidInput)?;
+        remove(CWD, path.with_file_name(self.temporary_name(name)).as_os_str())?;
+        remove(CWD, path.as_os_str())
     }
 
     fn swap(

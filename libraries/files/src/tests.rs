@@ -100,6 +100,16 @@ fn the_next_write_removes_what_a_crash_left() {
 }
 
 #[test]
+fn a_removal_includes_what_a_crash_left() {
+    let (dir, path) = old_file();
+    fs::write(dir.path().join(".file.palisade"), "half").unwrap();
+    for _ in 0..2 {
+        Writer::new(0o600).hidden().remove(&path).unwrap();
+        assert_eq!(names(&dir), [""; 0]);
+    }
+}
+
+#[test]
 fn links_are_replaced_and_not_followed() {
     let (dir, path) = old_file();
     let link = dir.path().join("link");

@@ -227,16 +227,15 @@ fn read_table(dir: &Path) -> io::Result<(Update, u64)> {
     }
 }
 
+const WRITER: Writer<'static> = Writer::new(0o600);
+
 /// Replaces a file with one line, atomically and durably. Returns its length.
 fn replace(dir: &Path, name: &str, value: &impl Serialize) -> io::Result<u64> {
     let mut length = 0;
-    Writer::new(0o600).write_with(&dir.join(name), |file| {
+    WRITER.write_with(&dir.join(name), |file| {
         let mut writer = BufWriter::new(&*file);
         serde_json::to_writer(&mut writer, value)?;
-        writer.write_all(
-            b"
-",
-        )?;
+        writer.write_all(b"\n")?;
         writer.flush()?;
         length = file.metadata()?.len();
         Ok(())
@@ -245,13 +244,7 @@ fn replace(dir: &Path, name: &str, value: &impl Serialize) -> io::Result<u64> {
 }
 
 fn remove(dir: &Path, name: &str) -> io::Result<()> {
-    for name in [name.to_owned(), format!("{name}.new")] {
-        match fs::remove_file(dir.join(name)) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-            _ => {}
-        }
-    }
-    Ok(())
+    WRITER.remove(&dir.join(name))
 }
 
 /// Deletes what routers have stored. None may be running.

@@ -59,10 +59,10 @@ impl Content {
     pub fn write(&self, path: &Path) -> io::Result<()> {
         let dir = path.parent().ok_or(io::ErrorKind::InvalidInput)?;
         match self {
-            Self::Absent => if_found(fs::remove_file(path)).map(drop),
+            Self::Absent => Writer::new(0).hidden().remove(path),
             Self::Link(target) => {
                 create_directories(dir)?;
-                Writer::new(0o777).hidden().link(path, target)
+                Writer::new(0).hidden().link(path, target)
             }
             Self::File { hex, mode, owner } => {
                 create_directories(dir)?;

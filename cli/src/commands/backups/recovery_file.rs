@@ -129,11 +129,7 @@ impl RecoveryFile {
 
     fn write(&self, path: &Path, replaces: bool) -> io::Result<()> {
         path.parent().map_or(Ok(()), fs::create_dir_all)?;
-        let text = format!(
-            "{}
-",
-            serde_json::to_string_pretty(self)?
-        );
+        let text = format!("{}\n", serde_json::to_string_pretty(self)?);
         let writer = Writer::new(0o600).hidden();
         let writer = if replaces { writer } else { writer.keep_existing() };
         writer.write(path, text.as_bytes())
