@@ -5,7 +5,7 @@ use std::{ffi::OsString, fs, path::Path};
 use futures::future::{join_all, try_join_all};
 use palisade_agent::Identity;
 use palisade_cli::{
-    commands::token,
+    commands::join_token,
     output::{Failure, Outcome, cell, failure::chain, text},
 };
 use palisade_client::{BASE, Call, Client, context_file::write_private, edge};
@@ -76,7 +76,7 @@ pub(super) async fn join_agents(
     if missing.is_empty() {
         return Ok(vec![]);
     }
-    let pins = token::pins(client).await?;
+    let pins = join_token::pins(client).await?;
     let joins = missing.into_iter().map(|id| join_agent(layout, client, ports, &pins, id));
     if strict {
         try_join_all(joins).await?;
@@ -96,7 +96,7 @@ async fn join_agent(
     id: u64,
 ) -> Outcome {
     let input = json!({"pool": "default", "ttlSeconds": TOKEN_TTL_SECONDS, "uses": 1});
-    let made = token::create(client, input).await?;
+    let made = join_token::create(client, input).await?;
     let token_file = layout.root().join("run").join(format!("agent-{id}.join-token"));
     let _ = fs::remove_file(&token_file);
     write_private(&token_file, made.text.as_bytes())?;

@@ -1,13 +1,15 @@
 //! `palisade instance`.
 
+mod operations;
+
 use clap::Subcommand;
 use jiff::Timestamp;
 use palisade_client::{BASE, Call, segment};
 use serde_json::{Value, json};
 
+use self::operations::Operate;
 use super::{
     command::{Commands, finished},
-    job::Operate,
     logs::{self, LogFlags, search},
     tunnel::{Exec, PortForward},
 };

@@ -1,20 +1,20 @@
 //! The hand-written commands. Prefer declaring a command in its module; see [`crate::declared`].
 
-mod access;
+mod api_token;
 mod app;
-mod apply;
 pub(crate) mod approval;
 mod audit;
+mod auth;
 pub mod backups;
-mod can_i;
+mod bundle_plan;
 mod chain;
 pub mod cluster;
 mod command;
 pub mod complete;
 mod compose;
 mod context;
+mod convert;
 pub(crate) mod copies;
-mod diff;
 mod doctor;
 mod dry_run;
 mod event;
@@ -23,15 +23,17 @@ pub mod fleet;
 mod history;
 mod instance;
 mod job;
+pub mod join_token;
 mod logs;
 mod node;
 mod node_resources;
 mod node_ssh;
+mod pin;
 mod pki;
-mod plan;
 mod plan_warnings;
 mod principal;
 mod responses;
+mod run;
 mod secret;
 mod spec_diff;
 mod spec_file;
@@ -39,13 +41,14 @@ mod stored;
 mod subscription;
 mod support;
 pub mod survey;
-pub mod token;
 mod top;
 mod top_history;
 mod tunnel;
 mod uploads;
 mod variables;
 pub mod version;
+mod volume;
+mod volume_store;
 mod wait;
 mod why;
 mod why_runs;
@@ -55,8 +58,9 @@ mod workload_history;
 pub use app::{
     AppCommand, ComposeCommand, check_app_update, names::arguments::expand_service_names, parse_app,
 };
-pub use job::{volume_stores::VolumeStoreCommand, volumes::VolumeCommand};
 pub use spec_file::{TEXT_FIELDS, parse_specs};
+pub use volume::VolumeCommand;
+pub use volume_store::VolumeStoreCommand;
 
 use crate::{Global, Session, output::Outcome};
 
@@ -70,22 +74,22 @@ pub enum Command {
     #[command(visible_aliases = ["workloads", "wl"])]
     Workload(workload::Workload),
     /// Print the workload specs of a Compose file
-    Convert(compose::Convert),
+    Convert(convert::Convert),
     /// Inspect, stop and start instances, the running copies of workloads
     #[command(visible_alias = "instances")]
     Instance(instance::Instance),
     /// Run one command on the cluster, print its output and exit with its exit code
-    Run(job::Run),
+    Run(run::Run),
     /// Run pipelines, and follow or cancel jobs
     #[command(visible_alias = "jobs")]
     Job(job::Job),
     /// Show what a node's bundles and requirements resolve to
     #[command(name = "bundle-plan", alias = "plan")]
-    Plan(plan::Plan),
+    Plan(bundle_plan::Plan),
     /// Choose the provider that a node uses for a requirement
-    Pin(plan::Pin),
+    Pin(pin::Pin),
     /// Remove a pin
-    Unpin(plan::Unpin),
+    Unpin(pin::Unpin),
     /// Show the CPU, memory, network and disk use of nodes and instances, now or over the last week
     Top(top::Top),
     /// Run commands on many nodes, and reboot them
@@ -95,10 +99,10 @@ pub enum Command {
     Command(command::Command),
     /// Manage join tokens for new nodes
     #[command(name = "join-token", visible_alias = "join-tokens", alias = "token")]
-    Token(token::Token),
+    Token(join_token::Token),
     /// Manage API tokens
     #[command(visible_alias = "api-tokens")]
-    ApiToken(access::ApiToken),
+    ApiToken(api_token::ApiToken),
     /// Manage users and service accounts
     #[command(visible_alias = "principals")]
     Principal(principal::Principal),
@@ -117,14 +121,14 @@ pub enum Command {
     #[command(visible_aliases = ["subscriptions", "sub"])]
     Subscription(subscription::Subscription),
     /// Read, export and verify the audit log
-    Audit(event::Audit),
+    Audit(audit::Audit),
     /// Show how a resource changed, and who changed it
     History(history::History),
     /// Manage saved cluster connections
     #[command(visible_alias = "contexts")]
     Context(context::Context),
     /// Check your identity and permissions
-    Auth(access::Auth),
+    Auth(auth::Auth),
     /// Check the cluster for problems
     Doctor(doctor::Doctor),
     /// Create a support bundle

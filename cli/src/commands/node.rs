@@ -1,5 +1,6 @@
 //! `palisade node`.
 
+mod drain;
 mod usage;
 
 use clap::Subcommand;
@@ -65,7 +66,7 @@ enum Verb {
     /// Resume scheduling new instances on nodes, and end their drains
     Uncordon(Change),
     /// Cordon a node and move its instances to other nodes
-    Drain(super::job::Drain),
+    Drain(drain::Drain),
     /// Let nodes return after an absence longer than `nodeAbsenceMax`, or after a restore
     Readmit(Change),
     /// Remove nodes from the cluster

@@ -11,7 +11,7 @@ use palisade_client::{BASE, Call, Client, segment};
 use serde_json::{Value, json};
 
 use self::certify::Certify;
-use super::{access::held, node::print_change};
+use super::{api_token::held, node::print_change};
 use crate::{
     Session,
     output::{self, Failure, Outcome, Table, View, cell, human, number, text},

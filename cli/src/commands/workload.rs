@@ -1,14 +1,17 @@
 //! `palisade workload`.
 
+pub(super) mod apply;
+mod deploy;
+mod diff;
+
 use clap::Subcommand;
 use jiff::Timestamp;
 use palisade_client::{BASE, Call, Client, segment};
 use serde_json::{Value, json};
 
+use self::{apply::Apply, deploy::Deploy, diff::Diff};
 use super::{
-    apply::Apply,
     approval::is_held,
-    diff::Diff,
     instance::Instances,
     logs::{self, LogFlags, search},
     node::print_change,
@@ -34,7 +37,7 @@ enum Verb {
     /// Create or update workloads from spec files
     Apply(Apply),
     /// Prepare a new version on its nodes, wait for approval if required, then apply it
-    Deploy(super::job::Deploy),
+    Deploy(Deploy),
     /// Show what applying specs would change, and the effect on instances
     Diff(Diff),
     /// List workloads

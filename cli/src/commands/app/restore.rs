@@ -24,12 +24,10 @@ use super::{
 use crate::{
     Session,
     commands::{
-        job::{
-            follow,
-            volumes::{path, say_outputs},
-        },
+        job::follow,
         node::print_change,
         responses::{KnownBackups, Volume, decode},
+        volume::{path, say_outputs},
     },
     output::{self, Exit, Failure, Outcome},
     session::Whose,

@@ -25,8 +25,8 @@ use crate::{
     Session,
     args::key_value,
     commands::{
-        job,
         responses::{document::Spec, lenient},
+        run,
         tunnel::{Overrides, attach::Input},
         uploads::{Build, ImageChoices, Pull},
     },
@@ -184,7 +184,7 @@ impl Run {
             (body["spec"], body["volumes"]) = local.prepare(&client, choices, &[]).await?;
             is_container = true;
         }
-        job::run::exit_with(Box::pin(flags.submit(session, &target, body, is_container)).await?)
+        run::exit_with(Box::pin(flags.submit(session, &target, body, is_container)).await?)
     }
 }
 
@@ -337,7 +337,7 @@ impl RunFlags {
         let code = Box::pin(self.submit(session, &target, body, true)).await?;
         match mounts {
             Some(mounts) => Box::pin(mounts.finish(&project, code, self.detach)).await,
-            None => job::run::exit_with(code),
+            None => run::exit_with(code),
         }
     }
 
@@ -357,13 +357,13 @@ impl RunFlags {
 
         if self.detach {
             output::data(format!("{}\n", parse::<Identity>(&job)?.id).as_bytes())?;
-            return job::run::in_background(session, &job).await.map(|()| 0);
+            return run::in_background(session, &job).await.map(|()| 0);
         }
         let input = match (terminal, self.streams.has_input()) {
             (true, _) => Input::Terminal,
             (false, true) => Input::Pipe,
             (false, false) => Input::Closed,
         };
-        job::run::in_foreground(session, &job, input).await
+        run::in_foreground(session, &job, input).await
     }
 }

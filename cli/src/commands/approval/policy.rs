@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 
 use crate::{
     Session,
-    commands::{access::words, approval::is_held, node::print_change},
+    commands::{api_token::words, approval::is_held, node::print_change},
     output::{self, Outcome, Table, View, cell, human, number, text},
     session::{Narrow, Read},
 };

@@ -18,7 +18,7 @@ use self::{
     report::{Group, Report, Setting, by_job, fetch, path},
     set::{Set, WAIT_LIMIT},
 };
-use super::job::{follow, volumes};
+use super::{job::follow, volume};
 use crate::{
     Session,
     output::{self, Exit, Failure, Format, Outcome},
@@ -159,7 +159,7 @@ async fn start_backup(
     let call = match &group.app {
         Some(app) => Call::post(format!("{BASE}/apps/{}/snapshots", segment(app)))
             .json(json!({ "backup": true })),
-        None => Call::post(volumes::path(first, "backups")).json(json!({})),
+        None => Call::post(volume::path(first, "backups")).json(json!({})),
     };
     let call = call.query("tenant", label(&group.tenant));
 

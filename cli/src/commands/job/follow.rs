@@ -27,7 +27,7 @@ const LINES_MAX: usize = 12;
 
 /// The flags of a command that submits a job.
 #[derive(Debug, clap::Args)]
-pub(super) struct Submit {
+pub(in crate::commands) struct Submit {
     #[command(flatten)]
     pub whose: Whose,
     /// Print the job's ID and return, without waiting for its end
@@ -138,7 +138,11 @@ pub(crate) async fn interruptible<T>(
 }
 
 /// Waits for a job and its children, and fails unless all succeed.
-pub(super) async fn to_end(session: &Session, client: &Client, job: &Value) -> Outcome {
+pub(in crate::commands) async fn to_end(
+    session: &Session,
+    client: &Client,
+    job: &Value,
+) -> Outcome {
     let family = interruptible(session, job, watch(client, job, true)).await?;
     if !matches!(session.format(), Format::Table | Format::Wide) {
         session.print::<Jobs>(&family[0])?;
@@ -176,7 +180,7 @@ pub(crate) async fn say_warnings(client: &Client, job: &Value) -> Outcome {
     Ok(())
 }
 
-pub(super) fn failure(job: &Value) -> Failure {
+pub(in crate::commands) fn failure(job: &Value) -> Failure {
     let id = cell(job, "/id");
     let detail = match (text(job, "/error"), text(job, "/cancelledBy")) {
         (Some(error), _) => format!("{} failed: {error}", title(job)),

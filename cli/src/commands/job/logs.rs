@@ -16,7 +16,7 @@ use crate::{
 const RECONNECTS_MAX: u32 = 5;
 
 /// Whether a step will make no more attempts.
-pub(super) fn has_finished(step: &Value) -> bool {
+pub(in crate::commands) fn has_finished(step: &Value) -> bool {
     text(step, "/finishedAt").is_some()
 }
 
@@ -26,7 +26,7 @@ fn selects(given: &str, step: &str) -> bool {
 }
 
 /// Prints one attempt's log. With `follow`, it returns when the attempt has ended. Returns false if stdout was closed.
-pub(super) async fn attempt(
+pub(in crate::commands) async fn attempt(
     client: &Client,
     (job, step): (&Value, &Value),
     attempt: u64,

@@ -1,13 +1,7 @@
-//! `palisade job`, `palisade run`, and the commands of other groups that submit a job.
+//! `palisade job`, and what other commands need to submit a job and to follow it.
 
-mod drain;
 pub(super) mod follow;
 pub(super) mod logs;
-mod operations;
-pub(super) mod run;
-mod volume_copy;
-pub(super) mod volume_stores;
-pub(super) mod volumes;
 
 use std::path::PathBuf;
 
@@ -17,12 +11,7 @@ use palisade_client::{BASE, Call, segment};
 use serde_json::{Value, json};
 
 use self::follow::Submit;
-pub use self::run::Run;
-pub(super) use self::{
-    drain::Drain,
-    operations::{Deploy, Operate},
-};
-use super::spec_file;
+use super::{spec_file, workload::apply};
 use crate::{
     Session,
     output::{self, Failure, Format, Outcome, Table, View, cell, human, number, text},
@@ -117,7 +106,7 @@ enum Verb {
     },
 }
 
-fn path(id: &str) -> String {
+pub(super) fn path(id: &str) -> String {
     format!("{BASE}/jobs/{}", segment(id))
 }
 
@@ -175,7 +164,7 @@ impl Job {
 }
 
 /// The document of each file. All are read before any is sent, so that a typing error starts nothing.
-fn documents(
+pub(super) fn documents(
     session: &Session,
     files: &[PathBuf],
     submit: &Submit,
@@ -194,7 +183,7 @@ fn only_document(
         return Err(Failure::usage(format!("{} contains more than one document", file.display()))
             .hint("a job takes one; put each in its own file"));
     };
-    super::apply::own(session, tenant, &mut document)?;
+    apply::own(session, tenant, &mut document)?;
     Ok(document)
 }
 
@@ -218,11 +207,11 @@ async fn run_file(
     let Some(name) = name.filter(|_| !value["schedule"].is_null()) else {
         let call = Call::post(format!("{BASE}/jobs")).json(value).dry_run(submit.dry_run);
         submit.check(&client, &call).await?;
-        let job = super::apply::send(&client, origin, call).await?.body;
+        let job = apply::send(&client, origin, call).await?.body;
         return submit.announce_and_wait(session, &client, &job).await;
     };
     let call = Call::put(format!("{BASE}/schedules/{name}")).json(value.clone());
-    let record = super::apply::send(&client, origin, call.dry_run(submit.dry_run)).await?.body;
+    let record = apply::send(&client, origin, call.dry_run(submit.dry_run)).await?.body;
     let done = match record["paused"] == true {
         true => "applied; it stays paused until you run `palisade schedule resume`".to_owned(),
         false => format!("applied; the next run is at {}", cell(&record, "/nextRunAt")),

@@ -33,7 +33,7 @@ use self::{
     send::{Content, send},
 };
 use super::{
-    access::words,
+    api_token::words,
     approval::is_held,
     node::print_change,
     responses::{parse_all, uploads::UploadRecord},

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use palisade_cli::{
-    commands::token,
+    commands::join_token,
     output::{self, Exit, Failure, Outcome, text},
 };
 use palisade_client::{Address, BASE, Call, Client, segment};
@@ -111,7 +111,7 @@ async fn join(target: &Target, client: &Client) -> Outcome<String> {
     for server in client.addresses() {
         script.push_str(&format!(" --server={}", quote(server.host_port())));
     }
-    for pin in token::pins(client).await? {
+    for pin in join_token::pins(client).await? {
         script.push_str(&format!(" --pin={}", quote(&pin)));
     }
     let token = if target.facts.agent.is_some() {
@@ -124,7 +124,7 @@ async fn join(target: &Target, client: &Client) -> Outcome<String> {
                 input["tenant"] = json!(dead.tenant);
             }
         }
-        token::create(client, input).await?.text
+        join_token::create(client, input).await?.text
     };
 
     let printed = target.machine.run("join the agent", &script, token.as_bytes()).await?;

@@ -11,13 +11,14 @@ use crate::{
     Session,
     commands::{
         app::responses::AppRecord,
-        job::{follow, volumes::say_outputs},
+        job::follow,
         responses::{
             JobState,
             document::{Mount, Task, at_any_depth},
             parse,
             uploads::UploadRecord,
         },
+        volume::say_outputs,
     },
     output::{self, Exit, Failure, Outcome},
     session::Whose,

@@ -1,41 +1,20 @@
-//! `instance start`, `stop`, `restart` and `rebuild`, and `workload deploy`.
+//! `palisade workload deploy`.
 
 use std::path::PathBuf;
 
 use palisade_client::{BASE, Call, segment};
 use serde_json::json;
 
-use super::{documents, follow::Submit};
+use super::apply;
 use crate::{
     Session,
-    commands::apply,
+    commands::{
+        job::{documents, follow::Submit},
+        spec_file::Spec,
+    },
     output::{Failure, Outcome, text},
     session::Whose,
 };
-
-/// Flags of an operation on instances.
-#[derive(Debug, clap::Args)]
-pub struct Operate {
-    /// Names or IDs
-    #[arg(value_name = "INSTANCE", required_unless_present = "workload")]
-    instances: Vec<String>,
-    /// All instances of this workload
-    #[arg(long, value_name = "NAME", conflicts_with = "instances")]
-    workload: Option<String>,
-    /// At most this many at a time [default: all; 1 for a rebuild]
-    #[arg(long, value_name = "COUNT")]
-    parallel: Option<u32>,
-    #[command(flatten)]
-    submit: Submit,
-}
-
-impl Operate {
-    pub async fn run(self, session: &Session, operation: &str) -> Outcome {
-        let input = json!({ "instances": self.instances, "workload": self.workload, "parallel": self.parallel });
-        let call = Call::post(format!("{BASE}/instance-operations/{operation}")).json(input);
-        self.submit.send(session, call).await
-    }
-}
 
 /// Flags of `workload deploy`.
 #[derive(Debug, clap::Args)]
@@ -58,7 +37,7 @@ impl Deploy {
         Ok(())
     }
 
-    async fn deploy(&self, session: &Session, spec: &crate::commands::spec_file::Spec) -> Outcome {
+    async fn deploy(&self, session: &Session, spec: &Spec) -> Outcome {
         let name = text(&spec.value, "/name").ok_or_else(|| {
             Failure::usage(format!("{}: the spec has no name", spec.origin))
                 .hint("a spec starts with `name: …`; see examples/hello.yaml")

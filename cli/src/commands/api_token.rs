@@ -1,4 +1,4 @@
-//! `palisade api-token` and `palisade auth`: API tokens, and the caller's identity and permissions.
+//! `palisade api-token`.
 
 use std::path::PathBuf;
 
@@ -10,7 +10,7 @@ use palisade_client::{
 use palisade_values::duration;
 use serde_json::{Value, json};
 
-use super::{can_i::CanI, node::print_change, token::List};
+use super::{join_token::List, node::print_change};
 use crate::{
     Session,
     output::{self, Failure, Format, Outcome, Table, View, cell, human, text},
@@ -81,7 +81,7 @@ impl ApiToken {
                 output::print_list::<ApiTokens>(session.format(), &tokens)
             }
             Verb::Rm { tokens, dry_run } => {
-                for token in session.each(&tokens).map(|given| super::token::id_of(given)) {
+                for token in session.each(&tokens).map(|given| super::join_token::id_of(given)) {
                     let call = Call::delete(format!("{BASE}/api-tokens/{}", segment(token)));
                     let answer = client.call(call.dry_run(dry_run)).await?;
                     print_change::<ApiTokens>(session, &answer.body, token, "revoked", dry_run)?;
@@ -215,39 +215,6 @@ pub(super) fn held(record: &Value, pointer: &str) -> String {
     match all.iter().map(one).collect::<Vec<_>>() {
         none if none.is_empty() => "-".to_owned(),
         some => some.join(","),
-    }
-}
-
-/// Flags of `auth`.
-#[derive(Debug, clap::Args)]
-pub struct Auth {
-    #[command(subcommand)]
-    verb: AuthVerb,
-}
-
-#[derive(Debug, Subcommand)]
-enum AuthVerb {
-    /// Show who you are authenticated as
-    Whoami,
-    /// Check whether you have a permission; exit code 5 if not
-    CanI(CanI),
-}
-
-impl Auth {
-    pub(super) async fn run(self, session: &Session) -> Outcome {
-        if let AuthVerb::CanI(asked) = self.verb {
-            return asked.run(session).await;
-        }
-        let me = session.client()?.call(Call::get(format!("{BASE}/auth/whoami"))).await?.body;
-        match session.format() {
-            Format::Table | Format::Wide => {
-                let mut table = Table::new(&["NAME", "ROLES", "TENANT"]);
-                table.row(vec![cell(&me, "/name"), held(&me, "/holds"), cell(&me, "/tenant")]);
-                output::data(table.render().as_bytes())
-            }
-            Format::Name => output::data(format!("{}\n", cell(&me, "/name")).as_bytes()),
-            format => output::data(output::render_value(format, &me)?.as_bytes()),
-        }
     }
 }
 

@@ -6,7 +6,7 @@ use palisade_client::{BASE, Call, segment};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::{below, follow};
+use super::job::{below, follow};
 use crate::{
     Global, Session,
     commands::responses::decode,

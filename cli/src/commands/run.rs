@@ -7,7 +7,7 @@ use palisade_client::{BASE, Call, Client, edge};
 use palisade_tunnel::Tunnel;
 use serde_json::{Map, Value, json};
 
-use super::{
+use super::job::{
     below,
     follow::{Submit, failure, interruptible, pause},
     logs, path,
@@ -102,7 +102,7 @@ impl Run {
         json!({ "name": self.name, "steps": [step] })
     }
 
-    pub(in crate::commands) async fn run(self, session: &Session) -> Outcome {
+    pub(super) async fn run(self, session: &Session) -> Outcome {
         let call = Call::post(format!("{BASE}/jobs")).json(self.pipeline());
         if self.submit.no_wait || self.submit.dry_run {
             return self.submit.send(session, call).await;
@@ -120,11 +120,7 @@ impl Run {
 }
 
 /// Copies the streams of a job's task, and returns its exit code. A signal or `--timeout` cancels the job.
-pub(in crate::commands) async fn in_foreground(
-    session: &Session,
-    job: &Value,
-    input: Input,
-) -> Outcome<i32> {
+pub(super) async fn in_foreground(session: &Session, job: &Value, input: Input) -> Outcome<i32> {
     let (client, signal, id) = (session.client()?, tunnel::stop_signal()?, cell(job, "/id"));
     let stopped = async {
         match session.timeout() {
@@ -160,7 +156,7 @@ pub(in crate::commands) async fn in_foreground(
 }
 
 /// Waits until a job's task has started, and fails if it cannot. How it exits does not matter.
-pub(in crate::commands) async fn in_background(session: &Session, job: &Value) -> Outcome {
+pub(super) async fn in_background(session: &Session, job: &Value) -> Outcome {
     let (client, shown_by) = (session.client()?, format!("palisade job show {}", cell(job, "/id")));
     let look = async || -> Outcome<ControlFlow<(), String>> {
         let steps = client.list(below(job, "/steps")).await?;
@@ -185,7 +181,7 @@ fn failure_code(step: &Value) -> Option<&str> {
 }
 
 /// Ends with a task's exit code, which is not one of this program's own. The output is flushed by now.
-pub(in crate::commands) fn exit_with(code: i32) -> Outcome {
+pub(super) fn exit_with(code: i32) -> Outcome {
     if code == 0 { Ok(()) } else { std::process::exit(code) }
 }
 

@@ -1,5 +1,7 @@
 //! The subcommands of `palisade volume` that start jobs. The workloads module declares the others.
 
+mod copy;
+
 use std::time::Duration;
 
 use clap::Subcommand;
@@ -8,7 +10,11 @@ use palisade_client::{BASE, Call, Client, segment};
 use palisade_values::duration;
 use serde_json::{Value, json};
 
-use super::{below, follow::Submit, volume_copy::Copy};
+use self::copy::Copy;
+use super::job::{
+    below,
+    follow::{self, Submit},
+};
 use crate::{
     Global, Session,
     commands::responses::{KnownBackups, decode},
@@ -171,7 +177,7 @@ async fn start(
     let client = session.client()?;
     let call = submit.whose.say(Call::post(path(first, rest)).json(input)).dry_run(submit.dry_run);
     submit.check(&client, &call).await?;
-    let job = super::follow::submitted(session, client.call(call).await?)?;
+    let job = follow::submitted(session, client.call(call).await?)?;
     if submit.dry_run {
         output::say(format!(
             "would {} {}",
@@ -246,8 +252,7 @@ impl Backups {
         let (client, path) = (session.client()?, path(&self.volume, "backups"));
         if self.refresh || self.store.is_some() {
             let call = Call::post(format!("{path}/refresh")).json(json!({ "store": self.store }));
-            super::follow::wait(session, &client, &client.call(self.whose.say(call)).await?.body)
-                .await?;
+            follow::wait(session, &client, &client.call(self.whose.say(call)).await?.body).await?;
         }
 
         let known = client.call(self.whose.say(Call::get(path))).await?.body;

@@ -6,9 +6,9 @@ use palisade_client::{BASE, Call, Client, segment};
 use palisade_values::duration;
 use serde_json::{Value, json};
 
-use super::follow::{Submit, submitted};
 use crate::{
     Session,
+    commands::job::follow::{Submit, submitted},
     output::{self, Exit, Failure, Format, Outcome, Table, cell},
 };
 

@@ -7,16 +7,16 @@ use palisade_contract::id::{NAME_RULE, is_name};
 use palisade_contract::scope;
 use serde_json::{Value, json};
 
-use super::{
-    approval,
-    compose::Member,
-    dry_run, spec_file,
-    variables::VariableFlags,
-    wait::{Goal, Watch, wait, warn},
-    workload::{Workloads, workload},
-};
+use super::{Workloads, workload};
 use crate::{
     Session,
+    commands::{
+        approval,
+        compose::Member,
+        dry_run, spec_file,
+        variables::VariableFlags,
+        wait::{Goal, Watch, wait, warn},
+    },
     committed::waited,
     output::{self, Exit, Failure, Format, Outcome, cell, number, text},
     session::Whose,
@@ -187,7 +187,11 @@ pub(super) fn calls(
 }
 
 /// Fills in the tenant that the command line names. The context's default does not apply to a record of the cluster's.
-pub(super) fn own(session: &Session, tenant: Option<&str>, spec: &mut spec_file::Spec) -> Outcome {
+pub(in crate::commands) fn own(
+    session: &Session,
+    tenant: Option<&str>,
+    spec: &mut spec_file::Spec,
+) -> Outcome {
     let stays = spec.is_clusters && session.default_tenant(&session.resolve()?)?.is_some();
     let (origin, spec) = (&spec.origin, &mut spec.value);
     let written = text(spec, "/tenant");
@@ -206,7 +210,11 @@ pub(super) fn own(session: &Session, tenant: Option<&str>, spec: &mut spec_file:
 }
 
 /// Sends one call, and adds the spec's origin to any error.
-pub(super) async fn send(client: &Client, origin: &str, call: Call) -> Outcome<Answer> {
+pub(in crate::commands) async fn send(
+    client: &Client,
+    origin: &str,
+    call: Call,
+) -> Outcome<Answer> {
     client.call(call).await.map_err(|error| {
         let failure = Failure::from(error);
         Failure { detail: format!("{origin}: {}", failure.detail), ..failure }
@@ -217,10 +225,9 @@ pub(super) async fn send(client: &Client, origin: &str, call: Call) -> Outcome<A
 fn announce(session: &Session, name: &str, record: &Value, dry: bool) -> Outcome {
     let change = text(record, "/change").unwrap_or("accepted");
     let dry_note = if dry { " (dry run)" } else { "" };
-    let line = format!(
-        "workload/{name} {change}, version {}{dry_note}",
-        super::workload::shown_version(record)
-    ) + &output::tenant_note(record);
+    let line =
+        format!("workload/{name} {change}, version {}{dry_note}", super::shown_version(record))
+            + &output::tenant_note(record);
     match session.format() {
         Format::Table | Format::Wide => {
             output::data(format!("{line}\n").as_bytes())?;

@@ -7,12 +7,11 @@ use serde_json::{Value, json};
 
 use super::{
     apply::{calls, send},
-    spec_diff::Disclosure,
-    variables::VariableFlags,
-    workload::workload,
+    workload,
 };
 use crate::{
     Session,
+    commands::{spec_diff::Disclosure, variables::VariableFlags},
     output::{self, Exit, Failure, Format, Outcome, Table, View, cell, text},
     session::Whose,
 };

@@ -15,10 +15,11 @@ use palisade_node_config::volume_names::{from_docker_name, is_docker_name, is_id
 use palisade_tunnel::{Control, PROTOCOL, Role, Tunnel};
 use serde_json::{Value, json};
 
-use super::{follow::to_end, volumes::path};
+use super::path;
 use crate::{
     Session,
     commands::{
+        job::follow::{require_job_readable, to_end},
         responses::{Volume, decode},
         uploads::keys::refuse_to_send,
     },
@@ -132,7 +133,7 @@ impl Copy {
         let (client, path) = (session.client()?, path(volume, "import"));
         let call = Call::post(&path).json(json!({ "node": self.node, "switch": self.switch }));
         let call = self.whose.say(call);
-        super::follow::require_job_readable(&client, &call).await?;
+        require_job_readable(&client, &call).await?;
         let job = client.call(call).await?.body;
         if let Some(tenant) = text(&job, "/tenant") {
             output::say(format!("copying to {} (tenant {tenant})", cell(&job, "/subject")));
