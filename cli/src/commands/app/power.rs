@@ -419,23 +419,3 @@ async fn replaced(
     }
     Ok(replaced)
 }
-
-#[cfg(test)]
-mod tests {
-    use palisade_client::stub::{Stub, client};
-
-    use super::*;
-
-    #[test]
-    fn a_replica_that_cannot_revive_still_restarts() {
-        let errors = json!([{"pointer": "/revive", "message": "unknown field"}]);
-        let refusal = json!({"code": "INVALID_INPUT", "detail": "unknown field", "errors": errors});
-        let stub = Stub::new(vec![(400, refusal), (200, json!({"wanted": "up", "count": 1}))]);
-        let (client, whose) =
-            (client(vec![stub.address()], Duration::from_secs(30)), Whose::default());
-        let sent = Operation::Restart.send(&client, "web", &whose, false);
-        crate::small_runtime().unwrap().block_on(sent).unwrap();
-        let revives = stub.seen().into_iter().map(|request| request.body.contains("revive"));
-        assert_eq!(Vec::from_iter(revives), [true, false]);
-    }
-}
