@@ -1,6 +1,8 @@
 //! `palisade node`.
 
 mod drain;
+mod resources;
+mod ssh;
 mod usage;
 
 use clap::Subcommand;
@@ -11,7 +13,6 @@ use serde_json::Value;
 use super::{
     approval::is_held,
     command::{Commands, finished},
-    node_resources,
 };
 use crate::{
     Session,
@@ -54,13 +55,13 @@ enum Verb {
         read: Read,
     },
     /// Change the labels or the capacity of a node
-    Set(node_resources::Set),
+    Set(resources::Set),
     /// Rewrite the resource ledgers of nodes from their instances
     Fix(Change),
     /// Ping the agents of nodes and show the round-trip time
     Ping(Ping),
     /// Log in to a node, or run a command there, with a short-lived SSH certificate
-    Ssh(super::node_ssh::Ssh),
+    Ssh(ssh::Ssh),
     /// Stop scheduling new instances on nodes
     Cordon(Change),
     /// Resume scheduling new instances on nodes, and end their drains
@@ -130,13 +131,13 @@ impl Node {
                 let answer = session.client()?.call(call).await?;
                 read.tell(&answer);
                 output::print_one::<Nodes>(session.format(), &answer.body)?;
-                node_resources::warn(session, &node, &whose).await
+                resources::warn(session, &node, &whose).await
             }
             Verb::Ssh(ssh) => ssh.run(session).await,
             Verb::Set(set) => set.run(session).await,
             Verb::Fix(change) => {
                 for node in session.each(&change.nodes) {
-                    node_resources::fix(session, node, &change.whose, change.dry_run).await?;
+                    resources::fix(session, node, &change.whose, change.dry_run).await?;
                 }
                 Ok(())
             }

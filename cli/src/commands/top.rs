@@ -1,5 +1,7 @@
 //! `palisade top`.
 
+mod history;
+
 use palisade_client::{BASE, Call};
 use serde_json::Value;
 
@@ -67,7 +69,7 @@ impl Top {
             .query_some("since", self.since.as_ref())
             .query_some("until", self.until.as_ref());
         let history = session.client()?.call(self.whose.say(call)).await?.body;
-        super::top_history::print(session.format(), &history)
+        history::print(session.format(), &history)
     }
 
     pub(super) async fn run(self, session: &Session) -> Outcome {

@@ -1,13 +1,12 @@
 //! `palisade why`: what happened to a workload, an instance, a node, an app or a schedule.
 
+mod runs;
+
 use jiff::{Timestamp, tz::TimeZone};
 use palisade_client::{BASE, Call, Client};
 use serde_json::{Value, json};
 
-use super::{
-    app::names::{self, Named},
-    why_runs,
-};
+use super::app::names::{self, Named};
 use crate::{
     Session,
     output::{self, Exit, Failure, Format, Outcome, cell, text},
@@ -96,9 +95,9 @@ impl Why {
                     .ask(client, (Some("workload"), &cell(one, "/id")), &Whose::of(one))
                     .await;
             }
-            Named::Job(job) => (why_runs::of_job(job), job),
-            Named::App(app) => (why_runs::of_app(app), app),
-            Named::Schedule(schedule) => (why_runs::of_schedule(schedule), schedule),
+            Named::Job(job) => (runs::of_job(job), job),
+            Named::App(app) => (runs::of_app(app), app),
+            Named::Schedule(schedule) => (runs::of_schedule(schedule), schedule),
         };
         // Few deploys and runs are kept, and the last one may be older than a day.
         let (since, until) = (
@@ -115,7 +114,7 @@ impl Why {
             .filter(|one| one["level"] == "error")
             .max_by_key(|one| cell(one, "/at"))
         {
-            match why_runs::last_lines(client, &cell(last, "/job"), &whose).await {
+            match runs::last_lines(client, &cell(last, "/job"), &whose).await {
                 Ok(lines) => last["lines"] = json!(lines),
                 Err(failure) => missing
                     .push(json!(format!("The last lines could not be read: {}.", failure.detail))),
@@ -177,7 +176,7 @@ fn instant(text: Option<&str>, default: Timestamp) -> Outcome<Timestamp> {
     })
 }
 
-pub(super) fn list<'a>(record: &'a Value, field: &str) -> &'a [Value] {
+fn list<'a>(record: &'a Value, field: &str) -> &'a [Value] {
     record[field].as_array().map_or(&[], Vec::as_slice)
 }
 

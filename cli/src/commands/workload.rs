@@ -3,6 +3,8 @@
 pub(super) mod apply;
 mod deploy;
 mod diff;
+mod dry_run;
+mod versions;
 
 use clap::Subcommand;
 use jiff::Timestamp;
@@ -16,7 +18,6 @@ use super::{
     logs::{self, LogFlags, search},
     node::print_change,
     wait::{Goal, Watch, instances, wait},
-    workload_history,
 };
 use crate::{
     Session,
@@ -163,9 +164,7 @@ impl Workload {
             Verb::Start(action) => action.each(session, "start", Operation::Start).await,
             Verb::Stop(action) => action.each(session, "stop", Operation::Stop).await,
             Verb::Restart(action) => action.each(session, "restart", Operation::Restart).await,
-            Verb::History { workload, whose } => {
-                workload_history::history(session, &workload, &whose).await
-            }
+            Verb::History { workload, whose } => versions::list(session, &workload, &whose).await,
             Verb::Rollback { workload, to, change } => {
                 let call =
                     Call::post(format!("{}/rollback", path(&workload))).json(json!({ "to": to }));

@@ -1,5 +1,6 @@
 //! `palisade audit`: who did what.
 
+mod chain;
 mod export;
 
 use clap::Subcommand;
@@ -95,7 +96,7 @@ fn check_chain(records: &[Value]) -> Outcome<Value> {
                 return Err(broken("it does not contain the hash of the previous record"));
             }
         }
-        match super::chain::hash(record) {
+        match chain::hash(record) {
             Some(hash) if text(record, "/hash") == Some(hash.as_str()) => {}
             Some(_) => return Err(broken("its hash does not match its content")),
             None => return Err(broken("it is incomplete")),
@@ -151,7 +152,7 @@ mod tests {
                 "method": "nodes.cordon", "resource": "node/n", "tenant": "", "outcome": "ok",
                 "requestId": format!("req_{seq}"), "prevHash": before,
             });
-            before = crate::commands::chain::hash(&record).unwrap();
+            before = chain::hash(&record).unwrap();
             record["hash"] = json!(before);
             records.push(record);
         }

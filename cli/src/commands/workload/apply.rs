@@ -7,13 +7,13 @@ use palisade_contract::id::{NAME_RULE, is_name};
 use palisade_contract::scope;
 use serde_json::{Value, json};
 
-use super::{Workloads, workload};
+use super::{Workloads, dry_run, workload};
 use crate::{
     Session,
     commands::{
         approval,
         compose::Member,
-        dry_run, spec_file,
+        spec_file,
         variables::VariableFlags,
         wait::{Goal, Watch, wait, warn},
     },

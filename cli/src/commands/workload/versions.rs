@@ -4,14 +4,14 @@ use palisade_client::{BASE, Call, segment};
 use palisade_contract::changes::differences;
 use serde_json::{Value, json};
 
-use super::history::{Changes, print_with_files};
 use crate::{
     Session,
+    commands::history::{Changes, print_with_files},
     output::{Outcome, Table, View, cell, text},
     session::Whose,
 };
 
-pub(super) async fn history(session: &Session, workload: &str, whose: &Whose) -> Outcome {
+pub(super) async fn list(session: &Session, workload: &str, whose: &Whose) -> Outcome {
     let call = Call::get(format!("{BASE}/workloads/{}/versions", segment(workload)));
     let response = session.client()?.call(whose.say(call)).await?.body;
     let items = response.get("items").and_then(Value::as_array);

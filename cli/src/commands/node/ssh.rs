@@ -8,9 +8,9 @@ use serde_json::json;
 use ssh_key::{LineEnding, PrivateKey, private::Ed25519Keypair};
 use tokio::process::Command;
 
-use super::tunnel::stop_signal;
 use crate::{
     Session,
+    commands::tunnel::stop_signal,
     output::{Exit, Failure, Outcome, text},
 };
 

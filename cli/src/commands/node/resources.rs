@@ -5,12 +5,10 @@ use std::collections::BTreeMap;
 use palisade_client::{BASE, Call, segment};
 use serde_json::{Value, json};
 
-use super::{
-    approval::is_held,
-    node::{Nodes, print_change},
-};
+use super::{Nodes, print_change};
 use crate::{
     Session,
+    commands::approval::is_held,
     output::{self, Format, Outcome},
     session::Whose,
 };

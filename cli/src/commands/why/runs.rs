@@ -5,11 +5,9 @@ use palisade_client::{BASE, Call, Client, segment};
 use palisade_node_config::volume_names::is_aside;
 use serde_json::{Value, json};
 
-use super::{
-    responses::{Volume, lenient},
-    why::list,
-};
+use super::list;
 use crate::{
+    commands::responses::{Volume, lenient},
     output::{Failure, Outcome, cell, number, text},
     session::Whose,
 };
