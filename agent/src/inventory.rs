@@ -9,7 +9,6 @@ use std::{
 
 use palisade_node_config::{
     Capabilities, Capability,
-    capability::BASELINE,
     driver::DriverCapability,
     wire::{Level, PULL_ONLY},
 };
@@ -25,6 +24,39 @@ use crate::{
 
 mod allowance;
 mod topology;
+
+/// What every agent offers, whatever its machine and settings, so no new request names these.
+///
+/// Agents still advertise them, because a replica of 0.7.0 does check. Stored placement requests also name them,
+/// and fit only a node that offers them.
+pub const BASELINE: &[&str] = &[
+    "plan.v1",
+    "assignments",
+    "ingress.v1",
+    "route-rules.v1",
+    "volumes.v1",
+    "volumes.v2",
+    "uploads.v1",
+    "upload-limit.v1",
+    "history.v1",
+    "identity.v1",
+    "shipping.v2",
+    "image-volumes.v1",
+    "default-certificate.v1",
+    "public-addresses.v1",
+    "access.v2",
+    "directories.v1",
+    "spec-deltas.v1",
+    "host.v1",
+    "host.agent-unit",
+    "stores.v1",
+    "lifecycle.v1",
+    "snapshots.v1",
+    "compose-projects.v1",
+    "compose-leftovers.v1",
+    "backup-deletion.v1",
+    "kvm-requests.v1",
+];
 
 /// The inventory without driver capabilities.
 #[must_use]

@@ -56,6 +56,7 @@ pub mod watchdog;
 
 pub use features::{discovery, failover, logs, telemetry, volumes};
 pub use identity::{FileIdentities, Grant, Identity, IdentityError, IdentityStore};
+pub use inventory::BASELINE;
 pub use system::{
     TokioRuntime,
     dir_lock::{DirLock, LockError},

@@ -9,9 +9,6 @@ pub mod usage;
 
 use serde::{Deserialize, Serialize};
 
-/// The entry of a node's `drivers` that says that its agent keeps history.
-pub const CAPABILITY: &str = palisade_node_config::Capability::History.name();
-
 /// The transfer of a tunnel that carries a [`Question`].
 pub const TRANSFER: &str = "history";
 

@@ -9,9 +9,6 @@ use serde_json::Value;
 /// The key of a [`Destination`] in the section.
 pub const KEY: &str = "logShipping";
 
-/// The entry of a node's `drivers` that says that its agent sends the headers of a [`Destination`].
-pub const HEADERS_CAPABILITY: &str = palisade_node_config::Capability::ShippingHeaders.name();
-
 const HEADER_BYTES_MAX: usize = 1024;
 const URL_BYTES_MAX: usize = 1024;
 const FORMS: &str = "must be an OTLP address (https://HOST:PORT or http://HOST:PORT) or a syslog address \
@@ -68,12 +65,6 @@ pub fn header(text: &str) -> Result<(HeaderName, HeaderValue), &'static str> {
 }
 
 impl Destination {
-    /// Whether it needs an agent with [`HEADERS_CAPABILITY`].
-    #[must_use]
-    pub fn has_headers(&self) -> bool {
-        self.auth_header.is_some() || !self.headers.is_empty()
-    }
-
     /// The destination in a `telemetry` section.
     ///
     /// # Errors

@@ -4,86 +4,17 @@ use std::collections::BTreeMap;
 
 use crate::driver::{self, DriverCapability};
 
-/// What every agent offers, whatever its machine and settings, so nothing checks for these.
-///
-/// Agents still advertise them, because a replica of 0.7.0 does check. Stored placement requests also name them.
-pub const BASELINE: &[&str] = &[
-    "plan.v1",
-    "assignments",
-    "ingress.v1",
-    "route-rules.v1",
-    "volumes.v1",
-    "volumes.v2",
-    "uploads.v1",
-    "upload-limit.v1",
-    "history.v1",
-    "identity.v1",
-    "shipping.v2",
-    "image-volumes.v1",
-    "default-certificate.v1",
-    "public-addresses.v1",
-    "access.v2",
-    "directories.v1",
-    "spec-deltas.v1",
-    "host.v1",
-    "host.agent-unit",
-    "stores.v1",
-    "lifecycle.v1",
-    "snapshots.v1",
-    "compose-projects.v1",
-    "compose-leftovers.v1",
-    "backup-deletion.v1",
-    "kvm-requests.v1",
-];
-
 /// Something that only some agents support, because of their release, their configuration or their machine.
-// A new variant goes last, because programs can compare and cast the released ones.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[non_exhaustive]
 pub enum Capability {
-    /// It follows plans: service discovery and bundles.
-    Plan,
-    /// It applies cores, devices and new limits.
-    Assignments,
-    /// It can run an ingress.
-    Ingress,
-    /// It reports its volumes, checks deletions and has a trash.
-    Disks,
     /// It can attach containers to the cluster network.
     Network,
     /// It can keep a node port private to the cluster's nodes.
     PrivatePorts,
-    /// It stores uploads.
-    Uploads,
-    /// It copies, backs up, restores and measures volumes.
-    VolumeWork,
-    /// It keeps past logs and usage, and ships logs.
-    History,
-    /// It fetches and renews identity tokens.
-    Identity,
-    /// It sends custom headers to a log receiver.
-    ShippingHeaders,
     /// It serves network boot.
     Site,
-    /// It serves the tunnels of [`crate::access`], and gives a task's client a terminal.
-    Access,
-    /// It compares a volume with a user's directory, and applies the directory's changes.
-    Directories,
-    /// It gives an instance the data that its predecessor had at a `VOLUME` of its image.
-    ImageVolumes,
-    /// Its ingress serves TLS clients that send no name.
-    DefaultCertificate,
-    /// Its router holds public addresses, and accepts the PROXY protocol.
-    PublicAddresses,
-    /// Its router follows the [rules](crate::ingress::Rules) of routes, and connects to instances with TLS.
-    RouteRules,
-    /// It stops receiving a tenant's uploads at a limit.
-    UploadLimit,
-    /// It rebuilds a spec from its differences to the previous spec of the session.
-    SpecDeltas,
-    /// It applies the host configuration of its pool.
-    Host,
-    /// It allows that configuration to have kernel modules.
+    /// It allows the host configuration of its pool to have kernel modules.
     HostModules,
     /// It allows that configuration to have sysctls.
     HostSysctls,
@@ -91,10 +22,6 @@ pub enum Capability {
     HostFiles,
     /// It allows that configuration to have systemd units.
     HostUnits,
-    /// It checks a store by using it, and locks a repository only under a [lease](crate::volumes::LOCK_LEASE).
-    Stores,
-    /// It runs the hooks of containers, unsets their images' variables, and limits restarts.
-    Lifecycle,
     /// It allows containers to request GPUs and CDI devices.
     DeviceRequests,
     /// It allows some kind of remote volume.
@@ -103,22 +30,10 @@ pub enum Capability {
     Failover,
     /// It allows users to build images in its engine.
     Builds,
-    /// It takes [snapshots](crate::snapshots) of volumes, backs up uploads, and exchanges mounted files with a client.
-    Snapshots,
-    /// It finds and imports the [projects of Docker Compose](crate::compose) in its engine.
-    ComposeProjects,
-    /// It deletes a backup that a user has named.
-    BackupDeletion,
     /// It can keep a volume in a [pool](crate::volumes::Pool) that also holds the volume's snapshots.
     InstantSnapshots,
-    /// It lists the [leftovers](crate::compose::Leftovers) of Docker Compose.
-    ComposeLeftovers,
     /// It can mount one directory of a volume.
     Subpaths,
-    /// It knows a container's request for KVM. The node's settings decide whether the container gets it.
-    KvmRequests,
-    /// It restarts after a change of its own unit, and undoes the change if it does not come back.
-    HostAgentUnit,
     /// It runs the present release. Each new field of a task, section or command needs this.
     PresentRelease,
 }
@@ -128,45 +43,19 @@ impl Capability {
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
-            Self::Plan => "plan.v1",
-            Self::Assignments => "assignments",
-            Self::Ingress => "ingress.v1",
-            Self::RouteRules => "route-rules.v1",
-            Self::Disks => "volumes.v2",
             Self::Network => "network.v1",
             Self::PrivatePorts => "private-ports.v1",
-            Self::Uploads => "uploads.v1",
-            Self::UploadLimit => "upload-limit.v1",
-            Self::VolumeWork => "volumes.v1",
-            Self::History => "history.v1",
-            Self::Identity => "identity.v1",
-            Self::ShippingHeaders => "shipping.v2",
-            Self::ImageVolumes => "image-volumes.v1",
-            Self::DefaultCertificate => "default-certificate.v1",
-            Self::PublicAddresses => "public-addresses.v1",
             Self::Site => "role.site",
-            Self::Access => "access.v2",
-            Self::Directories => "directories.v1",
-            Self::SpecDeltas => "spec-deltas.v1",
-            Self::Host => "host.v1",
             Self::HostModules => "host.modules",
             Self::HostSysctls => "host.sysctls",
             Self::HostFiles => "host.files",
             Self::HostUnits => "host.units",
-            Self::Stores => "stores.v1",
-            Self::Lifecycle => "lifecycle.v1",
             Self::DeviceRequests => "device-requests.v1",
             Self::RemoteVolumes => "remote-volumes.v1",
             Self::Failover => "failover.v1",
             Self::Builds => "builds.v1",
-            Self::Snapshots => "snapshots.v1",
-            Self::ComposeProjects => "compose-projects.v1",
-            Self::BackupDeletion => "backup-deletion.v1",
             Self::InstantSnapshots => "instant-snapshots.v1",
-            Self::ComposeLeftovers => "compose-leftovers.v1",
             Self::Subpaths => "subpaths.v1",
-            Self::KvmRequests => "kvm-requests.v1",
-            Self::HostAgentUnit => "host.agent-unit",
             Self::PresentRelease => "release.0.8",
         }
     }

@@ -7,8 +7,6 @@ use serde::{Deserialize, Serialize};
 pub use crate::volume_names::plain_name;
 use crate::volume_names::{Role, is_aside};
 
-/// The entry of a node's `drivers` that says that its agent reports its volumes, checks deletions and has a trash.
-pub const CAPABILITY: &str = crate::Capability::Disks.name();
 /// The key in a node's `hostConfig` with the [`Label`]s that its agent must write, by volume id.
 pub const LABELS_KEY: &str = "volumeLabels";
 /// The label of an instance that must not start, with the reason. One that runs already keeps running.

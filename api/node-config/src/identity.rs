@@ -4,9 +4,6 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-/// The capability of an agent that fetches and renews identity tokens.
-pub const CAPABILITY: &str = crate::Capability::Identity.name();
-
 /// Where a container finds its tokens. The whole directory is mounted, so that a file can be replaced atomically.
 pub const CONTAINER_DIR: &str = "/run/palisade/identity";
 

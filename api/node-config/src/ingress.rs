@@ -24,9 +24,6 @@ pub use self::{
 /// The key of [`Settings`] in a node spec's `hostConfig`.
 pub const KEY: &str = "ingress";
 
-/// The entry of a node's `drivers` that says that its agent can run an ingress.
-pub const CAPABILITY: &str = crate::Capability::Ingress.name();
-
 /// How one ingress node listens.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]

@@ -8,7 +8,7 @@
 
 pub mod access;
 pub mod builds;
-pub mod capability;
+mod capability;
 pub mod compose;
 pub mod container;
 pub mod disks;
@@ -38,9 +38,6 @@ pub use self::capability::{Capabilities, Capability};
 
 /// The key of the plan in a node spec's `hostConfig`.
 pub const KEY: &str = "plan";
-
-/// The entry of a node's `drivers` that says that its agent follows plans.
-pub const CAPABILITY: &str = Capability::Plan.name();
 
 /// Starts an entry of a node's `drivers` that names a directory below which its agent writes the files of bundles.
 pub const FILE_ROOT: &str = Capabilities::FILE_ROOT;

@@ -11,9 +11,6 @@ pub const KEY: &str = "uploads";
 /// The key that lists those of them that only earlier versions name, oldest first. A node deletes them when it needs space.
 pub const SPARE_KEY: &str = "spareUploads";
 
-/// The entry of a node's `drivers` that says that its agent stores uploads.
-pub const CAPABILITY: &str = crate::Capability::Uploads.name();
-
 /// The command that makes an agent fetch an upload. Its payload is `{"upload": UploadId}`, and its result `{"bytes": N}`.
 pub const STORE_COMMAND: &str = "upload.store";
 

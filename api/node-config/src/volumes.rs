@@ -11,9 +11,6 @@ use serde::{Deserialize, Serialize};
 use crate::snapshots::{Capture, Captured};
 pub use crate::volume_names::{from_docker_name, is_docker_name};
 
-/// The entry of a node's `drivers` that says that its agent does this work.
-pub const CAPABILITY: &str = crate::Capability::VolumeWork.name();
-
 /// The command that starts or follows some work. Its payload is an [`Order`], and its result a [`Report`].
 pub const WORK_COMMAND: &str = "volume.work";
 
