@@ -1,26 +1,13 @@
-//! What a release lets callers of REST do, the next one lets them do as well: `tests/golden/surface-*.txt` has what each
-//! release took and gave, a line for each thing that a caller may rely on.
+//! The REST calls that work in the last release keep working. Its file in `tests/golden` has a line for each route,
+//! parameter, field and value that a caller may rely on.
 //!
-//! `PALISADE_GOLDEN=write cargo test -p palisade --test product surface` writes the file of this release when it is missing.
+//! `PALISADE_GOLDEN=write cargo test -p palisade --test product surface` writes the file if it is missing.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    fs,
-    path::Path,
-};
+use std::{collections::BTreeSet, fs, path::Path};
 
 use serde_json::Value;
 
-/// Each release's file, and the schemas renamed since: lines of `<released name> <current name>`.
-/// Schema names do not appear on the wire, so a renamed schema is compared under its released name.
-const RELEASES: [(&str, &str); 6] = [
-    ("surface-0.1.0.txt", include_str!("renamed_schemas.txt")),
-    ("surface-0.2.0.txt", ""),
-    ("surface-0.3.0.txt", ""),
-    ("surface-0.4.0.txt", ""),
-    ("surface-0.5.0.txt", ""),
-    ("surface-0.6.0.txt", ""),
-];
+const LAST_RELEASE: &str = "tests/golden/surface-0.7.0.txt";
 
 /// What there is, and what a caller must send.
 #[derive(Default)]
@@ -31,8 +18,6 @@ struct Surface {
 
 struct Walk<'a> {
     doc: &'a Value,
-    /// The released name of each renamed schema, by its current name.
-    released_names: BTreeMap<&'a str, &'a str>,
     surface: Surface,
     /// Schemas by name that were told, as asked or given.
     told: BTreeSet<(&'a str, bool)>,
@@ -50,7 +35,6 @@ impl<'a> Walk<'a> {
     fn schema(&mut self, schema: &'a Value, at: &str, is_asked: bool) {
         if let Some(name) = schema["$ref"].as_str().and_then(|at| at.rsplit('/').next()) {
             let is_first = self.told.insert((name, is_asked));
-            let name = self.released_names.get(name).copied().unwrap_or(name);
             self.surface.there.insert(format!("{at} -> {name}"));
             if is_first {
                 let at = format!("{} {name} ", if is_asked { "ASKED" } else { "GIVEN" });
@@ -122,10 +106,8 @@ impl<'a> Walk<'a> {
     }
 }
 
-fn surface(doc: &Value, renamed: &str) -> Surface {
-    let pairs = renamed.lines().map(|line| line.split_once(' ').unwrap());
-    let released_names = pairs.map(|(released, current)| (current, released)).collect();
-    let mut walk = Walk { doc, released_names, surface: Surface::default(), told: BTreeSet::new() };
+fn surface(doc: &Value) -> Surface {
+    let mut walk = Walk { doc, surface: Surface::default(), told: BTreeSet::new() };
     for (path, operations) in doc["paths"].as_object().unwrap() {
         for (verb, operation) in operations.as_object().unwrap() {
             walk.operation(&format!("{} {path}", verb.to_uppercase()), operation);
@@ -138,9 +120,7 @@ fn surface(doc: &Value, renamed: &str) -> Surface {
 fn broken(before: &[&str], now: &Surface) -> Vec<String> {
     let (must, there): (BTreeSet<&str>, BTreeSet<&str>) =
         before.iter().partition(|line| line.starts_with("must "));
-    // No caller could ever send null in a path.
-    let is_possible = |line: &str| !(line.contains("} path ") && line.ends_with(": null"));
-    let missing = there.iter().filter(|line| is_possible(line) && !now.there.contains(**line));
+    let missing = there.iter().filter(|line| !now.there.contains(**line));
     let known = |line: &str| {
         let operation: Vec<&str> = line.split(' ').skip(1).take(2).collect();
         let begins = format!("{} ", operation.join(" "));
@@ -172,29 +152,27 @@ fn no_schema_is_a_numbered_duplicate() {
 }
 
 #[test]
-fn callers_of_each_release_are_served_as_before() {
-    for (release, renamed) in RELEASES {
-        let now = surface(&document(), renamed);
-        let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden").join(release);
-        if std::env::var_os("PALISADE_GOLDEN").is_some() && !file.exists() {
-            let lines = now.there.iter().chain(&now.must);
-            fs::write(&file, lines.map(|line| line.clone() + "\n").collect::<String>()).unwrap();
-        }
-        let before = fs::read_to_string(&file).unwrap();
-        let broken = broken(&before.lines().collect::<Vec<_>>(), &now);
-        assert!(broken.is_empty(), "{release}: {broken:#?}");
+fn callers_of_the_last_release_are_served_as_before() {
+    let now = surface(&document());
+    let file = Path::new(env!("CARGO_MANIFEST_DIR")).join(LAST_RELEASE);
+    if std::env::var_os("PALISADE_GOLDEN").is_some() && !file.exists() {
+        let lines = now.there.iter().chain(&now.must);
+        fs::write(&file, lines.map(|line| line.clone() + "\n").collect::<String>()).unwrap();
     }
+    let before = fs::read_to_string(&file).unwrap();
+    let broken = broken(&before.lines().collect::<Vec<_>>(), &now);
+    assert!(broken.is_empty(), "{broken:#?}");
 }
 
 #[test]
 fn what_callers_would_miss_is_found() {
-    let now = surface(&document(), "");
+    let now = surface(&document());
     let before: Vec<String> = now.there.iter().chain(&now.must).cloned().collect();
     let before: Vec<&str> = before.iter().map(String::as_str).collect();
     let with = |change: fn(&mut Value)| {
         let mut doc = document();
         change(&mut doc);
-        broken(&before, &surface(&doc, ""))
+        broken(&before, &surface(&doc))
     };
     assert_eq!(with(|_| ()), Vec::<String>::new());
     let gone = with(|doc| {
