@@ -4,4 +4,4 @@
 mod cli;
 
 pub use cli::main;
-pub use palisade_chaos_common::{books, checks, history, linear};
+pub use palisade_chaos_common::{checks, final_state, history, linear};

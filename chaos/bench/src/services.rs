@@ -54,8 +54,7 @@ impl Cluster {
             bench.node(&name, 4000, 1 << 32);
             bench.nodes.change(&name, |node| {
                 node.phase = NodePhase::Ready;
-                node.facts.drivers.push(palisade_node_config::CAPABILITY.to_owned());
-                node.facts.drivers.push(format!("{}/etc", palisade_node_config::FILE_ROOT));
+                node.facts.drivers.push(palisade_node_config::Capabilities::file_root("/etc"));
             })
         };
         let nodes = (0..nodes).map(node).collect();

@@ -10,6 +10,3 @@ pub mod final_state;
 pub mod history;
 pub mod linear;
 pub mod random;
-
-/// The former name of [`final_state`].
-pub use final_state as books;

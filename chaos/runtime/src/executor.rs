@@ -120,7 +120,7 @@ impl Drop for Reset {
 pub struct Sleep(TimerKey);
 
 /// Sleeps on the world's clock. The time counts from this call.
-pub fn sleep(time: Duration) -> Sleep {
+pub fn world_sleep(time: Duration) -> Sleep {
     Sleep((now().saturating_add(time), next_id()))
 }
 
@@ -154,13 +154,13 @@ mod tests {
             let (log, logged) = mpsc::channel();
             block_on(async {
                 for (name, seconds) in [("c", 2), ("a", 1), ("never", 4), ("b", 1)] {
-                    let (log, timer) = (log.clone(), sleep(Duration::from_secs(seconds)));
+                    let (log, timer) = (log.clone(), world_sleep(Duration::from_secs(seconds)));
                     spawn(Box::pin(async move {
                         timer.await;
                         log.send((name, now().as_secs())).unwrap();
                     }));
                 }
-                sleep(Duration::from_secs(3)).await;
+                world_sleep(Duration::from_secs(3)).await;
             });
             drop(log);
             assert_eq!(Vec::from_iter(logged), [("a", 1), ("b", 1), ("c", 2)]);

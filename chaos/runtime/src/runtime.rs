@@ -17,7 +17,7 @@ use palisade_state::Runtime;
 use rand::{SeedableRng, rngs::Xoshiro256PlusPlus};
 use tokio::sync::oneshot;
 
-pub use super::executor::sleep as world_sleep;
+pub use super::executor::world_sleep;
 use super::{
     executor::{self, Sleep},
     nodes::{Incarnation, Nodes, context, current, now},

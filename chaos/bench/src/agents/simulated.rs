@@ -184,14 +184,16 @@ fn raise_open_files(needed: usize) -> Result<()> {
 
 fn inventory(name: &str) -> Inventory {
     let number: usize = name.trim_start_matches("sim-").parse().unwrap_or(0);
-    let drivers = Level::ALL[..4].iter().map(|level| level.name("process"));
+    let drivers = Level::ALL.iter().map(|level| level.name("process"));
+    let capabilities =
+        palisade_agent::BASELINE.iter().copied().chain([Capability::PresentRelease.name()]);
     Inventory {
         labels: [("rack".to_owned(), (number / RACK_NODES).to_string())].into_iter().collect(),
         hostname: name.to_owned(),
         os: "simulated".to_owned(),
         threads: 64,
         memory_bytes: 256 << 30,
-        drivers: drivers.chain([Capability::SpecDeltas.name().to_owned()]).collect(),
+        drivers: drivers.chain(capabilities.map(str::to_owned)).collect(),
         port_first: 20_000,
         port_last: 30_000,
         address: "127.0.0.1".to_owned(),

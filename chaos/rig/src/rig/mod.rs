@@ -44,12 +44,12 @@ pub use commands::{Binary, Ports, init, serve, words};
 pub(crate) use commands::{join_replica, repair};
 pub use member::Member;
 pub(crate) use member::{Launch, is_ending, start_no_more};
-pub use ports::free as free_ports;
+pub use ports::free_ports;
 pub(crate) use seat::{Address, Furnished, Seat};
 pub(crate) use shell::Shell;
 pub(crate) use spaces::{deliver_packets, drop_packets, isolate};
 pub(crate) use status::voters;
-pub use status::{Status, ask as ask_status};
+pub use status::{Status, ask_status};
 pub(crate) use volume::{Volume, shut_down};
 pub(crate) use wired::Disks;
 pub(crate) use workload::{Instance, hello, register, register_value, register_version};
@@ -194,7 +194,7 @@ impl Rig {
     /// Creates a cluster in `dir` and starts its replicas. Add agents with [`Self::join_agents`].
     pub async fn start(binary: &Binary, dir: &Path, options: &Options) -> Result<Self> {
         adopt_orphans()?;
-        let ports = ports::free(options.replicas * 2)?;
+        let ports = free_ports(options.replicas * 2)?;
         let ports: Vec<commands::Ports> = ports
             .chunks_exact(2)
             .map(|pair| commands::Ports { peer: pair[0], api: pair[1] })
@@ -374,7 +374,7 @@ impl Rig {
 
     /// Reads one replica's local view of the cluster, without retries.
     pub async fn status(&self, index: usize, limit: Duration) -> Option<Status> {
-        status::ask(&self.http, index, limit).await
+        ask_status(&self.http, index, limit).await
     }
 
     /// The seat index of the leader reported for the highest term.

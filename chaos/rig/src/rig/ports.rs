@@ -10,7 +10,7 @@ const SERVERS: (u16, u16) = (10_000, 19_999);
 const INSTANCES: (u16, u16) = (20_000, 31_999);
 
 /// Finds `count` distinct ports for replicas.
-pub fn free(count: usize) -> Result<Vec<u16>> {
+pub fn free_ports(count: usize) -> Result<Vec<u16>> {
     let found = ranges_in(SERVERS, count, 1)?;
     Ok(found.into_iter().map(|(port, _)| port).collect())
 }
@@ -51,7 +51,7 @@ mod tests {
 
     #[test]
     fn free_ports_are_all_different() {
-        let mut ports = free(8).unwrap();
+        let mut ports = free_ports(8).unwrap();
         ports.sort_unstable();
         ports.dedup();
         assert_eq!(ports.len(), 8);

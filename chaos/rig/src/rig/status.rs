@@ -22,7 +22,7 @@ pub struct Status {
 }
 
 /// Asks one replica.
-pub async fn ask(http: &Http, index: usize, limit: Duration) -> Option<Status> {
+pub async fn ask_status(http: &Http, index: usize, limit: Duration) -> Option<Status> {
     let request = Request::get(format!("{BASE}/cluster?consistency=local"));
     match http.once(index, &request, limit).await {
         Tried::Done(answer) => parse(&answer.body),

@@ -112,7 +112,7 @@ fn addresses(seats: usize, spaced: bool) -> Result<Vec<(Address, Address)>> {
         [peer, api] => Some(Ports { peer: *peer, api: *api }),
         _ => None,
     };
-    let free = ports::free(seats * 4)?;
+    let free = ports::free_ports(seats * 4)?;
     let free: Vec<Ports> = free.chunks_exact(2).filter_map(pair).collect();
     let both = free.chunks_exact(2).enumerate().filter_map(|(place, both)| {
         let [advertise, listen] = both else { return None };

@@ -7,7 +7,7 @@ use std::{
 };
 
 use palisade_agent::{
-    Identity,
+    BASELINE, Identity,
     commands::Journal,
     driver::{Cause, End, Instance, Process, SignalName, StopAsked},
     fence::Fence,
@@ -294,16 +294,9 @@ impl Machine {
 
     pub(crate) fn inventory(&self) -> Inventory {
         let variants = |driver| Level::ALL.map(|level| level.name(driver));
-        let capabilities = [
-            Capability::Plan,
-            Capability::Network,
-            Capability::Disks,
-            Capability::VolumeWork,
-            Capability::Assignments,
-            Capability::Failover,
-            Capability::Snapshots,
-        ];
-        let capabilities = [PULL_ONLY].into_iter().chain(capabilities.map(Capability::name));
+        let own = [Capability::Network, Capability::Failover, Capability::PresentRelease];
+        let capabilities =
+            BASELINE.iter().copied().chain([PULL_ONLY]).chain(own.map(Capability::name));
         let drivers = DRIVERS.into_iter().flat_map(variants);
         Inventory {
             product_uuid: self.product_uuid(),
