@@ -25,11 +25,7 @@ impl Site {
     fn new() -> Self {
         let mut world = World::new();
         world.node("a", "");
-        let mut node =
-            world.cx.ports.nodes.get().unwrap().find(&world.view(), "a").unwrap().unwrap();
-        node.facts
-            .drivers
-            .extend(["volumes.v1", "ingress.v1", "route-rules.v1"].map(str::to_owned));
+        let node = world.cx.ports.nodes.get().unwrap().find(&world.view(), "a").unwrap().unwrap();
         world.open(&node.id, &node.facts);
         let site = Self(world, node.id);
         site.call("ingress.enable", &json!({}));

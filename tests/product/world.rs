@@ -233,7 +233,7 @@ impl World {
             hostname: format!("{name}.canary.test"),
             offered_cpu_milli: 2000,
             offered_memory_bytes: 1 << 30,
-            drivers: ["process", "process.v2", "uploads.v1"].map(str::to_owned).into(),
+            drivers: ["process", "process.v2"].map(str::to_owned).into(),
             port_first: 20_000,
             port_last: 20_099,
             address: format!("{name}.test"),

@@ -6,19 +6,15 @@ use palisade_contract::{
     node::{InstanceSpec, Node},
     ports::Demand,
 };
-use palisade_node_config::{Capability, instance::Attach};
+use palisade_node_config::instance::Attach;
 use palisade_state::View;
 use palisade_workloads::spec::WorkloadSpec;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-/// Why a task for which [`lacks_agent`] is true fails.
-pub(crate) const AGENTS_TOO_OLD: &str = "its output can only be delivered by an agent of version 0.3 or later, with a \
-    driver that supports it; upgrade the agents, or run it with `palisade run --no-wait` and read its log";
-
-/// Why a task for which [`lacks_terminal`] is true fails.
-pub(crate) const NO_TERMINAL: &str =
-    "a terminal needs an agent of version 0.4 or later; upgrade the agents, or pass -T";
+/// Why a task for which [`lacks_driver`] is true fails.
+pub(crate) const NO_DRIVER: &str = "its driver cannot deliver its output to a client; run it with \
+    `palisade run --no-wait` and read its log";
 
 /// What a client that attaches to a task gets besides its standard output and standard error.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
@@ -30,7 +26,7 @@ pub(crate) struct AttachSpec {
 }
 
 impl AttachSpec {
-    /// Makes an instance wait for its client, and keeps it from agents that would not.
+    /// Makes an instance wait for its client, and keeps it from drivers that would not.
     pub(crate) fn apply(
         self,
         spec: &WorkloadSpec,
@@ -45,17 +41,9 @@ impl AttachSpec {
     }
 }
 
-/// Whether a task has nodes to choose from, but all their agents are too old for it.
-pub(crate) fn lacks_agent(cx: &Context, view: &View, spec: &WorkloadSpec) -> Result<bool> {
-    none_offers(cx, view, spec, &with_settings(&spec.driver))
-}
-
-/// As [`lacks_agent`], for a task with a terminal.
-pub(crate) fn lacks_terminal(cx: &Context, view: &View, spec: &WorkloadSpec) -> Result<bool> {
-    none_offers(cx, view, spec, Capability::Access.name())
-}
-
-fn none_offers(cx: &Context, view: &View, spec: &WorkloadSpec, needed: &str) -> Result<bool> {
+/// Whether a task has nodes to choose from, but its driver would wait for a client on none of them.
+pub(crate) fn lacks_driver(cx: &Context, view: &View, spec: &WorkloadSpec) -> Result<bool> {
+    let needed = with_settings(&spec.driver);
     let offers = |node: &Node, driver: &str| node.capabilities().has_driver(driver);
     let includes = &spec.placement.includes;
     let mut nodes = cx.ports.nodes.get()?.list(view)?;
@@ -64,5 +52,5 @@ fn none_offers(cx: &Context, view: &View, spec: &WorkloadSpec, needed: &str) -> 
             && (includes.is_empty() || includes.contains(&node.name))
             && offers(node, &spec.driver)
     });
-    Ok(!nodes.is_empty() && !nodes.iter().any(|node| offers(node, needed)))
+    Ok(!nodes.is_empty() && !nodes.iter().any(|node| offers(node, &needed)))
 }

@@ -5,7 +5,6 @@ use palisade_jobs::{
     Outcome, Step,
     process::{Phase, Process, Site},
 };
-use palisade_node_config::Capability;
 use palisade_state::{Tx, json::from_value};
 use palisade_workloads::{
     spec::{Span, WorkloadSpec},
@@ -148,14 +147,9 @@ impl Task {
             step.stop_process(tx, "the job was cancelled")
         } else if fits_nowhere
             && self.attach.is_some()
-            && attach::lacks_agent(step.cx, tx.view(), &self.spec)?
+            && attach::lacks_driver(step.cx, tx.view(), &self.spec)?
         {
-            step.stop_process(tx, attach::AGENTS_TOO_OLD)
-        } else if fits_nowhere
-            && self.has_terminal
-            && attach::lacks_terminal(step.cx, tx.view(), &self.spec)?
-        {
-            step.stop_process(tx, attach::NO_TERMINAL)
+            step.stop_process(tx, attach::NO_DRIVER)
         } else if limit.is_some_and(|(limit, since_ms)| step.is_due(since_ms + limit.ms())) {
             step.stop_process(tx, "it exceeded its timeout")
         } else if fits_nowhere && !self.spec.task.mounts.is_empty() {
@@ -212,7 +206,6 @@ impl Task {
         }
         if self.has_terminal {
             options.settings.attaches_terminal = true;
-            demand.driver = format!("{}+{}", demand.driver, Capability::Access.name());
         }
         let site = Site::Placed(Box::new(demand), task.amounts());
         match step.start_process_with(tx, (instance, options), site, task.needs(name)) {

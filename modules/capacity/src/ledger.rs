@@ -1,5 +1,7 @@
 //! The allocation ledger: a row for each request, and a row of totals for each node.
 
+mod stored;
+
 use std::collections::BTreeMap;
 
 use palisade_contract::{
@@ -87,7 +89,7 @@ pub enum DemandState {
     /// Waits for a place.
     #[serde(rename_all = "camelCase")]
     Pending {
-        /// The reasons that release 0.1 wrote. They are now in [`crate::waits`].
+        /// Empty, except in rows that 0.1.0 stored. The reasons are in [`crate::waits`].
         misfits: Vec<Misfit>,
     },
     /// Has one.
@@ -110,12 +112,7 @@ pub struct Ledger {
     pub used: Amount,
     /// Where the next search for a free port begins.
     pub port_next: u16,
-    /// Each allocation if `listed`, and otherwise one entry for all.
-    allocations: BTreeMap<String, Held>,
-    /// Set while a replica runs release 0.1.0, which takes a node's ports and sums from `allocations`.
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    listed: bool,
-    /// How many allocations it has. Absent if release 0.1 wrote the row.
+    /// How many allocations it has. Absent in the oldest stored rows.
     #[serde(skip_serializing_if = "Option::is_none")]
     count: Option<u64>,
     /// The cores that are taken.
@@ -124,15 +121,6 @@ pub struct Ledger {
     /// How many allocations have cores or resources of plugins.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub assigned: Option<u64>,
-}
-
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase")]
-struct Held {
-    group: String,
-    amount: Amount,
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    ports: BTreeMap<String, u16>,
 }
 
 /// What an operator and the plugins have said about a node's capacity.
@@ -195,8 +183,6 @@ pub const DEMANDS: Table<String, DemandRow> = Table::new(
 )
 .packed();
 
-const FIRST_RELEASE: &str = "0.1.0";
-
 /// Totals by node id.
 pub const LEDGERS: Table<String, Ledger> = Table::new("capacity_nodes", &[]);
 
@@ -220,41 +206,9 @@ impl Ledger {
         Self::current(tx.view(), node, stored)
     }
 
-    /// Adds up a row of release 0.1 again, and decides whether the allocations are listed.
-    fn current(view: &View, node: &str, stored: Option<Self>) -> Result<Self> {
-        let is_mixed = || view.replicas().any(|(_, replica)| replica.version == FIRST_RELEASE);
-        match stored {
-            Some(old) if old.count.is_none() => {
-                Self { listed: is_mixed(), ..old }.recount(view, node)
-            }
-            Some(stored) => Ok(Self { listed: stored.listed && is_mixed(), ..stored }),
-            // A build that has that version itself cannot tell its peers from that release.
-            None => {
-                let listed = env!("CARGO_PKG_VERSION") != FIRST_RELEASE && is_mixed();
-                Ok(Self { listed, ..Self::default() })
-            }
-        }
-    }
-
     /// This ledger, calculated again from the node's allocations.
     pub(crate) fn recount(&self, view: &View, node: &str) -> Result<Self> {
-        let mut ledger = Self { port_next: self.port_next, listed: self.listed, ..Self::default() };
-        on_node(view, node)?.iter().for_each(|row| ledger.enter(row));
-        Ok(ledger)
-    }
-
-    /// Whether its row grows with its allocations.
-    pub(crate) fn is_listed(&self) -> bool {
-        self.listed
-    }
-
-    /// Records an allocation's amount and ports for replicas of release 0.1.0, if there are any.
-    pub(crate) fn list(&mut self, row: &DemandRow) {
-        if let (true, DemandState::Placed { ports, .. }) = (self.listed, &row.state) {
-            let (group, ports) = (row.demand.group.clone(), ports.clone());
-            self.allocations
-                .insert(row.demand.id.key(), Held { group, amount: row.amount(), ports });
-        }
+        Ok(Self::sum(&on_node(view, node)?, self.port_next))
     }
 
     /// The totals of these allocations.
@@ -266,10 +220,6 @@ impl Ledger {
 
     /// Stores it.
     pub fn write(mut self, tx: &mut Tx, node: &str) -> Result<()> {
-        if !self.listed {
-            let all = ("*".to_owned(), Held { amount: self.used, ..Held::default() });
-            self.allocations = (self.count() > 0).then_some(all).into_iter().collect();
-        }
         self.count = Some(self.count());
         Ok(tx.put(&LEDGERS, &node.to_owned(), &self)?)
     }
@@ -281,7 +231,6 @@ impl Ledger {
 
     /// Adds an allocation.
     pub fn enter(&mut self, row: &DemandRow) {
-        self.list(row);
         (self.used, self.count) = (self.used.plus(row.amount()), Some(self.count() + 1));
         row.pin.iter().for_each(|pin| self.pinned.add(pin, row.amount().memory_bytes));
         if row.pin.is_some() || !row.grants.is_empty() {
@@ -291,7 +240,6 @@ impl Ledger {
 
     /// Subtracts an allocation.
     pub fn strike(&mut self, row: &DemandRow) {
-        self.allocations.remove(&row.demand.id.key());
         self.used = self.used.minus(row.amount());
         self.count = Some(self.count().saturating_sub(1));
         row.pin.iter().for_each(|pin| self.pinned.remove(pin, row.amount().memory_bytes));

@@ -11,7 +11,6 @@ use std::collections::BTreeMap;
 
 use palisade_contract::{
     InstanceId, NodeId, Problems, Result, node::InstanceResources, node_spec, ports::Demand,
-    upgrade::require_release,
 };
 use palisade_scheduler::{
     placement::cpumem,
@@ -37,7 +36,7 @@ pub(crate) struct Row {
     pub node: NodeId,
     pub pool: String,
     pub requests: Documents,
-    /// Its request to `cpumem`. Absent unless [`changes_size`], and then both sides have the same.
+    /// Its request to `cpumem`. Rows from before 0.5.0 lack it, and then both sides have the same.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub size: Option<Value>,
     /// Absent until the plugins have granted the requests.
@@ -90,16 +89,10 @@ impl Row {
     }
 }
 
-/// Whether changes can be requested. An older replica would give away what they hold.
+/// Whether changes can be requested. They need a format that a cluster activates once its replicas have reported.
 #[must_use]
 pub fn is_available(view: &View) -> bool {
     view.format() >= packed::FORMAT
-}
-
-/// Whether a change can include CPU and memory. An older replica would not hold them.
-#[must_use]
-pub fn changes_size(view: &View) -> bool {
-    require_release(view, 5, "reallocation of CPU and memory").is_ok()
 }
 
 /// The meaning of a request to `cpumem`.
@@ -134,10 +127,10 @@ pub fn of_group(
     let mut states = BTreeMap::new();
     for (_, stored) in REALLOCATIONS.with_prefix(view, format!("{group}/").as_bytes())? {
         let row = stored.value;
-        let has_size = match &row.size {
-            Some(size) => Size::parse(size) == Size::parse(&size_in(wanted)),
-            None => !changes_size(view),
-        };
+        let has_size = row
+            .size
+            .as_ref()
+            .is_some_and(|size| Size::parse(size) == Size::parse(&size_in(wanted)));
         let is_wanted = has_size && row.requests == others(wanted);
         states.insert(row.id.clone(), is_wanted.then(|| row.state()));
     }
@@ -169,7 +162,7 @@ pub fn request(tx: &mut Tx, demand: &Demand) -> Result<()> {
         return Ok(());
     }
     let (id, pool, requests) = (demand.id.clone(), held.demand.pool, for_plugins(demand));
-    let size = changes_size(tx.view()).then(|| size_in(&demand.resources));
+    let size = Some(size_in(&demand.resources));
     tx.enqueue(PLUGINS_KIND, &pool)?;
     Ok(tx.put(
         &REALLOCATIONS,

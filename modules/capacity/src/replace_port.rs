@@ -45,7 +45,6 @@ pub(crate) fn replace(
     let ports = ports.clone();
     ledger.port_next = free.checked_add(1).unwrap_or(0);
     let node = node.clone();
-    ledger.list(&row);
     ledger.write(tx, node.as_str())?;
     tx.put(&DEMANDS, &id.key(), &row)?;
     Ok(Some(ports))

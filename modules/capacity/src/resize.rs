@@ -2,7 +2,7 @@
 
 use palisade_contract::{
     Result,
-    node::{Capability, InstanceResources, Node},
+    node::{InstanceResources, Node},
     node_spec,
     ports::Demand,
 };
@@ -62,8 +62,7 @@ pub(crate) fn run(
         row.node().map(|node| engine.nodes.find(&view, node.as_str())).transpose()?.flatten();
     let Some(node) = node.filter(Node::applies_its_spec) else { return Ok(None) };
     let driver = demand.driver.split(['.', '+']).next().unwrap_or_default();
-    if !node.supports(Capability::Assignments)
-        || !node.capabilities().driver_has(driver, DriverCapability::Resize)
+    if !node.capabilities().driver_has(driver, DriverCapability::Resize)
         || !is_live_change(&row.limits, &limits)
         || row.pin.is_some() != cpumem::is_pinned(&demand.resources)
         || request::for_plugins(&row.demand) != request::for_plugins(demand)

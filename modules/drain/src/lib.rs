@@ -10,6 +10,7 @@ mod open;
 mod plan;
 mod shutdown;
 mod steps;
+mod stored;
 mod ties;
 
 use std::{
@@ -296,7 +297,7 @@ impl Module for DrainModule {
 
     fn start<'a>(&'a self, cx: &'a Context) -> BoxFuture<'a, Result<()>> {
         Box::pin(ready(cx.service::<Jobs>().and_then(|jobs| {
-            jobs.register(steps::CORDON, steps::cordon);
+            jobs.register(stored::CORDON, stored::cordon);
             jobs.register(steps::EVICT, steps::evict);
             cx.provide::<dyn DrainJobs>(Arc::new(open::Service))?;
             cx.provide::<dyn Shutdowns>(Arc::new(Drains))?;

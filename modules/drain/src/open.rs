@@ -8,7 +8,7 @@ use palisade_state::{Tx, View};
 pub const TEMPLATE: &str = "drain";
 
 /// The running drain first, and then the queued ones. `recorded` are the jobs in the node's row. The node's lease is
-/// read as well, because a replica of an older release does not record drains.
+/// read as well, because the rows of earlier releases do not record drains.
 pub fn drains(
     cx: &Context,
     view: &View,

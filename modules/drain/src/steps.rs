@@ -4,12 +4,11 @@ use std::collections::BTreeSet;
 
 use palisade_capacity::moves::{Move, Mover, Occupant, Progress};
 use palisade_contract::{Error, InstanceId, Result, node::Node};
-use palisade_inventory::{Cordon, LabelGuard, NodeQuestions};
+use palisade_inventory::{LabelGuard, NodeQuestions};
 use palisade_jobs::{Outcome, Step, process};
 use palisade_state::Tx;
 use serde::{Deserialize, Serialize};
 
-pub const CORDON: &str = "node.cordon";
 pub const EVICT: &str = "node.evict";
 
 /// The most instances that one poll changes.
@@ -38,21 +37,10 @@ struct Memo {
     failure: Option<String>,
 }
 
-fn node(step: &Step<'_>, tx: &Tx) -> Result<Node> {
+pub fn node(step: &Step<'_>, tx: &Tx) -> Result<Node> {
     let found = step.cx.ports.nodes.get()?.find(tx.view(), &step.spec.target)?;
     let found = found.filter(Node::is_member);
     found.ok_or_else(|| Error::not_found("node", &step.spec.target))
-}
-
-/// The first step of a drain that a replica of an older release submitted.
-pub fn cordon(step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
-    if let Some(outcome) = step.after_commit(tx)? {
-        return Ok(outcome);
-    }
-    let id = node(step, tx)?.id;
-    step.cx.service::<dyn Cordon>()?.cordon(tx, &id)?;
-    // The next step reads the node, so it starts once this is committed.
-    step.await_commit(tx)
 }
 
 pub fn evict(step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {

@@ -2,11 +2,7 @@
 //!
 //! Each function fails if a record cannot be read or written.
 
-use palisade_contract::{
-    NodeId, Result,
-    node::{Capability, Node},
-    upgrade::require_release,
-};
+use palisade_contract::{NodeId, Result};
 pub use palisade_node_config::disks::Disk;
 use palisade_node_config::{
     disks::plain_name,
@@ -15,8 +11,6 @@ use palisade_node_config::{
 use palisade_state::{Index, Table, View};
 use serde::{Deserialize, Serialize};
 
-// Release 0.6.0 has these two here. Our own code calls the gate.
-pub use crate::gate::{explain as doubt, hold};
 use crate::volumes::{BY_NAME, VolumeRow};
 
 /// A volume's directory on a node, as last reported.
@@ -103,17 +97,6 @@ impl VolumeRow {
     pub fn disk_key(&self) -> String {
         format!("{}/{}", self.node.as_ref().map_or("", NodeId::as_str), self.id)
     }
-}
-
-/// Fails while a replica is too old for the reports of volumes.
-pub fn require_upgraded(view: &View) -> Result<()> {
-    require_release(view, 4, "reports of volumes")
-}
-
-/// Whether a node's agent reports its volumes, checks deletions and has a trash.
-#[must_use]
-pub fn is_capable(node: &Node) -> bool {
-    node.supports(Capability::Disks)
 }
 
 /// Whether a volume's node has not reported since the cluster was restored. Its machine may have joined again meanwhile.

@@ -150,7 +150,7 @@ pub fn judge(
 /// The reason that was stored after [`judge`]. Only a user ends it, whereas the others end when nodes report.
 #[must_use]
 pub fn recorded(volume: &VolumeRow) -> Option<Reason> {
-    // The released format stores only the advice, so the reason follows from the record's flags.
+    // The row stores only the advice, so the reason follows from the record's flags.
     if volume.upkeep.conflict.is_empty() {
         None
     } else if volume.upkeep.has_gone_back() {

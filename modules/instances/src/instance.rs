@@ -40,7 +40,7 @@ pub struct Seen {
     /// The image that its container was started from.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub image_digest: String,
-    /// What its message says, as fields. Absent without a message, and if an agent or a replica before 0.6.0 wrote it.
+    /// What its message says, as fields. Absent without a message, and in rows from before 0.6.0.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) facts: Option<Box<Facts>>,
 }

@@ -18,7 +18,6 @@ mod loss;
 pub mod node_history;
 #[expect(clippy::missing_errors_doc, reason = "the module says when its functions fail")]
 pub mod pairs;
-mod released;
 mod report;
 mod state;
 #[cfg(test)]

@@ -5,7 +5,7 @@ use futures::{
     stream::{self, BoxStream},
 };
 use palisade_contract::{
-    Code, Context, Error, NodeId, Result, access::NodeHistory, method::ByteStream, node::Capability,
+    Code, Context, Error, NodeId, Result, access::NodeHistory, method::ByteStream,
 };
 use palisade_history_wire::Question;
 use palisade_inventory::NodeQuestions;
@@ -38,7 +38,7 @@ const LINE_BYTES_MAX: usize = 8 << 20;
 /// Asks a node. An error's `detail` says why the node's part is missing, and does not name the node.
 ///
 /// # Errors
-/// `UNAVAILABLE` if the node is away or was removed, and `UNSUPPORTED` if its agent keeps no history.
+/// `UNAVAILABLE` if the node is away or was removed.
 pub async fn ask<T: DeserializeOwned + Send + 'static>(
     cx: &Context,
     node: &NodeId,
@@ -50,9 +50,6 @@ pub async fn ask<T: DeserializeOwned + Send + 'static>(
     };
     if !found.can_be_asked() {
         return Err(Error::new(Code::Unavailable, "the node is not connected"));
-    }
-    if !found.supports(Capability::History) {
-        return Err(Error::new(Code::Unsupported, "the node's agent is older than 0.3.0"));
     }
     let question = serde_json::to_vec(question).map_err(Error::internal)?;
     Ok(decode(cx.service::<dyn NodeHistory>()?.ask(node.clone(), question).await?))

@@ -140,7 +140,7 @@ const EXIT_CODES: [&str; 6] = [
 
 impl Instance {
     /// A report without the end of an earlier generation, which says nothing about the current one. Such a report may have
-    /// crossed the new spec, and agents before 0.4.0 repeat it until the next process has started.
+    /// crossed the new spec.
     #[must_use]
     pub fn without_earlier_end(&self, seen: Seen) -> Seen {
         use InstancePhase::{CrashLoop, Exited, Failed, Pending};

@@ -22,8 +22,6 @@ use palisade_node_config::{
 use palisade_state::{Index, Table, Tx, View};
 use serde::{Deserialize, Serialize};
 
-#[expect(deprecated, reason = "programs use them")]
-pub use crate::released::{enable_failover, require_failover};
 use crate::{
     Instance,
     upkeep::{Storage, Upkeep, VolumeJobs},

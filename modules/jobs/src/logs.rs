@@ -112,9 +112,11 @@ async fn archived(
     source.id = id.key();
     query.sources.push(source);
     let asked = node_history::ask::<Item>(cx, node, &Question::Logs(query)).await;
-    let mut items = asked.map_err(|error| match error.code {
-        code if code == Code::Unsupported || node_history::is_removed(&error) => gone(),
-        code => Error::new(code, format!("cannot read the log on node {name}: {}", error.detail)),
+    let mut items = asked.map_err(|error| {
+        if node_history::is_removed(&error) {
+            return gone();
+        }
+        Error::new(error.code, format!("cannot read the log on node {name}: {}", error.detail))
     })?;
     let first = items
         .try_next()

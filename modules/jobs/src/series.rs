@@ -36,7 +36,7 @@ impl Series {
             if ids.len() == limit {
                 break;
             }
-            // A replica of an earlier release ends a job without updating this index.
+            // The index can still have jobs that an earlier release ended.
             if !row.value.state.ended {
                 ids.push(id);
             }

@@ -4,11 +4,7 @@
 //! - `SVC-4` The part fits into one record. Services are listed with fewer
 //!   endpoints first, and then entries are left out, the newest instances first.
 
-use palisade_contract::{
-    Context, Error, Result,
-    node::{Capability, Node},
-    node_spec::NodeSpecPart,
-};
+use palisade_contract::{Context, Error, Result, node::Node, node_spec::NodeSpecPart};
 use palisade_node_config::{
     Plan,
     section::{self, Section},
@@ -29,15 +25,11 @@ const RECORD_BYTES_MAX: usize = VALUE_BYTES_MAX - 4096;
 /// The limits on a service's endpoints that are tried in turn.
 const ENDPOINT_LIMITS: [usize; 5] = [256, 64, 16, 4, 1];
 
-pub fn follows_plans(node: &Node) -> bool {
-    node.supports(Capability::Plan)
-}
-
 /// The part, and whether its plan had to be shortened.
 pub fn of(cx: &Context, view: &View, node: &Node) -> Result<(NodeSpecPart, bool)> {
     let mut part = NodeSpecPart::default();
     credentials::add_commands(cx, view, &node.id, &mut part)?;
-    if !follows_plans(node) || !is_involved(view, &node.id) {
+    if !is_involved(view, &node.id) {
         return Ok((part, false));
     }
     let declared = DECLARATIONS.get(view, &node.id.key())?.map(|row| row.value);

@@ -202,7 +202,8 @@ pub struct Offer {
     /// Its node is not lost.
     pub is_live: bool,
     pub credentials: Option<CredentialCommands>,
-    /// The keys of the assignments that put the bundle on the node. Replicas of 0.2.0 require this field.
+    /// The keys of the assignments that put the bundle on the node. Nothing uses them, but 0.7.0 cannot read a row without them.
+    #[serde(default)]
     pub assignments: BTreeSet<String>,
 }
 

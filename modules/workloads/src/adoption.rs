@@ -6,7 +6,7 @@
 
 use std::path::Path;
 
-use palisade_contract::{Result, upgrade::require_release};
+use palisade_contract::Result;
 use palisade_instances::volumes::{self, VOLUMES, VolumeRow};
 use palisade_node_config::volume_names::image_path;
 use palisade_state::View;
@@ -40,13 +40,12 @@ impl Adoption {
         spec: &WorkloadSpec,
         row: &InstanceRow,
     ) -> Result<Vec<Self>> {
-        // A rollout reaches only these instances, and an older replica would not wait for the move.
+        // A rollout reaches only these instances.
         let is_updated = row.is_counted() && !row.has_finished() && row.place.is_some();
         if !row.holds_image_volume()
             || !is_updated
             || row.number > u64::from(spec.count)
             || !spec.task.container.keep_image_volumes
-            || require_release(view, 7, "adoption of an image's VOLUME").is_err()
         {
             return Ok(Vec::new());
         }

@@ -12,7 +12,6 @@ use palisade_contract::{
     node::{InstanceSpec, Node, Wanted},
     node_spec::NodeSpecPart,
     secrets::SecretUse,
-    upgrade::require_release,
 };
 use palisade_history_wire::{APP_LABEL, TENANT_LABEL};
 use palisade_instances::{
@@ -135,7 +134,7 @@ pub(crate) fn fitting(
         }
         add_builds(spec, row, &mut instance, &mut options);
         add_image_data(row, &mut instance, &mut options);
-        if workload.spec.offers_image_volumes() && require_release(view, 6, "snapshots").is_ok() {
+        if workload.spec.offers_image_volumes() {
             instance.labels.insert(OFFER_LABEL.to_owned(), row.first_with_image_data().key());
         }
 

@@ -7,8 +7,6 @@ use palisade_instances::State;
 use palisade_jobs::process;
 use palisade_state::{View, json::from_value};
 
-#[expect(deprecated, reason = "released names")]
-pub use crate::released::{Directory, Published, Resident};
 use crate::{
     cache::Cache,
     contribution,

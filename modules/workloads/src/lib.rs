@@ -44,7 +44,6 @@ mod plan;
 pub mod present;
 mod reconcile;
 mod records;
-mod released;
 mod relocation;
 mod removal;
 mod revive;
@@ -89,8 +88,6 @@ pub use failover::{residents::Residents, standby_status};
 pub use methods::{Start, WarningCode, WorkloadPlan};
 pub use moves::has_only_image_data;
 pub use records::{Halt, NODES_KIND, Origin, Phase, RECONCILE_KIND, Revert, TIMER_KIND};
-#[expect(deprecated, reason = "released names")]
-pub use released::{Applied, Plan, VolumeRecord, WorkloadRecord, tasks};
 pub use removal::{refuse_protected_volumes, volumes_lost_with};
 pub use status::{
     WorkloadStatus,
@@ -100,7 +97,7 @@ pub use status::{
 pub use versions::Change;
 pub use volumes::{
     backup_setting, nodes_with_host_data, nodes_with_trash, nodes_with_volumes,
-    status::{VolumePhase, VolumeState, VolumeStatus},
+    status::{VolumePhase, VolumeStatus},
     users as volume_users,
 };
 
@@ -271,8 +268,7 @@ impl Module for WorkloadsModule {
 fn provide(cx: &Context) -> Result<()> {
     let cache = Arc::new(cache::Cache::default());
     let directory = Arc::new(directory::Tables(cache.clone()));
-    cx.provide::<dyn directory::WorkloadDirectory>(directory.clone())?;
-    released::provide(cx, directory)?;
+    cx.provide::<dyn directory::WorkloadDirectory>(directory)?;
     cx.provide::<dyn palisade_instances::Placements>(Arc::new(discovery::Tasks))?;
     cx.provide::<dyn Mover>(Arc::new(moves::Service(cache.clone())))?;
     if let Some(jobs) = cx.optional_service::<palisade_jobs::Jobs>() {

@@ -171,30 +171,11 @@ pub(crate) fn admit(cx: &Context, view: &View, spec: &WorkloadSpec) -> Result<()
             .hint("remove `network` and `private` from the spec"));
     };
 
-    require_upgraded(view)?;
-    if spec.networks.values().any(|entry| !entry.name.is_empty()) {
-        palisade_contract::upgrade::require_release(view, 6, "networks that apps share")?;
-    }
     if spec.is_on_network() && !network.is_enabled(view) {
         return Err(Error::new(Code::InvalidState, "the cluster has no network")
             .hint("run `palisade network enable`, or remove `network: cluster` from the spec"));
     }
     Ok(())
-}
-
-/// Fails while a replica runs a version that has no cluster network.
-///
-/// # Errors
-/// `INVALID_STATE`, naming the replica.
-pub fn require_upgraded(view: &View) -> Result<()> {
-    let is_old = |version: &str| version.starts_with("0.1.") || version.starts_with("0.2.");
-    match view.replicas().find(|(_, row)| is_old(&row.version)) {
-        Some((id, row)) => {
-            let detail = format!("replica {id} runs {}, which has no cluster network", row.version);
-            Err(Error::new(Code::InvalidState, detail).hint("upgrade all replicas first"))
-        }
-        None => Ok(()),
-    }
 }
 
 fn standing(workload: &WorkloadRow, row: &InstanceRow) -> Standing {

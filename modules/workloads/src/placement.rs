@@ -5,7 +5,6 @@ use palisade_capacity::{
     service::{Groups, Pools},
 };
 use palisade_contract::{Context, Problems, Result};
-use palisade_node_config::Capability;
 use palisade_state::View;
 
 use crate::{
@@ -34,29 +33,12 @@ impl Groups for Named {
 /// Refuses a spec without the limits that its tenant requires, and what the policy of its pool does not allow tenants.
 pub(crate) fn check_policy(cx: &Context, view: &View, spec: &WorkloadSpec) -> Result<()> {
     crate::tenant_limits::require(view, &spec.tenant, &spec.resources)?;
-    if spec.update.wave_size.is_some() {
-        palisade_contract::upgrade::require_release(view, 5, "update.waveSize")?;
-    }
-    if spec.backup.as_ref().is_some_and(|backup| backup.enabled.is_some()) {
-        palisade_contract::upgrade::require_release(view, 5, "backup.enabled")?;
-    }
-    if spec
-        .backup
-        .as_ref()
-        .is_some_and(|backup| backup.consistency == crate::spec::BackupConsistency::Pause)
-    {
-        palisade_contract::upgrade::require_release(view, 6, "backups with a pause")?;
-    }
     if let Some(backup) = spec.backup.as_ref().filter(|backup| backup.is_enabled()) {
         cx.service::<dyn palisade_instances::upkeep::VolumeJobs>()?
             .check_store(view, backup.store.as_deref())?;
     }
 
     crate::network::admit(cx, view, spec)?;
-    if spec.task.mounts.iter().any(|mount| mount.has_full_name()) {
-        palisade_contract::upgrade::require_release(view, 4, "volumes that apps share")?;
-    }
-    require_newer_replicas(view, spec)?;
     if spec.has_identity() {
         cx.service::<dyn palisade_contract::identity::TokenIssuer>()?.admit(view)?;
     }
@@ -67,22 +49,6 @@ pub(crate) fn check_policy(cx: &Context, view: &View, spec: &WorkloadSpec) -> Re
         check_rights(cx, view, spec, &mut problems)?;
     }
     problems.into_result()
-}
-
-/// An older replica cannot read a spec with these fields.
-fn require_newer_replicas(view: &View, spec: &WorkloadSpec) -> Result<()> {
-    for capability in spec.capabilities() {
-        let (minor, feature) = match capability {
-            Capability::Lifecycle => (5, "hooks, `unsetEnv` or `maxRestarts`"),
-            Capability::DeviceRequests => (5, "requests for GPUs"),
-            Capability::RemoteVolumes => (5, "remote volumes"),
-            Capability::Subpaths => (7, "mounts with `subpath`"),
-            Capability::KvmRequests => (7, "containers with `kvm`"),
-            _ => continue,
-        };
-        palisade_contract::upgrade::require_release(view, minor, feature)?;
-    }
-    Ok(())
 }
 
 fn check_rights(

@@ -5,12 +5,12 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use palisade_contract::{
     Context, InstanceId, NodeId, Result,
-    node::{Capability, FileSystem, Node},
+    node::{FileSystem, Node},
     ports::Demand,
 };
 use palisade_instances::{
     pairs::{self, StandbyState},
-    upkeep::{Failover, Storage},
+    upkeep::Storage,
     volumes::{self, VolumeRow, shared_scope},
 };
 use palisade_inventory::NodeQuestions;
@@ -189,13 +189,6 @@ impl Group {
         present.find(|storage| *storage != Storage::Plain).unwrap_or_default()
     }
 
-    /// The limits of a new copy of the volumes, if it fails over.
-    #[deprecated(note = "use `storage`")]
-    #[must_use]
-    pub fn failover(&self) -> Option<Failover> {
-        self.storage().failover()
-    }
-
     /// Why these volumes can be on no other node than their own.
     #[must_use]
     pub fn anchor(&self) -> Option<String> {
@@ -261,9 +254,6 @@ impl Group {
     pub fn objection(&self, cx: &Context, view: &View, node: &Node) -> Result<Option<String>> {
         if !node.can_be_asked() {
             return Ok(Some("its agent is not connected".to_owned()));
-        }
-        if !node.supports(Capability::VolumeWork) {
-            return Ok(Some("its agent is too old; upgrade it".to_owned()));
         }
         if !node.tenant.is_empty() && node.tenant != self.tenant {
             return Ok(Some("it belongs to another tenant".to_owned()));

@@ -1,6 +1,6 @@
 //! Starts the instances of a workload that are down, and leaves the others alone.
 
-use palisade_contract::{Context, Result, node::InstancePhase, upgrade::require_release};
+use palisade_contract::{Context, Result, node::InstancePhase};
 use palisade_instances::Event;
 use palisade_state::Tx;
 
@@ -8,7 +8,7 @@ use crate::{
     lookup::instances_of,
     ops,
     plan::{BATCH_MAX, Cluster, image_data, needs_build},
-    records::{InstanceRow, RECONCILE_KIND, RolloutRow, WorkloadRow},
+    records::{InstanceRow, RECONCILE_KIND, WorkloadRow},
     snapshot::Snapshot,
     spec::WorkloadSpec,
 };
@@ -43,7 +43,7 @@ pub(crate) fn instances(
             continue;
         }
         if before.has_finished() {
-            admit_replacements(&cluster, (workload, None), &[before])?;
+            image_data::admit(&cluster, (workload, None), [before].into_iter())?;
         }
 
         let mut row = before.clone();
@@ -64,16 +64,4 @@ pub(crate) fn instances(
         tx.enqueue(RECONCILE_KIND, workload.id.as_str())?;
     }
     Ok(revived > 0)
-}
-
-/// Refuses to replace instances whose successors would not get the data in their image's `VOLUME`.
-pub(crate) fn admit_replacements(
-    cluster: &Snapshot<'_>,
-    new: (&WorkloadRow, Option<&RolloutRow>),
-    rows: &[&InstanceRow],
-) -> Result<()> {
-    if rows.iter().any(|row| row.keeps_image_data(&new.0.spec)) {
-        require_release(&cluster.view, 4, "way to pass on the data in an image's VOLUME")?;
-    }
-    image_data::admit(cluster, new, rows.iter().copied())
 }

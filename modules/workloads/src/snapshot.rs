@@ -275,10 +275,6 @@ impl Cluster for Snapshot<'_> {
         self.has_jobs() && palisade_capacity::realloc::is_available(&self.view)
     }
 
-    fn can_reallocate_size(&self) -> bool {
-        palisade_capacity::realloc::changes_size(&self.view)
-    }
-
     fn reallocations(&self, workload: &WorkloadRow) -> Result<Reallocations> {
         palisade_capacity::realloc::of_group(
             &self.view,

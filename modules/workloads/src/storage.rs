@@ -27,7 +27,7 @@ pub(crate) fn objection(storage: Storage, node: &Node) -> Option<String> {
     };
     Some(match node.capabilities().failover_lacks() {
         Some(lack) => format!("it cannot {action}, because {lack}"),
-        None => format!("its agent is too old for {feature}"),
+        None => format!("its agent does not offer {feature}"),
     })
 }
 

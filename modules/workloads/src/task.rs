@@ -59,13 +59,6 @@ impl<'a> OneOff<'a> {
         tenancy::check_user(cx, tx.view(), spec, &mut problems)?;
         tenancy::check_container(cx, tx.view(), spec, &mut problems)?;
         problems.into_result()?;
-        if spec.task.volume_mounts().count() > spec.volumes().len() {
-            palisade_contract::upgrade::require_release(
-                tx.view(),
-                7,
-                "tasks that mount a volume twice",
-            )?;
-        }
         crate::tenant_limits::admit_task_volumes(tx.view(), spec)?;
         crate::placement::check_policy(cx, tx.view(), spec)
     }
@@ -124,7 +117,6 @@ impl<'a> OneOff<'a> {
         needs.stops_within_ms = spec.stops_within_ms();
         needs.services = (spec.needs_plan() || spec.is_on_network()).then(|| {
             let mut needs = json!({ "name": name, "tenant": spec.tenant, "task": {}, "requires": spec.requires });
-            // A replica before 0.3.0 cannot read these fields, even if they are empty.
             if spec.app.is_some() {
                 needs["app"] = json!(spec.app);
             }

@@ -2,7 +2,7 @@
 
 use palisade_node_config::{
     Capabilities, Capability,
-    driver::{DriverCapability, is_built_in},
+    driver::DriverCapability,
     host,
     wire::{self, Level},
 };
@@ -73,19 +73,14 @@ fn lack_of_driver(offered: Capabilities<'_>, driver: &str) -> String {
         };
     }
 
-    let level = Level::of(driver);
-    let features = match level {
+    let features = match Level::of(driver) {
         Level::Secrets => "secrets",
         Level::Options => "mounts, file options or health options",
         Level::StopAfter => "disconnect.stopAfter or exclusive",
         Level::Settings => "the settings in this spec",
         _ => return format!("lacks driver {driver}"),
     };
-    match level {
-        _ if !is_built_in(base) => format!("its driver {base} does not support {features}"),
-        Level::Settings => format!("needs an agent of version 0.3 or later for {features}"),
-        _ => format!("needs a newer agent for {features}"),
-    }
+    format!("its driver {base} does not support {features}")
 }
 
 /// What to say of a node that lacks the capability of this name.
@@ -97,13 +92,8 @@ fn lack_of(missing: &str) -> String {
         );
     }
     match () {
-        () if is(Capability::Plan) => "needs a newer agent for `requires` or `receives`".to_owned(),
-        () if is(Capability::Identity) => "needs a newer agent for `identity`".to_owned(),
         () if is(Capability::Network) => {
             "cannot use the cluster network; `palisade network status` says why".to_owned()
-        }
-        () if is(Capability::Lifecycle) => {
-            "needs a newer agent for hooks or `maxRestarts`".to_owned()
         }
         () if is(Capability::DeviceRequests) => {
             "offers no GPU or CDI device: its agent needs docker.allowDeviceRequests, which `palisade cluster install --driver-option` sets".to_owned()
@@ -112,11 +102,14 @@ fn lack_of(missing: &str) -> String {
             "mounts no remote volume: its agent needs docker.allowRemoteVolumes, which `palisade cluster install --driver-option` sets".to_owned()
         }
         () if is(Capability::Failover) => {
-            "cannot take part in failover: it needs a current agent as root, and btrfs".to_owned()
+            "cannot take part in failover: its agent needs root and btrfs".to_owned()
+        }
+        () if is(Capability::PresentRelease) => {
+            "its agent must run the present release; run `palisade cluster upgrade`".to_owned()
         }
         () if is(Capability::PrivatePorts) => {
             "cannot keep a port private: its agent needs root and nft".to_owned()
         }
-        () => format!("needs a newer agent for {missing}"),
+        () => format!("its agent does not offer {missing}"),
     }
 }

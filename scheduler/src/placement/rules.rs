@@ -16,8 +16,7 @@ use serde_json::json;
 
 use super::strategy::Strategy;
 
-/// The entry of [`Demand::resources`] that holds the rules. No plugin can have this name, and a replica of an older
-/// release keeps the entry when it rewrites the row.
+/// The entry of [`Demand::resources`] that holds the rules. No plugin can have this name.
 pub const KEY: &str = "@placement";
 
 /// The kind of a [`PlacementExtension`].

@@ -417,6 +417,5 @@ fn the_cluster_network_needs_a_driver_that_joins_it_or_a_built_in_one() {
         "its driver microvm does not support the cluster network"
     );
     assert_eq!(reason(needed, "microvm microvm.v4 microvm.network network.v1"), None);
-    // An agent before 0.7.0 reports no capabilities of its drivers.
     assert_eq!(reason("docker.v4+network.v1", "docker docker.v4 network.v1"), None);
 }

@@ -10,7 +10,7 @@ use super::{
     cores::{self, CpuMap, Pin, Pinned},
     cpumem,
     divide::{self, Division, Room, Shortfall},
-    index::{CAPABILITY, Index, Request},
+    index::{Index, Request},
     strategy::Strategy,
     topology::{Change, Settings, Topology},
 };
@@ -156,7 +156,7 @@ fn fitting(memory: u64, resources: Value) -> Result<u64, String> {
     problems.into_result().map_err(|error| error.detail)?;
     let (offered, topology) = node(json!({"memory": memory}));
     let mut index = Index::new("default");
-    let machine = Machine { offered, drivers: vec![CAPABILITY.into()], ..Machine::default() };
+    let machine = Machine { offered, ..Machine::default() };
     index.set_host("n", machine, HostFacts::default(), topology);
     let class = Class {
         tenant: String::new(),

@@ -396,7 +396,7 @@ fn data_in_a_volume_of_the_image_is_never_taken_for_covered() {
 
     let error = site.up(json!(true), &[cache("old")]);
     assert!(error.starts_with("refused") && error.contains("gets no standby"), "{error}");
-    // These agents ignore the label, as those of 0.4.0 do.
+    // These agents ignore the label.
     let error = site.up(Value::Null, &[cache("old"), with(cache("new"), "failover", json!(true))]);
     assert!(error.contains("shop-new-1 has data"), "{error}");
 

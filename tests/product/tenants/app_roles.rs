@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 
 use crate::world::{World, admin};
 
-const DRIVERS: &str = "docker docker.v2 docker.v3 docker.v4 docker.secrets plan.v1";
+const DRIVERS: &str = "docker docker.v2 docker.v3 docker.v4 docker.secrets";
 
 /// The methods that name nothing of an app.
 const COMMON: &str = "apps.defaults apps.list auth.canI auth.whoami cluster.trust roles.get roles.list \

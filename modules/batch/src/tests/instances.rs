@@ -352,9 +352,6 @@ fn a_deploy_without_approvals_follows_the_version_that_it_applied() {
 #[test]
 fn a_deploy_fails_with_its_resize_although_an_earlier_rollout_is_complete() {
     let world = World::new(&["a", "b"]);
-    for node in ["a", "b"] {
-        world.bench.nodes.change(node, |node| node.facts.drivers.push("assignments".to_owned()));
-    }
     for (program, cpu, result) in
         [("v1", 1.0, "done"), ("rigid", 1.0, "done"), ("rigid", 1.5, "failed")]
     {

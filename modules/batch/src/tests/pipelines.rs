@@ -40,13 +40,13 @@ fn a_step_that_fails_once_is_retried() {
 }
 
 #[test]
-fn a_task_with_a_client_never_runs_on_an_agent_that_would_not_wait_for_it() {
+fn a_task_with_a_client_never_runs_with_a_driver_that_would_not_wait_for_it() {
     let world = World::new(&["a"]);
     let attached = [step("task", "true", &json!({"attach": {"stdin": true}}))];
     let id = run(&world, &attached);
     world.pass(2);
     assert_eq!(world.result(&id), "failed");
-    assert!(world.job(&id)["error"].as_str().unwrap().contains("upgrade the agents"));
+    assert!(world.job(&id)["error"].as_str().unwrap().contains("cannot deliver its output"));
     assert_eq!(world.take_effects(), [""; 0]);
 
     world.bench.nodes.change("a", |node| node.facts.drivers.push("process.v4".to_owned()));

@@ -86,7 +86,7 @@ fn running(spec: &Value) -> (World, Gpus) {
     let world = World::with_module(&["a"], Arc::new(gpus.clone()));
     world.bench.store.raise_format(palisade_state::packed::FORMAT).unwrap();
     world.bench.change_node("a", &[palisade_capacity::NODES_KIND], |node| {
-        node.facts.drivers.extend(["process.v4", "assignments"].map(str::to_owned));
+        node.facts.drivers.push("process.v4".to_owned());
     });
     world.apply("v1", spec);
     world.pass(2);

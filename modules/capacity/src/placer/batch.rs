@@ -85,18 +85,10 @@ impl Batch {
             self.is_incomplete = true;
             return Ok(false);
         };
-        let is_first = self.ledgers.is_empty();
         let ledger = match self.ledgers.entry(host.id.clone()) {
             Entry::Occupied(known) => known.into_mut(),
             Entry::Vacant(new) => {
                 let stored = Ledger::read(tx, &host.id)?;
-                if stored.is_listed() {
-                    self.bytes += size(&stored);
-                    if self.bytes > BYTES_MAX && !is_first {
-                        self.is_incomplete = true;
-                        return Ok(false);
-                    }
-                }
                 // If the decision and the ledger disagree, the allocations themselves are the truth.
                 new.insert(match stored.has_room(row.amount(), host.machine.offered) {
                     true => stored,

@@ -1,9 +1,7 @@
 //! Tells plugins of nodes that join, change and leave, and records what they report.
 
 use futures::future::join_all;
-use palisade_contract::{
-    ReconcileContext, Result, node::Node, node_spec, upgrade::require_release,
-};
+use palisade_contract::{ReconcileContext, Result, node::Node, node_spec};
 use palisade_inventory::NodeQuestions;
 use palisade_scheduler::{
     placement::topology::Change,
@@ -62,7 +60,7 @@ async fn attend(cx: &ReconcileContext, engine: &Engine, view: &View, id: &String
             (before.plugins.get(name).cloned().unwrap_or_default(), ledgers.get(name));
         let node = &node;
         async move {
-            let refreshed = refresh(engine, view, plugin, node, &known, ledger).await;
+            let refreshed = refresh(engine, plugin, node, &known, ledger).await;
             (name.clone(), refreshed.unwrap_or_else(|error| PluginState { error, ..known }))
         }
     });
@@ -112,14 +110,11 @@ pub(crate) async fn add(plugin: &Calls, node: &Node) -> Result<Ledger, String> {
 
 /// The capacity that a plugin makes of an agent's offer. As for `node set`, it may be less than what is in use.
 async fn offered_capacity(
-    view: &View,
     plugin: &Calls,
     node: &Node,
     ledger: &Ledger,
     offer: &str,
 ) -> Result<Value, String> {
-    // An older replica would forget that the offer was applied, and it would then undo a later `node set`.
-    require_release(view, 5, "offers of plugin resources").map_err(|error| error.detail)?;
     let request: Value = serde_json::from_str(offer).map_err(|error| error.to_string())?;
     if !request.is_object() || offer.len() > DOCUMENT_BYTES_MAX {
         return Err(format!("must be an object of at most {DOCUMENT_BYTES_MAX} bytes"));
@@ -131,7 +126,6 @@ async fn offered_capacity(
 
 async fn refresh(
     engine: &Engine,
-    view: &View,
     plugin: &Calls,
     node: &Node,
     known: &PluginState,
@@ -149,7 +143,7 @@ async fn refresh(
         && offer != known.offer.as_deref()
     {
         engine.distrust(&node.name, plugin.name());
-        let offered = offered_capacity(view, plugin, node, &ledger, text).await;
+        let offered = offered_capacity(plugin, node, &ledger, text).await;
         match offered {
             Ok(capacity) => ledger.capacity = capacity,
             Err(reason) => {

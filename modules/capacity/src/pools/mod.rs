@@ -17,7 +17,6 @@ use palisade_contract::{
     input::pointer_segment,
     node::Capability,
     tenants::{rows_of, sweep},
-    upgrade::require_release,
 };
 use palisade_scheduler::placement::{rules::PRIORITY_MAX, strategy::Strategy};
 use palisade_state::{Declared, Table, Tx, View};
@@ -259,9 +258,6 @@ pub(crate) fn put(cx: &Context, tx: &mut Tx, pool: &Pool) -> Result<()> {
         problems.add(at, "no pool-policy extension has this ID");
     }
     problems.into_result()?;
-    if pool.policy.default_cpu_limit.is_some() || pool.policy.default_memory_limit.is_some() {
-        require_release(tx.view(), 5, "default limits of pools")?;
-    }
 
     cx.ports.tenant_open(tx, &pool.owner)?;
     let before = tx.get(&POOLS, &pool.name)?;

@@ -91,12 +91,11 @@ fn node_named(bench: &Bench, name: &str) -> palisade_contract::node::Node {
     bench.context.ports.nodes.get().unwrap().find(&bench.view(), name).unwrap().unwrap()
 }
 
-/// Adds a node whose agent applies cores and devices.
+/// Adds a node that has a thread for each of its CPUs.
 fn capable(bench: &Bench, name: &str, cpu_milli: u64) {
     bench.node(name, cpu_milli, 4 * GIB);
     bench.nodes.change(name, |node| {
         node.facts.threads = u32::try_from(cpu_milli / 1000).unwrap();
-        node.facts.drivers.push("assignments".to_owned());
     });
 }
 

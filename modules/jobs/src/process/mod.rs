@@ -26,9 +26,6 @@ use crate::{Step, StepRef, service::wake_step, step::shortened};
 /// The label that keeps an agent from starting a process again after it has stopped it for lack of contact.
 const ONCE_LABEL: &str = "palisade.once";
 
-/// How many finished processes a node keeps, if its agent is too old to keep the logs of removed ones.
-pub const LOGS_KEPT: usize = 256;
-
 /// Where a process runs.
 #[derive(Clone, Debug)]
 pub enum Site<'a> {

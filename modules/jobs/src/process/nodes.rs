@@ -6,7 +6,7 @@ use futures::future::BoxFuture;
 use palisade_contract::{
     Context, NodeId, ReconcileContext, Reconciler, Result, Run, SecretRef, ShardBy,
     instance_options::Task,
-    node::{Capability, InstancePhase, NodeStatus, RestartMode, Wanted},
+    node::{InstancePhase, NodeStatus, RestartMode, Wanted},
     node_spec::{self, NodeSpecPart},
     ports::Allocation,
     secrets::SecretUsers,
@@ -15,7 +15,7 @@ use palisade_instances::{Absence, NodeSpecs, Report, Seen, gate, volumes};
 use palisade_node_config::instance::TASK_LABEL;
 use palisade_state::{Tx, View};
 
-use super::{ACTIVE, BY_SECRET, KEPT, LOGS_KEPT, PLACING, PROCESSES, Phase, Process};
+use super::{ACTIVE, BY_SECRET, KEPT, PLACING, PROCESSES, Phase, Process};
 use crate::{records::CANCELS, step::shortened};
 
 /// Takes in the places that the placer has found. Its keys are job ids.
@@ -25,6 +25,7 @@ pub const NODES_KIND: &str = "jobs.nodes";
 /// How often a node with active processes is checked for its loss.
 pub const CHECK_MS: u64 = 5000;
 
+/// How many finished processes stay on a node. Their files count against no budget until they are removed.
 const FINISHED_KEPT: usize = 32;
 /// The most processes that one transaction changes.
 const BATCH_MAX: usize = 200;
@@ -218,7 +219,7 @@ impl Reconciler for NodeWatch {
                 let has = |index, count| {
                     PROCESSES.by_index_behind(&view, index, key, "").nth(count).is_some()
                 };
-                has(ACTIVE, 0) || has(KEPT, kept_max(&cx.context, &view, key)?)
+                has(ACTIVE, 0) || has(KEPT, FINISHED_KEPT)
             };
             if !is_needed {
                 return Ok(Run::Done);
@@ -227,13 +228,6 @@ impl Reconciler for NodeWatch {
             Ok(Run::After(Duration::from_millis(CHECK_MS)))
         })
     }
-}
-
-/// How many finished processes stay on a node. Their files count against no budget until they are removed.
-fn kept_max(cx: &Context, view: &View, node: &str) -> Result<usize> {
-    let node = cx.ports.nodes.get()?.find(view, node)?;
-    let has_archive = node.is_some_and(|node| node.supports(Capability::History));
-    Ok(if has_archive { FINISHED_KEPT } else { LOGS_KEPT })
 }
 
 fn check(cx: &Context, tx: &mut Tx, key: &str) -> Result<()> {
@@ -262,7 +256,7 @@ fn check(cx: &Context, tx: &mut Tx, key: &str) -> Result<()> {
     }
     let mut kept = PROCESSES.by_index(&view, KEPT, key)?;
     kept.sort_by_key(|(_, row)| row.stamp.modified_rev);
-    let surplus = kept.len().saturating_sub(kept_max(cx, &view, key)?).min(BATCH_MAX);
+    let surplus = kept.len().saturating_sub(FINISHED_KEPT).min(BATCH_MAX);
     for (id, row) in kept.into_iter().take(surplus) {
         row.value.node.as_ref().map_or(Ok(()), |node| node_spec::invalidate(tx, node))?;
         tx.put(&PROCESSES, &id, &Process { forgotten: true, ..row.value })?;

@@ -22,7 +22,6 @@ use self::{
     spec::{Bundle, Scope},
 };
 use crate::{
-    part::follows_plans,
     reader::Reader,
     records::{
         ANY_NODE, ASSIGNMENTS, Assignment, BUNDLES, BY_NODE, BY_PROVISION, DECLARATIONS, Offer,
@@ -194,13 +193,10 @@ pub fn resolve(reader: &mut Reader, preview: &Preview) -> Result<Resolution> {
     }
     reader.resolves = true;
     reader.note(wake::BUNDLES_TOPIC.to_owned());
-    if !follows_plans(node) {
-        let why = if node.has_known_agent() {
-            "its agent does not support bundles; upgrade it"
-        } else {
-            "its agent has not run yet; start it with `palisade agent run`"
-        };
-        return only(Err(why.to_owned()));
+    if !node.has_known_agent() {
+        return only(Err(
+            "its agent has not run yet; start it with `palisade agent run`".to_owned()
+        ));
     }
     let catalog = catalog(view, &assignments, preview)?;
     let selection = match select::select(&node.name, &catalog, &assignments) {

@@ -8,7 +8,6 @@ use palisade_contract::{
     instance_options::{Task, reference_key, with_options},
     node::InstanceSpec,
     secrets::SecretUsers,
-    upgrade::require_upgraded,
 };
 use palisade_state::{Tx, View};
 use palisade_values::template::{self, Part};
@@ -70,7 +69,6 @@ pub fn admit(cx: &MethodContext, tx: &mut Tx, bundle: &Bundle) -> Result<()> {
     authorize(cx, tx.view(), bundle)?;
     let mut problems = Problems::default();
     for (name, at) in bundle.secrets() {
-        require_upgraded(tx.view(), "secrets in bundles")?;
         let (port, secret) =
             (cx.context.ports.secrets.get()?, SecretRef { secret: name.to_owned() });
         let message = match port.require(tx, "", &secret) {

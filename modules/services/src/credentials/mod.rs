@@ -8,8 +8,8 @@
 //!   nodes, and in no other.
 
 mod issuer;
-mod released;
 mod slots;
+mod stored;
 pub mod workloads;
 
 use std::{collections::BTreeMap, time::Duration};
@@ -207,7 +207,7 @@ pub fn observe(
         let Some(command) = command_of(&id, &row)? else { continue };
         let status = seen.get(&command.id);
         let unfinished = status.filter(|(phase, _)| *phase != InstancePhase::Exited);
-        let deadline = unfinished.and_then(|_| slots::deadline(tx.view(), &row, command.id));
+        let deadline = unfinished.map(|_| slots::deadline(tx.view(), &row, command.id));
         if deadline != row.deadline {
             row.deadline = deadline;
             store(tx, &id, &row)?;

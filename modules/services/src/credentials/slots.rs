@@ -5,7 +5,7 @@ use std::{
     time::Duration,
 };
 
-use palisade_contract::{InstanceId, upgrade::require_release};
+use palisade_contract::InstanceId;
 use palisade_state::View;
 
 use crate::records::{Credential, Deadline};
@@ -37,11 +37,10 @@ fn minutes(row: &Credential) -> u64 {
     2_u64.saturating_pow(row.timeouts).saturating_mul(FIRST_MINUTES).min(MINUTES_MAX)
 }
 
-/// The deadline of a command that its node reports. It has none while an older replica would not recognise a second attempt.
-pub fn deadline(view: &View, row: &Credential, instance: InstanceId) -> Option<Deadline> {
-    require_release(view, 4, "time limit").ok()?;
+/// The deadline of a command that its node reports.
+pub fn deadline(view: &View, row: &Credential, instance: InstanceId) -> Deadline {
     let known = row.deadline.clone().filter(|known| known.instance == instance);
-    known.or(Some(Deadline { instance, at_ms: view.clock().now_ms + minutes(row) * 60_000 }))
+    known.unwrap_or(Deadline { instance, at_ms: view.clock().now_ms + minutes(row) * 60_000 })
 }
 
 /// Ends the attempt of the instance `current` if its time is up. Otherwise returns the time that it has left.

@@ -199,18 +199,6 @@ fn a_workload_without_ports_is_a_service_only_while_it_is_required() {
 }
 
 #[test]
-fn an_older_agent_gets_no_plan_and_no_workload_that_needs_one() {
-    let world = World::new(&["old"]);
-    world.change("old", |node| node.facts.drivers = vec!["process".to_owned()]);
-    world.run("db", &["old"], &is_database());
-    world.run("web", &["old"], &needs_database());
-    let spec = world.spec("old").spec;
-    assert!(spec.instances.len() == 1 && spec.host_config.is_empty());
-    let web = world.call("workloads.get", json!({"workload": "web"})).unwrap();
-    has(&web["status"]["misfits"].to_string(), "needs a newer agent");
-}
-
-#[test]
 fn a_plan_that_is_too_large_lists_fewer_endpoints() {
     let world = World::new(&["a", "b"]);
     world.run("database", &["a"; 20], &json!({}));

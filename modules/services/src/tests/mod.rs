@@ -15,7 +15,7 @@ use palisade_contract::{
     node::{InstancePhase, InstanceStatus, Node, NodePhase, NodeStatus, RestartMode},
     node_spec::{self, NodeSpecRecord},
 };
-use palisade_node_config::{CAPABILITY, KEY, Plan};
+use palisade_node_config::{KEY, Plan};
 use palisade_scheduler::NodeControllers;
 use palisade_state::Tx;
 use palisade_testing::{Bench, stub};
@@ -57,9 +57,9 @@ impl World {
             bench.node(name, 1_000_000, 1 << 40);
             (
                 *name,
-                bench.nodes.change(name, |node| {
-                    node.facts.drivers.extend([CAPABILITY, "plan.root=/etc"].map(str::to_owned))
-                }),
+                bench
+                    .nodes
+                    .change(name, |node| node.facts.drivers.push("plan.root=/etc".to_owned())),
             )
         };
         let nodes = names.iter().map(node).collect();

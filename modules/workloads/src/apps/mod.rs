@@ -9,7 +9,6 @@ mod growth;
 mod hosts;
 mod observe;
 mod pull;
-mod restarts;
 mod restore;
 mod run;
 mod tags;
@@ -22,7 +21,6 @@ pub use growth::Growth;
 pub use hosts::hosts_outside;
 pub use observe::{Observed, Trouble, awaits_init_task, instances, observe, with_origins};
 pub use pull::pull;
-pub use restarts::limits_restarts;
 pub use run::{delete_own_volumes, one_off, one_off_from};
 pub use tags::{MovedTags, moved_tags};
 pub use volumes::{delete_volume, shared_volume_names, volume_owner, volumes, with_snapshots};
@@ -31,8 +29,6 @@ pub use crate::methods::{
     take_back::{Deployed, Standing, recreate},
     undo::{Recovery, recovery},
 };
-#[expect(deprecated, reason = "a released name")]
-pub use crate::released::remove;
 pub use crate::{
     conversion::volumes_to_convert, failover::admit::admit_shared_failover, membership::Apps,
     removal::spec_needs, secrets::assuming,

@@ -4,10 +4,7 @@ use palisade_contract::{
     Context, Result,
     node::{InstancePhase, Node},
 };
-use palisade_instances::{
-    upkeep::{Failover, Storage},
-    volumes,
-};
+use palisade_instances::{upkeep::Storage, volumes};
 use palisade_jobs::{Outcome, Step, process::Site};
 use palisade_node_config::volume_names::of_image_path;
 use palisade_state::{Tx, View};
@@ -49,13 +46,6 @@ pub fn gets_volume(spec: &WorkloadSpec, volume: &str) -> bool {
 #[must_use]
 pub fn storage_of(specs: &[WorkloadSpec], volume: &str) -> Storage {
     crate::storage::first_pool(specs.iter().filter(|spec| gets_volume(spec, volume)))
-}
-
-/// The limits with which a new volume is to fail over.
-#[deprecated(note = "use `storage_of`")]
-#[must_use]
-pub fn failover_of(specs: &[WorkloadSpec], volume: &str) -> Option<Failover> {
-    storage_of(specs, volume).failover()
 }
 
 /// Whether clients reach its instances at known ports of their nodes.

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, path::Path};
 
-use palisade_contract::{Code, Context, Error, Result, upgrade::require_release};
+use palisade_contract::{Code, Context, Error, Result};
 use palisade_inventory::NodeQuestions;
 use palisade_state::View;
 use palisade_values::size::rounded;
@@ -45,9 +45,6 @@ pub(crate) fn workload(
     rows: &[InstanceRow],
 ) -> Result<()> {
     instant::admit(cx, view, &[spec])?;
-    if spec.failover.is_some() {
-        require_release(view, 5, "`failover`")?;
-    }
     let Some(limits) = spec.failover_limits() else { return Ok(()) };
     let name = &spec.name;
 

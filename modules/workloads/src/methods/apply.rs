@@ -117,12 +117,6 @@ pub(crate) fn apply_as(
     // Again, because the tenant's defaults were added.
     spec.check_size("", &mut problems);
     spec.check_autoscale_request(&mut problems);
-    if spec.autoscale.is_some() {
-        palisade_contract::upgrade::require_upgraded(tx.view(), "autoscaling of workloads")?;
-    }
-    if spec.has_credentials() {
-        palisade_contract::upgrade::require_upgraded(tx.view(), "credentials for workloads")?;
-    }
     secrets::assuming(problems.into_result(), &spec.tenant, assumed)?;
 
     let now = found.as_ref().map(|found| &found.value.spec);
@@ -237,8 +231,8 @@ pub(super) fn accept(
     let response = answer(cx, tx, Some(before), new, &rows, (Change::Updated, 0))?;
     if after.template_version != before.template_version {
         let names = std::collections::BTreeSet::from_iter(&response.plan.replace);
-        let replaced = Vec::from_iter(rows.iter().filter(|row| names.contains(&row.name)));
-        crate::revive::admit_replacements(&Snapshot::new(&cx.context, tx.view()), new, &replaced)?;
+        let replaced = rows.iter().filter(|row| names.contains(&row.name));
+        crate::plan::image_data::admit(&Snapshot::new(&cx.context, tx.view()), new, replaced)?;
     }
     Ok(response)
 }

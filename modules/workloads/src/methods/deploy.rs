@@ -247,7 +247,7 @@ fn deploy(cx: &MethodContext, tx: &mut Tx, input: DeployWorkload) -> Result<JobR
         steps.extend([after_all(approve, &steps), commit]);
     }
     steps.push(StepSpec::new("fan-out", FAN_OUT).after("commit", Edge::AfterOk));
-    steps.extend(super::undo::step(tx.view()));
+    steps.push(super::undo::step());
 
     let mut request = templates::job(TEMPLATE, &name, steps, &rows)?;
     let base = before.as_ref().map_or(0, |before| before.template_version);
@@ -310,8 +310,8 @@ fn commit(step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
     step.await_commit(tx)
 }
 
-/// The memo of [`follow`]: the workload, its template version, and since when its network has been broken. Older
-/// replicas read and write a pair.
+/// The memo of [`follow`]: the workload, its template version, and since when its network has been broken. Memos
+/// that earlier releases stored have only the first two.
 #[derive(Serialize, Deserialize)]
 struct Followed(
     WorkloadId,

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use palisade_contract::{
     Check, Code, CommandKind, CommandRequest, Error, MethodContext, Problems, Result,
-    command::CommandRecord, id, upgrade::require_release,
+    command::CommandRecord, id,
 };
 use palisade_state::{Tx, Versioned};
 use schemars::JsonSchema;
@@ -99,7 +99,6 @@ pub(super) fn set_grace(
     input: SetInstanceGrace,
 ) -> Result<CommandRecord> {
     let found = lookup::instance(tx.view(), &input.instance, input.tenant.as_ref())?;
-    require_release(tx.view(), 5, "way to change the grace period of one stop")?;
     let payload = json!({ "instance": found.value.id, "seconds": input.seconds });
     send(cx, tx, found, GRACE_KIND, payload)
 }

@@ -2,7 +2,6 @@
 
 use palisade_contract::{
     Code, Error, Result,
-    upgrade::require_release,
     verdict::{Goal, State},
 };
 use palisade_jobs::{Edge, JobState, Outcome, Step, StepSpec};
@@ -55,11 +54,9 @@ pub fn recovery(step: &Step<'_>, view: &View, name: &str, since_ms: u64) -> Resu
     })
 }
 
-/// The step, unless a replica could not run it.
-pub(super) fn step(view: &View) -> Option<StepSpec> {
-    require_release(view, 5, "way to take a deploy back").ok()?;
+pub(super) fn step() -> StepSpec {
     let step = StepSpec::new("undo", KIND).cleanup();
-    Some(step.after("commit", Edge::AfterAny).after("fan-out", Edge::AfterAny))
+    step.after("commit", Edge::AfterAny).after("fan-out", Edge::AfterAny)
 }
 
 fn workload_name(step: &Step<'_>) -> String {

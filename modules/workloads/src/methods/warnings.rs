@@ -32,14 +32,14 @@ struct Meaning {
     volume: Option<String>,
 }
 
-// The released API lists the warnings as plain strings, so the codes are a second list. Both are private, to keep them
+// The API lists the warnings as plain strings, so the codes are a second list. Both are private, to keep them
 // in the same order.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, JsonSchema)]
 pub(crate) struct Warnings {
     /// Data that the change discards or stops using.
     #[serde(rename = "warnings", default, skip_serializing_if = "Vec::is_empty")]
     texts: Vec<String>,
-    /// The meaning of each entry of `warnings`, in the same order. Absent before 0.7.0.
+    /// The meaning of each entry of `warnings`, in the same order.
     #[serde(rename = "warningCodes", default, skip_serializing_if = "Vec::is_empty")]
     meanings: Vec<Meaning>,
 }
@@ -65,9 +65,5 @@ impl Warnings {
         let Self { texts, meanings } = std::mem::take(self);
         let kept = texts.into_iter().zip(meanings).filter(|(_, meaning)| meaning.code != code);
         (self.texts, self.meanings) = kept.unzip();
-    }
-
-    pub fn into_texts(self) -> Vec<String> {
-        self.texts
     }
 }

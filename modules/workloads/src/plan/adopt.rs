@@ -9,7 +9,6 @@ use palisade_contract::{
     InstanceId, Result,
     node::{InstancePhase, Node},
 };
-use palisade_node_config::Capability;
 use palisade_scheduler::placement::rules::{Affinity, Candidate, Constraint};
 
 use super::{Cluster, demand::demand, hold};
@@ -74,11 +73,10 @@ pub fn adoptable<'a>(
         };
         let Some(difference) = difference else { continue };
 
-        // It has no reservation to run again with.
-        if row.has_finished() && difference.restart_mode {
-            continue;
-        }
-        if difference.restart_limit && !takes_restart_limit(cluster, row, spec)? {
+        // A finished instance has no reservation to run again with.
+        let may_run_again =
+            difference.restart_mode || (difference.restart_limit && !row.stays_down_under(spec));
+        if row.has_finished() && may_run_again {
             continue;
         }
         if difference.size && (is_held || row.has_finished() || row.place.is_none()) {
@@ -101,19 +99,6 @@ pub fn adoptable<'a>(
         found.retain(|instance| !instance.resizes || resizable.contains(&instance.id));
     }
     Ok(found)
-}
-
-/// A finished instance has no reservation to run again with, and an older agent would ignore the limit.
-fn takes_restart_limit(
-    cluster: &dyn Cluster,
-    row: &InstanceRow,
-    spec: &WorkloadSpec,
-) -> Result<bool> {
-    if row.has_finished() {
-        return Ok(row.stays_down_under(spec));
-    }
-    Ok(spec.max_restarts.is_none()
-        || cluster.node_of(row)?.is_some_and(|node| node.supports(Capability::Lifecycle)))
 }
 
 /// The rules that depend on other instances. Only placing an instance again shows whether they hold.

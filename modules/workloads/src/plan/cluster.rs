@@ -102,11 +102,6 @@ pub(crate) trait Cluster {
         false
     }
 
-    /// Whether such a change can include CPU and memory.
-    fn can_reallocate_size(&self) -> bool {
-        false
-    }
-
     /// The changes of plugin resources that a workload's instances hold.
     fn reallocations(&self, _workload: &WorkloadRow) -> Result<super::realloc::Reallocations> {
         Ok(Default::default())

@@ -10,7 +10,7 @@ use palisade_contract::{
 };
 use palisade_instances::volumes::{self, pin_to};
 use palisade_inventory::NodeQuestions;
-use palisade_node_config::{Capability, instance::IMAGE_VOLUME_TEXT, volume_names::image_path};
+use palisade_node_config::{instance::IMAGE_VOLUME_TEXT, volume_names::image_path};
 
 use super::{
     Cluster, ReconcilePlan,
@@ -110,8 +110,6 @@ fn obstacle(
     let spec = &workload.spec;
     if !allows(spec, node) {
         return Ok(Some("the placement rules out that node".to_owned()));
-    } else if !node.supports(Capability::ImageVolumes) {
-        return Ok(Some("that node's agent needs an upgrade to pass the data on".to_owned()));
     }
 
     if spec.is_per_node() {
@@ -198,7 +196,7 @@ fn resting_place(row: &InstanceRow) -> &'static str {
     }
 }
 
-/// What to say if the workload of an instance is removed. A CLI before 0.5.0 looks for [`IMAGE_VOLUME_TEXT`] in it.
+/// What to say if the workload of an instance is removed.
 pub(crate) fn removal_warning(row: &InstanceRow, spec: &WorkloadSpec) -> Option<String> {
     row.keeps_image_data(spec).then(|| {
         format!(
@@ -268,9 +266,6 @@ impl ReconcilePlan<'_> {
             vacancy.image_data = Some(data).filter(|data| data.reported);
             return Ok(());
         };
-        if !node.supports(Capability::ImageVolumes) {
-            return Ok(());
-        }
 
         // An instance that has never stayed up may have data too. That must not hold up its fix.
         let is_healthy = |row: &InstanceRow| {

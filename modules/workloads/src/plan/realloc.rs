@@ -30,7 +30,6 @@ pub(crate) fn needs_plugins(
 ) -> Result<bool> {
     let Some(old) = cluster.version(workload, row.version)? else { return Ok(false) };
     Ok(old.reallocates_to(spec)
-        && (cluster.can_reallocate_size() || old.same_size(spec))
         && !row.has_finished()
         && cluster.node_of(row)?.is_some_and(|node| can_run(&node, spec)))
 }

@@ -15,7 +15,7 @@ const CRASHES_MAX: u32 = 2;
 /// How long an instance may stay failed without a restart before it halts a rollout.
 const FAILED_MS_MAX: u64 = 3000;
 
-/// The same, if the failure to start may be that of the version before. An agent before 0.4.0 does not say which it is.
+/// The same, if the failure may be that of the version before, because the agent has not reported on this one yet.
 const UNATTRIBUTED_MS_MAX: u64 = 30_000;
 
 /// Exits of the process within one generation, including one that no restart has followed yet.

@@ -3,7 +3,6 @@
 mod instance;
 mod origins;
 mod reason;
-mod released;
 mod rows;
 mod stored;
 
@@ -100,7 +99,7 @@ pub struct VersionRow {
     /// What created it, for display. Decisions use [`Self::reason`].
     #[serde(rename = "reason")]
     pub reason_text: String,
-    /// The same as a code. A replica before 0.7.0 does not write it, and drops it when it rewrites the row.
+    /// The same as a code. Rows from before 0.7.0 lack it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reason_code: Option<VersionReason>,
     /// Who made it.
@@ -118,7 +117,7 @@ pub struct VersionRow {
 impl VersionRow {
     /// What created it, whichever release has written the row.
     pub fn reason(&self) -> VersionReason {
-        self.reason_code.unwrap_or_else(|| released::version_reason(&self.reason_text))
+        self.reason_code.unwrap_or_else(|| stored::version_reason(&self.reason_text))
     }
 }
 

@@ -29,7 +29,7 @@ pub enum VersionReason {
     Unknown,
 }
 
-// Replicas before 0.7.0 decide by these words, so they must not change.
+// Rows from before 0.7.0 have only these words, so they must not change.
 impl fmt::Display for VersionReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {

@@ -1,4 +1,5 @@
-//! The released form of an instance's row, in which independent flags encode its state. No other file knows them.
+//! Stored forms that no other file knows: the independent flags that encode an instance's state, and the text of a
+//! version's reason.
 
 use std::{borrow::Cow, collections::BTreeMap, ops::Not};
 
@@ -7,7 +8,10 @@ use palisade_contract::{InstanceId, WorkloadId};
 use palisade_instances::{InstanceData, Loss, Place, Seen, State, Stop};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use super::instance::{InstanceRow, Ops, Trial};
+use super::{
+    VersionReason,
+    instance::{InstanceRow, Ops, Trial},
+};
 
 #[derive(Clone, Copy, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -190,4 +194,16 @@ impl Serialize for InstanceRow {
         };
         stored.serialize(serializer)
     }
+}
+
+/// The reason of a version whose row is from before 0.7.0, and so has no code.
+pub(super) fn version_reason(text: &str) -> VersionReason {
+    use VersionReason::{Apply, AutoRevert, Resume, Rollback, Scale, Start, Stop, Up};
+    let target = text.rsplit_once(" to ").and_then(|(_, version)| version.parse().ok());
+    let known: &[VersionReason] = match target {
+        Some(to) => &[Rollback { to }, AutoRevert { to }],
+        None => &[Apply, Up, Scale, Start, Stop, Resume],
+    };
+    let found = known.iter().find(|reason| reason.to_string() == text);
+    found.copied().unwrap_or(VersionReason::Unknown)
 }

@@ -52,9 +52,6 @@ impl WorkloadSpec {
         needs.extend(
             self.companion_specs().flat_map(|companion| companion.shared_options().needs()),
         );
-        if self.needs_plan() {
-            needs.insert(Capability::Plan);
-        }
         needs
     }
 

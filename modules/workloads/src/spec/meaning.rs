@@ -66,12 +66,6 @@ impl WorkloadSpec {
         names.any(|name| name != cpumem::NAME && differs(name))
     }
 
-    /// Whether both specs have the same CPU and memory.
-    pub(crate) fn same_size(&self, other: &Self) -> bool {
-        self.canonical().resources.get(cpumem::NAME)
-            == other.canonical().resources.get(cpumem::NAME)
-    }
-
     /// As [`WorkloadSpec::same_process`], but all resources may differ too.
     pub(crate) fn same_but_for_resources(&self, other: &Self) -> bool {
         self.without_resources().same_process(&other.without_resources())

@@ -73,9 +73,6 @@ pub use settings::{ByteSize, Ulimit};
 pub use span::Span;
 pub use storage::SnapshotMode;
 
-#[expect(deprecated, reason = "released names")]
-pub use crate::released::{ContainerSpec, MountSpec, PortSpec, Spec, Task, Update};
-
 /// Instances that one workload may have.
 pub const COUNT_MAX: u32 = 10_000;
 
@@ -607,19 +604,12 @@ impl TaskSpec {
 
     /// The secrets that it uses, by their keys in an instance's `secret_env`.
     pub fn secrets(&self) -> impl Iterator<Item = (&String, &SecretRef)> {
-        secrets_in(&self.env, self.container.pull_secret.as_ref())
+        let variables = self.env.iter().filter_map(|(name, value)| match value {
+            EnvValue::Secret(secret) => Some((name, secret)),
+            EnvValue::Text(_) => None,
+        });
+        variables.chain(self.container.pull_secret.as_ref().map(|secret| (&*PULL_SECRET, secret)))
     }
-}
-
-pub(crate) fn secrets_in<'a>(
-    env: &'a BTreeMap<String, EnvValue>,
-    pull: Option<&'a SecretRef>,
-) -> impl Iterator<Item = (&'a String, &'a SecretRef)> {
-    let variables = env.iter().filter_map(|(name, value)| match value {
-        EnvValue::Secret(secret) => Some((name, secret)),
-        EnvValue::Text(_) => None,
-    });
-    variables.chain(pull.map(|secret| (&*PULL_SECRET, secret)))
 }
 
 impl WorkloadSpec {

@@ -1,4 +1,4 @@
-//! The settings that only newer agents know: mounts, file options, expansion and health options.
+//! The settings that a driver must declare support for: mounts, file options, expansion and health options.
 
 use palisade_contract::{
     Problems,

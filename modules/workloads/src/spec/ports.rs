@@ -93,7 +93,7 @@ impl WorkloadSpec {
         self.ports.iter().filter_map(settings).collect()
     }
 
-    /// Whether two ports have one `containerPort`. An older agent would publish only one of them.
+    /// Whether two ports have one `containerPort`.
     pub(super) fn publishes_twice(&self) -> bool {
         let mut numbers = BTreeSet::new();
         self.ports

@@ -184,7 +184,7 @@ impl RouteEntry {
         self.allow.is_some() || self.basic_auth.is_some() || self.forward_auth.is_some()
     }
 
-    /// Whether it has a setting that release 0.3.0 does not know.
+    /// Whether it has rules, a maintenance page or TLS to its instances.
     #[must_use]
     pub fn has_rules(&self) -> bool {
         self.backend_tls || !self.maintenance_page.is_empty() || !self.rules().is_empty()

@@ -1,4 +1,4 @@
-//! The container settings that only newer agents know: their checks, and the form in which agents get them.
+//! The container settings that a driver must declare support for: their checks, and the form in which agents get them.
 
 use std::net::IpAddr;
 
@@ -277,7 +277,7 @@ impl WorkloadSpec {
         settings
     }
 
-    /// Whether an older agent would misread it.
+    /// Whether its driver must understand [`Level::Settings`](palisade_node_config::wire::Level::Settings).
     pub(super) fn needs_settings(&self) -> bool {
         !self.settings().is_default()
             || self.has_companions()

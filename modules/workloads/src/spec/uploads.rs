@@ -6,7 +6,7 @@ use palisade_node_config::uploads::{IMAGE_PREFIX, hex_of};
 use super::TaskSpec;
 
 impl TaskSpec {
-    /// Whether it names an upload, which older agents do not know.
+    /// Whether it names an upload.
     pub(super) fn has_uploads(&self) -> bool {
         self.image.as_ref().is_some_and(|image| image.starts_with(IMAGE_PREFIX))
             || self.mounts.iter().any(|mount| mount.seed.is_some())

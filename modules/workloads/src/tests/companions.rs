@@ -21,12 +21,12 @@ fn world(drivers: &[&str]) -> World {
 }
 
 #[test]
-fn companions_wait_for_a_new_agent_and_inherit_from_the_main_task() {
+fn companions_wait_for_a_driver_that_supports_them_and_inherit_from_the_main_task() {
     let world = world(&["docker", "docker.v2", "docker.v3"]);
     world.apply(shop());
     world.settle(&["a"]);
     let message = world.instances()[0]["status"]["message"].to_string();
-    assert!(message.contains("needs an agent of version 0.3"), "{message}");
+    assert!(message.contains("does not support the settings in this spec"), "{message}");
     world.change_node("a", |node| node.facts.drivers.push("docker.v4".into()));
     world.settle(&["a"]);
     let (id, options) = world.told("a").spec.instance_options.pop_first().unwrap();

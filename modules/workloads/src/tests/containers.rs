@@ -130,42 +130,31 @@ fn no_task_of_a_tenant_gets_a_remote_volume() {
 }
 
 #[test]
-fn a_tenant_may_ask_for_kvm_and_no_older_agent_gets_the_request() {
+fn a_tenant_may_ask_for_kvm() {
     let world = World::new(&["a"]);
     world.add_engine("a");
     world.change_node("a", |node| node.facts.drivers.push("docker.v4".into()));
     let task = json!({"image": "qemu", "user": "1000", "container": {"kvm": true}});
     world.apply(with(redis(1), &json!({"tenant": "acme", "task": task})));
     world.settle(&["a"]);
-    assert!(world.containers("a").is_empty());
-    let message = world.instances()[0]["status"]["message"].to_string();
-    assert!(message.contains("needs a newer agent"), "{message}");
-
-    world.change_node("a", |node| node.facts.drivers.push("kvm-requests.v1".into()));
-    world.settle(&["a"]);
     let (_, task) = world.told("a").spec.instance_options.pop_first().unwrap();
     assert!(task.settings.container.kvm);
 }
 
 #[test]
-fn a_restart_limit_applies_without_a_restart_and_only_on_a_newer_agent() {
-    for is_newer in [true, false] {
-        let world = World::new(&["a"]);
-        world.add_engine("a");
-        world.change_node("a", |node| node.facts.drivers.push("docker.v4".into()));
-        if is_newer {
-            world.change_node("a", |node| node.facts.drivers.push("lifecycle.v1".into()));
-        }
-        world.apply(redis(1));
-        world.settle(&["a"]);
-        let (id, before) = world.told("a").spec.instances.pop_first().unwrap();
+fn a_restart_limit_applies_without_a_restart() {
+    let world = World::new(&["a"]);
+    world.add_engine("a");
+    world.change_node("a", |node| node.facts.drivers.push("docker.v4".into()));
+    world.apply(redis(1));
+    world.settle(&["a"]);
+    let (id, before) = world.told("a").spec.instances.pop_first().unwrap();
 
-        world.apply(with(redis(1), &json!({"maxRestarts": 3})));
-        world.settle(&["a"]);
-        let after = world.told("a").spec;
-        assert_eq!(after.instances[&id].spec_version, before.spec_version);
-        assert_eq!(after.instance_options[&id].settings.max_restarts, is_newer.then_some(3));
-    }
+    world.apply(with(redis(1), &json!({"maxRestarts": 3})));
+    world.settle(&["a"]);
+    let after = world.told("a").spec;
+    assert_eq!(after.instances[&id].spec_version, before.spec_version);
+    assert_eq!(after.instance_options[&id].settings.max_restarts, Some(3));
 }
 
 #[test]

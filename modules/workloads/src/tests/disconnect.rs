@@ -105,11 +105,15 @@ fn neither_an_update_nor_a_removal_shortens_the_wait_for_an_exclusive_instance()
 }
 
 #[test]
-fn only_an_agent_that_can_stop_it_gets_it() {
+fn only_a_driver_that_can_stop_it_gets_it() {
     let world = World::new(&["a"]);
     world.apply(with(web(1), &json!({"disconnect": {"stopAfter": "20s"}})));
     assert_eq!(after(&world, 0, &["a"]), ["web-1  pending"]);
-    assert!(world.workload("web")["status"]["misfits"].to_string().contains("needs a newer agent"));
+    assert!(
+        world.workload("web")["status"]["misfits"]
+            .to_string()
+            .contains("does not support disconnect.stopAfter")
+    );
     world.change_node("a", |node| node.facts.drivers.push("process.v3".to_owned()));
     assert_eq!(after(&world, 0, &["a"]), ["web-1 a healthy"]);
     let options = world.told("a").spec.instance_options.into_values().next().unwrap();

@@ -4,7 +4,6 @@ use palisade_contract::{
     Context, SecretBytes,
     identity::{TokenIssuer, TokenWanted},
 };
-use palisade_node_config::identity::CAPABILITY;
 use palisade_state::View;
 
 use super::*;
@@ -38,17 +37,13 @@ fn asking(identity: Value) -> Value {
 }
 
 #[test]
-fn only_a_capable_agent_gets_it_and_a_batch_task_is_not_a_workload() {
+fn only_the_main_task_gets_it_and_a_batch_task_is_not_a_workload() {
     let world = World::new(&["a"]);
     world.bench.context.provide::<dyn TokenIssuer>(Arc::new(Enabled)).unwrap();
     world.change_node("a", |node| node.facts.drivers.push("process.v4".into()));
     let mut spec = asking(json!({"aws": {"audience": "sts"}}));
     spec["sidecars"] = json!([{"name": "proxy", "command": ["proxy"]}]);
     world.apply(spec.clone());
-    world.settle(&["a"]);
-    let message = world.instances()[0]["status"]["message"].to_string();
-    assert!(message.contains("needs a newer agent for `identity`"), "{message}");
-    world.change_node("a", |node| node.facts.drivers.push(CAPABILITY.into()));
     world.settle(&["a"]);
     let (_, options) = world.told("a").spec.instance_options.pop_first().unwrap();
     let identity = &options.settings.identity;

@@ -2,7 +2,7 @@
 
 use palisade_contract::node::NodePhase;
 use palisade_instances::volumes::{VOLUMES, VolumeRow, find_in};
-use palisade_node_config::{Capability, instance::IMAGE_VOLUME};
+use palisade_node_config::instance::IMAGE_VOLUME;
 
 use super::{volumes::set_phase, *};
 
@@ -48,9 +48,7 @@ fn running(spec: Value) -> World {
     let world = World::new(&ALL);
     for node in ALL {
         world.change_node(node, |node| {
-            node.facts.drivers.extend(
-                ["docker", "docker.v4", Capability::ImageVolumes.name()].map(str::to_owned),
-            );
+            node.facts.drivers.extend(["docker", "docker.v4"].map(str::to_owned));
             node.schedulable = node.name == "b";
         });
     }
@@ -99,8 +97,6 @@ fn a_change_that_would_strand_the_data_is_refused() {
     ] {
         assert!(world.refusal(&with(site(2), change)).contains(why), "{why}");
     }
-    world.change_node("b", |node| _ = node.facts.drivers.pop());
-    assert!(world.refusal(&site(2)).contains("needs an upgrade"));
     assert_eq!(world.workload("site")["version"], 1);
     let mut spec = with(site(2), &elsewhere);
     spec["task"]["container"]["keepImageVolumes"] = false.into();
@@ -116,9 +112,9 @@ fn a_finished_instance_is_not_run_again_without_its_data() {
     status.instances.iter_mut().for_each(|one| one.phase = InstancePhase::Exited);
     world.report_as("b", &status);
     world.bench.settle();
-    world.change_node("b", |node| _ = node.facts.drivers.pop());
+    world.change_node("b", |node| node.pool = "other".into());
     let refusal = world.call("workloads.start", json!({"workload": "site", "revive": true}));
-    assert!(refusal.unwrap_err().detail.contains("needs an upgrade"));
+    assert!(refusal.unwrap_err().detail.contains("rules out"));
 }
 
 #[test]

@@ -73,8 +73,7 @@ fn imports(source: &str) -> Vec<String> {
             }
         }
     }
-    // The released names are only re-exported at their old paths.
-    found.retain(|name| !name.is_empty() && name != "released");
+    found.retain(|name| !name.is_empty());
     found
 }
 
@@ -98,8 +97,5 @@ fn no_module_imports_a_later_one() {
         }
     }
     assert!(checked > 100, "{checked}");
-    assert_eq!(
-        fs::read_dir(src).unwrap().count(),
-        LAYERS.len() + ["lib", "released", "tests"].len()
-    );
+    assert_eq!(fs::read_dir(src).unwrap().count(), LAYERS.len() + ["lib", "tests"].len());
 }

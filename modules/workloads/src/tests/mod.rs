@@ -26,7 +26,6 @@ mod per_node;
 mod placement;
 mod ports;
 mod random;
-mod released;
 mod rolling;
 mod rollouts;
 mod secrets;

@@ -11,7 +11,7 @@ fn health(fields: &Value) -> Value {
 }
 
 #[test]
-fn an_older_agent_gets_no_instance_whose_settings_it_would_ignore() {
+fn a_driver_gets_no_instance_whose_settings_it_would_ignore() {
     for spec in [
         task(&json!({"mounts": [{"volume": "data", "path": "data"}]})),
         task(&json!({"files": {"run": {"content": "", "mode": "0755"}}})),
@@ -23,7 +23,7 @@ fn an_older_agent_gets_no_instance_whose_settings_it_would_ignore() {
         let world = World::new(&["a"]);
         world.apply(spec.clone());
         world.settle(&["a"]);
-        assert!(world.instances()[0].to_string().contains("needs a newer agent"), "{spec}");
+        assert!(world.instances()[0].to_string().contains("does not support mounts"), "{spec}");
         upgrade(&world, "a");
         world.settle(&["a"]);
         let told = world.told("a").spec;

@@ -102,6 +102,7 @@ fn an_instance_stays_if_its_node_cannot_take_its_successor() {
     let world = World::new(&all);
     for (cpus, state) in [(2, json!(null)), (4, json!("complete")), (5, json!("halted"))] {
         world.apply(daemon(&json!({
+            "task": {"command": [format!("v{cpus}")]},
             "resources": {"cpumem": {"cpu-request": cpus}},
             "ports": [{"name": "http", "port": 9100}],
             "placement": {"affinity": [{"awayFrom": "web"}]},

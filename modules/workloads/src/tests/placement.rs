@@ -158,9 +158,6 @@ fn preemption_waits_briefly_for_a_node_that_may_reconnect() {
 #[test]
 fn an_instance_is_resized_where_it_has_room_and_replaced_where_it_has_none() {
     let world = World::new(&["a", "b"]);
-    for node in ["a", "b"] {
-        world.change_node(node, |node| node.facts.drivers.push("assignments".to_owned()));
-    }
     run(&world, &["a", "b"], sized("web", 1, 1.0, &json!({})));
     let told = || world.told("a").spec.instances.into_values().next().unwrap();
     let before = told();
@@ -276,7 +273,6 @@ fn the_facts_of_a_report_count_instead_of_its_message() {
 #[test]
 fn a_resize_counts_only_when_the_agent_has_made_it() {
     let world = World::new(&["a"]);
-    world.change_node("a", |node| node.facts.drivers.push("assignments".to_owned()));
     run(&world, &["a"], sized("web", 1, 1.0, &json!({})));
     let stale = world.status_of("a");
     run(&world, &[], sized("web", 1, 2.0, &json!({})));

@@ -138,7 +138,7 @@ fn a_node_is_told_which_version_of_a_secret_and_needs_to_know_of_secrets() {
     world.settle(&["a"]);
     let why = world.workload("web")["status"]["misfits"].to_string();
     assert!(
-        why.contains("newer agent for secrets"),
+        why.contains("does not support secrets"),
         "a node that does not know secrets takes none: {why}"
     );
     teach(&world);

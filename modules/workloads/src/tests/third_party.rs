@@ -63,7 +63,7 @@ fn failover_needs_a_driver_whose_instances_a_watchdog_can_kill() {
 fn an_instance_is_resized_only_if_its_driver_says_that_it_can() {
     for (entry, change) in [("other.resize", "replace"), ("microvm.resize", "resize")] {
         let world = World::new(&NODES);
-        offer(&world, &["microvm", "assignments", entry]);
+        offer(&world, &["microvm", entry]);
         let sized = |cpus: u32| guest(&json!({"resources": {"cpumem": {"cpu-request": cpus}}}));
         world.apply(sized(1));
         world.settle(&NODES);

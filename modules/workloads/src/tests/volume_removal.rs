@@ -58,8 +58,7 @@ fn a_removed_machine_that_joins_again_has_the_data_of_an_images_volume() {
     let world = World::new(&[]);
     let join = || {
         world.bench.node("a", 4000, 4 * GIB);
-        let drivers =
-            ["docker", "docker.v4", palisade_node_config::Capability::ImageVolumes.name()];
+        let drivers = ["docker", "docker.v4"];
         world.change_node("a", |node| node.facts.drivers.extend(drivers.map(str::to_owned)));
     };
     join();

@@ -73,9 +73,7 @@ fn publish(tx: &mut Tx, kind: &str, volume: &VolumeRow) {
 
 /// Starts a deletion. The volume's name is free from here on.
 pub(crate) fn begin(tx: &mut Tx, volume: &mut VolumeRow, mut how: Deletion) -> Result<()> {
-    if disks::require_upgraded(tx.view()).is_ok() {
-        how.revision = tx.view().revision();
-    }
+    how.revision = tx.view().revision();
     if let Some(pair) = pairs::of_in(tx, volume)? {
         tx.enqueue(pairs::PAIRS_KIND, &pair.id)?;
         // The pair would move the standby to the trash.
@@ -201,9 +199,7 @@ fn remove_directory(
     deletion: &mut Deletion,
 ) -> Result<Option<u64>> {
     let view = tx.view().clone();
-    let is_checked = disks::is_capable(node)
-        && disks::require_upgraded(&view).is_ok()
-        && cx.optional_service::<dyn VolumeJobs>().is_some();
+    let is_checked = cx.optional_service::<dyn VolumeJobs>().is_some();
 
     // `VOL-12`
     if disks::UNREPORTED.get(&view, &node.id.key())?.is_some() {
@@ -212,8 +208,8 @@ fn remove_directory(
         return Ok(Some(REPORT_POLL_MS));
     } else if deletion.is_automatic && !is_checked {
         deletion.error = format!(
-            "kept until the replicas and the agent of {} run 0.4.0; `palisade volume rm {}` deletes it now",
-            node.name, volume.id
+            "kept, because this binary has no volumes module; `palisade volume rm {}` deletes it now",
+            volume.id
         );
         return Ok(Some(NODE_POLL_MS));
     }

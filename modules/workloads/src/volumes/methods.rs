@@ -149,7 +149,6 @@ fn start_removal(cx: &MethodContext, tx: &mut Tx, input: RemoveVolume) -> Result
     deletion.purges = input.purge;
     let mut deleted = Vec::new();
     if input.purge {
-        palisade_instances::disks::require_upgraded(tx.view())?;
         deleted = trash::named(&cx.context, tx.view(), &input.volume, tenant)?;
     }
 

@@ -21,20 +21,6 @@ use crate::{
     records::{BY_NAME, INSTANCES},
 };
 
-/// The states that a volume had before release 0.4.0. [`VolumePhase`] has all.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, JsonSchema)]
-#[serde(rename_all = "lowercase")]
-pub enum VolumeState {
-    /// An instance holds it, whether that runs or not.
-    Attached,
-    /// No instance holds it. The next one with its instance's name gets it.
-    Detached,
-    /// Its node is lost or was removed.
-    Unavailable,
-    /// It is being deleted.
-    Deleting,
-}
-
 /// The state of a volume.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
@@ -73,9 +59,6 @@ pub struct VolumeStatus {
     pub node: Option<NodeId>,
     /// Its node's name.
     pub node_name: String,
-    /// Its state, with `Detached` for a found volume and `Deleting` for a deleted one.
-    #[serde(skip)]
-    pub state: VolumeState,
     /// Its state.
     #[serde(rename = "state")]
     pub phase: VolumePhase,
@@ -221,41 +204,36 @@ pub(crate) fn record(
     let is_held = volume.claimed_by.is_some()
         || !volume.users.is_empty()
         || named.iter().any(|(_, row)| volume.is_held_by(&row.value));
-    let phase = node_of(cx, view, &volume)?.map_or(NodePhase::Retired, |node| node.phase);
+    let node_phase = node_of(cx, view, &volume)?.map_or(NodePhase::Retired, |node| node.phase);
     let (node, wall_ms) = (&volume.node_name, view.clock().wall_ms);
     let activity = most_urgent(cx, view, &volume)?;
 
-    let (state, message) = match (&volume.deletion, phase) {
+    let (phase, message) = match (&volume.deletion, node_phase) {
         (Some(_), NodePhase::Lost) => (
-            VolumeState::Deleting,
+            VolumePhase::Deleting,
             format!(
                 "waits for lost node {node}; if it is gone for good, run `palisade node rm {node}`"
             ),
         ),
-        (Some(deletion), _) => (VolumeState::Deleting, deletion.error.clone()),
+        (Some(deletion), _) => (VolumePhase::Deleting, deletion.error.clone()),
         (None, NodePhase::Lost | NodePhase::Retired)
             if volume.node.is_some() && !volume.upkeep.conflict.is_empty() =>
         {
-            (VolumeState::Unavailable, activity)
+            (VolumePhase::Unavailable, activity)
         }
-        (None, NodePhase::Lost) => (VolumeState::Unavailable, format!("node {node} is lost")),
+        (None, NodePhase::Lost) => (VolumePhase::Unavailable, format!("node {node} is lost")),
         (None, NodePhase::Retired) if volume.node.is_some() => {
-            (VolumeState::Unavailable, format!("node {node} was removed"))
+            (VolumePhase::Unavailable, format!("node {node} was removed"))
         }
-        (None, _) if is_held => (VolumeState::Attached, activity),
-        (None, _) => (VolumeState::Detached, activity),
+        (None, _) if is_held => (VolumePhase::Attached, activity),
+        (None, _) if volume.upkeep.is_found => (VolumePhase::Found, activity),
+        (None, _) => (VolumePhase::Detached, activity),
     };
 
     let upkeep = &volume.upkeep;
     let standby = standby_status(cx, view, &volume)?;
     Ok(VolumeStatus {
-        phase: match state {
-            VolumeState::Attached => VolumePhase::Attached,
-            VolumeState::Detached if upkeep.is_found => VolumePhase::Found,
-            VolumeState::Detached => VolumePhase::Detached,
-            VolumeState::Unavailable => VolumePhase::Unavailable,
-            VolumeState::Deleting => VolumePhase::Deleting,
-        },
+        phase,
         deleted_at: None,
         snapshots: Vec::new(),
         warnings: Vec::new(),
@@ -273,7 +251,6 @@ pub(crate) fn record(
         tenant: volume.tenant,
         node: volume.node,
         node_name: volume.node_name,
-        state,
         message: with_standby(message, standby.as_ref()),
         standby,
         used: volume.used,

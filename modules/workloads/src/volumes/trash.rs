@@ -11,7 +11,7 @@ use palisade_inventory::NodeQuestions;
 use palisade_node_config::volume_names::{Role, plain_name};
 use palisade_state::{Tx, View};
 
-use super::status::{VolumePhase, VolumeState, VolumeStatus, record};
+use super::status::{VolumePhase, VolumeStatus, record};
 
 /// The record that a directory had, if it is in the trash of a node that was not removed.
 fn former(
@@ -129,7 +129,6 @@ pub(super) fn list(
         let (at_ms, until_ms) = row.value.disk.trash_ms.unwrap_or_default();
         let [at, until] = [at_ms, until_ms].map(|ms| rfc3339(ms / 1000 * 1000).replace(".000", ""));
         all.push(VolumeStatus {
-            state: VolumeState::Deleting,
             phase: VolumePhase::Deleted,
             message: format!("{}, deleted {at}, kept until {until}", volume.id),
             deleted_at: Some(rfc3339(at_ms)),

@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 
 use palisade_contract::ports::Misfit;
-use palisade_node_config::{Capabilities, Capability};
 
 use super::{Host, Index, Outside, Request};
 use crate::{
@@ -104,12 +103,6 @@ impl<'a> Judge<'a> {
     pub fn unsuited(&self, host: &Host) -> Option<String> {
         if let Some(reason) = candidates::misfit(&host.machine, &self.class) {
             return Some(reason);
-        }
-        let needs_assignments = self.request.pinned || self.request.has_plugins;
-        if needs_assignments
-            && !Capabilities::of(&host.machine.drivers).has(Capability::Assignments)
-        {
-            return Some("needs a newer agent for cpu-bind or resource plugins".to_owned());
         }
         let mut all = self.constraints.iter();
         let broken = all.find(|(_, c)| !c.as_ref().is_some_and(|c| c.matches(host.candidate())));

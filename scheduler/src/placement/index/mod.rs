@@ -28,9 +28,6 @@ use super::{
 };
 use crate::resources::{Fit, Fits};
 
-/// What an agent lists among its drivers if it applies cores, devices and changed limits.
-pub const CAPABILITY: &str = palisade_node_config::Capability::Assignments.name();
-
 /// The id of an allocation.
 pub type Id = Arc<str>;
 

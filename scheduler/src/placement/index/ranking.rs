@@ -28,7 +28,6 @@ pub(super) struct Shape {
     class: Class,
     fixed_ports: Vec<u16>,
     constraints: Vec<String>,
-    needs_assignments: bool,
 }
 
 #[derive(Debug, Default)]
@@ -78,7 +77,6 @@ impl Index {
             class: judge.class.clone(),
             fixed_ports: request.ask.ports.iter().filter_map(|port| port.fixed).collect(),
             constraints: request.rules.constraints.clone(),
-            needs_assignments: request.pinned || request.has_plugins,
         };
         let mut ranking = self.rankings.remove(&shape).unwrap_or_default();
         ranking.slots.resize(self.hosts.len(), Scored::default());

@@ -1,4 +1,4 @@
-//! Whether a provider's command has failed. Replicas of every release keep that in the message of the credential's row.
+//! Whether a provider's command has failed. A credential's row stores that only in its message.
 
 use crate::records::Credential;
 
