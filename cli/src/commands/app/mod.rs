@@ -38,11 +38,11 @@ mod specs;
 mod standbys;
 mod status;
 mod stop_hooks;
+mod stored;
 mod target;
 #[cfg(test)]
 mod tests;
 mod up;
-mod upgrade;
 mod verify;
 mod wait;
 mod watch;

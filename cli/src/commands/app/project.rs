@@ -104,7 +104,7 @@ impl ProjectFlags {
             let mut app;
             (app, record) =
                 self.convert_for(client, &target, (&files, &options), &defaults).await?;
-            super::upgrade::check(client, self, &specs.header, &options, &target, &current, &app)
+            super::stored::check(client, self, &specs.header, &options, &target, &current, &app)
                 .await?;
             if self.app.rules == Rules::Compose {
                 // There the variable has its effect.

@@ -48,7 +48,7 @@ pub(super) async fn check(
         for place in differences(&before, app) {
             output::say(format!(
                 "warning: {place} changes, because the files are now read as the current Docker Compose reads them; \
-                 see docs/guides/upgrade.md"
+                 CHANGELOG.md lists the differences"
             ));
         }
     }
