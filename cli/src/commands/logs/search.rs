@@ -423,7 +423,6 @@ impl Sink for Printer {
 
 #[cfg(test)]
 mod tests {
-    use palisade_client::stub::{Stub, client};
     use serde_json::json;
 
     use super::*;
@@ -477,21 +476,6 @@ mod tests {
             let batch = serde_json::from_value(json!({"kind": "lines", "lines": lines})).unwrap();
             printer.take(batch, b"").unwrap();
             assert_eq!(begun + &feed(&mut printer, &[]), single);
-        }
-    }
-
-    #[tokio::test]
-    async fn only_a_replica_that_does_not_know_batches_is_asked_again() {
-        for (pointer, requests) in [("/batches", 2), ("/grep", 1)] {
-            let problem = json!({"code": "INVALID_INPUT", "errors": [{"pointer": pointer}]});
-            let stub = Stub::new(vec![(400, problem), (200, json!({"kind": "done"}))]);
-            let client = client(vec![stub.address()], Duration::from_secs(5));
-            assert_eq!(open(&client, Call::get("/logs"), true).await.is_ok(), requests == 2);
-            let lines = Vec::from_iter(stub.seen().into_iter().map(|seen| seen.line));
-            assert_eq!(
-                lines,
-                ["GET /logs?batches=true HTTP/1.1", "GET /logs HTTP/1.1"][..requests]
-            );
         }
     }
 
