@@ -45,8 +45,8 @@ impl Backups {
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 struct BackupRequest {
-    /// The file format. Format 2 is encrypted and authenticated. Format 1, which release 0.1.0 can read, encrypts only
-    /// the keys and secrets. Default: 1, which a replica with `api.requireEncryptedBackups` refuses.
+    /// The file format. Format 2 is encrypted and authenticated. Format 1 encrypts only the keys and secrets.
+    /// Default: 1, which a replica with `api.requireEncryptedBackups` refuses.
     #[serde(default)]
     #[schemars(range(min = 1, max = 2))]
     format: Option<u32>,

@@ -80,7 +80,7 @@ impl Backup {
             if self.key.is_some() && protection == Protection::None {
                 let what = format!(
                     "cannot verify that {} is unaltered: the key fits, but the backup has the \
-                     unencrypted format of release 0.1.0",
+                     unencrypted format 1",
                     self.file.display()
                 );
                 return Err(Failure::new(Exit::Error, what)

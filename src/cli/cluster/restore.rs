@@ -151,7 +151,7 @@ impl Restore {
         }
         if protection == Protection::None {
             output::say(
-                "warning: this backup has the unencrypted format of release 0.1.0, so changes to it cannot be \
+                "warning: this backup has the unencrypted format 1, so changes to it cannot be \
                  detected; start the cluster only if you trust where the file was stored",
             );
         }
