@@ -102,7 +102,7 @@ fn an_upgrade_halts_and_continues(site: &Site) {
         site.write_script("next/bin/palisade", script);
         site.shell("tar -czf next.tar.gz next");
     };
-    // Release 0.4.0 keeps no list of the machines.
+    // This workstation has no list of the machines.
     fs::remove_dir_all(site.path("clusters")).unwrap();
     site.take_commands();
 

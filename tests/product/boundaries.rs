@@ -222,7 +222,7 @@ fn the_agents_modules_import_each_other_one_way() {
     // `router` and `session` know no feature.
     let layers = "port fence system config environment identity tls token readmission mask sections uploads storage \
                   driver router watchdog shim spec health converge commands error engine session features inventory join \
-                  plan daemon released";
+                  plan daemon";
     let layers = Vec::from_iter(layers.split(' '));
     assert_eq!(
         Vec::from_iter(top_level_names("crate::{a::{x, y}, b,}; crate::c()", "crate::")),
@@ -241,13 +241,7 @@ fn the_agents_modules_import_each_other_one_way() {
             continue;
         }
         let own = layers.iter().position(|one| *one == parts[0]).expect("list the new module");
-        let mut code = product_code(&file);
-        if parts == ["session"] {
-            // The signatures of two deprecated methods of `Transport`, which must stay as they were released.
-            code = code.replacen("fn history(&self) -> Option<&crate::released::History>", "", 1);
-            code =
-                code.replacen("fn volumes(&self) -> Option<&crate::released::VolumeWork>", "", 1);
-        }
+        let code = product_code(&file);
         for root in ["crate::".to_owned(), "super::".repeat(parts.len())] {
             for name in top_level_names(&code, &root) {
                 assert!(
