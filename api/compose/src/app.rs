@@ -33,11 +33,7 @@ pub struct Options {
     pub profiles: Vec<String>,
     /// Whether the app runs on the cluster network.
     pub has_network: bool,
-    /// Leaves out limits on restarts, with a note, because the cluster has a replica or an agent before 0.5.0.
-    pub omits_restart_limits: bool,
-    /// Keeps each network to this app, with a note, because the cluster has a replica before 0.6.0.
-    pub omits_network_names: bool,
-    /// Whether the cluster takes `update.waveSize`, which services get unless they set their own pace.
+    /// Whether services get `update.waveSize`, unless they set their own pace.
     pub updates_in_waves: bool,
     /// The directory whose `COMPOSE_FILE` named the files, from the working directory. Its `.env` wins over the project's.
     pub listed_in: Option<String>,
@@ -49,7 +45,7 @@ pub struct Options {
     /// The project's directory, from the working directory, instead of that of its first file. It is for the caller,
     /// whose [`Host`](crate::Host) starts there.
     pub directory: Option<String>,
-    /// Whether the cluster can remove an image's variable, which `environment` asks for with a name that has no value.
+    /// Whether a name without a value in `environment` removes the image's variable.
     pub unsets_variables: bool,
     /// The services that the command names. Their profiles become active, and those that they do not need can be
     /// [incomplete](App::incomplete).

@@ -191,8 +191,6 @@ fn obstacle_to_limit(policy: &Node, context: &Context) -> Option<&'static str> {
         Some("with `window`; remove that to limit all restarts")
     } else if !context.target.is_app() {
         Some("outside an app; set `x-palisade.maxRestarts`")
-    } else if context.omits_restart_limits {
-        Some("until all replicas and agents run 0.5.0 or later")
     } else {
         None
     }

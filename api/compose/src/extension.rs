@@ -153,7 +153,7 @@ impl<'a> DefaultBackup<'a> {
 /// Gives the top-level `failover` to an app's document, or to a workload of no app that has none of its own.
 pub(crate) fn apply_failover(root: &Node, target: &mut Value) {
     let failover = typed(&root.value[KEY]["failover"], false);
-    // Replicas before 0.5.0 refuse the field, so it is sent only if it is on.
+    // `false` is the default, so it gives the same document as no value.
     if !matches!(failover, Value::Null | Value::Bool(false)) && target["failover"].is_null() {
         target["failover"] = failover;
     }

@@ -354,7 +354,6 @@ fn convert_document<T>(
     let enabled = enabled(&root, options, variables);
     let mut context = Context::new(root, variables, target, &enabled);
     context.one_off = options.one_off.as_deref();
-    context.omits_restart_limits = options.omits_restart_limits;
     context.unneeded = order::unneeded(&context, &enabled);
 
     let services = convert_services(&context, enabled).unwrap_or_else(|why| {

@@ -85,7 +85,6 @@ fn shared_networks<'a>(context: &Context<'a>) -> BTreeMap<&'a str, Value> {
         let needs = match context.target {
             Target::Workloads => "an app, which `palisade up` deploys",
             Target::AppOnNodePorts => "the cluster network; see `palisade network enable`",
-            _ if context.variables.options.omits_network_names => "0.6.0 on all replicas",
             _ if !is_host_name(name) || name.starts_with('_') => {
                 "a name of up to 63 letters, digits, hyphens and underscores"
             }

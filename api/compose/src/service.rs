@@ -52,8 +52,6 @@ pub(crate) struct Context<'a> {
     pub variables: &'a Variables<'a>,
     pub target: Target,
     pub dialect: deploy::Dialect,
-    /// See [`crate::Options::omits_restart_limits`].
-    pub omits_restart_limits: bool,
     /// The services whose completion others wait for.
     steps: BTreeSet<&'a str>,
     /// See [`crate::Options::one_off`].
@@ -79,7 +77,6 @@ impl<'a> Context<'a> {
             variables,
             target,
             dialect,
-            omits_restart_limits: false,
             steps,
             one_off: None,
             unneeded: BTreeSet::new(),

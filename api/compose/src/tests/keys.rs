@@ -41,22 +41,17 @@ fn a_service_updates_in_waves_unless_it_sets_its_own_pace() {
         let app = project(&format!("services: {{a: {{image: app, {keys}}}}}"), &options).unwrap();
         assert_eq!(workload(&app, "a")["update"]["waveSize"].as_u64(), size, "{keys}");
     }
-    assert!(converted("deploy: {replicas: 6}")["update"].is_null(), "an older cluster");
+    assert!(converted("deploy: {replicas: 6}")["update"].is_null(), "without the option");
 }
 
 #[test]
-fn restarts_are_limited_unless_the_cluster_is_too_old() {
+fn restarts_are_limited_unless_the_limit_has_a_window() {
     assert_eq!(converted("restart: 'on-failure:3'")["maxRestarts"], 3);
     assert_eq!(converted("deploy: {restart_policy: {max_attempts: 2}}")["maxRestarts"], 2);
     assert!(
         converted("deploy: {restart_policy: {max_attempts: 2, window: 1m}}")["maxRestarts"]
             .is_null()
     );
-
-    let old = Options { omits_restart_limits: true, ..on_network() };
-    let app = project("services: {a: {image: app, restart: 'on-failure:3'}}", &old).unwrap();
-    assert!(workload(&app, "a")["maxRestarts"].is_null());
-    assert!(lines(&app.notes).contains("services.a.restart: the limit has no effect"));
 }
 
 #[test]

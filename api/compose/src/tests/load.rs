@@ -176,7 +176,7 @@ fn the_settings_of_the_app_can_have_variables() {
 }
 
 #[test]
-fn a_variable_without_a_value_unsets_that_of_the_image_if_the_cluster_can() {
+fn a_variable_without_a_value_unsets_that_of_the_image_if_the_option_is_set() {
     let host = [("f", "services: {a: {image: a, environment: [MODE, SET]}}"), ("$SET", "1")];
     for (unsets_variables, wanted) in [(true, json!(["MODE"])), (false, Value::Null)] {
         let app = app_of(&["f"], &host, &Options { unsets_variables, ..on_network() }).unwrap();
