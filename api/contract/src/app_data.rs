@@ -1,5 +1,4 @@
-//! The checks of an app's data that release 0.4.0 made, on the JSON of its API. Replicas now use [`crate::harms`].
-//! Clients need these for older replicas, and for files that they do not deploy.
+//! Checks of an app's data on the JSON of the API, for files that a client does not deploy. Replicas use [`crate::harms`].
 
 use palisade_node_config::{
     instance::IMAGE_VOLUME_TEXT,
@@ -8,7 +7,7 @@ use palisade_node_config::{
 };
 use serde_json::Value;
 
-use crate::{Code, Error, Result, released_text::leaves_image_data};
+use crate::{Code, Error, Result};
 
 /// Stands for the volume of a read-only copy.
 const COPY: &str = "";
@@ -96,11 +95,9 @@ fn task<'a>(document: &'a Value, service: &str) -> &'a Value {
 /// Whether a member that a plan removes has data in its image's `VOLUME`.
 #[must_use]
 pub fn leaves_data(member: &Value) -> bool {
-    let plan = &member["plan"];
-    match items(plan, "warningCodes") {
-        [] => items(plan, "warnings").iter().filter_map(Value::as_str).any(leaves_image_data),
-        codes => codes.iter().any(|meaning| meaning["code"] == "leavesImageData"),
-    }
+    items(&member["plan"], "warningCodes")
+        .iter()
+        .any(|meaning| meaning["code"] == "leavesImageData")
 }
 
 /// A renamed service is a new workload, which does not get the data in the old one's `VOLUME` or in its instances' own
@@ -151,29 +148,4 @@ fn items<'a>(record: &'a Value, field: &str) -> &'a [Value] {
 
 fn text<'a>(record: &'a Value, pointer: &str) -> Option<&'a str> {
     record.pointer(pointer)?.as_str().filter(|text| !text.is_empty())
-}
-
-#[cfg(test)]
-mod tests {
-    use serde_json::json;
-
-    use super::*;
-
-    #[test]
-    fn image_data_is_found_by_its_code_or_by_the_text_of_0_6_0() {
-        let text =
-            "no later instance gets the data in the image's VOLUME of db-1; it stays in a volume";
-        for (plan, expected) in [
-            (json!({"warnings": [text]}), true),
-            (
-                json!({"warnings": ["reworded"], "warningCodes": [{"code": "leavesImageData"}]}),
-                true,
-            ),
-            (json!({"warnings": [text], "warningCodes": [{"code": "other"}]}), false),
-            (json!({"warnings": ["something else"]}), false),
-            (Value::Null, false),
-        ] {
-            assert_eq!(leaves_data(&json!({ "plan": plan })), expected, "{plan}");
-        }
-    }
 }

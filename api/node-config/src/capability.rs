@@ -66,7 +66,7 @@ impl Capability {
 pub struct Capabilities<'a>(&'a [String]);
 
 impl<'a> Capabilities<'a> {
-    pub(crate) const FILE_ROOT: &'static str = "plan.root=";
+    const FILE_ROOT: &'static str = "plan.root=";
 
     const CLAIM: &'static str = "machine.claim=";
 

@@ -39,9 +39,6 @@ pub use self::capability::{Capabilities, Capability};
 /// The key of the plan in a node spec's `hostConfig`.
 pub const KEY: &str = "plan";
 
-/// Starts an entry of a node's `drivers` that names a directory below which its agent writes the files of bundles.
-pub const FILE_ROOT: &str = Capabilities::FILE_ROOT;
-
 /// What a node needs to know about services and bundles. `palisade bundle-plan NODE --json` prints it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]

@@ -1,7 +1,7 @@
-//! Facts that the released agent protocol carries only as text.
+//! Facts in the messages of instances and routers.
 //!
-//! An agent adds each [`Remark`] to the message of an instance, and reports the same as [`Facts`]. Agents before 0.6.0 send
-//! only the message, which [`Remarks::parse`] reads. Other releases read and write the same words, so they must not change.
+//! An agent adds each [`Remark`] to the message of an instance, and reports the same as [`Facts`]. A stored status may have
+//! only the message, which [`Remarks::parse`] reads. So the words must not change.
 
 use std::fmt;
 

@@ -226,8 +226,10 @@ impl<'a> Reader<'a> {
                 || !crate::confirm::is_protected(&self.routers, &scoped(tenant, workload), &backend)
             {
                 status.unconfirmed_secret = Some(auth.secret.clone());
-                problems
-                    .push(palisade_contract::released_text::secret_is_unconfirmed(&auth.secret));
+                problems.push(format!(
+                    "the secret {} is not yet confirmed by every ingress node",
+                    auth.secret
+                ));
             }
         }
 

@@ -152,7 +152,7 @@ impl Attestor for JoinAllowlist {
         }
         Err(match claims.is_empty() {
             true => {
-                "it reports no serial number or machine ID; run a current agent as root".to_owned()
+                "it reports no serial number or machine ID; run its agent as root".to_owned()
             }
             false => format!(
                 "none of {claims:?} is on the list; an admin can add one that is unique to it with `palisade join-allowlist add`"

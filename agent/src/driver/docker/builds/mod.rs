@@ -60,7 +60,7 @@ async fn read_request(tunnel: &mut Tunnel) -> Result<Request, Failure> {
     };
     // The parser's message could quote a secret.
     let request: Request = serde_json::from_slice(data.payload())
-        .map_err(|_| invalid("the request is malformed, or needs a newer agent"))?;
+        .map_err(|_| invalid("the request is malformed"))?;
     request.check().map_err(|what| invalid(format!("a build on a node cannot use {what}")))?;
     Ok(request)
 }
