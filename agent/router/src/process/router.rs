@@ -1,12 +1,13 @@
 //! The router's main task, which applies requests one at a time.
 
-use std::{fs, io, os::unix::fs::symlink, sync::Arc, time::Duration};
+use std::{fs, io, sync::Arc, time::Duration};
 
 use futures::{
     FutureExt, StreamExt,
     future::join,
     stream::{self, BoxStream, SelectAll},
 };
+use palisade_files::{Durability, Writer};
 use palisade_node_config::ingress::{Report, Update};
 use tokio::{
     net::{UnixListener, UnixStream},
@@ -282,8 +283,8 @@ impl Router {
 
     fn become_current(&self) -> io::Result<()> {
         let aside = format!("{}.link", self.name);
-        symlink(&self.name, self.dir.path().join(&aside))?;
-        fs::rename(self.dir.path().join(aside), self.dir.path().join(CURRENT))
+        let writer = Writer::new(0o777).temporary(&aside).durability(Durability::None);
+        writer.link(&self.dir.path().join(CURRENT), self.name.as_ref())
     }
 
     fn remove(&self, name: &str) {
