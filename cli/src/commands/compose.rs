@@ -13,10 +13,10 @@ use palisade_compose::{
     Project, to_app_name,
 };
 use palisade_document::{Document, Language, Limits};
-use serde_json::{Value, json};
+use serde_json::Value;
 
 use super::{
-    spec_file::{self, Spec},
+    spec_file::Spec,
     workload::{apply::send, workload},
 };
 use crate::{
@@ -466,7 +466,10 @@ impl Host for Directory<'_> {
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
+    use crate::commands::{convert::yaml, spec_file};
 
     #[test]
     fn a_compose_file_is_read_with_its_neighbours_and_prints_as_the_same_specs() {

@@ -97,7 +97,7 @@ fn print_specs(session: &Session, specs: Vec<Spec>) -> Outcome {
 }
 
 /// A spec with its most telling fields first.
-fn yaml(spec: &Value) -> Outcome<String> {
+pub(super) fn yaml(spec: &Value) -> Outcome<String> {
     let mut fields: Vec<_> = spec.as_object().into_iter().flatten().collect();
     let first = ["name", "count", "task", "ports"];
     fields.sort_by_key(|(key, _)| first.iter().position(|one| one == key).unwrap_or(first.len()));

@@ -8,7 +8,7 @@ use serde_json::Value;
 use super::logs::search::parse_time;
 use crate::{
     Session,
-    output::{self, Column, Outcome, Table, View, cell, computed, text},
+    output::{self, Column, Outcome, Table, View, computed, text},
     watch,
 };
 

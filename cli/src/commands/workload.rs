@@ -2,7 +2,7 @@
 
 pub(super) mod apply;
 mod deploy;
-mod diff;
+pub(super) mod diff;
 mod dry_run;
 mod versions;
 

@@ -8,9 +8,9 @@ use super::{
 };
 use crate::{
     commands::{
-        diff,
         plan_warnings::{Meaning, Warning},
         spec_diff::Disclosure,
+        workload::diff,
     },
     output,
 };

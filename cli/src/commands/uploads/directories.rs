@@ -25,7 +25,7 @@ use super::{
 use crate::{
     commands::responses::{
         DeployRecord, JobState, Volume,
-        document::{Document, Mount, Source, has_source_field},
+        document::{Document, Mount, Source},
         lenient, parse,
         uploads::ReceivingApp,
     },
@@ -176,8 +176,7 @@ fn write(document: &mut Value, all: &BTreeMap<String, Contents>) {
             entries.push(json!({"volume": volume, "files": files}));
         }
     }
-    // Replicas that take no source do not take these either.
-    if has_source_field(document) && !entries.is_empty() {
+    if !entries.is_empty() {
         document["volumes"] = entries.into();
     }
 }

@@ -107,7 +107,7 @@ fn would(one: &Value) -> &'static str {
 }
 
 /// Counts the instances for each planned action, such as `2 stay, 1 replace`.
-pub(super) fn plan(one: &Value) -> String {
+pub(in crate::commands) fn plan(one: &Value) -> String {
     let count = |field: &str| {
         let all = one.pointer(&format!("/plan/{field}")).and_then(Value::as_array);
         (all.map_or(0, Vec::len), field.to_owned())
