@@ -1,4 +1,4 @@
-//! No decision reads our own English. Only `released` and `stored` modules parse it, for older peers and stored rows.
+//! No decision reads our own English. Only `released` and `stored` modules parse it, for the last release and stored rows.
 
 use super::*;
 
@@ -54,6 +54,7 @@ const ALLOWED: &[(&str, usize, &str)] = &[
     ("src/cli/hello.rs", 1, "HTTP"),
     ("state/src/table.rs", 1, "serde"),
     // Our released formats, whose keywords are not prose.
+    ("agent/src/features/volumes/check.rs", 1, "the file that it has just written"),
     ("api/contract/src/events/wording.rs", 1, "the name of a principal"),
     ("api/contract/src/removal.rs", 1, "the kind of a resource"),
     ("cli/src/commands/app/logs/reader.rs", 1, "the mark of a gap in a log"),
