@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use palisade_state::Store;
 
-use super::{Cluster, Replica, eventually, now, simulate, sleep};
+use super::{Cluster, Replica, eventually, now, simulate, world_sleep};
 use crate::support::{tuning, write};
 
 const AWAY: Duration = Duration::from_secs(3);
@@ -15,7 +15,7 @@ const ATTEMPTS_MAX: u64 = 25;
 /// The leader's replication attempts during `over`.
 async fn attempts(leader: &Replica, over: Duration) -> u64 {
     let before = leader.metrics().append_streams();
-    sleep(over).await;
+    world_sleep(over).await;
     leader.metrics().append_streams() - before
 }
 

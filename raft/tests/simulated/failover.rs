@@ -11,7 +11,7 @@ use std::{
 use palisade_raft::{Cause, Tuning};
 use palisade_state::Store;
 
-use super::{Cluster, Replica, eventually, filters::Through, now, simulate, sleep, spawn};
+use super::{Cluster, Replica, eventually, filters::Through, now, simulate, spawn, world_sleep};
 use crate::support::{counter, holds, tuning, write};
 
 /// Writes keys until told to stop, and returns those that were acknowledged.
@@ -90,7 +90,7 @@ fn a_quiet_cluster_raises_no_alarm() {
         let cluster = Cluster::formed(tuning()).await;
         let term = cluster.replica(1).status().term;
 
-        sleep(Duration::from_secs(10)).await;
+        world_sleep(Duration::from_secs(10)).await;
 
         for replica in cluster.replicas() {
             assert_eq!(replica.metrics().elections(Cause::Refused), 0);
@@ -138,7 +138,7 @@ fn the_time_without_a_leader_is_not_charged_to_anybody() {
         cluster.stop(old).await;
         let before = cluster.replicas().map(|replica| replica.view().clock().now_ms).max().unwrap();
 
-        sleep(Duration::from_secs(60)).await;
+        world_sleep(Duration::from_secs(60)).await;
         cluster.filters.rules().through = Through::AllBut("append");
         let leader =
             eventually("a leader", || cluster.replicas().find(|replica| replica.is_leader())).await;

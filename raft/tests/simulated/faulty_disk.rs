@@ -5,7 +5,7 @@ use std::time::Duration;
 use palisade_raft::{Change, Why};
 use palisade_state::{ReplicaId, Store, StoreError};
 
-use super::{Cluster, eventually, now, simulate, sleep};
+use super::{Cluster, eventually, now, simulate, world_sleep};
 use crate::support::{holds, tuning, write};
 
 /// Much longer than it takes a leader to notice a hung sync.
@@ -75,7 +75,7 @@ fn a_leader_whose_disk_hangs_hands_over_and_comes_back() {
         assert_eq!(cluster.replica(first).fault(), None, "it waits for its disk");
         assert!(now() < recovers_at, "its disk still hangs");
 
-        sleep(recovers_at - now()).await;
+        world_sleep(recovers_at - now()).await;
         let view = cluster.replica(first).linearizable().await.unwrap();
         assert!(holds(&view, "before") && holds(&view, "after"));
         cluster.same_state().await;
@@ -133,7 +133,7 @@ fn slow_syncs_are_a_warning_and_no_reason_to_step_down() {
             loop {
                 write(replica.as_ref(), &n.to_string(), b"v").await.unwrap();
                 n += 1;
-                sleep(Duration::from_millis(60)).await;
+                world_sleep(Duration::from_millis(60)).await;
                 let found = replica
                     .status()
                     .warnings

@@ -5,7 +5,7 @@ use palisade_state::{
     command::{FenceCheck, Kind, Role, WorkerBeat, Write},
 };
 
-use super::{Cluster, eventually, now, simulate, sleep};
+use super::{Cluster, eventually, now, simulate, world_sleep};
 use crate::support::{holds, tuning};
 
 const LEASE: &str = "singleton:test";
@@ -70,7 +70,7 @@ fn time_passes_only_while_something_waits_for_it() {
         let cluster = Cluster::formed(tuning()).await;
         let replica = cluster.replica(1);
         let idle = replica.linearizable().await.unwrap().applied().index;
-        sleep(tuning().tick * 8).await;
+        world_sleep(tuning().tick * 8).await;
         let still = replica.linearizable().await.unwrap().applied().index;
         assert_eq!(idle, still, "an idle cluster writes nothing");
         // Start before the entry gets its timestamp, so that the real interval contains the logical one.

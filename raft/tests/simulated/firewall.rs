@@ -5,7 +5,7 @@ use std::time::Duration;
 use palisade_chaos_runtime::firewall::Firewall;
 use palisade_state::{ReplicaId, Store};
 
-use super::{Cluster, eventually, now, simulate, sleep};
+use super::{Cluster, eventually, now, simulate, world_sleep};
 use crate::support::{agreed_leader, holds, tuning, write};
 
 fn put_behind(cluster: &Cluster, firewall: Firewall, replica: u64, callers: &[u64]) {
@@ -32,7 +32,7 @@ fn a_leader_that_nobody_can_call_gives_way_and_returns_as_a_follower() {
             assert!(now() - begun < Duration::from_secs(5), "WALL-1: {:?}", now() - begun);
 
             let term = cluster.replica(new).status().term;
-            sleep(Duration::from_secs(60)).await;
+            world_sleep(Duration::from_secs(60)).await;
             assert_eq!(cluster.replica(new).status().term, term, "WALL-1");
             assert!(cluster.replicas().all(|replica| replica.is_firewalled(ReplicaId(old))));
             assert_eq!(cluster.replica(old).status().leader, None);
@@ -53,7 +53,7 @@ fn a_leader_behind_a_firewall_stays_if_the_others_cannot_do_without_it() {
         cluster.kill(dead);
         put_behind(&cluster, Firewall::Drops, leader, &[alive]);
 
-        sleep(Duration::from_secs(30)).await;
+        world_sleep(Duration::from_secs(30)).await;
         write(cluster.replica(leader).as_ref(), "k", b"v").await.unwrap();
     });
 }
@@ -65,7 +65,7 @@ fn a_leader_that_only_one_follower_cannot_call_stays() {
         let (leader, [one, _]) = cluster.roles().await;
         put_behind(&cluster, Firewall::Drops, leader, &[one]);
 
-        sleep(Duration::from_secs(30)).await;
+        world_sleep(Duration::from_secs(30)).await;
         assert_eq!(cluster.leader().await, leader);
     });
 }
@@ -81,7 +81,7 @@ fn a_replica_behind_a_firewall_does_not_stand_when_its_leader_falls_silent() {
 
         // This counts the requests for votes. Its detector still suspects the leader twice a second.
         cluster.filters.rules().stale_votes = Some(0);
-        sleep(Duration::from_secs(10)).await;
+        world_sleep(Duration::from_secs(10)).await;
         assert_eq!(cluster.filters.rules().stale_votes, Some(0), "WALL-1");
     });
 }
@@ -107,7 +107,7 @@ fn a_follower_that_hears_no_leader_forwards_no_write() {
         let (leader, [deaf, _]) = cluster.roles().await;
         cluster.net.cut(leader, deaf);
 
-        sleep(tuning().election_max * 2).await;
+        world_sleep(tuning().election_max * 2).await;
         write(cluster.replica(deaf).as_ref(), "k", b"v").await.unwrap_err();
         assert!(!holds(&cluster.replica(leader).view(), "k"));
     });

@@ -147,7 +147,7 @@ fn after_a_restart_on_full_disks_reads_name_the_disks() {
             cluster.start(id).await;
         }
 
-        super::sleep(tuning().patience).await;
+        super::world_sleep(tuning().patience).await;
         for replica in cluster.replicas() {
             let refused = replica.linearizable().await.map(drop);
             let Err(StoreError::DisksFull(disks)) = refused else { panic!("{refused:?}") };
@@ -155,7 +155,7 @@ fn after_a_restart_on_full_disks_reads_name_the_disks() {
         }
 
         (1..=3).for_each(|id| cluster.files(id).set_capacity(None));
-        super::sleep(tuning().patience).await;
+        super::world_sleep(tuning().patience).await;
         for replica in cluster.replicas() {
             replica.linearizable().await.unwrap();
         }

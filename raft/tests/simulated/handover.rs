@@ -9,7 +9,7 @@ use super::{
     Cluster, Replica, eventually,
     filters::Through,
     membership::{enrol, joined, knock, why},
-    now, simulate, sleep, spawn,
+    now, simulate, spawn, world_sleep,
 };
 use crate::{
     membership::{change, member, remove, voters},
@@ -28,13 +28,13 @@ async fn restart_after_outage(cluster: &mut Cluster, id: u64) {
     let leader = cluster.replica(cluster.leader().await);
     cluster.kill(id);
     write(leader.as_ref(), "meanwhile", b"v").await.unwrap();
-    sleep(tuning().membership.answer_within * 2).await;
+    world_sleep(tuning().membership.answer_within * 2).await;
 
     cluster.start(id).await;
     let net = cluster.net.clone();
     net.cut(leader.replica().0, id);
     spawn(async move {
-        sleep(RECONNECT).await;
+        world_sleep(RECONNECT).await;
         net.mend_all();
     });
 }
@@ -140,7 +140,7 @@ fn a_transfer_is_announced_again_if_its_connection_fails() {
         let filters = cluster.filters.clone();
         filters.rules().through = Through::AllBut("transfer");
         spawn(async move {
-            sleep(tuning().heartbeat * 2).await;
+            world_sleep(tuning().heartbeat * 2).await;
             filters.rules().through = Through::All;
         });
 
@@ -223,7 +223,7 @@ fn a_stopping_leader_does_not_hand_over_to_a_voter_that_just_died() {
     simulate(async || {
         let mut cluster = Cluster::formed(tuning()).await;
         let (leader, [dead, living]) = cluster.roles().await;
-        sleep(tuning().heartbeat).await;
+        world_sleep(tuning().heartbeat).await;
         cluster.kill(dead);
         let begun = now();
 

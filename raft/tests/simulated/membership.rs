@@ -5,7 +5,7 @@ use std::time::Duration;
 use palisade_raft::{Change, Tuning, Why, peer::wire};
 use palisade_state::{ReplicaId, Store, port::PendingJoin, roster};
 
-use super::{Cluster, Replica, eventually, simulate, sleep, spawn};
+use super::{Cluster, Replica, eventually, simulate, spawn, world_sleep};
 use crate::{
     membership::{change, enrolment, member, remove, voters},
     support::{holds, tuning, write},
@@ -321,12 +321,12 @@ fn a_response_that_outlives_its_sender_does_not_count() {
             let mut cluster = Cluster::formed(tuning()).await;
             let (leader, [dead, living]) = cluster.roles().await;
             cluster.net.cut(dead, leader);
-            sleep(tuning().membership.answer_within + Duration::from_millis(extra_ms)).await;
+            world_sleep(tuning().membership.answer_within + Duration::from_millis(extra_ms)).await;
             cluster.kill(dead);
 
             let replica = cluster.replica(leader);
             let removal = spawn(async move { replica.manage(remove(living, false), true).await });
-            sleep(Duration::from_millis(150)).await;
+            world_sleep(Duration::from_millis(150)).await;
             cluster.net.mend(dead, leader);
 
             let refused = removal.await.unwrap().expect_err("the removal is refused");

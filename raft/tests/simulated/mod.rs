@@ -27,7 +27,7 @@ use std::time::Duration;
 
 use openraft::AsyncRuntime;
 use palisade_chaos_runtime::{
-    executor::{self, now, sleep},
+    executor::{self, now, world_sleep},
     nodes::{Entered, Nodes},
     runtime::{Join, NodesRt},
 };
@@ -68,6 +68,6 @@ async fn eventually<T>(what: &str, mut check: impl FnMut() -> Option<T>) -> T {
             return found;
         }
         assert!(now() < deadline, "never: {what}");
-        sleep(Duration::from_millis(3)).await;
+        world_sleep(Duration::from_millis(3)).await;
     }
 }

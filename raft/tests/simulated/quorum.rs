@@ -9,7 +9,7 @@ use palisade_state::{
     command::{Kind, Tick},
 };
 
-use super::{Cluster, eventually, filters::Through, now, simulate, sleep, spawn};
+use super::{Cluster, eventually, filters::Through, now, simulate, spawn, world_sleep};
 use crate::support::{holds, put, tuning, write};
 
 #[test]
@@ -116,7 +116,7 @@ fn a_leader_that_nobody_answers_says_so() {
             cluster.kill(id);
         }
         // Proposals accepted during its lease get no response.
-        sleep(tuning().election_max * 4).await;
+        world_sleep(tuning().election_max * 4).await;
 
         let command = prost::Message::encode_to_vec(&put("k", b"v")).into();
         let request = wire::ProposeRequest { id: 7, command };
@@ -139,7 +139,7 @@ fn replies_that_were_given_before_a_read_do_not_confirm_it() {
 
         let cluster = Cluster::formed(Tuning { silence: None, ..tuning() }).await;
         let leader = cluster.replica(cluster.leader().await);
-        sleep(SETTLE).await;
+        world_sleep(SETTLE).await;
 
         cluster.filters.rules().held_replies = Some(vec![]);
         let writer = leader.clone();
@@ -158,7 +158,7 @@ fn replies_that_were_given_before_a_read_do_not_confirm_it() {
         cluster.filters.rules().through = Through::Nothing;
         let reading = spawn(async move { leader.linearizable().await.map(drop) });
         for reply in replies {
-            sleep(SETTLE).await;
+            world_sleep(SETTLE).await;
             drop(reply);
         }
         let read = reading.await.unwrap();
@@ -177,7 +177,7 @@ fn a_survivor_names_no_dead_leader() {
         cluster.kill(leader);
         cluster.kill(other);
 
-        sleep(tuning().election_max * 2).await;
+        world_sleep(tuning().election_max * 2).await;
         let status = cluster.replica(survivor).status();
         assert_eq!(status.leader, None);
         assert!(status.members.iter().all(|member| !member.leader), "{status:?}");
@@ -192,7 +192,7 @@ fn each_new_leader_publishes_one_event() {
         cluster.kill(first);
         let second = cluster.leader().await;
 
-        sleep(Duration::from_secs(10)).await;
+        world_sleep(Duration::from_secs(10)).await;
         let view = cluster.replica(second).view();
         let elected = view.events(1).filter(|(_, event)| event.kind.as_ref() == "replica.elected");
         let subjects = Vec::from_iter(elected.map(|(_, event)| event.subject.to_string()));

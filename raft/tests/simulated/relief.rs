@@ -7,7 +7,7 @@ use palisade_state::{
     command::{HeldLease, Kind, LeaseRelease, Role, WorkerBeat},
 };
 
-use super::{Cluster, simulate, sleep};
+use super::{Cluster, simulate, world_sleep};
 use crate::support::tuning;
 
 const ALL: [u64; 3] = [1, 2, 3];
@@ -50,10 +50,10 @@ async fn loses_leases(cluster: &Cluster, id: u64, silence_ms: u64) -> bool {
         cluster.net.cut(id, other);
         cluster.net.cut(other, id);
     }
-    sleep(Duration::from_millis(silence_ms)).await;
+    world_sleep(Duration::from_millis(silence_ms)).await;
     let has_lost = held(&leader.view(), id).is_empty();
     cluster.net.mend_all();
-    sleep(Duration::from_secs(3)).await;
+    world_sleep(Duration::from_secs(3)).await;
     has_lost
 }
 
@@ -68,7 +68,7 @@ fn the_leases_of_a_killed_replica_move_within_a_second_and_its_session_stays() {
             let before = view(&cluster).await;
 
             cluster.kill(victim);
-            sleep(Duration::from_secs(1)).await;
+            world_sleep(Duration::from_secs(1)).await;
             let after = view(&cluster).await;
             assert_eq!(held(&after, victim), []);
             assert!(after.worker_lives(&victim.to_string()));
@@ -76,7 +76,7 @@ fn the_leases_of_a_killed_replica_move_within_a_second_and_its_session_stays() {
                 assert!(after.lease(&lease).unwrap().fence > before.lease(&lease).unwrap().fence);
             }
 
-            sleep(Duration::from_secs(11)).await;
+            world_sleep(Duration::from_secs(11)).await;
             assert!(!view(&cluster).await.worker_lives(&victim.to_string()));
         });
     }
@@ -104,7 +104,7 @@ fn a_replica_that_refuses_the_leader_but_sends_beats_is_misjudged_once_for_each_
         let mut losses = Vec::new();
         for _ in 0..6 {
             work(&cluster).await;
-            sleep(Duration::from_secs(3)).await;
+            world_sleep(Duration::from_secs(3)).await;
             losses.push(held(&view(&cluster).await, follower).is_empty());
         }
         assert_eq!(losses, [true, true, false, false, false, false], "FAIL-2");

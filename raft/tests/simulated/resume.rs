@@ -9,7 +9,7 @@ use palisade_raft::{
 };
 use palisade_state::Store;
 
-use super::{Cluster, cluster::SNAPSHOTS, eventually, filters::Through, simulate, sleep};
+use super::{Cluster, cluster::SNAPSHOTS, eventually, filters::Through, simulate, world_sleep};
 use crate::support::{snapshot_up_to, tuning, write};
 
 const MIB: u64 = 1 << 20;
@@ -81,7 +81,7 @@ fn a_receiver_that_was_started_again_goes_on_with_whole_pieces() {
         eventually("a second stream", || cluster.filters.rules().snapshots.get(1).copied()).await;
         cluster.filters.rules().through = Through::AllBut("snapshot");
         // The chunks in flight arrive.
-        sleep(tuning().heartbeat).await;
+        world_sleep(tuning().heartbeat).await;
         cluster.stop(3).await;
         let had = std::mem::take(&mut cluster.filters.rules().snapshots);
         let parts = cluster.files(3).list(Path::new(SNAPSHOTS)).unwrap();

@@ -6,7 +6,7 @@ use palisade_state::{
     command::{Kind, Trim},
 };
 
-use super::{Cluster, eventually, simulate, sleep};
+use super::{Cluster, eventually, simulate, world_sleep};
 use crate::support::tuning;
 
 /// The number of the kind that the newer release brings, in this rehearsal.
@@ -101,10 +101,10 @@ fn an_idle_cluster_stays_idle() {
         let cluster = Cluster::formed(of(older())).await;
         let leader = cluster.replica(cluster.leader().await);
         // Each replica still has to report that the event of the election is in its history.
-        sleep(tuning().report * 2).await;
+        world_sleep(tuning().report * 2).await;
         let before = leader.status().last_index;
 
-        sleep(tuning().report * 3).await;
+        world_sleep(tuning().report * 3).await;
 
         assert_eq!(leader.status().last_index, before);
     });
