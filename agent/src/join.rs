@@ -357,7 +357,6 @@ fn refusal(status: &tonic::Status, token: &Token) -> JoinError {
         Code::FailedPrecondition => {
             "fix the reported problem (the machine, the pool or the clock) and run join again"
         }
-        Code::Unimplemented => "the server is not a Palisade gateway",
         _ => "check the control plane's log, which has more detail about this error",
     };
     JoinError::Refused {

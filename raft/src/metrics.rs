@@ -34,6 +34,7 @@ pub(crate) enum Refused {
     Copy,
     Service,
     Member,
+    Release,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]

@@ -13,6 +13,7 @@ mod chunks;
 pub mod context_file;
 pub mod edge;
 mod error;
+mod released;
 pub mod secret;
 pub mod ssh;
 mod tls;
@@ -556,7 +557,8 @@ impl Client {
             return Ok(Tried::Done(response));
         }
         let after = retry_after(&response);
-        let refusal = refusal(response).await;
+        let mut refusal = refusal(response).await;
+        Box::pin(self.name_older_replica(address, &mut refusal)).await;
         let again =
             matches!(status, StatusCode::SERVICE_UNAVAILABLE | StatusCode::TOO_MANY_REQUESTS)
                 || matches!(refusal.code.as_str(), "NO_QUORUM" | "UNAVAILABLE");

@@ -164,7 +164,7 @@ pub trait Nodes: Send + Sync {
     fn join(&self, cx: &Context, tx: &mut Tx, request: &JoinRequest) -> Result<Node>;
 
     /// If the token was already used with another key, revokes it and publishes `join.token.replayed`. Otherwise does
-    /// nothing.
+    /// nothing. It also records for `doctor` an agent whose release is too old.
     ///
     /// # Errors
     /// A record cannot be read.
@@ -208,6 +208,15 @@ pub trait Nodes: Send + Sync {
         _node: &NodeId,
         _machine: &crate::pki::RefusedMachine,
     ) -> Result<()> {
+        Ok(())
+    }
+
+    /// Records for `doctor` that this node's agent was refused, because its release is too old. A repeated call writes
+    /// nothing.
+    ///
+    /// # Errors
+    /// A record cannot be read.
+    fn note_too_old(&self, _tx: &mut Tx, _node: &NodeId, _agent_version: &str) -> Result<()> {
         Ok(())
     }
 

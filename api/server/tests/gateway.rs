@@ -562,3 +562,19 @@ async fn a_replica_that_stops_sends_its_agents_elsewhere() {
     })
     .await;
 }
+
+#[tokio::test]
+async fn an_agent_before_the_window_gets_a_goodbye_and_keeps_its_identity() {
+    let world = world().await;
+    let node = agent::joined(&world).await;
+    let hello = |version: &str| Hello { agent_version: version.to_owned(), ..Hello::default() };
+
+    let mut refused = agent::try_open(&world, &node, hello("0.6.0")).await.unwrap();
+    let Some(Msg::Goodbye(goodbye)) = refused.next().await else { panic!("no goodbye") };
+    assert!(goodbye.reason.contains("node n1 runs 0.6.0"), "{}", goodbye.reason);
+    assert!(goodbye.reason.contains("cluster upgrade --apply"), "{}", goodbye.reason);
+    assert!(!goodbye.revoked && !goodbye.quarantined, "GATE-13");
+    assert_eq!(session_of(&world, &node), None);
+
+    agent::open(&world, &node, hello("0.7.0")).await.unwrap();
+}

@@ -481,3 +481,18 @@ async fn if_match_is_not_passed_over_by_a_handler_that_does_not_look_at_it() {
     assert_eq!(refused.header("palisade-revision"), revision.to_string());
     assert_eq!(world.api("GET", "/widgets/w").send().await.status, 200);
 }
+
+#[tokio::test]
+async fn only_a_cli_before_the_window_is_refused() {
+    let world = world().await;
+    put(&world, "a").await;
+    let get =
+        |agent: &'static str| world.api("GET", "/widgets/a").header("user-agent", agent).send();
+
+    let refused = get("palisade/0.6.0").await;
+    assert_eq!(refused.code(), "INVALID_STATE");
+    assert!(refused.json()["detail"].as_str().unwrap().starts_with("this CLI runs 0.6.0"));
+    for agent in ["palisade/0.7.0", "palisade/0.99.0", "curl/0.6.0", "palisade-sdk/0.1.0"] {
+        assert_eq!(get(agent).await.status, 200, "{agent}");
+    }
+}

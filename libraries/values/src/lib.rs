@@ -6,6 +6,7 @@
 pub mod cpus;
 pub mod details;
 pub mod duration;
+pub mod release;
 pub mod size;
 pub mod template;
 

@@ -21,7 +21,7 @@ const JOINING_MS_MAX: u64 = 10 * 60 * 1000;
 /// An unused token is reported this many logical milliseconds before it expires.
 const EXPIRING_MS: u64 = 15 * 60 * 1000;
 /// Maximum number of names in a message.
-const NAMED_MAX: usize = 10;
+pub(crate) const NAMED_MAX: usize = 10;
 
 /// All findings, worst first within each kind.
 pub(crate) fn findings(cx: &Context, view: &View) -> Result<Vec<Finding>> {
@@ -36,6 +36,7 @@ pub(crate) fn findings(cx: &Context, view: &View) -> Result<Vec<Finding>> {
     let mut found = vec![];
     found.extend(lost(view, &nodes));
     found.extend(nodes.iter().filter_map(|row| failures::finding_of(view, row)).take(NAMED_MAX));
+    found.extend(crate::too_old::findings(view, &nodes, &tokens));
     found.extend(away_too_long(cx, view, &nodes));
     found.extend(disconnected(&nodes));
     found.extend(not_applying(&nodes));

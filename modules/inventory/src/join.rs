@@ -17,6 +17,7 @@ use palisade_contract::{
     ports::JoinRequest,
 };
 use palisade_state::Tx;
+use palisade_values::release::is_too_old;
 use serde_json::json;
 
 use crate::{
@@ -25,6 +26,7 @@ use crate::{
     identity::{ProductUuid, name_from_hostname},
     records::{JOIN_TOKENS, NODES, NodeRow, Redemption, Replay, Revocation, TokenRow, store},
     token::{self, Presented, Standing},
+    too_old,
 };
 
 /// The hint for a machine whose identity is no longer accepted.
@@ -102,6 +104,7 @@ fn redeem(
     request: &JoinRequest,
     attestors: Option<&Attestors>,
 ) -> Result<Node> {
+    too_old::check_join(request)?;
     check_expected(tx, &token, &request.facts)?;
     cx.ports.tenant_open(tx, &token.tenant)?;
     if let Some((_, taken)) = tx.by_index(&NODES, "key", &request.key)?.into_iter().next() {
@@ -170,6 +173,7 @@ fn spend(
     if let Some(attestors) = attestors {
         attestors.check(tx, &token.id, node)?;
     }
+    token.too_old = None;
     token.redemptions.push(Redemption { key: key.to_owned(), node: node.id.clone() });
     debug_assert!(token.redemptions.len() <= token.uses as usize, "INV-1");
     Ok(tx.put(&JOIN_TOKENS, &token.id, &*token)?)
@@ -270,6 +274,10 @@ pub(crate) fn note_replay(tx: &mut Tx, request: &JoinRequest) -> Result<()> {
     let Ok(presented) = Presented::parse(&request.token) else { return Ok(()) };
     let row = tx.get(&JOIN_TOKENS, &presented.id)?;
     let Ok(mut row) = presented.verify(row) else { return Ok(()) };
+    if is_too_old(&request.agent_version) && !token::is_used_up(&row) {
+        return too_old::note_join(tx, row, request);
+    }
+
     let own = row.redemptions.iter().any(|redemption| redemption.key == request.key);
     if own || !token::is_used_up(&row) || row.replay.is_some() || row.revoked.is_some() {
         return Ok(());

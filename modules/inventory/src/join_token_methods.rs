@@ -233,6 +233,7 @@ pub(crate) fn create_as(
         revoked: None,
         redemptions: vec![],
         replay: None,
+        too_old: None,
     };
     tx.put(&JOIN_TOKENS, &id, &row)?;
     forget_old(tx, &id)?;

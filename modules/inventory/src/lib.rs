@@ -34,6 +34,7 @@ mod restored;
 mod returning;
 mod teardown;
 mod token;
+mod too_old;
 mod warnings;
 
 #[cfg(test)]
@@ -264,6 +265,10 @@ impl Nodes for Port {
 
     fn note_refused(&self, tx: &mut Tx, node: &NodeId, machine: &RefusedMachine) -> Result<()> {
         refused::note(tx, node, machine)
+    }
+
+    fn note_too_old(&self, tx: &mut Tx, node: &NodeId, agent_version: &str) -> Result<()> {
+        too_old::note_session(tx, node, agent_version)
     }
 
     fn session_opened(

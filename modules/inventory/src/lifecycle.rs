@@ -82,6 +82,7 @@ pub(crate) fn session_opened(
     after.machine_died = false;
     after.failure = None;
     after.may_return_until_ms = None;
+    after.too_old = false;
     if before.node.phase == NodePhase::Lost {
         crate::returning::begin(tx, &mut after, lost_grace)?;
     }

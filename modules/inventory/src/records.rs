@@ -70,6 +70,9 @@ pub(crate) struct NodeRow {
     /// It is cordoned only because the agent with this incarnation has announced a shutdown of its machine.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub shut_down_by: Option<String>,
+    /// Since its last session, its agent was refused for its release.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub too_old: bool,
 }
 
 impl NodeRow {
@@ -94,6 +97,7 @@ impl NodeRow {
             cordon_requested: false,
             drains: Vec::new(),
             shut_down_by: None,
+            too_old: false,
         }
     }
 }
@@ -167,6 +171,16 @@ pub(crate) struct TokenRow {
     /// It was presented with another key after its last use.
     #[serde(default)]
     pub replay: Option<Replay>,
+    /// Since its last use, it was presented by an agent whose release is too old.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub too_old: Option<OldMachine>,
+}
+
+/// A machine that could not join, because of its agent's release.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct OldMachine {
+    pub hostname: String,
+    pub version: String,
 }
 
 /// Why and when a token was revoked.

@@ -15,7 +15,8 @@ use palisade_state::{
 use crate::{
     Identity,
     leadership::Leadership,
-    peer::{Door, PeerError},
+    peer::{Answer, Door, PeerError, Purpose},
+    peers::Peers,
 };
 
 /// Looks callers up in this replica's own state.
@@ -23,6 +24,7 @@ pub(crate) struct Doorkeeper {
     pub(crate) identity: Arc<Identity>,
     pub(crate) published: Arc<Published>,
     pub(crate) leadership: Arc<Leadership>,
+    pub(crate) peers: Arc<Peers>,
 }
 
 impl Door for Doorkeeper {
@@ -46,5 +48,14 @@ impl Door for Doorkeeper {
             "replica {replica} of cluster {cluster} does not know replica {caller}: it is not a member and was \
              not enrolled with `palisade cluster join`"
         )))
+    }
+
+    fn is_too_old(&self, caller: u64) -> Answer<bool> {
+        let seen = self.leadership.seen();
+        let peer = match seen.membership.membership().get_node(&caller) {
+            Some(node) => self.peers.get(caller, node, Purpose::Election),
+            None => self.peers.client(caller, Purpose::Election),
+        };
+        peer.is_too_old()
     }
 }

@@ -18,6 +18,7 @@ use futures::{FutureExt, Stream, StreamExt, future::BoxFuture, stream::BoxStream
 use hyper_util::rt::TokioIo;
 use palisade_https::names;
 use palisade_state::{Rt, port::timeout};
+use palisade_values::release::{self, Peer};
 use rustls_pki_types::ServerName;
 use tokio_rustls::TlsConnector;
 use tonic::{
@@ -43,6 +44,8 @@ use crate::removal::Exile;
 pub(super) const CLUSTER: &str = "palisade-cluster";
 pub(super) const EPOCH: &str = "palisade-epoch";
 pub(super) const FROM: &str = "palisade-from";
+/// The caller's release. 0.7.0 and earlier releases do not send it.
+pub(super) const RELEASE: &str = "palisade-release";
 /// Set on a rejection if the caller was removed from the cluster.
 pub(super) const REMOVED: &str = "palisade-removed";
 /// Set on a rejection if the caller's log has lost entries.
@@ -93,6 +96,7 @@ impl tonic::service::Interceptor for Introduction {
         metadata.insert(CLUSTER, self.cluster.clone());
         metadata.insert(EPOCH, self.epoch.clone());
         metadata.insert(FROM, self.from.clone());
+        metadata.insert(RELEASE, AsciiMetadataValue::from_static(release::PRESENT));
         if let Some(boot) = &self.boot {
             metadata.insert(BOOT, boot.clone());
         }
@@ -160,6 +164,7 @@ impl Transport for TonicTransport {
                 caller: self.caller.clone(),
                 exile: self.exile.clone(),
                 channel: Mutex::new(None),
+                is_in_window: AtomicBool::new(false),
                 is_refused: AtomicBool::new(false),
             }),
         })
@@ -189,6 +194,8 @@ struct Inner {
     caller: Introduction,
     exile: Option<Arc<Exile>>,
     channel: Mutex<Option<Channel>>,
+    /// Whether the peer has shown on this channel that its release is recent enough.
+    is_in_window: AtomicBool,
     /// Whether the peer's last response was a rejection, so that it is logged only once.
     is_refused: AtomicBool,
 }
@@ -198,12 +205,38 @@ impl Inner {
         self.channel.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// `PEER-7`: the channel to a peer whose release is recent enough.
     async fn channel(&self) -> Result<Called, PeerError> {
+        let channel = self.unchecked_channel().await?;
+        if !self.is_in_window.load(Ordering::Relaxed) && self.is_too_old(channel.clone()).await? {
+            let why = Peer::Replica(self.peer).refusal(None);
+            if !self.is_refused.swap(true, Ordering::Relaxed) {
+                tracing::warn!(peer = self.peer, why, "a peer is too old to call");
+            }
+            return Err(PeerError::Unreachable(why));
+        }
+        Ok(channel)
+    }
+
+    /// 0.7.0 does not say which release it is, but no earlier release has `Links.Reach`.
+    async fn is_too_old(&self, channel: Called) -> Result<bool, PeerError> {
+        match LinksClient::new(channel).reach(wire::ReachRequest::default()).await {
+            Ok(_) => {
+                self.is_in_window.store(true, Ordering::Relaxed);
+                Ok(false)
+            }
+            Err(status) if status.code() == Code::Unimplemented => Ok(true),
+            Err(status) => Err(self.failed(&status)),
+        }
+    }
+
+    async fn unchecked_channel(&self) -> Result<Called, PeerError> {
         let cached_channel = self.cached_channel().clone();
         let channel = match cached_channel {
             Some(channel) => channel,
             None => {
                 let channel = self.connect().await?;
+                self.is_in_window.store(false, Ordering::Relaxed);
                 *self.cached_channel() = Some(channel.clone());
                 channel
             }
@@ -553,14 +586,14 @@ impl PeerApi for TonicPeer {
     fn reach(&self, request: wire::ReachRequest) -> Answer<wire::ReachReply> {
         let inner = self.inner.clone();
         async move {
-            match LinksClient::new(inner.channel().await?).reach(request).await {
-                // An older replica has responded, so the connection works and must be kept.
-                Err(status) if status.code() == Code::Unimplemented => {
-                    Ok(wire::ReachReply::default())
-                }
-                answer => inner.answered(answer),
-            }
+            let answer = LinksClient::new(inner.channel().await?).reach(request).await;
+            inner.answered(answer)
         }
         .boxed()
+    }
+
+    fn is_too_old(&self) -> Answer<bool> {
+        let inner = self.inner.clone();
+        async move { inner.is_too_old(inner.unchecked_channel().await?).await }.boxed()
     }
 }

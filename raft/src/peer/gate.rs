@@ -3,20 +3,23 @@
 //! # Invariants
 //! - `PEER-2` No request is read before the caller's certificate, cluster, epoch and name were checked.
 //! - `PEER-3` A gateway may use only the Store service.
+//! - `PEER-7` A replica whose release is known to be too old is neither served nor called.
 
 use std::{
     collections::BTreeMap,
     sync::{Arc, Mutex, PoisonError},
 };
 
+use palisade_values::release::{self, Peer};
 use tonic::{Request, Status, metadata::AsciiMetadataValue};
 
 use super::{
     Door,
     boots::{Kept, Seat},
     caller::Caller,
-    client::{BOOT, CLUSTER, COPY, EPOCH, FROM, WAITS},
+    client::{BOOT, CLUSTER, COPY, EPOCH, FROM, RELEASE, WAITS},
     refused::Watched,
+    window::CallBack,
 };
 use crate::{
     Identity,
@@ -30,6 +33,7 @@ pub(super) struct Arrival {
     pub(super) seat: Arc<Seat>,
     /// Closes the connection once its certificate is no longer accepted.
     pub(super) watched: Arc<Watched>,
+    pub(super) call_back: Arc<CallBack>,
 }
 
 /// How many distinct rejections are remembered.
@@ -128,6 +132,7 @@ impl Gate {
         match caller {
             Some(caller) if caller.is_named(from) => {
                 self.admit(caller)?;
+                self.check_release(text(RELEASE), arrival)?;
                 self.check_boot(text(BOOT), arrival)
             }
             _ => {
@@ -139,11 +144,26 @@ impl Gate {
         }
     }
 
+    /// `PEER-7`: `version` is empty if the caller does not send its release.
+    fn check_release(&self, version: &str, arrival: Option<&Arrival>) -> Result<(), Status> {
+        let Some(Arrival { caller, call_back, .. }) = arrival else { return Ok(()) };
+        let Caller::Replica(id) = caller else { return Ok(()) };
+
+        let known_version = if release::is_too_old(version) {
+            Some(version)
+        } else if call_back.found_too_old() {
+            None
+        } else {
+            return Ok(());
+        };
+        Err(self.refuse(Some(caller), Refused::Release, Peer::Replica(*id).refusal(known_version)))
+    }
+
     /// Checks that no other process runs with the caller's id.
     fn check_boot(&self, boot: &str, arrival: Option<&Arrival>) -> Result<(), Status> {
         let Some(Arrival { caller, seat, .. }) = arrival else { return Ok(()) };
         let Caller::Replica(id) = caller else { return Ok(()) };
-        // Admit releases that send no boot id.
+        // Only a running replica has a boot id.
         let Ok(boot) = boot.parse() else { return Ok(()) };
 
         match seat.check(*id, boot) {

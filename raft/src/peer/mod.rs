@@ -18,6 +18,7 @@ mod server;
 mod store_server;
 mod tls;
 mod watches;
+mod window;
 
 #[cfg(test)]
 mod tests;
@@ -89,6 +90,9 @@ pub(crate) trait Door: Send + Sync + 'static {
     /// # Errors
     /// It was removed, or never was a member.
     fn admit(&self, caller: u64) -> Result<(), PeerError>;
+
+    /// Calls a replica back, to find out whether its release is too old.
+    fn is_too_old(&self, caller: u64) -> Answer<bool>;
 }
 
 /// What one replica can ask of another.
@@ -134,9 +138,13 @@ pub trait PeerApi: Send + Sync + 'static {
     fn trust(&self, _from: u64) -> Answer<wire::TrustReply> {
         not_here()
     }
-    /// Asks which replicas the peer can call. A peer that does not know the question reports nothing.
+    /// Asks which replicas the peer can call.
     fn reach(&self, _request: wire::ReachRequest) -> Answer<wire::ReachReply> {
         Box::pin(std::future::ready(Ok(wire::ReachReply::default())))
+    }
+    /// Finds out whether the peer's release is too old to take part.
+    fn is_too_old(&self) -> Answer<bool> {
+        Box::pin(std::future::ready(Ok(false)))
     }
 }
 

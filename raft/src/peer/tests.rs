@@ -67,11 +67,24 @@ fn identity(replica: u64) -> Identity {
     }
 }
 
+/// A replica that does not know `Links.Reach`.
+const TOO_OLD: u64 = 60;
+/// A replica that cannot be called back.
+const FIREWALLED: u64 = 61;
+
 struct Anybody;
 
 impl Door for Anybody {
     fn admit(&self, _: u64) -> Result<(), PeerError> {
         Ok(())
+    }
+
+    fn is_too_old(&self, caller: u64) -> Answer<bool> {
+        match caller {
+            TOO_OLD => std::future::ready(Ok(true)).boxed(),
+            FIREWALLED => std::future::pending().boxed(),
+            _ => std::future::ready(Ok(false)).boxed(),
+        }
     }
 }
 
@@ -629,4 +642,38 @@ async fn where_another_replica_sits_is_not_dialled_again_and_again_and_it_knows_
         assert!(turned.try_recv().is_err(), "ADDR-2");
         clock.step();
     }
+}
+
+/// Reads as replica `id`, with this release header.
+async fn read_as(ca: &Ca, served: &Served, id: u64, release: Option<&str>) -> Result<(), String> {
+    let state = TlsState::new(LINEAGE, id, ca.replica(id)).unwrap();
+    let tls = Arc::new(move || state.client());
+    let addr = served.addr.to_string();
+    let channel = client::connect(1, &addr, tls, Arc::default(), None).await.unwrap();
+
+    let mut request = tonic::Request::new(wire::ReadIndexRequest {});
+    let metadata = request.metadata_mut();
+    metadata.insert(client::CLUSTER, "c1".parse().unwrap());
+    metadata.insert(client::EPOCH, "3".parse().unwrap());
+    metadata.insert(client::FROM, id.into());
+    if let Some(release) = release {
+        metadata.insert(client::RELEASE, release.parse().unwrap());
+    }
+    let reply = wire::store_client::StoreClient::new(channel).read_index(request).await;
+    reply.map(drop).map_err(|status| status.message().to_owned())
+}
+
+#[tokio::test]
+async fn only_a_replica_that_is_known_to_be_too_old_is_refused() {
+    let ca = Ca::new();
+    let served = served(&ca).await;
+
+    let refused = read_as(&ca, &served, TOO_OLD, None).await.unwrap_err();
+    assert!(refused.starts_with("replica 60 runs a release before 0.7.0"), "PEER-7: {refused}");
+    let refused = read_as(&ca, &served, 2, Some("0.6.0")).await.unwrap_err();
+    assert!(refused.starts_with("replica 2 runs 0.6.0"), "{refused}");
+
+    assert_eq!(read_as(&ca, &served, 2, None).await, Ok(()));
+    assert_eq!(read_as(&ca, &served, FIREWALLED, None).await, Ok(()));
+    assert_eq!(read_as(&ca, &served, TOO_OLD, Some("0.8.0")).await, Ok(()), "it was upgraded");
 }

@@ -104,6 +104,7 @@ pub const CHECKS: &[Check] = &[
     check("nodes.resize-failed", "A node runs an instance with its old size."),
     check("nodes.snapshots-dropped", "A node has deleted snapshots, so that a volume does not run out of space."),
     check("nodes.spec-not-applied", "Nodes cannot start or stop instances."),
+    check("nodes.too-old", "An agent was refused, because its release is too old."),
     check("nodes.unknown", "Machines with a node's certificate were refused, because the cluster does not have that node."),
     check("nodes.volume-full", "A volume with fail-over or instant snapshots is running out of space."),
     check("nodes.zombies", "Zombie processes pile up in a node's containers."),

@@ -2,11 +2,10 @@
 
 use std::{fmt, str::FromStr};
 
-use palisade_state::View;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::{Code, Error, abridged, effects::Effect, upgrade::require_release};
+use crate::{Code, Error, abridged, effects::Effect};
 
 /// A kind of harm, by the name under which a user allows it.
 #[derive(
@@ -77,15 +76,6 @@ impl HarmKind {
             | Self::ShareData
             | Self::EndFailover => false,
         }
-    }
-
-    /// Whether all replicas know it. An older one could not read a job or an approval that has consent to it.
-    #[must_use]
-    pub fn is_supported(self, view: &View) -> bool {
-        !matches!(
-            self,
-            Self::FailedDeploy | Self::ShareData | Self::EndFailover | Self::JoinNetwork
-        ) || require_release(view, 6, self.name()).is_ok()
     }
 }
 

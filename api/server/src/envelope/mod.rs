@@ -363,10 +363,8 @@ impl Envelope {
         if method.audited && matches!(method.kind, MethodKind::Query | MethodKind::Stream) {
             Box::pin(self.record_before(&call, "ok")).await?;
         }
-        let mut allowed = allowed.to_vec();
-        allowed.retain(|kind| kind.is_supported(&call.view));
         let mut cx = call.method_context(&self.context);
-        cx.context = cx.context.called_from(address).with_consent(Consent::allowing(&allowed));
+        cx.context = cx.context.called_from(address).with_consent(Consent::allowing(allowed));
         if is_filtered {
             return page::own_records(route, &cx, &call.view, &input, &call.options.page);
         }

@@ -6,6 +6,8 @@
 //! - `GATE-3` An agent that sends too much, or does not read, delays only itself.
 //! - `GATE-5` A connected agent is notified when the set of replicas changes, because its current replica may be the
 //!   last one that it knows.
+//! - `GATE-13` An agent whose release is too old gets no session. It is neither revoked nor quarantined, so it keeps its
+//!   identity and its instances.
 
 use std::{
     sync::{Arc, Mutex, PoisonError},
@@ -22,9 +24,10 @@ use palisade_contract::{
 };
 use palisade_proto::agent::{Down, Goodbye, Hello, Up, Welcome, down::Msg, up::Msg as UpMsg};
 use palisade_state::{
-    Fence, View,
+    Fence, Tx, View,
     port::{jittered, timeout},
 };
+use palisade_values::release::{Peer, is_too_old};
 use tonic::Status;
 
 use self::reports::Reports;
@@ -53,12 +56,14 @@ const GOODBYE_TIMEOUT: Duration = Duration::from_secs(1);
 const DRAIN_WAIT: Duration = Duration::from_secs(2);
 const BACKOFF_FIRST: Duration = Duration::from_millis(200);
 const BACKOFF_MAX: Duration = Duration::from_secs(5);
+/// How long an agent whose release is too old waits before it tries again.
+const TOO_OLD_WAIT_MS: u64 = 15_000;
 const CLOSE_TRIES: u32 = 12;
 /// The message that an agent gets under `GATE-8`.
 pub(super) const CUT_OFF: &str = "this replica is cut off from the quorum";
 
 /// How a session ended.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Debug, PartialEq, Eq)]
 enum End {
     /// The stream ended.
     Gone,
@@ -70,6 +75,8 @@ enum End {
     Revoked,
     /// The agent runs from a copy of another agent's data.
     Quarantined,
+    /// The agent's release is too old. It has the refusal.
+    TooOld(Box<str>),
     /// This replica is stopping or drained.
     Draining,
     /// This replica is cut off from the quorum.
@@ -146,7 +153,7 @@ impl Session {
             && !stalls.is_recent(self.core.context.rt.now());
         tracing::info!(node = %self.node, session = %self.handle.id, ?end, "agent session ended");
         self.core.sessions.remove(&self.handle);
-        Box::pin(self.say_goodbye(end)).await;
+        Box::pin(self.say_goodbye(&end)).await;
         self.handle.finish();
         if matches!(end, End::Draining | End::CutOff) {
             self.core.context.rt.sleep(DRAIN_WAIT).await;
@@ -154,13 +161,14 @@ impl Session {
         Box::pin(self.close(agent_left)).await;
     }
 
-    async fn say_goodbye(&self, end: End) {
+    async fn say_goodbye(&self, end: &End) {
         let (reason, reconnect_after_ms) = match end {
             End::Gone => return,
             End::Silent => ("no heartbeat arrived in time", 0),
             End::Replaced => ("the node has opened another session", 5_000),
             End::Revoked => ("the node or its certificate is no longer accepted", 0),
             End::Quarantined => ("another agent with this node's identity connected first", 15_000),
+            End::TooOld(refusal) => (&**refusal, TOO_OLD_WAIT_MS),
             End::Draining => ("this replica is stopping", 0),
             End::CutOff => (CUT_OFF, 0),
             End::NotOpened => ("this replica cannot open a session now", 1_000),
@@ -169,8 +177,8 @@ impl Session {
         let goodbye = Goodbye {
             reason: reason.to_owned(),
             reconnect_after_ms,
-            revoked: end == End::Revoked,
-            quarantined: end == End::Quarantined,
+            revoked: *end == End::Revoked,
+            quarantined: *end == End::Quarantined,
         };
         let down = Down { msg: Some(Msg::Goodbye(goodbye)) };
         timeout(&*self.core.context.rt, GOODBYE_TIMEOUT, self.handle.down().send(down)).await;
@@ -186,6 +194,10 @@ impl Session {
             Some(Some(Ok(_))) => return Err(End::Malformed),
             Some(None | Some(Err(_))) => return Err(End::Gone),
         };
+        if is_too_old(&hello.agent_version) {
+            return Err(Box::pin(self.refuse_too_old(&hello.agent_version)).await);
+        }
+
         let facts = convert::facts_from_wire(hello.inventory.take().unwrap_or_default());
         let contacts = Contacts::new(&facts, rt.now(), hello.hash.clone());
         let opened = self.write_opened(&hello, &facts).await.map_err(|error| {
@@ -216,6 +228,32 @@ impl Session {
             reports.take_status(convert::status_from_wire(status));
         }
         Ok(Box::new(Opened { has, deltas: Deltas::default(), reports }))
+    }
+
+    /// `GATE-13`
+    async fn refuse_too_old(&self, version: &str) -> End {
+        match self.note_too_old(version).await {
+            Ok(name) => End::TooOld(Peer::Agent(&name).refusal(Some(version)).into()),
+            Err(error) => {
+                tracing::warn!(node = %self.node, error = %chain(&error), "failed to record a refused agent");
+                End::NotOpened
+            }
+        }
+    }
+
+    /// Records the agent's version, and returns its node's name. A repeated attempt costs no log entry.
+    async fn note_too_old(&self, version: &str) -> Result<String> {
+        let context = &self.core.context;
+        let nodes = context.ports.nodes.get()?.clone();
+        let view = context.store.view();
+        let name = nodes.authenticate(&view, &self.node, &self.key)?.name;
+
+        let mut trial = Tx::new(view);
+        nodes.note_too_old(&mut trial, &self.node, version)?;
+        if !trial.is_empty() {
+            context.commit(|tx| nodes.note_too_old(tx, &self.node, version)).await?;
+        }
+        Ok(name)
     }
 
     /// Welcomes the agent, and sends a new welcome whenever the replicas change.

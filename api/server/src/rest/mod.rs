@@ -307,6 +307,10 @@ impl Rest {
             }
             _ => self.admit(incoming, query.consistency).await?,
         };
+        // `palisade version` works in every release, so that its user can see both versions.
+        if below != "/version" {
+            request::refuse_old_cli(headers)?;
+        }
         let (route, parameters) = match found? {
             Found::Method(route, parameters) => (route, parameters),
             Found::OtherVerbs(allow) => return self.other_verb(incoming, allow),

@@ -7,6 +7,7 @@ use palisade_contract::{
     ports::Credential,
     secrets::without_credentials,
 };
+use palisade_values::release;
 
 use crate::{
     envelope::{Consistency, Page},
@@ -33,6 +34,21 @@ pub(crate) fn given_id(headers: &HeaderMap) -> Option<String> {
         && text.bytes().all(|b| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'_' | b'.'))
         && without_credentials(text) == text;
     fine.then(|| text.to_owned())
+}
+
+/// Refuses a CLI whose release is too old. Every release of the CLI sends `User-Agent: palisade/VERSION`.
+///
+/// # Errors
+/// `INVALID_STATE`. An old CLI would take `UNSUPPORTED` or `NOT_FOUND` for an old cluster, and try another way.
+pub(super) fn refuse_old_cli(headers: &HeaderMap) -> Result<()> {
+    let agent = headers.get(header::USER_AGENT).and_then(|value| value.to_str().ok());
+    match agent.and_then(|agent| agent.strip_prefix("palisade/")) {
+        Some(version) if release::is_too_old(version) => {
+            let cli = release::Peer::Cli;
+            Err(Error::new(Code::InvalidState, cli.problem(Some(version))).hint(cli.remedy()))
+        }
+        _ => Ok(()),
+    }
 }
 
 /// What the caller presents: the header counts before the certificate.

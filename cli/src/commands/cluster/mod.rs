@@ -9,6 +9,7 @@ pub mod transfer;
 pub mod trust;
 pub mod upgrade;
 pub mod view;
+pub mod window;
 
 use palisade_client::Call;
 use serde_json::Value;

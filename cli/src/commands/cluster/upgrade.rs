@@ -1,8 +1,13 @@
 //! `palisade cluster upgrade`: shows each replica's version and which to upgrade next. It changes nothing.
 
+use palisade_values::release::{PRESENT, is_older};
+use semver::Version;
 use serde_json::{Value, json};
 
-use super::view::{Change, SILENT_MS, leader, of_leader};
+use super::{
+    view::{Change, SILENT_MS, leader, of_leader},
+    window,
+};
 use crate::{
     Session,
     commands::survey::members,
@@ -20,46 +25,22 @@ pub struct Upgrade {
     to: Option<String>,
 }
 
-/// The sort key of a version.
-fn rank(version: &str) -> (Vec<u64>, bool, String) {
-    // Build metadata after `+` does not affect precedence (semver.org, 10).
-    let version = version.split('+').next().unwrap_or_default();
-    let core = version.split('-').next().unwrap_or_default();
-    let numbers = core.split('.').map(|number| number.parse().unwrap_or(0)).collect();
-    // `1.2.0-rc` comes before `1.2.0`.
-    (numbers, !version.contains('-'), version.to_owned())
-}
-
 /// Parses the version given with `--to`.
 fn release(text: &str) -> Result<String, String> {
-    if text.contains('+') {
+    let version = Version::parse(text)
+        .map_err(|_| format!("not a release version: use MAJOR.MINOR.PATCH, such as {PRESENT}"))?;
+    if !version.build.is_empty() {
         return Err(
             "builds of the same release are not distinguished: omit the `+` and what follows"
                 .to_owned(),
         );
     }
-    let (core, before) =
-        text.split_once('-').map_or((text, None), |(core, rest)| (core, Some(rest)));
-    let is_number = |part: &str| part.parse::<u64>().is_ok_and(|number| number.to_string() == part);
-    let is_word = |part: &str| {
-        !part.is_empty() && part.chars().all(|c| c.is_ascii_alphanumeric() || c == '-')
-    };
-    let is_core = core.split('.').count() == 3 && core.split('.').all(is_number);
-    if is_core && before.is_none_or(|before| before.split('.').all(is_word)) {
-        return Ok(text.to_owned());
-    }
-    Err("not a release version: use MAJOR.MINOR.PATCH, such as 0.2.0 or 0.2.0-rc.1".to_owned())
+    Ok(text.to_owned())
 }
 
 /// Whether two versions are equal, ignoring build metadata.
 fn is_same(one: &str, other: &str) -> bool {
-    rank(one) == rank(other)
-}
-
-/// Whether `version` is an earlier release than `other`.
-#[must_use]
-pub fn is_older(version: &str, other: &str) -> bool {
-    rank(version) < rank(other)
+    !is_older(one, other) && !is_older(other, one)
 }
 
 /// The replica to upgrade to `target` next, by the leader's status. `None` if all run that release.
@@ -124,7 +105,8 @@ fn trouble(member: &Value, leads: bool) -> Option<String> {
 fn plan(status: &Value, own: &str, to: Option<&str>) -> UpgradePlan {
     let leads = |member: &Value| Some(number(member, "/id")) == leader(status);
     let versions = members(status).iter().filter_map(|member| text(member, "/version"));
-    let newest = versions.chain([own]).max_by_key(|version| rank(version)).unwrap_or(own);
+    let newest = versions
+        .fold(own, |newest, version| if is_older(newest, version) { version } else { newest });
     let target = to.unwrap_or(newest).to_owned();
     let mut steps: Vec<Step> = vec![];
     let mut reasons = vec![];
@@ -186,7 +168,7 @@ fn plan(status: &Value, own: &str, to: Option<&str>) -> UpgradePlan {
 /// Reports a downgrade: an older release may be unable to read what a newer replica writes.
 fn newer_than(status: &Value, target: &str) -> Option<String> {
     let newer = members(status).iter().find_map(|member| {
-        let version = text(member, "/version").filter(|version| rank(version) > rank(target))?;
+        let version = text(member, "/version").filter(|version| is_older(target, version))?;
         Some((number(member, "/id"), version))
     });
     newer.map(|(id, version)| format!("{target} is older than {version}, which replica {id} runs"))
@@ -299,8 +281,11 @@ impl UpgradePlan {
 impl Upgrade {
     /// Runs the command.
     pub async fn run(self, session: &Session) -> Outcome {
-        let status = of_leader(&session.client()?).await?;
-        let plan = plan(&status, env!("CARGO_PKG_VERSION"), self.to.as_deref());
+        let client = session.client()?;
+        let status = of_leader(&client).await?;
+        Box::pin(window::check(&client, &status)).await?;
+
+        let plan = plan(&status, PRESENT, self.to.as_deref());
         let data = match session.format() {
             Format::Table | Format::Wide => plan.page(&cell(&status, "/format")),
             Format::Name => plan.order.iter().map(|id| format!("replica/{id}\n")).collect(),
@@ -325,55 +310,55 @@ mod tests {
 
     #[test]
     fn followers_are_first_and_the_leader_is_last() {
-        let old = |id| member(id, "0.1.0", Some(5), Some(0));
+        let old = |id| member(id, "1.1.0", Some(5), Some(0));
         let mut all = [old(1), old(2), old(3)];
         all[0]["lastAckMs"] = Value::Null;
-        let first = plan(&status(&all), "0.2.0", None);
-        assert_eq!((first.target.as_str(), first.order.as_slice()), ("0.2.0", &[2, 3, 1][..]));
+        let first = plan(&status(&all), "1.2.0", None);
+        assert_eq!((first.target.as_str(), first.order.as_slice()), ("1.2.0", &[2, 3, 1][..]));
         assert!(first.is_safe() && !first.next_leads);
         for id in [2, 3] {
-            all[id - 1]["version"] = "0.2.0".into();
+            all[id - 1]["version"] = "1.2.0".into();
         }
-        let last = plan(&status(&all), "0.1.0", None);
-        assert_eq!((last.target.as_str(), last.order.as_slice()), ("0.2.0", &[1][..]));
+        let last = plan(&status(&all), "1.1.0", None);
+        assert_eq!((last.target.as_str(), last.order.as_slice()), ("1.2.0", &[1][..]));
         assert!(last.next_leads && last.advice().concat().contains("transfer-leader"));
-        all[0]["version"] = "0.2.0".into();
-        let done = plan(&status(&all), "0.1.0", None);
-        assert!(done.is_done() && done.advice() == ["every replica runs 0.2.0"]);
-        assert_eq!(plan(&status(&all), "0.1.0", Some("0.3.0")).order, [2, 3, 1]);
+        all[0]["version"] = "1.2.0".into();
+        let done = plan(&status(&all), "1.1.0", None);
+        assert!(done.is_done() && done.advice() == ["every replica runs 1.2.0"]);
+        assert_eq!(plan(&status(&all), "1.1.0", Some("1.3.0")).order, [2, 3, 1]);
     }
 
     #[test]
     fn an_unreachable_lagging_or_joining_replica_blocks_the_upgrade() {
-        let leads = || member(1, "0.1.0", None, None);
+        let leads = || member(1, "1.1.0", None, None);
         let of = |other: Value| {
-            let members = [leads(), other, member(3, "0.1.0", Some(5), Some(3))];
-            plan(&status(&members), "0.1.0", None).reasons.join("; ")
+            let members = [leads(), other, member(3, "1.1.0", Some(5), Some(3))];
+            plan(&status(&members), "1.1.0", None).reasons.join("; ")
         };
-        assert_eq!(of(member(2, "0.1.0", Some(5), Some(LAG_MAX))), "");
-        assert!(of(member(2, "0.1.0", Some(2_600), Some(0))).contains("replica 2 is unreachable"));
-        assert!(of(member(2, "0.1.0", None, None)).contains("replica 2 has not responded"));
-        let behind = of(member(2, "0.1.0", Some(5), Some(LAG_MAX + 1)));
+        assert_eq!(of(member(2, "1.1.0", Some(5), Some(LAG_MAX))), "");
+        assert!(of(member(2, "1.1.0", Some(2_600), Some(0))).contains("replica 2 is unreachable"));
+        assert!(of(member(2, "1.1.0", None, None)).contains("replica 2 has not responded"));
+        let behind = of(member(2, "1.1.0", Some(5), Some(LAG_MAX + 1)));
         assert_eq!(behind, "replica 2 is 1001 entries behind");
-        let mut joins = member(2, "0.1.0", Some(5), Some(0));
+        let mut joins = member(2, "1.1.0", Some(5), Some(0));
         joins["phase"] = "catching up".into();
         assert!(of(joins).contains("still joining"));
         let mut silent = member(2, "", Some(5), Some(0));
         silent["version"] = Value::Null;
         assert!(of(silent).contains("has not reported its version"));
-        let nobody = plan(&json!({"members": []}), "0.1.0", None);
+        let nobody = plan(&json!({"members": []}), "1.1.0", None);
         assert!(!nobody.is_safe(), "there is no leader");
         let mut changing = status(&[leads()]);
         changing["change"] = json!({"from": [1, 2], "to": [1]});
-        assert!(plan(&changing, "0.1.0", None).reasons.concat().contains("is still in progress"));
+        assert!(plan(&changing, "1.1.0", None).reasons.concat().contains("is still in progress"));
         let hearsay = json!({"leader": 1, "replica": 2, "members": [leads()]});
-        assert!(plan(&hearsay, "0.1.0", None).reasons.concat().contains("cannot be queried"));
+        assert!(plan(&hearsay, "1.1.0", None).reasons.concat().contains("cannot be queried"));
     }
 
     #[test]
     fn upgrading_one_of_two_voters_warns_of_quorum_loss() {
-        let pair = |n: u64| (1..=n).map(|id| member(id, "0.1.0", Some(5), Some(0))).collect();
-        let of = |members: Vec<Value>| plan(&status(&members), "0.2.0", None);
+        let pair = |n: u64| (1..=n).map(|id| member(id, "1.1.0", Some(5), Some(0))).collect();
+        let of = |members: Vec<Value>| plan(&status(&members), "1.2.0", None);
         let two = of(pair(2));
         assert!(two.is_safe() && !two.goes_on);
         assert!(two.advice().concat().contains("unavailable until it is back"));
@@ -381,25 +366,25 @@ mod tests {
         assert!(three.goes_on && !three.advice().concat().contains("is unavailable"));
         let mut learns = pair(3);
         learns[2]["voter"] = false.into();
-        learns[1]["version"] = "0.2.0".into();
+        learns[1]["version"] = "1.2.0".into();
         assert!(of(learns).goes_on, "a learner is spared");
     }
 
     #[test]
     fn a_replica_that_was_left_drained_makes_it_unsafe() {
-        let mut all = [1, 2, 3].map(|id| member(id, "0.1.0", Some(5), Some(0)));
+        let mut all = [1, 2, 3].map(|id| member(id, "1.1.0", Some(5), Some(0)));
         all[1]["drained"] = true.into();
-        assert!(plan(&status(&all), "0.2.0", None).is_safe(), "its turn has begun");
-        all[1]["version"] = "0.2.0".into();
-        let next = plan(&status(&all), "0.2.0", None);
+        assert!(plan(&status(&all), "1.2.0", None).is_safe(), "its turn has begun");
+        all[1]["version"] = "1.2.0".into();
+        let next = plan(&status(&all), "1.2.0", None);
         assert!(next.reasons.concat().contains("undrain 2"), "{:?}", next.reasons);
     }
 
     #[test]
     fn downgrades_and_invalid_versions_are_refused() {
-        let all = [1, 2, 3].map(|id| member(id, "0.2.0", Some(5), Some(0)));
-        let back = plan(&status(&all), "0.2.0", Some("0.1.9"));
-        assert!(back.reasons.concat().contains("0.1.9 is older than 0.2.0, which replica 1 runs"));
+        let all = [1, 2, 3].map(|id| member(id, "1.2.0", Some(5), Some(0)));
+        let back = plan(&status(&all), "1.2.0", Some("1.1.9"));
+        assert!(back.reasons.concat().contains("1.1.9 is older than 1.2.0, which replica 1 runs"));
         for bad in [
             "",
             "abc",
@@ -415,17 +400,10 @@ mod tests {
         }
         assert_eq!(release("1.2.3-rc.1").as_deref(), Ok("1.2.3-rc.1"));
         assert!(release("1.2.3+git").unwrap_err().contains("not distinguished"));
-        let built = [1, 2].map(|id| member(id, "0.2.0+git", Some(5), Some(0)));
+        let built = [1, 2].map(|id| member(id, "1.2.0+git", Some(5), Some(0)));
         assert!(
-            plan(&status(&built), "0.2.0", None).is_done(),
+            plan(&status(&built), "1.2.0", None).is_done(),
             "another build is no other release"
         );
-    }
-
-    #[test]
-    fn releases_are_ordered_by_their_numbers() {
-        let newest = ["0.9.0", "0.10.0", "0.10.0-rc1", "0.2.1"];
-        assert_eq!(newest.into_iter().max_by_key(|version| rank(version)), Some("0.10.0"));
-        assert_eq!(rank("1.2.0+git-ab"), rank("1.2.0"), "a build is no release before it");
     }
 }

@@ -10,4 +10,5 @@ mod questions;
 mod refused;
 mod removal;
 mod restored;
+mod too_old;
 mod world;

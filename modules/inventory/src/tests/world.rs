@@ -130,7 +130,7 @@ impl World {
             key: key(key_name),
             name: String::new(),
             facts: facts(hostname),
-            agent_version: "0.1.0".to_owned(),
+            agent_version: palisade_values::release::PRESENT.to_owned(),
         }
     }
 

@@ -13,7 +13,7 @@ use crate::{
 
 pub(super) fn targets(cx: &Context, tx: &mut Tx, changes: &Changes) -> Result<Vec<Harm>> {
     let mut found = Vec::new();
-    if !harms::is_real_call(cx) || !HarmKind::FailedDeploy.is_supported(tx.view()) {
+    if !harms::is_real_call(cx) {
         return Ok(found);
     }
 

@@ -1,9 +1,7 @@
 //! What a machine needs from its distribution.
 
-use palisade_cli::{
-    commands::cluster::upgrade::is_older,
-    output::{self, Exit, Failure, Outcome},
-};
+use palisade_cli::output::{self, Exit, Failure, Outcome};
+use palisade_values::release::is_older;
 
 use super::{Install, check::Target, host::Facts, ssh::Machine};
 
@@ -30,7 +28,7 @@ apt_install() { apt_get install -qy --no-install-recommends --no-remove "$@"; }
 /// The first restic that opens version 2 of its repositories, which it also creates by default.
 const RESTIC_MIN: &str = "0.14.0";
 /// The first Docker in which an agent builds.
-const BUILDS_DOCKER_MIN: &str = "23";
+const BUILDS_DOCKER_MIN: u32 = 23;
 
 /// A package manager.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -222,8 +220,10 @@ fn restic_warning(facts: &Facts) -> Option<String> {
 }
 
 fn build_warning(facts: &Facts) -> Option<String> {
-    let version = facts.docker_version.as_ref();
-    let is_old = version.is_some_and(|version| is_older(version, BUILDS_DOCKER_MIN));
+    // Docker's versions are not semantic ones: 19.03.15 has a leading zero.
+    let major =
+        facts.docker_version.as_ref().and_then(|version| version.split_once('.')?.0.parse().ok());
+    let is_old = major.is_some_and(|major: u32| major < BUILDS_DOCKER_MIN);
     if !is_old && !facts.missing.contains(&Tool::Buildx) {
         return None;
     }

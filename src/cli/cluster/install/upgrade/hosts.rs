@@ -2,11 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use palisade_cli::{
-    commands::cluster::upgrade::is_older,
-    output::{self, Exit, Failure, Outcome},
-};
+use palisade_cli::output::{self, Exit, Failure, Outcome};
 use palisade_client::ssh::Route;
+use palisade_values::release::is_older;
 
 use super::offline::Offline;
 use crate::cli::cluster::install::{

@@ -11,15 +11,13 @@ use std::path::PathBuf;
 use palisade_cli::{
     Session,
     commands::{
-        cluster::{
-            upgrade::{Upgrade, is_older},
-            view,
-        },
+        cluster::{upgrade::Upgrade, view, window},
         version::VERSION,
     },
     output::{self, Exit, Failure, Format, Outcome},
 };
 use palisade_client::Client;
+use palisade_values::release::is_older;
 use serde_json::json;
 
 use self::{hosts::Host, offline::Offline, rollout::Rollout};
@@ -70,6 +68,11 @@ impl UpgradeCluster {
         let client = session.client()?;
         let cluster = Cluster::read(&client).await?;
         let nodes = Node::list(&client).await?;
+        let status = Box::pin(view::of_leader(&client)).await?;
+        let mut offline =
+            if self.skip_offline { Offline::of(&status, &nodes) } else { Offline::default() };
+        Box::pin(window::check(&client, &offline.omit_from(status))).await?;
+
         let mut known = KnownMachines::load(&session.context_path()?, &cluster.id)?;
         if self.ssh_config.is_some() {
             known.ssh_config.clone_from(&self.ssh_config);
@@ -80,10 +83,6 @@ impl UpgradeCluster {
             Box::pin(hosts::learn_from_route(&mut known, route, &cluster)).await;
         }
 
-        let mut offline = Offline::default();
-        if self.skip_offline {
-            offline = Offline::of(&Box::pin(view::of_leader(&client)).await?, &nodes);
-        }
         let mut hosts =
             Box::pin(hosts::find(&self.machines, &known, &cluster, &nodes, &mut offline)).await?;
         let skipped = offline.names(&nodes);
@@ -152,7 +151,7 @@ async fn refuse_old_nodes(client: &Client, version: &str, offline: &Offline) -> 
         names.join(", ")
     );
     Err(Failure::new(Exit::Conflict, detail)
-        .hint("run the command again with USER@HOST for each, or use `palisade agent upgrade`"))
+        .hint("run the command again with USER@HOST for each, or use `palisade agent upgrade` for those that are connected"))
 }
 
 /// Prints the result. A dry run has no version.

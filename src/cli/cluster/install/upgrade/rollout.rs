@@ -3,13 +3,11 @@
 use std::time::Duration;
 
 use palisade_cli::{
-    commands::cluster::{
-        upgrade::{is_older, next_replica},
-        view,
-    },
+    commands::cluster::{upgrade::next_replica, view},
     output::{self, Exit, Failure, Outcome},
 };
 use palisade_client::{BASE, Call, Client, edge, segment};
+use palisade_values::release::is_older;
 use serde_json::json;
 
 use super::{hosts::Host, offline::Offline};
