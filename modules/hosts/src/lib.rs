@@ -74,7 +74,7 @@ impl Module for HostsModule {
         vec![StatusHandler { name: "hosts", handle: Arc::new(record_report) }]
     }
 
-    fn self_check(&self, cx: &Context, view: &View) -> Result<Vec<Finding>> {
+    fn self_check(&self, _: &Context, view: &View) -> Result<Vec<Finding>> {
         let halted =
             POOLS.all(view)?.into_iter().filter(|(_, row)| row.value.state == State::Halted);
         let finding = |(pool, row): (String, palisade_state::Versioned<records::PoolRow>)| {

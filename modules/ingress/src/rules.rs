@@ -2,9 +2,7 @@
 
 use std::{collections::BTreeSet, sync::Arc};
 
-use palisade_contract::{
-    Check, Code, Context, Error, Problems, Result, SecretRef, secrets::is_kept,
-};
+use palisade_contract::{Check, Code, Context, Problems, Result, SecretRef, secrets::is_kept};
 use palisade_node_config::ingress::{Backend, Passwords};
 use palisade_state::{ChangeSet, Tx, View};
 use palisade_workloads::spec::{RouteEntry, WorkloadSpec};

@@ -10,7 +10,7 @@ use std::ops::ControlFlow::{Break, Continue};
 
 use palisade_contract::{Code, Context, Error, NodeId, Result, node::Node};
 use palisade_instances::{
-    disks, gate,
+    gate,
     volumes::{self, VolumeRow},
 };
 use palisade_jobs::{Jobs, Outcome, Step, StepSpec};

@@ -13,7 +13,7 @@ use palisade_workloads::{
 use schemars::JsonSchema;
 use serde::Serialize;
 
-use crate::{backup, claims, stores};
+use crate::{backup, stores};
 
 /// What the schedules of the cluster and of its workloads back up.
 #[derive(Default, Serialize, JsonSchema)]

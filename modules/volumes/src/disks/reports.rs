@@ -5,7 +5,7 @@ use palisade_contract::{
     volumes::VolumeReports,
 };
 use palisade_instances::{
-    disks::{self, BY_ID, DISKS, Disk, DiskRow, UNREPORTED},
+    disks::{BY_ID, DISKS, Disk, DiskRow, UNREPORTED},
     volumes::VOLUMES,
 };
 use palisade_node_config::disks::{GENERATIONS_MAX, PAGE_MAX, Report};

@@ -7,7 +7,7 @@ use palisade_contract::{
     Context, NodeId, ReconcileContext, Reconciler, Result, Run, ShardBy, node_spec,
 };
 use palisade_instances::{
-    disks::{self, DISKS, EXPECTED, UNREPORTED},
+    disks::{DISKS, EXPECTED, UNREPORTED},
     upkeep::UPKEEP_KIND,
     volumes::VOLUMES,
 };

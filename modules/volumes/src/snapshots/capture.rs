@@ -21,7 +21,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{Local, Part};
 use crate::{
-    claims::VOLUMES_MAX,
+    claims::{self, VOLUMES_MAX},
     errand::{self, Errand, Handled},
 };
 

@@ -5,7 +5,6 @@ use std::ops::ControlFlow::{Break, Continue};
 use palisade_contract::{
     Code, Error, MethodContext, NodeId, Result, SecretRef, secrets::KeptSecret, time::rfc3339,
 };
-use palisade_instances::disks;
 use palisade_inventory::NodeQuestions;
 use palisade_jobs::{JobRecord, JobRequest, Jobs, Outcome, Step, StepSpec};
 use palisade_node_config::volumes::{MANIFESTS_PREFIX, Repository, UPLOADS_REPOSITORY, Work};

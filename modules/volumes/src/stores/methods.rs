@@ -20,7 +20,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::{CANDIDATE, PASSWORD, SECRET_KEY, STATE_KEY, STORES, StoreRow, jobs, secret_name};
-use crate::{claims, history::HISTORIES};
+use crate::history::HISTORIES;
 
 const READ: &str = "compute:volume-stores:read";
 const WRITE: &str = "compute:volume-stores:write";
