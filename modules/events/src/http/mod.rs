@@ -32,7 +32,10 @@ use hyper_util::rt::TokioIo;
 use ipnet::IpNet;
 use palisade_contract::events::{Mail, Post, Posted, Webhooks};
 use palisade_state::{Rt, Runtime, port::timeout};
-use rustls::pki_types::{CertificateDer, ServerName, pem::PemObject};
+use rustls::{
+    RootCertStore,
+    pki_types::{CertificateDer, ServerName, pem::PemObject},
+};
 use tokio::{
     io::{AsyncRead, AsyncWrite},
     net::TcpStream,
@@ -93,26 +96,31 @@ pub struct HttpsOptions {
 pub struct Https {
     rt: Rt,
     tls: Arc<rustls::ClientConfig>,
+    /// The CAs that `tls` trusts.
+    authorities: Vec<CertificateDer<'static>>,
     allow: Vec<IpNet>,
     plain_to_loopback: bool,
 }
 
-fn roots(options: &HttpsOptions) -> io::Result<rustls::RootCertStore> {
-    let mut roots = rustls::RootCertStore::empty();
+/// The valid certificates in the system's bundle and in the configured file.
+fn authorities(options: &HttpsOptions) -> io::Result<Vec<CertificateDer<'static>>> {
+    let mut authorities = Vec::new();
     let system = palisade_https::system_bundle();
     for file in system.into_iter().chain(options.ca_file.as_deref()) {
         let named =
             |error: io::Error| io::Error::new(error.kind(), format!("{}: {error}", file.display()));
         let text = fs::read(file).map_err(named)?;
         let found = CertificateDer::pem_slice_iter(&text).filter_map(Result::ok);
-        let (added, _) = roots.add_parsable_certificates(found);
-        if added == 0 {
+        let valid =
+            Vec::from_iter(found.filter(|one| RootCertStore::empty().add(one.clone()).is_ok()));
+        if valid.is_empty() {
             let why =
                 io::Error::new(io::ErrorKind::InvalidData, "the file contains no PEM certificate");
             return Err(named(why));
         }
+        authorities.extend(valid);
     }
-    Ok(roots)
+    Ok(authorities)
 }
 
 impl Https {
@@ -121,7 +129,9 @@ impl Https {
     /// # Errors
     /// A file of certificates cannot be read, or holds none.
     pub fn new(rt: Rt, options: &HttpsOptions) -> io::Result<Self> {
-        let roots = roots(options)?;
+        let authorities = authorities(options)?;
+        let mut roots = RootCertStore::empty();
+        roots.add_parsable_certificates(authorities.iter().cloned());
         if roots.is_empty() {
             tracing::warn!(
                 "this system has no CA certificates; webhooks cannot be sent unless \
@@ -133,6 +143,7 @@ impl Https {
         Ok(Self {
             rt,
             tls: Arc::new(tls),
+            authorities,
             allow: options.allow.clone(),
             plain_to_loopback: options.plain_to_loopback,
         })

@@ -1,18 +1,34 @@
 //! Submits one email over TLS (RFC 6409), with the address policy, the proxy and the CAs of webhooks.
 
-use std::{net::IpAddr, sync::Arc};
+use std::{
+    error::Error as _,
+    io,
+    net::{IpAddr, SocketAddr},
+    pin::Pin,
+    sync::Arc,
+    task::{Context, Poll},
+};
 
-use base64::{Engine as _, engine::general_purpose::STANDARD};
+use futures::FutureExt;
 use http::Uri;
+use lettre::transport::smtp::{
+    Error,
+    authentication::{Credentials, Mechanism},
+    client::{AsyncSmtpConnection, AsyncTokioStream, Certificate, CertificateStore, TlsParameters},
+    extension::ClientId,
+    response::{Response, Severity},
+};
 use palisade_contract::events::Mail;
 use rustls::pki_types::ServerName;
-use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader};
-use tokio_rustls::TlsConnector;
+use tokio::{
+    io::{AsyncRead, AsyncWrite, ReadBuf},
+    net::TcpStream,
+};
+use tokio_rustls::{TlsConnector, client::TlsStream};
 
 use super::{Https, host_of};
 
-/// The maximum bytes of one reply.
-const REPLY_BYTES_MAX: u64 = 16 * 1024;
+const MECHANISMS: [Mechanism; 2] = [Mechanism::Plain, Mechanism::Login];
 
 /// An SMTP server's address.
 pub(crate) struct Server {
@@ -45,153 +61,160 @@ impl Server {
 }
 
 pub(super) async fn submit(https: &Https, mail: &Mail) -> Result<(), String> {
-    let Server { host, port, uses_starttls } =
-        Server::parse(&mail.server).ok_or("the SMTP server's URL is invalid")?;
-    let mut stream = https.connect(&host, port, false).await?;
-    let hello = match stream.local_addr().map_err(broken)?.ip() {
-        IpAddr::V4(address) => format!("EHLO [{address}]"),
-        IpAddr::V6(address) => format!("EHLO [IPv6:{address}]"),
+    let server = Server::parse(&mail.server).ok_or("the SMTP server's URL is invalid")?;
+    let mut connection = connect(https, server).await?;
+    if !mail.password.is_empty() {
+        log_in(&mut connection, mail).await?;
+    }
+    transfer(&mut connection, mail).await?;
+
+    // The message is accepted. This does not wait for a reply, because a timeout now would have it sent again.
+    if let Some(Err(error)) = connection.quit().now_or_never() {
+        tracing::debug!(%error, "the mail server closed the connection early");
+    }
+    Ok(())
+}
+
+/// `EVT-4`: lettre gets a connection whose address is checked, and never opens one.
+async fn connect(https: &Https, server: Server) -> Result<AsyncSmtpConnection, String> {
+    let Server { host, port, uses_starttls } = server;
+    let stream = https.connect(&host, port, false).await?;
+    let own = stream.local_addr().map_err(|error| format!("the connection failed: {error}"))?;
+    let hello = match own.ip() {
+        IpAddr::V4(address) => ClientId::Ipv4(address),
+        IpAddr::V6(address) => ClientId::Ipv6(address),
     };
 
+    let stream: Box<dyn AsyncTokioStream> = if uses_starttls {
+        Box::new(stream)
+    } else {
+        Box::new(Encrypted::start(https, &host, stream).await?)
+    };
+    let connection = AsyncSmtpConnection::connect_with_transport(stream, &hello).await;
+    let mut connection = connection.map_err(|error| failure("the connection", &error))?;
+
     if uses_starttls {
-        let mut plain = Session(BufReader::new(stream));
-        plain.reply().await?.require(2, "the connection")?;
-        plain.ask(&hello).await?.require(2, "EHLO")?;
-        plain.ask("STARTTLS").await?.require(2, "STARTTLS")?;
-        // This drops whatever else has arrived unencrypted.
-        stream = plain.0.into_inner();
+        if !connection.can_starttls() {
+            return Err("the mail server does not offer STARTTLS".to_owned());
+        }
+        let tls = tls_parameters(https, host).map_err(|error| failure("STARTTLS", &error))?;
+        connection.starttls(tls, &hello).await.map_err(|error| failure("STARTTLS", &error))?;
     }
-
-    let mut tls = rustls::ClientConfig::clone(&https.tls);
-    tls.alpn_protocols.clear();
-    let name = ServerName::try_from(host.clone())
-        .map_err(|_| format!("{host} is not a valid TLS server name"))?;
-    let stream = TlsConnector::from(Arc::new(tls)).connect(name, stream).await;
-    let stream = stream.map_err(|error| format!("TLS handshake with {host} failed: {error}"))?;
-
-    let mut session = Session(BufReader::new(stream));
-    if !uses_starttls {
-        session.reply().await?.require(2, "the connection")?;
-    }
-    let features = session.ask(&hello).await?;
-    features.require(2, "EHLO")?;
-    if !mail.password.is_empty() {
-        session.log_in(&features, mail).await?;
-    }
-    session.transfer(mail).await
+    Ok(connection)
 }
 
-fn broken(error: std::io::Error) -> String {
-    format!("the connection failed: {error}")
+/// lettre takes no configuration of rustls, so this gives it the same CAs.
+fn tls_parameters(https: &Https, host: String) -> Result<TlsParameters, Error> {
+    let mut builder = TlsParameters::builder(host).certificate_store(CertificateStore::None);
+    for authority in &https.authorities {
+        builder = builder.add_root_certificate(Certificate::from_der(authority.to_vec())?);
+    }
+    builder.build_rustls()
 }
 
-struct Reply {
-    code: u16,
-    lines: Vec<String>,
+async fn log_in(connection: &mut AsyncSmtpConnection, mail: &Mail) -> Result<(), String> {
+    if connection.server_info().get_auth_mechanism(&MECHANISMS).is_none() {
+        return Err("the mail server offers neither AUTH PLAIN nor AUTH LOGIN".to_owned());
+    }
+    let credentials = Credentials::new(mail.user.clone(), mail.password.clone());
+    let Err(error) = connection.auth(&MECHANISMS, &credentials).await else { return Ok(()) };
+
+    // SEC-1: the error's text may repeat what was sent.
+    Err(match error.status() {
+        Some(code) if refuses_passwords(&reply_text(&error)) => format!(
+            "the mail server accepts no password for this mailbox, because its Microsoft 365 organization has turned \
+             that off ({code}); ask its admin for SMTP AUTH, or use another mail server"
+        ),
+        Some(code) => format!("the mail server refused the user or password: {code}"),
+        None => "the mail server did not complete the login".to_owned(),
+    })
 }
 
-impl Reply {
-    /// Fails unless the code's first digit is `class`.
-    fn require(&self, class: u16, what: &str) -> Result<(), String> {
-        if self.code / 100 == class {
-            return Ok(());
-        }
-        Err(format!("the mail server refused {what}: {} {}", self.code, self.lines.join(" ")))
+/// Microsoft 365 uses 5.7.139 for a wrong password too, so only its words tell the two apart.
+fn refuses_passwords(text: &str) -> bool {
+    let is_turned_off = text.contains("is disabled") || text.contains("security defaults");
+    text.starts_with("5.7.30 ") || (text.starts_with("5.7.139 ") && is_turned_off)
+}
+
+/// Unlike lettre's `send`, this says whether the server refused the sender, a recipient or the message.
+async fn transfer(connection: &mut AsyncSmtpConnection, mail: &Mail) -> Result<(), String> {
+    let reply = connection.command(format!("MAIL FROM:<{}>\r\n", mail.from)).await;
+    require(reply, Severity::PositiveCompletion, "the sender")?;
+    for recipient in &mail.to {
+        let reply = connection.command(format!("RCPT TO:<{recipient}>\r\n")).await;
+        require(reply, Severity::PositiveCompletion, recipient)?;
     }
 
-    /// Microsoft 365 uses 5.7.139 for a wrong password too, so only its words tell the two apart.
-    fn refuses_passwords(&self) -> bool {
-        let text = self.lines.join(" ");
-        let is_turned_off = text.contains("is disabled") || text.contains("security defaults");
-        text.starts_with("5.7.30 ") || (text.starts_with("5.7.139 ") && is_turned_off)
-    }
+    let reply = connection.command("DATA\r\n").await;
+    require(reply, Severity::PositiveIntermediate, "the message")?;
+    let reply = connection.message(mail.content.as_bytes()).await;
+    require(reply, Severity::PositiveCompletion, "the message")
+}
 
-    fn offers(&self, mechanism: &str) -> bool {
-        self.lines.iter().any(|line| {
-            let line = line.to_ascii_uppercase();
-            line.starts_with("AUTH ") && line.split(' ').any(|word| word == mechanism)
-        })
+fn require(reply: Result<Response, Error>, severity: Severity, what: &str) -> Result<(), String> {
+    let code = reply.map_err(|error| failure(what, &error))?.code();
+    if code.severity != severity {
+        return Err(format!("the mail server refused {what}: {code}"));
+    }
+    Ok(())
+}
+
+fn failure(what: &str, error: &Error) -> String {
+    match error.status() {
+        Some(code) => format!("the mail server refused {what}: {code} {}", reply_text(error)),
+        None => format!("the connection failed: {error}"),
     }
 }
 
-struct Session<S>(BufReader<S>);
+fn reply_text(error: &Error) -> String {
+    error.source().map(ToString::to_string).unwrap_or_default()
+}
 
-impl<S: AsyncRead + AsyncWrite + Unpin> Session<S> {
-    async fn reply(&mut self) -> Result<Reply, String> {
-        let mut limited = (&mut self.0).take(REPLY_BYTES_MAX);
-        let mut lines = vec![];
-        loop {
-            let mut bytes = vec![];
-            limited.read_until(b'\n', &mut bytes).await.map_err(broken)?;
-            let line = String::from_utf8_lossy(&bytes);
-            let code = line.get(..3).and_then(|code| code.parse::<u16>().ok());
-            let code = code.ok_or("the mail server sent no valid SMTP reply")?;
+/// A connection with TLS from its first byte. lettre starts that only on a connection that it opens itself.
+#[derive(Debug)]
+struct Encrypted(TlsStream<TcpStream>);
 
-            lines.push(line.get(4..).unwrap_or_default().trim().to_owned());
-            if line.get(3..4) != Some("-") {
-                return Ok(Reply { code, lines });
-            }
-        }
+impl Encrypted {
+    async fn start(https: &Https, host: &str, stream: TcpStream) -> Result<Self, String> {
+        let mut tls = rustls::ClientConfig::clone(&https.tls);
+        tls.alpn_protocols.clear();
+        let name = ServerName::try_from(host.to_owned())
+            .map_err(|_| format!("{host} is not a valid TLS server name"))?;
+        let stream = TlsConnector::from(Arc::new(tls)).connect(name, stream).await;
+        stream.map(Self).map_err(|error| format!("TLS handshake with {host} failed: {error}"))
+    }
+}
+
+impl AsyncTokioStream for Encrypted {
+    fn peer_addr(&self) -> io::Result<SocketAddr> {
+        self.0.get_ref().0.peer_addr()
+    }
+}
+
+impl AsyncRead for Encrypted {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.0).poll_read(cx, buffer)
+    }
+}
+
+impl AsyncWrite for Encrypted {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.0).poll_write(cx, bytes)
     }
 
-    async fn write(&mut self, line: &str) -> Result<(), String> {
-        let line = format!("{line}\r\n");
-        self.0.write_all(line.as_bytes()).await.map_err(broken)?;
-        self.0.flush().await.map_err(broken)
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.0).poll_flush(cx)
     }
 
-    async fn ask(&mut self, line: &str) -> Result<Reply, String> {
-        self.write(line).await?;
-        self.reply().await
-    }
-
-    async fn log_in(&mut self, features: &Reply, mail: &Mail) -> Result<(), String> {
-        let steps = if features.offers("PLAIN") {
-            let login = STANDARD.encode(format!("\0{}\0{}", mail.user, mail.password));
-            vec![format!("AUTH PLAIN {login}")]
-        } else if features.offers("LOGIN") {
-            vec![
-                "AUTH LOGIN".to_owned(),
-                STANDARD.encode(&mail.user),
-                STANDARD.encode(&mail.password),
-            ]
-        } else {
-            return Err("the mail server offers neither AUTH PLAIN nor AUTH LOGIN".to_owned());
-        };
-
-        for step in steps {
-            let reply = self.ask(&step).await?;
-            match reply.code {
-                235 => return Ok(()),
-                334 => {}
-                code if reply.refuses_passwords() => {
-                    return Err(format!(
-                        "the mail server accepts no password for this mailbox, because its Microsoft 365 organization \
-                         has turned that off ({code}); ask its admin for SMTP AUTH, or use another mail server"
-                    ));
-                }
-                // SEC-1: the reply's text may repeat what was sent.
-                code => {
-                    return Err(format!("the mail server refused the user or password: {code}"));
-                }
-            }
-        }
-        Err("the mail server asked for more than a user and a password".to_owned())
-    }
-
-    async fn transfer(&mut self, mail: &Mail) -> Result<(), String> {
-        self.ask(&format!("MAIL FROM:<{}>", mail.from)).await?.require(2, "the sender")?;
-        for recipient in &mail.to {
-            self.ask(&format!("RCPT TO:<{recipient}>")).await?.require(2, recipient)?;
-        }
-        self.ask("DATA").await?.require(3, "the message")?;
-        let content = format!("{}\r\n.", mail.content.replace("\n.", "\n.."));
-        self.ask(&content).await?.require(2, "the message")?;
-
-        // The message is accepted, so a failure now must not have it sent again.
-        if let Err(error) = self.write("QUIT").await {
-            tracing::debug!(%error, "the mail server closed the connection early");
-        }
-        Ok(())
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.0).poll_shutdown(cx)
     }
 }

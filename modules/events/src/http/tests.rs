@@ -335,7 +335,8 @@ async fn mailed(scheme: &str, plain: Script<'_>, encrypted: Script<'_>) -> Resul
 
 #[tokio::test]
 async fn email_and_its_password_are_sent_only_after_starttls() {
-    let plain = |reply| [("", "220 x\r\n"), (EHLO, "250 x\r\n"), ("STARTTLS\r\n", reply)];
+    let plain =
+        |reply| [("", "220 x\r\n"), (EHLO, "250-x\r\n250 STARTTLS\r\n"), ("STARTTLS\r\n", reply)];
     let encrypted = [
         (EHLO, "250-x\r\n250 AUTH LOGIN PLAIN\r\n"),
         ("AUTH PLAIN AHUAcA==\r\n", "235 ok\r\n"),
@@ -349,6 +350,9 @@ async fn email_and_its_password_are_sent_only_after_starttls() {
 
     let error = mailed("smtp", &plain("502 no\r\n"), &[]).await.unwrap_err();
     assert_eq!(error, "the mail server refused STARTTLS: 502 no");
+
+    let error = mailed("smtp", &[("", "220 x\r\n"), (EHLO, "250 x\r\n")], &[]).await.unwrap_err();
+    assert_eq!(error, "the mail server does not offer STARTTLS");
 }
 
 #[tokio::test]
@@ -356,8 +360,8 @@ async fn a_refused_login_does_not_quote_the_mail_server() {
     let encrypted = [
         ("", "220 x\r\n"),
         (EHLO, "250-x\r\n250 AUTH LOGIN\r\n"),
-        ("AUTH LOGIN\r\n", "334 x\r\n"),
-        ("dQ==\r\n", "334 x\r\n"),
+        ("AUTH LOGIN\r\n", "334 VXNlcm5hbWU6\r\n"),
+        ("dQ==\r\n", "334 UGFzc3dvcmQ6\r\n"),
         ("cA==\r\n", "535 cA== is wrong\r\n"),
     ];
     let error = mailed("smtps", &[], &encrypted).await.unwrap_err();
