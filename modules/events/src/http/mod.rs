@@ -97,7 +97,7 @@ pub struct Https {
     rt: Rt,
     tls: Arc<rustls::ClientConfig>,
     /// The CAs that `tls` trusts.
-    authorities: Vec<CertificateDer<'static>>,
+    authorities: Arc<[CertificateDer<'static>]>,
     allow: Vec<IpNet>,
     plain_to_loopback: bool,
 }
@@ -143,7 +143,7 @@ impl Https {
         Ok(Self {
             rt,
             tls: Arc::new(tls),
-            authorities,
+            authorities: authorities.into(),
             allow: options.allow.clone(),
             plain_to_loopback: options.plain_to_loopback,
         })
@@ -213,6 +213,7 @@ impl Https {
         let sender = Self {
             rt: self.rt.clone(),
             tls: self.tls.clone(),
+            authorities: self.authorities.clone(),
             allow: self.allow.clone(),
             plain_to_loopback: self.plain_to_loopback,
         };

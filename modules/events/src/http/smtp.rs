@@ -106,7 +106,7 @@ async fn connect(https: &Https, server: Server) -> Result<AsyncSmtpConnection, S
 /// lettre takes no configuration of rustls, so this gives it the same CAs.
 fn tls_parameters(https: &Https, host: String) -> Result<TlsParameters, Error> {
     let mut builder = TlsParameters::builder(host).certificate_store(CertificateStore::None);
-    for authority in &https.authorities {
+    for authority in https.authorities.iter() {
         builder = builder.add_root_certificate(Certificate::from_der(authority.to_vec())?);
     }
     builder.build_rustls()
