@@ -7,12 +7,7 @@
 //! data/history.aside-1/     an unusable history; the newest two are kept
 //! ```
 
-use std::{
-    fs, io,
-    os::unix::fs::FileExt,
-    path::{Path, PathBuf},
-    sync::Arc,
-};
+use std::{fs, io, os::unix::fs::FileExt, path::PathBuf, sync::Arc};
 
 use palisade_files::sync_dir;
 
