@@ -6,9 +6,7 @@ use std::{
 };
 
 use palisade_client::{Answer, Call, Client};
-use palisade_contract::harms::{HarmKind, RESPONSE_FIELD, ReportedHarm};
-use serde::Deserialize;
-use serde_json::Value;
+use palisade_contract::harms::{HarmKind, RESPONSE_FIELD};
 
 use crate::output;
 
@@ -54,12 +52,6 @@ pub(crate) fn attach(mut client: Client) -> Client {
         crate::committed::note(call);
         print(call, answer);
     })
-}
-
-/// The harms that a response lists, without those of a kind that only a later release knows.
-pub(crate) fn listed(response: &Value) -> Vec<ReportedHarm> {
-    let all = response[RESPONSE_FIELD].as_array().into_iter().flatten();
-    all.filter_map(|harm| ReportedHarm::deserialize(harm).ok()).collect()
 }
 
 /// Prints all harms of a dry run, and otherwise those without consent, the routes that are opened and the snapshots

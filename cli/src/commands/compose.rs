@@ -367,7 +367,7 @@ impl Host for Pasted {
 }
 
 /// The directory of a Compose file, and this process's environment.
-struct Directory<'a>(&'a Path);
+pub(super) struct Directory<'a>(&'a Path);
 
 impl Directory<'_> {
     /// The path from here of a file that is named from the working directory.
