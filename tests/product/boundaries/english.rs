@@ -43,7 +43,7 @@ const ALLOWED: &[(&str, usize, &str)] = &[
     ("libraries/document/src/json.rs", 1, "serde"),
     ("libraries/https/src/proxy.rs", 4, "hyper"),
     ("libraries/metrics/src/process.rs", 1, "Linux"),
-    ("modules/events/src/http/smtp.rs", 3, "SMTP"),
+    ("modules/events/src/http/smtp.rs", 2, "SMTP"),
     ("modules/metal/src/spec.rs", 2, "PEM"),
     ("modules/telemetry/src/logs.rs", 1, "PEM"),
     ("providers/hetzner/src/robot.rs", 1, "Hetzner"),
