@@ -13,8 +13,15 @@ use sha2::{Digest, Sha256};
 use crate::support::{Replicas, Slot, example, list, number, text, until};
 
 /// The backup of each release, without its ending.
-const BACKUPS: [&str; 6] =
-    [FIRST, "cluster-0.2.0", "cluster-0.3.0", "cluster-0.4.0", "cluster-0.5.0", "cluster-0.6.0"];
+const BACKUPS: [&str; 7] = [
+    FIRST,
+    "cluster-0.2.0",
+    "cluster-0.3.0",
+    "cluster-0.4.0",
+    "cluster-0.5.0",
+    "cluster-0.6.0",
+    "cluster-0.7.0",
+];
 /// This release did not encrypt backups or isolate tenants.
 const FIRST: &str = "cluster-0.1.0";
 /// What each of them holds.

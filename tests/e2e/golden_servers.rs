@@ -35,6 +35,8 @@ struct Archive {
     join_flags: [&'static str; 2],
     /// Whether it has an image in `registry`, and the volumes of Docker in `engine`.
     has_containers: bool,
+    /// The apps that have backups in the store.
+    apps: &'static [&'static str],
 }
 
 const RELEASE_0_5: Archive = Archive {
@@ -42,12 +44,20 @@ const RELEASE_0_5: Archive = Archive {
     started_at: 1_798_866_000,
     join_flags: ["", ""],
     has_containers: false,
+    apps: &["shop"],
 };
 const RELEASE_0_6: Archive = Archive {
     file: "servers-0.6.0.tar.gz",
     started_at: 1_799_025_240,
     join_flags: ["--allow-host-path /usr", "--failover-port 7422 --dns off"],
     has_containers: true,
+    apps: &["shop", "ledger"],
+};
+const RELEASE_0_7: Archive = Archive {
+    file: "servers-0.7.0.tar.gz",
+    started_at: 1_799_162_220,
+    apps: &["shop", "ledger", "wiki"],
+    ..RELEASE_0_6
 };
 
 /// Gives the engine in the directory `$0` the archive's image and volumes. The agent links to `/mnt/engine/volumes`.
@@ -60,6 +70,27 @@ done
 rm -r engine/volumes
 ln -s "$0/data/volumes" engine/volumes
 "#;
+
+/// A home with the files of an archive. It is also at `/mnt`, for the calling thread only.
+pub fn unpacked(archive: &str) -> Option<Home> {
+    #[expect(deprecated, reason = "only `FILES` makes it unsafe")]
+    if rustix::thread::unshare(UnshareFlags::NEWNS | UnshareFlags::FS).is_err() {
+        skip(Need::Root);
+        return None;
+    }
+    let home = Home::new();
+    let script = "mount --make-rslave /; mount --bind . /mnt; tar -xzf \"$0\"";
+    let file = golden(archive);
+    finish(Command::new("sh").args(["-ec", script]).arg(file).current_dir(home.path())).ok();
+    Some(home)
+}
+
+/// Moves the clock of the home's commands, so that it now shows these Unix seconds.
+pub fn set_clock(home: &mut Home, seconds: i64) -> Option<()> {
+    let now = i64::try_from(UNIX_EPOCH.elapsed().unwrap().as_secs()).unwrap();
+    home.environment.extend(clock::shifted(&format!("{:+}", seconds - now))?);
+    Some(())
+}
 
 /// The unpacked files, in a network and with mounts that only the calling thread has.
 struct Servers {
@@ -81,19 +112,8 @@ impl Servers {
         // The engine is not shared, because the archive's ports and node ids are fixed.
         let engine = archive.has_containers.then(|| Engine::try_new(Kind::Docker));
         let engine = engine.transpose().map_err(skip).ok()?;
-        let now = i64::try_from(UNIX_EPOCH.elapsed().unwrap().as_secs()).unwrap();
-        let environment = clock::shifted(&format!("{:+}", archive.started_at - now))?;
-        #[expect(deprecated, reason = "only `FILES` makes it unsafe")]
-        if rustix::thread::unshare(UnshareFlags::NEWNS | UnshareFlags::FS).is_err() {
-            skip(Need::Root);
-            return None;
-        }
-
-        let mut home = Home::new();
-        home.environment.extend(environment);
-        let script = "mount --make-rslave /; mount --bind . /mnt; tar -xzf \"$0\"";
-        let file = golden(archive.file);
-        finish(Command::new("sh").args(["-ec", script]).arg(file).current_dir(home.path())).ok();
+        let mut home = unpacked(archive.file)?;
+        set_clock(&mut home, archive.started_at)?;
         if let Some(engine) = &engine {
             engine.enter();
             home.engine = engine.socket();
@@ -238,7 +258,7 @@ mod release_0_5 {
 }
 
 /// Each file `content` names the moment at which it was written, its service and its directory.
-mod release_0_6 {
+mod from_release_0_6 {
     use super::*;
 
     /// Checks `shop` or its clone. The variable `PASSWORD` names the moment too.
@@ -277,57 +297,109 @@ mod release_0_6 {
         content
     }
 
-    #[test]
-    fn the_servers_keep_their_volumes_old_copies_clone_and_snapshots() {
-        let Some(mut servers) = Servers::unpack(RELEASE_0_6) else { return };
+    /// `wiki` has instant snapshots, and `web` mounts a subpath of the volume of `db`.
+    #[track_caller]
+    fn assert_wiki_has(servers: &Servers, moment: &str) {
+        let db = |command: &str| servers.exec("wiki-db", command);
+        let public = format!("{moment} web /public\nsent file\n");
+        assert_eq!(db("cat /data/content"), format!("{moment} db /data\n"));
+        assert_eq!(db("cat /data/public/content /data/public/index"), public);
+        assert_eq!(servers.exec("wiki-web", "cat /public/content /public/index"), public);
+        assert_eq!(db("printenv DATABASE_URL"), format!("postgres://wiki:{moment}@db\n"));
+    }
+
+    #[track_caller]
+    fn assert_apps_have(servers: &Servers, moment: &str) {
+        assert_shop_has(servers, "shop", moment);
+        assert_ledger_has(servers, moment);
+        if servers.archive.apps.contains(&"wiki") {
+            assert_wiki_has(servers, moment);
+        }
+    }
+
+    /// `old_copies` has the suffixes of the copies that a restore of `shop` has left.
+    fn start_and_check(archive: Archive, old_copies: [&str; 2]) -> Option<Servers> {
+        let mut servers = Servers::unpack(archive)?;
         servers.start_replica("cluster");
         servers.start_agents();
-        assert_shop_has(&servers, "shop", "newest");
-        assert_ledger_has(&servers, "newest");
+        assert_apps_have(&servers, "newest");
 
-        assert_eq!(content(&servers, "shop_rows~old-1znsx0"), "replaced db /data\n");
-        assert_eq!(content(&servers, "shop-db-1.VOLUME-kept~old-07e886"), "replaced db /kept\n");
+        let [rows, kept] = old_copies;
+        assert_eq!(content(&servers, &format!("shop_rows~{rows}")), "replaced db /data\n");
+        let kept = format!("shop-db-1.VOLUME-kept~{kept}");
+        assert_eq!(content(&servers, &kept), "replaced db /kept\n");
         let first = snapshot(&servers, "shop", "first");
         assert_eq!(content(&servers, &format!("shop_rows@{first}")), "first db /data\n");
 
         servers.promote("ledger_rows");
         assert_ledger_has(&servers, "newest");
 
-        for app in ["shop", "ledger"] {
+        for app in servers.archive.apps {
             let id = snapshot(&servers, app, "golden");
             servers.run(&format!("app restore {app} --to {id} --yes")).ok();
         }
-        assert_shop_has(&servers, "shop", "snapshot");
-        assert_ledger_has(&servers, "snapshot");
+        assert_apps_have(&servers, "snapshot");
 
         assert_shop_has(&servers, "staging", "clone");
         assert_eq!(text(&servers.run("-o json app show staging").json(), "/copyOf"), "shop");
+        Some(servers)
     }
 
-    #[test]
-    fn the_manifests_bring_the_apps_to_another_cluster() {
-        let Some(mut servers) = Servers::unpack(RELEASE_0_6) else { return };
+    fn restore_in_another_cluster(archive: Archive) {
+        let Some(mut servers) = Servers::unpack(archive) else { return };
         servers.lose_machines();
         servers.run(&format!("init --dir other --as test {REPLICA}")).ok();
         servers.start_replica("other");
         servers.join_empty_agents();
 
-        for app in ["shop", "ledger"] {
+        for app in servers.archive.apps {
             servers.run(&format!("app restore {app} {RECOVERY_FILE}")).ok();
         }
-        assert_shop_has(&servers, "shop", "backup");
-        assert_ledger_has(&servers, "backup");
+        assert_apps_have(&servers, "backup");
+    }
+
+    fn rebuild_and_restore(archive: Archive) {
+        let Some(mut servers) = Servers::unpack(archive) else { return };
+        servers.rebuild();
+
+        for app in servers.archive.apps {
+            servers.run(&format!("app restore {app}")).ok();
+        }
+        assert_apps_have(&servers, "backup");
     }
 
     #[test]
-    fn the_recovery_file_and_the_store_bring_the_apps_back() {
-        let Some(mut servers) = Servers::unpack(RELEASE_0_6) else { return };
-        servers.rebuild();
+    fn the_servers_of_0_6_keep_their_volumes_old_copies_clone_and_snapshots() {
+        start_and_check(RELEASE_0_6, ["old-1znsx0", "old-07e886"]);
+    }
 
-        for app in ["shop", "ledger"] {
-            servers.run(&format!("app restore {app}")).ok();
-        }
-        assert_shop_has(&servers, "shop", "backup");
-        assert_ledger_has(&servers, "backup");
+    #[test]
+    fn the_servers_of_0_7_also_keep_their_instant_pool_subpath_and_references() {
+        let Some(servers) = start_and_check(RELEASE_0_7, ["old-r4wj1b", "old-3e20e3"]) else {
+            return;
+        };
+        assert_eq!(servers.exec("wiki-db", "stat -fc %T /data"), "btrfs\n");
+        servers.run("env set --app wiki PASSWORD=later").ok();
+        assert_eq!(servers.exec("wiki-db", "printenv DATABASE_URL"), "postgres://wiki:later@db\n");
+    }
+
+    #[test]
+    fn the_manifests_of_0_6_bring_the_apps_to_another_cluster() {
+        restore_in_another_cluster(RELEASE_0_6);
+    }
+
+    #[test]
+    fn the_manifests_of_0_7_bring_the_apps_to_another_cluster() {
+        restore_in_another_cluster(RELEASE_0_7);
+    }
+
+    #[test]
+    fn the_recovery_file_and_the_store_of_0_6_bring_the_apps_back() {
+        rebuild_and_restore(RELEASE_0_6);
+    }
+
+    #[test]
+    fn the_recovery_file_and_the_store_of_0_7_bring_the_apps_back() {
+        rebuild_and_restore(RELEASE_0_7);
     }
 }

@@ -21,13 +21,14 @@ use serde_json::{Value, json};
 use super::tenants::{World, admin, furnished};
 
 /// The rows of each release, oldest first; the last one has some of every table there is.
-const RELEASES: [&str; 6] = [
+const RELEASES: [&str; 7] = [
     "tables-0.1.0.jsonl",
     "tables-0.2.0.jsonl",
     "tables-0.3.0.jsonl",
     "tables-0.4.0.jsonl",
     "tables-0.5.0.jsonl",
     "tables-0.6.0.jsonl",
+    "tables-0.7.0.jsonl",
 ];
 /// How many rows of a table are kept.
 const SOME: usize = 4;
@@ -197,8 +198,8 @@ fn the_newest_rows_are_of_every_table() {
 }
 
 /// Where an object is a map by names of its own, in which what is added is another entry, and what gets no field in a minor
-/// release: a reference to a secret, which serde buffers, and the tag of a probe.
-const MAPS: [&str; 34] = [
+/// release: a reference to a secret, which serde buffers, and the tag of a probe or of a deploy's cause.
+const MAPS: [&str; 43] = [
     "/rehearsalUsers",
     "/record/variables",
     "/machineCost",
@@ -233,6 +234,15 @@ const MAPS: [&str; 34] = [
     "/selector",
     "/stores",
     "/volumes",
+    "/cause",
+    "/credentials",
+    "/env/DATABASE_URL",
+    "/files/~1run~1secrets~1key",
+    "/instanceOptions",
+    "/recreated",
+    "/secretEnv",
+    "/settings",
+    "/templates",
 ];
 
 /// With a field that the next release may add, wherever there is an object.
