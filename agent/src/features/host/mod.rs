@@ -28,7 +28,7 @@ use futures::future::select;
 use palisade_node_config::{
     Capability,
     host::{self, Assigned},
-    section::{self, Section},
+    section,
 };
 use tokio::sync::Notify;
 
