@@ -14,19 +14,19 @@ pub struct ReadmitRequest {
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 #[prost(skip_debug)]
 pub struct IngressUpdate {
-    /// `palisade_plan::ingress::Update` as JSON. It can contain private keys.
+    /// `palisade_node_config::ingress::Update` as JSON. It can contain private keys.
     #[prost(bytes = "vec", tag = "1")]
     pub json: ::prost::alloc::vec::Vec<u8>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct IngressReport {
-    /// `palisade_plan::ingress::Report` as JSON.
+    /// `palisade_node_config::ingress::Report` as JSON.
     #[prost(bytes = "vec", tag = "1")]
     pub json: ::prost::alloc::vec::Vec<u8>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct NetworkReport {
-    /// `palisade_plan::network::Report` as JSON.
+    /// `palisade_node_config::network::Report` as JSON.
     #[prost(bytes = "vec", tag = "1")]
     pub json: ::prost::alloc::vec::Vec<u8>,
 }
@@ -37,7 +37,7 @@ pub struct VolumeReport {
     /// From the Welcome. A report is refused once the node has another session.
     #[prost(string, tag = "1")]
     pub session_id: ::prost::alloc::string::String,
-    /// `palisade_plan::disks::Report` as JSON.
+    /// `palisade_node_config::disks::Report` as JSON.
     #[prost(bytes = "vec", tag = "2")]
     pub json: ::prost::alloc::vec::Vec<u8>,
 }
@@ -45,13 +45,13 @@ pub struct VolumeReport {
 pub struct VolumeReportTaken {}
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct FailoverReport {
-    /// `palisade_plan::failover::Report` as JSON.
+    /// `palisade_node_config::failover::Report` as JSON.
     #[prost(bytes = "vec", tag = "1")]
     pub json: ::prost::alloc::vec::Vec<u8>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct FailoverAnswer {
-    /// `palisade_plan::failover::Answer` as JSON.
+    /// `palisade_node_config::failover::Answer` as JSON.
     #[prost(bytes = "vec", tag = "1")]
     pub json: ::prost::alloc::vec::Vec<u8>,
 }
@@ -224,13 +224,13 @@ pub struct Hello {
     pub fence: ::core::option::Option<Fence>,
     #[prost(message, optional, tag = "8")]
     pub status: ::core::option::Option<Status>,
-    /// It carries out commands; an agent that does not is sent none.
+    /// Always true. Without it, a replica of 0.7.0 sends no commands.
     #[prost(bool, tag = "9")]
     pub takes_commands: bool,
-    /// It opens tunnels and reports usage; an agent that does not is asked for neither.
+    /// Always true. Without it, a replica of 0.7.0 asks for no tunnels and no usage.
     #[prost(bool, tag = "50")]
     pub serves_access: bool,
-    /// It reads NodeSpec.sections, and its spec has none. An older version may have dropped them when it stored the spec.
+    /// Its spec has no sections. An earlier release may have dropped them when it saved the spec.
     #[prost(bool, tag = "90")]
     pub lacks_sections: bool,
 }
@@ -550,7 +550,7 @@ pub struct NodeSpec {
     pub fence: ::core::option::Option<Fence>,
     #[prost(message, repeated, tag = "4")]
     pub instances: ::prost::alloc::vec::Vec<InstanceSpec>,
-    /// The node's plan as JSON (see the crate palisade-plan); empty: it has none.
+    /// The node's plan as JSON (see the crate palisade-node-config); empty: it has none.
     #[prost(bytes = "vec", tag = "60")]
     pub plan: ::prost::alloc::vec::Vec<u8>,
     /// The sections `access`, `telemetry`, `site`, `daemon` and `hostConfig` as a JSON object; empty: it has none.
@@ -1632,7 +1632,7 @@ pub mod readmission_client {
     )]
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
-    /// For a node whose certificate is no longer accepted. A replica before 0.4.0 returns UNIMPLEMENTED.
+    /// For a node whose certificate is no longer accepted.
     #[derive(Debug, Clone)]
     pub struct ReadmissionClient<T> {
         inner: tonic::client::Grpc<T>,
@@ -1749,7 +1749,7 @@ pub mod readmission_server {
             request: tonic::Request<super::ReadmitRequest>,
         ) -> std::result::Result<tonic::Response<super::RenewResponse>, tonic::Status>;
     }
-    /// For a node whose certificate is no longer accepted. A replica before 0.4.0 returns UNIMPLEMENTED.
+    /// For a node whose certificate is no longer accepted.
     #[derive(Debug)]
     pub struct ReadmissionServer<T> {
         inner: Arc<T>,
@@ -1922,7 +1922,7 @@ pub mod ingress_client {
     )]
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
-    /// What an ingress node follows beside its session. A replica before 0.3.0 returns UNIMPLEMENTED.
+    /// What an ingress node follows beside its session.
     #[derive(Debug, Clone)]
     pub struct IngressClient<T> {
         inner: tonic::client::Grpc<T>,
@@ -2044,7 +2044,7 @@ pub mod ingress_server {
             request: tonic::Request<tonic::Streaming<super::IngressReport>>,
         ) -> std::result::Result<tonic::Response<Self::FollowStream>, tonic::Status>;
     }
-    /// What an ingress node follows beside its session. A replica before 0.3.0 returns UNIMPLEMENTED.
+    /// What an ingress node follows beside its session.
     #[derive(Debug)]
     pub struct IngressServer<T> {
         inner: Arc<T>,
@@ -2220,7 +2220,7 @@ pub mod network_client {
     )]
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
-    /// What a node reports about the cluster network. A replica before 0.3.0 returns UNIMPLEMENTED.
+    /// What a node reports about the cluster network.
     #[derive(Debug, Clone)]
     pub struct NetworkClient<T> {
         inner: tonic::client::Grpc<T>,
@@ -2339,7 +2339,7 @@ pub mod network_server {
             tonic::Status,
         >;
     }
-    /// What a node reports about the cluster network. A replica before 0.3.0 returns UNIMPLEMENTED.
+    /// What a node reports about the cluster network.
     #[derive(Debug)]
     pub struct NetworkServer<T> {
         inner: Arc<T>,
@@ -2510,7 +2510,7 @@ pub mod volumes_client {
     )]
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
-    /// What a node's disk says about its volumes. A replica before 0.4.0 returns UNIMPLEMENTED.
+    /// What a node's disk says about its volumes.
     #[derive(Debug, Clone)]
     pub struct VolumesClient<T> {
         inner: tonic::client::Grpc<T>,
@@ -2629,7 +2629,7 @@ pub mod volumes_server {
             tonic::Status,
         >;
     }
-    /// What a node's disk says about its volumes. A replica before 0.4.0 returns UNIMPLEMENTED.
+    /// What a node's disk says about its volumes.
     #[derive(Debug)]
     pub struct VolumesServer<T> {
         inner: Arc<T>,
@@ -2800,7 +2800,7 @@ pub mod failover_client {
     )]
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
-    /// For a node that has a volume with a standby copy, or such a copy. A replica before 0.5.0 returns UNIMPLEMENTED.
+    /// For a node that has a volume with a standby copy, or such a copy.
     #[derive(Debug, Clone)]
     pub struct FailoverClient<T> {
         inner: tonic::client::Grpc<T>,
@@ -2913,7 +2913,7 @@ pub mod failover_server {
             request: tonic::Request<super::FailoverReport>,
         ) -> std::result::Result<tonic::Response<super::FailoverAnswer>, tonic::Status>;
     }
-    /// For a node that has a volume with a standby copy, or such a copy. A replica before 0.5.0 returns UNIMPLEMENTED.
+    /// For a node that has a volume with a standby copy, or such a copy.
     #[derive(Debug)]
     pub struct FailoverServer<T> {
         inner: Arc<T>,
@@ -3084,7 +3084,7 @@ pub mod witnesses_client {
     )]
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
-    /// Nodes probe each other's machines, to tell a dead one from a silent agent. A replica before 0.5.0 returns UNIMPLEMENTED.
+    /// Nodes probe each other's machines, to tell a dead one from a silent agent.
     #[derive(Debug, Clone)]
     pub struct WitnessesClient<T> {
         inner: tonic::client::Grpc<T>,
@@ -3197,7 +3197,7 @@ pub mod witnesses_server {
             request: tonic::Request<super::WitnessReport>,
         ) -> std::result::Result<tonic::Response<super::WitnessOrders>, tonic::Status>;
     }
-    /// Nodes probe each other's machines, to tell a dead one from a silent agent. A replica before 0.5.0 returns UNIMPLEMENTED.
+    /// Nodes probe each other's machines, to tell a dead one from a silent agent.
     #[derive(Debug)]
     pub struct WitnessesServer<T> {
         inner: Arc<T>,
@@ -3368,7 +3368,7 @@ pub mod workload_identity_client {
     )]
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
-    /// Signed tokens for the node's instances. A replica before 0.3.0 returns UNIMPLEMENTED.
+    /// Signed tokens for the node's instances.
     #[derive(Debug, Clone)]
     pub struct WorkloadIdentityClient<T> {
         inner: tonic::client::Grpc<T>,
@@ -3481,7 +3481,7 @@ pub mod workload_identity_server {
             request: tonic::Request<super::IdentityTokensWanted>,
         ) -> std::result::Result<tonic::Response<super::IdentityTokens>, tonic::Status>;
     }
-    /// Signed tokens for the node's instances. A replica before 0.3.0 returns UNIMPLEMENTED.
+    /// Signed tokens for the node's instances.
     #[derive(Debug)]
     pub struct WorkloadIdentityServer<T> {
         inner: Arc<T>,

@@ -151,9 +151,7 @@ impl Attestor for JoinAllowlist {
             return Ok(());
         }
         Err(match claims.is_empty() {
-            true => {
-                "it reports no serial number or machine ID; run its agent as root".to_owned()
-            }
+            true => "it reports no serial number or machine ID; run its agent as root".to_owned(),
             false => format!(
                 "none of {claims:?} is on the list; an admin can add one that is unique to it with `palisade join-allowlist add`"
             ),

@@ -83,4 +83,3 @@ fn refusal(cx: &MethodContext, view: &View, found: &Placed, user: &str) -> Resul
         Err(error) => Err(error),
     }
 }
-

@@ -3,7 +3,7 @@
 use palisade_contract::Code;
 use serde_json::{Value, json};
 
-use crate::world::{Lab, Team, VICTIM, admin, place, requester};
+use crate::world::{Lab, Team, VICTIM, admin, place};
 
 fn web(program: &str) -> Value {
     json!({"name": "web", "task": {"command": [program]}})

@@ -95,4 +95,3 @@ pub fn node_for_backups(team: &Team) -> NodeId {
     world.open(&node, &facts);
     node
 }
-

@@ -20,4 +20,3 @@ pub fn place() -> Place {
     let intruder = world.tenant(INTRUDER, "attic-1", "web");
     Place { world, victim, intruder }
 }
-

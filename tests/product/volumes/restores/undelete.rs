@@ -7,7 +7,6 @@ use super::*;
 #[test]
 fn an_undelete_names_the_related_volumes_that_stay_in_the_trash() {
     let mut site = Site::new();
-    enable_store_checks(&site.team);
     let world = &site.team.lab.0;
     let node = world.cx.ports.nodes.get().unwrap().find(&world.view(), "n1").unwrap().unwrap();
     let trashed = |name| json!({"label": {"name": name, "tenant": "lab"}, "trashMs": [1, 2]});

@@ -59,8 +59,8 @@ async fn read_request(tunnel: &mut Tunnel) -> Result<Request, Failure> {
         return Err(invalid("the first message must be the request"));
     };
     // The parser's message could quote a secret.
-    let request: Request = serde_json::from_slice(data.payload())
-        .map_err(|_| invalid("the request is malformed"))?;
+    let request: Request =
+        serde_json::from_slice(data.payload()).map_err(|_| invalid("the request is malformed"))?;
     request.check().map_err(|what| invalid(format!("a build on a node cannot use {what}")))?;
     Ok(request)
 }
