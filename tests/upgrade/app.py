@@ -14,6 +14,7 @@ class App:
     def __init__(self, cluster: Cluster, name: str, file: str) -> None:
         self.cluster = cluster
         self.name = name
+        self.file = file
         self.volume = f"{name}_data"
         self.acknowledged: list[str] = []
         self.failures: list[str] = []
@@ -28,6 +29,7 @@ class App:
         self.until_stored("the route", [])
         for _ in range(10):
             self.write("node-1")
+        cluster.cli("old", "exec", f"{name}-store", "--", "sh", "-c", "echo kept >/outside-the-volume")
 
     def running(self) -> list[str]:
         return containers(self.cluster, self.name)
@@ -77,6 +79,31 @@ class App:
         check(now == self.containers, f"the containers changed from {self.containers} to {now}")
         return f"{self.name} kept {len(now)} containers and {writes} writes, the slowest in {self.slowest:.1f} s"
 
+    def up_unchanged(self, release: str) -> None:
+        """A CLI that reads the files or the cluster's defaults differently would change the app's specs."""
+
+        def specs() -> list[object]:
+            workloads = self.cluster.items("/workloads")
+            return [(one["version"], one["spec"]) for one in workloads if one["name"].startswith(f"{self.name}-")]
+
+        before = specs()
+        self.cluster.cli(release, "up", "-f", self.file)
+        check(specs() == before, f"an unchanged `up` of the {release} CLI changed {before} to {specs()}")
+
+    def restart_store(self) -> None:
+        """The new agent must start the container that the old one created, or its files are lost."""
+
+        def store() -> list[str]:
+            return [word for one in self.running() if f" {self.name}-store " in one for word in one.split()[2:]]
+
+        container, started_at = store()
+        self.cluster.cli("new", "instance", "restart", f"{self.name}-store-1")
+        until("the store's next start", lambda: store()[1:] not in ([], [started_at]))
+        self.until_stored("all writes after the restart", self.acknowledged)
+        check(store()[0] == container, f"the restart replaced the container of {self.name}'s store")
+        kept = self.cluster.cli("new", "exec", f"{self.name}-store", "--", "cat", "/outside-the-volume")
+        check(kept == "kept\n", f"the container's file has {kept!r}")
+
     def until_stored(self, what: str, numbers: list[str]) -> None:
         until(what, lambda: all(self.request(node) == ["first", *numbers] for node in ADDRESSES))
 
@@ -89,7 +116,7 @@ class App:
         self.is_backed_up = True
         self.cluster.cli(release, *command)
         added = self.backup_ids(release) - before
-        # From 0.6.0, the backup setting also takes a new volume's first backup by itself. No write comes between the two.
+        # The backup setting also takes a new volume's first backup by itself. No write comes between the two.
         check(len(added) == 1 or (len(added) == 2 and not before), f"the new backups of {self.volume} are {added}")
         return min(added)
 

@@ -6,6 +6,8 @@ import os
 import shutil
 import ssl
 import subprocess
+import sys
+import tempfile
 import time
 import tomllib
 import uuid
@@ -16,10 +18,26 @@ from typing import Any, TypeVar
 T = TypeVar("T")
 REPLICAS = (1, 2, 3)
 NODES = ("node-1", "node-2", "node-3")
+START = time.monotonic()
 
 
 class Failed(Exception):
     """A check or a command failed."""
+
+
+def say(text: str) -> None:
+    print(f"{time.monotonic() - START:5.0f} s  {text}", flush=True)
+
+
+def main(run: Callable[..., None]) -> None:
+    """Calls `run` with a new directory and the binaries on the command line."""
+    home = Path(tempfile.mkdtemp(prefix="palisade-upgrade-"))
+    say(f"data and logs are in {home}, which is kept if the test fails")
+    try:
+        run(home, *map(Path, sys.argv[1:]))
+    except Failed as error:
+        raise SystemExit(f"FAILED: {error}") from error
+    shutil.rmtree(home)
 
 
 def check(holds: object, message: str) -> None:
@@ -58,8 +76,6 @@ class Cluster:
             (home / directory).mkdir()
         shutil.copy(old, home / "bin/old")
         shutil.copy(new, home / "bin/new")
-        self.old_version = self.cli("old", "--version").split()[1]
-        self.from_first_release = self.old_version == "0.1.0"
         # The instances of an isolated tenant run as its own user, and also append to `starts`.
         home.chmod(0o711)
         (home / "starts").touch()
@@ -100,7 +116,7 @@ class Cluster:
         binary.unlink(missing_ok=True)
         binary.hardlink_to(self.home / "bin" / release)
         command = ["agent", "run", "--data-dir"] if name in NODES else ["serve", "--dir"]
-        if name in NODES[1:] and name not in self.enter and (release == "new" or not self.from_first_release):
+        if name in NODES[1:] and name not in self.enter:
             # Only one agent on a machine can have the default address.
             command[2:2] = ["--dns", "off"]
         with (self.home / "logs" / f"{name}.{release}.log").open("ab") as log:

@@ -1,32 +1,24 @@
-"""Upgrades a running cluster from an earlier release under load, as docs/guides/upgrade.md describes.
+"""Upgrades a running cluster from the last release under load, as docs/guides/upgrade.md describes.
 
-It checks that no record or acknowledged write is lost, and that no instance restarts. Start it with tests/upgrade/run.
+It checks that no record or acknowledged write is lost, that no instance restarts, and that no request to an app and no
+call of the old CLI fails. Start it with tests/upgrade/run.
 """
 
 import http.server
 import itertools
 import json
-import shutil
-import sys
-import tempfile
 import threading
-import time
 from collections.abc import Callable, Iterable
 from pathlib import Path
 
 import machines
 import records
 from app import App
-from cluster import NODES, REPLICAS, Cluster, Failed, check, until
+from bundles import Bundles
+from cluster import NODES, REPLICAS, Cluster, Failed, check, main, say, until
 from journal import Journal
 from ledger import Ledger
 from lifecycle import Lifecycle
-
-START = time.monotonic()
-
-
-def say(text: str) -> None:
-    print(f"{time.monotonic() - START:5.0f} s  {text}", flush=True)
 
 
 class Load(threading.Thread):
@@ -50,6 +42,35 @@ class Load(threading.Thread):
                 self.refused += 1
 
 
+class OldCli(threading.Thread):
+    """Writes and reads with the old CLI. That tries the next replica, so no call may fail."""
+
+    def __init__(self, cluster: Cluster) -> None:
+        super().__init__(daemon=True)
+        self.cluster = cluster
+        self.calls = 0
+        self.failures: list[str] = []
+        self.stopping = threading.Event()
+
+    def run(self) -> None:
+        while not self.stopping.wait(0.3):
+            name = f"cli-{self.calls}"
+            try:
+                self.cluster.cli("old", "principal", "create", name)
+                self.cluster.cli("old", "principal", "show", name)
+            except Failed as error:
+                self.failures.append(str(error))
+            self.calls += 2
+
+    def verify(self) -> None:
+        check(self.is_alive() and not self.failures, "calls of the old CLI failed:\n" + "\n".join(self.failures[:20]))
+        for kind in ("node", "workload", "instance", "volume", "job", "schedule", "tenant", "bundle"):
+            self.cluster.cli("old", kind, "ls")
+        self.cluster.cli("old", "cluster", "status")
+        content = self.cluster.cli("old", "exec", "config", "--", "cat", "app.conf")
+        check(content == "a = ${b}\n", f"the old CLI read {content!r} in an instance")
+
+
 class Receiver(http.server.BaseHTTPRequestHandler):
     """A webhook receiver that fails until it is opened."""
 
@@ -71,15 +92,16 @@ class Receiver(http.server.BaseHTTPRequestHandler):
 class Drill:
     def __init__(self, cluster: Cluster) -> None:
         self.cluster = cluster
-        self.lifecycle = None if cluster.from_first_release else Lifecycle(cluster)
+        self.lifecycle = Lifecycle(cluster)
+        self.bundles = Bundles(cluster)
         self.before = records.read(cluster)
         # After the records are read, so that they do not include a task that is about to end.
-        if self.lifecycle:
-            self.lifecycle.start_schedule()
+        self.lifecycle.start_schedule()
         self.starts = self.started()
         statuses = [one["status"] for one in self.before["/instances"].values()]
         self.pids = [status["pid"] for status in statuses if status["phase"] == "healthy"]
         self.load = Load(cluster)
+        self.old_cli = OldCli(cluster)
         self.probes = 0
         self.failed_steps: list[str] = []
 
@@ -128,8 +150,9 @@ class Drill:
         writes = len(self.load.acknowledged)
         until("ready nodes", lambda: all(one["status"]["phase"] == "ready" for one in self.cluster.items("/nodes")))
         self.probe()
-        if self.lifecycle:
-            self.lifecycle.verify(self.probes)
+        self.lifecycle.verify(self.probes)
+        self.bundles.verify(self.probes)
+        self.old_cli.verify()
         try:
             until("unchanged records", self.unchanged, 20)
         except Failed as error:
@@ -150,17 +173,18 @@ class Drill:
 
     def finish(self) -> None:
         cluster = self.cluster
-        self.load.stopping.set()
-        self.load.join()
+        for load in (self.load, self.old_cli):
+            load.stopping.set()
+            load.join()
         self.unchanged()
-        if self.lifecycle:
-            self.lifecycle.finish()
-            say("the stopped instance, the volumes, the tasks and the schedule work with the new release")
+        self.lifecycle.finish()
+        self.bundles.remove()
+        say("the stopped instance, the volumes, the tasks and the schedule work with the new release")
         Receiver.opened.set()
         cluster.call("POST", "/subscriptions/hook/resume", {})
         check(Receiver.received.wait(120), "the event that was queued before the upgrade was not delivered")
         cluster.cli("new", "audit", "verify")
-        until("a doctor without errors", lambda: cluster.cli("new", "doctor"), 30)
+        until("a doctor without errors", lambda: cluster.cli("new", "doctor") and cluster.cli("old", "doctor"), 30)
         key = ["--key", "replica-1/pki/backup.key"]
         cluster.cli("new", "cluster", "backup", "after.backup")
         cluster.cli("old", "cluster", "backup", "by-old.backup")
@@ -236,33 +260,46 @@ def upgrade_apps(home: Path, old: Path, new: Path) -> None:
     machines.form(cluster)
     machines.prepare_apps(cluster)
     ledger = Ledger(cluster)
-    journal = None if cluster.old_version in ("0.3.0", "0.4.0") else Journal(cluster)
-    apps: list[App] = [ledger, journal] if journal else [ledger]
-    # With release 0.5.0, the backup setting's first run has stopped and started the ledger's store.
-    ledger.until_stored("the ledger", ledger.acknowledged)
+    journal = Journal(cluster)
+    apps: list[App] = [ledger, journal]
+    defaults = cluster.call("GET", "/app-defaults")
     for app in apps:
         app.start_load()
 
-    Upgrade(cluster, lambda step: say(f"{step}: {'; '.join(app.verify() for app in apps)}")).run(machines.ADDRESSES)
+    def verify(step: str) -> None:
+        ledger.up_unchanged("old")
+        # The old CLI takes a missing flag for an old cluster, and silently drops the settings that need it.
+        for replica in REPLICAS:
+            now = cluster.call("GET", "/app-defaults", replica=replica)
+            lost = records.differences(defaults, now, set(), "/app-defaults")
+            check(not lost, f"replica {replica}: {lost}")
+        say(f"{step}: {'; '.join(app.verify() for app in apps)}")
+
+    Upgrade(cluster, verify).run(machines.ADDRESSES)
     # The agents replace their routers, and the load must cover that.
     find = "find -L /proc/[0-9]*/exe -samefile bin/old || true"
     until("the old binary's last process to exit", lambda: not cluster.run("sh", "-c", find))
-    if journal:
-        journal.back_up_with_pause()
-        say("journal: an unchanged `up` and a backup of the cluster restarted nothing")
+    for app, release in itertools.product(apps, ("old", "new")):
+        app.up_unchanged(release)
+        app.verify()
+    journal.back_up_under_load()
+    say("an unchanged `up` of each CLI and a backup of the cluster restarted nothing")
     ledger.deploy_again()
-    say("ledger: an unchanged `up` restarted nothing, and an update and a rollback failed no request")
+    say("ledger: an update and a rollback with each CLI failed no request")
+
+    # The remaining steps stop the stores.
+    for app in apps:
+        app.end_load()
+        app.restart_store()
+    say("the old release's containers kept their files in a restart")
     ledger.use_volume()
     say("ledger: the volume moved, and the backups of both releases were restored")
     until("a doctor without errors", lambda: cluster.cli("new", "doctor"), 60)
     ledger.remove()
-    if journal:
-        journal.fail_over()
-        journal.restore_old_backup()
-        say("journal: a switch and a takeover lost no write, and the old release's backup was restored")
-        journal.remove()
-    else:
-        say(f"not covered: release {cluster.old_version} has no fail-over or backup setting")
+    journal.fail_over()
+    journal.restore_old_backup()
+    say("journal: a switch and a takeover lost no write, and the old release's backup was restored")
+    journal.remove()
     for name in sorted(cluster.running):
         cluster.stop(name)
 
@@ -308,28 +345,18 @@ def run(home: Path, old: Path, new: Path) -> None:
         say(f"not covered: rows of {table} {reason}")
     drill = Drill(cluster)
     drill.load.start()
+    drill.old_cli.start()
     Upgrade(cluster, drill.verify).run(NODES)
     drill.finish()
     resume_dev(cluster)
-    if cluster.old_version in ("0.1.0", "0.2.0"):
-        say(f"not covered: release {cluster.old_version} has no apps, routes, cluster network or volume backups")
-    else:
-        upgrade_apps(home / "app", old, new)
+    upgrade_apps(home / "app", old, new)
     check(not drill.failed_steps, f"records changed at these steps: {drill.failed_steps}")
     errors = logged_errors(home)
     check(not errors, "errors were logged:\n" + "\n".join(errors[:20]))
-    say(f"passed: {len(drill.load.acknowledged)} writes were acknowledged and kept, and {drill.load.refused} failed")
-
-
-def main() -> None:
-    home = Path(tempfile.mkdtemp(prefix="palisade-upgrade-"))
-    say(f"data and logs are in {home}, which is kept if the drill fails")
-    try:
-        run(home, old=Path(sys.argv[1]), new=Path(sys.argv[2]))
-    except Failed as error:
-        raise SystemExit(f"FAILED: {error}") from error
-    shutil.rmtree(home)
+    check(not drill.old_cli.failures, f"calls of the old CLI failed: {drill.old_cli.failures}")
+    say(f"{len(drill.load.acknowledged)} writes were acknowledged and kept, and {drill.load.refused} that tried one replica failed")
+    say(f"passed: none of the old CLI's {drill.old_cli.calls} calls failed")
 
 
 if __name__ == "__main__":
-    main()
+    main(run)

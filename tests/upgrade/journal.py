@@ -1,4 +1,4 @@
-"""The app with fail-over, which the cluster's backup setting covers. Both need release 0.5.0."""
+"""The app with fail-over, which the cluster's backup setting covers."""
 
 from app import App
 from cluster import Cluster, check, until
@@ -27,16 +27,13 @@ class Journal(App):
         (node,) = (one.split()[0] for one in self.running() if one.split()[1] == "journal-store")
         return node
 
-    def back_up_with_pause(self) -> None:
-        self.cluster.cli("new", "up", "-f", "journal.yaml")
-        self.cluster.cli("new", "cluster", "backups", "set", "--consistency", "pause")
+    def back_up_under_load(self) -> None:
         self.back_up("new", "cluster", "backups", "now")
         self.verify()
 
     def fail_over(self) -> None:
-        """Switches to the standby, and then cuts off the new primary's node. The load ends first."""
+        """Switches to the standby, and then cuts off the new primary's node."""
         cluster, first = self.cluster, self.primary()
-        self.end_load()
         cluster.cli("new", "volume", "promote", self.volume)
         self.until_stored("all writes after the switch", self.acknowledged)
         second = self.primary()

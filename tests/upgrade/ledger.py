@@ -1,4 +1,6 @@
-"""The app with a plain volume. Every release from 0.3.0 can run it."""
+"""The app with a plain volume."""
+
+import itertools
 
 from app import App
 from cluster import Cluster, check, until
@@ -18,19 +20,18 @@ class Ledger(App):
         self.backups[backup] = list(self.acknowledged)
 
     def deploy_again(self) -> None:
-        self.cluster.cli("new", "up")
-        self.verify()
-        for edition, command in (("second", ["up", "--var", "EDITION=second"]), ("first", ["app", "rollback"])):
-            self.cluster.cli("new", *command)
+        """Updates the web service and rolls it back, with each release's CLI."""
+        changes = (("second", ["up", "--var", "EDITION=second"]), ("first", ["app", "rollback"]))
+        for release, (edition, command) in itertools.product(("old", "new"), changes):
+            self.cluster.cli(release, *command)
             until("the replaced container to stop", lambda: len(self.running()) == 2)
             # Only the web service may have a new container.
             self.containers[0] = self.running()[0]
             self.verify(edition)
 
     def use_volume(self) -> None:
-        """Each of these steps stops the store, so the load ends first."""
+        """Each of these steps stops the store."""
         cluster = self.cluster
-        self.end_load()
         self.back_up_volume("new", "stop")
         cluster.cli("new", "node", "set", "node-1", "--label", "role=store")
         cluster.cli("new", "volume", "move", self.volume, "--to", "node-1")

@@ -1,4 +1,4 @@
-"""Carries stopped instances, volumes, batch tasks and a schedule across the upgrade. Release 0.1.0 has none of them."""
+"""Carries stopped instances, volumes, batch tasks and a schedule across the upgrade."""
 
 from datetime import datetime
 from itertools import pairwise

@@ -1,4 +1,4 @@
-"""Fills a cluster with every kind of record that release 0.1.0 has, and compares the records later."""
+"""Fills a cluster with the basic kinds of records, and compares the records later."""
 
 import base64
 import json
@@ -44,9 +44,9 @@ LISTS: dict[str, set[str]] = {
     "/secrets": set(),
     "/subscriptions": {"behind", "failed", "reason"},
     "/tenants": set(),
+    "/volumes": {"bytes"},
     "/workloads": set(),
 }
-LISTS_SINCE_0_2_0: dict[str, set[str]] = {"/volumes": {"bytes"}}
 
 
 def is_running(pid: int) -> bool:
@@ -160,6 +160,7 @@ def fill(cluster: Cluster) -> list[str]:
     """Creates the records, and returns the tables that have rows."""
     fill_access(cluster)
     fill_workloads(cluster)
+    # The first release has only the basic tables.
     golden = Path(__file__).parent.parent / "golden/tables-0.1.0.jsonl"
     wanted = {json.loads(line)["table"] for line in golden.read_text().splitlines()} - UNREACHABLE.keys()
 
@@ -179,16 +180,10 @@ def read(cluster: Cluster, replica: int = 1) -> Records:
     def key(item: dict[str, Any]) -> str:
         return next(str(item[field]) for field in ("id", "name", "key", "tenant") if field in item)
 
-    paths = LISTS if cluster.from_first_release else LISTS | LISTS_SINCE_0_2_0
-    found = {path: {key(item): item for item in cluster.items(path, replica)} for path in paths}
-    # Later releases than 0.1.0 free what the exited instance on the third node has reserved. Scheduled tasks use the first.
-    changing = NODES[2] if cluster.from_first_release else NODES[0]
-    node = next(one for one in found["/nodes"].values() if one["name"] == changing)
+    found = {path: {key(item): item for item in cluster.items(path, replica)} for path in LISTS}
+    # Scheduled tasks use the first node.
+    node = next(one for one in found["/nodes"].values() if one["name"] == NODES[0])
     del node["allocations"], node["used"]
-    # A replica upgraded from 0.1.0 replaces its five-year certificate with a shorter one.
-    for name, certificate in found["/pki/certificates"].items():
-        if cluster.from_first_release and name.startswith("replica/"):
-            del certificate["notAfter"]
     return found
 
 
@@ -204,6 +199,6 @@ def differences(before: Any, after: Any, ignored: set[str], at: str) -> list[str
 
 
 def compare(before: Records, after: Records) -> None:
-    ignored = {path: fields | {"revision", "message"} for path, fields in (LISTS | LISTS_SINCE_0_2_0).items()}
+    ignored = {path: fields | {"revision", "message"} for path, fields in LISTS.items()}
     found = [one for path in before for one in differences(before[path], after[path], ignored[path], path)]
     check(not found, "records changed:\n" + "\n".join(found))

@@ -22,6 +22,13 @@ services:
     build: ./image
     command: [httpd, -f, -p, "8000", -h, /store]
     volumes: ["data:/data"]
+    # Each of these is a part of the request that creates the container, which must not change in an upgrade.
+    environment: {MODE: "a b"}
+    labels: {tier: data}
+    cap_drop: [NET_RAW]
+    mem_limit: 128m
+    tmpfs: [/tmp]
+    ulimits: {nofile: 1024}
     x-palisade:
       placement: {labels: {role: store}}
 
