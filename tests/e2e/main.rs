@@ -42,6 +42,7 @@ mod fleet;
 mod footprint;
 mod full_disk;
 mod golden;
+mod golden_directories;
 mod golden_servers;
 mod hosts;
 mod identity;

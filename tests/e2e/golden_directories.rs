@@ -1,0 +1,200 @@
+//! Today's binary starts on the directories that a release left: those of a replica and its agent, and that of `dev`.
+//!
+//! Each `tests/golden/directories-*.tar.gz` also has what its release listed, and the `make.sh` that wrote it all.
+
+use std::{
+    fs::{self, File},
+    process::{Child, Command, Stdio},
+};
+
+use palisade_test_support::{Network, Weight, admit, has_programs};
+use serde_json::Value;
+
+use crate::{
+    golden_servers::{set_clock, unpacked},
+    support::{Home, Out, finish, list, procs, text, until},
+};
+
+/// The fields that a start changes, that describe the machine, or that a release may reword.
+const CHANGING: [&str; 13] = [
+    "agentVersion",
+    "allocations",
+    "bytes",
+    "capacity",
+    "description",
+    "facts",
+    "fileSystems",
+    "lastUsedAt",
+    "message",
+    "replica",
+    "revision",
+    "status",
+    "used",
+];
+
+/// The unpacked files, in a network and with mounts that only the calling thread has.
+struct Directories {
+    home: Home,
+    /// The 3 of 0.3.0. Volumes came with 0.2.0, apps and routes with 0.3.0, and protections with 0.4.0.
+    minor: u32,
+    running: Vec<Child>,
+}
+
+impl Directories {
+    fn unpack(minor: u32, weight: Weight) -> Option<Self> {
+        if !has_programs(&["curl", "ip"]) {
+            return None;
+        }
+        let _network = Network::enter_new()?;
+        admit(weight);
+        let mut home = unpacked(&format!("directories-0.{minor}.0.tar.gz"))?;
+        let written_at = fs::read_to_string(home.path().join("written-at")).unwrap();
+        set_clock(&mut home, written_at.trim().parse::<i64>().unwrap() + 60)?;
+        Some(Self { home, minor, running: Vec::new() })
+    }
+
+    #[track_caller]
+    fn run(&self, line: &str) -> Out {
+        self.home.palisade(&Vec::from_iter(line.split(' ')))
+    }
+
+    fn start(&mut self, line: &str) {
+        let path = self.home.path().join("servers.log");
+        let log = File::options().create(true).append(true).open(path).unwrap();
+        let mut command = self.home.command(&Vec::from_iter(line.split(' ')));
+        command.arg("--stop-with-stdin").stdin(Stdio::piped()).stderr(log);
+        self.running.push(command.spawn().unwrap());
+    }
+
+    /// Waits until a command in a workload prints this.
+    #[track_caller]
+    fn until_prints(&self, workload: &str, command: &str, output: &str) {
+        until(&format!("{output:?} from `{command}` in {workload}"), || {
+            (self.run(&format!("exec {workload} -- {command}")).stdout == output).then_some(())
+        });
+    }
+
+    /// Each start of these workloads adds a line to a file in their volume.
+    fn assert_work_runs(&self) {
+        self.until_prints("web", "printenv PASSWORD MODE", "golden\n${c} é\n");
+        self.until_prints("web", "cat app.conf", "a = ${b}\n");
+        if self.minor >= 2 {
+            self.until_prints("store", "cat data/starts", "store\nstore\n");
+        }
+        if self.minor >= 3 {
+            self.until_prints("shop-db", "cat data/starts", "db\ndb\n");
+            let routes = self.run("-o json route ls").json();
+            let mut curl = Command::new("curl");
+            curl.args(["-sk", "--noproxy", "*", "-o", "/dev/null", "-w", "%{http_code}"]);
+            curl.arg(text(&routes, "/0/url"));
+            let status = if self.minor >= 4 { "403" } else { "200" };
+            until("the route", || (finish(&mut curl).stdout == status).then_some(()));
+        }
+        for (kind, phase) in [("node", "ready"), ("instance", "healthy")] {
+            until(&format!("each {kind} to be {phase}"), || {
+                let all = self.run(&format!("-o json {kind} ls")).json();
+                let is_up = |one: &Value| {
+                    text(one, "/workload") == "offline" || text(one, "/status/phase") == phase
+                };
+                list(&all, "").iter().all(is_up).then_some(())
+            });
+        }
+    }
+
+    /// `lists` has a file for each kind of record, with the release's output of `KIND ls`.
+    fn assert_records_are_whole(&self, lists: &str) {
+        let mut lost = Vec::new();
+        for file in fs::read_dir(self.home.path().join(lists)).unwrap() {
+            let file = file.unwrap();
+            let kind = file.file_name().into_string().unwrap();
+            let before: Value = serde_json::from_slice(&fs::read(file.path()).unwrap()).unwrap();
+            let now = self.run(&format!("-o json {kind} ls")).json();
+            lost.extend(differences(&before, &now, &kind));
+        }
+        assert!(lost.is_empty(), "{lost:#?}");
+    }
+
+    fn check(&self, lists: &str) {
+        self.assert_work_runs();
+        self.assert_records_are_whole(lists);
+        self.run("audit verify").ok();
+        if self.minor >= 2 {
+            self.run("volume cp detached-1.data:/starts copied").ok();
+            assert_eq!(fs::read_to_string(self.home.path().join("copied")).unwrap(), "detached\n");
+        }
+        assert_eq!(self.run("-o json cluster upgrade").json()["done"], true);
+
+        self.run("workload scale web 2").ok();
+        self.until_prints("web-2", "printenv PASSWORD", "golden\n");
+    }
+}
+
+impl Drop for Directories {
+    fn drop(&mut self) {
+        let home = self.home.path();
+        if std::thread::panicking() {
+            let script = "tail -n 40 servers.log dev/logs/*";
+            eprintln!(
+                "{}",
+                finish(Command::new("sh").args(["-c", script]).current_dir(home)).stdout
+            );
+        }
+        procs::kill_all(home);
+        for child in &mut self.running {
+            child.wait().unwrap();
+        }
+    }
+}
+
+/// What `now` lacks or has changed. It may have more fields, and more items in any order.
+fn differences(before: &Value, now: &Value, at: &str) -> Vec<String> {
+    match (before, now) {
+        (Value::Object(fields), _) => fields
+            .iter()
+            .filter(|(name, _)| !CHANGING.contains(&name.as_str()))
+            .flat_map(|(name, value)| differences(value, &now[name], &format!("{at}/{name}")))
+            .collect(),
+        (Value::Array(items), Value::Array(others)) => items
+            .iter()
+            .flat_map(|item| {
+                let each = others.iter().map(|other| differences(item, other, at));
+                each.min_by_key(Vec::len).unwrap_or_else(|| vec![format!("{at} lost {item}")])
+            })
+            .collect(),
+        _ if before == now => vec![],
+        _ => vec![format!("{at} was {before}, and is {now}")],
+    }
+}
+
+fn start_replica_and_agent(minor: u32) {
+    let Some(mut files) = Directories::unpack(minor, Weight::Machine) else { return };
+    files.start("serve --dir cluster/replica-1");
+    files.start("agent run --data-dir n1");
+    files.check("cluster-lists");
+}
+
+fn start_dev(minor: u32) {
+    let Some(files) = Directories::unpack(minor, Weight::Cluster) else { return };
+    files.run("dev --detach --dir dev").ok();
+    files.run("context use dev").ok();
+    files.check("dev-lists");
+    files.run("dev stop --dir dev").ok();
+}
+
+macro_rules! releases {
+    ($($name:ident: $minor:literal),*) => {$(
+        mod $name {
+            #[test]
+            fn a_replica_and_its_agent_keep_their_records_and_run_their_work() {
+                super::start_replica_and_agent($minor);
+            }
+
+            #[test]
+            fn dev_keeps_its_records_and_runs_its_work() {
+                super::start_dev($minor);
+            }
+        }
+    )*};
+}
+
+releases!(release_0_1: 1, release_0_2: 2, release_0_3: 3, release_0_4: 4, release_0_7: 7);
