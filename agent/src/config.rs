@@ -11,7 +11,7 @@ use crate::system::durable;
 use palisade_metrics::Address;
 
 /// The default range of ports for instances.
-pub const PORTS_DEFAULT: (u16, u16) = (20_000, 29_999);
+pub(crate) const PORTS_DEFAULT: (u16, u16) = (20_000, 29_999);
 
 /// The agent's configuration. `join` stores it, `run` reads it back.
 #[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
@@ -127,7 +127,6 @@ impl Default for Config {
 
 /// Why the configuration cannot be used.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum ConfigError {
     /// A file could not be read or written.
     #[error("cannot use {}: check that it exists and belongs to this user", path.display())]

@@ -47,7 +47,6 @@ pub struct RunOptions {
 
 /// The code that a binary adds to the agent.
 #[derive(Clone, Default)]
-#[non_exhaustive]
 pub struct Extensions {
     /// Drivers in addition to `process`.
     pub drivers: Vec<Arc<dyn DriverFactory>>,

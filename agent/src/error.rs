@@ -7,7 +7,6 @@ use crate::{
 
 /// Why the daemon does not run.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum RunError {
     /// The configuration is invalid.
     #[error(transparent)]

@@ -19,7 +19,6 @@ use crate::{config::Layout, system::durable};
 
 /// An error while creating, loading or storing an identity.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum IdentityError {
     /// A file could not be read or written.
     #[error("cannot use {}: check that it belongs to this user and that the disk has space", path.display())]
@@ -98,7 +97,7 @@ pub struct Grant {
 
 /// A certificate's validity period, in Unix seconds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Validity {
+pub(crate) struct Validity {
     /// First second.
     pub not_before_s: i64,
     /// Last second.
@@ -222,7 +221,7 @@ impl Identity {
 
     /// When its certificate is valid.
     #[must_use]
-    pub fn validity(&self) -> Option<Validity> {
+    pub(crate) fn validity(&self) -> Option<Validity> {
         let leaf = STANDARD.decode(self.chain.first()?).ok()?;
         let (_, parsed) = X509Certificate::from_der(&leaf).ok()?;
         Some(Validity {
@@ -344,14 +343,14 @@ pub trait IdentityStore: Send + Sync + 'static {
 
 /// Files in the agent's data directory.
 #[derive(Clone, Debug)]
-pub struct FileIdentities {
+pub(crate) struct FileIdentities {
     data_dir: PathBuf,
 }
 
 impl FileIdentities {
     /// Stores the files in `data_dir`.
     #[must_use]
-    pub fn new(data_dir: &Path) -> Self {
+    pub(crate) fn new(data_dir: &Path) -> Self {
         Self { data_dir: data_dir.to_owned() }
     }
 }

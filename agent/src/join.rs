@@ -59,7 +59,6 @@ pub struct Joined {
 
 /// Why the node has not joined.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum JoinError {
     /// The configuration is invalid.
     #[error(transparent)]

@@ -55,7 +55,7 @@ pub mod uploads;
 pub mod watchdog;
 
 pub use features::{discovery, failover, logs, telemetry, volumes};
-pub use identity::{FileIdentities, Grant, Identity, IdentityError, IdentityStore};
+pub use identity::{Grant, Identity, IdentityError, IdentityStore};
 pub use inventory::BASELINE;
 pub use system::{
     TokioRuntime,

@@ -13,7 +13,6 @@ use crate::{
 
 /// An error while computing the plan.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum PlanError {
     /// The configuration cannot be read.
     #[error(transparent)]

@@ -372,7 +372,6 @@ impl Router {
                         let _ = scrape.send(text);
                     }
                 }
-                _ => {}
             }
         }
     }

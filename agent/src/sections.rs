@@ -21,7 +21,6 @@ use crate::system::lock;
 /// The sections of the accepted spec. Each is empty if the spec does not have it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-#[non_exhaustive]
 pub struct Sections {
     /// Who may log in to the node.
     pub access: BTreeMap<String, Value>,

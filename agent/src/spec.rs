@@ -102,7 +102,6 @@ pub fn instance<'a>(spec: &'a NodeSpec, id: &str) -> Option<&'a InstanceSpec> {
 
 /// Why the stored spec could not be read or written.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum SpecError {
     /// The file could not be read or written.
     #[error("cannot use {}: check the disk", path.display())]

@@ -84,7 +84,6 @@ impl fmt::Debug for Pin {
 
 /// Why there is no connection.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum ConnectError {
     /// Not `host:port`.
     #[error("`{0}` is not host:port")]

@@ -15,7 +15,6 @@ const TOKEN_BYTES_MAX: u64 = 4096;
 
 /// Why a token could not be read.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum TokenError {
     /// The file could not be opened or read.
     #[error("cannot read the token file {}", path.display())]

@@ -41,7 +41,6 @@ pub struct Login<'a> {
 
 /// What a replica's directory says about how to reach it.
 #[derive(Clone, Debug)]
-#[non_exhaustive]
 pub struct StoredReplica {
     /// `HOST:PEERPORT,APIPORT`.
     pub advertise: String,

@@ -30,7 +30,7 @@ pub(super) struct Read {
 }
 
 impl Read {
-    pub const LOCAL_HELP: &str =
+    pub(crate) const LOCAL_HELP: &str =
         "Read the responding replica's local state; works without a quorum";
 
     /// A read of this path.
@@ -104,7 +104,7 @@ impl Narrow {
     }
 
     /// The records as they are shown: by name, unless another order was asked for.
-    pub fn ordered(&self, records: Vec<Value>) -> Vec<Value> {
+    pub(crate) fn ordered(&self, records: Vec<Value>) -> Vec<Value> {
         if self.sort.is_some() { records } else { output::by_name(records) }
     }
 }
@@ -326,7 +326,7 @@ impl Session {
     ///
     /// # Errors
     /// See [`Self::resolve`].
-    pub fn client_within(&self, budget: Duration) -> Outcome<Client> {
+    pub(crate) fn client_within(&self, budget: Duration) -> Outcome<Client> {
         let resolved = self.resolve()?;
         crate::tenant::refuse_empty_grant()?;
         crate::tenant::note_connection(&resolved);

@@ -53,7 +53,6 @@ impl File {
 
 /// Why a data directory's identity cannot be used.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum IdentityError {
     /// It belongs to another replica.
     #[error(

@@ -175,7 +175,6 @@ impl ReplicaOptions {
 
 /// Why a replica did not start.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum StartError {
     /// The data directory cannot be created or read.
     #[error("cannot use data directory {}", dir.display())]
@@ -270,7 +269,6 @@ impl StartError {
 
 /// Why a cluster was not formed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
 pub enum FormError {
     /// This replica is not among the members.
     #[error("replica {0} is not among the members of the cluster to be formed")]

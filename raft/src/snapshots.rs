@@ -35,7 +35,6 @@ const KEEP: usize = 2;
 
 /// Why a snapshot cannot be written, read or used.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum SnapshotsError {
     /// The file cannot be read or written.
     #[error(transparent)]

@@ -19,7 +19,7 @@ const AFTER_JUMP: Duration = Duration::from_secs(15);
 type Reconcilers = BTreeMap<&'static str, Arc<dyn Reconciler>>;
 
 /// When the next resync is, and whether periodic keys may lack a row.
-pub struct Resync {
+pub(crate) struct Resync {
     every: Duration,
     next: Duration,
     seed: bool,
@@ -30,29 +30,29 @@ pub struct Resync {
 impl Resync {
     /// The first resync comes after a share of the time, so that workers do not resync together.
     #[must_use]
-    pub fn new(context: &Context, every: Duration) -> Self {
+    pub(crate) fn new(context: &Context, every: Duration) -> Self {
         let next = context.rt.now() + spread(&*context.rt, every);
         Self { every, next, seed: true, lead_ms: None }
     }
 
     /// Everything was read again: rows may be missing.
-    pub fn rescan(&mut self) {
+    pub(crate) fn rescan(&mut self) {
         self.seed = true;
     }
 
     /// A lease came or went.
-    pub fn lease_moved(&mut self) {
+    pub(crate) fn lease_moved(&mut self) {
         self.seed = true;
     }
 
     /// Whether periodic keys are to be looked at now.
-    pub fn take_seeding(&mut self) -> bool {
+    pub(crate) fn take_seeding(&mut self) -> bool {
         std::mem::take(&mut self.seed)
     }
 
     /// Brings the next resync forward after the cluster was off or its clock jumped. Timers count only running time, so
     /// none fires for a certificate that has expired meanwhile.
-    pub fn follow_clock(&mut self, context: &Context, view: &View) {
+    pub(crate) fn follow_clock(&mut self, context: &Context, view: &View) {
         // A worker that has just started compares with the cluster's beginning.
         let Some(before) = self.lead_ms.or_else(|| Some(view.events(0).next()?.1.at_ms)) else {
             return;
@@ -65,7 +65,7 @@ impl Resync {
     }
 
     /// Whether all keys are to be woken now; says so once each time.
-    pub fn is_due(&mut self, context: &Context) -> bool {
+    pub(crate) fn is_due(&mut self, context: &Context) -> bool {
         let now = context.rt.now();
         let due = now >= self.next;
         if due {
@@ -76,14 +76,14 @@ impl Resync {
     }
 
     /// Wakes keys, in a task of its own.
-    pub fn enqueue(&self, context: &Context, keys: Vec<WorkId>) {
+    pub(crate) fn enqueue(&self, context: &Context, keys: Vec<WorkId>) {
         if !keys.is_empty() {
             context.rt.spawn("resync", Box::pin(wake(context.clone(), keys)));
         }
     }
 
     /// Wakes those of the keys that their reconcilers do not find settled, in a task of its own.
-    pub fn check(&self, context: &Context, reconcilers: Reconcilers, keys: Vec<WorkId>) {
+    pub(crate) fn check(&self, context: &Context, reconcilers: Reconcilers, keys: Vec<WorkId>) {
         let cx = context.clone();
         let task = async move {
             let mut unsettled = Vec::new();

@@ -15,7 +15,7 @@ use palisade_state::{
 };
 
 /// A kind and a key.
-pub type WorkId = (Name, Name);
+pub(crate) type WorkId = (Name, Name);
 
 /// First delay after a failed run.
 const BACKOFF_FIRST: Duration = Duration::from_millis(200);
@@ -41,7 +41,7 @@ pub struct Job {
 }
 
 /// A run that ended.
-pub struct Ended {
+pub(crate) struct Ended {
     /// Which.
     pub id: WorkId,
     /// How.
@@ -52,7 +52,7 @@ pub struct Ended {
 
 impl Ended {
     /// Tells of an end that was not a good one.
-    pub fn log(&self, lease: &Name) {
+    pub(crate) fn log(&self, lease: &Name) {
         let (kind, key) = (&self.id.0, &self.id.1);
         match &self.outcome {
             Ok(_) => {}
@@ -82,7 +82,7 @@ fn chain(error: &Error) -> String {
 impl Job {
     /// The run as a task, and what asks it to end early.
     #[must_use]
-    pub fn into_task(
+    pub(crate) fn into_task(
         self,
         context: Context,
     ) -> (Cancelled, BoxFuture<'static, (Result<Run>, u64)>) {

@@ -11,7 +11,7 @@ use crate::Builder;
 
 /// Flags of `agent`.
 #[derive(Debug, clap::Args)]
-pub struct Agent {
+pub(crate) struct Agent {
     #[command(subcommand)]
     verb: Verb,
 }
@@ -32,7 +32,7 @@ enum Verb {
 
 /// Placeholder of the shim's arguments; the shim is started before they are parsed.
 #[derive(Debug, clap::Args)]
-pub struct Shim {
+pub(crate) struct Shim {
     /// The shim's arguments
     #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
     rest: Vec<OsString>,

@@ -11,7 +11,7 @@ const DATA_DIR: &str = "/var/lib/palisade-agent";
 const TOKEN_FILE: &str = "/run/palisade-join-token";
 
 #[derive(Debug, clap::Args)]
-pub struct Manifests {
+pub(crate) struct Manifests {
     /// Container image that has `palisade` in its PATH
     #[arg(long, value_name = "IMAGE")]
     image: String,

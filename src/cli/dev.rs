@@ -114,7 +114,7 @@ async fn run(verb: Verb, global: &Global) -> Outcome {
             if up.detach {
                 dev::detach_with(options, setup).await
             } else {
-                dev::supervise_with(options, up.supervise, setup).await
+                dev::supervise(options, up.supervise, setup).await
             }
         }
         Verb::Stop { place, keep_instances } => {

@@ -21,7 +21,7 @@ const CONNECTIONS_MAX: usize = 256;
 
 /// Flags of `hello`.
 #[derive(Debug, clap::Args)]
-pub struct Hello {
+pub(crate) struct Hello {
     /// Port to listen on
     #[arg(long, env = "PORT", default_value_t = PORT_DEFAULT)]
     port: u16,

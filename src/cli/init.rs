@@ -14,7 +14,7 @@ use crate::replica::init::{HEARTBEAT_MS, InitOptions, NODE_LOST_MS, NewReplica, 
 
 /// Flags of `init`.
 #[derive(Debug, clap::Args)]
-pub struct Init {
+pub(crate) struct Init {
     /// Directory in which to create the replicas' directories; must be empty
     #[arg(long, value_name = "DIR")]
     dir: PathBuf,

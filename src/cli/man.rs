@@ -9,7 +9,7 @@ use palisade_cli::output::{Failure, Outcome};
 
 /// Flags of `man`.
 #[derive(Debug, clap::Args)]
-pub struct Man {
+pub(crate) struct Man {
     /// Directory for the pages, such as /usr/local/share/man/man1
     #[arg(value_name = "DIR")]
     dir: PathBuf,

@@ -52,7 +52,7 @@ use crate::builder::Builder;
         Exit codes: 0 ok, 1 error, 2 usage or invalid input, 3 not found, 4 conflict, 5 denied,\n\
         6 unavailable, 7 timed out, 8 out of capacity or quota."
 )]
-pub struct Cli {
+pub(crate) struct Cli {
     #[command(flatten)]
     global: Global,
     #[command(subcommand)]

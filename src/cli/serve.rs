@@ -8,7 +8,7 @@ use palisade_state::Role;
 
 /// Flags of `serve`.
 #[derive(Debug, clap::Args)]
-pub struct Serve {
+pub(crate) struct Serve {
     /// The replica's directory, created by `palisade init`
     #[arg(long, value_name = "DIR", default_value = "/var/lib/palisade")]
     dir: PathBuf,

@@ -17,7 +17,7 @@ use serde_json::{Value, json};
 
 /// Flags of `ui`.
 #[derive(Debug, clap::Args)]
-pub struct Ui {
+pub(crate) struct Ui {
     /// Loopback port to listen on [default: a free one]
     #[arg(long, value_name = "PORT")]
     port: Option<u16>,

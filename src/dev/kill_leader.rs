@@ -26,7 +26,7 @@ const LOOK_EVERY: Duration = Duration::from_millis(2);
 /// The result of a failover.
 #[derive(Clone, Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub struct Killed {
+pub(crate) struct Killed {
     /// The replica that led.
     pub replica: u64,
     /// Its process.
@@ -47,7 +47,7 @@ pub struct Killed {
 ///
 /// # Errors
 /// There is no leader, the leader is not a child of `dev`, or no new leader is elected.
-pub async fn kill_leader(layout: &Layout) -> Outcome<Killed> {
+pub(crate) async fn kill_leader(layout: &Layout) -> Outcome<Killed> {
     let context = own_context(layout)?;
     if matches!(Lock::holder(layout), Holder::Nobody) {
         return Err(Failure::new(

@@ -23,7 +23,7 @@ use super::{AGENTS, REPLICAS, ports::Block};
 
 const FORMAT: u32 = 1;
 /// The default data directory.
-pub const DEFAULT_DIR: &str = ".palisade-dev";
+pub(crate) const DEFAULT_DIR: &str = ".palisade-dev";
 
 /// `dev.json`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -25,7 +25,7 @@ pub(super) enum Holder {
 }
 
 impl Lock {
-    pub fn acquire(layout: &Layout) -> Outcome<Self> {
+    pub(crate) fn acquire(layout: &Layout) -> Outcome<Self> {
         let failed = |error: io::Error| {
             Failure::caused(format!("cannot lock {}", layout.lock().display()), &error)
         };

@@ -28,20 +28,21 @@ mod supervisor;
 mod takeover;
 mod up;
 
-pub use kill_leader::{Killed, kill_leader};
-pub use layout::{DEFAULT_DIR, Layout};
+pub(crate) use kill_leader::{Killed, kill_leader};
+pub(crate) use layout::DEFAULT_DIR;
+pub use layout::Layout;
 pub(crate) use ports::{FIRST as FIRST_PORT, LAST as LAST_FIRST_PORT};
-pub use process::ProcessId;
-pub use stop::{StopOptions, Stopped, check_ours, stop};
+pub(crate) use stop::check_ours;
+pub use stop::{StopOptions, Stopped, stop};
 pub use supervisor::{Part, Status, status};
-pub(crate) use up::{Setup, detach_with, supervise_with};
-pub use up::{UpOptions, detach, supervise};
+pub(crate) use up::{Setup, detach_with, supervise};
+pub use up::{UpOptions, detach};
 
 /// How many replicas there are.
-pub const REPLICAS: u64 = 3;
+pub(crate) const REPLICAS: u64 = 3;
 /// How many agents there are.
-pub const AGENTS: u64 = 2;
+pub(crate) const AGENTS: u64 = 2;
 /// How many machines the emulated cloud can run. Their agents are numbered after the others.
 const CLOUD_AGENTS: u64 = 6;
 /// The name of the cluster's context.
-pub const CONTEXT: &str = "dev";
+pub(crate) const CONTEXT: &str = "dev";

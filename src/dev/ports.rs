@@ -65,7 +65,7 @@ impl Block {
     }
 
     /// The ports of an agent in the emulated cloud. They follow those of all blocks' own agents.
-    pub fn cloud_instances(self, agent: u64) -> (u16, u16) {
+    pub(crate) fn cloud_instances(self, agent: u64) -> (u16, u16) {
         let after = INSTANCES_FIRST + BLOCKS * offset(AGENTS) * INSTANCES_PER_AGENT;
         let first =
             after + (self.block * offset(super::CLOUD_AGENTS) + offset(agent - AGENTS - 1)) * 30;

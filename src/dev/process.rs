@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 /// One process of one boot.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub struct ProcessId {
+pub(crate) struct ProcessId {
     /// The process id.
     pub pid: u32,
     /// Clock ticks from boot to its start.
@@ -22,14 +22,14 @@ impl ProcessId {
     ///
     /// # Errors
     /// It is gone.
-    pub fn of(pid: u32) -> io::Result<Self> {
+    pub(crate) fn of(pid: u32) -> io::Result<Self> {
         let (start_ticks, _) = stat(pid)?;
         Ok(Self { pid, start_ticks, boot_id: boot_id()? })
     }
 
     /// Whether it still runs. A zombie does not.
     #[must_use]
-    pub fn is_alive(&self) -> bool {
+    pub(crate) fn is_alive(&self) -> bool {
         boot_id().is_ok_and(|now| now == self.boot_id)
             && stat(self.pid).is_ok_and(|(ticks, is_over)| ticks == self.start_ticks && !is_over)
     }

@@ -183,7 +183,7 @@ pub(super) fn client(context: &Context, budget: Duration) -> Outcome<Client> {
 impl Cluster {
     /// Starts everything, and waits until the replicas and nodes are ready. A resumed cluster tolerates nodes that are
     /// not. On failure, stops what it started.
-    pub async fn start(
+    pub(crate) async fn start(
         prepared: PreparedCluster,
         keep_instances: bool,
         mut say: impl FnMut(&str),
@@ -321,7 +321,11 @@ impl Cluster {
 
     /// Stops the agents, then the instances unless they are kept, then the replicas. Returns the number of instances
     /// stopped.
-    pub async fn stop(self, keep_instances: bool, say: &mut impl FnMut(&str)) -> Outcome<usize> {
+    pub(crate) async fn stop(
+        self,
+        keep_instances: bool,
+        say: &mut impl FnMut(&str),
+    ) -> Outcome<usize> {
         say("stopping the agents");
         if let Some(cloud) = self.cloud {
             cloud.stop().await;

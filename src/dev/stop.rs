@@ -37,7 +37,7 @@ pub enum Stopped {
 ///
 /// # Errors
 /// The directory does not belong to `palisade dev`.
-pub fn check_ours(layout: &Layout) -> Outcome {
+pub(crate) fn check_ours(layout: &Layout) -> Outcome {
     if layout.is_ours() {
         return Ok(());
     }

@@ -56,15 +56,7 @@ impl Default for Setup {
 }
 
 /// Runs the cluster until a signal arrives. With `own_session`, detaches from the terminal first.
-///
-/// # Errors
-/// It cannot start.
-pub async fn supervise(options: UpOptions, own_session: bool) -> Outcome {
-    supervise_with(options, own_session, Setup::default()).await
-}
-
-/// As [`supervise`], with more options.
-pub(crate) async fn supervise_with(options: UpOptions, own_session: bool, setup: Setup) -> Outcome {
+pub(crate) async fn supervise(options: UpOptions, own_session: bool, setup: Setup) -> Outcome {
     if own_session {
         // This fails only for a process group leader, which a process started by `detach` is not.
         let _ = rustix::process::setsid();

@@ -17,18 +17,17 @@ mod setting;
 mod source;
 mod unencrypted;
 
-pub use module::Backups;
+pub(crate) use module::Backups;
 pub use reach::{Reach, reach};
 pub use recover::{Plan, RecoverError, RecoverOptions, Recovery, abandon, survey};
 pub(crate) use renew::NewMachines;
-pub use repair::{
-    Finding, Known, Repair, RepairError, RepairJournal, Repaired, Wanted, survey_damage,
-};
+pub use repair::{Finding, Wanted};
+pub(crate) use repair::{Known, Repair, RepairError, survey_damage};
 pub use restore::{RestoreError, RestoreOptions, Restored, restore};
 pub(crate) use restore::{load_key, newer_state, restore_from};
 pub use source::Source;
 
-pub use crate::replica::recovery_journal::MARKER;
+pub(crate) use crate::replica::recovery_journal::MARKER;
 
 /// The highest epoch that can be requested. It is far below `u64::MAX`, so adding one cannot overflow.
 pub(crate) const EPOCH_MAX: u64 = u32::MAX as u64;

@@ -29,14 +29,14 @@ const RISKS_READ: &str = "compute:risks:read";
 const WAITING_MAX: usize = 4;
 
 /// The module `backup`.
-pub struct Backups {
+pub(crate) struct Backups {
     source: Option<Source>,
 }
 
 impl Backups {
     /// The module; without a source it makes no backup.
     #[must_use]
-    pub fn new(source: Option<Source>) -> Self {
+    pub(crate) fn new(source: Option<Source>) -> Self {
         Self { source }
     }
 }

@@ -52,7 +52,6 @@ pub struct RecoverOptions {
 
 /// Why a survivor was not recovered.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum RecoverError {
     /// Its directory cannot be used.
     #[error(transparent)]
@@ -160,7 +159,7 @@ impl Plan {
 
     /// Whether the survivor and those that it can reach are more than half of the voters.
     #[must_use]
-    pub fn has_quorum(&self) -> bool {
+    pub(crate) fn has_quorum(&self) -> bool {
         let voters = self.members.iter().filter(|(member, _)| member.voter).count();
         voters > 0 && (self.reachable() + 1) * 2 > voters
     }

@@ -79,7 +79,6 @@ pub struct Restored {
 
 /// Why a backup was not restored.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum RestoreError {
     /// The backup or its key cannot be used.
     #[error(transparent)]

@@ -44,7 +44,7 @@ impl Replica {
         status.members.iter().map(replica).collect()
     }
 
-    pub fn runs_on(&self, machine: &HostFacts) -> bool {
+    pub(crate) fn runs_on(&self, machine: &HostFacts) -> bool {
         names_machine(&self.host, machine)
     }
 }

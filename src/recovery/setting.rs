@@ -47,7 +47,7 @@ impl Status {
     }
 
     /// The longest interval that follows the last backup.
-    pub fn every_hours(&self) -> Result<u32> {
+    pub(crate) fn every_hours(&self) -> Result<u32> {
         let (mut at_ms, mut longest_ms) = (self.row.good_at_ms, HOUR_MS);
         for _ in 0..TIMES_MAX {
             let Some(next_ms) = self.setting.cron().next_after(at_ms)? else { break };
@@ -57,7 +57,7 @@ impl Status {
         Ok(u32::try_from(longest_ms.div_ceil(HOUR_MS)).unwrap_or(u32::MAX))
     }
 
-    pub fn is_overdue(&self, wall_ms: u64) -> Result<bool> {
+    pub(crate) fn is_overdue(&self, wall_ms: u64) -> Result<bool> {
         if self.is_pending() && self.row.failed_ms.is_none() {
             return Ok(false);
         }
@@ -222,8 +222,7 @@ mod tests {
 
     /// The next backup is due in hour 27.
     fn backed_up_at_noon() -> Status {
-        let mut setting = BackupSetting::default();
-        setting.schedule = "0 3 * * *".to_owned();
+        let setting = BackupSetting { schedule: "0 3 * * *".to_owned(), ..Default::default() };
         let row = Scheduled {
             good_ms: Some(1),
             good_at_ms: 12 * HOUR_MS,

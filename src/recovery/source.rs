@@ -123,7 +123,7 @@ impl Source {
 
     /// The path of the backup key.
     #[must_use]
-    pub fn key_file(&self) -> &PathBuf {
+    pub(crate) fn key_file(&self) -> &PathBuf {
         &self.key_file
     }
 
@@ -131,7 +131,7 @@ impl Source {
     ///
     /// # Errors
     /// The backup key cannot be read.
-    pub fn encryption(&self) -> Result<Encryption, BackupError> {
+    pub(crate) fn encryption(&self) -> Result<Encryption, BackupError> {
         Ok(Encryption::new(self.key()?, edge::random_bytes()))
     }
 
@@ -197,7 +197,7 @@ impl Source {
     ///
     /// # Errors
     /// As [`Source::head`].
-    pub fn head_of(
+    pub(crate) fn head_of(
         &self,
         (cluster, lineage, epoch): (String, String, u64),
         members: Vec<BackupMember>,

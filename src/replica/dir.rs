@@ -229,7 +229,6 @@ impl From<BootstrapFile> for Bootstrap {
 
 /// Why a replica's directory cannot be used.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum DirError {
     /// A file cannot be read.
     #[error("cannot read {}: is this a replica's directory, created by `palisade init`?", path.display())]
@@ -318,7 +317,7 @@ impl ReplicaDir {
     ///
     /// # Errors
     /// The mark cannot be written.
-    pub fn mark_started(&self) -> io::Result<()> {
+    pub(crate) fn mark_started(&self) -> io::Result<()> {
         let mark = self.path.join(STARTED);
         if mark.exists() {
             return Ok(());
@@ -329,7 +328,7 @@ impl ReplicaDir {
 
     /// Whether it has had a log.
     #[must_use]
-    pub fn has_started(&self) -> bool {
+    pub(crate) fn has_started(&self) -> bool {
         self.path.join(STARTED).exists()
     }
 
@@ -338,7 +337,7 @@ impl ReplicaDir {
     ///
     /// # Errors
     /// The log is gone, or a recovery of this replica did not end.
-    pub fn check_log(&self) -> Result<(), DirError> {
+    pub(crate) fn check_log(&self) -> Result<(), DirError> {
         if self.path.join(MARKER).exists() {
             return Err(DirError::Recovering { dir: self.path.clone() });
         }
@@ -356,7 +355,7 @@ impl ReplicaDir {
 
     /// Whether it joined an existing cluster.
     #[must_use]
-    pub fn is_joined(&self) -> bool {
+    pub(crate) fn is_joined(&self) -> bool {
         self.path.join(JOINED).exists()
     }
 

@@ -50,13 +50,13 @@ pub struct InitOptions {
 /// Maximum number of entries named in the error for a non-empty directory.
 const NAMED_MAX: usize = 3;
 /// Milliseconds between an agent's heartbeats, unless said otherwise.
-pub const HEARTBEAT_MS: u32 = 5_000;
+pub(crate) const HEARTBEAT_MS: u32 = 5_000;
 /// Milliseconds after which a node whose session is gone is lost, unless said otherwise.
-pub const NODE_LOST_MS: u64 = 30_000;
+pub(crate) const NODE_LOST_MS: u64 = 30_000;
 
 /// What `init` made.
 #[derive(Clone, Debug)]
-pub struct Initialised {
+pub(crate) struct Initialised {
     /// The cluster's id.
     pub cluster: String,
     /// Its lineage.
@@ -71,7 +71,6 @@ pub struct Initialised {
 
 /// Why a cluster cannot be made.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum InitError {
     /// The options are invalid.
     #[error("{0}")]
@@ -160,7 +159,7 @@ impl NewReplica {
 ///
 /// # Errors
 /// See [`InitError`].
-pub fn init(options: &InitOptions) -> Result<Initialised, InitError> {
+pub(crate) fn init(options: &InitOptions) -> Result<Initialised, InitError> {
     check(&options.replicas)?;
     claim(&options.dir)?;
     let now_ms = edge::wall_ms();

@@ -15,7 +15,7 @@ use serde_json::Value;
 use sha2::{Digest, Sha256};
 
 /// The journal's name in a replica's directory.
-pub const MARKER: &str = "recovery.json";
+pub(crate) const MARKER: &str = "recovery.json";
 
 pub(crate) const FORMAT: u32 = 1;
 
@@ -87,7 +87,6 @@ struct Numbered {
 
 /// Why a journal cannot be used.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum JournalError {
     /// It cannot be read or written.
     #[error("cannot {op} {}", file.display())]

@@ -47,7 +47,7 @@ pub struct Wanted {
 /// The record of a repair, written before any of the replica's files is changed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub struct RepairJournal {
+pub(crate) struct RepairJournal {
     format: u32,
     /// The last completed stage.
     pub stage: Stage,
@@ -72,14 +72,14 @@ impl RepairJournal {
     ///
     /// # Errors
     /// It cannot be read, or is no journal.
-    pub fn read(dir: &Path) -> Result<Option<Self>, JournalError> {
+    pub(crate) fn read(dir: &Path) -> Result<Option<Self>, JournalError> {
         read_journal(dir.join(MARKER))
     }
 
     /// Whether no replica may start from this directory, because a repair may have moved its files. A journal that
     /// cannot be read says so too.
     #[must_use]
-    pub fn blocks(dir: &Path) -> bool {
+    pub(crate) fn blocks(dir: &Path) -> bool {
         !matches!(Self::read(dir), Ok(None | Some(Self { stage: Stage::Planned, .. })))
     }
 
@@ -91,7 +91,7 @@ impl RepairJournal {
 
     /// The directory for what is set aside.
     #[must_use]
-    pub fn aside(&self, dir: &Path) -> PathBuf {
+    pub(crate) fn aside(&self, dir: &Path) -> PathBuf {
         dir.join(&self.aside)
     }
 }

@@ -10,7 +10,7 @@ use tracing_subscriber::{
 };
 
 /// Names the filter, such as `info` or `palisade_raft=debug`.
-pub const FILTER_VARIABLE: &str = "PALISADE_LOG";
+pub(crate) const FILTER_VARIABLE: &str = "PALISADE_LOG";
 // openraft repeats at each attempt that a peer is gone; `palisade_raft` says it once.
 const FILTER_DEFAULT: &str = "info,openraft=error";
 

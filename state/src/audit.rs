@@ -41,7 +41,7 @@ pub struct AuditRecord {
 
 /// The newest records and the head of the chain.
 #[derive(Clone, Debug, Default)]
-pub struct AuditChain {
+pub(crate) struct AuditChain {
     pub(crate) records: OrdMap<u64, Arc<AuditRecord>>,
     pub(crate) last_seq: u64,
     pub(crate) head: [u8; 32],
@@ -108,7 +108,7 @@ impl AuditChain {
     ///
     /// # Errors
     /// Names the first record that is missing, altered or out of place.
-    pub fn verify(&self) -> Result<(), BrokenChain> {
+    pub(crate) fn verify(&self) -> Result<(), BrokenChain> {
         let mut expected: Option<(u64, Vec<u8>)> = None;
         for (seq, record) in &self.records {
             let fits = expected

@@ -20,10 +20,10 @@ use crate::{key::KeyBytes, queue::WorkKey, record::Record, state::Name};
 pub const WATCH_BACKLOG_MAX: usize = 4096;
 
 /// Change sets that are kept for watchers that begin at an earlier revision.
-pub const RECENT_SETS_MAX: usize = WATCH_BACKLOG_MAX;
+pub(crate) const RECENT_SETS_MAX: usize = WATCH_BACKLOG_MAX;
 
 /// Rows, work items and leases in the change sets that are kept.
-pub const RECENT_ITEMS_MAX: usize = 100_000;
+pub(crate) const RECENT_ITEMS_MAX: usize = 100_000;
 
 /// What one published batch of entries changed.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -247,7 +247,7 @@ impl Watchers {
     /// Watches everything after `revision`, starting with a reset if that revision is no longer retained. The first
     /// change set may also contain earlier changes from the same batch.
     #[must_use]
-    pub fn subscribe_from(&self, revision: u64) -> Watch {
+    pub(crate) fn subscribe_from(&self, revision: u64) -> Watch {
         let mut inner = lock(&self.0);
         let waiting = if revision < inner.recent.floor {
             VecDeque::from([WatchEvent::Reset])

@@ -10,7 +10,7 @@ use crate::{key::KeyBytes, limits::DELETIONS_MAX, state::Name};
 
 /// The newest deletions, by row and by age.
 #[derive(Clone, Debug, Default)]
-pub struct Deletions {
+pub(crate) struct Deletions {
     pub(crate) by_row: OrdMap<(Name, KeyBytes), u64>,
     by_age: OrdMap<(u64, Name, KeyBytes), ()>,
     /// The revision up to which deletions may have been forgotten.

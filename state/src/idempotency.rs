@@ -21,11 +21,11 @@ const BYTES_FORMAT: u32 = 4;
 const BYTES_MAX: usize = 256 << 20;
 
 /// Scope and key.
-pub type IdempotencyId = (Name, Name);
+pub(crate) type IdempotencyId = (Name, Name);
 
 /// The stored result of a transaction.
 #[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
-pub struct IdempotencyRow {
+pub(crate) struct IdempotencyRow {
     /// SHA-256 of the request.
     pub request_hash: Vec<u8>,
     /// The revision at which it was applied.
@@ -38,7 +38,7 @@ pub struct IdempotencyRow {
 
 /// The known keys, by id and by age.
 #[derive(Clone, Debug, Default)]
-pub struct IdempotencyTable {
+pub(crate) struct IdempotencyTable {
     /// Reference-counted like all rows, because each write copies a leaf.
     pub(crate) rows: OrdMap<IdempotencyId, Arc<IdempotencyRow>>,
     by_age: OrdMap<(u64, IdempotencyId), ()>,

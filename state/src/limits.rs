@@ -17,7 +17,7 @@ pub const WORK_KEY_BYTES_MAX: usize = 512;
 /// Bytes of a name: of a table, a lease, a worker, an event's kind or tenant, a version.
 pub const NAME_BYTES_MAX: usize = 256;
 /// Bytes of an event's subject.
-pub const SUBJECT_BYTES_MAX: usize = 1024;
+pub(crate) const SUBJECT_BYTES_MAX: usize = 1024;
 /// Bytes of the stored error of a run.
 pub const WORK_ERROR_BYTES_MAX: usize = 4096;
 /// Bytes of one audit record.
@@ -25,7 +25,7 @@ pub const AUDIT_BYTES_MAX: usize = 64 * 1024;
 /// Bytes of the response that is stored with a transaction.
 pub const RESPONSE_BYTES_MAX: usize = VALUE_BYTES_MAX;
 /// Bytes of an idempotency key.
-pub const IDEMPOTENCY_KEY_BYTES_MAX: usize = 256;
+pub(crate) const IDEMPOTENCY_KEY_BYTES_MAX: usize = 256;
 /// Leases that one command names.
 pub const LEASES_MAX: usize = 10_000;
 /// Members that one command names.

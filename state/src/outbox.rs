@@ -35,7 +35,7 @@ pub struct Event {
 
 /// The newest events.
 #[derive(Clone, Debug, Default)]
-pub struct Outbox {
+pub(crate) struct Outbox {
     pub(crate) events: OrdMap<u64, Arc<Event>>,
     /// The sequence number of the last event; the first is 1.
     pub(crate) last_seq: u64,

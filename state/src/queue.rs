@@ -40,7 +40,7 @@ pub struct WorkRow {
 
 /// All dirty keys.
 #[derive(Clone, Debug, Default)]
-pub struct WorkQueue {
+pub(crate) struct WorkQueue {
     kinds: OrdMap<Name, OrdMap<Name, WorkRow>>,
     /// The rows that were not due when they were written, by due time. It may still contain rows that have since become
     /// due.

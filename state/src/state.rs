@@ -23,7 +23,7 @@ use crate::{
 pub type Name = Arc<str>;
 
 /// The rows of one table.
-pub type Rows = OrdMap<KeyBytes, Record>;
+pub(crate) type Rows = OrdMap<KeyBytes, Record>;
 
 /// One table.
 #[derive(Clone, Debug, Default)]

@@ -38,7 +38,6 @@ pub(crate) const SOCKET_SUFFIX: &str = ".sock";
 /// What a router is to serve, apart from the ingress's table.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-#[non_exhaustive]
 pub struct Plan {
     /// DNS and local addresses.
     pub discovery: discovery::Plan,
@@ -62,7 +61,6 @@ impl Plan {
 /// A message to a router.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-#[non_exhaustive]
 pub enum Request {
     /// The first message of a client that wants [`Event`]s.
     Hello,
@@ -85,7 +83,6 @@ pub enum Request {
 /// A message from a router.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-#[non_exhaustive]
 pub enum Event {
     /// The first message, and one after each change.
     Status(Box<Status>),
@@ -100,7 +97,6 @@ pub enum Event {
 /// The requests that an ingress has sent in a period.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct Served {
     /// The length of the period.
     pub ms: u64,
@@ -111,7 +107,6 @@ pub struct Served {
 /// The state of a router.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-#[non_exhaustive]
 pub struct Status {
     /// Identifies the file that it was started from.
     pub binary: String,

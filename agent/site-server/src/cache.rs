@@ -92,7 +92,7 @@ impl Cache {
     }
 
     /// Makes the next [`Cache::get`] read the file again.
-    pub async fn distrust(&self, image: &Image) {
+    pub(crate) async fn distrust(&self, image: &Image) {
         if let Ok(sha256) = palisade_site::parse_sha256(&image.sha256) {
             let entry = self.entry(&sha256);
             *entry.lock().await = None;

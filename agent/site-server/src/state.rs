@@ -43,7 +43,7 @@ pub(crate) enum Content {
 }
 
 impl Workflow {
-    pub fn is_looping(&self) -> bool {
+    pub(crate) fn is_looping(&self) -> bool {
         self.boots > BOOTS_MAX
     }
 }

@@ -129,14 +129,14 @@ pub trait JournalStore: Send + Sync + 'static {
 
 /// A file with a checksum.
 #[derive(Clone, Debug)]
-pub struct FileJournal {
+pub(crate) struct FileJournal {
     path: PathBuf,
 }
 
 impl FileJournal {
     /// Stores the journal at `path`.
     #[must_use]
-    pub fn new(path: PathBuf) -> Self {
+    pub(crate) fn new(path: PathBuf) -> Self {
         Self { path }
     }
 

@@ -33,7 +33,8 @@ pub(crate) mod host;
 mod journal;
 mod kinds;
 
-pub use journal::{Ended, Entry, FileJournal, Journal, JournalError, JournalStore};
+pub(crate) use journal::FileJournal;
+pub use journal::{Ended, Entry, Journal, JournalError, JournalStore};
 pub use kinds::{Executor, Executors};
 
 const INPUTS_MAX: usize = 64;

@@ -22,12 +22,12 @@ mod restart;
 mod status;
 
 pub(crate) use group::{Group, Member};
-pub use restart::{Policy, SETTLES_AFTER, Track};
+pub use restart::{Policy, Track};
+pub use status::phase;
 pub(crate) use status::{instance_status, task_facts};
-pub use status::{node_instances, phase};
 
 /// How long after a kill another one is sent.
-pub const KILL_AGAIN: Duration = Duration::from_secs(1);
+pub(crate) const KILL_AGAIN: Duration = Duration::from_secs(1);
 
 /// An instance as the agent knows it.
 #[derive(Clone, Debug, Default)]

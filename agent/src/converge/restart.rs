@@ -14,7 +14,7 @@ const CRASH_LOOP_THRESHOLD: u32 = 5;
 const CRASH_LOOP_WINDOW_MS: u64 = 60_000;
 /// How long a process without a health check must run to count as healthy. This keeps a program that exits at once from
 /// being reported as healthy.
-pub const SETTLES_AFTER: Duration = Duration::from_secs(1);
+pub(crate) const SETTLES_AFTER: Duration = Duration::from_secs(1);
 /// The most exits that are remembered.
 const ENDS_MAX: usize = 64;
 
@@ -155,7 +155,7 @@ impl Track {
 
     /// When the current run will have lasted [`SETTLES_AFTER`]; `None` if it is not running.
     #[must_use]
-    pub fn settles_at(&self) -> Option<Duration> {
+    pub(crate) fn settles_at(&self) -> Option<Duration> {
         self.settles.map(|(_, at)| at)
     }
 

@@ -1,6 +1,6 @@
 //! Computes the statuses that the agent reports for its instances.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::time::Duration;
 
 use palisade_node_config::{
     container::HOOK_RUNNING,
@@ -9,41 +9,14 @@ use palisade_node_config::{
     released_text::Remark,
 };
 use palisade_proto::agent::{
-    Exit, InstancePhase, InstanceSpec, InstanceStatus, NodeSpec, RestartMode, Wanted,
-    health_check::Kind,
+    Exit, InstancePhase, InstanceSpec, InstanceStatus, RestartMode, Wanted, health_check::Kind,
 };
 
-use super::{Observed, Policy, Seen};
+use super::{Policy, Seen};
 use crate::{
     driver::{Cause, Details, End, Process},
     health::Health,
 };
-
-/// The status of every instance that is wanted or seen, by id.
-#[must_use]
-pub fn node_instances(
-    spec: Option<&NodeSpec>,
-    observed: &Observed,
-    health: &BTreeMap<String, Health>,
-    now: Duration,
-) -> Vec<InstanceStatus> {
-    let wanted: BTreeMap<&str, &InstanceSpec> = spec
-        .into_iter()
-        .flat_map(|spec| &spec.instances)
-        .map(|instance| (instance.id.as_str(), instance))
-        .collect();
-    let mut ids: Vec<&str> =
-        wanted.keys().copied().chain(observed.keys().map(String::as_str)).collect();
-    ids.sort_unstable();
-    ids.dedup();
-    let nothing = Seen::default();
-    ids.into_iter()
-        .filter_map(|id| {
-            let seen = observed.get(id).unwrap_or(&nothing);
-            instance_status(id, wanted.get(id).copied(), seen, health.get(id), now)
-        })
-        .collect()
-}
 
 /// The status of one instance; `None` when it is neither wanted nor on the node.
 pub(crate) fn instance_status(

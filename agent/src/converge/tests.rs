@@ -371,7 +371,7 @@ fn each_run_settles_anew() {
     track.saw(&instance("a", exited(3)), &policy, at(2000));
     assert_eq!(track.settles_at(), None);
     track.saw(&Instance { run: 2, ..instance("a", running()) }, &policy, at(2100));
-    assert_eq!(track.settles_at(), Some(at(2100) + SETTLES_AFTER));
+    assert_eq!(track.settles_at(), Some(at(2100) + restart::SETTLES_AFTER));
 }
 
 #[test]

@@ -28,7 +28,6 @@ pub struct Execution {
 
 /// How a command differs from the instance that it runs in.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Overrides {
     /// The user that the control plane has granted. Empty: the instance's.
     pub user: String,
@@ -38,7 +37,6 @@ pub struct Overrides {
 
 /// What `palisade cp` does with a path in an instance.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum FileAction {
     /// Follows links, and prints a line with `directory`, `file` or `missing`, and a line with the path.
     Stat,
@@ -56,7 +54,6 @@ pub type Dial = BoxFuture<'static, Result<TcpStream, Problem>>;
 
 /// What an instance has used since it started.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Counters {
     /// CPU time.
     pub cpu: Duration,

@@ -40,7 +40,6 @@ const WAIT_LIMIT: Duration = Duration::from_secs(30);
 const CHECK_EVERY: Duration = Duration::from_secs(1);
 
 /// The standard streams of a task that has started. Dropping it leaves the task running, unless its input has not ended.
-#[non_exhaustive]
 pub struct Attachment {
     /// Its standard input, if the client provides that.
     pub input: Option<Input>,

@@ -41,8 +41,7 @@ mod volumes;
 use expand::Expander;
 pub(super) use filling::Filling;
 pub(crate) use generated::Generated;
-pub(crate) use owner::IMPORTED;
-pub use owner::set_owner;
+pub(crate) use owner::{IMPORTED, set_owner};
 pub(super) use owner::{give_seeds, mounts_to_own, set_process_owner};
 pub(crate) use seeds::SEEDED;
 pub(crate) use volumes::{Lock, OWNER, Volumes, is_shared};
@@ -121,7 +120,7 @@ impl Content {
 
     /// Lets it unpack the seeds of mounts from these uploads.
     #[must_use]
-    pub fn with_uploads(self, uploads: &Uploads) -> Self {
+    pub(crate) fn with_uploads(self, uploads: &Uploads) -> Self {
         self.0.uploads.get_or_init(|| uploads.clone());
         self
     }

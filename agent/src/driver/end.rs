@@ -45,7 +45,6 @@ impl End {
 /// How an instance is killed without its agent.
 #[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 #[serde(rename_all = "camelCase")]
-#[non_exhaustive]
 pub enum Target {
     /// The processes of the `process` driver's instance in this directory.
     Process(PathBuf),
@@ -57,7 +56,6 @@ pub enum Target {
         name: String,
     },
     /// A container that can also be killed without its engine.
-    #[non_exhaustive]
     RecordedContainer {
         /// The sockets of the engines that may have it.
         sockets: Vec<String>,

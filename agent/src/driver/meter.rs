@@ -24,7 +24,7 @@ pub struct Meter {
 impl Meter {
     /// For the processes in these cgroups, of version 1 or 2. `None` unless they account for both CPU and memory.
     #[must_use]
-    pub fn of_cgroups(dirs: &[PathBuf]) -> Option<Self> {
+    pub(crate) fn of_cgroups(dirs: &[PathBuf]) -> Option<Self> {
         let find = |names: [&str; 2]| {
             let mut paths =
                 names.iter().flat_map(|name| dirs.iter().map(move |dir| dir.join(name)));

@@ -23,7 +23,6 @@ const LABEL: &str = "palisade.attachment";
 
 /// A task's place on the cluster network.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Attachment {
     /// The only address from which it may send.
     pub address: Ipv4Addr,

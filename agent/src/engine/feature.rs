@@ -79,7 +79,6 @@ pub trait Feature: Send + Sync + 'static {
 }
 
 /// What a node should run, and what is on it.
-#[non_exhaustive]
 pub struct Assignment<'a> {
     /// The node's spec.
     pub spec: &'a NodeSpec,

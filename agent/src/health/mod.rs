@@ -69,7 +69,7 @@ pub trait Prober: Send + Sync + 'static {
 
 /// Counts the results of one run's probes.
 #[derive(Clone, Debug)]
-pub struct Monitor {
+pub(crate) struct Monitor {
     run: u32,
     kind: Kind,
     interval: Duration,
@@ -96,7 +96,7 @@ pub struct Monitor {
 impl Monitor {
     /// For a run that began at `now`; `None` when the spec has no check.
     #[must_use]
-    pub fn new(spec: &InstanceSpec, run: u32, now: Duration) -> Option<Self> {
+    pub(crate) fn new(spec: &InstanceSpec, run: u32, now: Duration) -> Option<Self> {
         let check: &HealthCheck = spec.health.as_ref()?;
         let mut kind = check.kind.clone()?;
         let first_port = spec.ports.first().map_or(0, |port| port.port);
@@ -152,36 +152,36 @@ impl Monitor {
 
     /// The number of the monitored run.
     #[must_use]
-    pub fn run(&self) -> u32 {
+    pub(crate) fn run(&self) -> u32 {
         self.run
     }
 
     /// The current health.
     #[must_use]
-    pub fn health(&self) -> &Health {
+    pub(crate) fn health(&self) -> &Health {
         &self.health
     }
 
     /// How long a probe may take.
     #[must_use]
-    pub fn timeout(&self) -> Duration {
+    pub(crate) fn timeout(&self) -> Duration {
         self.timeout
     }
 
     /// When the next probe is due; `None` while one is under way.
     #[must_use]
-    pub fn next_at(&self) -> Option<Duration> {
+    pub(crate) fn next_at(&self) -> Option<Duration> {
         (!self.probing).then_some(self.next_at)
     }
 
     /// When the run is to be restarted if it stays unhealthy.
     #[must_use]
-    pub fn restart_at(&self) -> Option<Duration> {
+    pub(crate) fn restart_at(&self) -> Option<Duration> {
         Some(self.unhealthy_since?.saturating_add(self.restart_after?))
     }
 
     /// The probe to make now, if one is due.
-    pub fn begin(&mut self, now: Duration) -> Option<Kind> {
+    pub(crate) fn begin(&mut self, now: Duration) -> Option<Kind> {
         if self.probing || now < self.next_at {
             return None;
         }
@@ -229,7 +229,7 @@ impl Monitor {
     }
 
     /// Takes the result of the probe under way.
-    pub fn finish(&mut self, result: Result<(), String>, now: Duration) {
+    pub(crate) fn finish(&mut self, result: Result<(), String>, now: Duration) {
         (self.probing, self.skipped_since) = (false, None);
         self.was_excused = false;
         match result {

@@ -135,7 +135,6 @@ pub struct Renewed {
 
 /// What a replica says about a certificate after a refused session.
 #[derive(Clone, Debug)]
-#[non_exhaustive]
 pub enum Standing {
     /// It is still accepted.
     Accepted,

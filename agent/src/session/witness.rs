@@ -43,7 +43,6 @@ const ASK_AGAIN: Duration = Duration::from_secs(30);
 
 /// The result of a probe.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Probe {
     /// The connection was accepted or refused, so the machine runs.
     Answered,

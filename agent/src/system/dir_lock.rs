@@ -10,7 +10,6 @@ use rustix::fs::{FlockOperation, flock};
 
 /// Why the directory could not be locked.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum LockError {
     /// Another agent runs there.
     #[error("{} is in use by another agent, process {pid}; stop it first or choose another --data-dir", dir.display())]

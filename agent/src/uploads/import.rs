@@ -36,9 +36,10 @@ impl Uploads {
             }
         }
 
-        let mut built = Built::default();
-        built.architecture = self.store().config(&upload)?.ok_or_else(invalid)?.architecture;
-        built.digest = upload.digest();
+        let built = Built {
+            architecture: self.store().config(&upload)?.ok_or_else(invalid)?.architecture,
+            digest: upload.digest(),
+        };
         Ok(built)
     }
 

@@ -59,7 +59,6 @@ impl Uploads {
             Transfer::Send(upload) => {
                 send(self.store().clone(), upload, tunnel).await.map(|()| None)
             }
-            _ => Err(Failure::new("UNSUPPORTED", "the agent is too old for this transfer")),
         }
     }
 

@@ -18,7 +18,6 @@ const POLL: Duration = Duration::from_millis(20);
 
 /// What a test runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Weight {
     /// An agent or a driver with a few processes.
     Agent = 1,

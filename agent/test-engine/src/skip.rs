@@ -9,7 +9,6 @@ use crate::which;
 
 /// What a test needs, and does not have.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Need<'a> {
     /// The rights of root, including those to create namespaces and to mount.
     Root,

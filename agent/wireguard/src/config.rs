@@ -17,7 +17,6 @@ const DEFAULT_MTU: u16 = 1420;
 /// A node's side of the tunnel.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-#[non_exhaustive]
 pub struct Config {
     /// Has the private key, and the addresses at which peers were last reached.
     pub dir: PathBuf,
@@ -60,7 +59,6 @@ impl Config {
 /// Another node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-#[non_exhaustive]
 pub struct Peer {
     /// In base64.
     pub public_key: String,

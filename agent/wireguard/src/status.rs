@@ -7,7 +7,6 @@ use serde::{Deserialize, Serialize};
 /// The state of a tunnel.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-#[non_exhaustive]
 pub struct Status {
     /// `None` while the device does not work.
     pub implementation: Option<Implementation>,
@@ -24,7 +23,6 @@ pub struct Status {
 /// What encrypts the packets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-#[non_exhaustive]
 pub enum Implementation {
     /// The kernel's module.
     Kernel,
@@ -35,7 +33,6 @@ pub enum Implementation {
 /// The result of a probe.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-#[non_exhaustive]
 pub struct PeerStatus {
     /// The verdict.
     pub state: State,
@@ -52,7 +49,6 @@ pub struct PeerStatus {
 /// Whether a peer can be reached.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-#[non_exhaustive]
 pub enum State {
     /// Full-size packets pass.
     Ok,

@@ -38,7 +38,8 @@ pub use ca::{ca_of, certificates_of, pem_of};
 pub use identity::{Peer, PeerRole, holder_signed, lineage_of_ca, not_after_ms, peer_of};
 pub use live::{Live, Material};
 pub use own::{Own, OwnCertificate};
-pub use tls::{ClientAuth, Identity, client_config, load_certificates, server_config};
+pub(crate) use tls::server_config;
+pub use tls::{ClientAuth, Identity, client_config, load_certificates};
 
 const DAY: Duration = Duration::from_secs(24 * 3600);
 /// How long before its issue a certificate is valid, for clocks that are behind.
@@ -50,11 +51,10 @@ const CA_LIFE: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
 /// How long a replica's certificate is valid. Apple's TLS clients refuse a server certificate of more than 825 days.
 pub const REPLICA_LIFE: Duration = Duration::from_secs(2 * 365 * 24 * 3600);
 /// How long a node's certificate is valid.
-pub const NODE_LIFE: Duration = DAY;
+pub(crate) const NODE_LIFE: Duration = DAY;
 
 /// Why certificates could not be made, read or used.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum PkiError {
     /// A file cannot be read.
     #[error("cannot read {}: check that it exists and that this user may read it", path.display())]
@@ -481,7 +481,7 @@ pub fn spki_sha256(spki_der: &[u8]) -> String {
 
 /// The pin of a DER SubjectPublicKeyInfo, `sha256/<base64>`.
 #[must_use]
-pub fn pin_of_spki(spki_der: &[u8]) -> String {
+pub(crate) fn pin_of_spki(spki_der: &[u8]) -> String {
     format!("sha256/{}", STANDARD.encode(Sha256::digest(spki_der)))
 }
 
@@ -489,7 +489,7 @@ pub fn pin_of_spki(spki_der: &[u8]) -> String {
 ///
 /// # Errors
 /// The certificate cannot be parsed.
-pub fn pin_of(cert_der: &[u8]) -> Result<String, PkiError> {
+pub(crate) fn pin_of(cert_der: &[u8]) -> Result<String, PkiError> {
     Ok(pin_of_spki(&spki_of(cert_der)?))
 }
 

@@ -112,7 +112,6 @@ fn describe(leaf: &CertificateDer<'_>) -> Option<(Vec<String>, u64, u64)> {
 
 /// The state of the operator's certificate on one replica.
 #[derive(Clone, Debug, Default, PartialEq)]
-#[non_exhaustive]
 pub struct Own {
     /// The last certificate that could be used.
     pub certificate: Option<OwnCertificate>,

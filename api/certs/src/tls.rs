@@ -184,7 +184,7 @@ fn protocols() -> Vec<Vec<u8>> {
 ///
 /// # Errors
 /// The certificate and key do not fit, or the CA cannot be used.
-pub fn server_config(
+pub(crate) fn server_config(
     ca: &[CertificateDer<'static>],
     identity: &Identity,
     client_auth: ClientAuth,

@@ -82,7 +82,6 @@ pub struct Contexts {
 
 /// Why a context cannot be loaded or resolved.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum ContextError {
     /// Others may read the file.
     #[error("{} has mode {mode:04o}: others can read the tokens in it", path.display())]
@@ -185,7 +184,7 @@ pub struct Resolved {
 ///
 /// # Errors
 /// No environment variable gives a directory.
-pub fn default_path() -> Result<PathBuf, ContextError> {
+pub(crate) fn default_path() -> Result<PathBuf, ContextError> {
     let set = |name: &str| std::env::var_os(name).filter(|value| !value.is_empty());
     if let Some(path) = set(FILE_VARIABLE) {
         return Ok(path.into());

@@ -79,7 +79,7 @@ pub fn random_bytes<const N: usize>() -> [u8; N] {
 
 /// A random number below `limit`, which is not 0.
 #[must_use]
-pub fn random_below(limit: u64) -> u64 {
+pub(crate) fn random_below(limit: u64) -> u64 {
     u64::from_le_bytes(random_bytes()) % limit.max(1)
 }
 

@@ -100,7 +100,6 @@ fn code_of_status(status: u16) -> &'static str {
 
 /// Why a request failed.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum ClientError {
     /// A replica rejected the request.
     #[error("{}", .0.detail)]

@@ -32,7 +32,8 @@ use serde_json::Value;
 pub use address::{Address, AddressError};
 pub use error::{ClientError, Refusal, chain};
 pub use tls::{SYSTEM_CAS, trusted_pem};
-pub use tries::{Rounds, Seen, Tries};
+pub use tries::Seen;
+pub(crate) use tries::{Rounds, Tries};
 
 use crate::context_file::Secret;
 

@@ -31,7 +31,7 @@ impl Seen {
 }
 
 /// A pseudo-status: respond with 200, and close the connection in the middle of the body.
-pub const BREAKS: u16 = 0;
+pub(crate) const BREAKS: u16 = 0;
 
 type Reply = (u16, String);
 type Replies = Arc<dyn Fn(&str) -> Reply + Send + Sync>;

@@ -9,7 +9,7 @@ const PAUSE_MAX: Duration = Duration::from_secs(1);
 
 /// Cycles through the replicas, with no delay within a round and a growing backoff between rounds.
 #[derive(Clone, Debug)]
-pub struct Tries {
+pub(crate) struct Tries {
     count: usize,
     at: usize,
     failed: usize,
@@ -18,26 +18,26 @@ pub struct Tries {
 impl Tries {
     /// Begins at one of `count` replicas.
     #[must_use]
-    pub fn new(count: usize, first: usize) -> Self {
+    pub(crate) fn new(count: usize, first: usize) -> Self {
         let count = count.max(1);
         Self { count, at: first % count, failed: 0 }
     }
 
     /// The replica to try now.
     #[must_use]
-    pub fn address(&self) -> usize {
+    pub(crate) fn address(&self) -> usize {
         self.at
     }
 
     /// The number of complete rounds that have failed.
     #[must_use]
-    pub fn rounds(&self) -> usize {
+    pub(crate) fn rounds(&self) -> usize {
         self.failed / self.count
     }
 
     /// Records a failure and returns the delay before the next attempt. `after` is the delay that the replica
     /// requested, and `dice` is a random number from 0 to 999.
-    pub fn failed(&mut self, after: Option<Duration>, dice: u64) -> Duration {
+    pub(crate) fn failed(&mut self, after: Option<Duration>, dice: u64) -> Duration {
         self.failed += 1;
         self.at = (self.at + 1) % self.count;
         if !self.failed.is_multiple_of(self.count) {
@@ -68,7 +68,7 @@ const QUORUMLESS_ROUNDS: usize = 2;
 /// Detects a lost quorum. If some replica has no quorum and the others are unreachable, retries cannot succeed until
 /// those are started.
 #[derive(Clone, Debug, Default)]
-pub struct Rounds {
+pub(crate) struct Rounds {
     no_quorum: usize,
     unreachable: usize,
     other: usize,
@@ -77,7 +77,7 @@ pub struct Rounds {
 
 impl Rounds {
     /// Records a failed attempt.
-    pub fn saw(&mut self, seen: Seen) {
+    pub(crate) fn saw(&mut self, seen: Seen) {
         match seen {
             Seen::NoQuorum => self.no_quorum += 1,
             Seen::Unreachable => self.unreachable += 1,
@@ -86,7 +86,7 @@ impl Rounds {
     }
 
     /// Ends a round. Returns whether further rounds are pointless.
-    pub fn over(&mut self) -> bool {
+    pub(crate) fn over(&mut self) -> bool {
         let lost = self.no_quorum > 0 && self.unreachable > 0 && self.other == 0;
         let alike = if lost { self.alike + 1 } else { 0 };
         *self = Self { alike, ..Self::default() };

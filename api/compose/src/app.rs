@@ -21,7 +21,6 @@ const SCHEDULED_FIELDS: [&str; 6] =
 
 /// What the command line adds to the files.
 #[derive(Clone, Debug, Default)]
-#[non_exhaustive]
 pub struct Options {
     /// The project's name, instead of the one that the files or their directory have.
     pub name: Option<String>,
@@ -77,7 +76,6 @@ pub struct Options {
 
 /// A converted project.
 #[derive(Clone, Debug, Default)]
-#[non_exhaustive]
 pub struct App {
     /// The app's name.
     pub name: String,
@@ -99,7 +97,6 @@ pub struct App {
 
 /// A secret whose value is in a file or a variable of the user.
 #[derive(Clone, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Secret {
     /// Its name in the cluster, or its variable in a build.
     pub name: String,
@@ -123,7 +120,6 @@ impl fmt::Debug for Secret {
 
 /// A file, or a directory that is not empty.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Seed {
     /// The volume that it fills once. Without one, it is mounted read-only.
     pub volume: Option<String>,

@@ -21,7 +21,6 @@ const BASES_MAX: usize = 32;
 
 /// An image to build on the user's machine.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Build {
     /// The services that run it.
     pub services: Vec<String>,
@@ -55,7 +54,6 @@ pub struct Build {
 
 /// A service's built image in the user's engine.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct LocalImage {
     /// The service's `image`, or else `APP-SERVICE`.
     pub name: String,

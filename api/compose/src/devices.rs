@@ -20,8 +20,7 @@ pub(crate) fn requests(service: &Node) -> Vec<DeviceRequest> {
     let mut found = Vec::new();
     for item in service.child("devices").one_or_more() {
         let Some(name) = cdi_name(&item) else { continue };
-        let mut request = DeviceRequest::default();
-        request.driver = Some(CDI.to_owned());
+        let mut request = DeviceRequest { driver: Some(CDI.to_owned()), ..Default::default() };
         request.ids.push(name.to_owned());
         found.push((request, item));
     }
@@ -59,10 +58,12 @@ fn read(item: &Node) -> DeviceRequest {
         item.child(key).texts().into_iter().map(str::to_owned).collect()
     };
 
-    let mut request = DeviceRequest::default();
-    request.driver = item.child("driver").text().map(str::to_owned);
-    request.ids = texts("device_ids");
-    request.capabilities = texts("capabilities");
+    let mut request = DeviceRequest {
+        driver: item.child("driver").text().map(str::to_owned),
+        ids: texts("device_ids"),
+        capabilities: texts("capabilities"),
+        ..Default::default()
+    };
     for (name, value, _) in item.child("options").pairs() {
         request.options.insert(name.to_owned(), value.unwrap_or_default().to_owned());
     }

@@ -44,7 +44,7 @@ impl<'a> Environment<'a> {
     }
 
     /// Adds the variables of `env_file` that `environment` does not name.
-    pub fn with_files(mut self, service: &Node, variables: &Variables) -> Self {
+    pub(crate) fn with_files(mut self, service: &Node, variables: &Variables) -> Self {
         let (visible, mut values) = (variables.or(&self.values), Values::new());
         for file in service.child("env_file").one_or_more() {
             let Some(path) = read_file(&file, &visible, &mut values) else { continue };

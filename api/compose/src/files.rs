@@ -148,7 +148,7 @@ impl<'a, 's> Files<'a, 's> {
     }
 
     /// Adds the service's `configs` and `secrets`.
-    pub fn add_references(&mut self) {
+    pub(crate) fn add_references(&mut self) {
         for kind in ["configs", "secrets"] {
             for item in self.service.node.child(kind).items() {
                 self.reference(kind, &item).unwrap_or_else(|why| item.refuse(why));

@@ -65,13 +65,13 @@ impl Nesting {
     }
 
     /// The directory whose volume has this one, and the path within that.
-    pub fn part_of<'s>(&self, source: &'s str) -> Option<(&str, &'s str)> {
+    pub(crate) fn part_of<'s>(&self, source: &'s str) -> Option<(&str, &'s str)> {
         let outer = self.outer.get(source)?;
         Some((outer, paths::below(source, outer)?))
     }
 
     /// A volume's directory that has this one in it, although this one is no part of that volume.
-    pub fn separate_from<'s>(&self, source: &'s str) -> Option<&'s str> {
+    pub(crate) fn separate_from<'s>(&self, source: &'s str) -> Option<&'s str> {
         above(source).find(|directory| self.writable.contains(*directory))
     }
 }

@@ -83,7 +83,7 @@ impl<'a> Node<'a> {
     }
 
     /// Refuses it, and returns no result.
-    pub fn refuse_with<T>(&self, message: impl Into<String>) -> Option<T> {
+    pub(crate) fn refuse_with<T>(&self, message: impl Into<String>) -> Option<T> {
         self.refuse(message);
         None
     }
@@ -141,7 +141,7 @@ impl<'a> Node<'a> {
     }
 
     /// The items of a list, or a single text.
-    pub fn one_or_more(&self) -> Vec<Self> {
+    pub(crate) fn one_or_more(&self) -> Vec<Self> {
         if self.value.is_string() { vec![self.clone()] } else { self.items() }
     }
 
@@ -238,7 +238,7 @@ impl<'a> Node<'a> {
     }
 
     /// Whether it asks for nothing.
-    pub fn is_off(&self) -> bool {
+    pub(crate) fn is_off(&self) -> bool {
         match self.value {
             Value::String(text) => text.is_empty() || flag(text) == Some(false),
             Value::Array(items) => items.is_empty(),

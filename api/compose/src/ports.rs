@@ -125,7 +125,7 @@ impl Ports {
         self.tcp().any(|other| other == target)
     }
 
-    pub fn lowest(&self) -> Option<u16> {
+    pub(crate) fn lowest(&self) -> Option<u16> {
         self.tcp().min()
     }
 
@@ -155,7 +155,7 @@ impl Ports {
     }
 
     /// Lets services on other nodes reach the ports that are bound to one address.
-    pub fn open_to_peers(&mut self, target: Target) {
+    pub(crate) fn open_to_peers(&mut self, target: Target) {
         let before = self.all.len();
         for number in self.tcp().collect::<Vec<_>>() {
             self.reach(number);
@@ -164,7 +164,7 @@ impl Ports {
     }
 
     /// Without a cluster network, the ports that the file does not publish and that anyone can reach.
-    pub fn left_open(&self) -> impl Iterator<Item = u16> {
+    pub(crate) fn left_open(&self) -> impl Iterator<Item = u16> {
         let open =
             self.all.iter().filter(|(_, port)| port.published == Published::No && !self.is_private);
         open.map(|(_, port)| port.target).filter(|target| *target != Port::OF_IMAGE)

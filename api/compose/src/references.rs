@@ -14,7 +14,6 @@ use crate::{
 
 /// The lines of a file of variables that refer to other variables. It has no `Debug`, because it holds passwords.
 #[derive(Default)]
-#[non_exhaustive]
 pub struct References {
     /// By name, the templates that give the same values as the file.
     pub templates: BTreeMap<String, String>,

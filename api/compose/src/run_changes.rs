@@ -15,7 +15,6 @@ use crate::{
 /// Changes to one service. No variables are expanded in them, and their paths start in the working directory.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-#[non_exhaustive]
 pub struct RunChanges {
     /// The service.
     pub service: String,

@@ -221,11 +221,11 @@ impl<'a> Service<'a> {
         self.spec["task"]["image"].as_str().unwrap_or_default()
     }
 
-    pub fn has_replicas(&self) -> bool {
+    pub(crate) fn has_replicas(&self) -> bool {
         self.spec["count"].as_u64().is_some_and(|count| count > 1)
     }
 
-    pub fn has_setting(&self, field: &str) -> bool {
+    pub(crate) fn has_setting(&self, field: &str) -> bool {
         self.spec["task"]["container"].get(field).is_some()
     }
 

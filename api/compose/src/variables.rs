@@ -53,7 +53,7 @@ pub(crate) struct Uses {
 
 impl Uses {
     /// See [`crate::Conversion::names_disputed`].
-    pub fn disputed(&self, options: &Options) -> BTreeMap<String, String> {
+    pub(crate) fn disputed(&self, options: &Options) -> BTreeMap<String, String> {
         let mut disputed = BTreeMap::new();
         for (name, files) in &self.replaced {
             let files_agree = files.values().min() == files.values().max();
@@ -183,12 +183,12 @@ impl<'a> Variables<'a> {
     }
 
     /// An `env_file`, or after [`Self::only`] a `label_file`, whose content is no secret.
-    pub fn read_file(&self, path: &str) -> Result<Option<String>, String> {
+    pub(crate) fn read_file(&self, path: &str) -> Result<Option<String>, String> {
         if self.is_isolated { self.host.text(path) } else { self.host.variables_file(path) }
     }
 
     /// Adds the variables of `files` that have no value yet. Without files, those of `optional` if it exists.
-    pub fn with_files(&self, files: &[String], optional: &str) -> Self {
+    pub(crate) fn with_files(&self, files: &[String], optional: &str) -> Self {
         let mut values = Values::new();
         for file in files.iter().map(String::as_str).chain(files.is_empty().then_some(optional)) {
             match self.charge(0).and_then(|()| self.host.variables_file(file)) {
@@ -210,7 +210,7 @@ impl<'a> Variables<'a> {
     }
 
     /// Notes the values of a file that ranks below the app's variables.
-    pub fn note_file(&self, file: &str, values: &Values) {
+    pub(crate) fn note_file(&self, file: &str, values: &Values) {
         for (name, value) in values {
             if self.options.app_variables.get(name).is_some_and(|own| *own != marks::plain(value)) {
                 self.uses.borrow_mut().shadowed.insert(name.clone());
@@ -220,7 +220,7 @@ impl<'a> Variables<'a> {
     }
 
     /// Notes a line of a file, if one of the app's variables takes its place.
-    pub fn note_value(&self, file: &str, name: &str, value: &str) {
+    pub(crate) fn note_value(&self, file: &str, name: &str, value: &str) {
         // Labels are no variables, and `--env-file` wins over the app's.
         if self.is_isolated || self.explicit.is_none() {
             return;
@@ -250,12 +250,12 @@ impl<'a> Variables<'a> {
     }
 
     /// The value from `--var` or `--env-file`.
-    pub fn of_command_line(&self, name: &str) -> Option<String> {
+    pub(crate) fn of_command_line(&self, name: &str) -> Option<String> {
         self.options.variables.get(name).or_else(|| self.explicit.as_ref()?.get(name)).cloned()
     }
 
     /// A value that wins over the app's, and where it comes from.
-    pub fn overriding(&self, name: &str, so_far: &Values) -> Option<(&'static str, String)> {
+    pub(crate) fn overriding(&self, name: &str, so_far: &Values) -> Option<(&'static str, String)> {
         if self.options.changed_later.contains(name)
             && self.options.app_variables.contains_key(name)
         {
@@ -301,7 +301,7 @@ impl<'a> Variables<'a> {
         Some(value)
     }
 
-    pub fn note_for_client(&self, name: &str, value: &str) {
+    pub(crate) fn note_for_client(&self, name: &str, value: &str) {
         let mut uses = self.uses.borrow_mut();
         let known = uses.of_client.entry(name.to_owned()).or_insert_with(|| Some(value.to_owned()));
         known.take_if(|known| known != value);
@@ -319,20 +319,20 @@ impl<'a> Variables<'a> {
     }
 
     /// Keeps a variable of an included project for the secret or config that is defined at `path`.
-    pub fn keep_for(&self, path: String, name: &str) {
+    pub(crate) fn keep_for(&self, path: String, name: &str) {
         if let Some(value) = self.pass(&path, name) {
             self.included.borrow_mut().entry(path).or_default().insert(name.to_owned(), value);
         }
     }
 
     /// A variable as the definition of a secret or a config sees it.
-    pub fn get_for(&self, definition: &Node, name: &str) -> Option<String> {
+    pub(crate) fn get_for(&self, definition: &Node, name: &str) -> Option<String> {
         let included = self.included.borrow();
         self.get(name).or_else(|| included.get(&definition.path)?.get(name).cloned())
     }
 
     /// `$PWD`, if the files use it. A path in it is then one of the user's machine.
-    pub fn working_directory(&self) -> Option<String> {
+    pub(crate) fn working_directory(&self) -> Option<String> {
         let directory = self.uses_working_directory.get().then(|| self.get("PWD"))??;
         Some(paths::clean(&directory)).filter(|path| path.starts_with('/'))
     }
@@ -355,7 +355,7 @@ impl<'a> Variables<'a> {
     }
 
     /// As [`Self::pass`], for an environment or a file of variables.
-    pub fn pass_marked(&self, path: &str, name: &str) -> Option<String> {
+    pub(crate) fn pass_marked(&self, path: &str, name: &str) -> Option<String> {
         let value = self.find(name, &Values::new())?;
         let charged = self.charge(value.len()).map_err(|why| self.report.refuse(path, why));
         Some(charged.map(|()| value).unwrap_or_default())
@@ -376,7 +376,7 @@ impl<'a> Variables<'a> {
     }
 
     /// Expands every value. Findings start with `origin`.
-    pub fn interpolate(&self, origin: &str, document: &mut Value) {
+    pub(crate) fn interpolate(&self, origin: &str, document: &mut Value) {
         for (key, value) in document.as_object_mut().into_iter().flatten() {
             let is_expanded = match self.interpolation {
                 Interpolation::Used => !key.starts_with("x-") || key == extension::KEY,

@@ -111,7 +111,7 @@ pub(crate) struct MemberChange {
 }
 
 impl MemberChange {
-    pub fn scales_to_zero(&self) -> bool {
+    pub(crate) fn scales_to_zero(&self) -> bool {
         self.differences.iter().any(|field| field.path == "/count" && field.after == 0)
     }
 }
@@ -191,7 +191,7 @@ pub(crate) struct Approval {
 
 impl Approval {
     /// Nobody votes twice, or on their own request.
-    pub fn may_vote(&self, principal: &str) -> bool {
+    pub(crate) fn may_vote(&self, principal: &str) -> bool {
         self.created_by != principal
             && self.approvals.iter().all(|vote| vote.principal != principal)
     }

@@ -10,7 +10,8 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-pub use self::stored::{audited, audited_subjects};
+pub use self::stored::audited;
+pub(crate) use self::stored::audited_subjects;
 use crate::{
     command::Command,
     context::{Context, MethodContext, Principal},

@@ -9,9 +9,9 @@ use crate::{
 };
 
 /// The kind of an [`EventSink`].
-pub const EVENT_SINK: &str = "event-sink";
+pub(crate) const EVENT_SINK: &str = "event-sink";
 /// The kind of an [`AuditSink`].
-pub const AUDIT_SINK: &str = "audit-sink";
+pub(crate) const AUDIT_SINK: &str = "audit-sink";
 
 /// The kinds of extensions that there are.
 pub const KINDS: [&str; 7] =

@@ -8,7 +8,7 @@ use schemars::{JsonSchema, Schema, SchemaGenerator, generate::SchemaSettings};
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
 
-use crate::error::{Code, Error, Problem, Result};
+use crate::error::{Error, Problem, Result};
 
 /// Problems found so far.
 #[derive(Debug, Default)]
@@ -113,11 +113,6 @@ fn without(value: &Value, fields: &[(String, String)]) -> Value {
         }
     }
     rest
-}
-
-/// The schema of `I`, inlined into a generator's definitions.
-pub fn schema_of<I: JsonSchema>(generator: &mut SchemaGenerator) -> Schema {
-    generator.subschema_for::<I>()
 }
 
 /// Escapes one segment of a JSON Pointer (RFC 6901).
@@ -395,16 +390,6 @@ fn describe(value: &Value) -> String {
         }
         other => other.to_string(),
     }
-}
-
-/// Parses JSON.
-///
-/// # Errors
-/// `INVALID_INPUT` with the line and column.
-pub fn parse_json(bytes: &[u8]) -> Result<Value> {
-    serde_json::from_slice(bytes).map_err(|error| {
-        Error::new(Code::InvalidInput, format!("the body is not valid JSON: {error}"))
-    })
 }
 
 #[cfg(test)]

@@ -27,7 +27,7 @@ use crate::{
 pub const CLUSTER: &str = "_";
 
 /// The parameter with the tenant for a call that names none. Every method that needs a credential accepts it.
-pub const DEFAULT_FIELD: &str = "defaultTenant";
+pub(crate) const DEFAULT_FIELD: &str = "defaultTenant";
 
 const TENANT: &str = "tenant";
 

@@ -22,4 +22,4 @@ pub const ORDER_CHARS_MAX: usize = 100;
 /// Parentheses and `not`s within each other at most.
 pub const DEPTH_MAX: usize = 32;
 /// Fields of an order at most.
-pub const ORDER_FIELDS_MAX: usize = 4;
+pub(crate) const ORDER_FIELDS_MAX: usize = 4;

@@ -21,7 +21,6 @@ pub const APP_LABEL: &str = "palisade.app";
 /// What a replica asks. The replica has checked that its caller may see every instance that is named.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-#[non_exhaustive]
 pub enum Question {
     /// Log lines, merged by time. The response is a sequence of [`logs::Item`].
     Logs(logs::Query),

@@ -5,7 +5,7 @@ use regex::bytes::{Regex, RegexBuilder};
 use serde::{Deserialize, Serialize};
 
 /// The longest pattern.
-pub const PATTERN_BYTES_MAX: usize = 1024;
+pub(crate) const PATTERN_BYTES_MAX: usize = 1024;
 /// The largest compiled pattern. The time to match a byte is at most proportional to this.
 const COMPILED_BYTES_MAX: usize = 512 * 1024;
 
@@ -38,7 +38,6 @@ pub fn pattern(text: &str) -> Result<Regex, String> {
 
 /// A place in a log. Unlike a time, it only grows.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Position {
     /// The number of a file.
     pub segment: u64,
@@ -57,7 +56,6 @@ impl Position {
 /// One log to read.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct Source {
     /// The id of an instance, or of its init task or sidecar.
     pub id: String,
@@ -70,7 +68,6 @@ pub struct Source {
 /// How far a log has been read.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct Cursor {
     /// The end of the last line.
     pub position: Position,
@@ -81,7 +78,6 @@ pub struct Cursor {
 /// Which lines to return.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-#[non_exhaustive]
 pub struct Query {
     /// The logs.
     pub sources: Vec<Source>,
@@ -103,7 +99,6 @@ pub struct Query {
 /// One line of a response. `source` is an index into [`Query::sources`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", rename_all_fields = "camelCase")]
-#[non_exhaustive]
 pub enum Item {
     /// How many [`Item::Line`] follow.
     Count(u64),
@@ -200,7 +195,6 @@ impl Batch {
 /// Bytes in JSON.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-#[non_exhaustive]
 pub enum Text {
     /// Valid UTF-8.
     Utf8(String),
@@ -241,7 +235,6 @@ impl Text {
 /// The most recent runs of an instance, oldest first.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct Runs {
     /// The instance's id.
     pub id: String,
@@ -252,7 +245,6 @@ pub struct Runs {
 /// One start of an instance's process.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-#[non_exhaustive]
 pub struct Run {
     /// Counts from 1.
     pub number: u32,
@@ -265,7 +257,6 @@ pub struct Run {
 /// How a run ended.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-#[non_exhaustive]
 pub struct RunEnd {
     /// Unix milliseconds, by the node's clock.
     pub at_ms: u64,

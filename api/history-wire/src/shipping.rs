@@ -17,7 +17,6 @@ const FORMS: &str = "must be an OTLP address (https://HOST:PORT or http://HOST:P
 /// A receiver of log lines. It holds no secret value.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-#[non_exhaustive]
 pub struct Destination {
     /// An [`Endpoint`].
     pub url: String,
@@ -76,7 +75,6 @@ impl Destination {
 
 /// How lines travel.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Protocol {
     /// OTLP over HTTP.
     Otlp,
@@ -88,7 +86,6 @@ pub enum Protocol {
 
 /// A receiver's address.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Endpoint {
     /// The protocol.
     pub protocol: Protocol,

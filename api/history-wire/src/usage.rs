@@ -23,7 +23,6 @@ pub const TIERS: [(u64, u64); 3] =
 /// Which usage to return.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-#[non_exhaustive]
 pub struct Query {
     /// Instance ids, or [`NODE`].
     pub ids: Vec<String>,
@@ -38,7 +37,6 @@ pub struct Query {
 /// What one node knows of one id. An ingress node also knows the requests of instances on other nodes.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct Series {
     /// One of [`Query::ids`].
     pub id: String,
@@ -49,7 +47,6 @@ pub struct Series {
 /// Usage during one step. A field is absent if it was not measured.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-#[non_exhaustive]
 pub struct Step {
     /// Its start, in Unix milliseconds by the node's clock.
     pub at_ms: u64,
@@ -74,7 +71,6 @@ pub struct Step {
 /// Averages over a node's last few samples. They depend on neither its wall clock nor its disk.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-#[non_exhaustive]
 pub struct Load {
     /// Thousandths of a CPU thread, for each instance that was asked for and runs here.
     pub cpu_milli: BTreeMap<String, u64>,

@@ -88,7 +88,6 @@ impl Meter {
 
 /// What a pass has done.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Summary {
     /// The size of the files, without their holes.
     pub bytes: u64,

@@ -31,7 +31,6 @@ const ABSENT: &str = "absent";
 /// What a copy has been sent.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct Sent {
     /// The directory as it was last sent.
     pub files: Listing,
@@ -56,7 +55,6 @@ impl Sent {
 /// The difference that a new version of the directory makes.
 #[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct Merge {
     /// What it creates or replaces.
     pub puts: Listing,

@@ -36,7 +36,6 @@ pub const SAME_NAME: &str = "this file system ignores case, and so takes it for 
 
 /// Where to receive. Whatever is there and is not sent is deleted.
 #[derive(Clone, Debug, Default)]
-#[non_exhaustive]
 pub struct Target {
     /// The copy's path.
     pub path: PathBuf,

@@ -25,7 +25,6 @@ use crate::{
 
 /// What to send.
 #[derive(Clone, Debug, Default)]
-#[non_exhaustive]
 pub struct Source {
     /// A directory or a file.
     pub base: PathBuf,

@@ -6,7 +6,6 @@ use serde::{Deserialize, Serialize};
 
 /// What the client of a tunnel may do.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Transfer<'a> {
     /// Run a command. The client sends an [`Environment`] after its `start`.
     Exec {
@@ -52,7 +51,6 @@ impl fmt::Display for Transfer<'_> {
 /// What a client changes for its command. It travels in the tunnel, so that no URL or audit record holds the values.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default, deny_unknown_fields)]
-#[non_exhaustive]
 pub struct Environment {
     /// Variables that are added to the task's, or replace them.
     pub env: BTreeMap<String, String>,

@@ -9,7 +9,6 @@ pub const SECRET_BYTES_MAX: usize = 64 * 1024;
 
 /// What a replica allows on a tunnel. Its text takes the place of the instance's id in the request.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Grant {
     /// The owner of the context and the image.
     pub tenant: String,
@@ -115,7 +114,6 @@ fn setting_of(flag: &str) -> &str {
 
 /// The image that a node has built. It has its blobs, but the cluster has no record of it yet.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Built {
     /// The digest of its configuration.
     pub digest: String,

@@ -6,7 +6,6 @@ use crate::driver::{self, DriverCapability};
 
 /// Something that only some agents support, because of their release, their configuration or their machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-#[non_exhaustive]
 pub enum Capability {
     /// It can attach containers to the cluster network.
     Network,

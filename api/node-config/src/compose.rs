@@ -7,7 +7,6 @@ use crate::volumes::Pool;
 /// Asks for the projects that an app stands for.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-#[non_exhaustive]
 pub struct Search {
     /// The app's name. A project's name can have underscores in place of its hyphens.
     pub app: String,
@@ -22,7 +21,6 @@ pub struct Search {
 /// What an engine has of a project. Nodes that share an engine return equal values.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-#[non_exhaustive]
 pub struct Project {
     /// Its name under Compose.
     pub name: String,
@@ -39,7 +37,6 @@ pub struct Project {
 /// A container of a service.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-#[non_exhaustive]
 pub struct Container {
     /// The service's name.
     pub service: String,
@@ -54,7 +51,6 @@ pub struct Container {
 /// A volume of the engine, or a path of the node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-#[non_exhaustive]
 pub struct Data {
     /// The volume's name, or the absolute path.
     pub source: String,
@@ -71,7 +67,6 @@ pub struct Data {
 /// Fills new volumes with a project's data, and leaves its containers stopped.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-#[non_exhaustive]
 pub struct Import {
     /// Finds what may be copied.
     pub search: Search,
@@ -84,7 +79,6 @@ pub struct Import {
 /// What a script on a node could take for an app's data.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-#[non_exhaustive]
 pub struct Leftovers {
     /// See [`Project::engine`].
     pub engine: String,
@@ -97,7 +91,6 @@ pub struct Leftovers {
 /// A volume of the engine, or a directory of the node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-#[non_exhaustive]
 pub struct Leftover {
     /// See [`Data::source`].
     pub source: String,

@@ -27,7 +27,6 @@ const LOCAL_MOUNT_OPTIONS: [&str; 8] =
 /// A command that runs in a container after it starts, or before it stops.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-#[non_exhaustive]
 pub struct LifecycleHook {
     /// The program and its arguments.
     pub command: Vec<String>,
@@ -56,7 +55,6 @@ impl LifecycleHook {
 /// GPUs or other devices that the container engine provides.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields, default)]
-#[non_exhaustive]
 pub struct DeviceRequest {
     /// The engine's device driver, such as `nvidia` or `cdi`. Default: one that has the capabilities.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -119,7 +117,6 @@ fn is_word(text: &str, punctuation: &str) -> bool {
 /// The limits on size and I/O that resource plugins have given a container.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields, default)]
-#[non_exhaustive]
 pub struct DiskLimits {
     /// The size of its writable layer; 0: no limit.
     pub size_bytes: u64,
@@ -136,7 +133,6 @@ impl DiskLimits {
 /// Storage outside the cluster that the container engine mounts: an NFS or CIFS share, or a plugin's volume.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields, default)]
-#[non_exhaustive]
 pub struct RemoteVolume {
     /// A volume plugin of the engine. Default: none, for NFS and CIFS.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -155,7 +151,6 @@ pub struct RemoteVolume {
 /// The secret that holds the value of a volume's option.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-#[non_exhaustive]
 pub struct SecretOption {
     /// The name of the secret.
     pub secret: String,

@@ -38,7 +38,6 @@ const INHERITED: usize = 4;
 /// Whose data a directory holds.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-#[non_exhaustive]
 pub struct Label {
     /// The volume's name. It has a `~` if the directory is a copy, or was replaced by one.
     pub name: String,
@@ -53,7 +52,6 @@ pub struct Label {
 /// The description of a volume's directory.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-#[non_exhaustive]
 pub struct Disk {
     /// Whose it is.
     pub label: Label,
@@ -165,7 +163,6 @@ impl Disk {
 /// The payload of the command `volume.delete`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-#[non_exhaustive]
 pub struct Removal {
     /// The volume's id.
     pub volume: String,
@@ -188,7 +185,6 @@ impl Removal {
 /// Some of a node's volumes. A session begins with a complete list in pages, and continues with what changes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-#[non_exhaustive]
 pub struct Report {
     /// By volume id.
     pub disks: BTreeMap<String, Disk>,

@@ -4,13 +4,12 @@ use crate::{Capability, wire::Level};
 
 /// Whether the driver of this name, without a level, is part of every agent.
 #[must_use]
-pub fn is_built_in(driver: &str) -> bool {
+pub(crate) fn is_built_in(driver: &str) -> bool {
     matches!(driver, "process" | "docker")
 }
 
 /// Something that only some drivers support. It is the agent's own claim, so no check of permissions may rely on it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum DriverCapability {
     /// It attaches instances to the cluster network.
     Network,

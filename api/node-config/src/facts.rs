@@ -11,7 +11,6 @@ pub const CONDITION: &str = "INSTANCE_FACTS";
 /// The facts about one instance.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-#[non_exhaustive]
 pub struct Facts {
     /// The `VOLUME` paths of its image at which the main task has data.
     #[serde(skip_serializing_if = "Vec::is_empty")]

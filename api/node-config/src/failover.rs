@@ -28,7 +28,6 @@ pub const TAKEOVER_WAIT: Duration =
 /// A node's section.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-#[non_exhaustive]
 pub struct Pairs {
     /// The pairs of which the node is one end, by id.
     pub pairs: BTreeMap<String, Pair>,
@@ -40,7 +39,6 @@ pub struct Pairs {
 /// A group of volumes on two nodes, as one of them sees it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-#[non_exhaustive]
 pub struct Pair {
     /// Rises whenever the primary, the standby or the members change, and when a takeover is given up.
     pub term: u64,
@@ -60,7 +58,6 @@ pub struct Pair {
 /// Ties a primary's leases to its standby's promises, so that the standby can tell when the last one ends.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-#[non_exhaustive]
 pub struct LeaseLimit {
     /// Names this limit, which says nothing about the leases from before it was set.
     pub id: u64,
@@ -97,7 +94,6 @@ pub enum Role {
 /// What the control plane wants of a pair.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-#[non_exhaustive]
 pub enum Phase {
     /// Rounds and promises.
     #[default]
@@ -112,7 +108,6 @@ pub enum Phase {
 /// One volume of a pair.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-#[non_exhaustive]
 pub struct Member {
     /// The id of the volume on this node.
     pub volume: String,
@@ -129,7 +124,6 @@ pub struct Member {
 /// A plain volume for the writes that a former primary never sent.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-#[non_exhaustive]
 pub struct Unsent {
     /// Its id.
     pub volume: String,
@@ -140,7 +134,6 @@ pub struct Unsent {
 /// The other node of a pair.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-#[non_exhaustive]
 pub struct Peer {
     /// Its id, as in its certificate.
     pub node: String,
@@ -153,7 +146,6 @@ pub struct Peer {
 /// Names a round. Later rounds are greater.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-#[non_exhaustive]
 pub struct Round {
     /// The term in which it was taken.
     pub term: u64,
@@ -172,7 +164,6 @@ impl Round {
 /// What a node says about its pairs. It also asks for the leases of those whose primary it is.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-#[non_exhaustive]
 pub struct Report {
     /// The port on which it listens; 0 if it cannot.
     pub port: u16,
@@ -189,7 +180,6 @@ pub struct Report {
 /// Asks the control plane to give a node's work to other nodes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-#[non_exhaustive]
 pub struct Shutdown {
     /// The incarnation in the agent's sessions. The shutdown is over when another one connects.
     pub agent: String,
@@ -200,7 +190,6 @@ pub struct Shutdown {
 /// One end of a pair.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-#[non_exhaustive]
 pub struct PairReport {
     /// The term of the section, or the one on the disk if that is higher.
     pub term: u64,
@@ -230,7 +219,6 @@ pub struct PairReport {
 /// How far one end has come in its term.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-#[non_exhaustive]
 pub enum Progress {
     /// Its disk is not yet ready for its role.
     #[default]
@@ -265,7 +253,6 @@ impl Problem {
 /// The kinds of [`Problem`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-#[non_exhaustive]
 pub enum ProblemKind {
     /// The other node does not respond.
     Unreachable,
@@ -285,7 +272,6 @@ pub enum ProblemKind {
 /// A lasting failure of a machine whose agent still runs.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-#[non_exhaustive]
 pub struct Fault {
     /// For decisions.
     pub kind: FaultKind,
@@ -304,7 +290,6 @@ impl Fault {
 /// The kinds of [`Fault`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-#[non_exhaustive]
 pub enum FaultKind {
     /// The disk of the agent or of a primary is read-only, or returns errors.
     DiskFails,
@@ -318,7 +303,6 @@ pub enum FaultKind {
 /// The response to a [`Report`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-#[non_exhaustive]
 pub struct Answer {
     /// For each pair whose primary the node may remain for [`LEASE`], the term of that lease.
     pub leases: BTreeMap<String, u64>,
@@ -333,7 +317,6 @@ pub struct Answer {
 /// Has a pull refuse an image with a `VOLUME` that would get no standby, before an instance is stopped for it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-#[non_exhaustive]
 pub struct ImageCheck {
     /// The paths at which the instance will mount something. Relative ones are below its working directory.
     pub mounted: Vec<String>,

@@ -62,7 +62,6 @@ pub struct Settings {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 #[schemars(rename = "HostFile")]
-#[non_exhaustive]
 pub struct File {
     /// Its text. It is stored and shown in clear text.
     pub content: String,
@@ -75,7 +74,6 @@ pub struct File {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", default, deny_unknown_fields)]
 #[schemars(rename = "HostUnit")]
-#[non_exhaustive]
 pub struct Unit {
     /// The text of its unit file. Leave it out for a unit that is installed.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -88,7 +86,6 @@ pub struct Unit {
 /// The section of a node's spec.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-#[non_exhaustive]
 pub struct Assigned {
     /// Differs for each change; 0 without a configuration.
     pub revision: u64,

@@ -22,7 +22,6 @@ pub const REQUEST_TOKENS_MAX: usize = 64;
 /// The identity of one task. Replicas take a token's claims from here, never from the agent.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-#[non_exhaustive]
 pub struct Identity {
     /// Its tenant; empty: the cluster.
     pub tenant: String,
@@ -37,7 +36,6 @@ pub struct Identity {
 /// One token that a task asks for.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-#[non_exhaustive]
 pub struct Token {
     /// Its `aud` claim.
     pub audience: String,

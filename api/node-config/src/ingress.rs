@@ -67,7 +67,6 @@ pub struct Table {
 /// A change of the [`Table`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-#[non_exhaustive]
 pub struct Update {
     /// It starts from an empty table.
     pub reset: bool,
@@ -82,7 +81,6 @@ pub struct Update {
 /// A workload's routes, and the instances that serve them.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-#[non_exhaustive]
 pub struct Backend {
     /// Its routes. Several have the same host and path, or TCP port, while versions with different settings serve it. Each
     /// then has its own [`Route::port`].
@@ -103,7 +101,6 @@ pub struct Backend {
 /// Ports whose reachability the control plane wants to know.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-#[non_exhaustive]
 pub struct Candidate {
     /// An IP address or a host name.
     pub address: String,
@@ -119,7 +116,6 @@ pub struct Candidate {
 /// What precedes the first request on a connection to an instance.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-#[non_exhaustive]
 pub struct Handshake {
     /// The instance's port.
     pub port: u16,
@@ -145,7 +141,6 @@ impl Handshake {
 /// Why a router cannot connect to a target or a candidate.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-#[non_exhaustive]
 pub struct Unreachable {
     /// The address and the error.
     pub reason: String,
@@ -156,7 +151,6 @@ pub struct Unreachable {
 /// Which requests or connections go to a port of a workload.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-#[non_exhaustive]
 pub struct Route {
     /// A host in lower case, or `*.` and a domain, which matches one label. Empty for a TCP route.
     pub host: String,
@@ -194,7 +188,6 @@ impl Route {
 /// An instance that gets requests.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-#[non_exhaustive]
 pub struct Target {
     /// The instance's id.
     pub instance: String,
@@ -227,7 +220,6 @@ impl fmt::Debug for Certificate {
 /// The state of an ingress node. Each change is a write to the cluster's state, so it has no counters.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-#[non_exhaustive]
 pub struct Report {
     /// Whether it listens on both its HTTP and its HTTPS port.
     pub listening: bool,

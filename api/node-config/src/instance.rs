@@ -34,7 +34,7 @@ pub const IMAGE_VOLUME: &str = "IMAGE_VOLUME";
 pub const IMAGE_VOLUME_TEXT: &str = "the data in the image's VOLUME";
 
 /// In the message of an instance whose new CPU or memory is not in force yet.
-pub const RESIZING_TEXT: &str = "waiting for its new CPU or memory";
+pub(crate) const RESIZING_TEXT: &str = "waiting for its new CPU or memory";
 
 /// Precedes the reason in the message of an instance that still runs with its old CPU or memory.
 pub const RESIZE_FAILED_TEXT: &str = "cannot change its CPU or memory";
@@ -179,7 +179,6 @@ pub struct Settings {
 /// Which standard streams of a task belong to a client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-#[non_exhaustive]
 pub enum Attach {
     /// Standard output and standard error.
     Output,
@@ -228,7 +227,6 @@ pub enum Role {
 /// The settings of one container.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-#[non_exhaustive]
 pub struct ContainerSettings {
     /// The soft and the hard limit of each resource; -1: unlimited.
     #[serde(skip_serializing_if = "is_default")]
@@ -310,7 +308,6 @@ pub struct ContainerSettings {
 /// The names and resolver of a container's network.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-#[non_exhaustive]
 pub struct HostSettings {
     /// It has only a loopback interface.
     #[serde(skip_serializing_if = "is_default")]
@@ -338,7 +335,6 @@ pub struct HostSettings {
 /// The settings of a port.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-#[non_exhaustive]
 pub struct PortSettings {
     /// It is a UDP port.
     #[serde(skip_serializing_if = "is_default")]
@@ -354,7 +350,6 @@ pub struct PortSettings {
 /// The settings of a mount.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-#[non_exhaustive]
 pub struct MountSettings {
     /// What the engine mounts there. Such a mount is not among the task's `mounts`.
     #[serde(skip_serializing_if = "is_default")]

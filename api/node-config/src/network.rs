@@ -27,12 +27,11 @@ pub const PRIVATE_PORTS_CAPABILITY: &str = crate::Capability::PrivatePorts.name(
 pub const DEFAULT_PORT: u16 = 51820;
 
 /// Before a service's name, this gives the addresses of all its instances.
-pub const ALL_INSTANCES_PREFIX: &str = "tasks.";
+pub(crate) const ALL_INSTANCES_PREFIX: &str = "tasks.";
 
 /// One node's part of the cluster network.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-#[non_exhaustive]
 pub struct Plan {
     /// All addresses of the network, virtual ones included. Absent if the node has no subnet.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -87,7 +86,6 @@ pub struct Plan {
 /// An instance on the network.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-#[non_exhaustive]
 pub struct Attachment {
     /// Its address, in one of the node's subnets. It never changes.
     pub address: Ipv4Addr,
@@ -100,7 +98,6 @@ pub struct Attachment {
 /// Besides these it accepts connections from its own node's agent, and on its published ports. All else is dropped.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-#[non_exhaustive]
 pub struct Profile {
     /// The keys in [`Plan::groups`] whose addresses may connect to any port.
     pub accepts: BTreeSet<String>,
@@ -125,7 +122,6 @@ pub struct Profile {
 /// A workload on the network.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-#[non_exhaustive]
 pub struct Service {
     /// Its virtual address. Connections to any port of it go to the same port of a ready member.
     pub address: Ipv4Addr,
@@ -137,7 +133,6 @@ pub struct Service {
 /// An instance of a service.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-#[non_exhaustive]
 pub struct Member {
     /// The number at the end of its name.
     pub number: u64,
@@ -150,7 +145,6 @@ pub struct Member {
 /// A node that this one exchanges traffic with.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-#[non_exhaustive]
 pub struct Peer {
     /// Its WireGuard key, in base64.
     pub public_key: String,
@@ -165,7 +159,6 @@ pub struct Peer {
 /// The state of a node's networking. Each change is a write to the cluster's state, so it has no counters.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-#[non_exhaustive]
 pub struct Report {
     /// Its WireGuard key, in base64. Empty if it has none.
     pub public_key: String,
@@ -190,7 +183,6 @@ pub struct Report {
 /// The result of probing a peer.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-#[non_exhaustive]
 pub struct Probe {
     /// The outcome.
     pub state: ProbeState,
@@ -207,7 +199,6 @@ pub struct Probe {
 /// The outcome of a probe.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-#[non_exhaustive]
 pub enum ProbeState {
     /// Full-size packets pass.
     Ok,

@@ -17,7 +17,6 @@ const INIT_TASK: &str = "init task ";
 
 /// A part of an instance's message that others act on. Paths are separated by a comma and a space.
 #[derive(Clone, Copy, Debug)]
-#[non_exhaustive]
 pub enum Remark<'a> {
     /// The main task has data at these `VOLUME` paths of its image, which its successor gets.
     KeptImageData(&'a str),
@@ -37,7 +36,6 @@ pub enum Remark<'a> {
 
 /// Why an instance does not have its new CPU or memory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Resize<'a> {
     /// Its agent has not applied them yet.
     Awaited,
@@ -69,7 +67,6 @@ impl fmt::Display for Remark<'_> {
 
 /// The facts in the status of an instance.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Remarks<'a> {
     /// One of its tasks has data at a `VOLUME` of its image.
     pub has_image_data: bool,

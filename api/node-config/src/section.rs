@@ -36,7 +36,6 @@ pub trait Section {
 }
 
 /// The services, and the files of instances and bundles. An agent gets it in `NodeSpec.plan`, not among the others.
-#[non_exhaustive]
 pub struct Discovery;
 
 impl Section for Discovery {
@@ -45,7 +44,6 @@ impl Section for Discovery {
 }
 
 /// The settings of an ingress node.
-#[non_exhaustive]
 pub struct Ingress;
 
 impl Section for Ingress {
@@ -63,7 +61,6 @@ impl Section for Network {
 }
 
 /// The uploads that the node must keep.
-#[non_exhaustive]
 pub struct Uploads;
 
 impl Section for Uploads {
@@ -72,7 +69,6 @@ impl Section for Uploads {
 }
 
 /// Those of them that it may delete when it needs space, oldest first.
-#[non_exhaustive]
 pub struct SpareUploads;
 
 impl Section for SpareUploads {
@@ -81,7 +77,6 @@ impl Section for SpareUploads {
 }
 
 /// The labels that the agent must write, by volume id.
-#[non_exhaustive]
 pub struct VolumeLabels;
 
 impl Section for VolumeLabels {
@@ -90,7 +85,6 @@ impl Section for VolumeLabels {
 }
 
 /// The volumes that have a standby copy, or are one.
-#[non_exhaustive]
 pub struct Failover;
 
 impl Section for Failover {
@@ -99,7 +93,6 @@ impl Section for Failover {
 }
 
 /// The host configuration of the node's pool.
-#[non_exhaustive]
 pub struct Host;
 
 impl Section for Host {

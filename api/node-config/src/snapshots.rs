@@ -20,7 +20,6 @@ pub fn is_id(text: &str) -> bool {
 /// Keeps some volumes of one node as they are at one moment.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-#[non_exhaustive]
 pub struct Capture {
     /// The snapshot's id. All stages of a capture have the same.
     pub snapshot: String,
@@ -45,7 +44,6 @@ pub struct Capture {
 /// A part of a capture. With several nodes, none gets a stage until all have completed the one before.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-#[non_exhaustive]
 pub enum Stage {
     /// Copies the files while their writers run.
     #[default]
@@ -61,7 +59,6 @@ pub enum Stage {
 /// The result of a capture's last stage.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-#[non_exhaustive]
 pub struct Captured {
     /// The size of each volume's files, in the order of [`Capture::volumes`].
     pub bytes: Vec<u64>,

@@ -16,7 +16,6 @@ use crate::{Capability, instance::Settings, wire::COMPANION_SECRET};
 /// The main task of an instance, or one of its companions.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-#[non_exhaustive]
 pub struct Task {
     /// Settings of the `docker` driver.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -79,7 +78,6 @@ impl Task {
 /// An init task or a sidecar. It has the instance's ports, cores and restart delays.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-#[non_exhaustive]
 pub struct Companion {
     /// Its name, which is unique in the instance.
     pub name: String,
@@ -120,7 +118,6 @@ impl Companion {
 /// Settings of a container.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-#[non_exhaustive]
 pub struct Container {
     /// The image reference.
     pub image: String,
@@ -170,7 +167,6 @@ pub enum PullPolicy {
 /// A directory of the node that an instance can use. It has either `volume` or `host_path`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-#[non_exhaustive]
 pub struct Mount {
     /// The id of a named volume.
     #[serde(skip_serializing_if = "String::is_empty")]
@@ -193,7 +189,6 @@ pub struct Mount {
 /// A file that the agent writes before each start.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-#[non_exhaustive]
 pub struct File {
     /// Where the instance sees it.
     pub path: String,
@@ -208,7 +203,6 @@ pub struct File {
 /// More settings of a health check.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-#[non_exhaustive]
 pub struct HealthOptions {
     /// An HTTP check uses TLS.
     pub tls: bool,

@@ -136,7 +136,6 @@ impl From<UploadId> for String {
 
 /// What an agent does on a tunnel for an upload. Its text takes the place of the instance's id in the request.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Transfer {
     /// It asks a user's client for the parts that it lacks.
     Receive(UploadId),

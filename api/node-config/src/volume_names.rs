@@ -24,7 +24,7 @@ pub const STANDBY: &str = "standby";
 /// The suffix of a copy with the writes that a former primary never sent.
 pub const UNSENT: &str = "unsent";
 /// The suffix of a removed tenant's volume. The tenant's name follows it.
-pub const ORPHAN: &str = "of-";
+pub(crate) const ORPHAN: &str = "of-";
 
 /// What a copy of a volume is for. Its name is where that is stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -199,13 +199,13 @@ pub fn is_aside(name: &str) -> bool {
 
 /// Whether the name's suffix starts with one such as [`STANDBY`].
 #[must_use]
-pub fn has_suffix(name: &str, suffix: &str) -> bool {
+pub(crate) fn has_suffix(name: &str, suffix: &str) -> bool {
     name.split_once('~').is_some_and(|(_, rest)| rest.starts_with(suffix))
 }
 
 /// Whether the source of a move gave itself this name in the last pass. The records add a part of the id to [`OLD`].
 #[must_use]
-pub fn is_handed_over(name: &str) -> bool {
+pub(crate) fn is_handed_over(name: &str) -> bool {
     name.rsplit_once('~').is_some_and(|(_, suffix)| suffix == OLD)
 }
 

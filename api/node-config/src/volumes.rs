@@ -51,7 +51,6 @@ pub fn provider_warning(url: &str) -> Option<&'static str> {
 /// Starts some work unless it is under way, and waits a while for its end.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-#[non_exhaustive]
 pub struct Order {
     /// Names the work, in letters, digits and hyphens. All orders that follow it have the same id.
     pub id: String,
@@ -73,7 +72,6 @@ pub struct Order {
 /// Asks for a new volume that is a btrfs file system in a file of its own. It needs [`crate::Capability::Failover`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-#[non_exhaustive]
 pub struct Pool {
     /// How large the file may grow.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -108,7 +106,6 @@ impl Pool {
 /// Work on volumes. `volume` and `source` are ids, and `name` is the volume's name, which also names its repository.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(tag = "kind", rename_all = "camelCase", rename_all_fields = "camelCase")]
-#[non_exhaustive]
 #[expect(missing_docs, reason = "the variants describe their fields")]
 pub enum Work {
     /// Stops the work whose id is this order's without its first character.
@@ -212,7 +209,6 @@ impl Work {
 /// What keeps the files of a snapshot consistent.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(tag = "kind", rename_all = "camelCase", rename_all_fields = "camelCase")]
-#[non_exhaustive]
 #[expect(missing_docs, reason = "the variants describe their fields")]
 pub enum Consistency {
     /// Nothing.
@@ -231,7 +227,6 @@ pub enum Consistency {
 /// A backup of one volume.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-#[non_exhaustive]
 pub struct Backup {
     /// The first eight digits of its restic snapshot's id.
     pub id: String,
@@ -304,7 +299,6 @@ impl Backup {
 /// How far some work has come.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-#[non_exhaustive]
 pub struct Report {
     /// It has succeeded.
     pub is_done: bool,
@@ -338,7 +332,6 @@ pub struct Report {
 /// The backups of one volume's name in a store.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-#[non_exhaustive]
 pub struct Repository {
     /// `<tenant's directory>/<volume's name>`.
     pub path: String,
@@ -353,7 +346,6 @@ pub struct Repository {
 /// How an agent reaches one tenant's part of a store. It has secrets, so it travels only in a tunnel.
 #[derive(Clone, Default, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-#[non_exhaustive]
 pub struct StoreAccess {
     /// The store's location, as restic takes it.
     pub url: String,
@@ -381,7 +373,6 @@ const TRANSFER_PREFIX: &str = "volume-";
 /// What an agent does on a tunnel. Its text takes the place of the instance's id in the request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "kind", rename_all = "camelCase", rename_all_fields = "camelCase")]
-#[non_exhaustive]
 #[expect(missing_docs, reason = "the variants describe their fields")]
 pub enum Transfer {
     /// It sends one pass of a move. See [`Work::Copy`].

@@ -20,7 +20,6 @@ pub const PULL_ONLY: &str = "docker.pull";
 ///
 /// There will be no more levels: a new field needs [`PresentRelease`](crate::Capability::PresentRelease).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-#[non_exhaustive]
 pub enum Level {
     /// A command and its environment.
     Plain,

@@ -36,7 +36,7 @@ pub fn status_of(code: Code) -> StatusCode {
 
 /// The gRPC code of a code.
 #[must_use]
-pub fn grpc_code(code: Code) -> tonic::Code {
+pub(crate) fn grpc_code(code: Code) -> tonic::Code {
     match code {
         Code::InvalidInput | Code::TooLarge => tonic::Code::InvalidArgument,
         Code::Unauthenticated => tonic::Code::Unauthenticated,
@@ -58,7 +58,7 @@ pub fn grpc_code(code: Code) -> tonic::Code {
 
 /// The title of a code; the same for each of its problems.
 #[must_use]
-pub fn title_of(code: Code) -> &'static str {
+pub(crate) fn title_of(code: Code) -> &'static str {
     match code {
         Code::InvalidInput => "The input is invalid",
         Code::InvalidConfig => "The configuration is invalid",
@@ -160,7 +160,7 @@ pub fn chain(error: &(dyn std::error::Error + 'static)) -> String {
 
 /// The gRPC status of an error.
 #[must_use]
-pub fn to_status(error: &Error) -> tonic::Status {
+pub(crate) fn to_status(error: &Error) -> tonic::Status {
     let message = match &error.hint {
         Some(hint) => format!("{}; {hint}", shown(error)),
         None => shown(error),

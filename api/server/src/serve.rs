@@ -83,7 +83,6 @@ pub struct ApiOptions {
 
 /// Why the API cannot start.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum ServeError {
     /// The address is in use.
     #[error(

@@ -12,7 +12,7 @@ const SECOND: u64 = 1_000_000;
 /// The operations that completed in one second.
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub struct Second {
+pub(crate) struct Second {
     /// Seconds since the start of the run.
     pub second: u64,
     /// Latencies of successful operations, by kind.
@@ -29,13 +29,13 @@ pub struct Second {
 
 /// Groups operations by the second in which they completed. Includes empty seconds.
 #[must_use]
-pub fn seconds(operations: &[Operation]) -> Vec<Second> {
+pub(crate) fn seconds(operations: &[Operation]) -> Vec<Second> {
     bands(operations, 1)
 }
 
 /// Like [`seconds`], with buckets of `width` seconds. `second` is the start of each bucket.
 #[must_use]
-pub fn bands(operations: &[Operation], width: u64) -> Vec<Second> {
+pub(crate) fn bands(operations: &[Operation], width: u64) -> Vec<Second> {
     let width = width.max(1);
     let Some(last) = operations.iter().map(|operation| operation.ended / SECOND / width).max()
     else {

@@ -137,7 +137,7 @@ pub enum Fault {
 
 /// Faults that do not overlap each other.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Lane {
+pub(crate) enum Lane {
     /// Faults in replicas' processes, disks and clocks.
     Replicas,
     /// Network faults.

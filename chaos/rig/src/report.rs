@@ -22,7 +22,7 @@ use crate::{
 /// How a run ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Verdict {
+pub(crate) enum Verdict {
     /// Everything was exercised and nothing found.
     Passed,
     /// A check found a violation.
@@ -65,7 +65,7 @@ impl Latencies {
 /// Operation counts by outcome.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub struct Counts {
+pub(crate) struct Counts {
     /// All operations.
     pub operations: usize,
     /// Attempts, including retries.
@@ -86,7 +86,7 @@ pub struct Counts {
 
 /// The result of one check.
 #[derive(Clone, Debug, PartialEq, Serialize)]
-pub struct Judged {
+pub(crate) struct Judged {
     /// Its id.
     pub id: String,
     /// What it claims.
@@ -98,7 +98,7 @@ pub struct Judged {
 }
 
 /// The configuration of a run.
-pub struct Setup<'a> {
+pub(crate) struct Setup<'a> {
     /// The product's version.
     pub product: String,
     pub options: &'a Options,
@@ -130,7 +130,7 @@ pub(crate) struct Scope {
 /// The result of a run.
 #[derive(Clone, Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub struct Report {
+pub(crate) struct Report {
     /// This program's version.
     pub version: String,
     /// The product's version.
@@ -168,7 +168,7 @@ pub struct Report {
 impl Report {
     /// Judges a history.
     #[must_use]
-    pub fn new(setup: &Setup<'_>, history: &History, faults: Vec<Injected>) -> Self {
+    pub(crate) fn new(setup: &Setup<'_>, history: &History, faults: Vec<Injected>) -> Self {
         let options = setup.options;
         let scope = Scope {
             product: setup.product.clone(),
@@ -233,7 +233,7 @@ impl Report {
 
     /// The process's exit status.
     #[must_use]
-    pub fn exit(&self) -> u8 {
+    pub(crate) fn exit(&self) -> u8 {
         match self.verdict {
             Verdict::Passed => 0,
             Verdict::Violated => 1,
@@ -243,7 +243,7 @@ impl Report {
 
     /// A human-readable summary.
     #[must_use]
-    pub fn summary(&self) -> String {
+    pub(crate) fn summary(&self) -> String {
         let mut text = String::new();
         let _ = self.write_summary(&mut text);
         text
@@ -339,7 +339,7 @@ impl Report {
     ///
     /// # Errors
     /// The directory or a file cannot be written.
-    pub fn write(&self, dir: &Path, history: &History) -> Result<()> {
+    pub(crate) fn write(&self, dir: &Path, history: &History) -> Result<()> {
         std::fs::create_dir_all(dir).with_context(|| format!("cannot create {}", dir.display()))?;
         write(&dir.join("report.json"), self)?;
         write_bytes(&dir.join("report.html"), page::render(self, history).as_bytes())?;

@@ -63,7 +63,7 @@ pub struct Options {
 ///
 /// # Errors
 /// The cluster could not be started.
-pub async fn run(options: &Options) -> Result<(Report, History)> {
+pub(crate) async fn run(options: &Options) -> Result<(Report, History)> {
     let binary = Binary::find(options.bin.as_deref())?;
     let product = binary.version().await?;
     let mut folder = Folder::new()?;

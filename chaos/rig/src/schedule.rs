@@ -5,7 +5,8 @@
 
 use serde::{Deserialize, Serialize};
 
-pub use crate::fault::{Fault, Lane};
+pub use crate::fault::Fault;
+pub(crate) use crate::fault::Lane;
 use palisade_chaos_common::random::Random;
 
 use crate::fault::Aim;
@@ -13,7 +14,7 @@ use crate::fault::Aim;
 /// The target of a fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Target {
+pub(crate) enum Target {
     /// The replica that leads at that moment.
     Leader,
     /// A replica, by zero-based index.
@@ -27,7 +28,7 @@ pub enum Target {
 /// A scheduled fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub struct Planned {
+pub(crate) struct Planned {
     /// The start time, relative to the start of the fault phase.
     pub at_ms: u64,
     pub fault: Fault,
@@ -41,7 +42,7 @@ pub struct Planned {
 
 /// The inputs of a schedule.
 #[derive(Clone, Debug)]
-pub struct Wanted {
+pub(crate) struct Wanted {
     /// Seed for all random choices.
     pub seed: u64,
     /// Within this time all faults begin and end.
@@ -59,7 +60,7 @@ const REST_MS_MORE: u64 = 2000;
 
 /// Plans the faults of one lane, ordered by start time.
 #[must_use]
-pub fn plan(wanted: &Wanted, lane: Lane) -> Vec<Planned> {
+pub(crate) fn plan(wanted: &Wanted, lane: Lane) -> Vec<Planned> {
     let mut faults: Vec<Fault> =
         wanted.faults.iter().copied().filter(|fault| fault.lane() == lane).collect();
     faults.sort_unstable();

@@ -37,7 +37,7 @@ impl NodeClock {
     }
 
     /// The global time at which the clock reaches `local`. Never rounds down.
-    pub fn global(&self, local: Duration) -> Duration {
+    pub(crate) fn global(&self, local: Duration) -> Duration {
         let left = nanos(local) - self.local;
         let pace = MILLION + self.ppm;
         duration(self.global + (left * MILLION + pace - 1) / pace)

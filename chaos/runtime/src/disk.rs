@@ -134,7 +134,7 @@ impl SimDisk {
     }
 
     /// How long the next sync takes.
-    pub fn sync_takes(&self) -> Duration {
+    pub(crate) fn sync_takes(&self) -> Duration {
         let mut inner = lock(&self.0);
         let (low, high) = inner.sync_micros;
         let slow = if inner.random.below(200) == 0 { 20 } else { 1 };

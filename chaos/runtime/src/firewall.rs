@@ -11,7 +11,6 @@ const RETRANSMIT: Duration = Duration::from_millis(200);
 
 /// What a firewall does with the connections of one caller.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Firewall {
     /// It drops their packets, so that every call hangs.
     Drops,

@@ -245,7 +245,7 @@ impl Nodes {
     }
 
     /// Marks an incarnation to be killed as soon as its running task yields.
-    pub fn doom(&self, life: Incarnation, why: &'static str) {
+    pub(crate) fn doom(&self, life: Incarnation, why: &'static str) {
         let mut state = self.state();
         if let Some(known) = state.lives.get_mut(&life) {
             known.dying.get_or_insert(why);

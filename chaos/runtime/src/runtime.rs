@@ -79,7 +79,7 @@ impl Sub for NodeInstant {
 }
 
 /// The time on an incarnation's clock.
-pub fn local_now(life: Incarnation) -> Duration {
+pub(crate) fn local_now(life: Incarnation) -> Duration {
     context().map_or(Duration::ZERO, |nodes| nodes.clock(life).local(now()))
 }
 

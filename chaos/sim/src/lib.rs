@@ -80,7 +80,7 @@ use self::{
 pub(crate) use self::{faults::Fault, observer::Breach};
 
 /// The checks of the replicas and agents, by id. [`check_list`] has all checks.
-pub const CHECKS: [(&str, &str); 26] = [
+pub(crate) const CHECKS: [(&str, &str); 26] = [
     ("L1", "each register's reads, writes and swaps are linearizable"),
     ("L2", "no acknowledged write is lost or applied twice, and no rejected write is applied"),
     (

@@ -73,7 +73,7 @@ pub(super) struct DeployRecord {
 }
 
 impl DeployRecord {
-    pub fn is_removal(&self) -> bool {
+    pub(crate) fn is_removal(&self) -> bool {
         self.cause == "down"
     }
 }
@@ -100,12 +100,12 @@ impl Volume {
         all.iter().find(|volume| volume.name == name && !volume.is_deleting())
     }
 
-    pub fn is_deleting(&self) -> bool {
+    pub(crate) fn is_deleting(&self) -> bool {
         self.state == "deleting"
     }
 
     /// Whether its node is lost or was removed.
-    pub fn is_unavailable(&self) -> bool {
+    pub(crate) fn is_unavailable(&self) -> bool {
         self.state == "unavailable"
     }
 

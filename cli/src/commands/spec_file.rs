@@ -207,7 +207,7 @@ impl Source {
     }
 
     /// Its specs, if it has no Compose document.
-    pub fn into_plain_specs(mut self) -> Outcome<Vec<Spec>> {
+    pub(crate) fn into_plain_specs(mut self) -> Outcome<Vec<Spec>> {
         if let Some((origin, _)) = self.take(palisade_compose::is_compose).first() {
             return Err(Failure::usage(format!("{origin} is a Compose document"))
                 .hint("put it in a file of its own, and name that file with -f"));

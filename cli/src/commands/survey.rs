@@ -96,13 +96,13 @@ impl Survey {
     }
 
     /// The most up-to-date replica of a cluster.
-    pub fn best_of(&self, cluster: &str) -> Option<&ReplicaProbe> {
+    pub(crate) fn best_of(&self, cluster: &str) -> Option<&ReplicaProbe> {
         let of_it = self.0.iter().filter(|seen| seen.cluster() == Some(cluster));
         of_it.max_by_key(|seen| seen.status().map(worth))
     }
 
     /// The most up-to-date replica that responded.
-    pub fn best(&self) -> Option<&ReplicaProbe> {
+    pub(crate) fn best(&self) -> Option<&ReplicaProbe> {
         let answered = self.0.iter().filter(|seen| seen.status().is_some());
         answered.max_by_key(|seen| {
             // Terms restart in each epoch, so compare epochs first.
@@ -124,7 +124,7 @@ impl Survey {
 
     /// Whether a majority of voters responded, so that a quorum exists or can form. During a voter change, both the old
     /// and the new set need a majority.
-    pub fn most_answer(&self) -> bool {
+    pub(crate) fn most_answer(&self) -> bool {
         let Some(best) = self.best().and_then(ReplicaProbe::status) else { return false };
         let Some(cluster) = text(best, "/cluster") else { return false };
         let is_voter = |member: &&Value| member.get("voter").and_then(Value::as_bool) == Some(true);
@@ -136,7 +136,7 @@ impl Survey {
     }
 
     /// Members that responded at an address other than their recorded one: id, recorded address and actual address.
-    pub fn answered_elsewhere(&self) -> Vec<(u64, Address, &Address)> {
+    pub(crate) fn answered_elsewhere(&self) -> Vec<(u64, Address, &Address)> {
         let mut found = vec![];
         let best = self.best().and_then(ReplicaProbe::status);
         for member in best.map_or(&[][..], members) {

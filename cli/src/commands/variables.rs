@@ -222,14 +222,14 @@ struct Place<'a> {
 
 impl Variables {
     /// Replaces the references in a document.
-    pub fn substitute(&mut self, origin: &str, document: &mut Document) -> Outcome {
+    pub(crate) fn substitute(&mut self, origin: &str, document: &mut Document) -> Outcome {
         let place = Place { origin, pointer: "", is_typed: true, is_expanded: false };
         self.walk(&mut document.value, place)?;
         self.walk(&mut document.written, Place { is_typed: false, ..place })
     }
 
     /// A variable that a document refers to.
-    pub fn used_in(&self, document: &Document) -> Option<&str> {
+    pub(crate) fn used_in(&self, document: &Document) -> Option<&str> {
         if self.values.is_empty() {
             return None;
         }

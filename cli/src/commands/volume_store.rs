@@ -15,10 +15,8 @@ use crate::{
 
 /// The subcommands of `volume-store` that do more than call one method.
 #[derive(Debug, Subcommand)]
-#[non_exhaustive]
 pub enum VolumeStoreCommand {
     /// List the volumes that a store has backups of, also in a new cluster
-    #[non_exhaustive]
     Show {
         /// The store's name
         store: String,

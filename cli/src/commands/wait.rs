@@ -123,7 +123,7 @@ impl Watch {
     }
 
     /// Waits for this version, and fails when another takes its place.
-    pub fn of_version(self, version: u64) -> Self {
+    pub(crate) fn of_version(self, version: u64) -> Self {
         Self { version: Some(version).filter(|version| *version != 0), ..self }
     }
 

@@ -54,7 +54,7 @@ impl Exit {
 
     /// The exit code for an error code that came over the wire and may be newer than this program.
     #[must_use]
-    pub fn of_word(word: &str) -> Self {
+    pub(crate) fn of_word(word: &str) -> Self {
         Code::parse(word).map_or(Self::Error, Self::of)
     }
 }

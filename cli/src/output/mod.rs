@@ -236,7 +236,7 @@ pub fn visible(text: &str) -> Cow<'_, str> {
 
 /// Like [`visible`], with JSON escapes. The value is unchanged, since such characters occur only in strings.
 #[must_use]
-pub fn visible_json(text: &str) -> Cow<'_, str> {
+pub(crate) fn visible_json(text: &str) -> Cow<'_, str> {
     escaped(text, |letter| format!("\\u{:04x}", u32::from(letter)))
 }
 
@@ -256,7 +256,7 @@ fn escaped(text: &str, escape: fn(char) -> String) -> Cow<'_, str> {
 
 /// Like [`visible`], but keeps the text on one line.
 #[must_use]
-pub fn on_one_line(text: String) -> String {
+pub(crate) fn on_one_line(text: String) -> String {
     match visible(&text) {
         Cow::Owned(shown) => shown.replace('\n', "\\n").replace('\t', " "),
         Cow::Borrowed(_) if text.contains(['\n', '\t']) => {
@@ -276,7 +276,7 @@ pub fn is_live() -> bool {
 ///
 /// # Errors
 /// A record cannot be encoded.
-pub fn render_list<V: View>(format: Format, records: &[Value]) -> Outcome<String> {
+pub(crate) fn render_list<V: View>(format: Format, records: &[Value]) -> Outcome<String> {
     Layout::of::<V>().list(format, records)
 }
 
@@ -284,7 +284,7 @@ pub fn render_list<V: View>(format: Format, records: &[Value]) -> Outcome<String
 ///
 /// # Errors
 /// The record cannot be encoded.
-pub fn render_one<V: View>(format: Format, record: &Value) -> Outcome<String> {
+pub(crate) fn render_one<V: View>(format: Format, record: &Value) -> Outcome<String> {
     Layout::of::<V>().one(format, record)
 }
 
@@ -334,7 +334,7 @@ pub fn many(kind: &str) -> String {
 ///
 /// # Errors
 /// See [`render_list`] and [`data`].
-pub fn print_list<V: View>(format: Format, records: &[Value]) -> Outcome {
+pub(crate) fn print_list<V: View>(format: Format, records: &[Value]) -> Outcome {
     Layout::of::<V>().print_list(format, records)
 }
 
@@ -342,7 +342,7 @@ pub fn print_list<V: View>(format: Format, records: &[Value]) -> Outcome {
 ///
 /// # Errors
 /// See [`render_one`] and [`data`].
-pub fn print_one<V: View>(format: Format, record: &Value) -> Outcome {
+pub(crate) fn print_one<V: View>(format: Format, record: &Value) -> Outcome {
     data(render_one::<V>(format, record)?.as_bytes())
 }
 

@@ -37,7 +37,7 @@ impl Table {
 
     /// Renders the next rows of a streamed table, with columns at least as wide as `widths`, which it updates.
     #[must_use]
-    pub fn render_as(&self, widths: &mut Vec<usize>, has_header: bool) -> String {
+    pub(crate) fn render_as(&self, widths: &mut Vec<usize>, has_header: bool) -> String {
         let header: Vec<String> = self.header.iter().map(|cell| (*cell).to_owned()).collect();
         let rows: Vec<&Vec<String>> =
             has_header.then_some(&header).into_iter().chain(&self.rows).collect();

@@ -36,7 +36,7 @@ impl Builder {
         self.documents
     }
 
-    pub fn expects_key(&self) -> bool {
+    pub(crate) fn expects_key(&self) -> bool {
         matches!(self.open.last(), Some(Open::Object { key: None, .. }))
     }
 
@@ -105,7 +105,7 @@ impl Builder {
     }
 
     /// Completes the innermost collection. `finish` is applied to both forms of an object.
-    pub fn close_with(&mut self, finish: fn(&mut Map<String, Value>)) {
+    pub(crate) fn close_with(&mut self, finish: fn(&mut Map<String, Value>)) {
         let (value, written) = match self.open.pop() {
             Some(Open::List { values, written }) => (Value::Array(values), Value::Array(written)),
             Some(Open::Object { mut values, mut written, .. }) => {

@@ -9,7 +9,6 @@ const KEY_CHARS_SHOWN: usize = 64;
 
 /// Why a text cannot be read. It is displayed as `LINE:COLUMN: message`.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Error {
     /// From 1.
     pub line: usize,
@@ -56,11 +55,11 @@ pub(crate) enum Problem {
 }
 
 impl Problem {
-    pub fn syntax(reason: impl Into<String>) -> Self {
+    pub(crate) fn syntax(reason: impl Into<String>) -> Self {
         Self::Syntax(reason.into())
     }
 
-    pub fn duplicate(key: &str) -> Self {
+    pub(crate) fn duplicate(key: &str) -> Self {
         let key: String = key.chars().take(KEY_CHARS_SHOWN).flat_map(char::escape_debug).collect();
         Self::Syntax(format!("the key `{key}` appears twice"))
     }
@@ -89,7 +88,7 @@ impl Problem {
     }
 
     /// At a byte offset of `text`.
-    pub fn at_offset(self, language: Language, text: &str, offset: usize) -> Error {
+    pub(crate) fn at_offset(self, language: Language, text: &str, offset: usize) -> Error {
         let before = &text[..text.floor_char_boundary(offset)];
         let column = before.chars().rev().take_while(|c| *c != '\n').count() + 1;
         self.at(language, before.matches('\n').count() + 1, column)

@@ -4,7 +4,6 @@ use std::{fmt, path::Path};
 
 /// A language of documents.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Language {
     /// YAML 1.2, with merge keys.
     Yaml,

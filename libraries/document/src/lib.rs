@@ -28,7 +28,7 @@ pub use write::to_yaml;
 /// The deepest nesting of lists and objects.
 pub const DEPTH_MAX: usize = 64;
 /// The longest key, in bytes.
-pub const KEY_BYTES_MAX: usize = 4096;
+pub(crate) const KEY_BYTES_MAX: usize = 4096;
 
 /// The tag with which a Compose file removes a value of an earlier file.
 pub const RESET_TAG: &str = "!reset";
@@ -37,7 +37,6 @@ pub const OVERRIDE_TAG: &str = "!override";
 
 /// How large all documents of one text may be together. What an alias stands for counts each time that it is used.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Limits {
     /// Scalars, lists and objects.
     pub values: usize,
@@ -54,7 +53,6 @@ impl Limits {
 
 /// One document, in two forms of the same structure. YAML's aliases and merge keys are resolved.
 #[derive(Clone, Debug, Default, PartialEq)]
-#[non_exhaustive]
 pub struct Document {
     /// With numbers and booleans as the language defines them.
     pub value: Value,

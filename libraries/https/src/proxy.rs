@@ -231,7 +231,6 @@ pub(crate) fn add_cluster(builder: ClientBuilder) -> ClientBuilder {
 
 /// Why a request to a cluster has failed.
 #[derive(Debug)]
-#[non_exhaustive]
 pub struct Unsent {
     /// The error. If both routes were tried, that of the direct one.
     pub error: reqwest::Error,

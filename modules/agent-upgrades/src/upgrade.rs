@@ -8,16 +8,16 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 /// The command by which a new binary reports, and an old one says why it is back.
-pub const STATUS: &str = "daemon.status";
+pub(crate) const STATUS: &str = "daemon.status";
 
 /// The `daemon` sections of the nodes that have their turn, by node id.
-pub const SECTIONS: Table<String, Daemon> = Table::new("rollout_daemons", &[]);
+pub(crate) const SECTIONS: Table<String, Daemon> = Table::new("rollout_daemons", &[]);
 
 /// The `daemon` section, which is also the payload of both commands.
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(rename = "DaemonSection")]
-pub struct Daemon {
+pub(crate) struct Daemon {
     /// The ID of the operation.
     pub operation: String,
     /// Where to download the executable.
@@ -32,14 +32,14 @@ impl Check for Daemon {}
 
 #[derive(Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub enum Stage {
+pub(crate) enum Stage {
     #[default]
     New,
     Upgrading,
     Confirming,
 }
 
-pub struct Upgrade;
+pub(crate) struct Upgrade;
 
 impl Action for Upgrade {
     const TEMPLATE: &'static str = "agent-upgrade";

@@ -28,9 +28,9 @@ use crate::{
 /// The maximum number of items in a batch.
 pub const CALLS_MAX: usize = 100;
 /// The maximum number of pending batches per tenant.
-pub const HELD_MAX: usize = 200;
+pub(crate) const HELD_MAX: usize = 200;
 /// The maximum number of those per requester, so that one requester cannot use up the tenant's limit.
-pub const HELD_OF_ONE_MAX: usize = 50;
+pub(crate) const HELD_OF_ONE_MAX: usize = 50;
 
 /// The parameters of a new batch.
 pub(crate) struct New<'a> {

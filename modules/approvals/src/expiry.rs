@@ -12,7 +12,7 @@ use crate::{
 };
 
 /// The reconciler that expires batches; its keys are their ids.
-pub const EXPIRY_KIND: &str = "approval-expiry";
+pub(crate) const EXPIRY_KIND: &str = "approval-expiry";
 /// Logical milliseconds for which a batch that ended is kept.
 pub(crate) const KEPT_MS: u64 = 30 * 24 * 60 * 60 * 1000;
 

@@ -15,7 +15,7 @@ use crate::{
 /// The kind of the gate between the two phases of a deploy.
 pub const DEPLOY: &str = "workloads.deploy";
 /// The kind of an approval step in a pipeline.
-pub const PIPELINE: &str = "jobs.approve";
+pub(crate) const PIPELINE: &str = "jobs.approve";
 
 /// An approval to ask for.
 #[derive(Clone, Debug)]
@@ -61,7 +61,6 @@ pub(crate) fn plan(
 
 /// The service: `cx.service::<Gates>()`. Each call is part of the caller's transaction.
 #[derive(Debug)]
-#[non_exhaustive]
 pub struct Gates;
 
 impl Gates {

@@ -47,19 +47,15 @@ use palisade_contract::{
 };
 use palisade_state::{Declared, Tx, View};
 
-pub use batch::{CALLS_MAX, HELD_MAX, HELD_OF_ONE_MAX};
-pub use expiry::EXPIRY_KIND;
-pub use lifecycle::ENDED_MAX;
-pub use methods::{Approve, CallInput, CreateApproval, EndApproval, ListApprovals, OneApproval};
-pub use policy::{ListPolicies, OnePolicy, PolicyMode, PolicyRecord, SetPolicy, Threshold};
+pub use batch::CALLS_MAX;
+pub use methods::Approve;
 pub use records::State;
-pub use responses::{ApprovalRecord, ApprovedRecord, CallRecord, EndedRecord};
 
 use operations::Known;
 use records::{BATCHES, POLICIES};
 
 /// The action that is required to approve.
-pub const APPROVE: &str = "compute:quorum:approve";
+pub(crate) const APPROVE: &str = "compute:quorum:approve";
 
 /// The `quorum` module. It calls other modules' methods, so it must be bound to the finished registry.
 pub struct QuorumModule {

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use crate::records::{BATCHES, BatchRow, ENDED, Ended, State, of_tenant};
 
 /// The maximum number of ended batches kept per tenant.
-pub const ENDED_MAX: usize = 500;
+pub(crate) const ENDED_MAX: usize = 500;
 /// The maximum number of old batches deleted when one ends.
 const FORGET_MAX: usize = 8;
 

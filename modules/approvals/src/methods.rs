@@ -32,7 +32,7 @@ const APPROVALS_MAX: usize = 64;
 #[derive(Clone, Debug, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 #[schemars(rename = "ApprovalCall")]
-pub struct CallInput {
+pub(crate) struct CallInput {
     /// A destructive method, such as `workloads.remove`.
     pub method: String,
     /// The method's input. If it names no tenant, the batch's tenant is used.
@@ -45,7 +45,7 @@ pub struct CallInput {
 /// Input of `approvals.create`.
 #[derive(Clone, Debug, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-pub struct CreateApproval {
+pub(crate) struct CreateApproval {
     /// The tenant that owns the targets. If absent, they are cluster-scoped.
     #[serde(default)]
     pub tenant: String,
@@ -83,7 +83,7 @@ fn check_reason(reason: &str, at: &str, problems: &mut Problems) {
 /// Input of `approvals.list`.
 #[derive(Clone, Debug, Default, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-pub struct ListApprovals {
+pub(crate) struct ListApprovals {
     /// Return only resources of this tenant.
     #[serde(default)]
     pub tenant: Option<String>,
@@ -98,7 +98,7 @@ impl Check for ListApprovals {}
 #[derive(Clone, Debug, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 #[schemars(rename = "ApprovalSelector")]
-pub struct OneApproval {
+pub(crate) struct OneApproval {
     /// The unique ID.
     pub approval: String,
     /// The tenant that the resource must belong to.
@@ -128,7 +128,7 @@ impl Check for Approve {}
 /// Input of `approvals.reject` and `approvals.withdraw`.
 #[derive(Clone, Debug, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-pub struct EndApproval {
+pub(crate) struct EndApproval {
     /// The unique ID.
     pub approval: String,
     /// The tenant that the resource must belong to.

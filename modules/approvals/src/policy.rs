@@ -44,7 +44,7 @@ const SIZE_MAX: u32 = CALLS_MAX as u32;
 )]
 #[serde(rename_all = "lowercase")]
 #[schemars(rename = "ApprovalPolicyMode")]
-pub enum PolicyMode {
+pub(crate) enum PolicyMode {
     /// No approval is required.
     #[default]
     Off,
@@ -56,7 +56,7 @@ pub enum PolicyMode {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 #[schemars(rename = "ApprovalThreshold")]
-pub struct Threshold {
+pub(crate) struct Threshold {
     /// The minimum number of operations in the batch.
     pub size: u32,
     /// Number of distinct operators who must approve.
@@ -76,7 +76,7 @@ pub(crate) const DEFAULT: [Threshold; 3] = [
 /// Input of `approvalPolicies.list`.
 #[derive(Clone, Debug, Default, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-pub struct ListPolicies {
+pub(crate) struct ListPolicies {
     /// Return only this tenant's policy.
     #[serde(default)]
     pub tenant: Option<String>,
@@ -88,7 +88,7 @@ impl Check for ListPolicies {}
 #[derive(Clone, Debug, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 #[schemars(rename = "PolicySelector")]
-pub struct OnePolicy {
+pub(crate) struct OnePolicy {
     /// The tenant, or `_` for the cluster's own policy.
     pub tenant: String,
 }
@@ -98,7 +98,7 @@ impl Check for OnePolicy {}
 /// Input of `approvalPolicies.set`.
 #[derive(Clone, Debug, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-pub struct SetPolicy {
+pub(crate) struct SetPolicy {
     /// The tenant, or `_` for the cluster's own policy.
     pub tenant: String,
     /// Whether approvals are required.
@@ -171,7 +171,7 @@ fn check_thresholds(thresholds: &[Threshold], at: &str, problems: &mut Problems)
 /// An approval policy.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
-pub struct PolicyRecord {
+pub(crate) struct PolicyRecord {
     /// The tenant name, or `_` for the cluster.
     pub id: String,
     /// The owning tenant. Empty for cluster-scoped resources.
@@ -231,13 +231,13 @@ impl PolicyRow {
     }
 
     /// How many must approve so many things.
-    pub fn required_of(&self, size: u32) -> u32 {
+    pub(crate) fn required_of(&self, size: u32) -> u32 {
         let fitting = self.thresholds.iter().filter(|one| one.size <= size);
         fitting.map(|one| one.required).max().unwrap_or(0)
     }
 
     /// Whether anything that it holds would be held no more, or for fewer, by another.
-    pub fn is_weakened_by(&self, next: &Self) -> bool {
+    pub(crate) fn is_weakened_by(&self, next: &Self) -> bool {
         if self.mode == PolicyMode::Off {
             return false;
         }

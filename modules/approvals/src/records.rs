@@ -107,7 +107,7 @@ pub(crate) struct CallFootprint {
 impl CallFootprint {
     /// Whether the call would now change a different resource, such as one created since with the same name or id.
     /// `QUO-2`
-    pub fn is_other(&self, now: &Self) -> bool {
+    pub(crate) fn is_other(&self, now: &Self) -> bool {
         let is_same_row = |one: &Pin, other: &Pin| one.table == other.table && one.key == other.key;
         let made_again = |pin: &Pin| {
             now.pins.iter().any(|now| is_same_row(pin, now) && pin.created_rev != now.created_rev)

@@ -20,7 +20,7 @@ use crate::{
 #[derive(Clone, Debug, PartialEq, Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(rename = "ApprovalCallRecord")]
-pub struct CallRecord {
+pub(crate) struct CallRecord {
     /// The method that was called.
     pub method: String,
     /// The call's input. It is discarded when the batch ends.
@@ -33,7 +33,7 @@ pub struct CallRecord {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(rename = "ApprovalVote")]
-pub struct ApprovedRecord {
+pub(crate) struct ApprovedRecord {
     /// The approver.
     pub principal: String,
     /// The time at which this happened.
@@ -50,7 +50,7 @@ pub struct ApprovedRecord {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(rename = "ApprovalOutcome")]
-pub struct EndedRecord {
+pub(crate) struct EndedRecord {
     /// The time at which this happened.
     pub at: String,
     /// The caller who ended the batch. Empty if it expired.
@@ -62,7 +62,7 @@ pub struct EndedRecord {
 /// A batch of operations that requires approval.
 #[derive(Clone, Debug, PartialEq, Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
-pub struct ApprovalRecord {
+pub(crate) struct ApprovalRecord {
     /// The unique ID.
     pub id: String,
     /// The tenant that owns the targets. Empty if they are cluster-scoped.

@@ -21,7 +21,12 @@ use crate::{
 };
 
 /// Refuses a caller who may not do to a member what the deploy would do. `change` is not `Unchanged`.
-pub fn authorize(cx: &MethodContext, tx: &Tx, tenant: &str, member: &MemberChange) -> Result<()> {
+pub(crate) fn authorize(
+    cx: &MethodContext,
+    tx: &Tx,
+    tenant: &str,
+    member: &MemberChange,
+) -> Result<()> {
     let may = |action: &str, kind: &str, name: &str| {
         let part = Resource::of_tenant(kind, name, tenant);
         crate::access::authorize_part(&cx.context, tx.view(), &cx.principal, action, &part)
@@ -40,13 +45,23 @@ pub fn authorize(cx: &MethodContext, tx: &Tx, tenant: &str, member: &MemberChang
 }
 
 /// The workload of this name, if it belongs to the app.
-pub fn own_workload(tx: &mut Tx, tenant: &str, app: &str, name: &str) -> Result<Option<Current>> {
+pub(crate) fn own_workload(
+    tx: &mut Tx,
+    tenant: &str,
+    app: &str,
+    name: &str,
+) -> Result<Option<Current>> {
     let is_own = |workload: &Current| workload.spec.app.as_ref().is_some_and(|own| own.name == app);
     Ok(apps::current(tx, tenant, name)?.filter(is_own))
 }
 
 /// `APP-1`: the workload of this name, unless it belongs to another app or to none.
-pub fn claim_workload(tx: &mut Tx, tenant: &str, app: &str, name: &str) -> Result<Option<Current>> {
+pub(crate) fn claim_workload(
+    tx: &mut Tx,
+    tenant: &str,
+    app: &str,
+    name: &str,
+) -> Result<Option<Current>> {
     let found = apps::current(tx, tenant, name)?;
     match found.as_ref().map(|workload| workload.spec.app.as_ref().map(|own| own.name.as_str())) {
         // What is being removed frees its name, and the deploy waits for that.
@@ -61,7 +76,7 @@ pub fn claim_workload(tx: &mut Tx, tenant: &str, app: &str, name: &str) -> Resul
 }
 
 /// `APP-1`: as [`claim_workload`], for a schedule.
-pub fn claim_schedule(
+pub(crate) fn claim_schedule(
     tx: &mut Tx,
     tenant: &str,
     app: &str,
@@ -88,7 +103,7 @@ fn taken(noun: &str, name: &str, owner: Option<&str>) -> Error {
 
 /// Chooses the image of a spec. `wanted` is what a pull found or a rollback restores. The spec changes only if instances
 /// would otherwise run something else.
-pub fn pin(spec: &mut WorkloadSpec, current: Option<&Current>, wanted: Option<&String>) {
+pub(crate) fn pin(spec: &mut WorkloadSpec, current: Option<&Current>, wanted: Option<&String>) {
     let same_image = current.filter(|workload| workload.spec.task.image == spec.task.image);
     let set = |spec: &mut WorkloadSpec, digest: &str| {
         if let Some(app) = &mut spec.app {
@@ -112,7 +127,7 @@ pub fn pin(spec: &mut WorkloadSpec, current: Option<&Current>, wanted: Option<&S
 }
 
 /// What a deploy does to one workload.
-pub struct Planned {
+pub(crate) struct Planned {
     pub change: MemberChange,
     /// The workload now, unless it is being removed.
     pub current: Option<Current>,
@@ -129,7 +144,7 @@ pub struct Planned {
 }
 
 /// What a deploy does to an app. The lists of members follow those of the document.
-pub struct DeployPlan {
+pub(crate) struct DeployPlan {
     pub workloads: Vec<Planned>,
     pub steps: Vec<MemberChange>,
     pub schedules: Vec<MemberChange>,
@@ -153,7 +168,7 @@ impl Planned {
 }
 
 /// The members of an app that exist and are not among `staying`.
-pub fn removals(
+pub(crate) fn removals(
     tx: &mut Tx,
     row: &AppRow,
     staying: &[Member],
@@ -180,7 +195,7 @@ pub fn removals(
 
 impl DeployPlan {
     /// Compares the members with the cluster, and completes their specs. Steps are `Unchanged` so far.
-    pub fn new(
+    pub(crate) fn new(
         tx: &mut Tx,
         row: &AppRow,
         resolved: &mut Resolved,
@@ -248,7 +263,7 @@ impl DeployPlan {
     }
 
     /// Whether the deploy applies a workload of this short name.
-    pub fn applies(&self, service: &str) -> bool {
+    pub(crate) fn applies(&self, service: &str) -> bool {
         self.scope.touches(service)
             && self.workloads.iter().any(|planned| planned.change.service == service)
     }
@@ -302,14 +317,14 @@ impl DeployPlan {
     }
 
     /// All members and what happens to them, those that leave first.
-    pub fn changes(&self) -> impl Iterator<Item = &MemberChange> {
+    pub(crate) fn changes(&self) -> impl Iterator<Item = &MemberChange> {
         let removed = self.removed.iter().map(|(change, _)| change);
         let workloads = self.workloads.iter().map(|planned| &planned.change);
         removed.chain(workloads).chain(&self.steps).chain(&self.schedules)
     }
 
     /// Makes every change in a transaction that is thrown away, so that what a step would refuse is refused now.
-    pub fn rehearse(
+    pub(crate) fn rehearse(
         &mut self,
         cx: &MethodContext,
         tx: &Tx,
@@ -396,13 +411,13 @@ impl DeployPlan {
 }
 
 /// Whether a deploy has nothing to change in a spec.
-pub fn is_same(now: &WorkloadSpec, wanted: &WorkloadSpec) -> bool {
+pub(crate) fn is_same(now: &WorkloadSpec, wanted: &WorkloadSpec) -> bool {
     let mut wanted = wanted.clone();
     crate::stored::ignore_new_wave_size(now, &mut wanted);
     now.same_meaning(&wanted)
 }
 
-pub fn change_of(desired: &Desired, current: Option<&Current>) -> Change {
+pub(crate) fn change_of(desired: &Desired, current: Option<&Current>) -> Change {
     match current {
         None => Change::Created,
         Some(now) if is_same(&now.spec, &desired.spec) && !now.is_halted => Change::Unchanged,
@@ -416,7 +431,7 @@ fn is_beside(now: &Current, desired: &Desired) -> bool {
 }
 
 /// `APP-1`: refuses names that another app has reserved, and shared volumes that would be a plain workload's.
-pub fn check_names(tx: &mut Tx, row: &AppRow, members: &[Member]) -> Result<()> {
+pub(crate) fn check_names(tx: &mut Tx, row: &AppRow, members: &[Member]) -> Result<()> {
     for member in members.iter().filter(|member| !member.is_among(&row.members)) {
         let owners = tx.by_index(&APPS, BY_MEMBER, &scoped(&row.tenant, &member.name))?;
         if let Some((_, other)) = owners.iter().find(|(_, other)| other.name != row.name) {
@@ -435,7 +450,7 @@ pub fn check_names(tx: &mut Tx, row: &AppRow, members: &[Member]) -> Result<()> 
 }
 
 /// `If-Match` is about the app, and not about its members.
-pub fn without_if_match(cx: &MethodContext) -> MethodContext {
+pub(crate) fn without_if_match(cx: &MethodContext) -> MethodContext {
     MethodContext {
         context: cx.context.clone(),
         principal: cx.principal.clone(),

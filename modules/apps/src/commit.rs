@@ -22,7 +22,7 @@ pub struct Commit {
 
 impl Commit {
     /// As `git describe --always --dirty` prints it.
-    pub fn abbreviated(&self) -> String {
+    pub(crate) fn abbreviated(&self) -> String {
         format!("{:.7}{}", self.id, if self.dirty { "-dirty" } else { "" })
     }
 }

@@ -21,7 +21,7 @@ use crate::{
 };
 
 /// Something that an app needs in order to run as it does now.
-pub enum AppPart {
+pub(crate) enum AppPart {
     /// A volume that instances have used, and that is not set aside.
     Volume(VolumeKind, Box<VolumeRow>),
     /// Data that is in no volume, with its description: a host path, a remote volume, or a `VOLUME` that only the
@@ -35,7 +35,7 @@ pub enum AppPart {
 
 /// Why a volume belongs to an app.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum VolumeKind {
+pub(crate) enum VolumeKind {
     /// A service mounts it by name.
     Named,
     /// It keeps what a service writes to a `VOLUME` of its image.
@@ -49,7 +49,12 @@ pub enum VolumeKind {
 }
 
 /// All parts of an app that runs this document.
-pub fn parts(cx: &Context, view: &View, app: &AppRow, document: &Document) -> Result<Vec<AppPart>> {
+pub(crate) fn parts(
+    cx: &Context,
+    view: &View,
+    app: &AppRow,
+    document: &Document,
+) -> Result<Vec<AppPart>> {
     let mut all = Vec::new();
     for volume in app.data_volumes(view)? {
         all.push(AppPart::Volume(app.kind_of(&volume.name), Box::new(volume)));
@@ -90,7 +95,7 @@ impl AppRow {
     }
 
     /// The kind of one of its volumes, or of a copy of one.
-    pub fn kind_of(&self, volume: &str) -> VolumeKind {
+    pub(crate) fn kind_of(&self, volume: &str) -> VolumeKind {
         let volume = plain_name(volume);
         let short = volume.strip_prefix(&format!("{}_", self.name)).unwrap_or_default();
         // The directories of a preview or a clone are only copies, so they go with it as its other volumes do.
@@ -113,7 +118,7 @@ impl AppRow {
     }
 
     /// Whether the volume with this name is one of its own.
-    pub fn owns(&self, volume: &str) -> bool {
+    pub(crate) fn owns(&self, volume: &str) -> bool {
         let is_shared = apps::volume_owner(volume) == (self.name.as_str(), true)
             && volume.matches('_').count() == 1;
         is_shared

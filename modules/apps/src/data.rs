@@ -16,7 +16,7 @@ use crate::{
 };
 
 /// Each member's short name, with each spec or scheduled step that it has.
-pub fn specs(document: &mut Document) -> Vec<(String, &mut Value)> {
+pub(crate) fn specs(document: &mut Document) -> Vec<(String, &mut Value)> {
     let own =
         document.workloads.iter_mut().chain(document.steps.iter_mut().map(|step| &mut step.spec));
     let mut all = Vec::from_iter(own.map(|spec| (spec.name().to_owned(), &mut spec.value)));
@@ -28,12 +28,15 @@ pub fn specs(document: &mut Document) -> Vec<(String, &mut Value)> {
 }
 
 /// The items of the list at a pointer, if there is one.
-pub fn items<'a>(value: &'a mut Value, at: &str) -> impl Iterator<Item = &'a mut Value> + use<'a> {
+pub(crate) fn items<'a>(
+    value: &'a mut Value,
+    at: &str,
+) -> impl Iterator<Item = &'a mut Value> + use<'a> {
     value.pointer_mut(at).and_then(Value::as_array_mut).into_iter().flatten()
 }
 
 /// Visits the main task of a spec, its init tasks and its sidecars.
-pub fn each_task(spec: &mut Value, mut visit: impl FnMut(&mut Value)) {
+pub(crate) fn each_task(spec: &mut Value, mut visit: impl FnMut(&mut Value)) {
     if let Some(task) = spec.get_mut("task") {
         visit(task);
     }
@@ -43,7 +46,7 @@ pub fn each_task(spec: &mut Value, mut visit: impl FnMut(&mut Value)) {
 }
 
 /// Visits each place that names a shared volume.
-pub fn each_shared(document: &mut Document, mut visit: impl FnMut(&mut Value)) {
+pub(crate) fn each_shared(document: &mut Document, mut visit: impl FnMut(&mut Value)) {
     for (_, spec) in specs(document) {
         let own = items(spec, "/task/mounts").filter(|mount| mount["shared"] == true);
         let shared = Vec::from_iter(own.map(|mount| mount["volume"].clone()));
@@ -67,7 +70,10 @@ pub fn each_shared(document: &mut Document, mut visit: impl FnMut(&mut Value)) {
 }
 
 /// Visits each mount of a shared volume, with the short name of its member and the volume's name.
-pub fn each_shared_mount(document: &mut Document, mut visit: impl FnMut(&str, &str, &mut Value)) {
+pub(crate) fn each_shared_mount(
+    document: &mut Document,
+    mut visit: impl FnMut(&str, &str, &mut Value),
+) {
     for (service, spec) in specs(document) {
         let mut mounts = |task: &mut Value, at: &str| {
             for mount in items(task, at).filter(|mount| mount["shared"] == true) {
@@ -86,7 +92,7 @@ pub fn each_shared_mount(document: &mut Document, mut visit: impl FnMut(&str, &s
 
 /// Replaces the name of each shared volume that is not called after the app, and records it. Returns warnings.
 /// `filled` names the volumes that the deploy gives data.
-pub fn identify(
+pub(crate) fn identify(
     view: &View,
     row: &mut AppRow,
     document: &mut Document,
@@ -205,7 +211,7 @@ fn choose(
 }
 
 /// Why `down --volumes` keeps one of an app's volumes, if it does.
-pub fn reason_to_keep(view: &View, row: &AppRow, volume: &str) -> Result<Option<String>> {
+pub(crate) fn reason_to_keep(view: &View, row: &AppRow, volume: &str) -> Result<Option<String>> {
     let volume = palisade_node_config::disks::plain_name(volume);
     match row.kind_of(volume) {
         VolumeKind::Directory => return Ok(Some("it holds a directory of the project".to_owned())),
@@ -216,7 +222,7 @@ pub fn reason_to_keep(view: &View, row: &AppRow, volume: &str) -> Result<Option<
 }
 
 /// Says which other app or workload has a volume too, if any does.
-pub fn other_user(view: &View, row: &AppRow, volume: &str) -> Result<Option<String>> {
+pub(crate) fn other_user(view: &View, row: &AppRow, volume: &str) -> Result<Option<String>> {
     // An app that is down has no workloads.
     for (_, other) in APPS.with_prefix(view, scoped(&row.tenant, "").as_bytes())? {
         let AppRow { name, named, .. } = other.value;
@@ -232,7 +238,7 @@ pub fn other_user(view: &View, row: &AppRow, volume: &str) -> Result<Option<Stri
 }
 
 /// Ties the members in `together` to one node, and records it. Returns a warning if there is no such node.
-pub fn keep_together(
+pub(crate) fn keep_together(
     cx: &Context,
     view: &View,
     row: &mut AppRow,

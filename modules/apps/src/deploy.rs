@@ -28,7 +28,7 @@ const HISTORY_MAX: usize = 10;
 const REASON_CHARS_MAX: usize = 600;
 
 /// How many approvals the tenant's policy requires for these changes, and the step that waits for them.
-pub fn approval(
+pub(crate) fn approval(
     cx: &Context,
     tx: &mut Tx,
     row: &AppRow,
@@ -87,7 +87,7 @@ fn describe(member: &MemberChange) -> String {
 }
 
 /// Stores the next deploy of an app, and submits its job. Returns the job's id.
-pub fn submit(
+pub(crate) fn submit(
     cx: &MethodContext,
     tx: &mut Tx,
     row: &mut AppRow,
@@ -139,7 +139,7 @@ pub fn submit(
     Ok(deploy.job)
 }
 
-pub fn publish(tx: &mut Tx, kind: &str, row: &AppRow, deploy: &DeployRow) {
+pub(crate) fn publish(tx: &mut Tx, kind: &str, row: &AppRow, deploy: &DeployRow) {
     let message = deploy.result.as_ref().map_or("", |result| &result.message);
     let data: Value = json!({
         "app": row.name, "version": deploy.version, "cause": deploy.cause.to_string(), "job": deploy.job,
@@ -149,12 +149,12 @@ pub fn publish(tx: &mut Tx, kind: &str, row: &AppRow, deploy: &DeployRow) {
 }
 
 /// Has [`Settle`] run for an app.
-pub fn wake(tx: &mut Tx, row: &AppRow) -> Result<()> {
+pub(crate) fn wake(tx: &mut Tx, row: &AppRow) -> Result<()> {
     Ok(tx.enqueue(KIND, &row.key())?)
 }
 
 /// Copies the results of jobs into the history, which outlasts them, keeps the history short, and waits for an expiry.
-pub struct Settle;
+pub(crate) struct Settle;
 
 impl Reconciler for Settle {
     fn name(&self) -> &'static str {

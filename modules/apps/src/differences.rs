@@ -30,7 +30,7 @@ pub struct Difference {
 
 impl Difference {
     /// `APP-12`: leaves only the path of a field into which people put variables with passwords.
-    pub fn hide_values(&mut self) {
+    pub(crate) fn hide_values(&mut self) {
         if self.path.split('/').any(|part| CONFIDENTIAL_FIELDS.contains(&part)) {
             hide_values(&mut self.before, &mut self.after);
         }
@@ -38,14 +38,14 @@ impl Difference {
 }
 
 /// The first differences, by path.
-pub fn between(before: &impl Serialize, after: &impl Serialize) -> Vec<Difference> {
+pub(crate) fn between(before: &impl Serialize, after: &impl Serialize) -> Vec<Difference> {
     let mut found = Vec::new();
     compare("", &json!(before), &json!(after), &mut found);
     found
 }
 
 /// Shortens the lists of an app's members alike, so that together they stay within the limit.
-pub fn limit(mut lists: Vec<&mut Vec<Difference>>) {
+pub(crate) fn limit(mut lists: Vec<&mut Vec<Difference>>) {
     lists.retain(|list| !list.is_empty());
     let most = ALL_DIFFERENCES_MAX / lists.len().max(1);
     for list in lists {

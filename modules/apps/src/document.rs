@@ -160,7 +160,7 @@ pub struct Source {
 }
 
 /// The part of a full name that stands for a short name.
-pub fn slug(short: &str) -> String {
+pub(crate) fn slug(short: &str) -> String {
     short.to_ascii_lowercase().replace(['.', '_'], "-").trim_end_matches('-').to_owned()
 }
 
@@ -215,16 +215,16 @@ impl Document {
     }
 
     /// The image of a workload or a step.
-    pub fn image_of(&self, name: &str) -> Option<&str> {
+    pub(crate) fn image_of(&self, name: &str) -> Option<&str> {
         let mut specs = self.workloads.iter().chain(self.steps.iter().map(|step| &step.spec));
         specs.find(|spec| spec.name() == name)?.value["task"]["image"].as_str()
     }
 
-    pub fn only_in(&self, name: &str) -> Option<OnlyIn> {
+    pub(crate) fn only_in(&self, name: &str) -> Option<OnlyIn> {
         self.steps.iter().find(|step| step.spec.name() == name)?.only_in
     }
 
-    pub fn is_step(&self, name: &str) -> bool {
+    pub(crate) fn is_step(&self, name: &str) -> bool {
         self.steps.iter().any(|step| step.spec.name() == name)
     }
 

@@ -26,7 +26,7 @@ use crate::{
 type Removal = (MemberChange, Option<Current>);
 
 /// What a job would do now. Health and progress are left out, so that they do not make a plan stale.
-pub fn plan(cx: &Context, tx: &mut Tx, job: &HeldJob) -> Result<Vec<Effect>> {
+pub(crate) fn plan(cx: &Context, tx: &mut Tx, job: &HeldJob) -> Result<Vec<Effect>> {
     if job.template == command::TEMPLATE {
         let Command { member, spec, digest, terminal, .. } =
             from_value::<Command>(&job.data).map_err(Error::internal)?;
@@ -140,12 +140,16 @@ fn leaving(removed: &[Removal]) -> Vec<Transition<'_>> {
 }
 
 /// The shared volumes that would keep fewer backups without these members.
-pub fn lost_by_removal(cx: &Context, view: &View, removed: &[Removal]) -> Result<Vec<Effect>> {
+pub(crate) fn lost_by_removal(
+    cx: &Context,
+    view: &View,
+    removed: &[Removal],
+) -> Result<Vec<Effect>> {
     effects::lost_backups(cx, view, &leaving(removed))
 }
 
 /// The volumes that would keep fewer backups after a deploy.
-pub fn lost_by_deploy(
+pub(crate) fn lost_by_deploy(
     cx: &Context,
     view: &View,
     plan: &DeployPlan,

@@ -72,7 +72,12 @@ impl Reason {
 }
 
 /// The refusal of an app whose new volumes have their data in a Compose project.
-pub fn refuse_for_compose(app: &AppRow, project: &str, node: &str, may_take_over: bool) -> Error {
+pub(crate) fn refuse_for_compose(
+    app: &AppRow,
+    project: &str,
+    node: &str,
+    may_take_over: bool,
+) -> Error {
     let detail = format!(
         "app {} would start without the data of the Compose project {project} on node {node}",
         app.name
@@ -86,12 +91,12 @@ pub fn refuse_for_compose(app: &AppRow, project: &str, node: &str, may_take_over
 }
 
 /// Whether a request says which data the app is to have.
-pub fn chooses_data(request: &Request) -> bool {
+pub(crate) fn chooses_data(request: &Request) -> bool {
     request.take_over.is_some() || request.restore.is_some() || request.starts_empty
 }
 
 /// Refuses a deploy that would start an app without its data, unless the request chooses which data it gets.
-pub fn admit_deploy(
+pub(crate) fn admit_deploy(
     cx: &MethodContext,
     view: &View,
     app: &AppRow,
@@ -110,7 +115,7 @@ pub fn admit_deploy(
 }
 
 /// Refuses a command in an app that does not have its data.
-pub fn admit_command(cx: &Context, view: &View, app: &AppRow) -> Result<()> {
+pub(crate) fn admit_command(cx: &Context, view: &View, app: &AppRow) -> Result<()> {
     match check(cx, view, app)? {
         Some(reason) => Err(reason.refusal(app)),
         None => Ok(()),
@@ -118,7 +123,7 @@ pub fn admit_command(cx: &Context, view: &View, app: &AppRow) -> Result<()> {
 }
 
 /// `ADOPT-3`: refuses a take-over that would fill a volume with data, unless the user has chosen the project's.
-pub fn admit_take_over(view: &View, app: &AppRow, choice: &Choice) -> Result<()> {
+pub(crate) fn admit_take_over(view: &View, app: &AppRow, choice: &Choice) -> Result<()> {
     let mut with_data = Vec::new();
     for name in choice.volumes.keys() {
         if volumes::find(view, &app.tenant, name)?.is_none_or(|volume| !volume.used) {

@@ -19,7 +19,7 @@ use crate::{
 /// How many apps of a deleted tenant one transaction removes.
 const SWEPT_MAX: usize = 10;
 
-pub struct Hooks;
+pub(crate) struct Hooks;
 
 impl Apps for Hooks {
     fn owner(&self, tx: &mut Tx, tenant: &str, name: &str) -> Result<Option<String>> {
@@ -75,7 +75,7 @@ impl Apps for Hooks {
 }
 
 /// `SAFE-7`: the apps whose running deploys need a resource.
-pub fn dependents(cx: &Context, tx: &mut Tx, of: Removable<'_>) -> Result<BTreeSet<String>> {
+pub(crate) fn dependents(cx: &Context, tx: &mut Tx, of: Removable<'_>) -> Result<BTreeSet<String>> {
     let prefix = of.tenant().map(|tenant| format!("{tenant}/")).unwrap_or_default();
     let mut found = BTreeSet::new();
     for (_, row) in tx.scan(&APPS, prefix.as_bytes())? {
@@ -101,7 +101,7 @@ fn deploy_needs(cx: &Context, view: &View, row: &AppRow, what: Removable<'_>) ->
 }
 
 /// Deletes the records of a deleted tenant. The modules of its members delete those.
-pub fn tenant_deleted(tx: &mut Tx, tenant: &str) -> Result<Sweep> {
+pub(crate) fn tenant_deleted(tx: &mut Tx, tenant: &str) -> Result<Sweep> {
     let rows = tx.scan(&APPS, format!("{tenant}/").as_bytes())?;
     rows.iter().take(SWEPT_MAX).try_for_each(|(_, row)| row.delete(tx))?;
     if rows.len() > SWEPT_MAX {

@@ -80,7 +80,7 @@ impl Entry {
         }
     }
 
-    pub fn is_creation(&self) -> bool {
+    pub(crate) fn is_creation(&self) -> bool {
         self.applied().is_some_and(|applied| applied.versions.is_creation())
     }
 

@@ -5,7 +5,7 @@ use palisade_state::View;
 
 use crate::{contents::VolumeKind, records::APPS};
 
-pub fn findings(view: &View) -> Result<Vec<Finding>> {
+pub(crate) fn findings(view: &View) -> Result<Vec<Finding>> {
     let mut found = Vec::new();
     for (key, row) in APPS.all(view)? {
         let app = row.value;

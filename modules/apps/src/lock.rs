@@ -18,7 +18,7 @@ use crate::{
 };
 
 /// The checks of members' rows. They fail instead of reporting a harm, because no consent overrides a lock.
-pub fn checks() -> [HarmCheck; 3] {
+pub(crate) fn checks() -> [HarmCheck; 3] {
     [
         check_specs(check_workloads),
         palisade_batch::apps::check_schedules(check_schedules),
@@ -27,7 +27,7 @@ pub fn checks() -> [HarmCheck; 3] {
 }
 
 /// Refuses to change a locked app. A dry run gets a warning instead, so that `diff` works.
-pub fn check(cx: &MethodContext, row: &AppRow) -> Result<Option<String>> {
+pub(crate) fn check(cx: &MethodContext, row: &AppRow) -> Result<Option<String>> {
     match require_unlocked(row) {
         Err(refusal) if cx.dry_run => Ok(Some(refusal.detail)),
         other => other.map(|()| None),
@@ -35,7 +35,7 @@ pub fn check(cx: &MethodContext, row: &AppRow) -> Result<Option<String>> {
 }
 
 /// Refuses to replace the data in a volume of a locked app.
-pub fn check_volume(tx: &mut Tx, tenant: &str, volume: &str) -> Result<()> {
+pub(crate) fn check_volume(tx: &mut Tx, tenant: &str, volume: &str) -> Result<()> {
     for (_, row) in tx.scan(&APPS, scoped(tenant, "").as_bytes())? {
         if row.has_volume(volume) {
             require_unlocked(&row)?;
@@ -106,14 +106,14 @@ fn check_app(tx: &mut Tx, tenant: &str, app: &str) -> Result<()> {
     }
 }
 
-pub fn require_unlocked(row: &AppRow) -> Result<()> {
+pub(crate) fn require_unlocked(row: &AppRow) -> Result<()> {
     match &row.lock {
         Some(lock) if !planted::named("app-lock-ignored") => Err(refusal(row, lock)),
         _ => Ok(()),
     }
 }
 
-pub fn refusal(row: &AppRow, lock: &Lock) -> Error {
+pub(crate) fn refusal(row: &AppRow, lock: &Lock) -> Error {
     let detail = format!("app {} is locked by {}: {}", row.name, lock.by, lock.message);
     let hint = format!("when that is over, run `palisade app unlock {}`", row.argument());
 

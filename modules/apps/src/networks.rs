@@ -64,7 +64,7 @@ fn neighbours(tx: &mut Tx, own: &AppRow) -> Result<Vec<Neighbour>> {
 }
 
 /// `CLONE-2`: refuses a new clone if another app already waits on one of the networks that it would have.
-pub fn check_unshared(tx: &mut Tx, clone: &AppRow) -> Result<()> {
+pub(crate) fn check_unshared(tx: &mut Tx, clone: &AppRow) -> Result<()> {
     for Neighbour { title, networks, .. } in neighbours(tx, clone)? {
         if let Some(network) = networks.iter().find(|network| network.app == clone.name) {
             let detail = format!("{title} is on the network {network}, which would be the clone's");
@@ -75,7 +75,7 @@ pub fn check_unshared(tx: &mut Tx, clone: &AppRow) -> Result<()> {
 }
 
 /// Makes an entry of `networks` one that only its app is on.
-pub fn keep_apart(entry: &mut Value) {
+pub(crate) fn keep_apart(entry: &mut Value) {
     if let Some(fields) = entry.as_object_mut() {
         fields.retain(|field, _| !["name", "external", "unlisted"].contains(&field.as_str()));
     }
@@ -152,7 +152,7 @@ impl Applicant<'_> {
 }
 
 /// Rewrites a document's networks. `row` is the app before the deploy. Returns warnings.
-pub fn settle(
+pub(crate) fn settle(
     cx: &MethodContext,
     tx: &mut Tx,
     row: &AppRow,

@@ -23,7 +23,7 @@ use crate::{
 };
 
 /// What a deploy does with the app's data before it changes any member.
-pub enum DataPhase {
+pub(crate) enum DataPhase {
     Nothing,
     Snapshot,
     /// It looks for data of Docker Compose, before the rest.
@@ -38,7 +38,7 @@ pub enum DataPhase {
 
 /// The steps of a job, each in a phase. A phase begins when the step that ends the previous one has succeeded.
 #[derive(Default)]
-pub struct Steps {
+pub(crate) struct Steps {
     pub specs: Vec<StepSpec>,
     /// By the full name of a workload, the positions of the steps that watch it.
     pub watchers: BTreeMap<String, Vec<u32>>,
@@ -51,7 +51,7 @@ pub struct Steps {
 
 impl Steps {
     /// Steps that begin with an approval, if one is needed.
-    pub fn new(approval: Option<StepSpec>) -> Self {
+    pub(crate) fn new(approval: Option<StepSpec>) -> Self {
         let gate = approval.as_ref().map(|step| step.id().to_owned());
         Self { specs: Vec::from_iter(approval), gate, ..Self::default() }
     }
@@ -106,7 +106,7 @@ impl Steps {
     }
 
     /// The steps of a deploy. `earlier` is the document of the one before it.
-    pub fn deploy(
+    pub(crate) fn deploy(
         mut self,
         document: &Document,
         earlier: &Document,
@@ -207,7 +207,7 @@ impl Steps {
     }
 
     /// Adds the step that runs last, however the others have ended.
-    pub fn end_with(&mut self, id: &str, kind: &str) {
+    pub(crate) fn end_with(&mut self, id: &str, kind: &str) {
         let mut last = StepSpec::new(id, kind).cleanup();
         for step in &self.specs {
             last = last.after(step.id(), Edge::AfterAny);
@@ -286,7 +286,7 @@ impl Steps {
     }
 
     /// The steps of a removal.
-    pub fn down(
+    pub(crate) fn down(
         mut self,
         document: &Document,
         removed: &[MemberChange],

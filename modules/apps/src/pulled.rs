@@ -17,7 +17,7 @@ use crate::{
 };
 
 /// The kind of step that [`fetch`] runs.
-pub const FETCH: &str = "app.fetch";
+pub(crate) const FETCH: &str = "app.fetch";
 const KEEP_MS: u64 = 30 * 24 * 60 * 60 * 1000;
 /// How many rows one transaction cleans up.
 const SWEPT_MAX: usize = 100;
@@ -25,7 +25,7 @@ const SWEPT_MAX: usize = 100;
 /// What a service's tag meant when it was pulled.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub struct PulledRow {
+pub(crate) struct PulledRow {
     image: String,
     digest: String,
     /// Wall-clock milliseconds.
@@ -39,11 +39,11 @@ impl PulledRow {
 }
 
 /// By `<tenant>/<app>/<service>`.
-pub const PULLED: Table<String, PulledRow> = Table::new("app_pulled_images", &[]);
+pub(crate) const PULLED: Table<String, PulledRow> = Table::new("app_pulled_images", &[]);
 
 /// The input of [`fetch`].
 #[derive(Serialize, Deserialize)]
-pub struct Fetching {
+pub(crate) struct Fetching {
     pub app: String,
     pub service: String,
     pub spec: WorkloadSpec,
@@ -53,7 +53,7 @@ pub struct Fetching {
 }
 
 /// Has a node pull a service's image, and records it unless the service runs it already.
-pub fn fetch(step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
+pub(crate) fn fetch(step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
     let Fetching { app, service, spec, if_missing } = step.input()?;
     let app_key = scoped(step.tenant, &app);
     let image = spec.task.image.clone().unwrap_or_default();
@@ -87,7 +87,7 @@ pub fn fetch(step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
 }
 
 /// The digests that the members of a document are to run, by short name.
-pub fn waiting(
+pub(crate) fn waiting(
     view: &View,
     app_key: &str,
     document: &Document,
@@ -102,7 +102,7 @@ pub fn waiting(
 }
 
 /// What was pulled for a member, if it still has that tag and does not pull by itself.
-pub fn digest_for(
+pub(crate) fn digest_for(
     view: &View,
     app_key: &str,
     spec: &Written<WorkloadSpec>,
@@ -118,7 +118,7 @@ pub fn digest_for(
 }
 
 /// Call it when a service's tag has been resolved again, so that no later deploy goes back.
-pub fn forget(tx: &mut Tx, app_key: &str, service: &str) -> Result<()> {
+pub(crate) fn forget(tx: &mut Tx, app_key: &str, service: &str) -> Result<()> {
     let key = format!("{app_key}/{service}");
     if tx.get(&PULLED, &key)?.is_some() {
         tx.delete(&PULLED, &key)?;
@@ -127,7 +127,7 @@ pub fn forget(tx: &mut Tx, app_key: &str, service: &str) -> Result<()> {
 }
 
 /// Forgets the images that a successful deploy has run.
-pub fn forget_deployed(
+pub(crate) fn forget_deployed(
     tx: &mut Tx,
     app_key: &str,
     digests: &BTreeMap<String, String>,
@@ -141,7 +141,7 @@ pub fn forget_deployed(
     Ok(())
 }
 
-pub fn forget_expired(tx: &mut Tx, tenant: &str) -> Result<()> {
+pub(crate) fn forget_expired(tx: &mut Tx, tenant: &str) -> Result<()> {
     let mut rows = tx.scan(&PULLED, format!("{tenant}/").as_bytes())?;
     rows.retain(|(_, row)| row.has_expired(tx.view()));
     for (key, _) in rows.iter().take(SWEPT_MAX) {
@@ -150,7 +150,7 @@ pub fn forget_expired(tx: &mut Tx, tenant: &str) -> Result<()> {
     Ok(())
 }
 
-pub fn tenant_deleted(tx: &mut Tx, tenant: &str) -> Result<Sweep> {
+pub(crate) fn tenant_deleted(tx: &mut Tx, tenant: &str) -> Result<Sweep> {
     let rows = tx.scan(&PULLED, format!("{tenant}/").as_bytes())?;
     for (key, _) in rows.iter().take(SWEPT_MAX) {
         tx.delete(&PULLED, key)?;

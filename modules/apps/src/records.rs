@@ -55,12 +55,12 @@ pub struct Member {
 }
 
 impl Member {
-    pub fn is_among(&self, others: &[Self]) -> bool {
+    pub(crate) fn is_among(&self, others: &[Self]) -> bool {
         others.iter().any(|other| other.kind == self.kind && other.name == self.name)
     }
 
     /// Whether a volume that is not shared is one of its own. Those of tasks have a step's name in theirs.
-    pub fn owns(&self, volume: &str) -> bool {
+    pub(crate) fn owns(&self, volume: &str) -> bool {
         apps::volume_owner(volume) == (self.name.as_str(), false)
             && (self.kind == Kind::Workload) == (volume.matches('.').count() == 1)
     }
@@ -147,7 +147,7 @@ pub struct AppRow {
 
 impl AppRow {
     /// An app as it is stored, or a new one.
-    pub fn read_or_new(tx: &mut Tx, tenant: &str, app: &str) -> Result<Self> {
+    pub(crate) fn read_or_new(tx: &mut Tx, tenant: &str, app: &str) -> Result<Self> {
         let new = || Self { tenant: tenant.to_owned(), name: app.to_owned(), ..Self::default() };
         Ok(tx.get(&APPS, &scoped(tenant, app))?.unwrap_or_else(new))
     }
@@ -162,7 +162,7 @@ impl AppRow {
     }
 
     /// Its last deploy that succeeded, unless it was removed after that.
-    pub fn last_good(&self, cx: &Context, view: &View) -> Result<Option<DeployRow>> {
+    pub(crate) fn last_good(&self, cx: &Context, view: &View) -> Result<Option<DeployRow>> {
         for deploy in self.deploys(view)?.into_iter().rev() {
             if deploy.progress(cx, view)?.state == State::Done {
                 return Ok((deploy.cause != Cause::Down).then_some(deploy));
@@ -178,17 +178,17 @@ impl AppRow {
     }
 
     /// Whether it is a clone that lacks a permit.
-    pub fn forbids(&self, permit: Permit) -> bool {
+    pub(crate) fn forbids(&self, permit: Permit) -> bool {
         self.cloned.as_ref().is_some_and(|cloned| cloned.forbids(permit))
     }
 
     /// Whether it is a clone whose data has yet to be prepared by a step with `onlyIn`.
-    pub fn awaits_steps(&self) -> bool {
+    pub(crate) fn awaits_steps(&self) -> bool {
         self.cloned.as_ref().is_some_and(|cloned| !cloned.pending_steps.is_empty())
     }
 
     /// The name of the app that it is a copy of. Empty if it is none.
-    pub fn original_name(&self) -> &str {
+    pub(crate) fn original_name(&self) -> &str {
         self.original.as_ref().map_or("", |original| &original.name)
     }
 
@@ -198,7 +198,7 @@ impl AppRow {
     }
 
     /// Whether the control plane has created it, and deploys it.
-    pub fn is_weekly_trial(&self) -> bool {
+    pub(crate) fn is_weekly_trial(&self) -> bool {
         self.trial().is_some_and(|trial| trial.is_weekly)
     }
 
@@ -208,7 +208,7 @@ impl AppRow {
     }
 
     /// Whether it is a preview or a clone, whose volumes, secrets and variables are its own and go with it.
-    pub fn is_disposable(&self) -> bool {
+    pub(crate) fn is_disposable(&self) -> bool {
         self.preview.is_some() || self.cloned.is_some()
     }
 
@@ -243,7 +243,7 @@ impl AppRow {
     }
 
     /// The document of its newest deploy that is not a removal. It is empty if none is kept.
-    pub fn last_document(&self, view: &View) -> Result<Document> {
+    pub(crate) fn last_document(&self, view: &View) -> Result<Document> {
         match self.deploys(view)?.into_iter().rfind(|deploy| deploy.cause != Cause::Down) {
             Some(last) => Ok(self.document(view, last.version)?.unwrap_or_default()),
             None => Ok(Document::default()),
@@ -365,12 +365,12 @@ impl DeployRow {
     }
 
     /// Whether it has replaced the app's specs and data. They stay, even if it has failed since.
-    pub fn has_restored(&self) -> bool {
+    pub(crate) fn has_restored(&self) -> bool {
         self.restore.as_ref().is_some_and(|restore| restore.has_switched)
     }
 
     /// Whether it only brings back the data of backups, and keeps the deploy before it.
-    pub fn restores_backups(&self) -> bool {
+    pub(crate) fn restores_backups(&self) -> bool {
         self.restore.as_ref().is_some_and(|restore| restore.backups.is_some())
     }
 
@@ -413,10 +413,10 @@ impl DeployRow {
 }
 
 /// The index of apps by `<tenant>/<full name>` of their present and former members.
-pub const BY_MEMBER: &str = "member";
+pub(crate) const BY_MEMBER: &str = "member";
 
 /// Apps by [`scoped`] name.
-pub const APPS: Table<String, AppRow> = Table::new(
+pub(crate) const APPS: Table<String, AppRow> = Table::new(
     "apps",
     &[Index {
         name: BY_MEMBER,
@@ -428,16 +428,16 @@ pub const APPS: Table<String, AppRow> = Table::new(
 );
 
 /// Deploys by [`numbered`] key.
-pub const DEPLOYS: Table<String, DeployRow> = Table::new("app_deploys", &[]);
+pub(crate) const DEPLOYS: Table<String, DeployRow> = Table::new("app_deploys", &[]);
 
 /// Their documents, by the same key.
-pub const DOCUMENTS: Table<String, Document> = Table::new("app_documents", &[]);
+pub(crate) const DOCUMENTS: Table<String, Document> = Table::new("app_documents", &[]);
 
-pub fn scoped(tenant: &str, name: &str) -> String {
+pub(crate) fn scoped(tenant: &str, name: &str) -> String {
     format!("{tenant}/{name}")
 }
 
 /// The key of a deploy of the app with this key.
-pub fn numbered(app: &str, version: u64) -> String {
+pub(crate) fn numbered(app: &str, version: u64) -> String {
     format!("{app}/{version:012}")
 }

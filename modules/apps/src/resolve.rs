@@ -68,7 +68,7 @@ impl Resolved {
     }
 
     /// Makes the pointers those of the document that was sent, in which a partial deploy has other positions.
-    pub fn point_into(&mut self, sent: &Document) {
+    pub(crate) fn point_into(&mut self, sent: &Document) {
         let pointers = sent.members();
         let workloads = self.workloads.iter_mut().map(|item| (&item.member, &mut item.at));
         let steps = self.steps.iter_mut().map(|item| (&item.member, &mut item.at));
@@ -138,7 +138,7 @@ impl<'a> Resolver<'a> {
     }
 
     /// With or without instant snapshots.
-    pub fn instant(self, is_instant: bool) -> Self {
+    pub(crate) fn instant(self, is_instant: bool) -> Self {
         Self { is_instant, ..self }
     }
 

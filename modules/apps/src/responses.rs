@@ -72,7 +72,7 @@ impl MemberChange {
         }
     }
 
-    pub fn of_volume(volume: &VolumeStatus, change: Change) -> Self {
+    pub(crate) fn of_volume(volume: &VolumeStatus, change: Change) -> Self {
         let service = volume.name.rsplit(['.', '_']).next().unwrap_or_default().to_owned();
         Self::new(
             &Member { kind: Kind::Volume, service, name: volume.name.clone(), image: None },
@@ -115,7 +115,7 @@ pub struct Changed {
 /// The state of an app.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
-pub enum AppState {
+pub(crate) enum AppState {
     /// A deploy is running.
     Deploying,
     /// Its last deploy succeeded, and its workloads are as they should be.
@@ -133,7 +133,7 @@ pub enum AppState {
 /// An app: workloads, one-off steps and schedules that are deployed together.
 #[derive(Clone, Debug, Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
-pub struct AppRecord {
+pub(crate) struct AppRecord {
     /// `<tenant>/<name>`.
     pub id: String,
     /// The name, unique within its tenant.
@@ -198,7 +198,7 @@ pub struct AppRecord {
 #[derive(Clone, Debug, Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(rename = "AppLock")]
-pub struct LockRecord {
+pub(crate) struct LockRecord {
     /// The reason.
     pub message: String,
     /// Who locked the app.
@@ -211,7 +211,7 @@ pub struct LockRecord {
 #[derive(Clone, Debug, Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(rename = "AppPreview")]
-pub struct PreviewRecord {
+pub(crate) struct PreviewRecord {
     /// How long it stays after each `up`, such as `3d`.
     pub lifetime: String,
     /// When it is removed with its volumes. A lock or an outage of the cluster delays that.
@@ -221,7 +221,7 @@ pub struct PreviewRecord {
 /// The deploy to which a cancel has returned an app.
 #[derive(Clone, Copy, Debug, Serialize, JsonSchema)]
 #[schemars(rename = "AppRestored")]
-pub struct Restored {
+pub(crate) struct Restored {
     /// Its number.
     pub version: u64,
     /// `running` or `degraded`.
@@ -232,7 +232,7 @@ pub struct Restored {
 #[derive(Clone, Debug, Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(rename = "AppUrl")]
-pub struct Url {
+pub(crate) struct Url {
     /// The short name of the workload that has it.
     pub service: String,
     /// Where clients reach it.
@@ -248,7 +248,7 @@ pub struct Url {
 #[derive(Clone, Debug, Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(rename = "AppMemberRecord")]
-pub struct MemberRecord {
+pub(crate) struct MemberRecord {
     /// What it is.
     pub kind: Kind,
     /// Its short name.
@@ -277,7 +277,7 @@ pub struct MemberRecord {
 #[derive(Clone, Debug, Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(rename = "AppDeployRecord")]
-pub struct DeployRecord {
+pub(crate) struct DeployRecord {
     /// Its number.
     pub version: u64,
     /// `up`, `rollback to N` or `down`. A partial deploy adds its services, as in `up web`.

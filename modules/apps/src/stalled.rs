@@ -7,7 +7,7 @@ use crate::records::{APPS, State};
 
 const PATIENCE_MINUTES: u64 = 15;
 
-pub fn findings(cx: &Context, view: &View) -> Result<Vec<Finding>> {
+pub(crate) fn findings(cx: &Context, view: &View) -> Result<Vec<Finding>> {
     let mut found = Vec::new();
     for (_, app) in APPS.all(view)? {
         let deploy = app.value.latest(view)?;

@@ -23,7 +23,7 @@ const LIST_BYTES_MAX: usize = 1000;
 const ALL_LISTS_BYTES_MAX: usize = 16_000;
 
 /// Gives each workload that the deploy changes its summary.
-pub fn add(
+pub(crate) fn add(
     cx: &MethodContext,
     view: &View,
     plan: &mut DeployPlan,

@@ -34,7 +34,7 @@ const STEP_MAX: usize = 100;
 /// A checkpoint, by its size.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub struct CheckpointRow {
+pub(crate) struct CheckpointRow {
     /// The cluster's id in the life that noted it.
     pub cluster: String,
     /// Its lineage then.
@@ -49,13 +49,13 @@ pub struct CheckpointRow {
 }
 
 /// Checkpoints by size.
-pub static CHECKPOINTS: Table<u64, CheckpointRow> = Table::new("audit_checkpoints", &[]);
+pub(crate) static CHECKPOINTS: Table<u64, CheckpointRow> = Table::new("audit_checkpoints", &[]);
 
 /// Who this cluster is.
 ///
 /// # Errors
 /// It is not formed, which does not happen to one that is asked.
-pub fn formation(view: &View) -> Result<Formation> {
+pub(crate) fn formation(view: &View) -> Result<Formation> {
     let formation = view.formation().cloned();
     formation.ok_or_else(|| Error::new(Code::Unavailable, "the cluster has not formed yet"))
 }

@@ -24,7 +24,7 @@ const PAGE: usize = 1000;
 #[derive(Clone, Debug, Default, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 #[schemars(rename = "ExportAudit")]
-pub struct Asked {
+pub(crate) struct Asked {
     /// The first record. Default: the oldest retained record.
     #[serde(default)]
     #[schemars(range(min = 1))]

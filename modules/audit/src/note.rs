@@ -20,7 +20,6 @@ pub struct Verifier {
 
 /// Why a key or a note cannot be used.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
 pub enum NoteError {
     /// Not a verifier key.
     #[error("not a valid key; expected the form name+1a2b3c4d+AQ…")]

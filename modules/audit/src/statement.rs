@@ -35,7 +35,7 @@ pub struct Extent {
 
 /// The name of a lineage's key.
 #[must_use]
-pub fn key_name(lineage: &str) -> String {
+pub(crate) fn key_name(lineage: &str) -> String {
     format!("palisade-audit/{lineage}")
 }
 

@@ -16,12 +16,12 @@ use crate::{
 };
 
 /// The kind of step that stands for one that succeeded in an earlier job.
-pub const REUSE: &str = "batch.reuse";
+pub(crate) const REUSE: &str = "batch.reuse";
 
 /// Input of `jobs.rerun`.
 #[derive(Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-pub struct RerunJob {
+pub(crate) struct RerunJob {
     /// The ID of a pipeline's job that failed or was cancelled.
     job: String,
     /// The tenant that the resource must belong to.
@@ -47,7 +47,7 @@ struct Reused {
 }
 
 /// Repeats the result of a step that succeeded in an earlier job.
-pub fn reuse(step: &mut Step<'_>, _: &mut Tx) -> Result<Outcome> {
+pub(crate) fn reuse(step: &mut Step<'_>, _: &mut Tx) -> Result<Outcome> {
     let Reused { job, output } = step.input()?;
     for (name, value) in output {
         step.output(&name, value);
@@ -86,7 +86,7 @@ fn check_app(tx: &mut Tx, pipeline: &Pipeline) -> Result<()> {
     Err(Error::new(Code::InvalidState, detail).hint("rerun a later job of the schedule"))
 }
 
-pub fn rerun(cx: &MethodContext, tx: &mut Tx, input: RerunJob) -> Result<JobRecord> {
+pub(crate) fn rerun(cx: &MethodContext, tx: &mut Tx, input: RerunJob) -> Result<JobRecord> {
     let (jobs, view) = (cx.context.service::<Jobs>()?, tx.view().clone());
     let job = find(&jobs, &view, &input)?;
     let (mut data, planned) = jobs.plan(&view, &job.id)?;

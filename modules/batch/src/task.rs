@@ -16,8 +16,8 @@ use crate::{
     pipeline::PipelineStep,
 };
 
-pub const KIND: &str = "batch.task";
-pub const JOIN: &str = "batch.join";
+pub(crate) const KIND: &str = "batch.task";
+pub(crate) const JOIN: &str = "batch.join";
 
 const RETRY_DELAY_MS: u64 = 1000;
 /// The longest that an attempt waits for services to make room on its volume's node.
@@ -26,12 +26,12 @@ const CROWDED_MS: u64 = 3_600_000;
 const WAIT_POLL_MS: u64 = 2000;
 
 /// Stands for all copies of a task.
-pub fn join(_: &mut Step<'_>, _: &mut Tx) -> Result<Outcome> {
+pub(crate) fn join(_: &mut Step<'_>, _: &mut Tx) -> Result<Outcome> {
     Ok(Outcome::Done)
 }
 
 /// Runs one copy of a pipeline's task.
-pub fn run(step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
+pub(crate) fn run(step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
     let (position, index): (usize, u32) = step.input()?;
     let own = from_value::<PipelineStep>(&step.data["steps"][position]).map_err(Error::internal)?;
     let spec = own.spec(step.tenant).ok_or_else(|| Error::internal("the step has no task"))?;
@@ -44,7 +44,6 @@ pub fn run(step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
 
 /// A task that a step runs to completion. Start from [`Task::new`] and set the fields that you need.
 #[derive(Clone, Debug)]
-#[non_exhaustive]
 pub struct Task {
     /// What it runs.
     pub spec: WorkloadSpec,

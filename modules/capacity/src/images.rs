@@ -35,7 +35,6 @@ const IMAGES: Table<String, Held> = Table::new(
 
 /// The module.
 #[derive(Debug, Default)]
-#[non_exhaustive]
 pub struct ImageLocality;
 
 /// The names of the nodes that have the image of one request.

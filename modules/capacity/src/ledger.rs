@@ -107,7 +107,7 @@ pub enum DemandState {
 /// The totals of one node. Every transaction that changes the node's allocations writes it.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-pub struct Ledger {
+pub(crate) struct Ledger {
     /// The sum of its allocations.
     pub used: Amount,
     /// Where the next search for a free port begins.
@@ -126,7 +126,7 @@ pub struct Ledger {
 /// What an operator and the plugins have said about a node's capacity.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-pub struct NodeResources {
+pub(crate) struct NodeResources {
     /// The node's name, which plugins know it by.
     pub name: String,
     /// Its pool.
@@ -143,7 +143,7 @@ pub struct NodeResources {
 /// One plugin's view of one node.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-pub struct PluginState {
+pub(crate) struct PluginState {
     /// Null until the plugin has added the node.
     pub capacity: Value,
     /// The usage without allocations.
@@ -160,15 +160,15 @@ pub struct PluginState {
 }
 
 /// The index of pending demands by pool. Not all are in it: see [`crate::pending`].
-pub const PENDING: &str = "pending";
+pub(crate) const PENDING: &str = "pending";
 /// The index of placed demands by node.
-pub const NODE: &str = "node";
+pub(crate) const NODE: &str = "node";
 
 pub(crate) const BY_NODE: Index<DemandRow> =
     Index { name: NODE, keys: |row| row.node().map(NodeId::key).into_iter().collect() };
 
 /// Demands by id.
-pub const DEMANDS: Table<String, DemandRow> = Table::new(
+pub(crate) const DEMANDS: Table<String, DemandRow> = Table::new(
     "capacity_demands",
     &[
         Index {
@@ -184,24 +184,24 @@ pub const DEMANDS: Table<String, DemandRow> = Table::new(
 .packed();
 
 /// Totals by node id.
-pub const LEDGERS: Table<String, Ledger> = Table::new("capacity_nodes", &[]);
+pub(crate) const LEDGERS: Table<String, Ledger> = Table::new("capacity_nodes", &[]);
 
 /// Configured capacity by node id.
-pub const RESOURCES: Table<String, NodeResources> = Table::new("capacity_resources", &[]);
+pub(crate) const RESOURCES: Table<String, NodeResources> = Table::new("capacity_resources", &[]);
 
 /// The allocations of a node.
-pub fn on_node(view: &View, node: &str) -> Result<Vec<DemandRow>> {
+pub(crate) fn on_node(view: &View, node: &str) -> Result<Vec<DemandRow>> {
     DEMANDS.by_index_behind(view, NODE, node, "").map(|row| Ok(row?.1.value)).collect()
 }
 
 impl Ledger {
     /// A node's totals in a view.
-    pub fn of(view: &View, node: &str) -> Result<Self> {
+    pub(crate) fn of(view: &View, node: &str) -> Result<Self> {
         Self::current(view, node, LEDGERS.get(view, &node.to_owned())?.map(|row| row.value))
     }
 
     /// A node's totals, as part of what the transaction has read.
-    pub fn read(tx: &mut Tx, node: &str) -> Result<Self> {
+    pub(crate) fn read(tx: &mut Tx, node: &str) -> Result<Self> {
         let stored = tx.get(&LEDGERS, &node.to_owned())?;
         Self::current(tx.view(), node, stored)
     }
@@ -212,25 +212,25 @@ impl Ledger {
     }
 
     /// The totals of these allocations.
-    pub fn sum(rows: &[DemandRow], port_next: u16) -> Self {
+    pub(crate) fn sum(rows: &[DemandRow], port_next: u16) -> Self {
         let mut ledger = Self { port_next, ..Self::default() };
         rows.iter().for_each(|row| ledger.enter(row));
         ledger
     }
 
     /// Stores it.
-    pub fn write(mut self, tx: &mut Tx, node: &str) -> Result<()> {
+    pub(crate) fn write(mut self, tx: &mut Tx, node: &str) -> Result<()> {
         self.count = Some(self.count());
         Ok(tx.put(&LEDGERS, &node.to_owned(), &self)?)
     }
 
     /// How many allocations it has.
-    pub fn count(&self) -> u64 {
+    pub(crate) fn count(&self) -> u64 {
         self.count.unwrap_or(0)
     }
 
     /// Adds an allocation.
-    pub fn enter(&mut self, row: &DemandRow) {
+    pub(crate) fn enter(&mut self, row: &DemandRow) {
         (self.used, self.count) = (self.used.plus(row.amount()), Some(self.count() + 1));
         row.pin.iter().for_each(|pin| self.pinned.add(pin, row.amount().memory_bytes));
         if row.pin.is_some() || !row.grants.is_empty() {
@@ -239,7 +239,7 @@ impl Ledger {
     }
 
     /// Subtracts an allocation.
-    pub fn strike(&mut self, row: &DemandRow) {
+    pub(crate) fn strike(&mut self, row: &DemandRow) {
         self.used = self.used.minus(row.amount());
         self.count = Some(self.count().saturating_sub(1));
         row.pin.iter().for_each(|pin| self.pinned.remove(pin, row.amount().memory_bytes));
@@ -249,13 +249,13 @@ impl Ledger {
     }
 
     /// Whether so much more stays within what is offered. Work that requests nothing fits on an overcommitted node.
-    pub fn has_room(&self, need: Amount, offered: Amount) -> bool {
+    pub(crate) fn has_room(&self, need: Amount, offered: Amount) -> bool {
         let free = offered.minus(self.used);
         need.cpu_milli <= free.cpu_milli && need.memory_bytes <= free.memory_bytes
     }
 
     /// How it differs from the true totals.
-    pub fn differences(&self, truth: &Self) -> Vec<String> {
+    pub(crate) fn differences(&self, truth: &Self) -> Vec<String> {
         use palisade_scheduler::placement::cores::differences;
         let mut lines = differences((self.used, &self.pinned), (truth.used, &truth.pinned));
         if (self.count(), self.assigned) != (truth.count(), truth.assigned) {
@@ -268,12 +268,12 @@ impl Ledger {
 
 impl NodeResources {
     /// The row of a node; an empty one if it has none.
-    pub fn of(view: &View, node: &Node) -> Result<Self> {
+    pub(crate) fn of(view: &View, node: &Node) -> Result<Self> {
         Ok(Self::or_empty(RESOURCES.get(view, &node.id.key())?.map(|row| row.value), node))
     }
 
     /// The same, as part of what the transaction has read.
-    pub fn read(tx: &mut Tx, node: &Node) -> Result<Self> {
+    pub(crate) fn read(tx: &mut Tx, node: &Node) -> Result<Self> {
         Ok(Self::or_empty(tx.get(&RESOURCES, &node.id.key())?, node))
     }
 
@@ -283,7 +283,7 @@ impl NodeResources {
     }
 
     /// What the node offers of `cpumem` under its pool's policy.
-    pub fn capacity(&self, node: &Node, policy: &Policy) -> (Amount, Topology) {
+    pub(crate) fn capacity(&self, node: &Node, policy: &Policy) -> (Amount, Topology) {
         let offered = self.cpumem.offered(&node.facts, policy.memory_percent);
         let topology = self.cpumem.topology(&node.facts, offered);
         (offered, Topology { max_shared: policy.max_shared_cores, ..topology })

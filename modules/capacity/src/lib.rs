@@ -47,7 +47,7 @@ use palisade_state::{Declared, SharedStore, Tx, View, past::Kept};
 
 pub use images::ImageLocality;
 pub use nodes::NodeWatch;
-pub use placer::Placer;
+pub(crate) use placer::Placer;
 
 /// The reconciler that places pending demands; its keys are pools.
 pub const PLACER_KIND: &str = "capacity.placer";

@@ -64,7 +64,7 @@ impl Queue {
     }
 
     /// Whether a new allocation of another group can let it fit.
-    pub fn follows_others(&self) -> bool {
+    pub(crate) fn follows_others(&self) -> bool {
         self.request.rules.affinity.iter().any(|rule| rule.near.is_some())
     }
 
@@ -92,7 +92,7 @@ pub(crate) struct PoolState {
 
 impl PoolState {
     /// Reads the pool's record and reservations.
-    pub fn read_gate(&mut self, view: &View, pool: &str) -> Result<()> {
+    pub(crate) fn read_gate(&mut self, view: &View, pool: &str) -> Result<()> {
         let gate = Gate::read(view, pool)?;
         self.version += u64::from(gate != self.gate);
         self.gate = gate;

@@ -13,7 +13,6 @@ use serde::{Deserialize, Serialize};
 /// A request to take an instance off its node. Start from `default()` and set the fields that you need.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-#[non_exhaustive]
 pub struct Move {
     /// Why, for messages and events: `drain`, `rebalance`, `preempted by db`.
     pub reason: String,
@@ -30,7 +29,6 @@ pub struct Move {
 
 /// Why a move makes no progress. It continues by itself when the cause is gone.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Blocker {
     /// The instance holds the named volume, or a writable `host path /x`. Neither moves with it.
     Volume(String),

@@ -51,7 +51,6 @@ impl Pending {
 
 /// The CPU and memory of a node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct NodeUsage {
     /// What it offers.
     pub offered: Amount,

@@ -13,7 +13,6 @@ use crate::{
 
 /// A request that is made once an allocation is released.
 #[derive(Clone, Debug)]
-#[non_exhaustive]
 pub struct Successor {
     /// The allocation that it replaces.
     pub predecessor: InstanceId,
@@ -31,7 +30,6 @@ impl Successor {
 
 /// A successor that would get no node.
 #[derive(Clone, Debug)]
-#[non_exhaustive]
 pub struct Unplaced {
     /// The allocation that it would replace.
     pub predecessor: InstanceId,

@@ -34,11 +34,10 @@ use palisade_contract::{
 };
 use palisade_state::{Declared, Tx, View};
 
-pub use methods::{ListCommands, OneCommand, PingNode};
 pub use restored::expire_unrepeatable;
 
 /// Commands of a node that are not finished, at most.
-pub const OPEN_MAX: usize = 256;
+pub(crate) const OPEN_MAX: usize = 256;
 /// Finished commands of a node that are kept, about.
 pub const KEPT_MAX: usize = 200;
 /// Logical milliseconds for which a finished command is kept at most.

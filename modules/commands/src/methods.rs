@@ -24,7 +24,7 @@ use crate::{
 /// Input of `commands.list`.
 #[derive(Clone, Debug, Default, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-pub struct ListCommands {
+pub(crate) struct ListCommands {
     /// Return only this tenant's commands.
     #[serde(default)]
     pub tenant: Option<String>,
@@ -45,7 +45,7 @@ impl Check for ListCommands {}
 #[derive(Clone, Debug, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 #[schemars(rename = "CommandSelector")]
-pub struct OneCommand {
+pub(crate) struct OneCommand {
     /// The unique ID.
     pub command: String,
     /// The tenant that the resource must belong to.
@@ -58,7 +58,7 @@ impl Check for OneCommand {}
 /// Input of `nodes.ping`.
 #[derive(Clone, Debug, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-pub struct PingNode {
+pub(crate) struct PingNode {
     /// The ID or name.
     pub node: String,
     /// The tenant that the resource must belong to.

@@ -42,7 +42,6 @@ const HAND_OVER: &str = "volume.handOver";
 
 /// How to drain a node. Start from `default()` and set the fields that you need.
 #[derive(Clone, Debug)]
-#[non_exhaustive]
 pub struct DrainOptions {
     /// How long it may take. Default: one hour.
     pub deadline: Duration,
@@ -74,7 +73,6 @@ impl Default for DrainOptions {
 
 /// Drains nodes: `cx.service::<Drains>()`.
 #[derive(Debug)]
-#[non_exhaustive]
 pub struct Drains;
 
 impl Drains {

@@ -5,11 +5,11 @@ use palisade_inventory::{DrainJobs, NodeDrain};
 use palisade_jobs::{JobRecord, Jobs};
 use palisade_state::{Tx, View};
 
-pub const TEMPLATE: &str = "drain";
+pub(crate) const TEMPLATE: &str = "drain";
 
 /// The running drain first, and then the queued ones. `recorded` are the jobs in the node's row. The node's lease is
 /// read as well, because the rows of earlier releases do not record drains.
-pub fn drains(
+pub(crate) fn drains(
     cx: &Context,
     view: &View,
     node: &NodeId,
@@ -26,7 +26,7 @@ pub fn drains(
     Ok(found)
 }
 
-pub struct Service;
+pub(crate) struct Service;
 
 impl DrainJobs for Service {
     fn current(
@@ -43,10 +43,10 @@ impl DrainJobs for Service {
                 Some(("volumes" | "move" | "empty", message)) => message,
                 _ => job.message.as_str(),
             };
-            let mut drain = NodeDrain::default();
-            drain.message = if message.is_empty() { "starting" } else { message }.to_owned();
-            drain.job = job.id;
-            drain
+            NodeDrain {
+                message: if message.is_empty() { "starting" } else { message }.to_owned(),
+                job: job.id,
+            }
         }))
     }
 

@@ -21,7 +21,7 @@ use crate::{open, steps, ties};
 #[derive(Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 #[schemars(rename = "DrainPlanRequest")]
-pub struct Input {
+pub(crate) struct Input {
     /// The ID or name.
     pub node: String,
     /// The tenant that the resource must belong to.
@@ -39,7 +39,7 @@ impl Check for Input {}
 
 /// What a drain that starts now would do.
 #[derive(Serialize, JsonSchema)]
-pub struct DrainPlan {
+pub(crate) struct DrainPlan {
     /// The node's name.
     node: String,
     /// Its instances by name, and then its tasks.
@@ -50,7 +50,10 @@ pub struct DrainPlan {
 
 impl DrainPlan {
     /// The names of the instances that would block the drain, or would move although they are `tied`, by id.
-    pub fn into_immovable(self, tied: &BTreeSet<InstanceId>) -> BTreeMap<InstanceId, String> {
+    pub(crate) fn into_immovable(
+        self,
+        tied: &BTreeSet<InstanceId>,
+    ) -> BTreeMap<InstanceId, String> {
         let immovable = self.items.into_iter().filter(|item| match item.action {
             DrainAction::Block => true,
             DrainAction::Move => tied.contains(&item.id),
@@ -195,7 +198,7 @@ fn instance_notes(
     Ok(notes)
 }
 
-pub fn of(
+pub(crate) fn of(
     cx: &Context,
     view: &View,
     node: &Node,

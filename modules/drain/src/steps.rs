@@ -9,10 +9,10 @@ use palisade_jobs::{Outcome, Step, process};
 use palisade_state::Tx;
 use serde::{Deserialize, Serialize};
 
-pub const EVICT: &str = "node.evict";
+pub(crate) const EVICT: &str = "node.evict";
 
 /// The most instances that one poll changes.
-pub const BATCH_MAX: usize = 100;
+pub(crate) const BATCH_MAX: usize = 100;
 /// How often a drain looks at what does not wake it, such as tasks.
 const POLL_MS: u64 = 1000;
 /// The most blockers that a message names.
@@ -37,13 +37,13 @@ struct Memo {
     failure: Option<String>,
 }
 
-pub fn node(step: &Step<'_>, tx: &Tx) -> Result<Node> {
+pub(crate) fn node(step: &Step<'_>, tx: &Tx) -> Result<Node> {
     let found = step.cx.ports.nodes.get()?.find(tx.view(), &step.spec.target)?;
     let found = found.filter(Node::is_member);
     found.ok_or_else(|| Error::not_found("node", &step.spec.target))
 }
 
-pub fn evict(step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
+pub(crate) fn evict(step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
     let (input, node) = (step.input::<Input>()?, node(step, tx)?);
     let (mover, mut memo) =
         (step.cx.service::<dyn Mover>()?, step.memo::<Memo>()?.unwrap_or_default());
@@ -181,14 +181,14 @@ fn describe(
     Ok(Some([count].into_iter().chain(abridged(blockers)).collect::<Vec<_>>().join("; ")))
 }
 
-pub fn agent_blocker(node: &Node) -> Option<String> {
+pub(crate) fn agent_blocker(node: &Node) -> Option<String> {
     node.needs_recovery().then(|| {
         "the node's agent is not ready, and cannot confirm that instances stopped".to_owned()
     })
 }
 
 /// The first few lines, and a count of the others.
-pub fn abridged(mut lines: Vec<String>) -> Vec<String> {
+pub(crate) fn abridged(mut lines: Vec<String>) -> Vec<String> {
     let more = lines.len().saturating_sub(NAMED_MAX);
     lines.truncate(NAMED_MAX);
     lines.extend((more > 0).then(|| format!("and {more} more")));

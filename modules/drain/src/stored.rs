@@ -7,9 +7,9 @@ use palisade_state::Tx;
 
 use crate::steps::node;
 
-pub const CORDON: &str = "node.cordon";
+pub(crate) const CORDON: &str = "node.cordon";
 
-pub fn cordon(step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
+pub(crate) fn cordon(step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
     if let Some(outcome) = step.after_commit(tx)? {
         return Ok(outcome);
     }

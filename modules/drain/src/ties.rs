@@ -9,7 +9,7 @@ use palisade_workloads::{directory::WorkloadDirectory, has_only_image_data};
 
 /// The fixed ports at which clients outside the cluster reach each instance. Those of `mode: perNode` are left out,
 /// because they return to their node.
-pub fn published_ports(
+pub(crate) fn published_ports(
     cx: &Context,
     view: &View,
     node: &NodeId,
@@ -26,7 +26,7 @@ pub fn published_ports(
 }
 
 /// Says what the move of an instance with published ports means for its clients.
-pub fn port_warning(instance: &str, ports: &BTreeSet<u16>, node: &str) -> String {
+pub(crate) fn port_warning(instance: &str, ports: &BTreeSet<u16>, node: &str) -> String {
     let ports: Vec<String> = ports.iter().map(u16::to_string).collect();
     format!(
         "{instance} publishes port {} on {node}; once it moves, clients must use another node's address, \
@@ -36,7 +36,7 @@ pub fn port_warning(instance: &str, ports: &BTreeSet<u16>, node: &str) -> String
 }
 
 /// The names of the instances whose only data is in their image's `VOLUME`.
-pub fn with_image_data(cx: &Context, view: &View, node: &NodeId) -> Result<Vec<String>> {
+pub(crate) fn with_image_data(cx: &Context, view: &View, node: &NodeId) -> Result<Vec<String>> {
     let mut names = Vec::new();
     for occupant in cx.service::<dyn Mover>()?.occupants(view, node)? {
         if occupant.has_volume && has_only_image_data(cx, view, &occupant.id)? {

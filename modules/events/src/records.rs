@@ -103,7 +103,7 @@ impl SubscriptionRow {
         key_of(&self.tenant, &self.id)
     }
 
-    pub fn is_heartbeat(&self) -> bool {
+    pub(crate) fn is_heartbeat(&self) -> bool {
         self.notifier.as_ref().is_some_and(|notifier| notifier.channel == Channel::Heartbeat)
     }
 
@@ -271,7 +271,7 @@ impl DeliveryRow {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(rename_all = "lowercase")]
 #[schemars(rename = "DeadLetterReason")]
-pub enum Reason {
+pub(crate) enum Reason {
     /// All retries failed.
     Exhausted,
     /// The events expired from memory and history before they could be read, so their content is

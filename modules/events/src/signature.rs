@@ -15,7 +15,8 @@ pub const PREFIX: &str = "whsec_";
 /// The allowed length of a secret, in bytes.
 const BYTES: std::ops::RangeInclusive<usize> = 24..=64;
 /// What a secret must be, for messages.
-pub const RULE: &str = "must be whsec_ followed by the padded base64 of 24 to 64 random bytes";
+pub(crate) const RULE: &str =
+    "must be whsec_ followed by the padded base64 of 24 to 64 random bytes";
 
 /// A signing key. Its `Debug` output hides the key (`SEC-1`).
 pub struct SigningKey(hmac::Key);

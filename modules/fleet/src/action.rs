@@ -83,7 +83,6 @@ pub enum NodeResultStatus {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", default)]
 #[schemars(rename = "FleetResult")]
-#[non_exhaustive]
 pub struct NodeResult {
     /// How it ended.
     pub status: NodeResultStatus,
@@ -124,7 +123,6 @@ impl NodeResult {
 }
 
 /// One poll of one node.
-#[non_exhaustive]
 pub struct Turn<'a> {
     /// The step of the node's wave.
     pub step: &'a Step<'a>,

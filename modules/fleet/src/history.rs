@@ -11,13 +11,13 @@ use serde::{Serialize, de::DeserializeOwned};
 use crate::records::{MEMBERS, OPERATIONS, PAGES, RESULTS};
 
 pub const KIND: &str = "fleet.history";
-pub const KEY: &str = "all";
+pub(crate) const KEY: &str = "all";
 
 /// The most rows that one transaction deletes.
 const ROWS_MAX: usize = 1000;
 const PERIOD: Duration = Duration::from_hours(6);
 
-pub struct History;
+pub(crate) struct History;
 
 impl Reconciler for History {
     fn name(&self) -> &'static str {

@@ -11,12 +11,12 @@ use schemars::JsonSchema;
 use serde::Serialize;
 
 /// When the process of each instance started, by its node's clock.
-pub type Runs = BTreeMap<InstanceId, u64>;
+pub(crate) type Runs = BTreeMap<InstanceId, u64>;
 
 /// A node that can be rebooted only in place.
 #[derive(Clone, Debug, Serialize, JsonSchema)]
 #[schemars(rename = "FleetDowntime")]
-pub struct Downtime {
+pub(crate) struct Downtime {
     #[serde(skip)]
     pub id: NodeId,
     /// Those of its listed instances that hold no data.
@@ -29,7 +29,7 @@ pub struct Downtime {
 }
 
 /// Finds the nodes that cannot be emptied, because they hold data, publish a fixed port or are alone in their pool.
-pub fn downtime(cx: &Context, view: &View, nodes: &[Node]) -> Result<Vec<Downtime>> {
+pub(crate) fn downtime(cx: &Context, view: &View, nodes: &[Node]) -> Result<Vec<Downtime>> {
     let mover = cx.service::<dyn Mover>()?;
     let drains = cx.service::<Drains>()?;
     let mut pool_sizes = BTreeMap::<_, usize>::new();
@@ -71,7 +71,7 @@ pub fn downtime(cx: &Context, view: &View, nodes: &[Node]) -> Result<Vec<Downtim
 
 /// The instances that stay when a node's turn comes. One without data or a published port must be in `announced`: it
 /// may lack a place only for a moment, because the previous node has just come back.
-pub fn staying(
+pub(crate) fn staying(
     cx: &Context,
     view: &View,
     node: &Node,
@@ -93,7 +93,7 @@ pub fn staying(
 }
 
 /// The runs of a node's healthy instances.
-pub fn healthy_runs(cx: &Context, view: &View, node: &NodeId) -> Result<Runs> {
+pub(crate) fn healthy_runs(cx: &Context, view: &View, node: &NodeId) -> Result<Runs> {
     let mover = cx.service::<dyn Mover>()?;
     let mut runs = Runs::new();
     for occupant in mover.occupants(view, node)? {
@@ -105,7 +105,12 @@ pub fn healthy_runs(cx: &Context, view: &View, node: &NodeId) -> Result<Runs> {
 }
 
 /// The names of the instances in `before` that have no new, healthy run. A record can still show the old one.
-pub fn still_down(cx: &Context, view: &View, node: &NodeId, before: &Runs) -> Result<Vec<String>> {
+pub(crate) fn still_down(
+    cx: &Context,
+    view: &View,
+    node: &NodeId,
+    before: &Runs,
+) -> Result<Vec<String>> {
     let mover = cx.service::<dyn Mover>()?;
     let mut names = Vec::new();
     for occupant in mover.occupants(view, node)? {

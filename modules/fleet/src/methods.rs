@@ -33,7 +33,7 @@ struct One {
 
 impl Check for One {}
 
-pub fn all() -> Vec<Method> {
+pub(crate) fn all() -> Vec<Method> {
     let on =
         |input: &Value| Resource::cluster("fleet", input["operation"].as_str().unwrap_or_default());
     let read = "compute:fleet:read";

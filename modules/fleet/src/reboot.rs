@@ -27,7 +27,7 @@ const REBOOT: &str = "reboot";
 const REFUSALS: [&str; 5] =
     ["NOT_ALLOWED", "NOT_STARTED", "NOT_RECORDED", "REBOOT_FAILED", "CANCELLED"];
 
-pub fn command_kind() -> CommandKind {
+pub(crate) fn command_kind() -> CommandKind {
     let kind = CommandKind::new::<Payload>(Reboot::KIND, "control", Duration::from_mins(5));
     kind.self_terminating().roles(COMMAND_ROLES)
 }
@@ -156,7 +156,7 @@ enum Stage {
     },
 }
 
-pub struct Reboot;
+pub(crate) struct Reboot;
 
 impl Action for Reboot {
     const TEMPLATE: &'static str = "fleet-reboot";

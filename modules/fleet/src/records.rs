@@ -9,7 +9,7 @@ use crate::NodeResult;
 /// An operation. After the submit, only its steps write it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-pub struct OperationRow {
+pub(crate) struct OperationRow {
     pub description: String,
     /// The names of the first nodes.
     pub preview: Vec<String>,
@@ -30,35 +30,35 @@ pub struct OperationRow {
 }
 
 impl OperationRow {
-    pub fn total(&self) -> u32 {
+    pub(crate) fn total(&self) -> u32 {
         self.wave_ends.last().copied().unwrap_or(0)
     }
 
-    pub fn is_halted(&self) -> bool {
+    pub(crate) fn is_halted(&self) -> bool {
         self.failed > self.max_failures
     }
 }
 
 /// By job id.
-pub const OPERATIONS: Table<String, OperationRow> = Table::new("fleet_operations", &[]);
+pub(crate) const OPERATIONS: Table<String, OperationRow> = Table::new("fleet_operations", &[]);
 /// The selected nodes in order, [`PAGE_NODES`] in a row, by [`page_key`].
-pub const PAGES: Table<String, Vec<NodeId>> = Table::new("fleet_pages", &[]);
-pub const PAGE_NODES: u32 = 200;
+pub(crate) const PAGES: Table<String, Vec<NodeId>> = Table::new("fleet_pages", &[]);
+pub(crate) const PAGE_NODES: u32 = 200;
 /// The distinct results, by `<job>/<hash of the result>`.
-pub const RESULTS: Table<String, NodeResult> = Table::new("fleet_results", &[]);
+pub(crate) const RESULTS: Table<String, NodeResult> = Table::new("fleet_results", &[]);
 /// The names of the nodes that have a result, by `<job>/<hash of the result>/<node id>`.
-pub const MEMBERS: Table<String, String> = Table::new("fleet_result_nodes", &[]);
+pub(crate) const MEMBERS: Table<String, String> = Table::new("fleet_result_nodes", &[]);
 
-pub fn declared() -> Vec<Declared> {
+pub(crate) fn declared() -> Vec<Declared> {
     vec![OPERATIONS.declared(), PAGES.declared(), RESULTS.declared(), MEMBERS.declared()]
 }
 
-pub fn page_key(job: &str, page: u32) -> String {
+pub(crate) fn page_key(job: &str, page: u32) -> String {
     format!("{job}/{page:05}")
 }
 
 /// The selected nodes from position `from` up to `to`.
-pub fn nodes(view: &View, job: &str, from: u32, to: u32) -> Result<Vec<NodeId>> {
+pub(crate) fn nodes(view: &View, job: &str, from: u32, to: u32) -> Result<Vec<NodeId>> {
     let mut all = Vec::new();
     if from >= to {
         return Ok(all);

@@ -72,7 +72,7 @@ struct NodeCounts {
 /// The nodes that have one result in common.
 #[derive(Clone, Debug, Serialize, JsonSchema)]
 #[schemars(rename = "FleetResultGroup")]
-pub struct GroupRecord {
+pub(crate) struct GroupRecord {
     /// Identifies the group within its operation.
     pub id: String,
     /// The result.
@@ -81,7 +81,7 @@ pub struct GroupRecord {
     pub nodes: Vec<String>,
 }
 
-pub fn operation(job: JobRecord, row: OperationRow) -> OperationRecord {
+pub(crate) fn operation(job: JobRecord, row: OperationRow) -> OperationRecord {
     let unstarted = row.total() - row.started;
     let queued = if job.is_finished() { 0 } else { unstarted };
     let starts = [0].into_iter().chain(row.wave_ends.iter().copied());

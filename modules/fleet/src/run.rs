@@ -17,7 +17,7 @@ const AUDITED_CHARS_MAX: usize = 100;
 const PARALLEL: u32 = 100;
 const LABEL: &str = "run";
 
-pub fn command_kind() -> CommandKind {
+pub(crate) fn command_kind() -> CommandKind {
     // The agent enforces the payload's limit, which is at most an hour.
     CommandKind::new::<Payload>(Run::KIND, "run", Duration::from_mins(61)).roles(COMMAND_ROLES)
 }
@@ -26,7 +26,7 @@ pub fn command_kind() -> CommandKind {
 #[derive(Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 #[schemars(rename = "NodeRunPayload")]
-pub struct Payload {
+pub(crate) struct Payload {
     /// The program and its arguments.
     command: Vec<String>,
     /// The program is killed after this time.
@@ -94,7 +94,7 @@ struct Response {
     truncated: bool,
 }
 
-pub struct Run;
+pub(crate) struct Run;
 
 impl Action for Run {
     const TEMPLATE: &'static str = "fleet-run";

@@ -21,7 +21,6 @@ use palisade_contract::{Catalog, Method, Module, Reconciler};
 
 /// The module.
 #[derive(Debug, Default)]
-#[non_exhaustive]
 pub struct HistoryModule;
 
 impl Module for HistoryModule {

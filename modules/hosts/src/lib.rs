@@ -35,7 +35,6 @@ const MESSAGE_CHARS_MAX: usize = 1000;
 
 /// The module.
 #[derive(Debug, Default)]
-#[non_exhaustive]
 pub struct HostsModule;
 
 impl Module for HostsModule {

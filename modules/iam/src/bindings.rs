@@ -27,7 +27,7 @@ const WRITE: &str = "compute:role-bindings:write";
 /// Input of `roleBindings.create`.
 #[derive(Clone, Debug, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-pub struct CreateBinding {
+pub(crate) struct CreateBinding {
     /// The principal to grant the role to.
     pub principal: String,
     /// A built-in or custom role.
@@ -51,7 +51,7 @@ impl Check for CreateBinding {
 /// Input of `roleBindings.list`.
 #[derive(Clone, Debug, Default, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-pub struct ListBindings {
+pub(crate) struct ListBindings {
     /// Return only resources in this tenant.
     #[serde(default)]
     pub tenant: Option<String>,
@@ -69,7 +69,7 @@ impl Check for ListBindings {}
 #[derive(Clone, Debug, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 #[schemars(rename = "BindingSelector")]
-pub struct NameBinding {
+pub(crate) struct NameBinding {
     /// The unique ID.
     pub binding: String,
     /// The tenant that the resource must belong to.
@@ -82,7 +82,7 @@ impl Check for NameBinding {}
 /// A role binding, which grants a role to a principal.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
-pub struct BindingRecord {
+pub(crate) struct BindingRecord {
     /// `<principal>.<role>`, followed by `.<tenant>` for a binding in a tenant.
     pub id: String,
     /// The principal that has the role.

@@ -30,7 +30,7 @@ const WRITE: &str = "compute:roles:write";
 /// Input of `roles.create`.
 #[derive(Clone, Debug, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-pub struct CreateRole {
+pub(crate) struct CreateRole {
     /// The name.
     pub name: String,
     /// The actions that the role allows, such as `compute:workloads:scale`.
@@ -58,13 +58,13 @@ fn check_count(actions: &[String], at: &str, problems: &mut Problems) {
 }
 
 /// Input of `roles.list`.
-pub type ListRoles = Nothing;
+pub(crate) type ListRoles = Nothing;
 
 /// Input of `roles.get` and `roles.remove`.
 #[derive(Clone, Debug, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 #[schemars(rename = "RoleSelector")]
-pub struct NameRole {
+pub(crate) struct NameRole {
     /// The name.
     pub role: String,
 }
@@ -74,7 +74,7 @@ impl Check for NameRole {}
 /// Input of `roles.update`. Omitted fields are unchanged.
 #[derive(Clone, Debug, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-pub struct UpdateRole {
+pub(crate) struct UpdateRole {
     /// The name.
     pub role: String,
     /// The complete new list of allowed actions.
@@ -97,7 +97,7 @@ impl Check for UpdateRole {
 /// A role: a named set of actions.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
-pub struct RoleRecord {
+pub(crate) struct RoleRecord {
     /// The name.
     pub name: String,
     /// Whether the role is built in. Built-in roles cannot be changed.

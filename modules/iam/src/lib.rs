@@ -46,15 +46,11 @@ use palisade_contract::{
 };
 use palisade_state::{Declared, Tx, View};
 
-pub use bindings::{BindingRecord, CreateBinding, ListBindings, NameBinding, refuse_empty_tenant};
+pub use bindings::refuse_empty_tenant;
 pub use can_i::{Answer, CanI, OnWhat};
-pub use custom_roles::{CreateRole, ListRoles, NameRole, RoleRecord, UpdateRole};
-pub use methods::{CreateToken, ListTokens, RevokeToken, TokenRecord, Whoami};
-pub use principals::{
-    CreatePrincipal, GetPrincipal, ListPrincipals, PrincipalRecord, RemovePrincipal,
-    UpdatePrincipal,
-};
-pub use records::{PRINCIPALS, PrincipalRow};
+pub use methods::Whoami;
+pub use principals::PrincipalRecord;
+pub(crate) use records::PRINCIPALS;
 pub use restored::revocations;
 pub use rights::Held;
 pub use roles::{ROLES, Role, may};

@@ -40,7 +40,7 @@ const OF_ONE_MAX: usize = 64;
 #[derive(Clone, Debug, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 #[schemars(rename = "CreateApiToken")]
-pub struct CreateToken {
+pub(crate) struct CreateToken {
     /// SHA-256 of the secret's 32 raw bytes (not of their text encoding), in lower-case hex.
     pub secret_sha256: String,
     /// The token name, unique among tokens that are not revoked.
@@ -120,13 +120,13 @@ impl CreateToken {
 }
 
 /// Input of `apiTokens.list`.
-pub type ListTokens = Nothing;
+pub(crate) type ListTokens = Nothing;
 
 /// Input of `apiTokens.revoke`.
 #[derive(Clone, Debug, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 #[schemars(rename = "RevokeApiToken")]
-pub struct RevokeToken {
+pub(crate) struct RevokeToken {
     /// The ID or name.
     pub token: String,
 }
@@ -137,7 +137,7 @@ impl Check for RevokeToken {}
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(rename = "ApiTokenRecord")]
-pub struct TokenRecord {
+pub(crate) struct TokenRecord {
     /// The token ID: the part of the token between `pal_` and the secret.
     pub id: String,
     /// The token name.

@@ -32,7 +32,7 @@ pub(crate) const DESCRIPTION_MAX: usize = 256;
 /// Input of `principals.create`.
 #[derive(Clone, Debug, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-pub struct CreatePrincipal {
+pub(crate) struct CreatePrincipal {
     /// The name, unique in the cluster.
     pub name: String,
     /// The tenant that the principal belongs to. It can only have roles in that tenant. If absent,
@@ -97,7 +97,7 @@ fn check_keys(keys: &[String], at: &str, problems: &mut Problems) {
 /// Input of `principals.list`.
 #[derive(Clone, Debug, Default, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-pub struct ListPrincipals {
+pub(crate) struct ListPrincipals {
     /// Return only resources that belong to this tenant.
     #[serde(default)]
     pub tenant: Option<String>,
@@ -108,7 +108,7 @@ impl Check for ListPrincipals {}
 /// Input of `principals.get`.
 #[derive(Clone, Debug, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-pub struct GetPrincipal {
+pub(crate) struct GetPrincipal {
     /// The name.
     pub principal: String,
     /// The tenant that the resource must belong to.
@@ -121,7 +121,7 @@ impl Check for GetPrincipal {}
 /// Input of `principals.update`. Omitted fields are unchanged.
 #[derive(Clone, Debug, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-pub struct UpdatePrincipal {
+pub(crate) struct UpdatePrincipal {
     /// The name.
     pub principal: String,
     /// Whether the principal's certificates and tokens are rejected.
@@ -147,7 +147,7 @@ impl Check for UpdatePrincipal {
 /// Input of `principals.remove`.
 #[derive(Clone, Debug, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-pub struct RemovePrincipal {
+pub(crate) struct RemovePrincipal {
     /// The name.
     pub principal: String,
 }

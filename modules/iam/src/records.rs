@@ -63,7 +63,7 @@ pub(crate) struct Revocation {
 /// one of its tokens.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-pub struct PrincipalRow {
+pub(crate) struct PrincipalRow {
     /// Its name, also in certificates.
     pub name: String,
     /// Roles that it holds in its tenant without a binding, as in rows that predate bindings.
@@ -190,7 +190,7 @@ pub(crate) static API_TOKENS: Table<String, TokenRow> = Table::new(
 );
 
 /// Principals by name. `admin`, whom the holder of the CA's key can certify, needs no row.
-pub static PRINCIPALS: Table<String, PrincipalRow> = Table::new("principals", &[]);
+pub(crate) static PRINCIPALS: Table<String, PrincipalRow> = Table::new("principals", &[]);
 
 /// Custom roles, by name.
 pub(crate) static CUSTOM_ROLES: Table<String, RoleRow> = Table::new("roles", &[]);
@@ -214,7 +214,7 @@ impl TokenRow {
     }
 
     /// Whether it has the cluster-admin role.
-    pub fn is_cluster_admin(&self) -> bool {
+    pub(crate) fn is_cluster_admin(&self) -> bool {
         self.tenant.is_empty() && self.roles.iter().any(|role| role == Role::ClusterAdmin.word())
     }
 }

@@ -97,7 +97,7 @@ impl Rights {
     }
 
     /// A principal's permissions, from its row and its bindings.
-    pub fn of_row(view: &View, row: &PrincipalRow) -> Result<Self> {
+    pub(crate) fn of_row(view: &View, row: &PrincipalRow) -> Result<Self> {
         let mut rights = Self::built_in(&row.roles, &row.tenant);
         rights.bind(view, &row.name)?;
         debug_assert!(
@@ -146,7 +146,7 @@ impl Rights {
     }
 
     /// Whether all of them are roles for apps.
-    pub fn is_only_for_apps(&self) -> bool {
+    pub(crate) fn is_only_for_apps(&self) -> bool {
         self.0.iter().all(|(allows, _)| matches!(allows, Allows::App(_)))
     }
 
@@ -239,12 +239,12 @@ impl Rights {
     }
 
     /// Checks that a caller with these permissions may revoke all of `others`. `IAM-7`
-    pub fn take_all(&self, who: &Principal, others: &Self) -> Result<()> {
+    pub(crate) fn take_all(&self, who: &Principal, others: &Self) -> Result<()> {
         others.0.iter().try_for_each(|(allows, tenant)| self.take(who, allows, tenant))
     }
 
     /// Checks that a caller with these permissions may obtain all of `others` through a token or a certificate. `IAM-4`
-    pub fn give_all(&self, who: &Principal, others: &Self) -> Result<()> {
+    pub(crate) fn give_all(&self, who: &Principal, others: &Self) -> Result<()> {
         others.0.iter().try_for_each(|(allows, tenant)| self.give(who, allows, tenant))
     }
 }

@@ -78,7 +78,6 @@ pub(crate) static SIGNINS: Table<String, SigninRow> = Table::new(
 
 /// A person or CI job that an identity provider has authenticated.
 #[derive(Clone, Debug, Default)]
-#[non_exhaustive]
 pub struct Identity {
     /// The `iss` claim.
     pub issuer: String,
@@ -157,7 +156,6 @@ impl Identity {
 
 /// A valid session.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Session {
     /// The token's ID.
     pub id: String,

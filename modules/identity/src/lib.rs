@@ -33,7 +33,6 @@ const WRITE: &str = "compute:identity:write";
 
 /// The module.
 #[derive(Default)]
-#[non_exhaustive]
 pub struct IdentityModule;
 
 impl Module for IdentityModule {

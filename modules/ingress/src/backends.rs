@@ -20,16 +20,16 @@ use crate::{
 };
 
 /// Its keys are `<tenant>/<workload>`.
-pub const KIND: &str = "ingress.backends";
+pub(crate) const KIND: &str = "ingress.backends";
 
 /// The most targets of one workload, and the most draining instances. This keeps a row within its size.
-pub const INSTANCES_MAX: usize = 1000;
+pub(crate) const INSTANCES_MAX: usize = 1000;
 /// The handshakes that routers are asked for at once, for the same reason. Each may have a host name.
 const HANDSHAKES_MAX: usize = 300;
 /// How soon a workload that waits for an ingress node checks again. A node that leaves, or frees a port, wakes none.
 const POLL_MS: u64 = 2000;
 
-pub struct Backends;
+pub(crate) struct Backends;
 
 impl Reconciler for Backends {
     fn name(&self) -> &'static str {
@@ -69,7 +69,7 @@ impl Reconciler for Backends {
 }
 
 /// Wakes the workloads that lack a route, which may have become available.
-pub fn wake_incomplete(tx: &mut Tx) -> Result<()> {
+pub(crate) fn wake_incomplete(tx: &mut Tx) -> Result<()> {
     for (key, row) in BACKENDS.all(tx.view())? {
         if row.value.is_incomplete {
             tx.enqueue(KIND, &key)?;
@@ -213,7 +213,7 @@ fn is_quiet(workload: &RoutedWorkload, listed: &[Listed], before: &BackendRow) -
         && workload.spec.routes.iter().map(to_route).all(is_held)
 }
 
-pub fn same_address(route: &Route, other: &Route) -> bool {
+pub(crate) fn same_address(route: &Route, other: &Route) -> bool {
     (&route.host, &route.path, route.tcp) == (&other.host, &other.path, other.tcp)
 }
 
@@ -316,7 +316,7 @@ fn hold_back(
     Ok(())
 }
 
-pub fn to_route(entry: &RouteEntry) -> Route {
+pub(crate) fn to_route(entry: &RouteEntry) -> Route {
     let mut route = Route::default();
     route.port.clone_from(&entry.port);
     (route.rules, route.backend_tls) = (entry.rules(), entry.backend_tls);
@@ -458,11 +458,12 @@ fn add_targets(
     let merged = versions::merge(workload, &serving, reserved, in_force, published);
 
     for healthy in listed {
-        let mut target = Target::default();
-        target.instance = healthy.instance.id.to_string();
-        target.weight = weight(&healthy);
-        target.ports = merged.ports_of(healthy.instance.version, &healthy.instance.ports);
-        target.address = healthy.address;
+        let target = Target {
+            instance: healthy.instance.id.to_string(),
+            weight: weight(&healthy),
+            ports: merged.ports_of(healthy.instance.version, &healthy.instance.ports),
+            address: healthy.address,
+        };
         row.backend.targets.push(target);
     }
     row.backend.routes = merged.routes;

@@ -247,7 +247,7 @@ fn address_commands() -> [CliCommand; 3] {
     })
 }
 
-pub fn ingress() -> CliGroup {
+pub(crate) fn ingress() -> CliGroup {
     let domain = || CliArg::positional("domain", "A domain with all names below it, or tcp:PORT");
     let disable = CliCommand::new("disable", "ingress.disable")
         .about("Turn the ingress off")
@@ -288,7 +288,7 @@ pub fn ingress() -> CliGroup {
         .command(addresses)
 }
 
-pub fn route() -> CliGroup {
+pub(crate) fn route() -> CliGroup {
     let name = || CliArg::positional("name", "The host, or *.DOMAIN");
     let table = |command: CliCommand| {
         command.columns([

@@ -23,7 +23,7 @@ const PROTECTIONS: &str = "protections/";
 const PORTS: &str = "ports/";
 
 /// FNV-1a.
-pub fn digest(value: &Value) -> String {
+pub(crate) fn digest(value: &Value) -> String {
     let step = |sum: u64, byte: u8| (sum ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3);
     format!("{:x}", value.to_string().bytes().fold(0xcbf2_9ce4_8422_2325, step))
 }
@@ -50,14 +50,14 @@ fn subjects(row: &BackendRow, kind: &str) -> BTreeSet<String> {
 }
 
 /// Whether every router that may be serving has the protections of a row.
-pub fn is_protected(routers: &Routers, key: &str, row: &BackendRow) -> bool {
+pub(crate) fn is_protected(routers: &Routers, key: &str, row: &BackendRow) -> bool {
     asked(row, PROTECTIONS).is_none_or(|name| {
         routers.awaited(key, name).or(routers.absent_without(key, name)).is_none()
     })
 }
 
 /// Says which node may still serve a backend without its new protection.
-pub fn unprotected(routers: &Routers, key: &str, row: &BackendRow) -> Option<String> {
+pub(crate) fn unprotected(routers: &Routers, key: &str, row: &BackendRow) -> Option<String> {
     let node = routers.absent_without(key, asked(row, PROTECTIONS)?)?;
     Some(format!(
         "waiting for the ingress on {}, which serves without the new protection while its agent is \
@@ -67,13 +67,13 @@ pub fn unprotected(routers: &Routers, key: &str, row: &BackendRow) -> Option<Str
 }
 
 /// Why a router cannot listen on a new TCP port.
-pub fn failure(routers: &Routers, row: &BackendRow, spec: &WorkloadSpec) -> Option<String> {
+pub(crate) fn failure(routers: &Routers, row: &BackendRow, spec: &WorkloadSpec) -> Option<String> {
     asked(row, PORTS)?;
     spec.routes.iter().find_map(|route| routers.listen_failure(route.tcp?))
 }
 
 /// Why the routes of a spec are not in force yet.
-pub fn awaited(
+pub(crate) fn awaited(
     (routers, key): (&Routers, &str),
     row: &BackendRow,
     spec: &WorkloadSpec,
@@ -95,7 +95,7 @@ pub fn awaited(
 }
 
 /// The kinds of change in a row that are still unconfirmed.
-pub fn open(
+pub(crate) fn open(
     cx: &Context,
     tx: &Tx,
     (key, row): (&str, Option<&BackendRow>),
@@ -119,7 +119,7 @@ pub fn open(
 }
 
 /// Asks the routers to confirm what a row adds, and what is still `open`. Returns whether there is any.
-pub fn ask(
+pub(crate) fn ask(
     cx: &Context,
     tx: &Tx,
     before: Option<&BackendRow>,
@@ -143,7 +143,7 @@ pub fn ask(
 }
 
 /// Keeps a TCP route that the spec has dropped until the routers listen for the one that takes its place.
-pub fn keep_tcp(
+pub(crate) fn keep_tcp(
     tx: &mut Tx,
     (key, before): (&str, Option<&BackendRow>),
     open: &[&str],

@@ -22,7 +22,7 @@ const MESSAGE_BYTES: usize = 256 * 1024;
 const PROBLEMS_MAX: usize = 20;
 const PROBLEM_CHARS_MAX: usize = 500;
 
-pub struct Feed;
+pub(crate) struct Feed;
 
 fn require_member(cx: &Context, view: &View, node: &NodeId) -> Result<()> {
     let found = cx.ports.nodes.get()?.find(view, node.as_str())?;

@@ -21,7 +21,7 @@ use crate::{
     },
 };
 
-pub fn checks() -> Vec<HarmCheck> {
+pub(crate) fn checks() -> Vec<HarmCheck> {
     vec![
         HarmCheck::new(PROTECTIONS.name(), opened_routes),
         workloads::check_specs(broken_auth),
@@ -30,7 +30,7 @@ pub fn checks() -> Vec<HarmCheck> {
 }
 
 /// The newest spec of a workload, unless it is being removed.
-pub fn live_spec(tx: &mut Tx, tenant: &str, name: &str) -> Result<Option<WorkloadSpec>> {
+pub(crate) fn live_spec(tx: &mut Tx, tenant: &str, name: &str) -> Result<Option<WorkloadSpec>> {
     let current = apps::current(tx, tenant, name)?;
     Ok(current.filter(|workload| !workload.is_removing).map(|workload| workload.spec))
 }
@@ -112,7 +112,7 @@ fn may_stay_reachable(tx: &mut Tx, row: &ProtectionRow, workload: &str) -> Resul
 }
 
 /// The addresses at which a spec can answer the requests of a forward auth.
-pub fn serving_addresses(spec: &WorkloadSpec) -> impl Iterator<Item = String> {
+pub(crate) fn serving_addresses(spec: &WorkloadSpec) -> impl Iterator<Item = String> {
     spec.routes.iter().filter(|route| route.redirect.is_none()).map(RouteEntry::address)
 }
 

@@ -76,7 +76,7 @@ fn address_warning(cx: &Context, view: &View, settings: &SettingsRow) -> Result<
     })
 }
 
-pub fn findings(cx: &Context, view: &View) -> Result<Vec<Finding>> {
+pub(crate) fn findings(cx: &Context, view: &View) -> Result<Vec<Finding>> {
     let settings = SettingsRow::read(view)?;
     let nodes = node_problems(cx, view, &settings)?;
 
@@ -163,7 +163,7 @@ fn finding(Warning { check, what, items, fix }: Warning) -> Finding {
     }
 }
 
-pub fn register_metrics(cx: &Context) {
+pub(crate) fn register_metrics(cx: &Context) {
     if let Some(collectors) = cx.optional_service::<Collectors>() {
         let cx = cx.clone();
         collectors.cluster("ingress", move |scrape, out| collect(&cx, scrape, out));

@@ -13,7 +13,7 @@ use crate::{
     status::Reader,
 };
 
-pub struct Hooks;
+pub(crate) struct Hooks;
 
 /// Whether an address or network is IPv6 or loopback, from which no container on the cluster network connects.
 fn excludes_containers(proxy: &str) -> bool {

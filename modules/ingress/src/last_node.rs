@@ -9,7 +9,7 @@ use crate::{
     records::{ROUTES, SETTINGS, SettingsRow},
 };
 
-pub struct LastNode;
+pub(crate) struct LastNode;
 
 /// It reads the node that remains through the transaction, so two calls cannot each leave the routes to the other's.
 fn is_last(cx: &Context, tx: &mut Tx, node: &Node, going: &[NodeId]) -> Result<bool> {

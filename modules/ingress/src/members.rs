@@ -11,34 +11,34 @@ use crate::{
 };
 
 /// Ingress nodes get every tenant's keys, so a tenant's own node is never one.
-pub fn selects(settings: &SettingsRow, node: &Node) -> bool {
+pub(crate) fn selects(settings: &SettingsRow, node: &Node) -> bool {
     settings.enabled
         && node.is_member()
         && node.tenant.is_empty()
         && (is_chosen(settings, node) || settings.leaving.contains(node.id.as_str()))
 }
 
-pub fn is_chosen(settings: &SettingsRow, node: &Node) -> bool {
+pub(crate) fn is_chosen(settings: &SettingsRow, node: &Node) -> bool {
     (settings.node_names.is_empty() || settings.node_names.contains(&node.name))
         && settings.selector.iter().all(|(key, value)| node.labels.get(key) == Some(value))
 }
 
 /// All ingress nodes. This reads every node of the cluster.
-pub fn selected(cx: &Context, view: &View, settings: &SettingsRow) -> Result<Vec<Node>> {
+pub(crate) fn selected(cx: &Context, view: &View, settings: &SettingsRow) -> Result<Vec<Node>> {
     let mut nodes = cx.ports.nodes.get()?.list(view)?;
     nodes.retain(|node| selects(settings, node));
     Ok(nodes)
 }
 
 /// The ingress nodes that have reported and are not lost, which are those that may be sending requests.
-pub fn active(cx: &Context, view: &View) -> Result<Vec<Reported>> {
+pub(crate) fn active(cx: &Context, view: &View) -> Result<Vec<Reported>> {
     let (settings, mut active) = (SettingsRow::read(view)?, reports::all(cx, view)?);
     active.retain(|(node, _)| selects(&settings, node) && node.is_presumed_running());
     Ok(active)
 }
 
 /// What is wrong with an ingress node.
-pub fn problems(view: &View, row: &SettingsRow, node: &Node) -> Result<Vec<Problem>> {
+pub(crate) fn problems(view: &View, row: &SettingsRow, node: &Node) -> Result<Vec<Problem>> {
     let only = |text: &str| Ok(vec![Problem::Other(text.to_owned())]);
     if !node.is_presumed_running() {
         return only("it is lost; bring it back, or take its address out of your DNS records");
@@ -58,7 +58,7 @@ pub fn problems(view: &View, row: &SettingsRow, node: &Node) -> Result<Vec<Probl
 
 /// What is wrong with an ingress node, or what it waits for.
 #[derive(Clone, PartialEq, Eq)]
-pub enum Problem {
+pub(crate) enum Problem {
     /// It has just become an ingress node, or has just got new settings. That passes by itself.
     Starting,
     /// Anything else, as the text explains.
@@ -75,12 +75,12 @@ impl std::fmt::Display for Problem {
 }
 
 /// The thumbprint with which ingress nodes should answer challenges.
-pub fn thumbprint(view: &View, settings: &SettingsRow) -> Result<String> {
+pub(crate) fn thumbprint(view: &View, settings: &SettingsRow) -> Result<String> {
     Ok(get(&ISSUERS, view, &settings.issuer)?.unwrap_or_default().thumbprint)
 }
 
 /// The settings in a node's spec, if it is an ingress node.
-pub fn settings_of(view: &View, row: &SettingsRow, node: &Node) -> Result<Option<Settings>> {
+pub(crate) fn settings_of(view: &View, row: &SettingsRow, node: &Node) -> Result<Option<Settings>> {
     if !selects(row, node) {
         return Ok(None);
     }
@@ -105,7 +105,7 @@ pub fn settings_of(view: &View, row: &SettingsRow, node: &Node) -> Result<Option
 }
 
 /// Has the spec of a node merged again, and forgets the report of one that is no longer an ingress node.
-pub fn refresh(
+pub(crate) fn refresh(
     tx: &mut Tx,
     settings: &SettingsRow,
     id: &NodeId,

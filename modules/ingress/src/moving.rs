@@ -15,7 +15,7 @@ use crate::{
     reports::Reported,
 };
 
-pub const KIND: &str = "ingress.move";
+pub(crate) const KIND: &str = "ingress.move";
 /// These keep the settings and the routers' reports within their sizes.
 const LEAVING_MAX: usize = 256;
 const BACKENDS_MAX: usize = 50;
@@ -24,14 +24,14 @@ const TARGETS_MAX: usize = 5;
 const PATIENCE_SECONDS: u64 = 20;
 
 /// Notes in new settings which nodes keep serving. Call it before they are stored.
-pub fn begin(cx: &Context, tx: &mut Tx, row: &mut SettingsRow) -> Result<()> {
+pub(crate) fn begin(cx: &Context, tx: &mut Tx, row: &mut SettingsRow) -> Result<()> {
     let chosen = members::selected(cx, tx.view(), row)?;
     let serving = members::active(cx, tx.view())?;
     keep_others(tx, row, &chosen, serving)
 }
 
 /// Keeps a node that is about to lose the selector's labels.
-pub fn relabel(cx: &Context, tx: &mut Tx, before: &Node, after: &Node) -> Result<()> {
+pub(crate) fn relabel(cx: &Context, tx: &mut Tx, before: &Node, after: &Node) -> Result<()> {
     let mut row = tx.get(&SETTINGS, &ONLY.to_owned())?.unwrap_or_default();
     // A node that gets its labels back ends a move.
     if !row.leaving.is_empty() {
@@ -97,7 +97,7 @@ fn keep_others(
 }
 
 /// The candidates that a backend of the sample gets, by name.
-pub fn tests(backend: &Backend) -> Vec<(String, Candidate)> {
+pub(crate) fn tests(backend: &Backend) -> Vec<(String, Candidate)> {
     let test = |target: &Target| {
         let mut candidate = Candidate::default();
         candidate.address.clone_from(&target.address);
@@ -176,7 +176,7 @@ fn judge(view: &View, row: &SettingsRow, node: &Node, tests: &[RequiredTest]) ->
 }
 
 /// Why no chosen node can serve yet, as the leaving nodes' problem.
-pub fn obstacle(cx: &Context, view: &View, row: &SettingsRow) -> Result<Option<Problem>> {
+pub(crate) fn obstacle(cx: &Context, view: &View, row: &SettingsRow) -> Result<Option<Problem>> {
     if row.leaving.is_empty() || !row.enabled {
         return Ok(None);
     }
@@ -200,7 +200,7 @@ pub fn obstacle(cx: &Context, view: &View, row: &SettingsRow) -> Result<Option<P
 }
 
 /// Why the leaving nodes must keep serving: an [`obstacle`], or a public address that has not followed yet.
-pub fn delay(cx: &Context, view: &View, row: &SettingsRow) -> Result<Option<Problem>> {
+pub(crate) fn delay(cx: &Context, view: &View, row: &SettingsRow) -> Result<Option<Problem>> {
     if let Some(why) = obstacle(cx, view, row)? {
         return Ok(Some(why));
     }
@@ -233,7 +233,7 @@ fn converge(cx: &Context, tx: &mut Tx) -> Result<()> {
 }
 
 /// Ends a move. Each report of a router wakes it.
-pub struct Move;
+pub(crate) struct Move;
 
 impl Reconciler for Move {
     fn name(&self) -> &'static str {

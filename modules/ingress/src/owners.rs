@@ -21,13 +21,13 @@ use crate::{
 };
 
 /// A host and the domains above it, or a TCP port alone.
-pub fn domains_of(subject: &str) -> impl Iterator<Item = &str> {
+pub(crate) fn domains_of(subject: &str) -> impl Iterator<Item = &str> {
     let host = subject.strip_prefix("*.").unwrap_or(subject);
     std::iter::successors(Some(host), |name| Some(name.split_once('.')?.1))
 }
 
 /// The tenant that was granted a host or port. Empty: it is the cluster's.
-pub fn owner(tx: &mut Tx, subject: &str) -> Result<String> {
+pub(crate) fn owner(tx: &mut Tx, subject: &str) -> Result<String> {
     for domain in domains_of(subject) {
         if let Some(GrantRow { tenant }) = tx.get(&GRANTS, &domain.to_owned())? {
             return Ok(tenant);
@@ -37,7 +37,7 @@ pub fn owner(tx: &mut Tx, subject: &str) -> Result<String> {
 }
 
 /// Why a tenant may not use a host or port. It does not say which other tenant may.
-pub fn denial(tx: &mut Tx, tenant: &str, subject: &str) -> Result<Option<Error>> {
+pub(crate) fn denial(tx: &mut Tx, tenant: &str, subject: &str) -> Result<Option<Error>> {
     let owner = owner(tx, subject)?;
     if owner == tenant {
         return Ok(None);
@@ -105,7 +105,11 @@ fn claim(tx: &mut Tx, spec: &WorkloadSpec, route: &RouteEntry) -> Result<Claim> 
 }
 
 /// Why a route of a spec is not reserved for it.
-pub fn explain(view: &View, spec: &WorkloadSpec, route: &RouteEntry) -> Result<Option<String>> {
+pub(crate) fn explain(
+    view: &View,
+    spec: &WorkloadSpec,
+    route: &RouteEntry,
+) -> Result<Option<String>> {
     Ok(match claim(&mut Tx::new(view.clone()), spec, route)? {
         Claim::Own(_) => None,
         Claim::Awaited(row) => Some(format!(
@@ -127,7 +131,7 @@ struct HostRoutes {
 
 /// Warns of each host that these specs take from a wildcard without routing its `/`, or without its protection. Another
 /// tenant's wildcard is not revealed.
-pub fn wildcard_warnings(view: &View, specs: &[&WorkloadSpec]) -> Result<Vec<String>> {
+pub(crate) fn wildcard_warnings(view: &View, specs: &[&WorkloadSpec]) -> Result<Vec<String>> {
     let mut hosts: BTreeMap<(&str, String), HostRoutes> = BTreeMap::new();
     for spec in specs {
         for route in spec.routes.iter().filter(|route| route.tcp.is_none()) {
@@ -163,13 +167,13 @@ pub fn wildcard_warnings(view: &View, specs: &[&WorkloadSpec]) -> Result<Vec<Str
 }
 
 /// The row of a route, if this workload has it.
-pub fn held(tx: &mut Tx, spec: &WorkloadSpec, address: &str) -> Result<Option<RouteRow>> {
+pub(crate) fn held(tx: &mut Tx, spec: &WorkloadSpec, address: &str) -> Result<Option<RouteRow>> {
     let row = tx.get(&ROUTES, &address.to_owned())?;
     Ok(row.filter(|row| (&row.tenant, &row.workload) == (&spec.tenant, &spec.name)))
 }
 
 /// Changes a route's row, and wakes its certificate and the other workloads that have a part in it.
-pub fn write(tx: &mut Tx, old: Option<&RouteRow>, new: Option<&RouteRow>) -> Result<()> {
+pub(crate) fn write(tx: &mut Tx, old: Option<&RouteRow>, new: Option<&RouteRow>) -> Result<()> {
     if old == new {
         return Ok(());
     }
@@ -196,7 +200,7 @@ fn earlier_holders(view: &View, old: &RouteRow, to: &str) -> Vec<String> {
 }
 
 /// Gives a route to another workload of its tenant if it has been released, and returns whether it has.
-pub fn pass_on(tx: &mut Tx, old: &RouteRow, to: &str) -> Result<bool> {
+pub(crate) fn pass_on(tx: &mut Tx, old: &RouteRow, to: &str) -> Result<bool> {
     if tx.get(&ROUTES, &old.route.address())?.is_some() {
         return Ok(false);
     }
@@ -210,7 +214,7 @@ pub fn pass_on(tx: &mut Tx, old: &RouteRow, to: &str) -> Result<bool> {
 
 /// What a workload got of its routes.
 #[derive(Default)]
-pub struct Reserved {
+pub(crate) struct Reserved {
     /// The addresses of those that it has.
     pub held: BTreeSet<String>,
     /// Those of them that it has taken over.
@@ -221,7 +225,7 @@ pub struct Reserved {
 }
 
 /// Reserves the routes of a spec that is being applied. Its instances may still need those that it had before.
-pub fn admit(tx: &mut Tx, spec: &WorkloadSpec) -> Result<()> {
+pub(crate) fn admit(tx: &mut Tx, spec: &WorkloadSpec) -> Result<()> {
     crate::plain::admit_redirects(tx, spec)?;
     let before = tx.by_index(&ROUTES, BY_WORKLOAD, &scoped(&spec.tenant, &spec.name))?;
     let reserved = reserve(tx, spec, before.iter().map(|(_, row)| &row.route), |_| false)?;
@@ -233,7 +237,7 @@ pub fn admit(tx: &mut Tx, spec: &WorkloadSpec) -> Result<()> {
 
 /// Gives a workload those routes of its spec and of its `earlier` versions that it may have, and releases its others. It
 /// takes a route over only if it `can_take` its address.
-pub fn reserve<'a>(
+pub(crate) fn reserve<'a>(
     tx: &mut Tx,
     spec: &WorkloadSpec,
     earlier: impl Iterator<Item = &'a RouteEntry>,
@@ -296,7 +300,7 @@ pub fn reserve<'a>(
 }
 
 /// Releases the routes of a workload, except those at the addresses in `kept`.
-pub fn release(tx: &mut Tx, workload: &str, kept: &BTreeSet<String>) -> Result<()> {
+pub(crate) fn release(tx: &mut Tx, workload: &str, kept: &BTreeSet<String>) -> Result<()> {
     for (address, row) in tx.by_index(&ROUTES, BY_WORKLOAD, workload)? {
         if !kept.contains(&address) {
             write(tx, Some(&row), None)?;

@@ -19,7 +19,7 @@ use crate::{
 const CHALLENGES: &str = "/.well-known/acme-challenge";
 
 /// Keeps those of a workload's routes on plain HTTP that were served only so, and have no certificate.
-pub fn keep(tx: &mut Tx, before: &[Route], routes: &mut Vec<Route>) -> Result<()> {
+pub(crate) fn keep(tx: &mut Tx, before: &[Route], routes: &mut Vec<Route>) -> Result<()> {
     let mut hosts = BTreeSet::new();
     for route in routes.iter_mut().filter(|route| !route.plain) {
         if may_stay(before, route) && !has_certificate(tx, &route.host)? {
@@ -57,7 +57,7 @@ fn redirect_host(route: &RouteEntry) -> Option<String> {
 }
 
 /// Refuses to redirect a route that works to a host of its tenant that has no certificate. Browsers remember a redirect.
-pub fn admit_redirects(tx: &mut Tx, spec: &WorkloadSpec) -> Result<()> {
+pub(crate) fn admit_redirects(tx: &mut Tx, spec: &WorkloadSpec) -> Result<()> {
     for route in &spec.routes {
         let (Some(host), address) = (redirect_host(route), route.address()) else { continue };
         let Some(old) = tx.get(&ROUTES, &address)? else { continue };
@@ -102,7 +102,7 @@ fn has_certificate(tx: &mut Tx, host: &str) -> Result<bool> {
 }
 
 /// Wakes the workloads that may be waiting for the certificate of this name.
-pub fn wake(tx: &mut Tx, name: &str) -> Result<()> {
+pub(crate) fn wake(tx: &mut Tx, name: &str) -> Result<()> {
     let mut keys = BTreeSet::new();
     for index in [BY_HOST, BY_PARENT] {
         let rows = ROUTES.by_index(tx.view(), index, name)?;

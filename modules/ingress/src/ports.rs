@@ -11,7 +11,7 @@ use crate::{
     records::{GRANTS, ONLY, ROUTES, SETTINGS, SettingsRow, get},
 };
 
-pub struct Ports;
+pub(crate) struct Ports;
 
 /// The port and the revision of each row whose key is `tcp:<port>`.
 fn tcp_rows<'a>(view: &'a View, table: &'a str) -> impl Iterator<Item = (u16, u64)> + 'a {

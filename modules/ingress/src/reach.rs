@@ -25,7 +25,7 @@ use crate::{
 const UNKNOWN_MS_MAX: u64 = 10 * 60 * 1000;
 
 /// The name under which routers report on an instance. Another address, port or protocol gives another.
-pub fn name(run: &str, candidate: &Candidate) -> String {
+pub(crate) fn name(run: &str, candidate: &Candidate) -> String {
     let handshakes = candidate.handshakes.iter().map(|handshake| {
         with_protocol(&handshake.port.to_string(), handshake.tls.is_some(), handshake.http2)
     });
@@ -38,7 +38,7 @@ fn with_protocol(port: &str, tls: bool, http2: bool) -> String {
     [port, if tls { "+tls" } else { "" }, if http2 { "+h2" } else { "" }].concat()
 }
 
-pub fn routed_ports(spec: &WorkloadSpec) -> BTreeSet<String> {
+pub(crate) fn routed_ports(spec: &WorkloadSpec) -> BTreeSet<String> {
     spec.routes
         .iter()
         .map(|route| with_protocol(spec.port_of(route), route.backend_tls, route.http2))
@@ -46,7 +46,7 @@ pub fn routed_ports(spec: &WorkloadSpec) -> BTreeSet<String> {
 }
 
 /// The backends about which a report has news.
-pub fn news<'a>(before: &'a Report, after: &'a Report) -> BTreeSet<&'a String> {
+pub(crate) fn news<'a>(before: &'a Report, after: &'a Report) -> BTreeSet<&'a String> {
     let mut keys = BTreeSet::from_iter(before.unreachable.keys().chain(after.unreachable.keys()));
     keys.retain(|key| {
         *key != LISTENERS && before.unreachable.get(*key) != after.unreachable.get(*key)
@@ -64,7 +64,7 @@ pub fn news<'a>(before: &'a Report, after: &'a Report) -> BTreeSet<&'a String> {
 
 /// The ingress nodes that were listening at their last report.
 #[derive(Default)]
-pub struct Routers {
+pub(crate) struct Routers {
     /// Those that test candidates. A router of 0.3.0 does not.
     testing: Vec<Reported>,
     disconnected: Vec<Reported>,
@@ -72,7 +72,7 @@ pub struct Routers {
 }
 
 impl Routers {
-    pub fn read(cx: &Context, view: &View) -> Result<Self> {
+    pub(crate) fn read(cx: &Context, view: &View) -> Result<Self> {
         let settings = SettingsRow::read(view)?;
         let (mut testing, mut disconnected) = (Vec::new(), Vec::new());
         for (node, report) in reports::all(cx, view)? {
@@ -89,7 +89,7 @@ impl Routers {
     }
 
     /// A node that has not reached a candidate of a backend.
-    pub fn awaited(&self, key: &str, name: &str) -> Option<&Node> {
+    pub(crate) fn awaited(&self, key: &str, name: &str) -> Option<&Node> {
         let (node, _) = self.testing.iter().find(|(_, report)| !has_reached(report, key, name))?;
         Some(&**node)
     }
@@ -105,7 +105,7 @@ impl Routers {
     }
 
     /// The listeners of the disconnected nodes, by node id.
-    pub fn listeners(&self) -> impl Iterator<Item = (String, Candidate)> {
+    pub(crate) fn listeners(&self) -> impl Iterator<Item = (String, Candidate)> {
         self.disconnected.iter().filter(|router| self.can_test(router)).map(|(node, report)| {
             let mut candidate = Candidate::default();
             candidate.address.clone_from(&node.facts.address);
@@ -116,18 +116,18 @@ impl Routers {
     }
 
     /// A node that may be serving an old table.
-    pub fn absent(&self) -> Option<&Node> {
+    pub(crate) fn absent(&self) -> Option<&Node> {
         self.all_absent().next().map(|(node, _)| &**node)
     }
 
     /// Such a node that has not reached a candidate of a backend.
-    pub fn absent_without(&self, key: &str, name: &str) -> Option<&Node> {
+    pub(crate) fn absent_without(&self, key: &str, name: &str) -> Option<&Node> {
         let (node, _) = self.all_absent().find(|(_, report)| !has_reached(report, key, name))?;
         Some(&**node)
     }
 
     /// Why a node cannot listen on the port of a TCP route.
-    pub fn listen_failure(&self, port: u16) -> Option<String> {
+    pub(crate) fn listen_failure(&self, port: u16) -> Option<String> {
         for (node, report) in &self.testing {
             for problem in &report.problems {
                 if closed_tcp_port(problem) == Some(port) {
@@ -159,7 +159,7 @@ impl Routers {
     }
 
     /// For each run of a backend's instances, the nodes that cannot connect to it, by name.
-    pub fn failures<'a>(
+    pub(crate) fn failures<'a>(
         &'a self,
         key: &str,
         row: &'a BackendRow,
@@ -190,7 +190,11 @@ fn run_of(name: &str) -> Option<&str> {
     Some(name.split_once('@')?.0)
 }
 
-pub fn of_workload(cx: &Context, view: &View, spec: &WorkloadSpec) -> Result<Option<Reachability>> {
+pub(crate) fn of_workload(
+    cx: &Context,
+    view: &View,
+    spec: &WorkloadSpec,
+) -> Result<Option<Reachability>> {
     let key = scoped(&spec.tenant, &spec.name);
     if spec.routes.is_empty() && view.row(BACKENDS.name(), key.as_bytes()).is_none() {
         return Ok(None);
@@ -200,9 +204,11 @@ pub fn of_workload(cx: &Context, view: &View, spec: &WorkloadSpec) -> Result<Opt
         return Ok(None);
     }
 
-    let mut known = Reachability::default();
-    known.absent = routers.absent().map(|node| node.name.clone());
-    known.is_tested = !routers.testing.is_empty();
+    let mut known = Reachability {
+        absent: routers.absent().map(|node| node.name.clone()),
+        is_tested: !routers.testing.is_empty(),
+        ..Default::default()
+    };
     let Some(row) = get(&BACKENDS, view, &key)? else {
         return Ok(Some(known));
     };

@@ -10,33 +10,33 @@ use serde::{Deserialize, Serialize};
 
 use crate::addresses::AddressRow;
 
-pub const BY_WORKLOAD: &str = "workload";
-pub const BY_HOST: &str = "host";
-pub const BY_PARENT: &str = "parent";
-pub const BY_NODE: &str = "node";
+pub(crate) const BY_WORKLOAD: &str = "workload";
+pub(crate) const BY_HOST: &str = "host";
+pub(crate) const BY_PARENT: &str = "parent";
+pub(crate) const BY_NODE: &str = "node";
 /// By the addresses of [`BackendRow::kept`].
-pub const BY_KEPT: &str = "kept";
+pub(crate) const BY_KEPT: &str = "kept";
 /// By the names of the secrets of basic auth, without their tenant.
-pub const BY_SECRET: &str = "secret";
+pub(crate) const BY_SECRET: &str = "secret";
 /// By the address of a forward auth that is in force or requested.
-pub const BY_AUTH: &str = "auth";
+pub(crate) const BY_AUTH: &str = "auth";
 /// The routes that [have rules](RouteEntry::has_rules), under [`ONLY`].
-pub const WITH_RULES: &str = "rules";
+pub(crate) const WITH_RULES: &str = "rules";
 
 /// The key of a table that has one row.
-pub const ONLY: &str = "cluster";
+pub(crate) const ONLY: &str = "cluster";
 
 /// The settings, under [`ONLY`].
-pub const SETTINGS: Table<String, SettingsRow> = Table::new("ingress_settings", &[]);
+pub(crate) const SETTINGS: Table<String, SettingsRow> = Table::new("ingress_settings", &[]);
 
 /// The account at each ACME directory, by its URL, and the local CA under [`LOCAL`].
-pub const ISSUERS: Table<String, IssuerRow> = Table::new("ingress_issuers", &[]);
+pub(crate) const ISSUERS: Table<String, IssuerRow> = Table::new("ingress_issuers", &[]);
 
 /// What tenants may route, by domain or `tcp:<port>`.
-pub const GRANTS: Table<String, GrantRow> = Table::new("ingress_grants", &[]);
+pub(crate) const GRANTS: Table<String, GrantRow> = Table::new("ingress_grants", &[]);
 
 /// Who has each route, by [`RouteEntry::address`].
-pub const ROUTES: Table<String, RouteRow> = Table::new(
+pub(crate) const ROUTES: Table<String, RouteRow> = Table::new(
     "ingress_routes",
     &[
         Index { name: BY_WORKLOAD, keys: |row| vec![scoped(&row.tenant, &row.workload)] },
@@ -50,7 +50,7 @@ pub const ROUTES: Table<String, RouteRow> = Table::new(
 );
 
 /// The [protections](crate::protections) of each address that has any.
-pub const PROTECTIONS: Table<String, ProtectionRow> = Table::new(
+pub(crate) const PROTECTIONS: Table<String, ProtectionRow> = Table::new(
     "ingress_protections",
     &[
         Index { name: BY_WORKLOAD, keys: |row| vec![scoped(&row.tenant, &row.holder)] },
@@ -65,7 +65,7 @@ fn forward_auths(row: &ProtectionRow) -> Vec<String> {
 }
 
 /// What ingress nodes get of each workload, by [`scoped`] name.
-pub const BACKENDS: Table<String, BackendRow> = Table::new(
+pub(crate) const BACKENDS: Table<String, BackendRow> = Table::new(
     "ingress_backends",
     &[
         Index { name: BY_NODE, keys: |row| row.addresses.keys().map(NodeId::key).collect() },
@@ -77,24 +77,25 @@ pub const BACKENDS: Table<String, BackendRow> = Table::new(
     ],
 );
 
-pub fn secrets_of(backend: &Backend) -> BTreeSet<String> {
+pub(crate) fn secrets_of(backend: &Backend) -> BTreeSet<String> {
     let all = backend.routes.iter().filter_map(|route| route.rules.basic_auth.as_ref());
     all.map(|auth| auth.secret.clone()).collect()
 }
 
 /// By the name that they are served for.
-pub const CERTIFICATES: Table<String, CertificateRow> = Table::new("ingress_certificates", &[]);
+pub(crate) const CERTIFICATES: Table<String, CertificateRow> =
+    Table::new("ingress_certificates", &[]);
 
 /// The TXT records that may exist for each name's orders. They outlive the name's certificate.
-pub const CHALLENGES: Table<String, ChallengeRow> = Table::new("ingress_challenges", &[]);
+pub(crate) const CHALLENGES: Table<String, ChallengeRow> = Table::new("ingress_challenges", &[]);
 
 /// The newest report of each ingress node, by its id.
-pub const REPORTS: Table<String, Report> = Table::new("ingress_reports", &[]);
+pub(crate) const REPORTS: Table<String, Report> = Table::new("ingress_reports", &[]);
 
 /// The public addresses, by IP address or DNS name.
-pub const ADDRESSES: Table<String, AddressRow> = Table::new("ingress_addresses", &[]);
+pub(crate) const ADDRESSES: Table<String, AddressRow> = Table::new("ingress_addresses", &[]);
 
-pub fn all() -> Vec<Declared> {
+pub(crate) fn all() -> Vec<Declared> {
     vec![
         SETTINGS.declared(),
         ISSUERS.declared(),
@@ -110,13 +111,13 @@ pub fn all() -> Vec<Declared> {
 }
 
 /// The issuer of the certificates that the cluster signs itself.
-pub const LOCAL: &str = "local";
+pub(crate) const LOCAL: &str = "local";
 /// The issuer of the certificates that users bring.
-pub const UPLOADED: &str = "uploaded";
+pub(crate) const UPLOADED: &str = "uploaded";
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-pub struct SettingsRow {
+pub(crate) struct SettingsRow {
     pub enabled: bool,
     pub selector: BTreeMap<String, String>,
     /// Empty: any node that matches the selector.
@@ -154,7 +155,7 @@ pub struct SettingsRow {
 /// How DNS challenges are answered for a domain.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(rename_all = "camelCase")]
-pub struct DnsDomain {
+pub(crate) struct DnsDomain {
     /// The domain, which includes all names below it.
     pub domain: String,
     /// The DNS server that takes dynamic updates, or empty.
@@ -178,7 +179,7 @@ pub struct DnsDomain {
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ChallengeRow {
+pub(crate) struct ChallengeRow {
     pub records: Vec<TxtRecord>,
 }
 
@@ -225,17 +226,17 @@ impl Default for SettingsRow {
 
 impl SettingsRow {
     /// How a name's DNS records are changed. The longest domain decides.
-    pub fn dns_domain(&self, name: &str) -> Option<&DnsDomain> {
+    pub(crate) fn dns_domain(&self, name: &str) -> Option<&DnsDomain> {
         let mut domains = crate::owners::domains_of(name);
         domains.find_map(|domain| self.dns.iter().find(|dns| dns.domain == domain))
     }
 
     /// The settings for a name's DNS challenges, unless it uses HTTP.
-    pub fn dns_for(&self, name: &str) -> Option<&DnsDomain> {
+    pub(crate) fn dns_for(&self, name: &str) -> Option<&DnsDomain> {
         self.dns_domain(name).filter(|dns| dns.all_hosts || name.starts_with("*."))
     }
 
-    pub fn read(view: &View) -> Result<Self> {
+    pub(crate) fn read(view: &View) -> Result<Self> {
         Ok(get(&SETTINGS, view, ONLY)?.unwrap_or_default())
     }
 }
@@ -243,7 +244,7 @@ impl SettingsRow {
 /// An ACME account or the local CA. Its key is a secret.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-pub struct IssuerRow {
+pub(crate) struct IssuerRow {
     /// The name of the secret.
     pub secret: String,
     /// The account's URL.
@@ -259,12 +260,12 @@ pub struct IssuerRow {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct GrantRow {
+pub(crate) struct GrantRow {
     pub tenant: String,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct RouteRow {
+pub(crate) struct RouteRow {
     pub tenant: String,
     pub workload: String,
     /// With the name of its port filled in.
@@ -285,7 +286,7 @@ pub struct RouteRow {
 
 impl RouteRow {
     /// The other workloads that may want it.
-    pub fn partners(&self) -> impl Iterator<Item = &String> {
+    pub(crate) fn partners(&self) -> impl Iterator<Item = &String> {
         let all = [&self.route.move_to, &self.successor, &self.predecessor];
         all.into_iter().filter(|name| !name.is_empty())
     }
@@ -326,7 +327,7 @@ pub struct BackendRow {
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ProtectionRow {
+pub(crate) struct ProtectionRow {
     pub tenant: String,
     /// The workload that has the address.
     pub holder: String,
@@ -351,7 +352,7 @@ pub struct Inherited {
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-pub struct CertificateRow {
+pub(crate) struct CertificateRow {
     /// The tenant whose route needs it, or who uploaded it.
     pub tenant: String,
     /// What ingress nodes serve.
@@ -370,11 +371,11 @@ pub struct CertificateRow {
 
 impl CertificateRow {
     /// Whether it was uploaded, and no automatic certificate may replace it.
-    pub fn is_pinned(&self) -> bool {
+    pub(crate) fn is_pinned(&self) -> bool {
         self.is_uploaded() && !self.retiring
     }
 
-    pub fn is_uploaded(&self) -> bool {
+    pub(crate) fn is_uploaded(&self) -> bool {
         self.issued.as_ref().is_some_and(|issued| issued.issuer == UPLOADED)
     }
 }
@@ -382,7 +383,7 @@ impl CertificateRow {
 /// Times are Unix milliseconds.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-pub struct Issued {
+pub(crate) struct Issued {
     pub chain: String,
     /// [`LOCAL`], [`UPLOADED`] or the URL of an ACME directory.
     pub issuer: String,
@@ -396,7 +397,7 @@ pub struct Issued {
 /// It is stored, with the next key, before the CA is asked.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-pub struct OrderRow {
+pub(crate) struct OrderRow {
     pub directory: String,
     /// Empty until the CA's response is stored.
     pub url: String,
@@ -406,7 +407,7 @@ pub struct OrderRow {
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-pub struct Failure {
+pub(crate) struct Failure {
     pub message: String,
     /// Failures in a row.
     pub count: u32,
@@ -416,7 +417,7 @@ pub struct Failure {
     pub retry_wall_ms: u64,
 }
 
-pub fn get<V: Serialize + serde::de::DeserializeOwned + 'static>(
+pub(crate) fn get<V: Serialize + serde::de::DeserializeOwned + 'static>(
     table: &Table<String, V>,
     view: &View,
     key: &str,
@@ -425,23 +426,23 @@ pub fn get<V: Serialize + serde::de::DeserializeOwned + 'static>(
 }
 
 /// `<tenant>/<workload>`.
-pub fn scoped(tenant: &str, workload: &str) -> String {
+pub(crate) fn scoped(tenant: &str, workload: &str) -> String {
     format!("{tenant}/{workload}")
 }
 
 /// What a grant must cover for a route: its host, or `tcp:<port>`.
-pub fn subject(route: &RouteEntry) -> String {
+pub(crate) fn subject(route: &RouteEntry) -> String {
     if route.tcp.is_some() { route.address() } else { route.host() }
 }
 
 /// The wildcard name that covers a host.
-pub fn wildcard_of(host: &str) -> Option<String> {
+pub(crate) fn wildcard_of(host: &str) -> Option<String> {
     let (label, domain) = host.split_once('.')?;
     (label != "*").then(|| format!("*.{domain}"))
 }
 
 /// The hosts of the routes that a certificate for `name` can serve.
-pub fn hosts_under(view: &View, name: &str) -> Result<BTreeSet<String>> {
+pub(crate) fn hosts_under(view: &View, name: &str) -> Result<BTreeSet<String>> {
     let rows = ROUTES.by_index(view, BY_PARENT, name)?.into_iter();
     Ok(rows.map(|(_, row)| row.value.route.host()).collect())
 }

@@ -12,7 +12,7 @@ use palisade_state::{Record, View};
 use crate::records::REPORTS;
 
 /// The key in a stored report's `unreachable` for the listeners of other nodes, whichever backends asked about them.
-pub const LISTENERS: &str = "nodes";
+pub(crate) const LISTENERS: &str = "nodes";
 /// The entries of a report that are stored, which keeps its row within its size. The others follow as these leave.
 const REACHED_MAX: usize = 1500;
 const UNREACHABLE_MAX: usize = 300;
@@ -20,7 +20,7 @@ const LISTENERS_MAX: usize = 2000;
 const REASON_CHARS_MAX: usize = 300;
 
 /// Cuts a report down to what is stored.
-pub fn limit(report: &mut Report) {
+pub(crate) fn limit(report: &mut Report) {
     let is_instance = |name: &String| name.contains('/');
     let mut listeners = BTreeMap::new();
     for (name, failure) in report.unreachable.values_mut().flatten() {
@@ -68,11 +68,11 @@ fn share<T, C: Default + IntoIterator<Item = T> + Extend<T>>(
     }
 }
 
-pub type Reported = (Arc<Node>, Arc<Report>);
+pub(crate) type Reported = (Arc<Node>, Arc<Report>);
 
 /// An entry is used only if the view has the same record, so the cache is right for any view.
 #[derive(Default)]
-pub struct Cache(Mutex<Decoded>);
+pub(crate) struct Cache(Mutex<Decoded>);
 
 #[derive(Default)]
 struct Decoded {
@@ -82,7 +82,7 @@ struct Decoded {
 }
 
 /// The nodes that have reported. Only what has changed since the last call is decoded.
-pub fn all(cx: &Context, view: &View) -> Result<Vec<Reported>> {
+pub(crate) fn all(cx: &Context, view: &View) -> Result<Vec<Reported>> {
     if view.count(REPORTS.name()) == 0 {
         return Ok(Vec::new());
     }

@@ -36,7 +36,7 @@ pub fn await_protections(view: &View) -> Result<Vec<Change>> {
     Ok(changes)
 }
 
-pub fn address(route: &Route) -> String {
+pub(crate) fn address(route: &Route) -> String {
     match route.tcp {
         0 => format!("{}{}", route.host, route.path),
         port => format!("tcp:{port}"),
@@ -60,7 +60,7 @@ fn server(view: &View, tenant: &str, route: &Route) -> Result<Option<String>> {
     Ok(None)
 }
 
-pub fn protect(route: &mut Route, kept: &Route) {
+pub(crate) fn protect(route: &mut Route, kept: &Route) {
     let (rules, newer) = (&mut route.rules, kept.rules.clone());
     rules.allow = newer.allow.or(rules.allow.take());
     rules.basic_auth = newer.basic_auth.or(rules.basic_auth.take());
@@ -84,7 +84,7 @@ fn apply(row: &mut BackendRow) {
 
 /// Keeps those of a node's protections that the restored routes lack. If nodes differ, the first one decides. Returns
 /// whether all fitted into the transaction.
-pub fn keep(tx: &mut Tx, protected: &[(String, Route)]) -> Result<bool> {
+pub(crate) fn keep(tx: &mut Tx, protected: &[(String, Route)]) -> Result<bool> {
     let mut bytes = 0;
     for (backend, route) in protected.iter().filter(|_| !planted::named("protection-not-kept")) {
         let kept = route.protection();
@@ -120,7 +120,7 @@ pub fn keep(tx: &mut Tx, protected: &[(String, Route)]) -> Result<bool> {
 }
 
 /// Adds what is still kept to a backend's new row, and takes its new routes from the backends that kept them closed.
-pub fn carry(
+pub(crate) fn carry(
     tx: &mut Tx,
     (key, before): (&str, Option<&BackendRow>),
     spec: &WorkloadSpec,

@@ -44,7 +44,7 @@ fn check_own_ports(settings: &SettingsRow, spec: &WorkloadSpec, problems: &mut P
 }
 
 /// Refuses settings with which a route would only return 503.
-pub fn admit(cx: &Context, tx: &mut Tx, spec: &WorkloadSpec) -> Result<()> {
+pub(crate) fn admit(cx: &Context, tx: &mut Tx, spec: &WorkloadSpec) -> Result<()> {
     let view = &tx.view().clone();
     let mut problems = Problems::default();
     check_own_ports(&SettingsRow::read(view)?, spec, &mut problems);
@@ -136,7 +136,12 @@ fn passwords(
 }
 
 /// Gives a backend the passwords of its routes, and returns their size in bytes.
-pub fn add_passwords(cx: &Context, view: &View, key: &str, backend: &mut Backend) -> Result<usize> {
+pub(crate) fn add_passwords(
+    cx: &Context,
+    view: &View,
+    key: &str,
+    backend: &mut Backend,
+) -> Result<usize> {
     let (tenant, _) = key.split_once('/').unwrap_or_default();
     for name in secrets_of(backend) {
         let (passwords, _) = passwords(cx, view, tenant, &name)?;
@@ -148,7 +153,7 @@ pub fn add_passwords(cx: &Context, view: &View, key: &str, backend: &mut Backend
 }
 
 /// The backends with a secret that was set or removed.
-pub fn with_changed_secret(view: &View, changes: &[Arc<ChangeSet>]) -> Result<Vec<String>> {
+pub(crate) fn with_changed_secret(view: &View, changes: &[Arc<ChangeSet>]) -> Result<Vec<String>> {
     let keys = changes.iter().flat_map(|set| set.keys_of(SECRETS));
     let changed = keys.filter_map(|key| str::from_utf8(key).ok()?.split_once('/'));
     let changed = BTreeSet::from_iter(changed.filter(|(_, name)| !is_kept(name)));
@@ -160,7 +165,7 @@ pub fn with_changed_secret(view: &View, changes: &[Arc<ChangeSet>]) -> Result<Ve
 }
 
 /// The backends that have their passwords from a secret.
-pub fn with_secret(view: &View, tenant: &str, name: &str) -> Result<Vec<String>> {
+pub(crate) fn with_secret(view: &View, tenant: &str, name: &str) -> Result<Vec<String>> {
     let prefix = scoped(tenant, "");
     let mut found = Vec::new();
     for row in BACKENDS.by_index_behind(view, BY_SECRET, name, &prefix) {
@@ -174,7 +179,7 @@ pub fn with_secret(view: &View, tenant: &str, name: &str) -> Result<Vec<String>>
 }
 
 /// The current `<name>@<version>` of each secret of a backend.
-pub fn secret_versions(
+pub(crate) fn secret_versions(
     cx: &Context,
     view: &View,
     tenant: &str,
@@ -189,7 +194,7 @@ pub fn secret_versions(
 }
 
 /// What keeps a route's settings from letting requests through.
-pub fn problems(
+pub(crate) fn problems(
     cx: &Context,
     view: &View,
     tenant: &str,

@@ -21,7 +21,7 @@ use crate::{
 const MARGIN: usize = 200;
 
 /// Refuses a spec whose new hosts exceed its tenant's quota.
-pub fn admit_routes(cx: &Context, tx: &mut Tx, spec: &WorkloadSpec) -> Result<()> {
+pub(crate) fn admit_routes(cx: &Context, tx: &mut Tx, spec: &WorkloadSpec) -> Result<()> {
     let mut hosts = Vec::new();
     for route in spec.routes.iter().filter(|route| route.tcp.is_none()) {
         if owners::owner(tx, &route.host())? == spec.tenant {
@@ -32,7 +32,7 @@ pub fn admit_routes(cx: &Context, tx: &mut Tx, spec: &WorkloadSpec) -> Result<()
 }
 
 /// Refuses new host names beyond a tenant's quota. Automatic certificates that have no route are deleted to make space.
-pub fn admit_hosts(cx: &Context, tx: &mut Tx, tenant: &str, hosts: &[String]) -> Result<()> {
+pub(crate) fn admit_hosts(cx: &Context, tx: &mut Tx, tenant: &str, hosts: &[String]) -> Result<()> {
     let view = tx.view().clone();
     let quota = usize::try_from(Limits::of(&view, tenant)?.host_quota()).unwrap_or(usize::MAX);
     let is_far = |names: usize| names + hosts.len() + MARGIN <= quota;
@@ -94,7 +94,7 @@ impl Names {
 }
 
 /// Refuses to grant a port at which another owner's instance would get the tenant's clients.
-pub fn require_free_port(cx: &Context, view: &View, tenant: &str, port: u16) -> Result<()> {
+pub(crate) fn require_free_port(cx: &Context, view: &View, tenant: &str, port: u16) -> Result<()> {
     let directory = cx.service::<dyn WorkloadDirectory>()?;
     let mut holders = BTreeSet::new();
     let reserved_on = crate::ports::Ports.read(view)?;

@@ -17,11 +17,11 @@ const KIND: &str = "ingress.settings";
 const BATCH_MAX: usize = 1000;
 
 /// Call it in the transaction that changes the settings or the ACME account.
-pub fn wake(tx: &mut Tx) -> Result<()> {
+pub(crate) fn wake(tx: &mut Tx) -> Result<()> {
     Ok(tx.enqueue(KIND, ONLY)?)
 }
 
-pub struct Spread;
+pub(crate) struct Spread;
 
 impl Reconciler for Spread {
     fn name(&self) -> &'static str {

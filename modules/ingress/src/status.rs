@@ -21,7 +21,7 @@ pub fn time(ms: u64) -> String {
 }
 
 /// `uploaded`, `local`, or the host of an ACME directory.
-pub fn issuer_name(issuer: &str) -> &str {
+pub(crate) fn issuer_name(issuer: &str) -> &str {
     issuer.strip_prefix("https://").and_then(|rest| rest.split('/').next()).unwrap_or(issuer)
 }
 
@@ -37,7 +37,7 @@ fn is_being_ordered(settings: &SettingsRow, name: &str, row: &CertificateRow) ->
 }
 
 /// What is wrong with the certificate of a name, or what it waits for. Empty if nothing.
-pub fn certificate_problem(
+pub(crate) fn certificate_problem(
     settings: &SettingsRow,
     name: &str,
     row: &CertificateRow,
@@ -187,8 +187,7 @@ impl<'a> Reader<'a> {
     }
 
     pub fn route(&self, tenant: &str, workload: &str, route: &RouteEntry) -> Result<RouteStatus> {
-        let mut status = RouteStatus::default();
-        status.url = self.url(route);
+        let mut status = RouteStatus { url: self.url(route), ..Default::default() };
         let backend = get(&BACKENDS, self.view, &scoped(tenant, workload))?.unwrap_or_default();
         let protection =
             get(&PROTECTIONS, self.view, &route.address())?.filter(|row| row.tenant == tenant);

@@ -19,7 +19,7 @@ use crate::{
 type Names<'a> = BTreeMap<u64, &'a str>;
 
 #[derive(Default)]
-pub struct Merged<'a> {
+pub(crate) struct Merged<'a> {
     pub routes: Vec<Route>,
     /// By [`Route::port`].
     ports: BTreeMap<String, Names<'a>>,
@@ -27,7 +27,11 @@ pub struct Merged<'a> {
 
 impl Merged<'_> {
     /// The ports of an instance, under the keys of the routes that lead to it.
-    pub fn ports_of(&self, version: u64, own: &BTreeMap<String, u16>) -> BTreeMap<String, u16> {
+    pub(crate) fn ports_of(
+        &self,
+        version: u64,
+        own: &BTreeMap<String, u16>,
+    ) -> BTreeMap<String, u16> {
         let number = |names: &Names| own.get(*names.get(&version)?).copied();
         self.ports.iter().filter_map(|(key, names)| Some((key.clone(), number(names)?))).collect()
     }
@@ -59,7 +63,7 @@ fn settings(
 }
 
 /// Whether the version of every target has a route at this address.
-pub fn all_have(workload: &RoutedWorkload, address: &str) -> bool {
+pub(crate) fn all_have(workload: &RoutedWorkload, address: &str) -> bool {
     let versions = BTreeSet::from_iter(workload.targets.iter().map(|target| target.version));
     versions
         .iter()
@@ -72,7 +76,7 @@ fn has(routes: &[RouteEntry], address: &str) -> bool {
 
 /// The routes at the `held` addresses. `serving` has the number of targets of each version that has any.
 /// `published` has the routes that routers have got so far.
-pub fn merge<'a>(
+pub(crate) fn merge<'a>(
     workload: &'a RoutedWorkload,
     serving: &BTreeMap<u64, usize>,
     Reserved { held, inherited, .. }: &Reserved,

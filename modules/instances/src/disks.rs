@@ -16,7 +16,6 @@ use crate::volumes::{BY_NAME, VolumeRow};
 /// A volume's directory on a node, as last reported.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-#[non_exhaustive]
 pub struct DiskRow {
     /// The node's id.
     pub node: String,

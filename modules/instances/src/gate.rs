@@ -42,7 +42,6 @@ use crate::{
 
 /// Why nothing may start with a volume.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Reason {
     /// Another copy has different data, or has replaced this one.
     Conflict,

@@ -19,7 +19,6 @@ use crate::state::{Event, Loss, Next, State, Stop};
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 #[serde(default = "Seen::nothing")]
-#[non_exhaustive]
 pub struct Seen {
     /// Its phase. `Lost` from the loss of its node until the next report.
     pub phase: InstancePhase,
@@ -113,7 +112,6 @@ impl Default for Seen {
 /// Where an instance is, and what it has there.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-#[non_exhaustive]
 pub struct Place {
     /// Its node.
     pub node: NodeId,
@@ -147,7 +145,6 @@ impl Place {
 
 /// The fields of an [`Instance`].
 #[derive(Clone, Debug, PartialEq)]
-#[non_exhaustive]
 pub struct InstanceData {
     /// Its id.
     pub id: InstanceId,

@@ -7,7 +7,6 @@ use crate::{Event, Instance};
 
 /// A node that is lost or removed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Absence {
     /// It was removed, so its agent will never report again.
     pub is_removed: bool,

@@ -43,7 +43,6 @@ pub const PAIRS: Table<String, PairRow> = Table::new(
 /// A group of volumes, and the two nodes that keep it.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-#[non_exhaustive]
 pub struct PairRow {
     /// Its id.
     pub id: String,
@@ -87,7 +86,6 @@ pub struct PairRow {
 /// What the nodes of a pair should do.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", tag = "is")]
-#[non_exhaustive]
 pub enum Stage {
     /// The standby follows the primary.
     Steady,
@@ -107,7 +105,6 @@ pub enum Stage {
 /// How far a restored cluster has come with a pair.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-#[non_exhaustive]
 pub enum Restored {
     /// It waits for the nodes' reports.
     Awaited,
@@ -118,7 +115,6 @@ pub enum Restored {
 /// One volume of a pair.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-#[non_exhaustive]
 pub struct Member {
     /// Its plain name.
     pub name: String,
@@ -135,7 +131,6 @@ pub struct Member {
 /// One node of a pair.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-#[non_exhaustive]
 pub struct End {
     /// Its id.
     pub node: NodeId,
@@ -157,7 +152,6 @@ pub struct End {
 /// An orderly shutdown of one node of a pair.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-#[non_exhaustive]
 pub struct Departure {
     /// The incarnation of the agent that has announced it.
     pub agent: String,
@@ -180,7 +174,6 @@ impl Departure {
 /// What is recorded of a node's report. An ordinary round changes none of it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-#[non_exhaustive]
 pub struct Reported {
     /// How far it has come.
     pub progress: Progress,
@@ -195,7 +188,6 @@ pub struct Reported {
 /// Which writes a standby may lack.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", rename_all_fields = "camelCase", tag = "is")]
-#[non_exhaustive]
 pub enum Lag {
     /// Any.
     #[default]
@@ -217,7 +209,6 @@ pub enum Lag {
 /// An allocation without an instance.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-#[non_exhaustive]
 pub struct Reservation {
     /// The allocation's id.
     pub id: InstanceId,

@@ -23,7 +23,6 @@ pub enum State {
 
 /// Why an instance is stopping. `sent` means that its node's spec has held it, so its agent may have started it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Stop {
     /// It has left service discovery, and still runs.
     Unlisted,
@@ -70,7 +69,6 @@ pub enum Loss {
 
 /// Something that happens to an instance.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Event {
     /// It gets its node. See [`crate::Instance::assign`].
     Assign,

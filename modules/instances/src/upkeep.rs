@@ -23,7 +23,6 @@ const LATE_AFTER_MS: u64 = 3_600_000;
 /// A part of a [`VolumeRow`]. Times are wall-clock milliseconds unless they say otherwise.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-#[non_exhaustive]
 pub struct Upkeep {
     /// The job that works on it. There is at most one.
     pub job: Option<String>,
@@ -112,7 +111,6 @@ pub struct Upkeep {
 /// The limits of a volume that fails over.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-#[non_exhaustive]
 pub struct Failover {
     /// The size up to which its file grows. Without one, only the node's disk limits it.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -129,7 +127,6 @@ impl Default for Failover {
 
 /// How a node keeps a volume. Only a move to a new volume changes the kind.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Storage {
     /// In a directory. Snapshots are copies.
     #[default]

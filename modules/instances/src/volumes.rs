@@ -30,7 +30,6 @@ use crate::{
 /// A volume.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-#[non_exhaustive]
 pub struct VolumeRow {
     /// Also the name of its directory, so a new volume never sees the data of a deleted one.
     pub id: String,
@@ -70,7 +69,6 @@ pub struct VolumeRow {
 /// The progress of a volume's deletion.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-#[non_exhaustive]
 pub struct Deletion {
     /// How many attempts have failed.
     pub failures: u32,

@@ -127,7 +127,6 @@ fn list<'a>(
 
 /// The module, and its attestor.
 #[derive(Debug, Default)]
-#[non_exhaustive]
 pub struct JoinAllowlist;
 
 fn is_admitted(tx: &mut Tx, token: &str, claims: &[String]) -> Result<bool> {

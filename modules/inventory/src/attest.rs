@@ -6,7 +6,7 @@ use palisade_contract::{Code, Error, Registry, Result, node::Node};
 use palisade_state::Tx;
 
 /// The kind of an [`Attestor`].
-pub const ATTESTOR_EXTENSION: &str = "attestor";
+pub(crate) const ATTESTOR_EXTENSION: &str = "attestor";
 
 /// Decides whether a machine with a valid join token may become a node. Every attestor must accept it.
 pub trait Attestor: Send + Sync {

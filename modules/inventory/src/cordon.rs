@@ -50,7 +50,6 @@ pub trait Uncordon: Send + Sync {
 
 /// A drain that has not ended.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, JsonSchema)]
-#[non_exhaustive]
 pub struct NodeDrain {
     /// The ID of its job.
     pub job: String,

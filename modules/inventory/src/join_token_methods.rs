@@ -32,7 +32,7 @@ const LOOK_MAX: usize = 200;
 #[derive(Clone, Debug, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 #[schemars(rename = "CreateJoinToken")]
-pub struct CreateToken {
+pub(crate) struct CreateToken {
     /// SHA-256 of the secret's 32 raw bytes (not of their text encoding), in lower-case hex.
     pub secret_sha256: String,
     /// The pool that the nodes join.
@@ -120,7 +120,7 @@ fn check_expect(expect: &Expect, uses: u32, at: &str, problems: &mut Problems) {
 #[derive(Clone, Debug, Default, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 #[schemars(rename = "ListJoinTokens")]
-pub struct ListTokens {
+pub(crate) struct ListTokens {
     /// Return only tokens for this tenant's nodes.
     #[serde(default)]
     pub tenant: Option<String>,
@@ -132,7 +132,7 @@ impl Check for ListTokens {}
 #[derive(Clone, Debug, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 #[schemars(rename = "RevokeJoinToken")]
-pub struct RevokeToken {
+pub(crate) struct RevokeToken {
     /// The unique ID.
     pub token: String,
     /// The tenant that the resource must belong to.
@@ -146,7 +146,7 @@ impl Check for RevokeToken {}
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(rename = "JoinTokenRecord")]
-pub struct TokenRecord {
+pub(crate) struct TokenRecord {
     /// The token ID: the part of the token between the dots.
     pub id: String,
     /// The pool that the nodes join.

@@ -60,12 +60,13 @@ use palisade_state::{Declared, Tx, View, past::Kept};
 
 pub use absence::AbsenceLimit;
 pub use allowlist::JoinAllowlist;
-pub use attest::{ATTESTOR_EXTENSION, Attestor};
+pub(crate) use attest::ATTESTOR_EXTENSION;
+pub use attest::Attestor;
 pub use cordon::{Cordon, DrainJobs, NodeDrain, Uncordon};
 pub use identity::ProductUuid;
-pub use join_token_methods::{CreateToken, ListTokens, RevokeToken, TokenRecord};
+pub(crate) use join_token_methods::CreateToken;
 pub use labels::{Departures, LabelGuard};
-pub use node_methods::{ListNodes, NodeCondition, NodeRecord, OneNode, RemoveNode};
+pub use node_methods::{NodeCondition, NodeRecord, OneNode};
 pub use provisioning::{Grant, Provisioning};
 pub use questions::NodeQuestions;
 pub use rebuilt::{remove_former, successors};

@@ -25,7 +25,7 @@ use crate::{
 /// Input of `nodes.list`.
 #[derive(Clone, Debug, Default, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-pub struct ListNodes {
+pub(crate) struct ListNodes {
     /// Return only nodes in this pool.
     #[serde(default)]
     pub pool: Option<String>,
@@ -56,7 +56,7 @@ impl Check for OneNode {}
 /// Input of `nodes.remove`.
 #[derive(Clone, Debug, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-pub struct RemoveNode {
+pub(crate) struct RemoveNode {
     /// The ID or name.
     pub node: String,
     /// The tenant that the resource must belong to.

@@ -12,9 +12,9 @@ use serde_json::json;
 
 use crate::Step;
 
-pub const KIND: &str = "job.approve";
+pub(crate) const KIND: &str = "job.approve";
 /// The output that holds the ID of the approval.
-pub const OUTPUT: &str = "approval";
+pub(crate) const OUTPUT: &str = "approval";
 
 #[derive(Deserialize)]
 struct Input {
@@ -44,7 +44,7 @@ pub(crate) fn check(
     Ok(())
 }
 
-pub fn run(step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
+pub(crate) fn run(step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
     let gates = step.cx.service::<Gates>()?;
     let id = match step.memo::<String>()? {
         Some(id) => id,

@@ -11,7 +11,7 @@ use crate::{logs::process_of, methods::find, process};
 /// Input of `jobs.attach`.
 #[derive(Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-pub struct AttachToTask {
+pub(crate) struct AttachToTask {
     /// The job's ID.
     job: String,
     /// The step's name.
@@ -27,7 +27,11 @@ pub struct AttachToTask {
 impl Check for AttachToTask {}
 
 /// Only the job's creator may attach, because a client takes the output away from others and can send input.
-pub fn target(cx: &MethodContext, view: &View, input: AttachToTask) -> Result<TransferTarget> {
+pub(crate) fn target(
+    cx: &MethodContext,
+    view: &View,
+    input: AttachToTask,
+) -> Result<TransferTarget> {
     let job = find(view, &input.job, input.tenant.as_ref())?.value;
     let hint = format!("read its log with `palisade job logs {}`", job.id);
     if job.created_by != cx.principal.name {

@@ -14,9 +14,9 @@ use crate::{
 };
 
 /// Its keys are `<tenant>/<template>`.
-pub const KIND: &str = "jobs.history";
+pub(crate) const KIND: &str = "jobs.history";
 /// Wakes the former.
-pub const TIMER_KIND: &str = "jobs.history-timer";
+pub(crate) const TIMER_KIND: &str = "jobs.history-timer";
 
 /// About so many rows are deleted in one transaction.
 const ROWS_MAX: usize = 2000;
@@ -24,15 +24,15 @@ const ROWS_MAX: usize = 2000;
 const PAUSE_MS: u64 = 10 * 60 * 1000;
 
 /// Arranges a sweep for when a job that has just ended is a day old.
-pub fn schedule(tx: &mut Tx, row: &JobRow) -> Result<()> {
+pub(crate) fn schedule(tx: &mut Tx, row: &JobRow) -> Result<()> {
     Ok(tx.enqueue_after(TIMER_KIND, &row.history_key(), KEPT_MS)?)
 }
 
-pub fn timer(_: &Context, tx: &mut Tx, key: &str) -> Result<()> {
+pub(crate) fn timer(_: &Context, tx: &mut Tx, key: &str) -> Result<()> {
     Ok(tx.enqueue(KIND, key)?)
 }
 
-pub fn sweep(_: &Context, tx: &mut Tx, key: &str) -> Result<()> {
+pub(crate) fn sweep(_: &Context, tx: &mut Tx, key: &str) -> Result<()> {
     let (view, mut room) = (tx.view().clone(), ROWS_MAX);
     let finished = JOBS.by_index_behind(&view, FINISHED, key, "");
     let finished = finished.map(|found| found.map(|(id, row)| (row.value.ended_ms, id)));
@@ -78,7 +78,7 @@ fn purge(tx: &mut Tx, id: &String, room: &mut usize) -> Result<bool> {
 }
 
 /// Cancels a deleted tenant's jobs, and deletes them once they have ended.
-pub fn remove_tenant(jobs: &Jobs, tx: &mut Tx, tenant: &str) -> Result<Sweep> {
+pub(crate) fn remove_tenant(jobs: &Jobs, tx: &mut Tx, tenant: &str) -> Result<Sweep> {
     let (view, mut room) = (tx.view().clone(), ROWS_MAX);
     let mut left = tenants::sweep(tx, &SERIES, |row| row.tenant == tenant)?;
     for (position, found) in JOBS.by_index_behind(&view, BY_TENANT, tenant, "").enumerate() {

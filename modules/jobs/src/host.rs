@@ -24,14 +24,14 @@ use crate::{
 
 /// Steps whose poll returned an error in an earlier attempt to build the transaction.
 #[derive(Default)]
-pub struct Faults {
+pub(crate) struct Faults {
     pub errors: BTreeMap<StepRef, String>,
     /// The step that was polled last.
     pub last: Option<StepRef>,
 }
 
 /// One attempt to build the runner's transaction.
-pub struct TxHost<'a> {
+pub(crate) struct TxHost<'a> {
     pub tx: &'a mut Tx,
     cx: &'a Context,
     jobs: &'a Jobs,
@@ -50,7 +50,7 @@ fn ticket_key(name: &str, ticket: &Ticket) -> String {
 }
 
 impl<'a> TxHost<'a> {
-    pub fn new(
+    pub(crate) fn new(
         cx: &'a Context,
         jobs: &'a Jobs,
         tx: &'a mut Tx,
@@ -62,7 +62,7 @@ impl<'a> TxHost<'a> {
     }
 
     /// Writes the jobs that changed.
-    pub fn flush(mut self, tenant: &str) -> Result<()> {
+    pub(crate) fn flush(mut self, tenant: &str) -> Result<()> {
         let (mut admitted, mut ended) = (0, 0);
         for (id, (before, mut row)) in std::mem::take(&mut self.rows) {
             admitted += u64::from(before.state.order == 0);

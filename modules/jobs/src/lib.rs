@@ -39,7 +39,7 @@ pub use records::StepRef;
 pub use responses::{JobRecord, JobState, StepCounts, StepRecord};
 pub use runner::RUN_KIND;
 pub use series::Series;
-pub use service::{JobRequest, Jobs, OPEN_MAX};
+pub use service::{JobRequest, Jobs};
 pub use step::{Step, StepKind};
 pub use unfinished::UnfinishedJob;
 

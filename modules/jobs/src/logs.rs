@@ -37,7 +37,7 @@ const LINES_MAX: usize = 64;
 /// Input of `jobs.logs`.
 #[derive(Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-pub struct GetJobLogs {
+pub(crate) struct GetJobLogs {
     /// The job's ID.
     job: String,
     /// The step's name.
@@ -59,7 +59,12 @@ pub struct GetJobLogs {
 impl Check for GetJobLogs {}
 
 /// The process of a step's attempt, or of its latest.
-pub fn process_of(view: &View, job: &str, name: &str, attempt: Option<u32>) -> Result<InstanceId> {
+pub(crate) fn process_of(
+    view: &View,
+    job: &str,
+    name: &str,
+    attempt: Option<u32>,
+) -> Result<InstanceId> {
     let hint = format!("`palisade job show {job}` lists its steps and their attempts");
     let steps = records::all_steps(view, job)?;
     let (at, _) = (0..)
@@ -74,7 +79,7 @@ pub fn process_of(view: &View, job: &str, name: &str, attempt: Option<u32>) -> R
     })
 }
 
-pub fn open(
+pub(crate) fn open(
     cx: MethodContext,
     view: View,
     input: GetJobLogs,

@@ -63,7 +63,7 @@ impl Check for ListJobs {}
 impl Check for OneJob {}
 impl Check for CancelJob {}
 
-pub fn all() -> Vec<Method> {
+pub(crate) fn all() -> Vec<Method> {
     let on = |value: &Value| {
         let text = |field| value.get(field).and_then(Value::as_str).unwrap_or_default();
         Resource::of_tenant("job", text("job"), text("tenant"))
@@ -100,7 +100,7 @@ pub fn all() -> Vec<Method> {
     ]
 }
 
-pub fn find(view: &View, id: &String, tenant: Option<&String>) -> Result<Versioned<JobRow>> {
+pub(crate) fn find(view: &View, id: &String, tenant: Option<&String>) -> Result<Versioned<JobRow>> {
     let found = JOBS.get(view, id)?;
     found.filter(|row| tenant.is_none_or(|tenant| *tenant == row.value.tenant)).ok_or_else(|| {
         Error::not_found("job", id).hint("run `palisade job ls` to list the jobs that are kept")

@@ -18,7 +18,6 @@ use crate::{
 
 /// A job at an [approval step](crate::approval_step).
 #[derive(Debug)]
-#[non_exhaustive]
 pub struct HeldJob {
     /// Its id.
     pub id: String,

@@ -26,7 +26,7 @@ impl fmt::Display for StepRef {
 /// A job. After the submit, only the runner writes it.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-pub struct JobRow {
+pub(crate) struct JobRow {
     pub id: String,
     pub tenant: String,
     pub template: String,
@@ -60,7 +60,7 @@ pub struct JobRow {
 /// The part of a job that never changes, except for its steps.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-pub struct PlanRow {
+pub(crate) struct PlanRow {
     pub leases: Vec<String>,
     pub data: Value,
     pub wake: Vec<(String, String)>,
@@ -72,7 +72,7 @@ pub struct PlanRow {
 /// The state of a step. A step to which nothing has happened has no row.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-pub struct StepRow {
+pub(crate) struct StepRow {
     pub progress: Progress,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub started_at_ms: Option<u64>,
@@ -96,7 +96,7 @@ pub struct StepRow {
 /// A request that the runner attend to a job or a step.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub struct WakeRow {
+pub(crate) struct WakeRow {
     pub job: String,
     pub step: Option<u32>,
     /// Logical milliseconds.
@@ -105,7 +105,7 @@ pub struct WakeRow {
 
 impl WakeRow {
     /// `revision` is that of the writer's view, so a new wake-up never rewrites a row that the runner is deleting.
-    pub fn key(&self, tenant: &str, revision: u64) -> String {
+    pub(crate) fn key(&self, tenant: &str, revision: u64) -> String {
         let step = self.step.map(|step| format!("{step:05}")).unwrap_or_default();
         format!("{tenant}/{:013}/{revision:013}/{}/{step}", self.due_ms, self.job)
     }
@@ -114,7 +114,7 @@ impl WakeRow {
 /// A request to cancel. It has its own row, so that it does not conflict with the runner of a busy job.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub struct CancelRow {
+pub(crate) struct CancelRow {
     pub by: String,
     /// Cleanup steps are cancelled too.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -124,7 +124,7 @@ pub struct CancelRow {
 /// The history of a [`Series`](crate::Series).
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct SeriesRow {
+pub(crate) struct SeriesRow {
     pub tenant: String,
     /// Its latest finished jobs. The one that ended last comes first.
     pub finished: Vec<String>,
@@ -133,20 +133,20 @@ pub struct SeriesRow {
 /// The count of a tenant's unfinished jobs.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct LaneRow {
+pub(crate) struct LaneRow {
     pub tenant: String,
     pub open: u64,
 }
 
-pub const BY_TENANT: &str = "tenant";
-pub const BY_PARENT: &str = "parent";
+pub(crate) const BY_TENANT: &str = "tenant";
+pub(crate) const BY_PARENT: &str = "parent";
 /// Finished jobs by `<tenant>/<template>`.
-pub const FINISHED: &str = "finished";
+pub(crate) const FINISHED: &str = "finished";
 /// Unfinished jobs by `<tenant>/<series>`.
-pub const OPEN_IN_SERIES: &str = "series";
+pub(crate) const OPEN_IN_SERIES: &str = "series";
 
 /// Jobs by id.
-pub const JOBS: Table<String, JobRow> = Table::new(
+pub(crate) const JOBS: Table<String, JobRow> = Table::new(
     "jobs",
     &[
         Index { name: BY_TENANT, keys: |row: &JobRow| vec![row.tenant.clone()] },
@@ -165,26 +165,26 @@ pub const JOBS: Table<String, JobRow> = Table::new(
     ],
 );
 /// By job id.
-pub const PLANS: Table<String, PlanRow> = Table::new("job_plans", &[]);
+pub(crate) const PLANS: Table<String, PlanRow> = Table::new("job_plans", &[]);
 /// The steps of jobs, [`PAGE_STEPS`] in a row, by `<job>/<page>`.
-pub const PAGES: Table<String, Vec<dag::Step>> = Table::new("job_pages", &[]);
-pub const PAGE_STEPS: u32 = 32;
+pub(crate) const PAGES: Table<String, Vec<dag::Step>> = Table::new("job_pages", &[]);
+pub(crate) const PAGE_STEPS: u32 = 32;
 /// By `<job>/<position>`.
-pub const STEPS: Table<String, StepRow> = Table::new("job_steps", &[]);
+pub(crate) const STEPS: Table<String, StepRow> = Table::new("job_steps", &[]);
 /// By [`WakeRow::key`].
-pub const WAKES: Table<String, WakeRow> = Table::new("job_wakes", &[]);
+pub(crate) const WAKES: Table<String, WakeRow> = Table::new("job_wakes", &[]);
 /// By job id.
-pub const CANCELS: Table<String, CancelRow> = Table::new("job_cancels", &[]);
+pub(crate) const CANCELS: Table<String, CancelRow> = Table::new("job_cancels", &[]);
 /// Leases and slots that are held or awaited, by name.
-pub const RESOURCES: Table<String, Resource> = Table::new("job_resources", &[]);
+pub(crate) const RESOURCES: Table<String, Resource> = Table::new("job_resources", &[]);
 /// Their queues, by `<resource> <order> <job> <step>`.
-pub const TICKETS: Table<String, Ticket> = Table::new("job_tickets", &[]);
+pub(crate) const TICKETS: Table<String, Ticket> = Table::new("job_tickets", &[]);
 /// By `<tenant>/<series>`.
-pub const SERIES: Table<String, SeriesRow> = Table::new("job_series", &[]);
+pub(crate) const SERIES: Table<String, SeriesRow> = Table::new("job_series", &[]);
 /// By [`lane`].
-pub const LANES: Table<String, LaneRow> = Table::new("job_lanes", &[]);
+pub(crate) const LANES: Table<String, LaneRow> = Table::new("job_lanes", &[]);
 
-pub fn declared() -> Vec<Declared> {
+pub(crate) fn declared() -> Vec<Declared> {
     vec![
         JOBS.declared(),
         PLANS.declared(),
@@ -201,44 +201,44 @@ pub fn declared() -> Vec<Declared> {
 }
 
 impl JobRow {
-    pub fn history_key(&self) -> String {
+    pub(crate) fn history_key(&self) -> String {
         format!("{}/{}", self.tenant, self.template)
     }
 
-    pub fn series_key(&self) -> Option<String> {
+    pub(crate) fn series_key(&self) -> Option<String> {
         (!self.series.is_empty()).then(|| format!("{}/{}", self.tenant, self.series))
     }
 
     /// Whether its cleanup steps run after this cancel. A job that never started has nothing to clean up.
-    pub fn runs_cleanup(&self, cancel: &CancelRow) -> bool {
+    pub(crate) fn runs_cleanup(&self, cancel: &CancelRow) -> bool {
         self.started_at_ms.is_some() && !cancel.skips_cleanup
     }
 }
 
 /// The runner's key for a tenant, which is also the prefix of the tenant's wake-ups.
-pub fn lane(tenant: &str) -> String {
+pub(crate) fn lane(tenant: &str) -> String {
     format!("{tenant}/")
 }
 
 /// The key of a job's step or page.
-pub fn numbered(job: &str, number: u32) -> String {
+pub(crate) fn numbered(job: &str, number: u32) -> String {
     format!("{job}/{number:05}")
 }
 
 /// One page of a job's steps.
-pub fn page(view: &View, job: &str, number: u32) -> Result<Vec<dag::Step>> {
+pub(crate) fn page(view: &View, job: &str, number: u32) -> Result<Vec<dag::Step>> {
     let key = numbered(job, number);
     let found = PAGES.get(view, &key)?;
     found.map(|row| row.value).ok_or_else(|| Error::internal(format!("page {key} is missing")))
 }
 
 /// All steps of a job.
-pub fn all_steps(view: &View, job: &str) -> Result<Vec<dag::Step>> {
+pub(crate) fn all_steps(view: &View, job: &str) -> Result<Vec<dag::Step>> {
     let pages = PAGES.with_prefix(view, format!("{job}/").as_bytes())?;
     Ok(pages.into_iter().flat_map(|(_, row)| row.value).collect())
 }
 
 /// The state of a step.
-pub fn step_row(view: &View, job: &str, at: u32) -> Result<StepRow> {
+pub(crate) fn step_row(view: &View, job: &str, at: u32) -> Result<StepRow> {
     Ok(STEPS.get(view, &numbered(job, at))?.map(|row| row.value).unwrap_or_default())
 }

@@ -45,7 +45,6 @@ impl From<State> for JobState {
 /// How many steps of a job are in each state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 #[schemars(rename = "JobStepCounts")]
-#[non_exhaustive]
 pub struct StepCounts {
     /// All steps.
     pub total: u32,
@@ -64,7 +63,6 @@ pub struct StepCounts {
 /// A job: an operation that runs as a DAG of steps.
 #[derive(Clone, Debug, PartialEq, Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
-#[non_exhaustive]
 pub struct JobRecord {
     /// The unique ID.
     pub id: String,
@@ -120,7 +118,6 @@ impl JobRecord {
 #[derive(Clone, Debug, PartialEq, Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(rename = "JobStepRecord")]
-#[non_exhaustive]
 pub struct StepRecord {
     /// Its position in the job, in five digits.
     pub id: String,
@@ -148,7 +145,7 @@ pub struct StepRecord {
     pub finished_at: Option<String>,
 }
 
-pub fn job(view: &View, row: &JobRow, revision: u64) -> Result<JobRecord> {
+pub(crate) fn job(view: &View, row: &JobRow, revision: u64) -> Result<JobRecord> {
     let state = &row.state;
     let message = match &state.leasing {
         Leasing::Waiting(lease) if state.running == 0 => {

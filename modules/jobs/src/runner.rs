@@ -18,14 +18,14 @@ use crate::{
 /// The reconciler that runs jobs. Its keys are `<tenant>/`.
 pub const RUN_KIND: &str = "jobs.run";
 /// Wakes the runner when a step's timer is due.
-pub const TIMER_KIND: &str = "jobs.timer";
+pub(crate) const TIMER_KIND: &str = "jobs.timer";
 /// Wakes the step that its key names.
-pub const WAKE_KIND: &str = "jobs.wake";
+pub(crate) const WAKE_KIND: &str = "jobs.wake";
 
 /// The engine's budget for one transaction. The smaller ones are for transactions that turn out too large.
 const BUDGETS: [usize; 3] = [1200, 100, 1];
 
-pub struct Runner;
+pub(crate) struct Runner;
 
 impl Reconciler for Runner {
     fn name(&self) -> &'static str {
@@ -103,11 +103,11 @@ fn attend(host: &mut TxHost<'_>, lane: &str, mut budget: usize) -> Result<()> {
     Ok(())
 }
 
-pub fn timer(_: &Context, tx: &mut Tx, lane: &str) -> Result<()> {
+pub(crate) fn timer(_: &Context, tx: &mut Tx, lane: &str) -> Result<()> {
     Ok(tx.enqueue(RUN_KIND, lane)?)
 }
 
-pub fn wake(_: &Context, tx: &mut Tx, key: &str) -> Result<()> {
+pub(crate) fn wake(_: &Context, tx: &mut Tx, key: &str) -> Result<()> {
     let named = key.split_once('/').and_then(|(job, step)| Some((job, step.parse().ok()?)));
     named.map_or(Ok(()), |(job, step)| wake_step(tx, &StepRef { job: job.to_owned(), step }))
 }
@@ -115,10 +115,10 @@ pub fn wake(_: &Context, tx: &mut Tx, key: &str) -> Result<()> {
 type Build = fn(&Context, &mut Tx, &str) -> Result<()>;
 
 /// A reconciler that is one transaction.
-pub struct Simple(&'static str, Build);
+pub(crate) struct Simple(&'static str, Build);
 
 impl Simple {
-    pub fn shared(name: &'static str, build: Build) -> Arc<dyn Reconciler> {
+    pub(crate) fn shared(name: &'static str, build: Build) -> Arc<dyn Reconciler> {
         Arc::new(Self(name, build))
     }
 }

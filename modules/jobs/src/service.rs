@@ -24,7 +24,7 @@ use crate::{
 };
 
 /// The most unfinished jobs of a tenant, above which users cannot submit more.
-pub const OPEN_MAX: u64 = 20_000;
+pub(crate) const OPEN_MAX: u64 = 20_000;
 
 /// A job to submit. Start from [`JobRequest::new`] and set the fields that you need.
 #[derive(Clone, Debug)]
@@ -176,7 +176,7 @@ impl Jobs {
     }
 
     /// The ids of the unfinished jobs that a job fanned out.
-    pub fn open_children(&self, view: &View, id: &str) -> Result<Vec<String>> {
+    pub(crate) fn open_children(&self, view: &View, id: &str) -> Result<Vec<String>> {
         let children = JOBS.by_index(view, BY_PARENT, id)?.into_iter();
         Ok(children.filter(|(_, row)| !row.value.state.ended).map(|(id, _)| id).collect())
     }

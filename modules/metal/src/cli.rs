@@ -28,7 +28,7 @@ fn columns() -> [CliColumn; 10] {
     ]
 }
 
-pub fn group() -> CliGroup {
+pub(crate) fn group() -> CliGroup {
     let name = || CliArg::positional("name", "The machine's name");
     let tenant = || CliArg::flag("tenant", "The tenant that owns the machine").value_name("NAME");
     let wait = |started| CliWait::new("show", settled).started(started);

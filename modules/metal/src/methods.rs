@@ -15,9 +15,9 @@ use crate::{
     records::{MACHINES, missing},
 };
 
-pub const READ: &str = "compute:metal:read";
-pub const WRITE: &str = "compute:metal:write";
-pub const MANAGE: &str = "compute:bmcs:manage";
+pub(crate) const READ: &str = "compute:metal:read";
+pub(crate) const WRITE: &str = "compute:metal:write";
+pub(crate) const MANAGE: &str = "compute:bmcs:manage";
 
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
@@ -242,7 +242,7 @@ fn list<'a>(
     })))
 }
 
-pub fn all() -> Vec<Method> {
+pub(crate) fn all() -> Vec<Method> {
     let (group, path) = ("metal", "/metal-machines/{name}");
     let operation = |name, route: &str, actions: &'static [Action]| {
         let run = move |cx: &MethodContext, tx: &mut Tx, input: OneMetalMachine| {

@@ -19,7 +19,7 @@ const NOT_READY: [&str; 5] = [
 
 /// Why a call failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Reason {
+pub(crate) enum Reason {
     /// No response arrived, so a request may or may not have had its effect.
     Unreachable,
     /// The BMC responded that it cannot do this now.
@@ -32,7 +32,7 @@ pub enum Reason {
 }
 
 impl Reason {
-    pub fn code(self) -> &'static str {
+    pub(crate) fn code(self) -> &'static str {
         match self {
             Self::Unreachable => "UNREACHABLE",
             Self::Busy => "BUSY",
@@ -44,23 +44,23 @@ impl Reason {
         }
     }
 
-    pub fn is_temporary(self) -> bool {
+    pub(crate) fn is_temporary(self) -> bool {
         matches!(self, Self::Unreachable | Self::Busy)
     }
 
-    pub fn because(self, message: impl Into<String>) -> Failure {
+    pub(crate) fn because(self, message: impl Into<String>) -> Failure {
         Failure { reason: self, message: message.into() }
     }
 }
 
 #[derive(Clone, Debug)]
-pub struct Failure {
+pub(crate) struct Failure {
     pub reason: Reason,
     pub message: String,
 }
 
 /// A `ComputerSystem` resource.
-pub struct System {
+pub(crate) struct System {
     path: String,
     response: Response,
 }
@@ -103,12 +103,12 @@ fn messages(body: &Value) -> Vec<(&str, &str)> {
 }
 
 impl System {
-    pub fn field(&self, pointer: &str) -> String {
+    pub(crate) fn field(&self, pointer: &str) -> String {
         cleaned(text(&self.response.body, pointer), 100)
     }
 
     /// Whether the action has nothing left to do.
-    pub fn satisfies(&self, action: Action) -> bool {
+    pub(crate) fn satisfies(&self, action: Action) -> bool {
         match action {
             Action::Read => true,
             Action::On => self.field("/PowerState") == "On",
@@ -133,12 +133,12 @@ impl System {
     }
 
     /// Whether the power state is changing.
-    pub fn is_in_transition(&self) -> bool {
+    pub(crate) fn is_in_transition(&self) -> bool {
         self.field("/PowerState").starts_with("Powering")
     }
 }
 
-pub struct Client<'a> {
+pub(crate) struct Client<'a> {
     pub http: &'a dyn Http,
     pub bmc: &'a Bmc,
     pub password: String,
@@ -251,7 +251,7 @@ impl Client<'_> {
         }
     }
 
-    pub async fn read(&self) -> Result<System, Failure> {
+    pub(crate) async fn read(&self) -> Result<System, Failure> {
         let path = match self.bmc.split_url().1 {
             path if path.starts_with(SYSTEMS) => path.to_owned(),
             _ => self.only_system().await?,
@@ -281,7 +281,7 @@ impl Client<'_> {
     }
 
     /// Sends an action's request. A power state changes some time after the response.
-    pub async fn act(&self, system: &System, action: Action) -> Result<(), Failure> {
+    pub(crate) async fn act(&self, system: &System, action: Action) -> Result<(), Failure> {
         let wanted = match action {
             Action::Read => return Ok(()),
             Action::NetworkBoot => return self.boot_from_network(system).await,

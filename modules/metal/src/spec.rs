@@ -13,7 +13,6 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 #[schemars(rename = "MetalMachineSpec")]
-#[non_exhaustive]
 pub struct MachineSpec {
     /// The name, which is unique in the cluster. It becomes the node's name.
     pub name: String,
@@ -41,7 +40,6 @@ fn default_pool() -> String {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 #[schemars(rename = "MetalBmc")]
-#[non_exhaustive]
 pub struct Bmc {
     /// `https://HOST`, or `https://HOST/redfish/v1/Systems/ID` if it manages several systems.
     pub url: String,

@@ -29,7 +29,7 @@ const FAILURES_MAX: u32 = 5;
 /// Calls in flight on one replica, so that BMCs that hang do not occupy its worker.
 const CALLS_MAX: usize = 16;
 
-pub struct Worker {
+pub(crate) struct Worker {
     http: Arc<dyn Http>,
     /// Each other holder is a call in flight.
     calls: Arc<()>,
@@ -66,7 +66,7 @@ impl Reconciler for Worker {
 }
 
 impl Worker {
-    pub fn new(http: Arc<dyn Http>) -> Self {
+    pub(crate) fn new(http: Arc<dyn Http>) -> Self {
         Self { http, calls: Arc::default() }
     }
 

@@ -12,7 +12,7 @@ fn joined(record: &Value, field: &str, separator: &str) -> String {
 }
 
 /// Waits for the probes, and fails on any problem. Without a usable node, the nodes' own problems count.
-pub fn checked(network: &Value) -> Progress {
+pub(crate) fn checked(network: &Value) -> Progress {
     if let Some(nodes) = network["checking"].as_u64().filter(|nodes| *nodes > 0) {
         return Progress::Waiting(format!("nodes that are still probing their peers: {nodes}"));
     }
@@ -60,7 +60,7 @@ fn check_rows(network: &Value) -> Vec<Value> {
     items(network, "pairs").into_iter().chain(unusable).collect()
 }
 
-pub fn group() -> CliGroup {
+pub(crate) fn group() -> CliGroup {
     let enable = CliCommand::new("enable", "network.enable")
         .about("Turn the network on, or change the settings that you name")
         .args([

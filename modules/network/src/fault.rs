@@ -55,7 +55,7 @@ fn hosts(cx: &Context, view: &View, spec: &WorkloadSpec) -> Result<BTreeMap<Stri
     Ok(hosts)
 }
 
-pub fn of(cx: &Context, view: &View, spec: &WorkloadSpec) -> Result<Option<NetworkFault>> {
+pub(crate) fn of(cx: &Context, view: &View, spec: &WorkloadSpec) -> Result<Option<NetworkFault>> {
     let hosts = hosts(cx, view, spec)?;
     if hosts.len() < 2 {
         return Ok(None);

@@ -27,7 +27,7 @@ fn finding(check: &str, what: &str, items: &[String], fix: &str) -> Option<Findi
     })
 }
 
-pub fn findings(cx: &Context, view: &View) -> Result<Vec<Finding>> {
+pub(crate) fn findings(cx: &Context, view: &View) -> Result<Vec<Finding>> {
     if view.count(MEMBERS.name()) == 0 {
         return Ok(Vec::new());
     }

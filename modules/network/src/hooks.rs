@@ -15,7 +15,7 @@ use crate::{
     service,
 };
 
-pub struct Hooks;
+pub(crate) struct Hooks;
 
 impl Network for Hooks {
     fn is_enabled(&self, view: &View) -> bool {

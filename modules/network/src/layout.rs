@@ -9,15 +9,15 @@ use sha2::{Digest, Sha256};
 /// The prefix length of a subnet.
 const SUBNET_PREFIX: u8 = 24;
 /// The prefix lengths that a range may have.
-pub const PREFIXES: std::ops::RangeInclusive<u8> = 8..=22;
+pub(crate) const PREFIXES: std::ops::RangeInclusive<u8> = 8..=22;
 
 /// The ranges from which `network enable` takes the first that no node has a route to.
-pub fn default_ranges() -> [Cidr; 3] {
+pub(crate) fn default_ranges() -> [Cidr; 3] {
     [[10, 208, 0, 0], [10, 80, 0, 0], [100, 80, 0, 0]].map(|first| Cidr::new(first.into(), 12))
 }
 
 /// Whether a range is reserved for private use, so that it hides no host on the internet.
-pub fn is_private(range: Cidr) -> bool {
+pub(crate) fn is_private(range: Cidr) -> bool {
     let private = [([10, 0], 8), ([172, 16], 12), ([192, 168], 16), ([100, 64], 10)];
     private.into_iter().any(|([a, b], prefix)| {
         let private = Cidr::new([a, b, 0, 0].into(), prefix);
@@ -28,7 +28,7 @@ pub fn is_private(range: Cidr) -> bool {
 /// The range and its reserved parts. All else is subnets.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub struct Layout {
+pub(crate) struct Layout {
     /// Rises when the range is replaced, which frees all subnets.
     pub serial: u64,
     pub range: Cidr,
@@ -44,14 +44,14 @@ fn node_prefix(range: Cidr) -> u8 {
 
 impl Layout {
     /// The last sixteenth holds the virtual addresses, and the start holds the nodes' own.
-    pub fn new(range: Cidr, serial: u64) -> Self {
+    pub(crate) fn new(range: Cidr, serial: u64) -> Self {
         let virtual_range = Cidr::new(range.last(), (range.prefix() + 4).min(SUBNET_PREFIX));
         let node_ranges = vec![Cidr::new(range.first(), node_prefix(range))];
         Self { serial, range, virtual_range, node_ranges }
     }
 
     /// The layout of a range that contains this one, in which all addresses stay valid.
-    pub fn widened(&self, range: Cidr) -> Self {
+    pub(crate) fn widened(&self, range: Cidr) -> Self {
         let ends = [range.first(), range.last()].map(|end| Cidr::new(end, node_prefix(range)));
         let mut wider = Self { range, ..self.clone() };
         wider.node_ranges.extend(ends.into_iter().find(|block| !block.overlaps(self.range)));
@@ -59,7 +59,7 @@ impl Layout {
     }
 
     /// The layout of an earlier range that was widened to this one. `None` if `range` cannot be one.
-    pub fn narrowed(&self, range: Cidr) -> Option<Self> {
+    pub(crate) fn narrowed(&self, range: Cidr) -> Option<Self> {
         let covers = |part: &Cidr| range.contains(part.first()) && range.contains(part.last());
         let mut narrower = Self { range, ..self.clone() };
         narrower.node_ranges.retain(covers);
@@ -68,7 +68,7 @@ impl Layout {
     }
 
     /// All subnets. `seed` chooses where they start, so that nodes which allocate at once seldom conflict.
-    pub fn subnets(&self, seed: &str) -> impl Iterator<Item = Cidr> {
+    pub(crate) fn subnets(&self, seed: &str) -> impl Iterator<Item = Cidr> {
         let (first, count) = (self.range.first().to_bits(), size(self.range) >> 8);
         let subnet = move |index: u32| Cidr::new((first + (index << 8)).into(), SUBNET_PREFIX);
         rotated(count, seed).map(subnet).filter(|subnet| {
@@ -76,12 +76,12 @@ impl Layout {
         })
     }
 
-    pub fn node_addresses<'a>(&'a self, seed: &'a str) -> impl Iterator<Item = Ipv4Addr> {
+    pub(crate) fn node_addresses<'a>(&'a self, seed: &'a str) -> impl Iterator<Item = Ipv4Addr> {
         self.node_ranges.iter().flat_map(move |block| addresses(*block, seed))
     }
 
     /// The same seed gives the same order, so a workload that is created again usually gets its address back.
-    pub fn virtual_addresses(&self, seed: &str) -> impl Iterator<Item = Ipv4Addr> {
+    pub(crate) fn virtual_addresses(&self, seed: &str) -> impl Iterator<Item = Ipv4Addr> {
         addresses(self.virtual_range, seed)
     }
 }
@@ -104,7 +104,7 @@ fn addresses(block: Cidr, seed: &str) -> impl Iterator<Item = Ipv4Addr> + use<> 
 }
 
 /// The addresses for instances in these subnets. They start after `last`, so that each is reused as late as possible.
-pub fn hosts(subnets: &[Cidr], last: Option<Ipv4Addr>) -> Vec<Ipv4Addr> {
+pub(crate) fn hosts(subnets: &[Cidr], last: Option<Ipv4Addr>) -> Vec<Ipv4Addr> {
     let of = |subnet: &Cidr| subnet.gateway().to_bits() + 1..subnet.last().to_bits();
     let mut all: Vec<Ipv4Addr> = subnets.iter().flat_map(of).map(Ipv4Addr::from).collect();
     let start = all.iter().position(|address| Some(*address) == last).map_or(0, |at| at + 1);

@@ -23,9 +23,9 @@ use crate::{
     topics::{self, EVERY_NODE},
 };
 
-pub const READ: &str = "compute:network:read";
-pub const WRITE: &str = "compute:network:write";
-pub const ADDRESSES_READ: &str = "compute:addresses:read";
+pub(crate) const READ: &str = "compute:network:read";
+pub(crate) const WRITE: &str = "compute:network:write";
+pub(crate) const ADDRESSES_READ: &str = "compute:addresses:read";
 
 /// A field that is absent keeps its value.
 #[derive(Deserialize, JsonSchema)]
@@ -91,7 +91,7 @@ struct AddressRecord {
     ready: bool,
 }
 
-pub fn all() -> Vec<Method> {
+pub(crate) fn all() -> Vec<Method> {
     let on = |_: &Value| Resource::cluster("network", "");
     let of_tenant = |input: &Value| {
         Resource::of_tenant("address", "", input["tenant"].as_str().unwrap_or_default())

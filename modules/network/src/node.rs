@@ -34,7 +34,7 @@ use crate::{
 };
 
 /// Its keys are node ids.
-pub const KIND: &str = "network.nodes";
+pub(crate) const KIND: &str = "network.nodes";
 
 /// The most members that one transaction changes, and about the most bytes. The next run does the rest.
 const BATCH_MAX: usize = 200;
@@ -328,7 +328,7 @@ fn announce(
     invalidate(tx, id)
 }
 
-pub struct Members;
+pub(crate) struct Members;
 
 impl Reconciler for Members {
     fn name(&self) -> &'static str {

@@ -28,12 +28,12 @@ const BYTES_MAX: usize = VALUE_BYTES_MAX - 4096;
 const MEMBER_LIMITS: [usize; 4] = [256, 64, 16, 4];
 
 /// The length of a value in JSON.
-pub fn size(value: &impl Serialize) -> Result<usize> {
+pub(crate) fn size(value: &impl Serialize) -> Result<usize> {
     Ok(serde_json::to_vec(value).map_err(Error::internal)?.len())
 }
 
 /// Why a member has no address.
-pub fn refusal(settings: Option<&Settings>) -> String {
+pub(crate) fn refusal(settings: Option<&Settings>) -> String {
     match settings {
         None => "the cluster has no network; run `palisade network enable`".to_owned(),
         Some(settings) => format!(
@@ -44,7 +44,7 @@ pub fn refusal(settings: Option<&Settings>) -> String {
 }
 
 /// A node's plan if it needs one, and whether rules had to be left out of it.
-pub fn of(cx: &Context, view: &View, node: &NodeId) -> Result<Option<(Plan, bool)>> {
+pub(crate) fn of(cx: &Context, view: &View, node: &NodeId) -> Result<Option<(Plan, bool)>> {
     let Some(row) = get(&NODES, view, node.as_str())? else { return Ok(None) };
     let (settings, mut own) = (get(&SETTINGS, view, ONLY)?, members_of(view, node.as_str())?);
     own.retain(|_, member| member.ended_ms.is_none());
@@ -72,7 +72,7 @@ pub fn of(cx: &Context, view: &View, node: &NodeId) -> Result<Option<(Plan, bool
 }
 
 /// Whether a node has a subnet of the current range.
-pub fn is_attached(settings: &Settings, row: &NodeRow) -> bool {
+pub(crate) fn is_attached(settings: &Settings, row: &NodeRow) -> bool {
     row.serial == settings.layout.serial && !row.subnets.is_empty()
 }
 
@@ -118,8 +118,10 @@ impl Builder<'_> {
     }
 
     fn profile(&mut self, policy: &Policy) -> Result<Profile> {
-        let mut profile = Profile::default();
-        profile.isolated = policy.is_isolated || is_isolated(self.cx, self.view, &policy.tenant)?;
+        let mut profile = Profile {
+            isolated: policy.is_isolated || is_isolated(self.cx, self.view, &policy.tenant)?,
+            ..Default::default()
+        };
         (profile.internal, profile.accepts) = (policy.internal, policy.networks.clone());
         profile.accepts.extend(policy.receivers.iter().map(|name| policy.topic(SERVICE, name)));
         if policy.service().is_some() {

@@ -33,7 +33,7 @@ fn working_pairs(view: &View) -> Result<Vec<(String, String)>> {
 }
 
 /// Sets another port. During an earlier change, the way back stays that change's.
-pub fn change(tx: &mut Tx, settings: &mut Settings, port: u16) -> Result<()> {
+pub(crate) fn change(tx: &mut Tx, settings: &mut Settings, port: u16) -> Result<()> {
     let (previous, pairs) = match settings.port_change.take() {
         Some(earlier) => (earlier.previous, earlier.pairs),
         None => (settings.port, working_pairs(tx.view())?),
@@ -85,7 +85,7 @@ fn converge(cx: &Context, tx: &mut Tx) -> Result<()> {
     Ok(tx.put(&SETTINGS, &ONLY.to_owned(), &settings)?)
 }
 
-pub struct Port;
+pub(crate) struct Port;
 
 impl Reconciler for Port {
     fn name(&self) -> &'static str {

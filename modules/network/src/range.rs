@@ -31,7 +31,7 @@ fn replicas(cx: &Context) -> Vec<Obstacle> {
 }
 
 /// A problem for each replica that got an address in the range after that was chosen.
-pub fn hidden_replicas(cx: &Context, range: Cidr) -> impl Iterator<Item = String> {
+pub(crate) fn hidden_replicas(cx: &Context, range: Cidr) -> impl Iterator<Item = String> {
     replicas(cx).into_iter().filter(move |one| one.0.overlaps(range)).map(move |(_, replica)| {
         format!("nodes on the network cannot reach {replica}, which is in the range {range}; give it another address")
     })
@@ -86,7 +86,7 @@ fn is_used(tx: &mut Tx) -> Result<bool> {
 }
 
 /// The layout of a network that is being turned on. Subnets from before a `network disable` are not valid in it.
-pub fn first_layout(cx: &Context, tx: &mut Tx, asked: Option<Cidr>) -> Result<Layout> {
+pub(crate) fn first_layout(cx: &Context, tx: &mut Tx, asked: Option<Cidr>) -> Result<Layout> {
     let range = choose(&obstacles(cx, tx.view(), None)?, asked)?;
     // `MESH-2`
     if is_used(tx)? {
@@ -100,7 +100,12 @@ pub fn first_layout(cx: &Context, tx: &mut Tx, asked: Option<Cidr>) -> Result<La
 }
 
 /// The layout after a change of the range.
-pub fn next_layout(cx: &Context, tx: &mut Tx, before: &Layout, range: Cidr) -> Result<Layout> {
+pub(crate) fn next_layout(
+    cx: &Context,
+    tx: &mut Tx,
+    before: &Layout,
+    range: Cidr,
+) -> Result<Layout> {
     choose(&obstacles(cx, tx.view(), Some(before.range))?, Some(range))?;
     if !is_used(tx)? {
         return Ok(Layout::new(range, before.serial + 1));

@@ -25,21 +25,21 @@ use crate::{
 };
 
 /// Its keys are node ids.
-pub const KIND: &str = "network.reclaim";
+pub(crate) const KIND: &str = "network.reclaim";
 
 /// The least time before an address is reused. It covers cached DNS answers, and a node's time to install its rules.
-pub const HOLD_MS: u64 = 10_000;
+pub(crate) const HOLD_MS: u64 = 10_000;
 const RETRY_MS_MAX: u64 = 300_000;
 /// The most members that one transaction deletes.
 const BATCH_MAX: usize = 500;
 
 /// When to check again something that ended at `ended_ms`. The longer it has waited, the less often it is checked.
-pub fn delay_ms(now_ms: u64, ended_ms: u64) -> u64 {
+pub(crate) fn delay_ms(now_ms: u64, ended_ms: u64) -> u64 {
     (now_ms.saturating_sub(ended_ms) / 4).clamp(HOLD_MS, RETRY_MS_MAX)
 }
 
 /// Commits a step, which returns the milliseconds after which it must run again.
-pub async fn run_until_done(
+pub(crate) async fn run_until_done(
     cx: &ReconcileContext,
     step: impl Fn(&mut Tx) -> Result<Option<u64>> + Send + Sync,
 ) -> Result<Run> {
@@ -49,7 +49,7 @@ pub async fn run_until_done(
 }
 
 /// Finds out whether nodes may still have rules or names for something that has ended.
-pub struct Holders<'a> {
+pub(crate) struct Holders<'a> {
     cx: &'a Context,
     view: &'a View,
     /// For each node: nothing if it is current, and otherwise the latest time at which it may have got a plan.
@@ -59,12 +59,12 @@ pub struct Holders<'a> {
 }
 
 impl<'a> Holders<'a> {
-    pub fn new(cx: &'a Context, view: &'a View) -> Self {
+    pub(crate) fn new(cx: &'a Context, view: &'a View) -> Self {
         Self { cx, view, nodes: BTreeMap::new(), topics: BTreeMap::new() }
     }
 
     /// Whether no node of these topics still knows something that existed from `since_ms` to `ended_ms`.
-    pub fn have_forgotten(
+    pub(crate) fn have_forgotten(
         &mut self,
         audience: &BTreeSet<String>,
         since_ms: u64,
@@ -96,7 +96,7 @@ impl<'a> Holders<'a> {
     }
 
     /// Nothing if the node is current, and otherwise the latest time at which it may have got a plan.
-    pub fn node(&mut self, id: &str) -> Result<Option<u64>> {
+    pub(crate) fn node(&mut self, id: &str) -> Result<Option<u64>> {
         if let Some(known) = self.nodes.get(id) {
             return Ok(*known);
         }
@@ -147,7 +147,7 @@ fn sweep(cx: &Context, tx: &mut Tx, id: &NodeId) -> Result<Option<u64>> {
     Ok(next_ms)
 }
 
-pub struct Reclaim;
+pub(crate) struct Reclaim;
 
 impl Reconciler for Reclaim {
     fn name(&self) -> &'static str {

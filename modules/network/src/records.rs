@@ -14,45 +14,45 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use crate::layout::Layout;
 
 /// The key of the settings.
-pub const ONLY: &str = "network";
+pub(crate) const ONLY: &str = "network";
 
 /// The index of members by the topics that they are in, and of services by theirs.
-pub const BY_TOPIC: &str = "topic";
+pub(crate) const BY_TOPIC: &str = "topic";
 /// The index of members by the topics that they were in, and that their nodes may still have rules for.
-pub const BY_FORMER_TOPIC: &str = "former";
+pub(crate) const BY_FORMER_TOPIC: &str = "former";
 /// The index of nodes by their subnets and own addresses, and of services by their virtual addresses.
-pub const BY_ADDRESS: &str = "address";
+pub(crate) const BY_ADDRESS: &str = "address";
 /// The index of nodes and reports by WireGuard key.
-pub const BY_KEY: &str = "key";
+pub(crate) const BY_KEY: &str = "key";
 
 /// The topic of the members that have a route.
-pub const ROUTED: &str = "routed";
+pub(crate) const ROUTED: &str = "routed";
 /// The topic of ingress nodes. It is also the name of such a node's member.
-pub const INGRESS: &str = "ingress";
+pub(crate) const INGRESS: &str = "ingress";
 /// The topic of the members that have a private port.
-pub const PRIVATE: &str = "private";
+pub(crate) const PRIVATE: &str = "private";
 /// The topic of the members of isolated apps.
-pub const ISOLATED: &str = "isolated";
+pub(crate) const ISOLATED: &str = "isolated";
 /// The topic of the members that wait for an address.
-pub const WAITING: &str = "waiting";
+pub(crate) const WAITING: &str = "waiting";
 /// Before `<tenant>/<workload>`: the workload's instances.
-pub const SERVICE: &str = "service:";
+pub(crate) const SERVICE: &str = "service:";
 /// Before `<tenant>/<workload>`: the instances that require the workload.
-pub const USERS: &str = "users:";
+pub(crate) const USERS: &str = "users:";
 /// Before `<tenant>/<app>/<network>`: the members of a named network.
-pub const NETWORK: &str = "network:";
+pub(crate) const NETWORK: &str = "network:";
 /// Before a tenant: its instances on the network.
-pub const TENANT: &str = "tenant:";
+pub(crate) const TENANT: &str = "tenant:";
 
 /// `<tenant>/<name>`.
-pub fn scoped(tenant: &str, name: &str) -> String {
+pub(crate) fn scoped(tenant: &str, name: &str) -> String {
     format!("{tenant}/{name}")
 }
 
 /// The settings. The row exists once the network is enabled.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub struct Settings {
+pub(crate) struct Settings {
     pub layout: Layout,
     pub port: u16,
     pub mtu: Option<u16>,
@@ -67,7 +67,7 @@ pub struct Settings {
 
 impl Settings {
     /// Has all nodes probe their peers.
-    pub fn start_check(&mut self, view: &View) {
+    pub(crate) fn start_check(&mut self, view: &View) {
         // After a restore, nodes may have finished checks with higher numbers than the stored one.
         self.check = (self.check + 1).max(view.clock().wall_ms);
     }
@@ -76,7 +76,7 @@ impl Settings {
 /// A change of the port that is not yet known to work.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-pub struct PortChange {
+pub(crate) struct PortChange {
     pub previous: u16,
     /// A node's id and the name of a peer that it reached on the previous port.
     pub pairs: Vec<(String, String)>,
@@ -86,12 +86,12 @@ pub struct PortChange {
     pub until_ms: u64,
 }
 
-pub const SETTINGS: Table<String, Settings> = Table::new("network_settings", &[]);
+pub(crate) const SETTINGS: Table<String, Settings> = Table::new("network_settings", &[]);
 
 /// What other nodes need to know about a node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-pub struct NodeRow {
+pub(crate) struct NodeRow {
     pub name: String,
     /// The address that it advertises. Empty once it is removed.
     pub host: String,
@@ -108,7 +108,7 @@ pub struct NodeRow {
 }
 
 /// Nodes by id.
-pub const NODES: Table<String, NodeRow> = Table::new(
+pub(crate) const NODES: Table<String, NodeRow> = Table::new(
     "network_nodes",
     &[
         Index {
@@ -129,24 +129,24 @@ fn unless_empty(text: &str) -> Vec<String> {
 /// A node's latest report.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-pub struct ReportRow {
+pub(crate) struct ReportRow {
     pub report: Report,
     pub source: Option<IpAddr>,
 }
 
 /// Reports by node id.
-pub const REPORTS: Table<String, ReportRow> = Table::new(
+pub(crate) const REPORTS: Table<String, ReportRow> = Table::new(
     "network_reports",
     &[Index { name: BY_KEY, keys: |row: &ReportRow| unless_empty(&row.report.public_key) }],
 );
 
 /// The generation of its spec that a node with a subnet has last applied, by node id.
-pub const APPLIED: Table<String, u64> = Table::new("network_applied", &[]);
+pub(crate) const APPLIED: Table<String, u64> = Table::new("network_applied", &[]);
 
 /// Whom a member may talk to.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-pub struct Policy {
+pub(crate) struct Policy {
     pub tenant: String,
     /// Empty for a task.
     pub workload: String,
@@ -181,12 +181,12 @@ pub struct Policy {
 
 impl Policy {
     /// The topic with this prefix of a workload of its tenant.
-    pub fn topic(&self, prefix: &str, workload: &str) -> String {
+    pub(crate) fn topic(&self, prefix: &str, workload: &str) -> String {
         format!("{prefix}{}", scoped(&self.tenant, workload))
     }
 
     /// The key of its workload's service, if it has one.
-    pub fn service(&self) -> Option<String> {
+    pub(crate) fn service(&self) -> Option<String> {
         (self.on_network && !self.workload.is_empty()).then(|| scoped(&self.tenant, &self.workload))
     }
 }
@@ -194,7 +194,7 @@ impl Policy {
 /// An instance, a task or a node's ingress.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-pub struct Member {
+pub(crate) struct Member {
     pub policy: Policy,
     pub address: Option<Ipv4Addr>,
     pub number: u64,
@@ -209,12 +209,12 @@ pub struct Member {
 }
 
 impl Member {
-    pub fn is_waiting(&self) -> bool {
+    pub(crate) fn is_waiting(&self) -> bool {
         self.policy.on_network && self.address.is_none() && self.ended_ms.is_none()
     }
 
     /// The topics that it is in.
-    pub fn topics(&self) -> BTreeSet<String> {
+    pub(crate) fn topics(&self) -> BTreeSet<String> {
         let policy = &self.policy;
         if self.ended_ms.is_some() {
             return BTreeSet::new();
@@ -238,7 +238,7 @@ impl Member {
 }
 
 /// Members by `<node id>/<instance id>`, or by `<node id>/ingress`.
-pub const MEMBERS: Table<String, Member> = Table::new(
+pub(crate) const MEMBERS: Table<String, Member> = Table::new(
     "network_members",
     &[
         Index { name: BY_TOPIC, keys: |row: &Member| Vec::from_iter(row.topics()) },
@@ -249,7 +249,7 @@ pub const MEMBERS: Table<String, Member> = Table::new(
 /// What a workload's newest spec says about the network.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-pub struct Definition {
+pub(crate) struct Definition {
     /// Its names in each of its networks, by topic.
     pub names: BTreeMap<String, BTreeSet<String>>,
     /// Those of them that are not its app's own.
@@ -266,7 +266,7 @@ pub struct Definition {
 /// A workload on the network.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-pub struct ServiceRow {
+pub(crate) struct ServiceRow {
     /// Absent while no virtual address is free.
     pub address: Option<Ipv4Addr>,
     pub definition: Definition,
@@ -277,19 +277,19 @@ pub struct ServiceRow {
 }
 
 impl ServiceRow {
-    pub fn topics(&self) -> Vec<String> {
+    pub(crate) fn topics(&self) -> Vec<String> {
         let routed = (!self.definition.routed.is_empty()).then(|| ROUTED.to_owned());
         self.definition.names.keys().cloned().chain(routed).collect()
     }
 
     /// Its virtual address, while names lead there.
-    pub fn live_address(&self) -> Option<Ipv4Addr> {
+    pub(crate) fn live_address(&self) -> Option<Ipv4Addr> {
         self.address.filter(|_| self.ended_ms.is_none())
     }
 }
 
 /// Services by [`scoped`] name.
-pub const SERVICES: Table<String, ServiceRow> = Table::new(
+pub(crate) const SERVICES: Table<String, ServiceRow> = Table::new(
     "network_services",
     &[
         Index { name: BY_TOPIC, keys: |row: &ServiceRow| row.topics() },
@@ -300,7 +300,7 @@ pub const SERVICES: Table<String, ServiceRow> = Table::new(
     ],
 );
 
-pub fn all() -> Vec<Declared> {
+pub(crate) fn all() -> Vec<Declared> {
     vec![
         SETTINGS.declared(),
         NODES.declared(),
@@ -311,7 +311,7 @@ pub fn all() -> Vec<Declared> {
     ]
 }
 
-pub fn get<V: Serialize + DeserializeOwned>(
+pub(crate) fn get<V: Serialize + DeserializeOwned>(
     table: &Table<String, V>,
     view: &View,
     key: &str,
@@ -320,12 +320,17 @@ pub fn get<V: Serialize + DeserializeOwned>(
 }
 
 /// The keys of a table.
-pub fn keys(view: &View, table: &str) -> Vec<String> {
+pub(crate) fn keys(view: &View, table: &str) -> Vec<String> {
     view.rows(table, &[], None).map(|(key, _)| String::from_utf8_lossy(key).into_owned()).collect()
 }
 
 /// The entries of an index that start with `prefix`, as index key and primary key. No row is decoded.
-pub fn index_entries(view: &View, table: &str, index: &str, prefix: &str) -> Vec<(String, String)> {
+pub(crate) fn index_entries(
+    view: &View,
+    table: &str,
+    index: &str,
+    prefix: &str,
+) -> Vec<(String, String)> {
     let (name, end) = (format!("{table}#{index}"), after_prefix(prefix.as_bytes()));
     let split = |row: &[u8]| {
         let row = String::from_utf8_lossy(row);
@@ -335,7 +340,7 @@ pub fn index_entries(view: &View, table: &str, index: &str, prefix: &str) -> Vec
 }
 
 /// Whether no row has this index key. If so, the transaction conflicts with one that takes it.
-pub fn is_free<V: Serialize + DeserializeOwned + 'static>(
+pub(crate) fn is_free<V: Serialize + DeserializeOwned + 'static>(
     tx: &mut Tx,
     table: &Table<String, V>,
     index: &str,
@@ -349,16 +354,16 @@ pub fn is_free<V: Serialize + DeserializeOwned + 'static>(
 }
 
 /// A node's members by instance id, with those that have ended.
-pub fn members_of(view: &View, node: &str) -> Result<BTreeMap<String, Member>> {
+pub(crate) fn members_of(view: &View, node: &str) -> Result<BTreeMap<String, Member>> {
     let rows = MEMBERS.with_prefix(view, format!("{node}/").as_bytes())?.into_iter();
     Ok(rows.map(|(key, row)| (split_key(&key).1.to_owned(), row.value)).collect())
 }
 
-pub fn member_key(node: &NodeId, instance: &str) -> String {
+pub(crate) fn member_key(node: &NodeId, instance: &str) -> String {
     format!("{node}/{instance}")
 }
 
 /// The two parts of a member's or a service's key.
-pub fn split_key(key: &str) -> (&str, &str) {
+pub(crate) fn split_key(key: &str) -> (&str, &str) {
     key.split_once('/').unwrap_or_default()
 }

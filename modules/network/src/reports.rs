@@ -58,7 +58,7 @@ fn parse(json: &[u8]) -> Result<Report> {
     Ok(report)
 }
 
-pub struct Reports;
+pub(crate) struct Reports;
 
 impl NetworkReports for Reports {
     fn report(
@@ -83,7 +83,7 @@ impl NetworkReports for Reports {
 }
 
 /// Records which spec a node with a subnet has applied, for `MESH-2`.
-pub fn record_generation(
+pub(crate) fn record_generation(
     _: &Context,
     tx: &mut Tx,
     node: &NodeId,

@@ -21,20 +21,20 @@ use crate::{
 };
 
 /// Its keys are `<tenant>/<workload>`.
-pub const KIND: &str = "network.services";
+pub(crate) const KIND: &str = "network.services";
 
 /// The topic of a network of a spec's tenant.
-pub fn network_topic(spec: &WorkloadSpec, network: &NetworkId) -> String {
+pub(crate) fn network_topic(spec: &WorkloadSpec, network: &NetworkId) -> String {
     format!("{NETWORK}{}/{}/{}", spec.tenant, network.app, network.key)
 }
 
 /// The topics of the networks that a spec is on only by their `name`.
-pub fn joined_topics(spec: &WorkloadSpec) -> BTreeSet<String> {
+pub(crate) fn joined_topics(spec: &WorkloadSpec) -> BTreeSet<String> {
     let own = spec.memberships().keys().map(|key| spec.own_network(key)).collect();
     spec.network_ids().difference(&own).map(|network| network_topic(spec, network)).collect()
 }
 
-pub fn definition(spec: &WorkloadSpec) -> Definition {
+pub(crate) fn definition(spec: &WorkloadSpec) -> Definition {
     let own = spec.app.as_ref().map_or(&spec.name, |app| &app.service);
     let mut names: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
     for (key, entry) in spec.memberships() {
@@ -104,7 +104,7 @@ fn converge(cx: &Context, tx: &mut Tx, key: &String) -> Result<Option<u64>> {
     Ok(next_ms)
 }
 
-pub struct Services;
+pub(crate) struct Services;
 
 impl Reconciler for Services {
     fn name(&self) -> &'static str {

@@ -28,7 +28,7 @@ const PROBLEMS_MAX: usize = 50;
 /// The cluster network: its settings, its nodes, and the results of their probes.
 #[derive(Default, Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
-pub struct NetworkRecord {
+pub(crate) struct NetworkRecord {
     /// Whether the cluster has a network.
     pub enabled: bool,
     /// Its addresses. Empty if it is not enabled.
@@ -62,7 +62,7 @@ pub struct NetworkRecord {
 /// A node's part in the cluster network.
 #[derive(Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
-pub struct NetworkNode {
+pub(crate) struct NetworkNode {
     /// Its name.
     pub name: String,
     /// Its own address on the network. Empty until it needs one.
@@ -88,7 +88,7 @@ pub struct NetworkNode {
 /// The result of one node's probe of another.
 #[derive(Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
-pub struct NetworkPair {
+pub(crate) struct NetworkPair {
     /// The node that probed.
     pub from: String,
     /// Its peer.
@@ -196,7 +196,7 @@ fn all_nodes(cx: &Context, view: &View) -> Result<BTreeMap<String, NodeNetworkSt
 
 impl NetworkRecord {
     /// This reads every node and member.
-    pub fn read(cx: &Context, view: &View, settings: Option<&Settings>) -> Result<Self> {
+    pub(crate) fn read(cx: &Context, view: &View, settings: Option<&Settings>) -> Result<Self> {
         let mut record = Self { port: DEFAULT_PORT, ..Self::default() };
         if let Some(Settings { layout, port, mtu, port_change, port_failure, .. }) = settings {
             record.previous_port = port_change.as_ref().map(|change| change.previous);

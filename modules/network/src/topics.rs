@@ -23,15 +23,15 @@ const KIND: &str = "network.wake";
 /// Before a topic: its nodes also check their members.
 const MEMBERS_TOO: &str = "!";
 /// Stands for all nodes.
-pub const EVERY_NODE: &str = "*";
+pub(crate) const EVERY_NODE: &str = "*";
 /// Stands for the nodes whose plans list the addresses of all nodes.
-pub const NODE_LIST: &str = "nodes";
+pub(crate) const NODE_LIST: &str = "nodes";
 
 /// The most nodes that one transaction wakes.
 const BATCH_MAX: usize = 1000;
 
 /// The topics whose members may talk with those of this one. The relation is symmetric.
-pub fn counterparts(topic: &str) -> Vec<String> {
+pub(crate) fn counterparts(topic: &str) -> Vec<String> {
     if let Some(key) = topic.strip_prefix(SERVICE) {
         return vec![topic.to_owned(), format!("{USERS}{key}")];
     }
@@ -44,28 +44,30 @@ pub fn counterparts(topic: &str) -> Vec<String> {
 }
 
 /// The counterparts of all these topics.
-pub fn counterparts_of<'a>(topics: impl IntoIterator<Item = &'a String>) -> BTreeSet<String> {
+pub(crate) fn counterparts_of<'a>(
+    topics: impl IntoIterator<Item = &'a String>,
+) -> BTreeSet<String> {
     topics.into_iter().flat_map(|topic| counterparts(topic)).collect()
 }
 
 /// The ids of the nodes that have a member under this topic in an index.
-pub fn nodes_in(view: &View, index: &str, topic: &str) -> BTreeSet<String> {
+pub(crate) fn nodes_in(view: &View, index: &str, topic: &str) -> BTreeSet<String> {
     let entries = index_entries(view, MEMBERS.name(), index, &format!("{topic}\0"));
     entries.iter().map(|(_, key)| split_key(key).0.to_owned()).collect()
 }
 
 /// Has the plans of a topic's nodes built again after this transaction.
-pub fn wake_plans(tx: &mut Tx, topic: &str) -> Result<()> {
+pub(crate) fn wake_plans(tx: &mut Tx, topic: &str) -> Result<()> {
     Ok(tx.enqueue(KIND, topic)?)
 }
 
 /// As [`wake_plans`], and the nodes also check their members.
-pub fn wake_members(tx: &mut Tx, topic: &str) -> Result<()> {
+pub(crate) fn wake_members(tx: &mut Tx, topic: &str) -> Result<()> {
     Ok(tx.enqueue(KIND, &format!("{MEMBERS_TOO}{topic}"))?)
 }
 
 /// Whether the nodes of a topic are yet to be woken.
-pub fn is_pending(view: &View, topic: &str) -> bool {
+pub(crate) fn is_pending(view: &View, topic: &str) -> bool {
     view.work(KIND, topic).is_some() || view.work(KIND, &format!("{MEMBERS_TOO}{topic}")).is_some()
 }
 
@@ -87,7 +89,7 @@ fn concerned(cx: &Context, view: &View, topic: &str) -> Result<BTreeSet<String>>
     Ok(nodes)
 }
 
-pub struct FanOut;
+pub(crate) struct FanOut;
 
 impl Reconciler for FanOut {
     fn name(&self) -> &'static str {

@@ -25,10 +25,7 @@ use palisade_contract::{
 };
 use palisade_state::{Declared, Tx, View};
 
-pub use methods::{
-    Advance, CaRecord, CertificateRecord, OneKey, RevocationRecord, Revoke, Revoked,
-    RotationRecord, StatusRecord,
-};
+pub use methods::{RevocationRecord, Revoke, Revoked};
 pub use rotation::{Blocker, KIND};
 
 use records::{AUTHORITIES, NODES, REPLICAS, REVOCATIONS};

@@ -77,7 +77,7 @@ impl Check for Revoke {
 #[derive(Clone, Debug, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 #[schemars(rename = "KeySelector")]
-pub struct OneKey {
+pub(crate) struct OneKey {
     /// Hex SHA-256 hash of the public key.
     pub key: String,
 }
@@ -88,7 +88,7 @@ impl Check for OneKey {}
 #[derive(Clone, Debug, Default, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 #[schemars(rename = "AdvanceCaRotation")]
-pub struct Advance {
+pub(crate) struct Advance {
     /// Advance without the replicas and nodes that are not ready. `pki.status` lists the
     /// consequences for them. Requires `phase` and `rotation`.
     #[serde(default)]
@@ -145,7 +145,7 @@ pub struct Revoked {
 /// A certificate authority.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
-pub struct CaRecord {
+pub(crate) struct CaRecord {
     /// Hex SHA-256 hash of the CA's public key.
     pub key: String,
     /// The hex key identifier that appears in certificates issued by this CA.
@@ -162,7 +162,7 @@ pub struct CaRecord {
 #[derive(Clone, Debug, Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(rename = "CaRotationRecord")]
-pub struct RotationRecord {
+pub(crate) struct RotationRecord {
     /// `idle`, `adding`, `trusting`, `issuing` or `dropping`.
     pub phase: Phase,
     /// The rotation number, starting at 1. It is 0 if the CA was never rotated.
@@ -183,7 +183,7 @@ pub struct RotationRecord {
 #[derive(Clone, Debug, Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(rename = "PkiStatus")]
-pub struct StatusRecord {
+pub(crate) struct StatusRecord {
     /// The certificate authorities, the issuing one first.
     pub authorities: Vec<CaRecord>,
     /// The status of CA rotation.
@@ -199,7 +199,7 @@ pub struct StatusRecord {
 /// The certificate that a replica or node last presented.
 #[derive(Clone, Debug, Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
-pub struct CertificateRecord {
+pub(crate) struct CertificateRecord {
     /// `replica/<id>` or `node/<id>`.
     pub id: String,
     /// Hex SHA-256 hash of the CA's public key.

@@ -6,7 +6,7 @@ use palisade_contract::{
 };
 use serde_json::Value;
 
-pub fn groups() -> Vec<CliGroup> {
+pub(crate) fn groups() -> Vec<CliGroup> {
     vec![signer(), image(), profile(), provision()]
 }
 

@@ -5,7 +5,6 @@ use serde_json::{Value, json};
 
 /// The module that ships the profile `default-worker`.
 #[derive(Debug, Default)]
-#[non_exhaustive]
 pub struct DefaultProfile;
 
 impl Module for DefaultProfile {

@@ -19,7 +19,7 @@ use crate::{
 
 const URL_BYTES_MAX: usize = 2048;
 
-pub const IMAGES: Table<String, Image> = Table::new(
+pub(crate) const IMAGES: Table<String, Image> = Table::new(
     "provision_images",
     &[Index { name: "signer", keys: |row: &Image| vec![key(&row.tenant, &row.signer)] }],
 );
@@ -28,7 +28,7 @@ pub const IMAGES: Table<String, Image> = Table::new(
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 #[schemars(rename = "MachineImageSpec")]
-pub struct Image {
+pub(crate) struct Image {
     /// The image's name.
     pub name: String,
     /// The owning tenant. Defaults to the caller's tenant.
@@ -66,27 +66,27 @@ impl Check for Image {
 
 impl Image {
     /// What a site needs to download and verify it.
-    pub fn for_site(&self, public_key: String) -> palisade_site::Image {
+    pub(crate) fn for_site(&self, public_key: String) -> palisade_site::Image {
         let Self { url, sha256, signature, .. } = self.clone();
         palisade_site::Image { url, sha256, signature, public_key }
     }
 
     /// Its signer's key, unless that is revoked.
-    pub fn trusted_key(&self, view: &View) -> Result<Option<String>> {
+    pub(crate) fn trusted_key(&self, view: &View) -> Result<Option<String>> {
         let signer = SIGNERS.get(view, &key(&self.tenant, &self.signer))?.map(|row| row.value);
         Ok(signer.filter(|signer| !signer.revoked).map(|signer| signer.public_key))
     }
 }
 
 /// The image that a name means to a tenant: its own, or else a shared one.
-pub fn find(view: &View, tenant: &str, name: &str) -> Result<Option<Image>> {
+pub(crate) fn find(view: &View, tenant: &str, name: &str) -> Result<Option<Image>> {
     let own = IMAGES.get(view, &key(tenant, name))?;
     let shared = IMAGES.get(view, &key("", name))?.filter(|row| row.value.shared);
     Ok(own.or(shared).map(|row| row.value))
 }
 
 /// As [`find`], as part of what a transaction has read.
-pub fn require(tx: &mut Tx, tenant: &str, name: &str) -> Result<Image> {
+pub(crate) fn require(tx: &mut Tx, tenant: &str, name: &str) -> Result<Image> {
     let own = tx.get(&IMAGES, &key(tenant, name))?;
     let shared = tx.get(&IMAGES, &key("", name))?.filter(|image| image.shared);
     own.or(shared).ok_or_else(|| owned::missing("image", name))

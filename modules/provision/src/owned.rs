@@ -16,7 +16,7 @@ const PER_TENANT_MAX: usize = 200;
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 #[schemars(rename = "OneProvisioningRecord")]
-pub struct One {
+pub(crate) struct One {
     /// The name.
     pub name: String,
     /// The owning tenant. Defaults to the caller's tenant.
@@ -27,7 +27,7 @@ pub struct One {
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 #[schemars(rename = "ListProvisioningRecords")]
-pub struct Filter {
+pub(crate) struct Filter {
     /// Only what this tenant can use.
     #[serde(default)]
     tenant: Option<String>,
@@ -37,32 +37,32 @@ impl Check for One {}
 impl Check for Filter {}
 
 impl One {
-    pub fn key(&self) -> String {
+    pub(crate) fn key(&self) -> String {
         key(&self.tenant, &self.name)
     }
 
-    pub fn missing(&self, kind: &str) -> Error {
+    pub(crate) fn missing(&self, kind: &str) -> Error {
         missing(kind, &self.name)
     }
 }
 
 impl Filter {
-    pub fn admits(&self, owner: &str) -> bool {
+    pub(crate) fn admits(&self, owner: &str) -> bool {
         self.tenant.as_ref().is_none_or(|tenant| tenant == owner)
     }
 }
 
-pub fn key(tenant: &str, name: &str) -> String {
+pub(crate) fn key(tenant: &str, name: &str) -> String {
     format!("{tenant}/{name}")
 }
 
-pub fn missing(kind: &str, name: &str) -> Error {
+pub(crate) fn missing(kind: &str, name: &str) -> Error {
     let group = if kind == "image" { "disk-image" } else { kind };
     Error::not_found(kind, name)
         .hint(format!("run `palisade {group} ls`; add --tenant if it belongs to a tenant"))
 }
 
-pub fn resource(kind: &'static str) -> impl Fn(&Value) -> Resource + Copy {
+pub(crate) fn resource(kind: &'static str) -> impl Fn(&Value) -> Resource + Copy {
     move |input| {
         let text = |field: &str| input[field].as_str().unwrap_or_default();
         Resource::of_tenant(kind, text("name"), text("tenant"))
@@ -70,7 +70,7 @@ pub fn resource(kind: &'static str) -> impl Fn(&Value) -> Resource + Copy {
 }
 
 /// Checks names by field. Only `tenant` may be empty.
-pub fn check_names(at: &str, problems: &mut Problems, names: &[(&str, &String)]) {
+pub(crate) fn check_names(at: &str, problems: &mut Problems, names: &[(&str, &String)]) {
     for (field, name) in names {
         if !(is_name(name) || *field == "tenant" && name.is_empty()) {
             problems.add(format!("{at}/{field}"), format!("must be {NAME_RULE}"));
@@ -78,14 +78,14 @@ pub fn check_names(at: &str, problems: &mut Problems, names: &[(&str, &String)])
     }
 }
 
-pub fn check_shared(at: &str, problems: &mut Problems, tenant: &str, shared: bool) {
+pub(crate) fn check_shared(at: &str, problems: &mut Problems, tenant: &str, shared: bool) {
     if shared && !tenant.is_empty() {
         problems.add(format!("{at}/shared"), "only the cluster's own records can be shared");
     }
 }
 
 /// The row that a call changes, after checking `If-Match`.
-pub fn current<V: Serialize + DeserializeOwned>(
+pub(crate) fn current<V: Serialize + DeserializeOwned>(
     cx: &MethodContext,
     tx: &mut Tx,
     table: &Table<String, V>,
@@ -97,7 +97,7 @@ pub fn current<V: Serialize + DeserializeOwned>(
 }
 
 /// Checks that a tenant may have one more row.
-pub fn admit<V: Serialize + DeserializeOwned>(
+pub(crate) fn admit<V: Serialize + DeserializeOwned>(
     tx: &Tx,
     table: &Table<String, V>,
     tenant: &str,
@@ -111,7 +111,7 @@ pub fn admit<V: Serialize + DeserializeOwned>(
 }
 
 /// The rows after a key, as records. `show` returns `None` to leave one out.
-pub fn records<'a, V: Serialize + DeserializeOwned, O>(
+pub(crate) fn records<'a, V: Serialize + DeserializeOwned, O>(
     table: &'static Table<String, V>,
     view: &'a View,
     after: &str,

@@ -22,7 +22,7 @@ use crate::{
 /// With the other fields, it fits into a command's payload.
 const USER_DATA_BYTES_MAX: usize = 32 * 1024;
 
-pub const PROFILES: Table<String, Profile> = Table::new(
+pub(crate) const PROFILES: Table<String, Profile> = Table::new(
     "provision_profiles",
     &[Index { name: "image", keys: |row: &Profile| vec![key(&row.tenant, &row.image)] }],
 );

@@ -16,13 +16,13 @@ use crate::{
     owned::{self, Filter, One, key},
 };
 
-pub const READ: &str = "compute:signers:read";
-pub const MANAGE: &str = "compute:signers:manage";
-pub const SIGNERS: Table<String, Signer> = Table::new("provision_signers", &[]);
+pub(crate) const READ: &str = "compute:signers:read";
+pub(crate) const MANAGE: &str = "compute:signers:manage";
+pub(crate) const SIGNERS: Table<String, Signer> = Table::new("provision_signers", &[]);
 
 #[derive(Clone, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub struct Signer {
+pub(crate) struct Signer {
     pub name: String,
     pub tenant: String,
     pub public_key: String,
@@ -82,7 +82,7 @@ fn publish(tx: &mut Tx, kind: &str, row: &Signer) {
 }
 
 /// `PROV-1`: the public key of a signer that is not revoked.
-pub fn trusted_key(tx: &mut Tx, tenant: &str, name: &str) -> Result<String> {
+pub(crate) fn trusted_key(tx: &mut Tx, tenant: &str, name: &str) -> Result<String> {
     let row =
         tx.get(&SIGNERS, &key(tenant, name))?.ok_or_else(|| owned::missing("signer", name))?;
     if row.revoked {
@@ -139,7 +139,7 @@ fn remove(cx: &MethodContext, tx: &mut Tx, input: One) -> Result<SignerRecord> {
 }
 
 /// Revokes and removes the signers of a deleted tenant.
-pub fn revoke_all(cx: &Context, tx: &mut Tx, tenant: &str) -> Result<Sweep> {
+pub(crate) fn revoke_all(cx: &Context, tx: &mut Tx, tenant: &str) -> Result<Sweep> {
     let (ids, left) = rows_of(tx.view(), &SIGNERS, |row| row.tenant == tenant)?;
     for id in &ids {
         if let Some(row) = tx.get(&SIGNERS, id)?.filter(|row| !row.revoked) {

@@ -19,7 +19,7 @@ const PREWARM_MAX: usize = 16;
 /// The most images in a site's section, which must fit into one record.
 const CACHED_MAX: usize = 64;
 
-pub fn is_site(node: &Node) -> bool {
+pub(crate) fn is_site(node: &Node) -> bool {
     node.supports(Capability::Site)
 }
 
@@ -67,13 +67,13 @@ fn prewarmed(view: &View) -> Result<(BTreeMap<String, Image>, Vec<String>)> {
     Ok((cached, problems))
 }
 
-pub fn cache_images(view: &View, node: &Node) -> Result<NodeSpecPart> {
+pub(crate) fn cache_images(view: &View, node: &Node) -> Result<NodeSpecPart> {
     let images: Vec<Image> =
         if is_site(node) { prewarmed(view)?.0.into_values().collect() } else { vec![] };
     Ok(if images.is_empty() { NodeSpecPart::default() } else { part("cacheImages", json!(images)) })
 }
 
-pub fn findings(view: &View) -> Result<Vec<Finding>> {
+pub(crate) fn findings(view: &View) -> Result<Vec<Finding>> {
     let problems = prewarmed(view)?.1;
     let finding = problems.first().map(|message| Finding {
         check: "provision.prewarm".to_owned(),
@@ -87,7 +87,7 @@ pub fn findings(view: &View) -> Result<Vec<Finding>> {
 }
 
 /// Validates `policy.prewarmImages`.
-pub struct Prewarming;
+pub(crate) struct Prewarming;
 
 impl PolicyValidator for Prewarming {
     fn validate(&self, pool: &Pool, problems: &mut Problems) {

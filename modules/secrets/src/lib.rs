@@ -35,9 +35,8 @@ use palisade_contract::{
 };
 use palisade_state::{Declared, Tx, View};
 
-pub use methods::{ListSecrets, OneSecret, SECRETS_MAX, SecretRecord};
 pub use records::KeyState;
-pub use rotation::{RotationRecord, SecretKeyRecord, forget_holders, lose_keys, needed_keys};
+pub use rotation::{forget_holders, lose_keys, needed_keys};
 
 use records::{HOLDERS, RING, SECRETS};
 

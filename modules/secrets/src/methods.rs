@@ -35,7 +35,7 @@ use crate::{
 };
 
 /// The maximum number of secrets per tenant, and of cluster-scoped secrets.
-pub const SECRETS_MAX: usize = 256;
+pub(crate) const SECRETS_MAX: usize = 256;
 
 const WRITE: &str = "compute:secrets:write";
 
@@ -120,7 +120,7 @@ impl Check for SetSecret {
 /// Input of `secrets.list`.
 #[derive(Clone, Debug, Default, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-pub struct ListSecrets {
+pub(crate) struct ListSecrets {
     /// Return only this tenant's resources. An empty string selects cluster-scoped ones.
     #[serde(default)]
     pub tenant: Option<String>,
@@ -132,7 +132,7 @@ impl Check for ListSecrets {}
 #[derive(Clone, Debug, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 #[schemars(rename = "SecretSelector")]
-pub struct OneSecret {
+pub(crate) struct OneSecret {
     /// The name.
     pub secret: String,
     /// The tenant that owns the secret. If absent, the secret is cluster-scoped.
@@ -161,7 +161,7 @@ impl Check for RemoveSecret {}
 /// A secret's metadata. The value is never returned.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
-pub struct SecretRecord {
+pub(crate) struct SecretRecord {
     /// `<tenant>/<name>`.
     pub id: String,
     /// The name.

@@ -76,7 +76,7 @@ impl SecretRow {
 
     /// `SEC-4` The associated data that a version's ciphertext is bound to. Each part has a length
     /// prefix, so the encoding is unambiguous.
-    pub fn bound_to(&self, view: &View, key: &str) -> Vec<u8> {
+    pub(crate) fn bound_to(&self, view: &View, key: &str) -> Vec<u8> {
         let lineage = view.formation().map_or("", |formation| formation.lineage.as_str());
         let version = self.version.to_string();
         let mut bound = b"palisade secret v1".to_vec();
@@ -153,7 +153,7 @@ impl RingRow {
         Ok(RING.get(view, &RING_KEY.to_owned())?.map(|row| row.value).unwrap_or_default())
     }
 
-    pub fn in_state(&self, state: KeyState) -> Option<&KeyRow> {
+    pub(crate) fn in_state(&self, state: KeyState) -> Option<&KeyRow> {
         self.keys.iter().find(|key| key.state == state)
     }
 
@@ -166,7 +166,7 @@ impl RingRow {
         self.keys.iter_mut().filter(|key| key.state == from).for_each(|key| key.state = to);
     }
 
-    pub fn next_version(&self) -> u64 {
+    pub(crate) fn next_version(&self) -> u64 {
         self.keys.iter().map(|key| key.version).max().unwrap_or(0) + 1
     }
 

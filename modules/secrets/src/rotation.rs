@@ -43,7 +43,7 @@ const STEPS_MAX: usize = 50;
 /// Metadata of a key that encrypts secrets. The key material is never returned.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
-pub struct SecretKeyRecord {
+pub(crate) struct SecretKeyRecord {
     /// The key ID, which names its file: `pki/secrets-<id>.key`.
     pub id: String,
     /// The version number, starting at 1.
@@ -66,7 +66,7 @@ pub struct SecretKeyRecord {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(rename = "SecretKeyRotation")]
-pub struct RotationRecord {
+pub(crate) struct RotationRecord {
     /// The version that the next key will have.
     pub version: u64,
     /// A description of what happens next.

@@ -21,9 +21,10 @@ use palisade_testing::Bench;
 use serde_json::{Value, json};
 
 use crate::{
-    KeyState, SECRETS_MAX, SecretsModule,
+    KeyState, SecretsModule,
     keyring::{Ask, KeyRing, file_name},
     lose_keys,
+    methods::SECRETS_MAX,
     port::Port,
     records::{RingRow, SECRETS, SecretRow, sealed_with},
     rotation::KEYS_KIND,

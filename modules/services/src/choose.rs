@@ -6,7 +6,7 @@ use crate::{
 };
 
 /// A requirement on one node.
-pub struct Question<'a> {
+pub(crate) struct Question<'a> {
     pub tenant: &'a str,
     pub node: &'a str,
     pub provision: &'a str,
@@ -19,13 +19,13 @@ pub struct Question<'a> {
 
 /// Why a requirement gets no provider. The text says how to fix it.
 #[derive(Debug, PartialEq, Eq)]
-pub enum Refusal {
+pub(crate) enum Refusal {
     NoProvider(String),
     SeveralProviders(String),
 }
 
 impl Refusal {
-    pub fn into_text(self) -> String {
+    pub(crate) fn into_text(self) -> String {
         let (Self::NoProvider(text) | Self::SeveralProviders(text)) = self;
         text
     }
@@ -43,7 +43,7 @@ impl Question<'_> {
     }
 
     /// `SVC-1`: the only candidate, or a refusal that says how to fix it.
-    pub fn choose(&self, candidates: &[Provider]) -> Result<Provider, Refusal> {
+    pub(crate) fn choose(&self, candidates: &[Provider]) -> Result<Provider, Refusal> {
         let Self { node, provision, .. } = self;
         let mut admitted: Vec<&Provider> = candidates.iter().filter(|p| self.admits(p)).collect();
         admitted.sort();

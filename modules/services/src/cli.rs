@@ -11,7 +11,7 @@ fn ports(record: &Value) -> String {
     record["ports"].as_object().into_iter().flatten().map(port).collect::<Vec<_>>().join(",")
 }
 
-pub fn service() -> CliGroup {
+pub(crate) fn service() -> CliGroup {
     let tenant = || CliArg::flag("tenant", "The tenant").value_name("NAME");
     let list = CliCommand::new("ls", "services.list").about("List services").alias("list");
     let show = CliCommand::new("show", "services.get")
@@ -48,7 +48,7 @@ pub fn service() -> CliGroup {
         .command(pins)
 }
 
-pub fn bundle() -> CliGroup {
+pub(crate) fn bundle() -> CliGroup {
     let name = || CliArg::positional("bundle", "The bundle's name");
     let target = || {
         [

@@ -19,14 +19,14 @@ use crate::{
 
 /// The workloads' share of a node's plan, and how it came about.
 #[derive(Default)]
-pub struct Consumers {
+pub(crate) struct Consumers {
     pub plan: Plan,
     pub bindings: BTreeMap<String, Binding>,
     /// The rows without a node, which remember each workload's sole provider.
     pub defaults: BTreeMap<String, Binding>,
 }
 
-pub fn resolve(reader: &mut Reader, residents: &[ResidentGroup]) -> Result<Consumers> {
+pub(crate) fn resolve(reader: &mut Reader, residents: &[ResidentGroup]) -> Result<Consumers> {
     let mut all = Consumers::default();
     for resident in residents.iter().filter(|one| one.spec.is_related()) {
         let (spec, own) = (&resident.spec, Provider::workload(&resident.spec.name));

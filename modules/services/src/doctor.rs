@@ -9,7 +9,7 @@ use crate::{
     some_of,
 };
 
-pub fn findings(cx: &Context, view: &View) -> Result<Vec<Finding>> {
+pub(crate) fn findings(cx: &Context, view: &View) -> Result<Vec<Finding>> {
     let mut unresolved = Vec::new();
     for (_, row) in BINDINGS.by_index(view, REFUSED, REFUSED)? {
         let row = row.value;

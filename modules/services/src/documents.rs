@@ -11,7 +11,7 @@ const NOTE: &str = "Written by Palisade. Do not edit: your changes will be overw
 
 /// What one consumer tells its provider.
 #[derive(Clone, Debug, PartialEq, Serialize)]
-pub struct Contribution {
+pub(crate) struct Contribution {
     /// The workload or bundle.
     pub name: String,
     /// A bundle's node.
@@ -23,7 +23,7 @@ pub struct Contribution {
 
 impl Contribution {
     /// A bundle's one endpoint is its node.
-    pub fn of_bundle(name: &str, node: &Node, values: Values) -> Self {
+    pub(crate) fn of_bundle(name: &str, node: &Node, values: Values) -> Self {
         let (instance, address) = (name.to_owned(), node.facts.address.clone());
         let endpoints = vec![Endpoint { instance, address, ..Endpoint::default() }];
         Self { name: name.to_owned(), node: node.name.clone(), values, endpoints }
@@ -35,12 +35,12 @@ fn file(document: &Value) -> File {
 }
 
 /// The file of a requirement.
-pub fn endpoints(service: &str, endpoints: &[Endpoint]) -> File {
+pub(crate) fn endpoints(service: &str, endpoints: &[Endpoint]) -> File {
     file(&json!({ "note": NOTE, "service": service, "endpoints": endpoints }))
 }
 
 /// The file of a receiver, which exists even if nothing contributes.
-pub fn contributions(mut all: Vec<Contribution>) -> File {
+pub(crate) fn contributions(mut all: Vec<Contribution>) -> File {
     all.sort_by(|a, b| (&a.name, &a.node).cmp(&(&b.name, &b.node)));
     file(&json!({ "note": NOTE, "contributions": all }))
 }

@@ -23,7 +23,7 @@ use crate::{
 /// Refusals in one workload's status.
 const REFUSALS_MAX: usize = 8;
 
-pub struct Hooks;
+pub(crate) struct Hooks;
 
 impl Discovery for Hooks {
     fn workload_changed(&self, tx: &mut Tx, tenant: &str, name: &str, related: bool) -> Result<()> {

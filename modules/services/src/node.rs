@@ -28,7 +28,7 @@ use crate::{
 const BATCH_ROWS: usize = 100;
 const BATCH_BYTES: usize = 32 * 1024;
 
-pub struct Resolve;
+pub(crate) struct Resolve;
 
 impl Reconciler for Resolve {
     fn name(&self) -> &'static str {
@@ -232,7 +232,11 @@ fn set_refusal(tx: &mut Tx, id: &NodeId, refusal: String) -> Result<()> {
 }
 
 /// Changes a node's state. An empty state has no row.
-pub fn set_state(tx: &mut Tx, id: &NodeId, change: impl FnOnce(&mut NodeState)) -> Result<()> {
+pub(crate) fn set_state(
+    tx: &mut Tx,
+    id: &NodeId,
+    change: impl FnOnce(&mut NodeState),
+) -> Result<()> {
     let before = tx.get(&STATES, &id.key())?.unwrap_or_default();
     let mut after = before.clone();
     change(&mut after);

@@ -26,7 +26,7 @@ const RECORD_BYTES_MAX: usize = VALUE_BYTES_MAX - 4096;
 const ENDPOINT_LIMITS: [usize; 5] = [256, 64, 16, 4, 1];
 
 /// The part, and whether its plan had to be shortened.
-pub fn of(cx: &Context, view: &View, node: &Node) -> Result<(NodeSpecPart, bool)> {
+pub(crate) fn of(cx: &Context, view: &View, node: &Node) -> Result<(NodeSpecPart, bool)> {
     let mut part = NodeSpecPart::default();
     credentials::add_commands(cx, view, &node.id, &mut part)?;
     if !is_involved(view, &node.id) {

@@ -18,14 +18,18 @@ use crate::{
 };
 
 /// Its keys are `<tenant>/<workload>`.
-pub const KIND: &str = "services.publish";
+pub(crate) const KIND: &str = "services.publish";
 
 /// Endpoints in a service's row at most, by count and by size.
 const ENDPOINTS_MAX: usize = 1000;
 const ENDPOINT_BYTES_MAX: usize = 256 * 1024;
 
 /// Every listed instance of a workload, by name.
-pub fn endpoints(cx: &Context, view: &View, workload: &PublishedWorkload) -> Result<Vec<Listed>> {
+pub(crate) fn endpoints(
+    cx: &Context,
+    view: &View,
+    workload: &PublishedWorkload,
+) -> Result<Vec<Listed>> {
     Ok(first_endpoints(cx, view, workload, usize::MAX)?.0)
 }
 
@@ -137,7 +141,7 @@ fn converge(cx: &Context, tx: &mut Tx, key: &String) -> Result<()> {
     wake::now(tx, &Vec::from_iter(topics), only_endpoints)
 }
 
-pub struct Publish;
+pub(crate) struct Publish;
 
 impl Reconciler for Publish {
     fn name(&self) -> &'static str {

@@ -23,12 +23,12 @@ use crate::{
 
 /// The provider of a requirement, or why there is none.
 #[derive(Clone)]
-pub struct Choice {
+pub(crate) struct Choice {
     pub provider: Result<Provider, String>,
     pub pinned: bool,
 }
 
-pub struct Reader<'a> {
+pub(crate) struct Reader<'a> {
     pub cx: &'a Context,
     pub view: &'a View,
     pub node: &'a Node,
@@ -45,7 +45,7 @@ pub struct Reader<'a> {
 }
 
 impl<'a> Reader<'a> {
-    pub fn new(cx: &'a Context, view: &'a View, node: &'a Node) -> Self {
+    pub(crate) fn new(cx: &'a Context, view: &'a View, node: &'a Node) -> Self {
         Self {
             cx,
             view,
@@ -60,16 +60,16 @@ impl<'a> Reader<'a> {
     }
 
     /// Choices that were made with the stored offers are made again.
-    pub fn set_own_offers(&mut self, offers: BTreeMap<String, Offer>) {
+    pub(crate) fn set_own_offers(&mut self, offers: BTreeMap<String, Offer>) {
         self.own_offers = Some(offers);
         self.choices.clear();
     }
 
-    pub fn note(&mut self, topic: String) {
+    pub(crate) fn note(&mut self, topic: String) {
         *self.topics.entry(topic).or_default() |= self.resolves;
     }
 
-    pub fn service(&mut self, tenant: &str, name: &str) -> Result<Option<Rc<ServiceRow>>> {
+    pub(crate) fn service(&mut self, tenant: &str, name: &str) -> Result<Option<Rc<ServiceRow>>> {
         let key = scoped(tenant, name);
         if !self.services.contains_key(&key) {
             let row = SERVICES.get(self.view, &key)?.map(|row| Rc::new(row.value));
@@ -78,7 +78,7 @@ impl<'a> Reader<'a> {
         Ok(self.services.get(&key).cloned().flatten())
     }
 
-    pub fn offer(&self, provision: &str, provider: &Provider) -> Result<Option<Offer>> {
+    pub(crate) fn offer(&self, provision: &str, provider: &Provider) -> Result<Option<Offer>> {
         let key = Offer::key(provision, provider);
         match &self.own_offers {
             Some(own) if provider.node.as_ref() == Some(&self.node.id) => {
@@ -106,7 +106,7 @@ impl<'a> Reader<'a> {
     }
 
     /// The provider for this node, with its stored pin.
-    pub fn choice(&mut self, tenant: &str, provision: &str) -> Result<Choice> {
+    pub(crate) fn choice(&mut self, tenant: &str, provision: &str) -> Result<Choice> {
         let topic = scoped(tenant, provision);
         if let Some(known) = self.choices.get(&topic).cloned() {
             self.note(topic);
@@ -121,7 +121,7 @@ impl<'a> Reader<'a> {
         Ok(choice)
     }
 
-    pub fn choose(
+    pub(crate) fn choose(
         &self,
         tenant: &str,
         provision: &str,
@@ -146,7 +146,7 @@ impl<'a> Reader<'a> {
     }
 
     /// A provider's ports and endpoints; nothing if it no longer exists.
-    pub fn endpoints(
+    pub(crate) fn endpoints(
         &mut self,
         tenant: &str,
         provision: &str,
@@ -187,7 +187,7 @@ impl<'a> Reader<'a> {
     }
 
     /// What the consumers that resolved to this provider contribute.
-    pub fn contributions(
+    pub(crate) fn contributions(
         &mut self,
         tenant: &str,
         provision: &str,

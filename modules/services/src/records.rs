@@ -16,29 +16,29 @@ use serde_json::Value;
 use crate::bundle::spec::{Bundle, CredentialCommands};
 
 /// What a consumer tells its provider.
-pub type Values = BTreeMap<String, Value>;
+pub(crate) type Values = BTreeMap<String, Value>;
 
 /// The index of rows by the node that they belong to.
-pub const BY_NODE: &str = "node";
+pub(crate) const BY_NODE: &str = "node";
 /// The index of credentials by the [`scoped`] name of the workload that has them.
-pub const BY_CONSUMER: &str = "consumer";
+pub(crate) const BY_CONSUMER: &str = "consumer";
 /// The index of credentials by the [`scoped`] name of the workload that issues them.
-pub const BY_ISSUER: &str = "issuer";
+pub(crate) const BY_ISSUER: &str = "issuer";
 /// The index of services and bundles by what they provide.
-pub const BY_PROVISION: &str = "provision";
+pub(crate) const BY_PROVISION: &str = "provision";
 /// The index of pins and credentials by their provider's node.
-pub const BY_PROVIDER: &str = "provider";
+pub(crate) const BY_PROVIDER: &str = "provider";
 /// The index of contributing bindings by [`receiver_key`].
-pub const BY_RECEIVER: &str = "receiver";
+pub(crate) const BY_RECEIVER: &str = "receiver";
 /// The index of rows that hold a refusal, all under this same word.
-pub const REFUSED: &str = "refused";
+pub(crate) const REFUSED: &str = "refused";
 /// Stands for every node: in the index of assignments, for those with a selector.
-pub const ANY_NODE: &str = "*";
+pub(crate) const ANY_NODE: &str = "*";
 
 /// A workload as others find it.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-pub struct ServiceRow {
+pub(crate) struct ServiceRow {
     pub tenant: String,
     pub name: String,
     /// With its own name.
@@ -60,7 +60,7 @@ pub struct ServiceRow {
 /// An instance that is listed in a service.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
-pub struct Listed {
+pub(crate) struct Listed {
     /// The instance's name.
     pub instance: String,
     /// Its node's id.
@@ -75,7 +75,7 @@ pub struct Listed {
 }
 
 /// Services by [`scoped`] name.
-pub const SERVICES: Table<String, ServiceRow> = Table::new(
+pub(crate) const SERVICES: Table<String, ServiceRow> = Table::new(
     "services",
     &[Index {
         name: BY_PROVISION,
@@ -84,21 +84,21 @@ pub const SERVICES: Table<String, ServiceRow> = Table::new(
 );
 
 /// `<tenant>/<name>`.
-pub fn scoped(tenant: &str, name: &str) -> String {
+pub(crate) fn scoped(tenant: &str, name: &str) -> String {
     format!("{tenant}/{name}")
 }
 
 /// A node's dependency on a topic; see [`crate::wake`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub struct Interest {
+pub(crate) struct Interest {
     pub node: NodeId,
     /// Even a change of endpoints makes the node resolve again.
     pub resolves: bool,
 }
 
 /// Interests by `<topic>/<node id>`.
-pub const INTERESTS: Table<String, Interest> = Table::new(
+pub(crate) const INTERESTS: Table<String, Interest> = Table::new(
     "service_interests",
     &[Index { name: BY_NODE, keys: |row: &Interest| vec![row.node.key()] }],
 );
@@ -106,7 +106,7 @@ pub const INTERESTS: Table<String, Interest> = Table::new(
 /// A workload, or a bundle on one node.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub struct Provider {
+pub(crate) struct Provider {
     pub name: String,
     /// A bundle's node.
     pub node: Option<NodeId>,
@@ -114,7 +114,7 @@ pub struct Provider {
 }
 
 impl Provider {
-    pub fn workload(name: &str) -> Self {
+    pub(crate) fn workload(name: &str) -> Self {
         Self { name: name.to_owned(), node: None, node_name: String::new() }
     }
 }
@@ -131,7 +131,7 @@ impl std::fmt::Display for Provider {
 /// What one requirement resolved to on one node.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-pub struct Binding {
+pub(crate) struct Binding {
     /// Absent in the row that remembers a workload's last sole provider, for nodes that it is new on.
     pub node: Option<NodeId>,
     pub node_name: String,
@@ -151,12 +151,12 @@ pub struct Binding {
 }
 
 impl Binding {
-    pub fn key(&self) -> String {
+    pub(crate) fn key(&self) -> String {
         let node = self.node.as_ref().map_or("", NodeId::as_str);
         format!("{}/{}/{}/{node}", self.tenant, self.consumer, self.provision)
     }
 
-    pub fn is_bundle(&self) -> bool {
+    pub(crate) fn is_bundle(&self) -> bool {
         self.consumer.starts_with("bundle/")
     }
 
@@ -167,13 +167,13 @@ impl Binding {
 }
 
 /// The key in [`BY_RECEIVER`].
-pub fn receiver_key(tenant: &str, provision: &str, provider: &Provider) -> String {
+pub(crate) fn receiver_key(tenant: &str, provision: &str, provider: &Provider) -> String {
     let node = provider.node.as_ref().map_or("", NodeId::as_str);
     format!("{tenant}/{provision}/{}/{node}", provider.name)
 }
 
 /// The prefix of the keys of a workload's bindings.
-pub fn bindings_of(tenant: &str, workload: &str) -> String {
+pub(crate) fn bindings_of(tenant: &str, workload: &str) -> String {
     format!("{tenant}/workload/{workload}/")
 }
 
@@ -182,7 +182,7 @@ fn if_refused(refusal: &str) -> Vec<String> {
 }
 
 /// Bindings by [`Binding::key`].
-pub const BINDINGS: Table<String, Binding> = Table::new(
+pub(crate) const BINDINGS: Table<String, Binding> = Table::new(
     "service_bindings",
     &[
         Index { name: BY_NODE, keys: |row: &Binding| row.node.iter().map(NodeId::key).collect() },
@@ -194,7 +194,7 @@ pub const BINDINGS: Table<String, Binding> = Table::new(
 /// What a bundle on one node provides to the mesh.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub struct Offer {
+pub(crate) struct Offer {
     pub provision: String,
     pub provider: Provider,
     pub address: String,
@@ -208,14 +208,14 @@ pub struct Offer {
 }
 
 impl Offer {
-    pub fn key(provision: &str, provider: &Provider) -> String {
+    pub(crate) fn key(provision: &str, provider: &Provider) -> String {
         let node = provider.node.as_ref().map_or("", NodeId::as_str);
         format!("{provision}/{node}/{}", provider.name)
     }
 }
 
 /// Offers by [`Offer::key`].
-pub const OFFERS: Table<String, Offer> = Table::new(
+pub(crate) const OFFERS: Table<String, Offer> = Table::new(
     "service_offers",
     &[Index {
         name: BY_NODE,
@@ -226,7 +226,7 @@ pub const OFFERS: Table<String, Offer> = Table::new(
 /// A node's choice among providers.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub struct Pin {
+pub(crate) struct Pin {
     pub node: NodeId,
     pub node_name: String,
     pub provision: String,
@@ -237,7 +237,7 @@ pub struct Pin {
 }
 
 /// Pins by `<node id>/<provision>`.
-pub const PINS: Table<String, Pin> = Table::new(
+pub(crate) const PINS: Table<String, Pin> = Table::new(
     "service_pins",
     &[Index {
         name: BY_PROVIDER,
@@ -246,7 +246,7 @@ pub const PINS: Table<String, Pin> = Table::new(
 );
 
 /// Bundles by name.
-pub const BUNDLES: Table<String, Bundle> = Table::new(
+pub(crate) const BUNDLES: Table<String, Bundle> = Table::new(
     "bundles",
     &[Index { name: BY_PROVISION, keys: |row: &Bundle| row.provisions().into_keys().collect() }],
 );
@@ -254,7 +254,7 @@ pub const BUNDLES: Table<String, Bundle> = Table::new(
 /// Says that a bundle belongs on a node, or on every node with certain labels.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-pub struct Assignment {
+pub(crate) struct Assignment {
     pub bundle: String,
     pub node: Option<NodeId>,
     pub node_name: String,
@@ -263,7 +263,7 @@ pub struct Assignment {
 }
 
 impl Assignment {
-    pub fn key(&self) -> String {
+    pub(crate) fn key(&self) -> String {
         match &self.node {
             Some(node) => format!("{}/node/{node}", self.bundle),
             None => format!("{}/labels/{}", self.bundle, serde_json::json!(self.selector)),
@@ -271,7 +271,7 @@ impl Assignment {
     }
 
     /// The flags of `palisade bundle assign` that select its nodes.
-    pub fn flags(&self) -> String {
+    pub(crate) fn flags(&self) -> String {
         let labels = self.selector.iter().map(|(key, value)| format!("--label {key}={value}"));
         match &self.node {
             Some(_) => format!("--node {}", self.node_name),
@@ -282,7 +282,7 @@ impl Assignment {
 }
 
 /// Assignments by [`Assignment::key`].
-pub const ASSIGNMENTS: Table<String, Assignment> = Table::new(
+pub(crate) const ASSIGNMENTS: Table<String, Assignment> = Table::new(
     "bundle_assignments",
     &[Index {
         name: BY_NODE,
@@ -293,7 +293,7 @@ pub const ASSIGNMENTS: Table<String, Assignment> = Table::new(
 /// What a node's bundles resolved to.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-pub struct Declaration {
+pub(crate) struct Declaration {
     pub bundles: BTreeMap<String, Files>,
     pub instances: Vec<BundleInstance>,
 }
@@ -301,7 +301,7 @@ pub struct Declaration {
 /// An instance of a bundle.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub struct BundleInstance {
+pub(crate) struct BundleInstance {
     pub spec: InstanceSpec,
     /// The ids of the credentials that it waits for, by variable.
     pub credentials: BTreeMap<String, String>,
@@ -311,12 +311,12 @@ pub struct BundleInstance {
 }
 
 /// The last good declaration, by node id.
-pub const DECLARATIONS: Table<String, Declaration> = Table::new("bundle_declarations", &[]);
+pub(crate) const DECLARATIONS: Table<String, Declaration> = Table::new("bundle_declarations", &[]);
 
 /// The state of a node's bundles.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-pub struct NodeState {
+pub(crate) struct NodeState {
     /// Why they do not resolve.
     pub refusal: String,
     /// What the agent last reported of their instances.
@@ -327,12 +327,12 @@ pub struct NodeState {
 }
 
 /// States by node id.
-pub const STATES: Table<String, NodeState> = Table::new("bundle_states", &[]);
+pub(crate) const STATES: Table<String, NodeState> = Table::new("bundle_states", &[]);
 
 /// The stage of a credential.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
-pub enum Stage {
+pub(crate) enum Stage {
     /// Its secret does not exist yet.
     New,
     /// The provider runs its `issue` command.
@@ -346,7 +346,7 @@ pub enum Stage {
 /// A credential of a workload, or of a bundle on one node, with one provider.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub struct Credential {
+pub(crate) struct Credential {
     /// The node of a bundle that is the consumer.
     pub node: Option<NodeId>,
     /// The tenant of the consumer, the provider and the secret.
@@ -383,7 +383,7 @@ pub struct Credential {
 /// When an attempt of a provider's command must have succeeded.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub struct Deadline {
+pub(crate) struct Deadline {
     /// The instance that runs it.
     pub instance: InstanceId,
     /// Logical milliseconds.
@@ -391,7 +391,7 @@ pub struct Deadline {
 }
 
 impl Credential {
-    pub fn new(
+    pub(crate) fn new(
         node: Option<NodeId>,
         consumer: String,
         provision: &str,
@@ -416,29 +416,29 @@ impl Credential {
     }
 
     /// Whether its consumer may have it.
-    pub fn is_usable(&self) -> bool {
+    pub(crate) fn is_usable(&self) -> bool {
         let is_early = self.is_reissue || palisade_state::planted::named("credential-not-awaited");
         self.stage == Stage::Issued || (self.stage == Stage::Issuing && is_early)
     }
 
     /// The node that runs the provider's commands.
-    pub fn provider_node(&self) -> Option<&NodeId> {
+    pub(crate) fn provider_node(&self) -> Option<&NodeId> {
         self.provider.node.as_ref().or(self.issuer.as_ref().map(|issuer| &issuer.node))
     }
 
     /// The key in [`BY_CONSUMER`].
-    pub fn consumer_key(&self) -> Option<String> {
+    pub(crate) fn consumer_key(&self) -> Option<String> {
         self.node.is_none().then(|| scoped(&self.tenant, &self.consumer))
     }
 
     /// The key in [`BY_ISSUER`].
-    pub fn issuer_key(&self) -> Option<String> {
+    pub(crate) fn issuer_key(&self) -> Option<String> {
         self.provider.node.is_none().then(|| scoped(&self.tenant, &self.provider.name))
     }
 }
 
 /// Credentials by id, which is also the user name that the provider gets.
-pub const CREDENTIALS: Table<String, Credential> = Table::new(
+pub(crate) const CREDENTIALS: Table<String, Credential> = Table::new(
     "bundle_credentials",
     &[
         Index {
@@ -454,7 +454,7 @@ pub const CREDENTIALS: Table<String, Credential> = Table::new(
     ],
 );
 
-pub fn all() -> Vec<Declared> {
+pub(crate) fn all() -> Vec<Declared> {
     vec![
         SERVICES.declared(),
         INTERESTS.declared(),
@@ -470,7 +470,7 @@ pub fn all() -> Vec<Declared> {
 }
 
 /// Whether a node has instances with ports or relations, or bundles, or is about to find out.
-pub fn is_involved(view: &View, node: &NodeId) -> bool {
+pub(crate) fn is_involved(view: &View, node: &NodeId) -> bool {
     view.work(crate::NODES_KIND, node.as_str()).is_some()
         || INTERESTS.by_index_behind(view, BY_NODE, node.as_str(), "").next().is_some()
 }

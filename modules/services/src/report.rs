@@ -11,7 +11,7 @@ const MESSAGE_CHARS_MAX: usize = 200;
 const FAILURES_MAX: usize = 20;
 const FAILURE_CHARS_MAX: usize = 500;
 
-pub fn take_in(cx: &Context, tx: &mut Tx, node: &NodeId, status: &NodeStatus) -> Result<()> {
+pub(crate) fn take_in(cx: &Context, tx: &mut Tx, node: &NodeId, status: &NodeStatus) -> Result<()> {
     let ours = status.instances.iter().filter(|one| is_ours(&one.id));
     let short = |text: &str| text.chars().take(MESSAGE_CHARS_MAX).collect();
     let seen: BTreeMap<_, _> =

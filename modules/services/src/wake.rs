@@ -20,32 +20,32 @@ const KIND: &str = "services.wake";
 const BATCH_MAX: usize = 2000;
 
 /// The topic of all bundles' definitions.
-pub const BUNDLES_TOPIC: &str = "*bundles";
+pub(crate) const BUNDLES_TOPIC: &str = "*bundles";
 
 /// The topic of the contributions to a provision. That of its providers is its [`crate::records::scoped`] name.
-pub fn contributions_topic(tenant: &str, provision: &str) -> String {
+pub(crate) fn contributions_topic(tenant: &str, provision: &str) -> String {
     format!("{tenant}/+{provision}")
 }
 
-pub fn has_interest(view: &View, topic: &str) -> bool {
+pub(crate) fn has_interest(view: &View, topic: &str) -> bool {
     let prefix = format!("{topic}/");
     let first = view.rows(INTERESTS.name(), prefix.as_bytes(), None).next();
     first.is_some_and(|(key, _)| key.starts_with(prefix.as_bytes()))
 }
 
 /// Resolves a node again, and rebuilds its spec.
-pub fn node(tx: &mut Tx, node: &NodeId) -> Result<()> {
+pub(crate) fn node(tx: &mut Tx, node: &NodeId) -> Result<()> {
     tx.enqueue(NODES_KIND, node.as_str())?;
     invalidate(tx, node)
 }
 
 /// Wakes a topic's nodes after this transaction. The topic [`ANY_NODE`] has all nodes.
-pub fn later(tx: &mut Tx, topic: &str) -> Result<()> {
+pub(crate) fn later(tx: &mut Tx, topic: &str) -> Result<()> {
     Ok(tx.enqueue(KIND, topic)?)
 }
 
 /// Wakes the topics' nodes in this transaction, as far as they fit into it.
-pub fn now(tx: &mut Tx, topics: &[String], only_endpoints: bool) -> Result<()> {
+pub(crate) fn now(tx: &mut Tx, topics: &[String], only_endpoints: bool) -> Result<()> {
     let mut left = BATCH_MAX;
     for topic in topics {
         let interests = tx.scan(&INTERESTS, format!("{topic}/").as_bytes())?;
@@ -65,7 +65,7 @@ pub fn now(tx: &mut Tx, topics: &[String], only_endpoints: bool) -> Result<()> {
 }
 
 /// Wakes any number of nodes.
-pub async fn all(cx: &ReconcileContext, nodes: &[NodeId]) -> Result<()> {
+pub(crate) async fn all(cx: &ReconcileContext, nodes: &[NodeId]) -> Result<()> {
     for batch in nodes.chunks(BATCH_MAX) {
         cx.commit(|tx| batch.iter().try_for_each(|id| node(tx, id))).await?;
     }
@@ -73,7 +73,7 @@ pub async fn all(cx: &ReconcileContext, nodes: &[NodeId]) -> Result<()> {
 }
 
 /// Wakes a topic's nodes; its keys are topics.
-pub struct FanOut;
+pub(crate) struct FanOut;
 
 impl Reconciler for FanOut {
     fn name(&self) -> &'static str {

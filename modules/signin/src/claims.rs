@@ -135,7 +135,7 @@ impl<'a> Conditions<'a> {
     }
 
     /// Why the conditions would admit strangers who share the issuer. `SIGN-3`
-    pub fn too_wide(&self, provider: &Provider) -> Option<&'static str> {
+    pub(crate) fn too_wide(&self, provider: &Provider) -> Option<&'static str> {
         let (issuer, is_ci) = (provider.issuer.as_str(), provider.kind == Kind::Ci);
         let is_narrowed = |narrows: &dyn Fn(&str, &str) -> bool| {
             self.0.iter().any(|(claim, all)| all.iter().all(|pattern| narrows(claim, pattern)))

@@ -49,7 +49,7 @@ impl<'a> Transport<'a> {
         Self { issuer, published, secret, failure: Mutex::default() }
     }
 
-    pub fn take_failure(&self) -> Option<Error> {
+    pub(crate) fn take_failure(&self) -> Option<Error> {
         self.failure.lock().unwrap_or_else(PoisonError::into_inner).take()
     }
 

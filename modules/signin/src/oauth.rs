@@ -154,7 +154,7 @@ impl Issuer {
     }
 
     /// The address at which the person signs in.
-    pub async fn authorize_url(&self, flow: &Flow<'_>) -> Result<String> {
+    pub(crate) async fn authorize_url(&self, flow: &Flow<'_>) -> Result<String> {
         let redirect = flow.redirect(self)?;
         let discovery = &self.published().await?.discovery;
         let url = self.endpoint(discovery.authorization_endpoint.as_ref(), "sign-in", AuthUrl::new);

@@ -75,7 +75,7 @@ impl Provider {
         format!("{SECRET_PREFIX}{}", self.name)
     }
 
-    pub fn client_secret(&self, cx: &MethodContext, view: &View) -> Result<Option<String>> {
+    pub(crate) fn client_secret(&self, cx: &MethodContext, view: &View) -> Result<Option<String>> {
         if !self.has_client_secret {
             return Ok(None);
         }

@@ -66,7 +66,7 @@ pub(crate) struct Rule {
 }
 
 impl Rule {
-    pub fn selects(&self, node: &Node) -> bool {
+    pub(crate) fn selects(&self, node: &Node) -> bool {
         node.is_member() && self.matches(&node.name, &node.labels)
     }
 

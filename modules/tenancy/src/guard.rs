@@ -5,16 +5,6 @@ use palisade_state::Tx;
 
 use crate::{quota, sweep::Modules};
 
-/// A service by which one module can keep a tenant from being deleted without force. Prefer
-/// [`Module::tenant_losses`](palisade_contract::Module::tenant_losses), which any number of modules can implement.
-pub trait RemovalGuard: Send + Sync {
-    /// What deleting the tenant would destroy, such as `2 machines`.
-    ///
-    /// # Errors
-    /// A record cannot be read.
-    fn at_stake(&self, tx: &mut Tx, tenant: &str) -> Result<Option<String>>;
-}
-
 /// Adds all that a tenant would lose to the plan of its forced deletion.
 pub(crate) fn record_losses(
     cx: &Context,
@@ -42,9 +32,6 @@ pub(crate) fn refuse_losses(
         for module in modules.all()? {
             lost.extend(module.tenant_losses(cx, tx, tenant)?.iter().map(ToString::to_string));
         }
-    }
-    if let Some(guard) = cx.optional_service::<dyn RemovalGuard>() {
-        lost.extend(guard.at_stake(tx, tenant)?);
     }
     // A plugin can charge for workloads without listing them.
     if lost.is_empty() && used.workloads > 0 {

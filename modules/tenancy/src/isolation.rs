@@ -38,7 +38,7 @@ pub trait TenantUsers: Send + Sync {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(rename = "TenantIsolation")]
-pub struct Isolation {
+pub(crate) struct Isolation {
     /// Whether the tenant's processes run as its own unprivileged user, with `no_new_privs`.
     pub enabled: bool,
     /// The user and group ID of that user. Absent until isolation is first enabled.
@@ -146,7 +146,7 @@ pub fn names_other_tenant(view: &View, tenant: &str, user: &str) -> Result<bool>
 /// Input of `tenants.setIsolation`.
 #[derive(Clone, Debug, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-pub struct SetIsolation {
+pub(crate) struct SetIsolation {
     /// The name.
     pub tenant: String,
     /// Whether the tenant's processes run as its own unprivileged user. If not, they can run as any
@@ -159,7 +159,7 @@ impl Check for SetIsolation {}
 /// Input and output of `tenants.setDefaultIsolation`.
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-pub struct DefaultIsolation {
+pub(crate) struct DefaultIsolation {
     /// Whether tenants that are created from now on are isolated.
     pub enabled: bool,
 }

@@ -29,17 +29,10 @@ use palisade_contract::{
 };
 use palisade_state::{Declared, Tx, View};
 
-pub use guard::RemovalGuard;
-pub use isolation::{DefaultIsolation, Isolation, SetIsolation, TenantUsers, names_other_tenant};
+pub use isolation::{TenantUsers, names_other_tenant};
 pub use limits::{LimitRule, Limits, has_resource_quotas};
-pub use methods::{
-    CreateTenant, ListTenants, NewQuotas, OneTenant, RemoveTenant, SuspendTenant, UpdateTenant,
-};
 pub use records::State;
-pub use responses::{
-    DeletedRecord, QuotaRecord, SuspendedRecord, TenantRecord, UsageRecord, UsedRecord,
-};
-pub use sweep::{SWEEP_EVERY, SWEEP_KIND};
+pub(crate) use sweep::SWEEP_KIND;
 
 use records::{CHARGES, TEARDOWNS, TENANTS, TenantRow, USAGE};
 

@@ -21,7 +21,6 @@ const HOSTS_DEFAULT: u64 = 1000;
 /// What a tenant's instances and tasks must say about one resource.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-#[non_exhaustive]
 pub struct LimitRule {
     /// The limit for a spec that has none, in thousandths of a CPU or in bytes.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -33,7 +32,6 @@ pub struct LimitRule {
 /// A tenant's rules for resource limits.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-#[non_exhaustive]
 pub struct Limits {
     /// The rule for `cpu-limit`.
     pub cpu: LimitRule,

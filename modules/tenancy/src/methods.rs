@@ -30,7 +30,7 @@ const REASON_MAX: usize = 500;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 #[schemars(rename = "QuotaUpdate")]
-pub struct NewQuotas {
+pub(crate) struct NewQuotas {
     /// Number of workloads.
     #[serde(default, deserialize_with = "said")]
     pub workloads: Option<Option<u64>>,
@@ -94,7 +94,7 @@ const RESERVED: [&str; 2] = ["secret", "subscription"];
 /// Input of `tenants.create`.
 #[derive(Clone, Debug, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-pub struct CreateTenant {
+pub(crate) struct CreateTenant {
     /// The tenant name. The names of deleted tenants cannot be reused.
     pub name: String,
     /// The tenant's quotas. An omitted quota is unlimited.
@@ -120,7 +120,7 @@ impl Check for CreateTenant {
 /// Input of `tenants.list`.
 #[derive(Clone, Debug, Default, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-pub struct ListTenants {
+pub(crate) struct ListTenants {
     /// Return only this tenant.
     #[serde(default)]
     pub tenant: Option<String>,
@@ -135,7 +135,7 @@ impl Check for ListTenants {}
 #[derive(Clone, Debug, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 #[schemars(rename = "TenantSelector")]
-pub struct OneTenant {
+pub(crate) struct OneTenant {
     /// The name.
     pub tenant: String,
 }
@@ -145,7 +145,7 @@ impl Check for OneTenant {}
 /// Input of `tenants.update`.
 #[derive(Clone, Debug, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-pub struct UpdateTenant {
+pub(crate) struct UpdateTenant {
     /// The name.
     pub tenant: String,
     /// The quotas to change.
@@ -161,7 +161,7 @@ impl Check for UpdateTenant {
 /// Input of `tenants.suspend`.
 #[derive(Clone, Debug, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-pub struct SuspendTenant {
+pub(crate) struct SuspendTenant {
     /// The name.
     pub tenant: String,
     /// The reason, which is shown to the tenant's users.
@@ -182,7 +182,7 @@ impl Check for SuspendTenant {
 /// Input of `tenants.remove`.
 #[derive(Clone, Debug, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-pub struct RemoveTenant {
+pub(crate) struct RemoveTenant {
     /// The name.
     pub tenant: String,
     /// Delete the tenant even if it has workloads, volumes, secrets, jobs, machines or other resources. They are lost.

@@ -16,7 +16,7 @@ use crate::{
 /// A tenant's quotas. An absent quota is unlimited.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
-pub struct QuotaRecord {
+pub(crate) struct QuotaRecord {
     /// Number of workloads.
     pub workloads: Option<u64>,
     /// Total desired instance count of all workloads.
@@ -31,7 +31,7 @@ pub struct QuotaRecord {
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(rename = "QuotaUsage")]
-pub struct UsedRecord {
+pub(crate) struct UsedRecord {
     /// Number of workloads.
     pub workloads: u64,
     /// Total desired instance count of all workloads.
@@ -46,7 +46,7 @@ pub struct UsedRecord {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(rename = "TenantSuspension")]
-pub struct SuspendedRecord {
+pub(crate) struct SuspendedRecord {
     /// The time at which this happened.
     pub at: String,
     /// The principal that suspended it.
@@ -59,7 +59,7 @@ pub struct SuspendedRecord {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(rename = "TenantDeletion")]
-pub struct DeletedRecord {
+pub(crate) struct DeletedRecord {
     /// The time at which this happened.
     pub at: String,
     /// The principal that deleted it.
@@ -75,7 +75,7 @@ pub struct DeletedRecord {
 /// A tenant.
 #[derive(Clone, Debug, PartialEq, Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
-pub struct TenantRecord {
+pub(crate) struct TenantRecord {
     /// The name.
     pub name: String,
     /// `active`, `suspended`, `deleting` or `deleted`.
@@ -119,7 +119,7 @@ impl Default for TenantRecord {
 /// A tenant's usage and remaining amount for each quota.
 #[derive(Clone, Debug, PartialEq, Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
-pub struct UsageRecord {
+pub(crate) struct UsageRecord {
     /// The tenant.
     pub tenant: String,
     /// The current state.

@@ -28,10 +28,10 @@ use crate::{
 };
 
 /// The reconciler; its keys are names of tenants that are being deleted.
-pub const SWEEP_KIND: &str = "tenancy.sweep";
+pub(crate) const SWEEP_KIND: &str = "tenancy.sweep";
 
 /// The retry interval after a module's failure, and the longest one of a teardown that is waiting for a module.
-pub const SWEEP_EVERY: Duration = Duration::from_secs(30);
+pub(crate) const SWEEP_EVERY: Duration = Duration::from_secs(30);
 
 /// The shortest retry interval of a teardown that is waiting for a module.
 const PAUSE_MIN: Duration = Duration::from_secs(1);

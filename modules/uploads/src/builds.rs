@@ -161,11 +161,12 @@ pub(crate) fn open(cx: &MethodContext, view: &View, input: StartBuild) -> Result
         return Err(Error::new(Code::InvalidState, detail).hint("run the command again"));
     }
 
-    let mut grant = Grant::default();
-    grant.slots = build_slots(view, &node.id)?;
-    grant.bytes_max = node_limit(view, &tenant)?.unwrap_or(u64::MAX);
-    grant.tenant = tenant;
-    grant.app = input.app;
+    let grant = Grant {
+        slots: build_slots(view, &node.id)?,
+        bytes_max: node_limit(view, &tenant)?.unwrap_or(u64::MAX),
+        tenant,
+        app: input.app,
+    };
     Ok(TransferTarget::new(node.id, grant.to_string()))
 }
 

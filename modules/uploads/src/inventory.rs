@@ -19,7 +19,6 @@ pub struct Inventory(pub(crate) SpecTables);
 
 /// An upload that a spec names.
 #[derive(Clone, Debug)]
-#[non_exhaustive]
 pub struct UsedUpload {
     /// Its tenant and digest.
     pub id: UploadId,
@@ -31,7 +30,6 @@ pub struct UsedUpload {
 
 /// What has come of [`Inventory::adopt`].
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Adoption {
     /// The node has not confirmed its copy yet.
     Pending,

@@ -17,7 +17,6 @@ use serde_json::Value;
 
 /// The module.
 #[derive(Debug, Default)]
-#[non_exhaustive]
 pub struct UsageModule;
 
 fn decimal(value: &Value) -> String {

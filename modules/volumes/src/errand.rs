@@ -138,11 +138,13 @@ pub(crate) fn notify(
     }
 
     let (kind, key) = step.waker();
-    let mut order = Order::default();
-    order.id = format!("{}-{name}", work_id(&step.reference.job, step.reference.step, 0));
-    order.key = format!("{kind}:{key}:{name}");
-    order.wait_ms = u64::from(WAIT_SECONDS_MAX) * 1000;
-    order.work = work;
+    let order = Order {
+        id: format!("{}-{name}", work_id(&step.reference.job, step.reference.step, 0)),
+        key: format!("{kind}:{key}:{name}"),
+        wait_ms: u64::from(WAIT_SECONDS_MAX) * 1000,
+        work,
+        ..Default::default()
+    };
     enqueue(step, tx, node, order)
 }
 

@@ -22,7 +22,6 @@ pub struct Proof(());
 
 /// Why volumes cannot be switched now.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Obstacle {
     /// A node that cannot be given up is lost, so nobody knows what runs on it. Waiting does not help.
     LostNode {

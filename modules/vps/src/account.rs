@@ -59,7 +59,7 @@ async fn look(
     Ok(seen)
 }
 
-pub async fn run(clients: &Clients, cx: &ReconcileContext, name: &str) -> Result<Run> {
+pub(crate) async fn run(clients: &Clients, cx: &ReconcileContext, name: &str) -> Result<Run> {
     let (view, name) = (cx.view(), name.to_owned());
     let Some(account) = ACCOUNTS.get(&view, &name)?.map(|row| row.value) else {
         return Ok(Run::Done);
@@ -104,7 +104,7 @@ pub async fn run(clients: &Clients, cx: &ReconcileContext, name: &str) -> Result
     Ok(Run::Again)
 }
 
-pub fn reject(tx: &mut Tx, row: &mut AccountRow, message: &str) {
+pub(crate) fn reject(tx: &mut Tx, row: &mut AccountRow, message: &str) {
     (row.standing, row.message) = (Standing::Rejected, message.to_owned());
     let data = json!({"message": message});
     tx.publish("provider.rejected", "", format!("provider/{}", row.spec.name), &data);

@@ -4,7 +4,7 @@ use palisade_contract::cli::{Cell, CliArg, CliColumn, CliCommand, CliGroup, CliW
 use palisade_provider::http::text;
 use serde_json::Value;
 
-pub fn groups() -> Vec<CliGroup> {
+pub(crate) fn groups() -> Vec<CliGroup> {
     vec![provider(), pool(), machine()]
 }
 

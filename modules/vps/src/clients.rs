@@ -16,11 +16,11 @@ use palisade_state::{View, port::timeout};
 use crate::{metrics::Calls, records::AccountRow, spec::AccountSpec};
 
 /// How long one call may take.
-pub const CALL_LIMIT: Duration = Duration::from_secs(120);
+pub(crate) const CALL_LIMIT: Duration = Duration::from_secs(120);
 /// Calls in flight for one account, so that a provider that hangs does not occupy the worker.
 const CALLS_MAX: usize = 8;
 
-pub struct Clients {
+pub(crate) struct Clients {
     pub built_in: Vec<Arc<dyn Provider>>,
     pub calls: Arc<Calls>,
     transport: Transport,
@@ -28,7 +28,7 @@ pub struct Clients {
     open: Mutex<BTreeMap<String, Arc<Connection>>>,
 }
 
-pub struct Connection {
+pub(crate) struct Connection {
     generation: u64,
     calls: Arc<Calls>,
     pub definition: Definition,
@@ -52,7 +52,7 @@ impl Secrets for AccountSecrets {
 }
 
 /// `SEC-17`: the user who rents a machine can read its user data.
-pub fn check_user_data(cx: &Context, view: &View, tenant: &str, name: &str) -> Result<()> {
+pub(crate) fn check_user_data(cx: &Context, view: &View, tenant: &str, name: &str) -> Result<()> {
     let secret = SecretRef { secret: name.to_owned() };
     if cx.ports.secrets.get()?.is_control_plane_only(view, tenant, &secret)? {
         let detail = format!("only the control plane can use the secret {name}");
@@ -64,7 +64,7 @@ pub fn check_user_data(cx: &Context, view: &View, tenant: &str, name: &str) -> R
 }
 
 /// Checks and opens a machine's user data in one view, because the secret may have been restricted since it was named.
-pub fn open_user_data(cx: &Context, tenant: &str, name: &str) -> provider::Result<String> {
+pub(crate) fn open_user_data(cx: &Context, tenant: &str, name: &str) -> provider::Result<String> {
     let view = cx.store.view();
     check_user_data(cx, &view, tenant, name)
         .map_err(|error| Class::InvalidConfig.error(error.detail))?;
@@ -80,12 +80,12 @@ fn open_secret(cx: &Context, view: &View, tenant: &str, name: &str) -> provider:
 }
 
 /// Whether it is the provider of `palisade dev --cloud`, whose machines have neither an SSH server nor a disk to erase.
-pub fn is_emulated(definition: &provider::Definition) -> bool {
+pub(crate) fn is_emulated(definition: &provider::Definition) -> bool {
     definition.id == "dev-cloud"
 }
 
 /// Identifies the account's settings and the versions of its secrets.
-pub fn fingerprint(cx: &Context, view: &View, account: &AccountRow) -> Result<String> {
+pub(crate) fn fingerprint(cx: &Context, view: &View, account: &AccountRow) -> Result<String> {
     let mut parts = vec![account.generation.to_string()];
     for name in &account.secrets {
         let facts = cx.ports.secrets.get()?.facts(view, "", &SecretRef { secret: name.clone() })?;
@@ -95,11 +95,11 @@ pub fn fingerprint(cx: &Context, view: &View, account: &AccountRow) -> Result<St
 }
 
 impl Clients {
-    pub fn new(built_in: Vec<Arc<dyn Provider>>, transport: Transport) -> Self {
+    pub(crate) fn new(built_in: Vec<Arc<dyn Provider>>, transport: Transport) -> Self {
         Self { built_in, calls: Arc::default(), transport, open: Mutex::default() }
     }
 
-    pub fn providers(&self, cx: &Context) -> Result<Vec<Arc<dyn Provider>>> {
+    pub(crate) fn providers(&self, cx: &Context) -> Result<Vec<Arc<dyn Provider>>> {
         let registered = cx.extensions::<dyn Provider>(EXTENSION_KIND)?;
         // A test bench has no registry.
         Ok(if registered.is_empty() {
@@ -109,7 +109,7 @@ impl Clients {
         })
     }
 
-    pub fn check(&self, cx: &Context) -> Result<()> {
+    pub(crate) fn check(&self, cx: &Context) -> Result<()> {
         let mut ids = std::collections::BTreeSet::new();
         for definition in self.providers(cx)?.iter().map(|one| one.definition()) {
             definition.check()?;
@@ -122,7 +122,12 @@ impl Clients {
     }
 
     /// Checks an account's settings and builds its client. It sends nothing.
-    pub fn connect(&self, cx: &Context, spec: &AccountSpec, generation: u64) -> Result<Connection> {
+    pub(crate) fn connect(
+        &self,
+        cx: &Context,
+        spec: &AccountSpec,
+        generation: u64,
+    ) -> Result<Connection> {
         Rebuild::require_active(&cx.store.view(), "call a provider")?;
         let providers = self.providers(cx)?;
         let invalid = |pointer: &str, message| {
@@ -163,7 +168,7 @@ impl Clients {
     }
 
     /// The account's connection for one call, or how long to wait for it.
-    pub fn acquire(
+    pub(crate) fn acquire(
         &self,
         cx: &Context,
         account: &AccountRow,
@@ -191,7 +196,7 @@ impl Clients {
 
 impl Connection {
     /// Runs a call under the time limit. Its error is safe to store. `hidden` is a secret that the call was given.
-    pub async fn call<T: Send>(
+    pub(crate) async fn call<T: Send>(
         &self,
         cx: &Context,
         hidden: Option<String>,
@@ -214,6 +219,6 @@ impl Connection {
     }
 }
 
-pub fn millis(duration: Duration) -> u64 {
+pub(crate) fn millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }

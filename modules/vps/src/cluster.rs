@@ -28,7 +28,7 @@ use crate::{
 
 struct Cluster;
 
-pub fn start(cx: &Context) -> Result<()> {
+pub(crate) fn start(cx: &Context) -> Result<()> {
     // A test provides its own.
     if cx.optional_service::<dyn Fleet>().is_some() {
         return Ok(());

@@ -10,14 +10,14 @@ use crate::{
 };
 
 /// The hours of the longest month.
-pub const MONTH_HOURS: f64 = 744.0;
+pub(crate) const MONTH_HOURS: f64 = 744.0;
 
 /// Hours between two times. Providers bill each one that has begun.
-pub fn hours(from_ms: u64, to_ms: u64) -> f64 {
+pub(crate) fn hours(from_ms: u64, to_ms: u64) -> f64 {
     to_ms.saturating_sub(from_ms).div_ceil(3_600_000) as f64
 }
 
-pub fn monthly_text(offer: Option<&Offer>) -> String {
+pub(crate) fn monthly_text(offer: Option<&Offer>) -> String {
     match offer.and_then(|offer| Some((offer.price_per_hour?, &offer.currency))) {
         Some((price, currency)) => format!("{:.2} {currency} a month", price * MONTH_HOURS),
         None => "price unknown".to_owned(),
@@ -25,7 +25,7 @@ pub fn monthly_text(offer: Option<&Offer>) -> String {
 }
 
 /// Opens or closes a machine's usage window.
-pub fn record_usage(tx: &mut Tx, row: &MachineRow, is_rented: bool) -> Result<()> {
+pub(crate) fn record_usage(tx: &mut Tx, row: &MachineRow, is_rented: bool) -> Result<()> {
     let wall_ms = tx.view().clock().wall_ms;
     let window = match tx.get(&USAGE, &row.key)? {
         Some(window) if window.end_wall_ms.is_none() == is_rented => return Ok(()),
@@ -45,7 +45,6 @@ pub fn record_usage(tx: &mut Tx, row: &MachineRow, is_rented: bool) -> Result<()
 
 /// The time for which one machine was rented.
 #[derive(Clone, Debug, Default)]
-#[non_exhaustive]
 pub struct Rental {
     /// Its tenant; empty for the cluster.
     pub tenant: String,
@@ -81,7 +80,7 @@ fn month(wall_ms: u64) -> Result<(u64, u64), jiff::Error> {
 
 /// What a pool has rented.
 #[derive(Clone, Debug, Default)]
-pub struct Spending {
+pub(crate) struct Spending {
     pub machines: u32,
     /// What its machines cost in a whole month.
     pub monthly: f64,
@@ -91,7 +90,7 @@ pub struct Spending {
 }
 
 impl Spending {
-    pub fn of(view: &View, pool: &str, machines: &[MachineRow]) -> Result<Self> {
+    pub(crate) fn of(view: &View, pool: &str, machines: &[MachineRow]) -> Result<Self> {
         let wall_ms = view.clock().wall_ms;
         let (start, end) = month(wall_ms).map_err(Error::internal)?;
         let count = u32::try_from(machines.len()).unwrap_or(u32::MAX);
@@ -113,7 +112,7 @@ impl Spending {
     }
 
     /// `VPS-3`: counts one more machine, or says which limit forbids it.
-    pub fn add(&mut self, pool: &PoolSpec, offer: &Offer) -> Result<(), String> {
+    pub(crate) fn add(&mut self, pool: &PoolSpec, offer: &Offer) -> Result<(), String> {
         if self.machines >= pool.max {
             return Err(format!("the pool has its maximum of {} machines", pool.max));
         }

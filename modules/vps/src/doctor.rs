@@ -13,7 +13,7 @@ const STUCK_MS: u64 = 1_800_000;
 const SHOWN: usize = 10;
 
 /// Machines that are still rented after their node was removed.
-pub fn without_node(cx: &Context, view: &View) -> Result<Option<Finding>> {
+pub(crate) fn without_node(cx: &Context, view: &View) -> Result<Option<Finding>> {
     let Some(fleet) = cx.optional_service::<dyn Fleet>() else { return Ok(None) };
     let mut items = vec![];
     for (pool, _) in POOLS.all(view)? {
@@ -43,7 +43,7 @@ pub fn without_node(cx: &Context, view: &View) -> Result<Option<Finding>> {
 /// Adds a finding with its check, severity, message and fix, if there are items.
 type Add<'a> = dyn FnMut(&str, Severity, &str, &str, Vec<String>) + 'a;
 
-pub fn findings(view: &View) -> Result<Vec<Finding>> {
+pub(crate) fn findings(view: &View) -> Result<Vec<Finding>> {
     let mut findings = vec![];
     let mut add = |check: &str, severity, what: &str, fix: &str, items: Vec<String>| {
         if !items.is_empty() {

@@ -13,7 +13,7 @@ use crate::{
 };
 
 /// Why the cluster needs a node, given that some of these machines are being removed or are off.
-pub fn needed(
+pub(crate) fn needed(
     cx: &Context,
     view: &View,
     node: &NodeId,
@@ -24,32 +24,32 @@ pub fn needed(
 }
 
 /// The nodes of those machines that are being removed or are off.
-pub fn going(machines: &[MachineRow]) -> Vec<NodeId> {
+pub(crate) fn going(machines: &[MachineRow]) -> Vec<NodeId> {
     let going = machines.iter().filter(|row| row.removal.is_some() || row.is_off());
     going.filter_map(|row| row.node.clone()).collect()
 }
 
 /// An amount of CPU and memory.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Size {
+pub(crate) struct Size {
     pub memory_bytes: u64,
     pub cpu_milli: u64,
 }
 
 impl Size {
     /// What an agent offers on such a machine: 80% of the memory that the kernel leaves.
-    pub fn of(offer: &Offer) -> Self {
+    pub(crate) fn of(offer: &Offer) -> Self {
         Self {
             cpu_milli: offer.vcpu.saturating_mul(1000),
             memory_bytes: offer.memory_bytes / 4 * 3,
         }
     }
 
-    pub fn holds(self, other: Self) -> bool {
+    pub(crate) fn holds(self, other: Self) -> bool {
         self.cpu_milli >= other.cpu_milli && self.memory_bytes >= other.memory_bytes
     }
 
-    pub fn minus(self, other: Self) -> Self {
+    pub(crate) fn minus(self, other: Self) -> Self {
         Self {
             cpu_milli: self.cpu_milli.saturating_sub(other.cpu_milli),
             memory_bytes: self.memory_bytes.saturating_sub(other.memory_bytes),
@@ -59,7 +59,7 @@ impl Size {
 
 /// Equal instances that fit on no node.
 #[derive(Clone, Debug, Default)]
-pub struct Need {
+pub(crate) struct Need {
     /// Their workload.
     pub group: String,
     pub size: Size,
@@ -69,7 +69,7 @@ pub struct Need {
 }
 
 #[derive(Clone, Debug)]
-pub struct NodeLoad {
+pub(crate) struct NodeLoad {
     pub id: NodeId,
     /// Whether it is ready and takes new instances.
     pub is_open: bool,
@@ -83,13 +83,13 @@ pub struct NodeLoad {
     pub has_data: bool,
 }
 
-pub enum Drain {
+pub(crate) enum Drain {
     Running(String),
     Done,
     Failed(String),
 }
 
-pub trait Fleet: Send + Sync {
+pub(crate) trait Fleet: Send + Sync {
     /// Gives a provider pool's nodes a node pool.
     fn ensure_pool(&self, cx: &Context, tx: &mut Tx, pool: &PoolSpec) -> Result<()>;
     fn pending(

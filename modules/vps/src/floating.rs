@@ -15,7 +15,7 @@ use crate::{
     records::{ACCOUNTS, AccountRow, Standing},
 };
 
-pub struct Service(pub Arc<Clients>);
+pub(crate) struct Service(pub Arc<Clients>);
 
 fn find(view: &View, name: &str) -> Result<Option<AccountRow>> {
     Ok(ACCOUNTS.get(view, &name.to_owned())?.map(|row| row.value))

@@ -9,7 +9,7 @@ use palisade_state::{Changes, Tx, View};
 
 use crate::records::{MACHINES, MachineRow};
 
-pub fn checks() -> Vec<HarmCheck> {
+pub(crate) fn checks() -> Vec<HarmCheck> {
     vec![HarmCheck::new(MACHINES.name(), find)]
 }
 
@@ -64,7 +64,7 @@ fn needed_node(
 }
 
 /// Tells the ingress which nodes are about to go with their machines.
-pub struct Departures;
+pub(crate) struct Departures;
 
 impl palisade_inventory::Departures for Departures {
     fn is_going(&self, tx: &mut Tx, node: &NodeId) -> Result<bool> {

@@ -16,11 +16,11 @@ use crate::{
 
 /// This replica's calls and errors, by provider.
 #[derive(Default)]
-pub struct Calls(Mutex<BTreeMap<&'static str, (u64, u64)>>);
+pub(crate) struct Calls(Mutex<BTreeMap<&'static str, (u64, u64)>>);
 
 impl Calls {
     /// Counts a call. A machine that is gone and an operation in progress are ordinary results.
-    pub fn count(&self, provider: &'static str, error: Option<Class>) {
+    pub(crate) fn count(&self, provider: &'static str, error: Option<Class>) {
         let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let (calls, errors) = all.entry(provider).or_default();
         *calls += 1;
@@ -38,7 +38,7 @@ impl Calls {
     }
 }
 
-pub fn register(cx: &Context, clients: &Clients) -> Result<()> {
+pub(crate) fn register(cx: &Context, clients: &Clients) -> Result<()> {
     let Some(collectors) = cx.optional_service::<Collectors>() else { return Ok(()) };
     let providers: Vec<_> = clients.providers(cx)?.iter().map(|one| one.definition().id).collect();
     let calls = Arc::clone(&clients.calls);

@@ -14,14 +14,14 @@ use crate::{
     spec::{AccountSpec, Flavor, PoolSpec},
 };
 
-pub static ACCOUNTS: Table<String, AccountRow> =
+pub(crate) static ACCOUNTS: Table<String, AccountRow> =
     Table::new("provider_accounts", &[Index { name: "secret", keys: |row| row.secrets.clone() }]);
-pub static POOLS: Table<String, PoolRow> = Table::new(
+pub(crate) static POOLS: Table<String, PoolRow> = Table::new(
     "provider_pools",
     &[Index { name: "account", keys: |row| vec![row.spec.account.clone()] }],
 );
 /// By `tenant/name`.
-pub static MACHINES: Table<String, MachineRow> = Table::new(
+pub(crate) static MACHINES: Table<String, MachineRow> = Table::new(
     "machines",
     &[
         Index { name: "pool", keys: |row| vec![row.pool.clone()] },
@@ -35,12 +35,12 @@ pub static MACHINES: Table<String, MachineRow> = Table::new(
     ],
 );
 /// By the machine's key, which sorts by creation time.
-pub static USAGE: Table<String, Window> =
+pub(crate) static USAGE: Table<String, Window> =
     Table::new("machine_usage", &[Index { name: "pool", keys: |row| vec![row.pool.clone()] }]);
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-pub struct AccountRow {
+pub(crate) struct AccountRow {
     pub spec: AccountSpec,
     /// The secrets that it refers to.
     pub secrets: Vec<String>,
@@ -59,7 +59,7 @@ pub struct AccountRow {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 #[schemars(rename = "ProviderAccountPhase")]
-pub enum Standing {
+pub(crate) enum Standing {
     /// Its credentials have not been accepted yet.
     #[default]
     Checking,
@@ -73,7 +73,7 @@ pub enum Standing {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(rename = "OrphanedMachine")]
-pub struct Orphan {
+pub(crate) struct Orphan {
     /// The provider's ID.
     pub id: String,
     /// Its name at the provider.
@@ -86,7 +86,7 @@ pub struct Orphan {
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-pub struct PoolRow {
+pub(crate) struct PoolRow {
     pub spec: PoolSpec,
     /// What autoscaling last did, and when.
     pub decision: String,
@@ -105,7 +105,7 @@ pub struct PoolRow {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 #[schemars(rename = "BootstrapStage")]
-pub enum Stage {
+pub(crate) enum Stage {
     /// The machine is being created, claimed or ordered.
     Claiming,
     /// Its host key and product UUID are being read.
@@ -122,7 +122,7 @@ pub enum Stage {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub enum Removal {
+pub(crate) enum Removal {
     /// Drain its node first, and keep the machine if that fails.
     Drain,
     Delete,
@@ -131,7 +131,7 @@ pub enum Removal {
 /// A server that the account already had.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-pub struct Adoption {
+pub(crate) struct Adoption {
     /// The provider's ID.
     pub server_id: String,
     /// The fingerprint of its SSH host key. Empty if it does not become a node.
@@ -142,7 +142,7 @@ pub struct Adoption {
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-pub struct MachineRow {
+pub(crate) struct MachineRow {
     pub name: String,
     pub tenant: String,
     pub pool: String,
@@ -201,44 +201,44 @@ pub struct MachineRow {
 }
 
 impl MachineRow {
-    pub fn id(&self) -> String {
+    pub(crate) fn id(&self) -> String {
         format!("{}/{}", self.tenant, self.name)
     }
 
     /// How commands select it. Tenants can have machines of the same name.
-    pub fn arguments(&self) -> String {
+    pub(crate) fn arguments(&self) -> String {
         match self.tenant.as_str() {
             "" => self.name.clone(),
             tenant => format!("{} --tenant {tenant}", self.name),
         }
     }
 
-    pub fn work_key(&self) -> String {
+    pub(crate) fn work_key(&self) -> String {
         format!("machine/{}", self.id())
     }
 
-    pub fn save(&self, tx: &mut Tx) -> Result<()> {
+    pub(crate) fn save(&self, tx: &mut Tx) -> Result<()> {
         Ok(tx.put(&MACHINES, &self.id(), self)?)
     }
 
     /// Saves a change of what is wanted.
-    pub fn save_and_wake(&mut self, tx: &mut Tx) -> Result<()> {
+    pub(crate) fn save_and_wake(&mut self, tx: &mut Tx) -> Result<()> {
         self.version += 1;
         self.begin_step(tx.view().clock().now_ms);
         tx.enqueue(KIND, &self.work_key())?;
         self.save(tx)
     }
 
-    pub fn begin_step(&mut self, now_ms: u64) {
+    pub(crate) fn begin_step(&mut self, now_ms: u64) {
         (self.since_ms, self.failures, self.retry_at_ms) = (now_ms, 0, 0);
         self.set_condition("", "");
     }
 
-    pub fn set_condition(&mut self, reason: &str, message: &str) {
+    pub(crate) fn set_condition(&mut self, reason: &str, message: &str) {
         (self.reason, self.message) = (reason.to_owned(), message.to_owned());
     }
 
-    pub fn publish(&self, tx: &mut Tx, kind: &str) {
+    pub(crate) fn publish(&self, tx: &mut Tx, kind: &str) {
         let data = json!({
             "name": self.name, "pool": self.pool, "offer": self.flavor.offer, "node": self.node,
             "reason": self.reason, "message": self.message,
@@ -246,11 +246,11 @@ impl MachineRow {
         tx.publish(kind, &self.tenant, format!("machine/{}", self.name), &data);
     }
 
-    pub fn wake_pool(&self, tx: &mut Tx) -> Result<()> {
+    pub(crate) fn wake_pool(&self, tx: &mut Tx) -> Result<()> {
         Ok(tx.enqueue(KIND, &self.pool)?)
     }
 
-    pub fn phase(&self) -> &'static str {
+    pub(crate) fn phase(&self) -> &'static str {
         match (self.removal, &self.external, self.stage) {
             (Some(Removal::Delete), ..) => "deleting",
             (Some(_), ..) => "draining",
@@ -275,7 +275,7 @@ impl MachineRow {
     }
 
     /// Whether it is stopped, or about to be.
-    pub fn is_off(&self) -> bool {
+    pub(crate) fn is_off(&self) -> bool {
         matches!(self.phase(), "stopping" | "stopped")
     }
 }
@@ -283,7 +283,7 @@ impl MachineRow {
 /// The time for which a machine was rented.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-pub struct Window {
+pub(crate) struct Window {
     pub machine: String,
     pub tenant: String,
     pub pool: String,
@@ -292,15 +292,15 @@ pub struct Window {
     pub end_wall_ms: Option<u64>,
 }
 
-pub fn account(tx: &mut Tx, name: &str) -> Result<AccountRow> {
+pub(crate) fn account(tx: &mut Tx, name: &str) -> Result<AccountRow> {
     let missing = || Error::not_found("provider account", name).hint("run `palisade provider ls`");
     tx.get(&ACCOUNTS, &name.to_owned())?.ok_or_else(missing)
 }
 
-pub fn no_pool(name: &str) -> Error {
+pub(crate) fn no_pool(name: &str) -> Error {
     Error::not_found("provider pool", name).hint("run `palisade provider-pool ls`")
 }
 
-pub fn machines_of(tx: &mut Tx, pool: &str) -> Result<Vec<MachineRow>> {
+pub(crate) fn machines_of(tx: &mut Tx, pool: &str) -> Result<Vec<MachineRow>> {
     Ok(tx.by_index(&MACHINES, "pool", pool)?.into_iter().map(|(_, row)| row).collect())
 }

@@ -15,7 +15,7 @@ use serde_json::{Map, Value};
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(rename = "ProviderAccountSpec", deny_unknown_fields)]
-pub struct AccountSpec {
+pub(crate) struct AccountSpec {
     /// The account's name.
     pub name: String,
     /// The adapter's ID.
@@ -38,7 +38,7 @@ pub struct AccountSpec {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(rename = "ProviderPoolSpec", deny_unknown_fields)]
-pub struct PoolSpec {
+pub(crate) struct PoolSpec {
     /// The pool's name. Its nodes join the node pool of this name.
     pub name: String,
     /// The tenant that owns its machines. Empty for the cluster.
@@ -71,7 +71,7 @@ pub struct PoolSpec {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(rename = "MachineFlavor", deny_unknown_fields)]
-pub struct Flavor {
+pub(crate) struct Flavor {
     /// The flavor's name.
     pub name: String,
     /// The ID of the provider's offer.
@@ -87,7 +87,7 @@ pub struct Flavor {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(rename = "MachineBootstrap", deny_unknown_fields)]
-pub struct Bootstrap {
+pub(crate) struct Bootstrap {
     /// The HTTPS URL of the `palisade` binary.
     pub binary_url: String,
     /// The SHA-256 of that binary, in hex.
@@ -115,20 +115,20 @@ fn one_hour() -> u64 {
 }
 
 /// Collects the rules of one input.
-pub struct Rules<'a>(pub &'a str, pub &'a mut Problems);
+pub(crate) struct Rules<'a>(pub &'a str, pub &'a mut Problems);
 
 impl Rules<'_> {
-    pub fn require(&mut self, field: &str, holds: bool, rule: &str) {
+    pub(crate) fn require(&mut self, field: &str, holds: bool, rule: &str) {
         if !holds {
             self.1.add(format!("{}/{field}", self.0), rule);
         }
     }
 
-    pub fn name(&mut self, field: &str, name: &str) {
+    pub(crate) fn name(&mut self, field: &str, name: &str) {
         self.require(field, is_name(name), &format!("must have {NAME_RULE}"));
     }
 
-    pub fn optional_name(&mut self, field: &str, name: &str) {
+    pub(crate) fn optional_name(&mut self, field: &str, name: &str) {
         if !name.is_empty() {
             self.name(field, name);
         }

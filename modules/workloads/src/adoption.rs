@@ -19,7 +19,6 @@ use crate::{
 
 /// The volume for a `VOLUME`, and the named volume that a spec mounts in its place.
 #[derive(Clone, Debug)]
-#[non_exhaustive]
 pub struct Adoption {
     /// The volume that has the data.
     pub source: VolumeRow,

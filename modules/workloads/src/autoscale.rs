@@ -23,7 +23,6 @@ pub const KIND: &str = crate::records::AUTOSCALE_KIND;
 
 /// A workload with `autoscale`.
 #[derive(Clone, Debug)]
-#[non_exhaustive]
 pub struct Autoscaled {
     /// Its id.
     pub id: WorkloadId,
@@ -42,7 +41,6 @@ pub struct Autoscaled {
 
 /// A healthy instance.
 #[derive(Clone, Debug)]
-#[non_exhaustive]
 pub struct Ready {
     /// Its id.
     pub id: InstanceId,
@@ -54,7 +52,6 @@ pub struct Ready {
 
 /// What the autoscaler has decided.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Decision {
     /// The number of instances.
     pub count: u32,

@@ -43,7 +43,7 @@ const NO_IMAGE_VOLUMES_LABEL: &str = "palisade.noImageVolumes";
 ///
 /// # Errors
 /// A record cannot be read.
-pub fn of(cx: &Context, view: &View, node: &NodeId) -> Result<NodeSpecPart> {
+pub(crate) fn of(cx: &Context, view: &View, node: &NodeId) -> Result<NodeSpecPart> {
     Ok(fitting(cx, view, node, PART_BYTES_MAX)?.0)
 }
 
@@ -51,7 +51,7 @@ pub fn of(cx: &Context, view: &View, node: &NodeId) -> Result<NodeSpecPart> {
 ///
 /// # Errors
 /// A record cannot be read.
-pub fn left_out(cx: &Context, view: &View, nodes: &[Node]) -> Result<Vec<String>> {
+pub(crate) fn left_out(cx: &Context, view: &View, nodes: &[Node]) -> Result<Vec<String>> {
     let mut names = Vec::new();
     for node in nodes {
         names.extend(fitting(cx, view, &node.id, PART_BYTES_MAX)?.1);

@@ -27,7 +27,6 @@ use crate::{
 /// The instance beside which a provider's commands run.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-#[non_exhaustive]
 pub struct Issuer {
     /// Its node.
     pub node: NodeId,
@@ -41,7 +40,6 @@ pub struct Issuer {
 
 /// Why a workload cannot run its credential commands.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Obstacle {
     /// It does not exist, or is being removed.
     Missing,

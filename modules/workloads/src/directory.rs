@@ -21,7 +21,6 @@ pub use crate::{
 
 /// A workload and its instances.
 #[derive(Clone, Debug)]
-#[non_exhaustive]
 pub struct PublishedWorkload {
     /// Its newest spec.
     pub spec: WorkloadSpec,
@@ -31,7 +30,6 @@ pub struct PublishedWorkload {
 
 /// An instance on its node.
 #[derive(Clone, Debug)]
-#[non_exhaustive]
 pub struct Member {
     /// Its id.
     pub id: InstanceId,
@@ -49,7 +47,6 @@ pub struct Member {
 
 /// The instances of one version of a workload on one node, or a task that requires services.
 #[derive(Clone, Debug)]
-#[non_exhaustive]
 pub struct ResidentGroup {
     /// The spec of that version, with the newest `provides`, `contributes` and `discovery`.
     pub spec: WorkloadSpec,

@@ -32,7 +32,6 @@ const BY_SUBJECT: &str = "subject";
 /// An instance on a node.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-#[non_exhaustive]
 pub struct Known {
     /// Its id.
     pub id: InstanceId,
@@ -98,7 +97,6 @@ pub(crate) const REMOVED: Table<String, Known> =
 
 /// Which instances to find.
 #[derive(Clone, Copy, Debug)]
-#[non_exhaustive]
 pub enum Selector<'a> {
     /// Those of a workload, by its name or id. Earlier workloads of that name count too.
     Workload(&'a str),

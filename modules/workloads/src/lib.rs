@@ -87,7 +87,7 @@ use palisade_state::{Declared, Tx, View, past::Kept};
 pub use failover::{residents::Residents, standby_status};
 pub use methods::{Start, WarningCode, WorkloadPlan};
 pub use moves::has_only_image_data;
-pub use records::{Halt, NODES_KIND, Origin, Phase, RECONCILE_KIND, Revert, TIMER_KIND};
+pub use records::{Halt, NODES_KIND, Origin, Phase, RECONCILE_KIND, Revert};
 pub use removal::{refuse_protected_volumes, volumes_lost_with};
 pub use status::{
     WorkloadStatus,

@@ -45,7 +45,7 @@ fn within(tenant: Option<&String>, of: &str) -> bool {
 ///
 /// # Errors
 /// `NOT_FOUND`; `CONFLICT` when several tenants have one of this name.
-pub fn workload(
+pub(crate) fn workload(
     view: &View,
     id_or_name: &str,
     tenant: Option<&String>,
@@ -65,7 +65,7 @@ pub fn workload(
 ///
 /// # Errors
 /// As [`workload`].
-pub fn workload_in(
+pub(crate) fn workload_in(
     tx: &mut Tx,
     id_or_name: &str,
     tenant: Option<&String>,
@@ -98,7 +98,7 @@ pub fn instance(
 ///
 /// # Errors
 /// A record cannot be read.
-pub fn instances_of(view: &View, workload: &WorkloadId) -> Result<Vec<InstanceRow>> {
+pub(crate) fn instances_of(view: &View, workload: &WorkloadId) -> Result<Vec<InstanceRow>> {
     let found = INSTANCES.by_index(view, BY_WORKLOAD, workload.as_str())?;
     let mut rows: Vec<InstanceRow> = found.into_iter().map(|(_, row)| row.value).collect();
     rows.sort_by(|a, b| a.number.cmp(&b.number).then(a.id.cmp(&b.id)));

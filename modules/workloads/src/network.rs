@@ -46,7 +46,6 @@ pub trait Network: Send + Sync {
 
 /// Why nodes may not reach each other, with a sentence for the user.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum NetworkFault {
     /// A node is about to report whether its tunnel works.
     Pending(String),
@@ -56,7 +55,6 @@ pub enum NetworkFault {
 
 /// An instance or a task that is on the network, has a private port, or requires services.
 #[derive(Clone, Debug)]
-#[non_exhaustive]
 pub struct Occupant {
     /// Its id.
     pub id: InstanceId,
@@ -84,7 +82,6 @@ pub struct Occupant {
     serde::Deserialize,
 )]
 #[serde(rename_all = "camelCase")]
-#[non_exhaustive]
 pub enum Standing {
     /// It is stopping, stopped or lost.
     #[default]

@@ -15,7 +15,6 @@ use crate::{
 
 /// An instance that has a node.
 #[derive(Clone, Debug)]
-#[non_exhaustive]
 pub struct Placed {
     /// Its id.
     pub id: InstanceId,

@@ -14,7 +14,6 @@ use crate::{
 
 /// A workload or an instance that exists.
 #[derive(Clone, Debug)]
-#[non_exhaustive]
 pub struct Present {
     /// Its name.
     pub name: String,

@@ -121,7 +121,6 @@ pub trait Routing: Send + Sync {
 /// The state of a route.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
-#[non_exhaustive]
 pub struct RouteStatus {
     /// Where clients reach it.
     pub url: String,
@@ -143,7 +142,6 @@ pub struct RouteStatus {
 
 /// A workload, and the instances that matter to the ingress.
 #[derive(Clone, Debug)]
-#[non_exhaustive]
 pub struct RoutedWorkload {
     /// Its newest spec.
     pub spec: WorkloadSpec,
@@ -161,7 +159,6 @@ pub struct RoutedWorkload {
 
 /// An instance that should get requests.
 #[derive(Clone, Debug)]
-#[non_exhaustive]
 pub struct RoutedInstance {
     /// Its id.
     pub id: InstanceId,

@@ -22,7 +22,7 @@ const SECRETS_MAX: usize = 1024 * 1024;
 ///
 /// # Errors
 /// `UNSUPPORTED` where there are no secrets at all; a record cannot be read.
-pub fn require(
+pub(crate) fn require(
     cx: &Context,
     tx: &mut Tx,
     spec: &WorkloadSpec,
@@ -112,7 +112,11 @@ fn missing(tenant: &str, name: &str) -> String {
 ///
 /// # Errors
 /// A record cannot be read.
-pub fn uses(cx: &Context, view: &View, spec: &WorkloadSpec) -> Result<BTreeMap<String, SecretUse>> {
+pub(crate) fn uses(
+    cx: &Context,
+    view: &View,
+    spec: &WorkloadSpec,
+) -> Result<BTreeMap<String, SecretUse>> {
     let mut uses = BTreeMap::new();
     for (variable, secret) in &spec.all_secrets() {
         let facts = match cx.ports.secrets.filled() {

@@ -38,7 +38,7 @@ pub enum Change {
 
 /// Why a workload gets a new version.
 #[derive(Clone, Debug)]
-pub enum Cause {
+pub(crate) enum Cause {
     /// A user changed the spec with the method that the reason names.
     Edit(VersionReason),
     /// A user resumed a halted rollout.
@@ -64,7 +64,7 @@ impl Cause {
 ///
 /// # Errors
 /// A record cannot be read.
-pub fn get(view: &View, workload: &WorkloadId, version: u64) -> Result<Option<VersionRow>> {
+pub(crate) fn get(view: &View, workload: &WorkloadId, version: u64) -> Result<Option<VersionRow>> {
     Ok(VERSIONS.get(view, &version_key(workload, version))?.map(|row| row.value))
 }
 
@@ -125,7 +125,7 @@ pub(crate) fn stop_delay_ms(view: &View, workload: &WorkloadRow, version: u64) -
 ///
 /// # Errors
 /// A record cannot be read.
-pub fn all(view: &View, workload: &WorkloadId) -> Result<Vec<(u64, VersionRow)>> {
+pub(crate) fn all(view: &View, workload: &WorkloadId) -> Result<Vec<(u64, VersionRow)>> {
     let prefix = format!("{workload}/");
     let mut found = Vec::new();
     for row in VERSIONS.behind(view, &prefix) {
@@ -140,7 +140,7 @@ pub fn all(view: &View, workload: &WorkloadId) -> Result<Vec<(u64, VersionRow)>>
 ///
 /// # Errors
 /// A record cannot be read.
-pub fn rollout(view: &View, workload: &WorkloadRow) -> Result<Option<RolloutRow>> {
+pub(crate) fn rollout(view: &View, workload: &WorkloadRow) -> Result<Option<RolloutRow>> {
     Ok(get(view, &workload.id, workload.template_version)?.and_then(|row| row.rollout))
 }
 
@@ -148,7 +148,7 @@ pub fn rollout(view: &View, workload: &WorkloadRow) -> Result<Option<RolloutRow>
 ///
 /// # Errors
 /// A record cannot be read.
-pub fn rollout_in(tx: &mut Tx, workload: &WorkloadRow) -> Result<Option<RolloutRow>> {
+pub(crate) fn rollout_in(tx: &mut Tx, workload: &WorkloadRow) -> Result<Option<RolloutRow>> {
     let key = version_key(&workload.id, workload.template_version);
     Ok(tx.get(&VERSIONS, &key)?.and_then(|row| row.rollout))
 }
@@ -157,7 +157,7 @@ pub fn rollout_in(tx: &mut Tx, workload: &WorkloadRow) -> Result<Option<RolloutR
 ///
 /// # Errors
 /// A record cannot be read or written.
-pub fn save_rollout(
+pub(crate) fn save_rollout(
     tx: &mut Tx,
     workload: &WorkloadRow,
     rollout: &RolloutRow,
@@ -239,7 +239,7 @@ fn changed_fields(before: &WorkloadSpec, after: &WorkloadSpec) -> Vec<String> {
 ///
 /// # Errors
 /// A record cannot be written.
-pub fn first(tx: &mut Tx, workload: &WorkloadRow, by: &str) -> Result<()> {
+pub(crate) fn first(tx: &mut Tx, workload: &WorkloadRow, by: &str) -> Result<()> {
     put(tx, workload, VersionReason::Apply, by, None, String::new())?;
     store(tx, workload, Change::Created, ("apply", by), &[])
 }
@@ -249,7 +249,7 @@ pub fn first(tx: &mut Tx, workload: &WorkloadRow, by: &str) -> Result<()> {
 ///
 /// # Errors
 /// A record cannot be read or written.
-pub fn advance(
+pub(crate) fn advance(
     tx: &mut Tx,
     before: &WorkloadRow,
     rows: &[InstanceRow],

@@ -13,13 +13,13 @@ use sha2::{Digest, Sha256};
 use crate::http::NOT_PINNED;
 
 #[derive(Debug)]
-pub struct Pinned {
+pub(crate) struct Pinned {
     sha256: String,
     algorithms: WebPkiSupportedAlgorithms,
 }
 
 impl Pinned {
-    pub fn to(sha256: &str) -> Arc<Self> {
+    pub(crate) fn to(sha256: &str) -> Arc<Self> {
         let algorithms = crypto::ring::default_provider().signature_verification_algorithms;
         Arc::new(Self { sha256: sha256.to_owned(), algorithms })
     }

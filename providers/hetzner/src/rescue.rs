@@ -92,7 +92,7 @@ impl Robot {
     }
 
     /// Brings the server into the rescue system.
-    pub async fn rescue_shell(&self, machine: &Machine, call: &Call) -> Result<Shell<'_>> {
+    pub(crate) async fn rescue_shell(&self, machine: &Machine, call: &Call) -> Result<Shell<'_>> {
         let booting = || Class::InProgress.error("the rescue system is booting").after(20);
         let count: usize = call.journal.get(COUNT).and_then(|n| n.parse().ok()).unwrap_or(0);
         if count > 0
@@ -126,7 +126,7 @@ impl Robot {
         Err(booting())
     }
 
-    pub async fn start_install(
+    pub(crate) async fn start_install(
         &self,
         machine: &Machine,
         install: &Install,
@@ -137,7 +137,7 @@ impl Robot {
         Shell::pinned(&self.cx, machine, call)?.launch(&install.token, &script, call).await
     }
 
-    pub async fn finish_install(&self, machine: &Machine, call: &Call) -> Result<()> {
+    pub(crate) async fn finish_install(&self, machine: &Machine, call: &Call) -> Result<()> {
         let shell = Shell::pinned(&self.cx, machine, call)?;
         if call.journal.get(INSTALLED).is_none() {
             shell.finished().await?;

@@ -11,12 +11,12 @@ use serde_json::Value;
 use crate::Snippets;
 
 /// What precedes the key in a description.
-pub const MARK: &str = "palisade-key=";
+pub(crate) const MARK: &str = "palisade-key=";
 /// Notes: the UPID of the task in progress, and when it started.
 const TASK: &str = "task";
 const TASK_STARTED: &str = "taskStarted";
 
-pub struct Pve {
+pub(crate) struct Pve {
     pub config: Config,
     pub cx: ProviderContext,
     pub vmids: RangeInclusive<u64>,
@@ -26,29 +26,29 @@ pub struct Pve {
 }
 
 /// A VM and its configuration.
-pub struct Vm {
+pub(crate) struct Vm {
     pub id: u64,
     pub node: String,
     pub config: Value,
 }
 
 impl Vm {
-    pub fn path(&self, rest: &str) -> String {
+    pub(crate) fn path(&self, rest: &str) -> String {
         format!("/nodes/{}/qemu/{}{rest}", encode(&self.node), self.id)
     }
 
-    pub fn key(&self) -> &str {
+    pub(crate) fn key(&self) -> &str {
         let mut words = text(&self.config, "/description").split_whitespace();
         let key = words.find_map(|word| word.strip_prefix(MARK));
         key.filter(|_| self.config["template"] != 1).unwrap_or_default()
     }
 
-    pub fn lock(&self) -> &str {
+    pub(crate) fn lock(&self) -> &str {
         text(&self.config, "/lock")
     }
 
     /// `status` is a VM's current status, or its entry among the cluster's resources.
-    pub fn machine(&self, status: &Value) -> Machine {
+    pub(crate) fn machine(&self, status: &Value) -> Machine {
         Machine {
             id: self.id.to_string(),
             key: self.key().to_owned(),
@@ -67,7 +67,7 @@ impl Vm {
 }
 
 /// Whether a message says that a storage cannot hold a clone. Proxmox reports that with status 500.
-pub fn is_wrong_storage(message: &str) -> bool {
+pub(crate) fn is_wrong_storage(message: &str) -> bool {
     let has = |words: &[&str]| words.iter().any(|word| message.contains(word));
     has(&["can't clone ", "clone feature is not supported"])
         || has(&["storage '"]) && has(&["does not exist", "not available on node", "is disabled"])
@@ -93,7 +93,7 @@ fn error_of(response: &Response) -> Error {
 }
 
 impl Pve {
-    pub async fn send(
+    pub(crate) async fn send(
         &self,
         method: &str,
         path: &str,
@@ -112,12 +112,12 @@ impl Pve {
         response.body.get("data").cloned().ok_or_else(|| Error::malformed("data"))
     }
 
-    pub async fn read(&self, path: &str, call: &Call) -> Result<Value> {
+    pub(crate) async fn read(&self, path: &str, call: &Call) -> Result<Value> {
         self.send("GET", path, &[], call).await
     }
 
     /// Starts a task, and succeeds if it has already ended well.
-    pub async fn task(
+    pub(crate) async fn task(
         &self,
         method: &str,
         path: &str,
@@ -133,7 +133,7 @@ impl Pve {
     }
 
     /// Succeeds when the machine has no task in progress. A task's failure is reported once.
-    pub async fn await_task(&self, call: &Call) -> Result<()> {
+    pub(crate) async fn await_task(&self, call: &Call) -> Result<()> {
         let Some(upid) = call.journal.get(TASK) else { return Ok(()) };
         let part = |index| upid.split(':').nth(index).unwrap_or_default();
         let running =
@@ -164,12 +164,12 @@ impl Pve {
     }
 
     /// All VMs and containers, which share one range of IDs.
-    pub async fn guests(&self, call: &Call) -> Result<Vec<Value>> {
+    pub(crate) async fn guests(&self, call: &Call) -> Result<Vec<Value>> {
         Ok(items(&self.read("/cluster/resources?type=vm", call).await?, "")?.to_vec())
     }
 
     /// Reads the configuration of a guest. A container has none that matters here.
-    pub async fn open(&self, guest: &Value, call: &Call) -> Result<Vm> {
+    pub(crate) async fn open(&self, guest: &Value, call: &Call) -> Result<Vm> {
         let id = guest["vmid"].as_u64().ok_or_else(|| Error::malformed("vmid"))?;
         let mut vm = Vm { id, node: text(guest, "/node").to_owned(), config: Value::Null };
         if guest["type"] == "qemu" {
@@ -184,7 +184,7 @@ impl Pve {
     }
 
     /// The VM with this ID, on whichever node it is now. Absence counts only in a cluster with a quorum.
-    pub async fn locate(&self, id: &str, call: &Call) -> Result<Option<Vm>> {
+    pub(crate) async fn locate(&self, id: &str, call: &Call) -> Result<Option<Vm>> {
         let Ok(vmid) = id.parse::<u64>() else { return Ok(None) };
         if let Some(guest) = self.guests(call).await?.iter().find(|guest| guest["vmid"] == vmid) {
             return self.open(guest, call).await.map(Some);
@@ -201,7 +201,7 @@ impl Pve {
         }
     }
 
-    pub async fn require_quorum(&self, call: &Call) -> Result<()> {
+    pub(crate) async fn require_quorum(&self, call: &Call) -> Result<()> {
         let status = self.read("/cluster/status", call).await?;
         if items(&status, "")?.iter().any(|one| one["type"] == "cluster" && one["quorate"] != 1) {
             return Err(Class::ProviderError.error("the Proxmox cluster has no quorum"));
@@ -209,7 +209,7 @@ impl Pve {
         Ok(())
     }
 
-    pub async fn owned(&self, id: &str, call: &Call) -> Result<Vm> {
+    pub(crate) async fn owned(&self, id: &str, call: &Call) -> Result<Vm> {
         match self.locate(id, call).await? {
             Some(vm) if vm.key() == call.key.as_str() => Ok(vm),
             Some(_) => Err(Class::AccessDenied.error(format!("VM {id} is not this machine"))),
@@ -218,12 +218,17 @@ impl Pve {
     }
 
     /// The VM's current state, without addresses.
-    pub async fn state(&self, vm: &Vm, call: &Call) -> Result<Machine> {
+    pub(crate) async fn state(&self, vm: &Vm, call: &Call) -> Result<Machine> {
         Ok(vm.machine(&self.read(&vm.path("/status/current"), call).await?))
     }
 
     /// The addresses that the guest agent reports; none while it does not run.
-    pub async fn addresses(&self, vm: &Vm, state: &Machine, call: &Call) -> Result<Vec<String>> {
+    pub(crate) async fn addresses(
+        &self,
+        vm: &Vm,
+        state: &Machine,
+        call: &Call,
+    ) -> Result<Vec<String>> {
         if state.state != State::Running {
             return Ok(vec![]);
         }
@@ -245,7 +250,7 @@ impl Pve {
 
     /// The VM's state and addresses. A refusal to read the addresses must not keep the VM from being recorded or
     /// deleted, so only `get` reports it, which is called for a running machine that has no address.
-    pub async fn describe(&self, vm: &Vm, call: &Call) -> Result<Machine> {
+    pub(crate) async fn describe(&self, vm: &Vm, call: &Call) -> Result<Machine> {
         let machine = self.state(vm, call).await?;
         let addresses = self.addresses(vm, &machine, call).await.unwrap_or_default();
         Ok(Machine { addresses, ..machine })

@@ -15,11 +15,11 @@ use crate::{
 /// How many VMIDs a key may use.
 const PROBES: u64 = 32;
 /// Notes: the VMID that a clone was sent for, and when.
-pub const SLOT: &str = "vmid";
+pub(crate) const SLOT: &str = "vmid";
 const CLONED: &str = "cloneSent";
 
 /// What the VMIDs of a key hold.
-pub enum Slot {
+pub(crate) enum Slot {
     Ours(Vm),
     Free(u64),
     Full,
@@ -42,7 +42,7 @@ impl Pve {
     }
 
     /// Searches all of the key's VMIDs, since an earlier one may have become free after the VM was created.
-    pub async fn slot(&self, guests: &[Value], call: &Call) -> Result<Slot> {
+    pub(crate) async fn slot(&self, guests: &[Value], call: &Call) -> Result<Slot> {
         let (first, count) = (*self.vmids.start(), self.vmids.end() - self.vmids.start() + 1);
         let digest = Sha256::digest(call.key.as_str());
         let hash = digest.iter().take(6).fold(0, |hash, byte| hash << 8 | u64::from(*byte));
@@ -203,7 +203,7 @@ impl Pve {
         Ok(())
     }
 
-    pub async fn create_vm(&self, request: &CreateRequest, call: &Call) -> Result<Machine> {
+    pub(crate) async fn create_vm(&self, request: &CreateRequest, call: &Call) -> Result<Machine> {
         if request.user_data.is_some() && self.mount.is_none() && self.snippets.is_none() {
             return Err(Error::unsupported(
                 "deliver user data; set snippetStorage and snippetDirectory on the account",

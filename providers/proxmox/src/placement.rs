@@ -7,7 +7,7 @@ use sha2::{Digest, Sha256};
 use crate::api::Pve;
 
 /// A way to create a VM.
-pub struct Placement<'a> {
+pub(crate) struct Placement<'a> {
     pub node: &'a str,
     /// The template's entry among the cluster's resources.
     pub template: &'a Value,
@@ -15,7 +15,7 @@ pub struct Placement<'a> {
 
 impl Placement<'_> {
     /// Whether the template is on another node, which works only with shared storage.
-    pub fn is_remote(&self) -> bool {
+    pub(crate) fn is_remote(&self) -> bool {
         self.template["node"] != self.node
     }
 }
@@ -34,13 +34,13 @@ fn rank(key: &Key, node: &str, weight: u64) -> f64 {
 
 impl Pve {
     /// Whether the account may create VMs on a node now.
-    pub fn may_use(&self, node: &Value) -> bool {
+    pub(crate) fn may_use(&self, node: &Value) -> bool {
         let pinned = self.config.text("node");
         node["status"] == "online" && (pinned.is_empty() || node["node"] == pinned)
     }
 
     /// A node's free memory, if a VM of this size fits. Our VMs that do not run yet count as if they did.
-    pub fn room(&self, node: &Value, guests: &[Value], size: &Offer) -> Option<u64> {
+    pub(crate) fn room(&self, node: &Value, guests: &[Value], size: &Offer) -> Option<u64> {
         let waiting = guests.iter().filter(|guest| {
             guest["node"] == node["node"]
                 && guest["status"] != "running"
@@ -58,7 +58,7 @@ impl Pve {
     }
 
     /// The placements to try, best first. The account's own `node` is used even if it is full.
-    pub fn placements<'a>(
+    pub(crate) fn placements<'a>(
         &self,
         (nodes, guests): (&'a [Value], &[Value]),
         templates: &[&'a Value],

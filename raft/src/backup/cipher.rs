@@ -60,7 +60,7 @@ impl Cipher {
     }
 
     /// `None` if this is not the next chunk of this file, as it was written.
-    pub fn decrypt(&mut self, chunk: &[u8]) -> Option<Vec<u8>> {
+    pub(crate) fn decrypt(&mut self, chunk: &[u8]) -> Option<Vec<u8>> {
         let (mut data, nonce) = (chunk.to_vec(), self.nonce());
         let length = self.key.open_in_place(nonce, Aad::empty(), &mut data).ok()?.len();
         data.truncate(length);

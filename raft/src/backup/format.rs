@@ -68,7 +68,7 @@ impl Sums {
         self.frame_head(format, &serde_json::to_vec(head)?)
     }
 
-    pub fn frame_head(&mut self, format: u32, json: &[u8]) -> Result<Vec<u8>, BackupError> {
+    pub(crate) fn frame_head(&mut self, format: u32, json: &[u8]) -> Result<Vec<u8>, BackupError> {
         if json.len() > MAX_HEAD {
             return Err(BackupError::Unfit(format!("a header of {} bytes", json.len())));
         }
@@ -110,7 +110,7 @@ impl Sums {
         content
     }
 
-    pub fn trailer(&self) -> Vec<u8> {
+    pub(crate) fn trailer(&self) -> Vec<u8> {
         let content = self.trailer_content();
         let mut out = Vec::with_capacity(TRAILER);
         out.extend_from_slice(&TRAILER_MARK.to_le_bytes());
@@ -158,7 +158,7 @@ impl Parser {
         self.offset
     }
 
-    pub fn is_ended(&self) -> bool {
+    pub(crate) fn is_ended(&self) -> bool {
         self.expect == Expect::Nothing
     }
 
@@ -177,7 +177,7 @@ impl Parser {
     }
 
     /// The error for input that ends before the trailer.
-    pub fn cut_short(&self, file: &Path) -> BackupError {
+    pub(crate) fn cut_short(&self, file: &Path) -> BackupError {
         let at = self.offset + self.buffer.len() as u64;
         BackupError::corrupt(file, at, "the file is truncated: its trailer is incomplete")
     }

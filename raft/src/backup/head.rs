@@ -61,7 +61,7 @@ pub struct BackupHead {
 impl BackupHead {
     /// Fills in the log position, revision and row counts from `view`.
     #[must_use]
-    pub fn of_view(mut self, view: &View) -> Self {
+    pub(crate) fn of_view(mut self, view: &View) -> Self {
         let at = view.applied();
         (self.term, self.index, self.revision) = (at.term, at.index, view.revision());
         self.tables = view.tables().map(|(name, rows)| (name.to_string(), rows as u64)).collect();

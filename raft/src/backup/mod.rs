@@ -35,11 +35,10 @@ pub use format::{FORMAT, MAX_CHUNK, Totals};
 pub use head::{BackupHead, BackupMember};
 pub use reader::{BackupReader, Checker, Chunks, Info};
 pub use seal::{BackupKey, Sealed, SealedFile};
-pub use writer::{Encoder, write_backup, write_encrypted_backup};
+pub use writer::{Encoder, write_encrypted_backup};
 
 /// An error in creating, reading or decrypting a backup.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum BackupError {
     /// A file cannot be read or written.
     #[error("cannot {op} {}", file.display())]

@@ -120,7 +120,7 @@ impl BackupKey {
 
     /// Opens what [`BackupKey::seal_file`] sealed; `None` when this is not the key, or it is not that file.
     #[must_use]
-    pub fn open_file(&self, lineage: &str, file: &SealedFile) -> Option<Vec<u8>> {
+    pub(crate) fn open_file(&self, lineage: &str, file: &SealedFile) -> Option<Vec<u8>> {
         let nonce = unhex(&file.sealed.nonce)?;
         let nonce = Nonce::try_assume_unique_for_key(&nonce).ok()?;
         let mut data = unhex(&file.sealed.data)?;

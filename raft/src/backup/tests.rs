@@ -79,7 +79,7 @@ pub(super) fn head() -> BackupHead {
 
 fn written(dir: &Path) -> PathBuf {
     let path = dir.join("one.backup");
-    let info = write_backup(&path, head(), &view()).unwrap();
+    let info = super::writer::write(&path, head(), &view(), None).unwrap();
     assert_eq!(info.file_bytes, fs::metadata(&path).unwrap().len());
     path
 }

@@ -83,14 +83,6 @@ fn part_of(path: &Path) -> PathBuf {
     PathBuf::from(name)
 }
 
-/// Like [`write_encrypted_backup`], but in format 1, whose records are not encrypted.
-///
-/// # Errors
-/// It cannot be written. No file is left then.
-pub fn write_backup(path: &Path, head: BackupHead, view: &View) -> Result<Info, BackupError> {
-    write(path, head, view, None)
-}
-
 /// Writes a backup of `view` to `<path>.part`, verifies it, and renames it durably to `path`, replacing any file there.
 /// It blocks.
 ///
@@ -105,7 +97,7 @@ pub fn write_encrypted_backup(
     write(path, head, view, Some(encryption))
 }
 
-fn write(
+pub(super) fn write(
     path: &Path,
     head: BackupHead,
     view: &View,

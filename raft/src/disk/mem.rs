@@ -315,7 +315,8 @@ impl MemFiles {
     }
 
     /// The `n`-th read from now (0 is the next) fails with EIO.
-    pub fn fail_read_in(&self, n: u64) {
+    #[cfg(test)]
+    pub(crate) fn fail_read_in(&self, n: u64) {
         self.disk().faults.read_in = Some(n);
     }
 
@@ -325,7 +326,8 @@ impl MemFiles {
     }
 
     /// Makes each write accept only half of its data.
-    pub fn short_writes(&self, on: bool) {
+    #[cfg(test)]
+    pub(crate) fn short_writes(&self, on: bool) {
         self.disk().faults.short_writes = on;
     }
 

@@ -16,7 +16,7 @@ pub use mem::MemFiles;
 pub use real::StdFiles;
 
 /// The unit that a disk writes as a whole; a torn write is torn between sectors.
-pub const SECTOR: u64 = 512;
+pub(crate) const SECTOR: u64 = 512;
 
 /// An open file, read and written at offsets.
 pub trait File: Send + Sync {
@@ -137,7 +137,7 @@ pub(crate) fn data_end(bytes: &[u8]) -> usize {
 }
 
 /// Writes zeros over `from..to`; does not sync.
-pub fn write_zeros(file: &dyn File, from: u64, to: u64) -> io::Result<()> {
+pub(crate) fn write_zeros(file: &dyn File, from: u64, to: u64) -> io::Result<()> {
     let mut at = from;
     while at < to {
         let n = (to - at).min(ZEROS.len() as u64);
@@ -151,7 +151,7 @@ pub fn write_zeros(file: &dyn File, from: u64, to: u64) -> io::Result<()> {
 /// no metadata. The file's name is not yet durable.
 ///
 /// While `is_patient` returns true, it yields the disk between steps.
-pub fn create_zeroed(
+pub(crate) fn create_zeroed(
     files: &dyn Files,
     path: &Path,
     size: u64,

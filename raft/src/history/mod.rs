@@ -86,7 +86,6 @@ impl Default for HistorySizes {
 
 /// Why a history query failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
 pub enum HistoryError {
     /// This replica has no history, or it is temporarily unavailable.
     #[error("history is unavailable on this replica: {0}")]

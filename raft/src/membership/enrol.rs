@@ -36,7 +36,6 @@ pub struct Joining {
 
 /// Why a replica cannot join.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum JoinError {
     /// Its certificate cannot be used.
     #[error(transparent)]

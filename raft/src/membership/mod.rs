@@ -175,7 +175,6 @@ pub struct Managed {
 
 /// Why a change was not made.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Why {
     /// There is no leader, or it is unreachable.
     NoLeader,

@@ -29,7 +29,6 @@ pub use survivor::{Survivor, SurvivorMember};
 
 /// Why a replica's data cannot be read or created.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum OfflineError {
     /// A directory cannot be used.
     #[error("cannot use data directory {}", dir.display())]

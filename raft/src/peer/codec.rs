@@ -16,7 +16,7 @@ fn buffers() -> BufferSettings {
 }
 
 /// Encodes `T` and decodes `U`.
-pub struct SmallCodec<T, U>(PhantomData<fn() -> (T, U)>);
+pub(crate) struct SmallCodec<T, U>(PhantomData<fn() -> (T, U)>);
 
 impl<T, U> Default for SmallCodec<T, U> {
     fn default() -> Self {

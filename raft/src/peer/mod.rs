@@ -30,7 +30,6 @@ use futures::{future::BoxFuture, stream::BoxStream};
 use crate::addresses::Addresses;
 
 pub(crate) use self::boots::Boot;
-pub use self::client::Introduction;
 pub(crate) use self::client::TonicTransport;
 pub use self::gateway::{Gateway, GatewayStore};
 pub use self::io::gathering;

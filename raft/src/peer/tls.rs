@@ -68,7 +68,6 @@ impl PeerTls {
 
 /// Why TLS material cannot be used.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum TlsError {
     /// It is not PEM.
     #[error("{what} is not the expected kind of PEM")]

@@ -22,7 +22,7 @@ pub const MAX_CHUNK: usize = 16 << 20;
 
 /// A snapshot's header.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Head {
+pub(crate) struct Head {
     /// The cluster's id.
     pub cluster: [u8; 16],
     /// The last log entry that it covers.
@@ -79,7 +79,7 @@ impl Sums {
         self.crc.update(chunk);
     }
 
-    pub fn put_head(&mut self, out: &mut Vec<u8>, head: &Head) {
+    pub(crate) fn put_head(&mut self, out: &mut Vec<u8>, head: &Head) {
         let start = out.len();
         out.extend_from_slice(MAGIC);
         out.extend_from_slice(&FORMAT.to_le_bytes());
@@ -95,14 +95,14 @@ impl Sums {
         self.crc.update(&out[start..]);
     }
 
-    pub fn put_chunk(&mut self, out: &mut Vec<u8>, chunk: &[u8]) {
+    pub(crate) fn put_chunk(&mut self, out: &mut Vec<u8>, chunk: &[u8]) {
         out.extend_from_slice(&(chunk.len() as u32).to_le_bytes());
         out.extend_from_slice(&chunk_crc(self.totals.chunks, chunk).to_le_bytes());
         out.extend_from_slice(chunk);
         self.add(chunk);
     }
 
-    pub fn put_trailer(&self, out: &mut Vec<u8>) {
+    pub(crate) fn put_trailer(&self, out: &mut Vec<u8>) {
         out.extend_from_slice(&TRAILER_MARK.to_le_bytes());
         let content = self.trailer();
         out.extend_from_slice(&crc32fast::hash(&content).to_le_bytes());
@@ -166,7 +166,7 @@ impl Parser {
         self.buffer.clear();
     }
 
-    pub fn is_ended(&self) -> bool {
+    pub(crate) fn is_ended(&self) -> bool {
         matches!(self.expect, Expect::Nothing)
     }
 
@@ -185,7 +185,7 @@ impl Parser {
     }
 
     /// The error for input that ends before the trailer.
-    pub fn cut_short(&self, file: &Path) -> SnapshotError {
+    pub(crate) fn cut_short(&self, file: &Path) -> SnapshotError {
         let at = self.offset + self.buffer.len() as u64;
         SnapshotError::corrupt(file, at, "the file is truncated: its trailer is incomplete")
     }

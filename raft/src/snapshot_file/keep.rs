@@ -13,7 +13,7 @@ const ASIDE: &str = ".bad";
 const ASIDE_KEEP: usize = 2;
 
 /// The newest good snapshot, and the newer ones that are bad.
-pub struct Newest {
+pub(crate) struct Newest {
     /// The newest good one, checked.
     pub good: Option<SnapshotReader>,
     /// What is wrong with each newer one, newest first.
@@ -38,18 +38,9 @@ fn names(files: &dyn Files, dir: &Path) -> Result<Vec<(Position, String)>, Snaps
 /// because a newer release has used this directory. So is a temporary read failure (no file handles, no permission):
 /// that snapshot is not damaged, and an older one must not replace it. If there is no intact snapshot, or it is older
 /// than the start of the log, the caller must get one from a peer.
-pub fn newest_good(
-    files: &dyn Files,
-    dir: &Path,
-    cluster: [u8; 16],
-) -> Result<Newest, SnapshotError> {
-    let (newest, ()) = newest_good_with(files, dir, cluster, &mut |_: &mut (), _| {})?;
-    Ok(newest)
-}
-
-/// Like [`newest_good`], but also folds each file's chunks into a fresh value, so that the intact file is read only
-/// once.
-pub fn newest_good_with<T: Default>(
+///
+/// Each file's chunks are folded into a fresh value, so that the intact file is read only once.
+pub(crate) fn newest_good_with<T: Default>(
     files: &dyn Files,
     dir: &Path,
     cluster: [u8; 16],
@@ -91,7 +82,7 @@ pub(crate) fn surplus(
 ///
 /// It looks only at names, so damaged files count too. Call [`set_aside`] for known ones first, or an intact one would
 /// be removed in their place. Call this right after writing a snapshot, so that the newest one is intact.
-pub fn keep_newest(files: &dyn Files, dir: &Path, keep: usize) -> Result<(), SnapshotError> {
+pub(crate) fn keep_newest(files: &dyn Files, dir: &Path, keep: usize) -> Result<(), SnapshotError> {
     let mut removed = false;
     for path in surplus(files, dir, keep)? {
         files.remove(&path).map_err(SnapshotError::io("remove", &path))?;

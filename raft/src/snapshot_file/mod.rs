@@ -24,12 +24,15 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-pub use self::format::{Head, MAX_CHUNK, Totals};
+pub(crate) use self::format::Head;
+pub use self::format::{MAX_CHUNK, Totals};
 pub(crate) use self::keep::surplus;
-pub use self::keep::{Newest, clean, keep_newest, newest_good, newest_good_with, set_aside};
-pub use self::reader::{Chunks, SnapshotReader};
-pub use self::receiver::{Part, SnapshotReceiver, clean_parts};
-pub use self::writer::SnapshotWriter;
+pub use self::keep::{clean, set_aside};
+pub(crate) use self::keep::{keep_newest, newest_good_with};
+pub(crate) use self::reader::SnapshotReader;
+pub use self::receiver::Part;
+pub(crate) use self::receiver::{SnapshotReceiver, clean_parts};
+pub(crate) use self::writer::SnapshotWriter;
 use crate::wal::Position;
 
 /// An error in reading or writing a snapshot file.
@@ -142,7 +145,7 @@ impl From<SnapshotError> for io::Error {
 
 /// A summary of a complete, verified snapshot file.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct SnapshotInfo {
+pub(crate) struct SnapshotInfo {
     /// The file.
     pub path: PathBuf,
     /// Its header.

@@ -12,7 +12,7 @@ use crate::disk::{File, Files};
 const READ: usize = 1 << 20;
 
 /// An open snapshot file that was checked from end to end.
-pub struct SnapshotReader {
+pub(crate) struct SnapshotReader {
     file: Box<dyn File>,
     info: SnapshotInfo,
     _token: Option<Arc<()>>,
@@ -20,13 +20,13 @@ pub struct SnapshotReader {
 
 impl SnapshotReader {
     /// Opens a file and checks all of it, before anything of it is used.
-    pub fn open(files: &dyn Files, path: &Path) -> Result<Self, SnapshotError> {
+    pub(crate) fn open(files: &dyn Files, path: &Path) -> Result<Self, SnapshotError> {
         Self::open_with(files, path, &mut |_| {})
     }
 
     /// Opens and verifies a file, passing each chunk to `seen`. If verification fails, the caller must discard whatever
     /// it built from them.
-    pub fn open_with(
+    pub(crate) fn open_with(
         files: &dyn Files,
         path: &Path,
         seen: &mut dyn FnMut(Bytes),
@@ -41,25 +41,21 @@ impl SnapshotReader {
         Self { _token: Some(token), ..self }
     }
 
-    /// Checks all of a file; the short way to [`SnapshotReader::open`] and its [`SnapshotReader::info`].
-    pub fn verify_all(files: &dyn Files, path: &Path) -> Result<SnapshotInfo, SnapshotError> {
-        Ok(Self::open(files, path)?.info)
-    }
-
     /// What the file holds.
     #[must_use]
-    pub fn info(&self) -> &SnapshotInfo {
+    pub(crate) fn info(&self) -> &SnapshotInfo {
         &self.info
     }
 
     /// The chunks, each checked again as it is read.
     #[must_use]
-    pub fn chunks(&self) -> Chunks<'_> {
+    #[cfg(test)]
+    pub(crate) fn chunks(&self) -> Chunks<'_> {
         Chunks { pieces: Pieces::new(self.file.as_ref(), &self.info.path), ended: false }
     }
 
     /// Up to `max` bytes of the file from `offset`, to be sent to a peer; empty at the end.
-    pub fn raw(&self, offset: u64, max: usize) -> Result<Bytes, SnapshotError> {
+    pub(crate) fn raw(&self, offset: u64, max: usize) -> Result<Bytes, SnapshotError> {
         let left =
             usize::try_from(self.info.file_bytes.saturating_sub(offset)).unwrap_or(usize::MAX);
         let mut buffer = vec![0; max.min(left)];
@@ -147,11 +143,13 @@ impl<'a> Pieces<'a> {
 }
 
 /// The chunks of a snapshot file, in order; ends after the first error.
-pub struct Chunks<'a> {
+#[cfg(test)]
+pub(crate) struct Chunks<'a> {
     pieces: Pieces<'a>,
     ended: bool,
 }
 
+#[cfg(test)]
 impl Iterator for Chunks<'_> {
     type Item = Result<Bytes, SnapshotError>;
 

@@ -51,7 +51,11 @@ fn remove(files: &dyn Files, dir: &Path, name: &str) -> Result<(), SnapshotError
 }
 
 /// Removes partially received snapshots up to index `covered`, which will never be completed.
-pub fn clean_parts(files: &dyn Files, dir: &Path, covered: u64) -> Result<(), SnapshotError> {
+pub(crate) fn clean_parts(
+    files: &dyn Files,
+    dir: &Path,
+    covered: u64,
+) -> Result<(), SnapshotError> {
     let index = |name: &str| name.split('-').next().and_then(|index| index.parse::<u64>().ok());
     for name in parts(files, dir)? {
         if index(&name).is_none_or(|index| index <= covered) {
@@ -66,7 +70,7 @@ pub fn clean_parts(files: &dyn Files, dir: &Path, covered: u64) -> Result<(), Sn
 /// it.
 ///
 /// Errors name the file that is being received; its offsets are those of the sender's file.
-pub struct SnapshotReceiver {
+pub(crate) struct SnapshotReceiver {
     draft: Draft,
     parser: Parser,
     cluster: [u8; 16],
@@ -78,7 +82,7 @@ pub struct SnapshotReceiver {
 
 impl SnapshotReceiver {
     /// Begins to receive a snapshot of `cluster` into `dir`. One directory has one receiver at a time.
-    pub fn create(
+    pub(crate) fn create(
         files: Arc<dyn Files>,
         dir: &Path,
         cluster: [u8; 16],
@@ -87,7 +91,7 @@ impl SnapshotReceiver {
     }
 
     /// Resumes receiving `part`, and removes any other partial snapshots.
-    pub fn resume(
+    pub(crate) fn resume(
         files: Arc<dyn Files>,
         dir: &Path,
         cluster: [u8; 16],
@@ -138,24 +142,24 @@ impl SnapshotReceiver {
     }
 
     /// Removes the partial file.
-    pub fn discard(mut self) {
+    pub(crate) fn discard(mut self) {
         self.draft.kept = false;
     }
 
     /// How many bytes were received: where a broken connection resumes.
     #[must_use]
-    pub fn offset(&self) -> u64 {
+    pub(crate) fn offset(&self) -> u64 {
         self.received
     }
 
     /// The snapshot's header, once it has arrived.
     #[must_use]
-    pub fn head(&self) -> Option<&Head> {
+    pub(crate) fn head(&self) -> Option<&Head> {
         self.head.as_ref()
     }
 
     /// Accepts the next bytes of the sender's file. After an error, the transfer must start over.
-    pub fn push(&mut self, bytes: &[u8]) -> Result<(), SnapshotError> {
+    pub(crate) fn push(&mut self, bytes: &[u8]) -> Result<(), SnapshotError> {
         if let Some(failed) = &self.failed {
             return Err(failed.clone());
         }
@@ -190,7 +194,7 @@ impl SnapshotReceiver {
 
     /// Makes a fully received file durable without renaming it. After this, [`SnapshotReceiver::finish`] needs no more
     /// space for data.
-    pub fn settle(&mut self) -> Result<(), SnapshotError> {
+    pub(crate) fn settle(&mut self) -> Result<(), SnapshotError> {
         if let Some(failed) = &self.failed {
             return Err(failed.clone());
         }
@@ -203,13 +207,8 @@ impl SnapshotReceiver {
         Ok(())
     }
 
-    /// Makes a fully received file durable and renames it to its final name.
-    pub fn finish(mut self) -> Result<SnapshotInfo, SnapshotError> {
-        self.name()
-    }
-
-    /// Like [`SnapshotReceiver::finish`], but can be retried if the rename failed on a full disk.
-    pub fn name(&mut self) -> Result<SnapshotInfo, SnapshotError> {
+    /// Makes a fully received file durable and renames it to its final name. Retry it if the rename failed on a full disk.
+    pub(crate) fn name(&mut self) -> Result<SnapshotInfo, SnapshotError> {
         if let Some(failed) = &self.failed {
             return Err(failed.clone());
         }

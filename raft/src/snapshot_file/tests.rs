@@ -9,6 +9,19 @@ use crate::disk::{Files, MemFiles, StdFiles};
 
 const CLUSTER: [u8; 16] = [7; 16];
 
+fn newest_good(
+    files: &dyn Files,
+    dir: &Path,
+    cluster: [u8; 16],
+) -> Result<keep::Newest, SnapshotError> {
+    let (newest, ()) = newest_good_with(files, dir, cluster, &mut |_: &mut (), _| {})?;
+    Ok(newest)
+}
+
+fn verify_all(files: &dyn Files, path: &Path) -> Result<SnapshotInfo, SnapshotError> {
+    Ok(SnapshotReader::open(files, path)?.info().clone())
+}
+
 fn dir() -> &'static Path {
     Path::new("/data/snapshots")
 }
@@ -230,7 +243,7 @@ fn a_sent_snapshot_arrives_the_same_whatever_the_pieces() {
             SnapshotReceiver::create(Arc::new(files.clone()), dir(), CLUSTER).unwrap();
         send(&reader, &mut receiver, step).unwrap();
         assert_eq!(receiver.head().map(|head| head.position), Some(info.head.position));
-        let received = receiver.finish().unwrap();
+        let received = receiver.name().unwrap();
         assert_eq!(received, info, "in steps of {step}");
         assert_eq!(files.crash(1).read(&info.path).unwrap(), source.read(&info.path).unwrap());
     }
@@ -250,7 +263,7 @@ fn a_damaged_or_short_or_long_stream_gets_no_name() {
         let mut receiver =
             SnapshotReceiver::create(Arc::new(files.clone()), dir(), CLUSTER).unwrap();
         let pushed = bytes.chunks(100).try_for_each(|piece| receiver.push(piece));
-        let finished = receiver.finish();
+        let finished = receiver.name();
         assert!(pushed.is_err() || finished.is_err());
         assert!(matches!(finished, Err(SnapshotError::Corrupt { .. })), "{finished:?}");
         assert!(files.list(dir()).unwrap().is_empty());
@@ -279,7 +292,7 @@ fn a_newer_format_is_refused_as_newer() {
             bytes[end..end + 4].copy_from_slice(&crc.to_le_bytes());
         })
         .unwrap();
-    let error = SnapshotReader::verify_all(&files, &info.path).unwrap_err();
+    let error = verify_all(&files, &info.path).unwrap_err();
     assert!(matches!(error, SnapshotError::NewerFormat { found: 9, supported: 1, .. }), "{error}");
 }
 
@@ -288,7 +301,7 @@ fn a_snapshot_under_another_ones_name_is_refused() {
     let files = MemFiles::new();
     let info = write(&files, 1, 1);
     files.rename(&info.path, &dir().join("2-1.snap")).unwrap();
-    let error = SnapshotReader::verify_all(&files, &dir().join("2-1.snap")).unwrap_err();
+    let error = verify_all(&files, &dir().join("2-1.snap")).unwrap_err();
     assert!(error.to_string().contains("does not match its name"), "{error}");
 }
 
@@ -328,7 +341,7 @@ fn what_came_in_part_and_decays_is_sent_again_or_refused_and_never_named() {
         again += usize::from(receiver.offset() < sound);
         let from = usize::try_from(receiver.offset()).unwrap();
         receiver.push(&whole[from..]).unwrap();
-        let received = receiver.finish().unwrap();
+        let received = receiver.name().unwrap();
         assert_eq!(received, info, "case {seed}");
         assert!(files.read(&info.path).unwrap() == whole, "case {seed}: it has its name");
     }
@@ -346,7 +359,7 @@ fn every_flipped_bit_and_every_length_is_found() {
         for bit in 0..8 {
             let image = files.after_kill();
             image.flip_bit(&info.path, byte, bit).unwrap();
-            let error = SnapshotReader::verify_all(&image, &info.path).unwrap_err();
+            let error = verify_all(&image, &info.path).unwrap_err();
             assert!(
                 matches!(error, SnapshotError::Corrupt { .. }),
                 "byte {byte} bit {bit}: {error}"
@@ -354,7 +367,7 @@ fn every_flipped_bit_and_every_length_is_found() {
         }
         let image = files.after_kill();
         image.damage(&info.path, |bytes| bytes.truncate(byte as usize)).unwrap();
-        let error = SnapshotReader::verify_all(&image, &info.path).unwrap_err();
+        let error = verify_all(&image, &info.path).unwrap_err();
         assert!(
             matches!(error, SnapshotError::Corrupt { offset, .. } if offset <= byte),
             "cut to {byte}: {error}"
@@ -380,7 +393,7 @@ proptest! {
             })
             .unwrap();
         let changed = files.read(&info.path).unwrap() != before;
-        let found = SnapshotReader::verify_all(&files, &info.path);
+        let found = verify_all(&files, &info.path);
         prop_assert_eq!(found.is_err(), changed);
     }
 }

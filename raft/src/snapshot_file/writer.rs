@@ -65,7 +65,7 @@ impl Draft {
     }
 
     /// Continues writing at `at`. The existing data is not assumed to be durable.
-    pub fn go_on(&mut self, at: u64) {
+    pub(crate) fn go_on(&mut self, at: u64) {
         self.written = at;
         self.synced = 0;
     }
@@ -84,7 +84,7 @@ impl Draft {
     }
 
     /// Writes the buffer when it has grown, and syncs now and then.
-    pub fn spill(&mut self) -> Result<(), SnapshotError> {
+    pub(crate) fn spill(&mut self) -> Result<(), SnapshotError> {
         if self.buffer.len() >= BUFFER { self.flush() } else { Ok(()) }
     }
 
@@ -139,7 +139,7 @@ impl Drop for Draft {
 }
 
 /// Writes one snapshot; dropped before [`SnapshotWriter::finish`], it leaves nothing.
-pub struct SnapshotWriter {
+pub(crate) struct SnapshotWriter {
     draft: Draft,
     sums: Sums,
     head: Head,
@@ -147,7 +147,11 @@ pub struct SnapshotWriter {
 
 impl SnapshotWriter {
     /// Begins the snapshot that `head` describes in `dir`.
-    pub fn create(files: Arc<dyn Files>, dir: &Path, head: Head) -> Result<Self, SnapshotError> {
+    pub(crate) fn create(
+        files: Arc<dyn Files>,
+        dir: &Path,
+        head: Head,
+    ) -> Result<Self, SnapshotError> {
         let mut draft = Draft::create(files, dir, &format!("{}.tmp", file_name(head.position)))?;
         if !format::head_fits(&head) {
             return Err(SnapshotError::ChunkSize {
@@ -160,7 +164,7 @@ impl SnapshotWriter {
     }
 
     /// Adds a chunk of 1 byte to [`MAX_CHUNK`].
-    pub fn chunk(&mut self, chunk: &[u8]) -> Result<(), SnapshotError> {
+    pub(crate) fn chunk(&mut self, chunk: &[u8]) -> Result<(), SnapshotError> {
         if chunk.is_empty() || chunk.len() > MAX_CHUNK {
             return Err(SnapshotError::ChunkSize { bytes: chunk.len() });
         }
@@ -169,7 +173,7 @@ impl SnapshotWriter {
     }
 
     /// Writes the trailer, makes everything durable and gives the file its name.
-    pub fn finish(mut self) -> Result<SnapshotInfo, SnapshotError> {
+    pub(crate) fn finish(mut self) -> Result<SnapshotInfo, SnapshotError> {
         self.sums.put_trailer(&mut self.draft.buffer);
         let (path, file_bytes) = self.draft.publish(&file_name(self.head.position))?;
         let crc = self.sums.crc();

@@ -17,7 +17,7 @@ use crate::{
     Identity, IdentityError,
     backup::tests::GOLDEN as BACKUP,
     disk::{Files, MemFiles},
-    snapshot_file::{Head, SnapshotError, SnapshotReader, SnapshotWriter, newest_good},
+    snapshot_file::{Head, SnapshotError, SnapshotReader, SnapshotWriter, newest_good_with},
     types::{EntryPayload, Node, Payload, decode_payload, encode_payload},
     wal::{self, EntryRecord, Options, Position, Record, Recovered, Vote, Wal, WalError},
 };
@@ -250,7 +250,9 @@ fn a_newer_snapshot_is_refused_with_both_formats_and_not_passed_over() {
     let crc = crc32fast::hash(&bytes[..end]);
     bytes[end..end + 4].copy_from_slice(&crc.to_le_bytes());
     put(&files, &snapshots_dir().join("901-3.snap"), &bytes);
-    let error = newest_good(&files, snapshots_dir(), ME.cluster).err().unwrap();
+    let error = newest_good_with(&files, snapshots_dir(), ME.cluster, &mut |_: &mut (), _| {})
+        .err()
+        .unwrap();
     assert!(matches!(error, SnapshotError::NewerFormat { found: 2, supported: 1, .. }), "{error}");
     says(
         &error.to_string(),

@@ -196,7 +196,7 @@ impl Wal {
 
     /// Whether an earlier failure has stopped the log.
     #[must_use]
-    pub fn is_failed(&self) -> bool {
+    pub(crate) fn is_failed(&self) -> bool {
         self.failed.is_some()
     }
 
@@ -415,7 +415,7 @@ impl Wal {
     }
 
     /// Removes segments whose entries are all purged.
-    pub fn drop_purged(&mut self) {
+    pub(crate) fn drop_purged(&mut self) {
         let purged = self.durable_purged;
         while let Some(oldest) = self.sealed.front().filter(|oldest| oldest.max_index <= purged) {
             self.ahead.remove(segment::path(&self.dir, oldest.number));

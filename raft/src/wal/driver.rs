@@ -186,7 +186,8 @@ impl Handle {
 
     /// Whether a failure has permanently stopped the log.
     #[must_use]
-    pub fn is_failed(&self) -> bool {
+    #[cfg(test)]
+    pub(crate) fn is_failed(&self) -> bool {
         self.shared.queue().failure.is_some()
     }
 
@@ -200,13 +201,13 @@ impl Handle {
     ///
     /// Appends are still accepted while segments have space, so that proposals in flight complete.
     #[must_use]
-    pub fn is_low(&self) -> bool {
+    pub(crate) fn is_low(&self) -> bool {
         self.shared.space.is_low()
     }
 
     /// The free and required space of `replica`, if free space is below the reserve.
     #[must_use]
-    pub fn shortage(&self, replica: u64) -> Option<Shortage> {
+    pub(crate) fn shortage(&self, replica: u64) -> Option<Shortage> {
         let (path, free_bytes, needed_bytes) = self.shared.space.shortage()?;
         let path = path.display().to_string();
         Some(Shortage { replica: ReplicaId(replica), path, free_bytes, needed_bytes })

@@ -92,7 +92,7 @@ pub enum WalError {
 impl WalError {
     /// Whether only this request was rejected and the log keeps running.
     #[must_use]
-    pub fn is_refusal(&self) -> bool {
+    pub(crate) fn is_refusal(&self) -> bool {
         matches!(self, Self::NoSpace { .. } | Self::TooLarge { .. } | Self::Invalid { .. })
     }
 

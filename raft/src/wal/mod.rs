@@ -29,7 +29,7 @@ pub use self::driver::{Done, Driver, Handle, Running, Stats};
 pub use self::error::WalError;
 pub use self::reader::{LogReader, Wanted};
 pub use self::types::{
-    Cut, EntryRecord, Hooks, Identity, NoHooks, Options, Position, Record, Recovered, State, Vote,
+    Cut, EntryRecord, Hooks, Identity, Options, Position, Record, Recovered, State, Vote,
 };
 
 #[cfg(test)]

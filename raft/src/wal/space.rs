@@ -31,18 +31,18 @@ impl Space {
 
     /// Whether free space is below the reserve. It checks on every call, because other programs can fill a disk
     /// quickly, and a caller that checks first avoids a rejected append.
-    pub fn is_low(&self) -> bool {
+    pub(crate) fn is_low(&self) -> bool {
         self.free() < self.reserve
     }
 
     /// The directory, the free bytes and the required bytes, if free space is below the reserve.
-    pub fn shortage(&self) -> Option<(&Path, u64, u64)> {
+    pub(crate) fn shortage(&self) -> Option<(&Path, u64, u64)> {
         let free = self.free();
         (free < self.reserve).then_some((self.dir.as_path(), free, self.reserve))
     }
 
     /// What must stay free when entries are taken; the rest of the reserve is for votes.
-    pub fn floor(&self) -> u64 {
+    pub(crate) fn floor(&self) -> u64 {
         self.reserve / 2
     }
 
@@ -217,7 +217,7 @@ impl Ahead {
     }
 
     /// Ensures that a segment that satisfies `order` is ready.
-    pub fn obtain(&mut self, order: Order) -> Result<(), WalError> {
+    pub(crate) fn obtain(&mut self, order: Order) -> Result<(), WalError> {
         if let Some(helper) = self.helper.as_mut().filter(|helper| helper.pending) {
             helper.pending = false;
             helper.hurry.store(true, Ordering::Relaxed);
@@ -248,7 +248,7 @@ impl Ahead {
         Ok(())
     }
 
-    pub fn on_point(&self, point: &'static str) {
+    pub(crate) fn on_point(&self, point: &'static str) {
         self.options.hooks.on_point(point);
     }
 

@@ -89,7 +89,7 @@ pub struct State {
 impl State {
     /// The index that the next entry must have, if that is determined: an empty log may begin anywhere.
     #[must_use]
-    pub fn next_index(&self) -> Option<u64> {
+    pub(crate) fn next_index(&self) -> Option<u64> {
         self.last.map(|last| last.index.saturating_add(1))
     }
 
@@ -174,7 +174,7 @@ pub trait Hooks: Send + Sync {
 
 /// Observes nothing.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct NoHooks;
+pub(crate) struct NoHooks;
 
 impl Hooks for NoHooks {
     fn on_point(&self, _point: &'static str) {}

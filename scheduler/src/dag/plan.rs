@@ -10,7 +10,7 @@ pub const STEPS_MAX: usize = 5_000;
 /// The most dependencies in one DAG.
 pub const EDGES_MAX: usize = 20_000;
 /// The most leases of one DAG.
-pub const LEASES_MAX: usize = 1_000;
+pub(crate) const LEASES_MAX: usize = 1_000;
 
 /// What a step needs of a dependency.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use super::{Amount, topology::Topology};
 
 /// The pieces of one core.
-pub const CORE: u32 = 100;
+pub(crate) const CORE: u32 = 100;
 
 /// Pieces by core id.
 pub type CpuMap = BTreeMap<u32, u32>;

@@ -57,7 +57,7 @@ impl Request {
 
     /// A limit alone is the request too; a limit below the request is raised to it.
     #[must_use]
-    pub fn normalised(mut self) -> Self {
+    pub(crate) fn normalised(mut self) -> Self {
         for (request, limit) in [
             (&mut self.cpu_request_milli, &mut self.cpu_limit_milli),
             (&mut self.memory_request_bytes, &mut self.memory_limit_bytes),

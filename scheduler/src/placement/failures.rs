@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use palisade_contract::{ports::Misfit, released_text::more_nodes};
 
 /// Nodes named one by one; the others are counted by reason.
-pub const MISFITS_MAX: usize = 20;
+pub(crate) const MISFITS_MAX: usize = 20;
 
 /// Stands for no node in particular.
 pub(super) const NO_NODE: &str = "*";

@@ -26,7 +26,7 @@ pub mod strategy;
 pub mod topology;
 mod types;
 
-pub use failures::{MISFITS_MAX, summarised};
+pub use failures::summarised;
 pub use planner::{Plan, Planner, plan};
 pub use types::{ALLOCATIONS_MAX, Amount, Ask, Class, Machine, Placement};
 

@@ -8,7 +8,6 @@ use std::{
 
 /// What one node keeps. None of these ports is given as an automatic one.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct ReservedPorts {
     /// Each port, with the tenant that may still have it as a fixed port.
     pub ports: Arc<BTreeMap<u16, Option<String>>>,

@@ -10,6 +10,7 @@ use serde_json::{Value, json};
 
 use super::{
     cpumem::{self, Request},
+    failures::MISFITS_MAX,
     size::{self, parse_bytes, parse_cpus},
     *,
 };

@@ -17,9 +17,9 @@ use super::{
 };
 
 /// Core ids are below this.
-pub const CORES_MAX: u32 = 4096;
+pub(crate) const CORES_MAX: u32 = 4096;
 /// Pieces of one core at most: it can be oversold ten times.
-pub const PIECES_MAX: u32 = 10 * CORE;
+pub(crate) const PIECES_MAX: u32 = 10 * CORE;
 
 const FIELDS: [&str; 5] = ["cpu", "share", "memory", "numa-cpu", "numa-memory"];
 

@@ -242,7 +242,7 @@ impl Calls {
     }
 
     /// `set-node-resource-usage`: adds these allocations, or makes them the whole usage.
-    pub async fn set_usage(
+    pub(crate) async fn set_usage(
         &self,
         node: &str,
         held: &[Value],

@@ -18,7 +18,7 @@ use palisade_cli::{
 
 /// Flags of `cluster`.
 #[derive(Debug, clap::Args)]
-pub struct Cluster {
+pub(crate) struct Cluster {
     #[command(subcommand)]
     verb: Verb,
 }

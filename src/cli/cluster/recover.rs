@@ -13,7 +13,7 @@ use crate::recovery::{Plan, Reach, RecoverError, RecoverOptions, Recovery, aband
 
 /// Flags of `recover`.
 #[derive(Debug, clap::Args)]
-pub struct Recover {
+pub(crate) struct Recover {
     /// Directory of the surviving replica, which must be stopped
     #[arg(value_name = "DIR")]
     dir: PathBuf,

@@ -32,7 +32,7 @@ const NO_SOURCE: &str = "give --revocations-from a stopped replica's directory o
 
 /// Flags of `restore`.
 #[derive(Debug, clap::Args)]
-pub struct Restore {
+pub(crate) struct Restore {
     /// Backup file [default: the newest in the recovery file's store]
     #[arg(value_name = "FILE", required_unless_present = "recovery_file")]
     file: Option<PathBuf>,

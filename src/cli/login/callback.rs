@@ -35,7 +35,7 @@ impl Listener {
     }
 
     /// Waits for the browser, passes its code to `finish`, and shows it the result.
-    pub async fn receive(
+    pub(crate) async fn receive(
         self,
         state: &str,
         finish: impl AsyncFnOnce(String) -> Outcome<Value>,

@@ -59,7 +59,7 @@ impl Finding {
 
 /// The parts of a replica's identity that are still readable.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Known {
+pub(crate) struct Known {
     /// The replica's id.
     pub replica: Option<u64>,
     /// Its cluster, and the epoch.

@@ -32,8 +32,10 @@ use crate::replica::{
     recovery_journal::JournalError,
 };
 
-pub use self::finding::{Finding, Known};
-pub use crate::replica::repair_journal::{RepairJournal, Wanted};
+pub use self::finding::Finding;
+pub(crate) use self::finding::Known;
+pub(crate) use crate::replica::repair_journal::RepairJournal;
+pub use crate::replica::repair_journal::Wanted;
 
 /// The new replica's key until its other files are made.
 const KEY: &str = "repair.key";
@@ -56,8 +58,7 @@ const MADE: [&str; 4] = ["pki", "replica.toml", JOINED, "identity.json"];
 
 /// Why a replica was not repaired.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
-pub enum RepairError {
+pub(crate) enum RepairError {
     /// There is no such directory.
     #[error("directory {} does not exist", dir.display())]
     Missing {
@@ -104,7 +105,7 @@ fn io_error(op: &'static str, path: &Path) -> impl FnOnce(io::Error) -> RepairEr
 
 /// The result of a repair.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Repaired {
+pub(crate) struct Repaired {
     /// The new id.
     pub id: u64,
     /// The member whose place it takes.
@@ -114,7 +115,7 @@ pub struct Repaired {
 }
 
 /// A replica's directory, locked for repair until this is dropped.
-pub struct Repair {
+pub(crate) struct Repair {
     path: PathBuf,
     finding: Finding,
     known: Known,
@@ -128,7 +129,7 @@ pub struct Repair {
 ///
 /// # Errors
 /// Another process is using the directory, or its journal cannot be used.
-pub fn survey_damage(path: &Path) -> Result<Repair, RepairError> {
+pub(crate) fn survey_damage(path: &Path) -> Result<Repair, RepairError> {
     if !path.is_dir() {
         return Err(RepairError::Missing { dir: path.to_owned() });
     }
@@ -155,31 +156,31 @@ pub fn survey_damage(path: &Path) -> Result<Repair, RepairError> {
 impl Repair {
     /// What was found.
     #[must_use]
-    pub fn finding(&self) -> &Finding {
+    pub(crate) fn finding(&self) -> &Finding {
         &self.finding
     }
 
     /// The replica's identity, as far as it is readable.
     #[must_use]
-    pub fn known(&self) -> &Known {
+    pub(crate) fn known(&self) -> &Known {
         &self.known
     }
 
     /// Its configuration, if that can be used.
     #[must_use]
-    pub fn config(&self) -> Option<&ReplicaConfig> {
+    pub(crate) fn config(&self) -> Option<&ReplicaConfig> {
         self.config.as_ref()
     }
 
     /// The journal of an interrupted repair whose new replica is already enrolled.
     #[must_use]
-    pub fn resumed(&self) -> Option<&RepairJournal> {
+    pub(crate) fn resumed(&self) -> Option<&RepairJournal> {
         self.journal.as_ref().filter(|journal| journal.stage >= Stage::Made)
     }
 
     /// The directory to which the old files will be moved.
     #[must_use]
-    pub fn aside(&self) -> PathBuf {
+    pub(crate) fn aside(&self) -> PathBuf {
         match &self.journal {
             Some(journal) => journal.aside(&self.path),
             None => self.path.join(self.free_name()),
@@ -198,7 +199,7 @@ impl Repair {
     ///
     /// # Errors
     /// The key cannot be made, or a file not be written.
-    pub fn begin(&mut self, wanted: Wanted) -> Result<String, RepairError> {
+    pub(crate) fn begin(&mut self, wanted: Wanted) -> Result<String, RepairError> {
         let key = self.path.join(KEY);
         // `REP-3`: reuse the key, which an earlier request may have enrolled even though its response was lost.
         if let Some(journal) = &self.journal
@@ -258,7 +259,7 @@ impl Repair {
     ///
     /// # Errors
     /// A file cannot be moved; run again, it goes on where it stopped.
-    pub fn carry_out(self) -> Result<Repaired, RepairError> {
+    pub(crate) fn carry_out(self) -> Result<Repaired, RepairError> {
         self.carry_out_until(None)
     }
 

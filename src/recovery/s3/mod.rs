@@ -32,8 +32,7 @@ const PART_MAX: u64 = 5 << 30;
 
 /// Why a backup did not get into its bucket.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
-pub enum S3Error {
+pub(crate) enum S3Error {
     /// The endpoint is no URL, or holds a password; it is not shown.
     #[error(
         "the endpoint in [backup.s3] must be an http or https URL without a user name or password"

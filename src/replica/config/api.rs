@@ -10,7 +10,6 @@ use serde::{Deserialize, Serialize};
 /// The `[api]` section.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase", deny_unknown_fields)]
-#[non_exhaustive]
 pub struct ApiConfig {
     /// More DNS names and IP addresses for the certificate that the cluster CA issues to this replica.
     pub names: Vec<String>,

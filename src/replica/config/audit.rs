@@ -7,7 +7,6 @@ use serde::{Deserialize, Serialize};
 /// Where audit records are sent, in addition to the audit log.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase", deny_unknown_fields)]
-#[non_exhaustive]
 pub struct AuditConfig {
     /// A file to append to. A relative path starts at the replica's directory.
     #[serde(skip_serializing_if = "Option::is_none")]

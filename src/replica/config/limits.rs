@@ -56,7 +56,7 @@ impl Default for LimitsConfig {
 
 impl LimitsConfig {
     /// The largest accepted value, which is effectively unlimited.
-    pub const MAX: u32 = 1_000_000;
+    pub(crate) const MAX: u32 = 1_000_000;
 
     pub(crate) fn is_default(&self) -> bool {
         *self == Self::default()

@@ -16,7 +16,6 @@ const LOCAL_PORT_FIRST: u16 = 61_000;
 /// The names and local addresses of one node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-#[non_exhaustive]
 pub struct Plan {
     /// Comes back as [`Status::serial`].
     pub serial: u64,
@@ -53,7 +52,6 @@ pub struct Plan {
 /// An instance that uses names or local addresses.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-#[non_exhaustive]
 pub struct Member {
     /// The instance's name.
     pub name: String,
@@ -76,7 +74,6 @@ pub struct Member {
 /// How much of a [`Plan`] is in force.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-#[non_exhaustive]
 pub struct Status {
     /// The [`Plan::serial`] that the other fields describe.
     pub serial: u64,
@@ -93,7 +90,6 @@ pub struct Status {
 /// Something that the router cannot do, and retries.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-#[non_exhaustive]
 pub struct Problem {
     /// The code of the node's condition.
     pub code: String,
@@ -104,7 +100,6 @@ pub struct Problem {
 /// What the agent knows about a container's address.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-#[non_exhaustive]
 pub struct Holder {
     /// The id of the running instance that has it.
     pub instance: Option<String>,

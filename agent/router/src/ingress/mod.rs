@@ -196,7 +196,7 @@ impl Ingress {
     }
 
     /// The requests that were sent to each instance since the last call.
-    pub fn take_served(&self) -> Served {
+    pub(crate) fn take_served(&self) -> Served {
         let mut control = lock(&self.control);
         let from = std::mem::replace(&mut control.counted_from, Instant::now());
         Served { ms: from.elapsed().as_millis() as u64, requests: control.backends.take_requests() }

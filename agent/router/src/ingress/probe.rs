@@ -117,9 +117,10 @@ impl Finding {
     fn fail(&mut self, reason: String, limits: &Limits) {
         let age = self.failing_since.get_or_insert_with(Instant::now).elapsed();
         if age >= limits.report_failure {
-            let mut failure = Unreachable::default();
-            failure.reason = reason;
-            failure.seconds = AGES.into_iter().rfind(|step| *step <= age.as_secs()).unwrap_or(0);
+            let failure = Unreachable {
+                reason,
+                seconds: AGES.into_iter().rfind(|step| *step <= age.as_secs()).unwrap_or(0),
+            };
             self.set(Some(Err(failure)));
         }
     }

@@ -71,9 +71,7 @@ fn changes<T: Send + Sync + 'static>(receiver: watch::Receiver<T>) -> BoxStream<
 }
 
 fn reset() -> Update {
-    let mut update = Update::default();
-    update.reset = true;
-    update
+    Update { reset: true, ..Default::default() }
 }
 
 impl Router {

@@ -50,7 +50,7 @@ pub(crate) fn mounts_to_own(spec: &InstanceSpec) -> Vec<Mount> {
 ///
 /// # Errors
 /// The file system refuses a change.
-pub fn set_owner(mounts: &[Mount], owner: Owner) -> Result<(), Problem> {
+pub(crate) fn set_owner(mounts: &[Mount], owner: Owner) -> Result<(), Problem> {
     each(mounts, |mount, path, dir| {
         // The engine resolves the path, so no user of the node needs to pass through.
         set_mode(dir, 0o700)?;

@@ -417,8 +417,7 @@ mod tests {
             listed("command", (ONE_OFF, "True")),
         ];
         let survey = Survey { engine: String::new(), containers, volumes: BTreeMap::new() };
-        let mut search = Search::default();
-        search.app = "my-shop".into();
+        let search = Search { app: "my-shop".into(), ..Default::default() };
 
         let found = &survey.projects(&search)[0].containers;
         assert_eq!((found.len(), found[0].number), (1, 2));

@@ -56,8 +56,7 @@ mod tests {
 
     /// The engine's `HostConfig` of a container that had `before`.
     fn host_config(node: Value, asks: bool, device: &Path, before: &Value) -> Value {
-        let mut container = ContainerSettings::default();
-        container.kvm = asks;
+        let container = ContainerSettings { kvm: asks, ..Default::default() };
         let mut body = serde_json::from_value(json!({"HostConfig": before})).unwrap();
         add(&serde_json::from_value(node).unwrap(), &container, device, &mut body);
         json!(body.host_config)

@@ -83,7 +83,7 @@ impl LogFiles {
 
     /// Whether the engine may have deleted the start of the log. Podman keeps only one file, so that shows in its age:
     /// the first file exists before the container starts.
-    pub fn begins_late(&self, podman_started: Option<SystemTime>) -> bool {
+    pub(crate) fn begins_late(&self, podman_started: Option<SystemTime>) -> bool {
         let created = self.file.get_ref().metadata().and_then(|file| file.created()).ok();
         open_files(&self.path).is_ok_and(|files| files.len() >= FILES_MAX)
             || podman_started.is_some_and(|started| created > Some(started))

@@ -68,7 +68,7 @@ impl Subpaths {
     }
 
     /// The path that the engine is to mount.
-    pub fn source_of(&self, mount: &Mount) -> PathBuf {
+    pub(crate) fn source_of(&self, mount: &Mount) -> PathBuf {
         let own = self.points().find(|(_, own, _)| own.path == mount.path);
         own.map_or_else(|| PathBuf::from(&mount.host_path), |(point, ..)| point)
     }
@@ -99,7 +99,7 @@ impl Subpaths {
     }
 
     /// Gives the container's user each writable one that is empty, as it gets a new volume. This blocks.
-    pub fn give_empty(&self, (uid, gid): (u32, u32)) -> io::Result<()> {
+    pub(crate) fn give_empty(&self, (uid, gid): (u32, u32)) -> io::Result<()> {
         for (point, ..) in self.points().filter(|(_, mount, _)| !mount.read_only && uid != 0) {
             if fs::read_dir(&point)?.next().is_none() {
                 chown(&point, Some(uid), Some(gid))?;

@@ -56,8 +56,7 @@ impl Inner {
             self.embedded.get_or_init(|| Discovery::open(self.discovery(), self.identify()));
         let (mut statuses, router) = (discovery.status(), self.router.clone());
         let show = move |discovery: &discovery::Status| {
-            let mut status = control::Status::default();
-            status.discovery = discovery.clone();
+            let status = control::Status { discovery: discovery.clone(), ..Default::default() };
             router.state.send_modify(|state| state.status = Some(Arc::new(status)));
         };
         show(&statuses.borrow_and_update());
@@ -72,9 +71,10 @@ impl Inner {
     fn identify(&self) -> Identify {
         let (drivers, starting) = (self.drivers.clone(), self.starting.clone());
         Arc::new(move |address| {
-            let mut holder = Holder::default();
-            holder.may_change = starting.load(Ordering::SeqCst) > 0;
-            holder.instance = drivers.values().find_map(|driver| driver.instance_at(address));
+            let holder = Holder {
+                may_change: starting.load(Ordering::SeqCst) > 0,
+                instance: drivers.values().find_map(|driver| driver.instance_at(address)),
+            };
             Box::pin(ready(Some(holder)))
         })
     }
@@ -106,8 +106,10 @@ impl Inner {
     }
 
     fn discovery(&self) -> discovery::Plan {
-        let mut plan = discovery::Plan::default();
-        plan.data_dir = self.data_dir.to_string_lossy().into_owned();
+        let mut plan = discovery::Plan {
+            data_dir: self.data_dir.to_string_lossy().into_owned(),
+            ..Default::default()
+        };
         plan.address.clone_from(&self.address);
         plan.dns.clone_from(&self.config.dns);
         plan.dns_all_tenants = self.config.dns_all_tenants;

@@ -73,7 +73,6 @@ pub trait Transport: Send + Sync {
 }
 
 /// What the feature works with.
-#[non_exhaustive]
 pub struct Parts {
     rt: Rt,
     engine: Handle,

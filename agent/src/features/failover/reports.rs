@@ -65,8 +65,7 @@ pub(super) async fn run(failover: Failover, last_port: u16) {
 
 /// The report of a node that has no pair.
 pub(super) async fn send_fault(failover: &Failover, fault: Fault, rotation: &mut Rotation) {
-    let mut report = Report::default();
-    report.fault = Some(fault);
+    let report = Report { fault: Some(fault), ..Default::default() };
     if let Err(error) = send(failover, report, failover.parts.rt.now(), rotation).await {
         tracing::warn!(%error, "cannot report the failure of this machine");
         rotation.position += 1;

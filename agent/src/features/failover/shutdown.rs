@@ -69,8 +69,7 @@ impl Failover {
     /// Tries the replicas in turn, from `position`, until one responds.
     async fn ask_replicas(&self, shutdown: &Shutdown, position: &mut usize) -> Answer {
         let (rt, transport) = (self.parts.rt.as_ref(), &self.parts.transport);
-        let mut report = Report::default();
-        report.shutdown = Some(shutdown.clone());
+        let report = Report { shutdown: Some(shutdown.clone()), ..Default::default() };
         let mut calls = FuturesUnordered::new();
         loop {
             let (asked, report) = (*position, report.clone());

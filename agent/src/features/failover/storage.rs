@@ -14,7 +14,6 @@ use serde::{Deserialize, Serialize};
 
 /// Names a round on both nodes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Round {
     /// The term in which it was taken.
     pub term: u64,
@@ -48,7 +47,6 @@ impl fmt::Display for Round {
 
 /// One volume of a group, on this node.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Volume {
     /// Its id.
     pub id: String,
@@ -62,7 +60,6 @@ pub struct Volume {
 
 /// What a group's disks hold.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Stored {
     /// The highest term of any volume; 0 if none has one.
     pub term: u64,
@@ -81,7 +78,6 @@ pub struct Stored {
 /// Bounds how far a standby lagged when it last let the primary write.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-#[non_exhaustive]
 pub struct Promises {
     /// The pair's term.
     pub term: u64,
@@ -94,7 +90,6 @@ pub struct Promises {
 /// What a standby knew when it stopped promising.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-#[non_exhaustive]
 pub struct Takeover {
     /// Its last round, which is of the takeover's term.
     pub round: Round,
@@ -105,7 +100,6 @@ pub struct Takeover {
 /// Why a call failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-#[non_exhaustive]
 pub enum ErrorKind {
     /// The node's disk is full, or the volume has reached its size.
     Full,
@@ -147,7 +141,7 @@ pub type Pending<'a, T> = BoxFuture<'a, Result<T, Error>>;
 pub type Chunks<'a> = BoxStream<'a, Result<Bytes, Error>>;
 
 /// See [`Chunks`].
-pub const CHUNK_BYTES_MAX: usize = 256 << 10;
+pub(crate) const CHUNK_BYTES_MAX: usize = 256 << 10;
 
 /// See the module documentation.
 pub trait Storage: Send + Sync {

@@ -26,7 +26,7 @@ pub(super) enum Content {
 
 impl Content {
     /// A file of the agent's user.
-    pub fn of_text(text: &str, mode: u32) -> Self {
+    pub(crate) fn of_text(text: &str, mode: u32) -> Self {
         let owner = (rustix::process::geteuid().as_raw(), rustix::process::getegid().as_raw());
         Self::File { hex: hex::encode(text), mode, owner }
     }
@@ -50,7 +50,7 @@ impl Content {
     }
 
     /// Writes it at the same path below `dir`, which only the agent can read.
-    pub fn save_below(&self, dir: &Path, path: &str) -> io::Result<()> {
+    pub(crate) fn save_below(&self, dir: &Path, path: &str) -> io::Result<()> {
         fs::DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
         self.write(&dir.join(path.trim_start_matches('/')))
     }

@@ -62,7 +62,7 @@ impl Host {
 
     /// Does what is due, and returns the node's conditions. It has none to report while a change of the agent's own unit
     /// is undecided.
-    pub async fn tend(&mut self, wanted: &Assigned, now: Duration) -> Option<Vec<Problem>> {
+    pub(crate) async fn tend(&mut self, wanted: &Assigned, now: Duration) -> Option<Vec<Problem>> {
         let (failures, drift) = match self.converge(wanted, now).await {
             Ok(found) => found?,
             Err(error) => (vec![format!("cannot use {}: {error}", self.dir.display())], Vec::new()),

@@ -74,7 +74,7 @@ impl Machine {
     }
 
     /// The agent's own unit lacks `CAP_SYS_MODULE`, which instances would inherit. systemd then runs it.
-    pub async fn modprobe(&self, args: &[&str]) -> io::Result<()> {
+    pub(crate) async fn modprobe(&self, args: &[&str]) -> io::Result<()> {
         match self.run("modprobe", args).await {
             Err(direct) if self.path("run/systemd/system").exists() => {
                 let unit = ["--quiet", "--collect", "--service-type=oneshot", "--", "modprobe"];
@@ -88,7 +88,7 @@ impl Machine {
     }
 
     /// A module that is built into the kernel may have no entry here. Loading it then does nothing.
-    pub fn has_module(&self, name: &str) -> bool {
+    pub(crate) fn has_module(&self, name: &str) -> bool {
         self.path(&format!("sys/module/{}", name.replace('-', "_"))).exists()
     }
 
@@ -101,7 +101,7 @@ impl Machine {
         Ok(words(&text))
     }
 
-    pub async fn set_sysctl(&self, path: &str, value: &str) -> io::Result<()> {
+    pub(crate) async fn set_sysctl(&self, path: &str, value: &str) -> io::Result<()> {
         let (path, line) = (self.path(&format!("proc/sys/{path}")), format!("{value}\n"));
         let written = blocking(move || fs::write(path, line)).await.flatten();
         written.map_err(|error| match error.kind() {
@@ -117,7 +117,7 @@ impl Machine {
         blocking(move || Content::read(&path)).await.flatten()
     }
 
-    pub async fn set_file(&self, path: &str, content: Content) -> io::Result<()> {
+    pub(crate) async fn set_file(&self, path: &str, content: Content) -> io::Result<()> {
         let path = self.path(path);
         blocking(move || content.write(&path)).await.flatten()
     }
@@ -147,7 +147,7 @@ impl Machine {
     }
 
     /// A property of a unit. It is empty if the unit has no such property.
-    pub async fn property(&self, unit: &str, name: &str) -> io::Result<String> {
+    pub(crate) async fn property(&self, unit: &str, name: &str) -> io::Result<String> {
         let shown =
             self.run("systemctl", &["show", &format!("--property={name}"), "--", unit]).await?;
         let value = shown.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix('='));
@@ -155,7 +155,7 @@ impl Machine {
     }
 
     /// Whether this agent is the one that its unit runs.
-    pub async fn runs_in_unit(&self) -> io::Result<bool> {
+    pub(crate) async fn runs_in_unit(&self) -> io::Result<bool> {
         Ok(self.path("run/systemd/system").exists()
             && self.property(AGENT_UNIT, "MainPID").await? == self.pid.to_string())
     }

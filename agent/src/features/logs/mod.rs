@@ -151,10 +151,10 @@ impl History {
                 tunnel.sender.wait(self.refresh(ids.iter().map(String::as_str))).await?;
                 let work = move |out: &mut Response| {
                     for id in ids.into_iter().filter(|id| archive.dir(id).is_some()) {
-                        let mut found = Runs::default();
-                        found.runs =
-                            archive.record(&id)?.runs.into_iter().map(|one| one.0).collect();
-                        found.id = id;
+                        let found = Runs {
+                            runs: archive.record(&id)?.runs.into_iter().map(|one| one.0).collect(),
+                            id,
+                        };
                         out.write(&found)?;
                     }
                     Ok(())
@@ -190,7 +190,6 @@ impl History {
                 let survey = tunnel.sender.wait(self.survey_engine()).await??;
                 respond(tunnel, move |out| out.write(&survey.leftovers(&sources))).await
             }
-            _ => Err(unsupported()),
         }
     }
 

@@ -105,15 +105,17 @@ pub(crate) fn report(status: &Status, report: &mut Report) {
     (report.mtu, report.checked) = (status.mtu, status.checked);
     report.problems.extend(status.problems.iter().cloned());
     let probes = status.peers.iter().map(|(name, peer)| {
-        let mut probe = Probe::default();
-        probe.state = match peer.state {
-            State::Ok => ProbeState::Ok,
-            State::SmallMtu => ProbeState::SmallMtu,
-            State::NoHandshake => ProbeState::NoHandshake,
-            State::NoReply => ProbeState::NoReply,
-            _ => ProbeState::Pending,
+        let mut probe = Probe {
+            state: match peer.state {
+                State::Ok => ProbeState::Ok,
+                State::SmallMtu => ProbeState::SmallMtu,
+                State::NoHandshake => ProbeState::NoHandshake,
+                State::NoReply => ProbeState::NoReply,
+                _ => ProbeState::Pending,
+            },
+            endpoint: peer.endpoint.map(|endpoint| endpoint.to_string()).unwrap_or_default(),
+            ..Default::default()
         };
-        probe.endpoint = peer.endpoint.map(|endpoint| endpoint.to_string()).unwrap_or_default();
         (probe.nat, probe.mtu, probe.message) =
             (peer.is_translated, peer.mtu, peer.message.clone());
         (name.clone(), probe)

@@ -219,7 +219,7 @@ impl Queue {
     }
 
     /// The number of logs that were deleted before their end was shipped, since the last call.
-    pub fn take_lost(&mut self) -> u64 {
+    pub(crate) fn take_lost(&mut self) -> u64 {
         mem::take(&mut self.lost)
     }
 

@@ -74,7 +74,7 @@ impl Shipper {
     }
 
     /// Why lines were dropped, if that was recent.
-    pub fn recent_drop(&self) -> Option<String> {
+    pub(crate) fn recent_drop(&self) -> Option<String> {
         let (at, why) = self.dropped?;
         (self.rt.now() < at + DROP_SHOWN_FOR).then(|| format!("in the last 10 minutes, {why}"))
     }

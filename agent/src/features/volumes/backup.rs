@@ -239,7 +239,6 @@ impl Store<'_> {
             Consistency::Captured { snapshot } => {
                 Box::pin(self.read_captured(snapshot, volumes)).await
             }
-            _ => Err(Problem::new("UNSUPPORTED", "the agent is too old for this consistency")),
         }
     }
 

@@ -23,9 +23,12 @@ pub(super) async fn run(
     expected: &BTreeMap<String, Option<String>>,
 ) -> Result<Report, Problem> {
     let objects = Objects::open(access)?;
-    let mut report = Report::default();
-    report.lacking =
-        lacking(&objects, expected).await.map_err(|error| objects.problem("list", &error))?;
+    let mut report = Report {
+        lacking: lacking(&objects, expected)
+            .await
+            .map_err(|error| objects.problem("list", &error))?,
+        ..Default::default()
+    };
 
     // An append-only store does not let a second attempt overwrite the file.
     let name = format!(".palisade-check-{work_id}-{}", now_ms());
@@ -96,8 +99,7 @@ mod tests {
             fs::create_dir_all(&snapshots).unwrap();
             fs::write(snapshots.join("4f1c9a2e77"), "").unwrap();
         }
-        let mut access = StoreAccess::default();
-        access.url = store.path().display().to_string();
+        let access = StoreAccess { url: store.path().display().to_string(), ..Default::default() };
         let expected = BTreeMap::from([
             ("lab/any".to_owned(), None),
             ("lab/current".to_owned(), Some("4f1c9a2e".to_owned())),

@@ -149,10 +149,12 @@ impl Granted {
         if last_seed(dir)?.is_none() || !dir.join(SENT).try_exists()? {
             wait(volumes.begin_following(uploads, &self.id, (&self.tenant, &self.seed)))?;
         }
-        let mut survey = Survey::default();
-        survey.sent = read_sent(dir)?;
-        survey.seed = last_seed(dir)?.unwrap_or_default();
-        survey.is_in_use = wait(volumes.is_in_use(&self.id))?;
+        let mut survey = Survey {
+            sent: read_sent(dir)?,
+            seed: last_seed(dir)?.unwrap_or_default(),
+            is_in_use: wait(volumes.is_in_use(&self.id))?,
+            ..Default::default()
+        };
 
         let (paths, sent) = (BTreeSet::from_iter(paths), &survey.sent);
         let is_wanted = |path: &str| {
@@ -205,8 +207,10 @@ fn respond_for_copies(
     match request {
         Request::Survey { mount, .. } => {
             let Some(copy) = directory(&mount) else { return link.send_message(&()) };
-            let mut survey = Survey::default();
-            survey.entries = Hashes::default().scan(&copy.path, |_| true, &BTreeSet::new())?;
+            let survey = Survey {
+                entries: Hashes::default().scan(&copy.path, |_| true, &BTreeSet::new())?,
+                ..Default::default()
+            };
             link.send_message(&survey)
         }
         Request::Hash { mount } => {

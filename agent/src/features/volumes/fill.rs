@@ -62,8 +62,8 @@ pub(super) async fn run(
     let work = move || -> Result<Report, Problem> {
         let _lock = lock;
         require_space(&dir, needed)?;
-        let mut report = Report::default();
-        report.bytes = copy(&from, &dir, &meter).map_err(failed)?;
+        let report =
+            Report { bytes: copy(&from, &dir, &meter).map_err(failed)?, ..Default::default() };
         if let Some(still) = still {
             still.confirm().map_err(|why| Problem::new("VOLUME_CHANGED", why))?;
         }

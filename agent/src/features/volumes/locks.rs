@@ -187,9 +187,11 @@ mod tests {
         for name in names {
             fs::write(locks.join(name), "").unwrap();
         }
-        let mut access = StoreAccess::default();
-        access.url = store.path().display().to_string();
-        access.directory = "lab".to_owned();
+        let access = StoreAccess {
+            url: store.path().display().to_string(),
+            directory: "lab".to_owned(),
+            ..Default::default()
+        };
 
         remove(&access, "db-1.data", "e3b33aff").await.unwrap();
         assert_eq!(names.map(|name| locks.join(name).exists()), [false, true]);

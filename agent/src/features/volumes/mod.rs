@@ -74,7 +74,7 @@ struct Running {
 
 /// Carries out the work on this node's volumes.
 #[derive(Clone)]
-pub struct VolumeWork {
+pub(crate) struct VolumeWork {
     pub(crate) volumes: Volumes,
     generated: Generated,
     drivers: Drivers,
@@ -220,9 +220,8 @@ impl VolumeWork {
         });
         let (meter, outcome) = found.ok_or_else(|| unavailable("no files have arrived"))?;
         let Ok(outcome) = tokio::time::timeout_at(until, outcome).await else {
-            let mut report = Report::default();
-            report.bytes = meter.bytes();
-            report.files = Some(meter.files());
+            let report =
+                Report { bytes: meter.bytes(), files: Some(meter.files()), ..Default::default() };
             return Ok(report);
         };
         self.forget(&id);

@@ -216,16 +216,20 @@ pub(super) mod tests {
 
     use super::*;
 
-    pub const LISTED: &str = "<ListBucketResult xmlns=\"http://s3.amazonaws.com/doc/2006-03-01/\">\
+    pub(crate) const LISTED: &str = "<ListBucketResult xmlns=\"http://s3.amazonaws.com/doc/2006-03-01/\">\
                               <Contents><Key>a b/4f1c9a2e77</Key></Contents>\
                               <CommonPrefixes><Prefix>a b/lab/</Prefix></CommonPrefixes></ListBucketResult>";
 
     /// A store on loopback that sends these responses in turn. Its thread returns the head of each request.
-    pub fn bucket(responses: Vec<(u16, &'static str)>) -> (StoreAccess, JoinHandle<Vec<String>>) {
+    pub(crate) fn bucket(
+        responses: Vec<(u16, &'static str)>,
+    ) -> (StoreAccess, JoinHandle<Vec<String>>) {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-        let mut access = StoreAccess::default();
-        access.url = format!("s3:http://{}/bucket/a%20b", listener.local_addr().unwrap());
-        access.timeout_seconds = 60;
+        let mut access = StoreAccess {
+            url: format!("s3:http://{}/bucket/a%20b", listener.local_addr().unwrap()),
+            timeout_seconds: 60,
+            ..Default::default()
+        };
         for name in ["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"] {
             access.env.push((name.to_owned(), "key".to_owned()));
         }

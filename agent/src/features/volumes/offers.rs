@@ -94,8 +94,10 @@ async fn offer(volumes: &Volumes, drivers: &Drivers, task: &InstanceSpec) -> Res
 
 fn label(task: &InstanceSpec, volume: &EngineVolume) -> Option<Label> {
     let name = volume_names::own(&task.name, &volume_names::of_image_path(&volume.path)?);
-    let mut label = Label::default();
-    label.name = Role::Offered.name(&name, task.labels.get(OFFER_LABEL)?);
-    label.tenant = Some(task.labels.get(TENANT_LABEL).cloned().unwrap_or_default());
+    let label = Label {
+        name: Role::Offered.name(&name, task.labels.get(OFFER_LABEL)?),
+        tenant: Some(task.labels.get(TENANT_LABEL).cloned().unwrap_or_default()),
+        ..Default::default()
+    };
     Some(label)
 }

@@ -48,15 +48,16 @@ impl Snapshot {
         let tag =
             |name| self.tags.iter().find_map(|tag| tag.strip_prefix(name)).unwrap_or_default();
         let time = self.time.parse::<jiff::Timestamp>().unwrap_or_default();
-        let mut backup = Backup::default();
-        backup.id = self.id.chars().take(8).collect();
-        backup.at_ms = time.as_millisecond().try_into().unwrap_or(0);
-        backup.bytes = tag("bytes=").parse().unwrap_or(0);
-        backup.disk_bytes = tag("disk=").parse().ok();
-        backup.consistency = tag("consistency=").chars().take(16).collect();
-        backup.is_foreign = self.hostname != cluster;
-        backup.lineage =
-            tag("lineage=").chars().filter(char::is_ascii_alphanumeric).take(16).collect();
+        let mut backup = Backup {
+            id: self.id.chars().take(8).collect(),
+            at_ms: time.as_millisecond().try_into().unwrap_or(0),
+            bytes: tag("bytes=").parse().unwrap_or(0),
+            disk_bytes: tag("disk=").parse().ok(),
+            consistency: tag("consistency=").chars().take(16).collect(),
+            is_foreign: self.hostname != cluster,
+            lineage: tag("lineage=").chars().filter(char::is_ascii_alphanumeric).take(16).collect(),
+            ..Default::default()
+        };
         let group = tag("group=").split_once('/');
         backup.group =
             group.and_then(|(id, size)| Some((id.chars().take(8).collect(), size.parse().ok()?)));

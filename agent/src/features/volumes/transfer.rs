@@ -89,9 +89,7 @@ pub(super) fn require_directory(data: &Path) -> io::Result<fs::Metadata> {
 }
 
 fn report(summary: &Summary) -> Report {
-    let mut report = Report::default();
-    report.bytes = summary.bytes;
-    report
+    Report { bytes: summary.bytes, ..Default::default() }
 }
 
 impl VolumeWork {
@@ -126,8 +124,7 @@ impl VolumeWork {
         match received {
             Ok(summary) => Ok(report(&summary)),
             Err(failure) if failure.code == UNUSED => {
-                let mut report = Report::default();
-                report.is_unused = true;
+                let report = Report { is_unused: true, ..Default::default() };
                 Ok(report)
             }
             Err(failure) => Err(problem(failure)),
@@ -190,7 +187,6 @@ impl VolumeWork {
             Transfer::ExchangeCopies { task, may_write } => {
                 self.exchange_copies(&task, may_write, tunnel).await?;
             }
-            _ => return Err(Failure::new("UNSUPPORTED", "the agent is too old for this transfer")),
         }
         Ok(None)
     }

@@ -45,7 +45,6 @@ pub(super) async fn run(
             let (action, path) = file_action(&command).map_err(invalid)?;
             driver.files(id, action, path)
         }
-        Some(other) => return Err(Failure::new("UNSUPPORTED", format!("cannot serve {other}"))),
     };
     let execution = tunnel.sender.wait(starting).await??;
 

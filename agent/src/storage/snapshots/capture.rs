@@ -341,8 +341,7 @@ impl<'a> Capturing<'a> {
             complete(source).map_err(|error| cannot_capture(&source.name, &error))
         })?;
 
-        let mut captured = Captured::default();
-        captured.pause_ms = self.record.pause_ms;
+        let mut captured = Captured { pause_ms: self.record.pause_ms, ..Default::default() };
         for (source, record) in self.sources.iter().zip(records) {
             captured.bytes.push(record.bytes);
             if record.is_unmeasured {

@@ -55,18 +55,18 @@ impl Space {
         Self { free_bytes: self.free_bytes.saturating_sub(bytes), ..self }
     }
 
-    pub fn missing_inodes(self, level: Level) -> u64 {
+    pub(crate) fn missing_inodes(self, level: Level) -> u64 {
         (INODES_PER_PERCENT_MAX.min(self.inodes / 100) * level as u64)
             .saturating_sub(self.free_inodes)
     }
 
     /// How many bytes must be deleted to reach a level.
-    pub fn shortage(self, level: Level) -> u64 {
+    pub(crate) fn shortage(self, level: Level) -> u64 {
         let wanted = BYTES_PER_PERCENT_MAX.min(self.size_bytes / 100) * level as u64;
         wanted.saturating_sub(self.free_bytes).max(self.missing_inodes(level) * INODE_BYTES)
     }
 
-    pub fn is_below(self, level: Level) -> bool {
+    pub(crate) fn is_below(self, level: Level) -> bool {
         self.shortage(level) > 0
     }
 }

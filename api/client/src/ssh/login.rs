@@ -144,12 +144,12 @@ impl Login {
         }
     }
 
-    pub fn log_position(&self) -> usize {
+    pub(crate) fn log_position(&self) -> usize {
         fs::metadata(&self.log).map_or(0, |log| usize::try_from(log.len()).unwrap_or(usize::MAX))
     }
 
     /// Why a connection that began at this position of the log may have failed.
-    pub fn problem_since(&self, position: usize) -> Option<String> {
+    pub(crate) fn problem_since(&self, position: usize) -> Option<String> {
         self.recent_failure().or_else(|| self.messages_since(position).ok()?.pop())
     }
 

@@ -21,7 +21,6 @@ use crate::{Address, ClientError, edge, error};
 
 /// The SSH servers that lead to a cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Route {
     /// Destinations as `ssh` takes them. The first that accepts the login carries all connections.
     pub destinations: Vec<String>,

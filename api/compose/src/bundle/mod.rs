@@ -85,7 +85,6 @@ pub struct Bundle {
 
 /// The result of a conversion, which can be incomplete.
 #[derive(Default)]
-#[non_exhaustive]
 pub struct Conversion {
     /// It can be deployed only if there are no refusals.
     pub app: App,

@@ -21,7 +21,7 @@ impl<'a> Replay<'a> {
         Self { bundle, deployed, kept: RefCell::default() }
     }
 
-    pub fn into_kept(self) -> BTreeSet<String> {
+    pub(crate) fn into_kept(self) -> BTreeSet<String> {
         self.kept.into_inner()
     }
 

@@ -30,7 +30,6 @@ const RESOURCES: [&str; 5] = ["networks", "volumes", "secrets", "configs", "mode
 
 /// What [`model`] leaves out.
 #[derive(Clone, Debug, Default)]
-#[non_exhaustive]
 pub struct ModelOptions {
     /// Keeps only these services and what they depend on. Empty keeps all.
     pub selected: Vec<String>,
@@ -52,7 +51,6 @@ pub struct ModelOptions {
 
 /// A project in its canonical form.
 #[derive(Clone, Debug, Default)]
-#[non_exhaustive]
 pub struct Model {
     /// The project. Literal dollar signs are not doubled.
     pub document: Value,

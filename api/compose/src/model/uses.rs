@@ -11,7 +11,6 @@ const EXPRESSION_BYTES_MAX: usize = 4096;
 
 /// How a project uses a variable.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct VariableUse {
     /// Whether it is written `${NAME:?…}` somewhere.
     pub is_required: bool,

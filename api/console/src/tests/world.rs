@@ -32,11 +32,11 @@ use serde_json::{Value, json};
 
 use crate::{Console, format::Fields as _};
 
-pub const HOSTILE: &str = "<img src=x onerror=\"alert(1)\">\u{1b}[31m\u{202e}";
-pub const ESCAPED: &str = "&lt;img src=x onerror=&quot;alert(1)&quot;&gt;␛[31m\u{fffd}";
+pub(crate) const HOSTILE: &str = "<img src=x onerror=\"alert(1)\">\u{1b}[31m\u{202e}";
+pub(crate) const ESCAPED: &str = "&lt;img src=x onerror=&quot;alert(1)&quot;&gt;␛[31m\u{fffd}";
 
 /// The ports of a replica whose clock and quorum a test controls.
-pub struct Machine {
+pub(crate) struct Machine {
     memory: MemoryStore,
     started: Instant,
     pub ahead_ms: AtomicU64,
@@ -141,7 +141,7 @@ impl Module for Pets {
     }
 }
 
-pub struct World {
+pub(crate) struct World {
     pub machine: Arc<Machine>,
     pub server: ApiServer,
     pub ca_pem: String,
@@ -150,7 +150,7 @@ pub struct World {
 }
 
 /// A user who has signed in.
-pub struct User<'a> {
+pub(crate) struct User<'a> {
     world: &'a World,
     pub token: String,
     pub cookie: String,
@@ -158,7 +158,7 @@ pub struct User<'a> {
 }
 
 impl World {
-    pub async fn start() -> Self {
+    pub(crate) async fn start() -> Self {
         let (memory, started) = (MemoryStore::default(), Instant::now());
         let machine =
             Arc::new(Machine { memory, started, ahead_ms: 0.into(), has_quorum: true.into() });
@@ -203,7 +203,7 @@ impl World {
     }
 
     /// Calls a method as a cluster admin.
-    pub async fn call(&self, method: &str, input: Value) -> Value {
+    pub(crate) async fn call(&self, method: &str, input: Value) -> Value {
         let roles = vec!["cluster-admin".to_owned()];
         let caller =
             Caller::Internal(Principal { name: "test".to_owned(), roles, tenant: String::new() });
@@ -213,7 +213,7 @@ impl World {
         value
     }
 
-    pub async fn apply(&self, name: &str, tenant: &str) {
+    pub(crate) async fn apply(&self, name: &str, tenant: &str) {
         let task = json!({ "command": ["echo", HOSTILE] });
         self.call(
             "workloads.apply",
@@ -222,21 +222,21 @@ impl World {
         .await;
     }
 
-    pub async fn count(&self, workload: &str) -> u64 {
+    pub(crate) async fn count(&self, workload: &str) -> u64 {
         self.call("workloads.get", json!({ "workload": workload })).await.number("/count")
     }
 
-    pub fn request(&self, method: HttpMethod, path: &str) -> RequestBuilder {
+    pub(crate) fn request(&self, method: HttpMethod, path: &str) -> RequestBuilder {
         self.http.request(method, format!("https://{}/ui{path}", self.server.local_addr()))
     }
 
-    pub async fn sign_in(&self, token: &str) -> Response {
+    pub(crate) async fn sign_in(&self, token: &str) -> Response {
         let request = self.request(HttpMethod::POST, "/sign-in").header("palisade-csrf", "none");
         request.json(&json!({ "token": token })).send().await.unwrap()
     }
 
     /// Signs in with a new token, which is named after its role.
-    pub async fn user(&self, role: &str, tenant: Option<&str>) -> User<'_> {
+    pub(crate) async fn user(&self, role: &str, tenant: Option<&str>) -> User<'_> {
         let secret = edge::random_bytes::<32>();
         let hash = hex::encode(ring::digest::digest(&ring::digest::SHA256, &secret));
         let input = json!({ "name": role.replace(':', "-"), "roles": [role], "tenant": tenant, "secretSha256": hash });
@@ -251,32 +251,32 @@ impl World {
     }
 }
 
-pub fn between<'a>(text: &'a str, start: &str, end: &str) -> &'a str {
+pub(crate) fn between<'a>(text: &'a str, start: &str, end: &str) -> &'a str {
     text.split_once(start).unwrap().1.split_once(end).unwrap().0
 }
 
 impl User<'_> {
-    pub fn request(&self, method: HttpMethod, path: &str) -> RequestBuilder {
+    pub(crate) fn request(&self, method: HttpMethod, path: &str) -> RequestBuilder {
         self.world.request(method, path).header("cookie", &self.cookie)
     }
 
-    pub async fn get(&self, path: &str) -> Response {
+    pub(crate) async fn get(&self, path: &str) -> Response {
         self.request(HttpMethod::GET, path).send().await.unwrap()
     }
 
-    pub async fn page(&self, path: &str) -> String {
+    pub(crate) async fn page(&self, path: &str) -> String {
         let response = self.get(path).await;
         let (status, page) = (response.status(), response.text().await.unwrap());
         assert_eq!(status, 200, "{path}: {page}");
         page
     }
 
-    pub async fn post(&self, path: &str, input: Value) -> Response {
+    pub(crate) async fn post(&self, path: &str, input: Value) -> Response {
         let request = self.request(HttpMethod::POST, path).header("palisade-csrf", &self.csrf);
         request.json(&input).send().await.unwrap()
     }
 
-    pub async fn live(&self, path: &str) -> Response {
+    pub(crate) async fn live(&self, path: &str) -> Response {
         self.request(HttpMethod::GET, path)
             .header("accept", "text/event-stream")
             .send()
@@ -286,7 +286,7 @@ impl User<'_> {
 }
 
 /// Reads a stream until it contains `wanted`, and returns all of it.
-pub async fn until(stream: &mut Response, wanted: &str) -> String {
+pub(crate) async fn until(stream: &mut Response, wanted: &str) -> String {
     let mut read = String::new();
     let reading = async {
         while !read.contains(wanted) {

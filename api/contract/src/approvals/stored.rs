@@ -25,7 +25,7 @@ pub fn audited(batch: &str, created_by: &str, scope: &[Scoped]) -> String {
 const BY: &str = " by ";
 
 /// The subjects in a batch's audit description. Empty if `resource` does not describe a batch.
-pub fn audited_subjects(resource: &str) -> impl Iterator<Item = &str> {
+pub(crate) fn audited_subjects(resource: &str) -> impl Iterator<Item = &str> {
     let scope = resource
         .strip_prefix("approval/")
         .and_then(|rest| rest.split_once(BY))

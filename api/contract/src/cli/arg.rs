@@ -127,7 +127,7 @@ impl CliArg {
 
     /// The top-level input field that it sets, or sets a part of.
     #[must_use]
-    pub fn top_field(&self) -> &'static str {
+    pub(crate) fn top_field(&self) -> &'static str {
         self.field.split_once('/').map_or(self.field, |(top, _)| top)
     }
 }

@@ -26,7 +26,7 @@ use crate::{
 };
 
 /// Tables that belong to no module: the migration ledger.
-pub const RESERVED_TABLES: [&str; 1] = ["migrations"];
+pub(crate) const RESERVED_TABLES: [&str; 1] = ["migrations"];
 
 /// The result of checking a rule. The error describes the violation.
 type Rule = std::result::Result<(), String>;

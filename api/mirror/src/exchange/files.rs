@@ -31,7 +31,6 @@ use crate::{
 /// Why a receiver has left a path alone.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-#[non_exhaustive]
 pub enum Refusal {
     /// The receiver has something else there than it expected, or a link above it.
     Changed,
@@ -53,7 +52,6 @@ enum Header {
 
 /// Which symbolic links a receiver creates.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Links {
     /// Only a container will resolve them.
     All,
@@ -64,7 +62,6 @@ pub enum Links {
 /// What has become of each path.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct Received {
     /// These are now as the sender has them.
     pub done: Contents,

@@ -34,7 +34,6 @@ pub type Contents = BTreeMap<String, Option<String>>;
 /// What a client asks of a node. `mount` is the container's path of a read-only copy, and is empty for a volume.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-#[non_exhaustive]
 #[expect(missing_docs, reason = "the variants describe their fields")]
 pub enum Request {
     /// Returns whether any file of the volume was exchanged outside a deploy.
@@ -57,7 +56,6 @@ pub enum Request {
 /// The files outside version control that one checkout has exchanged with a copy. No merge deletes them.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct Checkout {
     /// Identifies its directory.
     pub id: String,
@@ -68,7 +66,6 @@ pub struct Checkout {
 /// A change of what a copy remembers.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct Record {
     /// Files that count as sent from now on, for every checkout.
     pub sent: Contents,

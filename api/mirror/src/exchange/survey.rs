@@ -26,7 +26,6 @@ const SQLITE_HEADER: &[u8; 16] = b"SQLite format 3\0";
 /// A file, link or directory.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct Entry {
     /// Changes with each write. A directory has none.
     pub stamp: String,
@@ -53,7 +52,6 @@ impl Entry {
 /// The state of a copy.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct Survey {
     /// What it has, by relative path.
     pub entries: BTreeMap<String, Entry>,

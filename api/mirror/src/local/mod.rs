@@ -34,7 +34,6 @@ const SINGLE_SYNCS_MAX: usize = 64;
 
 /// What happens to the source during a pass.
 #[derive(Clone, Copy, Debug)]
-#[non_exhaustive]
 #[expect(missing_docs, reason = "the variants describe their fields")]
 pub enum Activity {
     /// Programs write to it. `now` is the start of the pass.
@@ -48,7 +47,6 @@ pub enum Activity {
 
 /// What a pass has done.
 #[derive(Clone, Copy, Debug)]
-#[non_exhaustive]
 pub struct Pass {
     /// How much content it had to write.
     pub written_bytes: u64,

@@ -53,7 +53,6 @@ impl Version {
 
 /// The disk space that a copy will take.
 #[derive(Clone, Copy, Debug, Default)]
-#[non_exhaustive]
 pub struct Estimate {
     /// All of it.
     pub disk_bytes: u64,

@@ -7,7 +7,6 @@ use serde::{Deserialize, Serialize};
 /// What one ingress node does about a public address. Without a claim or a route it only checks that it could take it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-#[non_exhaustive]
 pub struct PublicAddress {
     /// The address.
     pub ip: IpAddr,
@@ -33,7 +32,6 @@ impl PublicAddress {
 
 /// Orders the holders of an address. A later holder has a higher one.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Claim {
     /// The cluster's epoch, which a restore raises.
     pub epoch: u64,
@@ -52,7 +50,6 @@ impl Claim {
 /// What a node has done about a public address.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-#[non_exhaustive]
 pub struct AddressReport {
     /// What it was asked.
     pub address: PublicAddress,

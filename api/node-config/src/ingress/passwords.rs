@@ -16,7 +16,6 @@ const TOO_SLOW: &str = "has a hash with a bcrypt cost above 14, or more than a m
 /// Password hashes by user name.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
-#[non_exhaustive]
 pub struct Passwords {
     /// The hashes, as they are in the file.
     pub users: BTreeMap<String, String>,

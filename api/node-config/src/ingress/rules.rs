@@ -11,7 +11,6 @@ const RESERVED_HEADERS: &str = "connection content-encoding content-length conte
 /// The settings of a route that concern its clients.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-#[non_exhaustive]
 pub struct Rules {
     /// Only clients with these addresses, or in these networks, are served.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -42,7 +41,6 @@ pub struct Rules {
 /// Where a route's passwords are.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-#[non_exhaustive]
 pub struct BasicAuth {
     /// The key in [`Backend::passwords`](super::Backend::passwords). Without that entry, nobody is served.
     pub secret: String,
@@ -53,7 +51,6 @@ pub struct BasicAuth {
 /// Who decides about a route's requests.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-#[non_exhaustive]
 pub struct ForwardAuth {
     /// The host and path of a route of the same tenant, such as `auth.example.com/`.
     pub route: String,
@@ -66,7 +63,6 @@ pub struct ForwardAuth {
 /// Where a route sends its clients.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-#[non_exhaustive]
 pub struct Redirect {
     /// A URL or a path.
     pub to: String,
@@ -134,7 +130,10 @@ pub(super) mod closed {
             || all.iter().any(guards)
     }
 
-    pub fn serialize<S: Serializer>(routes: &[Route], serializer: S) -> Result<S::Ok, S::Error> {
+    pub(crate) fn serialize<S: Serializer>(
+        routes: &[Route],
+        serializer: S,
+    ) -> Result<S::Ok, S::Error> {
         let mut closed = routes.to_vec();
         for route in closed.iter_mut().filter(|route| needs_rules(route, routes)) {
             route.port.insert(0, MARK);
@@ -142,7 +141,9 @@ pub(super) mod closed {
         closed.serialize(serializer)
     }
 
-    pub fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<Route>, D::Error> {
+    pub(crate) fn deserialize<'de, D: Deserializer<'de>>(
+        deserializer: D,
+    ) -> Result<Vec<Route>, D::Error> {
         let mut routes = Vec::<Route>::deserialize(deserializer)?;
         for at in 0..routes.len() {
             if routes[at].port.starts_with(MARK) && needs_rules(&routes[at], &routes) {

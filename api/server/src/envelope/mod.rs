@@ -56,7 +56,8 @@ use crate::{
     rate::Rates,
 };
 
-pub use page::{LIMIT_DEFAULT, LIMIT_MAX, Page};
+pub use page::Page;
+pub(crate) use page::{LIMIT_DEFAULT, LIMIT_MAX};
 pub(crate) use route::routes as routes_of;
 pub use route::{FieldKind, Route};
 

@@ -23,9 +23,9 @@ use crate::{
 };
 
 /// The default page size.
-pub const LIMIT_DEFAULT: usize = 1000;
+pub(crate) const LIMIT_DEFAULT: usize = 1000;
 /// The maximum page size.
-pub const LIMIT_MAX: usize = 10_000;
+pub(crate) const LIMIT_MAX: usize = 10_000;
 
 /// The page of a list that a caller requests.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

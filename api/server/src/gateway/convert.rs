@@ -1,7 +1,5 @@
 //! Converts between the agent protocol's messages and the contract's types.
 
-use std::collections::BTreeMap;
-
 use palisade_contract::{
     InstanceId,
     instance_options::InstanceOptions,
@@ -19,13 +17,13 @@ use serde_json::Value;
 
 /// A fence for the wire.
 #[must_use]
-pub fn fence_to_wire(fence: Fence) -> wire::Fence {
+pub(crate) fn fence_to_wire(fence: Fence) -> wire::Fence {
     wire::Fence { epoch: fence.epoch, term: fence.term, index: fence.index }
 }
 
 /// Decodes a fence. A missing one is lower than all others.
 #[must_use]
-pub fn fence_from_wire(fence: Option<&wire::Fence>) -> Fence {
+pub(crate) fn fence_from_wire(fence: Option<&wire::Fence>) -> Fence {
     fence.map_or(Fence::NONE, |f| Fence { epoch: f.epoch, term: f.term, index: f.index })
 }
 
@@ -80,7 +78,7 @@ fn gpu_from_wire(gpu: wire::Gpu) -> Gpu {
 
 /// Decodes an agent's status report. Instances with invalid ids are omitted.
 #[must_use]
-pub fn status_from_wire(status: wire::Status) -> NodeStatus {
+pub(crate) fn status_from_wire(status: wire::Status) -> NodeStatus {
     let containers = status.instances.iter().filter(|one| !one.image_digest.is_empty());
     NodeStatus {
         generation: status.generation,
@@ -175,7 +173,7 @@ pub(super) fn tasks_to_wire((spec, options, assigned): Source<'_>) -> Vec<wire::
 
 /// One instance for the wire.
 #[must_use]
-pub fn instance_to_wire(spec: &InstanceSpec) -> wire::InstanceSpec {
+pub(crate) fn instance_to_wire(spec: &InstanceSpec) -> wire::InstanceSpec {
     let wanted = match spec.wanted {
         Wanted::Up => wire::Wanted::Up,
         Wanted::Offline => wire::Wanted::Offline,
@@ -212,12 +210,6 @@ pub fn instance_to_wire(spec: &InstanceSpec) -> wire::InstanceSpec {
 fn use_to_wire(secret: &SecretUse) -> wire::SecretUse {
     let SecretUse { tenant, secret, version: _, revision } = secret.clone();
     wire::SecretUse { tenant, name: secret, revision }
-}
-
-/// The version is not on the wire, because the revision identifies it.
-fn use_from_wire(secret: wire::SecretUse) -> SecretUse {
-    let wire::SecretUse { tenant, name, revision } = secret;
-    SecretUse { tenant, secret: name, version: 0, revision }
 }
 
 fn resources_to_wire(limits: &InstanceResources) -> wire::Resources {
@@ -266,81 +258,89 @@ fn restart_to_wire(policy: &RestartPolicy) -> wire::RestartPolicy {
     }
 }
 
-/// An instance from the wire; the inverse of [`instance_to_wire`].
-#[must_use]
-pub fn instance_spec_from_wire(spec: wire::InstanceSpec) -> Option<InstanceSpec> {
-    let resources = spec.resources.unwrap_or_default();
-    Some(InstanceSpec {
-        id: InstanceId::parse(&spec.id)?,
-        wanted: match spec.wanted() {
-            wire::Wanted::Offline => Wanted::Offline,
-            wire::Wanted::Up | wire::Wanted::Unspecified => Wanted::Up,
-        },
-        name: spec.name,
-        workload: spec.workload,
-        spec_version: spec.spec_version,
-        driver: spec.driver,
-        command: spec.command,
-        env: spec.env.into_iter().collect(),
-        secret_env: spec.secret_env.into_iter().map(|(n, s)| (n, use_from_wire(s))).collect(),
-        working_dir: spec.working_dir,
-        user: spec.user,
-        resources: InstanceResources {
-            cpu_request_milli: resources.cpu_request_milli,
-            cpu_limit_milli: resources.cpu_limit_milli,
-            memory_request_bytes: resources.memory_request_bytes,
-            memory_limit_bytes: resources.memory_limit_bytes,
-            pids_max: resources.pids_max,
-        },
-        ports: spec.ports.into_iter().map(|p| (p.name, port_from(p.port))).collect(),
-        health: spec.health.and_then(health_from_wire),
-        restart: restart_from_wire(&spec.restart.unwrap_or_default()),
-        stop_signal: spec.stop_signal,
-        stop_grace_ms: spec.stop_grace_ms,
-        labels: spec.labels.into_iter().collect(),
-        files: files_from_wire(spec.files.into_iter().collect())?,
-        fence: fence_from_wire(spec.fence.as_ref()),
-    })
-}
-
-fn files_from_wire(files: BTreeMap<String, Vec<u8>>) -> Option<BTreeMap<String, String>> {
-    files.into_iter().map(|(path, bytes)| Some((path, String::from_utf8(bytes).ok()?))).collect()
-}
-
-fn health_from_wire(check: wire::HealthCheck) -> Option<HealthCheck> {
-    use wire::health_check::Kind;
-    let probe = match check.kind? {
-        Kind::Http(http) => Probe::Http { port: port_from(http.port), path: http.path },
-        Kind::Tcp(tcp) => Probe::Tcp { port: port_from(tcp.port) },
-        Kind::Exec(exec) => Probe::Exec { command: exec.command },
-    };
-    Some(HealthCheck {
-        probe,
-        interval_ms: check.interval_ms,
-        timeout_ms: check.timeout_ms,
-        start_period_ms: check.start_period_ms,
-        healthy_threshold: check.healthy_threshold,
-        unhealthy_threshold: check.unhealthy_threshold,
-    })
-}
-
-fn restart_from_wire(policy: &wire::RestartPolicy) -> RestartPolicy {
-    RestartPolicy {
-        mode: match policy.mode() {
-            wire::RestartMode::OnFailure => RestartMode::OnFailure,
-            wire::RestartMode::Never => RestartMode::Never,
-            wire::RestartMode::Always | wire::RestartMode::Unspecified => RestartMode::Always,
-        },
-        backoff_initial_ms: policy.backoff_initial_ms,
-        backoff_max_ms: policy.backoff_max_ms,
-        crash_loop_threshold: policy.crash_loop_threshold,
-        crash_loop_window_ms: policy.crash_loop_window_ms,
-    }
-}
-
 #[cfg(test)]
 pub(super) mod tests {
+    use std::collections::BTreeMap;
+
     use super::*;
+
+    fn use_from_wire(secret: wire::SecretUse) -> SecretUse {
+        let wire::SecretUse { tenant, name, revision } = secret;
+        SecretUse { tenant, secret: name, version: 0, revision }
+    }
+
+    fn instance_spec_from_wire(spec: wire::InstanceSpec) -> Option<InstanceSpec> {
+        let resources = spec.resources.unwrap_or_default();
+        Some(InstanceSpec {
+            id: InstanceId::parse(&spec.id)?,
+            wanted: match spec.wanted() {
+                wire::Wanted::Offline => Wanted::Offline,
+                wire::Wanted::Up | wire::Wanted::Unspecified => Wanted::Up,
+            },
+            name: spec.name,
+            workload: spec.workload,
+            spec_version: spec.spec_version,
+            driver: spec.driver,
+            command: spec.command,
+            env: spec.env.into_iter().collect(),
+            secret_env: spec.secret_env.into_iter().map(|(n, s)| (n, use_from_wire(s))).collect(),
+            working_dir: spec.working_dir,
+            user: spec.user,
+            resources: InstanceResources {
+                cpu_request_milli: resources.cpu_request_milli,
+                cpu_limit_milli: resources.cpu_limit_milli,
+                memory_request_bytes: resources.memory_request_bytes,
+                memory_limit_bytes: resources.memory_limit_bytes,
+                pids_max: resources.pids_max,
+            },
+            ports: spec.ports.into_iter().map(|p| (p.name, port_from(p.port))).collect(),
+            health: spec.health.and_then(health_from_wire),
+            restart: restart_from_wire(&spec.restart.unwrap_or_default()),
+            stop_signal: spec.stop_signal,
+            stop_grace_ms: spec.stop_grace_ms,
+            labels: spec.labels.into_iter().collect(),
+            files: files_from_wire(spec.files.into_iter().collect())?,
+            fence: fence_from_wire(spec.fence.as_ref()),
+        })
+    }
+
+    fn files_from_wire(files: BTreeMap<String, Vec<u8>>) -> Option<BTreeMap<String, String>> {
+        files
+            .into_iter()
+            .map(|(path, bytes)| Some((path, String::from_utf8(bytes).ok()?)))
+            .collect()
+    }
+
+    fn health_from_wire(check: wire::HealthCheck) -> Option<HealthCheck> {
+        use wire::health_check::Kind;
+        let probe = match check.kind? {
+            Kind::Http(http) => Probe::Http { port: port_from(http.port), path: http.path },
+            Kind::Tcp(tcp) => Probe::Tcp { port: port_from(tcp.port) },
+            Kind::Exec(exec) => Probe::Exec { command: exec.command },
+        };
+        Some(HealthCheck {
+            probe,
+            interval_ms: check.interval_ms,
+            timeout_ms: check.timeout_ms,
+            start_period_ms: check.start_period_ms,
+            healthy_threshold: check.healthy_threshold,
+            unhealthy_threshold: check.unhealthy_threshold,
+        })
+    }
+
+    fn restart_from_wire(policy: &wire::RestartPolicy) -> RestartPolicy {
+        RestartPolicy {
+            mode: match policy.mode() {
+                wire::RestartMode::OnFailure => RestartMode::OnFailure,
+                wire::RestartMode::Never => RestartMode::Never,
+                wire::RestartMode::Always | wire::RestartMode::Unspecified => RestartMode::Always,
+            },
+            backoff_initial_ms: policy.backoff_initial_ms,
+            backoff_max_ms: policy.backoff_max_ms,
+            crash_loop_threshold: policy.crash_loop_threshold,
+            crash_loop_window_ms: policy.crash_loop_window_ms,
+        }
+    }
 
     fn text_map(name: &str) -> BTreeMap<String, String> {
         BTreeMap::from([(name.to_owned(), "1".to_owned())])

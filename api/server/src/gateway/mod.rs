@@ -67,7 +67,7 @@ use crate::{
 
 use cut_off::CutOff;
 use refused_machines::Caller;
-pub use sessions::Sessions;
+pub(crate) use sessions::Sessions;
 use sessions::{Ending, SessionHandle};
 
 /// The maximum number of messages queued for one agent.

@@ -171,7 +171,7 @@ fn no_session(node: &NodeId) -> Error {
 }
 
 /// All sessions of this replica by node.
-pub struct Sessions {
+pub(crate) struct Sessions {
     rt: Rt,
     metrics: Metrics,
     by_node: Mutex<BTreeMap<NodeId, Arc<SessionHandle>>>,
@@ -272,7 +272,7 @@ impl Sessions {
 
     /// How many sessions there are.
     #[must_use]
-    pub fn count(&self) -> usize {
+    pub(crate) fn count(&self) -> usize {
         lock(&self.by_node).len()
     }
 

@@ -109,21 +109,24 @@ impl Core {
     }
 
     fn orders_for(&self, view: &View, witness: &Node) -> Result<WitnessOrders> {
-        let mut orders = WitnessOrders::default();
-        orders.servers = self.sessions.servers(self.options.heartbeat, || self.servers());
-        orders.ask_again_ms = (self.sessions.count() as u64 * ASK_MS_EACH).max(ASK_MS_MIN);
+        let mut orders = WitnessOrders {
+            servers: self.sessions.servers(self.options.heartbeat, || self.servers()),
+            ask_again_ms: (self.sessions.count() as u64 * ASK_MS_EACH).max(ASK_MS_MIN),
+            ..Default::default()
+        };
 
         // Of all ports, a firewall most likely lets the API's pass between machines. Nothing has to listen on it.
         let port_of = |server: &String| server.rsplit_once(':')?.1.parse::<u16>().ok();
         let Some(port) = orders.servers.iter().filter_map(port_of).min() else { return Ok(orders) };
         for node in self.context.ports.nodes.get()?.watched_by(view, witness)? {
             let host = &node.facts.address;
-            let mut machine = WatchedMachine::default();
-            machine.node_id = node.id.to_string();
-            machine.address = if host.contains(':') {
-                format!("[{host}]:{port}")
-            } else {
-                format!("{host}:{port}")
+            let machine = WatchedMachine {
+                node_id: node.id.to_string(),
+                address: if host.contains(':') {
+                    format!("[{host}]:{port}")
+                } else {
+                    format!("{host}:{port}")
+                },
             };
             orders.machines.push(machine);
         }

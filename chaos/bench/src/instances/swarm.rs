@@ -119,9 +119,7 @@ impl<'a> Round<'a> {
         options: &Options,
     ) -> Result<Self> {
         Disk::of(folder.path())?;
-        let mut layout = Layout::default();
-        layout.machines = machines;
-        layout.replicas = replicas;
+        let layout = Layout { machines, replicas, ..Default::default() };
 
         let machines = Box::pin(Machines::start(binary, folder, layout)).await?;
         let round = Self { machines, folder, count: options.instances };

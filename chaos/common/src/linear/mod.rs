@@ -132,10 +132,9 @@ pub enum Verdict {
     },
 }
 
+#[cfg(test)]
 impl Verdict {
-    /// The counterexample, if there is one.
-    #[must_use]
-    pub fn counterexample(&self) -> Option<&Counterexample> {
+    fn counterexample(&self) -> Option<&Counterexample> {
         match self {
             Self::Violation(counterexample) => Some(counterexample),
             Self::Linearizable | Self::Unknown { .. } => None,

@@ -37,7 +37,7 @@ const MISTAKES: [(&str, &[&str], i32, &str); 12] = [
 ];
 
 impl Scenario<'_> {
-    pub async fn bad_input(&mut self) -> Result<()> {
+    pub(crate) async fn bad_input(&mut self) -> Result<()> {
         for folder in ["wrong", "empty"] {
             fs::create_dir(self.laptop.path(folder))
                 .with_context(|| format!("cannot create {folder}"))?;

@@ -12,7 +12,6 @@ use crate::{
 
 /// Flags of `app`.
 #[derive(Debug, clap::Args)]
-#[non_exhaustive]
 pub struct App {
     /// Comma-separated steps to run after first-up; `palisade-chaos list` describes them [default: all]
     #[arg(long, value_delimiter = ',', value_name = "STEP,…", value_parser = step)]

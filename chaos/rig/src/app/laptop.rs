@@ -105,7 +105,7 @@ impl Laptop {
     }
 
     /// The bytes that the laptop has sent, as its network device counts them.
-    pub async fn bytes_sent(&self) -> Result<u64> {
+    pub(crate) async fn bytes_sent(&self) -> Result<u64> {
         let net = format!("--net={}", spaces::file(Host::Agent(LAPTOP)));
         let link =
             tool::run("nsenter", &[&net, &"ip", &"-s", &"-j", &"link", &"show", &"eth0"]).await?;

@@ -128,7 +128,7 @@ impl<'a> Scenario<'a> {
     }
 
     /// Changes the application's code on the laptop.
-    pub fn edit(&mut self, title: &str) -> Result<()> {
+    pub(crate) fn edit(&mut self, title: &str) -> Result<()> {
         let line = |title: &str| format!("TITLE = \"{title}\"");
         let code = self.laptop.read("app/web.py")?;
         ensure!(code.contains(&line(&self.title)), "web.py has no line {}", line(&self.title));
@@ -138,7 +138,7 @@ impl<'a> Scenario<'a> {
     }
 
     /// Fails unless each node serves this version of the code now. Two requests reach both instances.
-    pub async fn check_title(&self, app: &str, title: &str) -> Result<()> {
+    pub(crate) async fn check_title(&self, app: &str, title: &str) -> Result<()> {
         for node in (0..NODES).chain(0..NODES) {
             let page = self.site.visitor(app, node)?.get("").await?;
             ensure!(page.lines().next() == Some(title), "{app} serves {page:?}, not {title:?}");
@@ -155,11 +155,11 @@ impl<'a> Scenario<'a> {
     }
 
     /// The migration adds a row each time that it succeeds.
-    pub async fn migration_runs(&self) -> Result<u64> {
+    pub(crate) async fn migration_runs(&self) -> Result<u64> {
         self.rows("deploys").await
     }
 
-    pub async fn serving(&self) -> Result<Serving> {
+    pub(crate) async fn serving(&self) -> Result<Serving> {
         let instances = self.laptop.json(&["ps", "--app", APP]).await?;
         // `up` can return while an instance that it replaced is still stopping.
         let instances = instances.as_array().into_iter().flatten().filter(|one| {
@@ -171,7 +171,7 @@ impl<'a> Scenario<'a> {
         Ok(Serving { instances: instances.collect(), migration_runs: self.migration_runs().await? })
     }
 
-    pub async fn check_untouched(&self, before: &Serving) -> Result<()> {
+    pub(crate) async fn check_untouched(&self, before: &Serving) -> Result<()> {
         let after = self.serving().await?;
         ensure!(after == *before, "the app was {before:?}, and is {after:?}");
         Ok(())

@@ -35,11 +35,11 @@ pub(super) fn url(app: &str) -> String {
 }
 
 impl Site {
-    pub fn trust(&self, ca_pem: &str) -> Result<()> {
+    pub(crate) fn trust(&self, ca_pem: &str) -> Result<()> {
         self.0.set(http::tls(ca_pem)?).ok().context("the clients already trust a CA")
     }
 
-    pub fn visitor(&self, app: &str, node: usize) -> Result<Visitor> {
+    pub(crate) fn visitor(&self, app: &str, node: usize) -> Result<Visitor> {
         let address = SocketAddr::new(spaces::address(Host::Agent(node)), 443);
         let client = Client::builder()
             .tls_backend_preconfigured(self.0.get().context("the clients trust no CA yet")?.clone())

@@ -15,7 +15,7 @@ const ONLY_THE_DATABASE: &str =
     "services: {web: !reset null, worker: !reset null, migrate: !reset null}\n";
 
 impl Scenario<'_> {
-    pub async fn first_up(&mut self) -> Result<()> {
+    pub(crate) async fn first_up(&mut self) -> Result<()> {
         let before = self.laptop.bytes_sent().await?;
         self.laptop.run(&["up"]).await?.expect(0, &[&url(APP)])?;
         self.note = format!("sent {} KiB", (self.laptop.bytes_sent().await? - before) >> 10);
@@ -59,7 +59,7 @@ impl Scenario<'_> {
         Ok(())
     }
 
-    pub async fn same_up(&mut self) -> Result<()> {
+    pub(crate) async fn same_up(&mut self) -> Result<()> {
         let (before, revision) = (self.serving().await?, self.app().await?["revision"].take());
         self.laptop.ok(&["diff", "--exit-code"]).await?;
         self.laptop.run(&["up"]).await?.expect(0, &["unchanged", &url(APP)])?;
@@ -67,7 +67,7 @@ impl Scenario<'_> {
         self.check_untouched(&before).await
     }
 
-    pub async fn change_code(&mut self) -> Result<()> {
+    pub(crate) async fn change_code(&mut self) -> Result<()> {
         let runs = self.migration_runs().await?;
         self.edit("Changed")?;
         self.laptop.run(&["diff", "--exit-code"]).await?.expect(1, &["workload/notes-web"])?;
@@ -87,7 +87,7 @@ impl Scenario<'_> {
         self.check_first_note().await
     }
 
-    pub async fn bad_migration(&mut self) -> Result<()> {
+    pub(crate) async fn bad_migration(&mut self) -> Result<()> {
         let (before, title) = (self.serving().await?, self.title.clone());
         self.edit("Never served")?;
         self.laptop.write("app/migrations/bad.sql", "ALTER TABLE misspelt ADD x integer")?;
@@ -101,7 +101,7 @@ impl Scenario<'_> {
     }
 
     /// Starts `up` with new code and a slow migration, and returns while that runs.
-    pub async fn start_slow_deploy(&mut self, name: &str) -> Result<Running> {
+    pub(crate) async fn start_slow_deploy(&mut self, name: &str) -> Result<Running> {
         self.edit(name)?;
         self.laptop.write(&format!("app/migrations/{name}.sql"), "SELECT pg_sleep(10)::text")?;
         let mut up = self.laptop.start(&["up"])?;
@@ -114,7 +114,7 @@ impl Scenario<'_> {
         Ok(up)
     }
 
-    pub async fn kill_cli(&mut self) -> Result<()> {
+    pub(crate) async fn kill_cli(&mut self) -> Result<()> {
         let runs = self.migration_runs().await?;
         self.start_slow_deploy("kill-cli").await?.kill().await?;
         let job = self.app().await?["deploy"]["job"].take();
@@ -123,7 +123,7 @@ impl Scenario<'_> {
     }
 
     /// Kills the leader during the migration, and the next one during the rolling update.
-    pub async fn kill_leader(&mut self) -> Result<()> {
+    pub(crate) async fn kill_leader(&mut self) -> Result<()> {
         let runs = self.migration_runs().await?;
         let version = async |this: &Self| {
             anyhow::Ok(
@@ -153,7 +153,7 @@ impl Scenario<'_> {
         self.check_deployed(runs).await
     }
 
-    pub async fn cut_upload(&mut self) -> Result<()> {
+    pub(crate) async fn cut_upload(&mut self) -> Result<()> {
         let (before, runs) = (self.serving().await?, self.migration_runs().await?);
         let file = format!("of={}", self.laptop.path("app/large").display());
         tool::run("dd", &[&"if=/dev/urandom", &file, &"bs=1M", &"count=64"]).await?;
@@ -173,7 +173,7 @@ impl Scenario<'_> {
         self.laptop.ok(&["up"]).await.map(drop)
     }
 
-    pub async fn roll_back(&mut self) -> Result<()> {
+    pub(crate) async fn roll_back(&mut self) -> Result<()> {
         let title = self.title.clone();
         self.edit("Regretted")?;
         self.laptop.ok(&["up"]).await?;
@@ -184,7 +184,7 @@ impl Scenario<'_> {
         self.edit(&title)
     }
 
-    pub async fn staging(&mut self) -> Result<()> {
+    pub(crate) async fn staging(&mut self) -> Result<()> {
         let (before, title) = (self.serving().await?, self.title.clone());
         self.edit("Staged")?;
         self.laptop.run(&["up", "--app", STAGING]).await?.expect(0, &[&url(STAGING)])?;
@@ -201,7 +201,7 @@ impl Scenario<'_> {
         self.check_untouched(&before).await
     }
 
-    pub async fn prune(&mut self) -> Result<()> {
+    pub(crate) async fn prune(&mut self) -> Result<()> {
         self.laptop.write("compose.override.yaml", ONLY_THE_DATABASE)?;
         let printed = self.laptop.ok(&["up", "--app", APP]).await?;
         ensure!(printed.starts_with("remove"), "the removals are not listed first: {printed}");

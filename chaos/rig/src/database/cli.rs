@@ -12,7 +12,6 @@ use crate::{
 
 /// Flags of `database`.
 #[derive(Debug, clap::Args)]
-#[non_exhaustive]
 pub struct Database {
     /// After each operation and fault has happened alone, combine them at random for this long
     #[arg(long, default_value_t = 0, value_parser = clap::value_parser!(u64).range(0..=86_400))]

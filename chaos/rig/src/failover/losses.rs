@@ -34,7 +34,7 @@ pub(super) struct Losses(BTreeSet<u64>);
 
 impl Losses {
     /// Compares the writes with what the volume has. `cut` is when its machine lost power, if it has since the last call.
-    pub fn judge(
+    pub(crate) fn judge(
         &mut self,
         writes: &[Write],
         present: &BTreeSet<u64>,

@@ -41,7 +41,6 @@ use crate::{
 
 /// Flags of `failover`.
 #[derive(Debug, clap::Args)]
-#[non_exhaustive]
 pub struct Failover {
     /// Number of power cuts: first the database's machine, and then each in turn
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u16).range(1..=1000))]

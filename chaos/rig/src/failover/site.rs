@@ -57,7 +57,7 @@ impl<'a> Site<'a> {
         }
     }
 
-    pub fn say(&self, text: &str) {
+    pub(crate) fn say(&self, text: &str) {
         say(self.clock, text);
     }
 
@@ -87,7 +87,7 @@ impl<'a> Site<'a> {
     }
 
     /// Starts the numbered writes, and waits for the first.
-    pub async fn start_writer(&mut self) -> Result<Writer> {
+    pub(crate) async fn start_writer(&mut self) -> Result<Writer> {
         let ca_pem = until(async || self.machines.run("palisade ingress ca").await).await?;
         let writer = Writer::start("notes.localhost", &ca_pem, self.clock)?;
         self.until_written(&writer).await?;
@@ -95,7 +95,7 @@ impl<'a> Site<'a> {
     }
 
     /// Waits until a write succeeds that is sent from now on.
-    pub async fn until_written(&mut self, writer: &Writer) -> Result<()> {
+    pub(crate) async fn until_written(&mut self, writer: &Writer) -> Result<()> {
         let now = self.clock.micros();
         self.wait(|_| {
             let is_written = writer.acknowledged().last().is_some_and(|write| write.sent > now);
@@ -143,7 +143,7 @@ impl<'a> Site<'a> {
         numbers(&until(async || self.exec("web", "ls -1 /uploads").await).await?)
     }
 
-    pub async fn check_database(&mut self) {
+    pub(crate) async fn check_database(&mut self) {
         let command = "pg_amcheck -U postgres --install-missing --heapallindexed postgres";
         // Corruption stays, so a repeat excuses only a broken connection.
         let result = until(async || self.exec("db", command).await).await;
@@ -159,7 +159,7 @@ impl<'a> Site<'a> {
     }
 
     /// Prints what helps to find the cause of a failure.
-    pub async fn explain(&self) {
+    pub(crate) async fn explain(&self) {
         for args in [
             "node ls",
             "ps --app notes",

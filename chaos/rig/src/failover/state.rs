@@ -36,13 +36,13 @@ impl Volume {
         found.with_context(|| format!("{} has no node", self.name))
     }
 
-    pub fn ready_standby(&self) -> Result<&Standby> {
+    pub(crate) fn ready_standby(&self) -> Result<&Standby> {
         let standby = self.standby.as_ref().filter(|standby| standby.ready);
         standby.with_context(|| format!("{} has no ready standby: {}", self.name, self.message))
     }
 
     /// Fails unless its standby has all that was written before the clock started.
-    pub fn check_sent(&self, written: Clock) -> Result<()> {
+    pub(crate) fn check_sent(&self, written: Clock) -> Result<()> {
         let lag_ms = self.ready_standby()?.lag_ms.context("the lag is not known")?;
         // The margin is for the time since the standby's last report.
         ensure!(lag_ms + 4000 < written.millis(), "{} lags by {lag_ms} ms", self.name);
@@ -50,7 +50,7 @@ impl Volume {
     }
 
     /// Whether it has the writes to that volume which a promotion has dropped.
-    pub fn is_unsent_copy_of(&self, volume: &str) -> bool {
+    pub(crate) fn is_unsent_copy_of(&self, volume: &str) -> bool {
         self.name.starts_with(&format!("{volume}~unsent"))
     }
 }
@@ -106,7 +106,7 @@ impl State {
     }
 
     /// Fails unless the app is ready to lose any machine.
-    pub fn check_protected(&self) -> Result<()> {
+    pub(crate) fn check_protected(&self) -> Result<()> {
         for node in &self.nodes {
             ensure!(node.status.phase == "ready", "{} is {}", node.name, node.status.phase);
         }
@@ -119,7 +119,7 @@ impl State {
     }
 
     /// What must move if a node dies.
-    pub fn duties(&self, node: &str) -> Vec<&'static str> {
+    pub(crate) fn duties(&self, node: &str) -> Vec<&'static str> {
         let mut duties = Vec::new();
         for (name, duty) in [(DATABASE, "database"), (UPLOADS, "uploads")] {
             if self.volume(name).is_ok_and(|volume| volume.node_name == node) {

@@ -64,7 +64,7 @@ impl Writer {
     }
 
     /// The longest time without an acknowledged write, from that moment until now.
-    pub fn outage_since(&self, start: Micros) -> Duration {
+    pub(crate) fn outage_since(&self, start: Micros) -> Duration {
         let mut moments = vec![start];
         moments.extend(self.acknowledged().iter().map(|write| write.acknowledged.max(start)));
         moments.push(self.clock.micros());

@@ -13,7 +13,6 @@ use crate::{
 
 /// Flags of `ingress`.
 #[derive(Debug, clap::Args)]
-#[non_exhaustive]
 pub struct Ingress {
     /// Comma-separated steps to run; `palisade-chaos list` describes them [default: all]
     #[arg(long, value_delimiter = ',', value_name = "STEP,…", value_parser = step)]

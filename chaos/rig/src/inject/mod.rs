@@ -33,7 +33,7 @@ const AGAIN: usize = 2;
 /// The record of an attempt to inject a fault.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub struct Injected {
+pub(crate) struct Injected {
     /// What was planned.
     #[serde(flatten)]
     pub planned: Planned,

@@ -76,14 +76,14 @@ impl Team<'_> {
     }
 
     /// A router learns of a change a moment after the replica that answered the command.
-    pub async fn check_true(&self) -> Result<()> {
+    pub(crate) async fn check_true(&self) -> Result<()> {
         if has_release(self.shop()).await.is_err() {
             clock::sleep(2 * POLL).await;
         }
         self.record(TRUE, has_release(self.shop()).await)
     }
 
-    pub async fn check_kept(&self, shop: &Shop, acknowledged: &BTreeSet<u64>) -> Result<()> {
+    pub(crate) async fn check_kept(&self, shop: &Shop, acknowledged: &BTreeSet<u64>) -> Result<()> {
         let rows = eventually(async || shop.visitor.rows(0).await).await?;
         let (tenant, all) = (shop.visitor.tenant, acknowledged.len());
         self.record(
@@ -96,7 +96,7 @@ impl Team<'_> {
     }
 
     /// What a command for this tenant must leave as it is.
-    pub async fn other_tenant(&self) -> Result<Vec<Value>> {
+    pub(crate) async fn other_tenant(&self) -> Result<Vec<Value>> {
         let other = self.shops[1 - self.tenant].visitor.tenant;
         let mut all = self.world.json(&format!("workload ls --tenant {other}")).await?;
         all.extend(self.world.json(&format!("volume ls --tenant {other}")).await?);
@@ -120,7 +120,7 @@ impl Team<'_> {
     }
 
     /// Waits until `doctor` has a finding with all these words.
-    pub async fn check_named(&self, words: &[&str]) -> Result<()> {
+    pub(crate) async fn check_named(&self, words: &[&str]) -> Result<()> {
         let named = eventually(async || {
             let problems = self.problems().await?;
             let is_it = |one: &Value| words.iter().all(|word| one.to_string().contains(word));
@@ -149,7 +149,7 @@ impl Team<'_> {
     }
 
     /// Waits until `doctor` has nothing to say about volumes, and does what it says if that takes long.
-    pub async fn follow_hints(&self) -> Result<()> {
+    pub(crate) async fn follow_hints(&self) -> Result<()> {
         let clock = Clock::start();
         eventually(async || {
             let problems = self.problems().await?;
@@ -179,7 +179,7 @@ impl Team<'_> {
     }
 
     /// The checks that follow every operation.
-    pub async fn check_all(&mut self) -> Result<()> {
+    pub(crate) async fn check_all(&mut self) -> Result<()> {
         eventually(async || self.nodes_are_ready().await).await?;
         self.follow_hints().await?;
         for shop in &self.shops {

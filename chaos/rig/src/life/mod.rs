@@ -42,7 +42,6 @@ use crate::{
 
 /// Flags of `life`.
 #[derive(Debug, clap::Args)]
-#[non_exhaustive]
 pub struct Life {
     /// Decides the operations, and whom they hit [default: a new one]
     #[arg(long, value_parser = seed::parse)]

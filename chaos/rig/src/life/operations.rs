@@ -146,7 +146,7 @@ impl<'a> Team<'a> {
     }
 
     /// Runs an operation and the checks. A command that should work and does not counts against `heals`.
-    pub async fn perform(&mut self, operation: &'static Operation) -> Result<()> {
+    pub(crate) async fn perform(&mut self, operation: &'static Operation) -> Result<()> {
         (self.operation, self.tenant, self.node) =
             (operation.name, self.random.index(2), self.random.index(NODES));
         self.world.note(&format!("--- {}", operation.about));

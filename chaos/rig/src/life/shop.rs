@@ -116,7 +116,10 @@ impl Shop {
     }
 
     /// The shell command that writes a release to the project's files. Each release has 2 MiB of unique data.
-    pub fn edit(&self, Release { number, port, service, strips_path, fault }: &Release) -> String {
+    pub(crate) fn edit(
+        &self,
+        Release { number, port, service, strips_path, fault }: &Release,
+    ) -> String {
         let (program, host, deadline) = match fault {
             None => ("httpd", "", 60),
             Some(Fault::Crashes) => ("false", "", 60),

@@ -55,7 +55,7 @@ impl<'a> SmallApp<'a> {
     }
 
     /// The app of this name that has the same files, such as a clone.
-    pub fn sibling(&self, name: String) -> Self {
+    pub(crate) fn sibling(&self, name: String) -> Self {
         Self { world: self.world, name, project: self.project.clone() }
     }
 
@@ -91,7 +91,7 @@ impl<'a> SmallApp<'a> {
     }
 
     /// The id of its newest snapshot, if it lists any.
-    pub async fn newest_snapshot(&self) -> Result<Option<String>> {
+    pub(crate) async fn newest_snapshot(&self) -> Result<Option<String>> {
         let list: Value = self.world.shell.json(&format!("app snapshots {}", self.name)).await?;
         Ok(list["snapshots"][0]["id"].as_str().map(str::to_owned))
     }

@@ -112,7 +112,7 @@ impl World {
     }
 
     /// Creates the replicas with `init` or `cluster restore`, and starts them.
-    pub async fn start_cluster(&self, command: &str) -> Result<()> {
+    pub(crate) async fn start_cluster(&self, command: &str) -> Result<()> {
         let flag = |id| format!(" --replica {id}={}:{},{}", spaces::HUB, 7610 + id, 7600 + id);
         let flags = String::from_iter((1..=self.replicas.len()).map(flag));
         self.run(&format!(
@@ -122,13 +122,13 @@ impl World {
         self.start_replicas().await
     }
 
-    pub async fn start_replicas(&self) -> Result<()> {
+    pub(crate) async fn start_replicas(&self) -> Result<()> {
         self.note("the replicas start");
         self.replicas.iter().try_for_each(Member::start)?;
         until(async || self.json("node ls").await.map(drop)).await
     }
 
-    pub fn stop_replicas(&self) -> Result<()> {
+    pub(crate) fn stop_replicas(&self) -> Result<()> {
         self.note("the replicas are killed");
         self.replicas.iter().try_for_each(|replica| replica.kill().map(drop))
     }
@@ -150,7 +150,7 @@ impl World {
     }
 
     /// Kills a node's agent, containers, engine and router.
-    pub async fn switch_off(&self, node: usize) -> Result<()> {
+    pub(crate) async fn switch_off(&self, node: usize) -> Result<()> {
         self.note(&format!("{} is switched off", node_name(node)));
         self.agents[node].kill()?;
         let engine = &self.engines[node];
@@ -182,22 +182,22 @@ impl World {
         Ok(())
     }
 
-    pub async fn switch_on(&self, node: usize) -> Result<()> {
+    pub(crate) async fn switch_on(&self, node: usize) -> Result<()> {
         self.note(&format!("{} is switched on", node_name(node)));
         self.start_engine(node).await?;
         self.agents[node].start()
     }
 
-    pub async fn start_engine(&self, node: usize) -> Result<()> {
+    pub(crate) async fn start_engine(&self, node: usize) -> Result<()> {
         self.engines[node].start(false).await
     }
 
-    pub fn day(&self) -> u64 {
+    pub(crate) fn day(&self) -> u64 {
         self.day.get()
     }
 
     /// Moves the clock of everything but the engines, the containers and restic.
-    pub async fn pass_days(&self, days: u64) -> Result<()> {
+    pub(crate) async fn pass_days(&self, days: u64) -> Result<()> {
         self.day.set(self.day() + days);
         self.run(&format!("printf +{}d >clock.new && mv clock.new clock", self.day())).await?;
         clock::sleep(CLOCK_DELAY).await;
@@ -237,7 +237,7 @@ impl World {
         self.shell.json(args).await
     }
 
-    pub async fn log_state(&self) -> Result<()> {
+    pub(crate) async fn log_state(&self) -> Result<()> {
         let lists =
             "for all in node instance volume route upload; do palisade --timeout 5s $all ls; done";
         self.attempt(&format!("{lists}; palisade --timeout 5s doctor; df /run/engine-*"))

@@ -41,7 +41,6 @@ const DISK_BYTES: u64 = 32 << 30;
 
 /// What a cluster consists of.
 #[derive(Clone, Copy, Debug, Default)]
-#[non_exhaustive]
 pub struct Layout {
     /// The number of machines, at most eight.
     pub machines: usize,

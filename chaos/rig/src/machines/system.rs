@@ -30,7 +30,7 @@ pub(super) struct System {
 }
 
 impl System {
-    pub async fn boot(index: usize, home: &Path, log: PathBuf) -> Result<Self> {
+    pub(crate) async fn boot(index: usize, home: &Path, log: PathBuf) -> Result<Self> {
         let mut args = words(&[&"--mount", &"--net", &"--pid", &"--kill-child", &"--mount-proc"]);
         args.extend(words(&[&"--fork", &"sh", &"-c", &include_str!("boot.sh"), &"boot.sh", &home]));
         let program = enclosure::tool("unshare").context("unshare is not installed")?;
@@ -72,7 +72,7 @@ impl System {
     }
 
     /// The command that runs another one on this machine.
-    pub fn enter(&self) -> String {
+    pub(crate) fn enter(&self) -> String {
         format!("nsenter --target {} --mount --net --pid --", self.init)
     }
 
@@ -86,16 +86,16 @@ impl System {
         PathBuf::from(format!("/proc/{}/root{}/disk", self.init, self.home.display()))
     }
 
-    pub async fn unplug(&self) -> Result<()> {
+    pub(crate) async fn unplug(&self) -> Result<()> {
         tool::run("ip", &[&"link", &"set", &self.link, &"nomaster"]).await.map(drop)
     }
 
-    pub async fn replug(&self) -> Result<()> {
+    pub(crate) async fn replug(&self) -> Result<()> {
         tool::run("ip", &[&"link", &"set", &self.link, &"master", &"hub"]).await.map(drop)
     }
 
     /// After this nothing reaches the disk, nor do the writes of file systems in its files.
-    pub async fn drop_unsynced_data(&self) -> Result<()> {
+    pub(crate) async fn drop_unsynced_data(&self) -> Result<()> {
         let disk = self.disk();
         // Otherwise it would shut down the file system of the machine that runs the rig.
         let is_mounted = fs::metadata(&disk)?.dev() != fs::metadata(&self.home)?.dev();
@@ -104,7 +104,7 @@ impl System {
     }
 
     /// Kills all processes, and waits until the disk is free.
-    pub async fn halt(&self) -> Result<()> {
+    pub(crate) async fn halt(&self) -> Result<()> {
         // The kernel would remove it too, but only when the last closed connection has timed out.
         tool::run("ip", &[&"link", &"delete", &self.link]).await?;
         self.unshare.kill()?;

@@ -12,7 +12,6 @@ use crate::{
 
 /// Flags of `network`.
 #[derive(Debug, clap::Args)]
-#[non_exhaustive]
 pub struct Network {
     /// Comma-separated steps to run; `palisade-chaos list` describes them [default: all]
     #[arg(long, value_delimiter = ',', value_name = "STEP,…", value_parser = step)]

@@ -100,7 +100,6 @@ impl Place {
 
 /// A running container.
 #[derive(Clone, Debug)]
-#[non_exhaustive]
 pub struct Container {
     /// Its files and its network.
     pub inside: Place,

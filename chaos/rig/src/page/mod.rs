@@ -24,7 +24,7 @@ const BANDS_MAX: u64 = 300;
 
 /// Renders the page.
 #[must_use]
-pub fn render(report: &Report, history: &History) -> String {
+pub(crate) fn render(report: &Report, history: &History) -> String {
     let (word, class) = verdict(report.verdict);
     let mut page = String::with_capacity(128 * 1024);
     let _ = write!(

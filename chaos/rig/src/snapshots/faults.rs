@@ -73,7 +73,7 @@ impl Site<'_> {
         Ok(job.and_then(|job| job["id"].as_str()).map(str::to_owned))
     }
 
-    pub async fn await_jobs(&self) -> Result<()> {
+    pub(crate) async fn await_jobs(&self) -> Result<()> {
         let waiting = clock::Clock::start();
         while let Some(job) = self.active_job().await? {
             if waiting.elapsed() > self.options.limit() {

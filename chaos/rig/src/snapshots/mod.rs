@@ -32,7 +32,6 @@ use crate::{
 
 /// Flags of `snapshots`.
 #[derive(Debug, clap::Args)]
-#[non_exhaustive]
 pub struct Snapshots {
     /// Comma-separated steps to run [default: all from snapshots to hang-store]
     #[arg(long, value_delimiter = ',', value_name = "STEP,…")]

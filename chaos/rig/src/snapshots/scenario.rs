@@ -341,7 +341,7 @@ impl<'a> Scenario<'a> {
     }
 
     /// Waits until all of the app runs, and returns its release.
-    pub async fn await_serving(&mut self) -> Result<u64> {
+    pub(crate) async fn await_serving(&mut self) -> Result<u64> {
         let running = until(async || {
             let instances: Vec<Value> = self.site.shell.json(&format!("ps --app {APP}")).await?;
             for instance in instances {
@@ -380,7 +380,7 @@ impl<'a> Scenario<'a> {
         self.figures.entry(name.to_owned()).or_default().push(duration);
     }
 
-    pub fn print_figures(&self) {
+    pub(crate) fn print_figures(&self) {
         println!("{:<40} {:>5} {:>10} {:>10}", "without faults", "count", "median", "longest");
         for (name, durations) in &self.figures {
             let Latencies { count, p50, max, .. } = Latencies::of(durations.clone());

@@ -113,7 +113,7 @@ impl<'a> Site<'a> {
         Ok(Self { options, clock, rig: Arc::new(rig), shell, disks, store, engines })
     }
 
-    pub fn say(&self, text: &str) {
+    pub(crate) fn say(&self, text: &str) {
         say(self.clock, text);
     }
 
@@ -171,7 +171,7 @@ impl<'a> Site<'a> {
         self.shell.run(&format!("cd {APP} && palisade up")).await.map(drop)
     }
 
-    pub async fn snapshot_before_deploys(&self, setting: &str) -> Result<()> {
+    pub(crate) async fn snapshot_before_deploys(&self, setting: &str) -> Result<()> {
         self.shell
             .run(&format!("palisade app snapshots {APP} --before-deploy {setting}"))
             .await
@@ -190,7 +190,7 @@ impl<'a> Site<'a> {
     }
 
     /// With `--cold`, makes the next command read from the disk.
-    pub async fn cool(&self) -> Result<()> {
+    pub(crate) async fn cool(&self) -> Result<()> {
         if self.options.cold {
             self.shell.run("sync && echo 3 >/proc/sys/vm/drop_caches").await?;
         }
@@ -198,7 +198,7 @@ impl<'a> Site<'a> {
     }
 
     /// The name and the `data` directory of each volume that the app uses. A pool is mounted only where its agent runs.
-    pub async fn data_dirs(&self) -> Result<Vec<(String, PathBuf)>> {
+    pub(crate) async fn data_dirs(&self) -> Result<Vec<(String, PathBuf)>> {
         let mut dirs = Vec::new();
         for volume in self.shell.json::<Vec<Value>>("volume ls").await? {
             let [name, id] = ["name", "id"].map(|field| volume[field].as_str().unwrap_or_default());
@@ -223,12 +223,12 @@ impl<'a> Site<'a> {
     }
 
     /// Those directories, as arguments of a command.
-    pub async fn data_arguments(&self) -> Result<Vec<String>> {
+    pub(crate) async fn data_arguments(&self) -> Result<Vec<String>> {
         Ok(self.data_dirs().await?.into_iter().map(|(_, dir)| dir.display().to_string()).collect())
     }
 
     /// Runs restic with a repository of its own in the store.
-    pub async fn restic(&self, args: &str) -> Result<()> {
+    pub(crate) async fn restic(&self, args: &str) -> Result<()> {
         // Exit status 3 means that a file of the running app has vanished.
         let line = format!(
             "AWS_ACCESS_KEY_ID=chaos AWS_SECRET_ACCESS_KEY=example RESTIC_PASSWORD=example \
@@ -250,14 +250,14 @@ impl<'a> Site<'a> {
         Ok(response.snapshots)
     }
 
-    pub async fn contents(&self, app: &str) -> Result<Contents> {
+    pub(crate) async fn contents(&self, app: &str) -> Result<Contents> {
         Ok(serde_json::from_str(
             &until(async || self.exec(app, "web", "python3 /web.py numbers").await).await?,
         )?)
     }
 
     /// Runs the databases' own checks, and reads all files.
-    pub async fn check_integrity(&self, app: &str) -> Result<()> {
+    pub(crate) async fn check_integrity(&self, app: &str) -> Result<()> {
         let amcheck =
             "pg_amcheck -U postgres --install-missing --heapallindexed -d postgres -d bench";
         let balances = "SELECT (SELECT sum(abalance) FROM pgbench_accounts) - (SELECT sum(delta) FROM pgbench_history)";
@@ -273,7 +273,7 @@ impl<'a> Site<'a> {
     }
 
     /// Adds the app's state to the log of commands.
-    pub async fn explain(&self) {
+    pub(crate) async fn explain(&self) {
         for args in
             ["ps", "app snapshots -o wide", "volume ls", "job ls", "doctor", "logs --tail 25"]
         {

@@ -38,7 +38,7 @@ pub(super) struct Timeline {
 
 impl Timeline {
     /// Records that the app has returned to a moment from a later release. Fails unless the volumes agree on one moment.
-    pub fn go_back(
+    pub(crate) fn go_back(
         &mut self,
         moment: &Moment,
         writes: &[Write],
@@ -52,7 +52,7 @@ impl Timeline {
     }
 
     /// Fails unless a clone has the writes until one moment, and no later ones.
-    pub fn check_clone(
+    pub(crate) fn check_clone(
         &self,
         moment: &Moment,
         writes: &[Write],

@@ -61,7 +61,7 @@ impl Writer {
     }
 
     /// Waits until a write succeeds that is sent from now on.
-    pub async fn next_write(&self, limit: Duration) -> Result<Write> {
+    pub(crate) async fn next_write(&self, limit: Duration) -> Result<Write> {
         let now = self.clock.micros();
         let found = clock::poll(limit, PAUSE, || async {
             self.acknowledged().pop().filter(|write| write.sent > now)

@@ -45,7 +45,7 @@ pub enum Measure {
 /// The allowed growth after warm-up: a fixed amount, plus allowances per write, minute and workload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub struct Bound {
+pub(crate) struct Bound {
     pub measure: Measure,
     /// The fixed allowance.
     pub once: u64,
@@ -67,7 +67,7 @@ const MIB: u64 = 1 << 20;
 const KIB: u64 = 1 << 10;
 
 /// The bounds, stated before anything is measured.
-pub const BOUNDS: [Bound; 5] = [
+pub(crate) const BOUNDS: [Bound; 5] = [
     // Two caches that a short soak still fills: the newest 16 MiB of the log, and 32 MiB of history.
     // Each write retains a record, an event, an audit record and the response for its idempotency key.
     Bound { each_write: 8 * KIB, ..Bound::once(Measure::Memory, 48 * MIB) },
@@ -84,7 +84,7 @@ pub const BOUNDS: [Bound; 5] = [
 /// The growth of one resource in one process.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub struct Growth {
+pub(crate) struct Growth {
     pub process: String,
     pub measure: Measure,
     /// The value of the first sample after warm-up.
@@ -100,7 +100,7 @@ pub struct Growth {
 impl Growth {
     /// Whether it grew more than it may.
     #[must_use]
-    pub fn is_too_much(&self) -> bool {
+    pub(crate) fn is_too_much(&self) -> bool {
         self.grew > self.bound
     }
 }
@@ -133,7 +133,7 @@ fn slope(points: &[(f64, f64)]) -> f64 {
 
 /// Evaluates a process's samples from `warm_ms` on. Returns `None` if its latest PID has too few samples.
 #[must_use]
-pub fn judge(process: &str, samples: &[Sample], warm_ms: u64) -> Option<Vec<Growth>> {
+pub(crate) fn judge(process: &str, samples: &[Sample], warm_ms: u64) -> Option<Vec<Growth>> {
     let pid = samples.last()?.pid;
     let warm: Vec<&Sample> =
         samples.iter().filter(|sample| sample.at_ms >= warm_ms && sample.pid == pid).collect();

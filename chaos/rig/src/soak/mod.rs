@@ -29,7 +29,8 @@ use crate::{
 };
 
 pub use cli::Soak;
-pub use judge::{BOUNDS, Bound, Growth, Measure, Sample, judge};
+pub(crate) use judge::{BOUNDS, Bound, Growth, judge};
+pub use judge::{Measure, Sample};
 
 const SAMPLE_MS: u64 = 3000;
 /// The interval between disruptions: leadership transfers and connection resets.
@@ -57,7 +58,7 @@ pub struct Options {
 /// The result of a soak test.
 #[derive(Clone, Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub struct Soaked {
+pub(crate) struct Soaked {
     pub bounds: Vec<Bound>,
     /// The growth of each resource in each process.
     pub growth: Vec<Growth>,
@@ -76,7 +77,7 @@ pub struct Soaked {
 impl Soaked {
     /// The process's exit status.
     #[must_use]
-    pub fn exit(&self) -> u8 {
+    pub(crate) fn exit(&self) -> u8 {
         if !self.exits.is_empty() || self.growth.iter().any(Growth::is_too_much) {
             return 1;
         }
@@ -85,7 +86,7 @@ impl Soaked {
 
     /// A human-readable summary.
     #[must_use]
-    pub fn summary(&self) -> String {
+    pub(crate) fn summary(&self) -> String {
         let mut text = format!(
             "{} writes acknowledged, {} workloads created and removed\n{:<12} {:<8} {:>12} {:>12} {:>12} {:>12}\n",
             self.writes, self.workloads, "process", "what", "first", "last", "grew by", "bound"
@@ -130,7 +131,7 @@ fn shown(measure: Measure, value: f64) -> String {
 
 /// Describes the bounds, for printing before the test starts.
 #[must_use]
-pub fn stated() -> String {
+pub(crate) fn stated() -> String {
     let mut text =
         String::from("allowed growth after the warm-up (the first third of the run), by slope:\n");
     for bound in BOUNDS {
@@ -155,7 +156,7 @@ pub fn stated() -> String {
 ///
 /// # Errors
 /// The cluster could not be started.
-pub async fn run(options: &Options) -> Result<Soaked> {
+pub(crate) async fn run(options: &Options) -> Result<Soaked> {
     let binary = Binary::find(options.bin.as_deref())?;
     let mut folder = Folder::new()?;
     let ran = drive(options, &binary, &folder).await;

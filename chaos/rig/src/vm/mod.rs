@@ -27,7 +27,6 @@ use crate::{
 
 /// Flags of `vm`.
 #[derive(Debug, clap::Args)]
-#[non_exhaustive]
 pub struct Vm {
     /// The directory that tests/vm/images has written
     #[arg(long, value_name = "DIR")]

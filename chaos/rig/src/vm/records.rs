@@ -28,7 +28,7 @@ pub(super) struct Records {
 
 impl Records {
     /// Compares the acknowledged writes with what the guest has after a step, and returns those that it has dropped.
-    pub fn judge(
+    pub(crate) fn judge(
         &mut self,
         writes: &[Write],
         present: &BTreeSet<u64>,

@@ -78,7 +78,7 @@ impl<'a> Site<'a> {
         Ok(Self { machines, clock, _laptop: laptop, _image_server: image_server })
     }
 
-    pub fn say(&self, text: &str) {
+    pub(crate) fn say(&self, text: &str) {
         say(self.clock, text);
     }
 
@@ -93,7 +93,7 @@ impl<'a> Site<'a> {
     }
 
     /// Replaces a text in a file of the project.
-    pub fn edit(&self, name: &str, old: &str, new: &str) -> Result<()> {
+    pub(crate) fn edit(&self, name: &str, old: &str, new: &str) -> Result<()> {
         let path = self.machines.dir().join("vm").join(name);
         let text = fs::read_to_string(&path)?;
         ensure!(text.contains(old), "{name} does not have {old:?}");
@@ -119,7 +119,7 @@ impl<'a> Site<'a> {
         volumes.into_iter().find(|volume| volume.name == "vm_disk").context("there is no vm_disk")
     }
 
-    pub async fn move_to_next_node(&self) -> Result<()> {
+    pub(crate) async fn move_to_next_node(&self) -> Result<()> {
         let target = node_name((self.volume().await?.node()? + 1) % MACHINES);
         self.palisade(&format!("volume move vm_disk --to {target}")).await?;
         let node = self.volume().await?.node_name;
@@ -128,7 +128,7 @@ impl<'a> Site<'a> {
     }
 
     /// Fails unless the log has the line about emulation, and this text from the guest's console.
-    pub async fn check_log(&self, console_text: &str) -> Result<()> {
+    pub(crate) async fn check_log(&self, console_text: &str) -> Result<()> {
         let log = self.palisade("logs machine --tail 0").await?;
         for text in ["the guest is emulated", console_text] {
             ensure!(log.contains(text), "the log lacks {text:?}");
@@ -137,7 +137,7 @@ impl<'a> Site<'a> {
     }
 
     /// Adds the app's state to the log of commands.
-    pub async fn explain(&self) {
+    pub(crate) async fn explain(&self) {
         for args in ["ps", "app snapshots", "volume ls", "job ls", "doctor", "logs --tail 60"] {
             let line = format!("cd vm && timeout 20 palisade {args}");
             if let Err(error) = self.machines.shell.attempt(&line).await {

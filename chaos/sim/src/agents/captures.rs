@@ -139,7 +139,6 @@ impl Rig {
                 self.pause_writers(order)?;
                 self.finish_capture(order)?;
             }
-            _ => return Err(Problem::new("UNSUPPORTED", "the stage is unknown")),
         }
         self.captured(order)
     }

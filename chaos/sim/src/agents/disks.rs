@@ -164,17 +164,19 @@ impl Rig {
                 None => Report::pages(all.clone()),
                 Some(sent) if *sent == all => Vec::new(),
                 Some(sent) => {
-                    let mut report = Report::default();
-                    report.disks = all
-                        .clone()
-                        .into_iter()
-                        .filter(|(id, one)| sent.get(id) != Some(one))
-                        .collect();
-                    report.gone = sent
-                        .keys()
-                        .filter(|id| !all.contains_key(*id))
-                        .map(|id| (id.clone(), String::new()))
-                        .collect();
+                    let report = Report {
+                        disks: all
+                            .clone()
+                            .into_iter()
+                            .filter(|(id, one)| sent.get(id) != Some(one))
+                            .collect(),
+                        gone: sent
+                            .keys()
+                            .filter(|id| !all.contains_key(*id))
+                            .map(|id| (id.clone(), String::new()))
+                            .collect(),
+                        ..Default::default()
+                    };
                     vec![report]
                 }
             };

@@ -100,9 +100,11 @@ impl Rig {
         if store.stalled.as_deref() == Some(name) {
             return Err(Problem::new("UNAVAILABLE", "the store does not respond"));
         }
-        let mut backup = Backup::default();
-        backup.id = format!("{:08x}", store.repositories.values().map(Vec::len).sum::<usize>());
-        backup.at_ms = true_wall_ms();
+        let backup = Backup {
+            id: format!("{:08x}", store.repositories.values().map(Vec::len).sum::<usize>()),
+            at_ms: true_wall_ms(),
+            ..Default::default()
+        };
         let saved = Saved { backup: backup.clone(), is_verified: false, release, snapshot };
         store.repositories.entry(name.to_owned()).or_default().insert(0, saved);
         Ok(backup)

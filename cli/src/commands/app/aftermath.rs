@@ -37,7 +37,7 @@ impl Aftermath {
     }
 
     /// The name of a service's failed instance, which is gone by now, and the last lines of its log.
-    pub async fn log_of(
+    pub(crate) async fn log_of(
         &self,
         client: &Client,
         job: &Value,

@@ -63,7 +63,7 @@ pub(super) struct Record {
 
 impl Record {
     /// Leaves out the secrets that are not among those of a document.
-    pub fn retain_used(&mut self, used: &BTreeSet<String>) {
+    pub(crate) fn retain_used(&mut self, used: &BTreeSet<String>) {
         self.missing.retain(|name| name.starts_with(APP_FILES_PREFIX) || used.contains(name));
     }
 

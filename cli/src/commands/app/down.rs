@@ -93,7 +93,7 @@ pub(super) struct Removal {
 }
 
 impl Removal {
-    pub async fn of_app(&self, session: &Session, target: &Target) -> Outcome {
+    pub(crate) async fn of_app(&self, session: &Session, target: &Target) -> Outcome {
         let client = self.client(session)?;
         leftovers::warn_of_containers(&client, target).await;
         let call = Call::delete(target.own_path(&client).await?)
@@ -102,7 +102,7 @@ impl Removal {
     }
 
     /// `written` is the document of the project's files, or null. It has the mounts of services that are gone already.
-    pub async fn of_services(
+    pub(crate) async fn of_services(
         &self,
         session: &Session,
         target: &Target,

@@ -80,7 +80,7 @@ impl Files {
     }
 
     /// The default files of `start`, or else those of the nearest folder above it that has some.
-    pub fn nearest(start: &Path, options: &Options, rules: Rules) -> Self {
+    pub(crate) fn nearest(start: &Path, options: &Options, rules: Rules) -> Self {
         // A directory that has been deleted has no parents.
         let absolute = start.canonicalize().unwrap_or_default();
         for folder in [start].into_iter().chain(absolute.ancestors().skip(1)) {

@@ -39,7 +39,7 @@ pub(in crate::commands) enum Kind {
 
 impl Leftovers {
     /// Those of all apps that the caller can see.
-    pub async fn of_all(client: &Client) -> Outcome<Self> {
+    pub(crate) async fn of_all(client: &Client) -> Outcome<Self> {
         Self::read(client, Self::call()).await
     }
 

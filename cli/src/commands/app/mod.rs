@@ -70,7 +70,6 @@ use crate::{
 
 /// The top-level commands for apps.
 #[derive(Debug, Subcommand)]
-#[non_exhaustive]
 pub enum AppCommand {
     /// Deploy the app of this directory, from a Compose file or spec files
     Up(up::Up),

@@ -21,10 +21,12 @@ pub fn parse_app(
     has_network: bool,
     current: &Value,
 ) -> Outcome<(Value, Vec<String>)> {
-    let mut options = palisade_compose::Options::default();
-    options.served = served(&AppRecord::new(current.clone())?).collect();
-    options.name = Some(name.to_owned());
-    options.has_network = has_network;
+    let options = palisade_compose::Options {
+        served: served(&AppRecord::new(current.clone())?).collect(),
+        name: Some(name.to_owned()),
+        has_network,
+        ..Default::default()
+    };
 
     let Some(app) = compose::pasted_app(text, &options)? else {
         let (mut document, specs) = (json!({}), Specs::pasted(text)?);

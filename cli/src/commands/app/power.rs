@@ -67,7 +67,7 @@ impl Operation {
         }
     }
 
-    pub fn participle(self) -> &'static str {
+    pub(crate) fn participle(self) -> &'static str {
         match self {
             Self::Start => "started",
             Self::Stop => "stopped",

@@ -283,8 +283,7 @@ impl ProjectFlags {
         if files.compose.is_empty() {
             return Ok(None);
         }
-        let mut wanted = ModelOptions::default();
-        wanted.is_unchecked = true;
+        let wanted = ModelOptions { is_unchecked: true, ..Default::default() };
         Ok(Some(self.model_with(&wanted)?.to_json()))
     }
 
@@ -297,7 +296,7 @@ impl ProjectFlags {
     }
 
     /// The canonical form of the Compose files.
-    pub fn model_with(&self, wanted: &ModelOptions) -> Outcome<Model> {
+    pub(crate) fn model_with(&self, wanted: &ModelOptions) -> Outcome<Model> {
         let (files, mut options) = self.find_compose()?;
         options.name = match &self.app.app {
             Some(given) => Some(self.app.whose.split(given)?.1.to_owned()),
@@ -423,19 +422,19 @@ pub(super) fn names(document: &Value) -> impl Iterator<Item = (String, &str)> {
 
 impl Project {
     /// Lets a service start without its files.
-    pub fn allow_switch(&mut self) {
+    pub(crate) fn allow_switch(&mut self) {
         self.document["switchVolumes"] = true.into();
     }
 
     /// Says where the deploy does not have the values that the user may expect.
-    pub fn print_warnings(&self) {
+    pub(crate) fn print_warnings(&self) {
         for warning in self.record.iter().flat_map(|record| &record.warnings) {
             output::say(format!("note: {warning}"));
         }
     }
 
     /// Drops the secrets that are not among these.
-    pub fn retain_secrets(&mut self, used: &BTreeSet<String>) {
+    pub(crate) fn retain_secrets(&mut self, used: &BTreeSet<String>) {
         if let Some(app) = &mut self.compose {
             app.secrets.retain(|secret| used.contains(&secret.name));
         }
@@ -444,14 +443,14 @@ impl Project {
         }
     }
 
-    pub fn print_notes(&self) {
+    pub(crate) fn print_notes(&self) {
         for note in self.compose.iter().flat_map(|app| &app.notes) {
             output::say(format!("note: {}: {}", note.path, note.message));
         }
     }
 
     /// A spec file can make a deploy need a service that the conversion has taken for unneeded.
-    pub fn check_complete(&self, deployed: &BTreeSet<String>) -> Outcome {
+    pub(crate) fn check_complete(&self, deployed: &BTreeSet<String>) -> Outcome {
         let mut incomplete = self.compose.iter().flat_map(|app| &app.incomplete);
         match incomplete.find(|(service, _)| deployed.contains(*service)) {
             Some((service, path)) => {
@@ -463,14 +462,14 @@ impl Project {
     }
 
     /// Keeps only the notes on `x-palisade`. A key there that has no effect can be why nothing has changed.
-    pub fn retain_notes_on_own_keys(&mut self) {
+    pub(crate) fn retain_notes_on_own_keys(&mut self) {
         if let Some(app) = &mut self.compose {
             app.notes.retain(|note| note.path.split('.').any(|key| key == "x-palisade"));
         }
     }
 
     /// Files that have nothing in common with the running app are most likely another app's, or the wrong folder.
-    pub fn check_keeps_a_service(&self) -> Outcome {
+    pub(crate) fn check_keeps_a_service(&self) -> Outcome {
         let running =
             self.current.members.iter().filter(|member| !member.is_step() && !member.is_missing());
         let old: Vec<&str> = running.map(|member| member.service.as_str()).collect();
@@ -486,7 +485,7 @@ impl Project {
     }
 
     /// Replaces pointers into the document, which the user has never seen, with members' names.
-    pub fn explain(&self, mut failure: Failure) -> Failure {
+    pub(crate) fn explain(&self, mut failure: Failure) -> Failure {
         for (pointer, _) in &mut failure.problems {
             let place = names(&self.document).find_map(|(at, name)| {
                 let rest = pointer.strip_prefix(&at)?;

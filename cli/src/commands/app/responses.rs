@@ -123,7 +123,10 @@ impl AppRecord {
         self.workloads().find(|member| member.service == service)
     }
 
-    pub fn instances_of<'a>(&'a self, member: &'a Member) -> impl Iterator<Item = &'a Instance> {
+    pub(crate) fn instances_of<'a>(
+        &'a self,
+        member: &'a Member,
+    ) -> impl Iterator<Item = &'a Instance> {
         self.instances.iter().filter(move |instance| instance.workload == member.name)
     }
 }
@@ -188,20 +191,20 @@ pub(super) struct Member {
 }
 
 impl Member {
-    pub fn is_workload(&self) -> bool {
+    pub(crate) fn is_workload(&self) -> bool {
         self.kind == "workload"
     }
 
-    pub fn is_step(&self) -> bool {
+    pub(crate) fn is_step(&self) -> bool {
         self.kind == "step"
     }
 
-    pub fn is_schedule(&self) -> bool {
+    pub(crate) fn is_schedule(&self) -> bool {
         self.kind == "schedule"
     }
 
     /// Whether the app lists it although it does not exist.
-    pub fn is_missing(&self) -> bool {
+    pub(crate) fn is_missing(&self) -> bool {
         self.state == "missing"
     }
 
@@ -235,7 +238,7 @@ pub(super) struct InstanceStatus {
 
 impl Instance {
     /// The phases in which its process can run, the best first.
-    pub const RUNNING_PHASES: [&'static str; 3] = ["healthy", "unhealthy", "starting"];
+    pub(crate) const RUNNING_PHASES: [&'static str; 3] = ["healthy", "unhealthy", "starting"];
 
     pub fn new(json: Value) -> Outcome<Self> {
         let fields: Self = parse(&json)?;
@@ -258,7 +261,7 @@ impl Instance {
         Self::RUNNING_PHASES.contains(&self.phase())
     }
 
-    pub fn has_process(&self) -> bool {
+    pub(crate) fn has_process(&self) -> bool {
         self.status.pid.is_some() && (self.is_running() || self.phase() == "stopping")
     }
 }
@@ -275,7 +278,7 @@ pub(super) struct Workload {
 
 impl Workload {
     /// Whether it has an init task or a sidecar of this name.
-    pub fn has_task(&self, name: &str) -> bool {
+    pub(crate) fn has_task(&self, name: &str) -> bool {
         self.spec.init.iter().chain(&self.spec.sidecars).any(|task| task.name == name)
     }
 }
@@ -328,16 +331,16 @@ impl Plan {
         Ok(Self { json, ..fields })
     }
 
-    pub fn is_unchanged(&self) -> bool {
+    pub(crate) fn is_unchanged(&self) -> bool {
         self.change == Change::Unchanged
     }
 
-    pub fn has_member_with(&self, change: Change) -> bool {
+    pub(crate) fn has_member_with(&self, change: Change) -> bool {
         self.members.iter().any(|member| member.change == change)
     }
 
     /// As much of its job's record as a request about that job needs.
-    pub fn job_reference(&self) -> Option<Value> {
+    pub(crate) fn job_reference(&self) -> Option<Value> {
         if self.job.is_empty() {
             return None;
         }
@@ -345,7 +348,7 @@ impl Plan {
     }
 
     /// Drops the warnings that the user has seen in a dry run.
-    pub fn omit_warnings_of(&mut self, preview: &Self) {
+    pub(crate) fn omit_warnings_of(&mut self, preview: &Self) {
         self.warnings.retain(|warning| !preview.warnings.contains(warning));
         for member in &mut self.members {
             for seen in preview.members.iter().filter(|seen| seen.name == member.name) {
@@ -354,7 +357,7 @@ impl Plan {
         }
     }
 
-    pub fn omit_kept_volumes(&mut self) {
+    pub(crate) fn omit_kept_volumes(&mut self) {
         if let Some(Value::Array(members)) = self.json.get_mut("members") {
             members.retain(|member| lenient::read::<MemberChange>(member).change != Change::Kept);
         }
@@ -400,11 +403,11 @@ pub(super) struct InstanceChanges {
 
 impl MemberChange {
     /// Whether it gets new instances in place of those that it has.
-    pub fn replaces_instances(&self) -> bool {
+    pub(crate) fn replaces_instances(&self) -> bool {
         !self.plan.replace.is_empty() || !self.plan.restart.is_empty()
     }
 
-    pub fn stops_instances(&self) -> bool {
+    pub(crate) fn stops_instances(&self) -> bool {
         self.replaces_instances() || !self.plan.stop.is_empty()
     }
 }
@@ -421,7 +424,7 @@ pub(super) struct Job {
 }
 
 impl Job {
-    pub fn has_ended(&self) -> bool {
+    pub(crate) fn has_ended(&self) -> bool {
         self.finished_at.is_some()
     }
 }

@@ -67,11 +67,11 @@ pub(super) struct Streams {
 }
 
 impl Streams {
-    pub fn has_input(&self) -> bool {
+    pub(crate) fn has_input(&self) -> bool {
         self.interactive != Some(false)
     }
 
-    pub fn has_terminal(&self) -> bool {
+    pub(crate) fn has_terminal(&self) -> bool {
         let is_wanted = self.no_tty != Some(true) && self.tty != Some(false);
         is_wanted && self.has_input() && io::stdin().is_terminal() && io::stdout().is_terminal()
     }
@@ -275,7 +275,7 @@ impl RunFlags {
     }
 
     /// Refuses a service that no Compose file of the project has.
-    pub fn check_defined(&self, project: &ProjectFlags) -> Outcome {
+    pub(crate) fn check_defined(&self, project: &ProjectFlags) -> Outcome {
         let service = self.service()?;
         if project
             .model()?
@@ -289,7 +289,11 @@ impl RunFlags {
     }
 
     /// Runs the command with the service as the Compose files have it. The app must exist.
-    pub async fn run_from_files(&self, session: &Session, mut project: ProjectFlags) -> Outcome {
+    pub(crate) async fn run_from_files(
+        &self,
+        session: &Session,
+        mut project: ProjectFlags,
+    ) -> Outcome {
         let (client, service) = (session.client()?, self.service()?);
         self.check_defined(&project)?;
         project.run_changes = Some(self.changes()?);

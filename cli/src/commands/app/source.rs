@@ -119,7 +119,7 @@ impl Target {
     }
 
     /// Refuses an app that only shares this folder's name.
-    pub fn check_source(&self, app: &AppRecord) -> Outcome {
+    pub(crate) fn check_source(&self, app: &AppRecord) -> Outcome {
         let own = self.named_after.as_deref().and_then(Source::of);
         let Some(why) = own.and_then(|own| own.mismatch(app, None)) else { return Ok(()) };
         Err(Failure::new(

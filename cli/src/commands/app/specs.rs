@@ -57,7 +57,7 @@ impl Specs {
     }
 
     /// The specs in a text that someone else may have written.
-    pub fn pasted(text: &str) -> Outcome<Self> {
+    pub(crate) fn pasted(text: &str) -> Outcome<Self> {
         let mut source = Source::parse(None, text)?;
         let mut header = Header::default();
         for (origin, document) in source.take(is_header) {
@@ -67,7 +67,7 @@ impl Specs {
     }
 
     /// Leaves out the values that are not for these files.
-    pub fn own_settings(&self, settings: &Settings) -> Settings {
+    pub(crate) fn own_settings(&self, settings: &Settings) -> Settings {
         let is_declared = |name: &str| self.sources.iter().any(|source| source.declares(name));
         let mut own = settings.clone();
         own.retain(|name, _| is_declared(name));

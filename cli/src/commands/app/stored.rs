@@ -33,8 +33,7 @@ pub(super) async fn check(
     current: &AppRecord,
     app: &App,
 ) -> Outcome {
-    let mut plain = Options::default();
-    plain.is_version1 = true;
+    let mut plain = Options { is_version1: true, ..Default::default() };
     plain.directory.clone_from(&options.directory);
     let Ok(files) = Files::find(&flags.files, &flags.variables.var_files, &plain) else {
         return Ok(());

@@ -56,7 +56,12 @@ pub(super) struct Target {
 
 impl AppFlags {
     /// The app that these files describe, unless the flags name another.
-    pub fn of_files(&self, files: &Files, header: &Header, options: &Options) -> Outcome<Target> {
+    pub(crate) fn of_files(
+        &self,
+        files: &Files,
+        header: &Header,
+        options: &Options,
+    ) -> Outcome<Target> {
         let name = match self.app.as_ref().or(header.app.as_ref()) {
             Some(name) => name.clone(),
             None if !files.compose.is_empty() => compose::name(&files.compose, options)?,
@@ -113,7 +118,12 @@ impl AppFlags {
     }
 
     /// The same, with the files that were found for `given`.
-    pub fn require_in(&self, given: &[PathBuf], files: Files, options: Options) -> Outcome<Target> {
+    pub(crate) fn require_in(
+        &self,
+        given: &[PathBuf],
+        files: Files,
+        options: Options,
+    ) -> Outcome<Target> {
         if let Some(target) = self.identify(given, files, options.clone())? {
             return Ok(target);
         }
@@ -207,7 +217,7 @@ impl Target {
     }
 
     /// As [`Self::defaults`], but gives a new cluster ten seconds to create its encryption key.
-    pub async fn defaults_with_key(&self, client: &Client) -> Outcome<Defaults> {
+    pub(crate) async fn defaults_with_key(&self, client: &Client) -> Outcome<Defaults> {
         for _ in 0..100 {
             let defaults = self.defaults(client).await?;
             if !defaults.awaits_key {
@@ -228,7 +238,7 @@ impl Target {
 
     /// As [`Self::find`], for a command that also works without an app. It ignores another project's app, and one
     /// that the caller may not read, as with a credential for its previews.
-    pub async fn find_own(&self, client: &Client) -> Outcome<AppRecord> {
+    pub(crate) async fn find_own(&self, client: &Client) -> Outcome<AppRecord> {
         let found = match &self.yields_to {
             None => self.find(client).await.map(Option::unwrap_or_default),
             Some(whose) => self.find_unambiguous(client, whose).await,
@@ -261,7 +271,7 @@ impl Target {
     }
 
     /// The path for a request that changes the app. It refuses another project's.
-    pub async fn own_path(&self, client: &Client) -> Outcome<String> {
+    pub(crate) async fn own_path(&self, client: &Client) -> Outcome<String> {
         if self.named_after.is_some() {
             self.check_source(&self.find(client).await?.unwrap_or_default())?;
         }

@@ -34,15 +34,15 @@ pub(super) struct Wait {
 }
 
 impl Wait {
-    pub const DRY_RUN: Self = Self { no_wait: false, dry_run: true };
+    pub(crate) const DRY_RUN: Self = Self { no_wait: false, dry_run: true };
 
     /// Refuses `call` if the command would wait for its job, and may not read that.
-    pub async fn check(&self, client: &Client, call: &Call) -> Outcome {
+    pub(crate) async fn check(&self, client: &Client, call: &Call) -> Outcome {
         if self.no_wait || self.dry_run { Ok(()) } else { require_job_readable(client, call).await }
     }
 
     /// Follows a deploy of a whole app that the cluster has accepted, and prints the app's URLs.
-    pub async fn deploy(
+    pub(crate) async fn deploy(
         &self,
         session: &Session,
         client: &Client,
@@ -94,7 +94,12 @@ impl Report {
     }
 
     /// As [`Self::preview`], for a command that can show confidential values.
-    pub fn preview_with(self, session: &Session, plan: &Plan, disclosure: Disclosure) -> Outcome {
+    pub(crate) fn preview_with(
+        self,
+        session: &Session,
+        plan: &Plan,
+        disclosure: Disclosure,
+    ) -> Outcome {
         plan::warn(plan, Detail::All(disclosure));
         self.lines(session, &plan::render(plan, Detail::All(disclosure)))?;
         self.result(session, &plan.json, &prospect(plan))

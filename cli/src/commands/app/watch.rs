@@ -120,7 +120,7 @@ impl<'a> Watcher<'a> {
     }
 
     /// Builds and deploys the selected services.
-    pub async fn deploy_all(&self) -> Outcome {
+    pub(crate) async fn deploy_all(&self) -> Outcome {
         self.deploy(Part { services: self.selection.flags.services.clone(), ..Part::default() })
             .await
     }

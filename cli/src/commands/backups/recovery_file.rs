@@ -14,7 +14,6 @@ const REGIONAL_DOMAINS: [&str; 3] = ["amazonaws.com", "backblazeb2.com", "wasabi
 /// All that a restore on new machines needs. It holds secrets, and so has no `Debug`.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-#[non_exhaustive]
 pub struct RecoveryFile {
     /// The cluster's lineage.
     pub lineage: String,

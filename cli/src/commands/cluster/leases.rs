@@ -10,7 +10,6 @@ use crate::{
 
 /// Flags of `cluster leases`.
 #[derive(Debug, clap::Args)]
-#[non_exhaustive]
 pub struct Leases {
     /// Read the responding replica's local state; works without a quorum
     #[arg(long)]

@@ -106,7 +106,7 @@ fn is_of_leader(status: &Value) -> bool {
 }
 
 /// Where operators reach the leader, if a status says so.
-pub fn leader_address(status: &Value) -> Option<Address> {
+pub(crate) fn leader_address(status: &Value) -> Option<Address> {
     let leader = leader(status)?;
     let member = members(status).iter().find(|member| number(member, "/id") == leader)?;
     Address::parse(text(member, "/apiAddr")?).ok()

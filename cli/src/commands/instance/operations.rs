@@ -7,7 +7,7 @@ use crate::{Session, commands::job::follow::Submit, output::Outcome};
 
 /// Flags of an operation on instances.
 #[derive(Debug, clap::Args)]
-pub struct Operate {
+pub(crate) struct Operate {
     /// Names or IDs
     #[arg(value_name = "INSTANCE", required_unless_present = "workload")]
     instances: Vec<String>,
@@ -22,7 +22,7 @@ pub struct Operate {
 }
 
 impl Operate {
-    pub async fn run(self, session: &Session, operation: &str) -> Outcome {
+    pub(crate) async fn run(self, session: &Session, operation: &str) -> Outcome {
         let input = json!({ "instances": self.instances, "workload": self.workload, "parallel": self.parallel });
         let call = Call::post(format!("{BASE}/instance-operations/{operation}")).json(input);
         self.submit.send(session, call).await

@@ -52,7 +52,7 @@ impl Submit {
         if self.no_wait || self.dry_run { Ok(()) } else { require_job_readable(client, call).await }
     }
 
-    pub async fn announce_and_wait(
+    pub(crate) async fn announce_and_wait(
         &self,
         session: &Session,
         client: &Client,

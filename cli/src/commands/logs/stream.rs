@@ -48,7 +48,7 @@ impl<'a> Shared<'a> {
     }
 
     /// Notes instances' names. From the second name on, every line begins with its instance's name.
-    pub fn name_lines(&self, more: impl Iterator<Item = String>) {
+    pub(crate) fn name_lines(&self, more: impl Iterator<Item = String>) {
         let mut names = self.names.borrow_mut();
         names.extend(more);
         if self.has_names && names.len() > 1 {
@@ -57,7 +57,7 @@ impl<'a> Shared<'a> {
     }
 
     /// Makes each followed log end once it has printed what is left.
-    pub fn end_when_quiet(&self) {
+    pub(crate) fn end_when_quiet(&self) {
         self.is_ending.set(true);
     }
 }
@@ -117,7 +117,7 @@ impl Log {
     }
 
     /// Reports the first failure of a log that will be retried. That its instance was removed is no failure.
-    pub fn report_once(&mut self, failure: &Failure) {
+    pub(crate) fn report_once(&mut self, failure: &Failure) {
         if failure.exit != Exit::NotFound && !std::mem::replace(&mut self.has_reported, true) {
             output::say(format!(
                 "cannot follow {}, retrying: {}",

@@ -79,7 +79,7 @@ pub(in crate::commands) struct Source {
 
 impl Source {
     /// Whether both are the same folder on one machine, or both are unknown.
-    pub fn is_same_checkout(one: Option<&Self>, other: Option<&Self>) -> bool {
+    pub(crate) fn is_same_checkout(one: Option<&Self>, other: Option<&Self>) -> bool {
         one.map(|source| &source.folder_id) == other.map(|source| &source.folder_id)
     }
 }
@@ -132,12 +132,12 @@ pub(in crate::commands) struct Spec {
 
 impl Spec {
     /// Whether nothing in it decides its number of instances.
-    pub fn lacks_count(&self) -> bool {
+    pub(crate) fn lacks_count(&self) -> bool {
         self.count.is_none() && self.autoscale.is_none() && self.mode != "perNode"
     }
 
     /// The fixed ports that it takes on its nodes.
-    pub fn fixed_ports(&self) -> impl Iterator<Item = u64> {
+    pub(crate) fn fixed_ports(&self) -> impl Iterator<Item = u64> {
         self.ports.iter().filter_map(|entry| entry.port)
     }
 }

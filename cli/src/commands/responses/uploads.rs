@@ -37,12 +37,12 @@ pub(in crate::commands) enum UploadState {
 }
 
 impl UploadRecord {
-    pub fn is_on_a_node(&self) -> bool {
+    pub(crate) fn is_on_a_node(&self) -> bool {
         matches!(self.state, UploadState::Ready | UploadState::Copying)
     }
 
     /// Whether it is on a node, and will not be deleted before a deploy uses it.
-    pub fn is_in_use(&self) -> bool {
+    pub(crate) fn is_in_use(&self) -> bool {
         self.is_on_a_node() && !self.unused && !self.spare
     }
 }

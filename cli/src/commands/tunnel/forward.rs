@@ -21,7 +21,7 @@ const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
 /// Flags of `instance port-forward`.
 #[derive(Debug, clap::Args)]
-pub struct PortForward {
+pub(crate) struct PortForward {
     /// Name or id
     instance: String,
     /// PORT is a port's name or number. LOCAL defaults to that number; 0 or empty picks a free port

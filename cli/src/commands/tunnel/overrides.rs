@@ -38,8 +38,10 @@ impl Overrides {
     }
 
     pub fn environment(&self) -> Outcome<Environment> {
-        let mut all = Environment::default();
-        all.working_dir = self.workdir.clone().unwrap_or_default();
+        let mut all = Environment {
+            working_dir: self.workdir.clone().unwrap_or_default(),
+            ..Default::default()
+        };
         for text in &self.env {
             let (name, value) = match text.split_once('=') {
                 Some((name, value)) => (name, Ok(value.to_owned())),

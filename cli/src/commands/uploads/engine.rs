@@ -72,14 +72,14 @@ impl Engine {
     }
 
     /// The id of the newest container that an agent has created for an instance or a sidecar.
-    pub fn container_of(&self, task_id: &str) -> Outcome<Option<String>> {
+    pub(crate) fn container_of(&self, task_id: &str) -> Outcome<Option<String>> {
         let filter = format!("label=palisade.instance={task_id}");
         let ids = self.run(&["ps", "-aq", "--no-trunc", "--filter", &filter], Stdio::piped())?;
         Ok(ids.lines().next().map(str::to_owned))
     }
 
     /// The names of the running containers that Docker Compose has of a project.
-    pub fn compose_containers(&self, project: &str) -> Outcome<Vec<String>> {
+    pub(crate) fn compose_containers(&self, project: &str) -> Outcome<Vec<String>> {
         let own = format!("label=com.docker.compose.project={project}");
         // An agent's containers have the project's label too, and so do all of an image that Compose has built.
         let of_compose = "label=com.docker.compose.config-hash";
@@ -152,7 +152,7 @@ impl Engine {
     }
 
     /// Buildx, the legacy builder and Podman each refuse some flags of the others.
-    pub fn has_build_flag(&self, flag: &str) -> bool {
+    pub(crate) fn has_build_flag(&self, flag: &str) -> bool {
         // If the program does not work, the build reports why.
         let help = self.run(&["build", "--help"], Stdio::piped()).unwrap_or_default();
         help.split_whitespace().any(|word| word == flag)
@@ -170,7 +170,7 @@ impl Engine {
     }
 
     /// The id of an image, if the engine responds and has it.
-    pub fn id_of(&self, name: &str) -> Option<String> {
+    pub(crate) fn id_of(&self, name: &str) -> Option<String> {
         let id = self.run(&["image", "inspect", "--format", "{{.Id}}", "--", name], Stdio::piped());
         id.ok().map(|id| id.trim().to_owned())
     }

@@ -110,8 +110,7 @@ mod tests {
     #[test]
     fn a_new_build_differs_from_data_and_from_a_fresh_clone() {
         let before = ".a.swp old.py local.cfg data/1 dist/1.js media/.gitkeep media/a/1 vendor/a/1";
-        let mut sent = Sent::default();
-        sent.files = list(tree(before).path()).unwrap();
+        let sent = Sent { files: list(tree(before).path()).unwrap(), ..Default::default() };
         let local = tree("new.py data/1 data/2 dist/2.js media/.gitkeep");
         fs::write(
             local.path().join(".gitignore"),

@@ -105,7 +105,7 @@ pub(super) struct Images<'a> {
 }
 
 impl<'a> Images<'a> {
-    pub fn new(
+    pub(crate) fn new(
         choices: &'a ImageChoices,
         mode: Mode,
         architectures: Vec<String>,
@@ -124,7 +124,7 @@ impl<'a> Images<'a> {
     }
 
     /// Puts the images into the document, and returns what to upload. A local build blocks.
-    pub async fn prepare(
+    pub(crate) async fn prepare(
         mut self,
         app: &mut App,
         deployed: &Value,

@@ -61,7 +61,7 @@ impl Inputs {
     }
 
     /// Whether the build asks to run even if its inputs are unchanged.
-    pub fn is_forced(&self) -> bool {
+    pub(crate) fn is_forced(&self) -> bool {
         self.request.flags.iter().any(|flag| flag == "--pull" || flag.starts_with("--no-cache"))
     }
 }
@@ -147,8 +147,7 @@ mod tests {
         }
         fs::write(dir.path().join(".dockerignore"), ".*\nDockerfile\n**.log\ndocs\n!**/keep")
             .unwrap();
-        let mut build = Build::default();
-        build.context = dir.path().display().to_string();
+        let build = Build { context: dir.path().display().to_string(), ..Default::default() };
         (dir, build)
     }
 

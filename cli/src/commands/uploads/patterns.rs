@@ -66,14 +66,14 @@ impl Patterns {
         below.iter().map(|name| name.to_string_lossy().chars().collect()).collect()
     }
 
-    pub fn cover(&self, path: &Path) -> bool {
+    pub(crate) fn cover(&self, path: &Path) -> bool {
         let names = self.names(path);
         let last = self.patterns.iter().rfind(|pattern| covers(&pattern.parts, &names));
         !names.is_empty() && last.is_some_and(|pattern| !pattern.is_exception)
     }
 
     /// Whether they cover a directory, and no exception can lead into it.
-    pub fn cover_wholly(&self, directory: &Path) -> bool {
+    pub(crate) fn cover_wholly(&self, directory: &Path) -> bool {
         let names = self.names(directory);
         let may_lead_in = |pattern: &Pattern| {
             let fixed = pattern.parts.iter().take_while(|part| !is_any_depth(part));

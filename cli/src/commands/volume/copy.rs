@@ -173,8 +173,7 @@ impl Copy {
             to.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
         let staging =
             tempfile::Builder::new().prefix(".palisade-cp-").tempdir_in(parent).map_err(cannot)?;
-        let mut target = Target::default();
-        target.path = staging.path().join("data");
+        let target = Target { path: staging.path().join("data"), ..Default::default() };
         let (client, staged) = (session.client()?, target.path.clone());
         let call = self
             .whose

@@ -24,7 +24,6 @@ use crate::{
 
 /// The subcommands of `volume` that do more than call one method.
 #[derive(Debug, Subcommand)]
-#[non_exhaustive]
 pub enum VolumeCommand {
     /// Back volumes up now; by default their instances pause or stop for the last pass
     Backup(Backup),

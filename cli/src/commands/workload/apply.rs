@@ -24,7 +24,7 @@ use crate::{
 
 /// Flags of `workload apply`.
 #[derive(Debug, clap::Args)]
-pub struct Apply {
+pub(crate) struct Apply {
     /// Spec file (YAML, JSON or TOML), Compose file, directory of spec files, or - for standard input; repeatable
     #[arg(short, long, required = true, value_name = "FILE|DIR|-")]
     file: Vec<PathBuf>,

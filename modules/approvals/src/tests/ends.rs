@@ -73,12 +73,12 @@ fn what_has_ended_takes_bounded_room() {
     let shown = world.get(&first);
     assert_eq!(shown["calls"][0]["input"], json!(null), "its input is not kept");
     assert_eq!(shown["scope"][0]["subject"], "thing/t0");
-    for n in 1..crate::ENDED_MAX {
+    for n in 1..crate::lifecycle::ENDED_MAX {
         world.asked("ada", &[&format!("t{n}")]);
     }
-    assert_eq!(world.batches(), crate::ENDED_MAX);
+    assert_eq!(world.batches(), crate::lifecycle::ENDED_MAX);
     let last = world.asked("ada", &["lamp"]);
-    assert_eq!(world.batches(), crate::ENDED_MAX);
+    assert_eq!(world.batches(), crate::lifecycle::ENDED_MAX);
     assert_eq!(world.state(&last), "released");
     let gone = world.as_who("admin", "approvals.get", &json!({ "approval": first })).unwrap_err();
     assert_eq!(gone.code, Code::NotFound, "the oldest goes first");

@@ -62,14 +62,14 @@ fn the_same_wish_is_held_once() {
 fn so_many_wait_and_no_more() {
     let world = World::new();
     world.policy(&[(1, 1)]);
-    for n in 0..crate::HELD_OF_ONE_MAX {
+    for n in 0..crate::batch::HELD_OF_ONE_MAX {
         world.asked("ada", &[&format!("t{n}")]);
     }
     world.thing("lamp", "ok");
     let refused = world.ask("ada", &["lamp"]).unwrap_err();
     assert_eq!(refused.code, Code::InvalidState, "nobody takes the room of all");
     assert!(refused.detail.contains("requested by user/ada"), "{refused}");
-    for n in 0..crate::HELD_MAX - crate::HELD_OF_ONE_MAX {
+    for n in 0..crate::batch::HELD_MAX - crate::batch::HELD_OF_ONE_MAX {
         world.asked(["bob", "carol", "dave"][n % 3], &[&format!("u{n}")]);
     }
     world.person("erin", "operator");

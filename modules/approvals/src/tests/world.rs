@@ -24,7 +24,7 @@ use serde_json::{Value, json};
 use crate::{QuorumModule, records::BATCHES};
 
 /// Things by `<tenant>/<name>`; the value is what removing them does: `ok`, or `stuck`.
-pub const THINGS: Table<String, String> = Table::new("things", &[]);
+pub(crate) const THINGS: Table<String, String> = Table::new("things", &[]);
 
 #[derive(Clone, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
@@ -116,7 +116,7 @@ impl Module for Things {
     }
 }
 
-pub struct World {
+pub(crate) struct World {
     pub store: Arc<MemoryStore>,
     pub cx: Context,
     pub quorum: Arc<QuorumModule>,
@@ -124,7 +124,7 @@ pub struct World {
     pub node: NodeId,
 }
 
-pub fn admin() -> Principal {
+pub(crate) fn admin() -> Principal {
     Principal {
         name: "user/admin".to_owned(),
         roles: vec!["cluster-admin".to_owned()],
@@ -152,7 +152,7 @@ fn node(rt: &dyn palisade_state::Runtime) -> Node {
 
 impl World {
     /// Creates the tenant `acme`, with the mutually distinct operators ada, bob, carol and dave.
-    pub fn new() -> Self {
+    pub(crate) fn new() -> Self {
         let (iam, tenancy) = (Arc::new(Iam::new(None)), Arc::new(Tenancy::default()));
         let (commands, quorum) =
             (Arc::new(CommandsModule::default()), Arc::new(QuorumModule::default()));
@@ -189,19 +189,19 @@ impl World {
     }
 
     /// Creates a principal of acme with a role.
-    pub fn person(&self, name: &str, role: &str) {
+    pub(crate) fn person(&self, name: &str, role: &str) {
         self.call("principals.create", &json!({"name": name, "tenant": "acme"}));
         let bound = json!({"principal": name, "role": role, "tenant": "acme"});
         self.call("roleBindings.create", &bound);
     }
 
-    pub fn unbind(&self, name: &str) {
+    pub(crate) fn unbind(&self, name: &str) {
         let binding = format!("{name}.operator.acme");
         self.call("roleBindings.remove", &json!({"binding": binding, "tenant": "acme"}));
     }
 
     /// Creates a standalone API token of acme, and returns its principal name.
-    pub fn token(&self, maker: &str, name: &str, n: u8) -> String {
+    pub(crate) fn token(&self, maker: &str, name: &str, n: u8) -> String {
         let input = json!({
             "secretSha256": format!("{n:02x}").repeat(32), "name": name, "roles": ["operator"],
             "tenant": "acme",
@@ -215,7 +215,7 @@ impl World {
     }
 
     /// Advances the clock and runs the work that becomes due.
-    pub fn pass(&self, seconds: u64) {
+    pub(crate) fn pass(&self, seconds: u64) {
         let mut left = seconds * 1000;
         while left > 0 {
             let step = left.min(3000);
@@ -226,15 +226,18 @@ impl World {
         self.settle();
     }
 
-    pub fn view(&self) -> View {
+    pub(crate) fn view(&self) -> View {
         self.store.view()
     }
 
-    pub fn commit<T: Send>(&self, build: impl FnMut(&mut Tx) -> Result<T> + Send) -> Result<T> {
+    pub(crate) fn commit<T: Send>(
+        &self,
+        build: impl FnMut(&mut Tx) -> Result<T> + Send,
+    ) -> Result<T> {
         palisade_testing::commit(&self.cx, build)
     }
 
-    pub fn who(&self, name: &str) -> Result<Principal> {
+    pub(crate) fn who(&self, name: &str) -> Result<Principal> {
         if name == "admin" {
             return Ok(admin());
         }
@@ -244,15 +247,15 @@ impl World {
 
     /// Calls a method as an admin.
     #[track_caller]
-    pub fn call(&self, method: &str, input: &Value) -> Value {
+    pub(crate) fn call(&self, method: &str, input: &Value) -> Value {
         self.as_who("admin", method, input).unwrap()
     }
 
-    pub fn as_who(&self, name: &str, method: &str, input: &Value) -> Result<Value> {
+    pub(crate) fn as_who(&self, name: &str, method: &str, input: &Value) -> Result<Value> {
         self.if_match(name, method, input, None)
     }
 
-    pub fn if_match(
+    pub(crate) fn if_match(
         &self,
         name: &str,
         method: &str,
@@ -263,7 +266,7 @@ impl World {
     }
 
     /// The approval that a destructive call waits for, or `None` if the call took effect.
-    pub fn held(&self, name: &str, method: &str, input: &Value) -> Option<Value> {
+    pub(crate) fn held(&self, name: &str, method: &str, input: &Value) -> Option<Value> {
         match self.request(name, method, input).unwrap().send_or_hold().unwrap() {
             Outcome::Done(_) => None,
             Outcome::Held(approval) => Some(approval),
@@ -274,7 +277,7 @@ impl World {
         Ok(Call::new(&self.cx, &self.methods, method, input.clone()).by(&self.who(name)?))
     }
 
-    pub fn policy(&self, thresholds: &[(u32, u32)]) {
+    pub(crate) fn policy(&self, thresholds: &[(u32, u32)]) {
         let thresholds: Vec<Value> = thresholds
             .iter()
             .map(|(size, required)| json!({"size": size, "required": required}))
@@ -283,17 +286,17 @@ impl World {
         self.call("approvalPolicies.set", &input);
     }
 
-    pub fn thing(&self, name: &str, does: &str) {
+    pub(crate) fn thing(&self, name: &str, does: &str) {
         let key = format!("acme/{name}");
         self.commit(|tx| Ok(tx.put(&THINGS, &key, &does.to_owned())?)).unwrap();
     }
 
-    pub fn has(&self, name: &str) -> bool {
+    pub(crate) fn has(&self, name: &str) -> bool {
         THINGS.get(&self.view(), &format!("acme/{name}")).unwrap().is_some()
     }
 
     /// Requests the removal of things.
-    pub fn ask(&self, who: &str, things: &[&str]) -> Result<Value> {
+    pub(crate) fn ask(&self, who: &str, things: &[&str]) -> Result<Value> {
         let one = |thing: &&str| json!({"method": "things.remove", "input": {"thing": thing}});
         let calls: Vec<Value> = things.iter().map(one).collect();
         let input = json!({"tenant": "acme", "calls": calls, "reason": "they are old"});
@@ -301,32 +304,32 @@ impl World {
     }
 
     /// Creates the things and requests their removal. Returns the batch's id.
-    pub fn asked(&self, who: &str, things: &[&str]) -> String {
+    pub(crate) fn asked(&self, who: &str, things: &[&str]) -> String {
         for thing in things {
             self.thing(thing, "ok");
         }
         self.ask(who, things).unwrap()["id"].as_str().unwrap().to_owned()
     }
 
-    pub fn approve(&self, who: &str, id: &str) -> Result<Value> {
+    pub(crate) fn approve(&self, who: &str, id: &str) -> Result<Value> {
         let digest = self.get(id)["digest"].clone();
         self.as_who(who, "approvals.approve", &json!({"approval": id, "digest": digest}))
     }
 
-    pub fn get(&self, id: &str) -> Value {
+    pub(crate) fn get(&self, id: &str) -> Value {
         self.call("approvals.get", &json!({ "approval": id }))
     }
 
-    pub fn state(&self, id: &str) -> String {
+    pub(crate) fn state(&self, id: &str) -> String {
         self.get(id)["state"].as_str().unwrap().to_owned()
     }
 
-    pub fn why(&self, id: &str) -> String {
+    pub(crate) fn why(&self, id: &str) -> String {
         self.get(id)["ended"]["why"].as_str().unwrap_or_default().to_owned()
     }
 
     /// A batch for commands of acme to the node.
-    pub fn batch(&self, kinds: &[&str]) -> Result<palisade_contract::approvals::Batch> {
+    pub(crate) fn batch(&self, kinds: &[&str]) -> Result<palisade_contract::approvals::Batch> {
         let scope = |kind: &&str| Scoped {
             subject: format!("node/{}", self.node),
             kind: (*kind).to_owned(),
@@ -342,44 +345,46 @@ impl World {
         self.commit(|tx| port.create_batch(&self.cx, tx, &request))
     }
 
-    pub fn put_in(&self, batch: &str, kind: &str, key: &str) -> Result<Command> {
+    pub(crate) fn put_in(&self, batch: &str, kind: &str, key: &str) -> Result<Command> {
         let request = CommandRequest::new(&self.node, kind, json!({}), key).of_tenant("acme");
         let request = CommandRequest { batch: Some(batch.to_owned()), ..request };
         let port = self.cx.ports.commands.get().unwrap();
         self.commit(|tx| port.enqueue(&self.cx, tx, &request))
     }
 
-    pub fn command_state(&self, command: &Command) -> &'static str {
+    pub(crate) fn command_state(&self, command: &Command) -> &'static str {
         let port = self.cx.ports.commands.get().unwrap();
         port.by_key(&self.view(), &self.node, &command.key).unwrap().unwrap().state.word()
     }
 
-    pub fn findings(&self) -> Vec<Finding> {
+    pub(crate) fn findings(&self) -> Vec<Finding> {
         self.quorum.self_check(&self.cx, &self.view()).unwrap()
     }
 
-    pub fn events(&self, of: &str) -> Vec<String> {
+    pub(crate) fn events(&self, of: &str) -> Vec<String> {
         let view = self.view();
         let all = view.events(0).filter(|(_, event)| &*event.subject == of);
         all.map(|(_, event)| event.kind.to_string()).collect()
     }
 
-    pub fn batches(&self) -> usize {
+    pub(crate) fn batches(&self) -> usize {
         self.view().count(BATCHES.name())
     }
 
     /// The names of the checks that have findings.
-    pub fn found(&self) -> BTreeSet<String> {
+    pub(crate) fn found(&self) -> BTreeSet<String> {
         self.findings().into_iter().map(|finding| finding.check).collect()
     }
 
-    pub fn settle(&self) {
+    pub(crate) fn settle(&self) {
         for _ in 0..100 {
             let view = self.view();
             let now_ms = view.clock().now_ms;
             let due: Vec<Finish> = view
                 .all_work()
-                .filter(|((kind, _), row)| row.due_ms <= now_ms && ***kind == *crate::EXPIRY_KIND)
+                .filter(|((kind, _), row)| {
+                    row.due_ms <= now_ms && ***kind == *crate::expiry::EXPIRY_KIND
+                })
                 .map(|((kind, key), row)| Finish {
                     kind: kind.to_string(),
                     key: key.to_string(),

@@ -16,7 +16,7 @@ use palisade_contract::{
 };
 use palisade_state::View;
 use palisade_workloads::apps::access::{live_specs, node_access};
-pub use specs::{
+pub(crate) use specs::{
     admit_command, admit_deploy, admit_files, admit_pull, admit_record, authorize_secret,
     is_limited, record_deploy,
 };
@@ -31,7 +31,7 @@ use crate::{
 const NAME_PARTS_MAX: usize = 32;
 
 /// Authorizes what a deploy, a removal or a command does to a part of its app. A role for the app includes all of that.
-pub fn authorize_part(
+pub(crate) fn authorize_part(
     cx: &Context,
     view: &View,
     caller: &Principal,
@@ -86,7 +86,11 @@ impl Limited<'_> {
 }
 
 /// The members of a deploy, unless it is a removal.
-pub fn resolve_deploy(view: &View, row: &AppRow, deploy: &DeployRow) -> Result<Option<Resolved>> {
+pub(crate) fn resolve_deploy(
+    view: &View,
+    row: &AppRow,
+    deploy: &DeployRow,
+) -> Result<Option<Resolved>> {
     let Some(document) = row.document(view, deploy.version)? else { return Ok(None) };
     Ok(Some(Resolver::of(&document, row, deploy.network).all()?))
 }

@@ -113,7 +113,6 @@ impl<'a> Outside<'a> {
             Need::Resource { plugin, .. } => {
                 (false, format!("make a new request to the resource plugin {plugin}"))
             }
-            other => (false, format!("use {other:?}")),
         };
         Ok(if is_allowed { None } else { Some(what) })
     }

@@ -31,12 +31,12 @@ fn limited<'a>(cx: &'a MethodContext, view: &View, tenant: &'a str) -> Result<Op
 }
 
 /// Whether the caller deploys only through roles for apps.
-pub fn is_limited(cx: &MethodContext, view: &View, tenant: &str) -> Result<bool> {
+pub(crate) fn is_limited(cx: &MethodContext, view: &View, tenant: &str) -> Result<bool> {
     Ok(limited(cx, view, tenant)?.is_some())
 }
 
 /// Refuses the files and variables of an app that the caller may not deploy, because it reaches its node.
-pub fn admit_record(cx: &MethodContext, view: &View, row: &AppRow) -> Result<()> {
+pub(crate) fn admit_record(cx: &MethodContext, view: &View, row: &AppRow) -> Result<()> {
     match limited(cx, view, &row.tenant)? {
         Some(caller) => caller.refuse_privileged(view, row),
         None => Ok(()),
@@ -44,7 +44,12 @@ pub fn admit_record(cx: &MethodContext, view: &View, row: &AppRow) -> Result<()>
 }
 
 /// Refuses a caller who may not set a secret.
-pub fn authorize_secret(cx: &MethodContext, view: &View, tenant: &str, name: &str) -> Result<()> {
+pub(crate) fn authorize_secret(
+    cx: &MethodContext,
+    view: &View,
+    tenant: &str,
+    name: &str,
+) -> Result<()> {
     if let Some(caller) = limited(cx, view, tenant)?
         && caller.roles.covers(&app_of_secret(view, tenant, name)?)
     {
@@ -139,7 +144,7 @@ impl Limited<'_> {
 }
 
 /// Refuses a deploy that would reach outside the caller's apps. `row` has the volumes that the request names.
-pub fn admit_deploy(
+pub(crate) fn admit_deploy(
     cx: &MethodContext,
     tx: &mut Tx,
     row: &AppRow,
@@ -164,7 +169,7 @@ pub fn admit_deploy(
 }
 
 /// Notes in `row`, which has the deploy's members, what follows from who deploys. Returns a warning.
-pub fn record_deploy(
+pub(crate) fn record_deploy(
     cx: &MethodContext,
     tx: &mut Tx,
     row: &mut AppRow,
@@ -191,7 +196,7 @@ pub fn record_deploy(
 }
 
 /// As [`admit_deploy`] and [`record_deploy`], for the task of `apps.run`.
-pub fn admit_command(
+pub(crate) fn admit_command(
     cx: &MethodContext,
     tx: &mut Tx,
     row: &AppRow,
@@ -213,12 +218,17 @@ pub fn admit_command(
 }
 
 /// Refuses the mounted files of an app that reaches its node.
-pub fn admit_files(cx: &MethodContext, view: &View, row: &AppRow) -> Result<()> {
+pub(crate) fn admit_files(cx: &MethodContext, view: &View, row: &AppRow) -> Result<()> {
     limited(cx, view, &row.tenant)?.map_or(Ok(()), |caller| caller.refuse_privileged(view, row))
 }
 
 /// As [`admit_deploy`], for a spec whose image is only pulled.
-pub fn admit_pull(cx: &MethodContext, tx: &mut Tx, app: &str, spec: &WorkloadSpec) -> Result<()> {
+pub(crate) fn admit_pull(
+    cx: &MethodContext,
+    tx: &mut Tx,
+    app: &str,
+    spec: &WorkloadSpec,
+) -> Result<()> {
     let Some(caller) = limited(cx, tx.view(), &spec.tenant)? else { return Ok(()) };
     let row = AppRow::read_or_new(tx, &spec.tenant, app)?;
     caller.refuse_privileged(tx.view(), &row)?;

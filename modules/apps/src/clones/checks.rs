@@ -14,7 +14,7 @@ use crate::{
 };
 
 /// Checks a deploy of an app, if that is a clone. `row` does not have the new members yet.
-pub fn deploy(
+pub(crate) fn deploy(
     cx: &Context,
     view: &View,
     row: &AppRow,
@@ -36,7 +36,7 @@ pub fn deploy(
 }
 
 /// Whether a workload's spec in a document lets clients outside the app connect to it.
-pub fn is_exposed(spec: &Value) -> bool {
+pub(crate) fn is_exposed(spec: &Value) -> bool {
     let mut ports = spec["ports"].as_array().into_iter().flatten();
     has_routes(spec) || ports.any(|port| port["publish"] == true || port["port"].is_number())
 }
@@ -74,12 +74,12 @@ fn steps(cloned: &Cloned, request: &Request) -> Result<()> {
 }
 
 /// `CLONE-3`: refuses to run a step for clones as a command in another app.
-pub fn command(row: &AppRow, document: &Document, service: &str) -> Result<()> {
+pub(crate) fn command(row: &AppRow, document: &Document, service: &str) -> Result<()> {
     document.only_in(service).map_or(Ok(()), |_| require_clone(row, service))
 }
 
 /// As [`command`], for a converted project. Its document may have invalid members that the command does not need.
-pub fn command_of_project(row: &AppRow, document: &Value, service: &str) -> Result<()> {
+pub(crate) fn command_of_project(row: &AppRow, document: &Value, service: &str) -> Result<()> {
     let mut steps = document["steps"].as_array().into_iter().flatten();
     let step = steps.find(|step| step["spec"]["name"] == service && !step["onlyIn"].is_null());
     step.map_or(Ok(()), |_| require_clone(row, service))

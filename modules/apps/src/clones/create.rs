@@ -20,7 +20,7 @@ use crate::{
 #[derive(Clone, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 #[schemars(rename = "AppDataFrom")]
-pub struct DataFrom {
+pub(crate) struct DataFrom {
     /// Another app of the tenant.
     app: String,
     /// The id of one of its snapshots. Default: the newest.
@@ -33,7 +33,12 @@ pub struct DataFrom {
 
 impl DataFrom {
     /// Deploys a client's document. A clone that exists keeps its data, so that CI can repeat one command.
-    pub fn deploy(self, cx: &MethodContext, tx: &mut Tx, mut request: Request) -> Result<Changed> {
+    pub(crate) fn deploy(
+        self,
+        cx: &MethodContext,
+        tx: &mut Tx,
+        mut request: Request,
+    ) -> Result<Changed> {
         let held = Held::read(cx, tx, &request.tenant, &request.app)?;
         if let Some((cloned, original)) = held.row.cloned.as_ref().zip(held.row.original.as_ref())
             && original.name == self.app
@@ -252,7 +257,11 @@ impl Origin {
     }
 
     /// Names the source's data that the clone does not get.
-    pub fn omissions(&self, view: &View, is_copied: impl Fn(&str) -> bool) -> Result<Vec<String>> {
+    pub(crate) fn omissions(
+        &self,
+        view: &View,
+        is_copied: impl Fn(&str) -> bool,
+    ) -> Result<Vec<String>> {
         let mut all = self.snapshot.left_out.clone();
         for volume in self.app.data_volumes(view)? {
             if !is_copied(&volume.name) {

@@ -23,7 +23,7 @@ use crate::{
 };
 
 /// The name of an app's secret with this content. An earlier app of its name may have left one with another.
-pub fn claim(vault: &mut Vault, app: &str, key: &str, content: &[u8]) -> Result<String> {
+pub(crate) fn claim(vault: &mut Vault, app: &str, key: &str, content: &[u8]) -> Result<String> {
     let base = format!("{app}{SECRET_SEPARATOR}{key}");
     let (mut name, mut number) = (base.clone(), 0);
     while !vault.claim(&name, content)? {
@@ -80,7 +80,7 @@ pub(super) fn copy(
 }
 
 /// Drops from a clone's record the variables that it has copied, and keeps those that were set for it.
-pub fn drop_copied(tx: &mut Tx, clone: &AppRow, record: &mut Record) -> Result<()> {
+pub(crate) fn drop_copied(tx: &mut Tx, clone: &AppRow, record: &mut Record) -> Result<()> {
     record.variables.retain(|_, variable| !variable.is_copied);
     if palisade_state::planted::named("clone-forgets-own-values") {
         record.variables.clear();

@@ -102,7 +102,7 @@ pub struct Trial {
 }
 
 impl Cloned {
-    pub fn forbids(&self, permit: Permit) -> bool {
+    pub(crate) fn forbids(&self, permit: Permit) -> bool {
         !self.permits.contains(&permit)
     }
 }
@@ -110,7 +110,7 @@ impl Cloned {
 /// What an app that is a clone has started from, and what it may do.
 #[derive(Clone, Debug, Serialize, JsonSchema)]
 #[schemars(rename = "AppClone")]
-pub struct CloneRecord {
+pub(crate) struct CloneRecord {
     /// The id of the snapshot of the app in `copyOf`.
     snapshot: String,
     /// The limits that are lifted.

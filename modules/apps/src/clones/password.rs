@@ -6,12 +6,17 @@ use palisade_state::View;
 use super::{Cloned, Permit, inputs::claim};
 use crate::{project::vault::Vault, records::AppRow};
 
-pub const USER: &str = "clone";
+pub(crate) const USER: &str = "clone";
 /// The lowest. Nobody guesses 96 random bits, however fast the hash is.
 const COST: u32 = 4;
 
 /// Adds a new password and its hash to a vault.
-pub fn generate(cx: &Context, vault: &mut Vault, app: &str, cloned: &mut Cloned) -> Result<()> {
+pub(crate) fn generate(
+    cx: &Context,
+    vault: &mut Vault,
+    app: &str,
+    cloned: &mut Cloned,
+) -> Result<()> {
     let random = || (u128::from(cx.rt.random()) << 64) | u128::from(cx.rt.random());
     let password = format!("{:024x}", random() >> 32);
     let hash = bcrypt::hash_with_salt(&password, COST, random().to_be_bytes())
@@ -22,7 +27,12 @@ pub fn generate(cx: &Context, vault: &mut Vault, app: &str, cloned: &mut Cloned)
     Ok(())
 }
 
-pub fn read(cx: &MethodContext, view: &View, row: &AppRow, cloned: &Cloned) -> Result<String> {
+pub(crate) fn read(
+    cx: &MethodContext,
+    view: &View,
+    row: &AppRow,
+    cloned: &Cloned,
+) -> Result<String> {
     if !cloned.forbids(Permit::Routes) || cloned.trial.is_some() {
         return Err(Error::new(
             Code::InvalidState,

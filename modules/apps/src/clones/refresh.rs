@@ -36,12 +36,12 @@ pub struct BeforeRefresh {
 }
 
 /// The command that refreshes a clone.
-pub fn command(clone: &AppRow) -> String {
+pub(crate) fn command(clone: &AppRow) -> String {
     format!("palisade app clone {} {} --refresh", clone.original_name(), clone.argument())
 }
 
 /// Whether the deploy with this number refreshes the app.
-pub fn is_refresh(app: &AppRow, deploy: u64) -> bool {
+pub(crate) fn is_refresh(app: &AppRow, deploy: u64) -> bool {
     let before = app.cloned.as_ref().and_then(|cloned| cloned.before_refresh.as_ref());
     before.is_some_and(|before| before.deploy == deploy)
 }
@@ -135,7 +135,7 @@ fn differences(origin: &Origin, request: &Request) -> Option<String> {
 }
 
 /// The volumes whose data a refresh deletes, for its plan and for a policy that has deletions approved.
-pub fn planned_volumes(
+pub(crate) fn planned_volumes(
     cx: &Context,
     view: &View,
     row: &AppRow,
@@ -151,7 +151,7 @@ pub fn planned_volumes(
 
 /// Of the data that a restore has replaced, returns what is kept as a snapshot. That of a refresh goes to the trash, in
 /// place of that of the refresh before, or a nightly one would fill the disk.
-pub fn discard(
+pub(crate) fn discard(
     cx: &Context,
     tx: &mut Tx,
     app: &AppRow,
@@ -184,7 +184,7 @@ pub fn discard(
 }
 
 /// Completes a clone's record once a deploy has ended, if that was a refresh.
-pub fn settle(tx: &mut Tx, row: &mut AppRow, deploy: &DeployRow) -> Result<()> {
+pub(crate) fn settle(tx: &mut Tx, row: &mut AppRow, deploy: &DeployRow) -> Result<()> {
     let Some(cloned) = &mut row.cloned else { return Ok(()) };
     let Some(before) = cloned.before_refresh.take_if(|before| before.deploy == deploy.version)
     else {

@@ -41,13 +41,23 @@ impl Sources {
 }
 
 /// Refuses a caller who may not deploy the source of a clone. The source need not exist any more.
-pub fn authorize_app(cx: &MethodContext, view: &View, tenant: &str, source: &str) -> Result<()> {
+pub(crate) fn authorize_app(
+    cx: &MethodContext,
+    view: &View,
+    tenant: &str,
+    source: &str,
+) -> Result<()> {
     let app = Resource::of_tenant("app", source, tenant);
     cx.context.ports.access.get()?.authorize(view, &cx.principal, DEPLOY, &app)
 }
 
 /// `CLONE-2`: refuses a deploy that lifts a limit of a clone, unless its caller could have created that clone.
-pub fn check_lifting(cx: &MethodContext, view: &View, row: &AppRow, asked: &Cloned) -> Result<()> {
+pub(crate) fn check_lifting(
+    cx: &MethodContext,
+    view: &View,
+    row: &AppRow,
+    asked: &Cloned,
+) -> Result<()> {
     let Some(cloned) = &row.cloned else { return Ok(()) };
     if asked.permits.is_subset(&cloned.permits) {
         return Ok(());

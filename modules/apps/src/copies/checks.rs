@@ -22,7 +22,12 @@ use crate::{
 const REACHES_NODE: &str = "has privileges, a socket, a device or a namespace of its node";
 
 /// `APP-8`: checks a deploy of an app, if that is a preview.
-pub fn preview_deploy(cx: &Context, view: &View, row: &AppRow, resolved: &Resolved) -> Result<()> {
+pub(crate) fn preview_deploy(
+    cx: &Context,
+    view: &View,
+    row: &AppRow,
+    resolved: &Resolved,
+) -> Result<()> {
     if row.preview.is_none() {
         return Ok(());
     }
@@ -33,7 +38,7 @@ pub fn preview_deploy(cx: &Context, view: &View, row: &AppRow, resolved: &Resolv
 }
 
 /// Checks a workload or a task of an app, if that is a preview.
-pub fn preview_spec(row: &AppRow, spec: &WorkloadSpec) -> Result<()> {
+pub(crate) fn preview_spec(row: &AppRow, spec: &WorkloadSpec) -> Result<()> {
     if row.preview.is_none() {
         return Ok(());
     }
@@ -46,7 +51,7 @@ pub fn preview_spec(row: &AppRow, spec: &WorkloadSpec) -> Result<()> {
 }
 
 /// `CLONE-2`: refuses specs of a clone that escape a limit which is not lifted.
-pub fn limits(row: &AppRow, specs: &[WorkloadSpec]) -> Result<()> {
+pub(crate) fn limits(row: &AppRow, specs: &[WorkloadSpec]) -> Result<()> {
     let Some(cloned) = &row.cloned else { return Ok(()) };
     let (mut needed, mut reasons) = (Permits::new(), Vec::new());
     for spec in specs {
@@ -77,7 +82,7 @@ pub fn limits(row: &AppRow, specs: &[WorkloadSpec]) -> Result<()> {
 
 /// `APP-8`, `CLONE-1`: refuses a host or a volume that exists outside a preview or a clone. `row` does not have the new
 /// members yet.
-pub fn names_are_free(
+pub(crate) fn names_are_free(
     cx: &Context,
     view: &View,
     row: &AppRow,

@@ -5,19 +5,19 @@ use serde_json::{Value, json};
 use super::Rewriter;
 use crate::{data::items, networks};
 
-pub fn no_tcp_routes(_: &mut Rewriter<'_>, routes: &mut Value) {
+pub(crate) fn no_tcp_routes(_: &mut Rewriter<'_>, routes: &mut Value) {
     if let Value::Array(routes) = routes {
         routes.retain(|route| route["tcp"].is_null());
     }
 }
 
-pub fn password(copy: &mut Rewriter<'_>, spec: &mut Value) {
+pub(crate) fn password(copy: &mut Rewriter<'_>, spec: &mut Value) {
     for route in items(spec, "/routes").filter(|route| route["host"].is_string()) {
         route["basicAuth"] = json!({ "secret": copy.users_secret, "stripHeader": true });
     }
 }
 
-pub fn own_networks(_: &mut Rewriter<'_>, spec: &mut Value) {
+pub(crate) fn own_networks(_: &mut Rewriter<'_>, spec: &mut Value) {
     if spec["network"] == "cluster"
         && let Some(Value::Object(entries)) = spec.get_mut("networks")
     {
@@ -26,7 +26,7 @@ pub fn own_networks(_: &mut Rewriter<'_>, spec: &mut Value) {
 }
 
 /// Only the cluster network can be closed. The checks refuse a spec that is not on it.
-pub fn closed_networks(_: &mut Rewriter<'_>, spec: &mut Value) {
+pub(crate) fn closed_networks(_: &mut Rewriter<'_>, spec: &mut Value) {
     if spec["network"] != "cluster" {
         return;
     }
@@ -41,7 +41,7 @@ pub fn closed_networks(_: &mut Rewriter<'_>, spec: &mut Value) {
     }
 }
 
-pub fn closed_ports(_: &mut Rewriter<'_>, spec: &mut Value) {
+pub(crate) fn closed_ports(_: &mut Rewriter<'_>, spec: &mut Value) {
     if spec["network"] != "cluster" {
         return;
     }

@@ -22,11 +22,8 @@ use palisade_state::Tx;
 use palisade_workloads::spec::WorkloadSpec;
 use serde_json::{Map, Value, json};
 
+pub(crate) use self::rewrites::stand_in;
 use self::table::{RULES, Rule};
-pub use self::{
-    rewrites::{Outside, stand_in},
-    table::Case,
-};
 use crate::{
     clones::{self, Cloned},
     data::{each_task, specs},
@@ -34,6 +31,7 @@ use crate::{
     preview::{self, Claim},
     records::AppRow,
 };
+pub use {self::rewrites::Outside, self::table::Case};
 
 /// Rewrites the document of a copy, and leaves that of any other app as it is. Returns warnings.
 pub fn separate(
@@ -49,7 +47,7 @@ pub fn separate(
 }
 
 /// `CLONE-2`: applies a clone's limits to a workload's spec or a scheduled step, whose `network` is set.
-pub fn confine(cloned: &Cloned, spec: &mut Value) {
+pub(crate) fn confine(cloned: &Cloned, spec: &mut Value) {
     let applies = |case: Case| match case {
         Case::Confined => true,
         Case::Test => cloned.trial.is_some(),
@@ -76,7 +74,7 @@ fn refusals(case: Case, spec: &WorkloadSpec) -> Vec<String> {
 
 /// What the rewrites know about a copy.
 #[derive(Default)]
-pub struct Rewriter<'a> {
+pub(crate) struct Rewriter<'a> {
     pub app: &'a str,
     /// The hosts in place of which it has its own.
     pub hosts: BTreeSet<String>,
@@ -94,7 +92,7 @@ pub struct Rewriter<'a> {
 
 impl Rewriter<'_> {
     /// Applies the rules of a case to each spec of a document. Returns the warnings.
-    pub fn document(mut self, case: Case, document: &mut Document) -> BTreeSet<String> {
+    pub(crate) fn document(mut self, case: Case, document: &mut Document) -> BTreeSet<String> {
         let workloads = document.workloads.len();
         for (position, (_, spec)) in specs(document).into_iter().enumerate() {
             self.is_workload = position < workloads;

@@ -13,7 +13,7 @@ use crate::{
 };
 
 /// A workload without the field would get the cluster's default backups.
-pub fn no_backups(copy: &mut Rewriter<'_>, spec: &mut Value) {
+pub(crate) fn no_backups(copy: &mut Rewriter<'_>, spec: &mut Value) {
     if copy.is_workload {
         spec["backup"] = json!({ "enabled": false });
     } else if let Some(fields) = spec.as_object_mut() {
@@ -22,14 +22,14 @@ pub fn no_backups(copy: &mut Rewriter<'_>, spec: &mut Value) {
 }
 
 /// A script on the node would take a copy's container for the original's.
-pub fn no_container_names(_: &mut Rewriter<'_>, labels: &mut Value) {
+pub(crate) fn no_container_names(_: &mut Rewriter<'_>, labels: &mut Value) {
     if let Value::Object(labels) = labels {
         labels.retain(|key, _| !key.starts_with(CONTAINER_NAME_LABEL));
     }
 }
 
 /// A spec that gives up one of its fixed ports gives up all of them.
-pub fn own_ports(copy: &mut Rewriter<'_>, spec: &mut Value) {
+pub(crate) fn own_ports(copy: &mut Rewriter<'_>, spec: &mut Value) {
     let lost = fixed_ports(spec).into_iter().find(|port| copy.gives_up(&Claim::Port(*port)));
     if let Some(port) = lost.filter(|_| copy.reports_ports) {
         let warning = format!("publishes a free port in place of {port}; `palisade ps` shows it");
@@ -41,7 +41,7 @@ pub fn own_ports(copy: &mut Rewriter<'_>, spec: &mut Value) {
     }
 }
 
-pub fn own_route_host(copy: &mut Rewriter<'_>, host: &mut Value) {
+pub(crate) fn own_route_host(copy: &mut Rewriter<'_>, host: &mut Value) {
     if let Value::String(host) = host
         && let Some(name) = hosts::to_replace(copy.app, host)
         && (copy.contested.is_none() || copy.hosts.contains(&name))
@@ -50,11 +50,11 @@ pub fn own_route_host(copy: &mut Rewriter<'_>, host: &mut Value) {
     }
 }
 
-pub fn own_hosts_in_texts(copy: &mut Rewriter<'_>, setting: &mut Value) {
+pub(crate) fn own_hosts_in_texts(copy: &mut Rewriter<'_>, setting: &mut Value) {
     hosts::replace_in(setting, copy.app, &copy.hosts);
 }
 
-pub fn own_data(copy: &mut Rewriter<'_>, spec: &mut Value) {
+pub(crate) fn own_data(copy: &mut Rewriter<'_>, spec: &mut Value) {
     let can_share = spec["mode"] != "perNode";
     each_task(spec, |task| {
         for mount in items(task, "/mounts").filter_map(Value::as_object_mut) {
@@ -68,7 +68,7 @@ pub fn own_data(copy: &mut Rewriter<'_>, spec: &mut Value) {
 }
 
 /// The secret stays, because the copy has no other value for it.
-pub fn warn_of_shared_secret(copy: &mut Rewriter<'_>, secret: &mut Value) {
+pub(crate) fn warn_of_shared_secret(copy: &mut Rewriter<'_>, secret: &mut Value) {
     if let Some(secret) = secret.as_str()
         && !secret.starts_with(&format!("{}--", copy.app))
         && !vault::is_value_of(copy.app, secret)
@@ -115,7 +115,7 @@ impl Outside {
 }
 
 /// A volume's name that is the same for each mount of a source, in every release. The hash is FNV-1a.
-pub fn stand_in(source: &str) -> String {
+pub(crate) fn stand_in(source: &str) -> String {
     let mut hash = 0x811c_9dc5_u32;
     for byte in source.bytes() {
         hash = (hash ^ u32::from(byte)).wrapping_mul(0x0100_0193);

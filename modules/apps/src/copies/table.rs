@@ -32,7 +32,7 @@ pub enum Case {
 
 /// What a copy does with the settings at some paths.
 #[derive(Clone, Copy)]
-pub enum Rule {
+pub(crate) enum Rule {
     Drop,
     DropIf(fn(&Value) -> bool),
     /// Gets each value at the paths.
@@ -47,7 +47,7 @@ pub enum Rule {
 
 /// The rules, in the order in which they apply. A copy keeps a path for which none of its cases has a rule.
 #[rustfmt::skip]
-pub const RULES: &[(&[Case], Rule, &str)] = &[
+pub(crate) const RULES: &[(&[Case], Rule, &str)] = &[
     // Data that is thrown away needs no standby, no undo and no backup.
     (&[Preview, Cloned], Drop, "/failover /snapshots"),
     (&[Preview, Cloned], RewriteSpec(rewrites::no_backups), "/backup"),
@@ -98,7 +98,7 @@ pub const RULES: &[(&[Case], Rule, &str)] = &[
 /// The fields that have no rule of their own, after the path of their parent. The third line has those that only a
 /// scheduled step has.
 #[cfg(test)]
-pub const KEPT: &str = "
+pub(crate) const KEPT: &str = "
     : contributes count drainTimeout driver maxRestarts mode name pool provides receives resources
     : shutdownDelay stopGrace stopSignal tenant wanted workload
     : after afterAny approvals cleanup exclusive retries retryDelay slot timeout attach/stdin

@@ -70,7 +70,7 @@ struct RestoreAppBackup {
 
 impl Check for RestoreAppBackup {}
 
-pub fn methods() -> [Method; 2] {
+pub(crate) fn methods() -> [Method; 2] {
     let methods = [
         Method::mutation("appBackups", "read", IMPORT, read)
             .summary("Start a job that finds an app's backup in the store of another cluster.")

@@ -26,7 +26,7 @@ use crate::{
 /// Input of `apps.clone`.
 #[derive(Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-pub struct CloneApp {
+pub(crate) struct CloneApp {
     /// The name of the clone: lower-case letters, digits and hyphens.
     app: String,
     /// The owning tenant. Default: the caller's tenant, or the cluster.
@@ -65,7 +65,7 @@ impl Check for CloneApp {
 /// Input of `apps.permit`.
 #[derive(Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-pub struct PermitClone {
+pub(crate) struct PermitClone {
     /// The clone's name.
     app: String,
     /// The owning tenant. Default: the caller's tenant, or the cluster.
@@ -80,7 +80,7 @@ impl Check for PermitClone {}
 
 /// What the routes of a clone ask for.
 #[derive(Serialize, JsonSchema)]
-pub struct ClonePassword {
+pub(crate) struct ClonePassword {
     /// The user name.
     user: &'static str,
     /// The password.
@@ -88,7 +88,7 @@ pub struct ClonePassword {
 }
 
 /// The response is that of a deploy. `apps.password` returns the password, because this one is stored for retries.
-pub fn clone(cx: &MethodContext, tx: &mut Tx, input: CloneApp) -> Result<Changed> {
+pub(crate) fn clone(cx: &MethodContext, tx: &mut Tx, input: CloneApp) -> Result<Changed> {
     if input.refresh {
         return refresh_clone(cx, tx, &input);
     }
@@ -165,7 +165,7 @@ fn lifting(cx: &MethodContext, permits: &Permits) -> MethodContext {
 }
 
 /// Deploys what runs again, with fewer limits.
-pub fn permit(cx: &MethodContext, tx: &mut Tx, input: PermitClone) -> Result<Changed> {
+pub(crate) fn permit(cx: &MethodContext, tx: &mut Tx, input: PermitClone) -> Result<Changed> {
     let (row, mut cloned) = find(tx, &input.tenant, &input.app)?;
     cloned.permits.extend(&input.permit);
     let request = Request {
@@ -176,7 +176,11 @@ pub fn permit(cx: &MethodContext, tx: &mut Tx, input: PermitClone) -> Result<Cha
     up::start(&lifting(cx, &input.permit), tx, request)
 }
 
-pub fn password(cx: &MethodContext, view: &View, input: AppSelector) -> Result<ClonePassword> {
+pub(crate) fn password(
+    cx: &MethodContext,
+    view: &View,
+    input: AppSelector,
+) -> Result<ClonePassword> {
     let (row, cloned) = find(&mut Tx::new(view.clone()), &input.tenant, &input.app)?;
     Ok(ClonePassword { user: password::USER, password: password::read(cx, view, &row, &cloned)? })
 }

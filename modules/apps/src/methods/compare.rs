@@ -14,7 +14,7 @@ use crate::records::{APPS, scoped};
 /// Input of `apps.compare`.
 #[derive(Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-pub struct CompareDirectory {
+pub(crate) struct CompareDirectory {
     /// The app's name.
     app: String,
     /// The owning tenant. Default: the caller's tenant, or the cluster.
@@ -35,7 +35,11 @@ impl Check for CompareDirectory {
     }
 }
 
-pub fn compare(cx: &MethodContext, view: &View, input: CompareDirectory) -> Result<TransferTarget> {
+pub(crate) fn compare(
+    cx: &MethodContext,
+    view: &View,
+    input: CompareDirectory,
+) -> Result<TransferTarget> {
     let CompareDirectory { app, tenant, volume: name, seed } = input;
     let row = super::found(APPS.get(view, &scoped(&tenant, &app))?, &app)?.value;
     let volume = row.volumes(&cx.context, view)?.into_iter().find(|volume| volume.name == name);

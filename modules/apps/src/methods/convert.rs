@@ -17,7 +17,7 @@ use crate::project::{
 /// Input of `apps.convert`.
 #[derive(Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-pub struct ConvertApp {
+pub(crate) struct ConvertApp {
     /// The app's name.
     app: String,
     /// The owning tenant. Default: the caller's tenant, or the cluster.
@@ -34,7 +34,7 @@ pub struct ConvertApp {
 /// Input of `apps.stage`.
 #[derive(Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-pub struct StageApp {
+pub(crate) struct StageApp {
     /// The app's name.
     app: String,
     /// The owning tenant. Default: the caller's tenant, or the cluster.
@@ -63,7 +63,7 @@ impl Check for StageApp {
 
 /// A message about a key of a Compose file.
 #[derive(Serialize, JsonSchema)]
-pub struct ComposeFinding {
+pub(crate) struct ComposeFinding {
     /// Such as `services.web.ports[0]`.
     path: String,
     /// What is the matter, and what to do.
@@ -73,7 +73,7 @@ pub struct ComposeFinding {
 /// A converted project.
 #[derive(Default, Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
-pub struct AppConversion {
+pub(crate) struct AppConversion {
     /// What cannot be converted. If there is anything, only `variables` and `clientVariables` are set too.
     refusals: Vec<ComposeFinding>,
     /// Where it differs from what Compose would do.
@@ -100,7 +100,7 @@ pub struct AppConversion {
 
 /// The response of `apps.stage`.
 #[derive(Serialize, JsonSchema)]
-pub struct AppStaging {
+pub(crate) struct AppStaging {
     /// The `record` for `apps.up`.
     record: String,
 }
@@ -137,7 +137,7 @@ fn listed(findings: Vec<Finding>) -> Vec<ComposeFinding> {
     findings.into_iter().map(|Finding { path, message }| ComposeFinding { path, message }).collect()
 }
 
-pub fn convert(cx: &MethodContext, view: &View, input: ConvertApp) -> Result<AppConversion> {
+pub(crate) fn convert(cx: &MethodContext, view: &View, input: ConvertApp) -> Result<AppConversion> {
     let mut held = Held::read(cx, &mut Tx::new(view.clone()), &input.tenant, &input.app)?;
     if input.open_routes {
         held.options.open_addresses = None;
@@ -172,7 +172,7 @@ pub fn convert(cx: &MethodContext, view: &View, input: ConvertApp) -> Result<App
     })
 }
 
-pub fn stage(cx: &MethodContext, tx: &mut Tx, input: StageApp) -> Result<AppStaging> {
+pub(crate) fn stage(cx: &MethodContext, tx: &mut Tx, input: StageApp) -> Result<AppStaging> {
     let mut held = Held::read(cx, tx, &input.tenant, &input.app)?;
     held.options.open_addresses = None;
     let (conversion, record) = run(cx, tx.view(), &mut held, &input.project)?;

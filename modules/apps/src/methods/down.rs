@@ -20,7 +20,7 @@ use crate::{
 /// Input of `apps.down`.
 #[derive(Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-pub struct RemoveApp {
+pub(crate) struct RemoveApp {
     /// The app's name.
     app: String,
     /// The owning tenant. Default: the caller's tenant, or the cluster.
@@ -33,7 +33,7 @@ pub struct RemoveApp {
 
 impl Check for RemoveApp {}
 
-pub fn down(cx: &MethodContext, tx: &mut Tx, input: RemoveApp) -> Result<Changed> {
+pub(crate) fn down(cx: &MethodContext, tx: &mut Tx, input: RemoveApp) -> Result<Changed> {
     let RemoveApp { app, tenant, volumes: with_volumes } = input;
     let found = super::found(tx.get_versioned(&APPS, &scoped(&tenant, &app))?, &app)?;
     cx.check_if_match(found.stamp.modified_rev)?;

@@ -20,7 +20,7 @@ use crate::{
 /// Input of `apps.exchange`.
 #[derive(Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-pub struct ExchangeFiles {
+pub(crate) struct ExchangeFiles {
     /// The app's name.
     app: String,
     /// The owning tenant. Default: the caller's tenant, or the cluster.
@@ -79,7 +79,11 @@ fn admit(cx: &MethodContext, view: &View, row: &AppRow, writes: bool) -> Result<
     lock::require_unlocked(row)
 }
 
-pub fn exchange(cx: &MethodContext, view: &View, input: ExchangeFiles) -> Result<TransferTarget> {
+pub(crate) fn exchange(
+    cx: &MethodContext,
+    view: &View,
+    input: ExchangeFiles,
+) -> Result<TransferTarget> {
     let ExchangeFiles { app, tenant, volume: name, seed, instance, task, write: may_write } = input;
     let row = super::found(APPS.get(view, &scoped(&tenant, &app))?, &app)?.value;
     admit(cx, view, &row, may_write)?;

@@ -16,7 +16,7 @@ use crate::{
 
 const DIGEST_BYTES_MAX: usize = 512;
 
-pub fn moved(
+pub(crate) fn moved(
     cx: MethodContext,
     view: View,
     input: AppSelector,
@@ -34,7 +34,7 @@ pub fn moved(
     })
 }
 
-pub fn check(images: &BTreeMap<String, String>, problems: &mut Problems) {
+pub(crate) fn check(images: &BTreeMap<String, String>, problems: &mut Problems) {
     for (tag, digest) in images {
         let (name, hex) = digest.rsplit_once("sha256:").unwrap_or_default();
         let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"._-/:[]".contains(&byte);
@@ -53,7 +53,7 @@ pub fn check(images: &BTreeMap<String, String>, problems: &mut Problems) {
 }
 
 /// The digests of the workloads that have these tags, by short name.
-pub fn by_service(
+pub(crate) fn by_service(
     images: &BTreeMap<String, String>,
     document: &Document,
 ) -> BTreeMap<String, String> {

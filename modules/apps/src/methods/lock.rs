@@ -19,7 +19,7 @@ const MESSAGE_CHARS_MAX: usize = 200;
 /// Input of `apps.lock`.
 #[derive(Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-pub struct LockApp {
+pub(crate) struct LockApp {
     /// The app's name.
     app: String,
     /// The owning tenant. Default: the caller's tenant, or the cluster.
@@ -42,7 +42,7 @@ impl Check for LockApp {
     }
 }
 
-pub fn lock(cx: &MethodContext, tx: &mut Tx, input: LockApp) -> Result<AppRecord> {
+pub(crate) fn lock(cx: &MethodContext, tx: &mut Tx, input: LockApp) -> Result<AppRecord> {
     let LockApp { app, tenant, message } = input;
     let mut found = super::found(tx.get_versioned(&APPS, &scoped(&tenant, &app))?, &app)?;
     cx.check_if_match(found.stamp.modified_rev)?;
@@ -61,7 +61,7 @@ pub fn lock(cx: &MethodContext, tx: &mut Tx, input: LockApp) -> Result<AppRecord
     store(cx, tx, &found)
 }
 
-pub fn unlock(cx: &MethodContext, tx: &mut Tx, input: AppSelector) -> Result<AppRecord> {
+pub(crate) fn unlock(cx: &MethodContext, tx: &mut Tx, input: AppSelector) -> Result<AppRecord> {
     let AppSelector { app, tenant } = input;
     let mut found = super::found(tx.get_versioned(&APPS, &scoped(&tenant, &app))?, &app)?;
     cx.check_if_match(found.stamp.modified_rev)?;

@@ -26,25 +26,27 @@ use palisade_contract::{
 use palisade_state::Versioned;
 use serde_json::Value;
 
-pub use self::{
-    read::display_name,
-    snapshots::{AppSnapshot, listed_snapshots},
-    up::{Request, check_idle, parse, start},
-};
 use crate::records::AppRow;
+pub(crate) use {
+    self::read::display_name, self::snapshots::listed_snapshots, self::up::check_idle,
+};
+pub use {
+    self::snapshots::AppSnapshot,
+    self::up::{Request, parse, start},
+};
 
-pub const READ: &str = "compute:apps:read";
-pub const DEPLOY: &str = "compute:apps:deploy";
-pub const REMOVE: &str = "compute:apps:remove";
+pub(crate) const READ: &str = "compute:apps:read";
+pub(crate) const DEPLOY: &str = "compute:apps:deploy";
+pub(crate) const REMOVE: &str = "compute:apps:remove";
 /// It is for cluster admins, because agents reach the other cluster's store as root.
-pub const IMPORT: &str = "compute:cluster:restore-app";
+pub(crate) const IMPORT: &str = "compute:cluster:restore-app";
 
 fn on(value: &Value) -> Resource {
     let text = |field| value[field].as_str().unwrap_or_default();
     Resource::of_tenant("app", text("app"), text("tenant"))
 }
 
-pub fn all() -> Vec<Method> {
+pub(crate) fn all() -> Vec<Method> {
     of_documents()
         .into_iter()
         .chain(of_projects())
@@ -226,7 +228,7 @@ fn of_documents() -> Vec<Method> {
     ]
 }
 
-pub fn check_names(tenant: &str, app: &str, problems: &mut Problems) {
+pub(crate) fn check_names(tenant: &str, app: &str, problems: &mut Problems) {
     if !tenant.is_empty() && !is_name(tenant) {
         problems.add("/tenant", format!("must be {NAME_RULE}"));
     }
@@ -235,7 +237,7 @@ pub fn check_names(tenant: &str, app: &str, problems: &mut Problems) {
     }
 }
 
-pub fn found(row: Option<Versioned<AppRow>>, name: &str) -> Result<Versioned<AppRow>> {
+pub(crate) fn found(row: Option<Versioned<AppRow>>, name: &str) -> Result<Versioned<AppRow>> {
     row.ok_or_else(|| {
         Error::not_found("app", name)
             .hint("run `palisade app ls` to list apps; add --tenant if it belongs to a tenant")

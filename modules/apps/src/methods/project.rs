@@ -34,7 +34,7 @@ pub(super) const NOTES_MAX: usize = 50;
 
 /// The Compose project of a deploy. Its files of variables and its secrets are never returned.
 #[derive(Serialize, JsonSchema)]
-pub struct AppProject {
+pub(crate) struct AppProject {
     /// The paths of its Compose files, in the order in which they are merged.
     compose: Vec<String>,
     /// By path, those files and the ones that they include, as they were written.
@@ -46,7 +46,7 @@ pub struct AppProject {
 /// Input of `apps.deploy`.
 #[derive(Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-pub struct DeployProject {
+pub(crate) struct DeployProject {
     /// The app's name: lower-case letters, digits and hyphens.
     app: String,
     /// The owning tenant. Default: the caller's tenant, or the cluster.
@@ -90,7 +90,7 @@ fn no_project(app: &str) -> Error {
         .hint("check the name with `palisade app ls`; `palisade up` stores the files")
 }
 
-pub fn get(cx: &MethodContext, view: &View, input: GetAppDocument) -> Result<AppProject> {
+pub(crate) fn get(cx: &MethodContext, view: &View, input: GetAppDocument) -> Result<AppProject> {
     let mut tx = Tx::new(view.clone());
     let held = Held::read(cx, &mut tx, &input.tenant, &input.app)?;
     let record = Record::read(&mut tx, &held.row, input.version.unwrap_or(CURRENT))?;
@@ -224,7 +224,7 @@ impl DeployProject {
     }
 }
 
-pub fn deploy(cx: &MethodContext, tx: &mut Tx, input: DeployProject) -> Result<Changed> {
+pub(crate) fn deploy(cx: &MethodContext, tx: &mut Tx, input: DeployProject) -> Result<Changed> {
     let mut held = Held::read(cx, tx, &input.tenant, &input.app)?;
     let own = held.record.clone();
     let basis = match &input.from {

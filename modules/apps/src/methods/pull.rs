@@ -23,7 +23,7 @@ use crate::{
 /// Input of `apps.pull`.
 #[derive(Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-pub struct PullAppImages {
+pub(crate) struct PullAppImages {
     /// The app's name. It need not exist yet.
     app: String,
     /// The owning tenant. Default: the caller's tenant, or the cluster.
@@ -51,7 +51,7 @@ impl Check for PullAppImages {
     }
 }
 
-pub fn pull(cx: &MethodContext, tx: &mut Tx, input: PullAppImages) -> Result<JobRecord> {
+pub(crate) fn pull(cx: &MethodContext, tx: &mut Tx, input: PullAppImages) -> Result<JobRecord> {
     let PullAppImages { app, tenant, services, if_missing } = input;
     cx.context.ports.tenant_open(tx, &tenant)?;
 

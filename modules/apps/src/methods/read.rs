@@ -27,7 +27,7 @@ const INSTANCES_MAX: usize = 1000;
 /// Input of `apps.list` and `apps.defaults`.
 #[derive(Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-pub struct ListApps {
+pub(crate) struct ListApps {
     /// Return only this tenant's apps.
     #[serde(default)]
     tenant: Option<String>,
@@ -36,7 +36,7 @@ pub struct ListApps {
 /// Identifies an app.
 #[derive(Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-pub struct AppSelector {
+pub(crate) struct AppSelector {
     /// The app's name.
     pub(super) app: String,
     /// The owning tenant. Default: the caller's tenant, or the cluster.
@@ -47,7 +47,7 @@ pub struct AppSelector {
 /// Input of `apps.document` and `apps.project`.
 #[derive(Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-pub struct GetAppDocument {
+pub(crate) struct GetAppDocument {
     /// The app's name.
     pub(super) app: String,
     /// The owning tenant. Default: the caller's tenant, or the cluster.
@@ -60,7 +60,7 @@ pub struct GetAppDocument {
 
 /// The settings that a new app would have.
 #[derive(Serialize, JsonSchema)]
-pub struct AppDefaults {
+pub(crate) struct AppDefaults {
     /// Where its containers would be.
     pub network: Network,
     /// Whether `apps.up` takes `source`, `volumes`, `together` and `switchVolumes`. Always true.
@@ -81,7 +81,7 @@ pub struct AppDefaults {
 }
 
 /// A tenant may not read the cluster network, but its Compose files are converted differently for it.
-pub fn defaults(cx: &MethodContext, view: &View, _: ListApps) -> Result<AppDefaults> {
+pub(crate) fn defaults(cx: &MethodContext, view: &View, _: ListApps) -> Result<AppDefaults> {
     let is_enabled = palisade_workloads::network::is_enabled(&cx.context, view)?;
     let can_encrypt = crate::project::vault::Vault::can_encrypt(&cx.context, view);
     Ok(AppDefaults {
@@ -99,7 +99,7 @@ impl Check for ListApps {}
 impl Check for AppSelector {}
 impl Check for GetAppDocument {}
 
-pub fn list<'a>(
+pub(crate) fn list<'a>(
     cx: &'a MethodContext,
     view: &'a View,
     ListApps { tenant }: ListApps,
@@ -112,7 +112,7 @@ pub fn list<'a>(
     })))
 }
 
-pub fn get(cx: &MethodContext, view: &View, input: AppSelector) -> Result<AppRecord> {
+pub(crate) fn get(cx: &MethodContext, view: &View, input: AppSelector) -> Result<AppRecord> {
     let found = super::found(APPS.get(view, &scoped(&input.tenant, &input.app))?, &input.app)?;
     let (cx, row) = (&cx.context, &found.value);
     let (mut record, workloads) = summary(cx, view, &found)?;
@@ -136,7 +136,7 @@ pub fn get(cx: &MethodContext, view: &View, input: AppSelector) -> Result<AppRec
     Ok(record)
 }
 
-pub fn document(_: &MethodContext, view: &View, input: GetAppDocument) -> Result<Document> {
+pub(crate) fn document(_: &MethodContext, view: &View, input: GetAppDocument) -> Result<Document> {
     let GetAppDocument { app, tenant, version } = input;
     let row = super::found(APPS.get(view, &scoped(&tenant, &app))?, &app)?.value;
     let newest = row.deploys(view)?.into_iter().rfind(|deploy| deploy.cause != Cause::Down);
@@ -165,7 +165,12 @@ fn deploy_record(cx: &Context, view: &View, deploy: &DeployRow) -> Result<Deploy
 }
 
 /// A principal, with the name of its token if it is one.
-pub fn display_name(cx: &Context, view: &View, principal: &str, tenant: &str) -> Result<String> {
+pub(crate) fn display_name(
+    cx: &Context,
+    view: &View,
+    principal: &str,
+    tenant: &str,
+) -> Result<String> {
     Ok(match token_name(cx, view, principal, tenant)? {
         Some(name) => format!("{name} ({principal})"),
         None => principal.to_owned(),

@@ -28,7 +28,7 @@ use crate::{
 /// Input of `apps.rollback`.
 #[derive(Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-pub struct RollBackApp {
+pub(crate) struct RollBackApp {
     /// The app's name.
     app: String,
     /// The owning tenant. Default: the caller's tenant, or the cluster.
@@ -72,7 +72,7 @@ impl Check for RollBackApp {
 /// Input of `apps.restorePlan`.
 #[derive(Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-pub struct PlanAppRestore {
+pub(crate) struct PlanAppRestore {
     /// The app's name.
     app: String,
     /// The owning tenant. Default: the caller's tenant, or the cluster.
@@ -85,7 +85,11 @@ pub struct PlanAppRestore {
 
 impl Check for PlanAppRestore {}
 
-pub fn restore_plan(cx: &MethodContext, view: &View, input: PlanAppRestore) -> Result<RestorePlan> {
+pub(crate) fn restore_plan(
+    cx: &MethodContext,
+    view: &View,
+    input: PlanAppRestore,
+) -> Result<RestorePlan> {
     let row = super::found(APPS.get(view, &scoped(&input.tenant, &input.app))?, &input.app)?.value;
 
     // A role for one app must not learn of volumes outside it.
@@ -93,7 +97,7 @@ pub fn restore_plan(cx: &MethodContext, view: &View, input: PlanAppRestore) -> R
     Ok(chooser::backups(&cx.context, view, &row, choice)?.1)
 }
 
-pub fn rollback(cx: &MethodContext, tx: &mut Tx, input: RollBackApp) -> Result<Changed> {
+pub(crate) fn rollback(cx: &MethodContext, tx: &mut Tx, input: RollBackApp) -> Result<Changed> {
     let (app, version, view) = (&input.app, input.version, tx.view().clone());
     let row = super::found(tx.get_versioned(&APPS, &scoped(&input.tenant, app))?, app)?.value;
     if let Some(choice) = &input.backups {

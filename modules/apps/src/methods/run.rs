@@ -34,7 +34,7 @@ const REASON_CHARS_MAX: usize = 600;
 /// Input of `apps.run`.
 #[derive(Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-pub struct RunInApp {
+pub(crate) struct RunInApp {
     /// The app's name.
     app: String,
     /// The owning tenant. Default: the caller's tenant, or the cluster.
@@ -169,7 +169,7 @@ impl RunInApp {
     }
 }
 
-pub fn run(cx: &MethodContext, tx: &mut Tx, input: RunInApp) -> Result<JobRecord> {
+pub(crate) fn run(cx: &MethodContext, tx: &mut Tx, input: RunInApp) -> Result<JobRecord> {
     let (app, tenant) = (&input.app, &input.tenant);
     let row = super::found(tx.get_versioned(&APPS, &scoped(tenant, app))?, app)?.value;
     command::authorize(&cx.context, tx.view(), &cx.principal, tenant, app)?;

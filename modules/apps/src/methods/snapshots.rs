@@ -37,7 +37,7 @@ const REMOVE_VOLUME: &str = "compute:volumes:remove";
 /// An app's snapshots, and when it takes them.
 #[derive(Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
-pub struct AppSnapshots {
+pub(crate) struct AppSnapshots {
     /// Whether a deploy that may change data begins with one.
     before_deploy: BeforeDeploy,
     /// Whether it takes one every hour.
@@ -141,7 +141,7 @@ impl AppSnapshot {
 /// Input of `apps.snapshot`.
 #[derive(Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-pub struct TakeAppSnapshot {
+pub(crate) struct TakeAppSnapshot {
     /// The app's name.
     app: String,
     /// The owning tenant. Default: the caller's tenant, or the cluster.
@@ -171,7 +171,7 @@ impl Check for TakeAppSnapshot {
 /// Input of `apps.setSnapshots`. An omitted field is unchanged.
 #[derive(Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-pub struct SetAppSnapshots {
+pub(crate) struct SetAppSnapshots {
     /// The app's name.
     app: String,
     /// The owning tenant. Default: the caller's tenant, or the cluster.
@@ -190,7 +190,7 @@ impl Check for SetAppSnapshots {}
 /// Input of `apps.setSnapshotMode`.
 #[derive(Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-pub struct SetAppSnapshotMode {
+pub(crate) struct SetAppSnapshotMode {
     /// The app's name.
     app: String,
     /// The owning tenant. Default: the caller's tenant, or the cluster.
@@ -205,7 +205,7 @@ impl Check for SetAppSnapshotMode {}
 /// Input of `apps.deleteSnapshot`.
 #[derive(Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-pub struct DeleteAppSnapshot {
+pub(crate) struct DeleteAppSnapshot {
     /// The app's name.
     app: String,
     /// The owning tenant. Default: the caller's tenant, or the cluster.
@@ -221,7 +221,7 @@ pub struct DeleteAppSnapshot {
 impl Check for DeleteAppSnapshot {}
 
 /// The snapshots that an app can return to now, the newest first.
-pub fn listed_snapshots(cx: &Context, view: &View, app: &AppRow) -> Result<Vec<Snapshot>> {
+pub(crate) fn listed_snapshots(cx: &Context, view: &View, app: &AppRow) -> Result<Vec<Snapshot>> {
     let mut listed = Vec::new();
     for snapshot in Snapshot::usable(view, app)? {
         // The only node with a part may have been removed.
@@ -252,12 +252,12 @@ fn describe(cx: &Context, view: &View, app: &AppRow) -> Result<AppSnapshots> {
     })
 }
 
-pub fn list(cx: &MethodContext, view: &View, input: AppSelector) -> Result<AppSnapshots> {
+pub(crate) fn list(cx: &MethodContext, view: &View, input: AppSelector) -> Result<AppSnapshots> {
     let app = super::found(APPS.get(view, &scoped(&input.tenant, &input.app))?, &input.app)?.value;
     describe(&cx.context, view, &app)
 }
 
-pub fn take(cx: &MethodContext, tx: &mut Tx, input: TakeAppSnapshot) -> Result<JobRecord> {
+pub(crate) fn take(cx: &MethodContext, tx: &mut Tx, input: TakeAppSnapshot) -> Result<JobRecord> {
     let app =
         super::found(tx.get_versioned(&APPS, &scoped(&input.tenant, &input.app))?, &input.app)?
             .value;
@@ -279,7 +279,11 @@ pub fn take(cx: &MethodContext, tx: &mut Tx, input: TakeAppSnapshot) -> Result<J
     jobs::submit(&cx.context, tx, &app, &taking, &cx.principal.name)
 }
 
-pub fn delete(cx: &MethodContext, tx: &mut Tx, input: DeleteAppSnapshot) -> Result<JobRecord> {
+pub(crate) fn delete(
+    cx: &MethodContext,
+    tx: &mut Tx,
+    input: DeleteAppSnapshot,
+) -> Result<JobRecord> {
     let app =
         super::found(tx.get_versioned(&APPS, &scoped(&input.tenant, &input.app))?, &input.app)?
             .value;
@@ -340,7 +344,7 @@ fn require_unused(cx: &Context, view: &View, app: &AppRow, snapshot: &Snapshot) 
     Ok(())
 }
 
-pub fn set(cx: &MethodContext, tx: &mut Tx, input: SetAppSnapshots) -> Result<AppSnapshots> {
+pub(crate) fn set(cx: &MethodContext, tx: &mut Tx, input: SetAppSnapshots) -> Result<AppSnapshots> {
     let found =
         super::found(tx.get_versioned(&APPS, &scoped(&input.tenant, &input.app))?, &input.app)?;
     cx.check_if_match(found.stamp.modified_rev)?;
@@ -357,7 +361,11 @@ pub fn set(cx: &MethodContext, tx: &mut Tx, input: SetAppSnapshots) -> Result<Ap
     describe(&cx.context, tx.view(), &app)
 }
 
-pub fn set_mode(cx: &MethodContext, tx: &mut Tx, input: SetAppSnapshotMode) -> Result<Changed> {
+pub(crate) fn set_mode(
+    cx: &MethodContext,
+    tx: &mut Tx,
+    input: SetAppSnapshotMode,
+) -> Result<Changed> {
     let app =
         super::found(tx.get_versioned(&APPS, &scoped(&input.tenant, &input.app))?, &input.app)?
             .value;

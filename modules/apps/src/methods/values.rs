@@ -21,7 +21,7 @@ use crate::{
 /// Input of `apps.variableValues`.
 #[derive(Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-pub struct GetAppVariableValues {
+pub(crate) struct GetAppVariableValues {
     /// The app's name.
     app: String,
     /// The owning tenant. Default: the caller's tenant, or the cluster.
@@ -40,7 +40,7 @@ impl Check for GetAppVariableValues {
 
 /// The values of an app's variables. Those of its files and secrets are never returned.
 #[derive(Serialize, JsonSchema)]
-pub struct AppVariableValues {
+pub(crate) struct AppVariableValues {
     /// By name, with references to other variables expanded.
     values: BTreeMap<String, String>,
     /// All variables in the format of `.env`, with their references. Absent if the request names one.
@@ -48,7 +48,7 @@ pub struct AppVariableValues {
     text: Option<String>,
 }
 
-pub fn get(
+pub(crate) fn get(
     cx: &MethodContext,
     view: &View,
     input: GetAppVariableValues,

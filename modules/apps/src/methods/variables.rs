@@ -41,7 +41,7 @@ const TITLE_CHARS_MAX: usize = 60;
 /// A variable of an app, without its value.
 #[derive(Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
-pub struct AppVariable {
+pub(crate) struct AppVariable {
     /// Its name.
     name: String,
     /// Who set it.
@@ -52,7 +52,7 @@ pub struct AppVariable {
 
 /// The variables of an app.
 #[derive(Serialize, JsonSchema)]
-pub struct AppVariables {
+pub(crate) struct AppVariables {
     /// In the order of their names.
     items: Vec<AppVariable>,
 }
@@ -60,7 +60,7 @@ pub struct AppVariables {
 /// Input of `apps.setVariables`.
 #[derive(Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-pub struct SetAppVariables {
+pub(crate) struct SetAppVariables {
     /// The app's name. It need not be deployed yet.
     app: String,
     /// The owning tenant. Default: the caller's tenant, or the cluster.
@@ -89,7 +89,7 @@ impl Check for SetAppVariables {
 /// The response of `apps.setVariables`.
 #[derive(Default, Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
-pub struct AppVariablesChange {
+pub(crate) struct AppVariablesChange {
     /// The variables that change.
     changed: Vec<String>,
     /// The services that use them.
@@ -100,7 +100,7 @@ pub struct AppVariablesChange {
     warnings: Vec<String>,
 }
 
-pub fn list(cx: &MethodContext, view: &View, input: AppSelector) -> Result<AppVariables> {
+pub(crate) fn list(cx: &MethodContext, view: &View, input: AppSelector) -> Result<AppVariables> {
     let mut tx = Tx::new(view.clone());
     let row = AppRow::read_or_new(&mut tx, &input.tenant, &input.app)?;
     let record = Record::read(&mut tx, &row, CURRENT)?;
@@ -250,7 +250,11 @@ fn check_references(held: &Held, record: &Record) -> Result<()> {
     }
 }
 
-pub fn set(cx: &MethodContext, tx: &mut Tx, input: SetAppVariables) -> Result<AppVariablesChange> {
+pub(crate) fn set(
+    cx: &MethodContext,
+    tx: &mut Tx,
+    input: SetAppVariables,
+) -> Result<AppVariablesChange> {
     let values = input.values()?;
     let mut held = Held::read(cx, tx, &input.tenant, &input.app)?;
     up::check_idle(cx, tx, &held.row)?;

@@ -16,7 +16,7 @@ use crate::{
 /// Input of `apps.verify`.
 #[derive(Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-pub struct VerifyApp {
+pub(crate) struct VerifyApp {
     /// The app's name.
     app: String,
     /// The owning tenant. Default: the caller's tenant, or the cluster.
@@ -32,7 +32,7 @@ pub struct VerifyApp {
 
 impl Check for VerifyApp {}
 
-pub fn verify(cx: &MethodContext, tx: &mut Tx, mut input: VerifyApp) -> Result<JobRecord> {
+pub(crate) fn verify(cx: &MethodContext, tx: &mut Tx, mut input: VerifyApp) -> Result<JobRecord> {
     let found =
         super::found(tx.get_versioned(&APPS, &scoped(&input.tenant, &input.app))?, &input.app)?;
     cx.check_if_match(found.stamp.modified_rev)?;

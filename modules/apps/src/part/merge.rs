@@ -20,7 +20,7 @@ use crate::{
 const TITLED_MAX: usize = 3;
 
 /// The result of [`merge`].
-pub struct Merged {
+pub(crate) struct Merged {
     pub document: Document,
     pub scope: Scope,
     /// The images of the members that are left alone, by short name.
@@ -116,7 +116,7 @@ fn origin<'a>(
 }
 
 /// See the module documentation. `sent` has the volume names and the node that the cluster has chosen.
-pub fn merge(
+pub(crate) fn merge(
     cx: &Context,
     tx: &mut Tx,
     app: &AppRow,
@@ -174,7 +174,7 @@ pub fn merge(
 }
 
 /// The document of what runs now, in which each member is as its own last deploy left it.
-pub fn as_deployed(cx: &Context, tx: &mut Tx, app: &AppRow) -> Result<Merged> {
+pub(crate) fn as_deployed(cx: &Context, tx: &mut Tx, app: &AppRow) -> Result<Merged> {
     let nothing = Part { only: Some(BTreeSet::new()), ..Part::default() };
     merge(cx, tx, app, &nothing, &Document::default())
 }

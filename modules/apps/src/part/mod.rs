@@ -7,7 +7,7 @@ mod merge;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-pub use merge::{Merged, as_deployed, merge};
+pub(crate) use merge::{Merged, as_deployed, merge};
 use palisade_contract::{Problems, abridged};
 use palisade_workloads::{
     apps::Current,
@@ -98,7 +98,12 @@ impl Scope {
     }
 
     /// Makes a spec differ from the present one if its workload is recreated. Otherwise it keeps the mark that it has.
-    pub fn mark_recreation(&self, service: &str, spec: &mut WorkloadSpec, now: Option<&Current>) {
+    pub(crate) fn mark_recreation(
+        &self,
+        service: &str,
+        spec: &mut WorkloadSpec,
+        now: Option<&Current>,
+    ) {
         let Some(now) = now else { return };
         let mark = match self.recreated.get(service) {
             Some(version) => Some(EnvValue::Text(version.to_string())),

@@ -20,7 +20,7 @@ use crate::{
 };
 
 /// Who removes an expired preview, in the history and in events.
-pub const SYSTEM: &str = "system";
+pub(crate) const SYSTEM: &str = "system";
 /// When a removal that failed or was cancelled is tried again.
 const RETRY_MS: u64 = 10 * 60 * 1000;
 /// How long before an app exists its first `up` may have stored its secrets.
@@ -48,7 +48,7 @@ pub fn renew(tx: &mut Tx, row: &mut AppRow, asked_ms: Option<u64>) -> Result<()>
 }
 
 /// The time until an app is to be removed. `None` unless it is a preview that waits for that.
-pub fn due_in_ms(cx: &Context, view: &View, row: &AppRow) -> Result<Option<u64>> {
+pub(crate) fn due_in_ms(cx: &Context, view: &View, row: &AppRow) -> Result<Option<u64>> {
     let Some(preview) = &row.preview else { return Ok(None) };
     if row.lock.is_some() {
         return Ok(None);
@@ -64,7 +64,7 @@ pub fn due_in_ms(cx: &Context, view: &View, row: &AppRow) -> Result<Option<u64>>
 }
 
 /// Submits the job of `down --volumes` for an expired preview.
-pub fn remove_if_due(cx: &Context, tx: &mut Tx, mut row: AppRow) -> Result<()> {
+pub(crate) fn remove_if_due(cx: &Context, tx: &mut Tx, mut row: AppRow) -> Result<()> {
     let view = tx.view().clone();
     if due_in_ms(cx, &view, &row)? != Some(0) {
         return Ok(());
@@ -110,14 +110,14 @@ pub fn remove(cx: &Context, tx: &mut Tx, mut row: AppRow, why: &'static str) -> 
 }
 
 /// The caller of an expiry. It is not the preview's creator, because the session of a CI job has ended by then.
-pub fn system_caller(context: Context) -> MethodContext {
+pub(crate) fn system_caller(context: Context) -> MethodContext {
     let principal = Principal { name: SYSTEM.to_owned(), roles: Vec::new(), tenant: String::new() };
     MethodContext { context, principal, request_id: String::new(), dry_run: false, if_match: None }
 }
 
 /// Deletes the secrets that were stored for a preview, which would otherwise use up the tenant's limit. Those of an earlier
 /// app of its name stay.
-pub fn remove_secrets(cx: &Context, tx: &mut Tx, row: &AppRow) -> Result<()> {
+pub(crate) fn remove_secrets(cx: &Context, tx: &mut Tx, row: &AppRow) -> Result<()> {
     if row.is_disposable()
         && let Some(secrets) = cx.optional_service::<dyn UnusedSecrets>()
     {

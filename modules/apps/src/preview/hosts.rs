@@ -7,14 +7,14 @@ use std::collections::BTreeSet;
 use serde_json::Value;
 
 /// The name that a route's host has without a wildcard, unless the files already make it the preview's own.
-pub fn to_replace(app: &str, host: &str) -> Option<String> {
+pub(crate) fn to_replace(app: &str, host: &str) -> Option<String> {
     let name = host.trim_start_matches("*.").to_ascii_lowercase();
     let is_own = name.split('.').any(|label| label == app);
     (!is_own).then_some(name)
 }
 
 /// The preview's host for that of a route.
-pub fn of_route(app: &str, host: &str) -> String {
+pub(crate) fn of_route(app: &str, host: &str) -> String {
     match to_replace(app, host) {
         None => host.to_owned(),
         Some(name) if host.starts_with("*.") => format!("*.{app}.{name}"),
@@ -23,7 +23,7 @@ pub fn of_route(app: &str, host: &str) -> String {
 }
 
 /// Replaces the hosts in all texts of a setting, so that links and redirects stay within the preview.
-pub fn replace_in(setting: &mut Value, app: &str, hosts: &BTreeSet<String>) {
+pub(crate) fn replace_in(setting: &mut Value, app: &str, hosts: &BTreeSet<String>) {
     match setting {
         Value::String(text) => *text = replaced(text, app, hosts),
         Value::Array(items) => {
@@ -40,7 +40,7 @@ pub fn replace_in(setting: &mut Value, app: &str, hosts: &BTreeSet<String>) {
     }
 }
 
-pub fn replaced(text: &str, app: &str, hosts: &BTreeSet<String>) -> String {
+pub(crate) fn replaced(text: &str, app: &str, hosts: &BTreeSet<String>) -> String {
     let is_separator = |letter: char| !letter.is_ascii_alphanumeric() && !"-._".contains(letter);
 
     let mut result = String::new();

@@ -9,6 +9,8 @@ mod isolation;
 pub mod shared_data;
 mod staging;
 
-pub use expiry::{SYSTEM, due_in_ms, remove, remove_if_due, remove_secrets, renew, system_caller};
+pub(crate) use expiry::{SYSTEM, due_in_ms, remove_if_due, remove_secrets, system_caller};
+pub use expiry::{remove, renew};
 pub use isolation::isolate;
-pub use staging::{Claim, claims_of_clone, fixed_ports, separate, with_own_hosts};
+pub use staging::{Claim, separate};
+pub(crate) use staging::{claims_of_clone, fixed_ports, with_own_hosts};

@@ -34,7 +34,7 @@ const STORES: [&str; 13] = [
     "sqlserver",
 ];
 
-pub fn check() -> HarmCheck {
+pub(crate) fn check() -> HarmCheck {
     HarmCheck::new(APPS.name(), find)
 }
 

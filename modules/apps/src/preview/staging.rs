@@ -34,7 +34,7 @@ pub enum Claim {
 }
 
 /// The numbers of the ports that a spec takes on its node or on the ingress.
-pub fn fixed_ports(spec: &Value) -> Vec<u64> {
+pub(crate) fn fixed_ports(spec: &Value) -> Vec<u64> {
     let numbers = |(list, field): (&str, &'static str)| {
         spec[list].as_array().into_iter().flatten().filter_map(move |entry| entry[field].as_u64())
     };
@@ -70,7 +70,7 @@ fn claims(mut document: Document) -> BTreeSet<Claim> {
 }
 
 /// What a clone gives up of a snapshot's document. That includes the routes which its source was handing over.
-pub fn claims_of_clone(document: &Document) -> BTreeSet<Claim> {
+pub(crate) fn claims_of_clone(document: &Document) -> BTreeSet<Claim> {
     let mut document = document.clone();
     for (_, spec) in specs(&mut document) {
         for route in items(spec, "/routes").filter_map(Value::as_object_mut) {
@@ -89,7 +89,7 @@ fn hosts_of(app: &str, claims: &BTreeSet<Claim>) -> BTreeSet<String> {
 }
 
 /// A value of the original's variables, as its copy gets it.
-pub fn with_own_hosts(value: &str, app: &str, original: &Document) -> String {
+pub(crate) fn with_own_hosts(value: &str, app: &str, original: &Document) -> String {
     hosts::replaced(value, app, &hosts_of(app, &claims(original.clone())))
 }
 

@@ -11,7 +11,7 @@ use super::{entries, entry, push};
 
 /// A deployed document, and the conversion that it came from.
 #[derive(Default)]
-pub struct Carry {
+pub(crate) struct Carry {
     pub converted: App,
     pub deployed: Value,
 }
@@ -89,7 +89,7 @@ impl Carry {
         self.counterpart(document, list)?.as_array()?.iter().find(|mount| mount["path"] == *path)
     }
 
-    pub fn complete(&self, app: &App) -> Completed {
+    pub(crate) fn complete(&self, app: &App) -> Completed {
         let mut completed = Completed { document: app.document.clone(), lacking: BTreeMap::new() };
         for (service, path) in &app.incomplete {
             completed.lacking.insert(service.clone(), format!("the file or variable of {path}"));
@@ -102,7 +102,7 @@ impl Carry {
     }
 
     /// The services whose images would be built differently now.
-    pub fn stale_builds(&self, app: &App) -> Vec<String> {
+    pub(crate) fn stale_builds(&self, app: &App) -> Vec<String> {
         let stale = app
             .builds
             .iter()

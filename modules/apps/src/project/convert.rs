@@ -113,7 +113,11 @@ impl Held {
     }
 
     /// Converts the project as it is recorded. The checks of changes do not apply to it.
-    pub fn convert_recorded(&mut self, cx: &MethodContext, view: &View) -> Result<Option<App>> {
+    pub(crate) fn convert_recorded(
+        &mut self,
+        cx: &MethodContext,
+        view: &View,
+    ) -> Result<Option<App>> {
         let Some(files) = self.files.clone() else { return Ok(None) };
         let strict = self.options.clone();
         self.options.served.clear();
@@ -165,7 +169,12 @@ impl Held {
     }
 
     /// Puts a converted project into a record.
-    pub fn add_files(&mut self, record: &mut Record, bundle: Bundle, app: &App) -> Result<()> {
+    pub(crate) fn add_files(
+        &mut self,
+        record: &mut Record,
+        bundle: Bundle,
+        app: &App,
+    ) -> Result<()> {
         let secrets = app.secrets.iter().map(|secret| secret.name.clone()).collect();
         record.files = Some(self.vault.add_files(&Files { bundle, secrets })?);
         Ok(())
@@ -173,15 +182,17 @@ impl Held {
 }
 
 fn options_of(cx: &MethodContext, view: &View, row: &AppRow) -> Result<Options> {
-    let mut options = Options::default();
-    options.name = Some(row.name.clone());
-    options.updates_in_waves = true;
-    options.unsets_variables = true;
-    options.joins_directories_except = nesting::joins_except(&cx.context, view, row)?;
-    options.has_network = if row.is_up(&cx.context, view)? {
-        row.latest(view)?.network == Network::Cluster
-    } else {
-        network::is_enabled(&cx.context, view)?
+    let mut options = Options {
+        name: Some(row.name.clone()),
+        updates_in_waves: true,
+        unsets_variables: true,
+        joins_directories_except: nesting::joins_except(&cx.context, view, row)?,
+        has_network: if row.is_up(&cx.context, view)? {
+            row.latest(view)?.network == Network::Cluster
+        } else {
+            network::is_enabled(&cx.context, view)?
+        },
+        ..Default::default()
     };
 
     for member in row.members.iter().filter(|member| member.kind == Kind::Workload) {
@@ -211,7 +222,7 @@ fn open_addresses(app: &str, deployed: &Document) -> BTreeSet<String> {
 }
 
 /// Fails if a conversion has refusals.
-pub fn refuse(refusals: &[Finding]) -> Result<()> {
+pub(crate) fn refuse(refusals: &[Finding]) -> Result<()> {
     let mut problems = Problems::default();
     for Finding { path, message } in refusals {
         problems.add(path, message);

@@ -7,12 +7,12 @@ use palisade_compose::{Conversion, Finding};
 use super::record::Record;
 
 /// The refusals of an import, for those of its new variables that would replace the value of another file.
-pub fn refusals(conversion: &Conversion, is_new: impl Fn(&str) -> bool) -> Vec<Finding> {
+pub(crate) fn refusals(conversion: &Conversion, is_new: impl Fn(&str) -> bool) -> Vec<Finding> {
     disputes(conversion, is_new, |_| "leave it out of the import".to_owned())
 }
 
 /// The same for the first deploy of an app, whose imports had no files to be compared with.
-pub fn refusals_of_first_deploy(conversion: &Conversion, record: &Record) -> Vec<Finding> {
+pub(crate) fn refusals_of_first_deploy(conversion: &Conversion, record: &Record) -> Vec<Finding> {
     let is_imported = |name: &str| record.variables.get(name).is_some_and(|own| own.is_imported);
     disputes(conversion, is_imported, |name| format!("run `palisade env unset {name}`"))
 }

@@ -58,7 +58,7 @@ fn push(list: &mut Value, item: Value) {
 }
 
 /// Visits the name in each `{"secret": NAME}`.
-pub fn each_secret(value: &mut Value, visit: &mut impl FnMut(&mut String)) {
+pub(crate) fn each_secret(value: &mut Value, visit: &mut impl FnMut(&mut String)) {
     match value {
         Value::Array(items) => items.iter_mut().for_each(|item| each_secret(item, visit)),
         Value::Object(fields) => {
@@ -78,7 +78,7 @@ pub fn each_secret(value: &mut Value, visit: &mut impl FnMut(&mut String)) {
 }
 
 /// The secrets that a document or a part of one names.
-pub fn secrets_in(mut value: Value) -> BTreeSet<String> {
+pub(crate) fn secrets_in(mut value: Value) -> BTreeSet<String> {
     let mut names = BTreeSet::new();
     each_secret(&mut value, &mut |name| _ = names.insert(name.clone()));
     names

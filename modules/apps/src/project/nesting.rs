@@ -14,7 +14,11 @@ use serde_json::{Value, json};
 use crate::records::AppRow;
 
 /// See [`palisade_compose::Options::joins_directories_except`].
-pub fn joins_except(cx: &Context, view: &View, app: &AppRow) -> Result<Option<BTreeSet<String>>> {
+pub(crate) fn joins_except(
+    cx: &Context,
+    view: &View,
+    app: &AppRow,
+) -> Result<Option<BTreeSet<String>>> {
     let running = app.last_good(cx, view)?;
     let document = match &running {
         Some(good) => app.document(view, good.version)?.unwrap_or_default(),

@@ -9,14 +9,14 @@ use serde_json::Value;
 use super::{LISTS, entries, entry, push};
 
 /// A deployed document with a change.
-pub struct Patched {
+pub(crate) struct Patched {
     pub document: Value,
     /// The members that are new or differ.
     pub changed: BTreeSet<String>,
     pub removed: BTreeSet<String>,
 }
 
-pub fn apply(deployed: &Value, old: &Value, new: &Value) -> Patched {
+pub(crate) fn apply(deployed: &Value, old: &Value, new: &Value) -> Patched {
     let mut document = deployed.clone();
     let (mut changed, mut removed) = (BTreeSet::new(), BTreeSet::new());
     for (list, _) in LISTS {

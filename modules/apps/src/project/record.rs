@@ -17,14 +17,14 @@ use crate::{
 };
 
 /// The number under which an app's present record is stored. It can exist before the app does, and after it.
-pub const CURRENT: u64 = 0;
+pub(crate) const CURRENT: u64 = 0;
 
 /// Records by [`numbered`] key.
-pub const RECORDS: Table<String, RecordRow> = Table::new("app_records", &[]);
+pub(crate) const RECORDS: Table<String, RecordRow> = Table::new("app_records", &[]);
 
 /// A stored record.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct RecordRow {
+pub(crate) struct RecordRow {
     pub tenant: String,
     pub app: String,
     pub record: Record,
@@ -106,13 +106,13 @@ impl Record {
     }
 
     /// The record with this id, which must have been converted with these variables.
-    pub fn with_id(self, id: &str) -> Result<Self> {
+    pub(crate) fn with_id(self, id: &str) -> Result<Self> {
         let record = Self { files: id.split_once('/').map(|(files, _)| files.to_owned()), ..self };
         if record.id() == id { Ok(record) } else { Err(outdated()) }
     }
 }
 
-pub fn outdated() -> Error {
+pub(crate) fn outdated() -> Error {
     let mut error = Error::new(
         Code::Conflict,
         "the app's variables or files have changed since this command began",
@@ -123,7 +123,7 @@ pub fn outdated() -> Error {
 }
 
 /// Refuses a document from a client that does not know the app's variables, and has put its own in their place.
-pub fn check_keeps_variables(old: &Document, new: &Document) -> Result<()> {
+pub(crate) fn check_keeps_variables(old: &Document, new: &Document) -> Result<()> {
     let has_values = |member: &serde_json::Value| {
         secrets_in(member.clone()).iter().any(|name| name.starts_with(APP_VALUE_PREFIX))
     };

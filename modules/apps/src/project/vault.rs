@@ -28,7 +28,7 @@ use crate::records::{AppRow, DOCUMENTS};
 /// Of a project's files together. They are one row, which has them in base64.
 const FILES_BYTES_MAX: usize = 320 * 1024;
 /// How long a secret that nothing names stays, because its client may be about to deploy it.
-pub const UNUSED_MS: u64 = 10 * 60 * 1000;
+pub(crate) const UNUSED_MS: u64 = 10 * 60 * 1000;
 
 /// The files of a deploy.
 #[derive(Clone, Default, Serialize, Deserialize)]
@@ -40,7 +40,7 @@ pub struct Files {
 }
 
 /// 96 bits, so that a name with two of them fits into the 63 bytes of a secret's name.
-pub fn short_hash(text: &str) -> String {
+pub(crate) fn short_hash(text: &str) -> String {
     hex::encode(&Sha256::digest(text)[..12])
 }
 
@@ -49,12 +49,12 @@ fn prefix(kind: &str, app: &str) -> String {
 }
 
 /// Whether a secret has a value of this app's variables.
-pub fn is_value_of(app: &str, secret: &str) -> bool {
+pub(crate) fn is_value_of(app: &str, secret: &str) -> bool {
     secret.starts_with(&prefix(APP_VALUE_PREFIX, app))
 }
 
 /// Whether a secret has a value of this app's variables, or its files.
-pub fn belongs_to(app: &str, secret: &str) -> bool {
+pub(crate) fn belongs_to(app: &str, secret: &str) -> bool {
     is_value_of(app, secret) || secret.starts_with(&prefix(APP_FILES_PREFIX, app))
 }
 
@@ -84,7 +84,7 @@ impl Vault {
     }
 
     /// Whether this replica has the key. `None` without the module of secrets.
-    pub fn can_encrypt(cx: &Context, view: &View) -> Option<bool> {
+    pub(crate) fn can_encrypt(cx: &Context, view: &View) -> Option<bool> {
         Self::new(cx, view, &AppRow::default())
             .ok()
             .map(|vault| vault.secrets.blind(view, "").is_ok())
@@ -105,7 +105,7 @@ impl Vault {
         }
     }
 
-    pub fn open_text(&self, name: &str) -> Result<Option<String>> {
+    pub(crate) fn open_text(&self, name: &str) -> Result<Option<String>> {
         Ok(self.open(name)?.map(|bytes| String::from_utf8_lossy(&bytes).into_owned()))
     }
 
@@ -134,12 +134,12 @@ impl Vault {
     }
 
     /// The name of the secret that has this value, or will have it.
-    pub fn add_value(&mut self, value: &str) -> Result<String> {
+    pub(crate) fn add_value(&mut self, value: &str) -> Result<String> {
         self.add(APP_VALUE_PREFIX, value)
     }
 
     /// As [`Self::add_value`].
-    pub fn add_files(&mut self, files: &Files) -> Result<String> {
+    pub(crate) fn add_files(&mut self, files: &Files) -> Result<String> {
         let text = json!(files).to_string();
         if text.len() > FILES_BYTES_MAX {
             let detail = format!(
@@ -185,7 +185,7 @@ impl Vault {
     }
 
     /// Refuses a record whose files are another app's, or are not stored.
-    pub fn require_files(&self, tx: &mut Tx, record: &Record) -> Result<()> {
+    pub(crate) fn require_files(&self, tx: &mut Tx, record: &Record) -> Result<()> {
         let secret = record
             .files
             .clone()
@@ -217,7 +217,7 @@ impl Vault {
 }
 
 /// Deletes an app's files and values that have reached an age, unless a record, a document or anything else names them.
-pub fn collect(cx: &Context, tx: &mut Tx, app: &AppRow, age_ms: u64) -> Result<()> {
+pub(crate) fn collect(cx: &Context, tx: &mut Tx, app: &AppRow, age_ms: u64) -> Result<()> {
     let Some(service) = cx.optional_service::<dyn AppSecrets>() else { return Ok(()) };
     let mut old = Vec::new();
     for kind in [APP_FILES_PREFIX, APP_VALUE_PREFIX] {

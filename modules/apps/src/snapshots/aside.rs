@@ -10,7 +10,7 @@ use super::{Occasion, Snapshot, jobs::apps_with};
 use crate::records::AppRow;
 
 /// See [`palisade_volumes::snapshots::AppSnapshots::keep_aside`].
-pub fn keep(cx: &Context, tx: &mut Tx, aside: &Aside<'_>) -> Result<Vec<String>> {
+pub(crate) fn keep(cx: &Context, tx: &mut Tx, aside: &Aside<'_>) -> Result<Vec<String>> {
     let mut by_app: BTreeMap<String, (AppRow, Vec<Part>)> = BTreeMap::new();
     for part in &aside.parts {
         let owner = apps_with(tx.view(), aside.tenant, &part.name)?.into_iter().next();

@@ -19,7 +19,7 @@ use crate::records::{AppRow, Cause, DeployRow, State};
 const LISTED_MAX: usize = 5;
 
 /// The snapshot with an id.
-pub fn find(view: &View, app: &AppRow, id: &str) -> Result<Snapshot> {
+pub(crate) fn find(view: &View, app: &AppRow, id: &str) -> Result<Snapshot> {
     match Snapshot::usable(view, app)?.into_iter().find(|snapshot| snapshot.id == id) {
         Some(snapshot) => Ok(snapshot),
         None => Err(lacking(view, app, &abridged(id))?),
@@ -53,7 +53,7 @@ fn has_had_effect(cx: &Context, view: &View, deploy: &DeployRow) -> Result<bool>
 }
 
 /// The snapshot from when an app left a deploy. A later one could have what a failed migration has left behind.
-pub fn taken_on_leaving(
+pub(crate) fn taken_on_leaving(
     cx: &Context,
     view: &View,
     app: &AppRow,
@@ -72,7 +72,7 @@ pub fn taken_on_leaving(
 }
 
 /// The newest snapshot of the whole app.
-pub fn newest(view: &View, app: &AppRow) -> Result<Snapshot> {
+pub(crate) fn newest(view: &View, app: &AppRow) -> Result<Snapshot> {
     Snapshot::usable(view, app)?.into_iter().find(|snapshot| !snapshot.is_partial).ok_or_else(
         || {
             Error::new(Code::NotFound, format!("app {} has no snapshot", app.name))
@@ -82,7 +82,7 @@ pub fn newest(view: &View, app: &AppRow) -> Result<Snapshot> {
 }
 
 /// The newest deploy that was more than a restore of backups. It is the one that a rollback leaves.
-pub fn last_of_code(view: &View, app: &AppRow) -> Result<DeployRow> {
+pub(crate) fn last_of_code(view: &View, app: &AppRow) -> Result<DeployRow> {
     match app.deploys(view)?.into_iter().rfind(|deploy| !deploy.restores_backups()) {
         Some(deploy) => Ok(deploy),
         None => app.latest(view),
@@ -90,7 +90,7 @@ pub fn last_of_code(view: &View, app: &AppRow) -> Result<DeployRow> {
 }
 
 /// The deploy that a rollback returns to: the one with this number, or else the last good one before `newest`.
-pub fn deploy(
+pub(crate) fn deploy(
     cx: &Context,
     view: &View,
     app: &AppRow,
@@ -113,7 +113,7 @@ pub fn deploy(
     Err(no_target(&app.name, version))
 }
 
-pub fn no_target(app: &str, version: Option<u64>) -> Error {
+pub(crate) fn no_target(app: &str, version: Option<u64>) -> Error {
     let error = match version {
         Some(version) => {
             Error::new(Code::NotFound, format!("app {app} has no version {version} to return to"))
@@ -126,7 +126,7 @@ pub fn no_target(app: &str, version: Option<u64>) -> Error {
 }
 
 /// What a rollback with data does.
-pub enum WithData {
+pub(crate) enum WithData {
     /// It returns to this snapshot.
     Return(Box<Snapshot>),
     /// Nothing, because the app has just returned to a snapshot. The text says so, and how to go forward.
@@ -134,7 +134,7 @@ pub enum WithData {
 }
 
 /// The snapshot from when an app left the deploy with this number, or else its previous deploy.
-pub fn with_data(
+pub(crate) fn with_data(
     cx: &Context,
     view: &View,
     app: &AppRow,
@@ -196,7 +196,7 @@ fn is_there(view: &View, app: &AppRow, restore: &DeployRow, snapshot: &str) -> R
 /// What a restore of an app's newest backups brings back. The app keeps its present deploy.
 #[derive(Serialize, JsonSchema)]
 #[schemars(rename = "AppRestorePlan")]
-pub struct RestorePlan {
+pub(crate) struct RestorePlan {
     /// The id of the snapshot that all the backups are part of. Absent if there is no record of one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub snapshot: Option<String>,
@@ -205,7 +205,7 @@ pub struct RestorePlan {
 }
 
 /// The backups that a restore takes if the user names no snapshot.
-pub fn backups(
+pub(crate) fn backups(
     cx: &Context,
     view: &View,
     app: &AppRow,

@@ -20,7 +20,7 @@ use crate::records::scoped;
 /// How many snapshots a message names.
 const NAMED_MAX: usize = 8;
 
-pub fn check() -> HarmCheck {
+pub(crate) fn check() -> HarmCheck {
     check_volumes(of_deleted_volumes)
 }
 
@@ -128,7 +128,7 @@ fn of_deleted_volumes(cx: &Context, tx: &mut Tx, changes: &Changes) -> Result<Ve
 }
 
 /// See [`palisade_volumes::snapshots::AppSnapshots::losses`].
-pub fn of_parts(
+pub(crate) fn of_parts(
     view: &View,
     tenant: &str,
     is_lost: &dyn Fn(&Part) -> bool,

@@ -18,13 +18,13 @@ use crate::records::{APPS, AppRow};
 const FINDINGS_MAX: usize = 10;
 
 impl AppRow {
-    pub fn has_instant_snapshots(&self) -> bool {
+    pub(crate) fn has_instant_snapshots(&self) -> bool {
         self.snapshots.is_instant == Some(true)
     }
 }
 
 /// Changes the setting in a row that the caller saves, and returns what the user must know.
-pub fn choose(view: &View, app: &mut AppRow, mode: SnapshotMode) -> Result<Vec<String>> {
+pub(crate) fn choose(view: &View, app: &mut AppRow, mode: SnapshotMode) -> Result<Vec<String>> {
     let is_instant = mode == SnapshotMode::Instant;
     // Data that is thrown away needs no undo.
     if is_instant == app.has_instant_snapshots() || app.is_disposable() {
@@ -57,7 +57,7 @@ fn convertible_volumes(view: &View, app: &AppRow) -> Result<Vec<VolumeRow>> {
 }
 
 /// The way out for an app that has outgrown plain volumes, with its cost.
-pub fn remedy(view: &View, app: &AppRow) -> Result<String> {
+pub(crate) fn remedy(view: &View, app: &AppRow) -> Result<String> {
     let volumes = convertible_volumes(view, app)?;
     let setting = format!("palisade app snapshots {}", app.argument());
     if volumes.is_empty() || app.is_disposable() {
@@ -74,7 +74,7 @@ pub fn remedy(view: &View, app: &AppRow) -> Result<String> {
 }
 
 /// Records what a capture has shown. A user may have changed the row since the caller read it.
-pub fn note_outgrown(tx: &mut Tx, app: &AppRow, is_outgrown: bool) -> Result<()> {
+pub(crate) fn note_outgrown(tx: &mut Tx, app: &AppRow, is_outgrown: bool) -> Result<()> {
     if let Some(mut row) = tx.get(&APPS, &app.key())?
         && row.snapshots.is_outgrown != is_outgrown
     {
@@ -106,7 +106,7 @@ fn is_outgrown(view: &View, app: &AppRow) -> Result<bool> {
 }
 
 /// Says so if the app counts on a snapshot before each deploy, and has outgrown plain volumes.
-pub fn undo_finding(view: &View, app: &AppRow) -> Result<Option<Finding>> {
+pub(crate) fn undo_finding(view: &View, app: &AppRow) -> Result<Option<Finding>> {
     let counts_on_it = app.snapshots.before_deploy == BeforeDeploy::Auto
         && !app.members.is_empty()
         && !app.is_disposable();
@@ -126,7 +126,7 @@ pub fn undo_finding(view: &View, app: &AppRow) -> Result<Option<Finding>> {
 }
 
 /// The findings of `doctor --production` for the apps that have outgrown plain volumes.
-pub fn undo_findings(view: &View) -> Result<Vec<Finding>> {
+pub(crate) fn undo_findings(view: &View) -> Result<Vec<Finding>> {
     let mut findings = Vec::new();
     for (_, row) in APPS.all(view)? {
         if findings.len() < FINDINGS_MAX {

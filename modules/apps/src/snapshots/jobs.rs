@@ -20,15 +20,15 @@ use crate::{
     steps::JobData,
 };
 
-pub const SNAPSHOT_TEMPLATE: &str = "app-snapshot";
-pub const BACKUP_TEMPLATE: &str = "app-backup";
+pub(crate) const SNAPSHOT_TEMPLATE: &str = "app-snapshot";
+pub(crate) const BACKUP_TEMPLATE: &str = "app-backup";
 pub(super) const HOUR_MS: u64 = 3_600_000;
 /// The cluster's setting makes all apps due at once. So many of a tenant are backed up at a time.
 const SCHEDULED_BACKUPS_MAX: usize = 4;
 
 /// Submits the job of a snapshot. Fails with `CONFLICT` while the app has another of its kind, except that a
 /// user's job waits for a scheduled one.
-pub fn submit(
+pub(crate) fn submit(
     cx: &Context,
     tx: &mut Tx,
     app: &AppRow,
@@ -103,7 +103,7 @@ fn add_backup_steps(
 }
 
 /// What a backup of an app takes: the volumes with this schedule, or else all that are backed up with a pause.
-pub fn backup(tx: &mut Tx, app: &AppRow, schedule: Option<&str>) -> Result<Taking> {
+pub(crate) fn backup(tx: &mut Tx, app: &AppRow, schedule: Option<&str>) -> Result<Taking> {
     let volumes = app.data_volumes(tx.view())?;
     let volumes = plan_backup(tx, volumes, schedule)?;
     if volumes.is_empty() {
@@ -119,11 +119,11 @@ pub fn backup(tx: &mut Tx, app: &AppRow, schedule: Option<&str>) -> Result<Takin
 }
 
 /// The time until an app's next hourly snapshot, if it has them.
-pub fn hourly_due_in_ms(view: &View, app: &AppRow) -> Option<u64> {
+pub(crate) fn hourly_due_in_ms(view: &View, app: &AppRow) -> Option<u64> {
     Some(app.snapshots.next_hourly_ms?.saturating_sub(view.clock().now_ms))
 }
 
-pub fn take_hourly_if_due(cx: &Context, tx: &mut Tx, app: &mut AppRow) -> Result<()> {
+pub(crate) fn take_hourly_if_due(cx: &Context, tx: &mut Tx, app: &mut AppRow) -> Result<()> {
     if hourly_due_in_ms(tx.view(), app) != Some(0) {
         return Ok(());
     }
@@ -142,10 +142,10 @@ pub fn take_hourly_if_due(cx: &Context, tx: &mut Tx, app: &mut AppRow) -> Result
 }
 
 /// Provides [`AppSnapshots`].
-pub struct ForVolumes;
+pub(crate) struct ForVolumes;
 
 /// The apps that have a volume, its owner first.
-pub fn apps_with(view: &View, tenant: &str, volume: &str) -> Result<Vec<AppRow>> {
+pub(crate) fn apps_with(view: &View, tenant: &str, volume: &str) -> Result<Vec<AppRow>> {
     let rows = APPS.with_prefix(view, scoped(tenant, "").as_bytes())?.into_iter();
     let mut apps =
         Vec::from_iter(rows.map(|(_, row)| row.value).filter(|app| app.has_volume(volume)));

@@ -16,7 +16,7 @@ use crate::{
     records::{AppRow, Original},
 };
 
-pub const SAVE: &str = "app.manifest";
+pub(crate) const SAVE: &str = "app.manifest";
 const FORMAT: u32 = 1;
 /// The cluster that reads it keeps it as a secret. That is one row, which has it in base64.
 const BYTES_MAX: usize = 380 * 1024;
@@ -24,7 +24,7 @@ const BYTES_MAX: usize = 380 * 1024;
 /// The file `manifest.json`. It has secrets, and so no `Debug`.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-pub struct Manifest {
+pub(crate) struct Manifest {
     format: u32,
     pub tenant: String,
     pub app: String,
@@ -43,7 +43,7 @@ pub struct Manifest {
 /// A secret's value.
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub enum Content {
+pub(crate) enum Content {
     Text(String),
     Hex(String),
 }
@@ -54,7 +54,7 @@ impl Content {
             .map_or_else(|error| Self::Hex(hex::encode(error.as_bytes())), Self::Text)
     }
 
-    pub fn bytes(&self) -> Result<Vec<u8>> {
+    pub(crate) fn bytes(&self) -> Result<Vec<u8>> {
         match self {
             Self::Text(text) => Ok(text.clone().into_bytes()),
             Self::Hex(digits) => hex::decode(digits).map_err(|_| unreadable()),
@@ -70,7 +70,7 @@ fn unreadable() -> Error {
 
 impl Manifest {
     /// That of a snapshot. If a backup could take none, it has what the app runs now.
-    pub fn new(cx: &Context, view: &View, app: &AppRow, id: &str) -> Result<Self> {
+    pub(crate) fn new(cx: &Context, view: &View, app: &AppRow, id: &str) -> Result<Self> {
         let mut snapshot = match SNAPSHOTS.get(view, &key(app, id))? {
             Some(row) => row.value,
             None => Snapshot {
@@ -107,7 +107,7 @@ impl Manifest {
     }
 
     /// One line of JSON.
-    pub fn encode(&self) -> Result<String> {
+    pub(crate) fn encode(&self) -> Result<String> {
         let text = json!(self).to_string();
         if text.len() > BYTES_MAX {
             let detail =
@@ -117,7 +117,7 @@ impl Manifest {
         Ok(text)
     }
 
-    pub fn decode(content: &SecretBytes) -> Result<Self> {
+    pub(crate) fn decode(content: &SecretBytes) -> Result<Self> {
         match serde_json::from_slice::<Self>(content.reveal()) {
             Ok(manifest) if manifest.format == FORMAT => Ok(manifest),
             _ => Err(unreadable()),
@@ -125,7 +125,7 @@ impl Manifest {
     }
 
     /// Names the data that it lacks, or has from another moment.
-    pub fn warnings(&self) -> Vec<String> {
+    pub(crate) fn warnings(&self) -> Vec<String> {
         let Snapshot { parts, left_out, at_ms, .. } = &self.snapshot;
         let separate = parts.iter().filter(|part| part.at_ms != *at_ms).map(|part| {
             format!("volume {} was backed up separately, at {}", part.name, rfc3339(part.at_ms))
@@ -135,7 +135,7 @@ impl Manifest {
 }
 
 /// A volume that has its own schedule or consistency takes part with its last backup.
-pub fn add_other_volumes(view: &View, app: &AppRow, snapshot: &mut Snapshot) -> Result<()> {
+pub(crate) fn add_other_volumes(view: &View, app: &AppRow, snapshot: &mut Snapshot) -> Result<()> {
     snapshot.parts.retain(|part| part.store().is_some());
     for volume in app.data_volumes(view)? {
         if snapshot.parts.iter().any(|part| part.name == volume.name) {
@@ -160,7 +160,7 @@ fn plan(step: &Step<'_>, tx: &mut Tx, app: &AppRow) -> Result<SavingManifest> {
 }
 
 /// The last step of a backup.
-pub fn save(step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
+pub(crate) fn save(step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
     let app = app_of(step, tx)?;
     let mut saving = match step.memo()?.map_or_else(|| plan(step, tx, &app), Ok) {
         Err(refusal) if matches!(refusal.code, Code::InvalidState | Code::TooLarge) => {

@@ -39,7 +39,7 @@ use crate::{
 };
 
 /// Snapshots by `<app's key>/<id>`.
-pub const SNAPSHOTS: Table<String, Snapshot> = Table::new("app_snapshots", &[]);
+pub(crate) const SNAPSHOTS: Table<String, Snapshot> = Table::new("app_snapshots", &[]);
 
 /// Why a snapshot was taken.
 #[derive(
@@ -131,7 +131,12 @@ pub struct Snapshot {
 
 impl Snapshot {
     /// What an app runs now, or ran before it was taken down. It has no id and no parts yet.
-    pub fn of_app(cx: &Context, tx: &mut Tx, app: &AppRow, before: Option<u64>) -> Result<Self> {
+    pub(crate) fn of_app(
+        cx: &Context,
+        tx: &mut Tx,
+        app: &AppRow,
+        before: Option<u64>,
+    ) -> Result<Self> {
         let deploy = last_in_force(cx, tx.view(), app, before)?.unwrap_or_default();
         let running = part::as_deployed(cx, tx, app)?;
         let (document, digests) = if running.document.is_empty() {
@@ -191,7 +196,7 @@ impl Snapshot {
     }
 
     /// Stores it as what a job has set aside, unless it has no parts. Returns how the app gets back to it.
-    pub fn keep_as_replaced(
+    pub(crate) fn keep_as_replaced(
         self,
         step: &mut Step<'_>,
         tx: &mut Tx,
@@ -230,12 +235,12 @@ impl Snapshot {
     }
 
     /// The command that returns an app to it.
-    pub fn restore_command(&self, app: &AppRow) -> String {
+    pub(crate) fn restore_command(&self, app: &AppRow) -> String {
         format!("palisade app restore {} --to {}", app.argument(), self.id)
     }
 }
 
-pub fn key(app: &AppRow, id: &str) -> String {
+pub(crate) fn key(app: &AppRow, id: &str) -> String {
     format!("{}/{id}", app.key())
 }
 

@@ -26,7 +26,12 @@ use crate::{
 };
 
 /// The warning of a rollback without data, if later deploys may have changed that.
-pub fn data_stays(cx: &Context, view: &View, app: &AppRow, target: u64) -> Result<Option<String>> {
+pub(crate) fn data_stays(
+    cx: &Context,
+    view: &View,
+    app: &AppRow,
+    target: u64,
+) -> Result<Option<String>> {
     let later = app.deploys(view)?.into_iter().filter(|deploy| deploy.version > target);
     let steps =
         std::collections::BTreeSet::from_iter(later.flat_map(|deploy| deploy.steps.into_keys()));
@@ -53,7 +58,7 @@ pub fn data_stays(cx: &Context, view: &View, app: &AppRow, target: u64) -> Resul
 }
 
 /// Decides which volumes of an app go back, and refuses what the job would refuse. Returns warnings too.
-pub fn volumes(
+pub(crate) fn volumes(
     cx: &MethodContext,
     view: &View,
     app: &AppRow,
@@ -102,7 +107,7 @@ pub fn volumes(
 }
 
 /// As [`volumes`], with the further warnings of a return to one of the app's own snapshots.
-pub fn restore(
+pub(crate) fn restore(
     cx: &MethodContext,
     view: &View,
     app: &AppRow,
@@ -145,7 +150,7 @@ fn authorize_workloads(cx: &MethodContext, view: &View, app: &AppRow) -> Result<
 }
 
 /// As [`restore`], for the newest backups of an app's volumes.
-pub fn restore_backups(
+pub(crate) fn restore_backups(
     cx: &MethodContext,
     view: &View,
     app: &AppRow,
@@ -185,7 +190,12 @@ pub fn restore_backups(
 }
 
 /// Refuses volumes that no node can fill. The job waits for one that another job has.
-pub fn rehearse(cx: &Context, view: &View, tenant: &str, volumes: &[Replacement]) -> Result<()> {
+pub(crate) fn rehearse(
+    cx: &Context,
+    view: &View,
+    tenant: &str,
+    volumes: &[Replacement],
+) -> Result<()> {
     match Replacing::begin(cx, &mut Tx::new(view.clone()), "", tenant, volumes) {
         Err(error) if error.code == Code::Conflict => Ok(()),
         other => other.map(drop),
@@ -194,7 +204,7 @@ pub fn rehearse(cx: &Context, view: &View, tenant: &str, volumes: &[Replacement]
 
 /// Refuses a return to specs that would find their ports or their capacity taken once the app has stopped. As with images,
 /// it does so only while the app serves, because data must be recoverable without them.
-pub fn require_room(
+pub(crate) fn require_room(
     cx: &Context,
     view: &View,
     app: &AppRow,

@@ -24,9 +24,9 @@ use crate::{
     steps::{self, Running, command},
 };
 
-pub const FILL: &str = "app.fill";
-pub const SWITCH: &str = "app.switch";
-pub const RESUME: &str = "app.resume";
+pub(crate) const FILL: &str = "app.fill";
+pub(crate) const SWITCH: &str = "app.switch";
+pub(crate) const RESUME: &str = "app.resume";
 const POLL_MS: u64 = 200;
 const BUSY_POLL_MS: u64 = 1000;
 /// How long stopped instances may take to be replaced.
@@ -52,7 +52,7 @@ pub struct Restore {
 }
 
 impl Restore {
-    pub fn of_backups(backups: NewestBackups) -> Self {
+    pub(crate) fn of_backups(backups: NewestBackups) -> Self {
         Self { backups: Some(backups), ..Self::default() }
     }
 
@@ -65,7 +65,7 @@ impl Restore {
     }
 
     /// A restore of data alone leaves a workload as its user has scaled or stopped it.
-    pub fn keep_scale(&self, spec: &mut WorkloadSpec, current: &Current) {
+    pub(crate) fn keep_scale(&self, spec: &mut WorkloadSpec, current: &Current) {
         if self.backups.is_some() {
             spec.count = current.spec.count;
             if self.has_switched {
@@ -82,7 +82,7 @@ impl Restore {
 
 type Advance = fn(&mut Step<'_>, &mut Tx, &Running, &mut Restore) -> Result<Outcome>;
 
-pub fn register(jobs: &palisade_jobs::Jobs) {
+pub(crate) fn register(jobs: &palisade_jobs::Jobs) {
     let kinds: [(_, Advance); 3] = [(FILL, fill), (SWITCH, stop_and_switch), (RESUME, resume)];
     for (kind, advance) in kinds {
         jobs.register(kind, move |step: &mut Step<'_>, tx: &mut Tx| {
@@ -127,7 +127,7 @@ fn fill(step: &mut Step<'_>, tx: &mut Tx, _: &Running, restore: &mut Restore) ->
 }
 
 /// The workloads that an app has now.
-pub fn workloads(tx: &mut Tx, app: &AppRow) -> Result<Vec<Current>> {
+pub(crate) fn workloads(tx: &mut Tx, app: &AppRow) -> Result<Vec<Current>> {
     let mut all = Vec::new();
     for member in app.members.iter().filter(|member| member.kind == Kind::Workload) {
         all.extend(own_workload(tx, &app.tenant, &app.name, &member.name)?);

@@ -137,7 +137,7 @@ fn before_failures(cx: &Context, view: &View, app: &AppRow) -> Result<Option<Str
 }
 
 /// The ids of the snapshots that are worth more than a new one. A deploy that succeeded can be bad too.
-pub fn spared_for_space(cx: &Context, view: &View, app: &AppRow) -> Result<Vec<String>> {
+pub(crate) fn spared_for_space(cx: &Context, view: &View, app: &AppRow) -> Result<Vec<String>> {
     let since_ms = view.clock().wall_ms.saturating_sub(REPAIR_MS);
     let before_repairs = Snapshot::usable(view, app)?
         .into_iter()
@@ -148,7 +148,7 @@ pub fn spared_for_space(cx: &Context, view: &View, app: &AppRow) -> Result<Vec<S
 }
 
 /// Discards the snapshots that no rule keeps, and forgets those that nothing has any more.
-pub fn apply(step: &Step<'_>, tx: &mut Tx, app: &AppRow) -> Result<()> {
+pub(crate) fn apply(step: &Step<'_>, tx: &mut Tx, app: &AppRow) -> Result<()> {
     let view = tx.view().clone();
     let mut spared = Vec::from_iter(app.latest(&view)?.restore.map(|restore| restore.snapshot));
     spared.extend(before_failures(step.cx, &view, app)?);

@@ -28,7 +28,7 @@ fn is_needed(cx: &Context, view: &View, source: &str) -> Result<bool> {
     Ok(opened.is_some_and(|(_, at_ms)| view.clock().wall_ms.abs_diff(at_ms) < UNUSED_MS))
 }
 
-pub struct Close;
+pub(crate) struct Close;
 
 impl Reconciler for Close {
     fn name(&self) -> &'static str {

@@ -15,14 +15,14 @@ use crate::{
     steps::{JobData, Running},
 };
 
-pub const TAKE: &str = "app.snapshot";
-pub const UPLOAD: &str = "app.backup";
+pub(crate) const TAKE: &str = "app.snapshot";
+pub(crate) const UPLOAD: &str = "app.backup";
 const POLL_MS: u64 = 500;
 
 /// The input of both steps.
 #[derive(Clone, Default, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-pub struct Taking {
+pub(crate) struct Taking {
     pub occasion: Occasion,
     pub message: String,
     /// For a backup, the ids of its volumes.
@@ -34,7 +34,7 @@ pub struct Taking {
 }
 
 /// Whether a deploy begins with a snapshot: it runs a step or other code, and there is data that this could change.
-pub fn precedes_deploy(
+pub(crate) fn precedes_deploy(
     view: &View,
     app: &AppRow,
     plan: &DeployPlan,
@@ -60,7 +60,7 @@ pub fn precedes_deploy(
 }
 
 /// Plans the capture of an app's volumes. The error says why there can be none.
-pub fn plan(
+pub(crate) fn plan(
     cx: &palisade_contract::Context,
     view: &View,
     app: &AppRow,
@@ -85,13 +85,13 @@ pub fn plan(
     Ok(capturing)
 }
 
-pub fn app_of(step: &Step<'_>, tx: &mut Tx) -> Result<AppRow> {
+pub(crate) fn app_of(step: &Step<'_>, tx: &mut Tx) -> Result<AppRow> {
     let name = JobData::of(step.data)?.app;
     let found = tx.get(&APPS, &scoped(step.tenant, &name))?;
     found.ok_or_else(|| Error::new(Code::NotFound, format!("app {name} was removed")))
 }
 
-pub fn take(step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
+pub(crate) fn take(step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
     let (taking, app): (Taking, _) = (step.input()?, app_of(step, tx)?);
     if taking.occasion == Occasion::Deploy && Running::of(step, tx)?.deploy.is_tentative {
         return Ok(Outcome::Done);
@@ -189,7 +189,7 @@ fn capture(
     Ok(Outcome::Done)
 }
 
-pub fn upload(step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
+pub(crate) fn upload(step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
     let (taking, app): (Taking, _) = (step.input()?, app_of(step, tx)?);
     let mut uploading =
         step.memo()?.unwrap_or_else(|| Uploading::new(taking.volumes.unwrap_or_default()));

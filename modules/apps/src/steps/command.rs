@@ -76,7 +76,7 @@ pub fn run(step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
 }
 
 /// Cancels the commands of an app that is taken down, and returns a warning for each.
-pub fn cancel_all(cx: &MethodContext, tx: &mut Tx, row: &AppRow) -> Result<Vec<String>> {
+pub(crate) fn cancel_all(cx: &MethodContext, tx: &mut Tx, row: &AppRow) -> Result<Vec<String>> {
     let mut warnings = Vec::new();
     for job in unfinished(tx, row)? {
         let resource = Resource::of_tenant("job", &job.id, &row.tenant);

@@ -31,7 +31,7 @@ use crate::{
 const VOLUMES_MAX: usize = 200;
 
 /// Gives the app the schedules of its document, and no others.
-pub fn schedules(step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
+pub(crate) fn schedules(step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
     let running = Running::of(step, tx)?;
     let document = running.document(tx)?;
     set_schedules(step, tx, &running, running.resolver(&document).all()?)?;
@@ -39,7 +39,7 @@ pub fn schedules(step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
     Ok(Outcome::Done)
 }
 
-pub fn set_schedules(
+pub(crate) fn set_schedules(
     step: &Step<'_>,
     tx: &mut Tx,
     running: &Running,
@@ -69,7 +69,7 @@ pub fn set_schedules(
 }
 
 /// Deletes the volumes of an app that is being removed. It ends when a view has none to delete.
-pub fn volumes(step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
+pub(crate) fn volumes(step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
     let running = Running::of(step, tx)?;
     let mut volumes = Vec::new();
     for volume in running.app.volumes(step.cx, tx.view())? {
@@ -125,7 +125,7 @@ fn late_failure(step: &Step<'_>, tx: &Tx, members: &[Member]) -> Result<Option<S
 }
 
 /// Records what the app consists of now, and which images it runs.
-pub fn run(step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
+pub(crate) fn run(step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
     let mut running = Running::of(step, tx)?;
     // A newer deploy has reserved names of its own, and waits for this one to be cancelled.
     if running.app.version != running.deploy.version {

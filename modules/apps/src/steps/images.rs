@@ -56,7 +56,12 @@ fn wanted(step: &Step<'_>, tx: &Tx, running: &Running) -> Result<(WorkloadSpec, 
 }
 
 /// Polls one of [`steps`] on a node.
-pub fn get_on(step: &mut Step<'_>, tx: &mut Tx, running: &Running, node: &Node) -> Result<Outcome> {
+pub(crate) fn get_on(
+    step: &mut Step<'_>,
+    tx: &mut Tx,
+    running: &Running,
+    node: &Node,
+) -> Result<Outcome> {
     let (spec, companion) = wanted(step, tx, running)?;
     let digest = running.deploy.digests.get(service(&spec)).map_or("", String::as_str);
     prepare_on(step, tx, node, (&spec, digest), companion)
@@ -85,7 +90,7 @@ pub fn prove(step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
 }
 
 /// A node with a healthy instance of the app, if possible one of this workload.
-pub fn serving_node(
+pub(crate) fn serving_node(
     cx: &Context,
     view: &View,
     app: &AppRow,

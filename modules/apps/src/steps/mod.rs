@@ -9,16 +9,16 @@ mod undo;
 mod wait;
 mod workloads;
 
-pub use finish::set_schedules;
+pub(crate) use finish::set_schedules;
 use palisade_contract::{Code, Error, MethodContext, Resource, Result};
 use palisade_jobs::{Jobs, Outcome, Step};
 use palisade_state::{Tx, json::from_value};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
-pub use tasks::Pulling;
+pub(crate) use tasks::Pulling;
 use undo::unless_doomed;
-pub use wait::Watching;
-pub use workloads::{Applying, begin_removal, gone_within_ms, write_workload};
+pub(crate) use wait::Watching;
+pub(crate) use workloads::{Applying, begin_removal, gone_within_ms, write_workload};
 
 use crate::{
     admit,
@@ -32,13 +32,13 @@ use crate::{
 };
 
 pub const JOIN: &str = "app.join";
-pub const PULL: &str = "app.pull";
-pub const ONE_OFF: &str = "app.step";
-pub const APPLY: &str = "app.apply";
+pub(crate) const PULL: &str = "app.pull";
+pub(crate) const ONE_OFF: &str = "app.step";
+pub(crate) const APPLY: &str = "app.apply";
 pub const WAIT: &str = "app.wait";
-pub const ROUTES: &str = "app.routes";
-pub const REMOVE: &str = "app.remove";
-pub const SCHEDULES: &str = "app.schedules";
+pub(crate) const ROUTES: &str = "app.routes";
+pub(crate) const REMOVE: &str = "app.remove";
+pub(crate) const SCHEDULES: &str = "app.schedules";
 pub const VOLUMES: &str = "app.volumes";
 pub const FINISH: &str = "app.finish";
 pub const UNDO: &str = "app.undo";
@@ -78,7 +78,7 @@ fn record(step: &Step<'_>, tx: &mut Tx, note: impl FnOnce(&mut Journal)) -> Resu
 
 /// Names the deploy that a job performs.
 #[derive(Serialize, Deserialize)]
-pub struct JobData {
+pub(crate) struct JobData {
     pub app: String,
     pub version: u64,
     /// For a removal that needs approval, the ids of the only volumes that it may delete.
@@ -87,7 +87,7 @@ pub struct JobData {
 }
 
 impl JobData {
-    pub fn of(data: &Value) -> Result<Self> {
+    pub(crate) fn of(data: &Value) -> Result<Self> {
         from_value(data).map_err(Error::internal)
     }
 }
@@ -103,7 +103,7 @@ impl Running {
         Self::of_job(tx, step.tenant, &step.reference.job, step.data)
     }
 
-    pub fn of_job(tx: &mut Tx, tenant: &str, job: &str, data: &Value) -> Result<Self> {
+    pub(crate) fn of_job(tx: &mut Tx, tenant: &str, job: &str, data: &Value) -> Result<Self> {
         let JobData { app, version, .. } = JobData::of(data)?;
         let key = scoped(tenant, &app);
         let deploy = tx.get(&DEPLOYS, &numbered(&key, version))?;

@@ -108,7 +108,7 @@ struct Memo {
 }
 
 /// Gives a workload that is healthy by now its routes, and waits until it serves them.
-pub fn take(step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
+pub(crate) fn take(step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
     if step.cancelling {
         return Ok(Outcome::Cancelled);
     }

@@ -17,7 +17,7 @@ use crate::{
 
 /// The input of a pull.
 #[derive(Serialize, Deserialize)]
-pub struct Pulling {
+pub(crate) struct Pulling {
     pub service: String,
     pub kind: Kind,
     /// The member's position among those of its kind.
@@ -25,7 +25,7 @@ pub struct Pulling {
 }
 
 /// Resolves a member's tag, and records the image for the later steps.
-pub fn pull(step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
+pub(crate) fn pull(step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
     let Pulling { service, kind, position } = step.input()?;
     let mut running = Running::of(step, tx)?;
     let document = running.document(tx)?;
@@ -68,7 +68,7 @@ pub fn pull(step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
 }
 
 /// `APP-2`: runs a one-off step.
-pub fn run(step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
+pub(crate) fn run(step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
     let position: usize = step.input()?;
     let mut running = Running::of(step, tx)?;
     if running.deploy.is_tentative {

@@ -28,7 +28,7 @@ const PROGRAM_ENDED: [&str; 5] = ["", "EXIT_CODE", "SIGNALED", "OUT_OF_MEMORY", 
 /// The step's input.
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub struct Watching {
+pub(crate) struct Watching {
     pub workload: String,
     pub until: Condition,
     /// See [`crate::part::Part`], also for the next.
@@ -49,7 +49,7 @@ struct Memo {
     troubled_since_ms: Option<u64>,
 }
 
-pub fn run(step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
+pub(crate) fn run(step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
     if step.cancelling {
         return Ok(Outcome::Cancelled);
     }

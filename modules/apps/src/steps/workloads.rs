@@ -26,7 +26,7 @@ const GONE_SLACK_MS: u64 = 60_000;
 /// The input of the steps that apply a workload.
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub struct Applying {
+pub(crate) struct Applying {
     /// The workload's position in the document.
     pub position: usize,
     /// See [`crate::admit::Planned`], also for the next.
@@ -38,7 +38,7 @@ pub struct Applying {
 }
 
 /// Applies a workload, without the routes that another member still serves.
-pub fn apply(step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
+pub(crate) fn apply(step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
     if let Some(outcome) = step.after_commit(tx)? {
         return Ok(outcome);
     }
@@ -95,7 +95,7 @@ pub fn apply(step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
 }
 
 /// Gives a workload the deploy's spec, unless it has that.
-pub fn write_workload(
+pub(crate) fn write_workload(
     step: &Step<'_>,
     tx: &mut Tx,
     running: &Running,
@@ -159,7 +159,7 @@ pub(super) fn with_problems(mut error: Error) -> Error {
     error
 }
 
-pub fn begin_removal(
+pub(crate) fn begin_removal(
     step: &Step<'_>,
     tx: &mut Tx,
     running: &Running,
@@ -183,7 +183,7 @@ pub fn begin_removal(
 }
 
 /// How long a step waits for a workload that is being removed.
-pub fn gone_within_ms(workload: &Current) -> u64 {
+pub(crate) fn gone_within_ms(workload: &Current) -> u64 {
     let stop_ms = workload.spec.stop_grace.ms().saturating_add(workload.spec.shutdown_delay_ms());
     stop_ms.saturating_add(GONE_SLACK_MS)
 }

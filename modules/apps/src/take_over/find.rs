@@ -31,7 +31,7 @@ enum UseData {
 /// Input of `apps.findCompose`.
 #[derive(Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-pub struct FindCompose {
+pub(crate) struct FindCompose {
     /// The app's name.
     app: String,
     /// The owning tenant. Default: the caller's tenant, or the cluster.
@@ -59,7 +59,7 @@ impl Check for FindCompose {
 /// The Compose projects that an app could take over.
 #[derive(Default, Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
-pub struct ComposeProjects {
+pub(crate) struct ComposeProjects {
     /// Those that have data for a new volume, or that run while the app is new.
     projects: Vec<ComposeProject>,
     /// The nodes that could not be asked, each with the reason.
@@ -82,7 +82,7 @@ struct ComposeVerdict {
 /// A project of Docker Compose on a node.
 #[derive(Default, Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
-pub struct ComposeProject {
+pub(crate) struct ComposeProject {
     /// Its name.
     name: String,
     /// The name of its node.
@@ -100,7 +100,7 @@ pub struct ComposeProject {
     unlocated: BTreeSet<String>,
 }
 
-pub fn run(
+pub(crate) fn run(
     cx: MethodContext,
     view: View,
     input: FindCompose,

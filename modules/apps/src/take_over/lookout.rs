@@ -26,7 +26,7 @@ use crate::{
     steps::Running,
 };
 
-pub const STEP: &str = "app.findCompose";
+pub(crate) const STEP: &str = "app.findCompose";
 /// The reconciler. Its keys are those of deploys.
 const KIND: &str = "apps.compose";
 const POLL_MS: u64 = 100;
@@ -86,7 +86,7 @@ impl Lookout {
     }
 }
 
-pub fn step(step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
+pub(crate) fn step(step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
     if step.cancelling {
         return Ok(Outcome::Cancelled);
     }
@@ -146,7 +146,7 @@ async fn answer(cx: &Context, view: &View, key: &str) -> Result<Option<Lookout>>
 }
 
 /// See the module.
-pub struct AskNodes;
+pub(crate) struct AskNodes;
 
 impl Reconciler for AskNodes {
     fn name(&self) -> &'static str {

@@ -14,7 +14,7 @@ use palisade_workloads::{
 use crate::document::{VolumeEntry, slug};
 
 /// An app, as far as its data is concerned.
-pub struct Wanted<'a> {
+pub(crate) struct Wanted<'a> {
     pub app: &'a str,
     pub specs: &'a [WorkloadSpec],
     pub entries: &'a [VolumeEntry],
@@ -28,7 +28,7 @@ pub struct Wanted<'a> {
 
 /// What a take-over of one project would do.
 #[derive(Default)]
-pub struct Matched {
+pub(crate) struct Matched {
     /// See [`super::Choice::volumes`].
     pub volumes: BTreeMap<String, String>,
     /// Some of those volumes are new, so a plain deploy would start without their data.
@@ -48,7 +48,7 @@ fn subpath_at<'s>(spec: &'s WorkloadSpec, path: &str) -> Option<&'s String> {
 
 impl Wanted<'_> {
     /// Each mount of a volume, with the name that it has for the first instance.
-    pub fn mounts(&self) -> impl Iterator<Item = (String, &MountEntry)> {
+    pub(crate) fn mounts(&self) -> impl Iterator<Item = (String, &MountEntry)> {
         self.specs.iter().flat_map(|spec| {
             let mounts = spec.task.mounts.iter();
             mounts.filter_map(|mount| Some((volume_at(spec, 1, &mount.path)?, mount)))
@@ -56,7 +56,7 @@ impl Wanted<'_> {
     }
 
     /// Whether its deploy may create a volume.
-    pub fn lacks_data(&self) -> bool {
+    pub(crate) fn lacks_data(&self) -> bool {
         self.is_new || self.mounts().any(|(name, _)| !self.existing.contains(&name))
     }
 
@@ -77,18 +77,18 @@ impl Wanted<'_> {
     }
 
     /// Whether a project has the app's name. Otherwise a node has found it by its directory.
-    pub fn has_name_of(&self, project: &str) -> bool {
+    pub(crate) fn has_name_of(&self, project: &str) -> bool {
         project.replace('_', "-").trim_matches('-') == self.app
     }
 
     /// Whether a project can be the app's. Another one can have a directory of the same name.
-    pub fn resembles(&self, project: &Project) -> bool {
+    pub(crate) fn resembles(&self, project: &Project) -> bool {
         let mut services = project.containers.iter().map(|container| &container.service);
         self.has_name_of(&project.name) || services.any(|service| self.spec_of(service).is_some())
     }
 
     /// A volume gets the data of its name, or else what its service has at the same path.
-    pub fn match_with(&self, project: &Project) -> Matched {
+    pub(crate) fn match_with(&self, project: &Project) -> Matched {
         let mut sources: BTreeMap<String, &Data> = BTreeMap::new();
         for (name, _) in self.mounts() {
             sources.extend(self.by_name(&name, project).map(|data| (name, data)));

@@ -45,7 +45,7 @@ use crate::{
 };
 
 /// It is for cluster admins, because an agent reads the node's files as root, and stops containers that are not its own.
-pub const ACTION: &str = "compute:cluster:take-over";
+pub(crate) const ACTION: &str = "compute:cluster:take-over";
 const VOLUMES_MAX: usize = 64;
 const TEXT_BYTES_MAX: usize = 512;
 
@@ -156,8 +156,10 @@ fn authorize(cx: &MethodContext, view: &View) -> Result<()> {
 
 /// With a `source`, it also finds a project of another name in such a directory.
 fn search(app: &str, document: &Document, source: Option<&Source>) -> Search {
-    let mut search = Search::default();
-    search.folder = source.map(|source| source.folder.clone()).unwrap_or_default();
+    let mut search = Search {
+        folder: source.map(|source| source.folder.clone()).unwrap_or_default(),
+        ..Default::default()
+    };
     app.clone_into(&mut search.app);
     search.named = document.volumes.iter().map(|entry| entry.name.clone()).collect();
     search.named.retain(|name| !name.is_empty());

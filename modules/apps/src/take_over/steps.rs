@@ -28,15 +28,15 @@ use crate::{
 };
 
 const PREPARE: &str = "app.prepare";
-pub const IMPORT: &str = "app.takeOver";
-pub const WITHDRAW: &str = "app.withdraw";
-pub const HAND_BACK: &str = "app.handBack";
+pub(crate) const IMPORT: &str = "app.takeOver";
+pub(crate) const WITHDRAW: &str = "app.withdraw";
+pub(crate) const HAND_BACK: &str = "app.handBack";
 const POLL_MS: u64 = 200;
 const NODE_POLL_MS: u64 = 2000;
 
 type Advance = fn(&mut Step<'_>, &mut Tx, &Running, &mut TakeOver) -> Result<Outcome>;
 
-pub fn register(jobs: &Jobs) {
+pub(crate) fn register(jobs: &Jobs) {
     jobs.register(super::lookout::STEP, super::lookout::step);
     let kinds: [(_, Advance); 4] =
         [(PREPARE, prepare), (IMPORT, import), (WITHDRAW, withdraw), (HAND_BACK, hand_back)];
@@ -56,7 +56,7 @@ pub fn register(jobs: &Jobs) {
 }
 
 /// A step for each image that the deploy starts, so that the downtime includes no pull.
-pub fn preparations(resolved: &Resolved) -> Vec<StepSpec> {
+pub(crate) fn preparations(resolved: &Resolved) -> Vec<StepSpec> {
     images::steps(resolved, PREPARE, |_| true)
 }
 

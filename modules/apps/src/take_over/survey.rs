@@ -25,7 +25,7 @@ const NODES_MAX: usize = 64;
 
 impl<'a> Wanted<'a> {
     /// What an app would have if it were deployed with these specs.
-    pub fn of(
+    pub(crate) fn of(
         cx: &Context,
         view: &View,
         app: &'a AppRow,
@@ -68,7 +68,7 @@ impl<'a> Wanted<'a> {
 }
 
 /// The nodes whose projects the caller may hear of. `only` is the name of one.
-pub fn nodes(
+pub(crate) fn nodes(
     cx: &MethodContext,
     view: &View,
     tenant: &str,
@@ -88,18 +88,18 @@ pub fn nodes(
 }
 
 /// Why a node was not checked.
-pub const NOT_CONNECTED: &str = "the node is not connected";
+pub(crate) const NOT_CONNECTED: &str = "the node is not connected";
 
 /// What the nodes have answered.
 #[derive(Default)]
-pub struct Survey<'a> {
+pub(crate) struct Survey<'a> {
     pub projects: Vec<(&'a Node, Project)>,
     /// The nodes that could not be asked, each with the reason.
     pub unchecked: Vec<String>,
 }
 
 impl<'a> Survey<'a> {
-    pub async fn take(cx: &Context, nodes: &'a [Node], search: Search) -> Self {
+    pub(crate) async fn take(cx: &Context, nodes: &'a [Node], search: Search) -> Self {
         let question = Question::ComposeProjects(search);
         let responses =
             join_all(nodes.iter().map(|node| ask::<Project>(cx, node, &question, ASK_LIMIT))).await;
@@ -121,7 +121,7 @@ impl<'a> Survey<'a> {
     }
 }
 
-pub async fn ask<T: DeserializeOwned + Send + 'static>(
+pub(crate) async fn ask<T: DeserializeOwned + Send + 'static>(
     cx: &Context,
     node: &Node,
     question: &Question,

@@ -34,10 +34,12 @@ fn losses(response: &Value) -> String {
 fn report(world: &World, disk: &Value) {
     let mut tx = Tx::new(world.bench.view());
     for (id, volume) in VOLUMES.all(&world.bench.view()).unwrap() {
-        let mut row = DiskRow::default();
-        row.id = id;
-        row.node = volume.value.node.as_ref().unwrap().key();
-        row.disk = serde_json::from_value::<Disk>(disk.clone()).unwrap();
+        let row = DiskRow {
+            id,
+            node: volume.value.node.as_ref().unwrap().key(),
+            disk: serde_json::from_value::<Disk>(disk.clone()).unwrap(),
+            ..Default::default()
+        };
         tx.put(&DISKS, &row.key(), &row).unwrap();
     }
     assert!(world.bench.store.apply(tx.build().unwrap().into()).unwrap().is_applied());

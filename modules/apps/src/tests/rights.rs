@@ -10,13 +10,13 @@ use palisade_state::{Tx, View};
 use palisade_testing::OpenAccess;
 
 #[derive(Default)]
-pub struct Rights {
+pub(crate) struct Rights {
     /// An action, and a part of the names of the resources on which it is denied.
     denied: Mutex<Option<(&'static str, &'static str)>>,
 }
 
 impl Rights {
-    pub fn deny(&self, denied: Option<(&'static str, &'static str)>) {
+    pub(crate) fn deny(&self, denied: Option<(&'static str, &'static str)>) {
         *self.denied.lock().unwrap() = denied;
     }
 }

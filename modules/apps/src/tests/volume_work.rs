@@ -12,7 +12,7 @@ fn session() -> SessionId {
 
 impl World {
     /// Gives a node an agent that is connected, and has these further capabilities.
-    pub fn connect(&self, name: &str, capabilities: &[&str]) {
+    pub(crate) fn connect(&self, name: &str, capabilities: &[&str]) {
         self.bench.nodes.change(name, |node| {
             node.facts.drivers.extend(capabilities.iter().map(|name| (*name).to_owned()));
             node.session =

@@ -31,7 +31,7 @@ struct Started {
     digest: String,
 }
 
-pub struct World {
+pub(crate) struct World {
     pub bench: Bench,
     pub secrets: Arc<FakeSecrets>,
     pub rights: Arc<Rights>,
@@ -62,7 +62,7 @@ pub struct World {
 }
 
 /// A workload or a step that runs a program.
-pub fn spec(name: &str, program: &str, more: &Value) -> Value {
+pub(crate) fn spec(name: &str, program: &str, more: &Value) -> Value {
     let mut spec =
         json!({"name": name, "task": {"command": [program]}, "update": {"minHealthy": "0s"}});
     if program == "sick" {
@@ -78,7 +78,7 @@ pub fn spec(name: &str, program: &str, more: &Value) -> Value {
 }
 
 /// A database with a volume, a migration, a web service that waits for it, and a worker that waits for nothing.
-pub fn shop(release: &str, migration: &str) -> Value {
+pub(crate) fn shop(release: &str, migration: &str) -> Value {
     let data = json!({"task": {"mounts": [{"volume": "data", "path": "data"}]}});
     json!({
         "app": "shop",
@@ -89,14 +89,14 @@ pub fn shop(release: &str, migration: &str) -> Value {
 }
 
 impl World {
-    pub fn new() -> Self {
+    pub(crate) fn new() -> Self {
         let world = Self::with(stub("secrets"));
         world.bench.context.ports.secrets.fill(world.secrets.clone()).unwrap();
         world
     }
 
     /// With connected agents, which can work on volumes.
-    pub fn with_volumes() -> Self {
+    pub(crate) fn with_volumes() -> Self {
         let world = Self::new();
         for node in ["a", "b"] {
             world.connect(node, &[]);
@@ -105,7 +105,7 @@ impl World {
     }
 
     /// With the real module of secrets, which keeps its keys in the directory.
-    pub fn with_keys() -> (Self, tempfile::TempDir) {
+    pub(crate) fn with_keys() -> (Self, tempfile::TempDir) {
         let module = Arc::new(palisade_secrets::SecretsModule::default());
         let (world, keys) = (Self::with(module.clone()), tempfile::tempdir().unwrap());
         let cx = &world.bench.context;
@@ -176,7 +176,7 @@ impl World {
     }
 
     /// With [`shop`] at release `v1`, and no effects recorded yet.
-    pub fn with_shop() -> Self {
+    pub(crate) fn with_shop() -> Self {
         let world = Self::new();
         world.up(shop("v1", "true"));
         assert_eq!(world.state(), "running");
@@ -185,26 +185,26 @@ impl World {
     }
 
     #[track_caller]
-    pub fn call(&self, method: &str, input: Value) -> Value {
+    pub(crate) fn call(&self, method: &str, input: Value) -> Value {
         self.bench.call(method, input).unwrap()
     }
 
     /// Calls a method, and lets two seconds pass.
     #[track_caller]
-    pub fn run(&self, method: &str, input: Value) -> Value {
+    pub(crate) fn run(&self, method: &str, input: Value) -> Value {
         let response = self.call(method, input);
         self.pass(2);
         response
     }
 
     #[track_caller]
-    pub fn up(&self, document: Value) -> Value {
+    pub(crate) fn up(&self, document: Value) -> Value {
         self.run("apps.up", document)
     }
 
     /// The code, the detail and the problems of a call that is refused and writes nothing.
     #[track_caller]
-    pub fn refusal(&self, method: &str, input: Value) -> String {
+    pub(crate) fn refusal(&self, method: &str, input: Value) -> String {
         let before = self.bench.view().revision();
         let error = self.bench.call(method, input).unwrap_err();
         assert_eq!(self.bench.view().revision(), before);
@@ -214,37 +214,37 @@ impl World {
     }
 
     #[track_caller]
-    pub fn app(&self) -> Value {
+    pub(crate) fn app(&self) -> Value {
         self.call("apps.get", json!({"app": "shop"}))
     }
 
     /// The state of the app `shop`, and its message if it has one.
     #[track_caller]
-    pub fn state(&self) -> String {
+    pub(crate) fn state(&self) -> String {
         lines(&json!([self.app()]), &["/state", "/message"]).remove(0)
     }
 
     /// The names in a list.
-    pub fn names(&self, method: &str) -> Vec<String> {
+    pub(crate) fn names(&self, method: &str) -> Vec<String> {
         let mut names = lines(&self.call(method, json!({})), &["/name"]);
         names.sort();
         names
     }
 
     /// What the agents have done since the last call.
-    pub fn effects(&self) -> Vec<String> {
+    pub(crate) fn effects(&self) -> Vec<String> {
         self.effects.take()
     }
 
     /// Makes the process of an instance exit with 3.
-    pub fn crash(&self, instance: &str) {
+    pub(crate) fn crash(&self, instance: &str) {
         for run in self.runs.borrow_mut().values_mut().filter(|run| run.name == instance) {
             run.phase = InstancePhase::Failed;
         }
         self.settle();
     }
 
-    pub fn node_specs(&self) -> Vec<NodeSpecRecord> {
+    pub(crate) fn node_specs(&self) -> Vec<NodeSpecRecord> {
         let view = self.bench.view();
         self.nodes
             .iter()
@@ -252,7 +252,7 @@ impl World {
             .collect()
     }
 
-    pub fn pass(&self, seconds: u64) {
+    pub(crate) fn pass(&self, seconds: u64) {
         self.settle();
         for _ in 0..seconds * 2 {
             self.bench.advance(500);
@@ -261,12 +261,12 @@ impl World {
     }
 
     /// Lets everything happen that needs no time.
-    pub fn settle(&self) {
+    pub(crate) fn settle(&self) {
         self.settle_until(|| false);
     }
 
     /// As [`Self::settle`], but stops as soon as the reconcilers have made a condition true.
-    pub fn settle_until(&self, is_reached: impl Fn() -> bool) {
+    pub(crate) fn settle_until(&self, is_reached: impl Fn() -> bool) {
         for _ in 0..2000 {
             let ran = self.reconcile();
             if is_reached() {
@@ -418,7 +418,7 @@ fn problem(program: &str, phase: InstancePhase) -> Option<(&'static str, &'stati
 }
 
 /// Some fields of each record of a list, joined by spaces.
-pub fn lines(list: &Value, pointers: &[&str]) -> Vec<String> {
+pub(crate) fn lines(list: &Value, pointers: &[&str]) -> Vec<String> {
     let text = |value: &Value| value.as_str().map_or_else(|| value.to_string(), str::to_owned);
     let line = |record: &Value| {
         let cells = pointers.iter().map(|at| record.pointer(at).map(text).unwrap_or_default());
@@ -428,6 +428,6 @@ pub fn lines(list: &Value, pointers: &[&str]) -> Vec<String> {
 }
 
 /// What a response says about each member.
-pub fn changes(response: &Value) -> Vec<String> {
+pub(crate) fn changes(response: &Value) -> Vec<String> {
     lines(&response["members"], &["/change", "/name"])
 }

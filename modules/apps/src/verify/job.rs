@@ -38,13 +38,13 @@ struct Testing {
     warnings: Vec<String>,
 }
 
-pub fn register(jobs: &Jobs) {
+pub(crate) fn register(jobs: &Jobs) {
     jobs.register(TEST, test);
     jobs.register(REMOVE, remove);
 }
 
 /// Creates the clone, and submits the job. The snapshot is one of [`super::backups`].
-pub fn submit(
+pub(crate) fn submit(
     cx: &MethodContext,
     tx: &mut Tx,
     mut origin: Origin,

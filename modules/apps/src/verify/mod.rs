@@ -70,7 +70,7 @@ impl Verification {
 }
 
 /// An app's snapshots that stores have whole, the newest first. A restore of one reads nothing from a node.
-pub fn backups(view: &View, app: &AppRow) -> Result<Vec<Snapshot>> {
+pub(crate) fn backups(view: &View, app: &AppRow) -> Result<Vec<Snapshot>> {
     let mut all = Vec::new();
     for mut snapshot in Snapshot::usable(view, app)? {
         snapshot.parts.iter_mut().for_each(palisade_volumes::snapshots::Part::forget_node);
@@ -82,7 +82,7 @@ pub fn backups(view: &View, app: &AppRow) -> Result<Vec<Snapshot>> {
 }
 
 /// Says for each app with backups how their last test went.
-pub fn findings(view: &View) -> Result<Vec<Finding>> {
+pub(crate) fn findings(view: &View) -> Result<Vec<Finding>> {
     let mut found = Vec::new();
     for (_, app) in APPS.all(view)? {
         let app = app.value;

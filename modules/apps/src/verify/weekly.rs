@@ -26,14 +26,14 @@ const WATCH_MS: u64 = 5000;
 const WAIT_MS: u64 = 60_000;
 
 /// Who deploys the clone of a weekly test. It has no more rights than an operator of the app's tenant.
-pub fn caller(context: Context, tenant: &str) -> MethodContext {
+pub(crate) fn caller(context: Context, tenant: &str) -> MethodContext {
     let mut caller = preview::system_caller(context);
     caller.principal.roles.push("operator".to_owned());
     tenant.clone_into(&mut caller.principal.tenant);
     caller
 }
 
-pub struct Watch;
+pub(crate) struct Watch;
 
 impl Reconciler for Watch {
     fn name(&self) -> &'static str {

@@ -14,7 +14,7 @@ fn message(schedule: &Value) -> String {
     skipped.or(schedule["lastResult"]["error"].as_str()).unwrap_or_default().to_owned()
 }
 
-pub fn commands() -> CliGroup {
+pub(crate) fn commands() -> CliGroup {
     let tenant = || CliArg::flag("tenant", "Tenant").value_name("NAME");
     let one = || [CliArg::positional("name", "Name").value_name("SCHEDULE"), tenant()];
     let each = || [CliArg::each("name", "Names").value_name("SCHEDULE"), tenant()];

@@ -235,7 +235,7 @@ fn list<'a>(
     })))
 }
 
-pub fn all() -> Vec<Method> {
+pub(crate) fn all() -> Vec<Method> {
     let on = |value: &Value| {
         let text = |field| value[field].as_str().unwrap_or_default();
         Resource::of_tenant("schedule", text("name"), text("tenant"))

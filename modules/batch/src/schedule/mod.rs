@@ -29,7 +29,7 @@ const CHECK_MS: u64 = 60_000;
 /// When a pipeline runs.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-pub struct ScheduleSpec {
+pub(crate) struct ScheduleSpec {
     /// A cron expression of five fields, of six with seconds first, or an alias such as `@daily`.
     cron: String,
     /// The IANA time zone of the expression, such as `Europe/Berlin`. Default: UTC.
@@ -78,7 +78,7 @@ impl ScheduleSpec {
         Cron::new(&self.cron, self.time_zone.as_deref())
     }
 
-    pub fn check(&self, at: &str, problems: &mut Problems) {
+    pub(crate) fn check(&self, at: &str, problems: &mut Problems) {
         self.cron().check(at, "cron", problems);
     }
 
@@ -91,7 +91,7 @@ impl ScheduleSpec {
 /// A schedule. Times are wall-clock milliseconds.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub struct ScheduleRow {
+pub(crate) struct ScheduleRow {
     pub pipeline: Pipeline,
     created_by: String,
     next_ms: Option<u64>,
@@ -120,7 +120,7 @@ struct Pause {
 }
 
 /// Schedules by `<tenant>/<name>`.
-pub const SCHEDULES: Table<String, ScheduleRow> = Table::new("batch_schedules", &[]);
+pub(crate) const SCHEDULES: Table<String, ScheduleRow> = Table::new("batch_schedules", &[]);
 
 /// Removes a schedule. Its unfinished runs continue, and its finished ones expire like other jobs.
 pub(crate) fn remove(tx: &mut Tx, tenant: &str, name: &str) -> Result<()> {
@@ -159,7 +159,7 @@ pub fn skip_runs_before_restore(tx: &mut Tx, key: &str, now_ms: u64) -> Result<(
 }
 
 /// Submits the jobs that are due.
-pub struct Clock;
+pub(crate) struct Clock;
 
 impl Reconciler for Clock {
     fn name(&self) -> &'static str {

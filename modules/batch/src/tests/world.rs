@@ -32,7 +32,7 @@ impl palisade_drain::Cordon for Cordon {
 
 /// When the leader is killed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Kills {
+pub(crate) enum Kills {
     Never,
     /// In each run of a reconciler, after it has read the state and before its transaction is committed.
     BeforeCommit,
@@ -48,7 +48,7 @@ struct Started {
     phase: InstancePhase,
 }
 
-pub struct World {
+pub(crate) struct World {
     pub bench: Bench,
     registry: Registry,
     reconcilers: Vec<Arc<dyn Reconciler>>,
@@ -61,12 +61,12 @@ pub struct World {
 }
 
 impl World {
-    pub fn new(nodes: &[&'static str]) -> Self {
+    pub(crate) fn new(nodes: &[&'static str]) -> Self {
         Self::with_module(nodes, stub("none"))
     }
 
     /// With one more module, which starts first.
-    pub fn with_module(nodes: &[&'static str], first: Arc<dyn Module>) -> Self {
+    pub(crate) fn with_module(nodes: &[&'static str], first: Arc<dyn Module>) -> Self {
         let registry = Registry::new(vec![
             first,
             Arc::new(palisade_scheduler::NodeControllers::default()),
@@ -107,7 +107,7 @@ impl World {
     }
 
     /// Two nodes that run the workload `web`, with no effects recorded yet.
-    pub fn with_web(changes: &Value) -> Self {
+    pub(crate) fn with_web(changes: &Value) -> Self {
         let world = Self::new(&["a", "b"]);
         world.apply("v1", changes);
         world.pass(1);
@@ -115,7 +115,7 @@ impl World {
         world
     }
 
-    pub fn web(program: &str, changes: &Value) -> Value {
+    pub(crate) fn web(program: &str, changes: &Value) -> Value {
         let mut spec = json!({"name": "web", "count": 2, "task": {"command": [program]}, "update": {"minHealthy": "1s"}});
         for (field, value) in changes.as_object().unwrap() {
             match (&mut spec[field], value) {
@@ -126,44 +126,44 @@ impl World {
         spec
     }
 
-    pub fn apply(&self, program: &str, changes: &Value) -> Value {
+    pub(crate) fn apply(&self, program: &str, changes: &Value) -> Value {
         self.call("workloads.apply", Self::web(program, changes))
     }
 
     #[track_caller]
-    pub fn call(&self, method: &str, input: Value) -> Value {
+    pub(crate) fn call(&self, method: &str, input: Value) -> Value {
         self.bench.call(method, input).unwrap()
     }
 
     /// Calls a method that submits a job, and returns its id.
     #[track_caller]
-    pub fn submit(&self, method: &str, input: Value) -> String {
+    pub(crate) fn submit(&self, method: &str, input: Value) -> String {
         self.call(method, input)["id"].as_str().unwrap().to_owned()
     }
 
     /// The code, the detail and the problems of a refused call.
     #[track_caller]
-    pub fn refusal(&self, method: &str, input: Value) -> String {
+    pub(crate) fn refusal(&self, method: &str, input: Value) -> String {
         let error = self.bench.call(method, input).unwrap_err();
         let problems =
             error.problems.iter().map(|one| format!("; {}: {}", one.pointer, one.message));
         format!("{} {}{}", error.code, error.detail, problems.collect::<String>())
     }
 
-    pub fn job(&self, id: &str) -> Value {
+    pub(crate) fn job(&self, id: &str) -> Value {
         self.call("jobs.get", json!({ "job": id }))
     }
 
     /// The state of a job that has ended.
     #[track_caller]
-    pub fn result(&self, id: &str) -> String {
+    pub(crate) fn result(&self, id: &str) -> String {
         let job = self.job(id);
         assert!(job["finishedAt"].is_string(), "{job:#} {:#?}", self.steps(id));
         job["state"].as_str().unwrap().to_owned()
     }
 
     /// Some fields of each record of a list, joined by spaces.
-    pub fn lines(&self, method: &str, input: Value, pointers: &[&str]) -> Vec<String> {
+    pub(crate) fn lines(&self, method: &str, input: Value, pointers: &[&str]) -> Vec<String> {
         let text = |value: &Value| value.as_str().map_or_else(|| value.to_string(), str::to_owned);
         let line = |record: &Value| {
             let cells = pointers.iter().map(|at| record.pointer(at).map(text).unwrap_or_default());
@@ -172,15 +172,15 @@ impl World {
         self.call(method, input).as_array().unwrap().iter().map(line).collect()
     }
 
-    pub fn steps(&self, id: &str) -> Vec<String> {
+    pub(crate) fn steps(&self, id: &str) -> Vec<String> {
         self.lines("jobs.steps", json!({ "job": id }), &["/name", "/state"])
     }
 
-    pub fn jobs(&self) -> Vec<String> {
+    pub(crate) fn jobs(&self) -> Vec<String> {
         self.lines("jobs.list", json!({}), &["/template", "/subject", "/state"])
     }
 
-    pub fn instances(&self) -> Vec<String> {
+    pub(crate) fn instances(&self) -> Vec<String> {
         let mut lines = self.lines(
             "instances.list",
             json!({}),
@@ -190,29 +190,29 @@ impl World {
         lines
     }
 
-    pub fn status(&self) -> Value {
+    pub(crate) fn status(&self) -> Value {
         self.call("workloads.get", json!({"workload": "web"}))["status"].clone()
     }
 
-    pub fn take_effects(&self) -> Vec<String> {
+    pub(crate) fn take_effects(&self) -> Vec<String> {
         self.effects.take()
     }
 
     /// Approves the only pending approval as another user.
-    pub fn approve(&self) -> Result<Value> {
+    pub(crate) fn approve(&self) -> Result<Value> {
         let approval = self.call("approvals.list", json!({}))[0].clone();
         let input = json!({"approval": approval["id"], "digest": approval["digest"]});
         self.bench.request("approvals.approve", input).by(&admin("user/bob")).send()
     }
 
     /// Silences a node's agent.
-    pub fn disconnect(&self, name: &str, phase: NodePhase) {
+    pub(crate) fn disconnect(&self, name: &str, phase: NodePhase) {
         self.agents.borrow_mut().remove(name);
         let kinds = [palisade_workloads::NODES_KIND, palisade_capacity::NODES_KIND];
         self.bench.change_node(name, &kinds, |node| node.phase = phase);
     }
 
-    pub fn pass(&self, seconds: u64) {
+    pub(crate) fn pass(&self, seconds: u64) {
         self.settle();
         for _ in 0..seconds * 2 {
             self.bench.advance(500);
@@ -221,7 +221,7 @@ impl World {
     }
 
     /// Lets everything happen that needs no time.
-    pub fn settle(&self) {
+    pub(crate) fn settle(&self) {
         for _ in 0..2000 {
             let ran = self.reconcile();
             let nodes: Vec<&str> = self.agents.borrow().keys().copied().collect();
@@ -233,7 +233,7 @@ impl World {
     }
 
     /// Runs each key that is due once.
-    pub fn reconcile(&self) -> usize {
+    pub(crate) fn reconcile(&self) -> usize {
         let view = self.bench.view();
         let due = view.all_work().filter(|(_, row)| row.due_ms <= view.clock().now_ms);
         let mut ran = 0;
@@ -343,7 +343,7 @@ impl World {
 
     /// Nothing of a job is left in the queue, and no capacity is held but by `instances`.
     #[track_caller]
-    pub fn assert_idle(&self, instances: u64) {
+    pub(crate) fn assert_idle(&self, instances: u64) {
         let (view, ports) = (self.bench.view(), &self.bench.context.ports);
         for table in ["job_wakes", "job_resources", "job_tickets", "job_lanes"] {
             assert_eq!(view.count(table), 0, "{table}");

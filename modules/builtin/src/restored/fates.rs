@@ -10,7 +10,6 @@ use palisade_jobs::Jobs;
 
 /// What a restore does to the rows of a table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum TableFate {
     /// They are as they were in the backup.
     Rewound,

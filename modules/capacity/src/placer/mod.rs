@@ -31,7 +31,7 @@ const EXPLAIN_NODES_MAX: usize = 200_000;
 
 /// The placer.
 #[derive(Debug, Default)]
-pub struct Placer;
+pub(crate) struct Placer;
 
 impl Reconciler for Placer {
     fn name(&self) -> &'static str {

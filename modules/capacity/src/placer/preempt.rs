@@ -60,7 +60,7 @@ impl Status {
     }
 
     /// Whether it can change although the pool does not.
-    pub fn needs_retry(&self) -> bool {
+    pub(crate) fn needs_retry(&self) -> bool {
         !matches!(self, Self::Immovable { .. })
     }
 }
@@ -86,7 +86,7 @@ impl<'a> Budgets<'a> {
     }
 
     /// Keeps the victims that can run on another node.
-    pub fn keep_movable(&self, index: &Index, among: &mut Eviction) -> Result<()> {
+    pub(crate) fn keep_movable(&self, index: &Index, among: &mut Eviction) -> Result<()> {
         let mut movable = self.occupants(index, among.slot)?;
         movable.retain(|one| !one.has_volume && !one.per_node);
         among.victims.retain(|id| movable.iter().any(|one| one.id.as_str() == &**id));
@@ -94,7 +94,11 @@ impl<'a> Budgets<'a> {
     }
 
     /// Keeps the victims that can all be evicted together, and names the first budget that protects another.
-    pub fn keep_allowed(&mut self, index: &Index, among: &mut Eviction) -> Result<Option<Status>> {
+    pub(crate) fn keep_allowed(
+        &mut self,
+        index: &Index,
+        among: &mut Eviction,
+    ) -> Result<Option<Status>> {
         let host = index.host(among.slot);
         let (mut taken, mut kept, mut refused) = (BTreeMap::<&str, usize>::new(), Vec::new(), None);
         for id in &among.victims {

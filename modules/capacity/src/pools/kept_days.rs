@@ -48,7 +48,6 @@ pub(super) fn observe(tx: &mut Tx) -> Result<()> {
 
 /// The days that can have usage, counted from 1970.
 #[derive(Clone, Copy, Debug)]
-#[non_exhaustive]
 pub struct KeptDays {
     /// Earlier days have expired.
     pub first: u64,

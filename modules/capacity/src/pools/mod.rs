@@ -43,7 +43,6 @@ pub(crate) const POOLS: Table<String, Pool> = Table::new("capacity_pools", &[]);
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 #[schemars(rename = "PoolSpec")]
-#[non_exhaustive]
 pub struct Pool {
     /// The name, which nodes and workloads refer to.
     pub name: String,
@@ -77,7 +76,6 @@ pub enum Sharing {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields, default)]
 #[schemars(rename = "PoolPolicy")]
-#[non_exhaustive]
 pub struct Policy {
     /// The share of a machine's memory that is offered, unless its agent or `node set` gives an amount. Default: 80.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -109,7 +107,6 @@ pub struct Policy {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields, default)]
 #[schemars(rename = "PoolTenantRights")]
-#[non_exhaustive]
 pub struct TenantRights {
     /// Run as root, or with privileges of the node. Default: true.
     pub run_as_root: bool,

@@ -48,7 +48,7 @@ impl Check for Replacement {
 
 impl Replacement {
     /// Fails if it omits a setting of `old` that decides who may run what.
-    pub fn check_omissions(&self, old: &Pool) -> Result<()> {
+    pub(crate) fn check_omissions(&self, old: &Pool) -> Result<()> {
         let rights = &old.policy.tenants;
         let is_limited =
             TenantRights { privileged_ports: false, ..rights.clone() } != TenantRights::default();

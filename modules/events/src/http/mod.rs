@@ -44,7 +44,8 @@ use tokio_rustls::TlsConnector;
 
 use crate::outcome::LIMIT;
 
-pub use policy::{may_reach, parse_range};
+pub(crate) use policy::may_reach;
+pub use policy::parse_range;
 
 /// The maximum length of a URL.
 const URL_MAX: usize = 2_048;
@@ -57,7 +58,7 @@ const EXCERPT_MAX: usize = 200;
 
 /// Describes what is wrong with a URL's syntax. `None` if it is valid.
 #[must_use]
-pub fn url_problem(text: &str) -> Option<String> {
+pub(crate) fn url_problem(text: &str) -> Option<String> {
     let shape =
         "must have the form https://HOST[:PORT]/PATH, with at most 2048 visible ASCII characters";
     if text.len() > URL_MAX || !text.bytes().all(|byte| byte.is_ascii_graphic()) {

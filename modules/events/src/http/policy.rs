@@ -67,7 +67,7 @@ fn is_public_v6(address: Ipv6Addr) -> bool {
 
 /// `EVT-4` Whether an address may be connected to.
 #[must_use]
-pub fn may_reach(address: IpAddr, allowed: &[IpNet]) -> bool {
+pub(crate) fn may_reach(address: IpAddr, allowed: &[IpNet]) -> bool {
     let address = address.to_canonical();
     let is_public = match address {
         IpAddr::V4(v4) => is_public_v4(v4),

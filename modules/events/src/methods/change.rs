@@ -59,7 +59,7 @@ impl Changed {
     }
 
     /// Retries queued events immediately, as if the receiver had just recovered.
-    pub fn try_at_once(&mut self, view: &View) {
+    pub(crate) fn try_at_once(&mut self, view: &View) {
         let now = view.clock().now_ms;
         self.progress.success_at = Some(now);
         // Always change the value, even if the clock has not moved, so that a run in flight notices.

@@ -32,7 +32,7 @@ fn overlap_default() -> u64 {
 // Must not derive `Debug`, because it holds a secret (`SEC-1`).
 #[derive(Clone, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-pub struct CreateSubscription {
+pub(crate) struct CreateSubscription {
     /// The workload name, unique within its tenant: 1 to 63 lower-case letters, digits and hyphens,
     /// beginning and ending with a letter or digit.
     pub name: String,
@@ -71,7 +71,7 @@ pub struct CreateSubscription {
 /// Input of `subscriptions.update`. Omitted fields are unchanged.
 #[derive(Clone, Debug, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-pub struct UpdateSubscription {
+pub(crate) struct UpdateSubscription {
     /// The subscription.
     pub subscription: String,
     /// The tenant that owns the workload. If absent, the workload is cluster-scoped.
@@ -95,7 +95,7 @@ pub struct UpdateSubscription {
 #[derive(Clone, Debug, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 #[schemars(rename = "SubscriptionSelector")]
-pub struct OneSubscription {
+pub(crate) struct OneSubscription {
     /// The name.
     pub subscription: String,
     /// The tenant that owns the workload. If absent, the workload is cluster-scoped.
@@ -106,7 +106,7 @@ pub struct OneSubscription {
 /// Input of `subscriptions.list`.
 #[derive(Clone, Debug, Default, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-pub struct ListSubscriptions {
+pub(crate) struct ListSubscriptions {
     /// Return only this tenant's resources. An empty string selects cluster-scoped ones.
     #[serde(default)]
     pub tenant: Option<String>,
@@ -116,7 +116,7 @@ pub struct ListSubscriptions {
 // Must not derive `Debug`, because it holds a secret (`SEC-1`).
 #[derive(Clone, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-pub struct RotateSubscription {
+pub(crate) struct RotateSubscription {
     /// The subscription.
     pub subscription: String,
     /// The tenant that owns the workload. If absent, the workload is cluster-scoped.
@@ -140,7 +140,7 @@ pub struct RotateSubscription {
 #[derive(Clone, Debug, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 #[schemars(rename = "DropDeadLetters")]
-pub struct DropLetters {
+pub(crate) struct DropLetters {
     /// The subscription.
     pub subscription: String,
     /// The tenant that owns the workload. If absent, the workload is cluster-scoped.
@@ -158,7 +158,7 @@ pub struct DropLetters {
 #[derive(Clone, Debug, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 #[schemars(rename = "DeadLetterSelector")]
-pub struct SomeLetters {
+pub(crate) struct SomeLetters {
     /// The subscription.
     pub subscription: String,
     /// The tenant that owns the workload. If absent, the workload is cluster-scoped.

@@ -158,7 +158,7 @@ pub(super) fn record(
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(rename = "EventDelivery")]
-pub struct DeliveryRecord {
+pub(crate) struct DeliveryRecord {
     /// `<tenant>/<subscription ID>/<number>`.
     pub id: String,
     /// The event ID, also sent as the `webhook-id` header.
@@ -201,7 +201,7 @@ pub(super) fn delivery(view: &View, row: &DeliveryRow) -> DeliveryRecord {
 #[derive(Clone, Debug, PartialEq, Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(rename = "DeadLetter")]
-pub struct LetterRecord {
+pub(crate) struct LetterRecord {
     /// `<tenant>/<subscription ID>/<number>`. The number alone also identifies it.
     pub id: String,
     /// Why the event was dead-lettered.
@@ -249,7 +249,7 @@ pub(super) fn letter(found: &Versioned<LetterRow>) -> LetterRecord {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(rename = "DeadLettersHandled")]
-pub struct Handled {
+pub(crate) struct Handled {
     /// Number of dead letters replayed or dropped.
     pub handled: u64,
     /// Number of dead letters that remain.

@@ -37,7 +37,7 @@ pub(crate) struct ProblemRow {
 
 impl ProblemRow {
     /// Whether to announce it, although `before` has been announced.
-    pub fn supersedes(&self, before: &Self) -> bool {
+    pub(crate) fn supersedes(&self, before: &Self) -> bool {
         if self.severity == before.severity && self.fingerprint == before.fingerprint {
             return false;
         }

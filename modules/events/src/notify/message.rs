@@ -176,7 +176,7 @@ impl Message {
         format!("Palisade: {} ({})", parts.join(", "), self.cluster)
     }
 
-    pub fn has_error(&self) -> bool {
+    pub(crate) fn has_error(&self) -> bool {
         self.entries.iter().any(|entry| entry.kind == Kind::Error)
     }
 

@@ -82,7 +82,7 @@ impl Monitor {
     }
 
     /// The heartbeats that this replica, as the leader, last failed to send.
-    pub fn failed_heartbeats(&self) -> Vec<Finding> {
+    pub(crate) fn failed_heartbeats(&self) -> Vec<Finding> {
         lock(&self.failed_heartbeats).clone()
     }
 

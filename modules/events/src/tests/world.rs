@@ -28,7 +28,7 @@ use crate::{EventsModule, dispatch::ScanCursors};
 
 /// What a receiver got.
 #[derive(Clone, Debug)]
-pub struct Got {
+pub(crate) struct Got {
     pub host: String,
     pub id: String,
     pub timestamp: String,
@@ -37,7 +37,7 @@ pub struct Got {
 }
 
 impl Got {
-    pub fn subject(&self) -> &str {
+    pub(crate) fn subject(&self) -> &str {
         self.body["subject"].as_str().unwrap_or_default()
     }
 }
@@ -45,7 +45,7 @@ impl Got {
 type Answers = Box<dyn Fn(&Got) -> std::result::Result<Posted, String> + Send>;
 
 /// The receivers of all hosts. Each event is recorded, and gets the response that the test chooses.
-pub struct Receivers {
+pub(crate) struct Receivers {
     got: Mutex<Vec<Got>>,
     pub mails: Mutex<Vec<Mail>>,
     answers: Mutex<Answers>,
@@ -54,7 +54,7 @@ pub struct Receivers {
     waiting: Mutex<Vec<oneshot::Sender<()>>>,
 }
 
-pub fn answer(status: u16) -> std::result::Result<Posted, String> {
+pub(crate) fn answer(status: u16) -> std::result::Result<Posted, String> {
     Ok(Posted { status, retry_after: None, excerpt: String::new() })
 }
 
@@ -71,7 +71,7 @@ impl Default for Receivers {
 }
 
 impl Receivers {
-    pub fn answer(
+    pub(crate) fn answer(
         &self,
         answers: impl Fn(&Got) -> std::result::Result<Posted, String> + Send + 'static,
     ) {
@@ -79,18 +79,18 @@ impl Receivers {
     }
 
     /// Holds back these hosts' responses until [`Receivers::let_answer`] is called.
-    pub fn keep_waiting(&self, hosts: impl IntoIterator<Item = String>) {
+    pub(crate) fn keep_waiting(&self, hosts: impl IntoIterator<Item = String>) {
         *self.slow.lock().unwrap() = hosts.into_iter().collect();
     }
 
     /// Releases all held responses, and returns how many there were.
-    pub fn let_answer(&self) -> usize {
+    pub(crate) fn let_answer(&self) -> usize {
         let waiting = std::mem::take(&mut *self.waiting.lock().unwrap());
         waiting.into_iter().filter_map(|one| one.send(()).ok()).count()
     }
 
     /// The requests received since the last call.
-    pub fn take(&self) -> Vec<Got> {
+    pub(crate) fn take(&self) -> Vec<Got> {
         std::mem::take(&mut *self.got.lock().unwrap())
     }
 }
@@ -139,7 +139,7 @@ impl Webhooks for Receivers {
 
 /// A sink that records its events, unless it is set to fail.
 #[derive(Default)]
-pub struct Notes {
+pub(crate) struct Notes {
     pub got: Mutex<Vec<CloudEvent>>,
     pub fails: Mutex<bool>,
 }
@@ -153,7 +153,7 @@ impl EventSink for Notes {
 }
 
 /// A third party's module with a sink.
-pub struct Third(pub Arc<Notes>);
+pub(crate) struct Third(pub Arc<Notes>);
 
 impl Module for Third {
     fn name(&self) -> &'static str {
@@ -166,7 +166,7 @@ impl Module for Third {
 }
 
 /// The module with its test bench, receivers and clock.
-pub struct World {
+pub(crate) struct World {
     pub bench: Bench,
     pub module: EventsModule,
     pub receivers: Arc<Receivers>,
@@ -179,12 +179,12 @@ pub struct World {
 }
 
 /// A signing secret that repeats one byte.
-pub fn secret(byte: u8) -> String {
+pub(crate) fn secret(byte: u8) -> String {
     format!("whsec_{}", STANDARD.encode([byte; 32]))
 }
 
 impl World {
-    pub fn new() -> Self {
+    pub(crate) fn new() -> Self {
         let (module, secrets) = (EventsModule::default(), SecretsModule::default());
         let mut bench = Bench::new(&[&secrets, &module]);
         let clock = Arc::<TestRuntime>::default();
@@ -214,20 +214,20 @@ impl World {
         world
     }
 
-    pub fn call(&self, name: &str, input: Value) -> Result<Value> {
+    pub(crate) fn call(&self, name: &str, input: Value) -> Result<Value> {
         self.bench.call(name, input)
     }
 
-    pub fn done(&self, name: &str, input: Value) -> Value {
+    pub(crate) fn done(&self, name: &str, input: Value) -> Value {
         self.call(name, input.clone()).unwrap_or_else(|error| panic!("{name} {input}: {error:?}"))
     }
 
-    pub fn set_secret(&self, name: &str, value: &str) {
+    pub(crate) fn set_secret(&self, name: &str, value: &str) {
         self.done("secrets.set", json!({"secret": name, "value": value}));
     }
 
     /// Removes this replica's keys for secrets. The other replicas still have them.
-    pub fn lose_keys(&self) {
+    pub(crate) fn lose_keys(&self) {
         let files = files_in(self.keys.path()).unwrap();
         for (name, _) in &files {
             self.ring.forget(id_in(name).unwrap()).unwrap();
@@ -236,25 +236,25 @@ impl World {
     }
 
     /// Fetches the keys from the other replicas again.
-    pub fn find_keys(&self) {
+    pub(crate) fn find_keys(&self) {
         let names = self.others.lock().unwrap().clone();
         let wanted = names.iter().map(|(name, _)| id_in(name).unwrap().to_owned()).collect();
         assert!(block_on(self.ring.fetch(wanted)).unwrap() > 0);
     }
 
     /// The names of all secrets.
-    pub fn secrets(&self) -> Vec<String> {
+    pub(crate) fn secrets(&self) -> Vec<String> {
         let all = self.done("secrets.list", json!({}));
         let names = all.as_array().unwrap().iter().map(|one| one["name"].as_str().unwrap());
         names.map(str::to_owned).collect()
     }
 
-    pub fn view(&self) -> View {
+    pub(crate) fn view(&self) -> View {
         self.bench.view()
     }
 
     /// Subscribes `https://<name>.test/x` to everything.
-    pub fn subscribe(&self, name: &str, more: Value) -> Value {
+    pub(crate) fn subscribe(&self, name: &str, more: Value) -> Value {
         let mut input =
             json!({"name": name, "url": format!("https://{name}.test/x"), "secret": secret(1)});
         for (field, value) in more.as_object().unwrap() {
@@ -265,17 +265,17 @@ impl World {
         made
     }
 
-    pub fn shown(&self, name: &str) -> Value {
+    pub(crate) fn shown(&self, name: &str) -> Value {
         self.done("subscriptions.get", json!({"subscription": name}))
     }
 
-    pub fn listed(&self, method: &str, name: &str) -> Vec<Value> {
+    pub(crate) fn listed(&self, method: &str, name: &str) -> Vec<Value> {
         let list = self.done(method, json!({"subscription": name}));
         list.as_array().unwrap().clone()
     }
 
     /// Publishes an event.
-    pub fn publish(&self, tenant: &str, kind: &str, subject: &str) {
+    pub(crate) fn publish(&self, tenant: &str, kind: &str, subject: &str) {
         self.bench.commit(|tx| {
             tx.publish(kind, tenant, subject.to_owned(), &json!({"about": subject}));
             Ok(())
@@ -283,7 +283,7 @@ impl World {
     }
 
     /// Wakes the matching subscriptions, as the watcher does, and runs all due work.
-    pub fn run(&self) {
+    pub(crate) fn run(&self) {
         let wanting = ScanCursors::default().wanting(&self.view(), true).unwrap();
         self.bench.commit(|tx| {
             Ok(wanting.iter().try_for_each(|key| tx.enqueue("event-subscribers", key))?)
@@ -292,7 +292,7 @@ impl World {
     }
 
     /// Advances the clock in steps, running work as it becomes due.
-    pub fn pass(&self, time: Duration, step: Duration) {
+    pub(crate) fn pass(&self, time: Duration, step: Duration) {
         let steps = time.as_millis() / step.as_millis();
         for _ in 0..steps {
             self.bench.advance(u64::try_from(step.as_millis()).unwrap());
@@ -301,13 +301,13 @@ impl World {
     }
 
     /// Advances the clock without running any work. The leases are granted again afterwards.
-    pub fn leap(&self, ms: u64) {
+    pub(crate) fn leap(&self, ms: u64) {
         self.bench.store.advance(ms.saturating_sub(9_000));
         self.bench.advance(9_000);
     }
 
     /// The events of this module that were published, by their type.
-    pub fn told(&self) -> BTreeMap<String, usize> {
+    pub(crate) fn told(&self) -> BTreeMap<String, usize> {
         let mut told = BTreeMap::new();
         let view = self.view();
         for (_, event) in
@@ -318,13 +318,13 @@ impl World {
         told
     }
 
-    pub fn findings(&self) -> Vec<String> {
+    pub(crate) fn findings(&self) -> Vec<String> {
         let found = self.module.self_check(&self.bench.context, &self.view()).unwrap();
         found.into_iter().map(|finding| finding.check).collect()
     }
 }
 
 /// The subjects of the received events, in order.
-pub fn subjects(got: &[Got]) -> Vec<&str> {
+pub(crate) fn subjects(got: &[Got]) -> Vec<&str> {
     got.iter().map(Got::subject).collect()
 }

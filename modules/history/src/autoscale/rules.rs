@@ -144,8 +144,7 @@ impl Metric {
 /// Decides the count. Call [`Memory::settle`] once it has been applied.
 pub(super) fn decide(input: &Input<'_>, memory: &mut Memory) -> Decision {
     let Input { rule, count, now_ms, .. } = *input;
-    let mut decision = Decision::default();
-    decision.count = count;
+    let mut decision = Decision { count, ..Default::default() };
     if !input.is_up {
         memory.highest(input, count);
         decision.message = "inactive while the workload is stopped".to_owned();

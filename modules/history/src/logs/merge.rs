@@ -260,7 +260,6 @@ impl Reader {
                     }
                     continue;
                 }
-                Ok(_) => continue,
                 Err(error) => return self.report_missing(&part.instances, error).map(|()| None),
             };
             part.head = item.ok();

@@ -144,7 +144,7 @@ impl<'a> Reported<'a> {
     }
 
     /// Whether a run says what the event's item says. If so, the run gains what only the event knows.
-    pub fn absorb(&mut self, event: &Decoded, told: &Item) -> bool {
+    pub(crate) fn absorb(&mut self, event: &Decoded, told: &Item) -> bool {
         let code = format!("({})", event.text("code"));
         let runs = self.0.get_mut(event.id.as_str()).filter(|_| event.kind == "instance.failed");
         let runs = runs.into_iter().flatten().filter(|run| {

@@ -200,7 +200,7 @@ impl<'a> Scope<'a> {
     }
 
     /// Whether an event may belong to the subject, and the caller may read it.
-    pub fn may_include(&self, event: &Event) -> bool {
+    pub(crate) fn may_include(&self, event: &Event) -> bool {
         let (about, id) = event.subject.split_once('/').unwrap_or_default();
         let is_named = || self.quoted.iter().any(|quoted| mentions(event, quoted));
         match (self.subject.kind, about) {

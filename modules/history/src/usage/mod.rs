@@ -33,7 +33,6 @@ const DEFAULT_SINCE_MS: u64 = 3_600_000;
 
 /// Whose usage to return, by name or id.
 #[derive(Clone, Copy, Debug)]
-#[non_exhaustive]
 pub enum Subject<'a> {
     /// The present and removed instances of a workload.
     Workload(&'a str),
@@ -48,7 +47,6 @@ pub enum Subject<'a> {
 /// Usage over time.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
-#[non_exhaustive]
 pub struct UsageHistory {
     /// The start of the first step.
     pub since: String,
@@ -70,7 +68,6 @@ pub struct UsageHistory {
 #[derive(Clone, Debug, PartialEq, Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(rename = "InstanceUsageHistory")]
-#[non_exhaustive]
 pub struct InstanceHistory {
     /// Its id.
     pub id: InstanceId,
@@ -90,7 +87,6 @@ pub struct InstanceHistory {
 #[derive(Clone, Debug, PartialEq, Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(rename = "NodeUsageHistory")]
-#[non_exhaustive]
 pub struct NodeHistory {
     /// Its id.
     pub id: NodeId,
@@ -107,7 +103,6 @@ pub struct NodeHistory {
 /// Usage during one step. A field is absent if it was not measured.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
-#[non_exhaustive]
 pub struct UsagePoint {
     /// The start of the step in Unix milliseconds, by the node's clock.
     pub at_ms: u64,
@@ -136,7 +131,6 @@ pub struct UsagePoint {
 /// A node whose part is missing.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
-#[non_exhaustive]
 pub struct MissingUsage {
     /// The node's name.
     pub node: String,
@@ -249,8 +243,10 @@ pub async fn series(
     let since_ms = since_ms.max(now_ms.saturating_sub(RETENTION_MS)).min(until_ms);
     let (mut instances, machine) = select(cx, view, subject, tenant)?;
     instances.retain(|one| ran_between(one, since_ms, until_ms));
-    let mut query = Query::default();
-    query.step_ms = merge::step_ms(now_ms - since_ms, until_ms - since_ms, instances.len());
+    let mut query = Query {
+        step_ms: merge::step_ms(now_ms - since_ms, until_ms - since_ms, instances.len()),
+        ..Default::default()
+    };
     (query.since_ms, query.until_ms) = (since_ms - since_ms % query.step_ms, until_ms);
     let asks = asks(cx, view, &instances, machine.as_ref())?;
     let (mut steps, missing) = ask(cx, asks, &query).await;

@@ -3,7 +3,7 @@ use palisade_contract::{Code, Module, Severity};
 use serde_json::json;
 
 use super::world::{World, hash, secret, text};
-use crate::{PRINCIPALS, PrincipalRow};
+use crate::{PRINCIPALS, records::PrincipalRow};
 
 #[test]
 fn the_first_token_is_a_cluster_admin() {

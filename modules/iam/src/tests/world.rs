@@ -69,7 +69,7 @@ impl Runtime for TestRuntime {
 }
 
 /// The default caller.
-pub fn admin() -> Principal {
+pub(crate) fn admin() -> Principal {
     Principal {
         name: "user/ada".into(),
         roles: vec!["cluster-admin".into()],
@@ -77,27 +77,27 @@ pub fn admin() -> Principal {
     }
 }
 
-pub struct World {
+pub(crate) struct World {
     pub store: Arc<MemoryStore>,
     pub cx: Context,
     pub module: Iam,
 }
 
-pub fn secret(n: u8) -> [u8; 32] {
+pub(crate) fn secret(n: u8) -> [u8; 32] {
     [n; 32]
 }
 
-pub fn hash(n: u8) -> String {
+pub(crate) fn hash(n: u8) -> String {
     hex::encode(Sha256::digest(secret(n)))
 }
 
-pub fn text(id: &str, n: u8) -> String {
+pub(crate) fn text(id: &str, n: u8) -> String {
     format!("pal_{id}_{}", URL_SAFE_NO_PAD.encode(secret(n)))
 }
 
 impl World {
     /// With the first token `boot`, whose secret is `secret(1)`.
-    pub fn new() -> Self {
+    pub(crate) fn new() -> Self {
         let store = Arc::new(MemoryStore::default());
         let cx = Context::new(Arc::new(TestRuntime::default()), store.clone());
         let module = Iam::new(Bootstrap { token_id: "boot".into(), secret_sha256: hash(1) });
@@ -109,36 +109,39 @@ impl World {
         world
     }
 
-    pub fn migrate(&self) -> Result<()> {
+    pub(crate) fn migrate(&self) -> Result<()> {
         for migration in self.module.migrations() {
             self.commit(|tx| (migration.run)(tx))?;
         }
         Ok(())
     }
 
-    pub fn view(&self) -> View {
+    pub(crate) fn view(&self) -> View {
         self.store.view()
     }
 
-    pub fn commit<T: Send>(&self, build: impl FnMut(&mut Tx) -> Result<T> + Send) -> Result<T> {
+    pub(crate) fn commit<T: Send>(
+        &self,
+        build: impl FnMut(&mut Tx) -> Result<T> + Send,
+    ) -> Result<T> {
         palisade_testing::commit(&self.cx, build)
     }
 
-    pub fn request(&self, name: &str, input: Value) -> Call {
+    pub(crate) fn request(&self, name: &str, input: Value) -> Call {
         Call::new(&self.cx, &self.module.methods(), name, input).by(&admin())
     }
 
-    pub fn call(&self, name: &str, input: Value) -> Result<Value> {
+    pub(crate) fn call(&self, name: &str, input: Value) -> Result<Value> {
         self.call_as(&admin(), name, input)
     }
 
     /// Calls a method as the request pipeline does: it fills in the tenant and checks the permission.
-    pub fn call_as(&self, who: &Principal, name: &str, input: Value) -> Result<Value> {
+    pub(crate) fn call_as(&self, who: &Principal, name: &str, input: Value) -> Result<Value> {
         self.call_at(who, None, name, input)
     }
 
     /// Calls a method with an `If-Match` revision.
-    pub fn call_at(
+    pub(crate) fn call_at(
         &self,
         who: &Principal,
         if_match: Option<u64>,
@@ -149,13 +152,19 @@ impl World {
     }
 
     /// Whether a principal may perform an action on a resource of `tenant`.
-    pub fn may(&self, who: &Principal, action: &str, tenant: &str) -> bool {
+    pub(crate) fn may(&self, who: &Principal, action: &str, tenant: &str) -> bool {
         let on = Resource::of_tenant("thing", "", tenant);
         self.cx.ports.access.get().unwrap().authorize(&self.view(), who, action, &on).is_ok()
     }
 
     /// Creates a principal with these roles and a token of `secret(n)`, and returns that token.
-    pub fn principal(&self, n: u8, name: &str, tenant: &str, holds: &[(&str, &str)]) -> String {
+    pub(crate) fn principal(
+        &self,
+        n: u8,
+        name: &str,
+        tenant: &str,
+        holds: &[(&str, &str)],
+    ) -> String {
         let mut made = json!({"name": name});
         if !tenant.is_empty() {
             made["tenant"] = json!(tenant);
@@ -172,24 +181,24 @@ impl World {
     }
 
     /// Creates a token with `secret(n)`, and returns its id.
-    pub fn token(&self, n: u8, name: &str, role: &str, extra: Value) -> String {
+    pub(crate) fn token(&self, n: u8, name: &str, role: &str, extra: Value) -> String {
         let mut input = json!({"secretSha256": hash(n), "name": name, "roles": [role]});
         input.as_object_mut().unwrap().extend(extra.as_object().unwrap().clone());
         let made = self.call("apiTokens.create", input).unwrap();
         made["id"].as_str().unwrap().to_owned()
     }
 
-    pub fn present(&self, token: &str) -> Result<Principal> {
+    pub(crate) fn present(&self, token: &str) -> Result<Principal> {
         let access = self.cx.ports.access.get().unwrap();
         access.authenticate(&self.view(), &Credential::Token(token.to_owned()))
     }
 
-    pub fn certificate(&self, uri: &str) -> Result<Principal> {
+    pub(crate) fn certificate(&self, uri: &str) -> Result<Principal> {
         self.certificate_of(uri, "")
     }
 
     /// Presents a certificate of a key.
-    pub fn certificate_of(&self, uri: &str, key: &str) -> Result<Principal> {
+    pub(crate) fn certificate_of(&self, uri: &str, key: &str) -> Result<Principal> {
         let access = self.cx.ports.access.get().unwrap();
         let credential = Credential::Certificate { uri: uri.to_owned(), key: key.to_owned() };
         access.authenticate(&self.view(), &credential)

@@ -14,7 +14,7 @@ use crate::{members, moving, records::SettingsRow, reports};
 const LABEL: &str = "public-address";
 
 /// An ingress node, as the holder of one address.
-pub struct Candidate {
+pub(crate) struct Candidate {
     pub node: Arc<Node>,
     /// Why it cannot hold the address.
     pub obstacle: Option<String>,
@@ -28,7 +28,7 @@ pub struct Candidate {
     pub records: Vec<IpAddr>,
 }
 
-pub fn candidates(cx: &Context, view: &View, row: &AddressRow) -> Result<Vec<Candidate>> {
+pub(crate) fn candidates(cx: &Context, view: &View, row: &AddressRow) -> Result<Vec<Candidate>> {
     let settings = SettingsRow::read(view)?;
     let is_move_blocked = moving::obstacle(cx, view, &settings)?.is_some();
 
@@ -82,7 +82,7 @@ fn obstacle(
 }
 
 /// The node that should hold the address. It stays where it is unless another node is better.
-pub fn best<'a>(row: &AddressRow, candidates: &'a [Candidate]) -> Option<&'a Candidate> {
+pub(crate) fn best<'a>(row: &AddressRow, candidates: &'a [Candidate]) -> Option<&'a Candidate> {
     let able = candidates.iter().filter(|candidate| {
         candidate.obstacle.is_none() && (candidate.is_ready || row.is_chosen(&candidate.node.id))
     });

@@ -17,13 +17,13 @@ use serde::{Deserialize, Serialize};
 pub use self::{choice::addresses_of, reconcile::Addresses};
 use crate::records::ADDRESSES;
 
-pub const KIND: &str = "ingress.addresses";
-pub const ADDRESSES_MAX: usize = 16;
+pub(crate) const KIND: &str = "ingress.addresses";
+pub(crate) const ADDRESSES_MAX: usize = 16;
 
 /// Times are logical milliseconds.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-pub struct AddressRow {
+pub(crate) struct AddressRow {
     /// An IP address or a DNS name.
     pub address: String,
     /// The account at which it is a floating IP, if it is one.
@@ -49,7 +49,7 @@ pub struct AddressRow {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Holder {
+pub(crate) struct Holder {
     pub node: NodeId,
     pub claim: Claim,
     /// The values of a DNS name's records.
@@ -58,14 +58,14 @@ pub struct Holder {
 
 /// How an address reaches its node.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub enum Delivery {
+pub(crate) enum Delivery {
     Network(IpAddr),
     Provider(IpAddr),
     Dns,
 }
 
 impl AddressRow {
-    pub fn delivery(&self) -> Delivery {
+    pub(crate) fn delivery(&self) -> Delivery {
         match self.address.parse() {
             Ok(ip) if self.provider.is_empty() => Delivery::Network(ip),
             Ok(ip) => Delivery::Provider(ip),
@@ -89,7 +89,7 @@ impl AddressRow {
     }
 
     /// What a node's router does about it.
-    pub fn on_node(&self, node: &NodeId) -> Option<PublicAddress> {
+    pub(crate) fn on_node(&self, node: &NodeId) -> Option<PublicAddress> {
         let claim = self.holders().find(|holder| holder.node == *node).map(|holder| holder.claim);
         match self.delivery() {
             Delivery::Network(ip) => Some(PublicAddress::announced(ip, claim)),
@@ -99,12 +99,12 @@ impl AddressRow {
     }
 }
 
-pub fn all(view: &View) -> Result<Vec<AddressRow>> {
+pub(crate) fn all(view: &View) -> Result<Vec<AddressRow>> {
     Ok(ADDRESSES.all(view)?.into_iter().map(|(_, row)| row.value).collect())
 }
 
 /// Call it when the settings, an ingress node or its report have changed.
-pub fn wake(tx: &mut Tx) -> Result<()> {
+pub(crate) fn wake(tx: &mut Tx) -> Result<()> {
     for row in all(tx.view())? {
         tx.enqueue(KIND, &row.address)?;
     }

@@ -15,7 +15,7 @@ const NODES_SHOWN_MAX: usize = 3;
 
 /// An address that follows a healthy ingress node.
 #[derive(Serialize, Deserialize, JsonSchema)]
-pub struct IngressAddress {
+pub(crate) struct IngressAddress {
     /// An IP address or a DNS name.
     pub address: String,
     /// How it is moved: `network`, `provider` or `dns`.
@@ -35,7 +35,7 @@ pub struct IngressAddress {
 /// Whether an address is where it should be.
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
-pub enum IngressAddressState {
+pub(crate) enum IngressAddressState {
     /// It is on a healthy node.
     Active,
     /// It is on its way to one.
@@ -44,11 +44,11 @@ pub enum IngressAddressState {
     Failed,
 }
 
-pub fn all(cx: &Context, view: &View) -> Result<Vec<IngressAddress>> {
+pub(crate) fn all(cx: &Context, view: &View) -> Result<Vec<IngressAddress>> {
     super::all(view)?.iter().map(|row| of(cx, view, row)).collect()
 }
 
-pub fn of(cx: &Context, view: &View, row: &AddressRow) -> Result<IngressAddress> {
+pub(crate) fn of(cx: &Context, view: &View, row: &AddressRow) -> Result<IngressAddress> {
     let candidates = choice::candidates(cx, view, row)?;
     let is_active = |candidate: &Candidate| {
         row.active.as_ref().is_some_and(|holder| holder.node == candidate.node.id)
@@ -99,7 +99,7 @@ pub fn of(cx: &Context, view: &View, row: &AddressRow) -> Result<IngressAddress>
 }
 
 /// Why the node with this id must keep serving for now. An address that has nowhere to go is not waited for.
-pub fn awaited(cx: &Context, view: &View, node: &str) -> Result<Option<String>> {
+pub(crate) fn awaited(cx: &Context, view: &View, node: &str) -> Result<Option<String>> {
     for row in super::all(view)? {
         let address = &row.address;
         let is_cached = row.cached.iter().any(|id| id.as_str() == node);
@@ -124,7 +124,7 @@ pub fn awaited(cx: &Context, view: &View, node: &str) -> Result<Option<String>> 
 }
 
 /// Whether visitors may still be sent to the node with this id.
-pub fn is_on(view: &View, node: &str) -> Result<bool> {
+pub(crate) fn is_on(view: &View, node: &str) -> Result<bool> {
     Ok(super::all(view)?.iter().any(|row| {
         row.holders().map(|holder| &holder.node).chain(&row.cached).any(|id| id.as_str() == node)
     }))

@@ -33,7 +33,7 @@ pub(super) struct Registration {
 }
 
 /// The bytes of a key in base64, with either alphabet.
-pub fn decode_key(text: &str) -> Option<Vec<u8>> {
+pub(crate) fn decode_key(text: &str) -> Option<Vec<u8>> {
     let text = String::from_iter(text.lines().map(str::trim));
     let text = text.trim_end_matches('=').replace('+', "-").replace('/', "_");
     BASE64_URL_SAFE_NO_PAD.decode(text).ok().filter(|key| !key.is_empty())

@@ -25,13 +25,13 @@ const ORDERS_MAX: usize = 20;
 
 /// Why a call failed.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Refusal {
+pub(crate) struct Refusal {
     pub message: String,
     pub kind: Kind,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Kind {
+pub(crate) enum Kind {
     /// The CA did not respond, or failed itself. The order is still good.
     Unreachable,
     /// The same, and it has said when to return.
@@ -45,21 +45,21 @@ pub enum Kind {
 }
 
 impl Refusal {
-    pub fn rejected(message: impl Into<String>) -> Self {
+    pub(crate) fn rejected(message: impl Into<String>) -> Self {
         Self { message: message.into(), kind: Kind::Rejected }
     }
 }
 
 /// How the cluster proves that it controls a name.
 #[derive(Clone, Copy)]
-pub enum Proof<'a> {
+pub(crate) enum Proof<'a> {
     Http,
     /// With the value of the TXT record that is in place.
     Dns(Option<&'a str>),
 }
 
 /// Where an order stands.
-pub enum Progress {
+pub(crate) enum Progress {
     Waiting,
     /// It needs a TXT record with this value.
     NeedsRecord(String),
@@ -69,7 +69,7 @@ pub enum Progress {
 
 /// Sends requests, and keeps the last response, since the library exposes only parts of it.
 #[derive(Clone)]
-pub struct Client {
+pub(crate) struct Client {
     http: reqwest::Client,
     last: Arc<Mutex<(HeaderMap, Bytes)>>,
 }
@@ -101,7 +101,7 @@ impl HttpClient for Client {
 }
 
 impl Client {
-    pub fn new(http: reqwest::Client) -> Self {
+    pub(crate) fn new(http: reqwest::Client) -> Self {
         Self { http, last: Arc::default() }
     }
 
@@ -150,7 +150,7 @@ impl Client {
     }
 
     /// Creates an account, and returns it with its credentials as JSON.
-    pub async fn register(
+    pub(crate) async fn register(
         &self,
         directory: &str,
         email: &str,
@@ -170,7 +170,7 @@ impl Client {
         Ok((account, credentials.map_err(|error| self.refusal(error.into()))?))
     }
 
-    pub async fn open(self, credentials: &str) -> Result<Session, Refusal> {
+    pub(crate) async fn open(self, credentials: &str) -> Result<Session, Refusal> {
         let damaged =
             |_| Refusal { message: "the account's key is damaged".into(), kind: Kind::NoAccount };
         let credentials: AccountCredentials = serde_json::from_str(credentials).map_err(damaged)?;
@@ -182,19 +182,23 @@ impl Client {
 }
 
 /// An account at a directory.
-pub struct Session {
+pub(crate) struct Session {
     client: Client,
     account: Account,
 }
 
 impl Session {
-    pub async fn set_email(&self, email: &str) -> Result<(), Refusal> {
+    pub(crate) async fn set_email(&self, email: &str) -> Result<(), Refusal> {
         let updated = self.account.update_contacts(&[&format!("mailto:{email}")]).await;
         updated.map_err(|error| self.client.refusal(error))
     }
 
     /// Places an order, and returns its URL. `replaces` is the chain that it renews (RFC 9773).
-    pub async fn order(&self, name: &str, replaces: Option<&str>) -> Result<String, Refusal> {
+    pub(crate) async fn order(
+        &self,
+        name: &str,
+        replaces: Option<&str>,
+    ) -> Result<String, Refusal> {
         let names = [Identifier::Dns(name.to_owned())];
         if let Some(id) = replaces.and_then(identifier) {
             match self.account.new_order(&NewOrder::new(&names).replaces(id)).await {
@@ -235,7 +239,7 @@ impl Session {
 
     /// An order for this name that has not been finalized. A CA that lists no orders, such as Let's Encrypt, returns such
     /// an order in place of a new one.
-    pub async fn find_order(&self, name: &str) -> Result<Option<String>, Refusal> {
+    pub(crate) async fn find_order(&self, name: &str) -> Result<Option<String>, Refusal> {
         let (_, account) = self.read(self.account.id()).await?;
         let (mut page, mut urls) = (account["orders"].as_str().map(str::to_owned), Vec::new());
         for _ in 0..PAGES_MAX {
@@ -259,7 +263,7 @@ impl Session {
     }
 
     /// Takes an order one step further, from whatever state the CA has it in.
-    pub async fn advance(
+    pub(crate) async fn advance(
         &self,
         url: &str,
         name: &str,
@@ -347,7 +351,7 @@ impl Session {
     }
 
     /// The window in which the CA wants a certificate renewed, in Unix milliseconds. Nothing if it gives no advice.
-    pub async fn advice(&self, chain: &str) -> Result<Option<(u64, u64)>, Refusal> {
+    pub(crate) async fn advice(&self, chain: &str) -> Result<Option<(u64, u64)>, Refusal> {
         let Some(id) = identifier(chain) else { return Ok(None) };
         let window = match self.account.renewal_info(&id).await {
             Ok((info, _)) => info.suggested_window,

@@ -13,7 +13,7 @@ use x509_parser::extensions::GeneralName;
 use crate::records::Issued;
 
 /// How the names of this module's secrets begin.
-pub const PREFIX: &str = "ingress.";
+pub(crate) const PREFIX: &str = "ingress.";
 
 fn secret_name(kind: &str, name: &str) -> String {
     match name.strip_prefix("*.") {
@@ -23,44 +23,44 @@ fn secret_name(kind: &str, name: &str) -> String {
 }
 
 /// The secret with the key of the certificate that is served for a name.
-pub fn served(name: &str) -> String {
+pub(crate) fn served(name: &str) -> String {
     secret_name("key", name)
 }
 
 /// The secret with the key of the certificate that is being ordered for a name.
-pub fn next(name: &str) -> String {
+pub(crate) fn next(name: &str) -> String {
     secret_name("next-key", name)
 }
 
 /// The secret with the key of the external account.
-pub const EAB: &str = "ingress.acme-eab";
+pub(crate) const EAB: &str = "ingress.acme-eab";
 
 /// The secret with the TSIG key for a domain.
-pub fn tsig(domain: &str) -> String {
+pub(crate) fn tsig(domain: &str) -> String {
     secret_name("tsig", domain)
 }
 
 /// The secret with the Cloudflare token for a domain.
-pub fn cloudflare(domain: &str) -> String {
+pub(crate) fn cloudflare(domain: &str) -> String {
     secret_name("cloudflare", domain)
 }
 
-pub fn keep(cx: &Context, tx: &mut Tx, name: &str, text: &str) -> Result<()> {
+pub(crate) fn keep(cx: &Context, tx: &mut Tx, name: &str, text: &str) -> Result<()> {
     let content = &SecretBytes::new(text.into());
     cx.ports.secrets.get()?.keep(tx, &KeptSecret { tenant: "", name, content, by: "(ingress)" })
 }
 
 /// Tries [`keep`] in a transaction that is never committed.
-pub fn can_keep(cx: &Context, view: &View) -> Result<()> {
+pub(crate) fn can_keep(cx: &Context, view: &View) -> Result<()> {
     keep(cx, &mut Tx::new(view.clone()), &format!("{PREFIX}trial"), "trial")
 }
 
-pub fn discard(cx: &Context, tx: &mut Tx, name: &str) -> Result<()> {
+pub(crate) fn discard(cx: &Context, tx: &mut Tx, name: &str) -> Result<()> {
     cx.ports.secrets.get()?.discard(tx, "", name)
 }
 
 /// The text of a secret, or nothing if no replica will ever open it, as after a restore without the cluster's keys.
-pub fn open_unless_lost(cx: &Context, view: &View, name: &str) -> Result<Option<String>> {
+pub(crate) fn open_unless_lost(cx: &Context, view: &View, name: &str) -> Result<Option<String>> {
     match cx.ports.secrets.get()?.open(view, "", &SecretRef { secret: name.to_owned() }) {
         Ok(bytes) => Ok(Some(String::from_utf8_lossy(bytes.reveal()).into_owned())),
         Err(error) if matches!(error.code, Code::NotFound | Code::InvalidState) => Ok(None),
@@ -68,12 +68,12 @@ pub fn open_unless_lost(cx: &Context, view: &View, name: &str) -> Result<Option<
     }
 }
 
-pub fn generate() -> Result<rcgen::KeyPair> {
+pub(crate) fn generate() -> Result<rcgen::KeyPair> {
     rcgen::KeyPair::generate().map_err(Error::internal)
 }
 
 /// Only the blocks of a PEM text whose label ends with `label`, so that a key never lands beside a chain.
-pub fn blocks(pem: &str, label: &str) -> String {
+pub(crate) fn blocks(pem: &str, label: &str) -> String {
     let (mut kept, mut is_inside) = (String::new(), false);
     for line in pem.trim_start_matches('\u{feff}').lines().map(str::trim) {
         let is_boundary =
@@ -89,7 +89,11 @@ pub fn blocks(pem: &str, label: &str) -> String {
 
 /// Reads a chain, and checks that it belongs to a key. Returns it with the DNS names of its first certificate. The error
 /// says what is wrong, and has no part of the key.
-pub fn inspect(chain: &str, key: &str, issuer: &str) -> Result<(Issued, Vec<String>), String> {
+pub(crate) fn inspect(
+    chain: &str,
+    key: &str,
+    issuer: &str,
+) -> Result<(Issued, Vec<String>), String> {
     let chain = blocks(chain, "CERTIFICATE");
     let certificates =
         CertificateDer::pem_slice_iter(chain.as_bytes()).collect::<Result<Vec<_>, _>>();

@@ -44,7 +44,7 @@ fn outdated_name(pem: &str, wall_ms: u64) -> Option<String> {
 }
 
 /// The CA's certificate as PEM, and its key. It is created if there is none.
-pub fn authority(cx: &Context, tx: &mut Tx) -> Result<(String, KeyPair)> {
+pub(crate) fn authority(cx: &Context, tx: &mut Tx) -> Result<(String, KeyPair)> {
     if let Some(mut row) = tx.get(&ISSUERS, &LOCAL.to_owned())?
         && let Some(key) = keys::open_unless_lost(cx, tx.view(), &row.secret)?
     {
@@ -71,7 +71,7 @@ pub fn authority(cx: &Context, tx: &mut Tx) -> Result<(String, KeyPair)> {
 }
 
 /// A new certificate for a name, and its key, both as PEM.
-pub fn issue(cx: &Context, tx: &mut Tx, name: &str) -> Result<(String, String)> {
+pub(crate) fn issue(cx: &Context, tx: &mut Tx, name: &str) -> Result<(String, String)> {
     let (root, root_key) = authority(cx, tx)?;
     let issuer = Issuer::from_ca_cert_pem(&root, root_key).map_err(Error::internal)?;
     let (mut params, key) = (params(cx, vec![name.to_owned()], LEAF_DAYS)?, keys::generate()?);

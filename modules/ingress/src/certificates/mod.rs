@@ -31,7 +31,7 @@ use crate::{
 };
 
 /// Its keys are host names.
-pub const KIND: &str = "ingress.certificates";
+pub(crate) const KIND: &str = "ingress.certificates";
 
 /// What is due within this time gets a timer. The resync finds the rest, so that no work waits in the queue for weeks.
 const TIMER_MS_MAX: u64 = 3600 * 1000;
@@ -41,12 +41,12 @@ const WITHHOLD_MS: u64 = 600 * 1000;
 /// The most certificates that a new wildcard wakes. The resync finds the rest.
 const COVERED_MAX: usize = 200;
 
-pub fn wake(tx: &mut Tx, name: &str) -> Result<()> {
+pub(crate) fn wake(tx: &mut Tx, name: &str) -> Result<()> {
     Ok(tx.enqueue(KIND, name)?)
 }
 
 /// Call it for a route that comes or goes.
-pub fn wake_for(tx: &mut Tx, route: &RouteEntry) -> Result<()> {
+pub(crate) fn wake_for(tx: &mut Tx, route: &RouteEntry) -> Result<()> {
     if route.tcp.is_some() {
         return palisade_capacity::reserved::changed(tx);
     }
@@ -62,7 +62,7 @@ fn wake_retiring(tx: &mut Tx, host: &str) -> Result<()> {
 }
 
 /// Deletes the key of a name's order, and has its TXT records deleted.
-pub fn end_order(cx: &Context, tx: &mut Tx, name: &str) -> Result<()> {
+pub(crate) fn end_order(cx: &Context, tx: &mut Tx, name: &str) -> Result<()> {
     if tx.view().row(CHALLENGES.name(), name.as_bytes()).is_some() {
         wake(tx, name)?;
     }
@@ -70,7 +70,7 @@ pub fn end_order(cx: &Context, tx: &mut Tx, name: &str) -> Result<()> {
 }
 
 /// The hosts that would lose HTTPS without the certificate of this name (`ING-7`).
-pub fn dependents(view: &View, name: &str, wall_ms: u64) -> Result<Vec<String>> {
+pub(crate) fn dependents(view: &View, name: &str, wall_ms: u64) -> Result<Vec<String>> {
     let is_valid = |name: &str| -> Result<bool> {
         let issued = get(&CERTIFICATES, view, name)?.and_then(|row| row.issued);
         Ok(issued.is_some_and(|issued| issued.not_after_ms > wall_ms))
@@ -97,7 +97,7 @@ pub fn dependents(view: &View, name: &str, wall_ms: u64) -> Result<Vec<String>> 
 }
 
 /// Who issues the certificate for a name: [`LOCAL`], or an ACME directory.
-pub fn issuer_for<'a>(settings: &'a SettingsRow, name: &str) -> Option<&'a str> {
+pub(crate) fn issuer_for<'a>(settings: &'a SettingsRow, name: &str) -> Option<&'a str> {
     if name.rsplit('.').next() == Some("localhost") || settings.issuer == LOCAL {
         return Some(LOCAL);
     }
@@ -128,7 +128,7 @@ enum Need {
 }
 
 /// The tenant whose route needs a certificate for this name.
-pub fn wanted_by(view: &View, name: &str) -> Result<Option<String>> {
+pub(crate) fn wanted_by(view: &View, name: &str) -> Result<Option<String>> {
     if pinned_wildcard(view, name)?.is_some() { Ok(None) } else { routed_by(view, name) }
 }
 
@@ -240,7 +240,7 @@ fn need(cx: &Context, view: &View, name: &str) -> Result<Need> {
 }
 
 /// Makes a certificate the one that is served for a name, and ends its order.
-pub fn install(
+pub(crate) fn install(
     cx: &Context,
     tx: &mut Tx,
     (tenant, name): (&str, &str),
@@ -265,7 +265,7 @@ pub fn install(
 }
 
 /// Deletes a certificate and its keys.
-pub fn remove(cx: &Context, tx: &mut Tx, name: &str) -> Result<()> {
+pub(crate) fn remove(cx: &Context, tx: &mut Tx, name: &str) -> Result<()> {
     keys::discard(cx, tx, &keys::served(name))?;
     end_order(cx, tx, name)?;
     crate::plain::wake(tx, name)?;

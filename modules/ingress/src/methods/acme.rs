@@ -147,7 +147,7 @@ impl Check for SetDnsDomain {
 
 impl Check for RemoveDnsDomain {}
 
-pub fn all() -> Vec<Method> {
+pub(crate) fn all() -> Vec<Method> {
     let on = |_: &Value| Resource::cluster("ingress", "");
     vec![
         Method::mutation("ingress", "setEab", INGRESS_WRITE, set_eab)

@@ -71,7 +71,7 @@ fn canonical(address: &str) -> String {
     }
 }
 
-pub fn all() -> Vec<Method> {
+pub(crate) fn all() -> Vec<Method> {
     let on = |_: &Value| Resource::cluster("ingress", "");
     vec![
         Method::mutation("ingress", "setAddress", INGRESS_WRITE, set)

@@ -103,7 +103,7 @@ impl Check for AddCertificate {
 
 impl Check for OneCertificate {}
 
-pub fn all() -> Vec<Method> {
+pub(crate) fn all() -> Vec<Method> {
     let on = of_tenant("route-certificate", "name");
     vec![
         Method::listing("routes", "certificates", ROUTES_READ, list)

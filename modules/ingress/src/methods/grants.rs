@@ -76,7 +76,7 @@ impl Check for GrantDomain {
 
 impl Check for RevokeDomain {}
 
-pub fn all() -> Vec<Method> {
+pub(crate) fn all() -> Vec<Method> {
     let on =
         |input: &Value| Resource::cluster("domain", input["domain"].as_str().unwrap_or_default());
     vec![

@@ -12,12 +12,12 @@ use schemars::JsonSchema;
 use serde::Deserialize;
 use serde_json::Value;
 
-pub const INGRESS_READ: &str = "compute:ingress:read";
-pub const INGRESS_WRITE: &str = "compute:ingress:write";
-pub const ROUTES_READ: &str = "compute:routes:read";
-pub const ROUTES_WRITE: &str = "compute:routes:write";
+pub(crate) const INGRESS_READ: &str = "compute:ingress:read";
+pub(crate) const INGRESS_WRITE: &str = "compute:ingress:write";
+pub(crate) const ROUTES_READ: &str = "compute:routes:read";
+pub(crate) const ROUTES_WRITE: &str = "compute:routes:write";
 
-pub fn all() -> Vec<Method> {
+pub(crate) fn all() -> Vec<Method> {
     [
         settings::all(),
         acme::all(),

@@ -29,7 +29,7 @@ struct RouteRecord {
     status: RouteStatus,
 }
 
-pub fn all() -> Vec<Method> {
+pub(crate) fn all() -> Vec<Method> {
     vec![
         Method::listing("routes", "list", ROUTES_READ, list)
             .summary("Lists routes, with their targets, certificates and problems.")

@@ -258,7 +258,7 @@ impl Check for EnableIngress {
 impl Check for DisableIngress {}
 impl Check for GetLocalCa {}
 
-pub fn all() -> Vec<Method> {
+pub(crate) fn all() -> Vec<Method> {
     let on = |_: &Value| Resource::cluster("ingress", "");
     vec![
         Method::query("ingress", "get", INGRESS_READ, show)

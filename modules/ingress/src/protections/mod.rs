@@ -85,7 +85,7 @@ impl ProtectionRow {
 }
 
 /// Records what a user asks for by creating, changing or removing a workload. Its routes are reserved already.
-pub fn request(
+pub(crate) fn request(
     tx: &mut Tx,
     before: Option<&WorkloadSpec>,
     after: Option<&WorkloadSpec>,
@@ -170,7 +170,7 @@ pub fn reconcile(
 }
 
 /// Deletes the rows of the addresses that a workload had, and that nobody has now.
-pub fn forget_released(tx: &mut Tx, workload: &str) -> Result<()> {
+pub(crate) fn forget_released(tx: &mut Tx, workload: &str) -> Result<()> {
     for (address, _) in tx.by_index(&PROTECTIONS, BY_WORKLOAD, workload)? {
         if !tx.contains(&ROUTES, &address) {
             tx.delete(&PROTECTIONS, &address)?;
@@ -180,7 +180,7 @@ pub fn forget_released(tx: &mut Tx, workload: &str) -> Result<()> {
 }
 
 /// The protected routes that a workload's own specs have set, and that are in force.
-pub fn of_workload(tx: &mut Tx, spec: &WorkloadSpec) -> Result<Vec<RouteEntry>> {
+pub(crate) fn of_workload(tx: &mut Tx, spec: &WorkloadSpec) -> Result<Vec<RouteEntry>> {
     let mut routes = Vec::new();
     for (address, _) in tx.by_index(&ROUTES, BY_WORKLOAD, &scoped(&spec.tenant, &spec.name))? {
         let found = match stored(tx, &spec.tenant, &address)? {

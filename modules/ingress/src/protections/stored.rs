@@ -15,7 +15,11 @@ use crate::{
 };
 
 /// The row that an address of this tenant would have.
-pub fn of_address(view: &View, tenant: &str, address: &str) -> Result<Option<ProtectionRow>> {
+pub(crate) fn of_address(
+    view: &View,
+    tenant: &str,
+    address: &str,
+) -> Result<Option<ProtectionRow>> {
     let Some(held) = get(&ROUTES, view, address)?.filter(|row| row.tenant == tenant) else {
         return Ok(None);
     };
@@ -24,7 +28,7 @@ pub fn of_address(view: &View, tenant: &str, address: &str) -> Result<Option<Pro
 }
 
 /// As [`of_address`], for a workload whose backend has been read already.
-pub fn of_served(
+pub(crate) fn of_served(
     view: &View,
     spec: &WorkloadSpec,
     address: &str,

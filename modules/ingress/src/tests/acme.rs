@@ -14,7 +14,7 @@ use crate::records::{CERTIFICATES, CertificateRow, get};
 
 const HOST: &str = "shop.example.test";
 
-pub struct Pebble {
+pub(crate) struct Pebble {
     child: Child,
     log: BufReader<ChildStdout>,
     pub settings: Value,
@@ -29,7 +29,7 @@ impl Drop for Pebble {
 }
 
 impl Pebble {
-    pub fn start() -> Option<Self> {
+    pub(crate) fn start() -> Option<Self> {
         if !has_programs(&["pebble"]) {
             return None;
         }

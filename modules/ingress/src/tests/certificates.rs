@@ -3,7 +3,7 @@ use palisade_contract::Code;
 use super::*;
 
 /// A self-signed certificate and its key.
-pub fn own(names: &[&str]) -> (String, String) {
+pub(crate) fn own(names: &[&str]) -> (String, String) {
     let mut params =
         rcgen::CertificateParams::new(Vec::from_iter(names.iter().map(|name| (*name).to_owned())))
             .unwrap();

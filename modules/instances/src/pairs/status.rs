@@ -10,7 +10,6 @@ use crate::volumes::VolumeRow;
 
 /// Whether a standby could take over.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum StandbyState {
     /// There is none.
     Missing,
@@ -46,7 +45,6 @@ impl StandbyState {
 
 /// The standby of a volume.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Standby {
     /// Its node; empty if there is none.
     pub node_name: String,
@@ -155,7 +153,7 @@ impl PairRow {
 
     /// The choices of a user whose standby lags too much.
     #[must_use]
-    pub fn advice_to_force(&self) -> String {
+    pub(crate) fn advice_to_force(&self) -> String {
         self.advice_to_force_volumes(self.name())
     }
 

@@ -31,7 +31,7 @@ use crate::Inventory;
 
 /// A runtime whose random numbers never repeat, and whose tasks run only on request.
 #[derive(Default)]
-pub struct TestRuntime {
+pub(crate) struct TestRuntime {
     counter: AtomicU64,
     tasks: Mutex<Vec<BoxFuture<'static, ()>>>,
 }
@@ -59,7 +59,7 @@ impl Runtime for TestRuntime {
     }
 }
 
-pub struct World {
+pub(crate) struct World {
     pub store: Arc<MemoryStore>,
     pub rt: Arc<TestRuntime>,
     pub cx: Context,
@@ -68,19 +68,19 @@ pub struct World {
 }
 
 /// A fake public key. Only its hash matters.
-pub fn key(name: &str) -> String {
+pub(crate) fn key(name: &str) -> String {
     hex::encode(Sha256::digest(name))
 }
 
-pub fn secret(n: u8) -> [u8; 32] {
+pub(crate) fn secret(n: u8) -> [u8; 32] {
     [n; 32]
 }
 
-pub fn token_text(id: &str, secret: [u8; 32]) -> String {
+pub(crate) fn token_text(id: &str, secret: [u8; 32]) -> String {
     format!("palj1.{id}.{}", URL_SAFE_NO_PAD.encode(secret))
 }
 
-pub fn facts(hostname: &str) -> HostFacts {
+pub(crate) fn facts(hostname: &str) -> HostFacts {
     HostFacts {
         hostname: hostname.to_owned(),
         address: "10.0.0.7".to_owned(),
@@ -90,7 +90,7 @@ pub fn facts(hostname: &str) -> HostFacts {
 }
 
 impl World {
-    pub fn new() -> Self {
+    pub(crate) fn new() -> Self {
         let store = Arc::new(MemoryStore::default());
         let rt = Arc::new(TestRuntime::default());
         let module = Inventory::default();
@@ -100,31 +100,39 @@ impl World {
         Self { store, rt, cx, module, nodes }
     }
 
-    pub fn view(&self) -> View {
+    pub(crate) fn view(&self) -> View {
         self.store.view()
     }
 
-    pub fn commit<T: Send>(&self, build: impl FnMut(&mut Tx) -> Result<T> + Send) -> Result<T> {
+    pub(crate) fn commit<T: Send>(
+        &self,
+        build: impl FnMut(&mut Tx) -> Result<T> + Send,
+    ) -> Result<T> {
         palisade_testing::commit(&self.cx, build)
     }
 
-    pub fn call(&self, name: &str, input: Value) -> Result<Value> {
+    pub(crate) fn call(&self, name: &str, input: Value) -> Result<Value> {
         self.call_with(name, input, None)
     }
 
-    pub fn call_with(&self, name: &str, input: Value, if_match: Option<u64>) -> Result<Value> {
+    pub(crate) fn call_with(
+        &self,
+        name: &str,
+        input: Value,
+        if_match: Option<u64>,
+    ) -> Result<Value> {
         Call::new(&self.cx, &self.module.methods(), name, input).if_match(if_match).send()
     }
 
     /// A token with this secret; `extra` is added to the input.
-    pub fn token(&self, n: u8, extra: Value) -> String {
+    pub(crate) fn token(&self, n: u8, extra: Value) -> String {
         let mut input = json!({"secretSha256": hex::encode(Sha256::digest(secret(n)))});
         input.as_object_mut().unwrap().extend(extra.as_object().unwrap().clone());
         let made = self.call("joinTokens.create", input).unwrap();
         token_text(made["id"].as_str().unwrap(), secret(n))
     }
 
-    pub fn request(&self, token: &str, key_name: &str, hostname: &str) -> JoinRequest {
+    pub(crate) fn request(&self, token: &str, key_name: &str, hostname: &str) -> JoinRequest {
         JoinRequest {
             token: token.to_owned(),
             key: key(key_name),
@@ -134,52 +142,52 @@ impl World {
         }
     }
 
-    pub fn try_join(&self, request: &JoinRequest) -> Result<Node> {
+    pub(crate) fn try_join(&self, request: &JoinRequest) -> Result<Node> {
         self.commit(|tx| self.nodes.join(&self.cx, tx, request))
     }
 
     /// Joins with a token of its own.
-    pub fn join(&self, hostname: &str) -> Node {
+    pub(crate) fn join(&self, hostname: &str) -> Node {
         let token = self.token(1, json!({}));
         self.try_join(&self.request(&token, hostname, hostname)).unwrap()
     }
 
-    pub fn open(&self, node: &NodeId, replica: u64) -> SessionId {
+    pub(crate) fn open(&self, node: &NodeId, replica: u64) -> SessionId {
         self.open_with(node, replica, &self.node(node).facts)
     }
 
-    pub fn open_with(&self, node: &NodeId, replica: u64, facts: &HostFacts) -> SessionId {
+    pub(crate) fn open_with(&self, node: &NodeId, replica: u64, facts: &HostFacts) -> SessionId {
         let id = SessionId::mint(&*self.rt);
         let session = NodeSession { id: id.clone(), replica, agent_incarnation: "i".into() };
         self.commit(|tx| self.nodes.session_opened(tx, node, &session, facts, "0.1.0")).unwrap();
         id
     }
 
-    pub fn close(&self, node: &NodeId, session: &SessionId) {
+    pub(crate) fn close(&self, node: &NodeId, session: &SessionId) {
         self.commit(|tx| self.nodes.session_closed(tx, node, session)).unwrap();
     }
 
-    pub fn node(&self, id: &NodeId) -> Node {
+    pub(crate) fn node(&self, id: &NodeId) -> Node {
         self.nodes.find(&self.view(), id.as_str()).unwrap().unwrap()
     }
 
     /// Sends a heartbeat for a replica's worker.
-    pub fn beat(&self, replica: &str) {
+    pub(crate) fn beat(&self, replica: &str) {
         worker::beat(&self.store, replica, Role::Controllers, vec!["inventory.sessions".into()]);
     }
 
-    pub fn reconciler(&self, name: &str) -> Arc<dyn Reconciler> {
+    pub(crate) fn reconciler(&self, name: &str) -> Arc<dyn Reconciler> {
         self.module.reconcilers().into_iter().find(|r| r.name() == name).unwrap()
     }
 
     /// Enqueues a work item, which a reconciler needs in order to commit.
-    pub fn enqueue(&self, kind: &str, key: &str) {
+    pub(crate) fn enqueue(&self, kind: &str, key: &str) {
         self.commit(|tx| Ok(tx.enqueue(kind, key)?)).unwrap();
     }
 
     /// Runs a reconciler for a key under its lease, as the worker does. Also returns whether the reconciler finished
     /// the work item itself.
-    pub fn run(&self, kind: &str, key: &str) -> (Run, bool) {
+    pub(crate) fn run(&self, kind: &str, key: &str) -> (Run, bool) {
         let view = self.view();
         let lease_name = match kind {
             "inventory.sessions" => singleton_lease(kind),
@@ -203,35 +211,35 @@ impl World {
         (run, cx.is_finished())
     }
 
-    pub fn run_tasks(&self) {
+    pub(crate) fn run_tasks(&self) {
         let tasks = std::mem::take(&mut *self.rt.tasks.lock().unwrap());
         for task in tasks {
             block_on(task);
         }
     }
 
-    pub fn events(&self) -> Vec<String> {
+    pub(crate) fn events(&self) -> Vec<String> {
         self.view().events(1).map(|(_, event)| event.kind.to_string()).collect()
     }
 
-    pub fn count_events(&self, kind: &str) -> usize {
+    pub(crate) fn count_events(&self, kind: &str) -> usize {
         self.events().iter().filter(|event| *event == kind).count()
     }
 
-    pub fn findings(&self) -> Vec<Finding> {
+    pub(crate) fn findings(&self) -> Vec<Finding> {
         self.module.self_check(&self.cx, &self.view()).unwrap()
     }
 
-    pub fn finding(&self, check: &str) -> Option<Finding> {
+    pub(crate) fn finding(&self, check: &str) -> Option<Finding> {
         self.findings().into_iter().find(|finding| finding.check == check)
     }
 
-    pub fn work(&self) -> Vec<String> {
+    pub(crate) fn work(&self) -> Vec<String> {
         self.view().all_work().map(|((kind, _), _)| kind.to_string()).collect()
     }
 
     /// Clears the work queue, so that a test sees only later items.
-    pub fn drop_work(&self) {
+    pub(crate) fn drop_work(&self) {
         let rows: Vec<Finish> = self
             .view()
             .all_work()
@@ -251,14 +259,14 @@ impl World {
     }
 
     /// Whether the transaction would write nothing.
-    pub fn is_silent(&self, build: impl FnOnce(&mut Tx) -> Result<()>) -> bool {
+    pub(crate) fn is_silent(&self, build: impl FnOnce(&mut Tx) -> Result<()>) -> bool {
         let mut tx = Tx::new(self.view());
         build(&mut tx).unwrap();
         tx.is_empty()
     }
 }
 
-pub fn detail(result: Result<impl std::fmt::Debug>) -> String {
+pub(crate) fn detail(result: Result<impl std::fmt::Debug>) -> String {
     let error: Error = result.unwrap_err();
     error.detail
 }

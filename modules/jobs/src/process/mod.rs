@@ -38,7 +38,6 @@ pub enum Site<'a> {
 /// What a placed process needs besides a node. Start from `default()` and set the fields that you need.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-#[non_exhaustive]
 pub struct Needs {
     /// The mounts of its volumes, by the volumes' names. Each process of the same name gets them in turn.
     pub volumes: BTreeMap<String, Mount>,

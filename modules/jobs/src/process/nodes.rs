@@ -19,11 +19,11 @@ use super::{ACTIVE, BY_SECRET, KEPT, PLACING, PROCESSES, Phase, Process};
 use crate::{records::CANCELS, step::shortened};
 
 /// Takes in the places that the placer has found. Its keys are job ids.
-pub const PLACE_KIND: &str = "jobs.place";
+pub(crate) const PLACE_KIND: &str = "jobs.place";
 /// Its keys are node ids.
-pub const NODES_KIND: &str = "jobs.nodes";
+pub(crate) const NODES_KIND: &str = "jobs.nodes";
 /// How often a node with active processes is checked for its loss.
-pub const CHECK_MS: u64 = 5000;
+pub(crate) const CHECK_MS: u64 = 5000;
 
 /// How many finished processes stay on a node. Their files count against no budget until they are removed.
 const FINISHED_KEPT: usize = 32;
@@ -32,7 +32,7 @@ const BATCH_MAX: usize = 200;
 /// The most bytes of processes that one transaction writes, about.
 const BATCH_BYTES_MAX: usize = 400 * 1024;
 
-pub fn place(cx: &Context, tx: &mut Tx, job: &str) -> Result<()> {
+pub(crate) fn place(cx: &Context, tx: &mut Tx, job: &str) -> Result<()> {
     let (view, mut changed, mut bytes) = (tx.view().clone(), 0, 0);
     let (specs, nodes) = (NodeSpecs::new(&view), cx.ports.nodes.get()?);
     for found in PROCESSES.by_index_behind(&view, PLACING, job, "") {
@@ -68,7 +68,7 @@ pub fn place(cx: &Context, tx: &mut Tx, job: &str) -> Result<()> {
     Ok(())
 }
 
-pub fn contribution(cx: &Context, view: &View, node: &NodeId) -> Result<NodeSpecPart> {
+pub(crate) fn contribution(cx: &Context, view: &View, node: &NodeId) -> Result<NodeSpecPart> {
     let mut part = NodeSpecPart::default();
     for index in [ACTIVE, KEPT] {
         for (_, row) in PROCESSES.by_index(view, index, node.as_str())? {
@@ -103,7 +103,7 @@ pub fn contribution(cx: &Context, view: &View, node: &NodeId) -> Result<NodeSpec
     Ok(part)
 }
 
-pub fn secret_users(tx: &mut Tx, tenant: &str, secret: &SecretRef) -> Result<SecretUsers> {
+pub(crate) fn secret_users(tx: &mut Tx, tenant: &str, secret: &SecretRef) -> Result<SecretUsers> {
     let mut users = SecretUsers::default();
     for (_, row) in tx.by_index(&PROCESSES, BY_SECRET, &format!("{tenant}/{}", secret.secret))? {
         users.by.insert(format!("job/{}", row.step.job));
@@ -113,7 +113,7 @@ pub fn secret_users(tx: &mut Tx, tenant: &str, secret: &SecretRef) -> Result<Sec
 }
 
 /// Takes in an agent's report. One that says nothing new leaves the transaction empty.
-pub fn take_in(cx: &Context, tx: &mut Tx, node: &NodeId, status: &NodeStatus) -> Result<()> {
+pub(crate) fn take_in(cx: &Context, tx: &mut Tx, node: &NodeId, status: &NodeStatus) -> Result<()> {
     let active = PROCESSES.by_index(tx.view(), ACTIVE, node.as_str())?;
     if active.is_empty() {
         return Ok(());
@@ -201,7 +201,7 @@ fn lose(cx: &Context, tx: &mut Tx, row: &mut Process, absence: Absence) -> Resul
 }
 
 /// Ends the processes of a lost node, and drops the oldest logs of a node that has too many.
-pub struct NodeWatch;
+pub(crate) struct NodeWatch;
 
 impl Reconciler for NodeWatch {
     fn name(&self) -> &'static str {

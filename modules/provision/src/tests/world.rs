@@ -28,15 +28,15 @@ use palisade_state::{Fence, Tx, memory::MemoryStore};
 use palisade_testing::{Bench, FakeSecrets, worker};
 use serde_json::{Value, json};
 
-pub const UUID: &str = "00112233-4455-6677-8899-aabbccddeeff";
+pub(crate) const UUID: &str = "00112233-4455-6677-8899-aabbccddeeff";
 // Created with the openssl commands of the guide.
-pub const KEY: &str = "MCowBQYDK2VwAyEARsFhuFw+cM8hPyyE85dO4iNyKebPhaaDN1UyCRQe0vA=";
-pub const SHA256: &str = "254eddf15d9534e3b20c55469077aa2f24f167aa4b897a36381d3e251e4829c2";
+pub(crate) const KEY: &str = "MCowBQYDK2VwAyEARsFhuFw+cM8hPyyE85dO4iNyKebPhaaDN1UyCRQe0vA=";
+pub(crate) const SHA256: &str = "254eddf15d9534e3b20c55469077aa2f24f167aa4b897a36381d3e251e4829c2";
 const SIGNATURE: &str =
     "37QB9ShswfwreEfvbGQvYTqi5viAvXdhyLNIfF44Oqb8EbUFPa2MXaIIT4Z02yJG4I8hLc7dKBYk3K2QonupCg==";
 
 /// Stands in for a required module, and may ship profiles.
-pub struct Stub(pub &'static str, pub Vec<Value>);
+pub(crate) struct Stub(pub &'static str, pub Vec<Value>);
 
 impl Module for Stub {
     fn name(&self) -> &'static str {
@@ -50,7 +50,7 @@ impl Module for Stub {
 
 /// The join tokens: each grant, the node that used it, and whether it is revoked.
 #[derive(Default)]
-pub struct Tokens(pub Mutex<Vec<(Grant, Option<NodeId>, bool)>>);
+pub(crate) struct Tokens(pub Mutex<Vec<(Grant, Option<NodeId>, bool)>>);
 
 impl Provisioning for Tokens {
     fn issue(&self, _: &Context, _: &mut Tx, grant: Grant) -> Result<String> {
@@ -79,7 +79,7 @@ impl Provisioning for Tokens {
 
 /// When the leader is replaced.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Kills {
+pub(crate) enum Kills {
     Never,
     /// In each run of a reconciler, before it commits.
     BeforeCommit,
@@ -105,7 +105,7 @@ impl Http for Transport {
     }
 }
 
-pub struct World {
+pub(crate) struct World {
     pub bench: Bench,
     pub registry: Registry,
     pub bmc: Arc<Emulator<Redfish>>,
@@ -126,7 +126,7 @@ pub struct World {
     transport: Arc<Transport>,
 }
 
-pub fn image(name: &str, tenant: &str) -> Value {
+pub(crate) fn image(name: &str, tenant: &str) -> Value {
     json!({
         "name": name, "tenant": tenant, "url": "https://images.test/a.raw", "sha256": SHA256,
         "signature": SIGNATURE, "signer": "release",
@@ -135,7 +135,7 @@ pub fn image(name: &str, tenant: &str) -> Value {
 
 impl World {
     /// The machine, the signer `release`, the image `debian` and the profile `worker` belong to `tenant`.
-    pub fn new(tenant: &'static str) -> Self {
+    pub(crate) fn new(tenant: &'static str) -> Self {
         let clock = VirtualClock::default();
         let time = clock.clone();
         let bmc = Emulator::new(Redfish::new(UUID, 3000), move || time.ms());
@@ -206,16 +206,16 @@ impl World {
     }
 
     #[track_caller]
-    pub fn call(&self, method: &str, input: Value) -> Value {
+    pub(crate) fn call(&self, method: &str, input: Value) -> Value {
         self.bench.call(method, input).unwrap()
     }
 
     /// Calls a method on something of the world's tenant.
-    pub fn on(&self, method: &str, name: &str) -> Result<Value> {
+    pub(crate) fn on(&self, method: &str, name: &str) -> Result<Value> {
         self.bench.call(method, json!({"name": name, "tenant": self.tenant}))
     }
 
-    pub fn start(&self, profile: &str) -> Result<Value> {
+    pub(crate) fn start(&self, profile: &str) -> Result<Value> {
         let input =
             json!({"name": "m", "tenant": self.tenant, "profile": profile, "eraseDisk": true});
         self.bench.call("workflows.start", input)
@@ -225,23 +225,27 @@ impl World {
         self.bench.call("workflows.get", json!({"name": "m"})).ok()
     }
 
-    pub fn machine_state(&self) -> Value {
+    pub(crate) fn machine_state(&self) -> Value {
         self.call("metal.get", json!({"name": "m"}))["state"].clone()
     }
 
-    pub fn section(&self) -> Section {
+    pub(crate) fn section(&self) -> Section {
         let spec = node_spec::read(&self.bench.view(), self.site.as_str()).unwrap();
         serde_json::from_value(json!(spec.unwrap_or_default().spec.site)).unwrap()
     }
 
     /// What the BMC and the site have done.
-    pub fn effects(&self) -> (String, String) {
+    pub(crate) fn effects(&self) -> (String, String) {
         let commands = self.commands.borrow();
         let kinds: Vec<&str> = commands.iter().map(|one| &one.kind["site.".len()..]).collect();
         (self.bmc.api().accepted.join(" "), kinds.join(" "))
     }
 
-    pub fn run_until(&self, what: &str, mut is_reached: impl FnMut(&Value) -> bool) -> Value {
+    pub(crate) fn run_until(
+        &self,
+        what: &str,
+        mut is_reached: impl FnMut(&Value) -> bool,
+    ) -> Value {
         for _ in 0..1000 {
             self.settle();
             let workflow = self.workflow().unwrap_or_default();
@@ -254,19 +258,19 @@ impl World {
         panic!("never {what}: {:?}", self.workflow());
     }
 
-    pub fn run_to_step(&self, step: &str) {
+    pub(crate) fn run_to_step(&self, step: &str) {
         self.run_until(step, |workflow| workflow["message"].as_str().unwrap().starts_with(step));
     }
 
     /// Runs the workflow to its end, and returns its state and message.
-    pub fn finish(&self) -> String {
+    pub(crate) fn finish(&self) -> String {
         let workflow = self.run_until("ended", |workflow| workflow["state"] != "running");
         assert!(self.section().boot.listed().is_empty(), "PROV-3");
         let words = ["state", "message"].map(|field| workflow[field].as_str().unwrap());
         words.join(" ").trim().to_owned()
     }
 
-    pub fn settle(&self) {
+    pub(crate) fn settle(&self) {
         let is_idle = |_| self.reconcile() == 0 && !self.serve();
         assert!((0..1000).any(is_idle), "the cluster never settles");
     }

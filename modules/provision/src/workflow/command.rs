@@ -42,7 +42,7 @@ pub fn kinds() -> Vec<CommandKind> {
 /// A step's memo.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-pub struct Attempts {
+pub(crate) struct Attempts {
     /// Attempts that failed.
     pub failed: u32,
     /// The log index that the transaction which sent the current attempt had read.
@@ -54,7 +54,7 @@ pub struct Attempts {
 }
 
 /// What a poll has found.
-pub enum Polled<T> {
+pub(crate) enum Polled<T> {
     Waiting,
     /// An attempt failed, and a later poll sends the next.
     Retrying,
@@ -63,7 +63,7 @@ pub enum Polled<T> {
 }
 
 /// Sends the current attempt unless it was sent, and reads its result. The command's own limits are the deadline.
-pub fn poll(
+pub(crate) fn poll(
     step: &mut Step<'_>,
     tx: &mut Tx,
     workflow: &mut Workflow,
@@ -117,6 +117,6 @@ pub fn poll(
     Ok(Polled::Retrying)
 }
 
-pub fn decode<T: DeserializeOwned>(data: Value) -> Result<T> {
+pub(crate) fn decode<T: DeserializeOwned>(data: Value) -> Result<T> {
     from_value(&data).map_err(Error::internal)
 }

@@ -26,7 +26,7 @@ const KIND: &str = "provision";
 const KEPT_MS: u64 = 30 * 24 * 60 * 60 * 1000;
 
 /// The latest workflow of each machine, by the machine's name.
-pub const WORKFLOWS: Table<String, Workflow> = Table::new(
+pub(crate) const WORKFLOWS: Table<String, Workflow> = Table::new(
     "provision_workflows",
     &[Index {
         name: "listed",
@@ -52,7 +52,7 @@ enum State {
 /// A workflow. It keeps its own copy of the profile and the image, so that later changes do not affect it.
 #[derive(Clone, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub struct Workflow {
+pub(crate) struct Workflow {
     machine: String,
     pub tenant: String,
     /// Its job's id, which is also its id at the site.
@@ -86,7 +86,7 @@ struct Progress {
 }
 
 impl Workflow {
-    pub fn for_site(&self) -> palisade_site::Machine {
+    pub(crate) fn for_site(&self) -> palisade_site::Machine {
         palisade_site::Machine {
             workflow: self.job.clone(),
             uuid: self.uuid.clone(),
@@ -137,7 +137,7 @@ impl Workflow {
 }
 
 /// Cancels and removes the workflows of a deleted tenant.
-pub fn abort_all(cx: &Context, tx: &mut Tx, tenant: &str) -> Result<Sweep> {
+pub(crate) fn abort_all(cx: &Context, tx: &mut Tx, tenant: &str) -> Result<Sweep> {
     let (machines, left) = rows_of(tx.view(), &WORKFLOWS, |row| row.tenant == tenant)?;
     for machine in machines {
         let Some(mut row) = tx.get(&WORKFLOWS, &machine)? else { continue };
@@ -151,7 +151,7 @@ pub fn abort_all(cx: &Context, tx: &mut Tx, tenant: &str) -> Result<Sweep> {
 }
 
 /// Finishes a workflow whose job has ended, and removes old records.
-pub struct Finisher;
+pub(crate) struct Finisher;
 
 fn finish_if_ended(cx: &Context, tx: &mut Tx, machine: &str) -> Result<()> {
     let Some(mut row) = tx.get(&WORKFLOWS, &machine.to_owned())? else { return Ok(()) };

@@ -37,7 +37,7 @@ const STEPS: [(&str, &str, Poll); 9] = [
     ("provision.join", "waiting for the node", join),
 ];
 
-pub fn plan(machine: &str) -> Vec<StepSpec> {
+pub(crate) fn plan(machine: &str) -> Vec<StepSpec> {
     let mut steps: Vec<StepSpec> = vec![];
     for (kind, ..) in STEPS {
         let step = StepSpec::new(kind.trim_start_matches("provision."), kind).on(machine);

@@ -22,7 +22,7 @@ const PATH_BYTES_MAX: usize = 255;
 const MESH_ONLY: &str = "needs `scope: mesh`";
 
 /// Bytes of a setting's value, and of one contribution.
-pub const VALUE_BYTES_MAX: usize = 4096;
+pub(crate) const VALUE_BYTES_MAX: usize = 4096;
 
 fn check_name(problems: &mut Problems, at: String, name: &str) {
     if !is_name(name) {

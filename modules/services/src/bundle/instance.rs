@@ -10,23 +10,23 @@ use serde::Serialize;
 
 use crate::digest;
 
-pub const DRIVER: &str = "process";
+pub(crate) const DRIVER: &str = "process";
 
 /// No minted id has this character after its prefix.
 const MARK: &str = "_b";
 
 /// An id that depends only on `identity`.
-pub fn id(identity: &impl Serialize) -> Result<InstanceId> {
+pub(crate) fn id(identity: &impl Serialize) -> Result<InstanceId> {
     let text = format!("{}{MARK}{:.25}", InstanceId::PREFIX, digest(identity)?);
     InstanceId::parse(&text).ok_or_else(|| Error::internal(format!("{text} is not an instance id")))
 }
 
-pub fn is_ours(id: &InstanceId) -> bool {
+pub(crate) fn is_ours(id: &InstanceId) -> bool {
     id.as_str().strip_prefix(InstanceId::PREFIX).is_some_and(|rest| rest.starts_with(MARK))
 }
 
 /// A process that is always restarted, with the defaults of a workload.
-pub fn spec(id: InstanceId, bundle: &str, name: &str, command: Vec<String>) -> InstanceSpec {
+pub(crate) fn spec(id: InstanceId, bundle: &str, name: &str, command: Vec<String>) -> InstanceSpec {
     InstanceSpec {
         id,
         name: format!("{bundle}.{name}"),

@@ -32,7 +32,7 @@ use crate::{
 
 /// Changes that are not stored.
 #[derive(Default)]
-pub struct Preview {
+pub(crate) struct Preview {
     /// Replaces the bundle of its name.
     pub bundle: Option<Bundle>,
     /// Replaces the assignment of its key.
@@ -41,14 +41,14 @@ pub struct Preview {
     pub unassign: Option<String>,
 }
 
-pub struct Resolution {
+pub(crate) struct Resolution {
     /// The bundles of the first pass, each with the bundle that it was installed for.
     pub selected: BTreeMap<String, Option<String>>,
     pub outcome: Result<Resolved, String>,
 }
 
 /// A tenant's agent chooses its own labels, so no selector matches its node.
-pub fn matches(assignment: &Assignment, node: &Node) -> bool {
+pub(crate) fn matches(assignment: &Assignment, node: &Node) -> bool {
     match &assignment.node {
         Some(id) => *id == node.id,
         None => {
@@ -183,7 +183,7 @@ fn fitting(reader: &Reader, resolved: Resolved) -> Result<Result<Resolved, Strin
 }
 
 /// Runs both passes. If the first one succeeds, it leaves the node's offers in the reader.
-pub fn resolve(reader: &mut Reader, preview: &Preview) -> Result<Resolution> {
+pub(crate) fn resolve(reader: &mut Reader, preview: &Preview) -> Result<Resolution> {
     let (view, node) = (reader.view, reader.node);
     let only = |outcome| Ok(Resolution { selected: BTreeMap::new(), outcome });
     let assignments = assignments(view, node, preview)?;

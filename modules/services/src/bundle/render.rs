@@ -22,10 +22,10 @@ use crate::{
 };
 
 /// Bytes of a declaration at most. The node's workloads may leave less.
-pub const DECLARATION_BYTES_MAX: usize = 384 * 1024;
+pub(crate) const DECLARATION_BYTES_MAX: usize = 384 * 1024;
 
 /// The provider of a mesh requirement.
-pub struct Source {
+pub(crate) struct Source {
     pub provider: Provider,
     pub pinned: bool,
     pub endpoints: Vec<Endpoint>,
@@ -36,7 +36,7 @@ pub struct Source {
 
 /// What a node takes from elsewhere.
 #[derive(Default)]
-pub struct Mesh {
+pub(crate) struct Mesh {
     /// By provision: its provider, or why there is none.
     pub sources: BTreeMap<String, Result<Source, String>>,
     /// By receiving bundle and provision.
@@ -44,7 +44,7 @@ pub struct Mesh {
 }
 
 #[derive(Debug, Default, PartialEq, serde::Serialize)]
-pub struct Resolved {
+pub(crate) struct Resolved {
     pub declaration: Declaration,
     pub bindings: Vec<Binding>,
     pub credentials: BTreeMap<String, Credential>,
@@ -52,11 +52,11 @@ pub struct Resolved {
 
 /// The paths that are taken, each with its bundle. Case is ignored, because some file systems ignore it.
 #[derive(Default)]
-pub struct Paths(BTreeMap<String, (String, String)>);
+pub(crate) struct Paths(BTreeMap<String, (String, String)>);
 
 impl Paths {
     /// Fails with the bundle and path of a file that is at, above or below this one.
-    pub fn claim(&mut self, bundle: &str, path: &str) -> Result<(), (String, String)> {
+    pub(crate) fn claim(&mut self, bundle: &str, path: &str) -> Result<(), (String, String)> {
         let (key, below) = (path.to_lowercase(), format!("{}/", path.to_lowercase()));
         let mut above = below.match_indices('/').filter_map(|(at, _)| self.0.get(&below[..at]));
         let inside = self.0.range(below.clone()..).next().filter(|(k, _)| k.starts_with(&below));
@@ -109,7 +109,7 @@ struct Renderer<'a> {
     bytes: usize,
 }
 
-pub fn render(node: &Node, selection: &Selection, mesh: &Mesh) -> Result<Resolved, String> {
+pub(crate) fn render(node: &Node, selection: &Selection, mesh: &Mesh) -> Result<Resolved, String> {
     let (received, resolved) = (mesh.received.clone(), Resolved::default());
     let mut renderer = Renderer { node, selection, mesh, received, resolved, bytes: 0 };
     for (name, entry) in &selection.bundles {
@@ -135,7 +135,7 @@ pub fn render(node: &Node, selection: &Selection, mesh: &Mesh) -> Result<Resolve
     Ok(resolved)
 }
 
-pub fn too_large(limit: usize) -> String {
+pub(crate) fn too_large(limit: usize) -> String {
     format!(
         "the node's bundles need more than the {limit} bytes that its spec has left; make their files smaller"
     )

@@ -22,7 +22,7 @@ use crate::{
 const USE: &str = "compute:workloads:write";
 
 /// The secrets that a template refers to. One that does not parse is refused by the check.
-pub fn named_in(text: &str) -> impl Iterator<Item = &str> {
+pub(crate) fn named_in(text: &str) -> impl Iterator<Item = &str> {
     template::parse(text).into_iter().flatten().filter_map(|part| match part {
         Part::Secret(name) => Some(name),
         _ => None,
@@ -31,7 +31,7 @@ pub fn named_in(text: &str) -> impl Iterator<Item = &str> {
 
 impl Bundle {
     /// The secrets that it uses, each with the pointer of a use.
-    pub fn secrets(&self) -> BTreeMap<&str, String> {
+    pub(crate) fn secrets(&self) -> BTreeMap<&str, String> {
         let mut all = BTreeMap::new();
         for (name, program) in &self.instances {
             for (variable, value) in &program.env {
@@ -50,7 +50,7 @@ impl Bundle {
 }
 
 /// `SVC-6`: refuses a caller who may not use the cluster's secrets, if the bundle uses any.
-pub fn authorize(cx: &MethodContext, view: &View, bundle: &Bundle) -> Result<()> {
+pub(crate) fn authorize(cx: &MethodContext, view: &View, bundle: &Bundle) -> Result<()> {
     let Some(access) = cx.context.ports.access.filled().filter(|_| !bundle.secrets().is_empty())
     else {
         return Ok(());
@@ -65,7 +65,7 @@ pub fn authorize(cx: &MethodContext, view: &View, bundle: &Bundle) -> Result<()>
 }
 
 /// Refuses a bundle whose secrets its author or a node may not have.
-pub fn admit(cx: &MethodContext, tx: &mut Tx, bundle: &Bundle) -> Result<()> {
+pub(crate) fn admit(cx: &MethodContext, tx: &mut Tx, bundle: &Bundle) -> Result<()> {
     authorize(cx, tx.view(), bundle)?;
     let mut problems = Problems::default();
     for (name, at) in bundle.secrets() {
@@ -89,7 +89,7 @@ pub fn admit(cx: &MethodContext, tx: &mut Tx, bundle: &Bundle) -> Result<()> {
 }
 
 /// Gives an instance its secrets, and returns the options with which its agent expands the references to them.
-pub fn deliver(
+pub(crate) fn deliver(
     cx: &Context,
     view: &View,
     spec: &mut InstanceSpec,
@@ -102,13 +102,12 @@ pub fn deliver(
         spec.secret_env.insert(reference_key(name), secret_use(cx, view, "", name.clone())?);
     }
     spec.driver = with_options(DRIVER);
-    let mut options = Task::default();
-    options.expand = true;
+    let options = Task { expand: true, ..Default::default() };
     Ok(Some(options))
 }
 
 /// Adds the bundles that name a secret of the cluster, and the nodes that still run an instance with it.
-pub fn add_users(tx: &mut Tx, secret: &str, users: &mut SecretUsers) -> Result<()> {
+pub(crate) fn add_users(tx: &mut Tx, secret: &str, users: &mut SecretUsers) -> Result<()> {
     for (name, bundle) in tx.scan(&BUNDLES, &[])? {
         users.by.extend(bundle.secrets().contains_key(secret).then(|| format!("bundle/{name}")));
     }

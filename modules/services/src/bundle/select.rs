@@ -6,7 +6,7 @@ use super::spec::{Bundle, BundleRequirement, Provision, Scope};
 use crate::{records::Assignment, some_of};
 
 /// A bundle with its relations in full.
-pub struct Entry<'a> {
+pub(crate) struct Entry<'a> {
     pub bundle: &'a Bundle,
     pub provides: BTreeMap<String, Provision>,
     pub requires: BTreeMap<String, BundleRequirement>,
@@ -28,7 +28,7 @@ impl Entry<'_> {
 
 /// The bundles of a node.
 #[derive(Default)]
-pub struct Selection<'a> {
+pub(crate) struct Selection<'a> {
     pub bundles: BTreeMap<&'a str, Entry<'a>>,
     /// Those of them that provide each name.
     pub providers: BTreeMap<String, BTreeSet<&'a str>>,
@@ -104,7 +104,7 @@ fn unmet(node: &str, bundle: &str, name: &str, candidates: &Candidates) -> Strin
 }
 
 /// The assigned bundles and all that they require with scope `node`.
-pub fn select<'a>(
+pub(crate) fn select<'a>(
     node: &str,
     catalog: &'a [Bundle],
     assignments: &'a [Assignment],

@@ -12,7 +12,7 @@ use crate::records::Values;
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(deny_unknown_fields)]
-pub struct Bundle {
+pub(crate) struct Bundle {
     /// Its name. It always provides this name on its node.
     pub name: String,
     /// What else it provides.
@@ -46,7 +46,7 @@ pub struct Bundle {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(untagged)]
 #[schemars(rename = "StringOr{T}")]
-pub enum Short<T> {
+pub(crate) enum Short<T> {
     /// The short form.
     Text(String),
     /// The full form.
@@ -65,7 +65,7 @@ impl<T: Clone> Short<T> {
 /// Where a provider must be.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
-pub enum Scope {
+pub(crate) enum Scope {
     /// On the consumer's node, where it is installed if necessary.
     #[default]
     Node,
@@ -77,7 +77,7 @@ pub enum Scope {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(deny_unknown_fields)]
-pub struct Provision {
+pub(crate) struct Provision {
     /// Its name.
     pub name: String,
     /// Default: `node`.
@@ -95,7 +95,7 @@ pub struct Provision {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(deny_unknown_fields)]
-pub struct CredentialCommands {
+pub(crate) struct CredentialCommands {
     /// Makes the provider accept `$CREDENTIAL_USER` with `$CREDENTIAL_SECRET`.
     pub issue: Vec<String>,
     /// Makes the provider refuse `$CREDENTIAL_USER`.
@@ -106,7 +106,7 @@ pub struct CredentialCommands {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(deny_unknown_fields)]
-pub struct BundleRequirement {
+pub(crate) struct BundleRequirement {
     /// Its name.
     pub name: String,
     /// Default: `node`.
@@ -124,7 +124,7 @@ pub struct BundleRequirement {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(deny_unknown_fields)]
-pub struct BundleFile {
+pub(crate) struct BundleFile {
     /// Its text.
     pub content: String,
     /// Its permissions as octal digits in quotes. Default: `"0644"`.
@@ -137,7 +137,7 @@ pub struct BundleFile {
 
 impl BundleFile {
     /// Nothing if `mode` is invalid.
-    pub fn mode_bits(&self) -> Option<u32> {
+    pub(crate) fn mode_bits(&self) -> Option<u32> {
         let text = self.mode.as_deref().unwrap_or("644");
         let is_digits = matches!(text.len(), 3 | 4) && text.bytes().all(|b| b.is_ascii_digit());
         u32::from_str_radix(text, 8).ok().filter(|mode| is_digits && *mode <= 0o777)
@@ -148,7 +148,7 @@ impl BundleFile {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(deny_unknown_fields)]
-pub struct BundleReload {
+pub(crate) struct BundleReload {
     /// The program and its arguments.
     pub command: Vec<String>,
 }
@@ -157,7 +157,7 @@ pub struct BundleReload {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(deny_unknown_fields)]
-pub struct Program {
+pub(crate) struct Program {
     /// The program and its arguments.
     pub command: Vec<String>,
     /// Environment variables. `${secret:name}` is a secret of the cluster.
@@ -181,29 +181,29 @@ fn requirement(name: String) -> BundleRequirement {
 
 impl Bundle {
     /// The entries of `provides`.
-    pub fn listed_provisions(&self) -> impl Iterator<Item = Provision> {
+    pub(crate) fn listed_provisions(&self) -> impl Iterator<Item = Provision> {
         self.provides.iter().map(|one| one.full(provision))
     }
 
     /// The entries of `requires`.
-    pub fn listed_requirements(&self) -> impl Iterator<Item = BundleRequirement> {
+    pub(crate) fn listed_requirements(&self) -> impl Iterator<Item = BundleRequirement> {
         self.requires.iter().map(|one| one.full(requirement))
     }
 
     /// All that it provides, by name.
-    pub fn provisions(&self) -> BTreeMap<String, Provision> {
+    pub(crate) fn provisions(&self) -> BTreeMap<String, Provision> {
         let implied = self.receives.keys().chain([&self.name]).cloned().map(provision);
         implied.chain(self.listed_provisions()).map(|one| (one.name.clone(), one)).collect()
     }
 
     /// All that it requires, by name.
-    pub fn requirements(&self) -> BTreeMap<String, BundleRequirement> {
+    pub(crate) fn requirements(&self) -> BTreeMap<String, BundleRequirement> {
         let implied = self.contributes.keys().cloned().map(requirement);
         implied.chain(self.listed_requirements()).map(|one| (one.name.clone(), one)).collect()
     }
 
     /// The entries of `files`.
-    pub fn listed_files(&self) -> impl Iterator<Item = (&String, BundleFile)> {
+    pub(crate) fn listed_files(&self) -> impl Iterator<Item = (&String, BundleFile)> {
         let plain = |content| BundleFile { content, ..BundleFile::default() };
         self.files.iter().map(move |(path, file)| (path, file.full(plain)))
     }

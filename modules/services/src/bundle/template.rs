@@ -7,7 +7,7 @@ use serde_json::Value;
 const BYTES_MAX: usize = 128 * 1024;
 
 /// Finds the value of a reference, or says why it has none.
-pub type Lookup<'a> = dyn Fn(&str) -> Result<String, String> + 'a;
+pub(crate) type Lookup<'a> = dyn Fn(&str) -> Result<String, String> + 'a;
 
 /// Words joined by dots. No shell variable looks like that, so scripts need no escaping.
 fn is_reference(name: &str) -> bool {
@@ -18,14 +18,14 @@ fn is_reference(name: &str) -> bool {
     name.contains('.') && name.split('.').all(is_word)
 }
 
-pub fn expand(text: &str, lookup: &Lookup) -> Result<String, String> {
+pub(crate) fn expand(text: &str, lookup: &Lookup) -> Result<String, String> {
     expand_with(text, lookup, |_| {
         Err("a secret can only be in an instance's env, because files and commands are not private; write $${ for a literal ${".into())
     })
 }
 
 /// Expands all references but those to secrets, into a template for the agent.
-pub fn expand_for_agent(text: &str, lookup: &Lookup) -> Result<String, String> {
+pub(crate) fn expand_for_agent(text: &str, lookup: &Lookup) -> Result<String, String> {
     let mut template = String::new();
     // Escaped as a whole, because a `$` and a `{` may come from different values.
     let rest = expand_with(text, lookup, |(before, name)| {
@@ -66,7 +66,7 @@ fn expand_with(
 }
 
 /// Expands the strings in a value. They stay strings, whatever they hold.
-pub fn expand_value(value: &Value, lookup: &Lookup) -> Result<Value, String> {
+pub(crate) fn expand_value(value: &Value, lookup: &Lookup) -> Result<Value, String> {
     Ok(match value {
         Value::String(text) => expand(text, lookup)?.into(),
         Value::Array(items) => {

@@ -9,7 +9,7 @@ use crate::records::{Credential, OFFERS, Offer, Stage};
 
 /// A credential as its provider's state makes it; nothing if it is to be revoked and no provider is left to do that. One
 /// that is new and has no message is ready for its secret.
-pub fn next(cx: &Context, view: &View, row: &Credential) -> Result<Option<Credential>> {
+pub(crate) fn next(cx: &Context, view: &View, row: &Credential) -> Result<Option<Credential>> {
     match &row.provider.node {
         Some(node) => of_bundle(cx, view, row.clone(), node),
         None => of_workload(cx, view, row.clone()),

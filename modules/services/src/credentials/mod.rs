@@ -34,7 +34,7 @@ use crate::{
     wake,
 };
 
-pub const KIND: &str = "services.credentials";
+pub(crate) const KIND: &str = "services.credentials";
 const SECRET_PREFIX: &str = "credential.";
 
 /// Credentials that one transaction changes at most.
@@ -43,11 +43,16 @@ const BATCH_MAX: usize = 20;
 /// How soon a tenant that has too many secrets is tried again.
 const QUOTA_RETRY: Duration = Duration::from_secs(30);
 
-pub fn secret_of(id: &str) -> String {
+pub(crate) fn secret_of(id: &str) -> String {
     format!("{SECRET_PREFIX}{id}")
 }
 
-pub fn secret_use(cx: &Context, view: &View, tenant: &str, secret: String) -> Result<SecretUse> {
+pub(crate) fn secret_use(
+    cx: &Context,
+    view: &View,
+    tenant: &str,
+    secret: String,
+) -> Result<SecretUse> {
     let facts =
         cx.ports.secrets.get()?.facts(view, tenant, &SecretRef { secret: secret.clone() })?;
     let (version, revision) = facts.map_or((0, 0), |facts| (facts.version, facts.revision));
@@ -91,7 +96,11 @@ fn retire(tx: &mut Tx, id: &String, row: &Credential) -> Result<()> {
 }
 
 /// Starts to issue the credentials that a node lacks, and to revoke those that it no longer needs.
-pub fn converge(tx: &mut Tx, node: &NodeId, wanted: &BTreeMap<String, Credential>) -> Result<()> {
+pub(crate) fn converge(
+    tx: &mut Tx,
+    node: &NodeId,
+    wanted: &BTreeMap<String, Credential>,
+) -> Result<()> {
     let stored = CREDENTIALS.by_index(tx.view(), BY_NODE, node.as_str())?.into_iter();
     let stored: BTreeMap<String, Credential> = stored.map(|(id, row)| (id, row.value)).collect();
     let mut changes = Vec::new();
@@ -120,14 +129,14 @@ pub fn converge(tx: &mut Tx, node: &NodeId, wanted: &BTreeMap<String, Credential
 }
 
 /// Has the credentials checked whose commands run on a node that was removed, or whose offers have changed.
-pub fn provider_changed(tx: &mut Tx, node: &NodeId) -> Result<()> {
+pub(crate) fn provider_changed(tx: &mut Tx, node: &NodeId) -> Result<()> {
     let mut rows = CREDENTIALS.by_index(tx.view(), BY_PROVIDER, node.as_str())?;
     rows.retain(|(_, row)| row.value.node.is_none() || row.value.stage != Stage::Issued);
     rows.iter().try_for_each(|(id, _)| Ok(tx.enqueue(KIND, id)?))
 }
 
 /// A bundle's instance with its credentials, whose ids are given by variable; nothing until all of them are issued.
-pub fn deliver(
+pub(crate) fn deliver(
     cx: &Context,
     view: &View,
     mut spec: InstanceSpec,
@@ -173,7 +182,12 @@ fn command_of(id: &str, row: &Credential) -> Result<Option<InstanceSpec>> {
 }
 
 /// Adds the commands that a node runs as a provider.
-pub fn add_commands(cx: &Context, view: &View, node: &NodeId, to: &mut NodeSpecPart) -> Result<()> {
+pub(crate) fn add_commands(
+    cx: &Context,
+    view: &View,
+    node: &NodeId,
+    to: &mut NodeSpecPart,
+) -> Result<()> {
     let mut rows = CREDENTIALS.by_index(view, BY_PROVIDER, node.as_str())?;
     rows.retain(|(_, row)| matches!(row.value.stage, Stage::Issuing | Stage::Revoking));
     for (id, row) in slots::running(rows.into_iter().map(|(id, row)| (id, row.value)).collect()) {
@@ -196,7 +210,7 @@ pub fn add_commands(cx: &Context, view: &View, node: &NodeId, to: &mut NodeSpecP
 }
 
 /// Advances the credentials whose commands have exited on a provider's node, and times the others.
-pub fn observe(
+pub(crate) fn observe(
     cx: &Context,
     tx: &mut Tx,
     node: &NodeId,
@@ -236,7 +250,7 @@ pub fn observe(
     Ok(())
 }
 
-pub fn users(tx: &mut Tx, tenant: &str, secret: &SecretRef) -> Result<SecretUsers> {
+pub(crate) fn users(tx: &mut Tx, tenant: &str, secret: &SecretRef) -> Result<SecretUsers> {
     let mut users = SecretUsers::default();
     if let Some(id) = secret.secret.strip_prefix(SECRET_PREFIX)
         && let Some(row) = tx.get(&CREDENTIALS, &id.to_owned())?.filter(|row| row.tenant == tenant)
@@ -276,7 +290,7 @@ fn step(cx: &Context, tx: &mut Tx, id: &String) -> Result<Run> {
 
 /// Follows providers, seals the secrets of new credentials, ends commands that take too long, and drops the credentials
 /// that no provider is left to revoke. Its keys are their ids.
-pub struct Seal;
+pub(crate) struct Seal;
 
 impl Reconciler for Seal {
     fn name(&self) -> &'static str {

@@ -18,7 +18,7 @@ const FIRST_MINUTES: u64 = 1;
 const MINUTES_MAX: u64 = 60;
 
 /// Those of a node's waiting commands that run. Providers take turns, and commands that have failed come last.
-pub fn running(mut waiting: Vec<(String, Credential)>) -> Vec<(String, Credential)> {
+pub(crate) fn running(mut waiting: Vec<(String, Credential)>) -> Vec<(String, Credential)> {
     let failures = |row: &Credential| (!row.message.is_empty(), row.timeouts);
     waiting.sort_by_key(|(_, row)| (failures(row), row.serial));
     let (mut turns, mut queue) = (BTreeMap::new(), Vec::new());
@@ -38,13 +38,17 @@ fn minutes(row: &Credential) -> u64 {
 }
 
 /// The deadline of a command that its node reports.
-pub fn deadline(view: &View, row: &Credential, instance: InstanceId) -> Deadline {
+pub(crate) fn deadline(view: &View, row: &Credential, instance: InstanceId) -> Deadline {
     let known = row.deadline.clone().filter(|known| known.instance == instance);
     known.unwrap_or(Deadline { instance, at_ms: view.clock().now_ms + minutes(row) * 60_000 })
 }
 
 /// Ends the attempt of the instance `current` if its time is up. Otherwise returns the time that it has left.
-pub fn expire(row: &mut Credential, current: Option<&InstanceId>, now_ms: u64) -> Option<Duration> {
+pub(crate) fn expire(
+    row: &mut Credential,
+    current: Option<&InstanceId>,
+    now_ms: u64,
+) -> Option<Duration> {
     row.deadline.take_if(|deadline| Some(&deadline.instance) != current);
     let left_ms = row.deadline.as_ref()?.at_ms.saturating_sub(now_ms);
     if left_ms > 0 {

@@ -20,7 +20,7 @@ use crate::{
 };
 
 /// Its keys are `<tenant>/<workload>`.
-pub const KIND: &str = "services.workload-credentials";
+pub(crate) const KIND: &str = "services.workload-credentials";
 
 type Rows = BTreeMap<String, Credential>;
 
@@ -30,7 +30,7 @@ fn stored(view: &View, tenant: &str, name: &str) -> Result<Rows> {
 }
 
 /// Whether the workload of a key has or issues a credential.
-pub fn is_party(view: &View, key: &str) -> bool {
+pub(crate) fn is_party(view: &View, key: &str) -> bool {
     let has = |index| CREDENTIALS.by_index_behind(view, index, key, "").next().is_some();
     has(BY_CONSUMER) || has(BY_ISSUER)
 }
@@ -45,7 +45,7 @@ fn serves(row: &Credential, wanted: &RequiresEntry) -> bool {
 }
 
 /// The id of the credential that a workload's instances may use for a requirement.
-pub fn usable(
+pub(crate) fn usable(
     view: &View,
     tenant: &str,
     name: &str,
@@ -67,7 +67,7 @@ fn chosen(view: &View, tenant: &str, name: &str) -> Result<BTreeMap<String, BTre
 }
 
 /// What a workload's credentials wait for, for its status.
-pub fn awaited(view: &View, tenant: &str, name: &str) -> Result<Vec<String>> {
+pub(crate) fn awaited(view: &View, tenant: &str, name: &str) -> Result<Vec<String>> {
     let rows = stored(view, tenant, name)?;
     let chosen = if rows.is_empty() { BTreeMap::new() } else { chosen(view, tenant, name)? };
     let line = |row: &Credential| {
@@ -136,7 +136,7 @@ fn converge(cx: &Context, tx: &mut Tx, key: &str) -> Result<()> {
 }
 
 /// Gives a workload the credentials that it asks for, and has those that it issues checked.
-pub struct Converge;
+pub(crate) struct Converge;
 
 impl Reconciler for Converge {
     fn name(&self) -> &'static str {

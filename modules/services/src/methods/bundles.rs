@@ -112,7 +112,7 @@ impl Check for Assign {
     }
 }
 
-pub fn all() -> Vec<Method> {
+pub(crate) fn all() -> Vec<Method> {
     let on = cluster("bundle", "bundle");
     vec![
         Method::listing("bundles", "list", READ, list)

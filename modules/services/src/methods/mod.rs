@@ -13,7 +13,7 @@ use serde_json::Value;
 const READ: &str = "compute:bundles:read";
 const WRITE: &str = "compute:bundles:write";
 
-pub fn all() -> Vec<Method> {
+pub(crate) fn all() -> Vec<Method> {
     [services::all(), bundles::all(), pins::all(), plans::all()].concat()
 }
 

@@ -62,7 +62,7 @@ impl Check for SetPin {
 
 impl Check for OnePin {}
 
-pub fn all() -> Vec<Method> {
+pub(crate) fn all() -> Vec<Method> {
     vec![
         Method::listing("pins", "list", READ, list)
             .summary("Lists pins.")

@@ -136,7 +136,7 @@ impl Check for PreviewPlan {
     }
 }
 
-pub fn all() -> Vec<Method> {
+pub(crate) fn all() -> Vec<Method> {
     let on = cluster("plan", "node");
     vec![
         Method::query("plans", "get", READ, get)

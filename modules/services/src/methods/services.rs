@@ -87,7 +87,7 @@ impl Check for ListServices {}
 impl Check for OneService {}
 impl Check for ListTargets {}
 
-pub fn all() -> Vec<Method> {
+pub(crate) fn all() -> Vec<Method> {
     const READ: &str = "compute:services:read";
     let on = |input: &Value| {
         let text = |field: &str| input[field].as_str().unwrap_or_default();

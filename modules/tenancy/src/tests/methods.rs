@@ -145,26 +145,6 @@ fn the_name_of_a_deleted_tenant_is_never_used_again() {
 }
 
 #[test]
-fn deleting_a_tenant_with_machines_requires_force() {
-    struct Machines;
-    impl crate::RemovalGuard for Machines {
-        fn at_stake(
-            &self,
-            _: &mut palisade_state::Tx,
-            _: &str,
-        ) -> palisade_contract::Result<Option<String>> {
-            Ok(Some("2 machines".to_owned()))
-        }
-    }
-    let world = World::new();
-    world.create("acme", json!({}));
-    world.cx.provide::<dyn crate::RemovalGuard>(std::sync::Arc::new(Machines)).unwrap();
-    let refused = world.call("tenants.remove", json!({"tenant": "acme"})).unwrap_err();
-    assert_eq!(refused.detail, "tenant acme has 2 machines, which would be deleted with it");
-    world.remove("acme");
-}
-
-#[test]
 fn deleting_a_tenant_with_workloads_requires_force() {
     let world = World::new();
     world.create("acme", json!({}));

@@ -4,7 +4,7 @@ use palisade_contract::{Code, Module, Severity, module::Run, tenants::Charging};
 use serde_json::json;
 
 use super::world::{WIDGETS, World, amounts};
-use crate::SWEEP_EVERY;
+use crate::sweep::SWEEP_EVERY;
 
 /// `TEN-7`
 #[test]

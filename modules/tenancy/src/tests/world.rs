@@ -23,12 +23,12 @@ use serde_json::{Value, json};
 
 use crate::{SWEEP_KIND, Tenancy};
 
-pub const WIDGETS: Table<String, String> = Table::new("widgets", &[]);
-pub const GADGETS: Table<String, String> = Table::new("gadgets", &[]);
+pub(crate) const WIDGETS: Table<String, String> = Table::new("widgets", &[]);
+pub(crate) const GADGETS: Table<String, String> = Table::new("gadgets", &[]);
 
 /// A module with two tables, whose values are names of tenants.
 #[derive(Default)]
-pub struct Things {
+pub(crate) struct Things {
     /// Makes its teardown step fail.
     pub fails: AtomicBool,
     /// It has something left that it cannot remove yet.
@@ -71,7 +71,7 @@ impl Module for Things {
     }
 }
 
-pub struct World {
+pub(crate) struct World {
     pub store: Arc<MemoryStore>,
     pub cx: Context,
     pub tenancy: Arc<Tenancy>,
@@ -79,19 +79,19 @@ pub struct World {
     pub registry: Registry,
 }
 
-pub fn amounts(instances: u64) -> Amounts {
+pub(crate) fn amounts(instances: u64) -> Amounts {
     Amounts { workloads: 1, instances, cpu_milli: 500 * instances, memory_bytes: instances << 20 }
 }
 
 impl World {
-    pub fn new() -> Self {
+    pub(crate) fn new() -> Self {
         let world = Self::unmigrated();
         world.migrate();
         world
     }
 
     /// A cluster before the tenancy migration.
-    pub fn unmigrated() -> Self {
+    pub(crate) fn unmigrated() -> Self {
         let (tenancy, things) = (Arc::new(Tenancy::default()), Arc::new(Things::default()));
         let registry = Registry::new(vec![tenancy.clone(), things.clone()]).unwrap();
         tenancy.bind(&registry);
@@ -103,17 +103,17 @@ impl World {
         world
     }
 
-    pub fn migrate(&self) {
+    pub(crate) fn migrate(&self) {
         for migration in self.tenancy.migrations() {
             self.commit(|tx| (migration.run)(tx)).unwrap();
         }
     }
 
-    pub fn beat(&self) {
+    pub(crate) fn beat(&self) {
         worker::beat(&self.store, "1", Role::Controllers, vec![]);
     }
 
-    pub fn advance(&self, time: Duration) {
+    pub(crate) fn advance(&self, time: Duration) {
         let mut left = u64::try_from(time.as_millis()).unwrap();
         while left > 0 {
             let step = left.min(3000);
@@ -123,19 +123,22 @@ impl World {
         }
     }
 
-    pub fn view(&self) -> View {
+    pub(crate) fn view(&self) -> View {
         self.store.view()
     }
 
-    pub fn commit<T: Send>(&self, build: impl FnMut(&mut Tx) -> Result<T> + Send) -> Result<T> {
+    pub(crate) fn commit<T: Send>(
+        &self,
+        build: impl FnMut(&mut Tx) -> Result<T> + Send,
+    ) -> Result<T> {
         palisade_testing::commit(&self.cx, build)
     }
 
-    pub fn call(&self, name: &str, input: Value) -> Result<Value> {
+    pub(crate) fn call(&self, name: &str, input: Value) -> Result<Value> {
         self.call_as(name, input, "")
     }
 
-    pub fn call_as(&self, name: &str, input: Value, tenant: &str) -> Result<Value> {
+    pub(crate) fn call_as(&self, name: &str, input: Value, tenant: &str) -> Result<Value> {
         let principal = Principal {
             name: "user/ada".to_owned(),
             roles: vec!["cluster-admin".to_owned()],
@@ -144,36 +147,42 @@ impl World {
         Call::new(&self.cx, &self.tenancy.methods(), name, input).by(&principal).send()
     }
 
-    pub fn create(&self, name: &str, quotas: Value) {
+    pub(crate) fn create(&self, name: &str, quotas: Value) {
         self.call("tenants.create", json!({"name": name, "quotas": quotas})).unwrap();
     }
 
-    pub fn remove(&self, name: &str) {
+    pub(crate) fn remove(&self, name: &str) {
         self.call("tenants.remove", json!({"tenant": name, "force": true})).unwrap();
     }
 
-    pub fn get(&self, name: &str) -> Value {
+    pub(crate) fn get(&self, name: &str) -> Value {
         self.call("tenants.get", json!({ "tenant": name })).unwrap()
     }
 
-    pub fn state(&self, name: &str) -> String {
+    pub(crate) fn state(&self, name: &str) -> String {
         self.get(name)["state"].as_str().unwrap().to_owned()
     }
 
-    pub fn charge(&self, tenant: &str, subject: &str, to: Amounts, how: Charging) -> Result<()> {
+    pub(crate) fn charge(
+        &self,
+        tenant: &str,
+        subject: &str,
+        to: Amounts,
+        how: Charging,
+    ) -> Result<()> {
         self.commit(|tx| self.cx.ports.charge(tx, tenant, subject, to, how))
     }
 
-    pub fn findings(&self) -> Vec<Finding> {
+    pub(crate) fn findings(&self) -> Vec<Finding> {
         self.tenancy.self_check(&self.cx, &self.view()).unwrap()
     }
 
-    pub fn events(&self) -> Vec<String> {
+    pub(crate) fn events(&self) -> Vec<String> {
         self.view().events(1).map(|(_, event)| event.kind.to_string()).collect()
     }
 
     /// Adds `count` rows to each table of `things`.
-    pub fn fill(&self, tenant: &str, count: usize) {
+    pub(crate) fn fill(&self, tenant: &str, count: usize) {
         self.commit(|tx| {
             for number in 0..count {
                 let key = format!("{tenant}-{number:04}");
@@ -186,7 +195,7 @@ impl World {
     }
 
     /// Runs the sweep for a tenant. `None` if it is not due.
-    pub fn sweep(&self, tenant: &str) -> Option<Result<Run>> {
+    pub(crate) fn sweep(&self, tenant: &str) -> Option<Result<Run>> {
         let view = self.view();
         let row = view.work(SWEEP_KIND, tenant)?;
         if row.due_ms > view.clock().now_ms {
@@ -213,7 +222,7 @@ impl World {
     }
 
     /// Sweeps until nothing is due.
-    pub fn settle(&self, tenant: &str) {
+    pub(crate) fn settle(&self, tenant: &str) {
         for _ in 0..100 {
             match self.sweep(tenant) {
                 None => return,

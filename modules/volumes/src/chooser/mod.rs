@@ -27,7 +27,6 @@ use crate::{
 
 /// What a restore of an app's newest backups brings back.
 #[derive(Clone, Debug, Default, Serialize, JsonSchema)]
-#[non_exhaustive]
 pub struct BackupPlan {
     /// The backup that each volume gets.
     pub volumes: Vec<PlannedBackup>,
@@ -38,7 +37,6 @@ pub struct BackupPlan {
 /// The backup that a volume gets.
 #[derive(Clone, Debug, Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
-#[non_exhaustive]
 pub struct PlannedBackup {
     /// The volume's name.
     pub name: String,

@@ -69,8 +69,7 @@ pub(super) fn advice(view: &View, volume: &VolumeRow) -> Result<String> {
 
 /// `VOL-9`: keeps the backups of older data from pushing out those of the newer.
 pub(crate) fn begin_lineage(cx: &Context, volume: &mut VolumeRow) {
-    let mut fresh = VolumeRow::default();
-    fresh.id = id::mint(&*cx.rt, "vol");
+    let fresh = VolumeRow { id: id::mint(&*cx.rt, "vol"), ..Default::default() };
     fresh.lineage().clone_into(&mut volume.upkeep.lineage);
 }
 

@@ -25,11 +25,12 @@ fn is_eligible(tx: &mut Tx, volume: &VolumeRow) -> Result<bool> {
 }
 
 fn member(volume: &VolumeRow) -> Member {
-    let mut member = Member::default();
-    member.name = volume.name.clone();
-    member.primary = volume.id.clone();
-    member.size_bytes_max = volume.upkeep.failover.and_then(|limits| limits.size_bytes_max);
-    member
+    Member {
+        name: volume.name.clone(),
+        primary: volume.id.clone(),
+        size_bytes_max: volume.upkeep.failover.and_then(|limits| limits.size_bytes_max),
+        ..Default::default()
+    }
 }
 
 /// Creates the pair of a volume that needs one, or wakes the pair of its group.

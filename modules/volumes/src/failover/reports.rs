@@ -108,16 +108,16 @@ fn record(pair: &mut PairRow, node: &NodeId, port: u16, report: &PairReport, now
 
 /// What to record of a report. It equals `before` unless something meaningful has changed.
 fn summary(before: Reported, report: &PairReport, now_ms: u64) -> Reported {
-    let mut after = Reported::default();
-    after.progress = report.progress;
-    after.round_term = report.round.map(|round| round.term);
-    after.lag = lag(before.lag, report, now_ms);
-    after.problem = match (&report.problem, before.problem) {
-        (Some(new), Some(old)) if new.kind == old.kind => Some(old),
-        (Some(new), _) => Some(Problem::new(new.kind, printable(&new.message))),
-        (None, _) => None,
-    };
-    after
+    Reported {
+        progress: report.progress,
+        round_term: report.round.map(|round| round.term),
+        lag: lag(before.lag, report, now_ms),
+        problem: match (&report.problem, before.problem) {
+            (Some(new), Some(old)) if new.kind == old.kind => Some(old),
+            (Some(new), _) => Some(Problem::new(new.kind, printable(&new.message))),
+            (None, _) => None,
+        },
+    }
 }
 
 fn lag(before: Lag, report: &PairReport, now_ms: u64) -> Lag {

@@ -31,18 +31,20 @@ pub(crate) fn add(view: &View, node: &NodeId, part: &mut NodeSpecPart) -> Result
 }
 
 fn pair(view: &View, row: &PairRow, role: Role) -> Result<Pair> {
-    let mut pair = Pair::default();
-    pair.term = row.term;
-    pair.role = role;
-    pair.phase = match row.stage {
-        Stage::Switch { attempt, .. } => Phase::Switch(attempt),
-        Stage::Takeover => Phase::Takeover,
-        _ => Phase::Steady,
-    };
-    pair.peer = if role == Role::Primary {
-        row.standby.as_ref().filter(|_| !row.is_alone).map(peer)
-    } else {
-        Some(peer(&row.primary))
+    let mut pair = Pair {
+        term: row.term,
+        role,
+        phase: match row.stage {
+            Stage::Switch { attempt, .. } => Phase::Switch(attempt),
+            Stage::Takeover => Phase::Takeover,
+            _ => Phase::Steady,
+        },
+        peer: if role == Role::Primary {
+            row.standby.as_ref().filter(|_| !row.is_alone).map(peer)
+        } else {
+            Some(peer(&row.primary))
+        },
+        ..Default::default()
     };
     if role == Role::Standby {
         pair.lease_limit = row.lease_limit;
@@ -54,18 +56,16 @@ fn pair(view: &View, row: &PairRow, role: Role) -> Result<Pair> {
 }
 
 fn peer(end: &End) -> Peer {
-    let mut peer = Peer::default();
-    peer.node = end.node.key();
-    peer.address = end.address.clone();
-    peer.port = end.port;
-    peer
+    Peer { node: end.node.key(), address: end.address.clone(), port: end.port }
 }
 
 fn member(view: &View, recorded: &pairs::Member, role: Role) -> Result<Member> {
-    let mut member = Member::default();
-    member.size_bytes_max = recorded.size_bytes_max;
-    member.volume = recorded.primary.clone();
-    member.peer_volume = recorded.standby.clone().unwrap_or_default();
+    let mut member = Member {
+        size_bytes_max: recorded.size_bytes_max,
+        volume: recorded.primary.clone(),
+        peer_volume: recorded.standby.clone().unwrap_or_default(),
+        ..Default::default()
+    };
     if role == Role::Standby {
         std::mem::swap(&mut member.volume, &mut member.peer_volume);
     }
@@ -79,18 +79,17 @@ fn member(view: &View, recorded: &pairs::Member, role: Role) -> Result<Member> {
         volume.id = id.clone();
         volume.set_role(volume_names::Role::Unsent);
 
-        let mut unsent = Unsent::default();
-        unsent.volume = id.clone();
-        unsent.label = label(&volume);
+        let unsent = Unsent { volume: id.clone(), label: label(&volume) };
         member.unsent = Some(unsent);
     }
     Ok(member)
 }
 
 fn label(volume: &VolumeRow) -> Label {
-    let mut label = Label::default();
-    label.name = volume.name.clone();
-    label.tenant = Some(volume.tenant.clone());
-    label.lineage = volume.lineage().to_owned();
-    label
+    Label {
+        name: volume.name.clone(),
+        tenant: Some(volume.tenant.clone()),
+        lineage: volume.lineage().to_owned(),
+        ..Default::default()
+    }
 }

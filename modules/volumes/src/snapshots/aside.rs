@@ -9,7 +9,6 @@ use super::{AppSnapshots, Local, Part};
 
 /// Volumes of one tenant that were set aside together.
 #[derive(Debug)]
-#[non_exhaustive]
 pub struct Aside<'a> {
     /// Their tenant.
     pub tenant: &'a str,

@@ -113,7 +113,6 @@ pub trait AppSnapshots: Send + Sync {
 /// One volume in a snapshot.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-#[non_exhaustive]
 pub struct Part {
     /// The volume's name.
     pub name: String,

@@ -25,7 +25,6 @@ use crate::{
 
 /// A volume that is to get the data of a part.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Replacement {
     /// The volume's name. In a clone, it differs from the part's.
     pub name: String,

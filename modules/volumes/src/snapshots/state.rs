@@ -10,7 +10,6 @@ const POLL_MS: u64 = 200;
 
 /// Whether the state's last backup has the specs that the volumes' backups need.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum StateBackup {
     /// It has them, or the cluster's backups are off.
     Current,

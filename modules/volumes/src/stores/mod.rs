@@ -49,7 +49,7 @@ pub(crate) struct StoreRow {
 
 impl StoreRow {
     /// Whether a node may get its credentials.
-    pub fn is_open_to(&self, node: &Node) -> bool {
+    pub(crate) fn is_open_to(&self, node: &Node) -> bool {
         self.nodes_of == node.tenant
     }
 

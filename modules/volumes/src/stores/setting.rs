@@ -32,7 +32,6 @@ const WOKEN_MAX: usize = 500;
 const STATE_KEY_DIGITS: usize = 64;
 
 /// Where the setting keeps the cluster's state. It holds secrets, and so has no `Debug`.
-#[non_exhaustive]
 pub struct StateStore {
     /// The store's URL.
     pub url: String,

@@ -108,7 +108,7 @@ fn drop_futile(scene: &mut Scene, needs: &mut Vec<Need>) {
 }
 
 /// Returns whether instances wait for machines that are on their way.
-pub fn grow(cx: &Context, tx: &mut Tx, scene: &mut Scene) -> Result<bool> {
+pub(crate) fn grow(cx: &Context, tx: &mut Tx, scene: &mut Scene) -> Result<bool> {
     let spec = scene.pool.spec.clone();
     let offers = records::account(tx, &spec.account)?.offers;
     let with_offer = |flavor: &Flavor| {

@@ -99,7 +99,7 @@ fn decide(cx: &Context, tx: &mut Tx, before: &PoolRow) -> Result<()> {
     Ok(())
 }
 
-pub async fn run(cx: &ReconcileContext, name: &str) -> Result<Run> {
+pub(crate) async fn run(cx: &ReconcileContext, name: &str) -> Result<Run> {
     let mut run = Run::Done;
     cx.commit(|tx| {
         let found = tx.get(&POOLS, &name.to_owned())?;

@@ -32,7 +32,7 @@ fn can_vacate(cx: &Context, tx: &Tx, node: Option<&NodeLoad>) -> Result<bool> {
     }
 }
 
-pub fn shrink(cx: &Context, tx: &mut Tx, scene: &mut Scene, is_short: bool) -> Result<()> {
+pub(crate) fn shrink(cx: &Context, tx: &mut Tx, scene: &mut Scene, is_short: bool) -> Result<()> {
     let now_ms = scene.now_ms;
     let since = |scene: &Scene, row: &MachineRow| {
         scene

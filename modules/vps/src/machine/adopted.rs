@@ -14,7 +14,7 @@ use crate::records::Adoption;
 /// Lists the files that identify an agent or a replica, whose binary and units an installation would replace.
 const FIND_PALISADE: &str = "ls -d /var/lib/palisade-agent/identity.json /var/lib/palisade/replica.toml 2>/dev/null || true";
 
-pub async fn step(job: &Job, adoption: &Adoption, call: &Call) -> Result<Outcome> {
+pub(crate) async fn step(job: &Job, adoption: &Adoption, call: &Call) -> Result<Outcome> {
     let cx = &job.connection.context;
     let machine = job.row.external.clone().unwrap_or_default();
     let id = &adoption.server_id;

@@ -25,7 +25,7 @@ const LOST_AFTER_MS: u64 = 60_000;
 const SETTLE_MS: u64 = 300_000;
 const BACKOFF_MAX_MS: u64 = 300_000;
 
-pub fn apply(
+pub(crate) fn apply(
     cx: &Context,
     tx: &mut Tx,
     job: &Job,
@@ -199,7 +199,7 @@ fn failed(
 }
 
 /// Gives up on a machine. It stays at the provider until it is deleted.
-pub fn fail(
+pub(crate) fn fail(
     cx: &Context,
     tx: &mut Tx,
     row: &mut MachineRow,

@@ -16,7 +16,7 @@ use crate::{
     records::{MACHINES, MachineRow},
 };
 
-pub enum Outcome {
+pub(crate) enum Outcome {
     /// The machine as it is now. `None`: it does not exist.
     Machine(Option<Machine>),
     Uuid(String),
@@ -148,7 +148,7 @@ async fn step(job: &Job, user_data: Result<Option<String>>, call: &Call) -> Resu
     }
 }
 
-pub async fn call(cx: &ReconcileContext, job: &Job) -> Result<Outcome> {
+pub(crate) async fn call(cx: &ReconcileContext, job: &Job) -> Result<Outcome> {
     let row = &job.row;
     let journal =
         RowJournal { cx: cx.clone(), row: row.clone(), notes: Mutex::new(row.notes.clone()) };

@@ -36,13 +36,13 @@ enum Step {
 }
 
 /// How the keys of this cluster's machines begin.
-pub fn key_prefix(view: &View) -> String {
+pub(crate) fn key_prefix(view: &View) -> String {
     let lineage = view.formation().map(|formation| formation.lineage.to_string());
     format!("{:.8x}-", Sha256::digest(lineage.unwrap_or_default()))
 }
 
 /// A record that is not stored yet. Without a name, it is named after its pool.
-pub fn new(
+pub(crate) fn new(
     cx: &Context,
     view: &View,
     pool: &PoolSpec,
@@ -65,7 +65,7 @@ pub fn new(
     }
 }
 
-pub fn insert(cx: &Context, tx: &mut Tx, row: &mut MachineRow) -> Result<()> {
+pub(crate) fn insert(cx: &Context, tx: &mut Tx, row: &mut MachineRow) -> Result<()> {
     let is_node_name =
         row.stage.is_some() && cx.ports.nodes.get()?.find_in(tx, &row.name)?.is_some();
     let namesake = tx.get(&MACHINES, &row.id())?;
@@ -92,7 +92,7 @@ fn poll_delay(row: &MachineRow, now_ms: u64) -> Duration {
     Duration::from_millis((now_ms.saturating_sub(row.since_ms) / 4).clamp(500, 30_000))
 }
 
-pub async fn run(clients: &Clients, cx: &ReconcileContext, id: &str) -> Result<Run> {
+pub(crate) async fn run(clients: &Clients, cx: &ReconcileContext, id: &str) -> Result<Run> {
     let mut planned = MachineAction::Rest;
     cx.commit(|tx| {
         // Releases the connection of an attempt that was not committed.

@@ -24,13 +24,13 @@ const ATTEMPTS_DEFAULT: u32 = 3;
 /// How long autoscaling keeps a machine whose node did not drain.
 const KEEP_MS: u64 = 3_600_000;
 
-pub enum MachineAction {
+pub(crate) enum MachineAction {
     Rest,
     Wait(Duration),
     Call(Box<Job>),
 }
 
-pub struct Job {
+pub(crate) struct Job {
     pub step: Step,
     /// The record as the plan left it.
     pub row: MachineRow,
@@ -43,7 +43,12 @@ pub struct Job {
     pub now_ms: u64,
 }
 
-pub fn plan(clients: &Clients, cx: &Context, tx: &mut Tx, id: &str) -> Result<MachineAction> {
+pub(crate) fn plan(
+    clients: &Clients,
+    cx: &Context,
+    tx: &mut Tx,
+    id: &str,
+) -> Result<MachineAction> {
     let Some(before) = tx.get(&MACHINES, &id.to_owned())? else { return Ok(MachineAction::Rest) };
     let mut row = before.clone();
     follow_join(cx, tx, &mut row)?;
@@ -129,7 +134,7 @@ fn follow_drain(cx: &Context, tx: &mut Tx, row: &mut MachineRow) -> Result<()> {
 }
 
 /// Removes the node and token of a machine that is gone, and ends its usage.
-pub fn release(cx: &Context, tx: &mut Tx, row: &MachineRow) -> Result<()> {
+pub(crate) fn release(cx: &Context, tx: &mut Tx, row: &MachineRow) -> Result<()> {
     if let Some(token) = &row.token {
         let provisioning = cx.service::<dyn Provisioning>()?;
         if let Some(node) = row.node.clone().or(provisioning.redeemed(tx, token)?) {
@@ -141,7 +146,7 @@ pub fn release(cx: &Context, tx: &mut Tx, row: &MachineRow) -> Result<()> {
 }
 
 /// `VPS-1`: removes the record of a machine that is gone.
-pub fn forget(cx: &Context, tx: &mut Tx, row: &MachineRow) -> Result<()> {
+pub(crate) fn forget(cx: &Context, tx: &mut Tx, row: &MachineRow) -> Result<()> {
     release(cx, tx, row)?;
     tx.delete(&MACHINES, &row.id())?;
     row.publish(tx, "machine.deleted");

@@ -195,7 +195,7 @@ fn list<'a>(
     Ok(records(&ACCOUNTS, view, after, |_, row| Some(Ok(show(row.value, row.stamp.modified_rev)))))
 }
 
-pub fn methods(clients: &Arc<Clients>) -> Vec<Method> {
+pub(crate) fn methods(clients: &Arc<Clients>) -> Vec<Method> {
     let (group, path, clients) = ("providerAccounts", "/provider-accounts/{name}", clients.clone());
     let apply = move |cx: &MethodContext, tx: &mut Tx, spec| apply(&clients, cx, tx, spec);
     let all = [

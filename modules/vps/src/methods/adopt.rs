@@ -126,7 +126,7 @@ fn adopt(
     show(tx.view(), row, 0)
 }
 
-pub fn method(clients: &Arc<Clients>) -> Method {
+pub(crate) fn method(clients: &Arc<Clients>) -> Method {
     let clients = clients.clone();
     let adopt = move |cx: &MethodContext, tx: &mut Tx, input| adopt(&clients, cx, tx, input);
     Method::mutation("providerPools", "adopt", MANAGE, adopt)

@@ -357,7 +357,7 @@ fn usage<'a>(
     }))
 }
 
-pub fn methods(clients: &Arc<Clients>) -> Vec<Method> {
+pub(crate) fn methods(clients: &Arc<Clients>) -> Vec<Method> {
     let (group, path) = ("machines", "/machines/{machine}");
     let (starter, stopper) = (clients.clone(), clients.clone());
     let start = move |cx: &MethodContext, tx: &mut Tx, input: OneMachine| {

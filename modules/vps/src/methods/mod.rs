@@ -18,7 +18,7 @@ use crate::clients::Clients;
 const READ: &str = "compute:providers:read";
 const MANAGE: &str = "compute:providers:manage";
 
-pub fn all(clients: &Arc<Clients>) -> Vec<Method> {
+pub(crate) fn all(clients: &Arc<Clients>) -> Vec<Method> {
     let mut all =
         [accounts::methods(clients), pools::methods(clients), machines::methods(clients)].concat();
     all.push(adopt::method(clients));

@@ -197,7 +197,7 @@ fn list<'a>(
     Ok(records(&POOLS, view, after, |_, row| Some(show(view, row.value, row.stamp.modified_rev))))
 }
 
-pub fn methods(clients: &Arc<Clients>) -> Vec<Method> {
+pub(crate) fn methods(clients: &Arc<Clients>) -> Vec<Method> {
     let (group, path, clients) = ("providerPools", "/provider-pools/{name}", clients.clone());
     let apply = move |cx: &MethodContext, tx: &mut Tx, spec| apply(&clients, cx, tx, spec);
     let all = [

@@ -22,7 +22,7 @@ use crate::{
 };
 
 #[derive(Default)]
-pub struct State {
+pub(crate) struct State {
     /// Versions of the secret `token` after the first.
     pub tokens: Vec<String>,
     /// Each join token, and whether it is revoked.
@@ -40,15 +40,15 @@ pub struct State {
 }
 
 #[derive(Default)]
-pub struct Fakes(Mutex<State>);
+pub(crate) struct Fakes(Mutex<State>);
 
 impl Fakes {
-    pub fn state(&self) -> MutexGuard<'_, State> {
+    pub(crate) fn state(&self) -> MutexGuard<'_, State> {
         self.0.lock().unwrap()
     }
 }
 
-pub struct Provide(pub Arc<Fakes>);
+pub(crate) struct Provide(pub Arc<Fakes>);
 
 impl Module for Provide {
     fn name(&self) -> &'static str {
@@ -187,7 +187,7 @@ impl Fleet for Fakes {
 }
 
 /// A runtime on which no time limit ever passes.
-pub struct Patient(pub Rt);
+pub(crate) struct Patient(pub Rt);
 
 impl Runtime for Patient {
     fn now(&self) -> Duration {

@@ -16,7 +16,6 @@ use crate::{
 
 /// Something that a spec uses, and that need not be its app's.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-#[non_exhaustive]
 pub enum Need {
     /// A secret.
     Secret(String),

@@ -27,7 +27,6 @@ use crate::{
 
 /// A workload as it is stored.
 #[derive(Clone, Debug)]
-#[non_exhaustive]
 pub struct Current {
     /// Its id.
     pub id: WorkloadId,
@@ -62,7 +61,6 @@ pub fn current(tx: &mut Tx, tenant: &str, name: &str) -> Result<Option<Current>>
 
 /// A spec that an app wants.
 #[derive(Clone, Debug)]
-#[non_exhaustive]
 pub struct Desired {
     /// The spec, under its full name.
     pub spec: WorkloadSpec,

@@ -7,7 +7,6 @@ use crate::{shared, spec::WorkloadSpec};
 
 /// The specs that an app has now, and those that are to replace all of them.
 #[derive(Clone, Copy, Debug)]
-#[non_exhaustive]
 pub struct Growth<'a> {
     present: &'a [WorkloadSpec],
     wanted: &'a [WorkloadSpec],

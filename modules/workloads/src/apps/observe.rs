@@ -22,7 +22,6 @@ use crate::{
 
 /// Why an up-to-date instance is down. The later ones are less likely to pass.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-#[non_exhaustive]
 pub enum Trouble {
     /// It has crashed, and will be restarted.
     Crashed,
@@ -34,7 +33,6 @@ pub enum Trouble {
 
 /// A workload and how its instances are.
 #[derive(Clone, Debug)]
-#[non_exhaustive]
 pub struct Observed {
     /// Its id.
     pub id: WorkloadId,

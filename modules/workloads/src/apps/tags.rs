@@ -23,7 +23,6 @@ const NODES_MAX: usize = 3;
 
 /// The tags that mean another image on the nodes than the one that runs.
 #[derive(Clone, Debug, Default, Serialize, JsonSchema)]
-#[non_exhaustive]
 pub struct MovedTags {
     /// The new digest of each such tag.
     pub images: BTreeMap<String, String>,

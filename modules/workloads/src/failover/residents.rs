@@ -13,7 +13,6 @@ use crate::{
 
 /// The instances of a node whose disk or container engine has failed.
 #[derive(Clone, Debug, Default)]
-#[non_exhaustive]
 pub struct Residents {
     /// The failure affects one with `failover`, and another node could run it.
     pub can_fail_over: bool,

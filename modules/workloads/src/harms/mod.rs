@@ -20,7 +20,6 @@ use crate::{
 
 /// A change of a workload's spec.
 #[derive(Clone, Debug)]
-#[non_exhaustive]
 pub struct SpecChange {
     /// The workload.
     pub id: WorkloadId,

@@ -31,7 +31,7 @@ use crate::{
 #[derive(Clone, Debug, PartialEq, Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(rename = "WorkloadChangeResult")]
-pub struct ChangeResponse {
+pub(crate) struct ChangeResponse {
     /// The workload.
     #[serde(flatten)]
     pub workload: WorkloadResponse,

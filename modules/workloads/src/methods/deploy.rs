@@ -29,7 +29,7 @@ use crate::{
     versions,
 };
 
-pub const ACTION: &str = "compute:workloads:deploy";
+pub(crate) const ACTION: &str = "compute:workloads:deploy";
 const TEMPLATE: &str = "deploy";
 const COMMIT: &str = "workload.commit";
 const FAN_OUT: &str = "workload.fanOut";
@@ -66,14 +66,14 @@ impl Check for DeployWorkload {
     }
 }
 
-pub fn method() -> Method {
+pub(crate) fn method() -> Method {
     Method::mutation("workloads", "deploy", ACTION, deploy)
         .summary("Submit a job that prepares a spec on its nodes, waits for approval, and then applies it.")
         .rest(Verb::Post, "/workloads/{workload}/deploy")
         .on(super::resource("workload"))
 }
 
-pub fn register(jobs: &Jobs) {
+pub(crate) fn register(jobs: &Jobs) {
     jobs.register(COMMIT, commit);
     jobs.register(super::undo::KIND, super::undo::run);
     jobs.register(FAN_OUT, follow);

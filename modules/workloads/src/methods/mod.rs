@@ -28,7 +28,7 @@ pub use warnings::WarningCode;
 #[derive(Clone, Debug, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 #[schemars(rename = "WorkloadSelector")]
-pub struct OneWorkload {
+pub(crate) struct OneWorkload {
     /// The ID or name.
     pub workload: String,
     /// The tenant that the resource must belong to.
@@ -41,7 +41,7 @@ impl Check for OneWorkload {}
 /// Input of `workloads.start` and `workloads.restart`.
 #[derive(Clone, Debug, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-pub struct StartWorkload {
+pub(crate) struct StartWorkload {
     /// The ID or name.
     pub workload: String,
     /// The tenant that the resource must belong to.
@@ -58,7 +58,7 @@ impl Check for StartWorkload {}
 #[derive(Clone, Debug, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 #[schemars(rename = "ScaleWorkload")]
-pub struct Scale {
+pub(crate) struct Scale {
     /// The ID or name.
     pub workload: String,
     /// The tenant that the resource must belong to.
@@ -74,7 +74,7 @@ impl Check for Scale {}
 /// Input of `workloads.list`.
 #[derive(Clone, Debug, Default, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-pub struct ListWorkloads {
+pub(crate) struct ListWorkloads {
     /// Return only this tenant's workloads.
     #[serde(default)]
     pub tenant: Option<String>,
@@ -88,7 +88,7 @@ impl Check for ListWorkloads {}
 /// Input of `instances.list`.
 #[derive(Clone, Debug, Default, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-pub struct ListInstances {
+pub(crate) struct ListInstances {
     /// Return only this tenant's instances.
     #[serde(default)]
     pub tenant: Option<String>,
@@ -106,7 +106,7 @@ impl Check for ListInstances {}
 #[derive(Clone, Debug, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 #[schemars(rename = "InstanceSelector")]
-pub struct OneInstance {
+pub(crate) struct OneInstance {
     /// The ID or name.
     pub instance: String,
     /// The tenant that the resource must belong to.
@@ -120,7 +120,7 @@ impl Check for OneInstance {}
 #[derive(Clone, Debug, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 #[schemars(rename = "GetInstanceLogs")]
-pub struct Logs {
+pub(crate) struct Logs {
     /// The ID or name.
     pub instance: String,
     /// The tenant that the resource must belong to.
@@ -148,7 +148,7 @@ impl Check for Logs {}
 #[derive(Clone, Debug, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 #[schemars(rename = "SignalInstance")]
-pub struct Signal {
+pub(crate) struct Signal {
     /// The ID or name.
     pub instance: String,
     /// The tenant that the resource must belong to.
@@ -165,7 +165,7 @@ impl Check for Signal {
 }
 
 /// The methods, in the order of their documentation.
-pub fn all() -> Vec<Method> {
+pub(crate) fn all() -> Vec<Method> {
     [
         workload_methods(),
         rollout_methods(),

@@ -38,7 +38,6 @@ const EXPLAINED_MAX: usize = 20;
 /// The effect of a change on a workload's instances, listed by name.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
-#[non_exhaustive]
 pub struct WorkloadPlan {
     /// Instances that are unchanged.
     pub stay: Vec<String>,
@@ -90,7 +89,7 @@ fn names<'a>(rows: impl Iterator<Item = &'a InstanceRow>) -> Vec<String> {
 ///
 /// # Errors
 /// A record cannot be read.
-pub fn of(
+pub(crate) fn of(
     call: &MethodContext,
     view: &View,
     before: Option<&WorkloadRow>,

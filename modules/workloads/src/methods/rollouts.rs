@@ -24,7 +24,7 @@ use crate::{
 #[derive(Clone, Debug, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 #[schemars(rename = "RollbackWorkload")]
-pub struct Rollback {
+pub(crate) struct Rollback {
     /// The workload ID or name.
     pub workload: String,
     /// The tenant that the resource must belong to.
@@ -41,7 +41,7 @@ impl Check for Rollback {}
 /// The retained versions of a workload.
 #[derive(Clone, Debug, PartialEq, Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
-pub struct WorkloadVersions {
+pub(crate) struct WorkloadVersions {
     /// Oldest first.
     pub items: Vec<WorkloadVersion>,
 }
@@ -49,7 +49,7 @@ pub struct WorkloadVersions {
 /// One version of a workload.
 #[derive(Clone, Debug, PartialEq, Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
-pub struct WorkloadVersion {
+pub(crate) struct WorkloadVersion {
     /// The version number.
     pub version: u64,
     #[serde(flatten)]

@@ -25,7 +25,6 @@ const HAS_WRITTEN: &str = "the new version may already have written to its volum
 
 /// The versions of a workload that one deploy has written.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Deployed {
     workload: WorkloadId,
     /// The version before them; 0 if the deploy has created the workload.
@@ -36,7 +35,6 @@ pub struct Deployed {
 
 /// How far the instances of a workload have followed a deploy.
 #[derive(Clone, Debug, Default)]
-#[non_exhaustive]
 pub struct Standing {
     /// A healthy instance runs the deploy's version.
     pub runs_new: bool,

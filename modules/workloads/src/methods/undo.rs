@@ -19,7 +19,6 @@ const POLL_MS: u64 = 500;
 
 /// How far a workload has come since it was taken back.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Recovery {
     /// It runs as it should, or has been removed.
     Done,

@@ -30,7 +30,7 @@ struct GetWorkloadVerdict {
 
 impl Check for GetWorkloadVerdict {}
 
-pub fn method() -> Method {
+pub(crate) fn method() -> Method {
     Method::query("workloads", "verdict", "compute:workloads:read", verdict)
         .summary(
             "Get whether a change of a workload is done, is still waiting or has failed, and why.",

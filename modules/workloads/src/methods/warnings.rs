@@ -7,7 +7,6 @@ use serde::Serialize;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(rename = "WorkloadWarningCode")]
-#[non_exhaustive]
 pub enum WarningCode {
     /// The replaced instances lose the files that are in no volume.
     DiscardsFiles,
@@ -49,13 +48,13 @@ impl Warnings {
         self.add_about(code, None, text);
     }
 
-    pub fn add_about(&mut self, code: WarningCode, volume: Option<String>, text: String) {
+    pub(crate) fn add_about(&mut self, code: WarningCode, volume: Option<String>, text: String) {
         self.texts.push(text);
         self.meanings.push(Meaning { code, volume });
     }
 
     /// Adds warnings that no program acts on.
-    pub fn add_others(&mut self, texts: impl IntoIterator<Item = String>) {
+    pub(crate) fn add_others(&mut self, texts: impl IntoIterator<Item = String>) {
         for text in texts {
             self.add(WarningCode::Other, text);
         }

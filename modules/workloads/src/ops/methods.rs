@@ -20,7 +20,7 @@ use crate::{
     versions,
 };
 
-pub const ACTION: &str = "compute:instances:operate";
+pub(crate) const ACTION: &str = "compute:instances:operate";
 /// The most instances in one operation.
 const INSTANCES_MAX: usize = 1000;
 /// The most children that one poll submits.
@@ -59,7 +59,7 @@ impl Check for OperateInstances {
     }
 }
 
-pub fn all() -> Vec<Method> {
+pub(crate) fn all() -> Vec<Method> {
     let method = |name: &'static str, summary| {
         Method::mutation(
             "instances",

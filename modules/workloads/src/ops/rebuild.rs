@@ -118,8 +118,10 @@ pub(super) fn prepare(
 /// `OPS-1`: what the node needs to tell whether it would refuse to start the image.
 fn image_check(row: &InstanceRow, spec: &WorkloadSpec) -> Result<String> {
     let task = &spec.task;
-    let mut check = ImageCheck::default();
-    check.owner = row.image_volumes_of().unwrap_or_else(|| row.id.key());
+    let mut check = ImageCheck {
+        owner: row.image_volumes_of().unwrap_or_else(|| row.id.key()),
+        ..Default::default()
+    };
     check.mounted.extend(task.mounts.iter().map(|mount| mount.path.clone()));
     check.mounted.extend(task.container.tmpfs.keys().cloned());
     check.mounted.extend(task.files.keys().chain(task.file_entries.keys()).cloned());
@@ -157,8 +159,7 @@ pub(crate) fn as_pull((run, options): &mut (InstanceSpec, Task)) {
     PULL_ONLY.clone_into(&mut run.driver);
     (run.command, run.env, run.files) = Default::default();
     run.secret_env.retain(|name, _| *name == *PULL_SECRET);
-    let mut only_image = Task::default();
-    only_image.container = options.container.take();
+    let only_image = Task { container: options.container.take(), ..Default::default() };
     *options = only_image;
 }
 

@@ -22,21 +22,21 @@ use crate::{
     versions,
 };
 
-pub const SET_WANTED: &str = "instance.setWanted";
-pub const SIGNAL: &str = "instance.signal";
-pub const DRAIN: &str = "instance.drain";
-pub const STOP_FOR_UPDATE: &str = "instance.stopForUpdate";
-pub const RECONCILE: &str = "instance.reconcile";
-pub const WRITE_CONFIG: &str = "instance.writeConfig";
-pub const PREPARE: &str = "instance.prepare";
-pub const SWAP: &str = "instance.swap";
-pub const INSTALL: &str = "instance.install";
-pub const FAN_OUT: &str = "instance.fanOut";
+pub(crate) const SET_WANTED: &str = "instance.setWanted";
+pub(crate) const SIGNAL: &str = "instance.signal";
+pub(crate) const DRAIN: &str = "instance.drain";
+pub(crate) const STOP_FOR_UPDATE: &str = "instance.stopForUpdate";
+pub(crate) const RECONCILE: &str = "instance.reconcile";
+pub(crate) const WRITE_CONFIG: &str = "instance.writeConfig";
+pub(crate) const PREPARE: &str = "instance.prepare";
+pub(crate) const SWAP: &str = "instance.swap";
+pub(crate) const INSTALL: &str = "instance.install";
+pub(crate) const FAN_OUT: &str = "instance.fanOut";
 /// The input of a [`STOP_FOR_UPDATE`] that the agent may undo.
-pub const RESUMABLE: &str = "resumable";
+pub(crate) const RESUMABLE: &str = "resumable";
 
 /// The steps for one instance, each after the one before.
-pub struct Chain<'a> {
+pub(crate) struct Chain<'a> {
     row: &'a InstanceRow,
     /// Whether the instance leaves service discovery some time before it stops.
     is_graceful: bool,
@@ -47,7 +47,7 @@ pub struct Chain<'a> {
 
 impl<'a> Chain<'a> {
     /// A chain that starts once the step `after` has succeeded.
-    pub fn new(
+    pub(crate) fn new(
         view: &View,
         row: &'a InstanceRow,
         workload: &WorkloadRow,
@@ -81,7 +81,7 @@ impl<'a> Chain<'a> {
     }
 
     /// It takes no lease, but one of the node's build slots.
-    pub fn prepare(self, name: &str, version: u64) -> Self {
+    pub(crate) fn prepare(self, name: &str, version: u64) -> Self {
         let slot =
             format!("build/{}", self.row.node().map(|node| node.as_str()).unwrap_or_default());
         let step = self.step(name, PREPARE).slot(slot, self.build_slots).input(version.into());
@@ -96,61 +96,61 @@ impl<'a> Chain<'a> {
         }
     }
 
-    pub fn want(self, wanted: &str) -> Self {
+    pub(crate) fn want(self, wanted: &str) -> Self {
         self.leased("set-wanted", SET_WANTED, wanted)
     }
 
-    pub fn reconcile(self) -> Self {
+    pub(crate) fn reconcile(self) -> Self {
         self.leased("reconcile", RECONCILE, ())
     }
 
     /// As [`Chain::reconcile`], but it succeeds only if the instance is then healthy, even if it was already started.
-    pub fn start(self) -> Self {
+    pub(crate) fn start(self) -> Self {
         self.leased("reconcile", RECONCILE, "healthy")
     }
 
-    pub fn stop(self) -> Self {
+    pub(crate) fn stop(self) -> Self {
         self.want("offline").quiesce().reconcile()
     }
 
     /// Stops the process until the job ends or reconciles it.
-    pub fn pause(self) -> Self {
+    pub(crate) fn pause(self) -> Self {
         self.quiesce().leased("stop-for-update", STOP_FOR_UPDATE, ())
     }
 
     /// As [`Chain::pause`], or until its agent has lost the control plane.
-    pub fn pause_resumably(self) -> Self {
+    pub(crate) fn pause_resumably(self) -> Self {
         self.quiesce().leased("stop-for-update", STOP_FOR_UPDATE, RESUMABLE)
     }
 
-    pub fn restart(self) -> Self {
+    pub(crate) fn restart(self) -> Self {
         self.want("up").pause_resumably().reconcile()
     }
 
-    pub fn rebuild(self, version: u64) -> Self {
+    pub(crate) fn rebuild(self, version: u64) -> Self {
         let swapped = self.prepare("prepare", version).pause_resumably().leased("swap", SWAP, ());
         let last = swapped.step("reconcile", RECONCILE).leased();
         swapped.push(last, Edge::AfterAny)
     }
 
-    pub fn update(self, version: u64) -> Self {
+    pub(crate) fn update(self, version: u64) -> Self {
         let first = self.step("write-config", WRITE_CONFIG).input(version.into());
         self.push(first, Edge::AfterOk).rebuild(version)
     }
 
-    pub fn spawn(self) -> Self {
+    pub(crate) fn spawn(self) -> Self {
         let version = self.row.version;
         self.prepare("create", version).leased("write-config", INSTALL, ()).reconcile()
     }
 
     /// The job of this chain alone.
-    pub fn job(self, template: &'static str) -> Result<JobRequest> {
+    pub(crate) fn job(self, template: &'static str) -> Result<JobRequest> {
         job(template, &self.row.name, self.steps, std::slice::from_ref(self.row))
     }
 }
 
 /// A job on instances of one tenant. Its end wakes their reconcilers, which release their leases.
-pub fn job(
+pub(crate) fn job(
     template: &'static str,
     subject: &str,
     steps: Vec<StepSpec>,

@@ -27,7 +27,7 @@ struct Difference {
 }
 
 /// An instance that can move to the newest version.
-pub struct Adoptable {
+pub(crate) struct Adoptable {
     pub id: InstanceId,
     /// Its allocation is resized where it is.
     pub resizes: bool,
@@ -35,7 +35,7 @@ pub struct Adoptable {
 
 /// The live instances of older versions whose processes would see no difference in the newest version, or only
 /// other CPU and memory.
-pub fn adoptable<'a>(
+pub(crate) fn adoptable<'a>(
     cluster: &dyn Cluster,
     (workload, rollout): (&WorkloadRow, Option<&RolloutRow>),
     rows: impl IntoIterator<Item = &'a InstanceRow>,

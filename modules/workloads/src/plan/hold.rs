@@ -17,7 +17,7 @@ use crate::{
 
 /// A step on hold. `step.create` counts new canaries.
 #[derive(Debug, Default)]
-pub struct HeldStep {
+pub(crate) struct HeldStep {
     /// What to do.
     pub step: Step,
     /// Instances to create from the last good version.
@@ -25,13 +25,13 @@ pub struct HeldStep {
 }
 
 /// How many canaries a rollout runs until it is promoted. 0 if it needs no promotion.
-pub fn canaries(workload: &WorkloadRow, rollout: &RolloutRow) -> usize {
+pub(crate) fn canaries(workload: &WorkloadRow, rollout: &RolloutRow) -> usize {
     let spec = &workload.spec;
     if rollout.promoted { 0 } else { spec.canaries().min(spec.count) as usize }
 }
 
 /// Whether a rollout must not replace instances now.
-pub fn is_held(workload: &WorkloadRow, rollout: &RolloutRow) -> bool {
+pub(crate) fn is_held(workload: &WorkloadRow, rollout: &RolloutRow) -> bool {
     (rollout.paused || rollout.halt.is_some() || canaries(workload, rollout) > 0)
         && !planted::named("replace-while-held")
 }

@@ -25,7 +25,6 @@ const SECONDS_MAX: u64 = 3600;
 
 /// What the ingress nodes know of a workload's instances, by [`crate::routing::RoutedInstance::run`].
 #[derive(Clone, Debug, Default)]
-#[non_exhaustive]
 pub struct Reachability {
     /// Those that every connected router has reached.
     pub reached: BTreeSet<String>,

@@ -49,7 +49,7 @@ impl Trial {
 
 /// Logical milliseconds at which an instance passes its trial if it stays healthy. If another instance has
 /// [proven](super::waves::is_proven) its version, it waits only after a crash of its own.
-pub fn passes_at(row: &InstanceRow, update: &UpdateSpec, is_proven: bool) -> Option<u64> {
+pub(crate) fn passes_at(row: &InstanceRow, update: &UpdateSpec, is_proven: bool) -> Option<u64> {
     let trial = row.trial.filter(|trial| !trial.passed && row.is_ready())?;
     let is_exempt = (is_proven && trial.crashes == 0) || planted::named("skip-min-healthy");
     let wait_ms = if is_exempt { 0 } else { update.min_healthy.ms() };
@@ -58,7 +58,7 @@ pub fn passes_at(row: &InstanceRow, update: &UpdateSpec, is_proven: bool) -> Opt
 
 /// Why an instance halts its rollout.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Fault {
+pub(crate) enum Fault {
     /// It crashed repeatedly.
     Crashes,
     /// It cannot start, or failed and is not restarted.
@@ -70,7 +70,7 @@ pub enum Fault {
 }
 
 /// Logical milliseconds at which an instance halts its rollout if nothing changes, and why.
-pub fn fails_at(row: &InstanceRow, update: &UpdateSpec) -> Option<(u64, Fault)> {
+pub(crate) fn fails_at(row: &InstanceRow, update: &UpdateSpec) -> Option<(u64, Fault)> {
     let trial = row.trial.filter(|trial| !trial.passed)?;
     let place = row.place.as_ref()?;
     match row.seen.phase {
@@ -96,7 +96,7 @@ pub fn fails_at(row: &InstanceRow, update: &UpdateSpec) -> Option<(u64, Fault)> 
 
 impl Fault {
     /// A sentence for the user.
-    pub fn describe(self, row: &InstanceRow) -> String {
+    pub(crate) fn describe(self, row: &InstanceRow) -> String {
         let what = match self {
             Self::Crashes => "keeps crashing",
             Self::Failed => "failed",
@@ -111,7 +111,7 @@ impl Fault {
 }
 
 /// Logical milliseconds at which an instance that is not ready counts as stuck.
-pub fn overdue_at(workload: &WorkloadRow, row: &InstanceRow) -> u64 {
+pub(crate) fn overdue_at(workload: &WorkloadRow, row: &InstanceRow) -> u64 {
     match &row.place {
         _ if row.seen.phase == InstancePhase::Stopped => u64::MAX,
         Some(place)

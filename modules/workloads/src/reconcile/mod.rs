@@ -56,7 +56,7 @@ const UPKEEP_AFTER_MS: u64 = 10_000;
 
 /// Converges workloads; its keys are their ids.
 #[derive(Debug, Default)]
-pub struct Reconcile;
+pub(crate) struct Reconcile;
 
 impl Reconciler for Reconcile {
     fn name(&self) -> &'static str {
@@ -96,7 +96,7 @@ impl Reconciler for Reconcile {
 
 /// Wakes the reconciler of a workload or a node when a time has come.
 #[derive(Debug, Default)]
-pub struct Timer;
+pub(crate) struct Timer;
 
 impl Reconciler for Timer {
     fn name(&self) -> &'static str {

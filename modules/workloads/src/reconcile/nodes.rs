@@ -28,7 +28,7 @@ const BATCH_MAX: usize = 200;
 
 /// Its keys are node ids. Inventory wakes it.
 #[derive(Debug, Default)]
-pub struct NodeWatch;
+pub(crate) struct NodeWatch;
 
 impl Reconciler for NodeWatch {
     fn name(&self) -> &'static str {

@@ -21,7 +21,7 @@ use crate::{
 const BATCH_MAX: usize = 200;
 
 /// Records a report. One that says nothing new leaves the transaction empty.
-pub fn take_in(cx: &Context, tx: &mut Tx, node: &NodeId, status: &NodeStatus) -> Result<()> {
+pub(crate) fn take_in(cx: &Context, tx: &mut Tx, node: &NodeId, status: &NodeStatus) -> Result<()> {
     let view = tx.view().clone();
     let report = Report::new(&view, status);
     let mut pins = Pins::default();

@@ -61,11 +61,11 @@ impl InstanceRow {
     }
 
     /// Whether it is one of its workload's `count`: live, and not the replacement in a move that is under way.
-    pub fn is_counted(&self) -> bool {
+    pub(crate) fn is_counted(&self) -> bool {
         self.is_live() && self.replaces.is_none()
     }
 
-    pub fn has_finished(&self) -> bool {
+    pub(crate) fn has_finished(&self) -> bool {
         self.state.has_finished()
     }
 

@@ -15,10 +15,8 @@ pub(crate) use rows::{Entry, Rows};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-pub use self::{
-    origins::{Origin, Origins},
-    reason::VersionReason,
-};
+pub use self::origins::{Origin, Origins};
+pub(crate) use self::reason::VersionReason;
 use crate::spec::WorkloadSpec;
 
 /// The reconciler that converges workloads; its keys are their ids.
@@ -28,10 +26,10 @@ pub const RECONCILE_KIND: &str = "workloads.reconcile";
 pub const NODES_KIND: &str = "workloads.nodes";
 
 /// The reconciler that wakes another when a time has come; its keys are the ids of workloads and nodes.
-pub const TIMER_KIND: &str = "workloads.timer";
+pub(crate) const TIMER_KIND: &str = "workloads.timer";
 
 /// The reconciler that changes the counts of autoscaled workloads; its keys are pools. The history module has it.
-pub const AUTOSCALE_KIND: &str = "history.autoscale";
+pub(crate) const AUTOSCALE_KIND: &str = "history.autoscale";
 
 /// A workload.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -93,7 +91,7 @@ impl WorkloadRow {
 /// One accepted spec.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub struct VersionRow {
+pub(crate) struct VersionRow {
     /// The spec.
     pub spec: WorkloadSpec,
     /// What created it, for display. Decisions use [`Self::reason`].
@@ -116,7 +114,7 @@ pub struct VersionRow {
 
 impl VersionRow {
     /// What created it, whichever release has written the row.
-    pub fn reason(&self) -> VersionReason {
+    pub(crate) fn reason(&self) -> VersionReason {
         self.reason_code.unwrap_or_else(|| stored::version_reason(&self.reason_text))
     }
 }
@@ -124,7 +122,7 @@ impl VersionRow {
 /// The state of a rollout.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-pub struct RolloutRow {
+pub(crate) struct RolloutRow {
     /// The last good version before it, if there is one.
     pub fallback: Option<u64>,
     /// If it halts, `fallback` replaces its failed instances. Not so if that would repeat finished work (`WL-4`).
@@ -180,7 +178,7 @@ pub struct Revert {
 /// What an instance has left for a successor that does not exist yet.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-pub struct Vacancy {
+pub(crate) struct Vacancy {
     /// Its number, or 0 for any.
     pub number: u64,
     /// The name of the node that the successor goes to.
@@ -218,7 +216,7 @@ pub enum Phase {
 /// The phase of a workload that was last announced.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub struct Announced {
+pub(crate) struct Announced {
     /// The phase.
     pub phase: Phase,
     /// Its nodes were last told to stop its instances.
@@ -229,7 +227,7 @@ pub struct Announced {
 /// What the autoscaler last reported of a workload.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-pub struct ScalingRow {
+pub(crate) struct ScalingRow {
     /// What it is doing, or why it cannot.
     pub message: String,
     /// The load needs more instances than are allowed.
@@ -241,20 +239,20 @@ pub struct ScalingRow {
 }
 
 /// The index of the workloads with `autoscale`, by pool.
-pub const AUTOSCALED: &str = "autoscaled";
+pub(crate) const AUTOSCALED: &str = "autoscaled";
 /// The index of workloads and instances by name.
-pub const BY_NAME: &str = "name";
+pub(crate) const BY_NAME: &str = "name";
 /// The index of instances by workload.
-pub const BY_WORKLOAD: &str = "workload";
+pub(crate) const BY_WORKLOAD: &str = "workload";
 /// The index of versions by the secrets that they name.
-pub const BY_SECRET: &str = "secret";
+pub(crate) const BY_SECRET: &str = "secret";
 /// The index of the workloads with `mode: perNode`, by pool.
-pub const PER_NODE: &str = "per-node";
+pub(crate) const PER_NODE: &str = "per-node";
 /// The index of instances by node.
-pub const BY_NODE: &str = "node";
+pub(crate) const BY_NODE: &str = "node";
 
 /// Workloads by id.
-pub const WORKLOADS: Table<String, WorkloadRow> = Table::new(
+pub(crate) const WORKLOADS: Table<String, WorkloadRow> = Table::new(
     "workloads",
     &[
         Index { name: BY_NAME, keys: |row: &WorkloadRow| vec![row.spec.name.clone()] },
@@ -274,7 +272,7 @@ pub const WORKLOADS: Table<String, WorkloadRow> = Table::new(
 );
 
 /// Specs by `<workload id>/<version>`, the version in 12 digits.
-pub const VERSIONS: Table<String, VersionRow> = Table::new(
+pub(crate) const VERSIONS: Table<String, VersionRow> = Table::new(
     "workload_versions",
     &[Index { name: BY_SECRET, keys: |row: &VersionRow| secrets_of(&row.spec) }],
 );
@@ -289,12 +287,12 @@ fn secrets_of(spec: &WorkloadSpec) -> Vec<String> {
 }
 
 /// What the index of secrets knows one by.
-pub fn secret_key(tenant: &str, name: &str) -> String {
+pub(crate) fn secret_key(tenant: &str, name: &str) -> String {
     format!("{tenant}/{name}")
 }
 
 /// Instances by id.
-pub const INSTANCES: Table<String, InstanceRow> = Table::new(
+pub(crate) const INSTANCES: Table<String, InstanceRow> = Table::new(
     "workload_instances",
     &[
         Index { name: BY_NAME, keys: |row: &InstanceRow| vec![row.name.clone()] },
@@ -308,16 +306,16 @@ pub const INSTANCES: Table<String, InstanceRow> = Table::new(
 .packed();
 
 /// Vacancies by `<workload id>/<id of the instance that left it>`.
-pub const VACANCIES: Table<String, Vacancy> = Table::new("workload_vacancies", &[]);
+pub(crate) const VACANCIES: Table<String, Vacancy> = Table::new("workload_vacancies", &[]);
 
 /// Announced phases by workload id. Apart from the workload, whose revision is the users'.
-pub const ANNOUNCED: Table<String, Announced> = Table::new("workload_phases", &[]);
+pub(crate) const ANNOUNCED: Table<String, Announced> = Table::new("workload_phases", &[]);
 
 /// The autoscaler's reports by workload id.
-pub const AUTOSCALING: Table<String, ScalingRow> = Table::new("workload_autoscaling", &[]);
+pub(crate) const AUTOSCALING: Table<String, ScalingRow> = Table::new("workload_autoscaling", &[]);
 
 /// The key of a version.
-pub fn version_key(workload: &WorkloadId, version: u64) -> String {
+pub(crate) fn version_key(workload: &WorkloadId, version: u64) -> String {
     format!("{workload}/{version:012}")
 }
 

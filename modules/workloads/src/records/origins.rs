@@ -11,7 +11,6 @@ const ORIGINS_MAX: usize = 64;
 /// A deploy of an app.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "DeployOrigin")]
-#[non_exhaustive]
 pub struct Origin {
     /// In an app, the number of the deploy that last changed it. Absent if a release before 0.6.0 made that deploy.
     #[serde(default, skip_serializing_if = "Option::is_none")]

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 /// What created a version. It is displayed as the text that users see in a workload's history.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "code", rename_all = "camelCase")]
-pub enum VersionReason {
+pub(crate) enum VersionReason {
     /// A user applied a spec to this workload alone.
     Apply,
     /// Its app was deployed.

@@ -11,7 +11,6 @@ use super::WorkloadSpec;
 /// A workload's place in an app.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-#[non_exhaustive]
 pub struct AppMember {
     /// The app's name.
     pub name: String,

@@ -84,9 +84,11 @@ impl WorkloadSpec {
     /// The mounts of the instance of this name. `ids` has the ids of its volumes by their names in the spec.
     pub(crate) fn mounts(&self, instance: &str, ids: &BTreeMap<String, String>) -> Vec<Mount> {
         let mount = |wanted: &MountEntry| {
-            let mut mount = Mount::default();
-            mount.path = wanted.path.clone();
-            mount.read_only = wanted.read_only;
+            let mut mount = Mount {
+                path: wanted.path.clone(),
+                read_only: wanted.read_only,
+                ..Default::default()
+            };
             let seed = wanted.seed.as_ref().map(|digest| UploadId::wire_seed(digest, &self.tenant));
             mount.host_path = seed.or(wanted.host_path.clone()).unwrap_or_default();
             if let Some(volume) = &self.volume_of(wanted) {
@@ -97,11 +99,13 @@ impl WorkloadSpec {
             mount
         };
         let of_image = |(name, id): (&String, &String)| {
-            let mut mount = Mount::default();
-            mount.path = self.image_mount_path(name)?;
-            mount.volume = id.clone();
-            mount.volume_name = volumes::name(instance, name);
-            mount.must_exist = true;
+            let mount = Mount {
+                path: self.image_mount_path(name)?,
+                volume: id.clone(),
+                volume_name: volumes::name(instance, name),
+                must_exist: true,
+                ..Default::default()
+            };
             Some(mount)
         };
         self.task.local_mounts().map(mount).chain(ids.iter().filter_map(of_image)).collect()
@@ -109,17 +113,18 @@ impl WorkloadSpec {
 
     /// The mount of the volume that holds a build.
     pub(crate) fn build_mount(&self, id: &str, must_exist: bool) -> Mount {
-        let mut mount = Mount::default();
-        mount.volume = id.to_owned();
-        mount.path = self.build_path().to_owned();
-        mount.volume_name = "build".to_owned();
-        mount.must_exist = must_exist;
-        mount
+        Mount {
+            volume: id.to_owned(),
+            path: self.build_path().to_owned(),
+            volume_name: "build".to_owned(),
+            must_exist,
+            ..Default::default()
+        }
     }
 
     /// Its ports as capacity is asked for them.
     #[must_use]
-    pub fn port_requests(&self) -> Vec<PortRequest> {
+    pub(crate) fn port_requests(&self) -> Vec<PortRequest> {
         let request = |port: &PortEntry| PortRequest { name: port.name.clone(), fixed: port.port };
         let published = self.ports.iter().filter(|port| self.is_published(port));
         published.filter(|port| !self.is_requested_twice(port)).map(request).collect()
@@ -134,7 +139,7 @@ impl WorkloadSpec {
 
     /// The driver that its instances need.
     #[must_use]
-    pub fn wanted_driver(&self) -> String {
+    pub(crate) fn wanted_driver(&self) -> String {
         match self.task.secrets().next() {
             _ if self.needs_settings() => with_settings(&self.driver),
             _ if self.stop_after_ms().is_some() => with_stop_after(&self.driver),
@@ -164,7 +169,7 @@ impl WorkloadSpec {
 
     /// Its health check as agents receive it, with the ports that an instance has.
     #[must_use]
-    pub fn health_check(&self, ports: &BTreeMap<String, u16>) -> Option<HealthCheck> {
+    pub(crate) fn health_check(&self, ports: &BTreeMap<String, u16>) -> Option<HealthCheck> {
         let health = self.health.as_ref()?;
         let number = |port: &PortRef| match port {
             PortRef::Number(number) => *number,

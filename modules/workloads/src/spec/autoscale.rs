@@ -13,7 +13,6 @@ const DELAY_MS_MIN: u64 = 30_000;
 /// Changes the number of instances with their load. Set `cpu`, `requests` or both; the one that needs more instances wins.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-#[non_exhaustive]
 pub struct AutoscaleSpec {
     /// The fewest instances. Default: 1.
     #[serde(default = "super::one")]

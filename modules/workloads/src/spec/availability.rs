@@ -93,7 +93,7 @@ impl WorkloadSpec {
 
     /// Whether a new instance may run beside the one that it replaces.
     #[must_use]
-    pub fn can_surge(&self) -> bool {
+    pub(crate) fn can_surge(&self) -> bool {
         !self.task.writes()
             && !self.writes_remotely()
             && !self.is_per_node()

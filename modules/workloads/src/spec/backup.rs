@@ -16,7 +16,6 @@ const KEPT_MAX: u32 = 1000;
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 #[schemars(rename = "VolumeBackupSpec")]
-#[non_exhaustive]
 pub struct BackupSpec {
     /// With `false`, no schedule backs up the volumes that it writes to, and the other fields are ignored. Default: `true`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -54,7 +53,6 @@ pub struct BackupSpec {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(rename = "VolumeBackupConsistency")]
-#[non_exhaustive]
 pub enum BackupConsistency {
     /// The volume's instances are stopped for the last pass. With `failover`, a snapshot is read instead.
     #[default]
@@ -72,7 +70,6 @@ pub enum BackupConsistency {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields, default)]
 #[schemars(rename = "VolumeBackupRetention")]
-#[non_exhaustive]
 pub struct Retention {
     /// So many of the newest.
     pub last: u32,

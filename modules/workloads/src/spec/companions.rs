@@ -25,7 +25,6 @@ const COMPANIONS_MAX: usize = 8;
 /// An init task or a sidecar. It shares the instance's node, volumes and ports, and in containers its network.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-#[non_exhaustive]
 pub struct CompanionSpec {
     /// Its name, unique among the init tasks and sidecars. `logs` and `exec` take it as `--task`.
     pub name: String,

@@ -29,7 +29,6 @@ pub(crate) static PULL_SECRET: LazyLock<String> = LazyLock::new(|| "pull=secret"
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields, default)]
 #[schemars(rename = "ContainerSpec")]
-#[non_exhaustive]
 pub struct ContainerSettings {
     /// When to pull the image.
     pub pull: PullPolicy,
@@ -257,8 +256,10 @@ impl WorkloadSpec {
     /// Its container as agents get it. `digest` is the image that its version is pinned to, or empty.
     pub(crate) fn container_options(&self, digest: &str) -> Option<Container> {
         let spec = &self.task.container;
-        let mut container = Container::default();
-        container.image = UploadId::wire_image(self.task.image.as_ref()?, &self.tenant);
+        let mut container = Container {
+            image: UploadId::wire_image(self.task.image.as_ref()?, &self.tenant),
+            ..Default::default()
+        };
         digest.clone_into(&mut container.digest);
         container.pull = spec.pull;
         if spec.pull_secret.is_some() {

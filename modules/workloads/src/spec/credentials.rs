@@ -18,7 +18,6 @@ const COMMAND_BYTES_MAX: usize = 4096;
 /// image, environment, files and network. Both must be safe to run twice.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-#[non_exhaustive]
 pub struct CredentialsSpec {
     /// Makes the workload accept `$CREDENTIAL_USER` with `$CREDENTIAL_SECRET`.
     pub issue: Vec<String>,
@@ -30,7 +29,6 @@ pub struct CredentialsSpec {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(untagged)]
 #[schemars(rename = "RequirementValue")]
-#[non_exhaustive]
 pub enum RequiresValue {
     /// Its name. The workload finds it by DNS.
     Name(String),
@@ -42,7 +40,6 @@ pub enum RequiresValue {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(rename = "Requirement", deny_unknown_fields)]
-#[non_exhaustive]
 pub struct RequiresEntry {
     /// A workload's name, or a name in a `provides`.
     pub name: String,

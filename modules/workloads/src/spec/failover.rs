@@ -17,7 +17,6 @@ const BACKOFF_MS_MAX: u64 = 5000;
 /// Whether a workload comes back on another node, with its volumes, when its node dies.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(untagged)]
-#[non_exhaustive]
 pub enum FailoverValue {
     /// On with the default limits, or off.
     Enabled(bool),
@@ -28,7 +27,6 @@ pub enum FailoverValue {
 /// The limits of each volume that fails over.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-#[non_exhaustive]
 pub struct FailoverSpec {
     /// The disk space up to which each volume grows on each of its two nodes, at least `256MiB`. Allow 2.5 times its
     /// data. Lowering it frees no space. Default: no limit.

@@ -22,7 +22,6 @@ const TTL_SECONDS_DEFAULT: u64 = 60 * 60;
 /// A signed JWT that says which workload an instance belongs to. The agent keeps it in a file, and renews it.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-#[non_exhaustive]
 pub struct IdentityTokenSpec {
     /// The token's `aud` claim: the value that the receiving system expects, such as `sts.amazonaws.com`.
     pub audience: String,
@@ -113,10 +112,11 @@ impl WorkloadSpec {
     pub(super) fn identity(&self) -> Identity {
         let mut identity = Identity::default();
         for (file, written) in &self.task.identity {
-            let mut token = Token::default();
-            token.audience = written.audience.clone();
-            token.env = written.env.clone();
-            token.ttl_seconds = written.ttl_seconds();
+            let token = Token {
+                audience: written.audience.clone(),
+                env: written.env.clone(),
+                ttl_seconds: written.ttl_seconds(),
+            };
             identity.tokens.insert(file.clone(), token);
         }
         if !identity.tokens.is_empty() {

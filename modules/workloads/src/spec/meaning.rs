@@ -15,7 +15,7 @@ impl WorkloadSpec {
 
     /// Whether both specs describe the same instances. The count, `wanted` and the update settings may differ.
     #[must_use]
-    pub fn same_template(&self, other: &Self) -> bool {
+    pub(crate) fn same_template(&self, other: &Self) -> bool {
         self.template() == other.template()
     }
 

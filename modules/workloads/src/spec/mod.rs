@@ -66,7 +66,8 @@ pub use in_place::{Build, UpdateStrategy};
 pub use mounts::MountEntry;
 pub use network::{NetworkEntry, NetworkId, NetworkKind};
 pub use ports::Protocol;
-pub use relations::{DiscoverySpec, Reload, Requirement, RequirementValue};
+pub(crate) use relations::RequirementValue;
+pub use relations::{DiscoverySpec, Reload, Requirement};
 pub use route_rules::{BasicAuthSpec, ForwardAuthSpec, RedirectSpec};
 pub use routes::{RouteEntry, host_problem};
 pub use settings::{ByteSize, Ulimit};
@@ -98,7 +99,6 @@ impl JsonSchema for Later {
 /// The specification of a workload: what to run, where, and how many instances.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-#[non_exhaustive]
 pub struct WorkloadSpec {
     /// The workload name from the request path. It must equal `name`. Omit it in spec files.
     #[serde(default, skip_serializing)]
@@ -240,7 +240,6 @@ pub struct WorkloadSpec {
 /// The program that an instance runs, and its environment.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(remote = "Self", rename_all = "camelCase", deny_unknown_fields)]
-#[non_exhaustive]
 pub struct TaskSpec {
     /// The program and its first arguments. Optional with `image`, where it replaces the entrypoint.
     #[serde(default)]
@@ -304,7 +303,6 @@ pub enum EnvValue {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 #[schemars(rename = "PortSpec")]
-#[non_exhaustive]
 pub struct PortEntry {
     /// The port name, used by health checks and in the `PORT_<NAME>` variable.
     pub name: String,
@@ -485,7 +483,6 @@ pub struct Restart {
 /// How a rolling update replaces old instances with new ones.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields, default)]
-#[non_exhaustive]
 pub struct UpdateSpec {
     /// Maximum number of instances above `count` during an update. Default: 1.
     #[schemars(range(min = 0, max = COUNT_MAX))]

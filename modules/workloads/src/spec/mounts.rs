@@ -22,7 +22,6 @@ const PATH_BYTES_MAX: usize = 255;
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 #[schemars(rename = "MountSpec")]
-#[non_exhaustive]
 pub struct MountEntry {
     /// The name of a volume. Each numbered instance has its own, unless it is `shared`. It stays until `palisade volume rm`.
     /// With `shared`, a name with an underscore is the full name of any shared volume of the tenant.

@@ -20,7 +20,6 @@ const DEFAULT_NETWORK: &str = "default";
 /// Where a workload's instances get their addresses.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
-#[non_exhaustive]
 pub enum NetworkKind {
     /// Each instance listens on ports of its node.
     #[default]
@@ -39,7 +38,6 @@ impl NetworkKind {
 /// A workload's membership in a named network.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields, default)]
-#[non_exhaustive]
 pub struct NetworkEntry {
     /// More names under which the network's members reach the workload, at most 32.
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -60,7 +58,6 @@ pub struct NetworkEntry {
 
 /// Identifies a network in a tenant.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-#[non_exhaustive]
 pub struct NetworkId {
     /// Empty for a network of the tenant itself.
     pub app: String,

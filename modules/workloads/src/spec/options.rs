@@ -15,8 +15,10 @@ const HEADER_BYTES_MAX: usize = 1024;
 impl WorkloadSpec {
     fn health_options(&self) -> Option<HealthOptions> {
         let health = self.health.as_ref()?;
-        let mut options = HealthOptions::default();
-        options.restart_after_ms = health.restart_after.as_ref().map_or(0, Span::ms);
+        let mut options = HealthOptions {
+            restart_after_ms: health.restart_after.as_ref().map_or(0, Span::ms),
+            ..Default::default()
+        };
         if let Some(http) = &health.http {
             options.tls = http.tls;
             options.headers = http.headers.clone();
@@ -26,13 +28,14 @@ impl WorkloadSpec {
 
     /// The options that all of its instances share. Mounts differ by instance and are not among them.
     pub(crate) fn shared_options(&self) -> Task {
-        let mut options = Task::default();
-        options.files = self.task.other_files();
-        options.expand = self.task.expand;
-        options.health = self.health_options();
-        options.stop_after_ms = self.stop_after_ms();
-        options.settings = self.settings();
-        options
+        Task {
+            files: self.task.other_files(),
+            expand: self.task.expand,
+            health: self.health_options(),
+            stop_after_ms: self.stop_after_ms(),
+            settings: self.settings(),
+            ..Default::default()
+        }
     }
 
     pub(super) fn has_options(&self) -> bool {

@@ -18,7 +18,6 @@ use super::{PortEntry, PortRef, WorkloadSpec};
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(rename = "PortProtocol")]
-#[non_exhaustive]
 pub enum Protocol {
     /// TCP.
     #[default]
@@ -84,10 +83,11 @@ impl WorkloadSpec {
 
     pub(super) fn port_settings(&self) -> BTreeMap<String, PortSettings> {
         let settings = |port: &PortEntry| {
-            let mut settings = PortSettings::default();
-            settings.udp = !port.protocol.is_tcp();
-            settings.address = port.address;
-            settings.from_image = port.from_image;
+            let settings = PortSettings {
+                udp: !port.protocol.is_tcp(),
+                address: port.address,
+                from_image: port.from_image,
+            };
             (settings != PortSettings::default()).then(|| (port.name.clone(), settings))
         };
         self.ports.iter().filter_map(settings).collect()

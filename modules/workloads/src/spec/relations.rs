@@ -21,7 +21,7 @@ const BYTES_MAX: usize = 4096;
 /// A requirement: a name, or an object with more settings.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(untagged)]
-pub enum RequirementValue {
+pub(crate) enum RequirementValue {
     /// Its name. The workload finds it by DNS.
     Name(String),
     /// Its settings.

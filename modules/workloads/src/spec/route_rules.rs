@@ -21,7 +21,6 @@ const SECRETS_MAX: usize = 8;
 /// A redirect.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-#[non_exhaustive]
 pub struct RedirectSpec {
     /// A URL such as `https://example.com`, or a path on the same host such as `/new`.
     pub to: String,
@@ -36,7 +35,6 @@ pub struct RedirectSpec {
 /// HTTP basic authentication.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-#[non_exhaustive]
 pub struct BasicAuthSpec {
     /// The name of a secret that holds an htpasswd file.
     pub secret: String,
@@ -48,7 +46,6 @@ pub struct BasicAuthSpec {
 /// Authentication by another workload, such as Authelia or OAuth2 Proxy.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-#[non_exhaustive]
 pub struct ForwardAuthSpec {
     /// The host and path of a route of that workload, such as `auth.example.com`. It must belong to the same tenant.
     pub route: String,
@@ -193,12 +190,14 @@ impl RouteEntry {
     /// Its settings as routers get them.
     #[must_use]
     pub fn rules(&self) -> Rules {
-        let mut rules = Rules::default();
-        rules.sticky = self.sticky;
-        rules.compress = self.compress;
-        rules.allow = self.allow.clone();
-        rules.response_headers = self.response_headers.clone();
-        rules.maintenance = self.maintenance.then(|| self.maintenance_page.clone());
+        let mut rules = Rules {
+            sticky: self.sticky,
+            compress: self.compress,
+            allow: self.allow.clone(),
+            response_headers: self.response_headers.clone(),
+            maintenance: self.maintenance.then(|| self.maintenance_page.clone()),
+            ..Default::default()
+        };
 
         if let Some(spec) = &self.basic_auth {
             let auth = rules.basic_auth.insert(Default::default());

@@ -21,7 +21,6 @@ const DRAIN_MS: u64 = 30_000;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields, default)]
 #[schemars(rename = "RouteSpec")]
-#[non_exhaustive]
 pub struct RouteEntry {
     /// A host name, such as `shop.example.com`. `*.example.com` matches one label.
     #[serde(skip_serializing_if = "String::is_empty")]

@@ -19,7 +19,6 @@ const TMPFS_OPTIONS: &str =
 /// A resource limit: one number for the soft and the hard limit, or both. -1 means unlimited.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(untagged, deny_unknown_fields)]
-#[non_exhaustive]
 pub enum Ulimit {
     /// The soft and the hard limit.
     Both(i64),
@@ -44,7 +43,6 @@ impl Ulimit {
 /// A number of bytes, or a size such as `64MiB`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(untagged)]
-#[non_exhaustive]
 pub enum ByteSize {
     /// Bytes.
     Bytes(u64),
@@ -76,10 +74,15 @@ fn is_among(name: &str, names: &str) -> bool {
 
 impl ContainerSettings {
     fn own_settings(&self) -> instance::ContainerSettings {
-        let mut all = instance::ContainerSettings::default();
-        all.ulimits =
-            self.ulimits.iter().map(|(name, limit)| (name.clone(), limit.pair())).collect();
-        all.shm_bytes = self.shm_size.as_ref().and_then(|size| size.parse().ok()).unwrap_or(0);
+        let mut all = instance::ContainerSettings {
+            ulimits: self
+                .ulimits
+                .iter()
+                .map(|(name, limit)| (name.clone(), limit.pair()))
+                .collect(),
+            shm_bytes: self.shm_size.as_ref().and_then(|size| size.parse().ok()).unwrap_or(0),
+            ..Default::default()
+        };
         all.tmpfs.clone_from(&self.tmpfs);
         all.cap_drop.clone_from(&self.cap_drop);
         all.security_opt.clone_from(&self.security_opt);
@@ -106,8 +109,7 @@ impl ContainerSettings {
     }
 
     fn host_settings(&self) -> HostSettings {
-        let mut all = HostSettings::default();
-        all.no_network = self.no_network;
+        let mut all = HostSettings { no_network: self.no_network, ..Default::default() };
         all.hostname.clone_from(&self.hostname);
         all.domain_name.clone_from(&self.domain_name);
         all.extra_hosts.clone_from(&self.extra_hosts);

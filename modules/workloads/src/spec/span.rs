@@ -16,7 +16,7 @@ pub struct Span(String);
 impl Span {
     /// So many milliseconds, in the largest unit that shows them whole.
     #[must_use]
-    pub fn of_ms(ms: u64) -> Self {
+    pub(crate) fn of_ms(ms: u64) -> Self {
         Self(duration::exact(ms))
     }
 

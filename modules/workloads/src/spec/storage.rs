@@ -9,7 +9,6 @@ use super::WorkloadSpec;
 /// How volumes are kept for snapshots.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
-#[non_exhaustive]
 pub enum SnapshotMode {
     /// In directories. A snapshot is a copy, and its pause grows with the files that are being written.
     #[default]

@@ -10,7 +10,7 @@ use crate::records::{AUTOSCALING, WorkloadRow, rfc3339};
 /// The state of a workload's autoscaler.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
-pub struct AutoscaleStatus {
+pub(crate) struct AutoscaleStatus {
     /// What it is doing, or why it cannot.
     pub message: String,
     /// Whether the load needs more instances than `max` or a quota allows.

@@ -94,7 +94,7 @@ pub(crate) fn explained(status: &WorkloadStatus) -> String {
 }
 
 /// The misfits in a line; empty: there are none.
-pub fn sentence(misfits: &[Misfit]) -> String {
+pub(crate) fn sentence(misfits: &[Misfit]) -> String {
     if misfits.is_empty() {
         return String::new();
     }
@@ -125,7 +125,7 @@ fn reasons(misfits: &[Misfit]) -> String {
 }
 
 /// The status of a workload.
-pub fn of<'a>(
+pub(crate) fn of<'a>(
     cluster: &Snapshot,
     workload: &WorkloadRow,
     rollout: Option<&RolloutRow>,

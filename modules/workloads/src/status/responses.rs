@@ -34,7 +34,7 @@ use crate::{
 #[derive(Clone, Debug, PartialEq, Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(rename = "WorkloadRecord")]
-pub struct WorkloadResponse {
+pub(crate) struct WorkloadResponse {
     /// The unique ID.
     pub id: WorkloadId,
     /// The workload name, unique within its tenant: 1 to 63 lower-case letters, digits and hyphens,
@@ -181,7 +181,7 @@ impl From<&Exit> for ExitRecord {
 ///
 /// # Errors
 /// A record cannot be read.
-pub fn workload<'a>(
+pub(crate) fn workload<'a>(
     cx: &Context,
     view: &View,
     row: &WorkloadRow,
@@ -196,7 +196,7 @@ pub fn workload<'a>(
 ///
 /// # Errors
 /// A record cannot be read.
-pub fn workload_with<'a>(
+pub(crate) fn workload_with<'a>(
     cx: &Context,
     view: &View,
     (row, rollout): (&WorkloadRow, Option<&RolloutRow>),
@@ -235,7 +235,6 @@ pub fn workload_with<'a>(
 /// One copy of a workload.
 #[derive(Clone, Debug, PartialEq, Serialize, JsonSchema)]
 #[schemars(rename = "InstanceRecord")]
-#[non_exhaustive]
 pub struct InstanceResponse {
     /// The instance.
     #[serde(flatten)]
@@ -250,10 +249,14 @@ pub struct InstanceResponse {
 
 /// Gives instances their origins. It reads each workload once.
 #[derive(Default)]
-pub struct OriginReader(BTreeMap<WorkloadId, Origins>);
+pub(crate) struct OriginReader(BTreeMap<WorkloadId, Origins>);
 
 impl OriginReader {
-    pub fn add_to(&mut self, view: &View, record: InstanceRecord) -> Result<InstanceResponse> {
+    pub(crate) fn add_to(
+        &mut self,
+        view: &View,
+        record: InstanceRecord,
+    ) -> Result<InstanceResponse> {
         let origins = match self.0.entry(record.workload_id.clone()) {
             Entry::Occupied(known) => known.into_mut(),
             Entry::Vacant(new) => {

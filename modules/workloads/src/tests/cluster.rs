@@ -47,7 +47,7 @@ impl Cluster {
         cluster
     }
 
-    pub fn behave(&self, program: &str, like: &str) {
+    pub(crate) fn behave(&self, program: &str, like: &str) {
         self.alias.borrow_mut().insert(program.to_owned(), like.to_owned());
     }
 
@@ -70,7 +70,7 @@ impl Cluster {
     }
 
     /// Puts a node into a phase in which its agent is silent.
-    pub fn fail_node(&self, name: &str, phase: NodePhase) {
+    pub(crate) fn fail_node(&self, name: &str, phase: NodePhase) {
         self.nodes.borrow_mut().retain(|node| *node != name);
         self.world.bench.change_node(name, &[NODES_KIND], |node| node.phase = phase);
         self.settle();

@@ -68,7 +68,7 @@ impl Judge<'_> {
         failed_build(&halt.reason).is_none().then(|| self.suspect(&halt.instance))
     }
 
-    pub fn steady_line(&self) -> String {
+    pub(crate) fn steady_line(&self) -> String {
         let status = self.facts.status();
         let healthy = self.healthy();
         let desired = self.desired();
@@ -97,7 +97,7 @@ impl Judge<'_> {
         line
     }
 
-    pub fn rollout_line(&self, rollout: &RolloutStatus) -> String {
+    pub(crate) fn rollout_line(&self, rollout: &RolloutStatus) -> String {
         let (status, desired) = (self.facts.status(), self.desired());
         let mut line = format!("{} of {desired} updated, {} healthy", rollout.good, status.healthy);
         line.push_str(&self.pulling());
@@ -111,7 +111,7 @@ impl Judge<'_> {
         line
     }
 
-    pub fn held_line(&self, rollout: &RolloutStatus) -> String {
+    pub(crate) fn held_line(&self, rollout: &RolloutStatus) -> String {
         let (desired, state) = (self.desired(), word(rollout.state));
         format!("{} of {desired} healthy (rollout: {state})", self.healthy().min(desired))
     }
@@ -124,7 +124,7 @@ impl Judge<'_> {
             .map_or_else(String::new, |instance| format!(" ({})", instance.message))
     }
 
-    pub fn obstructed(&self, reason: Reason, why: &str) -> Verdict {
+    pub(crate) fn obstructed(&self, reason: Reason, why: &str) -> Verdict {
         let mut verdict = self.say(reason, why);
         why.clone_into(&mut verdict.message);
         let hint = match reason {
@@ -143,7 +143,7 @@ impl Judge<'_> {
         self.facts.record.origins.label(&self.facts.record.spec, version)
     }
 
-    pub fn superseded(&self, asked: u64) -> Verdict {
+    pub(crate) fn superseded(&self, asked: u64) -> Verdict {
         let (name, asked) = (self.name(), self.label(asked));
         let mut newest = self.label(self.facts.record.version);
         if newest == asked {
@@ -205,7 +205,7 @@ impl Judge<'_> {
         self.say(Reason::Paused, &line).explained(format!("{name}: {line}"), Vec::new(), hint)
     }
 
-    pub fn awaiting_promotion(&self, rollout: &RolloutStatus) -> Verdict {
+    pub(crate) fn awaiting_promotion(&self, rollout: &RolloutStatus) -> Verdict {
         let (name, version) = (self.name(), self.label(rollout.version));
         let line = format!(
             "waiting for `palisade workload promote {name}`; the canaries of {version} are healthy"
@@ -265,7 +265,7 @@ impl Judge<'_> {
         }
     }
 
-    pub fn remarks(&self) -> Vec<String> {
+    pub(crate) fn remarks(&self) -> Vec<String> {
         let (name, status) = (self.name(), self.facts.status());
         let mut lines =
             Vec::from_iter(status.unresolved.iter().map(|why| format!("warning: {name}: {why}")));
@@ -283,7 +283,7 @@ impl Judge<'_> {
         lines
     }
 
-    pub fn downtimes(&self) -> Vec<String> {
+    pub(crate) fn downtimes(&self) -> Vec<String> {
         let mut lines = Vec::new();
         for instance in &self.facts.instances {
             if let Some(ms) = instance.downtime_ms

@@ -19,7 +19,6 @@ pub const VERIFIED_BYTES_MAX: u64 = 5 << 30;
 /// When and where the cluster backs up its state, and each volume whose spec does not say otherwise.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-#[non_exhaustive]
 pub struct BackupSetting {
     /// The row stays while the setting is off, so that the recovery file is still good when it is turned on again.
     pub is_on: bool,

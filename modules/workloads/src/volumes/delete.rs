@@ -106,8 +106,7 @@ pub(crate) fn by_id(tx: &mut Tx, id: &str, how: Deletion) -> Result<()> {
 /// # Errors
 /// A record cannot be read.
 pub fn discard_volume(tx: &mut Tx, id: &str) -> Result<()> {
-    let mut how = Deletion::default();
-    how.is_automatic = true;
+    let how = Deletion { is_automatic: true, ..Default::default() };
     by_id(tx, id, how)
 }
 
@@ -222,11 +221,12 @@ fn remove_directory(
     Ok(match commands.by_key(&view, &node.id, &key)? {
         None if now_ms < deletion.retry_at_ms => Some(deletion.retry_at_ms - now_ms),
         None => {
-            let mut request = Removal::default();
-            request.volume = volume.id.clone();
-            request.purge = deletion.purges;
-            request.generation =
-                is_checked.then(|| reported.unwrap_or_default().disk.generation().to_owned());
+            let request = Removal {
+                volume: volume.id.clone(),
+                purge: deletion.purges,
+                generation: is_checked
+                    .then(|| reported.unwrap_or_default().disk.generation().to_owned()),
+            };
             commands.enqueue(
                 cx,
                 tx,

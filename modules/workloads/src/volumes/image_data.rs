@@ -80,7 +80,6 @@ impl Adoption {
 }
 
 /// What becomes of a volume that an agent has offered.
-#[non_exhaustive]
 pub enum Offer {
     /// Its instance holds it now.
     Taken,

@@ -16,7 +16,6 @@ use crate::{
 };
 
 /// How a volume is backed up.
-#[non_exhaustive]
 pub struct Policy {
     /// The workload whose `backup` applies. Under the cluster's setting it is the volume's owner, or empty if that is shared.
     pub workload: String,

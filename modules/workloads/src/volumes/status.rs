@@ -25,7 +25,6 @@ use crate::{
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 #[schemars(rename = "VolumeState")]
-#[non_exhaustive]
 pub enum VolumePhase {
     /// An instance holds it, whether that runs or not.
     Attached,
@@ -45,7 +44,6 @@ pub enum VolumePhase {
 #[derive(Clone, Debug, PartialEq, Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(rename = "VolumeRecord")]
-#[non_exhaustive]
 pub struct VolumeStatus {
     /// Its id. Its files are in `volumes/<id>/data` in the agent's data directory.
     pub id: String,

@@ -25,14 +25,16 @@ fn former(
     }
     let node = cx.ports.nodes.get()?.find(view, &row.node)?;
     Ok(node.filter(NodeQuestions::may_hold_data).map(|node| {
-        let mut volume = VolumeRow::default();
-        volume.id = row.id.clone();
-        volume.name = row.name.clone();
-        volume.tenant = row.tenant.clone();
-        volume.node = NodeId::parse(&row.node);
-        volume.node_name = node.name;
-        volume.used = true;
-        volume.created_at_ms = row.created_at_ms;
+        let mut volume = VolumeRow {
+            id: row.id.clone(),
+            name: row.name.clone(),
+            tenant: row.tenant.clone(),
+            node: NodeId::parse(&row.node),
+            node_name: node.name,
+            used: true,
+            created_at_ms: row.created_at_ms,
+            ..Default::default()
+        };
         volume.upkeep.bytes = row.bytes;
         volume.upkeep.lineage = row.disk.label.lineage.clone();
         // The source of a move labels itself so. If it was deleted before its first report, that is all the row knows.

@@ -100,7 +100,7 @@ impl<'a> Judge<'a> {
     }
 
     /// Why the node is of the wrong kind. It depends on the node and on the request's shape alone.
-    pub fn unsuited(&self, host: &Host) -> Option<String> {
+    pub(crate) fn unsuited(&self, host: &Host) -> Option<String> {
         if let Some(reason) = candidates::misfit(&host.machine, &self.class) {
             return Some(reason);
         }
@@ -176,7 +176,7 @@ impl<'a> Judge<'a> {
         Ok((ports, Some(pin)))
     }
 
-    pub fn penalty(&self, host: &Host) -> u64 {
+    pub(crate) fn penalty(&self, host: &Host) -> u64 {
         let unmatched = self.preferences.iter().filter(|filter| !filter.matches(host.candidate()));
         let extensions = self.outside.extensions.iter();
         let others = extensions.map(|one| one.code.penalty(&self.request.ask, host.candidate()));
@@ -197,7 +197,7 @@ impl<'a> Judge<'a> {
     }
 
     /// The copies that share each value of a domain.
-    pub fn crowding(&self, domain: &[String]) -> [u64; 4] {
+    pub(crate) fn crowding(&self, domain: &[String]) -> [u64; 4] {
         let mut counts = [0; 4];
         for ((count, places), value) in counts.iter_mut().zip(&self.spread).zip(domain) {
             *count = places.get(value).copied().unwrap_or(0);
@@ -205,7 +205,7 @@ impl<'a> Judge<'a> {
         counts
     }
 
-    pub fn note_placed(&mut self, slot: usize, host: &Host) {
+    pub(crate) fn note_placed(&mut self, slot: usize, host: &Host) {
         if self.outside.fits.is_some() {
             *self.taken.entry(slot).or_default() += 1;
         }

@@ -56,16 +56,16 @@ pub(super) struct Target {
 
 impl Target {
     /// Whether it is listed as a replica's machine, and has that replica's directory.
-    pub fn holds_replica(&self) -> bool {
+    pub(crate) fn holds_replica(&self) -> bool {
         self.replica.is_some() && self.facts.replica_id.is_some()
     }
 
     /// A machine that already belongs to the cluster is left to `cluster upgrade`.
-    pub fn needs_package(&self, package: &Package) -> bool {
+    pub(crate) fn needs_package(&self, package: &Package) -> bool {
         self.facts.version.is_none() || (!package.is_own() && !self.facts.is_member())
     }
 
-    pub fn missing_tools(&self) -> Vec<Tool> {
+    pub(crate) fn missing_tools(&self) -> Vec<Tool> {
         let mut missing = self.facts.missing.clone();
         missing.retain(|tool| self.runs_agent || tool.is_used_by_replica());
         missing
@@ -192,7 +192,7 @@ pub(super) fn check(targets: &[Target], package: &Package, lineage: Option<&str>
 pub(super) mod tests {
     use super::*;
 
-    pub fn target(id: u8) -> Target {
+    pub(crate) fn target(id: u8) -> Target {
         let address = format!("10.0.0.{id}");
         let facts = Facts {
             hostname: format!("host-{id}"),

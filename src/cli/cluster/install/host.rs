@@ -144,7 +144,7 @@ impl Facts {
     }
 
     /// Whether it has a replica or an agent.
-    pub fn is_member(&self) -> bool {
+    pub(crate) fn is_member(&self) -> bool {
         self.replica.is_some() || self.agent.is_some()
     }
 }
@@ -173,14 +173,14 @@ impl Machine {
         self.run(&format!("restart {unit}"), &script, &[]).await.map(drop)
     }
 
-    pub async fn is_running(&self, unit: &str) -> Outcome<bool> {
+    pub(crate) async fn is_running(&self, unit: &str) -> Outcome<bool> {
         let script = format!("! systemctl is-active --quiet {unit} || echo active=yes");
         let printed = self.run(&format!("check {unit}"), &script, &[]).await?;
         Ok(value_of(&printed, "active").is_some())
     }
 
     /// Adds the end of a unit's log to a failure.
-    pub async fn with_log(&self, failure: Failure, unit: &str) -> Failure {
+    pub(crate) async fn with_log(&self, failure: Failure, unit: &str) -> Failure {
         let script = format!("journalctl --unit {unit} --lines 10 --output cat --no-pager");
         match self.run("read the log", &script, &[]).await {
             Ok(log) => with_tail(failure.note(format!("the log of {unit} ends with:")), &log),

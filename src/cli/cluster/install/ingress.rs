@@ -38,7 +38,12 @@ struct IngressNode {
 
 impl Acme {
     /// Waits until the connected ingress nodes listen. The ingress keeps its other settings.
-    pub async fn set_up(&self, targets: &[Target], client: &Client, limit: Duration) -> Outcome {
+    pub(crate) async fn set_up(
+        &self,
+        targets: &[Target],
+        client: &Client,
+        limit: Duration,
+    ) -> Outcome {
         let Some(email) = &self.acme_email else { return Ok(()) };
         if let Some(project) = super::compose::on_web_ports(targets) {
             let directory =

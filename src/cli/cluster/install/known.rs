@@ -55,7 +55,7 @@ impl KnownMachines {
     }
 
     /// Whether the machine had a replica, and no longer has one.
-    pub fn has_left(&self, destination: &str, cluster: &Cluster) -> bool {
+    pub(crate) fn has_left(&self, destination: &str, cluster: &Cluster) -> bool {
         let mut replicas =
             self.replicas.iter().filter(|(_, known)| *known == destination).peekable();
         replicas.peek().is_some() && replicas.all(|(id, _)| cluster.member(*id).is_none())

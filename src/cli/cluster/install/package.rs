@@ -89,7 +89,7 @@ impl Package {
         matches!(self, Self::Own(_))
     }
 
-    pub fn is_deb_for(&self, facts: &Facts) -> bool {
+    pub(crate) fn is_deb_for(&self, facts: &Facts) -> bool {
         match self {
             Self::File(kind, _) => *kind == Kind::Deb,
             Self::Own(_) => !can_serve_on(facts) && facts.uses_deb,
@@ -172,7 +172,7 @@ impl Machine {
     }
 
     /// Installs the staged package, and restarts nothing. Files in `/usr/local` would override those that apt installs.
-    pub async fn activate(&self) -> Outcome {
+    pub(crate) async fn activate(&self) -> Outcome {
         let script = format!(
             "{APT_FUNCTIONS}\ncd {STAGE}; export PALISADE_NO_RESTART=1\n\
              if [ -e palisade.deb ] && [ ! -e /usr/local/bin/palisade ]\n\
@@ -185,7 +185,7 @@ impl Machine {
     }
 
     /// Deletes a staged package that is not needed.
-    pub async fn unstage(&self) -> Outcome {
+    pub(crate) async fn unstage(&self) -> Outcome {
         self.run("delete the copy of the package", &format!("rm -rf {STAGE}"), &[]).await.map(drop)
     }
 }

@@ -66,7 +66,7 @@ pub(super) fn set(config: &mut Value, keys: &[&str], value: Value) {
 
 impl Permissions {
     /// Whether the agents get another container engine than the machine's Docker, or none.
-    pub fn names_engine(&self) -> bool {
+    pub(crate) fn names_engine(&self) -> bool {
         self.driver_options.iter().any(|(driver, key, _)| driver == "docker" && key == "socket")
     }
 
@@ -74,7 +74,7 @@ impl Permissions {
         *self == Self::default()
     }
 
-    pub fn allows_builds(&self) -> bool {
+    pub(crate) fn allows_builds(&self) -> bool {
         let mut config = json!({});
         self.apply(&mut config);
         config["drivers"]["docker"]["allowBuilds"] == true

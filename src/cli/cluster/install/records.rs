@@ -47,23 +47,23 @@ impl Member {
 }
 
 impl Cluster {
-    pub async fn read(client: &Client) -> Outcome<Self> {
+    pub(crate) async fn read(client: &Client) -> Outcome<Self> {
         decode(&Box::pin(view::status(client, false)).await?)
     }
 
-    pub async fn read_from_leader(client: &Client) -> Outcome<Self> {
+    pub(crate) async fn read_from_leader(client: &Client) -> Outcome<Self> {
         decode(&Box::pin(view::of_leader(client)).await?)
     }
 
-    pub fn voters(&self) -> impl Iterator<Item = &Member> {
+    pub(crate) fn voters(&self) -> impl Iterator<Item = &Member> {
         self.members.iter().filter(|member| member.voter)
     }
 
-    pub fn member(&self, id: u64) -> Option<&Member> {
+    pub(crate) fn member(&self, id: u64) -> Option<&Member> {
         self.members.iter().find(|member| member.id == id)
     }
 
-    pub fn member_at(&self, api_addr: &str) -> Option<&Member> {
+    pub(crate) fn member_at(&self, api_addr: &str) -> Option<&Member> {
         self.members.iter().find(|member| member.api_addr == api_addr)
     }
 }

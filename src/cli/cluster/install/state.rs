@@ -257,17 +257,17 @@ impl State {
         Ok(Client::through(options, self.route.as_ref())?)
     }
 
-    pub fn has_token(&self) -> bool {
+    pub(crate) fn has_token(&self) -> bool {
         !self.context.token.reveal().is_empty()
     }
 
     /// Makes the context reach the API as this installation does.
-    pub fn save_route(&self) -> Outcome {
+    pub(crate) fn save_route(&self) -> Outcome {
         let (_contexts, _lock) = Contexts::hold(&self.context_file)?;
         SSH.set(&self.context_file, &self.context.name, self.route.clone())
     }
 
-    pub fn save_context(&self) -> Outcome {
+    pub(crate) fn save_context(&self) -> Outcome {
         let (mut contexts, _lock) = Contexts::hold(&self.context_file)?;
         if contexts.get(&self.context.name).is_some() {
             contexts.put(self.context.clone());
@@ -278,13 +278,17 @@ impl State {
     }
 
     /// Saves the voters' addresses in the context.
-    pub fn save_replicas(&mut self, cluster: &Cluster) -> Outcome {
+    pub(crate) fn save_replicas(&mut self, cluster: &Cluster) -> Outcome {
         self.context.addrs = cluster.voters().map(|member| url(&member.api_addr)).collect();
         self.save_context()
     }
 
     /// Gives bare machines the ids of the directories that wait for them. `cluster` is `None` while it is down.
-    pub fn place_founders(&self, targets: &mut [Target], cluster: Option<&Cluster>) -> Outcome {
+    pub(crate) fn place_founders(
+        &self,
+        targets: &mut [Target],
+        cluster: Option<&Cluster>,
+    ) -> Outcome {
         for Founder { id, api_addr } in &self.founders {
             // Another admin may have started or replaced it since (`INSTALL-1`).
             let is_awaited = |cluster: &Cluster| {
@@ -306,7 +310,7 @@ impl State {
     }
 
     /// Deletes the directories that no machine has taken. Once the cluster runs, a replica can join it instead.
-    pub fn delete_founders(&self) -> Outcome {
+    pub(crate) fn delete_founders(&self) -> Outcome {
         self.founders.iter().try_for_each(|founder| self.delete_replica(founder.id))
     }
 
@@ -320,7 +324,7 @@ impl State {
             .map_err(|error| failed("create", &self.dir, &error))
     }
 
-    pub fn recovery_file(&self) -> PathBuf {
+    pub(crate) fn recovery_file(&self) -> PathBuf {
         self.dir.join("palisade-recovery.json")
     }
 
@@ -329,12 +333,12 @@ impl State {
     }
 
     /// Whether the installation has yet to turn the cluster network on.
-    pub fn owes_network(&self) -> bool {
+    pub(crate) fn owes_network(&self) -> bool {
         self.dir.join(NO_NETWORK).exists()
     }
 
     /// Records that later runs must leave the cluster network as it is.
-    pub fn settle_network(&self) -> Outcome {
+    pub(crate) fn settle_network(&self) -> Outcome {
         let path = self.dir.join(NO_NETWORK);
         let deleted = if path.exists() { fs::remove_file(&path) } else { Ok(()) };
         deleted.map_err(|error| failed("delete", &path, &error))
@@ -345,7 +349,7 @@ impl State {
     }
 
     /// Deletes the local copy of a replica, which also holds the CA's key.
-    pub fn delete_replica(&self, id: u64) -> Outcome {
+    pub(crate) fn delete_replica(&self, id: u64) -> Outcome {
         if !self.founders.iter().any(|founder| founder.id == id) {
             return Ok(());
         }
@@ -356,7 +360,7 @@ impl State {
 }
 
 /// Where a cluster's keys go without `--dir`: into the working directory, unless that is a project.
-pub fn default_dir(working_dir: &Path, name: &str, context_file: &Path) -> PathBuf {
+pub(crate) fn default_dir(working_dir: &Path, name: &str, context_file: &Path) -> PathBuf {
     const PROJECT_FILES: [&str; 6] = [
         "compose.yaml",
         "compose.yml",

@@ -96,7 +96,7 @@ impl Tool {
         }
     }
 
-    pub fn is_used_by_replica(self) -> bool {
+    pub(crate) fn is_used_by_replica(self) -> bool {
         matches!(self, Self::TimeZones | Self::Certificates)
     }
 }
@@ -114,7 +114,7 @@ pub(super) struct Packages {
 
 impl Packages {
     /// `None` if there is nothing to install, or no known package manager.
-    pub fn providing(tools: &[Tool], facts: &Facts) -> Option<Self> {
+    pub(crate) fn providing(tools: &[Tool], facts: &Facts) -> Option<Self> {
         let manager = facts.manager?;
         let gets_podman = facts.has_podman || manager == Manager::Dnf;
         let gets_docker = tools.contains(&Tool::Engine) && !gets_podman;

@@ -56,10 +56,7 @@ impl Authority {
 }
 
 async fn responds(from: &Network, node: &str, port: u16) -> bool {
-    let mut peer = Peer::default();
-    peer.node = node.to_owned();
-    peer.address = "127.0.0.1".to_owned();
-    peer.port = port;
+    let peer = Peer { node: node.to_owned(), address: "127.0.0.1".to_owned(), port };
     from.call(&peer, Bytes::from_static(b"{}")).next().await.unwrap().is_ok()
 }
 

@@ -311,7 +311,6 @@ impl Captures {
             }
             Stage::PauseAndFinish => self.request_pause(handle, order).await?,
             Stage::Finish => {}
-            _ => return Err(Problem::new("UNSUPPORTED", "the agent is too old for this stage")),
         }
         handle.send(Request::Finish);
         handle.reach(Phase::Ended, meter).await

@@ -58,7 +58,7 @@ pub(in crate::commands::app) fn config_path() -> Option<PathBuf> {
 pub(super) struct Logins(Vec<Value>);
 
 impl Logins {
-    pub fn of_user() -> Outcome<Self> {
+    pub(crate) fn of_user() -> Outcome<Self> {
         let paths = [
             config_path(),
             variable("REGISTRY_AUTH_FILE").or(below("XDG_RUNTIME_DIR", "containers/auth.json")),

@@ -83,7 +83,7 @@ impl<'a> Reader<'a> {
     }
 
     /// Prints what the log has now.
-    pub async fn catch_up(&mut self) -> Outcome {
+    pub(crate) async fn catch_up(&mut self) -> Outcome {
         self.read(false).await?;
         if self.window.tail.take().is_some() {
             // The tail may have begun among the lines of its last millisecond.

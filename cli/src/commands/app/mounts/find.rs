@@ -42,7 +42,7 @@ pub(super) struct Mount {
 
 impl Mount {
     /// Whether the source has changes that the deployed document lacks. It asks no node.
-    pub fn is_undeployed(&self, document: &Value) -> bool {
+    pub(crate) fn is_undeployed(&self, document: &Value) -> bool {
         match &self.kind {
             Kind::Volume { name, .. } => {
                 // A volume can have one entry for its name, and another for its files.

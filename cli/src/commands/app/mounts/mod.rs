@@ -86,7 +86,7 @@ impl<'a> Mounts<'a> {
     }
 
     /// The mounts of deployed services and their sidecars. There are none without the project's files.
-    pub async fn of_services(
+    pub(crate) async fn of_services(
         client: &'a Client,
         project: &ProjectFlags,
         (target, app): (&Target, &AppRecord),
@@ -134,7 +134,7 @@ impl<'a> Mounts<'a> {
     }
 
     /// The volumes of a task that runs from the files. It gets new read-only copies anyway. `given` are its `--volume`s.
-    pub fn of_task(
+    pub(crate) fn of_task(
         client: &'a Client,
         flags: &ProjectFlags,
         project: &Project,
@@ -199,7 +199,7 @@ impl<'a> Mounts<'a> {
     }
 
     /// The short names of the volumes that have their directories' present files, after [`Self::send`].
-    pub fn current_volumes(&self) -> Vec<String> {
+    pub(crate) fn current_volumes(&self) -> Vec<String> {
         let is_used =
             |name: String| Volume::find(&self.volumes, &name).is_some_and(|found| found.used);
         let mut names = Vec::new();
@@ -345,7 +345,7 @@ impl<'a> Mounts<'a> {
     }
 
     /// For `up`: undoes the changes of read-only copies whose sources are as deployed again, which a deploy would not notice.
-    pub async fn reset_copies(
+    pub(crate) async fn reset_copies(
         client: &'a Client,
         flags: &ProjectFlags,
         project: &Project,

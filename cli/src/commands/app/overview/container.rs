@@ -207,7 +207,7 @@ impl Container {
         (self.role == Role::Sidecar).then_some(self.service.as_str())
     }
 
-    pub fn is_step(&self) -> bool {
+    pub(crate) fn is_step(&self) -> bool {
         matches!(self.role, Role::Step { .. })
     }
 }

@@ -151,7 +151,7 @@ impl Overview {
     }
 
     /// Adds the services that a running or failed deploy has not reached. They have no instance, and so no id.
-    pub fn add_unstarted(&mut self) {
+    pub(crate) fn add_unstarted(&mut self) {
         if !matches!(self.app.state.as_str(), "deploying" | "failed") {
             return;
         }
@@ -170,7 +170,7 @@ impl Overview {
     }
 
     /// Adds the commands of `run` that have not ended. Their services need not be deployed.
-    pub async fn add_one_offs(&mut self, client: &Client, selection: &Selection) -> Outcome {
+    pub(crate) async fn add_one_offs(&mut self, client: &Client, selection: &Selection) -> Outcome {
         if self.record.is_null() {
             return Ok(());
         }
@@ -197,7 +197,7 @@ impl Overview {
         Ok(())
     }
 
-    pub fn has_service(&self, service: &str) -> bool {
+    pub(crate) fn has_service(&self, service: &str) -> bool {
         let name = to_app_name(service);
         self.app.members.iter().any(|member| to_app_name(&member.service) == name)
             || self.containers.iter().any(|container| container.task() == Some(name.as_str()))

@@ -76,7 +76,7 @@ impl Selection {
     }
 
     /// Selects one container of the only service, as `--index` does.
-    pub fn narrow(&mut self, overview: &Overview, index: u32) -> Outcome {
+    pub(crate) fn narrow(&mut self, overview: &Overview, index: u32) -> Outcome {
         let [service] = self.services.as_slice() else {
             return Err(Failure::usage("--index needs exactly one service"));
         };
@@ -86,7 +86,7 @@ impl Selection {
     }
 
     /// Selects only containers of the instance with this id.
-    pub fn keep_instance(&mut self, id: String) {
+    pub(crate) fn keep_instance(&mut self, id: String) {
         self.only = Some(id);
     }
 
@@ -105,7 +105,7 @@ impl Selection {
     }
 
     /// A container's service as the files write it.
-    pub fn service_of<'a>(&'a self, container: &'a Container) -> &'a str {
+    pub(crate) fn service_of<'a>(&'a self, container: &'a Container) -> &'a str {
         match self.declared.get(&to_app_name(&container.service)) {
             Some(declared) => &declared.key,
             None => &container.service,
@@ -119,7 +119,7 @@ impl Selection {
     }
 
     /// The name in logs, such as `web-1`.
-    pub fn short_name(&self, container: &Container) -> String {
+    pub(crate) fn short_name(&self, container: &Container) -> String {
         self.given_name(container).unwrap_or_else(|| container.name.clone())
     }
 

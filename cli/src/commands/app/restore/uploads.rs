@@ -40,7 +40,7 @@ pub(super) struct Uploads(BTreeMap<String, Wanted>);
 
 impl Uploads {
     /// Those of the newest deploy, and of the last successful one, which may be what runs.
-    pub async fn of_app(client: &Client, whose: &Whose, app: &AppRecord) -> Outcome<Self> {
+    pub(crate) async fn of_app(client: &Client, whose: &Whose, app: &AppRecord) -> Outcome<Self> {
         let mut uploads = Self::default();
         // What the app ran before its last removal is not needed any more.
         let mut deploys = app.history.iter().take_while(|deploy| !deploy.is_removal());

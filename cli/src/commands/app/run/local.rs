@@ -52,7 +52,7 @@ impl Local {
         Ok(at.map(|at| Self { project, service: service.to_owned(), at }))
     }
 
-    pub fn is_step(&self) -> bool {
+    pub(crate) fn is_step(&self) -> bool {
         self.at.starts_with("/steps/")
     }
 
@@ -93,7 +93,7 @@ impl Local {
     }
 
     /// Says where the files go that the command writes to a directory of `--volume`.
-    pub fn warn_of_copies(&self, given: &[String]) {
+    pub(crate) fn warn_of_copies(&self, given: &[String]) {
         for target in given.iter().filter_map(|mount| mount.split(':').nth(1)) {
             for mount in self.spec().task.mounts {
                 if let Some(volume) = &mount.volume

@@ -98,7 +98,7 @@ impl AppSnapshots {
     }
 
     /// Names the newest snapshot after the one that a command has chosen, because it may lose fewer writes.
-    pub fn note_on_newer(&self, target: &Target, chosen: &AppSnapshot) -> Option<String> {
+    pub(crate) fn note_on_newer(&self, target: &Target, chosen: &AppSnapshot) -> Option<String> {
         // One from before a restore has the data that the user has turned down.
         let is_candidate = |snapshot: &&AppSnapshot| {
             snapshot.created_at > chosen.created_at
@@ -117,7 +117,7 @@ impl AppSnapshots {
 
 impl AppSnapshot {
     /// Why it was taken, with its creator's note.
-    pub fn occasion(&self) -> String {
+    pub(crate) fn occasion(&self) -> String {
         let cause = match (self.cause.as_str(), self.before_deploy) {
             ("deploy", Some(number)) => format!("before deploy {number}"),
             ("restore", _) if self.partial => "set aside".to_owned(),

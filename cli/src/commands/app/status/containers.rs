@@ -84,7 +84,7 @@ impl PsFlags {
     }
 
     /// Takes `psFormat` of Docker's `config.json` as the default. It is shared with `docker ps`, so it may not fit.
-    pub fn prefer_format_of(&mut self, config: &Value) {
+    pub(crate) fn prefer_format_of(&mut self, config: &Value) {
         let Some(format) = output::text(config, "/psFormat") else { return };
         if self.chooses_output() {
             return;
@@ -102,7 +102,7 @@ impl PsFlags {
     }
 
     /// Whether more is wanted than the services that are up.
-    pub fn wants_all(&self) -> bool {
+    pub(crate) fn wants_all(&self) -> bool {
         self.all || self.has_states()
     }
 

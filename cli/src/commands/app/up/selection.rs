@@ -171,7 +171,7 @@ impl Selection {
     }
 
     /// `--no-start`: leaves out what a plan does not change, and keeps new instances stopped.
-    pub fn hold_back(&mut self, document: &mut Value, app: &AppRecord, plan: &Plan) {
+    pub(crate) fn hold_back(&mut self, document: &mut Value, app: &AppRecord, plan: &Plan) {
         let mut changed = BTreeSet::new();
         for member in &plan.members {
             if !matches!(member.change, Change::Created | Change::Updated) {
@@ -195,7 +195,7 @@ impl Selection {
     }
 
     /// `depends_on.restart`: also replaces the deployed services that ask for it when a plan replaces their dependency.
-    pub fn add_restarts(&mut self, document: &Value, model: &ComposeModel, plan: &Plan) {
+    pub(crate) fn add_restarts(&mut self, document: &Value, model: &ComposeModel, plan: &Plan) {
         let replaced = plan.members.iter().filter(|member| member.replaces_instances());
         let replaced = BTreeSet::from_iter(replaced.map(|member| member.service.clone()));
         for service in &self.chosen(document) - &self.keep {

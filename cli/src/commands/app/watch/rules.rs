@@ -37,7 +37,7 @@ pub(super) enum Action {
 }
 
 impl Action {
-    pub fn syncs(self) -> bool {
+    pub(crate) fn syncs(self) -> bool {
         !matches!(self, Self::Rebuild | Self::Restart)
     }
 }
@@ -85,7 +85,7 @@ pub(super) struct Changes {
 
 impl Rule {
     /// `service` is in the canonical form.
-    pub fn of_service(name: &str, service: &Value) -> Outcome<Vec<Self>> {
+    pub(crate) fn of_service(name: &str, service: &Value) -> Outcome<Vec<Self>> {
         let read = |(position, entry): (usize, &Value)| {
             Self::read(entry, &service["build"]).map_err(|why| {
                 Failure::usage(format!("services.{name}.develop.watch[{position}]: {why}"))

@@ -27,12 +27,12 @@ pub(in crate::commands::uploads) struct Prepared {
 
 impl Prepared {
     /// Whether the node can be told to keep files. That needs a comparison with its files.
-    pub const fn can_keep(&self) -> bool {
+    pub(crate) const fn can_keep(&self) -> bool {
         self.foreign.is_some()
     }
 
     /// The node takes each file that no deploy has for a service's. This corrects that for those that are only kept.
-    pub fn discount_kept(&self, merge: &mut Merge) {
+    pub(crate) fn discount_kept(&self, merge: &mut Merge) {
         let Some(foreign) = &self.foreign else { return };
         // `0` follows `/`.
         let has_foreign =
@@ -123,8 +123,7 @@ impl Compared<'_> {
         if paths.is_empty() {
             return Ok(());
         }
-        let mut record = Record::default();
-        record.deletable = Some(paths);
+        let record = Record { deletable: Some(paths), ..Default::default() };
         self.remote.ask(Request::Record(record)).await
     }
 }

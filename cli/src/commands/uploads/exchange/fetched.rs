@@ -37,7 +37,7 @@ impl FetchedFiles {
     }
 
     /// Adds files, and stores the list. A failure is only reported, because the files have arrived.
-    pub fn save_with(mut self, more: Contents) {
+    pub(crate) fn save_with(mut self, more: Contents) {
         self.files.extend(more);
         let Some(file) = &self.file else { return };
         let write = || -> io::Result<()> {

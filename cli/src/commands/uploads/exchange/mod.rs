@@ -63,7 +63,7 @@ pub(in crate::commands) struct Remote<'a> {
 
 impl<'a> Remote<'a> {
     /// `tenant` is what the user has asked for, and `owner` what the app's record says.
-    pub fn of_app(
+    pub(crate) fn of_app(
         client: &'a Client,
         app: &str,
         tenant: Option<&str>,
@@ -119,13 +119,13 @@ impl<'a> Remote<'a> {
     }
 
     /// Whether a file that is mounted by itself differs. `None` if the node cannot replace it.
-    pub async fn lacks_file(&self, path: &Path) -> Outcome<Option<bool>> {
+    pub(crate) async fn lacks_file(&self, path: &Path) -> Outcome<Option<bool>> {
         let theirs: Option<String> = self.ask(Request::Hash { mount: self.mount.clone() }).await?;
         let ours = hash_of_file(path).map_err(|error| unreadable(path, &error))?;
         Ok(theirs.map(|theirs| ours != Some(theirs)))
     }
 
-    pub async fn replace_file(&self, path: &Path) -> Outcome {
+    pub(crate) async fn replace_file(&self, path: &Path) -> Outcome {
         refuse_to_send(path)?;
         let file = fs::File::open(path).map_err(|error| unreadable(path, &error))?;
         let bytes = file.metadata()?.len();
@@ -248,7 +248,7 @@ impl<'a> Compared<'a> {
     }
 
     /// Whether the copy has data that a service has written, and that the directory therefore lacks.
-    pub fn has_data_of_service(&self) -> bool {
+    pub(crate) fn has_data_of_service(&self) -> bool {
         self.sides.written().any(|path| !is_incidental(path))
     }
 
@@ -303,13 +303,13 @@ impl<'a> Compared<'a> {
     }
 
     /// Whether the copy has changed since the last survey.
-    pub async fn has_changed(&self) -> Outcome<bool> {
+    pub(crate) async fn has_changed(&self) -> Outcome<bool> {
         let after = self.remote.survey(Vec::new(), Some(&self.sides.remote)).await?;
         Ok(after.is_some_and(|after| !self.sides.changes(&after).is_empty()))
     }
 
     /// Fetches what a command has changed since the last survey, and lists it.
-    pub async fn fetch(&self, shown: &str) -> Outcome<Fetched> {
+    pub(crate) async fn fetch(&self, shown: &str) -> Outcome<Fetched> {
         let Self { remote, root, sides } = self;
         let after = remote.survey(Vec::new(), Some(&sides.remote)).await?;
         let Some(after) = after.filter(|after| !sides.changes(after).is_empty()) else {

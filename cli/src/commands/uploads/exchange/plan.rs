@@ -212,13 +212,13 @@ impl Sides {
         self.remote.entries.keys().filter(|path| is_written(&self.remote, path))
     }
 
-    pub fn has_locally(&self, path: &str, wanted: Option<&str>) -> bool {
+    pub(crate) fn has_locally(&self, path: &str, wanted: Option<&str>) -> bool {
         content(&self.local, path) == wanted
     }
 
     /// Of the files that were fetched and have not changed since, those of which the copy has no record. The first list has
     /// those that the copy has in an earlier version. The second has the rest, which it lacks or its service has written.
-    pub fn forgotten(&self, fetched: &Contents) -> (Contents, Contents) {
+    pub(crate) fn forgotten(&self, fetched: &Contents) -> (Contents, Contents) {
         let is_forgotten = |(path, local): &(String, Option<String>)| {
             let local = local.as_deref();
             local != self.base(path) && local != content(&self.remote.entries, path)

@@ -8,8 +8,8 @@ use super::*;
 
 fn entries(files: &str) -> Entries {
     let entry = |(path, text): (&str, &str)| {
-        let mut entry = Entry::default();
-        entry.stamp = text.trim_end_matches('!').to_owned();
+        let mut entry =
+            Entry { stamp: text.trim_end_matches('!').to_owned(), ..Default::default() };
         (entry.content, entry.bytes) = (Some(entry.stamp.clone()), 1);
         entry.is_open = text.ends_with('!');
         (path.to_owned(), entry)

@@ -47,11 +47,11 @@ impl Zones {
         Self { ignored: ask_git(root, &asked).unwrap_or_default(), tracked }
     }
 
-    pub fn is_tracked(&self, path: &str) -> bool {
+    pub(crate) fn is_tracked(&self, path: &str) -> bool {
         self.tracked.contains(path)
     }
 
-    pub fn has_code(&self) -> bool {
+    pub(crate) fn has_code(&self) -> bool {
         !self.tracked.iter().all(|path| is_placeholder(path))
     }
 

@@ -13,13 +13,13 @@ use crate::{
 };
 
 /// An app's newest deploy.
-pub struct Latest {
+pub(crate) struct Latest {
     pub deploy: DeployRow,
     pub progress: Progress,
 }
 
 /// An app as it is before a deploy.
-pub struct Before {
+pub(crate) struct Before {
     pub row: AppRow,
     /// Its newest deploy, unless it is new or down.
     pub latest: Option<Latest>,
@@ -28,7 +28,7 @@ pub struct Before {
 }
 
 impl Before {
-    pub fn read(cx: &MethodContext, tx: &mut Tx, tenant: &str, app: &str) -> Result<Self> {
+    pub(crate) fn read(cx: &MethodContext, tx: &mut Tx, tenant: &str, app: &str) -> Result<Self> {
         let found = tx.get_versioned(&APPS, &scoped(tenant, app))?;
         cx.check_if_match(found.as_ref().map_or(0, |row| row.stamp.modified_rev))?;
         let Some(row) = found.map(|row| row.value) else {
@@ -45,7 +45,12 @@ impl Before {
     }
 
     /// Whether its newest deploy succeeded, with these members and steps, in this order and on this network.
-    pub fn has_deployed(&self, document: &Document, members: &[Member], network: Network) -> bool {
+    pub(crate) fn has_deployed(
+        &self,
+        document: &Document,
+        members: &[Member],
+        network: Network,
+    ) -> bool {
         let Some(Latest { deploy, progress }) = &self.latest else { return false };
         (progress.state, deploy.network) == (State::Done, network)
             && self.row.members.len() == members.len()
@@ -54,7 +59,7 @@ impl Before {
     }
 
     /// A deploy that has changed nothing gives way, so that waiting for a broken service does not block its fix.
-    pub fn cancel_tentative(&self, cx: &MethodContext, tx: &mut Tx) -> Result<()> {
+    pub(crate) fn cancel_tentative(&self, cx: &MethodContext, tx: &mut Tx) -> Result<()> {
         if let Some(Latest { deploy, progress }) = &self.latest
             && deploy.is_tentative
             && progress.state == State::Running
@@ -66,7 +71,7 @@ impl Before {
     }
 
     /// The deploy that is running, if it does what a request asks for.
-    pub fn running(&self, request: &Request) -> Result<Option<&DeployRow>> {
+    pub(crate) fn running(&self, request: &Request) -> Result<Option<&DeployRow>> {
         let Some(Latest { deploy, progress }) = &self.latest else { return Ok(None) };
         if progress.state != State::Running || progress.is_cancelling {
             return Ok(None);
@@ -90,7 +95,7 @@ impl Before {
     }
 
     /// Refuses while a deploy or a removal runs.
-    pub fn check_idle(&self) -> Result<()> {
+    pub(crate) fn check_idle(&self) -> Result<()> {
         match &self.latest {
             Some(latest) if latest.progress.state == State::Running => {
                 Err(self.busy(&latest.deploy))
@@ -100,7 +105,7 @@ impl Before {
     }
 
     /// Refuses to leave members as they are if they are being taken back, or if the app changes its network.
-    pub fn check_can_stay(&self, network: Option<Network>) -> Result<()> {
+    pub(crate) fn check_can_stay(&self, network: Option<Network>) -> Result<()> {
         let Some(Latest { deploy, progress }) = &self.latest else { return Ok(()) };
         if progress.is_cancelling && !deploy.is_tentative {
             let hint = format!("it is cancelled; wait with `palisade job watch {}`", deploy.job);
@@ -117,7 +122,7 @@ impl Before {
     }
 
     /// An app's source, its expiry and the notes on its volumes can change without a deploy.
-    pub fn save_notes(self, tx: &mut Tx, document: &Document) -> Result<()> {
+    pub(crate) fn save_notes(self, tx: &mut Tx, document: &Document) -> Result<()> {
         let Self { row, document: old, .. } = self;
         if tx.get(&APPS, &row.key())?.as_ref() != Some(&row) {
             tx.put(&APPS, &row.key(), &row)?;

@@ -8,7 +8,7 @@ use super::Request;
 use crate::{admit::DeployPlan, differences, document::Document, responses::Change};
 
 /// Notes the workloads that match their specs and are down. Returns whether there are any.
-pub fn mark_starts(
+pub(crate) fn mark_starts(
     cx: &MethodContext,
     view: &View,
     tenant: &str,
@@ -27,7 +27,7 @@ pub fn mark_starts(
 }
 
 /// Notes that the steps run, and how they differ from those of the previous deploy.
-pub fn mark_steps(plan: &mut DeployPlan, before: &Document, request: &Request) {
+pub(crate) fn mark_steps(plan: &mut DeployPlan, before: &Document, request: &Request) {
     for (change, entry) in plan.steps.iter_mut().zip(&request.document.steps) {
         if !request.scope.touches(&change.service) {
             continue;

@@ -73,7 +73,7 @@ pub fn parse(app: &AppRow, mut document: Value) -> Result<Request> {
 }
 
 /// Refuses while a deploy or a removal of an app runs.
-pub fn check_idle(cx: &MethodContext, tx: &mut Tx, app: &AppRow) -> Result<()> {
+pub(crate) fn check_idle(cx: &MethodContext, tx: &mut Tx, app: &AppRow) -> Result<()> {
     Before::read(cx, tx, &app.tenant, &app.name)?.check_idle()
 }
 

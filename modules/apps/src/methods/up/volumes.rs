@@ -12,7 +12,7 @@ use crate::{
 };
 
 /// `APP-3`: lists the volumes that nothing will mount, and warns of data that the app did not write or will not back up.
-pub fn note_volumes(
+pub(crate) fn note_volumes(
     cx: &MethodContext,
     view: &View,
     row: &AppRow,

@@ -13,7 +13,7 @@ use crate::{
 
 /// The deploys before one, back to the last that succeeded.
 #[derive(Default)]
-pub struct History {
+pub(crate) struct History {
     /// The last that succeeded, unless the app is new, or was down or empty. It is where `apps.rollback` goes by default.
     pub good: Option<DeployRow>,
     /// Those after it, newest first.
@@ -21,7 +21,7 @@ pub struct History {
 }
 
 impl History {
-    pub fn before(cx: &Context, view: &View, running: &Running) -> Result<Self> {
+    pub(crate) fn before(cx: &Context, view: &View, running: &Running) -> Result<Self> {
         let mut history = Self::default();
         let all = running.app.deploys(view)?.into_iter().rev();
         for deploy in all.filter(|deploy| deploy.version < running.deploy.version) {
@@ -38,7 +38,7 @@ impl History {
     }
 
     /// What failed deploys have left of their changes to a workload, newest first, each with its deploy's number.
-    pub fn leftovers(&self, name: &str) -> Vec<(u64, &Entry)> {
+    pub(crate) fn leftovers(&self, name: &str) -> Vec<(u64, &Entry)> {
         let mut found = Vec::new();
         for deploy in &self.failed {
             if let Some(entry) = deploy.journal.as_ref().and_then(|journal| journal.entry(name))
@@ -51,7 +51,7 @@ impl History {
     }
 
     /// The members of the last deploy that succeeded.
-    pub fn members(&self, view: &View, app: &AppRow) -> Result<Resolved> {
+    pub(crate) fn members(&self, view: &View, app: &AppRow) -> Result<Resolved> {
         let (document, network) = match &self.good {
             Some(good) => (app.document(view, good.version)?.unwrap_or_default(), good.network),
             None => (Document::default(), Network::default()),

@@ -36,7 +36,7 @@ const POLL_MS: u64 = 500;
 const SUPERSEDED: &str = "a newer deploy has taken over";
 
 /// A kind of step that ends early once another step of an atomic deploy has failed. A task that has started runs on.
-pub fn unless_doomed(kind: fn(&mut Step<'_>, &mut Tx) -> Result<Outcome>) -> impl StepKind {
+pub(crate) fn unless_doomed(kind: fn(&mut Step<'_>, &mut Tx) -> Result<Outcome>) -> impl StepKind {
     move |step: &mut Step<'_>, tx: &mut Tx| -> Result<Outcome> {
         let job = step.jobs.get(tx.view(), &step.reference.job)?;
         let has_failed = job.is_some_and(|job| job.state == JobState::Failed);
@@ -69,7 +69,7 @@ struct Undo {
     by: String,
 }
 
-pub fn run(step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
+pub(crate) fn run(step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
     if step.cancelling {
         return Ok(Outcome::Cancelled);
     }

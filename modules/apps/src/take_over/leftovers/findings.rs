@@ -21,7 +21,7 @@ use crate::{records::AppRow, take_over::Completed};
 const SUFFIX: &str = ".before-palisade";
 
 /// The name that we advise for a source, if that is a directory.
-pub fn renamed(source: impl AsRef<str>) -> Option<String> {
+pub(crate) fn renamed(source: impl AsRef<str>) -> Option<String> {
     let source = source.as_ref();
     source.starts_with('/').then(|| format!("{source}{SUFFIX}"))
 }
@@ -42,7 +42,7 @@ enum Kind {
 /// Something on a node that looks like a part of an app, and is not.
 #[derive(Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
-pub struct AppLeftover {
+pub(crate) struct AppLeftover {
     /// What it is.
     kind: Kind,
     /// The app's name.
@@ -60,7 +60,7 @@ pub struct AppLeftover {
 }
 
 /// By tenant, the names of the live shared volumes. Only those have names under Compose.
-pub fn shared_volumes(view: &View) -> Result<BTreeMap<String, BTreeSet<String>>> {
+pub(crate) fn shared_volumes(view: &View) -> Result<BTreeMap<String, BTreeSet<String>>> {
     let mut all = BTreeMap::<String, BTreeSet<String>>::new();
     for (_, row) in VOLUMES.all(view)? {
         let volume = row.value;
@@ -75,14 +75,14 @@ pub fn shared_volumes(view: &View) -> Result<BTreeMap<String, BTreeSet<String>>>
 }
 
 /// An app whose leftovers are wanted.
-pub struct Subject {
+pub(crate) struct Subject {
     pub app: AppRow,
     pub taken_over: Option<Completed>,
     volumes: BTreeSet<String>,
 }
 
 impl Subject {
-    pub fn new(
+    pub(crate) fn new(
         taken_over: Option<Completed>,
         app: AppRow,
         shared_volumes: &BTreeMap<String, BTreeSet<String>>,
@@ -97,11 +97,11 @@ impl Subject {
         Self { app, taken_over, volumes }
     }
 
-    pub fn has_volumes(&self) -> bool {
+    pub(crate) fn has_volumes(&self) -> bool {
         !self.volumes.is_empty()
     }
 
-    pub fn findings(
+    pub(crate) fn findings(
         &self,
         answers: &[(Node, Leftovers)],
         is_visible: impl Fn(&Node) -> bool,

@@ -31,7 +31,7 @@ const ASK_LIMIT: Duration = Duration::from_secs(2);
 /// Input of `apps.leftovers`.
 #[derive(Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-pub struct FindLeftovers {
+pub(crate) struct FindLeftovers {
     /// Only this app. Default: all.
     #[serde(default)]
     app: Option<String>,
@@ -44,14 +44,14 @@ impl Check for FindLeftovers {}
 
 /// What the nodes have that looks like the data of apps, and is not.
 #[derive(Default, Serialize, JsonSchema)]
-pub struct AppLeftovers {
+pub(crate) struct AppLeftovers {
     /// The findings.
     items: Vec<AppLeftover>,
     /// The connected nodes that have not answered, each with the reason.
     unchecked: Vec<String>,
 }
 
-pub fn run(
+pub(crate) fn run(
     cx: MethodContext,
     view: View,
     input: FindLeftovers,

@@ -9,9 +9,9 @@ use serde_json::{Value, json};
 use super::{CHALLENGE_PREFIX, Change, Pointed, lookup};
 use crate::{owners::domains_of, records::DnsDomain};
 
-pub const URL: &str = "https://api.cloudflare.com/client/v4";
+pub(crate) const URL: &str = "https://api.cloudflare.com/client/v4";
 /// The lowest that all plans allow.
-pub const TTL_SECONDS: u32 = 60;
+pub(crate) const TTL_SECONDS: u32 = 60;
 /// Stands for "automatic", which a proxied record has.
 const TTL_PROXIED: u32 = 1;
 const PAGE_SIZE: usize = 100;
@@ -97,7 +97,7 @@ impl<'a> Api<'a> {
     }
 
     /// Edits records in place, so that they keep their settings. It deletes last, so the name always has some.
-    pub async fn set_addresses(
+    pub(crate) async fn set_addresses(
         &self,
         dns: &DnsDomain,
         name: &str,

@@ -34,7 +34,7 @@ const CHALLENGE_PREFIX: &str = "_acme-challenge.";
 type Outcome<T> = Result<T, Box<dyn std::error::Error + Send + Sync>>;
 
 /// Whether a change of a name's addresses, which was accepted, has taken effect.
-pub enum Pointed {
+pub(crate) enum Pointed {
     Confirmed,
     /// With what was found instead.
     Unconfirmed(String),
@@ -42,7 +42,7 @@ pub enum Pointed {
 
 impl DnsDomain {
     /// The TTL of the records that the cluster sets.
-    pub fn ttl_seconds(&self) -> u32 {
+    pub(crate) fn ttl_seconds(&self) -> u32 {
         if self.cloudflare_url.is_some() { cloudflare::TTL_SECONDS } else { rfc2136::TTL_SECONDS }
     }
 
@@ -126,7 +126,7 @@ impl Writer {
 }
 
 /// Replaces the `A` and `AAAA` records of a name, and checks the result. The inner error says why the change failed.
-pub async fn set_addresses(
+pub(crate) async fn set_addresses(
     cx: &Context,
     view: &View,
     name: &str,

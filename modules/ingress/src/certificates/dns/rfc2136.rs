@@ -23,12 +23,12 @@ use super::{Change, Outcome, Pointed, bare, lookup};
 use crate::{certificates::account::decode_key, records::DnsDomain};
 
 const LIMIT: Duration = Duration::from_secs(20);
-pub const TTL_SECONDS: u32 = 30;
+pub(crate) const TTL_SECONDS: u32 = 30;
 const CLOCK_SKEW_SECONDS: u16 = 300;
 const ALIASES_MAX: usize = 8;
 
 /// The host and port in `HOST` or `HOST:PORT`.
-pub fn address(server: &str) -> Option<(String, u16)> {
+pub(crate) fn address(server: &str) -> Option<(String, u16)> {
     let socket =
         server.parse().or_else(|_| server.parse().map(|ip: IpAddr| SocketAddr::new(ip, 53)));
     let (host, port) = server.split_once(':').unwrap_or((server, "53"));
@@ -40,11 +40,11 @@ pub fn address(server: &str) -> Option<(String, u16)> {
     (port > 0).then_some((host, port))
 }
 
-pub fn algorithm(name: &str) -> Option<TsigAlgorithm> {
+pub(crate) fn algorithm(name: &str) -> Option<TsigAlgorithm> {
     Some(TsigAlgorithm::from_name(Name::from_ascii(name).ok()?)).filter(TsigAlgorithm::supported)
 }
 
-pub fn key_name(name: &str) -> Option<Name> {
+pub(crate) fn key_name(name: &str) -> Option<Name> {
     Some(Name::from_ascii(name).ok()?.to_lowercase()).filter(|name| name.num_labels() > 0)
 }
 

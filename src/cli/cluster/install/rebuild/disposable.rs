@@ -39,16 +39,16 @@ impl DisposableApp {
         Ok(found)
     }
 
-    pub fn has_volume(&self, tenant: &str, name: &str) -> bool {
+    pub(crate) fn has_volume(&self, tenant: &str, name: &str) -> bool {
         self.tenant == tenant && self.volumes.iter().any(|volume| volume.name == name)
     }
 
-    pub fn has_workload(&self, tenant: &str, name: &str) -> bool {
+    pub(crate) fn has_workload(&self, tenant: &str, name: &str) -> bool {
         self.tenant == tenant && self.members.iter().any(|member| member.name == name)
     }
 
     /// Why it is not back, and what to do.
-    pub fn explanation(&self) -> String {
+    pub(crate) fn explanation(&self) -> String {
         let Self { tenant, name, .. } = self;
         let kind = if self.clone.is_some() { "clone" } else { "preview" };
         let scope = format!("--tenant {}", scope::label(tenant));

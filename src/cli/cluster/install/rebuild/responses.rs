@@ -45,7 +45,7 @@ pub(super) struct Job {
 }
 
 impl Job {
-    pub fn has_succeeded(&self) -> bool {
+    pub(crate) fn has_succeeded(&self) -> bool {
         self.state == "done"
     }
 }
@@ -61,7 +61,7 @@ pub(super) struct Step {
 
 impl Step {
     /// Whether it has put restored volumes in the place of the lost ones.
-    pub fn has_switched_volumes(&self) -> bool {
+    pub(crate) fn has_switched_volumes(&self) -> bool {
         self.kind == "volume.swap" && self.state == "done"
     }
 }
@@ -79,7 +79,7 @@ pub(super) struct Credential {
 
 impl Credential {
     /// A sign-in rule has no status, and works for as long as it exists.
-    pub fn works(&self) -> bool {
+    pub(crate) fn works(&self) -> bool {
         self.status.is_empty() || self.status == "active"
     }
 }
@@ -96,7 +96,7 @@ pub(super) struct Workload {
 }
 
 impl Workload {
-    pub fn is_stopped(&self) -> bool {
+    pub(crate) fn is_stopped(&self) -> bool {
         self.wanted == "offline"
     }
 }
@@ -156,7 +156,7 @@ pub(super) struct InstanceStatus {
 }
 
 impl Instance {
-    pub fn is_healthy(&self) -> bool {
+    pub(crate) fn is_healthy(&self) -> bool {
         self.status.phase == "healthy"
     }
 }

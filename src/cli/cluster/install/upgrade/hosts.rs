@@ -86,7 +86,7 @@ impl Host {
     }
 
     /// Whether its replica or its agent needs the upgrade.
-    pub fn is_older_than(&self, version: &str) -> bool {
+    pub(crate) fn is_older_than(&self, version: &str) -> bool {
         let has_old_replica = self.replica.is_some()
             && self.replica_version.as_ref().is_none_or(|runs| is_older(runs, version));
         has_old_replica
@@ -94,7 +94,7 @@ impl Host {
     }
 
     /// Installs the staged package, if there is one.
-    pub async fn activate(&mut self) -> Outcome {
+    pub(crate) async fn activate(&mut self) -> Outcome {
         if self.is_staged {
             self.machine.activate().await?;
             self.is_staged = false;

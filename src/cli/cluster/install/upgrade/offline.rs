@@ -36,7 +36,7 @@ impl Offline {
     }
 
     /// The leader's status without these replicas.
-    pub fn omit_from(&self, mut status: Value) -> Value {
+    pub(crate) fn omit_from(&self, mut status: Value) -> Value {
         if let Some(members) = status.get_mut("members").and_then(Value::as_array_mut) {
             members.retain(|member| !self.replicas.contains(&number(member, "/id")));
         }

@@ -133,7 +133,7 @@ impl Services {
     }
 
     /// Adds the services that restart with one of these, directly or not.
-    pub fn with_dependents(&self, mut services: Vec<String>) -> Vec<String> {
+    pub(crate) fn with_dependents(&self, mut services: Vec<String>) -> Vec<String> {
         let mut unvisited = services.clone();
         while let Some(restarted) = unvisited.pop() {
             for (name, service) in self.declared.as_object().into_iter().flatten() {

@@ -19,7 +19,7 @@ use crate::{
 const NO_LINE: &str = r"x\A";
 
 #[derive(Debug, clap::Args)]
-pub struct Events {
+pub(crate) struct Events {
     /// Only these services
     #[arg(value_name = "SERVICE")]
     services: Vec<String>,

@@ -76,7 +76,7 @@ impl Ps {
 }
 
 #[derive(Debug, clap::Args)]
-pub struct Ls {
+pub(crate) struct Ls {
     /// Include the containers that are not running, and their projects
     #[arg(short, long)]
     all: bool,
@@ -148,7 +148,7 @@ impl Ls {
 }
 
 #[derive(Debug, clap::Args)]
-pub struct Images {
+pub(crate) struct Images {
     /// Only these services
     #[arg(value_name = "SERVICE")]
     services: Vec<String>,
@@ -214,7 +214,7 @@ fn repository_and_tag(image: &str) -> (&str, Option<&str>) {
 }
 
 #[derive(Debug, clap::Args)]
-pub struct Volumes {
+pub(crate) struct Volumes {
     /// Only the volumes that these services mount
     #[arg(value_name = "SERVICE")]
     services: Vec<String>,
@@ -267,7 +267,7 @@ impl Volumes {
 }
 
 #[derive(Debug, clap::Args)]
-pub struct Port {
+pub(crate) struct Port {
     /// The service
     service: String,
     /// The port in its container

@@ -37,7 +37,7 @@ const FIELDS: Fields = &[
 const COLUMNS: [&str; 7] = ["ID", "Name", "CPUPerc", "MemUsage", "MemPerc", "NetIO", "BlockIO"];
 
 #[derive(Debug, clap::Args)]
-pub struct Stats {
+pub(crate) struct Stats {
     /// Only these services
     #[arg(value_name = "SERVICE")]
     services: Vec<String>,

@@ -13,7 +13,7 @@ use crate::{
 };
 
 #[derive(Debug, clap::Args)]
-pub struct Wait {
+pub(crate) struct Wait {
     /// The services
     #[arg(required = true, value_name = "SERVICE")]
     services: Vec<String>,
