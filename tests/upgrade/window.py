@@ -60,16 +60,17 @@ def findings(cluster: Cluster) -> str:
     return " ".join(one["message"] for one in cluster.call("GET", "/self-check")["findings"] if one["check"] == FINDING)
 
 
+def member(cluster: Cluster, replica: int, asked: int = 1) -> dict[str, Any]:
+    """A replica that has joined has a random id, so it is found by its address."""
+    members = cluster.call("GET", "/cluster", replica=asked)["members"]
+    return next(one for one in members if one["apiAddr"].endswith(f":{7400 + replica}"))
+
+
 def upgrade_replica(cluster: Cluster, replica: int, release: str) -> None:
     cluster.stop(f"replica-{replica}")
     cluster.start(f"replica-{replica}", release)
     wanted = version(cluster, release)
-
-    def has_reported() -> bool:
-        members = cluster.call("GET", "/cluster", replica=replica)["members"]
-        return any(one["id"] == replica and one["version"] == wanted for one in members)
-
-    until(f"replica {replica} to run {wanted}", has_reported)
+    until(f"replica {replica} to run {wanted}", lambda: member(cluster, replica, replica)["version"] == wanted)
 
 
 def upgrade_agent(cluster: Cluster, name: str, release: str) -> None:
@@ -105,7 +106,7 @@ def check_replica(cluster: Cluster) -> None:
     until("a write", lambda: cluster.call("PUT", "/secrets/later", {"value": "not for the old replica"}))
 
     cluster.start("replica-3", "old")
-    refusal = f"replica 3 runs a release before {version(cluster, 'last')}"
+    refusal = f"replica {member(cluster, 3)['id']} runs a release before {version(cluster, 'last')}"
     until_logged(cluster, "replica-3", "old", refusal)
     until_logged(cluster, "replica-1", "new", refusal)
     try:
@@ -151,7 +152,8 @@ def check_join(cluster: Cluster, old: str) -> None:
 def describe_machines(cluster: Cluster, old: str) -> list[str]:
     """Writes what the stand-in for SSH says about each machine, and returns their destinations."""
     cluster_id = cluster.call("GET", "/cluster")["cluster"]
-    machines = {f"replica-{replica}": f"cluster={cluster_id}\nreplica-id={replica}" for replica in REPLICAS}
+    ids = {replica: member(cluster, replica)["id"] for replica in REPLICAS}
+    machines = {f"replica-{replica}": f"cluster={cluster_id}\nreplica-id={ids[replica]}" for replica in REPLICAS}
     machines |= {name: f"node={node(cluster, name)['id']}" for name in NODES}
     directory = cluster.home / "machines"
     directory.mkdir()
