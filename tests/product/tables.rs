@@ -32,6 +32,13 @@ const RELEASES: [&str; 7] = [
 ];
 /// How many rows of a table are kept.
 const SOME: usize = 4;
+/// The fields, by table, that the table's declared type does not write back.
+const NOT_WRITTEN_BACK: [(&str, &str); 2] = [
+    // It repeats the rows of `capacity_demands`, or the ledger's own totals.
+    ("capacity_nodes", "/allocations"),
+    // A page is never rewritten, and this field is read through a type of its own.
+    ("node_spec_pages", "/templates"),
+];
 
 /// A row.
 #[derive(Serialize, Deserialize)]
@@ -175,9 +182,9 @@ fn the_rows_of_each_release_are_read_and_lose_nothing() {
             match declared.read(&hex::decode(&key).unwrap(), text.as_bytes()) {
                 Ok(now) => {
                     let now = serde_json::from_slice(&now).unwrap();
-                    amiss.extend(
-                        lacks(&value, &now, "").iter().map(|at| format!("{release}: {table} {at}")),
-                    );
+                    let mut lost = lacks(&value, &now, "");
+                    lost.retain(|at| !NOT_WRITTEN_BACK.contains(&(&table, at)));
+                    amiss.extend(lost.iter().map(|at| format!("{release}: {table} {at}")));
                 }
                 Err(error) => {
                     amiss.push(format!("{release}: {table}: {error}: {:?}", error.source))
@@ -198,8 +205,9 @@ fn the_newest_rows_are_of_every_table() {
 }
 
 /// Where an object is a map by names of its own, in which what is added is another entry, and what gets no field in a minor
-/// release: a reference to a secret, which serde buffers, and the tag of a probe or of a deploy's cause.
-const MAPS: [&str; 43] = [
+/// release: a reference to a secret and the limits of fail-over, which serde buffers, and the tag of a probe or of a deploy's
+/// cause.
+const MAPS: [&str; 44] = [
     "/rehearsalUsers",
     "/record/variables",
     "/machineCost",
@@ -242,6 +250,7 @@ const MAPS: [&str; 43] = [
     "/recreated",
     "/secretEnv",
     "/settings",
+    "/spec/failover",
     "/templates",
 ];
 
