@@ -264,6 +264,7 @@ fn a_damaged_or_short_or_long_stream_gets_no_name() {
             SnapshotReceiver::create(Arc::new(files.clone()), dir(), CLUSTER).unwrap();
         let pushed = bytes.chunks(100).try_for_each(|piece| receiver.push(piece));
         let finished = receiver.name();
+        drop(receiver);
         assert!(pushed.is_err() || finished.is_err());
         assert!(matches!(finished, Err(SnapshotError::Corrupt { .. })), "{finished:?}");
         assert!(files.list(dir()).unwrap().is_empty());

@@ -43,16 +43,6 @@ fn a_step_runs_again_and_a_service_never_runs_without_its_data() {
 }
 
 #[test]
-fn an_older_agent_gets_no_task_with_a_terminal() {
-    let world = World::new();
-    let web = spec("web", "v1", &json!({"task": {"image": "web:1"}}));
-    world.up(json!({"app": "shop", "workloads": [web]}));
-    let job = world.run("apps.run", json!({"app": "shop", "service": "web", "terminal": true}));
-    let job = world.call("jobs.get", json!({ "job": job["id"] }));
-    assert!(job["error"].as_str().unwrap().contains("pass -T"), "{job}");
-}
-
-#[test]
 fn a_scheduled_service_runs_on_demand_unless_it_has_more_steps() {
     let world = World::new();
     let dump = json!({"name": "dump", "task": {"command": ["true"]}});

@@ -186,7 +186,8 @@ fn a_copy_that_cannot_be_filled_stops_nothing() {
     assert!(world.state().contains("the disk is full"), "{}", world.state());
     assert!(world.effects().iter().all(|effect| effect.starts_with("fill")));
     assert_eq!(live_volumes(&world), before);
-    assert_eq!(lines(&world.call("volumes.list", json!({})), &["/state"])[2..], ["deleting"; 2]);
+    let all = lines(&world.call("volumes.list", json!({})), &["/name", "/id"]);
+    assert_eq!(all, before, "the unfilled copies are deleted");
 }
 
 #[test]
