@@ -77,10 +77,12 @@ impl Site {
 
     /// Runs a backup up to its last pass, and returns its job.
     fn stop_for_backup(&self) -> Value {
-        self.call(
-            "volumeStores.set",
-            &json!({"store": "default", "url": "/nowhere", "password": "a-long-password"}),
-        );
+        let store = json!({"store": "default", "url": "/nowhere", "password": "a-long-password"});
+        self.0.done(&admin(), "volumeStores.set", &store);
+        // The agent checks the store.
+        self.0.settle();
+        self.0.carry_out_commands();
+
         let job = self.call("volumes.backup", &json!({"volume": "db-1.data"}));
         let (cx, data) = (&self.0.cx, json!({"isDone": true, "backups": [{"id": "1"}]}));
         let done = Answer::Succeeded(CommandResult { data, ..CommandResult::default() });

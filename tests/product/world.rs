@@ -25,6 +25,7 @@ use palisade_contract::{
     node_spec::NODE_SPECS,
     ports::{Credential, JoinRequest},
 };
+use palisade_node_config::volumes::WORK_COMMAND;
 use palisade_scheduler::migrate;
 use palisade_secrets::keyring::KeyRing;
 use palisade_state::{
@@ -418,14 +419,19 @@ impl World {
         }
     }
 
-    /// Each node's agent carries out the commands that are due.
-    pub fn carry_out_commands(&self) {
+    /// Each node's agent carries out the commands that are due. Returns whether there were any.
+    pub fn carry_out_commands(&self) -> bool {
         use palisade_contract::{SessionId, command::Answer};
         let port = self.cx.ports.deliveries.get().unwrap();
-        let done = Answer::Succeeded(palisade_contract::command::CommandResult::default());
+        let mut has_worked = false;
         for node in self.nodes() {
             let session = (&node, &SessionId::mint(&*self.cx.rt));
             for command in port.due(&self.view(), &node).unwrap() {
+                let mut result = palisade_contract::command::CommandResult::default();
+                if command.kind == WORK_COMMAND {
+                    result.data = json!({"isDone": true});
+                }
+                let done = Answer::Succeeded(result);
                 let fence = palisade_state::Fence::NONE;
                 block_on(
                     self.cx
@@ -434,8 +440,10 @@ impl World {
                 .unwrap();
                 block_on(self.cx.commit(|tx| port.answered(tx, &command.id, session, &done)))
                     .unwrap();
+                has_worked = true;
             }
         }
+        has_worked
     }
 
     /// Runs the reconcilers until none has anything to do.

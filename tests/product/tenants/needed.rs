@@ -1,5 +1,12 @@
 //! What a workload relies on in other modules: its host's configuration, and the protections of its routes.
 
+use std::time::Duration;
+
+use palisade_contract::{NodeId, node::NodeStatus, node_spec};
+use palisade_node_config::{
+    host::{Assigned, TRIED},
+    section::{Host, Section},
+};
 use serde_json::{Value, json};
 
 use crate::world::{Lab, World, admin};
@@ -18,7 +25,7 @@ fn with_app(document: &Value) -> World {
     let (ada, _) = world.principals_token("ada");
     let job = world.done(&ada, "apps.up", document)["job"].take();
     for _ in 0..3 {
-        world.pass(std::time::Duration::from_secs(3));
+        world.pass(Duration::from_secs(3));
         world.settle();
     }
     let job = call(&world, "jobs.get", &json!({"job": job}));
@@ -28,6 +35,18 @@ fn with_app(document: &Value) -> World {
 
 fn routed(name: &str, route: &Value) -> Value {
     json!({"name": name, "count": 0, "task": {"command": ["x"]}, "ports": [{"name": "http"}], "routes": [route]})
+}
+
+/// The agent reports that it has applied its host configuration, and the rollout sees that.
+fn report_host_config(world: &World, node: &NodeId) {
+    let stored = node_spec::read(&world.view(), node.as_str()).unwrap().unwrap();
+    let assigned: Assigned = Host::read(&stored.spec.host_config).unwrap().unwrap();
+    let tried = json!({"code": TRIED, "message": assigned.revision.to_string()});
+    let conditions = vec![serde_json::from_value(tried).unwrap()];
+    let generation = stored.generation;
+    world.report(node, &NodeStatus { generation, conditions, ..NodeStatus::default() });
+    world.pass(Duration::from_secs(63));
+    world.settle();
 }
 
 /// `HOST-6`
@@ -50,6 +69,7 @@ fn a_node_that_refuses_its_pools_configuration_gets_no_instance() {
     world.open(&node.id, &node.facts);
     assert_ne!(place("b"), "[]");
     call(&world, "hostConfigs.remove", &json!({"pool": "default"}));
+    report_host_config(&world, &node.id);
     assert_eq!(place("b"), "[]");
 }
 

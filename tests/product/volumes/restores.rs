@@ -208,6 +208,8 @@ fn a_store_that_lacks_the_known_backups_fails_its_check_until_they_are_back() {
 #[test]
 fn a_backup_proves_a_store_that_failed_its_check() {
     let mut site = Site::new();
+    // Both stores pass their first check.
+    site.finish();
     site.fails = |work| matches!(work, Work::CheckStore { .. });
     site.set_store(json!({}));
     assert!(site.finds("volumes.store-check"));

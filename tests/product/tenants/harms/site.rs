@@ -131,6 +131,13 @@ impl Site {
         response
     }
 
+    /// Lets the agents take the snapshot that precedes a deploy. They report no instance yet.
+    pub fn take_snapshot(&self) {
+        while self.world.carry_out_commands() {
+            self.world.settle();
+        }
+    }
+
     pub fn run(&self, method: &str, input: &Value) {
         self.start(method, input);
         self.finish();
@@ -143,14 +150,14 @@ impl Site {
     /// Lets jobs, rollouts and agents work.
     pub fn finish(&self) {
         let mut quiet_rounds = 0;
-        for _ in 0..12 {
+        for _ in 0..16 {
             let events = self.world.view().last_event();
             self.world.settle();
             self.report();
-            self.world.carry_out_commands();
+            let has_worked = self.world.carry_out_commands();
             self.world.pass(Duration::from_secs(3));
-            quiet_rounds =
-                if self.world.view().last_event() == events { quiet_rounds + 1 } else { 0 };
+            let is_quiet = !has_worked && self.world.view().last_event() == events;
+            quiet_rounds = if is_quiet { quiet_rounds + 1 } else { 0 };
             if quiet_rounds == 2 {
                 break;
             }

@@ -78,6 +78,7 @@ fn rollbacks(table: &mut Vec<(String, Row)>) {
 
     let site = site_for("apps.up", &[spec("v1", None)]);
     let job = site.start("apps.up", &applying("apps.up", spec("v2", None)))["job"].take();
+    site.take_snapshot();
     site.run("jobs.cancel", &json!({ "job": job }));
     let input = in_tenant(&json!({"app": "shop", "version": 2}));
     let row = outcome(&site, "apps.rollback", &input, Site::finish).unwrap();
@@ -127,6 +128,7 @@ fn reverts(table: &mut Vec<(String, Row)>) {
                 _ => {}
             }
             let response = site.start(method, &input);
+            site.take_snapshot();
             assert_eq!(site.specs("ledger")[0]["task"]["command"][0], "crash");
             if way == "job cancel of up" {
                 site.start("jobs.cancel", &json!({"job": response["job"]}));
