@@ -4,6 +4,7 @@
 
 use std::{
     fs::{self, File},
+    path::Path,
     process::{Child, Command, Stdio},
 };
 
@@ -12,7 +13,7 @@ use serde_json::Value;
 
 use crate::{
     golden_servers::{set_clock, unpacked},
-    support::{Home, Out, finish, list, procs, text, until},
+    support::{BINARY, Home, Out, finish, list, procs, text, until},
 };
 
 /// The fields that a start changes, that describe the machine, or that a release may reword.
@@ -62,6 +63,9 @@ impl Directories {
         let path = self.home.path().join("servers.log");
         let log = File::options().create(true).append(true).open(path).unwrap();
         let mut command = self.home.command(&Vec::from_iter(line.split(' ')));
+        // The app's site runs `palisade hello`, which the agent looks up in its own PATH.
+        let programs = Path::new(BINARY).parent().unwrap().display();
+        command.env("PATH", format!("{programs}:{}", std::env::var("PATH").unwrap()));
         command.arg("--stop-with-stdin").stdin(Stdio::piped()).stderr(log);
         self.running.push(command.spawn().unwrap());
     }

@@ -72,6 +72,8 @@ ln -s "$0/data/volumes" engine/volumes
 "#;
 
 /// A home with the files of an archive. It is also at `/mnt`, for the calling thread only.
+///
+/// An engine that this thread starts afterwards sees the agents' mounts, as it must for pools and subpaths. The machine does not.
 pub fn unpacked(archive: &str) -> Option<Home> {
     #[expect(deprecated, reason = "only `FILES` makes it unsafe")]
     if rustix::thread::unshare(UnshareFlags::NEWNS | UnshareFlags::FS).is_err() {
@@ -79,7 +81,8 @@ pub fn unpacked(archive: &str) -> Option<Home> {
         return None;
     }
     let home = Home::new();
-    let script = "mount --make-rslave /; mount --bind . /mnt; tar -xzf \"$0\"";
+    let script =
+        "mount --make-rslave /; mount --bind . /mnt; mount --make-rshared /; tar -xzf \"$0\"";
     let file = golden(archive);
     finish(Command::new("sh").args(["-ec", script]).arg(file).current_dir(home.path())).ok();
     Some(home)
@@ -109,10 +112,10 @@ impl Servers {
         let _network = Network::enter_new()?;
         admit(Weight::Machine);
 
+        let mut home = unpacked(archive.file)?;
         // The engine is not shared, because the archive's ports and node ids are fixed.
         let engine = archive.has_containers.then(|| Engine::try_new(Kind::Docker));
         let engine = engine.transpose().map_err(skip).ok()?;
-        let mut home = unpacked(archive.file)?;
         set_clock(&mut home, archive.started_at)?;
         if let Some(engine) = &engine {
             engine.enter();
@@ -212,6 +215,10 @@ impl Drop for Servers {
             child.wait().unwrap();
         }
         for node in NODES {
+            let subpaths = fs::read_dir(home.join(node).join("drivers/docker/subpaths"));
+            for holder in subpaths.into_iter().flatten() {
+                finish(Command::new("umount").arg("--lazy").arg(holder.unwrap().path()));
+            }
             unmount_volumes(&home.join(node)).unwrap();
         }
     }
