@@ -62,7 +62,7 @@ def findings(cluster: Cluster) -> str:
 
 def member(cluster: Cluster, replica: int, asked: int = 1) -> dict[str, Any]:
     """A replica that has joined has a random id, so it is found by its address."""
-    members = cluster.call("GET", "/cluster", replica=asked)["members"]
+    members: list[dict[str, Any]] = cluster.call("GET", "/cluster", replica=asked)["members"]
     return next(one for one in members if one["apiAddr"].endswith(f":{7400 + replica}"))
 
 
