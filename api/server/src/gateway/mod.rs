@@ -132,8 +132,11 @@ impl Core {
     pub(crate) fn begin(self) -> Result<Arc<Self>> {
         let core = Arc::new(self);
         core.context.ports.agents.fill(Arc::new(relay::Relay(Arc::downgrade(&core))))?;
-        core.context
-            .provide::<dyn NodeHistory>(Arc::new(history::Source(Arc::downgrade(&core))))?;
+        // The simulator has no tunnels, and answers for its nodes itself.
+        if core.context.optional_service::<dyn NodeHistory>().is_none() {
+            let source = history::Source(Arc::downgrade(&core));
+            core.context.provide::<dyn NodeHistory>(Arc::new(source))?;
+        }
         core.context.provide::<dyn UsageSource>(Arc::new(usage::Source(Arc::downgrade(&core))))?;
         let rt = &core.context.rt;
         rt.spawn("gateway-watch", Box::pin(core.clone().watch()));

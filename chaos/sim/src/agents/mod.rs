@@ -17,6 +17,7 @@ mod exclusive;
 pub(super) mod failover;
 pub(super) mod faults;
 mod guarded;
+mod history;
 mod hooks;
 mod host;
 mod judge;

@@ -13,7 +13,7 @@ use palisade_api::{
     pki::{Authority, Identity},
 };
 use palisade_builtin::{Assembled, Settings};
-use palisade_contract::{Context, Error, Running};
+use palisade_contract::{Context, Error, Running, access::NodeHistory};
 use palisade_scheduler::{
     migrate,
     worker::{Options, Worker},
@@ -30,6 +30,7 @@ use super::{
         world::Handle,
     },
     Fleet, cloud,
+    history::EmptyHistory,
     keys::Keys,
     test_commands,
 };
@@ -190,6 +191,7 @@ async fn serves(
     let Assembled { registry, server } = palisade_builtin::assemble(settings, more)?;
     let context = Context::new(rt.clone(), store).with_registry(&registry);
     context.provide(super::widgets::manager(rt.clone()))?;
+    context.provide::<dyn NodeHistory>(Arc::new(EmptyHistory(rt.clone())))?;
     context.ports.secret_keys.fill(Arc::new(Keys(rt.clone())))?;
     let _running = Running::start(&registry, &context).await?;
     while context.store.view().formation().is_none() {
