@@ -88,8 +88,8 @@ pub(crate) struct Url {
 #[derive(Default, Deserialize)]
 #[serde(default)]
 pub(crate) struct AppDefaults {
-    #[serde(rename = "awaitsKey")]
-    pub awaits_key: bool,
+    #[serde(rename = "takesProject")]
+    pub takes_project: bool,
     pub network: String,
 }
 

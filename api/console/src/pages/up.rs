@@ -55,7 +55,7 @@ async fn defaults(visit: &Visit) -> Fetched<AppDefaults> {
 }
 
 async fn project(visit: &Visit, name: &str) -> Fetched<Option<Value>> {
-    if defaults(visit).await?.awaits_key {
+    if !defaults(visit).await?.takes_project {
         return Ok(None);
     }
     match visit.get("apps.project", json!({ "app": name })).await {
@@ -216,7 +216,7 @@ impl Deploy {
                 notes: Vec::new(),
             });
         }
-        if !defaults.awaits_key && palisade_compose::is_compose_text(text) {
+        if defaults.takes_project && palisade_compose::is_compose_text(text) {
             let input = json!({ "files": { "compose.yaml": text }, "compose": ["compose.yaml"] });
             return Ok(Self { method: "apps.deploy", input, notes: Vec::new() });
         }

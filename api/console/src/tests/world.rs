@@ -163,7 +163,6 @@ impl World {
         let machine =
             Arc::new(Machine { memory, started, ahead_ms: 0.into(), has_quorum: true.into() });
         let context = Context::new(machine.clone(), machine.clone());
-        context.ports.secrets.fill(Arc::new(palisade_testing::FakeSecrets::default())).unwrap();
         let settings =
             Settings { version: "0", bootstrap: None, node_lost: Duration::from_secs(30) };
         let modules = assemble(settings, vec![Arc::new(Pets)]).unwrap();
