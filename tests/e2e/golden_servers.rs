@@ -110,7 +110,7 @@ impl Servers {
             return None;
         }
         let _network = Network::enter_new()?;
-        admit(Weight::Machine);
+        admit(if archive.has_containers { Weight::Cluster } else { Weight::Machine });
 
         let mut home = unpacked(archive.file)?;
         // The engine is not shared, because the archive's ports and node ids are fixed.
