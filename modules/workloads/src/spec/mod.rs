@@ -15,6 +15,7 @@ mod companions;
 mod container;
 mod credentials;
 mod cron;
+mod exemptions;
 mod failover;
 mod files;
 mod identity;
@@ -35,7 +36,7 @@ mod span;
 mod storage;
 mod uploads;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use palisade_contract::{
     SecretRef,
@@ -58,6 +59,7 @@ pub use container::ContainerSettings;
 pub(crate) use container::{DOCKER, PULL_SECRET};
 pub use credentials::{CredentialsSpec, RequiresEntry, RequiresValue};
 pub use cron::Cron;
+pub use exemptions::Exemption;
 pub use failover::{FailoverSpec, FailoverValue};
 pub use files::{FileEntry, FileValue};
 pub use identity::IdentityTokenSpec;
@@ -235,6 +237,10 @@ pub struct WorkloadSpec {
     /// all its workloads, at its top level. Default: `plain`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub snapshots: Option<SnapshotMode>,
+    /// The defaults of Palisade 0.7.0 that it keeps. The cluster sets this field, and ignores a value that is sent. A
+    /// stored spec without it keeps all of them. Omit it in spec files.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub exemptions: Option<BTreeSet<Exemption>>,
 }
 
 /// The program that an instance runs, and its environment.
@@ -655,6 +661,7 @@ impl WorkloadSpec {
             backup: None,
             failover: None,
             snapshots: None,
+            exemptions: None,
         }
     }
 
