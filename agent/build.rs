@@ -52,7 +52,7 @@ mod driver {
         files::*,
         launch::*,
         signal::*,
-        user::{User, isolated_uid, lookup as lookup_user},
+        user::{User, is_default as is_default_user, isolated_uid, lookup as lookup_user},
     };
     pub(crate) use crate::system::Problem;
 }
@@ -71,6 +71,7 @@ mod shim {
     mod exec;
     mod hosts;
     mod launch;
+    mod passage;
     mod pump;
     pub(crate) mod small;
     pub(crate) mod stage;

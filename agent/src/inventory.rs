@@ -126,6 +126,10 @@ fn offered(config: &Config, drivers: &[SharedDriver]) -> Vec<String> {
     let mut all = BTreeSet::from([Capability::PresentRelease]);
     all.extend(features::capabilities(config, drivers));
     all.extend(docker::allowed_capabilities(config));
+    // An agent whose settings are invalid has not started.
+    if matches!(crate::driver::allows_root(config), Ok(true)) {
+        all.insert(Capability::RootProcesses);
+    }
     all.extend(docker::subpaths::are_possible().then_some(Capability::Subpaths));
     match pools::lack() {
         Some(lack) => names.push(Capabilities::failover_lack(lack)),

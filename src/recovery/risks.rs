@@ -53,6 +53,8 @@ pub(super) fn report(cx: &Context, view: &View, has_schedule: bool) -> Result<Ri
     if let Some(apps) = cx.optional_service::<dyn Apps>() {
         report.findings.extend(apps.undo_findings(view)?);
     }
+    let scheduled = palisade_builtin::scheduled_tasks(view)?;
+    report.findings.extend(palisade_workloads::exemptions::finding(cx, view, scheduled)?);
     report.strict_checks =
         CHECKS.iter().filter(|check| check.is_strict).map(|check| check.name.to_owned()).collect();
     report.omitted_nodes = nodes.len().saturating_sub(NODES_MAX);

@@ -80,14 +80,16 @@ pub(crate) async fn create_all(
     };
     let is_known = |name: &&String| {
         [crate::config::HOST_CONFIG, crate::config::FAILOVER].contains(&name.as_str())
-            || name.as_str() == crate::config::RESOURCES
+            || [crate::config::RESOURCES, "process"].contains(&name.as_str())
             || factories.iter().any(|factory| factory.name() == *name)
     };
     if let Some(name) = config.drivers.keys().find(|name| !is_known(name)) {
         return Err(invalid(name, "this agent has no driver of that name that takes settings"));
     }
     let root = Layout::new(&config.data_dir).instances();
-    let process: SharedDriver = Arc::new(ProcessDriver::new(root, shim));
+    let allows_root =
+        super::allows_root(config).map_err(|error| invalid("process", &error.to_string()))?;
+    let process: SharedDriver = Arc::new(ProcessDriver::allowing_root(&root, shim, allows_root));
     let mut drivers = BTreeMap::from([(process.name().to_owned(), process)]);
     for factory in factories {
         let name = factory.name();

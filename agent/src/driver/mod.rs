@@ -46,11 +46,11 @@ pub(crate) use launch::{LaunchError, exec_problem, not_enterable, resolve_comman
 pub use meter::Meter;
 pub(crate) use prepare::{PATH_DEFAULT, id_is_sound, passable};
 pub use process::ProcessDriver;
-pub(crate) use process::boot_id_or_empty;
+pub(crate) use process::{boot_id_or_empty, root::allows_root};
 pub use shim_command::ShimCommand;
 pub use signal::SignalName;
 pub(crate) use size::Size;
-pub(crate) use user::{User, isolated_uid, lookup as lookup_user};
+pub(crate) use user::{User, is_default as is_default_user, isolated_uid, lookup as lookup_user};
 
 /// What an instance's process is doing.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -47,9 +47,12 @@ impl LogLimits {
         let stop_signal = SignalName::parse(&spec.stop_signal).ok_or_else(|| {
             Problem::new("INVALID_SPEC", format!("unknown stop signal `{}`", spec.stop_signal))
         })?;
-        let user = user::lookup(&spec.user)?;
+        let is_root = rustix::process::geteuid().is_root();
+        // An agent that cannot switch users is unprivileged itself.
+        let user_name = if !is_root && user::is_default(&spec.user) { "" } else { &spec.user };
+        let user = user::lookup(user_name)?;
         let env = variables(dir, start, user.as_ref())?;
-        let owner = user.as_ref().filter(|_| rustix::process::geteuid().is_root());
+        let owner = user.as_ref().filter(|_| is_root);
         for path in dir.path().parent().into_iter().chain([dir.path()]) {
             passable(path).map_err(fail)?;
         }
@@ -92,7 +95,7 @@ impl LogLimits {
             secret_env: spec.secret_env.keys().cloned().collect(),
             secret_args: secret::args_in(start),
             working_dir,
-            user: spec.user.clone(),
+            user: user_name.to_owned(),
             resolved_user: user,
             limits: Limits::of(
                 super::Size::of(spec),

@@ -8,7 +8,7 @@
 use std::{
     collections::BTreeMap,
     io,
-    path::PathBuf,
+    path::{Path, PathBuf},
     process::Stdio,
     sync::{Arc, OnceLock},
     time::Duration,
@@ -39,6 +39,7 @@ use crate::{
 mod attach;
 mod lifecycle;
 mod resize;
+pub(super) mod root;
 mod shutdown;
 mod spawn;
 mod unrecorded;
@@ -62,6 +63,7 @@ struct Inner {
     root: PathBuf,
     shim: ShimCommand,
     log: LogLimits,
+    allows_root: bool,
     starts: Semaphore,
     clients: Clients,
     /// Found at the first use, so that a driver which only inspects leaves cgroups alone.
@@ -83,14 +85,23 @@ impl ProcessDriver {
         log_bytes_max: u64,
         log_files_max: u32,
     ) -> Self {
-        let root = root.into();
-        // Working directories are given to programs as they are, so they must be absolute.
-        let root = absolute(&root);
         let log = LogLimits { bytes_max: log_bytes_max, files_max: log_files_max };
+        Self::of(&root.into(), shim, log, false)
+    }
+
+    /// As [`ProcessDriver::new`], with the node's `process.allowRoot`.
+    pub(super) fn allowing_root(root: &Path, shim: ShimCommand, allows_root: bool) -> Self {
+        let log = LogLimits { bytes_max: LOG_BYTES_MAX, files_max: LOG_FILES_MAX };
+        Self::of(root, shim, log, allows_root)
+    }
+
+    fn of(root: &Path, shim: ShimCommand, log: LogLimits, allows_root: bool) -> Self {
+        // Working directories are given to programs as they are, so they must be absolute.
+        let root = absolute(root);
         let cpus = std::thread::available_parallelism().map_or(1, usize::from);
         let starts = Semaphore::new(STARTS_PER_CPU * cpus.clamp(2, 32));
         let (clients, bases) = (Clients::default(), OnceLock::new());
-        Self { inner: Arc::new(Inner { root, shim, log, starts, clients, bases }) }
+        Self { inner: Arc::new(Inner { root, shim, log, allows_root, starts, clients, bases }) }
     }
 
     /// Lists all instances without repairing anything.
@@ -299,7 +310,14 @@ impl Driver for ProcessDriver {
     ) -> BoxFuture<'static, Result<Execution, Problem>> {
         // The shim of an earlier release would refuse the field.
         overrides.environment.detach = false;
-        Box::pin(spawn::spawn(self.inner.clone(), id.to_owned(), command, overrides))
+        let (driver, id) = (self.clone(), id.to_owned());
+        Box::pin(async move {
+            if !overrides.user.is_empty() {
+                let (id, user) = (id.clone(), overrides.user.clone());
+                driver.run(move |inner| inner.admit_command_user(&id, &user)).await?;
+            }
+            spawn::spawn(driver.inner, id, command, overrides).await
+        })
     }
 
     fn forward(&self, id: &str, port: u16) -> BoxFuture<'static, Result<Dial, Problem>> {

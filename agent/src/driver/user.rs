@@ -17,6 +17,9 @@ use rustix::process::{Gid, Uid};
 use super::{Problem, launch::resolve_command};
 use crate::system::SYSTEM_PATH;
 
+/// The user of a process that names none. The small shim cannot import it from `palisade_node_config`.
+pub(crate) const DEFAULT_UID: u32 = 65_530;
+
 /// The user that a process runs as.
 #[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub(crate) struct User {
@@ -60,6 +63,11 @@ pub(crate) fn isolated_uid(user: &str) -> Option<u32> {
     user.strip_prefix("isolated:")?.parse().ok().filter(|uid| ![0, 0xffff, u32::MAX].contains(uid))
 }
 
+/// Whether this is the user that the control plane chooses for a process that names none.
+pub(crate) fn is_default(user: &str) -> bool {
+    user.parse() == Ok(DEFAULT_UID)
+}
+
 /// The user of that name or number; `None` when there is none, or `wanted` is empty.
 pub(crate) fn lookup(wanted: &str) -> Result<Option<User>, Problem> {
     if wanted.is_empty() {
@@ -67,6 +75,10 @@ pub(crate) fn lookup(wanted: &str) -> Result<Option<User>, Problem> {
     }
     if let Some(uid) = isolated_uid(wanted) {
         return Ok(Some(User::numbered(uid)));
+    }
+    // An account with this number must not lend it groups or a home directory.
+    if is_default(wanted) {
+        return Ok(Some(User::numbered(DEFAULT_UID)));
     }
     let getent = resolve_command("getent", SYSTEM_PATH, Path::new("/")).ok();
     resolve(getent.as_deref(), Path::new("/etc"), wanted).map_err(|error| {

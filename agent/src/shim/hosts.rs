@@ -14,10 +14,7 @@ use crate::{driver::InstanceDir, system::SYSTEM_PATH};
 pub(super) fn adopt(dir: &InstanceDir) {
     let hosts = dir.hosts();
     let enter = || {
-        #[expect(deprecated, reason = "only `FILES` makes it unsafe")]
-        rustix::thread::unshare(UnshareFlags::NEWNS)?;
-        // The node's later mounts still arrive here, and ours do not leave.
-        mount(&["--make-rslave", "/"])?;
+        unshare_mounts()?;
         mount(&["--bind", &hosts.to_string_lossy(), "/etc/hosts"])
     };
     if hosts.exists()
@@ -28,7 +25,15 @@ pub(super) fn adopt(dir: &InstanceDir) {
     }
 }
 
-fn mount(args: &[&str]) -> io::Result<()> {
+/// Moves this process into a mount namespace of its own.
+pub(super) fn unshare_mounts() -> io::Result<()> {
+    #[expect(deprecated, reason = "only `FILES` makes it unsafe")]
+    rustix::thread::unshare(UnshareFlags::NEWNS)?;
+    // The node's later mounts still arrive here, and ours do not leave.
+    mount(&["--make-rslave", "/"])
+}
+
+pub(super) fn mount(args: &[&str]) -> io::Result<()> {
     let mut command = Command::new("mount");
     let status = command
         .arg("-n")

@@ -57,6 +57,7 @@ fn start(
     let term = args.next().filter(|_| has_terminal);
     let command = (args.collect(), term.as_deref());
     super::hosts::adopt(dir);
+    super::passage::open(dir, &config, None);
     Ok((spawn(config, &state, command, overrides, streams)?, instance))
 }
 

@@ -86,6 +86,7 @@ pub(super) fn spawn_command(dir: &InstanceDir, argv: &[OsString]) -> Result<u32,
     }
     let (file, mut command) = command(&config, given_secrets::of_run(&config, state.as_ref())?)?;
     super::hosts::adopt(dir);
+    super::passage::open(dir, &config, Some(&file));
     assume(&config, user(&config)?.as_ref())?;
     command.spawn().map(|child| child.id()).map_err(|error| refused(&config, &file, &error))
 }
@@ -146,6 +147,7 @@ fn prepare(dir: &InstanceDir, args: &[OsString]) -> Result<(RunConfig, PathBuf, 
     }
     let user = user(&config)?;
     super::hosts::adopt(dir);
+    super::passage::open(dir, &config, Some(&file));
     let name = group_name(dir, &config);
     let mut cgroup = Cgroup::create(&config.cgroup_bases, &name, &config.limits, Cgroup::enter);
     limit(&config.limits, &mut cgroup);

@@ -43,6 +43,7 @@ mod exec;
 mod hosts;
 mod interactive;
 mod launch;
+mod passage;
 mod pump;
 mod small;
 mod stage;

@@ -33,6 +33,8 @@ pub enum Capability {
     InstantSnapshots,
     /// It can mount one directory of a volume.
     Subpaths,
+    /// It allows processes to run as root, or as another privileged user.
+    RootProcesses,
     /// It runs the present release. Each new field of a task, section or command needs this.
     PresentRelease,
 }
@@ -55,6 +57,7 @@ impl Capability {
             Self::Builds => "builds.v1",
             Self::InstantSnapshots => "instant-snapshots.v1",
             Self::Subpaths => "subpaths.v1",
+            Self::RootProcesses => "root-processes.v1",
             Self::PresentRelease => "release.0.8",
         }
     }

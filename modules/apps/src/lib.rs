@@ -31,6 +31,7 @@ mod deploy;
 mod differences;
 mod document;
 mod effects;
+mod exemptions;
 mod gate;
 mod harms;
 mod hooks;

@@ -16,6 +16,7 @@ use crate::{
     clones::{Cloned, Permit, Trial},
     commit::Commit,
     document::{Document, Network, Source, VolumeEntry},
+    exemptions::Exempt,
     journal::Journal,
     part::Scope,
     preview::Claim,
@@ -339,6 +340,8 @@ pub struct DeployRow {
     pub is_expiry: bool,
     /// By short name, the images that it is to run. Once it has succeeded, those that it ran.
     pub digests: BTreeMap<String, String>,
+    #[serde(skip_serializing_if = "Exempt::is_absent")]
+    pub exempt: Exempt,
     /// The one-off steps that it has started, by short name.
     pub steps: BTreeMap<String, State>,
     /// By the full name of a workload, the positions of the job's steps that watch it.

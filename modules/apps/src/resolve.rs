@@ -19,6 +19,7 @@ use crate::{
     clones::{Cloned, Permit},
     copies,
     document::{Document, Network, StepEntry, slug},
+    exemptions::{Exempt, task_key},
     records::{AppRow, Kind, Member},
 };
 
@@ -100,6 +101,7 @@ pub struct Resolver<'a> {
     network: Network,
     cloned: Option<&'a Cloned>,
     is_instant: bool,
+    exempt: Option<&'a Exempt>,
     /// The slugs of its workloads, and of its absent names.
     workloads: BTreeSet<String>,
     /// Those, and the slugs of the other names that they provide.
@@ -120,6 +122,7 @@ impl<'a> Resolver<'a> {
             network,
             cloned: None,
             is_instant: false,
+            exempt: None,
             workloads,
             provided,
         }
@@ -140,6 +143,16 @@ impl<'a> Resolver<'a> {
     /// With or without instant snapshots.
     pub(crate) fn instant(self, is_instant: bool) -> Self {
         Self { is_instant, ..self }
+    }
+
+    /// With the exemptions of a deploy. Without them, a spec must be admitted before it is stored or run.
+    pub(crate) fn exempting(self, exempt: &'a Exempt) -> Self {
+        Self { exempt: Some(exempt), ..self }
+    }
+
+    /// `EXEMPT-1`: replaces what the document says.
+    fn set_exemptions(&self, spec: &mut Value, key: &str) {
+        spec["exemptions"] = json!(self.exempt.and_then(|exempt| exempt.of(key)));
     }
 
     /// Notes the problems of all members.
@@ -207,6 +220,7 @@ impl<'a> Resolver<'a> {
         let at = format!("/workloads/{position}");
         let (mut value, member) = self.begin(Kind::Workload, &written.value, &at, problems)?;
         self.localise(&mut value, &member.service);
+        self.set_exemptions(&mut value, &member.service);
         let mut mounts = value["task"]["mounts"].as_array().into_iter().flatten();
         if self.is_instant && mounts.any(|mount| mount["volume"].is_string()) {
             value["snapshots"] = json!(SnapshotMode::Instant);
@@ -221,6 +235,7 @@ impl<'a> Resolver<'a> {
         let (mut value, member) = self.begin(Kind::Step, &entry.spec.value, &at, problems)?;
         value.as_object_mut()?.retain(|field, _| !NOT_FOR_STEPS.contains(&field.as_str()));
         self.localise(&mut value, &member.service);
+        self.set_exemptions(&mut value, &member.service);
         let spec = Desired::parse(&value).map_err(|error| problems.add(&at, error.to_string()));
         Some(Item { member, spec: spec.ok()?.spec, at })
     }
@@ -241,6 +256,10 @@ impl<'a> Resolver<'a> {
                     .add(format!("{at}/steps/{position}/app"), "is set by the server; remove it");
             }
             self.localise(step, &member.service);
+            if step["task"].is_object() {
+                let key = task_key(&member.service, step["name"].as_str().unwrap_or_default());
+                self.set_exemptions(step, &key);
+            }
         }
 
         let spec =

@@ -29,7 +29,7 @@ use palisade_contract::{
 };
 use palisade_jobs::{JobRecord, Jobs};
 use palisade_state::{Declared, Tx, View};
-use palisade_workloads::task::OneOff;
+use palisade_workloads::{spec::WorkloadSpec, task::OneOff};
 pub use pipeline::Pipeline;
 use schedule::SCHEDULES;
 pub use schedule::{schedule_keys, skip_runs_before_restore};
@@ -38,7 +38,7 @@ pub use schedule::{schedule_keys, skip_runs_before_restore};
 #[derive(Debug, Default)]
 pub struct BatchModule;
 
-fn run(cx: &MethodContext, tx: &mut Tx, pipeline: Pipeline) -> Result<JobRecord> {
+fn run(cx: &MethodContext, tx: &mut Tx, mut pipeline: Pipeline) -> Result<JobRecord> {
     if pipeline.schedule.is_some() {
         return Err(Error::new(
             Code::InvalidInput,
@@ -47,7 +47,26 @@ fn run(cx: &MethodContext, tx: &mut Tx, pipeline: Pipeline) -> Result<JobRecord>
         .hint("send it to PUT /schedules/{name}, or remove its schedule"));
     }
     pipeline.refuse_app()?;
+    // A schedule's name alone must not give another program its exemptions.
+    let schedule = apps::schedule(tx, &pipeline.tenant, &pipeline.name)?;
+    let schedule =
+        schedule.filter(|stored| stored.app().is_none() && stored.has_tasks_of(&pipeline));
+    pipeline.admit_exemptions(tx.view(), schedule.as_ref())?;
     schedule::runs::submit_manual(cx, tx, &pipeline, |lease| pipeline.job(lease))
+}
+
+/// The tasks of all schedules, each after the name under which `doctor` lists it.
+///
+/// # Errors
+/// A record cannot be read.
+pub fn scheduled_tasks(view: &View) -> Result<Vec<(String, WorkloadSpec)>> {
+    let mut all = Vec::new();
+    for (_, row) in SCHEDULES.all(view)? {
+        let pipeline = row.value.pipeline;
+        let name = palisade_contract::risks::full_name(&pipeline.tenant, &pipeline.name);
+        all.extend(pipeline.tasks().into_iter().map(|task| (format!("schedule {name}"), task)));
+    }
+    Ok(all)
 }
 
 impl Module for BatchModule {
@@ -106,6 +125,7 @@ impl Module for BatchModule {
     fn start<'a>(&'a self, cx: &'a Context) -> BoxFuture<'a, Result<()>> {
         Box::pin(ready(cx.service::<Jobs>().map(|jobs| {
             jobs.register(task::KIND, task::run);
+            jobs.guard_logs(task::KIND, attach::guard_log);
             jobs.register(task::JOIN, task::join);
             jobs.register(rerun::REUSE, rerun::reuse);
         })))

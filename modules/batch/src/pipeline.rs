@@ -12,11 +12,12 @@ use palisade_contract::{
 use palisade_jobs::{
     Dag, EDGES_MAX, Edge, JobRequest, PlanError, STEPS_MAX, StepSpec, approval_step,
 };
-use palisade_state::Tx;
+use palisade_state::{Tx, View};
 use palisade_workloads::{
+    exemptions,
     spec::{
-        AppMember, Disconnect, NetworkEntry, NetworkKind, Placement, RequiresValue, Span, TaskSpec,
-        WorkloadSpec,
+        AppMember, Disconnect, Exemptions, NetworkEntry, NetworkKind, Placement, RequiresValue,
+        Span, TaskSpec, WorkloadSpec,
     },
     task::{OneOff, with_default_limits},
 };
@@ -24,7 +25,11 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use crate::{attach::AttachSpec, schedule::ScheduleSpec, task};
+use crate::{
+    attach::AttachSpec,
+    schedule::{SCHEDULES, ScheduleSpec},
+    task,
+};
 
 const BYTES_MAX: usize = 256 * 1024;
 const STEP_BYTES_MAX: usize = 32 * 1024;
@@ -126,6 +131,9 @@ pub(crate) struct PipelineStep {
     /// The app that it belongs to. `palisade up` sets it. Omit it in pipeline files.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub app: Option<AppMember>,
+    /// The defaults of Palisade 0.7.0 that it keeps, as in a workload spec. The cluster sets it. Omit it in pipeline files.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    exemptions: Exemptions,
 }
 
 impl PipelineStep {
@@ -137,6 +145,7 @@ impl PipelineStep {
         spec.placement = self.placement.clone().unwrap_or_default();
         spec.requires.clone_from(&self.requires);
         spec.app.clone_from(&self.app);
+        spec.exemptions.clone_from(&self.exemptions);
         (spec.network, spec.networks) = (self.network.unwrap_or_default(), self.networks.clone());
         spec.stop_grace = self.stop_grace.clone().unwrap_or(spec.stop_grace);
         spec.disconnect =
@@ -310,14 +319,39 @@ impl Pipeline {
         }
     }
 
+    /// `EXEMPT-1`: gives each task the exemptions that it keeps from the task of its name in `before`.
+    ///
+    /// # Errors
+    /// A record cannot be read.
+    pub fn admit_exemptions(&mut self, view: &View, before: Option<&Self>) -> Result<()> {
+        let stored = before.map(Self::tasks).unwrap_or_default();
+        for step in &mut self.steps {
+            let Some(mut spec) = step.spec(&self.tenant) else { continue };
+            exemptions::admit(view, &mut spec, stored.iter().find(|old| old.name == step.name))?;
+            step.exemptions = spec.exemptions;
+        }
+        Ok(())
+    }
+
+    /// Whether both run the same programs in the same way.
+    pub(crate) fn has_tasks_of(&self, other: &Self) -> bool {
+        let own = self.steps.iter().map(|step| &step.task);
+        own.eq(other.steps.iter().map(|step| &step.task))
+    }
+
     /// Checks what depends on the cluster: resources, secrets and the tenant's isolation.
     pub(crate) fn admit(&self, cx: &Context, tx: &mut Tx) -> Result<()> {
         cx.ports.tenant_open(tx, &self.tenant)?;
+        let schedule =
+            tx.get(&SCHEDULES, &self.key())?.filter(|row| row.pipeline.app() == self.app());
+        let steps = schedule.iter().flat_map(|row| &row.pipeline.steps);
+        let stored = Vec::from_iter(steps.filter_map(|step| step.spec(&self.tenant)));
+
         let mut problems = Problems::default();
         for (position, step) in self.steps.iter().enumerate() {
             let Some(spec) = step.spec(&self.tenant) else { continue };
             let spec = with_default_limits(tx.view(), spec)?;
-            match OneOff::new(&spec).admit(cx, tx) {
+            match OneOff::new(&spec).admit_continuing(cx, tx, &Vec::from_iter(&stored)) {
                 Err(error) if !error.problems.is_empty() => {
                     for one in error.problems {
                         problems.add(format!("/steps/{position}{}", one.pointer), one.message);

@@ -11,6 +11,7 @@ use std::{sync::Arc, time::Duration};
 
 use palisade_api::ServerModule;
 use palisade_audit::AuditSinks;
+pub use palisade_batch::scheduled_tasks;
 use palisade_contract::{Module, Registry, Result};
 use palisade_iam::Bootstrap;
 

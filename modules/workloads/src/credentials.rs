@@ -165,7 +165,7 @@ pub(crate) fn port_values(
 
 /// A spec that runs a command with the image, environment, files and user of another's main task.
 fn command_spec(of: WorkloadSpec, run: &InstanceSpec) -> WorkloadSpec {
-    let WorkloadSpec { name, tenant, driver, task, .. } = of;
+    let WorkloadSpec { name, tenant, driver, task, exemptions, .. } = of;
     let ContainerSettings { pull_secret, host_network, cap_drop, security_opt, runtime, .. } =
         task.container;
     let literal = |text: &String| if task.expand { escape(text) } else { text.clone() };
@@ -193,7 +193,7 @@ fn command_spec(of: WorkloadSpec, run: &InstanceSpec) -> WorkloadSpec {
         expand: task.expand,
         ..TaskSpec::default()
     };
-    let mut spec = WorkloadSpec { tenant, driver, ..WorkloadSpec::new(name, task) };
+    let mut spec = WorkloadSpec { tenant, driver, exemptions, ..WorkloadSpec::new(name, task) };
     spec.restart.mode = RestartMode::OnFailure;
     spec
 }

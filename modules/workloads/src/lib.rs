@@ -27,6 +27,7 @@ pub mod credentials;
 pub mod directory;
 mod discovery;
 pub mod effects;
+pub mod exemptions;
 mod failover;
 pub mod harms;
 mod image_volumes;

@@ -48,7 +48,7 @@ pub(crate) fn user(cx: &Context, view: &View, spec: &WorkloadSpec) -> Result<Str
     if has_foreign_user(cx, view, spec)? {
         return Ok(REFUSED_USER.to_owned());
     }
-    Ok(isolated_user(cx, view, &spec.tenant)?.unwrap_or_else(|| spec.task.user.clone()))
+    Ok(isolated_user(cx, view, &spec.tenant)?.unwrap_or_else(|| spec.user_on_node()))
 }
 
 /// `TEN-11`: whether a tenant's spec would run as the user or group of another tenant.
@@ -91,7 +91,7 @@ pub(crate) fn check_container(
     problems: &mut Problems,
 ) -> Result<()> {
     let tenant = &spec.tenant;
-    for field in spec.task.container.privileges() {
+    for field in spec.privileges() {
         if isolated_user(cx, view, tenant)?.is_some() {
             let message = format!(
                 "is not allowed, because tenant {tenant} is isolated: remove it, or ask a cluster-admin to run \

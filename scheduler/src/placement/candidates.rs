@@ -101,6 +101,9 @@ fn lack_of(missing: &str) -> String {
         () if is(Capability::RemoteVolumes) => {
             "mounts no remote volume: its agent needs docker.allowRemoteVolumes, which `palisade cluster install --driver-option` sets".to_owned()
         }
+        () if is(Capability::RootProcesses) => {
+            "runs no process as root: its agent needs process.allowRoot, which `palisade cluster install --driver-option` sets".to_owned()
+        }
         () if is(Capability::Failover) => {
             "cannot take part in failover: its agent needs root and btrfs".to_owned()
         }

@@ -9,7 +9,7 @@ use std::{
     path::Path,
 };
 
-use palisade_node_config::instance::instance_of;
+use palisade_node_config::{instance::instance_of, user::DEFAULT_UID};
 use palisade_proto::agent::{InstanceSpec, Mount};
 use rustix::fs::{
     AtFlags, Dir, FileType, Gid, Mode, OFlags, Stat, Uid, chownat, fstat, open, openat,
@@ -17,7 +17,7 @@ use rustix::fs::{
 
 use super::seeds::{COPY_PREFIX, SEEDED};
 use crate::{
-    driver::{Problem, isolated_uid, prepare::io_problem, read_json, write_json},
+    driver::{Problem, is_default_user, isolated_uid, prepare::io_problem, read_json, write_json},
     storage::links,
     system::if_found,
 };
@@ -34,11 +34,17 @@ const MAC_USERS: std::ops::Range<u32> = 501..1000;
 const MAC_GROUP: u32 = 20;
 
 /// The mounts of a task that go to its user. A volume that has an owner keeps it if others use it too: other instances,
-/// or for an init task or a sidecar, the main task. This blocks.
+/// or for an init task or a sidecar, the main task. Root keeps none from the default user, because it can use it anyway.
+/// This blocks.
 pub(crate) fn mounts_to_own(spec: &InstanceSpec) -> Vec<Mount> {
     let is_companion = instance_of(&spec.id) != spec.id;
+    let is_left_by_root = |mount: &Mount| {
+        is_default_user(&spec.user)
+            && fs::metadata(&mount.host_path).is_ok_and(|top| top.uid() == 0)
+    };
     let is_taken = |mount: &&Mount| {
         !mount.volume.is_empty()
+            && !is_left_by_root(mount)
             && (is_companion || super::volumes::is_shared(mount))
             && Path::new(&mount.host_path).with_file_name(super::OWNER).exists()
             && !Path::new(&mount.host_path).with_file_name(IMPORTED).exists()
@@ -99,8 +105,7 @@ fn share_if_from_mac(path: &Path, user: Owner) -> io::Result<()> {
 pub(crate) fn give_seeds(spec: &InstanceSpec) -> Result<(), Problem> {
     let Some(uid) = isolated_uid(&spec.user) else { return Ok(()) };
     each(&spec.mounts, |mount, path, dir| {
-        let is_copy = mount.generated
-            && path.file_name().is_some_and(|name| name.to_string_lossy().starts_with(COPY_PREFIX));
+        let is_copy = is_copy_of_seed(mount, path);
         if !is_copy && !dir.join(SEEDED).try_exists()? {
             return Ok(());
         }
@@ -117,6 +122,11 @@ pub(crate) fn give_seeds(spec: &InstanceSpec) -> Result<(), Problem> {
         }
         Ok(())
     })
+}
+
+fn is_copy_of_seed(mount: &Mount, path: &Path) -> bool {
+    mount.generated
+        && path.file_name().is_some_and(|name| name.to_string_lossy().starts_with(COPY_PREFIX))
 }
 
 /// Only root can give files away. This gives every user the agent's permissions instead.
@@ -140,6 +150,11 @@ pub(crate) fn set_process_owner(mounts: &[Mount], owner: Owner) -> Result<(), Pr
         return Ok(());
     }
     each(mounts, |mount, path, dir| {
+        // Files from an upload have their sender's id, which nobody could have chosen to be the default user's.
+        let is_unclaimed = !mount.generated && !dir.join(super::OWNER).try_exists()?;
+        if owner.0 == DEFAULT_UID && (is_unclaimed || is_copy_of_seed(mount, path)) {
+            give_all(path, owner)?;
+        }
         give(mount, path, dir, owner)?;
         if !mount.generated && dir.join(IMPORTED).try_exists()? {
             fs::remove_file(dir.join(IMPORTED))?;
@@ -244,6 +259,32 @@ fn walk(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_default_user_gets_what_root_wrote_to_a_volume() {
+        // Only root can give files away.
+        if !rustix::process::geteuid().is_root() {
+            return;
+        }
+        for has_run_as_root in [true, false] {
+            let volume = tempfile::tempdir().unwrap();
+            let file = volume.path().join("data/rows");
+            fs::create_dir(volume.path().join("data")).unwrap();
+            fs::write(&file, "").unwrap();
+            let host_path = volume.path().join("data").display().to_string();
+            let mounts = vec![Mount { volume: "data".to_owned(), host_path, ..Mount::default() }];
+            if has_run_as_root {
+                set_process_owner(&mounts, (0, 0)).unwrap();
+            }
+
+            // A companion is given no volume that has another owner than root.
+            let id = "inst_1.sidecar".to_owned();
+            let spec =
+                InstanceSpec { id, user: DEFAULT_UID.to_string(), mounts, ..Default::default() };
+            set_process_owner(&mounts_to_own(&spec), (DEFAULT_UID, DEFAULT_UID)).unwrap();
+            assert_eq!(fs::metadata(file).unwrap().uid(), DEFAULT_UID);
+        }
+    }
 
     #[test]
     fn a_seed_from_a_mac_becomes_writable_and_any_other_keeps_its_owners() {

@@ -199,6 +199,7 @@ impl Inner {
                 Process::Ended(_) => {}
             }
         }
+        self.admit_user(&start.spec)?;
         ports_are_free(start)?;
         let fail = |error: io::Error| io_problem("cannot prepare the instance", &error);
         let attach = attach.map(|streams| match streams {

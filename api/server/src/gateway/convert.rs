@@ -168,7 +168,19 @@ pub(super) fn tasks_to_wire((spec, options, assigned): Source<'_>) -> Vec<wire::
     if let Some(assigned) = assigned {
         super::assignments::apply(assigned, &mut instance);
     }
-    super::companions::tasks(instance, options.unwrap_or(&Default::default()))
+    let mut tasks = super::companions::tasks(instance, options.unwrap_or(&Default::default()));
+    tasks.iter_mut().for_each(label_checked_user);
+    tasks
+}
+
+/// Agents get the mark of a checked user as a label, because one of 0.7.0 would take it for a part of the name.
+fn label_checked_user(task: &mut wire::InstanceSpec) {
+    use palisade_node_config::user::{CHECKED_LABEL, CHECKED_PREFIX};
+
+    if let Some(named) = task.user.strip_prefix(CHECKED_PREFIX) {
+        task.user = named.to_owned();
+        task.labels.insert(CHECKED_LABEL.to_owned(), String::new());
+    }
 }
 
 /// One instance for the wire.

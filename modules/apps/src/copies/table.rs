@@ -8,7 +8,7 @@ use serde_json::Value;
 
 use self::{
     Case::{Cloned, Confined, Preview, Staging, Test, Without},
-    Rule::{Drop, DropIf, Refuse, RefuseSpec, Rewrite, RewriteSpec},
+    Rule::{Drop, DropIf, Refuse, Rewrite, RewriteSpec},
 };
 use super::{Rewriter, checks, limits, rewrites};
 use crate::clones::Permit::{self, Network, Node, Ports, Routes};
@@ -39,10 +39,8 @@ pub(crate) enum Rule {
     Rewrite(fn(&mut Rewriter<'_>, &mut Value)),
     /// Gets the whole spec, because the settings depend on each other or may be absent.
     RewriteSpec(fn(&mut Rewriter<'_>, &mut Value)),
-    /// No rewrite makes the setting safe. Gets each value at the paths, and says what is wrong with it.
-    Refuse(fn(&Value) -> Option<String>),
-    /// As `Refuse`, for the whole spec.
-    RefuseSpec(fn(&WorkloadSpec) -> Option<String>),
+    /// No rewrite makes the settings safe. Gets the whole spec, and says what is wrong with it.
+    Refuse(fn(&WorkloadSpec) -> Option<String>),
 }
 
 /// The rules, in the order in which they apply. A copy keeps a path for which none of its cases has a rule.
@@ -81,26 +79,21 @@ pub(crate) const RULES: &[(&[Case], Rule, &str)] = &[
         "/ports/*/publish /ports/*/private /ports/*/address"),
 
     // These reach the node, and through it whatever runs there.
-    (&[Preview], Refuse(checks::namespace), "/task/container/hostNetwork"),
-    (&[Preview, Without(Node)], Refuse(checks::namespace),
-        "/task/container/hostPid /task/container/hostIpc"),
-    (&[Preview, Without(Node)], Refuse(checks::privilege),
-        "/task/container/privileged /task/container/devices"),
+    (&[Preview, Without(Node)], Refuse(checks::controls_node), "/task"),
     (&[Preview], Refuse(checks::host_path), "/task/mounts/*/hostPath"),
-    (&[Without(Node)], Refuse(checks::socket_or_device), "/task/mounts/*/hostPath"),
 
-    (&[Without(Network)], RefuseSpec(checks::open_network), "/network /task/container/noNetwork"),
-    (&[Preview, Without(Network)], RefuseSpec(checks::outside_service),
+    (&[Without(Network)], Refuse(checks::open_network), "/network /task/container/noNetwork"),
+    (&[Preview, Without(Network)], Refuse(checks::outside_service),
         "/requires/*/name /requires/*/from"),
-    (&[Without(Ports)], RefuseSpec(checks::open_port), "/ports /task/container/hostNetwork"),
+    (&[Without(Ports)], Refuse(checks::open_port), "/ports /task/container/hostNetwork"),
 ];
 
 /// The fields that have no rule of their own, after the path of their parent. The third line has those that only a
 /// scheduled step has.
 #[cfg(test)]
 pub(crate) const KEPT: &str = "
-    : contributes count drainTimeout driver maxRestarts mode name pool provides receives resources
-    : shutdownDelay stopGrace stopSignal tenant wanted workload
+    : contributes count drainTimeout driver exemptions maxRestarts mode name pool provides receives
+    : resources shutdownDelay stopGrace stopSignal tenant wanted workload
     : after afterAny approvals cleanup exclusive retries retryDelay slot timeout attach/stdin
     /app: digest links name service
     /autoscale: cpu max min requests scaleDownDelay
@@ -129,6 +122,7 @@ pub(crate) const KEPT: &str = "
     /task/container: capAdd capDrop dns dnsOptions dnsSearch domainName extraHosts freshOnRestart
     /task/container: groupAdd hostname imageHealthCheck init keepImageVolumes kvm pidsLimit
     /task/container: portVariables pull pullSecret/secret readOnly runtime securityOpt shmSize
+    /task/container: devices hostIpc hostPid privileged
     /task/container: stdinOpen sysctls tmpfs tty ulimits/*/hard ulimits/*/soft unsetEnv
     /task/container/deviceRequests/*: capabilities count driver ids options
     /task/container/postStart/*: command env privileged user workingDir

@@ -163,6 +163,7 @@ fn restore(cx: &MethodContext, tx: &mut Tx, input: RestoreAppBackup) -> Result<C
         document: snapshot.document,
         network: Some(snapshot.network),
         digests: snapshot.digests,
+        exempt: Some(snapshot.exempt),
         commit: snapshot.commit,
         source: manifest.source,
         run_steps: input.run_steps,

@@ -128,6 +128,7 @@ pub(crate) fn rollback(cx: &MethodContext, tx: &mut Tx, input: RollBackApp) -> R
         network: Some(target.network),
         run_steps: input.run_steps,
         digests: target.digests,
+        exempt: Some(target.exempt),
         commit: target.commit,
         ..Request::default()
     };
@@ -218,6 +219,7 @@ fn restoring(snapshot: Snapshot, restore: Restore, source: &str) -> Request {
         document: snapshot.document,
         network: Some(snapshot.network),
         digests: snapshot.digests,
+        exempt: Some(snapshot.exempt),
         commit: snapshot.commit,
         ..Request::default()
     }

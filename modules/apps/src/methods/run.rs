@@ -183,7 +183,7 @@ pub(crate) fn run(cx: &MethodContext, tx: &mut Tx, input: RunInApp) -> Result<Jo
         return Err(not_deployed(&input));
     }
 
-    let ((member, spec), digest) = if let Some(written) = &input.workload {
+    let ((member, mut spec), digest) = if let Some(written) = &input.workload {
         let pulled = crate::pulled::digest_for(tx.view(), &row.key(), written)?;
         (from_workload(cx, tx, &row, &input, written)?, pulled.unwrap_or_default())
     } else if let Some(written) = &input.spec {
@@ -193,6 +193,9 @@ pub(crate) fn run(cx: &MethodContext, tx: &mut Tx, input: RunInApp) -> Result<Jo
         let (spec, digest) = deployed(cx, tx, &row, &input, member)?;
         ((member.clone(), spec), digest)
     };
+
+    let stored = crate::exemptions::deployed(&cx.context, tx, &row, &member)?;
+    palisade_workloads::exemptions::admit(tx.view(), &mut spec, stored.as_ref())?;
 
     copies::checks::preview_spec(&row, &spec)?;
     clones::checks::command(&row, &row.last_document(tx.view())?, &input.service)?;

@@ -33,9 +33,11 @@ use crate::{
     commit::Commit,
     contents::{self, AppPart},
     document::{Document, Network},
+    exemptions::Exempt,
     part,
     project::record::{CURRENT, Record},
     records::{AppRow, Cause, DeployRow, State},
+    resolve::Resolver,
 };
 
 /// Snapshots by `<app's key>/<id>`.
@@ -116,6 +118,8 @@ pub struct Snapshot {
     /// What ran. A failed deploy may have left some of its members.
     pub document: Document,
     pub digests: BTreeMap<String, String>,
+    #[serde(skip_serializing_if = "Exempt::is_absent")]
+    pub exempt: Exempt,
     pub network: Network,
     pub commit: Option<Commit>,
     pub record: Record,
@@ -145,7 +149,11 @@ impl Snapshot {
             (running.document, running.digests)
         };
 
+        let resolved = Resolver::of(&document, app, deploy.network).all()?;
+        let exempt = Exempt::admit(cx, tx, app, &resolved)?;
+
         Ok(Self {
+            exempt,
             at_ms: tx.view().clock().wall_ms,
             deploy: deploy.version,
             before,

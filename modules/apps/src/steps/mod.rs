@@ -49,6 +49,7 @@ pub fn register(jobs: &Jobs) {
     jobs.register(crate::pulled::FETCH, crate::pulled::fetch);
     jobs.register(ONE_OFF, unless_doomed(tasks::run));
     jobs.register(command::KIND, command::run);
+    jobs.guard_logs(command::KIND, command::guard_log);
     jobs.register(APPLY, unless_doomed(workloads::apply));
     jobs.register(WAIT, unless_doomed(wait::run));
     jobs.register(ROUTES, unless_doomed(routes::take));
@@ -129,7 +130,7 @@ impl Running {
     }
 
     pub fn resolver<'a>(&'a self, document: &'a Document) -> Resolver<'a> {
-        Resolver::of(document, &self.app, self.deploy.network)
+        Resolver::of(document, &self.app, self.deploy.network).exempting(&self.deploy.exempt)
     }
 
     /// Refuses a caller who may not make a change. An expiry needs no permission.

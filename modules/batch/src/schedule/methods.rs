@@ -103,7 +103,7 @@ fn invalid(pointer: &str, message: &str) -> Error {
     Error::invalid(vec![Problem { pointer: pointer.to_owned(), message: message.to_owned() }])
 }
 
-fn apply(cx: &MethodContext, tx: &mut Tx, pipeline: Pipeline) -> Result<ScheduleRecord> {
+fn apply(cx: &MethodContext, tx: &mut Tx, mut pipeline: Pipeline) -> Result<ScheduleRecord> {
     pipeline.refuse_app()?;
     let before = tx.get(&SCHEDULES, &pipeline.key())?;
     if let Some(app) = before.as_ref().and_then(|row| row.pipeline.app()) {
@@ -111,6 +111,7 @@ fn apply(cx: &MethodContext, tx: &mut Tx, pipeline: Pipeline) -> Result<Schedule
         return Err(Error::new(Code::InvalidState, detail)
             .hint("change the app's files and run `palisade up`, or choose another name"));
     }
+    pipeline.admit_exemptions(tx.view(), before.as_ref().map(|row| &row.pipeline))?;
     store(cx, tx, pipeline)
 }
 

@@ -285,7 +285,7 @@ impl<'a> Renderer<'a> {
             if !secrets.is_empty() {
                 spec.command = spec.command.iter().map(|word| escape(word)).collect();
             }
-            (spec.user, spec.working_dir) = (program.user.clone(), program.working_dir.clone());
+            (spec.user, spec.working_dir) = (program.user_on_node(), program.working_dir.clone());
             // The agent restarts a process whose version has changed.
             let hash = digest(&(&spec, credentials)).map_err(|e| e.to_string())?;
             spec.spec_version = u64::from_str_radix(&hash[..12], 16).map_err(|e| e.to_string())?;

@@ -2,6 +2,11 @@
 
 use std::collections::BTreeMap;
 
+use palisade_state::View;
+use palisade_workloads::{
+    exemptions,
+    spec::{Exemption, Exemptions},
+};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -163,12 +168,26 @@ pub(crate) struct Program {
     /// Environment variables. `${secret:name}` is a secret of the cluster.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub env: BTreeMap<String, String>,
-    /// Default: the agent's user.
+    /// Default: the unprivileged user 65530. It runs as root only on a node that allows it.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub user: String,
     /// Default: the instance's own directory.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub working_dir: String,
+    /// The defaults of Palisade 0.7.0 that it keeps, as in a workload spec. The cluster sets it. Omit it in files.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub exemptions: Exemptions,
+}
+
+impl Program {
+    /// Its `user` in a node's spec.
+    pub(crate) fn user_on_node(&self) -> String {
+        if self.exemptions.as_ref().is_none_or(|kept| kept.contains(&Exemption::Root)) {
+            self.user.clone()
+        } else {
+            palisade_node_config::user::of_process(&self.user)
+        }
+    }
 }
 
 fn provision(name: String) -> Provision {
@@ -180,6 +199,16 @@ fn requirement(name: String) -> BundleRequirement {
 }
 
 impl Bundle {
+    /// `EXEMPT-1`: a program keeps the exemptions of the one of its name in `before`, unless its user changes.
+    pub(crate) fn admit_exemptions(&mut self, view: &View, before: Option<&Self>) {
+        for (name, program) in &mut self.instances {
+            program.exemptions = match before.and_then(|before| before.instances.get(name)) {
+                Some(stored) if stored.user == program.user => stored.exemptions.clone(),
+                _ => exemptions::of_new(view),
+            };
+        }
+    }
+
     /// The entries of `provides`.
     pub(crate) fn listed_provisions(&self) -> impl Iterator<Item = Provision> {
         self.provides.iter().map(|one| one.full(provision))

@@ -78,8 +78,13 @@ impl Check for Submitted {
     }
 }
 
-pub(super) fn apply(cx: &MethodContext, tx: &mut Tx, input: Submitted) -> Result<ChangeResponse> {
+pub(super) fn apply(
+    cx: &MethodContext,
+    tx: &mut Tx,
+    mut input: Submitted,
+) -> Result<ChangeResponse> {
     let before = find(tx, &input.spec.tenant, &input.spec.name)?.map(|row| row.value.spec);
+    crate::exemptions::admit(tx.view(), &mut input.spec, before.as_ref())?;
     membership::check_unchanged(&cx.context, tx, before.as_ref(), &input.spec)?;
     let warnings = crate::routing::warnings(&cx.context, tx.view(), &[&input.spec])?;
     let mut response = apply_as(cx, tx, input, Cause::Edit(VersionReason::Apply), None, &[])?;
@@ -87,7 +92,7 @@ pub(super) fn apply(cx: &MethodContext, tx: &mut Tx, input: Submitted) -> Result
     Ok(response)
 }
 
-/// Applies a spec, whichever app it names. The secrets named in `assumed` need not exist.
+/// Applies a spec whose exemptions are admitted, whichever app it names. The secrets named in `assumed` need not exist.
 pub(crate) fn apply_as(
     cx: &MethodContext,
     tx: &mut Tx,
@@ -97,11 +102,12 @@ pub(crate) fn apply_as(
     assumed: &[String],
 ) -> Result<ChangeResponse> {
     let Submitted { mut spec, has_count } = input;
-    crate::tenant_limits::add_defaults(tx.view(), &spec.tenant, &mut spec.resources)?;
+    crate::tenant_limits::add_defaults(tx.view(), &mut spec)?;
 
     let mut problems = Problems::default();
     cx.context.ports.capacity.get()?.check(&spec.resources, "/resources", &mut problems);
-    secrets::require(&cx.context, tx, &spec, &mut problems)?;
+    let stored = find(tx, &spec.tenant, &spec.name)?.map(|row| row.value.spec);
+    secrets::require(&cx.context, tx, &spec, stored.as_ref().as_slice(), &mut problems)?;
     tenancy::check_user(&cx.context, tx.view(), &spec, &mut problems)?;
     tenancy::check_container(&cx.context, tx.view(), &spec, &mut problems)?;
 

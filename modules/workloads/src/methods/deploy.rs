@@ -209,7 +209,10 @@ fn deploy(cx: &MethodContext, tx: &mut Tx, input: DeployWorkload) -> Result<JobR
         approvals,
     } = input;
     spec.tenant.clone_from(&tenant);
-    crate::tenant_limits::add_defaults(tx.view(), &tenant, &mut spec.resources)?;
+    // Its build runs before the commit.
+    let stored = super::apply::find(tx, &tenant, &spec.name)?.map(|row| row.value.spec);
+    crate::exemptions::admit(tx.view(), &mut spec, stored.as_ref())?;
+    crate::tenant_limits::add_defaults(tx.view(), &mut spec)?;
 
     // What the commit would refuse is refused now.
     let mut trial = Tx::new(tx.view().clone());

@@ -52,6 +52,7 @@ impl WorkloadSpec {
         needs.extend(
             self.companion_specs().flat_map(|companion| companion.shared_options().needs()),
         );
+        needs.extend(self.needs_root().then_some(Capability::RootProcesses));
         needs
     }
 
@@ -68,7 +69,7 @@ impl WorkloadSpec {
             env: self.task.texts(),
             secret_env: BTreeMap::new(),
             working_dir: self.task.working_dir.clone(),
-            user: self.task.user.clone(),
+            user: self.user_on_node(),
             resources: Default::default(),
             ports: BTreeMap::new(),
             health: None,

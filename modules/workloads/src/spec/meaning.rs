@@ -125,6 +125,8 @@ impl WorkloadSpec {
     fn canonical(&self) -> Self {
         let mut spec = self.clone();
         spec.workload = None;
+        // They change only together with the settings that they are about.
+        spec.exemptions = None;
         spec.sort_relations();
         spec.failover = self.canonical_failover();
         spec.snapshots = self.snapshots.filter(|mode| *mode != super::SnapshotMode::Plain);

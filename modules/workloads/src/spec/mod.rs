@@ -36,7 +36,7 @@ mod span;
 mod storage;
 mod uploads;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use palisade_contract::{
     SecretRef,
@@ -59,7 +59,7 @@ pub use container::ContainerSettings;
 pub(crate) use container::{DOCKER, PULL_SECRET};
 pub use credentials::{CredentialsSpec, RequiresEntry, RequiresValue};
 pub use cron::Cron;
-pub use exemptions::Exemption;
+pub use exemptions::{Exemption, Exemptions};
 pub use failover::{FailoverSpec, FailoverValue};
 pub use files::{FileEntry, FileValue};
 pub use identity::IdentityTokenSpec;
@@ -240,7 +240,7 @@ pub struct WorkloadSpec {
     /// The defaults of Palisade 0.7.0 that it keeps. The cluster sets this field, and ignores a value that is sent. A
     /// stored spec without it keeps all of them. Omit it in spec files.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub exemptions: Option<BTreeSet<Exemption>>,
+    pub exemptions: Exemptions,
 }
 
 /// The program that an instance runs, and its environment.
@@ -261,8 +261,9 @@ pub struct TaskSpec {
     /// The working directory. Default: the instance directory.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub working_dir: String,
-    /// The user to run as. Default: the agent's user. An isolated tenant cannot set this field,
-    /// because its instances always run as the tenant's own user.
+    /// The user to run as. Default: the image's user, or for a process the unprivileged user 65530. A process runs as
+    /// root only on a node that allows it. An isolated tenant cannot set this field, because its instances always run as
+    /// the tenant's own user.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub user: String,
     /// Files written before each start, by path: absolute in a container, and relative to its directory for a process.
@@ -331,7 +332,8 @@ pub struct PortEntry {
     /// address such as `127.0.0.1`. Default: all addresses.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub address: Option<std::net::IpAddr>,
-    /// With `network: cluster`, also open it on a free port of the node. A port that sets `port` is always published.
+    /// Open it to all clients on a free port of the node, although it has a route or is on the cluster network. A port
+    /// that sets `port` is always published.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub publish: bool,
     /// Only the cluster's nodes may connect to its port on the node.

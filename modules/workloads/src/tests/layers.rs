@@ -36,6 +36,7 @@ const LAYERS: &[&str] = &[
     "autoscale",
     "placed",
     "task",
+    "exemptions",
     "contribution",
     "directory",
     "status",

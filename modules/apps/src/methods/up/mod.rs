@@ -3,6 +3,7 @@
 mod before;
 mod input;
 mod marks;
+mod protections;
 mod request;
 mod volumes;
 
@@ -136,13 +137,14 @@ fn compare(cx: &MethodContext, tx: &mut Tx, mut request: Request) -> Result<Comp
     warnings.extend(request.settle_snapshots(cx, tx, &mut before)?);
     let sent = request.document.clone();
     warnings.extend(request.merge(cx, tx, &before)?);
+    warnings.extend(protections::keep(cx, tx, &before.row, &mut request, network)?);
     let record = request.choose_record(cx, tx, &before.row)?;
 
-    let Request { tenant, app, document, .. } = &request;
-    cx.context.ports.tenant_open(tx, tenant)?;
+    cx.context.ports.tenant_open(tx, &request.tenant)?;
     let running = if cx.dry_run { None } else { before.running(&request)? };
 
-    let mut resolved = request.resolver(network).all()?;
+    let mut resolved = request.resolve(cx, tx, &before.row, network)?;
+    let Request { tenant, app, document, .. } = &request;
     resolved.point_into(&sent);
     crate::access::admit_deploy(cx, tx, &before.row, &resolved)?;
     if running.is_none() {

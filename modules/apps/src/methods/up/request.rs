@@ -16,6 +16,7 @@ use crate::{
     commit::Commit,
     copies, data, deploy,
     document::{Document, Network, Source},
+    exemptions::Exempt,
     journal::Journal,
     networks,
     part::{self, Merged, Part, Scope},
@@ -40,6 +41,8 @@ pub struct Request {
     pub is_atomic: bool,
     pub run_steps: bool,
     pub digests: BTreeMap<String, String>,
+    /// The exemptions that a rollback or a restore brings back. Default: what its members keep from the present ones.
+    pub exempt: Option<Exempt>,
     pub assumed: Vec<String>,
     pub source: Option<Source>,
     pub commit: Option<Commit>,
@@ -89,6 +92,23 @@ impl Request {
         Resolver::new(&self.document, &self.tenant, &self.app, network)
             .confined(self.cloned.as_ref())
             .instant(self.snapshots == Some(SnapshotMode::Instant))
+    }
+
+    /// Its members, with the exemptions that it gets here unless it has some.
+    pub(super) fn resolve(
+        &mut self,
+        cx: &MethodContext,
+        tx: &mut Tx,
+        row: &AppRow,
+        network: Network,
+    ) -> Result<Resolved> {
+        let exempt = match self.exempt.take() {
+            Some(exempt) => exempt,
+            None => Exempt::admit(&cx.context, tx, row, &self.resolver(network).all()?)?,
+        };
+        let resolved = self.resolver(network).exempting(&exempt).all()?;
+        self.exempt = Some(exempt);
+        Ok(resolved)
     }
 
     /// The specs that its members would have.
@@ -289,6 +309,7 @@ impl Request {
             cause: self.cause,
             commit: self.commit.clone(),
             digests: self.digests.clone(),
+            exempt: self.exempt.clone().unwrap_or_default(),
             journal,
             restore: self.restore.clone(),
             take_over: self.take_over.clone().map(TakeOver::new),

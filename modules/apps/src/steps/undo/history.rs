@@ -52,10 +52,10 @@ impl History {
 
     /// The members of the last deploy that succeeded.
     pub(crate) fn members(&self, view: &View, app: &AppRow) -> Result<Resolved> {
-        let (document, network) = match &self.good {
-            Some(good) => (app.document(view, good.version)?.unwrap_or_default(), good.network),
-            None => (Document::default(), Network::default()),
+        let Some(good) = &self.good else {
+            return Resolver::of(&Document::default(), app, Network::default()).all();
         };
-        Resolver::of(&document, app, network).all()
+        let document = app.document(view, good.version)?.unwrap_or_default();
+        Resolver::of(&document, app, good.network).exempting(&good.exempt).all()
     }
 }
