@@ -200,6 +200,20 @@ pub trait Module: Send + Sync {
         Ok(SecretUsers::default())
     }
 
+    /// A resource, such as `provider/hetzner`, with which Palisade itself uses a secret as a credential. That
+    /// [restricts the secret](crate::secrets::credential_of). A secret that the module owns needs no mention.
+    ///
+    /// # Errors
+    /// A record cannot be read.
+    fn credential_of(
+        &self,
+        _view: &View,
+        _tenant: &str,
+        _secret: &SecretRef,
+    ) -> Result<Option<String>> {
+        Ok(None)
+    }
+
     /// The work to enqueue after a secret was set, as the names of reconcilers and their keys.
     ///
     /// # Errors

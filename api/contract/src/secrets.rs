@@ -5,6 +5,8 @@
 //!   holds it has no `Display`, hides it in `Debug`, and cannot be serialized.
 //! - `SEC-14` A token or webhook secret that is passed in place of a name never appears in an audit record, error or
 //!   log line.
+//! - `SEC-18` While Palisade itself uses a secret as a credential, no workload, schedule, task or machine that does not
+//!   have it yet gets it, and only an admin can replace it.
 
 use std::{borrow::Cow, collections::BTreeSet, fmt};
 
@@ -14,8 +16,10 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::{
+    context::Context,
     error::Result,
     id::{NodeId, is_name},
+    release::cluster_runs_present,
 };
 
 /// The maximum size of a secret, in bytes.
@@ -126,6 +130,28 @@ pub struct SecretUsers {
     pub nodes: BTreeSet<NodeId>,
 }
 
+/// `SEC-18`: a resource, such as `provider/hetzner`, that has a secret as its credential.
+///
+/// This is derived from the uses, and not stored in the secret: a stored restriction keeps the value from every node, and
+/// would stop the workloads that have it already.
+///
+/// # Errors
+/// A record cannot be read.
+pub fn credential_of(
+    cx: &Context,
+    view: &View,
+    tenant: &str,
+    secret: &SecretRef,
+) -> Result<Option<String>> {
+    // No spec can name a credential that a module owns.
+    if is_kept(&secret.secret) || !cluster_runs_present(view) {
+        return Ok(None);
+    }
+    cx.modules()
+        .find_map(|module| module.credential_of(view, tenant, secret).transpose())
+        .transpose()
+}
+
 /// Access to secrets, for in-process code only. No API method returns what [`Secrets::open`] does.
 pub trait Secrets: Send + Sync {
     /// A secret's metadata. `None` if it does not exist.
@@ -189,7 +215,7 @@ pub trait UnusedSecrets: Send + Sync {
     /// A record cannot be read or written.
     fn remove(
         &self,
-        cx: &crate::Context,
+        cx: &Context,
         tx: &mut Tx,
         tenant: &str,
         prefix: &str,
@@ -214,8 +240,7 @@ pub trait AppSecrets: Send + Sync {
     ///
     /// # Errors
     /// A record cannot be read.
-    fn is_needed(&self, cx: &crate::Context, tx: &mut Tx, tenant: &str, name: &str)
-    -> Result<bool>;
+    fn is_needed(&self, cx: &Context, tx: &mut Tx, tenant: &str, name: &str) -> Result<bool>;
 
     /// Creates a secret as `secrets.set` does. It does not authorize the caller.
     ///

@@ -1,13 +1,14 @@
 //! Tasks whose standard streams belong to a client, as those of `palisade run`.
 
 use palisade_contract::{
-    Context, Result,
+    Context, Error, MethodContext, Resource, Result,
     instance_options::{Task, with_settings},
     node::{InstanceSpec, Node},
     ports::Demand,
 };
+use palisade_jobs::StepLog;
 use palisade_node_config::instance::Attach;
-use palisade_state::View;
+use palisade_state::{View, json::from_value};
 use palisade_workloads::spec::WorkloadSpec;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -53,4 +54,14 @@ pub(crate) fn lacks_driver(cx: &Context, view: &View, spec: &WorkloadSpec) -> Re
             && offers(node, &spec.driver)
     });
     Ok(!nodes.is_empty() && !nodes.iter().any(|node| offers(node, &needed)))
+}
+
+/// `RUN-3`: what a client gets is data, such as a database dump, and not a log.
+pub(crate) fn guard_log(cx: &MethodContext, view: &View, log: &StepLog<'_>) -> Result<()> {
+    let (position, _): (usize, u32) = from_value(log.input).map_err(Error::internal)?;
+    if log.data["steps"][position]["attach"].is_null() {
+        return Ok(());
+    }
+    let any_job = Resource::of_tenant("job", "", log.tenant);
+    cx.context.ports.access.get()?.authorize(view, &cx.principal, "compute:jobs:run", &any_job)
 }

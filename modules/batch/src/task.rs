@@ -185,7 +185,7 @@ impl Task {
         let task = with_default_limits(tx.view(), self.spec.clone())?;
         // Secrets and the tenant's isolation may have changed since the submit.
         let (task, name) = (OneOff::new(&task), &self.name);
-        task.admit(step.cx, tx)?;
+        task.admit_continuing(step.cx, tx, &[&self.spec])?;
         let (mut instance, mut options) = task.instance(step.cx, tx.view(), name, &self.digest)?;
         // A rerun keeps the id of the first job, under which the steps that it reuses may have stored their results.
         let (own, first) = (step.reference.job.as_str(), step.data["firstJob"].as_str());

@@ -24,6 +24,7 @@ use serde_json::json;
 use crate::{
     Sinks,
     backlog::{Found, read},
+    http::shown_url,
     notify::{destination::Destination, message::Message},
     outcome::{Attempt, SINK_LIMIT, cloud_event, post, shortened},
     plan::{DeliveryPlan, Item, News, is_down, plan, probes_anew},
@@ -251,7 +252,10 @@ impl Tour<'_> {
         match courier {
             Courier::Webhook(port, keys) => {
                 let at = cx.rt.wall_ms() / 1000;
-                port.post(post(&self.row, keys, event, at)).await.into()
+                let response = port.post(post(&self.row, keys, event, at)).await;
+                // SEC-19
+                let is_secret = shown_url(&self.row.url) != self.row.url;
+                if is_secret { Attempt::without_body(response) } else { response.into() }
             }
             Courier::Sink(sink) => {
                 let event = cloud_event(event);

@@ -143,6 +143,15 @@ impl Module for EventsModule {
         Ok(all.map(|(_, row)| row.value.tenant).filter(|tenant| !tenant.is_empty()).collect())
     }
 
+    fn credential_of(
+        &self,
+        view: &View,
+        tenant: &str,
+        secret: &SecretRef,
+    ) -> Result<Option<String>> {
+        Ok(self.secret_users(&mut Tx::new(view.clone()), tenant, secret)?.by.pop_first())
+    }
+
     fn secret_users(&self, tx: &mut Tx, tenant: &str, secret: &SecretRef) -> Result<SecretUsers> {
         let mut users = SecretUsers::default();
         for (_, row) in tx.scan(&SUBSCRIPTIONS, format!("{tenant}/").as_bytes())? {

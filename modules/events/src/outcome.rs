@@ -42,6 +42,17 @@ impl Attempt {
     pub fn failed(error: impl Into<String>) -> Self {
         Self::Failed { error: shortened(&error.into()), hold_ms: 0, gone: false }
     }
+
+    /// The outcome of a request to a URL that is secret. An error page often repeats the path, so it is not quoted.
+    pub(crate) fn without_body(response: Result<Posted, String>) -> Self {
+        let with_body = response.as_ref().ok().filter(|posted| !posted.excerpt.is_empty());
+        let status = with_body.map(|posted| posted.status);
+        let mut attempt = Self::from(response);
+        if let (Self::Failed { error, .. }, Some(status)) = (&mut attempt, status) {
+            *error = format!("the receiver returned {status}");
+        }
+        attempt
+    }
 }
 
 /// Sanitizes untrusted text into one line of limited length, without control characters.

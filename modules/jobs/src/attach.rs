@@ -38,7 +38,7 @@ pub(crate) fn target(
         let detail = "only the user who submitted a job can attach to its tasks";
         return Err(Error::new(Code::AccessDenied, detail).hint(hint));
     }
-    let id = process_of(view, &job.id, &input.step, input.attempt)?;
+    let id = process_of(cx, view, &job, &input.step, input.attempt)?;
     let process = process::get(view, &id)?.ok_or_else(|| Error::not_found("job", &job.id))?;
     let Some(node) = process.node.clone() else {
         return Err(Error::new(Code::InvalidState, "the task has no node yet")

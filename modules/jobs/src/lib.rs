@@ -27,6 +27,7 @@ use std::{collections::BTreeSet, sync::Arc};
 
 pub use approve::approval_step;
 use futures::future::{BoxFuture, ready};
+pub use logs::{LogGuard, StepLog};
 use palisade_approvals::gates::GatePlans;
 use palisade_contract::{
     Catalog, Context, Method, Module, Reconciler, Result, SecretRef, StatusHandler, Sweep,

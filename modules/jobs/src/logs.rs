@@ -1,4 +1,7 @@
 //! Streams the log of a step's process from its node. A followed log ends when the process has ended.
+//!
+//! # Invariants
+//! - `RUN-3` The output of a task that has a client is not shipped, and only a caller who may run that task can read it.
 
 use std::time::Duration;
 
@@ -9,6 +12,7 @@ use futures::{
 };
 use palisade_contract::{
     Check, Code, Context, Error, InstanceId, MethodContext, NodeId, Result, method::ByteStream,
+    release::cluster_runs_present,
 };
 use palisade_history_wire::{
     Question,
@@ -18,11 +22,13 @@ use palisade_instances::node_history;
 use palisade_state::View;
 use schemars::JsonSchema;
 use serde::Deserialize;
+use serde_json::Value;
 
 use crate::{
+    Jobs,
     methods::find,
     process::{self, Phase, Process},
-    records,
+    records::{self, JobRow, PLANS},
 };
 
 /// How often a followed process is checked for its start or its end.
@@ -58,20 +64,52 @@ pub(crate) struct GetJobLogs {
 
 impl Check for GetJobLogs {}
 
-/// The process of a step's attempt, or of its latest.
+/// The step whose output a caller asks for.
+#[non_exhaustive]
+pub struct StepLog<'a> {
+    /// Its job's tenant.
+    pub tenant: &'a str,
+    /// Who submitted its job.
+    pub created_by: &'a str,
+    /// The input that all steps of its job share.
+    pub data: &'a Value,
+    /// Its own input.
+    pub input: &'a Value,
+}
+
+/// Refuses a caller who may not get a step's output. See [`Jobs::guard_logs`].
+pub type LogGuard = fn(&MethodContext, &View, &StepLog<'_>) -> Result<()>;
+
+/// The process of a step's attempt, or of its latest, for a caller who may get its output (`RUN-3`).
 pub(crate) fn process_of(
+    cx: &MethodContext,
     view: &View,
-    job: &str,
+    job: &JobRow,
     name: &str,
     attempt: Option<u32>,
 ) -> Result<InstanceId> {
-    let hint = format!("`palisade job show {job}` lists its steps and their attempts");
-    let steps = records::all_steps(view, job)?;
-    let (at, _) = (0..)
+    let hint = format!("`palisade job show {}` lists its steps and their attempts", job.id);
+    let steps = records::all_steps(view, &job.id)?;
+    let (at, step) = (0..)
         .zip(steps)
         .find(|(_, step)| step.id == name)
         .ok_or_else(|| Error::not_found("step", name).hint(&hint))?;
-    let all = records::step_row(view, job, at)?.processes;
+
+    let guard = cx.context.service::<Jobs>()?.log_guard(&step.kind);
+    if let Some(guard) = guard.filter(|_| cluster_runs_present(view)) {
+        let plan = PLANS.get(view, &job.id)?.ok_or_else(|| Error::not_found("job", &job.id))?;
+        let log = StepLog {
+            tenant: &job.tenant,
+            created_by: &job.created_by,
+            data: &plan.value.data,
+            input: &step.input,
+        };
+        guard(cx, view, &log).map_err(|error| {
+            error.hint("this task's output went to a client; ask someone who may run the task")
+        })?;
+    }
+
+    let all = records::step_row(view, &job.id, at)?.processes;
     let attempt = attempt.map_or(all.len(), |attempt| attempt as usize);
     all.get(attempt.wrapping_sub(1)).cloned().ok_or_else(|| {
         let detail = format!("step {name} has no such log: it made {} attempts", all.len());
@@ -85,9 +123,9 @@ pub(crate) fn open(
     input: GetJobLogs,
 ) -> BoxFuture<'static, Result<ByteStream>> {
     Box::pin(async move {
-        let job = find(&view, &input.job, input.tenant.as_ref())?.value.id;
+        let job = find(&view, &input.job, input.tenant.as_ref())?.value;
         let mut log = Log {
-            id: process_of(&view, &job, &input.step, input.attempt)?,
+            id: process_of(&cx, &view, &job, &input.step, input.attempt)?,
             cx: cx.context,
             follow: input.follow,
             position: 0,

@@ -79,6 +79,7 @@ impl JobRequest {
 pub struct Jobs {
     kinds: RwLock<BTreeMap<&'static str, Arc<dyn StepKind>>>,
     pub(crate) planners: RwLock<BTreeMap<&'static str, crate::Planner>>,
+    log_guards: RwLock<BTreeMap<&'static str, crate::LogGuard>>,
 }
 
 #[expect(clippy::missing_errors_doc, reason = "each method fails if a record cannot be read")]
@@ -86,6 +87,15 @@ impl Jobs {
     /// Adds a kind of step, named `<area>.<what>`. Call it in [`start`](palisade_contract::Module::start).
     pub fn register(&self, kind: &'static str, executor: impl StepKind + 'static) {
         self.kinds.write().unwrap_or_else(PoisonError::into_inner).insert(kind, Arc::new(executor));
+    }
+
+    /// Lets a kind of step decide who gets its output. Without a guard, everyone who may read logs does.
+    pub fn guard_logs(&self, kind: &'static str, guard: crate::LogGuard) {
+        self.log_guards.write().unwrap_or_else(PoisonError::into_inner).insert(kind, guard);
+    }
+
+    pub(crate) fn log_guard(&self, kind: &str) -> Option<crate::LogGuard> {
+        self.log_guards.read().unwrap_or_else(PoisonError::into_inner).get(kind).copied()
     }
 
     /// The kinds of steps that are registered.

@@ -100,6 +100,15 @@ impl Module for MetalModule {
         Ok(finding.into_iter().collect())
     }
 
+    fn credential_of(
+        &self,
+        view: &View,
+        tenant: &str,
+        secret: &SecretRef,
+    ) -> Result<Option<String>> {
+        Ok(self.secret_users(&mut Tx::new(view.clone()), tenant, secret)?.by.pop_first())
+    }
+
     fn secret_users(&self, tx: &mut Tx, tenant: &str, secret: &SecretRef) -> Result<SecretUsers> {
         let mut users = SecretUsers::default();
         if tenant.is_empty() {

@@ -12,12 +12,12 @@ use std::{collections::BTreeSet, sync::Arc};
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use palisade_contract::{
-    Check, Code, Error, Method, MethodContext, Problems, Resource, Result, SecretBytes, SecretRef,
-    Verb, Watched, app_access,
+    Check, Code, Context, Error, Method, MethodContext, Problems, Resource, Result, SecretBytes,
+    SecretRef, Verb, Watched, app_access,
     id::{NAME_RULE, is_name},
     method::Records,
     removal::{Removable, refuse_if_needed},
-    secrets::{SECRET_BYTES_MAX, SecretUsers, Secrets as _, is_kept},
+    secrets::{SECRET_BYTES_MAX, SecretUsers, Secrets as _, credential_of, is_kept},
     time::rfc3339,
 };
 use palisade_state::{Tx, Versioned, View};
@@ -61,8 +61,8 @@ pub(crate) struct SetSecret {
     #[serde(default)]
     #[schemars(extend("writeOnly" = true))]
     pub base64: Option<String>,
-    /// Restrict the secret to the control plane, so that no workload, task or machine can get it. Use this for BMC
-    /// passwords and provider tokens. Later versions keep the restriction, whatever they set here. To replace or
+    /// Restrict the secret to the control plane, so that no workload, task or machine can get it, even while
+    /// nothing uses it as a credential. Later versions keep the restriction, whatever they set here. To replace or
     /// remove it, you need the action `compute:control-plane-secrets:write`.
     #[serde(default)]
     pub control_plane_only: bool,
@@ -195,7 +195,8 @@ pub(crate) struct SecretRecord {
 pub(crate) struct Response {
     #[serde(flatten)]
     record: SecretRecord,
-    /// Whether only the control plane can use the secret.
+    /// Whether only the control plane can use the secret: it was set that way, or it is the credential of a provider, a
+    /// BMC, a subscription or log shipping.
     control_plane_only: bool,
 }
 
@@ -219,16 +220,16 @@ pub(crate) fn methods(modules: &Arc<Modules>) -> Vec<Method> {
         .secret(&["value", "base64"])
         .on(on),
         Method::listing("secrets", "list", read, {
-            move |_: &MethodContext, view, input, after: &str| {
-                list(of_list.clone(), view, input, after)
+            move |cx: &MethodContext, view, input, after: &str| {
+                list(of_list.clone(), &cx.context, view, input, after)
             }
         })
         .summary("List secrets, without their values.")
         .rest(Verb::Get, "/secrets")
         .watched(Watched::Records)
         .on(on),
-        Method::query("secrets", "get", read, move |_: &MethodContext, view: &View, input| {
-            get(&of_get, view, input)
+        Method::query("secrets", "get", read, move |cx: &MethodContext, view: &View, input| {
+            get(&of_get, &cx.context, view, input)
         })
         .summary("Get a secret's metadata.")
         .rest(Verb::Get, "/secrets/{secret}")
@@ -249,7 +250,13 @@ pub(crate) fn methods(modules: &Arc<Modules>) -> Vec<Method> {
     methods
 }
 
-fn record(modules: &Modules, view: &View, row: &SecretRow, revision: u64) -> Result<Response> {
+fn record(
+    modules: &Modules,
+    cx: &Context,
+    view: &View,
+    row: &SecretRow,
+    revision: u64,
+) -> Result<Response> {
     let key = RingRow::of(view)?.version_of(&row.key).map_or(0, |key| key.version);
     let record = SecretRecord {
         id: row.id(),
@@ -264,7 +271,13 @@ fn record(modules: &Modules, view: &View, row: &SecretRow, revision: u64) -> Res
         set_at: rfc3339(row.set_at_ms),
         revision,
     };
-    Ok(Response { record, control_plane_only: row.control_plane_only })
+    Ok(Response { record, control_plane_only: is_restricted(cx, view, row)? })
+}
+
+/// Whether a secret was set for the control plane only (`SEC-17`), or is one of its credentials (`SEC-18`).
+fn is_restricted(cx: &Context, view: &View, row: &SecretRow) -> Result<bool> {
+    let secret = SecretRef { secret: row.name.clone() };
+    Ok(row.control_plane_only || credential_of(cx, view, &row.tenant, &secret)?.is_some())
 }
 
 fn users(modules: &Modules, tx: &mut Tx, row: &SecretRow) -> Result<SecretUsers> {
@@ -300,7 +313,7 @@ pub(crate) fn set(
         // A value that cannot be decrypted is replaced.
         let old = Port(keys(&cx.context)?.clone()).open(&view, &input.tenant, &secret);
         if old.is_ok_and(|old| old.reveal() == content.reveal()) {
-            return record(modules, &view, &before.value, 0);
+            return record(modules, &cx.context, &view, &before.value, 0);
         }
     }
     let sealer = current(tx)?;
@@ -327,12 +340,12 @@ pub(crate) fn set(
     tx.put(&SECRETS, &key, &row)?;
     told(cx, tx, "secret.set", &row);
     tx.enqueue(SPREAD_KIND, &key)?;
-    record(modules, &view, &row, 0)
+    record(modules, &cx.context, &view, &row, 0)
 }
 
 /// `SEC-17`. The secrets that modules keep for the cluster are the control plane's too.
 fn authorize_change(cx: &MethodContext, view: &View, row: &SecretRow) -> Result<()> {
-    if !(row.control_plane_only || (row.tenant.is_empty() && is_kept(&row.name))) {
+    if !(is_restricted(&cx.context, view, row)? || (row.tenant.is_empty() && is_kept(&row.name))) {
         return Ok(());
     }
     let (access, on) =
@@ -388,6 +401,7 @@ fn told(cx: &MethodContext, tx: &mut Tx, kind: &str, row: &SecretRow) {
 
 fn list<'a>(
     modules: Arc<Modules>,
+    cx: &'a Context,
     view: &'a View,
     input: ListSecrets,
     after: &str,
@@ -397,17 +411,17 @@ fn list<'a>(
     };
     Ok(Box::new(SECRETS.behind(view, after).filter_map(move |found| match found {
         Ok((_, Versioned { value, stamp })) => {
-            wanted(&value).then(|| record(&modules, view, &value, stamp.modified_rev))
+            wanted(&value).then(|| record(&modules, cx, view, &value, stamp.modified_rev))
         }
         Err(corrupt) => Some(Err(corrupt.into())),
     })))
 }
 
-fn get(modules: &Modules, view: &View, input: OneSecret) -> Result<Response> {
+fn get(modules: &Modules, cx: &Context, view: &View, input: OneSecret) -> Result<Response> {
     let found = SECRETS.get(view, &SecretRow::key_of(&input.tenant, &input.secret))?;
     let found =
         found.filter(|_| !is_of_app(&input.secret)).ok_or_else(|| not_found(&input.secret))?;
-    record(modules, view, &found.value, found.stamp.modified_rev)
+    record(modules, cx, view, &found.value, found.stamp.modified_rev)
 }
 
 fn remove(
@@ -430,7 +444,7 @@ fn remove(
     }
     tx.delete(&SECRETS, &key)?;
     told(cx, tx, "secret.removed", &found.value);
-    record(modules, &tx.view().clone(), &found.value, 0)
+    record(modules, &cx.context, &tx.view().clone(), &found.value, 0)
 }
 
 /// Enforces `SEC-6`. A resource that starts using the secret concurrently causes a conflict.

@@ -51,6 +51,15 @@ impl Module for TelemetryModule {
         Catalog { actions, resource_types: vec!["telemetry"] }
     }
 
+    fn credential_of(
+        &self,
+        view: &View,
+        tenant: &str,
+        secret: &SecretRef,
+    ) -> Result<Option<String>> {
+        Ok(self.secret_users(&mut Tx::new(view.clone()), tenant, secret)?.by.pop_first())
+    }
+
     fn secret_users(&self, tx: &mut Tx, tenant: &str, secret: &SecretRef) -> Result<SecretUsers> {
         if tenant.is_empty() { logs::secret_users(tx, secret) } else { Ok(SecretUsers::default()) }
     }

@@ -6,7 +6,9 @@ use std::{
     time::Duration,
 };
 
-use palisade_contract::{Code, Context, Error, Result, SecretRef, rebuild::Rebuild};
+use palisade_contract::{
+    Code, Context, Error, Result, SecretRef, rebuild::Rebuild, secrets::credential_of,
+};
 use palisade_provider::{
     self as provider, Budget, Class, Client, Config, Definition, EXTENSION_KIND, Provider,
     ProviderContext, Secrets, Transport,
@@ -54,7 +56,9 @@ impl Secrets for AccountSecrets {
 /// `SEC-17`: the user who rents a machine can read its user data.
 pub(crate) fn check_user_data(cx: &Context, view: &View, tenant: &str, name: &str) -> Result<()> {
     let secret = SecretRef { secret: name.to_owned() };
-    if cx.ports.secrets.get()?.is_control_plane_only(view, tenant, &secret)? {
+    if cx.ports.secrets.get()?.is_control_plane_only(view, tenant, &secret)?
+        || credential_of(cx, view, tenant, &secret)?.is_some()
+    {
         let detail = format!("only the control plane can use the secret {name}");
         return Err(
             Error::new(Code::AccessDenied, detail).hint("create another secret for the user data")

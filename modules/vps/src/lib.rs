@@ -147,6 +147,19 @@ impl Module for VpsModule {
         Ok(findings)
     }
 
+    fn credential_of(
+        &self,
+        view: &View,
+        tenant: &str,
+        secret: &SecretRef,
+    ) -> Result<Option<String>> {
+        let accounts = ACCOUNTS.by_index(view, "secret", &secret.secret)?;
+        Ok(accounts
+            .first()
+            .filter(|_| tenant.is_empty())
+            .map(|(name, _)| format!("provider/{name}")))
+    }
+
     fn secret_users(&self, tx: &mut Tx, tenant: &str, secret: &SecretRef) -> Result<SecretUsers> {
         let mut users = SecretUsers::default();
         if tenant.is_empty() {

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use palisade_contract::{
     Code, Context, Error, Problems, Result, SecretRef,
     input::pointer_segment,
-    secrets::{SecretUse, SecretUsers, Secrets},
+    secrets::{SecretUse, SecretUsers, credential_of},
 };
 use palisade_state::{Tx, View};
 
@@ -20,12 +20,15 @@ const SECRETS_MAX: usize = 1024 * 1024;
 
 /// Tells of each secret that a spec names and that is not there, and of more than a process can be given. Those that are belong to what the transaction has read.
 ///
+/// `SEC-18`: it can name a credential of the control plane only if one of the `stored` specs, which it continues, does.
+///
 /// # Errors
 /// `UNSUPPORTED` where there are no secrets at all; a record cannot be read.
 pub(crate) fn require(
     cx: &Context,
     tx: &mut Tx,
     spec: &WorkloadSpec,
+    stored: &[&WorkloadSpec],
     problems: &mut Problems,
 ) -> Result<()> {
     let mut held = 0;
@@ -33,7 +36,7 @@ pub(crate) fn require(
         let port = cx.ports.secrets.filled().ok_or_else(|| {
             Error::new(Code::Unsupported, "this process has no secret store; use a replica")
         })?;
-        if let Some(why) = unusable(&**port, tx, &spec.tenant, secret)? {
+        if let Some(why) = unusable(cx, tx, &spec.tenant, secret, stored)? {
             let at = if *variable == *crate::spec::PULL_SECRET {
                 "/task/container/pullSecret/secret".to_owned()
             } else {
@@ -47,13 +50,13 @@ pub(crate) fn require(
 
     for (name, at) in spec.task.referenced_secrets() {
         let secret = SecretRef { secret: name.to_owned() };
-        if let Some(why) = unusable(&**cx.ports.secrets.get()?, tx, &spec.tenant, &secret)? {
+        if let Some(why) = unusable(cx, tx, &spec.tenant, &secret, stored)? {
             problems.add(format!("/task{at}"), why);
         }
     }
     for (position, name) in spec.route_secrets() {
         let secret = SecretRef { secret: name.to_owned() };
-        if let Some(why) = unusable(&**cx.ports.secrets.get()?, tx, &spec.tenant, &secret)? {
+        if let Some(why) = unusable(cx, tx, &spec.tenant, &secret, stored)? {
             problems.add(format!("/routes/{position}/basicAuth/secret"), why);
         }
     }
@@ -63,23 +66,40 @@ pub(crate) fn require(
             format!("the referenced secrets total {held} bytes, but the limit is {SECRETS_MAX}");
         problems.add("/task/env", message);
     }
-    spec.check_each_companion("", problems, |alone, found| require(cx, tx, alone, found))
+    spec.check_each_companion("", problems, |alone, found| require(cx, tx, alone, stored, found))
 }
 
 /// Why an instance cannot have the secret.
 fn unusable(
-    port: &dyn Secrets,
+    cx: &Context,
     tx: &mut Tx,
     tenant: &str,
     secret: &SecretRef,
+    stored: &[&WorkloadSpec],
 ) -> Result<Option<String>> {
+    let port = cx.ports.secrets.get()?;
     let name = &secret.secret;
     match port.require(tx, tenant, secret) {
         Err(error) if error.code == Code::NotFound => return Ok(Some(missing(tenant, name))),
         other => other?,
     }
-    let is_restricted = port.is_control_plane_only(tx.view(), tenant, secret)?;
-    Ok(is_restricted.then(|| format!("only the control plane can use the secret {name:?}; create another secret for this spec")))
+
+    let refusal = |why: &str| {
+        format!(
+            "only the control plane can use the secret {name:?}{why}; create another secret for this spec"
+        )
+    };
+    if port.is_control_plane_only(tx.view(), tenant, secret)? {
+        return Ok(Some(refusal("")));
+    }
+    let owner = credential_of(cx, tx.view(), tenant, secret)?;
+    let owner = owner.filter(|_| !stored.iter().any(|spec| names(spec, secret)));
+    Ok(owner.map(|owner| refusal(&format!(", because it is a credential of {owner}"))))
+}
+
+fn names(spec: &WorkloadSpec, secret: &SecretRef) -> bool {
+    spec.all_secrets().iter().any(|(_, named)| named == secret)
+        || spec.route_secrets().any(|(_, name)| name == secret.secret)
 }
 
 /// Drops the problems that say that one of the `assumed` secrets is missing, for a dry run before they are created.

@@ -10,14 +10,14 @@ use palisade_jobs::process::Needs;
 use palisade_state::{Tx, View};
 use serde_json::json;
 
-use crate::{secrets, spec::WorkloadSpec, tenancy};
+use crate::{methods::apply, secrets, spec::WorkloadSpec, tenancy};
 
 /// A task's spec with its tenant's default limits.
 ///
 /// # Errors
 /// A record cannot be read.
 pub fn with_default_limits(view: &View, mut spec: WorkloadSpec) -> Result<WorkloadSpec> {
-    crate::tenant_limits::add_defaults(view, &spec.tenant, &mut spec.resources)?;
+    crate::tenant_limits::add_defaults(view, &mut spec)?;
     Ok(spec)
 }
 
@@ -53,9 +53,27 @@ impl<'a> OneOff<'a> {
     /// # Errors
     /// `INVALID_INPUT` with the problems.
     pub fn admit(self, cx: &Context, tx: &mut Tx) -> Result<()> {
+        // An app's task is named after its service, whose secrets it has.
+        let app_of = |spec: &WorkloadSpec| spec.app.as_ref().map(|app| app.name.clone());
+        let name = self.0.name.split('.').next().unwrap_or_default();
+        let service = apply::find(tx, &self.0.tenant, name)?.map(|row| row.value.spec);
+        let service = service.filter(|spec| spec.app.is_some() && app_of(spec) == app_of(self.0));
+        self.admit_continuing(cx, tx, service.as_ref().as_slice())
+    }
+
+    /// As [`OneOff::admit`], for a task that continues `stored` specs. It keeps the secrets that they have.
+    ///
+    /// # Errors
+    /// `INVALID_INPUT` with the problems.
+    pub fn admit_continuing(
+        self,
+        cx: &Context,
+        tx: &mut Tx,
+        stored: &[&WorkloadSpec],
+    ) -> Result<()> {
         let (spec, mut problems) = (self.0, Problems::default());
         cx.ports.capacity.get()?.check(&spec.resources, "/resources", &mut problems);
-        secrets::require(cx, tx, spec, &mut problems)?;
+        secrets::require(cx, tx, spec, stored, &mut problems)?;
         tenancy::check_user(cx, tx.view(), spec, &mut problems)?;
         tenancy::check_container(cx, tx.view(), spec, &mut problems)?;
         problems.into_result()?;

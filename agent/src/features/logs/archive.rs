@@ -20,7 +20,7 @@ use serde::{Deserialize, Serialize};
 
 use super::lines::end_of;
 use crate::{
-    driver::{id_is_sound, log, segments},
+    driver::{id_is_sound, log, segments, settings},
     system::{absolute, durable, if_found, lock},
 };
 
@@ -37,6 +37,9 @@ pub(crate) struct Owner {
     pub(crate) workload: String,
     pub(crate) app: String,
     pub(crate) tenant: String,
+    /// The output belongs to a client, as that of `palisade run` does.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) is_attached: bool,
 }
 
 impl Owner {
@@ -47,7 +50,8 @@ impl Owner {
             let main = by_id.get(instance_of(&spec.id)).copied().unwrap_or(spec);
             let label = |key| main.labels.get(key).cloned().unwrap_or_default();
             let (name, workload) = (spec.name.clone(), spec.workload.clone());
-            Self { name, workload, app: label(APP_LABEL), tenant: label(TENANT_LABEL) }
+            let is_attached = settings::of(spec).attach.is_some();
+            Self { name, workload, app: label(APP_LABEL), tenant: label(TENANT_LABEL), is_attached }
         };
         instances.iter().map(|spec| (spec.id.clone(), owner(spec))).collect()
     }

@@ -32,7 +32,13 @@ impl Recorder {
     }
 
     pub(crate) fn follow(&self, instances: &[InstanceSpec]) {
-        let owners = Owner::of_all(instances);
+        let mut owners = Owner::of_all(instances);
+        // `RUN-3`: a finished task stays in the spec without its settings.
+        for (id, owner) in &mut owners {
+            owner.is_attached |= self.owner(id).is_some_and(|before| before.is_attached);
+            owner.is_attached |=
+                lock(&self.archive.entries).get(id).is_some_and(|kept| kept.owner.is_attached);
+        }
         *lock(&self.owners) = owners;
     }
 

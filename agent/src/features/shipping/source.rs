@@ -56,6 +56,8 @@ impl Source for Disk {
         let mut logs = self.archive.list();
         // A new log gets its owner a moment later.
         logs.retain(|log| !(log.is_live && log.owner.name.is_empty()));
+        // `RUN-3`
+        logs.retain(|log| !log.owner.is_attached);
         logs
     }
 

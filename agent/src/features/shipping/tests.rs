@@ -72,7 +72,8 @@ impl Runtime for Clock {
 
 fn kept(id: &str, is_live: bool) -> Kept {
     let (name, workload) = (format!("{id}-1"), id.to_owned());
-    let owner = Owner { name, workload, app: "shop".into(), tenant: "acme".into() };
+    let owner =
+        Owner { name, workload, app: "shop".into(), tenant: "acme".into(), ..Owner::default() };
     Kept { id: id.to_owned(), dir: id.into(), owner: Arc::new(owner), is_live }
 }
 

@@ -1,8 +1,10 @@
 //! The step of `apps.run`.
 
 use palisade_batch::apps::Task;
-use palisade_contract::{Context, Error, MethodContext, Principal, Resource, Result};
-use palisade_jobs::{Outcome, Step, UnfinishedJob, process::Phase};
+use palisade_contract::{
+    Code, Context, Error, MethodContext, Principal, Resource, Result, app_access,
+};
+use palisade_jobs::{Outcome, Step, StepLog, UnfinishedJob, process::Phase};
 use palisade_state::{Tx, View, json::from_value};
 use palisade_workloads::{apps, spec::WorkloadSpec};
 use serde::{Deserialize, Serialize};
@@ -45,6 +47,24 @@ pub fn authorize(
         "compute:jobs:run",
         &Resource::of_tenant("job", "", tenant),
     )
+}
+
+/// `RUN-3`: what a client gets is data, such as a database dump, and not a log.
+pub fn guard_log(cx: &MethodContext, view: &View, log: &StepLog<'_>) -> Result<()> {
+    let command = from_value::<Command>(log.data).map_err(Error::internal)?;
+    if command.detach {
+        return Ok(());
+    }
+    authorize(&cx.context, view, &cx.principal, log.tenant, &command.app)?;
+
+    // Another's command can have permissions that a role for the app lacks.
+    let app_roles =
+        app_access::limit(&cx.context, view, &cx.principal, methods::DEPLOY, log.tenant)?;
+    if app_roles.is_some() && log.created_by != cx.principal.name {
+        let detail = "a role for an app can read the output only of the commands that it has run";
+        return Err(Error::new(Code::AccessDenied, detail));
+    }
+    Ok(())
 }
 
 pub fn run(step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {

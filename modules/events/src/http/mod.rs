@@ -82,6 +82,19 @@ pub(crate) fn url_problem(text: &str) -> Option<String> {
     None
 }
 
+/// What stands for the path and the query of a URL that is shown.
+pub(crate) const HIDDEN_PATH: &str = "/(hidden)";
+
+/// `SEC-19`: a URL without its path and query, which are often the receiver's only password. It has no user, because
+/// [`url_problem`] refuses that.
+pub(crate) fn shown_url(url: &str) -> String {
+    let Some((scheme, rest)) = url.split_once("://") else { return url.to_owned() };
+    match rest.find(['/', '?']).map(|at| rest.split_at(at)) {
+        None | Some((_, "/")) => url.to_owned(),
+        Some((authority, _)) => format!("{scheme}://{authority}{HIDDEN_PATH}"),
+    }
+}
+
 /// Which addresses may be reached, and how servers are verified.
 #[derive(Clone, Debug, Default)]
 pub struct HttpsOptions {

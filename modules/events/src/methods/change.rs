@@ -13,6 +13,7 @@ use super::{
 use crate::{
     Sinks,
     deliver::SUBSCRIBERS,
+    http::{HIDDEN_PATH, shown_url},
     plan::{Room, WAITING_BYTES_MAX, WAITING_MAX},
     records::{
         DeliveryRow, KeptEvent, PROGRESS, ProgressRow, QUEUE, SUBSCRIPTIONS, SubscriptionRow,
@@ -84,7 +85,11 @@ pub(super) fn may_read_events(cx: &MethodContext, view: &View, tenant: &str) -> 
 
 /// Rejects up front a URL that could never be sent to.
 pub(super) fn may_be_sent(cx: &MethodContext, url: &str) -> Result<()> {
-    let refuses = cx.context.ports.webhooks.filled().and_then(|port| port.refuses(url));
+    let refuses = if url.contains(HIDDEN_PATH) {
+        Some(format!("has {HIDDEN_PATH} in place of its path; give the whole URL"))
+    } else {
+        cx.context.ports.webhooks.filled().and_then(|port| port.refuses(url))
+    };
     refuses.map_or(Ok(()), |message| {
         Err(Error::invalid(vec![Problem { pointer: "/url".to_owned(), message }]))
     })
@@ -198,7 +203,9 @@ pub(super) fn update(
     let mut changed = Changed::read(cx, tx, &input.tenant, &input.subscription)?;
     cx.context.ports.tenant_open(tx, &input.tenant)?;
     may_read_events(cx, &view, &input.tenant)?;
-    if let Some(url) = input.url {
+    // A client that sends back what it has read keeps the stored URL.
+    let shown = shown_url(&changed.row.url);
+    if let Some(url) = input.url.filter(|url| *url != shown) {
         refuse_notifier(&changed.row)?;
         if !changed.row.sink.is_empty() {
             let message =

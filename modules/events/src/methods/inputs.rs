@@ -42,7 +42,8 @@ pub(crate) struct CreateSubscription {
     /// A free-form description.
     #[serde(default)]
     pub description: String,
-    /// The `https://` URL that receives events. Set either this or `sink`.
+    /// The `https://` URL that receives events. Set either this or `sink`. Its path and query are never returned.
+    #[schemars(extend("writeOnly" = true))]
     #[serde(default)]
     pub url: Option<String>,
     /// An event sink provided by a module, as `<id>@<version>`.
@@ -80,7 +81,8 @@ pub(crate) struct UpdateSubscription {
     /// A free-form description.
     #[serde(default)]
     pub description: Option<String>,
-    /// The URL that receives events.
+    /// The URL that receives events. The form in which it is returned, with `/(hidden)`, leaves it unchanged.
+    #[schemars(extend("writeOnly" = true))]
     #[serde(default)]
     pub url: Option<String>,
     /// Event types to deliver. An empty list means all.

@@ -76,11 +76,12 @@ fn changing(sinks: &Arc<Sinks>) -> Vec<Method> {
         Method::mutation("subscriptions", "create", WRITE, create)
             .summary("Subscribe a URL or a sink to future events.")
             .rest(Verb::Post, "/subscriptions")
-            .secret(&["secret"])
+            .secret(&["url", "secret"])
             .on(on),
         Method::mutation("subscriptions", "update", WRITE, change::update)
             .summary("Update a subscription's destination or filters.")
             .rest(Verb::Patch, of_one)
+            .secret(&["url"])
             .on(on),
         Method::mutation("subscriptions", "remove", WRITE, change::remove)
             .summary("Remove a subscription, its queued events and its dead letters.")

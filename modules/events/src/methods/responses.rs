@@ -1,12 +1,16 @@
 //! Response types of the subscription and dead letter methods.
+//!
+//! # Invariants
+//! - `SEC-19` No response, event, audit record or error has the path or the query of a webhook's URL.
 
-use palisade_contract::time::rfc3339;
+use palisade_contract::{release::cluster_runs_present, time::rfc3339};
 use palisade_state::{Versioned, View};
 use schemars::JsonSchema;
 use serde::Serialize;
 use serde_json::Value;
 
 use crate::{
+    http::shown_url,
     notify::Notifier,
     records::{
         DeliveryRow, LETTERS, LetterRow, ProgressRow, QUEUE, Reason, SubscriptionRow, count,
@@ -56,7 +60,7 @@ pub struct SubscriptionRecord {
     pub tenant: String,
     /// A free-form description.
     pub description: String,
-    /// The URL that receives events. Empty for a sink or a notifier.
+    /// The URL that receives events, with `/(hidden)` in place of its path and query. Empty for a sink or a notifier.
     pub url: String,
     /// The sink. Empty for a webhook subscription.
     pub sink: String,
@@ -130,7 +134,8 @@ pub(super) fn record(
         name: row.name.clone(),
         tenant: row.tenant.clone(),
         description: row.description.clone(),
-        url: row.url.clone(),
+        // An older replica would store the shown URL, if a client sent it back.
+        url: if cluster_runs_present(view) { shown_url(&row.url) } else { row.url.clone() },
         sink: row.sink.clone(),
         notifier: row.notifier.clone(),
         types: row.types.clone(),

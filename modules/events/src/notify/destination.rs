@@ -75,13 +75,7 @@ impl Destination {
             response = port.get(self.post(Vec::new(), String::new())).await;
         }
 
-        let status = response.as_ref().ok().map(|posted| posted.status);
-        let mut attempt = Attempt::from(response);
-        // SEC-1: an error page often repeats the URL's path.
-        if let (Attempt::Failed { error, .. }, Some(status)) = (&mut attempt, status) {
-            *error = format!("the receiver returned {status}");
-        }
-        attempt
+        Attempt::without_body(response)
     }
 
     fn post(&self, headers: Vec<(&'static str, String)>, body: String) -> Post {

@@ -1,6 +1,8 @@
 //! The methods that steer a rollout, list versions, and roll back.
 
-use palisade_contract::{Check, Code, Error, MethodContext, Problems, Result};
+use std::slice;
+
+use palisade_contract::{Check, Code, Error, MethodContext, Problems, Result, harms::HarmKind};
 use palisade_state::{Tx, Versioned, View};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -13,7 +15,7 @@ use crate::{
     lookup::{self, instances_of},
     plan::hold,
     records::{Halt, Origin, RolloutRow, VersionRow, WorkloadRow, rfc3339},
-    secrets,
+    routing, secrets,
     snapshot::Snapshot,
     spec::WorkloadSpec,
     status::{self, progress::RolloutState},
@@ -183,12 +185,13 @@ pub(super) fn rollback(cx: &MethodContext, tx: &mut Tx, input: Rollback) -> Resu
     let name = &now.name;
     let hint = format!("`palisade workload versions {name}` lists the versions that are kept");
 
+    let may_open = cx.context.consent().allows(HarmKind::OpenRoute);
     let kept = versions::all(tx.view(), &found.value.id)?;
     let (version, row) = match input.to {
         Some(to) => kept.iter().find(|(version, _)| *version == to).ok_or_else(|| {
             Error::new(Code::NotFound, format!("workload {name} has no version {to}")).hint(hint)
         })?,
-        None => previous(&kept, now).ok_or_else(|| {
+        None => previous(&kept, now, may_open).ok_or_else(|| {
             let message = format!("workload {name} has no earlier good version to roll back to");
             Error::new(Code::InvalidState, message).hint(format!("{hint}; choose one with --to"))
         })?,
@@ -205,13 +208,21 @@ pub(super) fn rollback(cx: &MethodContext, tx: &mut Tx, input: Rollback) -> Resu
     if input.to.is_none() {
         keep_maintenance(&mut spec, now);
     }
+    let warnings = if may_open {
+        Vec::new()
+    } else {
+        let earlier = slice::from_mut(&mut spec);
+        routing::keep_protections(&cx.context, tx, slice::from_ref(now), earlier)?
+    };
     spec.keep_autoscaled_count(Some(now));
-    crate::tenant_limits::add_defaults(tx.view(), &spec.tenant, &mut spec.resources)?;
+    crate::tenant_limits::add_defaults(tx.view(), &mut spec)?;
 
     let mut problems = Problems::default();
-    secrets::require(&cx.context, tx, &spec, &mut problems)?;
+    secrets::require(&cx.context, tx, &spec, &[now], &mut problems)?;
     problems.into_result()?;
-    accept(cx, tx, &found, spec, Cause::Rollback(*version))
+    let mut response = accept(cx, tx, &found, spec, Cause::Rollback(*version))?;
+    response.plan.warnings.add_others(warnings);
+    Ok(response)
 }
 
 /// Leaves maintenance pages on or off, as they are now.
@@ -224,9 +235,13 @@ fn keep_maintenance(spec: &mut WorkloadSpec, now: &WorkloadSpec) {
     }
 }
 
-fn same_routes(old: &WorkloadSpec, now: &WorkloadSpec) -> bool {
+/// Whether a rollback would leave the routes as they are.
+fn same_routes(old: &WorkloadSpec, now: &WorkloadSpec, may_open: bool) -> bool {
     let mut old = old.clone();
     keep_maintenance(&mut old, now);
+    for route in now.routes.iter().filter(|route| route.is_guarded() && !may_open) {
+        old.protect(route.clone());
+    }
     old.canonical_routes() == now.canonical_routes()
 }
 
@@ -234,6 +249,7 @@ fn same_routes(old: &WorkloadSpec, now: &WorkloadSpec) -> bool {
 fn previous<'a>(
     kept: &'a [(u64, VersionRow)],
     now: &WorkloadSpec,
+    may_open: bool,
 ) -> Option<&'a (u64, VersionRow)> {
     let mut found = None;
     let mut is_good = true;
@@ -245,7 +261,7 @@ fn previous<'a>(
             Some(rollout) => is_good = rollout.complete,
             None => is_good |= before.is_some_and(|before| !before.same_process(spec)),
         }
-        if is_good && !(spec.same_template(now) && same_routes(spec, now)) {
+        if is_good && !(spec.same_template(now) && same_routes(spec, now, may_open)) {
             found = Some(entry);
         }
         before = Some(spec);

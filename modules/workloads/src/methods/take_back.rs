@@ -289,6 +289,6 @@ pub fn recreate(cx: &Context, tx: &mut Tx, spec: WorkloadSpec, by: &str) -> Resu
 
 fn require_secrets(cx: &Context, tx: &mut Tx, spec: &WorkloadSpec) -> Result<()> {
     let mut problems = Problems::default();
-    secrets::require(cx, tx, spec, &mut problems)?;
+    secrets::require(cx, tx, spec, &[spec], &mut problems)?;
     problems.into_result()
 }
