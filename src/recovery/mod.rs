@@ -15,7 +15,7 @@ mod schedule;
 mod servers;
 mod setting;
 mod source;
-mod unencrypted;
+mod stored;
 
 pub(crate) use module::Backups;
 pub use reach::{Reach, reach};

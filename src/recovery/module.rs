@@ -7,6 +7,7 @@ use palisade_cli::output::failure::chain;
 use palisade_contract::{
     Catalog, Check, Code, Context, Error, Finding, Method, MethodContext, Module, Nothing,
     Problems, Reconciler, Resource, Result, Severity, Verb, method::ByteStream,
+    release::cluster_runs_present,
 };
 use palisade_raft::backup::{BackupError, BackupKey, Encoder, FORMAT};
 use palisade_state::{Declared, View};
@@ -19,7 +20,7 @@ use super::{
     schedule::{self, Schedule},
     setting::StateBackups,
     source::Draft,
-    unencrypted,
+    stored,
 };
 
 const BACKUP: &str = "compute:cluster:backup";
@@ -46,7 +47,7 @@ impl Backups {
 #[serde(deny_unknown_fields)]
 struct BackupRequest {
     /// The file format. Format 2 is encrypted and authenticated. Format 1 encrypts only the keys and secrets.
-    /// Default: 1, which a replica with `api.requireEncryptedBackups` refuses.
+    /// Default: 2. A replica with `api.requireEncryptedBackups` refuses 1.
     #[serde(default)]
     #[schemars(range(min = 1, max = 2))]
     format: Option<u32>,
@@ -87,6 +88,12 @@ fn unusable(error: &BackupError) -> Error {
             "every replica needs the same 32 random bytes in pki/backup.key (mode 0600): copy the file from \
              another replica, or generate one and copy it to all replicas",
         )
+}
+
+fn unencrypted_refused() -> Error {
+    let detail =
+        "this replica refuses unencrypted backups, because api.requireEncryptedBackups is set";
+    Error::new(Code::AccessDenied, detail).hint("omit `format`, or ask for ?format=2")
 }
 
 /// Encodes on a thread of its own, as fast as the reader takes it.
@@ -136,21 +143,21 @@ fn backup(
                 "this process does not create backups: send the request to a replica",
             )
         })?;
-        let is_encrypted = input.format == Some(FORMAT);
-        if source.requires_encryption && !is_encrypted {
-            return Err(unencrypted::refusal());
+        if source.requires_encryption && input.format.is_some_and(|format| format != FORMAT) {
+            return Err(unencrypted_refused());
         }
         // Always read linearizably, so that a backup contains every write acknowledged before it.
         let view = cx.context.store.linearizable().await?;
+        let is_encrypted = match input.format {
+            Some(format) => format == FORMAT,
+            None => source.requires_encryption || cluster_runs_present(&view),
+        };
         let status = cx.context.store.status();
         let revision = view.revision();
         let draft = source.draft(&status, view, cx.context.rt.wall_ms());
         let draft = draft.map_err(|error| unusable(&error))?;
         let stream = encoded(thread::Builder::new().name("backup".into()), draft, is_encrypted)?;
         tracing::info!(revision, is_encrypted, by = cx.principal.name, "a backup started");
-        if !is_encrypted {
-            unencrypted::record(&cx).await;
-        }
         Ok(stream)
     })
 }
@@ -161,7 +168,7 @@ impl Module for Backups {
     }
 
     fn tables(&self) -> Vec<Declared> {
-        vec![schedule::SCHEDULED.declared(), unencrypted::DOWNLOADS.declared()]
+        vec![schedule::SCHEDULED.declared(), stored::DOWNLOADS.declared()]
     }
 
     fn catalog(&self) -> Catalog {
@@ -223,7 +230,6 @@ impl Module for Backups {
         let mut found = Vec::from_iter(super::down::finding(cx, view)?);
         let Some(source) = &self.source else { return Ok(found) };
         found.extend(schedule::findings(cx, view, source.schedule())?);
-        found.extend(unencrypted::finding(view, view.clock().now_ms, source.requires_encryption)?);
         let Err(error) = BackupKey::load(source.key_file()) else { return Ok(found) };
         found.push(Finding {
             check: "backup.key".to_owned(),

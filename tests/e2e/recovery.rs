@@ -137,7 +137,8 @@ fn a_lost_cluster_comes_back_from_its_backup_and_its_agents_with_it() {
     let backup_key = key(&replicas, 0);
     restore(&replicas, 3, &["a.backup", "--dir", "restored", "--key", &backup_key])
         .ok()
-        .says(&["palisade --context test doctor", "agent run --server"]);
+        .says(&["palisade --context test doctor", "agent run --server"])
+        .says(&["api-token/bootstrap suspended", "palisade auth keep --restored"]);
     replicas.move_to("restored", 3);
     replicas.start_all();
     let new = status(&replicas);
@@ -154,9 +155,13 @@ fn a_lost_cluster_comes_back_from_its_backup_and_its_agents_with_it() {
             "{names:?}"
         );
     }
-    // The tokens of the old cluster go on to work, and so does the agent.
-    assert_eq!(before.get(0, &format!("{BASE}/nodes")).unwrap().status, 200);
+    // The agent returns by itself, and the tokens of the old cluster once they are kept.
     Agent::comes_back(&replicas);
+    let with_old_token = || before.get(0, &format!("{BASE}/nodes")).unwrap().status;
+    assert_eq!(with_old_token(), 401, "RES-3");
+    assert!(replicas.home.palisade(&["doctor"]).stdout.contains("credentials.suspended"));
+    replicas.home.palisade(&["auth", "keep", "--restored"]).ok();
+    until("the old token", || (with_old_token() == 200).then_some(()));
     until("the end of what the restored cluster knows nothing of", || {
         (!procs::alive(late[0])).then_some(())
     });
@@ -187,7 +192,7 @@ fn a_backup_that_cannot_be_used_or_written_is_refused_and_changes_nothing() {
     assert!(page.contains("Revision") && page.contains("SHA-256"), "{page}");
     assert!(!home.path().join("a.backup.part").exists());
     assert_eq!(fs::read(home.path().join("a.backup")).unwrap()[8], 2, "the CLI asks for format 2");
-    for (query, format) in [("", 1), ("?format=1", 1), ("?format=2", 2)] {
+    for (query, format) in [("", 2), ("?format=1", 1), ("?format=2", 2)] {
         let path = format!("{BASE}/cluster/backup{query}");
         let answer = replicas.api.send(0, "GET", &path, &[], b"").unwrap();
         let start = format!("PALBKUP1{}", char::from(format));
@@ -197,7 +202,6 @@ fn a_backup_that_cannot_be_used_or_written_is_refused_and_changes_nothing() {
         replicas.api.get(0, &format!("{BASE}/cluster/backup?format=3")).unwrap().status,
         400
     );
-    assert!(home.palisade(&["doctor"]).stdout.contains("took an unencrypted backup"));
     // Only a cluster-admin may have one.
     let viewer = Api { token: viewer(&replicas), ..replicas.api.clone() };
     let answer = viewer.get(0, &format!("{BASE}/cluster/backup")).unwrap();
@@ -259,6 +263,7 @@ fn a_cluster_is_restored_on_other_machines_at_other_addresses() {
     new.start_all();
     assert_eq!(status(&new)["lineage"], was["lineage"]);
     // By the CA and the token of before.
+    new.home.palisade(&["auth", "keep", "bootstrap"]).ok();
     old.api.addrs.clone_from(&new.api.addrs);
     old.write(2, "after");
     assert!(["before", "after"].iter().all(|name| new.names(1).contains(&(*name).to_owned())));
@@ -323,10 +328,10 @@ fn a_schedule_writes_backups_and_the_doctor_says_when_it_cannot() {
         .unwrap();
     replicas.start_all();
     replicas.home.palisade(&["cluster", "backup", "encrypted.backup"]).ok();
-    for query in ["", "?format=1"] {
-        let refused = replicas.api.get(0, &format!("{BASE}/cluster/backup{query}")).unwrap();
-        assert_eq!((refused.status, refused.body.contains("format=2")), (403, true));
-    }
+    let unnamed = replicas.api.send(0, "GET", &format!("{BASE}/cluster/backup"), &[], b"").unwrap();
+    assert!(unnamed.body.contains("PALBKUP1\u{2}"));
+    let refused = replicas.api.get(0, &format!("{BASE}/cluster/backup?format=1")).unwrap();
+    assert_eq!((refused.status, refused.body.contains("format=2")), (403, true));
     until("a word of the doctor", || {
         replicas
             .home

@@ -19,7 +19,7 @@ pub struct ApiConfig {
     pub key_file: Option<PathBuf>,
     /// How long a node may be away and still replace an expired certificate by itself, such as `30d`. Default: no limit.
     pub node_absence_max: Option<String>,
-    /// Refuse `GET /cluster/backup` unless it asks for an encrypted backup.
+    /// Refuse `GET /cluster/backup?format=1`, which asks for an unencrypted backup.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub require_encrypted_backups: bool,
 }

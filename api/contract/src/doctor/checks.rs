@@ -57,6 +57,7 @@ pub const CHECKS: &[Check] = &[
     check("context", "The context cannot be used.").by(Client).consequence(),
     check("context.clusters", "The context's addresses belong to several clusters.").by(Client),
     check("context.stale", "The context lacks a replica, or lists one that is gone.").by(Client),
+    check("credentials.suspended", "Credentials are suspended, after a restore or because their creator was disabled or removed."),
     check("hosts.halted", "A change of a pool's host configuration has halted."),
     check("hosts.unguarded", "A host configuration changes the replicas' unit, and nothing would undo a mistake in it."),
     check("idempotency.forgotten-early", "Idempotency keys are dropped before they expire, because there are too many."),
