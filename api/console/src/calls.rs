@@ -1,18 +1,19 @@
 //! What a page's scripts ask for: changes, plans, logs, charts, events and terminals.
 
 use bytes::Bytes;
-use http::{Request, StatusCode, header};
+use http::{HeaderName, Request, StatusCode, header};
 use maud::Markup;
-use palisade_contract::{Code, Error, Result};
+use palisade_contract::{Code, Error, Result, harms::HarmKind};
 use serde_json::{Value, json};
 
 use crate::{
+    consent,
     format::Fields as _,
     pages,
     respond::{self, Response},
     responses::{Secret, parse},
     restart,
-    session::CSRF_HEADER,
+    session::{self, CSRF_HEADER},
     visit::{Fetched, Visit},
 };
 
@@ -68,9 +69,7 @@ pub(crate) async fn post(visit: &Visit, request: &Request<Bytes>) -> Result<Resp
     visit.session.check_csrf(headers, token)?;
     let input = || palisade_api::json::parse(request.body());
     match visit.at.segments().as_slice() {
-        ["sign-out"] => {
-            Ok(crate::providers::sign_out(&visit.api, visit.session.credential()).await)
-        }
+        ["sign-out"] => session::sign_out(visit).await,
         ["plan"] => {
             pages::apply::check_permission(visit)?;
             let input = input()?;
@@ -94,8 +93,15 @@ pub(crate) async fn post(visit: &Visit, request: &Request<Bytes>) -> Result<Resp
                 refuse_restricted(visit, &input()?).await?;
             }
             let mut call = visit.request(method, input()?, "")?;
-            copy_headers(request, &mut call, &["idempotency-key", "if-match", "prefer"]);
-            Ok(visit.send(call).await)
+            let passed = ["idempotency-key", "if-match", "prefer", consent::HEADER];
+            copy_headers(request, &mut call, &passed);
+
+            let mut response = visit.send(call).await;
+            if consent::is_missing(visit, method, &input()?, response.status()).await {
+                let name = HeaderName::from_static(consent::HEADER);
+                respond::set(&mut response, name, HarmKind::OpenRoute.name());
+            }
+            Ok(response)
         }
         _ => Err(not_offered()),
     }

@@ -6,11 +6,13 @@
 //! - `UI-1` Pages read, and buttons write, only through REST methods, with the credential of the session.
 //! - `UI-2` A change or a terminal needs the session's CSRF token, which only a page of the console can read.
 //! - `UI-3` What comes from the cluster is escaped, and no page runs a script that is not one of the assets.
+//! - `UI-4` is in the API server's `presented.rs`.
 
 mod assets;
 mod cache;
 mod calls;
 mod chart;
+mod consent;
 mod download;
 mod format;
 mod graph;

@@ -13,7 +13,7 @@ use crate::{
     format::Fields as _,
     layout,
     respond::{self, Response},
-    session,
+    session::{self, Source},
     visit::{Fetched, Location, Problem, has_quorum, url},
 };
 
@@ -38,7 +38,7 @@ async fn call(api: &Api, step: Option<(&str, &Value)>) -> Fetched {
             .body(input.to_string().into()),
     };
     let none = Credential::Token(String::new());
-    let (head, body) = api.call(none, request.map_err(Error::internal)?).await.into_parts();
+    let (head, body) = api.call(none.into(), request.map_err(Error::internal)?).await.into_parts();
     let body = body.collect().await.map_err(Error::internal)?.to_bytes();
     let value = serde_json::from_slice(&body).map_err(Error::internal)?;
     if head.status.is_success() { Ok(value) } else { Err(Problem(value)) }
@@ -112,7 +112,7 @@ pub(crate) async fn finish(api: &Api, at: &Location, request: &Request<Bytes>) -
         input["secretSha256"] = secret.sha256().into();
         let started = call(api, Some(("finish", &input))).await?;
         let token = format!("pal_{}_{}", started.text("/id"), secret.reveal());
-        let cookie = match session::start(api, Credential::Token(token)).await? {
+        let cookie = match session::start(api, Credential::Token(token), Source::Provider).await? {
             Ok(cookie) => cookie,
             Err(refusal) => return Ok(refusal),
         };
@@ -130,14 +130,10 @@ fn set_cookie(response: &mut Response, cookie: &str, seconds: u64) -> Result<()>
     Ok(())
 }
 
-/// Revokes the credential if it is a session from a provider, and removes the cookie.
-pub(crate) async fn sign_out(api: &Api, credential: Credential) -> Response {
-    if let Credential::Token(token) = credential
-        && palisade_client::context_file::Secret::new(token.as_str()).is_session()
-        && let Err(Problem(problem)) = call(api, Some(("logout", &json!({"token": token})))).await
-    {
-        // Only the cookie held the token, so removing it is still enough for this browser.
-        tracing::warn!(detail = problem.text("/detail"), "cannot revoke a console session");
+/// Revokes the token of a session that has signed out.
+pub(crate) async fn revoke(api: &Api, token: &str) {
+    if let Err(Problem(problem)) = call(api, Some(("logout", &json!({"token": token})))).await {
+        // Only the cookie held the token, so nobody can use it any more.
+        tracing::warn!(detail = problem.text("/detail"), "cannot revoke a console session's token");
     }
-    session::sign_out(api)
 }

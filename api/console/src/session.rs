@@ -1,10 +1,13 @@
 //! Sessions. The cookie holds the user's credential, encrypted with a key that is derived from the CA's, so any replica
-//! can serve a session and none stores it. The credential is checked again on each request.
+//! can serve a session. The API checks the credential and the session on each request, and while a stream is open.
 
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use bytes::Bytes;
 use http::{HeaderMap, Request, StatusCode, header};
-use palisade_api::{BASE, site::Api};
+use palisade_api::{
+    BASE,
+    site::{Api, ConsoleSession, Presented, SESSION_LIFETIME_MS},
+};
 use palisade_client::edge::random_bytes;
 use palisade_contract::{Code, Error, Result, ports::Credential};
 use ring::{aead, hkdf};
@@ -12,9 +15,13 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use serde_json::json;
 use subtle::ConstantTimeEq as _;
 
-use crate::respond::{self, Response};
+use crate::{
+    providers,
+    respond::{self, Response},
+    visit::Visit,
+};
 
-pub(crate) const LIFETIME_MS: u64 = 12 * 60 * 60 * 1000;
+pub(crate) const LIFETIME_MS: u64 = SESSION_LIFETIME_MS;
 /// The header with the CSRF token. A page of another origin cannot send it, because no preflight succeeds.
 pub(crate) const CSRF_HEADER: &str = "palisade-csrf";
 /// Without a `Path`, a cookie applies to the directory that set it, whatever the prefix.
@@ -26,11 +33,25 @@ enum Proof {
     Certificate { uri: String, key: String },
 }
 
+/// Where a session's credential comes from.
+#[derive(Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Source {
+    /// The user has it too, so it outlives the session.
+    #[default]
+    User,
+    /// It was created for this session, at a sign-in through an identity provider.
+    Provider,
+}
+
 #[derive(Clone, Serialize, Deserialize)]
 pub(crate) struct Session {
     proof: Proof,
     expires_ms: u64,
     pub(crate) csrf: String,
+    #[serde(default)]
+    epoch: Option<u64>,
+    #[serde(default)]
+    source: Source,
 }
 
 #[derive(Deserialize)]
@@ -39,22 +60,21 @@ struct SignIn {
 }
 
 impl Session {
-    /// The session of a request's cookie. Its credential and its expiry are still to be checked.
+    /// The session of a request's cookie. The API has yet to check it.
     pub(crate) fn of(api: &Api, headers: &HeaderMap) -> Result<Self> {
         unseal(api, "", headers)?.ok_or_else(ended)
     }
 
-    pub(crate) fn credential(&self) -> Credential {
-        match self.proof.clone() {
+    pub(crate) fn presented(&self) -> Presented {
+        let credential = match self.proof.clone() {
             Proof::Token(token) => Credential::Token(token),
             Proof::Certificate { uri, key } => Credential::Certificate { uri, key },
-        }
+        };
+        Presented { credential, session: Some(self.for_api()) }
     }
 
-    pub(crate) fn check_expiry(&self, now_ms: u64) -> Result<()> {
-        // One that ends much too late was started while the clock was ahead.
-        let is_valid = (1..=2 * LIFETIME_MS).contains(&self.expires_ms.saturating_sub(now_ms));
-        if is_valid { Ok(()) } else { Err(ended()) }
+    fn for_api(&self) -> ConsoleSession {
+        ConsoleSession { secret: self.csrf.clone(), expires_ms: self.expires_ms, epoch: self.epoch }
     }
 
     /// `UI-2`
@@ -124,11 +144,15 @@ fn key(api: &Api) -> Result<aead::LessSafeKey> {
 }
 
 /// The cookie of a new session, or the API's refusal of the credential.
-pub(crate) async fn start(api: &Api, credential: Credential) -> Result<Result<String, Response>> {
+pub(crate) async fn start(
+    api: &Api,
+    credential: Credential,
+    source: Source,
+) -> Result<Result<String, Response>> {
     let consistency = if crate::visit::has_quorum(api).await { "linearizable" } else { "local" };
     let whoami = Request::get(format!("{BASE}/auth/whoami?consistency={consistency}"));
     let whoami = whoami.body(Bytes::new()).map_err(Error::internal)?;
-    let response = api.call(credential.clone(), whoami).await;
+    let response = api.call(credential.clone().into(), whoami).await;
     // A user without roles has a valid credential, and the pages say that it has no role.
     if !matches!(response.status(), StatusCode::OK | StatusCode::FORBIDDEN) {
         return Ok(Err(response));
@@ -142,7 +166,9 @@ pub(crate) async fn start(api: &Api, credential: Credential) -> Result<Result<St
         }
     };
     let csrf = hex::encode(random_bytes::<16>());
-    seal(api, "", &Session { proof, expires_ms, csrf }).map(Ok)
+    let view = api.envelope().context().store.view();
+    let epoch = view.formation().map(|formation| formation.epoch);
+    seal(api, "", &Session { proof, expires_ms, csrf, epoch, source }).map(Ok)
 }
 
 /// Exchanges a token for a cookie.
@@ -153,7 +179,7 @@ pub(crate) async fn sign_in(api: &Api, request: &Request<Bytes>) -> Result<Respo
     }
     let SignIn { token } = serde_json::from_slice(request.body())
         .map_err(|_| Error::new(Code::InvalidInput, "the body must be {\"token\": \"pal_…\"}"))?;
-    Ok(match start(api, Credential::Token(token.trim().to_owned())).await? {
+    Ok(match start(api, Credential::Token(token.trim().to_owned()), Source::User).await? {
         Ok(cookie) => with_cookie(&cookie, LIFETIME_MS / 1000),
         Err(refusal) => refusal,
     })
@@ -165,12 +191,22 @@ pub(crate) async fn hand_off(api: &Api, request: &Request<Bytes>) -> Result<Resp
     if request.headers().contains_key(header::ORIGIN) {
         return Err(cross_site());
     }
-    let started = start(api, api.presented(request.headers())?).await?;
+    let started = start(api, api.presented(request.headers())?, Source::User).await?;
     Ok(started.map_or_else(|refusal| refusal, |cookie| respond::json(&json!({ "cookie": cookie }))))
 }
 
-pub(crate) fn sign_out(api: &Api) -> Response {
-    with_cookie(&format!("{}=", cookie_name(api)), 0)
+/// Ends the session everywhere, and then removes the cookie. After a failure the cookie stays, because the user needs it
+/// to try again.
+pub(crate) async fn sign_out(visit: &Visit) -> Result<Response> {
+    let Visit { api, session, principal, .. } = visit;
+    session.for_api().sign_out(visit.context(), principal).await.map_err(|error| {
+        error.hint("you are still signed in; try again, or delete this site's cookies")
+    })?;
+
+    if let (Source::Provider, Proof::Token(token)) = (session.source, &session.proof) {
+        providers::revoke(api, token).await;
+    }
+    Ok(with_cookie(&format!("{}=", cookie_name(api)), 0))
 }
 
 fn with_cookie(cookie: &str, seconds: u64) -> Response {

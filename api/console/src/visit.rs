@@ -6,9 +6,7 @@ use bytes::Bytes;
 use http::{Request, StatusCode};
 use http_body_util::BodyExt as _;
 use palisade_api::{
-    BASE,
-    envelope::{Caller, Consistency},
-    problem,
+    BASE, problem,
     site::{Api, http_method},
 };
 use palisade_client::segment;
@@ -157,12 +155,11 @@ impl Visit {
         at: Location,
         default_tenant: String,
     ) -> Result<Self> {
-        session.check_expiry(api.envelope().context().rt.wall_ms())?;
         let has_quorum = has_quorum(&api).await;
-        let caller = Caller::Credential(session.credential());
-        let who = api.envelope().authenticate(caller, Consistency::Local).await?;
+        let context = api.envelope().context();
+        let view = context.store.view();
+        let principal = session.presented().holder(context, &view)?;
         let tenant = at.param("tenant").to_owned();
-        let (principal, view, roles, tenants) = (who.principal, who.view, vec![], vec![]);
         let mut visit = Self {
             console,
             api,
@@ -171,8 +168,8 @@ impl Visit {
             principal,
             has_quorum,
             view,
-            roles,
-            tenants,
+            roles: vec![],
+            tenants: vec![],
             tenant,
             default_tenant,
         };
@@ -280,11 +277,16 @@ impl Visit {
 
     /// `UI-1`
     pub(crate) async fn send(&self, request: Request<Bytes>) -> Response {
-        self.api.call(self.session.credential(), request).await
+        self.api.call(self.session.presented(), request).await
     }
 
     pub(crate) async fn call(&self, method: &str, input: Value, options: &str) -> Fetched {
-        let (head, body) = self.send(self.request(method, input, options)?).await.into_parts();
+        self.fetch(self.request(method, input, options)?).await
+    }
+
+    /// Sends a request, and reads its JSON response.
+    pub(crate) async fn fetch(&self, request: Request<Bytes>) -> Fetched {
+        let (head, body) = self.send(request).await.into_parts();
         let bytes = body.collect().await.map_err(Error::internal)?.to_bytes();
         let value = serde_json::from_slice(&bytes).map_err(Error::internal)?;
         if head.status.is_success() { Ok(value) } else { Err(Problem(value)) }

@@ -30,6 +30,7 @@ pub mod methods;
 pub mod metrics;
 mod module;
 pub mod openapi;
+mod presented;
 pub mod problem;
 mod propose;
 mod rate;

@@ -13,16 +13,15 @@ use futures::{
 };
 use palisade_contract::{
     Code, Context, Error, Principal, Resource, Result, app_access, method::ByteStream,
-    ports::Credential,
 };
 use palisade_state::View;
 use serde_json::Value;
 
-use crate::{envelope::Route, watch::ALIVE};
+use crate::{envelope::Route, presented::Presented, watch::ALIVE};
 
 /// An authorized action, with the principal and credential that it was granted to.
 pub(crate) struct Right {
-    pub(crate) credential: Credential,
+    pub(crate) credential: Presented,
     pub(crate) principal: Principal,
     pub(crate) action: String,
     pub(crate) resource: Resource,
@@ -33,7 +32,7 @@ pub(crate) struct Right {
 impl Right {
     /// The permission for a call whose input has its tenant filled in.
     pub(crate) fn new(
-        credential: Credential,
+        credential: Presented,
         principal: Principal,
         route: Arc<Route>,
         input: Value,
@@ -61,7 +60,7 @@ impl Right {
 
     /// Whether the credential is still that principal's, with the same roles, and may do the action.
     pub(crate) fn holds(&self, context: &Context, view: &View) -> Result<()> {
-        if context.ports.access.get()?.authenticate(view, &self.credential)? != self.principal {
+        if self.credential.holder(context, view)? != self.principal {
             let detail = format!(
                 "the permissions of {} have changed since this stream started",
                 self.principal.name

@@ -60,6 +60,45 @@ async fn a_missing_forged_expired_or_revoked_session_goes_to_sign_in() {
 }
 
 #[tokio::test]
+async fn a_sign_out_ends_each_copy_of_its_session_and_nothing_else() {
+    let world = World::start().await;
+    let user = world.user("operator", None).await;
+    let sign_in = async || {
+        let response = world.sign_in(&user.token).await;
+        response.headers()["set-cookie"].to_str().unwrap().split(';').next().unwrap().to_owned()
+    };
+    let status_with = async |cookie: &str| {
+        let request = world.request(Method::GET, "/workloads").header("cookie", cookie);
+        request.send().await.unwrap().status()
+    };
+    let other = sign_in().await;
+    let mut live = user.live("/workloads").await;
+    until(&mut live, "event: page").await;
+
+    assert_eq!(user.post("/sign-out", json!({})).await.status(), 200);
+    until(&mut live, "event: signed-out").await;
+    assert_eq!(status_with(&user.cookie).await, 303, "UI-4");
+    assert_eq!(user.post(SCALE, json!({})).await.status(), 401, "UI-4");
+
+    assert_eq!(status_with(&other).await, 200);
+    assert_eq!(status_with(&sign_in().await).await, 200, "the token stays valid");
+}
+
+#[tokio::test]
+async fn a_sign_out_without_a_quorum_fails_and_can_be_repeated() {
+    let world = World::start().await;
+    let user = world.user("viewer", None).await;
+
+    world.machine.has_quorum.store(false, Ordering::SeqCst);
+    let failed = user.post("/sign-out", json!({})).await;
+    assert_eq!((failed.status().as_u16(), failed.headers().get("set-cookie")), (503, None));
+
+    world.machine.has_quorum.store(true, Ordering::SeqCst);
+    assert_eq!(user.post("/sign-out", json!({})).await.status(), 200);
+    assert_eq!(user.get("/workloads").await.status(), 303);
+}
+
+#[tokio::test]
 async fn sign_in_never_leads_out_of_the_console() {
     let world = World::start().await;
     for (next, then) in [

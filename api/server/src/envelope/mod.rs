@@ -51,6 +51,7 @@ use sha2::{Digest, Sha256};
 use crate::{
     Limits, json,
     metrics::Metrics,
+    presented::Presented,
     problem,
     propose::{Once, WRITE_BUDGET, WRITE_BUDGET_MS, commit_once},
     rate::Rates,
@@ -246,7 +247,9 @@ impl Envelope {
         let (view, spent) = self.view(consistency).await?;
         let principal = match caller {
             Caller::Internal(principal) => principal,
-            Caller::Credential(credential) => self.holder(&view, &credential)?,
+            Caller::Credential(credential) => {
+                Presented::from(credential).holder(&self.context, &view)?
+            }
         };
         Ok(Authenticated { principal, view, spent })
     }
@@ -264,30 +267,6 @@ impl Envelope {
             Consistency::AtRevision(revision) => store.at_revision(revision).await?,
         };
         Ok((view, rt.now().saturating_sub(begun)))
-    }
-
-    /// The principal of a credential in this view.
-    pub(crate) fn holder(&self, view: &View, credential: &Credential) -> Result<Principal> {
-        self.check_key(view, credential)?;
-        self.context.ports.access.get()?.authenticate(view, credential)
-    }
-
-    /// `PKI-3`
-    fn check_key(&self, view: &View, credential: &Credential) -> Result<()> {
-        let (Credential::Certificate { key, .. }, Some(certificates)) =
-            (credential, self.context.ports.certificates.filled())
-        else {
-            return Ok(());
-        };
-        if certificates.is_revoked(view, key)? {
-            // Use the same message as for every invalid credential.
-            return Err(Error::new(
-                Code::Unauthenticated,
-                "the credential is invalid, expired or revoked",
-            )
-            .hint("a cluster-admin can list revoked keys with `palisade pki revocations`"));
-        }
-        Ok(())
     }
 
     /// Runs the steps after the method was found.

@@ -156,7 +156,7 @@ impl Module for ServerModule {
     }
 
     fn tables(&self) -> Vec<palisade_state::Declared> {
-        vec![palisade_contract::harms::POLICY.declared()]
+        vec![palisade_contract::harms::POLICY.declared(), crate::presented::SIGN_OUTS.declared()]
     }
 
     fn catalog(&self) -> Catalog {

@@ -8,6 +8,7 @@ use palisade_state::{StoreError, View, port::timeout};
 use super::{Incoming, Rest, request};
 use crate::{
     envelope::{Authenticated, Consistency},
+    presented::Presented,
     rate::Pass,
 };
 
@@ -21,7 +22,7 @@ pub(crate) struct Origin(pub(crate) IpAddr);
 /// A caller that is authenticated and within its rate limits.
 pub(super) struct Admitted {
     pub(super) who: Authenticated,
-    pub(super) credential: Credential,
+    pub(super) credential: Presented,
     /// Counts the request until it completes.
     pub(super) pass: Pass,
 }
@@ -40,12 +41,13 @@ impl Rest {
         consistency: Consistency,
     ) -> Result<Admitted> {
         // Only a site in this process can put a credential among the extensions.
-        let credential = match incoming.parts.extensions.get::<Credential>() {
+        let credential = match incoming.parts.extensions.get::<Presented>() {
             Some(credential) => credential.clone(),
-            None => request::credential(&incoming.parts.headers, incoming.peer)?,
+            None => request::credential(&incoming.parts.headers, incoming.peer)?.into(),
         };
         let rates = self.envelope.rates();
-        let pass = match self.envelope.holder(&self.envelope.context().store.view(), &credential) {
+        let context = self.envelope.context();
+        let pass = match credential.holder(context, &context.store.view()) {
             Ok(known) => Some(rates.admit(&known.name)?),
             Err(error) if error.code == Code::Unauthenticated => {
                 if let Some(Origin(address)) = incoming.parts.extensions.get() {
@@ -56,8 +58,7 @@ impl Rest {
             Err(_) => None,
         };
         let (view, spent) = self.view(consistency).await?;
-        let who =
-            Authenticated { principal: self.envelope.holder(&view, &credential)?, view, spent };
+        let who = Authenticated { principal: credential.holder(context, &view)?, view, spent };
         let pass = match pass {
             Some(pass) => pass,
             // The credential was just created, and was not in the local view yet.
@@ -88,6 +89,6 @@ impl Rest {
         let (view, spent) = self.view(Consistency::Linearizable).await?;
         let principal = Principal { name, roles: vec![], tenant: String::new() };
         let who = Authenticated { principal, view, spent };
-        Ok(Admitted { who, credential: Credential::Token(String::new()), pass })
+        Ok(Admitted { who, credential: Credential::Token(String::new()).into(), pass })
     }
 }

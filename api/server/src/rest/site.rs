@@ -12,6 +12,7 @@ use palisade_contract::{Result, method::ByteStream, ports::Credential};
 
 pub use super::routes::http_method;
 use super::{Incoming, Origin, Rest, body, request};
+pub use crate::presented::{ConsoleSession, Presented, SESSION_LIFETIME_MS};
 use crate::{
     Envelope,
     pki::{Authority, Peer},
@@ -92,7 +93,7 @@ impl Api {
     }
 
     /// Handles a REST request as if its sender had presented `credential`.
-    pub async fn call(&self, credential: Credential, request: Request<Bytes>) -> Response<Body> {
+    pub async fn call(&self, credential: Presented, request: Request<Bytes>) -> Response<Body> {
         let mut request = request.map(Full::new);
         request.extensions_mut().insert(credential);
         if let Some(origin) = self.origin {

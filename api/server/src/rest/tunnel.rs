@@ -96,7 +96,7 @@ impl Rest {
     {
         let Asked { route, parameters, admitted: Admitted { who, credential, pass } } = asked;
         let handshake = Handshake::of(incoming)?;
-        check_request(incoming, &credential, &query)?;
+        check_request(incoming, &credential.credential, &query)?;
         let held = (pass.stream()?, self.stream_permit()?);
         let input = self.input(incoming, &route, parameters, query, body).await?;
         let scoped = self.envelope.within(&route, input.clone(), &who)?;

@@ -5,12 +5,13 @@ use std::sync::Arc;
 use bytes::Bytes;
 use http::{Method as HttpMethod, Response};
 use http_body::Body as HttpBody;
-use palisade_contract::{Error, Problem, ports::Credential};
+use palisade_contract::{Error, Problem};
 use serde_json::Value;
 
 use super::{Body, Incoming, Refusal, Rest, full, request, sse};
 use crate::{
     envelope::{Authenticated, Consistency, Route},
+    presented::Presented,
     rate::Pass,
     watch::{self, Watching},
 };
@@ -19,7 +20,7 @@ use crate::{
 pub(super) struct Asked {
     pub(super) route: Arc<Route>,
     pub(super) parameters: Vec<(String, String)>,
-    pub(super) credential: Credential,
+    pub(super) credential: Presented,
     pub(super) who: Authenticated,
     pub(super) last_event_id: Option<String>,
     pub(super) stream_pass: Option<Pass>,

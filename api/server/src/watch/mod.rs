@@ -21,7 +21,6 @@ use futures::{
 use palisade_contract::{
     Code, Context, Error, MethodContext, Problem, Result, Watched,
     app_access::{self, Permit},
-    ports::Credential,
 };
 use palisade_state::{View, cursor::Cursor};
 use serde_json::{Map, Value};
@@ -29,6 +28,7 @@ use serde_json::{Map, Value};
 use crate::{
     envelope::{Authenticated, Consistency, Envelope, Route},
     lists::Filter,
+    presented::Presented,
     stop::Stop,
     stream_access::Right,
 };
@@ -64,7 +64,7 @@ pub(crate) struct Watching {
     pub(crate) input: Map<String, Value>,
     /// A filter on its records.
     pub(crate) filter: Option<String>,
-    pub(crate) credential: Credential,
+    pub(crate) credential: Presented,
     pub(crate) who: Authenticated,
     pub(crate) consistency: Consistency,
     pub(crate) request_id: String,

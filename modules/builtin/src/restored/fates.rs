@@ -34,7 +34,7 @@ const TABLES: &[(TableFate, &[&str])] = &[
     (TableFate::Changed, &[
         "palisade.enrolments", "palisade.replicas", "pki_replicas", "secret_key_holders", "secret_keys",
     ]),
-    // Access that may have ended since the backup is revoked (`RES-3`).
+    // Access that may have ended since the backup is revoked or suspended (`RES-3`).
     (TableFate::Changed, &[
         "api_tokens", "join_tokens", "pki_revocations", "principals", "role_bindings", "roles", "rule_grants",
         "signin_rules",
@@ -77,6 +77,10 @@ const TABLES: &[(TableFate, &[&str])] = &[
         "subscription_progress", "unencrypted_backups", "usage_closed", "usage_volume_days", "usage_volume_jumps",
         "usage_volume_meters", "workload_advance_pulls", "workload_phases", "workload_removed_instances", "announced_findings",
     ]),
+    // Console sessions end with their epoch, so a sign-out that is forgotten opens nothing.
+    (TableFate::Rewound, &[
+        "console_sign_outs",
+    ]),
     // Counters that a new epoch moves past by itself.
     (TableFate::Rewound, &[
         "command_nodes", "tenancy_settings",
@@ -98,7 +102,7 @@ const TABLES: &[(TableFate, &[&str])] = &[
         "provision_signers", "service_bindings", "signin_tenants", "subscriptions", "telemetry_rules",
         "tenant_isolation", "tenant_limits", "tenant_teardowns", "tenants", "uploads", "volume_stores",
         "workload_versions", "workloads", "app_pulled_images", "harm_policy", "backup_setting", "ingress_protections",
-        "app_records", "app_snapshots",
+        "app_records", "app_snapshots", "metal_disks",
     ]),
 ];
 
@@ -120,7 +124,7 @@ const STEPS: &[(StepFate, &[&str])] = &[
     (StepFate::CancelsJob, &[
         "daemon.upgrade", "node.cordon", "node.evict", "node.reboot", "provision.deliver", "provision.identify",
         "provision.join", "provision.network-boot", "provision.power-off", "provision.power-on",
-        "provision.prepare", "provision.reboot", "provision.write",
+        "provision.erase", "provision.prepare", "provision.reboot", "provision.write",
     ]),
     // A deploy must not repeat a migration, a removal or a restore.
     (StepFate::CancelsJobUntilEnded, &[
