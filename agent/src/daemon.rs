@@ -8,7 +8,7 @@ use futures::{
     future::{BoxFuture, Either, FusedFuture, join_all, select},
 };
 use palisade_proto::agent::Inventory;
-use tokio::sync::oneshot;
+use tokio::sync::{oneshot, watch};
 
 pub use crate::error::RunError;
 use crate::{
@@ -171,6 +171,7 @@ async fn serve(
         tasks: Vec::new(),
         version: agent_version,
         engine: handle,
+        is_member: watch::Sender::new(identity.is_member()),
         config,
         identity,
         address,
@@ -239,6 +240,7 @@ async fn run_parts(
         commands: commands_handle,
         drivers: agent.drivers,
         identities: Arc::new(FileIdentities::new(&config.data_dir)),
+        is_member: agent.is_member,
         agent_version: agent.version,
         inventory: Arc::new(facts),
         identity,

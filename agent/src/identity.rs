@@ -61,6 +61,10 @@ pub struct Identity {
     /// The control plane said that this certificate is no longer accepted.
     #[serde(default)]
     pub revoked: bool,
+    /// The control plane did not know this node or its key when it was last asked. The agent keeps asking, because the
+    /// cluster's records may have been restored from an older backup.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub refused: bool,
     key_pem: String,
     chain: Vec<String>,
     ca: Vec<String>,
@@ -121,6 +125,11 @@ fn key_ids(der: &[u8]) -> Option<(Vec<u8>, Vec<u8>)> {
 }
 
 impl Identity {
+    /// Whether the node belongs to its cluster, as far as it knows.
+    pub(crate) fn is_member(&self) -> bool {
+        !self.revoked && !self.refused
+    }
+
     /// Combines a grant with the key that it was requested for.
     ///
     /// # Errors
@@ -135,6 +144,7 @@ impl Identity {
             lineage: grant.lineage,
             servers: grant.servers,
             revoked: false,
+            refused: false,
             key_pem: String::new(),
             chain: Vec::new(),
             ca: Vec::new(),

@@ -66,7 +66,7 @@ impl Drop for Server {
 
 struct World {
     sshd: Server,
-    _agent: Agent,
+    agent: Option<Agent>,
     cluster: Replicas,
     user: String,
 }
@@ -109,6 +109,36 @@ fn sshd_accepts_a_certificate_only_for_its_node_while_it_is_valid() {
     assert_eq!(world.change_ca("rm"), "");
 }
 
+/// `SSH-4`
+#[test]
+fn a_removed_node_stops_trusting_the_ca_even_if_its_agent_was_stopped() {
+    let (Some(sshd), Some(_)) = (tool("sshd"), tool("ssh")) else { return };
+    for is_stopped in [false, true] {
+        let mut world = World::start(&sshd);
+        world.change_ca("create");
+        world.sign("1h");
+        world.ssh().ok();
+
+        if is_stopped {
+            world.agent.take().unwrap().hang_up();
+        }
+        let home = &world.cluster.home;
+        home.palisade(&["node", "rm", "node", "--force"]).ok();
+        if is_stopped {
+            world.agent = Some(Agent::run(&world.cluster, "node", &["--allow-ssh"]));
+        }
+
+        let read = |name: &str| fs::read_to_string(home.path().join(name)).unwrap();
+        until("an empty file of keys", || read("node/ssh/ca.pub").is_empty().then_some(()));
+        world.ssh().ends(255);
+
+        // The owner's own key, without a certificate.
+        home.write("authorized_keys", read("id.pub"));
+        fs::remove_file(home.path().join("id-cert.pub")).unwrap();
+        world.ssh().ok();
+    }
+}
+
 fn keygen(home: &Home, args: &[&str]) {
     finish(Command::new("ssh-keygen").args(args).current_dir(home.path())).ok();
 }
@@ -131,7 +161,7 @@ impl World {
         // StrictModes refuses every file below /tmp.
         let config = format!(
             "ListenAddress 127.0.0.1:{port}\nHostKey {dir}/host\nPidFile none\nStrictModes no\n\
-             AuthorizedKeysFile none\nAuthenticationMethods publickey\nLogLevel VERBOSE\nPermitUserRC no\n\
+             AuthorizedKeysFile {dir}/authorized_keys\nAuthenticationMethods publickey\nLogLevel VERBOSE\nPermitUserRC no\n\
              SetEnv HOME={dir}\nTrustedUserCAKeys {dir}/node/ssh/ca.pub\n\
              AuthorizedPrincipalsFile {dir}/node/ssh/principals\n"
         );
@@ -145,7 +175,7 @@ impl World {
         fs::set_permissions(home.write("ssh", script), fs::Permissions::from_mode(0o755)).unwrap();
         fs::create_dir(home.path().join("tmp")).unwrap();
         let user = finish(Command::new("id").arg("-un")).ok().stdout.trim().to_owned();
-        Self { sshd, _agent: agent, cluster, user }
+        Self { sshd, agent: Some(agent), cluster, user }
     }
 
     /// Runs a command of `ssh-ca`, and returns the node's keys once they have changed.

@@ -29,6 +29,7 @@ use std::sync::Arc;
 
 use futures::future::BoxFuture;
 use palisade_node_config::Capability;
+use tokio::sync::watch;
 
 use crate::{
     commands::Executors,
@@ -90,6 +91,8 @@ pub(crate) struct Agent {
     pub rt: Rt,
     pub config: Config,
     pub identity: Identity,
+    /// Whether the node still belongs to its cluster. The session keeps it current.
+    pub is_member: watch::Sender<bool>,
     pub version: String,
     pub address: String,
     pub drivers: Drivers,

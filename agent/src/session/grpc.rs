@@ -144,6 +144,9 @@ impl Transport for GrpcTransport {
                 Err(status) if status.metadata().contains_key(SUPERSEDED) => {
                     Ok(Standing::Superseded(describe(&status)))
                 }
+                Err(status) if status.code() == tonic::Code::Unauthenticated => {
+                    Ok(Standing::Refused(describe(&status)))
+                }
                 Err(status) => Err(describe(&status)),
             }
         })

@@ -13,7 +13,7 @@ use palisade_proto::agent::{
     Contact, Down, Goodbye, Heartbeat, Hello, Inventory, ReadmitRequest, Up, Welcome,
     WitnessOrders, WitnessReport, down, up,
 };
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 
 use crate::{
     commands,
@@ -142,6 +142,8 @@ pub enum Standing {
     Renewed(Renewed),
     /// It is refused for this reason, and the node has connected with a newer one. So this machine is a copy.
     Superseded(String),
+    /// It is refused for this reason: the node was removed, or its key is revoked or unknown.
+    Refused(String),
 }
 
 /// A session's dependencies.
@@ -160,6 +162,8 @@ pub struct Session {
     pub identity: Identity,
     /// Where the identity is kept.
     pub identities: Arc<dyn IdentityStore>,
+    /// Tells the features whether the node still belongs to its cluster.
+    pub is_member: watch::Sender<bool>,
     /// This program's version.
     pub agent_version: String,
     /// Random for each start of the agent.
@@ -269,6 +273,15 @@ impl Session {
         );
         self.identity.revoked = true;
         self.save();
+        self.is_member.send_replace(false);
+    }
+
+    fn set_refused(&mut self, is_refused: bool) {
+        if self.identity.refused != is_refused {
+            self.identity.refused = is_refused;
+            self.save();
+            self.is_member.send_replace(self.identity.is_member());
+        }
     }
 
     async fn quarantined(&self, reason: &str) {
@@ -321,6 +334,7 @@ impl Session {
         };
         tracing::info!(server, session = %welcome.session_id, "session open");
         servers.opened();
+        self.set_refused(false);
         renewal.readmit_at = None;
         self.transport.uploads().inspect(|uploads| uploads.connected(server));
         self.welcome(&welcome, servers, renewal);

@@ -125,6 +125,10 @@ impl Session {
         match standing {
             Standing::Accepted => Ok(false),
             Standing::Renewed(renewed) => self.install(&renewed, &key, renewal).map(|()| true),
+            Standing::Refused(reason) => {
+                self.set_refused(true);
+                Err(reason.into())
+            }
             Standing::Superseded(reason) => {
                 self.quarantined(&reason).await;
                 Ok(false)

@@ -3,7 +3,7 @@
 //! # Invariants
 //! - `SSH-1` A certificate is valid for one node and at most an hour, and leaves a replica only with its audit record.
 //! - `SSH-2` After a rotation, the key that signs is one that nodes were sent before it.
-//! - `SSH-3` is in the agent's `ssh.rs`.
+//! - `SSH-3` and `SSH-4` are in the agent's `ssh.rs`.
 
 mod authority;
 mod sign;

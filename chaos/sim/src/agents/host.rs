@@ -178,6 +178,7 @@ async fn run(rig: Rig, rt: Rt) {
         commands: commands_handle,
         drivers,
         identities: rig.clone(),
+        is_member: Default::default(),
         agent_version: "sim".to_owned(),
         incarnation: format!("{:016x}", rt.random()),
         inventory: Arc::new(move || machine.inventory()),
