@@ -7,8 +7,8 @@ use std::{
 
 use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD};
 use palisade_site::{
-    BOOTS_MAX, DELIVER, Deliver, IDENTIFY, Identified, Identify, PREPARE, Prepare, Prepared,
-    REBOOT, Reboot, WRITE, Write, Written, code,
+    BOOTS_MAX, DELIVER, Deliver, ERASE, Erase, IDENTIFY, Identified, Identify, PREPARE, Prepare,
+    Prepared, REBOOT, Reboot, WRITE, Write, Written, code,
 };
 use ring::digest::{SHA256, digest};
 use serde_json::{Value, json};
@@ -55,6 +55,7 @@ impl Site {
         Ok(match kind {
             _ if kind == PREPARE.name => json!(self.prepare(&parse(payload)?).await?),
             _ if kind == IDENTIFY.name => json!(self.identify(&parse(payload)?).await?),
+            _ if kind == ERASE.name => json!(self.erase(&parse(payload)?).await?),
             _ if kind == WRITE.name => json!(self.write(&parse(payload)?).await?),
             _ if kind == DELIVER.name => json!(self.deliver(&parse(payload)?).await?),
             _ if kind == REBOOT.name => {
@@ -90,6 +91,30 @@ impl Site {
             disks: report.disks,
             secret_sha256: hex::encode(digest(&SHA256, secret.as_ref())),
         })
+    }
+
+    /// Returns the names of the disks.
+    async fn erase(&self, erase: &Erase) -> Result<Vec<String>> {
+        let Erase { workflow, boot_id, .. } = erase;
+        self.listed(workflow).await?;
+        let report = self.next_report_of(workflow, boot_id).await?;
+        if !report.can_erase {
+            let why = "the installer cannot erase disks; rebuild it with deploy/installer/build";
+            return Err(Failure::new(code::NO_INSTALLER, why));
+        }
+        if report.disks.is_empty() {
+            let why = "the installer found no disk; check that it has the driver";
+            return Err(Failure::new(code::NO_DISK, why));
+        }
+
+        for disk in &report.disks {
+            let arguments = format!("{} {}", disk.name, disk.bytes);
+            let step = self.new_step(boot_id, "erase", &arguments, Content::Nothing);
+            tracing::info!(workflow, disk = disk.name, bytes = disk.bytes, "erasing a disk");
+            let outcome = self.run_step(workflow, step).await?;
+            outcome.map_err(|why| Failure::new(code::WRITE_FAILED, why))?;
+        }
+        Ok(report.disks.into_iter().map(|disk| disk.name).collect())
     }
 
     async fn write(&self, write: &Write) -> Result<Written> {

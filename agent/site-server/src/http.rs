@@ -73,7 +73,7 @@ async fn respond(site: &Site, request: Request<Incoming>) -> Response {
             Some(Content::Image(image)) => {
                 stream(image.file.clone()).unwrap_or_else(|error| failed("image", &error))
             }
-            None => full(StatusCode::NOT_FOUND, "no such step\n"),
+            Some(Content::Nothing) | None => full(StatusCode::NOT_FOUND, "no such step\n"),
         },
         _ => full(StatusCode::NOT_FOUND, "not found; machines boot from /boot.ipxe\n"),
     }

@@ -5,13 +5,14 @@
 //! ```text
 //! boot BOOT_ID
 //! uuid UUID
+//! can erase
 //! mac ADDRESS
 //! disk NAME BYTES SERIAL
 //! done STEP EXIT_CODE MESSAGE
 //! ```
 //!
-//! The response is one instruction: `wait`, `reboot`, `write STEP DISK FORMAT BYTES SHA256` or `deliver STEP DISK`. The
-//! site repeats it until the step is done, and the installer runs each step once.
+//! The response is one instruction: `wait`, `reboot`, `erase STEP DISK BYTES`, `write STEP DISK FORMAT BYTES SHA256` or
+//! `deliver STEP DISK`. The site repeats it until the step is done, and the installer runs each step once.
 
 use palisade_site::Disk;
 
@@ -22,6 +23,8 @@ const ITEMS_MAX: usize = 96;
 pub(crate) struct Report {
     pub boot_id: String,
     pub uuid: String,
+    /// An installer that was built from an earlier release ignores that instruction.
+    pub can_erase: bool,
     pub macs: Vec<String>,
     pub disks: Vec<Disk>,
     /// The last step that ended, and its outcome.
@@ -45,6 +48,7 @@ impl Report {
             match name {
                 "boot" => first.clone_into(&mut report.boot_id),
                 "uuid" => report.uuid = palisade_site::parse_uuid(first).ok()?,
+                "can" if first == "erase" => report.can_erase = true,
                 "mac" => report.macs.extend(palisade_site::parse_mac(first)),
                 "disk" if is_word(first) => report.disks.push(Disk {
                     name: first.to_owned(),

@@ -40,6 +40,7 @@ pub(crate) struct Step {
 pub(crate) enum Content {
     Image(Arc<Cached>),
     Archive(Bytes),
+    Nothing,
 }
 
 impl Workflow {

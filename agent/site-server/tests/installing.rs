@@ -9,7 +9,7 @@ use std::{
 
 use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD};
 use flate2::{Compression, write::GzEncoder};
-use palisade_site::{DELIVER, IDENTIFY, Image, PREPARE, REBOOT, WRITE, code};
+use palisade_site::{DELIVER, ERASE, IDENTIFY, Image, PREPARE, REBOOT, WRITE, code};
 use ring::digest::{SHA256, digest};
 use serde_json::{Value, json};
 
@@ -49,6 +49,21 @@ async fn the_installer_writes_only_what_is_verified_and_fits() {
     assert!(machine.disk().starts_with(&content) && machine.disk().ends_with(&[0; 512]));
     world.run(REBOOT, 0, json!({})).await.unwrap();
     assert!(machine.process.wait().await.unwrap().success());
+}
+
+#[tokio::test]
+async fn the_installer_erases_the_whole_disk_of_the_machine_that_was_identified() {
+    let Some(busybox) = tool("busybox") else { return };
+    let (image, _) = publish(vec![1; 4096]).await;
+    let world = World::start(section(1, &image)).await;
+    let machine = Installer::boot(&world, &busybox).await;
+
+    let failure = world.run(ERASE, 0, json!({"bootId": "b0"})).await.unwrap_err();
+    assert_eq!(failure.code, code::MACHINE_RESTARTED);
+    assert!(machine.disk() == vec![0xee; DISK_BYTES]);
+
+    assert_eq!(world.run(ERASE, 0, json!({"bootId": "b1"})).await.unwrap(), json!(["sda"]));
+    assert!(machine.disk() == vec![0; DISK_BYTES]);
 }
 
 #[tokio::test]

@@ -30,6 +30,8 @@ const fn kind(name: &'static str, retry_safe: bool, minutes: u64) -> Kind {
 pub const PREPARE: Kind = kind("site.prepare", true, 60);
 /// Waits for the machine's installer and returns what it found.
 pub const IDENTIFY: Kind = kind("site.identify", true, 20);
+/// Overwrites every disk with zeros. A large hard disk takes a day.
+pub const ERASE: Kind = kind("site.erase", false, 72 * 60);
 /// Writes the image to a disk, reads it back and compares it.
 pub const WRITE: Kind = kind("site.write", false, 60);
 /// Writes the join token and the cloud-init data into the installed system.
@@ -37,13 +39,13 @@ pub const DELIVER: Kind = kind("site.deliver", true, 5);
 /// Reboots the machine. From then on it boots its own disk. Succeeds also if the installer is already gone.
 pub const REBOOT: Kind = kind("site.reboot", true, 5);
 /// All of them.
-pub const KINDS: [Kind; 5] = [PREPARE, IDENTIFY, WRITE, DELIVER, REBOOT];
+pub const KINDS: [Kind; 6] = [PREPARE, IDENTIFY, ERASE, WRITE, DELIVER, REBOOT];
 
 /// The codes with which these commands fail. An agent that is not a site returns `UNSUPPORTED`.
 pub mod code {
     /// The section does not list the workflow, or no longer does.
     pub const NO_WORKFLOW: &str = "NO_WORKFLOW";
-    /// The site lacks the installer's kernel or initrd.
+    /// The site lacks the installer's kernel or initrd, or its installer is too old for the command.
     pub const NO_INSTALLER: &str = "NO_INSTALLER";
     /// The image could not be downloaded or stored. Another attempt may succeed.
     pub const IMAGE_UNAVAILABLE: &str = "IMAGE_UNAVAILABLE";
@@ -57,7 +59,7 @@ pub mod code {
     pub const MACHINE_RESTARTED: &str = "MACHINE_RESTARTED";
     /// The disk is missing, ambiguous or too small. Nothing was written.
     pub const NO_DISK: &str = "NO_DISK";
-    /// The image could not be written, or was read back differently.
+    /// A disk could not be written, or was read back differently.
     pub const WRITE_FAILED: &str = "WRITE_FAILED";
     /// The installed system's root file system could not be found or written.
     pub const DELIVER_FAILED: &str = "DELIVER_FAILED";
@@ -125,6 +127,19 @@ pub struct Disk {
     pub bytes: u64,
     /// Its serial number, or empty.
     pub serial: String,
+}
+
+/// The payload of `site.erase`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+#[schemars(rename = "SiteErase")]
+pub struct Erase {
+    /// The workflow's ID.
+    pub workflow: String,
+    /// The machine's UUID, in lower case.
+    pub machine: String,
+    /// The boot ID that `site.identify` returned.
+    pub boot_id: String,
 }
 
 /// The payload of `site.write`.

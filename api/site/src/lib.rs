@@ -25,8 +25,8 @@ mod image;
 mod section;
 
 pub use commands::{
-    DELIVER, Deliver, Disk, IDENTIFY, Identified, Identify, KINDS, Kind, LANE, PREPARE, Prepare,
-    Prepared, REBOOT, Reboot, WRITE, Write, Written, check_disk, code,
+    DELIVER, Deliver, Disk, ERASE, Erase, IDENTIFY, Identified, Identify, KINDS, Kind, LANE,
+    PREPARE, Prepare, Prepared, REBOOT, Reboot, WRITE, Write, Written, check_disk, code,
 };
 pub use image::{Image, check_url, parse_public_key, parse_sha256, parse_signature, verify};
 pub use section::{BOOTS_MAX, Boot, Machine, Section, parse_mac, parse_uuid, same_uuid};

@@ -56,6 +56,15 @@ pub(crate) fn group() -> CliGroup {
         )
         .command(change("retire", "metal.retire", "is retiring").done("retired"))
         .command(
-            CliCommand::new("rm", "metal.remove").alias("remove").args([name()]).done("deleted"),
+            CliCommand::new("rm", "metal.remove")
+                .alias("remove")
+                .args([
+                    name(),
+                    CliArg::switch(
+                        "disksErased",
+                        "Confirm that its disks hold no data, so that any owner may get it next",
+                    ),
+                ])
+                .done("deleted"),
         )
 }

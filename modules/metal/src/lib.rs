@@ -8,8 +8,10 @@
 //! - `METAL-2` A password that a BMC rejected is not sent again until it changes or the machine is applied again.
 //! - `METAL-3` At most one job holds a machine.
 //! - `METAL-4` A request goes only to a BMC that has just reported the machine's UUID, which no other machine has.
+//! - `METAL-5` is in `disks.rs`.
 
 mod cli;
+mod disks;
 mod methods;
 mod records;
 mod redfish;
@@ -64,7 +66,7 @@ impl Module for MetalModule {
     }
 
     fn tables(&self) -> Vec<Declared> {
-        vec![MACHINES.declared()]
+        vec![MACHINES.declared(), disks::DISKS.declared()]
     }
 
     fn catalog(&self) -> Catalog {
@@ -135,6 +137,7 @@ impl Module for MetalModule {
         let machines = tx.by_index(&MACHINES, "owner", tenant)?;
         let left = if machines.len() > SWEEP_MAX { Sweep::Again } else { Sweep::Done };
         for (_, mut row) in machines.into_iter().take(SWEEP_MAX) {
+            row.note_data(tx)?;
             row.spec.owner.clear();
             match row.state {
                 State::Retiring | State::Retired => row.save(tx)?,

@@ -43,10 +43,13 @@ struct PowerOffMetalMachine {
 }
 
 #[derive(Deserialize, JsonSchema)]
-#[serde(deny_unknown_fields)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
 struct RemoveMetalMachine {
     /// The machine's name.
     name: String,
+    /// Confirms that its disks hold no data, so that any owner may get it next.
+    #[serde(default)]
+    disks_erased: bool,
 }
 
 #[derive(Deserialize, JsonSchema)]
@@ -144,6 +147,7 @@ fn apply(cx: &MethodContext, tx: &mut Tx, spec: MachineSpec) -> Result<MetalMach
     row.require_managed()?;
     if (&row.spec.owner, &row.spec.pool) != (&spec.owner, &spec.pool) {
         row.require_no_node(context, tx)?;
+        row.note_data(tx)?;
     }
     if row.action() != Some(Action::Read) {
         row.require_idle()?;
@@ -172,6 +176,9 @@ fn operate(
         }
         ([Action::Off], _) | (_, Some(Action::Read)) => row.require_managed()?,
         _ => row.require_idle()?,
+    }
+    if actions.contains(&Action::On) {
+        row.require_no_others_data(tx)?;
     }
     row.request(tx, actions, None)?;
     show(&cx.context, tx.view(), row, 0)
@@ -213,6 +220,11 @@ fn remove(
     if let Some(action) = row.action().filter(|action| *action != Action::Read) {
         let detail = format!("machine {} is busy {}", input.name, action.doing());
         return Err(Error::new(Code::Conflict, detail).hint("try again when that has finished"));
+    }
+    if input.disks_erased {
+        row.forget_data(tx)?;
+    } else {
+        row.note_data(tx)?;
     }
     tx.delete(&MACHINES, &input.name)?;
     row.publish(tx, "metal.removed");

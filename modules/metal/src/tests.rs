@@ -297,6 +297,55 @@ fn only_the_owner_reaches_a_machine_and_its_deletion_retires_it() {
     assert_eq!(world.run("apply", owned), "available off");
 }
 
+/// `METAL-5`
+#[test]
+fn a_machine_is_not_powered_on_for_another_owner_however_it_changes_hands() {
+    let owned_by = |name: &str, owner: &str| {
+        let mut spec = spec(name);
+        spec["owner"] = json!(owner);
+        spec
+    };
+    for way in ["apply", "remove", "retire", "tenant"] {
+        let world = World::empty();
+        world.run("apply", owned_by("m", "acme"));
+        match way {
+            "remove" => drop(world.call("remove", json!({"name": "m"})).unwrap()),
+            "retire" => drop(world.run("retire", json!({"name": "m", "tenant": "acme"}))),
+            "tenant" => {
+                let context = &world.bench.context;
+                world.bench.commit(|tx| world.module.tenant_deleted(context, tx, "acme").map(drop));
+                world.wait(&json!("m"));
+            }
+            _ => {}
+        }
+
+        let name = if way == "apply" { "m" } else { "renamed" };
+        world.run("apply", owned_by(name, "other"));
+        for method in ["powerOn", "powerCycle"] {
+            let error = world.call(method, json!({"name": name, "tenant": "other"})).unwrap_err();
+            assert!(error.hint.unwrap().contains("--erase-all-disks"), "{way}: {method}");
+        }
+
+        world.run("apply", owned_by(name, "acme"));
+        assert_eq!(world.run("powerOn", json!({"name": name, "tenant": "acme"})), "available on");
+    }
+}
+
+#[test]
+fn a_power_request_before_the_identification_waits_for_erased_disks_too() {
+    for (is_erased, outcome) in [(false, "available REFUSED"), (true, "available on")] {
+        let world = World::new();
+        world.bmc.api().is_on = false;
+        world.call("remove", json!({"name": "m", "disksErased": is_erased})).unwrap();
+
+        let mut owned = spec("m");
+        owned["owner"] = json!("acme");
+        world.call("apply", owned).unwrap();
+        assert_eq!(world.run("powerOn", json!({"name": "m", "tenant": "acme"})), outcome);
+        assert_eq!(world.bmc.api().is_on, is_erased, "METAL-5");
+    }
+}
+
 #[test]
 fn a_machine_that_is_a_node_is_not_retired_or_given_away() {
     let (world, mut owned) = (World::new(), spec("m"));

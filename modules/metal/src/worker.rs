@@ -172,6 +172,10 @@ fn decide(
         if let Err(failure) = identify(tx, row, system)? {
             return Ok(Err(failure));
         }
+        // METAL-5: the request may be older than the machine's identification. A job boots only the installer.
+        if action == Action::On && row.job.is_none() && row.holds_others_data(tx)? {
+            return Ok(Err(Reason::Refused.because(row.others_data_message())));
+        }
         let power = system.field("/PowerState").to_lowercase().replace("powering", "powering-");
         let is_news = std::mem::replace(&mut row.power, power) != row.power;
         if is_news || system.satisfies(action) {
@@ -209,6 +213,9 @@ fn identify(tx: &mut Tx, row: &mut Machine, system: &System) -> Result<Result<()
         let others = tx.by_index(&MACHINES, "uuid", &uuid.canonical())?;
         if others.iter().any(|(_, other)| other.state != State::Retired) {
             return wrong(format!("the machine {text} is already registered under another name"));
+        }
+        for (_, retired) in &others {
+            retired.note_data(tx)?;
         }
         row.uuid = text;
         row.enter(tx, State::Available);

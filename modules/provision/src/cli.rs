@@ -124,6 +124,7 @@ fn provision() -> CliGroup {
     let start = named("start", "workflows.start").args([
         CliArg::flag("profile", "The profile to install").value_name("NAME").required(),
         CliArg::switch("eraseDisk", "Confirm that the machine's disk is erased"),
+        CliArg::switch("eraseAllDisks", "Overwrite all of the machine's disks first"),
     ]);
     let cancel = named("cancel", "workflows.cancel").done("cancelled");
     CliGroup::new("provision")

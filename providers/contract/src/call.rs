@@ -99,13 +99,16 @@ pub struct Call {
     pub now_ms: u64,
     /// The machine's notes.
     pub journal: Arc<dyn Journal>,
+    /// The machine's tenant, or the empty string for the cluster. A provider that reuses servers without erasing them
+    /// must keep owners apart. `None` in a call for no machine, and during an upgrade.
+    pub owner: Option<String>,
 }
 
 impl Call {
     /// A call for the machine with this key.
     #[must_use]
     pub fn new(key: &str, now_ms: u64, journal: Arc<dyn Journal>) -> Self {
-        Self { key: Key::new(key), now_ms, journal }
+        Self { key: Key::new(key), now_ms, journal, owner: None }
     }
 
     /// Notes the current time under `name`.

@@ -239,7 +239,10 @@ impl Api for Robot {
 
     fn rented(&self) -> usize {
         let is_used = |server: &&Value| {
-            server["server_name"] != "palisade-free" && server["cancelled"] == false
+            let name = server["server_name"].as_str().unwrap_or_default();
+            name != "palisade-free"
+                && !name.starts_with("palisade-used")
+                && server["cancelled"] == false
         };
         let ordered = self.orders.iter().filter(|order| order.1["status"] == "in process");
         self.servers.values().filter(is_used).count() + ordered.count()

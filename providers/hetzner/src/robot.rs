@@ -22,6 +22,8 @@ use sha2::{Digest, Sha256};
 
 /// The name that offers a server to Palisade. Its disks will be erased, so an unnamed server does not count.
 const FREE: &str = "palisade-free";
+/// The name of a server that was given back with the cluster's data. For a tenant's, `-by-TENANT` follows.
+const USED: &str = "palisade-used";
 const PREFIX: &str = "palisade-";
 /// The note that holds when an order was sent.
 const ORDERED: &str = "ordered";
@@ -97,7 +99,7 @@ fn machine(server: &Value) -> Result<Machine> {
     let v4 = server["server_ip"].as_str().map(str::to_owned);
     Ok(Machine {
         id: number.to_string(),
-        key: name.strip_prefix(PREFIX).filter(|_| name != FREE).unwrap_or_default().to_owned(),
+        key: name.strip_prefix(PREFIX).filter(|_| !is_spare(name)).unwrap_or_default().to_owned(),
         name: name.to_owned(),
         state: match text(server, "/status") {
             _ if server["cancelled"] == true => State::Deleted,
@@ -118,8 +120,31 @@ fn is_ours(machine: &Machine, call: &Call) -> bool {
     machine.key == call.key.as_str() && machine.state != State::Deleted
 }
 
-fn is_free(machine: &Machine) -> bool {
-    machine.name == FREE && machine.state == State::Running
+/// Whether a server with this name is offered to Palisade, and is no machine.
+fn is_spare(name: &str) -> bool {
+    name == FREE || name.starts_with(USED)
+}
+
+/// The name under which the call's owner gives a server back.
+fn used_name(call: &Call) -> String {
+    match call.owner.as_deref() {
+        None => FREE.to_owned(),
+        Some("") => USED.to_owned(),
+        Some(tenant) => format!("{USED}-by-{tenant}"),
+    }
+}
+
+/// Whether the call's owner may claim it. An installation overwrites too little to hide an earlier owner's data.
+fn is_free(machine: &Machine, call: &Call) -> bool {
+    (machine.name == FREE || machine.name == used_name(call)) && machine.state == State::Running
+}
+
+fn used_by_another(server: &Machine) -> String {
+    format!(
+        "server {} holds the data of an earlier owner; run `blkdiscard --zeroout` on each of its disks in the rescue \
+         system, and name it {FREE} in Robot",
+        server.id
+    )
 }
 
 impl Robot {
@@ -171,7 +196,7 @@ impl Robot {
     pub async fn owned(&self, id: &str, call: &Call) -> Result<Machine> {
         match self.server(id, call).await? {
             Some(server) if is_ours(&server, call) => Ok(server),
-            Some(server) if server.name != FREE && server.state != State::Deleted => {
+            Some(server) if !is_spare(&server.name) && server.state != State::Deleted => {
                 Err(Class::AccessDenied.error(format!("server {id} is not this machine")))
             }
             _ => Err(Class::NotFound.error(format!("server {id} has been given back"))),
@@ -308,7 +333,8 @@ impl Client for Robot {
         for server in self.servers(call).await?.iter().filter(|one| one.name.starts_with(PREFIX)) {
             for id in [server.offer.clone(), format!("server:{}", server.id)] {
                 let new = offer(&id, &server.region, false);
-                offers.entry(id).or_insert(new).available |= is_free(server);
+                offers.entry(id).or_insert(new).available |=
+                    is_spare(&server.name) && server.state == State::Running;
             }
         }
         Ok(offers.into_values().filter(|offer| query.matches(offer)).collect())
@@ -340,19 +366,23 @@ impl Client for Robot {
         // An earlier rename may still arrive, so the server chosen then is tried first.
         let chosen = call.journal.get("server");
         servers.sort_by_key(|server| Some(&server.id) != chosen.as_ref());
-        for server in servers.iter().filter(|server| is_free(server)) {
+        for server in servers.iter().filter(|server| is_free(server, call)) {
             if call.journal.reserve(&format!("server/{}", server.id)).await? {
                 call.journal.put("server", &server.id).await?;
                 call.journal.put(ORDERED, "").await?;
                 return self.mark(&server.id, call).await;
             }
         }
-        match number {
-            Some(number) => Err(Class::Conflict.error(format!(
+        let used =
+            servers.iter().find(|one| one.name.starts_with(USED) && one.name != used_name(call));
+        match (number, used) {
+            (Some(_), Some(used)) => Err(Class::Conflict.error(used_by_another(used))),
+            (Some(number), None) => Err(Class::Conflict.error(format!(
                 "server {number} is not free; to let Palisade erase and use it, name it {FREE} in Robot"
             ))),
-            None if may_order => self.order(request, call).await,
-            None => Err(Class::SoldOut.error(format!(
+            (None, _) if may_order => self.order(request, call).await,
+            (None, Some(used)) => Err(Class::SoldOut.error(used_by_another(used))),
+            (None, None) => Err(Class::SoldOut.error(format!(
                 "no {} server is named {FREE}, and the account does not set allowOrders",
                 request.offer
             ))),
@@ -363,11 +393,11 @@ impl Client for Robot {
         Ok(self.server(id, call).await?.filter(|server| is_ours(server, call)))
     }
 
-    /// Cancels a server that was ordered, and frees one that was claimed.
+    /// Cancels a server that was ordered, and keeps one that was claimed for the same owner.
     async fn delete(&self, id: &str, call: &Call) -> Result<()> {
         self.owned(id, call).await?;
         if call.journal.get(ORDERED).is_none() {
-            return self.rename(id, FREE, call).await;
+            return self.rename(id, &used_name(call), call).await;
         }
         let path = format!("/server/{id}/cancellation");
         let terms = self.send("GET", &path, &[], call).await?;
@@ -392,9 +422,10 @@ impl Client for Robot {
 
     async fn inspect(&self, id: &str, call: &Call) -> Result<Option<Machine>> {
         let Some(server) = self.server(id, call).await? else { return Ok(None) };
-        if server.name == FREE {
+        if is_spare(&server.name) {
             return Err(Class::Conflict.error(format!(
-                "the name {FREE} lets Palisade erase server {id}; rename it in Robot"
+                "the name {} lets Palisade erase server {id}; rename it in Robot",
+                server.name
             )));
         }
 

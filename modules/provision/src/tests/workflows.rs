@@ -1,6 +1,9 @@
 //! Workflows that succeed, are refused, fail and are cancelled.
 
-use palisade_contract::{Code, Sweep, node::NodePhase};
+use palisade_contract::{
+    Code, Sweep,
+    node::{Capability, NodePhase},
+};
 use serde_json::json;
 
 use super::world::{SHA256, UUID, World};
@@ -25,6 +28,48 @@ fn a_machine_becomes_a_node_and_is_installed_again_only_after_that_is_removed() 
     world.bench.nodes.change("m", |node| node.phase = NodePhase::Retired);
     assert_eq!(world.machine_state(), "available");
     world.start("stock").unwrap();
+}
+
+/// `METAL-5`
+#[test]
+fn a_machine_is_installed_for_a_new_owner_only_after_all_its_disks_are_erased() {
+    let world = World::new("acme");
+    let mut spec = world.on("metal.get", "m").unwrap()["spec"].clone();
+    world.call("metal.remove", json!({"name": "m", "disksErased": true}));
+    for owner in ["earlier", "acme"] {
+        spec["owner"] = json!(owner);
+        world.call("metal.apply", spec.clone());
+        world.settle();
+    }
+    let is_refused = || {
+        let hint = world.start("worker").unwrap_err().hint;
+        hint.unwrap().contains("--erase-all-disks")
+    };
+    let erase = || {
+        let input =
+            json!({"name": "m", "tenant": "acme", "profile": "worker", "eraseAllDisks": true});
+        world.bench.call("workflows.start", input)
+    };
+    assert!(is_refused());
+
+    assert!(erase().unwrap_err().detail.contains("upgraded"));
+    world.bench.nodes.change("site", |node| {
+        node.facts.drivers.push(Capability::PresentRelease.name().to_owned());
+        node.tenant = "acme".to_owned();
+    });
+    assert!(erase().unwrap_err().detail.contains("belongs to a tenant"));
+    world.bench.nodes.change("site", |node| node.tenant.clear());
+
+    world.faults.borrow_mut().push(("site.erase", "WRITE_FAILED"));
+    erase().unwrap();
+    assert!(world.finish().starts_with("failed"));
+    assert!(is_refused());
+
+    erase().unwrap();
+    assert_eq!(world.finish(), "done");
+    assert!(world.effects().1.ends_with("prepare identify erase write deliver reboot"));
+    world.bench.nodes.change("m", |node| node.phase = NodePhase::Retired);
+    world.start("worker").unwrap();
 }
 
 #[test]

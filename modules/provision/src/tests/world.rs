@@ -340,6 +340,7 @@ impl World {
             "site.identify" => {
                 json!({"bootId": "b", "productUuid": UUID, "secretSha256": "5".repeat(64)})
             }
+            "site.erase" => json!(["sda", "sdb"]),
             "site.write" => json!({"disk": "sda", "bytes": 512}),
             "site.reboot" if self.joins.get() => {
                 let deliver = self.commands.borrow().last().unwrap().payload.clone();

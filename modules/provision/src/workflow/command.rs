@@ -33,6 +33,7 @@ pub fn kinds() -> Vec<CommandKind> {
     vec![
         declared::<site::Prepare>(site::PREPARE),
         declared::<site::Identify>(site::IDENTIFY),
+        declared::<site::Erase>(site::ERASE),
         declared::<site::Write>(site::WRITE),
         declared::<site::Deliver>(site::DELIVER),
         declared::<site::Reboot>(site::REBOOT),

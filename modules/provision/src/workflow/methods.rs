@@ -4,7 +4,10 @@ use std::sync::Arc;
 
 use palisade_contract::{
     Check, Code, Context, Error, Method, MethodContext, NodeId, Result, Verb, Watched,
-    method::Records, time::rfc3339,
+    method::Records,
+    node::{Capability, Node},
+    release::cluster_runs_present,
+    time::rfc3339,
 };
 use palisade_inventory::NodeQuestions;
 use palisade_jobs::{JobRequest, Jobs};
@@ -35,9 +38,12 @@ struct StartWorkflow {
     tenant: String,
     /// The profile to install.
     profile: String,
-    /// Confirms that everything on the profile's disk is erased. Required.
+    /// Confirms that everything on the profile's disk is erased. This or `eraseAllDisks` is required.
     #[serde(default)]
     erase_disk: bool,
+    /// Overwrite all of the machine's disks first. Required if they hold the data of an earlier owner.
+    #[serde(default)]
+    erase_all_disks: bool,
 }
 
 impl Check for StartWorkflow {}
@@ -104,7 +110,7 @@ fn show(cx: &Context, view: &View, row: Workflow, revision: u64) -> Result<Workf
 }
 
 /// The machine's site, if it can take a workflow now.
-fn site_of(cx: &Context, tx: &Tx, machine: &Machine) -> Result<NodeId> {
+fn site_of(cx: &Context, tx: &Tx, machine: &Machine) -> Result<Node> {
     let refuse =
         |detail: String, hint: &str| Err(Error::new(Code::InvalidState, detail).hint(hint));
     let (name, site) = (&machine.spec.name, &machine.spec.site);
@@ -127,7 +133,27 @@ fn site_of(cx: &Context, tx: &Tx, machine: &Machine) -> Result<NodeId> {
             format!("site {site} is installing {PER_SITE_MAX} machines, which is the limit");
         return refuse(detail, "wait for some to finish");
     }
-    Ok(node.id)
+    Ok(node)
+}
+
+/// Fails unless this site can erase the machine, and can be trusted to.
+fn require_erasing_site(tx: &mut Tx, machine: &Machine, site: &Node) -> Result<()> {
+    if !cluster_runs_present(tx.view()) || !site.supports(Capability::PresentRelease) {
+        let detail =
+            format!("erasing all disks needs the replicas and site {} upgraded", site.name);
+        return Err(Error::new(Code::InvalidState, detail).hint("run `palisade cluster upgrade`"));
+    }
+    // A site chooses what the machine boots, so the new owner's own site could read the disks.
+    if !site.tenant.is_empty() && machine.holds_others_data(tx)? {
+        let detail = format!(
+            "site {} belongs to a tenant, and cannot erase the data of an earlier owner",
+            site.name
+        );
+        return Err(Error::new(Code::InvalidState, detail).hint(
+            "set the machine's `site` to a node of the cluster with `palisade metal apply`",
+        ));
+    }
+    Ok(())
 }
 
 fn start(
@@ -136,7 +162,8 @@ fn start(
     tx: &mut Tx,
     input: StartWorkflow,
 ) -> Result<WorkflowRecord> {
-    let (context, StartWorkflow { name, tenant, profile, erase_disk }) = (&cx.context, input);
+    let context = &cx.context;
+    let StartWorkflow { name, tenant, profile, erase_disk, erase_all_disks } = input;
     let machine = Machine::owned(tx, &tenant, &name)?;
     owned::current(cx, tx, &WORKFLOWS, &name)?;
     machine.require_free(context, tx)?;
@@ -146,16 +173,21 @@ fn start(
             .hint("remove that node, or register the machine under another name"));
     }
     let site = site_of(context, tx, &machine)?;
+    if erase_all_disks {
+        require_erasing_site(tx, &machine, &site)?;
+    } else {
+        machine.require_no_others_data(tx)?;
+    }
     let found = shipped.find(tx.view(), &tenant, &profile)?;
     let images_of = if found.module.is_empty() { &found.spec.tenant } else { &tenant };
     let image = images::require(tx, images_of, &found.spec.image)?;
     let public_key = trusted_key(tx, &image.tenant, &image.signer)?;
-    if !erase_disk {
+    if !erase_disk && !erase_all_disks {
         let disk = if found.spec.disk.is_empty() { "its only disk" } else { &found.spec.disk };
         let detail = format!("this cuts the power of machine {name} and erases a disk ({disk})");
         return Err(Error::new(Code::InvalidInput, detail).hint("confirm with --erase-disk"));
     }
-    let mut request = JobRequest::new("provision", &name, steps::plan(&name))?;
+    let mut request = JobRequest::new("provision", &name, steps::plan(&name, erase_all_disks))?;
     (request.tenant, request.created_by) = (tenant.clone(), cx.principal.name.clone());
     request.wake = vec![(KIND.to_owned(), name.clone())];
     let mut row = Workflow {
@@ -165,7 +197,7 @@ fn start(
         state: State::Running,
         uuid: palisade_site::parse_uuid(&machine.uuid).map_err(Error::internal)?,
         pool: machine.spec.pool.clone(),
-        site,
+        site: site.id,
         profile: found.spec,
         image,
         public_key,

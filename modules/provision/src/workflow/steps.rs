@@ -22,8 +22,11 @@ const TOKEN_MARGIN_SECONDS: u64 = 30 * 60;
 
 type Poll = fn(&mut Step<'_>, &mut Tx, &mut Workflow) -> Result<Polled<String>>;
 
+/// The one step that a workflow has only on request.
+const ERASE: &str = "provision.erase";
+
 /// The kinds of steps in order, and what users read while each runs.
-const STEPS: [(&str, &str, Poll); 9] = [
+const STEPS: [(&str, &str, Poll); 10] = [
     ("provision.prepare", "the site is downloading and verifying the image", prepare),
     ("provision.power-off", "powering off", |step, tx, row| power(step, tx, row, &[Action::Off])),
     ("provision.network-boot", "setting network boot", |step, tx, row| {
@@ -31,15 +34,19 @@ const STEPS: [(&str, &str, Poll); 9] = [
     }),
     ("provision.power-on", "powering on", |step, tx, row| power(step, tx, row, &[Action::On])),
     ("provision.identify", "waiting for the installer", identify),
+    (ERASE, "overwriting all disks", erase),
     ("provision.write", "writing and verifying the image", write),
     ("provision.deliver", "delivering the join token", deliver),
     ("provision.reboot", "rebooting", reboot),
     ("provision.join", "waiting for the node", join),
 ];
 
-pub(crate) fn plan(machine: &str) -> Vec<StepSpec> {
+pub(crate) fn plan(machine: &str, erases_all_disks: bool) -> Vec<StepSpec> {
     let mut steps: Vec<StepSpec> = vec![];
     for (kind, ..) in STEPS {
+        if kind == ERASE && !erases_all_disks {
+            continue;
+        }
         let step = StepSpec::new(kind.trim_start_matches("provision."), kind).on(machine);
         steps.push(match steps.last() {
             Some(before) => step.after(before.id(), Edge::AfterOk),
@@ -159,6 +166,18 @@ fn identify(step: &mut Step<'_>, tx: &mut Tx, row: &mut Workflow) -> Result<Poll
         row.save(tx)?;
         let disks: Vec<String> = found.disks.into_iter().map(|disk| disk.name).collect();
         done(format!("found the disks {}", disks.join(", ")))
+    })
+}
+
+fn erase(step: &mut Step<'_>, tx: &mut Tx, row: &mut Workflow) -> Result<Polled<String>> {
+    let (workflow, machine) = row.ids();
+    let payload = site::Erase { workflow, machine, boot_id: row.progress.boot_id.clone() };
+    command::poll(step, tx, row, site::ERASE, &payload)?.then(|data| {
+        let disks: Vec<String> = command::decode(data)?;
+        if let Some(machine) = Machine::claimed(tx, &row.machine, &row.job)? {
+            machine.note_erased(tx)?;
+        }
+        done(format!("erased the disks {}", disks.join(", ")))
     })
 }
 

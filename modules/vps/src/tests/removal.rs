@@ -6,7 +6,7 @@ use palisade_contract::{Context, Module, NodeId, Registry, Result, removal::Remo
 use palisade_state::{Table, Tx};
 use serde_json::{Value, json};
 
-use super::cloud;
+use super::{cloud, robot};
 use crate::records::MACHINES;
 
 #[test]
@@ -61,4 +61,14 @@ fn a_provider_pool_and_the_pool_that_it_feeds_keep_each_other() {
     let refusal = "provider pool p is needed by schedule/nightly";
     assert_eq!(remove(false).unwrap_err().detail, refusal, "SAFE-7");
     remove(true).unwrap();
+}
+
+#[test]
+fn a_dedicated_server_is_given_back_under_its_owners_name() {
+    let mut world = robot(1, "AX41");
+    world.create("m");
+    world.run(60);
+    world.on("remove", "m");
+    world.run(60);
+    assert_eq!(world.api.api().servers[&1]["server_name"], "palisade-used");
 }

@@ -60,6 +60,27 @@ fn only_a_free_server_is_claimed_and_only_once() {
 }
 
 #[test]
+fn a_server_that_was_given_back_is_claimed_again_only_for_the_same_owner() {
+    for (owner, other) in [("acme", "acme-2"), ("acme", ""), ("", "acme")] {
+        let rig = rig(1, "AX41", "token");
+        let call = |owner: &str| {
+            let mut call = rig.call();
+            call.owner = Some(owner.to_owned());
+            call
+        };
+        let create = |owner: &str| block_on(rig.client.create(&rig.request, &call(owner)));
+        let id = create(owner).unwrap().id;
+        block_on(rig.client.delete(&id, &call(owner))).unwrap();
+        assert!(block_on(rig.client.list(&call(owner))).unwrap().is_empty(), "it is no orphan");
+
+        let refused = create(other).unwrap_err();
+        assert_eq!(refused.class, Class::SoldOut);
+        assert!(refused.to_string().contains("blkdiscard"), "{refused}");
+        assert_eq!(create(owner).unwrap().id, id);
+    }
+}
+
+#[test]
 fn an_order_whose_response_is_lost_is_not_repeated() {
     let rig = rig(0, "EX44", "token");
     rig.api.inject("POST /order", 0, Fault::LoseResponse);
