@@ -71,7 +71,10 @@ pub struct Options {
     /// The app of which this one is a copy.
     pub original: Option<String>,
     /// The addresses that `x-palisade.routes` may open although a Traefik middleware may protect them. `None` allows all.
+    /// One that ends with `*` is that of a protected route which is deployed already.
     pub open_addresses: Option<BTreeSet<String>>,
+    /// Whether to refuse Traefik labels whose routes could protect less than Traefik does, except at `open_addresses`.
+    pub refuses_lost_protections: bool,
 }
 
 /// A converted project.

@@ -73,7 +73,15 @@ export async function submit(form) {
   sending.add(form);
   form.ariaBusy = "true";
   try {
-    const response = await fetch(post, { method: "POST", headers, body });
+    let response = await fetch(post, { method: "POST", headers, body });
+    // The server names the harm if the change lacks only the user's consent to it.
+    const harm = response.headers.get("palisade-allow");
+    if (harm) {
+      if (!(await confirmed(`${scope}${label} is refused: ${await refusal(response)}. Allow ${harm}?`))) return;
+      headers.set("palisade-allow", harm);
+      headers.set("idempotency-key", `${headers.get("idempotency-key")}-allowed`);
+      response = await fetch(post, { method: "POST", headers, body });
+    }
     if (response.status === 401 && post !== "sign-in") {
       location.reload();
     } else if (response.status === 412) {

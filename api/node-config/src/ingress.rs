@@ -35,8 +35,11 @@ pub struct Settings {
     pub http_port: u16,
     /// The port for HTTPS.
     pub https_port: u16,
-    /// Addresses or networks, such as `10.0.0.0/8`, whose forwarding headers are kept.
+    /// Addresses or networks, such as `10.0.0.0/8`, that may name the client's address and the scheme.
     pub trusted_proxies: Vec<String>,
+    /// The other forwarding headers that are taken from them, in lower case.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub trusted_headers: Vec<String>,
     /// Whether to log each request.
     pub access_log: bool,
     /// The thumbprint of the cluster's ACME account; empty: there is none. The response to an HTTP-01 challenge is

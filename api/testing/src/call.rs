@@ -6,6 +6,7 @@ use palisade_contract::{
     approvals::{Asked, whose},
     effects::may_need_approval,
     fields,
+    harms::{Consent, HarmKind},
     method::ByteStream,
     scope,
     tenants::whose_leave,
@@ -63,6 +64,12 @@ impl Call {
             if_match: None,
         };
         Self { method: method.clone(), input, cx }
+    }
+
+    /// Allows a kind of harm, as `--allow` does.
+    pub fn allowing(mut self, kind: HarmKind) -> Self {
+        self.cx.context = self.cx.context.with_consent(Consent::allowing(&[kind]));
+        self
     }
 
     /// Sets the caller.

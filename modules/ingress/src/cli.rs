@@ -114,10 +114,16 @@ fn enable() -> CliCommand {
             CliArg::flag("httpsPort", "The port for HTTPS [default: 443]").value_name("PORT"),
             CliArg::flag(
                 "trustedProxies",
-                "Keep this network's forwarding headers; can be repeated, or none",
+                "Take the client's address and scheme from this network; can be repeated, or none",
             )
             .long("trusted-proxy")
             .value_name("CIDR"),
+            CliArg::flag(
+                "trustedHeaders",
+                "Also take this forwarding header from trusted proxies; can be repeated, or none",
+            )
+            .long("trusted-header")
+            .value_name("NAME"),
             CliArg::flag(
                 "proxyProtocol",
                 "Require the PROXY protocol from this network; can be repeated, or none",

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use palisade_contract::{
-    Code, Context, Result,
+    Context, Result,
     harms::{Harm, HarmCheck, HarmKind},
 };
 use palisade_state::{Changes, Tx};
@@ -14,16 +14,13 @@ use palisade_workloads::{
 };
 
 use crate::{
-    owners,
-    records::{
-        BY_AUTH, BY_HOST, ONLY, PROTECTIONS, ProtectionRow, ROUTES, SETTINGS, WITH_RULES, subject,
-        wildcard_of,
-    },
+    owners, protections,
+    records::{BY_AUTH, ONLY, PROTECTIONS, ROUTES, SETTINGS, WITH_RULES},
 };
 
 pub(crate) fn checks() -> Vec<HarmCheck> {
     vec![
-        HarmCheck::new(PROTECTIONS.name(), opened_routes),
+        workloads::check_specs(protections::opened::harms),
         workloads::check_specs(broken_auth),
         HarmCheck::new(SETTINGS.name(), stopped_ingress),
     ]
@@ -33,82 +30,6 @@ pub(crate) fn checks() -> Vec<HarmCheck> {
 pub(crate) fn live_spec(tx: &mut Tx, tenant: &str, name: &str) -> Result<Option<WorkloadSpec>> {
     let current = apps::current(tx, tenant, name)?;
     Ok(current.filter(|workload| !workload.is_removing).map(|workload| workload.spec))
-}
-
-fn opened_routes(_: &Context, tx: &mut Tx, changes: &Changes) -> Result<Vec<Harm>> {
-    let mut harms = Vec::new();
-    for change in changes.of(&PROTECTIONS)? {
-        let Some(row) = change.after else { continue };
-        let before = match change.before {
-            Some(before) => Some(before),
-            None => crate::protections::stored::of_address(
-                tx.view(),
-                &row.tenant,
-                &row.route.address(),
-            )?,
-        };
-        let earlier = before.unwrap_or_default().requests;
-        for (workload, asked) in &row.requests {
-            if earlier.get(workload) != Some(asked) {
-                harms.extend(opened_route(tx, &row, workload, asked)?);
-            }
-        }
-    }
-    Ok(harms)
-}
-
-/// The harm of a new request. `asked` is absent if the workload gives the address up.
-fn opened_route(
-    tx: &mut Tx,
-    row: &ProtectionRow,
-    workload: &str,
-    asked: &Option<RouteEntry>,
-) -> Result<Option<Harm>> {
-    let Some(field) = row.route.protection_missing_from(asked.as_slice()) else { return Ok(None) };
-    let address = row.route.address();
-    let opens = |message| Harm::new(HarmKind::OpenRoute, format!("route/{address}"), message);
-
-    let held = tx.get(&ROUTES, &address)?;
-    if let Some(held) = held.filter(|held| held.route.move_to == workload && !held.is_leaving) {
-        let message = format!(
-            "workload {} protects {address} with `{field}`, and {workload} does not",
-            held.workload
-        );
-        let hint =
-            format!("add `{field}` to this route; you can remove it once the route has moved");
-        let harm = opens(message).hint(hint).with_code(Code::Conflict);
-        return Ok(Some(harm.needing_explicit_consent()));
-    }
-
-    let harm =
-        opens(format!("after this change, {workload} does not protect {address} with `{field}`"))
-            .hint("deploy that version's files with the protection added");
-    if asked.is_some() {
-        return Ok(Some(harm));
-    }
-    Ok(may_stay_reachable(tx, row, workload)?.then(|| harm.possibly_temporary()))
-}
-
-/// Whether the content of a protected route that a workload gives up may be served through another route.
-fn may_stay_reachable(tx: &mut Tx, row: &ProtectionRow, workload: &str) -> Result<bool> {
-    // The request of the workload that takes it over is checked by itself.
-    if row.requests.values().any(Option::is_some) {
-        return Ok(false);
-    }
-    if live_spec(tx, &row.tenant, workload)?.is_some() {
-        return Ok(true);
-    }
-
-    let host = subject(&row.route);
-    for host in wildcard_of(&host).into_iter().chain([host]) {
-        for (_, other) in tx.by_index(&ROUTES, BY_HOST, &host)? {
-            if other.tenant == row.tenant && live_spec(tx, &row.tenant, &other.workload)?.is_some()
-            {
-                return Ok(true);
-            }
-        }
-    }
-    Ok(false)
 }
 
 /// The addresses at which a spec can answer the requests of a forward auth.

@@ -4,7 +4,7 @@ use palisade_contract::{Context, InstanceId, NodeId, Result, node::Node};
 use palisade_state::{Tx, View};
 use palisade_workloads::{
     routing::{Reachability, RouteStatus, Routing},
-    spec::{RouteEntry, WorkloadSpec},
+    spec::WorkloadSpec,
 };
 
 use crate::{
@@ -49,8 +49,13 @@ impl Routing for Hooks {
         crate::protections::request(tx, before, after)
     }
 
-    fn protected_routes(&self, tx: &mut Tx, spec: &WorkloadSpec) -> Result<Vec<RouteEntry>> {
-        crate::protections::of_workload(tx, spec)
+    fn keep_protections(
+        &self,
+        tx: &mut Tx,
+        newest: &[WorkloadSpec],
+        earlier: &mut [WorkloadSpec],
+    ) -> Result<()> {
+        crate::protections::earlier::keep(tx, newest, earlier)
     }
 
     fn warnings(&self, view: &View, specs: &[&WorkloadSpec]) -> Result<Vec<String>> {

@@ -121,28 +121,18 @@ pub(crate) fn explain(
     })
 }
 
-/// What some specs route of one host.
-#[derive(Default)]
-struct HostRoutes {
-    has_root: bool,
-    /// One of the routes has no protection.
-    is_open: bool,
-}
-
-/// Warns of each host that these specs take from a wildcard without routing its `/`, or without its protection. Another
-/// tenant's wildcard is not revealed.
+/// Warns of each host that these specs take from a wildcard without routing its `/`. Another tenant's wildcard is not
+/// revealed.
 pub(crate) fn wildcard_warnings(view: &View, specs: &[&WorkloadSpec]) -> Result<Vec<String>> {
-    let mut hosts: BTreeMap<(&str, String), HostRoutes> = BTreeMap::new();
+    let mut roots: BTreeMap<(&str, String), bool> = BTreeMap::new();
     for spec in specs {
         for route in spec.routes.iter().filter(|route| route.tcp.is_none()) {
-            let routes = hosts.entry((spec.tenant.as_str(), route.host())).or_default();
-            routes.has_root |= route.path() == "/";
-            routes.is_open |= !route.is_guarded();
+            *roots.entry((spec.tenant.as_str(), route.host())).or_default() |= route.path() == "/";
         }
     }
 
     let mut warnings = Vec::new();
-    for ((tenant, host), HostRoutes { has_root, is_open }) in hosts {
+    for ((tenant, host), has_root) in roots {
         let Some(wildcard) = wildcard_of(&host) else { continue };
         let mut rows = ROUTES.by_index(view, BY_HOST, &wildcard)?;
         rows.retain(|(_, row)| row.value.tenant == tenant);
@@ -150,12 +140,6 @@ pub(crate) fn wildcard_warnings(view: &View, specs: &[&WorkloadSpec]) -> Result<
             continue;
         }
 
-        if is_open && rows.iter().any(|(_, row)| row.value.route.is_guarded()) {
-            warnings.push(format!(
-                "a route of {host} will be open to everyone, because it does not get the protections of {wildcard}; \
-                 add `allow`, `basicAuth` or `forwardAuth` unless it is meant to be public"
-            ));
-        }
         if !has_root {
             warnings.push(format!(
                 "the other paths of {host} will return 404, because a host with a route of its own does not use \

@@ -127,6 +127,9 @@ pub(crate) struct SettingsRow {
     pub http_port: u16,
     pub https_port: u16,
     pub trusted_proxies: Vec<String>,
+    /// What is taken from them besides the client's address and the scheme.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub trusted_headers: Vec<String>,
     /// The load balancers that send the PROXY protocol.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub proxy_protocol: Vec<String>,
@@ -210,6 +213,7 @@ impl Default for SettingsRow {
             http_port: 80,
             https_port: 443,
             trusted_proxies: Vec::new(),
+            trusted_headers: Vec::new(),
             proxy_protocol: Vec::new(),
             access_log: false,
             issuer: String::new(),

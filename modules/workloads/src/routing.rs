@@ -47,9 +47,14 @@ pub trait Routing: Send + Sync {
         Ok(())
     }
 
-    /// The protected routes that any version of a workload has set, and that are still in force.
-    fn protected_routes(&self, _: &mut Tx, _: &WorkloadSpec) -> Result<Vec<RouteEntry>> {
-        Ok(Vec::new())
+    /// See [`keep_protections`].
+    fn keep_protections(
+        &self,
+        _: &mut Tx,
+        _newest: &[WorkloadSpec],
+        _earlier: &mut [WorkloadSpec],
+    ) -> Result<()> {
+        Ok(())
     }
 
     /// See [`warnings`].
@@ -310,16 +315,32 @@ pub(crate) fn request_protections(
     routing.request_protections(tx, before, after)
 }
 
-/// Writes the protections that are in force into an earlier spec that returns unasked, so that it says what is served.
-pub(crate) fn add_protections(cx: &Context, tx: &mut Tx, earlier: &mut WorkloadSpec) -> Result<()> {
-    let Some(routing) = cx.optional_service::<dyn Routing>() else { return Ok(()) };
+/// Writes the protections that are in force into `earlier` specs, which are to take the place of `newest`. All are of one
+/// tenant. Returns a warning for each route that has changed.
+///
+/// # Errors
+/// A record cannot be read.
+pub fn keep_protections(
+    cx: &Context,
+    tx: &mut Tx,
+    newest: &[WorkloadSpec],
+    earlier: &mut [WorkloadSpec],
+) -> Result<Vec<String>> {
+    let Some(routing) = cx.optional_service::<dyn Routing>() else { return Ok(Vec::new()) };
     if palisade_state::planted::named("protection-not-inherited") {
-        return Ok(());
+        return Ok(Vec::new());
     }
-    for route in routing.protected_routes(tx, earlier)? {
-        earlier.protect(route);
-    }
-    Ok(())
+    let written = Vec::from_iter(earlier.iter().flat_map(|spec| spec.routes.clone()));
+    routing.keep_protections(tx, newest, earlier)?;
+
+    let routes = earlier.iter().flat_map(|spec| &spec.routes);
+    let warning = |route: &RouteEntry| {
+        format!(
+            "{} keeps its newest protections; to take those back too, add --allow open-route",
+            route.address()
+        )
+    };
+    Ok(routes.filter(|route| !written.contains(route)).map(warning).collect())
 }
 
 /// Checks the routes that go when the workloads `before`, all of one tenant, give way to those `after`. Code that makes

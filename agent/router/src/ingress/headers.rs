@@ -193,7 +193,23 @@ pub(super) fn origin(headers: &HeaderMap, peer: IpAddr, options: &Options) -> Ip
     origin
 }
 
-/// Sets the forwarding headers. Those that arrived are kept only if they come from a trusted proxy.
+/// The `X-Forwarded-For` of a trusted proxy from the client's address on, followed by the proxy's. The client has written
+/// what comes before its own address.
+fn trusted_chain(headers: &HeaderMap, client: &Client, options: &Options) -> Option<HeaderValue> {
+    let is_whole = options.trusted_headers.iter().any(|name| name == FORWARDED_FOR.as_str());
+    let mut hops = vec![client.peer_header.as_bytes()];
+    for hop in items(headers, &FORWARDED_FOR).rev() {
+        hops.push(hop);
+        if !is_whole && !address(hop).is_some_and(|hop| options.trusts(hop.to_canonical())) {
+            break;
+        }
+    }
+    hops.reverse();
+    HeaderValue::from_bytes(&hops.join(b", ".as_slice())).ok()
+}
+
+/// Sets the forwarding headers. A proxy passes on those that it does not know, so even from a trusted one only the
+/// client's address, the scheme and the headers that the operator has named are kept.
 pub(super) fn set_forwarding(
     headers: &mut HeaderMap,
     client: &Client,
@@ -203,12 +219,13 @@ pub(super) fn set_forwarding(
     let (mut chain, mut real) = (None, None);
     let trusted = options.trusts(client.peer);
     if trusted {
-        chain = joined(headers.get_all(&FORWARDED_FOR).iter().chain([&client.peer_header]), b", ");
+        chain = trusted_chain(headers, client, options);
         real = HeaderValue::try_from(origin(headers, client.peer, options).to_string()).ok();
     }
-    // A proxy passes on a client's look-alike with underscores, so that is never kept.
-    let forged =
-        |name: &&HeaderName| is_forwarding(name) && (!trusted || name.as_str().contains('_'));
+    let is_taken = |name: &HeaderName| {
+        *name == FORWARDED_PROTO || options.trusted_headers.iter().any(|own| own == name.as_str())
+    };
+    let forged = |name: &&HeaderName| is_forwarding(name) && !(trusted && is_taken(name));
     for name in headers.keys().filter(forged).cloned().collect::<Vec<_>>() {
         headers.remove(name);
     }

@@ -43,6 +43,7 @@ pub(super) struct Options {
     pub(super) access_log: bool,
     pub(super) thumbprint: String,
     pub(super) default_certificate: String,
+    pub(super) trusted_headers: Vec<String>,
     trusted: Vec<IpNet>,
     load_balancers: Vec<IpNet>,
 }
@@ -69,6 +70,7 @@ impl Options {
             access_log: settings.access_log,
             thumbprint: settings.acme_thumbprint.clone(),
             default_certificate: settings.default_certificate.clone(),
+            trusted_headers: settings.trusted_headers.clone(),
             trusted: networks(&settings.trusted_proxies, "trusted proxy", &mut problems),
             load_balancers: networks(&settings.proxy_protocol, "load balancer", &mut problems),
         };

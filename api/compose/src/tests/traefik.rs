@@ -181,12 +181,46 @@ fn a_router_that_cannot_be_converted_neither_opens_nor_removes_a_route() {
     up(&json!({"a": service(&[])}), "https://a.test/", "a").unwrap();
 }
 
+/// The refusal of a deploy to an app that has routes at the `deployed` addresses.
+fn refusal_of(services: &Value, deployed: &[&str]) -> Option<String> {
+    let mut options = on_network();
+    options.refuses_lost_protections = true;
+    options.open_addresses = Some(deployed.iter().map(|one| (*one).to_owned()).collect());
+    let file = json!({"name": "shop", "services": services}).to_string();
+    app_of(&["compose.yaml"], &[("compose.yaml", &file)], &options).err()
+}
+
 #[test]
-fn a_note_says_that_a_protected_prefix_covers_only_whole_segments() {
-    let rule = "routers.x.rule=Host(`a.test`) && PathPrefix(`/admin`)";
-    let a = service(&[rule, "routers.x.middlewares=lan", LAN]);
-    let (_, app) = routes_among(&json!({"a": a, "b": service(&[RULE])}));
-    assert!(lines(&app.notes).contains("a.test/admin-x is not"));
+fn a_protected_prefix_that_would_cover_less_is_refused() {
+    let site = |path: &str, more: &[&str]| {
+        let rule = format!("routers.x.rule=Host(`a.test`) && PathPrefix(`{path}`)");
+        json!({"a": service(&[&[rule.as_str(), "routers.x.middlewares=lan", LAN], more].concat())})
+    };
+    let refusal = refusal_of(&site("/admin", &[RULE]), &[]).unwrap();
+    assert!(refusal.contains("PathPrefix(`/admin/`)"), "{refusal}");
+    assert!(refusal_of(&site("/admin", &[RULE]), &["a.test"]).is_some());
+    assert!(refusal_of(&site("/admin", &[RULE]), &["a.test/admin*"]).is_some());
+
+    assert_eq!(refusal_of(&site("/admin/", &[RULE]), &[]), None);
+    assert_eq!(refusal_of(&site("/admin", &[]), &[]), None);
+    assert_eq!(refusal_of(&site("/admin", &[RULE, "routers.r.middlewares=lan"]), &[]), None);
+    assert_eq!(refusal_of(&site("/admin", &[RULE]), &["a.test", "a.test/admin*"]), None);
+}
+
+#[test]
+fn protections_in_the_files_of_traefik_are_not_dropped() {
+    let beside = |key: &str, value: &str| json!({"a": service(&[RULE]), "t": {"image": "traefik", key: [value]}});
+    for (services, part) in [
+        (json!({"a": service(&[RULE, "routers.r.middlewares=auth@file"])}), "auth@file"),
+        (beside("command", "--entrypoints.websecure.http.middlewares=lan@file"), "lan@file"),
+        (beside("command", "--providers.file.directory=/rules"), "are not read"),
+        (beside("volumes", "/srv/proxy.yml:/etc/traefik/traefik.yml:ro"), "are not read"),
+    ] {
+        let refusal = refusal_of(&services, &[]).unwrap();
+        assert!(refusal.contains(part) && refusal.contains("x-palisade.routes"), "{refusal}");
+    }
+    assert_eq!(refusal_of(&beside("command", "--providers.docker"), &[]), None);
+    assert_eq!(refusal_of(&beside("command", "--configFile=/a.yml"), &["a.test"]), None);
 }
 
 #[test]

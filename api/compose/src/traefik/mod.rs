@@ -3,6 +3,7 @@
 //! Each router is converted alone first. Then routes are dropped that would serve what Traefik protects.
 
 mod headers;
+mod lost;
 mod middlewares;
 mod own_routes;
 mod redirect;
@@ -97,6 +98,11 @@ pub(crate) fn add_routes(
         check_unused_guards(&project, at, service);
     }
     served::check(&options.served, &all, services);
+    if let Some(deployed) = &options.open_addresses
+        && options.refuses_lost_protections
+    {
+        lost::check(&all, services, deployed);
+    }
     let has_routes = all.iter().any(|router| !router.routes.is_empty());
     for service in services.iter().filter(|service| has_routes && is_traefik(service)) {
         service.node.warn(match project.entry_points.is_empty() && project.tls_options.is_empty() {
@@ -274,13 +280,6 @@ fn add_to(service: &mut Service, at: usize, all: &[Converted]) {
             }
             service.secrets.extend(router.secret.clone());
             routes.insert(address, route.clone());
-        }
-    }
-    for (address, route) in &routes {
-        if is_guarded(route) && route.get("path").is_some() {
-            node.warn(format!(
-                "{address} and the paths below it are protected, but unlike in Traefik, {address}-x is not"
-            ));
         }
     }
     for mut route in routes.into_values() {

@@ -81,7 +81,7 @@ async fn plan(visit: &Visit, mut input: Value, base: &str) -> Fetched<Markup> {
         return Err(Error::new(Code::InvalidInput, "the spec has no name").into());
     }
     input["workload"] = name.clone().into();
-    let planned = visit.call("workloads.apply", input.clone(), "dryRun=true").await?;
+    let (planned, refusal) = crate::consent::plan(visit, "workloads.apply", &input).await?;
     let plan: WorkloadPlan = parse(&planned)?;
     let (change, tenant) = (plan.change.as_str(), planned.text("/tenant"));
     let current = match change {
@@ -113,6 +113,7 @@ async fn plan(visit: &Visit, mut input: Value, base: &str) -> Fetched<Markup> {
         planned.items("/plan/start").iter().any(|start| !start.text("/node").is_empty());
     let body = html! {
         (facts(&[("Tenant", html! { (tenant) })]))
+        @if let Some(why) = &refusal { (notice("bad", prose(&format::capitalized(why)))) }
         (steps(&planned["plan"]))
         @for warning in planned.texts("/plan/warnings") { (notice("warn", prose(&format::capitalized(warning)))) }
         @if !misfits.is_empty() {

@@ -249,7 +249,7 @@ async fn plan(visit: &Visit, form: &Value) -> Fetched<Markup> {
     }
 
     input["app"] = name.into();
-    let planned = visit.call(method, input.clone(), "dryRun=true").await?;
+    let (planned, refusal) = crate::consent::plan(visit, method, &input).await?;
     if method == "apps.up" {
         check_data(visit, &current, &input, &planned).await?;
     }
@@ -268,6 +268,7 @@ async fn plan(visit: &Visit, form: &Value) -> Fetched<Markup> {
     let warnings = notes.iter().map(String::as_str).chain(planned.texts("/warnings"));
     let body = html! {
         (facts(&[("Tenant", html! { (planned.text("/tenant")) })]))
+        @if let Some(why) = &refusal { (notice("bad", prose(&format::capitalized(why)))) }
         @for warning in warnings { (notice("warn", prose(warning))) }
         (member_warnings(members))
         @if change == "unchanged" { (nothing("Nothing would change.")) } @else {

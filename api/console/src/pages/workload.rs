@@ -3,7 +3,7 @@
 use maud::{Markup, html};
 use serde_json::{Value, json};
 
-use super::{Page, history::Subject, instance, protections, routes, workloads};
+use super::{Page, history::Subject, instance, maintenance, routes, workloads};
 use crate::{
     format::{self, Fields as _, command},
     people::person,
@@ -221,9 +221,9 @@ fn version_card(visit: &Visit, workload: &Value, version: &Value, older: Option<
     let (name, number) = (workload.text("/name"), version.number("/version"));
     let mut input = selector(workload);
     input["to"] = number.into();
-    let question = protections::question(
+    let question = maintenance::question(
         format!("Roll {name} back to {}?", format::version(version)),
-        &protections::of(&workload["spec"]),
+        &maintenance::of(&workload["spec"]),
         std::slice::from_ref(&version["spec"]),
     );
     let aside = html! {

@@ -100,7 +100,7 @@ async fn buttons_delete_a_workload_revoke_a_token_and_pause_a_schedule() {
 }
 
 #[tokio::test]
-async fn a_rollback_names_the_protections_that_it_removes() {
+async fn a_rollback_names_the_maintenance_that_it_ends() {
     let world = World::start().await;
     for route in [
         json!({ "host": "a.test" }),
@@ -115,8 +115,31 @@ async fn a_rollback_names_the_protections_that_it_removes() {
     }
     let page = world.user("operator", None).await.page("/workloads/web/versions").await;
     let lost = |version: u64| between(&page, &format!("back to version {version}?"), "\"");
-    assert_eq!(lost(1), " This removes protection: allow on a.test, maintenance on a.test.");
-    assert_eq!(lost(2), " This removes protection: maintenance on a.test.");
+    assert_eq!(lost(1), " This ends the maintenance of a.test.");
+    assert_eq!(lost(2), " This ends the maintenance of a.test.");
+}
+
+#[tokio::test]
+async fn a_change_that_opens_a_route_is_refused_and_offered_with_consent() {
+    let world = World::start().await;
+    let spec = |route: Value| {
+        json!({
+            "workload": "web", "name": "web", "task": { "command": ["true"] }, "ports": [{ "name": "http" }],
+            "routes": [route],
+        })
+    };
+    world.call("workloads.apply", spec(json!({ "host": "a.test", "allow": ["::1"] }))).await;
+    let user = world.user("operator", None).await;
+
+    let open = spec(json!({ "host": "a.test" }));
+    let plan = posted(&user, "/plan", json!({ "spec": json!([open]).to_string() })).await;
+    assert!(plan.contains("does not protect") && plan.contains("call/workloads.apply"), "{plan}");
+    let refused = user.post("/call/workloads.apply", open).await;
+    assert_eq!(refused.status(), 409);
+    assert_eq!(refused.headers()["palisade-allow"], "open-route");
+
+    let invalid = user.post("/call/workloads.apply", spec(json!({ "host": "a b" }))).await;
+    assert!(!invalid.headers().contains_key("palisade-allow"));
 }
 
 #[tokio::test]

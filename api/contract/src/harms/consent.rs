@@ -58,6 +58,12 @@ impl Consent {
         self.explicit.iter().copied().collect()
     }
 
+    /// Whether the caller has allowed a kind with a flag.
+    #[must_use]
+    pub fn allows(&self, kind: HarmKind) -> bool {
+        self.explicit.contains(&kind)
+    }
+
     pub(super) fn decide(&self, harm: &Harm, is_strict: bool) -> Decision {
         let is_covered = match harm.needs {
             Needs::Nothing => true,

@@ -9,7 +9,8 @@ use super::{
 };
 
 enum Grant {
-    /// The user asks for it by name, as by applying a spec without `basicAuth`.
+    /// The user asks for it by name, as by removing a volume. For `OpenRoute` this counts only until an upgrade is
+    /// complete, because that harm then needs explicit consent.
     Implies,
     /// This field of the input stands for `--allow`.
     Flag(&'static str),
@@ -22,7 +23,7 @@ const GRANTS: &[(&str, Grant, &[HarmKind])] = &[
     ("apps.down", Implies, &[OpenRoute]),
     ("apps.down", Flag("volumes"), &[DeleteData, StrandData]),
     ("apps.down", Tolerates, &[StrandData]),
-    ("apps.rollback", Flag("version"), &[DeleteData, OpenRoute]),
+    ("apps.rollback", Flag("version"), &[DeleteData]),
     ("apps.rollback", Tolerates, &[StrandData]),
     ("apps.up", Implies, &[DeleteData, OpenRoute]),
     ("apps.up", Flag("switchVolumes"), &[StrandData]),
@@ -40,7 +41,7 @@ const GRANTS: &[(&str, Grant, &[HarmKind])] = &[
     ("workloads.deploy", Tolerates, &[StrandData, BreakAuth]),
     ("workloads.remove", Implies, &[OpenRoute]),
     ("workloads.remove", Tolerates, &[StrandData]),
-    ("workloads.rollback", Flag("to"), &[DeleteData, OpenRoute]),
+    ("workloads.rollback", Flag("to"), &[DeleteData]),
     ("workloads.rollback", Tolerates, &[StrandData, BreakAuth]),
 ];
 

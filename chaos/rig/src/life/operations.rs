@@ -40,7 +40,7 @@ pub(super) static OPERATIONS: &[Operation] = operations! {
     "port" port true "change the port of the web service",
     "rename" rename true "rename the web service",
     "rollback" rollback true "deploy new code, and roll it back",
-    "protect" protect false "protect a route, and roll its app back",
+    "protect" protect false "protect a route, deploy files that lack the protection, and roll back to a number",
     "preview" preview true "lock the app, deploy a preview of its files, and let that expire",
     "clone" clone_app true "clone an app that has a step for its clones, refresh the clone, and make it again",
     "move-in" move_in true "take over a project that Docker runs on a node, first with a migration that fails",
@@ -82,6 +82,7 @@ pub(super) static OPERATIONS: &[Operation] = operations! {
     "all-off" all_off false "switch everything off for a day, a month or a year",
     "full-disk" full_disk false "fill a node's disk",
     "revoked" revoked false "revoke a token and protect a route, and restore a backup from before that",
+    "leaver" leaver false "revoke a token and remove an admin, and restore a backup from before that without a flag",
     "recover" recover false "lose all replicas, and restore a backup from an earlier operation",
     "old-ca" old_ca false "rotate the CA, restore a backup from before that, and join the nodes again",
 };
@@ -217,7 +218,7 @@ impl<'a> Team<'a> {
         self.cli("up --keep-written").await.map(drop)
     }
 
-    async fn up_both(&mut self) -> Result<()> {
+    pub(super) async fn up_both(&mut self) -> Result<()> {
         for tenant in 0..2 {
             self.tenant = tenant;
             self.up().await?;
@@ -496,14 +497,15 @@ impl<'a> Team<'a> {
             ))
             .await?;
         let tokens = world.json("api-token ls").await?;
-        let is_back = tokens.iter().any(|one| one["name"] == name && one["status"] == "active");
-        ensure!(!is_back, "a revoked token works again");
+        let is_back = tokens.iter().any(|one| one["name"] == name && one["status"] != "revoked");
+        ensure!(!is_back, "a token is no longer revoked");
         let is_named = "palisade doctor | grep ingress.restored";
         eventually(async || world.run(is_named).await).await?;
         let response = self.shop().visitor.get(self.node, "api/items").await;
         ensure!(response.is_err(), "a protected route is open again");
         eventually(async || self.cli("up --keep-written").await).await?;
         world.run(&format!("mv {file}.open {file}")).await?;
+        self.cli("up --keep-written --allow open-route").await?;
         self.up().await
     }
 

@@ -11,7 +11,7 @@ use palisade_api::{
     envelope::{CallOptions, Caller, Reply},
 };
 use palisade_chaos_common::random::Random;
-use palisade_contract::{Error, Principal};
+use palisade_contract::{Error, Principal, harms::HarmKind};
 use serde_json::Value;
 use tokio::sync::oneshot;
 
@@ -52,11 +52,22 @@ impl Client {
         input: &Value,
         key: &str,
     ) -> Option<Response> {
+        self.insist_allowing(&[], method, input, key).await
+    }
+
+    /// As [`Self::insist`], with consent to some kinds of harm.
+    pub(super) async fn insist_allowing(
+        &mut self,
+        allowed: &'static [HarmKind],
+        method: &'static str,
+        input: &Value,
+        key: &str,
+    ) -> Option<Response> {
         let invoked = now();
         loop {
             let options =
                 CallOptions { idempotency_key: Some(key.to_owned()), ..CallOptions::default() };
-            let response = self.attempt(method, input.clone(), options).await;
+            let response = self.attempt(allowed, method, input.clone(), options).await;
             if let Some(Err(error)) = response.as_ref().filter(|_| now() >= invoked + TIMEOUT) {
                 self.fleet.nodes.tell(|| format!("still trying {method} {input}: {error}"));
             }
@@ -71,12 +82,13 @@ impl Client {
     /// Asks once what a call would do. Returns `None` if it would be refused, or there is no response.
     pub(super) async fn dry_run(&mut self, method: &'static str, input: &Value) -> Option<Value> {
         let options = CallOptions { dry_run: true, ..CallOptions::default() };
-        self.attempt(method, input.clone(), options).await?.ok()
+        self.attempt(&[], method, input.clone(), options).await?.ok()
     }
 
     /// One call over the network. It runs as a task of any replica.
     async fn attempt(
         &mut self,
+        allowed: &'static [HarmKind],
         method: &'static str,
         input: Value,
         options: CallOptions,
@@ -85,7 +97,7 @@ impl Client {
         let replica = ids.get(self.random.index(ids.len())).copied().unwrap_or(1);
         self.travel().await;
         let (life, api) = self.fleet.door(replica)?;
-        let calling = call(api, method, input, self.principal.clone(), options);
+        let calling = call_allowing(api, allowed, method, input, self.principal.clone(), options);
         let (mut sender, received) = oneshot::channel();
         let is_dropped = self.patience.is_none();
         let serving = async move {
@@ -121,9 +133,22 @@ pub(super) async fn call(
     principal: Principal,
     options: CallOptions,
 ) -> Response {
+    call_allowing(api, &[], method, input, principal, options).await
+}
+
+async fn call_allowing(
+    api: Arc<LocalApi>,
+    allowed: &[HarmKind],
+    method: &str,
+    input: Value,
+    principal: Principal,
+    options: CallOptions,
+) -> Response {
     let envelope = api.envelope().clone();
     drop(api);
-    match envelope.call(method, input, Caller::Internal(principal), options).await?.reply {
+    let who = envelope.authenticate(Caller::Internal(principal), options.consistency).await?;
+    let route = envelope.find(method)?.clone();
+    match envelope.run_allowing(allowed, &route, input, who, options).await?.reply {
         Reply::Json(value) => Ok(value),
         Reply::Stream(_) => Ok(Value::Null),
     }

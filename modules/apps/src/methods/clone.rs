@@ -154,7 +154,7 @@ pub(super) fn as_it_runs(cx: &MethodContext, tx: &mut Tx, row: &AppRow) -> Resul
 }
 
 /// The caller of such a request. Asking for the permit `routes` is consent to opening them.
-fn lifting(cx: &MethodContext, permits: &Permits) -> MethodContext {
+pub(crate) fn lifting(cx: &MethodContext, permits: &Permits) -> MethodContext {
     let mut caller = without_if_match(cx);
     if permits.contains(&Permit::Routes) {
         let mut kinds = cx.context.consent().explicit_kinds();

@@ -28,7 +28,8 @@ use serde_json::Value;
 
 use crate::records::AppRow;
 pub(crate) use {
-    self::read::display_name, self::snapshots::listed_snapshots, self::up::check_idle,
+    self::clone::lifting, self::read::display_name, self::snapshots::listed_snapshots,
+    self::up::check_idle,
 };
 pub use {
     self::snapshots::AppSnapshot,

@@ -234,7 +234,7 @@ pub(crate) fn deploy(cx: &MethodContext, tx: &mut Tx, input: DeployProject) -> R
     let Basis { mut bundle, carry, request: mut running } = basis.unwrap_or_default();
     let before = bundle.compose_texts();
     input.apply_to(&mut bundle)?;
-    if cx.context.consent().explicit_kinds().contains(&HarmKind::OpenRoute) {
+    if cx.context.consent().allows(HarmKind::OpenRoute) {
         held.options.open_addresses = None;
     }
 

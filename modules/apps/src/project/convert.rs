@@ -9,7 +9,7 @@ use palisade_workloads::{apps, network, spec::RouteEntry};
 use serde_json::{Value, json};
 
 use super::{
-    counterpart, each_secret, import, nesting,
+    counterpart, each_secret, import, internal, nesting,
     record::{CURRENT, Record},
     secrets_in,
     vault::{Files, Vault},
@@ -105,11 +105,26 @@ impl Held {
         if deployed.is_none() {
             conversion.refusals.extend(import::refusals_of_first_deploy(&conversion, record));
         }
+        let ineffective = self.new_ineffective_internals(&conversion, &options);
+        if !ineffective.is_empty() {
+            conversion.refusals.extend(internal::refusals(&cx.context, view, ineffective)?);
+        }
         if conversion.refusals.is_empty() {
             self.name_secrets(cx, view, &mut conversion.app)?;
             self.hide_values(&mut conversion.app)?;
         }
         Ok(conversion)
+    }
+
+    /// The `internal` keys without effect that the deployed files lack. An app keeps those that it has.
+    fn new_ineffective_internals(&self, conversion: &Conversion, options: &Options) -> Vec<String> {
+        let mut paths = internal::without_effect(conversion);
+        if let Some(files) = self.files.as_ref().filter(|_| !paths.is_empty()) {
+            let kept =
+                internal::without_effect(&files.bundle.convert(Some(&files.bundle), options));
+            paths.retain(|path| !kept.contains(path));
+        }
+        paths
     }
 
     /// Converts the project as it is recorded. The checks of changes do not apply to it.
@@ -186,6 +201,7 @@ fn options_of(cx: &MethodContext, view: &View, row: &AppRow) -> Result<Options> 
         name: Some(row.name.clone()),
         updates_in_waves: true,
         unsets_variables: true,
+        refuses_lost_protections: palisade_contract::release::cluster_runs_present(view),
         joins_directories_except: nesting::joins_except(&cx.context, view, row)?,
         has_network: if row.is_up(&cx.context, view)? {
             row.latest(view)?.network == Network::Cluster
@@ -204,15 +220,15 @@ fn options_of(cx: &MethodContext, view: &View, row: &AppRow) -> Result<Options> 
     Ok(options)
 }
 
-/// The addresses that are open already, as the files write them.
+/// The addresses that are deployed already, as the files write them. A protected one ends with `*`.
 fn open_addresses(app: &str, deployed: &Document) -> BTreeSet<String> {
     let mut addresses = BTreeSet::new();
     for route in
         deployed.workloads.iter().filter_map(|spec| spec.value["routes"].as_array()).flatten()
     {
-        if from_value::<RouteEntry>(route).is_ok_and(|route| !route.is_guarded()) {
-            let address =
-                ["host", "path"].map(|field| route[field].as_str().unwrap_or_default()).concat();
+        if let Ok(entry) = from_value::<RouteEntry>(route) {
+            let mark = if entry.is_guarded() { "*" } else { "" };
+            let address = format!("{}{}{mark}", entry.host, entry.path);
             // A copy has its name in front.
             addresses.extend(address.strip_prefix(&format!("{app}.")).map(str::to_owned));
             addresses.insert(address);

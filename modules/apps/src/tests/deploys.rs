@@ -270,15 +270,44 @@ fn a_rollback_lifts_no_protection_or_maintenance_unasked() {
     let web = || world.call("workloads.get", json!({"workload": "shop-web"}))["spec"].take();
     up(&[routed("web", "v1", json!({"host": "a.test"}))]);
     up(&[routed("web", "v1", json!({"host": "a.test", "allow": ["::1"]}))]);
-    let refusal = world.refusal("apps.rollback", json!({"app": "shop"}));
+    let open =
+        json!({"app": "shop", "workloads": [routed("web", "v1", json!({"host": "a.test"}))]});
+    let refusal = world.refusal("apps.up", open);
     assert!(refusal.contains("does not protect a.test/ with `allow`"), "{refusal}");
-    world.run("apps.rollback", json!({"app": "shop", "version": 1}));
+    for input in [json!({"app": "shop"}), json!({"app": "shop", "version": 1})] {
+        world.run("apps.rollback", input);
+        assert_eq!(web()["routes"][0]["allow"], json!(["::1"]));
+    }
+    world.run_opening("apps.rollback", json!({"app": "shop", "version": 1}));
+    assert!(web()["routes"][0]["allow"].is_null());
 
     // A service that leaves with its host opens nothing.
     let admin = routed("admin", "v1", json!({"host": "b.test", "allow": ["::1"]}));
     up(&[routed("web", "v2", json!({"host": "a.test", "maintenance": true})), admin]);
     world.run("apps.rollback", json!({"app": "shop"}));
     assert_eq!(lines(&json!([web()]), &["/task/command/0", "/routes/0/maintenance"]), ["v1 true"]);
+}
+
+#[test]
+fn a_rollback_keeps_the_protection_of_a_service_that_it_removes_also_after_down() {
+    let routed = |name: &str, route: Value| {
+        spec(name, "v1", &json!({"ports": [{"name": "http"}], "routes": [route]}))
+    };
+    let web = routed("web", json!({"host": "a.test"}));
+    let admin = routed("admin", json!({"host": "a.test", "path": "/admin", "allow": ["::1"]}));
+    for is_down in [false, true] {
+        let world = World::new();
+        world.up(json!({"app": "shop", "workloads": [web]}));
+        world.up(json!({"app": "shop", "workloads": [web, admin]}));
+        if is_down {
+            world.run("apps.down", json!({"app": "shop"}));
+            world.pass(5);
+        }
+        world.run("apps.rollback", json!({"app": "shop", "version": 1}));
+        world.pass(5);
+        let stored = world.call("workloads.get", json!({"workload": "shop-web"}));
+        assert_eq!(stored["spec"]["routes"][1]["allow"], json!(["::1"]), "{is_down}");
+    }
 }
 
 #[test]

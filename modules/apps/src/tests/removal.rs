@@ -97,7 +97,8 @@ fn a_route_neither_opens_nor_moves_before_the_paths_below_it_are_served() {
             let workloads =
                 [routed(root, "v1", "/", false), routed(below, program, "/admin", true)];
             let after = json!({below: {root: "healthy"}});
-            let job = world.up(json!({"app": "shop", "workloads": workloads, "after": after}));
+            let document = json!({"app": "shop", "workloads": workloads, "after": after});
+            let job = world.run_opening("apps.up", document);
             world.pass(3);
             let stored = world.call("workloads.get", json!({"workload": format!("shop-{root}")}));
             let route = &stored["spec"]["routes"][0];

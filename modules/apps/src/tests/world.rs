@@ -202,6 +202,15 @@ impl World {
         self.run("apps.up", document)
     }
 
+    /// As [`Self::run`], with `--allow open-route`.
+    #[track_caller]
+    pub(crate) fn run_opening(&self, method: &str, input: Value) -> Value {
+        let call = self.bench.request(method, input);
+        let response = call.allowing(palisade_contract::harms::HarmKind::OpenRoute).send().unwrap();
+        self.pass(2);
+        response
+    }
+
     /// The code, the detail and the problems of a call that is refused and writes nothing.
     #[track_caller]
     pub(crate) fn refusal(&self, method: &str, input: Value) -> String {

@@ -7,7 +7,7 @@ use std::{
 
 use palisade_contract::{
     Check, Code, Context, Error, Method, MethodContext, Nothing, Problems, Resource, Result, Verb,
-    effects::Effect,
+    effects::Effect, id::is_name, release::cluster_runs_present,
 };
 use palisade_inventory::NodeQuestions;
 use palisade_provider::http::is_allowed_url;
@@ -57,8 +57,11 @@ pub(super) struct IngressRecord {
     http_port: u16,
     /// The port for HTTPS.
     https_port: u16,
-    /// Addresses and networks whose forwarding headers are kept.
+    /// Addresses and networks that may name the client's address and the scheme.
     trusted_proxies: Vec<String>,
+    /// The other forwarding headers that are taken from them.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    trusted_headers: Vec<String>,
     /// Addresses and networks whose connections start with a header of the PROXY protocol.
     proxy_protocol: Vec<String>,
     /// Whether each request is logged.
@@ -124,8 +127,11 @@ struct EnableIngress {
     /// The port for HTTPS. Default: 443.
     #[schemars(range(min = 1, max = 65535))]
     https_port: Option<u16>,
-    /// Addresses and networks, such as `10.0.0.0/8`, whose forwarding headers are kept. `none` clears the list.
+    /// Addresses and networks, such as `10.0.0.0/8`, that may name the client's address and the scheme. `none` clears
+    /// the list.
     trusted_proxies: Option<Vec<String>>,
+    /// Other forwarding headers to take from them, such as `X-Forwarded-Host`. `none` clears the list.
+    trusted_headers: Option<Vec<String>>,
     /// Addresses and networks of load balancers that must send the PROXY protocol. `none` clears the list.
     proxy_protocol: Option<Vec<String>>,
     /// Whether to log each request. Default: false.
@@ -169,6 +175,23 @@ fn is_network(text: &str) -> bool {
 
 fn are_proxies(list: &[String]) -> bool {
     list.len() <= PROXIES_MAX && (list == ["none"] || list.iter().all(|proxy| is_network(proxy)))
+}
+
+fn are_forwarding_headers(list: &[String]) -> bool {
+    let is_forwarding = |name: &String| {
+        let name = name.to_ascii_lowercase();
+        name == "forwarded" || name.strip_prefix("x-forwarded-").is_some_and(is_name)
+    };
+    list.len() <= PROXIES_MAX && (list == ["none"] || list.iter().all(is_forwarding))
+}
+
+/// The headers to store. A replica of the last release would drop them.
+fn trusted_headers(view: &View, names: &[String]) -> Result<Vec<String>> {
+    if !cluster_runs_present(view) {
+        return Err(Error::new(Code::InvalidState, "not all replicas know trusted headers yet")
+            .hint("complete the upgrade with `palisade cluster upgrade`"));
+    }
+    Ok(names.iter().filter(|name| *name != "none").map(|name| name.to_ascii_lowercase()).collect())
 }
 
 fn directory_url(text: &str) -> &str {
@@ -220,6 +243,11 @@ impl Check for EnableIngress {
         let rule = "must be at most 256 addresses or networks such as 10.0.0.0/8, or `none`";
         require("trustedProxies", self.trusted_proxies.as_deref().is_none_or(are_proxies), rule);
         require("proxyProtocol", self.proxy_protocol.as_deref().is_none_or(are_proxies), rule);
+        require(
+            "trustedHeaders",
+            self.trusted_headers.as_deref().is_none_or(are_forwarding_headers),
+            "must be `Forwarded`, names that begin with `X-Forwarded-`, or `none`",
+        );
 
         let is_email = |text: &str| {
             let is_plain = |byte: u8| byte.is_ascii_graphic() && !b",?<>".contains(&byte);
@@ -309,6 +337,7 @@ fn record(cx: &Context, view: &View, row: SettingsRow, revision: u64) -> Result<
         http_port: row.http_port,
         https_port: row.https_port,
         trusted_proxies: row.trusted_proxies,
+        trusted_headers: row.trusted_headers,
         proxy_protocol: row.proxy_protocol,
         access_log: row.access_log,
         issuer: row.issuer,
@@ -396,6 +425,9 @@ fn enable(cx: &MethodContext, tx: &mut Tx, input: EnableIngress) -> Result<Ingre
         ..before.clone()
     };
 
+    if let Some(names) = &input.trusted_headers {
+        row.trusted_headers = trusted_headers(tx.view(), names)?;
+    }
     if let Some(host) = input.default_certificate {
         row.default_certificate = default_certificate(tx.view(), host.to_ascii_lowercase())?;
     }

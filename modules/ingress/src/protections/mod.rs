@@ -1,13 +1,16 @@
 //! A route's protections belong to its address, whichever workload or version serves it.
 //!
 //! Each protected address has one row. Any spec of the workload that has the address can add to it. To lower it, a
-//! user's call must record a request in it, which the harm check sees. The request applies to that workload's newest
-//! version at once, and replaces the row once no other version may serve.
+//! user's call must record a request in it, and pass the [harm check](opened). The request applies to that workload's
+//! newest version at once, and replaces the row once no other version may serve.
 //!
 //! # Invariants
 //! - `ING-9` An address that is served loses no protection without consent.
 
+pub(crate) mod earlier;
+pub(crate) mod opened;
 pub mod stored;
+mod table;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,7 +21,7 @@ use palisade_workloads::{
     spec::{RouteEntry, WorkloadSpec},
 };
 
-use crate::records::{BY_WORKLOAD, BackendRow, PROTECTIONS, ProtectionRow, ROUTES, scoped};
+use crate::records::{BY_WORKLOAD, BackendRow, PROTECTIONS, ProtectionRow, ROUTES};
 
 /// The protections that a workload's routes get at one address.
 pub struct InForce {
@@ -42,6 +45,14 @@ fn asks_the_same(old: &RouteEntry, new: &RouteEntry) -> bool {
 
 fn stored(tx: &mut Tx, tenant: &str, address: &String) -> Result<Option<ProtectionRow>> {
     Ok(tx.get(&PROTECTIONS, address)?.filter(|row| row.tenant == tenant))
+}
+
+/// The row of an address, also if it has yet to be migrated.
+fn find(tx: &mut Tx, tenant: &str, address: &String) -> Result<Option<ProtectionRow>> {
+    match stored(tx, tenant, address)? {
+        Some(row) => Ok(Some(row)),
+        None => stored::of_address(tx.view(), tenant, address),
+    }
 }
 
 /// Stores a row. One that protects nothing is deleted.
@@ -80,7 +91,7 @@ impl ProtectionRow {
     /// Whether a user has asked that this workload serve the address with no more protections than `route` has.
     fn grants(&self, workload: &str, route: &RouteEntry) -> bool {
         let Some(Some(asked)) = self.requests.get(workload) else { return false };
-        asked.protection_missing_from(std::slice::from_ref(route)).is_none()
+        asked.protection_missing_from(route).is_none()
     }
 }
 
@@ -99,10 +110,7 @@ pub(crate) fn request(
             continue;
         }
         let is_holder = crate::owners::held(tx, spec, address)?.is_some();
-        let found = match stored(tx, &spec.tenant, address)? {
-            Some(row) => Some(row),
-            None => stored::of_address(tx.view(), &spec.tenant, address)?,
-        };
+        let found = find(tx, &spec.tenant, address)?;
         let first = || new.filter(|_| is_holder).map(|new| ProtectionRow::new(spec, new));
         let Some(mut row) = found.or_else(first) else { continue };
 
@@ -177,19 +185,4 @@ pub(crate) fn forget_released(tx: &mut Tx, workload: &str) -> Result<()> {
         }
     }
     Ok(())
-}
-
-/// The protected routes that a workload's own specs have set, and that are in force.
-pub(crate) fn of_workload(tx: &mut Tx, spec: &WorkloadSpec) -> Result<Vec<RouteEntry>> {
-    let mut routes = Vec::new();
-    for (address, _) in tx.by_index(&ROUTES, BY_WORKLOAD, &scoped(&spec.tenant, &spec.name))? {
-        let found = match stored(tx, &spec.tenant, &address)? {
-            Some(row) => Some(row),
-            None => stored::of_address(tx.view(), &spec.tenant, &address)?,
-        };
-        if let Some(row) = found.filter(|row| row.source == spec.name) {
-            routes.push(row.route);
-        }
-    }
-    Ok(routes)
 }

@@ -98,11 +98,11 @@ fn a_version_that_serves_keeps_the_protection_of_a_failed_one() {
         for number in 0..=edits {
             let update = json!({"minHealthy": "0s", "autoRevert": reverts});
             let more = json!({"routes": [{"host": host}], "update": update, "drainTimeout": format!("{}s", number + 1)});
-            world.apply("web", &version(3, &more)).unwrap();
+            world.apply_opening("web", &version(3, &more)).unwrap();
         }
         world.advance(3000);
         assert_eq!(guards(&world), ["/web 1"], "{host} {reverts}");
-        world.apply("web", &version(1, &json!({}))).unwrap();
+        world.apply_opening("web", &version(1, &json!({}))).unwrap();
         assert!(guards(&world).is_empty());
     }
 }
@@ -128,7 +128,7 @@ fn a_route_returns_with_its_latest_protection_until_its_workload_changes_it() {
         world.apply("shop", &json!({"routes": [offered, {"host": "b.test"}]})).unwrap();
         assert_eq!(allowed(), json!(["::1"]));
         has(&world.route("shop")["problem"], "keeps the protections that it had in workload store");
-        world.apply("shop", &json!({"routes": [own]})).unwrap();
+        world.apply_opening("shop", &json!({"routes": [own]})).unwrap();
         assert_eq!(allowed(), old);
     }
 }
@@ -173,7 +173,7 @@ fn a_protected_path_stays_closed_while_the_only_version_that_has_it_is_down() {
     world.advance(1000);
     assert_eq!(guards(&world), ["/web 1"]);
 
-    world.apply("web", &version(1, &json!({}))).unwrap();
+    world.apply_opening("web", &version(1, &json!({}))).unwrap();
     world.advance(3000);
     assert!(guards(&world).is_empty());
 }
@@ -228,7 +228,7 @@ fn a_protection_that_a_route_inherited_in_release_0_4_is_migrated() {
     assert_eq!(world.bench.view().count(PROTECTIONS.name()), 1);
     assert_eq!(guards(&world), ["/shop 1"]);
 
-    world.apply("shop", &json!({"routes": [{"host": "a.test"}]})).unwrap();
+    world.apply_opening("shop", &json!({"routes": [{"host": "a.test"}]})).unwrap();
     assert!(guards(&world).is_empty());
     assert_eq!(world.bench.view().count(PROTECTIONS.name()), 0);
 }
@@ -262,9 +262,10 @@ fn the_consent_of_a_reverted_update_does_not_cover_a_later_rollback() {
         world.advance(3000);
     }
     world.blocked.borrow_mut().insert("edge-2");
-    world.apply("web", &version(3, &reverting)).unwrap();
+    world.apply_opening("web", &version(3, &reverting)).unwrap();
     world.advance(3000);
 
-    let refusal = world.call("workloads.rollback", json!({"workload": "web"})).unwrap_err();
-    has(refusal.detail, "does not protect a.test/admin");
+    let back = world.call("workloads.rollback", json!({"workload": "web"})).unwrap();
+    assert_eq!(back["spec"]["task"]["command"][1], "1");
+    assert_eq!(back["spec"]["routes"][1]["allow"], json!(["::1"]));
 }

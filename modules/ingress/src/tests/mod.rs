@@ -7,6 +7,7 @@ mod cloudflare;
 mod dns;
 mod draining;
 mod handover;
+mod opened;
 mod ports;
 mod rollouts;
 mod routes;
@@ -22,6 +23,7 @@ use palisade_commands::CommandsModule;
 use palisade_contract::{
     Module, NodeId, Registry, Result, SessionId,
     feed::IngressFeed,
+    harms::HarmKind,
     node::{InstanceStatus, NodeSession, NodeStatus},
     node_spec::{self, NodeSpecRecord},
 };
@@ -114,14 +116,20 @@ impl World {
         response
     }
 
+    /// Calls a method with `--allow open-route`.
+    fn call_opening(&self, method: &str, input: Value) -> Result<Value> {
+        let response = self.bench.request(method, input).allowing(HarmKind::OpenRoute).send();
+        self.settle();
+        response
+    }
+
     /// Applies a workload with a port named `http`.
     fn apply(&self, name: &str, more: &Value) -> Result<Value> {
-        let mut spec = json!({
-            "workload": name, "name": name, "task": {"command": ["server"]}, "ports": [{"name": "http"}],
-            "placement": {"includes": ["worker"]}, "update": {"minHealthy": "0s"},
-        });
-        spec.as_object_mut().unwrap().extend(more.as_object().unwrap().clone());
-        self.call("workloads.apply", spec)
+        self.call("workloads.apply", workload(name, more))
+    }
+
+    fn apply_opening(&self, name: &str, more: &Value) -> Result<Value> {
+        self.call_opening("workloads.apply", workload(name, more))
     }
 
     fn id(&self, node: &str) -> &NodeId {
@@ -213,6 +221,15 @@ impl World {
         self.bench.advance(ms);
         self.settle();
     }
+}
+
+fn workload(name: &str, more: &Value) -> Value {
+    let mut spec = json!({
+        "workload": name, "name": name, "task": {"command": ["server"]}, "ports": [{"name": "http"}],
+        "placement": {"includes": ["worker"]}, "update": {"minHealthy": "0s"},
+    });
+    spec.as_object_mut().unwrap().extend(more.as_object().unwrap().clone());
+    spec
 }
 
 #[track_caller]

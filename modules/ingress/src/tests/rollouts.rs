@@ -296,7 +296,6 @@ fn a_rollback_undoes_a_change_of_routes_and_drops_no_protection_unasked() {
     let back = || world.call("workloads.rollback", json!({"workload": "web"}));
     world.apply("web", &version(2, &private())).unwrap();
     world.advance(3000);
-    has(format!("{:?}", back().unwrap_err()), "--allow open-route");
     let (running, before, mut more) = (world.running(), served(&world), private());
     for (field, is_on) in [("maintenance", true), ("compress", true), ("maintenance", false)] {
         more["routes"][0][field] = json!(is_on);
@@ -305,6 +304,8 @@ fn a_rollback_undoes_a_change_of_routes_and_drops_no_protection_unasked() {
     back().unwrap();
     assert_eq!((world.running(), served(&world)), (running, before));
     world.call("workloads.rollback", json!({"workload": "web", "to": 1})).unwrap();
+    world.advance(3000);
+    assert!(served(&world).iter().all(|route| route.rules.is_guarded()));
 }
 
 #[test]
@@ -386,7 +387,7 @@ fn a_route_keeps_its_port_and_protection_until_the_new_port_is_reached() {
     let (world, old) = serving(&at("http", private()));
     let before = served(&world);
     world.blocked.borrow_mut().insert("edge-2");
-    world.apply("web", &version(1, &at("other", routed(json!({}))))).unwrap();
+    world.apply_opening("web", &version(1, &at("other", routed(json!({}))))).unwrap();
     world.advance(3000);
     assert_eq!((served(&world), world.routes_to(&old).len()), (before, 1));
     has(&world.status()["message"], "cannot connect");

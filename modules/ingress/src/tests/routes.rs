@@ -169,13 +169,3 @@ fn the_first_path_of_a_host_below_its_tenants_wildcard_gets_a_warning() {
     assert_eq!(warnings("deep", "", "a.b.w.test", "/api"), Value::Null);
     assert_eq!(warnings("foreign", "acme", "acme.w.test", "/api"), Value::Null);
 }
-
-#[test]
-fn an_open_route_below_a_protected_wildcard_gets_a_warning() {
-    let world = World::with_ingress(json!({"localCa": true}));
-    let warnings =
-        |name, route| world.apply(name, &of("", route)).unwrap()["plan"]["warnings"].take();
-    warnings("all", json!({"host": "*.w.test", "allow": ["192.0.2.1"]}));
-    has(warnings("open", json!({"host": "x.w.test"})), "x.w.test will be open to everyone");
-    assert_eq!(warnings("shut", json!({"host": "y.w.test", "allow": ["192.0.2.1"]})), Value::Null);
-}

@@ -1,5 +1,7 @@
 //! Returns to an earlier spec without a user's consent, as a revert does, or a deploy that is taken back.
 
+use std::slice;
+
 use palisade_contract::{
     Context, Result,
     harms::{self, Consent},
@@ -15,7 +17,7 @@ pub(crate) fn avoid_harm(
     now: &WorkloadSpec,
     earlier: &mut WorkloadSpec,
 ) -> Result<()> {
-    routing::add_protections(cx, tx, earlier)?;
+    routing::keep_protections(cx, tx, slice::from_ref(now), slice::from_mut(earlier))?;
 
     if let (Some(restored), Some(newest)) = (&mut earlier.backup, &now.backup) {
         restored.keep_at_least(newest);

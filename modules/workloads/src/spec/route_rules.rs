@@ -155,9 +155,9 @@ impl RouteEntry {
         self.forward_auth = newer.forward_auth.clone().or(self.forward_auth.take());
     }
 
-    /// The name of a protection that it would lose if `routes` took its place (`ING-9`).
+    /// The name of a protection that it would lose if `other` took its place (`ING-9`).
     #[must_use]
-    pub fn protection_missing_from(&self, routes: &[Self]) -> Option<&'static str> {
+    pub fn protection_missing_from(&self, other: &Self) -> Option<&'static str> {
         if !self.is_guarded() || palisade_state::planted::named("protection-not-compared") {
             return None;
         }
@@ -169,9 +169,7 @@ impl RouteEntry {
                 route.forward_auth.as_ref().map(|_| "forwardAuth"),
             ]
         };
-        let address = self.address();
-        let kept =
-            routes.iter().find(|route| route.address() == address).map(fields).unwrap_or_default();
+        let kept = fields(other);
         fields(self).into_iter().flatten().find(|field| !kept.contains(&Some(*field)))
     }
 

@@ -185,7 +185,7 @@ impl WorkloadSpec {
 
     /// Takes the protections of a route. If it lacks that address, but would serve it through another route, it gets
     /// the route.
-    pub(crate) fn protect(&mut self, mut route: RouteEntry) {
+    pub fn protect(&mut self, mut route: RouteEntry) {
         if let Some(own) = self.routes.iter_mut().find(|own| own.address() == route.address()) {
             own.protect_as(&route);
             return;

@@ -71,7 +71,14 @@ fn rollbacks(table: &mut Vec<(String, Row)>) {
         let mut row = Row::new();
         for kind in kinds_in_specs() {
             let site = site_for(method, &[spec("v1", Some(kind)), spec("v2", None)]);
-            row.extend(call(&site, method, &in_tenant(&input)));
+            if kind == HarmKind::OpenRoute {
+                site.run(method, &input);
+                assert_eq!(site.specs("ledger")[0]["task"]["command"][0], "v1");
+                assert!(site.damage().is_empty(), "{way}: {:?}", site.damage());
+                row.insert(kind, "avoided");
+            } else {
+                row.extend(call(&site, method, &in_tenant(&input)));
+            }
         }
         table.push((way.to_owned(), row));
     }

@@ -175,10 +175,23 @@ async fn forwarding_headers_are_kept_only_from_a_trusted_proxy() {
         it.trusted_proxies = ["127.0.0.1", "10.0.0.0/8", "edge"].map(String::from).into()
     });
     assert!(proxy.report().problems[0].contains("\"edge\" is ignored"));
+    expected["x-forwarded-for"] = "192.0.2.2, 10.1.1.1, 127.0.0.1".into();
+    expected["x-real-ip"] = "192.0.2.2".into();
+    expected["x-forwarded-proto"] = "https".into();
+    assert_eq!(proxy.request("GET /", "plain.test", SENT).await.seen()["headers"], expected);
+
+    let chosen = "x-forwarded-host: other.test\r\nx-forwarded-prefix: /other\r\n\r\n";
+    let seen = proxy.request("GET /", "plain.test", chosen).await.seen();
+    assert_eq!(seen["headers"]["x-forwarded-host"], "plain.test");
+    assert!(seen["headers"]["x-forwarded-prefix"].is_null());
+
+    proxy.configure(|it| {
+        it.trusted_proxies = ["127.0.0.1", "10.0.0.0/8"].map(String::from).into();
+        it.trusted_headers =
+            ["forwarded", "x-forwarded-for", "x-forwarded-ssl"].map(String::from).into();
+    });
     for (name, value) in [
         ("x-forwarded-for", "192.0.2.1, 192.0.2.2, 10.1.1.1, 127.0.0.1"),
-        ("x-real-ip", "192.0.2.2"),
-        ("x-forwarded-proto", "https"),
         ("x-forwarded-ssl", "on"),
         ("forwarded", "for=192.0.2.9"),
     ] {

@@ -10,7 +10,7 @@ use super::{author, changes, job_of, named, snapshot_url};
 use crate::{
     format::{self, Fields as _},
     links::Links,
-    pages::{app_tiles, apps::progress, protections, snapshot},
+    pages::{app_tiles, apps::progress, maintenance, snapshot},
     people,
     responses::App,
     unfold,
@@ -53,8 +53,8 @@ struct History<'a> {
     jobs: Links<'a>,
     /// By the number of the deploy. A removal has an empty one, and one that cannot be read is absent.
     documents: BTreeMap<u64, Value>,
-    /// The protections that the app's routes have now.
-    protections: Vec<String>,
+    /// The app's routes that are in maintenance now.
+    maintenance: Vec<String>,
 }
 
 pub(super) async fn tab(visit: &Visit, app: &Value, record: &App) -> Markup {
@@ -64,7 +64,7 @@ pub(super) async fn tab(visit: &Visit, app: &Value, record: &App) -> Markup {
         app,
         jobs: Links::check(visit, deploys.iter().map(|deploy| job_of(app, deploy)).collect()).await,
         documents: documents(visit, app).await,
-        protections: present_protections(visit, record).await,
+        maintenance: present_maintenance(visit, record).await,
     };
     let listed = visit.get("apps.snapshots", named(app)).await;
     let snapshots = listed.as_ref().map(|listed| listed.items("/snapshots")).unwrap_or_default();
@@ -99,14 +99,14 @@ async fn documents(visit: &Visit, app: &Value) -> BTreeMap<u64, Value> {
     documents
 }
 
-async fn present_protections(visit: &Visit, app: &App) -> Vec<String> {
+async fn present_maintenance(visit: &Visit, app: &App) -> Vec<String> {
     let mut all = Vec::new();
     for member in app.services() {
         if app.urls.iter().any(|route| route.service == member.service) {
             let input = json!({ "workload": member.name, "tenant": scope::label(&app.tenant) });
             match visit.get("workloads.get", input).await {
-                Ok(workload) => all.extend(protections::of(&workload["spec"])),
-                Err(_) => all.push(format!("any that {} has gained since", member.service)),
+                Ok(workload) => all.extend(maintenance::of(&workload["spec"])),
+                Err(_) => all.push(format!("any route of {}", member.service)),
             }
         }
     }
@@ -197,10 +197,10 @@ impl History<'_> {
             "Roll {} back to deploy {number}? One-off steps do not run, and the data stays as it is.",
             self.app.text("/name")
         );
-        // A document that cannot be read counts as unprotected.
+        // A document that cannot be read counts as one without maintenance.
         let earlier = self.documents.get(&number).map(|document| document.items("/workloads"));
         let question =
-            protections::question(question, &self.protections, earlier.unwrap_or_default());
+            maintenance::question(question, &self.maintenance, earlier.unwrap_or_default());
 
         let mut input = named(self.app);
         input["version"] = number.into();

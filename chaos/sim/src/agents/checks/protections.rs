@@ -82,12 +82,12 @@ impl Protections {
         }
     }
 
-    /// The operator is about to remove the routes, or to roll back to a version that it names.
+    /// The operator is about to remove the routes.
     pub(crate) fn waive(&mut self) {
         self.applying(&[]);
     }
 
-    /// The operator is about to roll back without naming a version. That may bring an earlier list back, but opens nothing.
+    /// The operator is about to roll back. That may bring an earlier list back, but opens nothing.
     pub(crate) fn rolling_back(&mut self) {
         for consent in self.by_path.values_mut() {
             consent.awaited = None;

@@ -30,7 +30,7 @@ use std::{
 
 use futures::FutureExt;
 use palisade_chaos_common::random::Random;
-use palisade_contract::{Code, Principal};
+use palisade_contract::{Code, Principal, harms::HarmKind};
 use serde_json::{Value, json};
 
 pub(crate) use self::specs::{CPU_MILLI, Kind};
@@ -157,6 +157,7 @@ impl Operator {
             name: name.to_owned(),
             client,
             calls: 0,
+            allowed: &[],
         }
     }
 }
@@ -196,6 +197,8 @@ struct Session {
     name: String,
     client: Client,
     calls: u64,
+    /// The harms to which its next calls consent.
+    allowed: &'static [HarmKind],
 }
 
 impl Session {
@@ -221,7 +224,9 @@ impl Session {
         self.calls += 1;
         let key = format!("{}-{}", self.name, self.calls);
         let response = loop {
-            if let Some(response) = self.client.insist(method, &input, &key).await {
+            if let Some(response) =
+                self.client.insist_allowing(self.allowed, method, &input, &key).await
+            {
                 break response;
             }
         };

@@ -4,6 +4,7 @@
 
 use std::time::Duration;
 
+use palisade_contract::harms::HarmKind;
 use serde_json::{Value, json};
 
 use super::{
@@ -90,9 +91,15 @@ fn has_all_routes(fleet: &Fleet, name: &str) -> bool {
 }
 
 impl Site {
+    /// Consents to opening the routes, in the next calls and in the check.
+    fn waive(&mut self) {
+        self.session.allowed = &[HarmKind::OpenRoute];
+        self.session.fleet.checks().protections.waive();
+    }
+
     /// Removes whatever has the routes. A backup may be from the middle of their move.
     async fn start_again(&mut self) {
-        self.session.fleet.checks().protections.waive();
+        self.waive();
         for job in self.session.unfinished_jobs(OWNER, &[APP, self.holder, self.heir]).await {
             self.session.cancel(&job).await;
         }
@@ -123,6 +130,8 @@ impl Site {
             let is_protected = !self.session.one_in(5);
             routes.push(self.route(ADMIN, is_protected));
         }
+        let protects_both = routes.iter().filter(|route| route["allow"].is_array()).count() == 2;
+        self.session.allowed = if protects_both { &[] } else { &[HarmKind::OpenRoute] };
         self.session.fleet.checks().protections.applying(&routes);
         routes
     }
@@ -158,14 +167,13 @@ impl Site {
         false
     }
 
-    /// The input of a rollback, which sometimes names a version in `field`. Records the consent to it.
+    /// The input of a rollback, which sometimes names a version in `field`. It has no consent to open a route.
     fn rollback(&mut self, mut input: Value, field: &str) -> Value {
         if self.session.one_in(3) {
             input[field] = self.session.random.within(1, self.version).into();
-            self.session.fleet.checks().protections.waive();
-        } else {
-            self.session.fleet.checks().protections.rolling_back();
         }
+        self.session.allowed = &[];
+        self.session.fleet.checks().protections.rolling_back();
         input
     }
 
@@ -239,7 +247,7 @@ impl Site {
             self.session.fleet.observe();
         } else {
             // Either of them may have a route that the other does not get.
-            self.session.fleet.checks().protections.waive();
+            self.waive();
         }
 
         if self.session.random.coin() {
@@ -249,7 +257,7 @@ impl Site {
     }
 
     async fn remove_holder(&mut self) {
-        self.session.fleet.checks().protections.waive();
+        self.waive();
         if std::mem::take(&mut self.version) > 0 {
             self.remove(self.holder).await;
         }
@@ -257,6 +265,8 @@ impl Site {
 
     /// Removes a workload, and waits until it is gone.
     async fn remove(&mut self, name: &str) {
+        // After a move that has stalled, the other workload may have only the open route.
+        self.session.allowed = &[HarmKind::OpenRoute];
         self.session.require("workloads.remove", workload(name)).await;
         self.await_removal(name).await;
     }
@@ -285,7 +295,7 @@ impl Site {
         let mut of_web = self.next_routes();
         if self.version == 0 {
             // Taking back a first deploy removes the members with their routes.
-            self.session.fleet.checks().protections.waive();
+            self.waive();
         }
         let of_office = if self.session.one_in(3) { of_web.split_off(1) } else { Vec::new() };
         let web = self.spec("web", program, &of_web);
@@ -309,7 +319,7 @@ impl Site {
     }
 
     async fn down(&mut self) {
-        self.session.fleet.checks().protections.waive();
+        self.waive();
         self.version = 0;
         // It is refused if there is no app.
         let _ = self.session.call("apps.down", app()).await;
