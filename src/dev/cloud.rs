@@ -237,7 +237,9 @@ impl Cloud {
                 continue;
             }
             if is_on && guest.has_joined && guest.process.is_none() {
-                let args = ["agent", "run", "--stop-with-stdin"].map(str::to_owned).into();
+                let args = ["agent", "run", super::start::ALLOW_ROOT, "--stop-with-stdin"]
+                    .map(str::to_owned)
+                    .into();
                 guest.process =
                     Some(Kept::start(self.recipe(id, guest.agent, args), self.tell.clone())?);
             }

@@ -29,7 +29,7 @@ use crate::replica::init::{HEARTBEAT_MS, InitOptions, NODE_LOST_MS, NewReplica, 
 pub(super) const POLL: Duration = Duration::from_millis(15);
 const READY_LIMIT: Duration = Duration::from_secs(60);
 /// Whoever starts a development cluster owns its machine already.
-const ALLOW_ROOT: &str = "--driver-option=process.allowRoot=true";
+pub(super) const ALLOW_ROOT: &str = "--driver-option=process.allowRoot=true";
 /// How long a cluster that is resumed waits for its nodes before it goes on without them.
 const RESUME_NODES_LIMIT: Duration = Duration::from_secs(20);
 /// The shorter limit that applies once an agent has exited unexpectedly.
@@ -101,6 +101,7 @@ pub(super) fn prepare(layout: &Layout, first_port: u16) -> Outcome<PreparedClust
         dir: layout.staging(),
         replicas: (1..=replica_count()).map(replica).collect(),
         context: CONTEXT.to_owned(),
+        has_network: false,
         heartbeat_ms: HEARTBEAT_MS,
         node_lost_ms: NODE_LOST_MS,
     })?;

@@ -214,6 +214,7 @@ fn a_bundle_gets_its_file_and_a_credential(cluster: &Machines) {
         "instances": {"main": {"command": shell("echo ${vault.user} $SECRET >received; exec sleep 300")}},
     });
     fs::create_dir_all(&dir).unwrap();
+    crate::support::share_with_processes(&dir);
     for bundle in [vault, board] {
         cluster.home.write("bundle.json", bundle.to_string());
         cluster.run("bundle apply -f bundle.json").ok();

@@ -56,6 +56,7 @@ fn events_go_to_a_file_usage_is_reported_and_a_node_builds_twice_at_once() {
     run(&dev, "node set node-1 --build-slots 2").ok();
     let meeting = dev.home.path().join("meeting");
     fs::create_dir(&meeting).unwrap();
+    crate::support::share_with_processes(&meeting);
     let script = format!(
         "cd {}; mktemp -p .; until [ $(ls | wc -l) = 2 ]; do sleep 0.1; done",
         meeting.display()

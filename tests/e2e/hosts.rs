@@ -48,6 +48,7 @@ impl Node {
         command.args(["--ipc", "--mount", "sh", "-c", ENTER, name, BINARY, "agent", "run"]);
         command
             .args(["--data-dir", name, "--allow-host-config", kinds])
+            .args(["--driver-option", "process.allowRoot=true"])
             .current_dir(cluster.home.path());
         command
             .env("PALISADE_DOCKER_SOCKET", "off")
@@ -115,7 +116,7 @@ fn a_pool_configures_its_hosts_in_waves_and_puts_everything_back() {
     drop(first);
     let first = Node::start(&cluster, "n1", all);
     run(&cluster, "host-config retry default").ok();
-    let spec = "{name: look, steps: [{name: a, task: {command: [cat, /proc/sys/kernel/msgmax, /etc/opt/motd]}}]}";
+    let spec = "{name: look, steps: [{name: a, task: {command: [cat, /proc/sys/kernel/msgmax, /etc/opt/motd], user: root}}]}";
     home.write("job.yaml", spec);
     let job = run(&cluster, "-o json job submit -f job.yaml").json();
     assert!(

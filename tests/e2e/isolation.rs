@@ -63,7 +63,7 @@ fn a_tenant_runs_as_its_own_user_unless_a_cluster_admin_allows_otherwise() {
         assert_eq!(who(&dev, name), format!("{uid} {uid} NoNewPrivs: 1"));
     }
     apply(&dev, "plain", "", "", &[]).ok();
-    assert!(who(&dev, "plain").starts_with("0 "));
+    assert!(who(&dev, "plain").starts_with("65530 65530 "));
     only_its_own_files_are_readable(&dev, acme);
 
     // A running process keeps its user until it restarts.
@@ -72,7 +72,7 @@ fn a_tenant_runs_as_its_own_user_unless_a_cluster_admin_allows_otherwise() {
     assert!((off.stdout + &off.stderr).contains("until they restart"));
     assert_eq!(pid(&dev, "web"), before);
     dev.palisade(&["workload", "restart", "web"]).ok();
-    until("the agent's user", || who(&dev, "web").starts_with("0 ").then_some(()));
+    until("the default user", || who(&dev, "web").starts_with("65530 ").then_some(()));
 
     // A stored `user: root` does not outlast the permission.
     apply(&dev, "admin", "acme", "root", &[]).ok();
@@ -82,6 +82,21 @@ fn a_tenant_runs_as_its_own_user_unless_a_cluster_admin_allows_otherwise() {
     dev.palisade(&["workload", "restart", "admin"]).ok();
     let isolated = format!("{acme} {acme} NoNewPrivs: 1");
     until("the tenant's user", || (who(&dev, "admin") == isolated).then_some(()));
+}
+
+#[test]
+fn a_process_reaches_only_its_own_files_below_a_closed_directory() {
+    if !rustix::process::geteuid().is_root() {
+        return skip(Need::Root);
+    }
+    let dev = Dev::small();
+    let note = dev.home.write("note", "private");
+    fs::set_permissions(dev.home.path(), fs::Permissions::from_mode(0o700)).unwrap();
+
+    apply(&dev, "plain", "", "", &[]).ok();
+    assert!(who(&dev, "plain").starts_with("65530 "));
+    dev.palisade(&["instance", "exec", "plain-1", "--", "cat", "conf/private"]).ok();
+    dev.palisade(&["instance", "exec", "plain-1", "--", "cat", note.to_str().unwrap()]).ends(1);
 }
 
 fn only_its_own_files_are_readable(dev: &Dev, uid: u64) {

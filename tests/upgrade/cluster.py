@@ -77,7 +77,9 @@ class Cluster:
         shutil.copy(old, home / "bin/old")
         shutil.copy(new, home / "bin/new")
         # The instances of an isolated tenant run as its own user, and also append to `starts`.
-        home.chmod(0o711)
+        # Processes that the new release has admitted run as the user 65530, and create files here.
+        shutil.chown(home, group=65530)
+        home.chmod(0o771)
         (home / "starts").touch()
         (home / "starts").chmod(0o666)
         self.cli("old", "init", "--dir", ".init", "--replica", f"1={self.address(1)}")

@@ -91,6 +91,8 @@ class Lifecycle:
         self.until_history("store", ["1", "2", "3"])
         self.cluster.cli("new", "instance", "start", "paused-1")
         self.until_history("paused", ["1", "1"])
+        # It is a new workload, so it is not root. It still gets the files that root wrote to its volume.
+        (self.cluster.home / "detached.history").unlink()
         self.apply("detached", "2")
         self.until_history("detached", ["1", "2"])
 

@@ -19,7 +19,7 @@ use sha2::{Digest, Sha256};
 use crate::{
     driver::{
         InstanceDir, LaunchError, Problem, RunConfig, RunState, User, exec_problem, given_secrets,
-        isolated_uid, lookup_user, not_enterable, read_json, resolve_command,
+        is_default_user, isolated_uid, lookup_user, not_enterable, read_json, resolve_command,
     },
     system::{
         cgroup::{Cgroup, Limits, oom_kills},
@@ -94,6 +94,16 @@ pub(super) fn spawn_command(dir: &InstanceDir, argv: &[OsString]) -> Result<u32,
 /// Why the program could not be executed. This process has the workload's user already, so it sees
 /// what that user may not enter.
 pub(super) fn refused(config: &RunConfig, file: &Path, error: &io::Error) -> Problem {
+    // Both were there before `passage` covered a closed directory above them.
+    let covered = [config.working_dir.as_path(), file].into_iter().find(|path| !path.exists());
+    if let Some(path) = covered.filter(|_| is_default_user(&config.user)) {
+        let why = format!(
+            "the user `{}` cannot enter a directory above {}; move it, or set task.user",
+            config.user,
+            path.display()
+        );
+        return Problem::new("DIRECTORY_NOT_ENTERABLE", why);
+    }
     if error.kind() != io::ErrorKind::PermissionDenied {
         return exec_problem(file, error);
     }

@@ -300,6 +300,21 @@ impl Bench {
         palisade_state::Store::view(&*self.store)
     }
 
+    /// Makes changes while a replica runs 0.7.0, so that they are stored as that release stores them.
+    pub fn before_upgrade(&self, change: impl FnOnce()) {
+        use palisade_state::command::{Kind, ReplicaReport};
+
+        let report = |version: &str| {
+            let format_max = self.view().format();
+            let version = version.to_owned();
+            let report = ReplicaReport { replica: 1, format_max, version, ..Default::default() };
+            self.store.apply(Kind::Report(report).into()).expect("a report");
+        };
+        report("0.7.0");
+        change();
+        report(env!("CARGO_PKG_VERSION"));
+    }
+
     /// A ready node of pool `default` with so many threads and bytes; ports 20000 to 20099.
     pub fn node(&self, name: &str, cpu_milli: u64, memory_bytes: u64) -> NodeId {
         let node = Node {

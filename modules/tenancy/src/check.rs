@@ -58,7 +58,10 @@ fn not_isolated(view: &View, all: &[TenantRow], found: &mut Vec<Finding>) -> Res
         found.push(finding(
             "tenancy.not-isolated",
             Severity::Warning,
-            format!("tenants can run processes as root on nodes: {}", named(names.iter().copied())),
+            format!(
+                "tenants can run processes as each other's users: {}",
+                named(names.iter().copied())
+            ),
             "run `palisade tenant set-isolation NAME on`, then restart the tenant's \
              workloads; `off` keeps the current behaviour and ends this warning",
             names.len(),
@@ -68,7 +71,7 @@ fn not_isolated(view: &View, all: &[TenantRow], found: &mut Vec<Finding>) -> Res
         found.push(finding(
             "tenancy.default-isolation",
             Severity::Info,
-            "new tenants are not isolated: they can run processes as root on nodes".to_owned(),
+            "new tenants are not isolated: they can run processes as each other's users".to_owned(),
             "run `palisade tenant set-default-isolation on`",
             1,
         ));

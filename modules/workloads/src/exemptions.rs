@@ -90,8 +90,7 @@ fn in_effect(cx: &Context, view: &View, spec: &WorkloadSpec) -> Result<Vec<&'sta
         kept.push("no limits");
     }
 
-    let strict = WorkloadSpec { exemptions: Some(BTreeSet::new()), ..spec.clone() };
-    if strict.settings() != spec.settings() {
+    if spec.is_exempt(Exemption::NodePorts) && !spec.route_only_ports().is_empty() {
         kept.push("open ports");
     }
     Ok(kept)

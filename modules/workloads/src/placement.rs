@@ -4,7 +4,8 @@ use palisade_capacity::{
     pools::TenantRights,
     service::{Groups, Pools},
 };
-use palisade_contract::{Context, Problems, Result};
+use palisade_contract::{Context, Problems, Result, release::cluster_runs_present};
+use palisade_node_config::reach;
 use palisade_state::View;
 
 use crate::{
@@ -32,7 +33,7 @@ impl Groups for Named {
 
 /// Refuses a spec without the limits that its tenant requires, and what the policy of its pool does not allow tenants.
 pub(crate) fn check_policy(cx: &Context, view: &View, spec: &WorkloadSpec) -> Result<()> {
-    crate::tenant_limits::require(view, &spec.tenant, &spec.resources)?;
+    crate::tenant_limits::require(view, spec)?;
     if let Some(backup) = spec.backup.as_ref().filter(|backup| backup.is_enabled()) {
         cx.service::<dyn palisade_instances::upkeep::VolumeJobs>()?
             .check_store(view, backup.store.as_deref())?;
@@ -58,14 +59,8 @@ fn check_rights(
     problems: &mut Problems,
 ) -> Result<()> {
     let pool = cx.service::<dyn Pools>()?.pool(view, &spec.pool)?;
-    let TenantRights {
-        run_as_root,
-        process_driver,
-        host_paths,
-        privileged_ports,
-        max_priority,
-        ..
-    } = pool.map(|pool| pool.policy.tenants).unwrap_or_default();
+    let rights = pool.map(|pool| pool.policy.tenants).unwrap_or_default();
+    let TenantRights { run_as_root, host_paths, privileged_ports, max_priority, .. } = rights;
 
     if tenancy::has_foreign_user(cx, view, spec)? {
         problems
@@ -81,15 +76,20 @@ fn check_rights(
     let mut refuse = |at: String, what: &str| {
         problems.add(at, format!("pool {} does not allow tenants {what}", spec.pool));
     };
-    if !process_driver && spec.driver == "process" {
-        refuse("/driver".to_owned(), "the process driver; set task.image");
+    if !rights.allows_driver(&spec.driver, cluster_runs_present(view)) {
+        let fix = match spec.driver.as_str() {
+            "process" => "set task.image",
+            _ => "a cluster-admin can list it in tenants.drivers of the pool's policy",
+        };
+        refuse("/driver".to_owned(), &format!("the {} driver; {fix}", spec.driver));
     }
 
     let host_mount = spec.task.mounts.iter().position(|mount| mount.host_path.is_some());
     if !run_as_root {
         let user = tenancy::user(cx, view, spec)?;
+        let user = user.strip_prefix(palisade_node_config::user::CHECKED_PREFIX).unwrap_or(&user);
         let name = user.split(':').next().unwrap_or_default();
-        if name.is_empty() || name == "root" || name.trim().parse::<i64>() == Ok(0) {
+        if name.is_empty() || reach::is_root(&user) {
             refuse("/task/user".to_owned(), "to run as root; name another user");
         } else if host_mount.is_some() && !user.split(':').all(|id| id.parse::<u32>().is_ok()) {
             // The image decides which id a name has, so it could be root's or another tenant's.
@@ -98,7 +98,7 @@ fn check_rights(
                 "to mount paths of the node as a named user; give a numeric ID",
             );
         }
-        for field in spec.task.container.privileges() {
+        for field in spec.privileges() {
             refuse(format!("/task/container/{field}"), "privileges of the node");
         }
     }

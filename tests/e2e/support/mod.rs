@@ -72,9 +72,21 @@ pub struct Home {
     pub environment: Vec<(&'static str, String)>,
 }
 
+/// Lets the processes that name no user create files in a directory, through which they tell a test what they do.
+pub fn share_with_processes(dir: &Path) {
+    use std::os::unix::fs::{PermissionsExt, chown};
+
+    // Under any other user, they run as the test does.
+    if rustix::process::geteuid().is_root() {
+        chown(dir, None, Some(palisade_node_config::user::DEFAULT_UID)).unwrap();
+        std::fs::set_permissions(dir, std::fs::Permissions::from_mode(0o775)).unwrap();
+    }
+}
+
 impl Home {
     pub fn new() -> Self {
         let dir = tempfile::Builder::new().prefix("palisade-e2e-").tempdir().unwrap();
+        share_with_processes(dir.path());
         Self { dir, engine: "off".into(), environment: Vec::new() }
     }
 

@@ -177,7 +177,10 @@ pub(super) fn tasks_to_wire((spec, options, assigned): Source<'_>) -> Vec<wire::
 fn label_checked_user(task: &mut wire::InstanceSpec) {
     use palisade_node_config::user::{CHECKED_LABEL, CHECKED_PREFIX};
 
-    if let Some(named) = task.user.strip_prefix(CHECKED_PREFIX) {
+    // In a container's spec, the prefix would be the caller's own text, behind which no rule has seen the user.
+    if palisade_node_config::wire::driver(&task.driver) == "process"
+        && let Some(named) = task.user.strip_prefix(CHECKED_PREFIX)
+    {
         task.user = named.to_owned();
         task.labels.insert(CHECKED_LABEL.to_owned(), String::new());
     }

@@ -8,6 +8,7 @@ mod commands;
 mod copies;
 mod data;
 mod deploys;
+mod exemptions;
 mod going_back;
 mod history;
 mod image_data;

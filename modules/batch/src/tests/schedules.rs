@@ -35,6 +35,36 @@ fn each_due_time_runs_once_while_leaders_are_killed() {
 }
 
 #[test]
+fn an_earlier_schedule_keeps_root_and_a_new_one_cannot_claim_it() {
+    use palisade_workloads::spec::Exemption;
+
+    let (world, daily) = (World::new(&["a"]), json!({"cron": "@daily"}));
+    world.bench.before_upgrade(|| drop(world.call("schedules.apply", pipeline("true", &daily))));
+    world.call("schedules.apply", pipeline("false", &daily));
+    let mut new = pipeline("true", &daily);
+    new["name"] = json!("q");
+    new["steps"][0]["exemptions"] = json!(["root"]);
+    world.call("schedules.apply", new);
+
+    let tasks = crate::scheduled_tasks(&world.bench.view()).unwrap();
+    let kept = Vec::from_iter(tasks.iter().map(|(_, task)| task.is_exempt(Exemption::Root)));
+    assert_eq!(kept, [true, false], "EXEMPT-1");
+}
+
+#[test]
+fn a_pipeline_gets_no_exemption_from_the_name_of_a_schedule() {
+    let (world, daily) = (World::new(&["a"]), json!({"cron": "@daily"}));
+    world.bench.before_upgrade(|| drop(world.call("schedules.apply", pipeline("true", &daily))));
+
+    let jobs = world.bench.context.service::<palisade_jobs::Jobs>().unwrap();
+    for (program, expected) in [("true", Value::Null), ("false", json!([]))] {
+        let job = world.submit("jobs.run", pipeline(program, &Value::Null));
+        let (data, _) = jobs.plan(&world.bench.view(), &job).unwrap();
+        assert_eq!(data["steps"][0]["exemptions"], expected, "EXEMPT-1: {program}");
+    }
+}
+
+#[test]
 fn a_schedule_counts_as_a_user_of_its_secrets() {
     use palisade_contract::{Module, SecretRef};
     let world = scheduled("true", &json!({"cron": "@daily"}));

@@ -9,6 +9,7 @@ mod companions;
 mod containers;
 mod costs;
 mod disconnect;
+mod exemptions;
 mod finished;
 mod going_back;
 mod host_paths;

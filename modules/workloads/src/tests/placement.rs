@@ -200,15 +200,43 @@ fn the_policy_of_a_pool_limits_tenants_but_lets_them_stop() {
     let rights = json!({"runAsRoot": false, "processDriver": false, "maxPriority": 1});
     world.call("pools.apply", json!({"name": "default", "policy": {"tenants": rights}})).unwrap();
     let refusal = world.refusal(&with(spec, &json!({"count": 3})));
-    for pointer in ["/driver", "/task/user", "/priority"] {
+    for pointer in ["/driver", "/priority"] {
         assert!(refusal.contains(pointer), "{refusal}");
     }
+    assert!(!refusal.contains("/task/user"), "the default user is not root: {refusal}");
+    let as_root = json!({"tenant": "red", "task": {"command": ["server"], "user": "root"}});
+    assert!(world.refusal(&with(web(1), &as_root)).contains("/task/user"));
     world.call("workloads.stop", json!({"workload": "web", "tenant": "red"})).unwrap();
     world.apply(with(web(1), &json!({"name": "of-the-cluster"})));
 }
 
 fn allow_tenants(world: &World, rights: &Value) {
     world.call("pools.apply", json!({"name": "default", "policy": {"tenants": rights}})).unwrap();
+}
+
+#[test]
+fn a_tenant_gets_only_the_listed_drivers() {
+    let world = World::new(&["a"]);
+    let on = |driver: &str| with(web(0), &json!({"tenant": "red", "driver": driver}));
+    allow_tenants(&world, &json!({"processDriver": false}));
+    assert!(world.refusal(&on("firecracker")).contains("tenants.drivers"));
+
+    allow_tenants(&world, &json!({"drivers": ["firecracker"]}));
+    for driver in ["process", "wasmtime"] {
+        assert!(world.refusal(&on(driver)).contains(&format!("the {driver} driver")));
+    }
+    world.apply(on("firecracker"));
+}
+
+#[test]
+fn a_pool_without_root_refuses_a_process_that_names_it() {
+    let world = World::new(&["a"]);
+    allow_tenants(&world, &json!({"runAsRoot": false}));
+    for user in ["root", "0", "0:5"] {
+        let task = json!({"command": ["x"], "user": user});
+        let refusal = world.refusal(&with(web(1), &json!({"tenant": "red", "task": task})));
+        assert!(refusal.contains("to run as root"), "{refusal}");
+    }
 }
 
 #[test]
