@@ -6,6 +6,7 @@
 //! - `RES-2` The new cluster has a different id and a higher epoch: it refuses replicas of the old one, and its fences
 //!   outrank theirs.
 //! - `RES-3` No session or expired token of the backup works in it, and no access that a given newer state has revoked.
+//!   Unless that is the cluster's last state, the other credentials are suspended.
 
 use std::path::{Path, PathBuf};
 
@@ -213,7 +214,7 @@ fn unlock<'a>(
     Ok(Some((key, file)))
 }
 
-/// [`restore`], from a backup that is already open. It also returns what it has revoked or changed.
+/// [`restore`], from a backup that is already open. It also returns what it has revoked, suspended or changed.
 pub(crate) fn restore_from<E: std::error::Error + Send + Sync + 'static>(
     mut reader: BackupReader,
     options: &RestoreOptions,

@@ -250,6 +250,7 @@ fn a_replacement_is_held_up_by_a_voter_that_is_away_and_a_backup_and_a_new_repli
     let key = all.dir(0).join("pki/backup.key");
     let mut args = vec!["cluster", "restore", "middle.backup", "--dir", "restored", "--key"];
     args.push(key.to_str().unwrap());
+    args.extend(["--as", "test", "--replace-context"]);
     let named = all.named(3);
     args.extend(named.iter().map(String::as_str));
     all.home.palisade(&args).ok();

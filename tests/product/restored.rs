@@ -184,15 +184,57 @@ fn access_that_has_ended_since_the_backup_does_not_return() {
     later.done(&admin(), "apiTokens.revoke", &json!({"token": "revoked"}));
     later.done(&admin(), "principals.update", &json!({"principal": "disabled", "disabled": true}));
     later.done(&admin(), "roleBindings.remove", &json!({"binding": "unbound.viewer"}));
-    for (trust, wanted) in [
-        (Trust::Backup, [true; 4]),
-        (Trust::Newer(&later.view()), [true, false, false, false]),
-        (Trust::Nothing, [false; 4]),
-    ] {
-        revoke(&world, trust);
-        let may = callers
-            .each_ref()
-            .map(|one| world.call(one, "workloads.list", &json!({}), false).is_ok());
-        assert_eq!(may, wanted);
-    }
+    let may = || {
+        callers.each_ref().map(|one| world.call(one, "workloads.list", &json!({}), false).is_ok())
+    };
+    let keep = || world.done(&admin(), "auth.keep", &json!({"restored": true}));
+
+    revoke(&world, Trust::Backup);
+    assert_eq!(may(), [false; 4]);
+    keep();
+    assert_eq!(may(), [true; 4]);
+
+    revoke(&world, Trust::NewerBackup(&later.view()));
+    assert_eq!(may(), [false; 4]);
+    keep();
+    assert_eq!(may(), [true, false, false, false]);
+
+    revoke(&world, Trust::LastState(&later.view()));
+    assert_eq!(may(), [true, false, false, false]);
+
+    revoke(&world, Trust::Nothing);
+    keep();
+    assert_eq!(may(), [false; 4]);
+}
+
+/// `IAM-14`
+#[test]
+fn the_tokens_of_an_admin_who_has_left_since_the_backup_stay_suspended() {
+    let [(world, join_token), (later, _)] = [(); 2].map(|()| {
+        let mut world = World::new();
+        world.token("other", "cluster-admin", "");
+        world.done(&admin(), "principals.create", &json!({"name": "leaver"}));
+        let binding = json!({"principal": "leaver", "role": "cluster-admin"});
+        world.done(&admin(), "roleBindings.create", &binding);
+        let (leaver, _) = world.principals_token("leaver");
+        let input = json!({"secretSha256": "a".repeat(64)});
+        let join_token = world.done(&leaver, "joinTokens.create", &input)["id"].clone();
+        (world, format!("join-token/{}", join_token.as_str().unwrap()))
+    });
+    let status = |world: &World| {
+        let listed = world.done(&admin(), "joinTokens.list", &json!({}));
+        listed.get("items").unwrap_or(&listed)[0]["status"].clone()
+    };
+
+    let leaver = json!({"principal": "leaver"});
+    let planned = later.call(&admin(), "principals.remove", &leaver, true).unwrap();
+    assert_eq!(planned["suspendedTokens"], json!([join_token]));
+    assert_eq!(status(&later), "active");
+    later.done(&admin(), "principals.remove", &leaver);
+
+    revoke(&world, Trust::LastState(&later.view()));
+    world.done(&admin(), "auth.keep", &json!({"restored": true}));
+    assert_eq!(status(&world), "suspended");
+    world.done(&admin(), "auth.keep", &json!({"credentials": [join_token]}));
+    assert_eq!(status(&world), "active");
 }

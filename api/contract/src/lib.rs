@@ -60,6 +60,7 @@ pub mod scope;
 pub mod secrets;
 mod services;
 pub mod standby;
+pub mod suspension;
 pub mod tenants;
 pub mod time;
 pub mod uploads;

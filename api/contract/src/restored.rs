@@ -8,23 +8,34 @@ use crate::Result;
 #[derive(Clone, Copy)]
 #[non_exhaustive]
 pub enum Trust<'a> {
-    /// All but sessions and expired tokens.
+    /// Unknown. Sessions and expired tokens end, and the other credentials are suspended.
     Backup,
-    /// Of that, what this later state of the cluster still allows.
-    Newer(&'a View),
+    /// What this later backup has revoked ends too. The rest is suspended, because more may have been revoked since.
+    NewerBackup(&'a View),
+    /// What the cluster's last state still allows.
+    LastState(&'a View),
     /// None.
     Nothing,
 }
 
-impl Trust<'_> {
-    /// Whether a credential stays valid. `is_in` says whether a state accepts it.
+impl<'a> Trust<'a> {
+    /// The later state of the cluster, if one is known.
+    #[must_use]
+    pub fn newer(self) -> Option<&'a View> {
+        match self {
+            Self::NewerBackup(view) | Self::LastState(view) => Some(view),
+            Self::Backup | Self::Nothing => None,
+        }
+    }
+
+    /// Whether a credential escapes revocation. `is_in` says whether a state accepts it.
     ///
     /// # Errors
     /// Those of `is_in`.
     pub fn keeps(self, is_in: impl FnOnce(&View) -> Result<bool>) -> Result<bool> {
         match self {
             Self::Backup => Ok(true),
-            Self::Newer(view) => is_in(view),
+            Self::NewerBackup(view) | Self::LastState(view) => is_in(view),
             Self::Nothing => Ok(false),
         }
     }

@@ -162,7 +162,7 @@ impl View for ApiTokens {
     const KIND: &'static str = "api-token";
 
     fn has_left_its_name(token: &Value) -> bool {
-        text(token, "/status") != Some("active")
+        !matches!(text(token, "/status"), Some("active" | "suspended"))
     }
 
     fn table(tokens: &[Value], _wide: bool) -> Table {

@@ -1,11 +1,12 @@
-//! `palisade auth`: the caller's identity and permissions.
+//! `palisade auth`: the caller's identity and permissions, and suspended credentials.
 
 mod can_i;
+mod keep;
 
 use clap::Subcommand;
 use palisade_client::{BASE, Call};
 
-use self::can_i::CanI;
+use self::{can_i::CanI, keep::Keep};
 use super::api_token::held;
 use crate::{
     Session,
@@ -25,13 +26,20 @@ enum AuthVerb {
     Whoami,
     /// Check whether you have a permission; exit code 5 if not
     CanI(CanI),
+    /// Keep suspended credentials, or adopt tokens that someone else created
+    Keep(Keep),
 }
 
 impl Auth {
     pub(super) async fn run(self, session: &Session) -> Outcome {
-        if let AuthVerb::CanI(asked) = self.verb {
-            return asked.run(session).await;
+        match self.verb {
+            AuthVerb::CanI(asked) => asked.run(session).await,
+            AuthVerb::Keep(keep) => keep.run(session).await,
+            AuthVerb::Whoami => Self::whoami(session).await,
         }
+    }
+
+    async fn whoami(session: &Session) -> Outcome {
         let me = session.client()?.call(Call::get(format!("{BASE}/auth/whoami"))).await?.body;
         match session.format() {
             Format::Table | Format::Wide => {

@@ -120,7 +120,7 @@ pub enum Command {
     /// Manage saved cluster connections
     #[command(visible_alias = "contexts")]
     Context(context::Context),
-    /// Check your identity and permissions
+    /// Check your identity and permissions, and keep suspended credentials
     Auth(auth::Auth),
     /// Check the cluster for problems
     Doctor(doctor::Doctor),

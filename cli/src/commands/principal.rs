@@ -57,11 +57,11 @@ enum Verb {
     Enrol(Enrol),
     /// Issue a client certificate and enrol its key; run this on a replica's machine
     Certify(Certify),
-    /// Disable principals and close their watches
+    /// Disable principals, close their watches, and suspend the tokens that they created
     Disable(Change),
     /// Enable principals that were disabled
     Enable(Change),
-    /// Remove principals and their bindings, and revoke their tokens
+    /// Remove principals and their bindings, revoke their tokens, and suspend those that they created
     #[command(visible_alias = "remove")]
     Rm(Change),
 }
@@ -165,8 +165,26 @@ impl Change {
             };
             let answer = client.call(call.dry_run(self.dry_run)).await?;
             print_change::<Principals>(session, &answer.body, principal, done, self.dry_run)?;
+            self.say_tokens(&answer.body);
         }
         Ok(())
+    }
+
+    /// Reports what becomes of the tokens that the principal created.
+    fn say_tokens(&self, record: &Value) {
+        let note = if self.dry_run { " (dry run)" } else { "" };
+        for token in record["suspendedTokens"].as_array().into_iter().flatten() {
+            let name = cell(token, "");
+            output::say(format!(
+                "{name} suspended{note}; to adopt it, run `palisade auth keep {name}`"
+            ));
+        }
+        if let Some(name) = text(record, "/lastAdminToken") {
+            output::say(format!(
+                "api-token/{name} stays valid, because it is the last cluster-admin token; create another, and \
+                 then run `palisade api-token rm {name}`"
+            ));
+        }
     }
 }
 

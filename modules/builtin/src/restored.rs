@@ -18,6 +18,9 @@ use palisade_state::{Tx, View};
 /// Records of one transaction, few enough that large ones fit.
 const BATCH: usize = 10;
 
+const HOW_TO_KEEP: &str = "once the cluster runs, use the new context to revoke again what you revoked after the backup, \
+    and keep the rest with `palisade auth keep --restored`";
+
 /// Commits a transaction, and returns the state after it.
 pub type Commit<'a> = &'a mut dyn FnMut(Tx) -> Result<View>;
 
@@ -135,8 +138,9 @@ pub fn rebuild(
     Ok(notes)
 }
 
-/// Ends the access in `backup` that `trust` does not cover at the wall-clock time `now_ms`. `view` is the restored state,
-/// which may have a new admin token. Returns a line for each change.
+/// Ends or suspends the access in `backup` that `trust` does not cover at the wall-clock time `now_ms`. `view` is the
+/// restored state, which may have a new admin token. Returns a line for each change, and one that says how to undo
+/// suspensions.
 ///
 /// # Errors
 /// A record cannot be read, or a commit fails.
@@ -153,5 +157,11 @@ pub fn revoke(
     all.extend(palisade_inventory::revocations(backup, trust, now_ms)?);
     all.extend(palisade_pki::revocations(backup, trust)?);
     each(&all, (&mut view, commit), |tx, one| one.apply(tx))?;
-    Ok(all.into_iter().map(|one| one.summary).filter(|line| !line.is_empty()).collect())
+
+    let suspensions = palisade_iam::suspensions(backup, &view, trust)?;
+    each(&suspensions, (&mut view, commit), |tx, one| one.apply(tx))?;
+    let advice = (!suspensions.is_empty()).then(|| HOW_TO_KEEP.to_owned());
+
+    let summaries = all.into_iter().chain(suspensions).map(|one| one.summary);
+    Ok(summaries.chain(advice).filter(|line| !line.is_empty()).collect())
 }

@@ -55,7 +55,7 @@ fn by_token(view: &View, tokens: &Decoded<TokenRow>, uses: &Uses, text: &str) ->
     let equal: bool = presented.ct_eq(&wanted).into();
     let clock = view.clock();
     let row =
-        row.filter(|row| readable && equal && row.is_valid(clock.now_ms)).ok_or_else(refused)?;
+        row.filter(|row| readable && equal && !row.has_ended(clock.now_ms)).ok_or_else(refused)?;
     // IAM-10
     if is_session && sessions::grants(view, &row.principal)?.is_empty() {
         return Err(refused());
@@ -70,6 +70,9 @@ fn by_token(view: &View, tokens: &Decoded<TokenRow>, uses: &Uses, text: &str) ->
         let of = PRINCIPALS.get(view, &row.principal)?.map(|found| found.value);
         principal_of(view, of.filter(|of| !of.disabled).ok_or_else(refused)?)?
     };
+    if let Some(suspension) = &row.suspended {
+        return Err(suspension.refusal(&format!("api-token/{}", row.name)));
+    }
     uses.note(&row.id, clock.wall_ms);
     Ok(principal)
 }
@@ -84,7 +87,10 @@ fn by_certificate(view: &View, uri: &str, key: &str) -> Result<Principal> {
         .filter(|name| palisade_contract::id::is_name(name))
         .ok_or_else(refused)?;
     match PRINCIPALS.get(view, &name.to_owned())?.map(|found| found.value) {
-        Some(row) if !row.disabled && row.accepts(key) => principal_of(view, row),
+        Some(row) if !row.disabled && row.accepts(key) => match &row.suspended {
+            Some(suspension) => Err(suspension.refusal(&format!("principal/{name}"))),
+            None => principal_of(view, row),
+        },
         None if name == ADMIN => principal_of(view, PrincipalRow::admin()),
         _ => Err(refused()),
     }

@@ -63,17 +63,26 @@ pub(crate) fn is_one(tx: &mut Tx, token: &TokenRow, life_ms: u64) -> Result<bool
     Ok(administrates(token, of, is_bound))
 }
 
-/// Rejects a transaction that removes the last admin access. `what` describes the removal. Everything checked joins the
-/// read set, so two concurrent changes cannot each rely on the access that the other removes.
-pub(crate) fn keep_one(tx: &mut Tx, what: &str) -> Result<()> {
+/// Whether a token other than `except` gives lasting admin access after this transaction's writes. Everything checked
+/// joins the read set, so two concurrent changes cannot each rely on the access that the other removes.
+pub(crate) fn has_one(tx: &mut Tx, except: Option<&str>) -> Result<bool> {
     // The CA's key restores access only through the principal `admin`.
     let is_closed = tx
         .get(&PRINCIPALS, &ADMIN.to_owned())?
         .is_some_and(|row| row.disabled || row.keys.is_some());
-    for (_, token) in tx.scan(&API_TOKENS, &[])? {
-        if is_one(tx, &token, if is_closed { u64::MAX } else { LIFE_MS_MIN })? {
-            return Ok(());
+    let life_ms = if is_closed { u64::MAX } else { LIFE_MS_MIN };
+    for (id, token) in tx.scan(&API_TOKENS, &[])? {
+        if except != Some(id.as_str()) && is_one(tx, &token, life_ms)? {
+            return Ok(true);
         }
+    }
+    Ok(false)
+}
+
+/// Rejects a transaction that removes the last admin access. `what` describes the removal.
+pub(crate) fn keep_one(tx: &mut Tx, what: &str) -> Result<()> {
+    if has_one(tx, None)? {
+        return Ok(());
     }
     let detail = format!(
         "{what} provides the last cluster-admin access; without it nobody could create another credential"

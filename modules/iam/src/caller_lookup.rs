@@ -12,8 +12,8 @@ use crate::{
     sessions::{GRANTS, SIGNINS},
 };
 
-const TOKEN: &str = "token/";
-const USER: &str = "user/";
+pub(crate) const TOKEN: &str = "token/";
+pub(crate) const USER: &str = "user/";
 /// The maximum number of creators found for one principal. Real chains are short; this guarantees that the search ends.
 pub(crate) const MAKERS_MAX: usize = 200;
 
@@ -37,7 +37,7 @@ pub(crate) fn standing(tx: &mut Tx, name: &str) -> Result<Principal> {
     if let Some(id) = name.strip_prefix(TOKEN) {
         let now_ms = tx.view().clock().now_ms;
         let row = tx.get(&API_TOKENS, &id.to_owned())?;
-        let row = row.filter(|row| row.principal.is_empty() && row.is_valid(now_ms));
+        let row = row.filter(|row| row.principal.is_empty() && row.has_standing(now_ms));
         return row.map(of_token).ok_or_else(|| gone(name));
     }
     let user = name.strip_prefix(USER).ok_or_else(|| gone(name))?;
@@ -74,7 +74,7 @@ pub(crate) fn able(view: &View, action: &str, resource: &Resource) -> Result<Vec
     let now_ms = view.clock().now_ms;
     let mut known = vec![];
     for (_, found) in API_TOKENS.all(view)? {
-        if found.value.principal.is_empty() && found.value.is_valid(now_ms) {
+        if found.value.principal.is_empty() && found.value.has_standing(now_ms) {
             known.push(of_token(found.value));
         }
     }

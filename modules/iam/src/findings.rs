@@ -1,16 +1,21 @@
 //! Findings about access control that an operator can fix.
 
-use palisade_contract::{Finding, Result, Severity};
-use palisade_state::View;
+use std::collections::BTreeMap;
 
-use crate::{admin_access, catalogue::Catalogue, records::CUSTOM_ROLES};
+use palisade_contract::{Finding, Result, Severity, suspension::Suspension};
+use palisade_state::{Tx, View};
+
+use crate::{admin_access, catalogue::Catalogue, records::CUSTOM_ROLES, suspension::Credential};
 
 /// How long before the last admin access expires to warn about it, in logical milliseconds.
 const EXPIRING_MS: u64 = 7 * 24 * 60 * 60 * 1000;
+/// How many suspended credentials one finding names.
+const NAMES_MAX: usize = 20;
 
 /// All findings.
 pub(crate) fn all(catalogue: &Catalogue, view: &View) -> Result<Vec<Finding>> {
     let mut all = admins(view)?;
+    all.extend(suspended(view)?);
     all.extend(roles(catalogue, view)?);
     Ok(all)
 }
@@ -44,6 +49,39 @@ fn admins(view: &View) -> Result<Vec<Finding>> {
         )],
         _ => vec![],
     })
+}
+
+/// One finding for each cause of a suspension.
+fn suspended(view: &View) -> Result<Vec<Finding>> {
+    let mut by_cause = BTreeMap::<Suspension, Vec<String>>::new();
+    for credential in Credential::all(&mut Tx::new(view.clone()))? {
+        if let Some(cause) = credential.suspension() {
+            by_cause.entry(cause.clone()).or_default().push(credential.name());
+        }
+    }
+
+    let finding = |(cause, names): (Suspension, Vec<String>)| {
+        let fix = match cause {
+            Suspension::Restored => {
+                "revoke again what you revoked after the backup, and keep the rest with `palisade auth keep \
+                 --restored`; its --dry-run lists them all"
+            }
+            Suspension::OwnerLeft { .. } => {
+                "revoke each with `palisade api-token rm` or `palisade join-token rm`, or adopt it with \
+                 `palisade auth keep NAME`"
+            }
+        };
+        let listed = names[..names.len().min(NAMES_MAX)].join(", ");
+        let more = if names.len() > NAMES_MAX { " and more" } else { "" };
+        Finding {
+            check: "credentials.suspended".to_owned(),
+            severity: Severity::Warning,
+            message: format!("suspended, because {}: {listed}{more}", cause.reason()),
+            fix: fix.to_owned(),
+            count: u64::try_from(names.len()).ok(),
+        }
+    };
+    Ok(by_cause.into_iter().map(finding).collect())
 }
 
 /// Finds roles with unknown actions, left by a removed plugin or by another release.

@@ -2,12 +2,13 @@
 //! roles.
 //!
 //! # Invariants
-//! - `IAM-1` Every invalid credential gets the same response.
+//! - `IAM-1` Every invalid credential gets the same response. Only the holder of a suspended one learns why it is refused.
 //! - `IAM-2` The cluster stores only the SHA-256 hash of a token's secret.
 //! - `IAM-3` While a cluster-admin has a valid token, no call can revoke, remove, disable or unbind
 //!   the last one.
 //! - `IAM-4` and `IAM-5` are in `rights.rs`, `IAM-6` is in `uses.rs`, `IAM-8` is in
-//!   `decoded.rs`, `IAM-9` to `IAM-11` are in `sessions.rs`, and `IAM-12` is in `signin_scope.rs`.
+//!   `decoded.rs`, `IAM-9` to `IAM-11` are in `sessions.rs`, `IAM-12` is in `signin_scope.rs`, and `IAM-14` and
+//!   `IAM-15` are in `suspension/mod.rs`.
 
 mod access;
 mod admin_access;
@@ -27,6 +28,7 @@ mod rights;
 mod roles;
 pub mod sessions;
 mod signin_scope;
+mod suspension;
 mod teardown;
 mod uses;
 
@@ -51,7 +53,7 @@ pub use can_i::{Answer, CanI, OnWhat};
 pub use methods::Whoami;
 pub use principals::PrincipalRecord;
 pub(crate) use records::PRINCIPALS;
-pub use restored::revocations;
+pub use restored::{revocations, suspensions};
 pub use rights::Held;
 pub use roles::{ROLES, Role, may};
 
@@ -149,6 +151,7 @@ impl Module for Iam {
         methods.extend(bindings::methods());
         methods.extend(custom_roles::methods(&self.catalogue));
         methods.push(can_i::method(self.catalogue.clone()));
+        methods.push(suspension::keep::method());
         methods
     }
 
@@ -294,6 +297,8 @@ pub fn put_admin(tx: &mut Tx, token: &Bootstrap, name: &str, by: &str) -> Result
         ttl_ms: None,
         expires_ms: None,
         revoked: None,
+        owner: None,
+        suspended: None,
     };
     Ok(tx.put(&records::API_TOKENS, token_id, &row)?)
 }

@@ -23,6 +23,7 @@ use crate::{
     },
     rights::{Held, Rights, is_self},
     roles::{ROLES, Role},
+    suspension::owners::owner_of,
     uses::Uses,
 };
 
@@ -148,7 +149,7 @@ pub(crate) struct TokenRecord {
     pub tenant: String,
     /// The principal that the token authenticates as. Empty for a standalone token.
     pub principal: String,
-    /// `active`, `expired` or `revoked`.
+    /// `active`, `suspended`, `expired` or `revoked`.
     pub status: String,
     /// Time of last use as known to the responding replica, to the minute. Absent if never used.
     pub last_used_at: Option<String>,
@@ -279,6 +280,10 @@ fn create(cx: &MethodContext, tx: &mut Tx, input: CreateToken) -> Result<TokenRe
         );
     }
     let ttl_ms = input.ttl_seconds.map(|ttl| ttl.saturating_mul(1000));
+    let owner = match &input.principal {
+        Some(_) => None,
+        None => Some(owner_of(tx, &cx.principal.name)?),
+    };
     let row = TokenRow {
         id: id.clone(),
         secret_sha256: input.secret_sha256,
@@ -292,6 +297,8 @@ fn create(cx: &MethodContext, tx: &mut Tx, input: CreateToken) -> Result<TokenRe
         ttl_ms,
         expires_ms: ttl_ms.map(|ttl_ms| clock.now_ms.saturating_add(ttl_ms)),
         revoked: None,
+        owner,
+        suspended: None,
     };
     tx.put(&API_TOKENS, &id, &row)?;
     forget_old(tx, &id)?;
@@ -375,10 +382,10 @@ fn revoke(cx: &MethodContext, tx: &mut Tx, input: RevokeToken) -> Result<TokenRe
 }
 
 /// Checks that the caller may revoke a valid token's permissions. `IAM-7`
-fn take(cx: &MethodContext, tx: &mut Tx, row: &TokenRow) -> Result<()> {
+pub(crate) fn take(cx: &MethodContext, tx: &mut Tx, row: &TokenRow) -> Result<()> {
     let is_own =
         cx.principal.name == format!("token/{}", row.id) || is_self(&cx.principal, &row.principal);
-    if is_own || !row.is_valid(tx.view().clock().now_ms) {
+    if is_own || row.has_ended(tx.view().clock().now_ms) {
         return Ok(());
     }
     let its = match row.principal.as_str() {
@@ -409,7 +416,8 @@ pub(crate) fn revoke_as(by: &str, tx: &mut Tx, mut row: TokenRow) -> Result<Toke
 fn record(row: &TokenRow, now_ms: u64, revision: u64, used_ms: Option<u64>) -> TokenRecord {
     let status = match &row.revoked {
         Some(_) => "revoked",
-        None if !row.is_valid(now_ms) => "expired",
+        None if row.has_ended(now_ms) => "expired",
+        None if row.suspended.is_some() => "suspended",
         None => "active",
     };
     TokenRecord {

@@ -22,6 +22,7 @@ use crate::{
     records::{API_TOKENS, PRINCIPALS, PrincipalRow, ROLE_BINDINGS, is_sha256_hex},
     rights::{Held, Rights, is_self, prefix},
     sessions,
+    suspension::owners::{LeftBehind, suspend_tokens},
 };
 
 /// The maximum number of keys per principal.
@@ -178,6 +179,20 @@ pub struct PrincipalRecord {
     /// The revision of the record. It is 0 for `admin` until it is first changed. It is also 0 in
     /// the response to a call that changes the record; use the revision of the response instead.
     pub revision: u64,
+    /// In the response to disabling or removing it: the tokens that it created, which are now
+    /// suspended.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub suspended_tokens: Vec<String>,
+    /// In the same response: a token that it created and that stays valid, because it is the last
+    /// cluster-admin token.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub last_admin_token: Option<String>,
+}
+
+impl PrincipalRecord {
+    fn with(self, left: LeftBehind) -> Self {
+        Self { suspended_tokens: left.suspended, last_admin_token: left.last_admin_token, ..self }
+    }
 }
 
 /// The methods, in the order of their documentation.
@@ -315,8 +330,12 @@ fn update(cx: &MethodContext, tx: &mut Tx, input: UpdatePrincipal) -> Result<Pri
     if let Some(keys) = input.keys {
         row.keys = Some(sorted(keys));
     }
+    let disables = input.disabled == Some(true);
     if row == before {
-        return record(tx.view(), &row, revision);
+        // An earlier release may have disabled it, and left its tokens valid.
+        let left =
+            if disables { suspend_tokens(cx, tx, &row.name)? } else { LeftBehind::default() };
+        return Ok(record(tx.view(), &row, revision)?.with(left));
     }
     if row.keys != before.keys {
         sessions::refuse_credential(tx, &row.name)?;
@@ -336,12 +355,13 @@ fn update(cx: &MethodContext, tx: &mut Tx, input: UpdatePrincipal) -> Result<Pri
         // Enabling does it too, for a principal that an older release has disabled.
         sessions::end_all(tx, &row.name, &cx.principal.name)?;
     }
+    let left = if disables { suspend_tokens(cx, tx, &row.name)? } else { LeftBehind::default() };
     let closes = (row.disabled && !before.disabled) || row.keys != before.keys;
     if closes && admin_access::is_admin(tx, &row)? {
         admin_access::keep_one(tx, &format!("principal {}", row.name))?;
     }
     told(cx, tx, "principal.changed", &row);
-    record(tx.view(), &row, 0)
+    Ok(record(tx.view(), &row, 0)?.with(left))
 }
 
 fn remove(cx: &MethodContext, tx: &mut Tx, input: RemovePrincipal) -> Result<PrincipalRecord> {
@@ -374,11 +394,12 @@ fn remove(cx: &MethodContext, tx: &mut Tx, input: RemovePrincipal) -> Result<Pri
     if signs_in {
         tx.delete(&sessions::SIGNINS, &row.name)?;
     }
+    let left = suspend_tokens(cx, tx, &row.name)?;
     if was_admin {
         admin_access::keep_one(tx, &format!("principal {}", row.name))?;
     }
     told(cx, tx, "principal.removed", &row);
-    Ok(gone)
+    Ok(gone.with(left))
 }
 
 /// Checks that the caller may revoke all of a principal's roles. `IAM-7`
@@ -401,5 +422,7 @@ fn record(view: &View, row: &PrincipalRow, revision: u64) -> Result<PrincipalRec
         created_by: row.created_by.clone(),
         created_at: (row.created_at_ms > 0).then(|| rfc3339(row.created_at_ms)),
         revision,
+        suspended_tokens: Vec::new(),
+        last_admin_token: None,
     })
 }

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD};
+use palisade_contract::suspension::Suspension;
 use palisade_state::{Index, Runtime, Table};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
@@ -45,6 +46,13 @@ pub(crate) struct TokenRow {
     /// Set once it was revoked.
     #[serde(default)]
     pub revoked: Option<Revocation>,
+    /// Who answers for a standalone token: the principal at the start of its chain of creators, or the one that has
+    /// adopted it. Earlier releases did not record it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub owner: Option<String>,
+    /// Set while it is refused until an admin keeps it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub suspended: Option<Suspension>,
 }
 
 /// Who revoked a token, and when.
@@ -75,6 +83,9 @@ pub(crate) struct PrincipalRow {
     /// SHA-256 (hex) of the keys whose certificates are accepted; absent: any that the CA certified for its name.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub keys: Option<Vec<String>>,
+    /// Set while its certificates are refused until an admin keeps them.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub suspended: Option<Suspension>,
     /// What it is for.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub description: String,
@@ -210,7 +221,17 @@ pub(crate) static TOKEN_USES: Table<String, UseRow> = Table::new("api_token_uses
 impl TokenRow {
     /// Whether it is valid at the logical time `now_ms`.
     pub fn is_valid(&self, now_ms: u64) -> bool {
-        self.revoked.is_none() && self.expires_ms.is_none_or(|expires_ms| now_ms < expires_ms)
+        !self.has_ended(now_ms) && self.suspended.is_none()
+    }
+
+    /// Whether it is revoked or has expired at the logical time `now_ms`. Unlike a suspension, that is final.
+    pub fn has_ended(&self, now_ms: u64) -> bool {
+        self.revoked.is_some() || self.expires_ms.is_some_and(|expires_ms| expires_ms <= now_ms)
+    }
+
+    /// Whether the work that it has already submitted may continue. A restore lets it, so that deploys finish.
+    pub fn has_standing(&self, now_ms: u64) -> bool {
+        !self.has_ended(now_ms) && !matches!(self.suspended, Some(Suspension::OwnerLeft { .. }))
     }
 
     /// Whether it has the cluster-admin role.

@@ -5,14 +5,16 @@ use std::collections::BTreeMap;
 use palisade_contract::{
     Result,
     restored::{Change, Trust},
+    suspension::Suspension,
 };
-use palisade_state::View;
+use palisade_state::{Tx, View, planted};
 
 use crate::{
     access::ADMIN,
     methods::revoke_as,
     records::{API_TOKENS, CUSTOM_ROLES, PRINCIPALS, PrincipalRow, ROLE_BINDINGS},
     sessions::{GRANTS, is_session},
+    suspension::Credential,
 };
 
 /// The changes that end the access which `trust` does not cover at the wall-clock time `now_ms`.
@@ -29,7 +31,7 @@ pub fn revocations(view: &View, trust: Trust<'_>, now_ms: u64) -> Result<Vec<Cha
         let is_kept = trust.keeps(|newer| {
             Ok(API_TOKENS.get(newer, &id)?.is_some_and(|now| now.value.revoked.is_none()))
         })?;
-        if row.is_valid(view.clock().now_ms) && (is_session(&id) || has_expired || !is_kept) {
+        if !row.has_ended(view.clock().now_ms) && (is_session(&id) || has_expired || !is_kept) {
             let summary = match is_session(&id) {
                 true => String::new(),
                 false => format!(
@@ -50,13 +52,48 @@ pub fn revocations(view: &View, trust: Trust<'_>, now_ms: u64) -> Result<Vec<Cha
     }
     match trust {
         Trust::Backup => {}
-        Trust::Newer(newer) => {
+        Trust::NewerBackup(newer) | Trust::LastState(newer) => {
             all.extend(limit_principals(view, &principals(newer)?)?);
             all.extend(limit_roles(view, newer)?);
         }
         _ => all.extend(limit_principals(view, &BTreeMap::new())?),
     }
     Ok(all)
+}
+
+/// The changes that suspend the credentials of `backup` whose fate `trust` does not know. `view` is the restored state
+/// after [`revocations`]. A credential that only it has, such as the new admin token, stays valid.
+///
+/// # Errors
+/// A record cannot be read.
+pub fn suspensions(backup: &View, view: &View, trust: Trust<'_>) -> Result<Vec<Change>> {
+    let is_unknown = matches!(trust, Trust::Backup | Trust::NewerBackup(_))
+        && !planted::named("restore-suspends-nothing");
+    let earlier = suspensions_by_id(backup)?;
+    let later = trust.newer().map(suspensions_by_id).transpose()?.unwrap_or_default();
+
+    let mut all = Vec::new();
+    for credential in Credential::all(&mut Tx::new(view.clone()))? {
+        let id = credential.id();
+        let suspension = match (later.get(&id), credential.suspension()) {
+            _ if !earlier.contains_key(&id) => continue,
+            // It stays suspended for its own cause, which `auth keep --restored` does not end.
+            (_, Some(Suspension::OwnerLeft { .. })) => continue,
+            (Some(Some(since)), _) => since.clone(),
+            _ if is_unknown => Suspension::Restored,
+            _ => continue,
+        };
+        let summary = format!("{} suspended", credential.name());
+        all.push(Change::new(summary, move |tx| {
+            credential.clone().store(tx, Some(suspension.clone()), "restore")
+        }));
+    }
+    Ok(all)
+}
+
+fn suspensions_by_id(view: &View) -> Result<BTreeMap<String, Option<Suspension>>> {
+    let all = Credential::all(&mut Tx::new(view.clone()))?;
+    Ok(all.iter().map(|credential| (credential.id(), credential.suspension().cloned())).collect())
 }
 
 fn principals(view: &View) -> Result<BTreeMap<String, PrincipalRow>> {

@@ -10,7 +10,7 @@
 
 use std::collections::BTreeSet;
 
-use palisade_contract::{Code, Error, MethodContext, Principal, Result};
+use palisade_contract::{Code, Error, MethodContext, Principal, Result, suspension::Suspension};
 use palisade_state::{Index, Table, Tx, View};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -47,6 +47,9 @@ pub(crate) struct GrantRow {
     pub rule: String,
     pub role: String,
     pub tenant: String,
+    /// Set while the rule admits nobody until an admin keeps it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub suspended: Option<Suspension>,
 }
 
 /// The latest sign-in of a principal.
@@ -185,7 +188,7 @@ pub fn add_grant(cx: &MethodContext, tx: &mut Tx, rule: &str, held: &Held) -> Re
     cx.context.ports.tenant_open(tx, &held.tenant)?;
     let id = mint_id(&*cx.context.rt);
     let Held { role, tenant } = held.clone();
-    tx.put(&GRANTS, &id, &GrantRow { rule: rule.to_owned(), role, tenant })?;
+    tx.put(&GRANTS, &id, &GrantRow { rule: rule.to_owned(), role, tenant, suspended: None })?;
     Ok(id)
 }
 
@@ -231,8 +234,14 @@ pub fn started(view: &View, once: &str, secret_sha256: &str) -> Result<Option<Se
 /// principal when a rule first matches.
 ///
 /// # Errors
-/// The principal is disabled, or its name is taken.
+/// A matching rule is suspended, the principal is disabled, or its name is taken.
 pub fn record(tx: &mut Tx, identity: &Identity) -> Result<Option<String>> {
+    for id in &identity.grants {
+        if let Some(GrantRow { rule, suspended: Some(suspension), .. }) = tx.get(&GRANTS, id)? {
+            return Err(suspension.refusal(&format!("signin-rule/{rule}")));
+        }
+    }
+
     let key = identity.key();
     let known = tx.by_index(&SIGNINS, "identity", &key)?.into_iter().next();
     if known.is_none() && identity.grants.is_empty() {
@@ -350,6 +359,8 @@ pub fn start(tx: &mut Tx, name: &str, once: &str, secret_sha256: &str, ttl_ms: u
         ttl_ms: Some(ttl_ms),
         expires_ms: Some(clock.now_ms.saturating_add(ttl_ms)),
         revoked: None,
+        owner: None,
+        suspended: None,
     };
     tx.put(&API_TOKENS, &id, &row)?;
     forget_old(tx, &id)

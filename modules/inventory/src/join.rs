@@ -45,7 +45,10 @@ pub(crate) fn join(
     let row = tx.get(&JOIN_TOKENS, &presented.id)?;
     let row = presented.verify(row)?;
     match token::standing(&row, &request.key, tx.view().clock().now_ms) {
-        Standing::Fresh => redeem(cx, tx, row, request, attestors),
+        Standing::Fresh => match &row.suspended {
+            Some(suspension) => Err(suspension.refusal(&format!("join-token/{}", row.id))),
+            None => redeem(cx, tx, row, request, attestors),
+        },
         Standing::Redeemed(node) => again(tx, &node, &request.key),
         refused => Err(refuse(&row, &refused)),
     }

@@ -153,7 +153,7 @@ pub(crate) struct TokenRecord {
     pub pool: String,
     /// The tenant that owns the nodes. Empty if they are cluster-scoped.
     pub tenant: String,
-    /// `active`, `used`, `expired` or `revoked`.
+    /// `active`, `suspended`, `used`, `expired` or `revoked`.
     pub status: String,
     /// Maximum number of nodes that can join with the token.
     pub uses: u32,
@@ -231,6 +231,8 @@ pub(crate) fn create_as(
         ttl_ms,
         expires_ms: clock.now_ms.saturating_add(ttl_ms),
         revoked: None,
+        suspended: None,
+        adopted_by: None,
         redemptions: vec![],
         replay: None,
         too_old: None,
@@ -306,6 +308,7 @@ fn record(row: &TokenRow, now_ms: u64, revision: u64) -> TokenRecord {
         () if row.revoked.is_some() => "revoked",
         () if token::is_used_up(row) => "used",
         () if now_ms >= row.expires_ms => "expired",
+        () if row.suspended.is_some() => "suspended",
         () => "active",
     };
     TokenRecord {

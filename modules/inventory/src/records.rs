@@ -6,6 +6,7 @@ use palisade_contract::{
     NodeId, Result,
     id::is_name,
     node::{Condition, FileSystem, Node, NodePhase},
+    suspension::Suspension,
 };
 use palisade_state::{Index, Table, Tx, Versioned, View, key::after_prefix};
 use schemars::JsonSchema;
@@ -165,6 +166,12 @@ pub(crate) struct TokenRow {
     /// Why it is refused, once it was revoked.
     #[serde(default)]
     pub revoked: Option<Revocation>,
+    /// Set while it is refused until an admin keeps it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub suspended: Option<Suspension>,
+    /// Who answers for it in place of its creator.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub adopted_by: Option<String>,
     /// The nodes that joined with it.
     #[serde(default)]
     pub redemptions: Vec<Redemption>,

@@ -74,7 +74,7 @@ pub fn forget_replicas(tx: &mut Tx) -> Result<()> {
 /// A record cannot be read.
 pub fn revocations(view: &View, trust: Trust<'_>) -> Result<Vec<Change>> {
     let mut all = Vec::new();
-    let Trust::Newer(newer) = trust else { return Ok(all) };
+    let Some(newer) = trust.newer() else { return Ok(all) };
     for (key, mut row) in REVOCATIONS.all(newer)? {
         if REVOCATIONS.get(view, &key)?.is_none() {
             // The restored replicas have new keys.

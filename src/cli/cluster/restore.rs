@@ -23,12 +23,10 @@ use crate::{
     replica::init::{HEARTBEAT_MS, NODE_LOST_MS, NewReplica},
 };
 
-const ACCESS_IS_BACK: &str = "warning: tokens, keys, principals and roles that were revoked after the backup \
-    work again; to prevent that, restore again with --revocations-from OLD_REPLICA_DIR or with --revoke-access \
-    before you start the cluster";
 const NODES_ARE_GONE: &str = "if the nodes are gone too, do not start these replicas: `palisade cluster install \
     --recovery-file FILE root@HOST` also brings back the nodes and the apps";
-const NO_SOURCE: &str = "give --revocations-from a stopped replica's directory or a newer backup, or use --revoke-access";
+const NO_SOURCE: &str =
+    "give --revocations-from a stopped replica's directory or a newer backup, or leave it out";
 
 /// Flags of `restore`.
 #[derive(Debug, clap::Args)]
@@ -48,7 +46,7 @@ pub(crate) struct Restore {
     /// The backup.key of the cluster that wrote the backup
     #[arg(long, value_name = "FILE", required_unless_present_any = ["fork", "recovery_file"])]
     key: Option<PathBuf>,
-    /// Keep revoked what was revoked after the backup, as a stopped replica's directory or a newer backup records it
+    /// Apply the revocations in a stopped replica's directory, and suspend nothing else; or those in a newer backup
     #[arg(long, value_name = "PATH")]
     revocations_from: Option<PathBuf>,
     /// Revoke all tokens, disable all principals and remove all sign-in rules; only the new context has access
@@ -95,15 +93,23 @@ impl Restore {
             (None, None) => return Err(Failure::usage("name a backup, or pass --recovery-file")),
         };
 
+        let newest = match (&self.file, &recovery, &self.revocations_from) {
+            (Some(_), Some(recovery), None) if !self.revoke_access => {
+                unless_unknown(newest_backup(recovery, Path::new(".")).await)
+            }
+            _ => None,
+        };
+
         let is_rebuild = recovery.is_some() && !self.fork;
-        self.restore(session, file)?;
+        self.restore(session, file, newest.as_deref())?;
         if is_rebuild {
             output::say(NODES_ARE_GONE);
         }
         Ok(())
     }
 
-    fn restore(self, session: &Session, file: PathBuf) -> Outcome {
+    /// `newest` is the newest backup in the store, if the user has chosen another one.
+    fn restore(self, session: &Session, file: PathBuf, newest: Option<&Path>) -> Outcome {
         let path = session.context_path()?;
         // Open the context file first: it is the only place where the new admin token is stored.
         let (mut contexts, _lock) = Contexts::hold(&path)?;
@@ -126,11 +132,21 @@ impl Restore {
         let mut other = None;
         let reader = BackupReader::open(&file).map_err(backup::unusable)?;
         let protection = Protection::of(&reader, true);
-        let newer =
-            self.revocations_from.map(|path| newer_state(&path, &options, &reader.info().head));
-        let newer = newer.transpose().map_err(|error| Failure::from(error).hint(NO_SOURCE))?;
-        let otherwise = if self.revoke_access { Trust::Nothing } else { Trust::Backup };
-        let trust = newer.as_ref().map_or(otherwise, Trust::Newer);
+        let read =
+            |path: &Path| newer_state(path, &options, &reader.info().head).map_err(Failure::from);
+        let newer = match (&self.revocations_from, newest) {
+            (Some(path), _) => Some(read(path).map_err(|failure| failure.hint(NO_SOURCE))?),
+            (None, Some(path)) => unless_unknown(read(path)),
+            (None, None) => None,
+        };
+        let trust = match &newer {
+            Some(view) if self.revocations_from.as_deref().is_some_and(Path::is_dir) => {
+                Trust::LastState(view)
+            }
+            Some(view) => Trust::NewerBackup(view),
+            None if self.revoke_access => Trust::Nothing,
+            None => Trust::Backup,
+        };
         let (made, revoked) = restore_from(reader, &options, trust, None, |context| {
             other = contexts.put_new(context.clone());
             contexts.save(&path)
@@ -146,9 +162,6 @@ impl Restore {
         ));
         other.into_iter().for_each(output::say);
         revoked.into_iter().for_each(output::say);
-        if matches!(trust, Trust::Backup) && !self.fork {
-            output::say(ACCESS_IS_BACK);
-        }
         if protection == Protection::None {
             output::say(
                 "warning: this backup has the unencrypted format 1, so changes to it cannot be \
@@ -158,6 +171,15 @@ impl Restore {
         print(session.format(), &file, &made, protection, self.fork)?;
         forget_route(&path, &self.name)
     }
+}
+
+/// A restore must work without the store. What it cannot find out there stays suspended.
+fn unless_unknown<T>(found: Outcome<T>) -> Option<T> {
+    found
+        .inspect_err(|failure| {
+            output::say(format!("no later revocations were found: {}", failure.detail))
+        })
+        .ok()
 }
 
 /// Finds the newest backup in the store. It saves one from a bucket in `downloads`.

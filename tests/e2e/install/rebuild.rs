@@ -124,6 +124,10 @@ fn a_teammate_follows_the_report(site: &Site, report: &str) {
     let update = report.lines().find(|line| line.contains("palisade context refresh")).unwrap();
     let advice = site.shell(&format!("{teammate}; ! palisade doctor --timeout 1s")).stdout;
     assert!(advice.starts_with("error     servers.down"), "{advice}");
+    assert!(report.contains("auth keep --restored") && report.contains("api-token/"), "{report}");
+    let refusal = site.shell(&format!("{teammate}; ! {update} 2>&1")).stdout;
+    assert!(refusal.contains("is suspended"), "RES-3: {refusal}");
+    site.run("auth keep --restored").ok();
     site.shell(&format!("{teammate}; {update}; palisade app show shop"));
 }
 

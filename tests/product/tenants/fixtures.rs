@@ -715,6 +715,8 @@ pub fn fixtures(victim: &Things) -> BTreeMap<&'static str, Vec<Case>> {
     all.insert("apiTokens.list", refused([json!({})]));
     let revoke = ["ledger-operator", victim.api_token.as_str()];
     all.insert("apiTokens.revoke", refused(revoke.map(|name| json!({"token": name}))));
+    let keep = [json!({"credentials": ["ledger-operator"]}), json!({"restored": true})];
+    all.insert("auth.keep", refused(keep));
     all.insert("auth.whoami", one(Expect::Own, json!({})));
     let asked = json!({"action": "workloads.get", "resource": {"id": "ledger", "tenant": VICTIM}});
     all.insert("auth.canI", one(Expect::Own, asked));

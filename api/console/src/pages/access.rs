@@ -232,7 +232,7 @@ pub(super) async fn tokens(visit: &Visit) -> Fetched<Page> {
             td { (token.text("/tenant")) }
             td { (when("/lastUsedAt")) }
             td { (when("/expiresAt")) }
-            td { @if token["status"] == "active" { (revoke) } }
+            td { @if token["status"] == "active" || token["status"] == "suspended" { (revoke) } }
         }
     });
     let body = html! {

@@ -176,6 +176,7 @@ fn fixed_predicate(kind: &str, data: &Value) -> Option<&'static str> {
         "certificate.failed" => "could not be issued",
         "cluster.policy.changed" => "had its harm policy changed",
         "command.finished" if data["state"] != "succeeded" => "did not succeed",
+        "credential.kept" => "was kept",
         "instance.lost" => "was lost",
         "instance.reallocation.refused" => "could not be resized",
         "job.cancelling" => "is being cancelled",

@@ -181,6 +181,8 @@ impl Team<'_> {
     /// The checks that follow every operation.
     pub(crate) async fn check_all(&mut self) -> Result<()> {
         eventually(async || self.nodes_are_ready().await).await?;
+        self.check_ended_access().await?;
+        self.review_suspended().await?;
         self.follow_hints().await?;
         for shop in &self.shops {
             let acknowledged = shop.acknowledged.lock().await.clone();

@@ -7,6 +7,7 @@ mod matrix;
 mod principals;
 mod sessions;
 mod signin_scope;
+mod suspension;
 mod taking;
 mod tokens;
 mod uses;

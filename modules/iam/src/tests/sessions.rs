@@ -7,7 +7,7 @@ use crate::{
     sessions::{self, Identity},
 };
 
-fn grant(world: &World, who: Principal, role: &str) -> Result<String> {
+pub(super) fn grant(world: &World, who: Principal, role: &str) -> Result<String> {
     let context = world.cx.clone();
     let cx = MethodContext {
         context,
@@ -21,7 +21,7 @@ fn grant(world: &World, who: Principal, role: &str) -> Result<String> {
 }
 
 /// Returns the principal's name and the session's token.
-fn sign_in(world: &World, grant: &str, once: &str) -> Result<(String, String)> {
+pub(super) fn sign_in(world: &World, grant: &str, once: &str) -> Result<(String, String)> {
     let identity = Identity {
         label: "Ада 7".into(),
         grants: [grant.to_owned()].into(),

@@ -13,7 +13,8 @@ fn with_rules() -> World {
     let world = World::new();
     for id in ["viewer@", "viewer@lab", "operator@lab", "viewer@shop", "operator@shop"] {
         let (role, tenant) = id.split_once('@').unwrap();
-        let row = GrantRow { rule: id.into(), role: role.into(), tenant: tenant.into() };
+        let row =
+            GrantRow { rule: id.into(), role: role.into(), tenant: tenant.into(), suspended: None };
         world.commit(|tx| Ok(tx.put(&GRANTS, &id.to_owned(), &row)?)).unwrap();
     }
     world

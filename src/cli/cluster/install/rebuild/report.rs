@@ -13,7 +13,7 @@ use super::{
     data::Status,
     decode, get, list,
     replica::{Marker, REHEARSAL_USER},
-    responses::{AppRecord, Credential, Ingress, Job, Named, Route, Step, Workload},
+    responses::{AppRecord, Ingress, Job, Named, Route, Step, Workload},
     scoped,
 };
 
@@ -32,8 +32,8 @@ pub(super) struct Report {
     volumes: BTreeMap<String, String>,
     /// The addresses at which each host is served.
     dns: BTreeMap<String, Vec<String>>,
-    /// The credentials of the backup that work.
-    access: Vec<String>,
+    /// The credentials of the backup that wait for `auth keep`.
+    suspended: Vec<String>,
     /// The commands that point another user's context at this cluster: a direct one, and one with SSH.
     context_updates: [String; 2],
     warnings: Vec<String>,
@@ -70,23 +70,9 @@ async fn restored_backups(client: &Client, as_of: &str) -> Outcome<BTreeMap<Stri
     Ok(backups)
 }
 
-async fn restored_access(client: &Client, as_of: &str) -> Outcome<Vec<String>> {
-    let kinds = [
-        ("api-tokens", "token"),
-        ("principals", "principal"),
-        ("join-tokens", "join token"),
-        ("signin-rules", "sign-in rule"),
-    ];
-    let mut all = Vec::new();
-    for (path, kind) in kinds {
-        for record in list::<Credential>(client, path).await? {
-            if record.works() && record.created_at.as_deref() < Some(as_of) {
-                let words = [kind, &record.name, &record.id].into_iter();
-                all.push(Vec::from_iter(words.filter(|word| !word.is_empty())).join(" "));
-            }
-        }
-    }
-    Ok(all)
+async fn suspended_credentials(client: &Client) -> Outcome<Vec<String>> {
+    let call = Call::post(format!("{BASE}/auth/keep")).json(json!({"restored": true}));
+    decode(&client.call(call.dry_run(true)).await?.body["kept"])
 }
 
 /// Names the data that is in no backup, because it was in a host path.
@@ -137,7 +123,7 @@ impl Report {
             apps: Vec::new(),
             volumes: restored_backups(client, &as_of).await?,
             dns: BTreeMap::new(),
-            access: restored_access(client, &as_of).await?,
+            suspended: suspended_credentials(client).await?,
             context_updates: context_updates(state),
             warnings: host_path_warnings(client).await?,
             not_started: Vec::new(),
@@ -227,8 +213,11 @@ impl Report {
         section("not started", self.not_started.clone());
         section("warnings", self.warnings.clone());
         section(
-            "this access works here, even if you revoked it after that time",
-            self.access.clone(),
+            &format!(
+                "suspended; revoke again what you revoked after that time, and then run `palisade --context {context} \
+                 auth keep --restored`"
+            ),
+            self.suspended.clone(),
         );
 
         let records =
@@ -236,7 +225,7 @@ impl Report {
         match &self.rehearsal_login {
             None => {
                 section(
-                    "everyone else with a context for the old cluster runs the first of these, or the second if it uses SSH",
+                    "once their token is kept, everyone else with a context for the old cluster runs the first of these, or the second if it uses SSH",
                     self.context_updates.to_vec(),
                 );
                 section(

@@ -66,24 +66,6 @@ impl Step {
     }
 }
 
-/// An API token, a principal, a join token or a sign-in rule. Each kind lacks some of these fields.
-#[derive(Default, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub(super) struct Credential {
-    pub id: String,
-    pub name: String,
-    status: String,
-    /// `None` for a principal that was created with the cluster.
-    pub created_at: Option<String>,
-}
-
-impl Credential {
-    /// A sign-in rule has no status, and works for as long as it exists.
-    pub(crate) fn works(&self) -> bool {
-        self.status.is_empty() || self.status == "active"
-    }
-}
-
 #[derive(Default, Deserialize)]
 #[serde(default)]
 pub(super) struct Workload {
@@ -215,11 +197,5 @@ mod tests {
         assert_eq!(api.mismatches::<Route>("RouteRecord"), NONE);
         assert_eq!(api.mismatches::<Step>("JobStepRecord"), NONE);
         assert_eq!(api.mismatches::<Workload>("WorkloadRecord"), NONE);
-
-        let lacking = |schema| api.mismatches::<Credential>(schema);
-        assert_eq!(lacking("ApiTokenRecord"), NONE);
-        assert_eq!(lacking("JoinTokenRecord"), ["/name does not exist"]);
-        assert_eq!(lacking("PrincipalRecord"), ["/id does not exist"]);
-        assert_eq!(lacking("SigninRuleRecord"), ["/name does not exist", "/status does not exist"]);
     }
 }
