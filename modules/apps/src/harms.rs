@@ -57,7 +57,8 @@ fn find(cx: &Context, tx: &mut Tx, changes: &Changes) -> Result<Vec<Harm>> {
         }
 
         if deploy.restore.is_none() {
-            let resolved = Resolver::of(&document, &after, deploy.network).all()?;
+            let resolved =
+                Resolver::of(&document, &after, deploy.network).exempting(&deploy.exempt).all()?;
             harms.extend(contested_adoptions(tx.view(), &resolved.specs())?);
         }
 

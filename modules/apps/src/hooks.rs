@@ -93,7 +93,7 @@ fn deploy_needs(cx: &Context, view: &View, row: &AppRow, what: Removable<'_>) ->
         return Ok(false);
     }
     let Some(document) = row.document(view, deploy.version)? else { return Ok(false) };
-    let resolved = Resolver::of(&document, row, deploy.network).all()?;
+    let resolved = Resolver::of(&document, row, deploy.network).exempting(&deploy.exempt).all()?;
     Ok(resolved.specs().into_iter().any(|mut spec| {
         spec.count = spec.count.max(1);
         apps::spec_needs(&spec, what)

@@ -145,14 +145,14 @@ impl<'a> Resolver<'a> {
         Self { is_instant, ..self }
     }
 
-    /// With the exemptions of a deploy. Without them, a spec must be admitted before it is stored or run.
+    /// With the exemptions of a deploy. Without them, no member has any.
     pub(crate) fn exempting(self, exempt: &'a Exempt) -> Self {
         Self { exempt: Some(exempt), ..self }
     }
 
     /// `EXEMPT-1`: replaces what the document says.
     fn set_exemptions(&self, spec: &mut Value, key: &str) {
-        spec["exemptions"] = json!(self.exempt.and_then(|exempt| exempt.of(key)));
+        spec["exemptions"] = self.exempt.map_or_else(|| json!([]), |exempt| json!(exempt.of(key)));
     }
 
     /// Notes the problems of all members.

@@ -92,7 +92,7 @@ pub(crate) fn resolve_deploy(
     deploy: &DeployRow,
 ) -> Result<Option<Resolved>> {
     let Some(document) = row.document(view, deploy.version)? else { return Ok(None) };
-    Ok(Some(Resolver::of(&document, row, deploy.network).all()?))
+    Ok(Some(Resolver::of(&document, row, deploy.network).exempting(&deploy.exempt).all()?))
 }
 
 /// The app that a secret is named after, or the empty string. It need not exist, because secrets are created first.

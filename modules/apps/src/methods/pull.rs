@@ -70,7 +70,8 @@ pub(crate) fn pull(cx: &MethodContext, tx: &mut Tx, input: PullAppImages) -> Res
     problems.into_result()?;
 
     let mut steps = Vec::new();
-    for item in resolver.all()?.steps {
+    for mut item in resolver.all()?.steps {
+        palisade_workloads::exemptions::admit(tx.view(), &mut item.spec, None)?;
         let spec = with_default_limits(tx.view(), item.spec)?;
         crate::access::admit_pull(cx, tx, &app, &spec)?;
         OneOff::new(&spec).admit(&cx.context, tx)?;
