@@ -18,6 +18,7 @@ mod marks;
 mod rates;
 mod rest;
 mod secrets;
+mod sessions;
 mod support;
 mod tunnels;
 mod watch;

@@ -35,8 +35,13 @@ pub struct Watcher {
 impl Watcher {
     /// Watches `path`, including its query, resuming after the event `last`.
     pub async fn start(world: &World, token: &str, path: &str, last: Option<&str>) -> Self {
+        Self::at(world, token, &format!("/api/compute{path}"), last).await
+    }
+
+    /// As [`Self::start`], with a path from the server's root.
+    pub async fn at(world: &World, token: &str, path: &str, last: Option<&str>) -> Self {
         let mut request = Request::builder()
-            .uri(format!("/api/compute{path}"))
+            .uri(path)
             .header("host", "palisade")
             .header("authorization", format!("Bearer {token}"));
         if let Some(last) = last {
