@@ -8,7 +8,7 @@ use palisade_contract::{
     node_spec::{self, NodeSpecPart},
     rebuild::{NOT_STARTED, Rebuild},
 };
-use palisade_node_config::{disks::WAIT_LABEL, instance::opens_node, wire::PULL_ONLY};
+use palisade_node_config::{disks::WAIT_LABEL, reach, wire::PULL_ONLY};
 use palisade_state::View;
 
 /// Makes all ports private, and keeps the instances from starting that the cluster network cannot confine.
@@ -23,7 +23,7 @@ pub(crate) fn confine(spec: &mut NodeSpecPart) {
 
         let mut plain = Task::default();
         let task = spec.instance_options.get_mut(id).unwrap_or(&mut plain);
-        match escape(task) {
+        match escape(&instance.driver, &instance.user, task) {
             Some(reason) => {
                 let message = format!("{NOT_STARTED}, because it {reason}");
                 instance.labels.insert(WAIT_LABEL.to_owned(), message);
@@ -44,34 +44,25 @@ pub fn refuses(view: &View, node: &NodeId, instance: &InstanceId) -> Result<bool
     let spec = node_spec::read(view, node.as_str())?.unwrap_or_default().spec;
     let plain = Task::default();
     let task = spec.instance_options.get(instance).unwrap_or(&plain);
-    Ok(spec.instances.contains_key(instance) && escape(task).is_some())
+    let found = spec.instances.get(instance);
+    Ok(found.is_some_and(|instance| escape(&instance.driver, &instance.user, task).is_some()))
 }
 
 /// How an instance could reach something outside the cluster.
-fn escape(task: &Task) -> Option<&'static str> {
+fn escape(driver: &str, user: &str, task: &Task) -> Option<&'static str> {
     let tasks = || task.companions.iter().map(|companion| &companion.options).chain([task]);
     let mut mounts = tasks().flat_map(|task| task.settings.mounts.values());
+    let reached = reach::of(driver, user, task);
 
     if !task.settings.cluster_network && !task.settings.host.no_network {
         Some("is not a container on the cluster network")
-    } else if tasks().any(reaches_node) {
+    } else if reached.iter().any(|reach| reach.kind.controls_node()) {
         Some("has privileges, a socket, a device or a namespace of its node")
     } else if mounts.any(|mount| mount.remote.is_some() && !mount.read_only) {
         Some("writes to a remote volume")
     } else {
         None
     }
-}
-
-fn reaches_node(task: &Task) -> bool {
-    let settings = &task.settings.container;
-    settings.host_pid
-        || settings.host_ipc
-        || task
-            .container
-            .iter()
-            .any(|container| container.privileged || !container.devices.is_empty())
-        || task.mounts.iter().any(|mount| opens_node(&mount.host_path))
 }
 
 #[cfg(test)]
@@ -92,7 +83,7 @@ mod tests {
         ];
         for (task, starts) in cases {
             let parsed = palisade_state::json::from_value(&task).unwrap();
-            assert_eq!(escape(&parsed).is_none(), starts, "REBUILD-2: {task}");
+            assert_eq!(escape("docker", "", &parsed).is_none(), starts, "REBUILD-2: {task}");
         }
     }
 }

@@ -44,14 +44,6 @@ pub struct LifecycleHook {
     pub privileged: bool,
 }
 
-impl LifecycleHook {
-    /// Whether it may have more rights than its container.
-    #[must_use]
-    pub fn is_elevated(&self) -> bool {
-        self.privileged || self.user.is_some()
-    }
-}
-
 /// GPUs or other devices that the container engine provides.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields, default)]

@@ -78,15 +78,6 @@ pub fn is_safe_security_option(option: &str) -> bool {
     matches!(option, "no-new-privileges" | "no-new-privileges:true" | "no-new-privileges=true")
 }
 
-/// Whether a host path leads to sockets or devices of the node. They work through a read-only mount too.
-#[must_use]
-pub fn opens_node(host_path: &str) -> bool {
-    let path = std::path::Path::new(host_path);
-    host_path.ends_with(".sock")
-        || ["/", "/var"].into_iter().any(|directory| path == std::path::Path::new(directory))
-        || ["/dev", "/run", "/var/run"].into_iter().any(|directory| path.starts_with(directory))
-}
-
 /// Whether a resource limit gives no priority over the node's other programs.
 #[must_use]
 pub fn is_safe_ulimit(name: &str) -> bool {

@@ -89,7 +89,7 @@ fn check_rights(
         let user = tenancy::user(cx, view, spec)?;
         let user = user.strip_prefix(palisade_node_config::user::CHECKED_PREFIX).unwrap_or(&user);
         let name = user.split(':').next().unwrap_or_default();
-        if name.is_empty() || reach::is_root(&user) {
+        if name.is_empty() || reach::is_root(name) {
             refuse("/task/user".to_owned(), "to run as root; name another user");
         } else if host_mount.is_some() && !user.split(':').all(|id| id.parse::<u32>().is_ok()) {
             // The image decides which id a name has, so it could be root's or another tenant's.

@@ -3,13 +3,12 @@
 use std::collections::BTreeSet;
 
 use palisade_contract::{Code, Context, Error, Result};
-use palisade_node_config::instance::opens_node;
+use palisade_node_config::reach::Kind;
 use palisade_state::View;
 use palisade_workloads::{
     apps,
     spec::{RouteEntry, WorkloadSpec},
 };
-use serde_json::Value;
 
 use super::{Case, refusals};
 use crate::{
@@ -17,9 +16,6 @@ use crate::{
     records::AppRow,
     resolve::Resolved,
 };
-
-/// One permit lifts all of these, so its message names them together.
-const REACHES_NODE: &str = "has privileges, a socket, a device or a namespace of its node";
 
 /// `APP-8`: checks a deploy of an app, if that is a preview.
 pub(crate) fn preview_deploy(
@@ -56,12 +52,9 @@ pub(crate) fn limits(row: &AppRow, specs: &[WorkloadSpec]) -> Result<()> {
     let (mut needed, mut reasons) = (Permits::new(), Vec::new());
     for spec in specs {
         for permit in [Permit::Network, Permit::Ports, Permit::Node] {
-            let mut found = refusals(Case::Without(permit), spec);
+            let found = refusals(Case::Without(permit), spec);
             if found.is_empty() || !cloned.forbids(permit) {
                 continue;
-            }
-            if permit == Permit::Node {
-                found = vec![REACHES_NODE.to_owned()];
             }
             needed.insert(permit);
             reasons.extend(found.iter().map(|reason| format!("{} {reason}", service_of(spec))));
@@ -121,21 +114,18 @@ fn service_of(spec: &WorkloadSpec) -> &str {
     spec.app.as_ref().map_or(&spec.name, |app| &app.service)
 }
 
-pub(super) fn namespace(is_shared: &Value) -> Option<String> {
-    (*is_shared == true).then(|| "shares the node's network, PID or IPC namespace".to_owned())
+pub(super) fn controls_node(spec: &WorkloadSpec) -> Option<String> {
+    reaches_node(spec, Kind::controls_node)
 }
 
-pub(super) fn privilege(setting: &Value) -> Option<String> {
-    let is_set = *setting == true || setting.as_array().is_some_and(|list| !list.is_empty());
-    is_set.then(|| "is privileged, or uses devices of the node".to_owned())
+pub(super) fn host_path(spec: &WorkloadSpec) -> Option<String> {
+    reaches_node(spec, |kind| kind == Kind::HostPath)
 }
 
-pub(super) fn host_path(path: &Value) -> Option<String> {
-    path.as_str().map(|path| format!("mounts the node's {path}"))
-}
-
-pub(super) fn socket_or_device(path: &Value) -> Option<String> {
-    host_path(path).filter(|_| path.as_str().is_some_and(opens_node))
+fn reaches_node(spec: &WorkloadSpec, is_refused: fn(Kind) -> bool) -> Option<String> {
+    let refused = spec.reach().into_iter().filter(|reach| is_refused(reach.kind));
+    let settings = Vec::from_iter(BTreeSet::from_iter(refused.map(|reach| reach.setting)));
+    (!settings.is_empty()).then(|| format!("reaches its node by {}", settings.join(", ")))
 }
 
 pub(super) fn open_network(spec: &WorkloadSpec) -> Option<String> {

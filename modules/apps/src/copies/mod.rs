@@ -6,7 +6,7 @@
 //! `networks` choose those.
 //!
 //! A rehearsal has the limits of a clone too (`REBUILD-2`). The scheduler applies them to the specs of nodes, which have
-//! other paths and also come from outside apps. A test checks that it refuses what the table refuses.
+//! other paths and also come from outside apps. Both ask [`palisade_node_config::reach`] what reaches a node.
 
 pub mod checks;
 mod limits;
@@ -20,7 +20,7 @@ use std::collections::BTreeSet;
 use palisade_contract::Result;
 use palisade_state::Tx;
 use palisade_workloads::spec::WorkloadSpec;
-use serde_json::{Map, Value, json};
+use serde_json::{Map, Value};
 
 pub(crate) use self::rewrites::stand_in;
 use self::table::{RULES, Rule};
@@ -59,14 +59,10 @@ pub(crate) fn confine(cloned: &Cloned, spec: &mut Value) {
 
 /// Why a copy in this case cannot have a spec. Each reason follows the name of the service.
 fn refusals(case: Case, spec: &WorkloadSpec) -> Vec<String> {
-    let (mut value, mut reasons) = (json!(spec), Vec::new());
-    for (_, rule, paths) in RULES.iter().filter(|(cases, ..)| cases.contains(&case)) {
-        match rule {
-            Rule::Refuse(reason) => each_field(&mut value, paths, &mut |fields, name| {
-                reasons.extend(fields.get(name).and_then(reason));
-            }),
-            Rule::RefuseSpec(reason) => reasons.extend(reason(spec)),
-            _ => {}
+    let mut reasons = Vec::new();
+    for (_, rule, _) in RULES.iter().filter(|(cases, ..)| cases.contains(&case)) {
+        if let Rule::Refuse(reason) = rule {
+            reasons.extend(reason(spec));
         }
     }
     reasons
@@ -119,7 +115,7 @@ impl Rewriter<'_> {
                     }
                 }),
                 Rule::RewriteSpec(rewrite) => rewrite(self, spec),
-                Rule::Refuse(_) | Rule::RefuseSpec(_) => {}
+                Rule::Refuse(_) => {}
             }
         }
     }

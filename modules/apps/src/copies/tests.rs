@@ -105,12 +105,18 @@ fn access_to_the_node_is_refused_in_each_task() {
         (json!({"container": {"hostPid": true}}), true),
         (json!({"container": {"hostIpc": true}}), true),
         (json!({"container": {"devices": ["/dev/fuse"]}}), true),
+        (json!({"container": {"hostNetwork": true}}), true),
+        (json!({"container": {"capAdd": ["SYS_ADMIN"]}}), true),
+        (json!({"container": {"securityOpt": ["seccomp=unconfined"]}}), true),
+        (json!({"container": {"postStart": [{"command": ["x"], "privileged": true}]}}), true),
         (mount("/run/docker.sock"), true),
         (mount("/srv/files"), false),
     ] {
+        task["image"] = json!("web");
         let main = json!({"name": "web", "task": task});
         task["name"] = json!("helper");
-        for written in [main, json!({"name": "web", "task": {}, "sidecars": [task]})] {
+        let beside = json!({"name": "web", "task": {"image": "web"}, "sidecars": [task]});
+        for written in [main, beside] {
             let spec = Desired::parse(&written).unwrap().spec;
             let is_refused = |case| !refusals(case, &spec).is_empty();
             assert!(is_refused(Case::Preview) && !is_refused(Case::Staging), "{written}");
@@ -120,8 +126,19 @@ fn access_to_the_node_is_refused_in_each_task() {
 }
 
 #[test]
+fn a_process_needs_the_permit_only_if_it_names_root() {
+    for (user, needs_permit) in [("", false), ("www-data", false), ("root", true), ("0:5", true)] {
+        let written = json!({"name": "web", "task": {"command": ["x"], "user": user}});
+        let spec = Desired::parse(&written).unwrap().spec;
+        for case in [Case::Preview, Case::Without(Permit::Node)] {
+            assert_eq!(!refusals(case, &spec).is_empty(), needs_permit, "{user}");
+        }
+    }
+}
+
+#[test]
 fn kvm_is_no_access_to_the_node() {
-    let written = json!({"name": "vm", "task": {"container": {"kvm": true}}});
+    let written = json!({"name": "vm", "task": {"image": "vm", "container": {"kvm": true}}});
     let spec = Desired::parse(&written).unwrap().spec;
     for case in [Case::Preview, Case::Test, Case::Without(Permit::Node)] {
         assert!(refusals(case, &spec).is_empty());

@@ -1,11 +1,14 @@
-//! `IAM-13`: what each field of a document means for a role for one app.
+//! `IAM-13`: what each field of a document reaches: a node, another app, or only its own.
 
 use std::collections::BTreeSet;
 
+use palisade_node_config::reach::Kind::{
+    self, Gateway, Labels, OtherUser, Privilege, Process, RemoteVolume, Root, Socket,
+};
 use palisade_workloads::{
     apps::{
         Desired,
-        access::{Need, needs},
+        access::{Need, needs, node_access},
     },
     spec::WorkloadSpec,
 };
@@ -14,7 +17,37 @@ use serde_json::{Value, json};
 
 use crate::document::Document;
 
-/// Fields that can reach a node or another app. `needs`, `node_access` or the admission of a deploy checks them.
+/// Fields that reach a node, each with a task that uses it, and how far that reaches.
+#[rustfmt::skip]
+const NODE: [(&str, &str, Kind); 21] = [
+    ("ContainerSpec: capAdd", r#"{"container": {"capAdd": ["NET_ADMIN"]}}"#, Privilege),
+    ("ContainerSpec: devices", r#"{"container": {"devices": ["/dev/fuse"]}}"#, Privilege),
+    ("ContainerSpec: hostIpc", r#"{"container": {"hostIpc": true}}"#, Privilege),
+    ("ContainerSpec: hostNetwork", r#"{"container": {"hostNetwork": true}}"#, Privilege),
+    ("ContainerSpec: hostPid", r#"{"container": {"hostPid": true}}"#, Privilege),
+    ("ContainerSpec: privileged", r#"{"container": {"privileged": true}}"#, Privilege),
+    ("ContainerSpec: runtime", r#"{"container": {"runtime": "nvidia"}}"#, Privilege),
+    ("ContainerSpec: securityOpt", r#"{"container": {"securityOpt": ["seccomp=unconfined"]}}"#, Privilege),
+    ("ContainerSpec: sysctls", r#"{"container": {"sysctls": {"kernel.msgmax": "1"}}}"#, Privilege),
+    ("ContainerSpec: ulimits", r#"{"container": {"ulimits": {"rtprio": 5}}}"#, Privilege),
+    ("ContainerSpec: deviceRequests \n DeviceRequest: capabilities count driver ids options",
+        r#"{"container": {"deviceRequests": [{"capabilities": ["gpu"]}]}}"#, Privilege),
+    ("ContainerSpec: postStart \n LifecycleHook: privileged",
+        r#"{"container": {"postStart": [{"command": ["x"], "privileged": true}]}}"#, Privilege),
+    ("ContainerSpec: preStop",
+        r#"{"container": {"preStop": [{"command": ["x"], "privileged": true}]}}"#, Privilege),
+    ("LifecycleHook: user", r#"{"container": {"preStop": [{"command": ["x"], "user": "0"}]}}"#, OtherUser),
+    ("ContainerSpec: groupAdd", r#"{"container": {"groupAdd": ["0"]}}"#, OtherUser),
+    ("ContainerSpec: labels", r#"{"container": {"labels": {"proxy": "on"}}}"#, Labels),
+    ("ContainerSpec: extraHosts", r#"{"container": {"extraHosts": {"node": "host-gateway"}}}"#, Gateway),
+    ("MountSpec: hostPath", r#"{"mounts": [{"hostPath": "/run/docker.sock", "path": "/a"}]}"#, Socket),
+    ("MountSpec: remote \n RemoteVolume: driver name options",
+        r#"{"mounts": [{"remote": {"driver": "nas", "name": "a"}, "path": "/a"}]}"#, RemoteVolume),
+    ("WorkloadSpec: driver", r#"{"command": ["x"]}"#, Process),
+    ("TaskSpec: user \n CompanionSpec: user", r#"{"command": ["x"], "user": "0:0"}"#, Root),
+];
+
+/// Fields that can reach another app, or hold those of [`NODE`]. `needs` or the admission of a deploy checks them.
 const CHECKED: &str = "
     AppDocument: network schedules steps volumes workloads
     AppMember: digest links name service
@@ -22,27 +55,23 @@ const CHECKED: &str = "
     AppVolume: external name volume
     BasicAuthSpec: secret
     CompanionSpec: args command container env expand files identity mounts
-    ContainerSpec: capAdd deviceRequests devices dns extraHosts hostIpc hostNetwork hostPid labels
-    ContainerSpec: noNetwork postStart preStop privileged pullSecret runtime securityOpt sysctls
-    ContainerSpec: ulimits
-    DeviceRequest: capabilities count driver ids options
+    ContainerSpec: dns noNetwork pullSecret
     FileEntry: content expand secret
     ForwardAuthSpec: route
     HealthSpec: http tcp
-    LifecycleHook: privileged
-    MountSpec: hostPath readOnly remote shared volume
+    MountSpec: readOnly shared volume
     NetworkEntry: name
     PipelineSpec: name steps tenant
-    PipelineStep: app name network requires resources task
+    PipelineStep: app exemptions name network requires resources task
     PortSpec: port
-    RemoteVolume: driver name options secretOptions
+    RemoteVolume: secretOptions
     Requirement: from name
     RouteSpec: basicAuth forwardAuth host path tcp
     SecretOption: secret
     SecretRef: secret
     TaskSpec: args build command container env expand files identity mounts secrets
-    WorkloadSpec: app contributes driver health init name network ports priority provides receives
-    WorkloadSpec: requires resources routes sidecars task tenant workload
+    WorkloadSpec: app contributes health init name network ports priority provides receives
+    WorkloadSpec: exemptions requires resources routes sidecars task tenant workload
 ";
 
 /// Fields that name what all apps of a tenant may use. Any app can use an upload by its digest.
@@ -67,8 +96,8 @@ const OWN: &str = "
     AutoscaleSpec: cpu max min requests scaleDownDelay
     BasicAuthSpec: stripHeader
     BuildSpec: command timeout
-    CompanionSpec: name resources user workingDir
-    ContainerSpec: capDrop dnsOptions dnsSearch domainName freshOnRestart groupAdd hostname
+    CompanionSpec: name resources workingDir
+    ContainerSpec: capDrop dnsOptions dnsSearch domainName freshOnRestart hostname
     ContainerSpec: imageHealthCheck init keepImageVolumes pidsLimit portVariables pull readOnly
     ContainerSpec: kvm shmSize stdinOpen tmpfs tty unsetEnv
     CredentialsSpec: issue revoke
@@ -82,7 +111,7 @@ const OWN: &str = "
     HealthSpec: exec healthyThreshold interval restartAfter startPeriod timeout unhealthyThreshold
     HttpProbe: headers path port tls
     IdentityTokenSpec: audience env ttl
-    LifecycleHook: command env user workingDir
+    LifecycleHook: command env workingDir
     MountSpec: fromImage overlap path subpath
     NetworkEntry: aliases external internal unlisted
     PipelineSpec: reason schedule
@@ -97,7 +126,7 @@ const OWN: &str = "
     RouteSpec: allow backendTls compress http2 maintenance maintenancePage moveTo port redirect
     RouteSpec: responseHeaders sticky stripPath tls
     ScheduleSpec: cron missed overlap timeZone
-    TaskSpec: user workingDir
+    TaskSpec: workingDir
     TcpProbe: port
     Ulimit: hard soft
     UpdateSpec: autoRevert canary canaryTraffic healthDeadline manualPromote maxSurge maxUnavailable
@@ -130,7 +159,8 @@ fn every_field_of_a_document_is_classified() {
         add_fields(type_name, schema, &mut fields);
     }
 
-    for line in [CHECKED, SHARED, OWN].into_iter().flat_map(|table| table.trim().lines()) {
+    let tables = NODE.iter().map(|(fields, ..)| *fields).chain([CHECKED, SHARED, OWN]);
+    for line in tables.flat_map(|table| table.trim().lines()) {
         let (type_name, names) = line.trim().split_once(": ").unwrap();
         for name in names.split(' ') {
             let field = format!("{type_name}.{name}");
@@ -139,8 +169,44 @@ fn every_field_of_a_document_is_classified() {
     }
     assert!(
         fields.is_empty(),
-        "list {fields:?} here; what can reach a node or another app also belongs in `needs` or `node_access`"
+        "list {fields:?} here; what reaches a node also belongs in `reach::of`, and another app in `needs`"
     );
+}
+
+#[test]
+fn each_field_that_reaches_a_node_is_found_in_tasks_init_tasks_and_sidecars() {
+    for (fields, task, kind) in NODE {
+        let mut task: Value = serde_json::from_str(task).unwrap();
+        let mut plain = json!({"command": ["x"]});
+        if task["command"].is_null() {
+            plain["image"] = json!("web:1");
+            task["image"] = json!("web:1");
+        }
+        let mut companion = task.clone();
+        companion["name"] = json!("helper");
+
+        for written in [
+            json!({"name": "web", "task": task}),
+            json!({"name": "web", "task": plain, "init": [companion]}),
+            json!({"name": "web", "task": plain, "sidecars": [companion]}),
+        ] {
+            let spec = Desired::parse(&written).unwrap().spec;
+            assert!(spec.reach().iter().any(|one| one.kind == kind), "{fields}: {written}");
+            assert_eq!(node_access(&spec).is_some(), kind != OtherUser, "{written}");
+        }
+    }
+}
+
+#[test]
+fn settings_that_stay_in_the_container_reach_no_node() {
+    let settings = json!({
+        "securityOpt": ["no-new-privileges"], "ulimits": {"nofile": 1024}, "capDrop": ["ALL"],
+        "sysctls": {"net.core.somaxconn": "1024"}, "postStart": [{"command": ["x"]}],
+    });
+    let seed = json!({"seed": format!("sha256:{:064}", 0), "path": "/code"});
+    let mounts = json!([seed, {"volume": "data", "path": "/data"}]);
+    let task = json!({"user": "root", "container": settings, "mounts": mounts});
+    assert_eq!(container(json!({"task": task})).reach(), []);
 }
 
 fn container(mut fields: Value) -> WorkloadSpec {

@@ -101,6 +101,8 @@ fn a_rehearsal_starts_nothing_that_a_clone_refuses_for_reaching_its_node() {
         ("privileged", json!({"container": {"privileged": true}})),
         ("pid", json!({"container": {"hostPid": true}})),
         ("ipc", json!({"container": {"hostIpc": true}})),
+        ("capability", json!({"container": {"capAdd": ["SYS_ADMIN"]}})),
+        ("hook", json!({"container": {"postStart": [{"command": ["x"], "privileged": true}]}})),
         ("device", json!({"container": {"devices": ["/dev/fuse"]}})),
         ("socket", json!({"mounts": [{"hostPath": "/run/docker.sock", "path": "/engine"}]})),
     ];
@@ -116,5 +118,5 @@ fn a_rehearsal_starts_nothing_that_a_clone_refuses_for_reaching_its_node() {
     let (waiting, started): (Vec<_>, Vec<_>) =
         instances.partition(|instance| instance.labels.contains_key(WAIT_LABEL));
     assert_eq!(Vec::from_iter(started.iter().map(|instance| &instance.name)), ["shop-plain-1"]);
-    assert_eq!(waiting.len(), 5, "REBUILD-2");
+    assert_eq!(waiting.len(), 7, "REBUILD-2");
 }

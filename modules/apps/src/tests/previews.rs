@@ -146,8 +146,8 @@ fn what_cannot_be_separated_is_refused() {
         json!({"ports": [{"name": "http"}], "routes": [{"host": "shop.test", "path": "/a"}]});
     for (settings, reason) in [
         (json!({"requires": ["shop-db"]}), "requires shop-db"),
-        (json!({"task": {"image": "web", "container": {"hostNetwork": true}}}), "node's network"),
-        (json!({"task": {"image": "web", "mounts": socket}}), "/run/example.sock"),
+        (json!({"task": {"image": "web", "container": {"hostNetwork": true}}}), "by hostNetwork"),
+        (json!({"task": {"image": "web", "mounts": socket}}), "by a hostPath with sockets"),
         (route, "host pr.shop.test is in use"),
         (json!({}), "volume pr_data exists already"),
     ] {

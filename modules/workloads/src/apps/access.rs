@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use palisade_contract::{Code, Context, Result};
+use palisade_node_config::reach::Kind;
 use palisade_scheduler::placement::cpumem;
 use palisade_state::View;
 
@@ -10,7 +11,7 @@ use crate::{
     lookup,
     membership::Apps,
     records::WORKLOADS,
-    spec::{DOCKER, NetworkId, WorkloadSpec},
+    spec::{NetworkId, WorkloadSpec},
     versions,
 };
 
@@ -63,32 +64,8 @@ fn with_companions(spec: &WorkloadSpec) -> Vec<WorkloadSpec> {
 /// The first setting with which a spec could reach its node.
 #[must_use]
 pub fn node_access(spec: &WorkloadSpec) -> Option<&'static str> {
-    if spec.driver != DOCKER {
-        return Some("a task outside a container");
-    }
-
-    for WorkloadSpec { task, .. } in with_companions(spec) {
-        let container = &task.container;
-        let mut hooks = container.post_start.iter().chain(&container.pre_stop);
-        let has_privileged_hook = hooks.any(|hook| hook.privileged);
-        // It may choose any user and group in its own container.
-        let privilege = container.privileges().find(|field| match *field {
-            "groupAdd" => false,
-            "postStart" | "preStop" => has_privileged_hook,
-            _ => true,
-        });
-
-        if privilege.is_some() {
-            return privilege;
-        } else if task.mounts.iter().any(|mount| mount.host_path.is_some()) {
-            return Some("hostPath");
-        } else if task.mounts.iter().any(|mount| mount.remote.is_some()) {
-            return Some("a remote volume");
-        } else if container.extra_hosts.values().any(|address| address == "host-gateway") {
-            return Some("host-gateway");
-        }
-    }
-    None
+    // It may choose any user and group in its own container.
+    spec.reach().into_iter().find(|one| one.kind != Kind::OtherUser).map(|one| one.setting)
 }
 
 /// All that a spec needs, except [`node_access`].

@@ -1,6 +1,10 @@
 //! The parts of a spec that choose a driver and describe a container.
 
-use std::{collections::BTreeMap, net::IpAddr, sync::LazyLock};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+    sync::LazyLock,
+};
 
 use palisade_contract::{
     Problems, SecretRef,
@@ -9,7 +13,7 @@ use palisade_contract::{
     instance_options::{Container, PullPolicy},
 };
 use palisade_node_config::container::{DeviceRequest, LifecycleHook};
-use palisade_node_config::instance::{is_safe_security_option, is_safe_sysctl, is_safe_ulimit};
+use palisade_node_config::reach::{self, Kind, Reach};
 use palisade_node_config::uploads::UploadId;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -151,32 +155,6 @@ impl ContainerSettings {
         *self == Self::default()
     }
 
-    /// The names of the fields that are set and give access to the node.
-    pub(crate) fn privileges(&self) -> impl Iterator<Item = &'static str> {
-        let fields = [
-            ("hostNetwork", self.host_network),
-            ("privileged", self.privileged),
-            ("capAdd", !self.cap_add.is_empty()),
-            ("devices", !self.devices.is_empty()),
-            ("deviceRequests", !self.device_requests.is_empty()),
-            ("postStart", self.post_start.iter().any(LifecycleHook::is_elevated)),
-            ("preStop", self.pre_stop.iter().any(LifecycleHook::is_elevated)),
-            (
-                "securityOpt",
-                self.security_opt.iter().any(|option| !is_safe_security_option(option)),
-            ),
-            ("ulimits", self.ulimits.keys().any(|name| !is_safe_ulimit(name))),
-            ("sysctls", self.sysctls.keys().any(|name| !is_safe_sysctl(name))),
-            ("groupAdd", !self.group_add.is_empty()),
-            ("hostPid", self.host_pid),
-            ("hostIpc", self.host_ipc),
-            ("runtime", !self.runtime.is_empty()),
-            // Other programs on the node act on them.
-            ("labels", !self.labels.is_empty()),
-        ];
-        fields.into_iter().filter(|(_, is_set)| *is_set).map(|(name, _)| name)
-    }
-
     fn check(&self, at: &str, problems: &mut Problems) {
         if self.pull_secret.as_ref().is_some_and(|secret| !is_name(&secret.secret)) {
             problems.add(format!("{at}/pullSecret/secret"), format!("must be {NAME_RULE}"));
@@ -251,6 +229,28 @@ impl WorkloadSpec {
         } else if !container.is_default() {
             problems.add(format!("{at}/task/container"), "needs task.image");
         }
+    }
+
+    /// The settings with which any of its tasks reaches the node.
+    #[must_use]
+    pub fn reach(&self) -> Vec<Reach> {
+        let mut found = self.reach_of_main_task();
+        found.extend(self.companion_specs().flat_map(|alone| alone.reach_of_main_task()));
+        found
+    }
+
+    fn reach_of_main_task(&self) -> Vec<Reach> {
+        let mut task = self.shared_options();
+        task.container = self.container_options("");
+        task.mounts = self.mounts("", &BTreeMap::new());
+        reach::of(&self.driver, &self.task.user, &task)
+    }
+
+    /// The fields of `task.container` that a tenant cannot have if it is confined to an unprivileged user.
+    pub(crate) fn privileges(&self) -> BTreeSet<&'static str> {
+        let mut found = self.reach_of_main_task();
+        found.retain(|one| matches!(one.kind, Kind::Privilege | Kind::Labels | Kind::OtherUser));
+        found.into_iter().map(|one| one.setting).collect()
     }
 
     /// Its container as agents get it. `digest` is the image that its version is pinned to, or empty.
