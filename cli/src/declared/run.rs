@@ -66,6 +66,9 @@ impl Invocation<'_> {
                 _ => {}
             }
             self.print(session, input, &record, done)?;
+            if let Some(remark) = (self.command.spec.remark)(&record) {
+                output::say(remark);
+            }
         }
         Ok(())
     }

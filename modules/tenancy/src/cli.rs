@@ -66,8 +66,8 @@ pub(crate) fn tenant() -> CliGroup {
         .command(list.args([CliArg::flag("state", state)]).at())
         .command(show.args([name()]).at())
         .command(usage().args([name()]).at())
-        .command(create.done("created"))
-        .command(set_quota.done("updated"))
+        .command(create.done("created").remark(default_limits))
+        .command(set_quota.done("updated").remark(default_limits))
         .command(limits().args([name()]))
         .command(set_limits().done("updated"))
         .command(set_isolation)
@@ -154,12 +154,33 @@ fn names_a_limit(input: &Value) -> Result<()> {
     ))
 }
 
-fn limit_rows(limits: &Value) -> Vec<Value> {
+/// The default limit for `cpu` or `memory` in a tenant's record or in its limits; `-` if there is none.
+fn default_limit(record: &Value, resource: &str) -> String {
     let defaults =
-        json!({"default": {"cpu": limits["defaultCpu"], "memory": limits["defaultMemory"]}});
+        json!({"default": {"cpu": record["defaultCpu"], "memory": record["defaultMemory"]}});
+    amount(&defaults, "default", resource)
+}
+
+fn default_limits(tenant: &Value) -> Option<String> {
+    let mut limits = Vec::new();
+    for (resource, field) in [("cpu", "defaultCpu"), ("memory", "defaultMemory")] {
+        if !tenant[field].is_null() {
+            limits.push(format!("{resource}-limit {}", default_limit(tenant, resource)));
+        }
+    }
+    if limits.is_empty() {
+        return None;
+    }
+    Some(format!(
+        "a spec without limits gets {}; change that with `palisade tenant set-limits`",
+        limits.join(" and ")
+    ))
+}
+
+fn limit_rows(limits: &Value) -> Vec<Value> {
     let row = |(resource, required): (&str, &str)| {
         let required = if limits[required] == true { "yes" } else { "no" };
-        json!([resource, amount(&defaults, "default", resource), required])
+        json!([resource, default_limit(limits, resource), required])
     };
     let quotas = [
         ("volumes", limits["volumeQuota"].as_u64().map(size::rounded)),
@@ -295,6 +316,13 @@ mod tests {
         let left = "acme is being torn down; remaining: workloads, nodes";
         assert_eq!(of(json!(["workloads", "nodes"])), waiting(left));
         assert_eq!(teardown(&json!({ "state": "deleted" })), Progress::Done);
+    }
+
+    #[test]
+    fn setting_a_quota_prints_the_default_limits() {
+        assert_eq!(default_limits(&json!({"defaultCpu": null})), None);
+        let said = default_limits(&json!({"defaultCpu": 0.5, "defaultMemory": 64 << 20})).unwrap();
+        assert!(said.contains("gets cpu-limit 0.5 and memory-limit 64MiB;"), "{said}");
     }
 
     #[test]

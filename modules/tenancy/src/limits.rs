@@ -1,13 +1,15 @@
 //! A tenant's default and required resource limits, which keep work without `resources` from escaping its quotas.
 
-use palisade_contract::{Check, MethodContext, Problems, Result};
+use std::ops::RangeInclusive;
+
+use palisade_contract::{Check, MethodContext, Problems, Result, release::cluster_runs_present};
 use palisade_state::{Table, Tx, View};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::{
     methods::{CPUS_MAX, OneTenant, QUOTA_MAX, found, living, milli, said, write},
-    records::TENANTS,
+    records::{Quotas, TENANTS},
     responses::threads,
 };
 
@@ -18,6 +20,13 @@ const MEMORY_MIN: u64 = 6 << 20;
 /// All tenants share the store of certificates, so each has a quota of host names even if no admin has set one.
 const HOSTS_DEFAULT: u64 = 1000;
 
+/// A default limit is also the request. So the default that comes with a quota leaves room for this many instances.
+const INSTANCES_IN_QUOTA: u64 = 8;
+/// The bounds of that default, in thousandths of a CPU. Less starves ordinary programs, and more wastes the nodes.
+const IMPLIED_CPU_MILLI: RangeInclusive<u64> = 100..=500;
+/// The same for memory, in MiB.
+const IMPLIED_MEMORY_MIB: RangeInclusive<u64> = 64..=512;
+
 /// What a tenant's instances and tasks must say about one resource.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
@@ -27,6 +36,24 @@ pub struct LimitRule {
     pub default: Option<u64>,
     /// A spec without a limit is refused.
     pub required: bool,
+    /// The default follows from the tenant's quota. Such a default is never stored, so it changes with the quota.
+    #[serde(skip)]
+    pub is_implied: bool,
+}
+
+impl LimitRule {
+    /// Gives it a default, unless an admin has said what happens to a spec without a limit.
+    fn or_implied(self, implied: Option<u64>) -> Self {
+        if self.default.is_some() || self.required {
+            return self;
+        }
+        Self { default: implied, required: false, is_implied: implied.is_some() }
+    }
+}
+
+/// The default limit that comes with a quota. At least one instance fits.
+fn implied(quota: u64, bounds: RangeInclusive<u64>) -> u64 {
+    (quota / INSTANCES_IN_QUOTA).clamp(*bounds.start(), *bounds.end()).min(quota)
 }
 
 /// A tenant's rules for resource limits.
@@ -58,13 +85,36 @@ impl Limits {
         self.hosts.unwrap_or(HOSTS_DEFAULT)
     }
 
-    /// The rules of a tenant. The cluster, and a tenant for which no admin has set any, have none.
+    /// The rules of a tenant, with the defaults that its quotas imply. The cluster has none.
     ///
     /// # Errors
     /// A record cannot be read.
     pub fn of(view: &View, tenant: &str) -> Result<Self> {
-        Ok(LIMITS.get(view, &tenant.to_owned())?.map(|row| row.value).unwrap_or_default())
+        Self::under(view, tenant, quotas_of(view, tenant)?)
     }
+
+    /// As [`Limits::of`], for quotas that the view need not have yet.
+    pub(crate) fn under(view: &View, tenant: &str, quotas: Quotas) -> Result<Self> {
+        let stored = LIMITS.get(view, &tenant.to_owned())?.map(|row| row.value);
+        Ok(stored.unwrap_or_default().with_implied(view, quotas))
+    }
+
+    fn with_implied(self, view: &View, quotas: Quotas) -> Self {
+        if !cluster_runs_present(view) {
+            return self;
+        }
+        let cpu = |quota: u64| implied(quota, IMPLIED_CPU_MILLI).max(milli(CPUS_MIN));
+        let memory = |quota: u64| (implied(quota >> 20, IMPLIED_MEMORY_MIB) << 20).max(MEMORY_MIN);
+        Self {
+            cpu: self.cpu.or_implied(quotas.cpu_milli.map(cpu)),
+            memory: self.memory.or_implied(quotas.memory_bytes.map(memory)),
+            ..self
+        }
+    }
+}
+
+fn quotas_of(view: &View, tenant: &str) -> Result<Quotas> {
+    Ok(TENANTS.get(view, &tenant.to_owned())?.map(|row| row.value.quotas).unwrap_or_default())
 }
 
 /// Whether a tenant has a CPU quota, and whether it has a memory quota.
@@ -72,8 +122,7 @@ impl Limits {
 /// # Errors
 /// A record cannot be read.
 pub fn has_resource_quotas(view: &View, tenant: &str) -> Result<(bool, bool)> {
-    let row = TENANTS.get(view, &tenant.to_owned())?;
-    let quotas = row.map(|row| row.value.quotas).unwrap_or_default();
+    let quotas = quotas_of(view, tenant)?;
     Ok((quotas.cpu_milli.is_some(), quotas.memory_bytes.is_some()))
 }
 
@@ -83,11 +132,11 @@ pub fn has_resource_quotas(view: &View, tenant: &str) -> Result<(bool, bool)> {
 pub(crate) struct SetTenantLimits {
     /// The name.
     tenant: String,
-    /// The `cpu-limit` of a spec that has none, in CPUs, such as 0.5. Null removes the default.
+    /// The `cpu-limit` of a spec that has none, in CPUs, such as 0.5. Null leaves it to the `cpu` quota.
     #[serde(default, deserialize_with = "said")]
     #[expect(clippy::option_option, reason = "null differs from an omitted field")]
     default_cpu: Option<Option<f64>>,
-    /// The `memory-limit` of a spec that has none, in bytes. Null removes the default.
+    /// The `memory-limit` of a spec that has none, in bytes. Null leaves it to the `memory` quota.
     #[serde(default, deserialize_with = "said")]
     #[expect(clippy::option_option, reason = "null differs from an omitted field")]
     default_memory: Option<Option<u64>>,
@@ -181,10 +230,12 @@ pub(crate) fn set(cx: &MethodContext, tx: &mut Tx, input: SetTenantLimits) -> Re
         cpu: LimitRule {
             default: input.default_cpu.map_or(before.cpu.default, |cpu| cpu.map(milli)),
             required: input.require_cpu.unwrap_or(before.cpu.required),
+            is_implied: false,
         },
         memory: LimitRule {
             default: input.default_memory.unwrap_or(before.memory.default),
             required: input.require_memory.unwrap_or(before.memory.required),
+            is_implied: false,
         },
         volume_bytes: input.volume_quota.unwrap_or(before.volume_bytes),
         upload_bytes: input.upload_quota.unwrap_or(before.upload_bytes),
@@ -194,5 +245,5 @@ pub(crate) fn set(cx: &MethodContext, tx: &mut Tx, input: SetTenantLimits) -> Re
         tx.put(&LIMITS, &row.name, &after)?;
         write(cx, tx, &row, "tenant.updated")?;
     }
-    Ok(record(row.name, after))
+    Ok(record(row.name, after.with_implied(tx.view(), row.quotas)))
 }

@@ -9,6 +9,7 @@ use serde::Serialize;
 
 use crate::{
     isolation::{self, Isolation},
+    limits::Limits,
     quota,
     records::{Quotas, State, TEARDOWNS, TenantRow},
 };
@@ -82,6 +83,10 @@ pub(crate) struct TenantRecord {
     pub state: State,
     /// The quotas.
     pub quotas: QuotaRecord,
+    /// The `cpu-limit` of a spec that has none, in CPUs. A `cpu` quota implies one.
+    pub default_cpu: Option<f64>,
+    /// The `memory-limit` of a spec that has none, in bytes. A `memory` quota implies one.
+    pub default_memory: Option<u64>,
     /// The current usage.
     pub used: UsedRecord,
     /// Whether the tenant's processes run as its own unprivileged user.
@@ -105,6 +110,8 @@ impl Default for TenantRecord {
             name: String::new(),
             state: State::Active,
             quotas: QuotaRecord { workloads: None, instances: None, cpu: None, memory: None },
+            default_cpu: None,
+            default_memory: None,
             used: UsedRecord { workloads: 0, instances: 0, cpu: 0.0, memory: 0 },
             isolation: Isolation::default(),
             suspended: None,
@@ -172,10 +179,13 @@ pub(crate) fn tenant(
         waiting: teardown.waiting,
         failures: if with_failures { teardown.failures } else { BTreeMap::new() },
     });
+    let limits = Limits::under(view, &row.name, row.quotas)?;
     Ok(TenantRecord {
         name: row.name.clone(),
         state: row.state,
         quotas: quotas(&row.quotas),
+        default_cpu: limits.cpu.default.map(threads),
+        default_memory: limits.memory.default,
         used: used(quota::used(view, &row.name)?),
         isolation: isolation::of(view, &row.name)?.unwrap_or_default(),
         suspended: row.suspended.as_ref().map(|suspended| SuspendedRecord {

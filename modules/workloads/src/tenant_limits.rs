@@ -9,7 +9,10 @@ use palisade_state::View;
 use palisade_tenancy::{LimitRule, Limits, has_resource_quotas};
 use serde_json::{Value, json};
 
-use crate::{records::WORKLOADS, spec::WorkloadSpec};
+use crate::{
+    records::WORKLOADS,
+    spec::{Exemption, WorkloadSpec},
+};
 
 const NAMES_MAX: usize = 10;
 
@@ -24,59 +27,84 @@ fn request(resources: &Resources) -> Request {
 struct Missing {
     field: &'static str,
     rule: LimitRule,
+    /// Reads this limit.
+    of: fn(Request) -> u64,
     /// The default as the spec writes it.
     written: fn(u64) -> String,
 }
 
-fn missing(view: &View, tenant: &str, resources: &Resources) -> Result<Vec<Missing>> {
-    let limits = Limits::of(view, tenant)?;
-    let request = request(resources);
+fn missing(view: &View, spec: &WorkloadSpec) -> Result<Vec<Missing>> {
+    let limits = Limits::of(view, &spec.tenant)?;
+    let request = request(&spec.resources);
     let mut missing = Vec::new();
     // Pinned cores are a limit, and a higher `cpu-limit` would pin more of them.
-    if request.cpu_limit_milli == 0 && !cpumem::is_pinned(resources) {
+    if request.cpu_limit_milli == 0 && !cpumem::is_pinned(&spec.resources) {
+        let of = |request: Request| request.cpu_limit_milli;
         let written = palisade_values::cpus::exact;
-        missing.push(Missing { field: "cpu-limit", rule: limits.cpu, written });
+        missing.push(Missing { field: "cpu-limit", rule: limits.cpu, of, written });
     }
     if request.memory_limit_bytes == 0 {
+        let of = |request: Request| request.memory_limit_bytes;
         let written = |bytes: u64| match bytes % (1 << 20) {
             0 => format!("{}MiB", bytes >> 20),
             _ => bytes.to_string(),
         };
-        missing.push(Missing { field: "memory-limit", rule: limits.memory, written });
+        missing.push(Missing { field: "memory-limit", rule: limits.memory, of, written });
+    }
+
+    // A default that an admin has set was in force before the upgrade too.
+    if spec.is_exempt(Exemption::NoLimits) {
+        missing.retain(|limit| !limit.rule.is_implied);
     }
     Ok(missing)
 }
 
-/// Adds the tenant's default for each limit that `resources` does not set. It leaves invalid values for validation.
-pub(crate) fn add_defaults(view: &View, tenant: &str, resources: &mut Resources) -> Result<()> {
+/// Adds the tenant's default for each limit that a spec does not set. It leaves invalid values for validation.
+///
+/// The spec must have the exemptions with which it will be stored.
+pub(crate) fn add_defaults(view: &View, spec: &mut WorkloadSpec) -> Result<()> {
     let mut problems = Problems::default();
-    if let Some(value) = resources.get(cpumem::NAME) {
+    let of_sidecars = spec.sidecars.iter().map(|sidecar| &sidecar.resources);
+    for value in of_sidecars.chain([&spec.resources]).filter_map(|all| all.get(cpumem::NAME)) {
         cpumem::parse(value, "", &mut problems);
     }
     if problems.into_result().is_err() {
         return Ok(());
     }
 
-    for Missing { field, rule, written } in missing(view, tenant, resources)? {
-        if let Some(default) = rule.default {
+    for Missing { field, rule, of, written } in missing(view, spec)? {
+        let Some(default) = rule.default else { continue };
+        let set = |resources: &mut Resources, limit: u64| {
             let fields = resources.entry(cpumem::NAME.to_owned()).or_insert_with(|| json!({}));
-            fields[field] = written(default).into();
+            fields[field] = written(limit).into();
+        };
+
+        // Each sidecar needs a part of the instance's limit, and something must be left for the main task.
+        let mut sidecars_take = 0_u64;
+        for sidecar in &mut spec.sidecars {
+            if of(request(&sidecar.resources)) == 0 {
+                set(&mut sidecar.resources, default);
+            }
+            sidecars_take = sidecars_take.saturating_add(of(request(&sidecar.resources)));
         }
+        let extra = if sidecars_take < default { 0 } else { sidecars_take };
+        set(&mut spec.resources, default.saturating_add(extra));
     }
     Ok(())
 }
 
-/// Refuses resources without a limit that the tenant requires.
-pub(crate) fn require(view: &View, tenant: &str, resources: &Resources) -> Result<()> {
+/// Refuses a spec without a limit that the tenant requires, or that its quota needs. Only a workload that is older than
+/// the quota can lack the latter, and it would grow without being counted.
+pub(crate) fn require(view: &View, spec: &WorkloadSpec) -> Result<()> {
     let mut problems = Problems::default();
-    for Missing { field, rule, .. } in missing(view, tenant, resources)? {
+    for Missing { field, rule, .. } in missing(view, spec)? {
         let fix = match rule.default {
             Some(_) => "apply the spec again to get the tenant's default",
             None => "set it in the spec",
         };
-        if rule.required {
+        if rule.required || rule.is_implied {
             let at = format!("/resources/{}/{field}", cpumem::NAME);
-            problems.add(at, format!("is required in tenant {tenant}; {fix}"));
+            problems.add(at, format!("is required in tenant {}; {fix}", spec.tenant));
         }
     }
     problems.into_result()
@@ -170,9 +198,7 @@ pub(crate) fn finding(view: &View) -> Result<Option<Finding>> {
             "workloads do not count against their tenants' quotas, because they set no request or limit: {}",
             names[..names.len().min(NAMES_MAX)].join(", ")
         ),
-        fix: "run `palisade tenant set-limits TENANT --default-cpu THREADS --default-memory SIZE`, then apply \
-              their specs again"
-            .to_owned(),
+        fix: "set `resources` in their specs, and apply them again".to_owned(),
         count: u64::try_from(names.len()).ok(),
     }))
 }

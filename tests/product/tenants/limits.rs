@@ -1,6 +1,8 @@
 //! A tenant's default and required limits, which keep work without `resources` within its quota (`SAFE-6`).
 
+use futures::executor::block_on;
 use palisade_contract::Code;
+use palisade_state::Table;
 use serde_json::{Value, json};
 
 use crate::world::{Lab, admin};
@@ -28,8 +30,8 @@ fn escapes(lab: &Lab) -> bool {
 #[test]
 fn defaults_count_against_the_quota_and_a_second_apply_changes_nothing() {
     let lab = Lab::new();
-    lab.call("tenants.update", json!({"quotas": {"cpu": 1}}));
     lab.call("workloads.apply", bare(2));
+    lab.call("tenants.update", json!({"quotas": {"cpu": 1}}));
     assert!(escapes(&lab));
 
     lab.call("tenants.setLimits", json!({"defaultCpu": 0.5, "defaultMemory": 64 * MIB}));
@@ -50,6 +52,70 @@ fn defaults_count_against_the_quota_and_a_second_apply_changes_nothing() {
     lab.call("workloads.rollback", json!({"workload": "web", "to": 1}));
     assert!(!escapes(&lab), "a rollback gets the defaults too");
     assert_eq!(lab.try_call("jobs.run", pipeline()).unwrap_err().code, Code::QuotaExceeded);
+}
+
+#[test]
+fn a_quota_comes_with_defaults_in_which_an_instance_fits() {
+    let lab = Lab::new();
+    for (quotas, cpu, memory) in [
+        (json!({"cpu": 32, "memory": 65_536 * MIB}), json!(0.5), json!(512 * MIB)),
+        (json!({"cpu": 2, "memory": 1024 * MIB}), json!(0.25), json!(128 * MIB)),
+        (json!({"cpu": 0.05, "memory": 32 * MIB}), json!(0.05), json!(32 * MIB)),
+        (json!({"cpu": null, "memory": null}), Value::Null, Value::Null),
+    ] {
+        let updated = lab.call("tenants.update", json!({"quotas": quotas}));
+        for shown in [updated, lab.call("tenants.limits", json!({}))] {
+            assert_eq!((&shown["defaultCpu"], &shown["defaultMemory"]), (&cpu, &memory));
+        }
+    }
+}
+
+#[test]
+fn a_quota_binds_work_without_limits() {
+    let lab = Lab::new();
+    lab.call("tenants.update", json!({"quotas": {"memory": 128 * MIB}}));
+    let applied = lab.call("workloads.apply", bare(1));
+    assert_eq!(applied["spec"]["resources"]["cpumem"], json!({"memory-limit": "64MiB"}));
+    lab.call("jobs.run", pipeline());
+    assert_eq!(used(&lab).1, 128 * MIB);
+    assert_eq!(lab.try_call("workloads.apply", bare(2)).unwrap_err().code, Code::QuotaExceeded);
+}
+
+#[test]
+fn a_workload_that_is_older_than_the_quota_does_not_grow_without_being_counted() {
+    let lab = Lab::new();
+    lab.call("workloads.apply", bare(2));
+    lab.call("tenants.update", json!({"quotas": {"memory": 128 * MIB}}));
+    let scale = |count: u32| json!({"workload": "web", "count": count});
+    let problem = lab.try_call("workloads.scale", scale(3)).unwrap_err().problems.remove(0);
+    assert!(problem.message.ends_with("apply the spec again to get the tenant's default"));
+    lab.call("workloads.scale", scale(1));
+}
+
+#[test]
+fn a_sidecar_without_a_limit_gets_the_default_too() {
+    let lab = Lab::new();
+    lab.call("tenants.update", json!({"quotas": {"memory": 512 * MIB}}));
+    let mut spec = bare(1);
+    spec["sidecars"] = json!([{"name": "side", "command": ["x"]}]);
+    let stored = lab.call("workloads.apply", spec.clone())["spec"].clone();
+    assert_eq!(stored["sidecars"][0]["resources"]["cpumem"]["memory-limit"], "64MiB");
+    assert_eq!(stored["resources"]["cpumem"]["memory-limit"], "128MiB");
+    assert_eq!(lab.call("workloads.apply", spec)["change"], "unchanged");
+}
+
+#[test]
+fn a_workload_of_an_earlier_release_gets_no_default_from_a_quota() {
+    let lab = Lab::new();
+    let id = lab.call("workloads.apply", bare(1))["id"].as_str().unwrap().to_owned();
+    let table = Table::<String, Value>::new("workloads", &[]);
+    let mut row = table.get(&lab.0.view(), &id).unwrap().unwrap().value;
+    row["spec"].as_object_mut().unwrap().remove("exemptions").unwrap();
+    block_on(lab.0.cx.commit(|tx| Ok(tx.put(&table, &id, &row)?))).unwrap();
+
+    lab.call("tenants.update", json!({"quotas": {"memory": 64 * MIB}}));
+    assert_eq!(lab.call("workloads.apply", bare(1))["change"], "unchanged");
+    assert!(lab.call("workloads.apply", bare(3))["spec"]["resources"].is_null());
 }
 
 #[test]

@@ -158,6 +158,8 @@ async fn quota(visit: &Visit, usage: Option<&Fetched>) -> Option<Markup> {
     Some(html! {
         (fetched(usage, used_quota))
         (fetched(&limits, |limits| html! {
+            (row("Default CPU", &limits["defaultCpu"], format::decimal))
+            (row("Default memory", &limits["defaultMemory"], format::bytes))
             (row("Volumes", &limits["volumeQuota"], format::bytes))
             (row("Uploads", &limits["uploadQuota"], format::bytes))
             (row("Host names", &limits["hostQuota"], format::decimal))

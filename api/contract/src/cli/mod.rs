@@ -136,6 +136,8 @@ pub struct CliCommand {
     pub has_server_order: bool,
     /// What a change prints after the record's name, such as `created`.
     pub done: Option<&'static str>,
+    /// What it says on standard error about the record that it has changed.
+    pub remark: fn(&Value) -> Option<String>,
     /// How it waits for a change that the cluster completes later.
     pub wait: Option<CliWait>,
 }
@@ -160,6 +162,7 @@ impl CliCommand {
             kind: None,
             has_server_order: false,
             done: None,
+            remark: |_| None,
             wait: None,
         }
     }
@@ -243,6 +246,12 @@ impl CliCommand {
     #[must_use]
     pub fn done(self, done: &'static str) -> Self {
         Self { done: Some(done), ..self }
+    }
+
+    /// Adds a line on standard error, such as a consequence of the change.
+    #[must_use]
+    pub fn remark(self, remark: fn(&Value) -> Option<String>) -> Self {
+        Self { remark, ..self }
     }
 
     /// Waits until the change is complete, and adds `--no-wait`.

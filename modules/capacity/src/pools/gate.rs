@@ -6,6 +6,7 @@ use palisade_contract::{
     Context, Result,
     node::Capability,
     ports::{Demand, Misfit},
+    release::cluster_runs_present,
 };
 use palisade_scheduler::placement::{
     Amount,
@@ -44,6 +45,7 @@ pub(crate) struct Gate {
     pub reserved: BTreeMap<String, Amount>,
     /// See [`NEEDS`].
     pub needs: Vec<String>,
+    runs_present: bool,
 }
 
 /// A request as the pool takes it.
@@ -74,7 +76,7 @@ impl Gate {
             *sum = sum.plus(row.amount);
         }
         let needs = NEEDS.get(view, &name.to_owned())?.map(|row| row.value).unwrap_or_default();
-        Ok(Self { pool, reserved, needs })
+        Ok(Self { pool, reserved, needs, runs_present: cluster_runs_present(view) })
     }
 
     /// What a tenant has reserved and does not use.
@@ -124,11 +126,11 @@ impl Gate {
                 false,
             ));
         }
-        let is_process = demand.driver.split(['.', '+']).next() == Some("process");
-        if is_process && !tenant.is_empty() && !pool.policy.tenants.process_driver {
+        let driver = demand.driver.split(['.', '+']).next().unwrap_or_default();
+        if !tenant.is_empty() && !pool.policy.tenants.allows_driver(driver, self.runs_present) {
             limits.push((
                 0,
-                format!("pool {name} does not allow tenants the process driver"),
+                format!("pool {name} does not allow tenants the {driver} driver"),
                 false,
             ));
         }

@@ -16,6 +16,7 @@ use palisade_contract::{
     id::{NAME_RULE, is_name},
     input::pointer_segment,
     node::Capability,
+    release::cluster_runs_present,
     tenants::{rows_of, sweep},
 };
 use palisade_scheduler::placement::{rules::PRIORITY_MAX, strategy::Strategy};
@@ -112,6 +113,9 @@ pub struct TenantRights {
     pub run_as_root: bool,
     /// Use the `process` driver. Default: true.
     pub process_driver: bool,
+    /// The only drivers that they can use. Default: all, or only `docker` if `processDriver` is false.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub drivers: Option<Vec<String>>,
     /// Mount paths of the node. Default: true.
     pub host_paths: bool,
     /// Take fixed ports below 1024 on the node. Default: false.
@@ -128,9 +132,24 @@ impl Default for TenantRights {
         Self {
             run_as_root: true,
             process_driver: true,
+            drivers: None,
             host_paths: true,
             privileged_ports: false,
             max_priority: None,
+        }
+    }
+}
+
+impl TenantRights {
+    /// Whether tenants can use a driver. `runs_present` is the answer of [`cluster_runs_present`]: until then, the pool
+    /// cannot list a third party's driver that its tenants use.
+    #[must_use]
+    pub fn allows_driver(&self, driver: &str, runs_present: bool) -> bool {
+        match &self.drivers {
+            _ if driver == "process" && !self.process_driver => false,
+            Some(listed) => listed.iter().any(|name| name == driver),
+            // Another driver can run processes as well.
+            None => self.process_driver || driver == "docker" || !runs_present,
         }
     }
 }
@@ -164,6 +183,9 @@ impl Check for Pool {
                 problems.add(here, "must be auto, binpack, even, global or drained");
             }
             Ok(_) => {}
+        }
+        for (position, driver) in self.policy.tenants.drivers.iter().flatten().enumerate() {
+            check_name(driver, format!("{at}/policy/tenants/drivers/{position}"), problems);
         }
         default_limits::DefaultLimits::of(&self.policy, &format!("{at}/policy"), problems);
         if json!(self.policy).to_string().len() > POLICY_BYTES_MAX {
@@ -247,6 +269,10 @@ pub(crate) fn policy(view: &View, name: &str) -> Result<Policy> {
 pub(crate) fn put(cx: &Context, tx: &mut Tx, pool: &Pool) -> Result<()> {
     let mut problems = Problems::default();
     pool.check("", &mut problems);
+    if pool.policy.tenants.drivers.is_some() && !cluster_runs_present(tx.view()) {
+        let message = "needs all replicas to run this release; finish the upgrade first";
+        problems.add("/policy/tenants/drivers", message);
+    }
     let validators = cx.extensions::<dyn PolicyValidator>(POLICY_EXTENSION)?;
     validators.iter().for_each(|validator| validator.code.validate(pool, &mut problems));
     for id in pool.policy.extensions.keys().filter(|id| validators.iter().all(|one| one.id != *id))

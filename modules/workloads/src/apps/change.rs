@@ -91,7 +91,7 @@ impl Desired {
             self.has_count = current.spec.count == 0;
         }
         spec.keep_autoscaled_count(current.map(|current| &current.spec));
-        tenant_limits::add_defaults(view, &spec.tenant, &mut spec.resources)
+        tenant_limits::add_defaults(view, spec)
     }
 
     /// Applies it with the checks of `workloads.apply`, and tries a halted rollout again. The secrets named in `assumed`

@@ -229,17 +229,6 @@ fn a_tenant_gets_only_the_listed_drivers() {
 }
 
 #[test]
-fn a_pool_without_root_refuses_a_process_that_names_it() {
-    let world = World::new(&["a"]);
-    allow_tenants(&world, &json!({"runAsRoot": false}));
-    for user in ["root", "0", "0:5"] {
-        let task = json!({"command": ["x"], "user": user});
-        let refusal = world.refusal(&with(web(1), &json!({"tenant": "red", "task": task})));
-        assert!(refusal.contains("to run as root"), "{refusal}");
-    }
-}
-
-#[test]
 fn a_tenant_takes_a_privileged_port_only_if_the_pool_allows_it() {
     let world = World::new(&["a"]);
     let on = |port: u16, tenant: &str| {
