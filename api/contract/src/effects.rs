@@ -13,6 +13,8 @@ use crate::{Code, Error, Method, MethodKind, Result, input::pointer_segment};
 pub const REMOVES_VOLUMES: &str = "volumes.remove";
 /// The policy kind of whatever removes workloads.
 pub const REMOVES_WORKLOADS: &str = "workloads.remove";
+/// The policy kind of whatever creates or changes workloads and schedules.
+pub const DEPLOYS: &str = "workloads.deploy";
 /// The policy kind of whatever deletes logs sooner.
 pub const REMOVES_LOGS: &str = "logs.remove";
 
@@ -35,7 +37,7 @@ pub struct Effect {
     /// The values that it sets or changes. A secret appears by its name only.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub fields: Vec<Field>,
-    /// If it destroys something, the kind by which a policy covers it, such as `volumes.remove`.
+    /// If it destroys or deploys something, the kind by which a policy covers it, such as `volumes.remove`.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub counts_as: String,
     /// More information, as of the request. A change of it does not make the plan stale.

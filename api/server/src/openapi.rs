@@ -207,7 +207,15 @@ fn success(method: &Method, output: &Value, definitions: &Definitions) -> Value 
 
 /// Whether a method is destructive, always or with some inputs.
 fn may_be_held(method: &palisade_contract::Method) -> bool {
-    let by_effect = ["workloads.apply", "workloads.rollback", "telemetry.set", "telemetry.remove"];
+    let by_effect = [
+        "workloads.apply",
+        "workloads.rollback",
+        "workloads.scale",
+        "schedules.apply",
+        "schedules.remove",
+        "telemetry.set",
+        "telemetry.remove",
+    ];
     matches!(method.handler, Handler::Mutation(_))
         && (method.kind == MethodKind::Destructive
             || by_effect.contains(&method.full_name().as_str()))

@@ -44,7 +44,8 @@ impl Operators {
             rig.binary.run(&rig.context_file(), &args).await
         };
         admin(format!("tenant create {TENANT}")).await?;
-        admin(format!("approval policy set {TENANT} --require 1=1")).await?;
+        admin(format!("approval policy set {TENANT} --require 1=1 --kind workloads.remove"))
+            .await?;
         let operator = async |name: &str| {
             let token =
                 admin(format!("api-token create {name} --role operator --tenant {TENANT}")).await?;

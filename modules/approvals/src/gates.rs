@@ -13,7 +13,7 @@ use crate::{
 };
 
 /// The kind of the gate between the two phases of a deploy.
-pub const DEPLOY: &str = "workloads.deploy";
+pub const DEPLOY: &str = palisade_contract::effects::DEPLOYS;
 /// The kind of an approval step in a pipeline.
 pub(crate) const PIPELINE: &str = "jobs.approve";
 

@@ -3,11 +3,13 @@
 //! Each function fails if a record cannot be read or written.
 
 use palisade_contract::{
-    Code, Error, MethodContext, Result,
-    harms::{FindHarms, HarmCheck},
+    Code, Context, Error, MethodContext, Result,
+    effects::Effect,
+    harms::{FindHarms, Harm, HarmCheck},
 };
 use palisade_state::{Changes, Tx};
-use palisade_workloads::spec::WorkloadSpec;
+use palisade_workloads::{harms::deploys, spec::WorkloadSpec};
+use serde_json::json;
 
 pub use crate::task::Task;
 use crate::{
@@ -47,6 +49,27 @@ pub fn replaced_pipelines(changes: &Changes) -> Result<Vec<Pipeline>> {
         }
     }
     Ok(replaced)
+}
+
+/// `QUO-8`: counts a changed schedule as a deploy. Pausing and resuming change no pipeline.
+pub(crate) fn record_deploys(cx: &Context, tx: &mut Tx, changes: &Changes) -> Result<Vec<Harm>> {
+    for change in changes.of(&SCHEDULES)? {
+        let before = change.before.map(|row| row.pipeline);
+        match change.after.map(|row| row.pipeline) {
+            None => {
+                if let Some(app) = before.as_ref().and_then(Pipeline::app) {
+                    deploys::record_removal(cx, tx, app);
+                }
+            }
+            Some(after) if before.as_ref() != Some(&after) => {
+                let action = if before.is_some() { "update" } else { "create" };
+                let effect = Effect::new(action, format!("schedule/{}", after.name));
+                deploys::record(cx, tx, effect.changing(&json!(before), &json!(after)));
+            }
+            Some(_) => {}
+        }
+    }
+    Ok(Vec::new())
 }
 
 impl Pipeline {

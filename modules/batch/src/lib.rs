@@ -23,6 +23,7 @@ use palisade_contract::{
     Catalog, Code, Context, Error, Finding, Method, MethodContext, Module, Reconciler, Resource,
     Result, SecretRef, Sweep, Verb,
     cli::CliGroup,
+    harms::HarmCheck,
     removal::{Loss, Removable},
     secrets::SecretUsers,
     tenants,
@@ -101,6 +102,10 @@ impl Module for BatchModule {
                 Resource::of_tenant("job", text("job"), text("tenant"))
             });
         [run, rerun].into_iter().chain(schedule::methods::all()).collect()
+    }
+
+    fn harms(&self) -> Vec<HarmCheck> {
+        vec![apps::check_schedules(apps::record_deploys)]
     }
 
     fn cli_groups(&self) -> Vec<CliGroup> {

@@ -106,6 +106,74 @@ fn keeping_fewer_backups_waits_on_every_path() {
     }
 }
 
+fn web(program: &str) -> Value {
+    json!({"name": "web", "task": {"command": [program]}})
+}
+
+fn hold_deploys(team: &Team) {
+    team.lab.call("approvalPolicies.set", json!({"mode": "on", "kinds": ["workloads.deploy"]}));
+}
+
+#[test]
+fn a_policy_for_deploys_holds_each_method_that_changes_what_runs() {
+    let team = Team::new();
+    hold_deploys(&team);
+    let steps = json!([{"name": "task", "task": {"command": ["x"]}}]);
+    let schedule = json!({"name": "nightly", "schedule": {"cron": "@yearly"}, "steps": steps});
+    let stored = || {
+        let workloads = team.lab.call("workloads.list", json!({}))["items"].clone();
+        let schedules = team.lab.call("schedules.list", json!({}))["items"].clone();
+        (workloads[0]["spec"].clone(), schedules[0]["name"].clone())
+    };
+
+    for (method, input, line) in [
+        ("workloads.apply", web("v1"), "create workload/web"),
+        ("workloads.apply", web("v2"), r#"/task/command ["v1"] ["v2"]"#),
+        (
+            "workloads.rollback",
+            json!({"workload": "web", "to": 1}),
+            r#"/task/command ["v2"] ["v1"]"#,
+        ),
+        ("workloads.scale", json!({"workload": "web", "count": 2}), "/count 1 2"),
+        ("schedules.apply", schedule, "create schedule/nightly"),
+    ] {
+        let before = stored();
+        team.submit(method, &input);
+        assert_eq!(stored(), before, "QUO-8: {method}");
+        assert_shows(&team, line);
+        assert_eq!(team.approve()["state"], "released", "{method}");
+        assert_ne!(stored(), before, "{method}");
+    }
+}
+
+#[test]
+fn a_policy_for_deploys_holds_no_stop_and_no_start() {
+    let team = Team::new();
+    team.lab.call("workloads.apply", web("v1"));
+    hold_deploys(&team);
+    for (method, input) in [
+        ("workloads.apply", web("v1")),
+        ("workloads.stop", json!({"workload": "web"})),
+        ("workloads.start", json!({"workload": "web"})),
+        ("workloads.restart", json!({"workload": "web"})),
+        ("workloads.scale", json!({"workload": "web", "count": 0})),
+    ] {
+        team.submit(method, &input);
+        assert!(plan(&team).is_empty(), "{method}");
+    }
+}
+
+#[test]
+fn a_policy_for_deploys_holds_the_removal_of_a_service() {
+    let team = Team::new();
+    team.lab.0.done(&team.requester, "apps.up", &json!({"app": "shop", "workloads": [db(1)]}));
+    team.lab.0.settle();
+    hold_deploys(&team);
+    team.submit("workloads.remove", &json!({"workload": "shop-db"}));
+    assert_shows(&team, "update app/shop");
+    assert_eq!(team.approve()["state"], "released");
+}
+
 #[test]
 fn rules_for_backups_that_were_all_kept_wait_too() {
     let team = careful();

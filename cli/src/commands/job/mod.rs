@@ -11,7 +11,7 @@ use palisade_client::{BASE, Call, segment};
 use serde_json::{Value, json};
 
 use self::follow::Submit;
-use super::{spec_file, workload::apply};
+use super::{approval::is_held, spec_file, workload::apply};
 use crate::{
     Session,
     output::{self, Failure, Format, Outcome, Table, View, cell, human, number, text},
@@ -211,7 +211,11 @@ async fn run_file(
         return submit.announce_and_wait(session, &client, &job).await;
     };
     let call = Call::put(format!("{BASE}/schedules/{name}")).json(value.clone());
-    let record = apply::send(&client, origin, call.dry_run(submit.dry_run)).await?.body;
+    let answer = apply::send(&client, origin, call.dry_run(submit.dry_run)).await?;
+    if is_held(session, &answer)? {
+        return Ok(());
+    }
+    let record = answer.body;
     let done = match record["paused"] == true {
         true => "applied; it stays paused until you run `palisade schedule resume`".to_owned(),
         false => format!("applied; the next run is at {}", cell(&record, "/nextRunAt")),

@@ -68,13 +68,6 @@ pub(super) fn backups(cx: &Context, view: &View, changes: &[SpecChange]) -> Resu
     }
     let lowered = effects::lowered_retention(cx, view, &transitions)?;
 
-    // Approvers first see the new specs. A removal is in their plan already.
-    let mut causes = Vec::new();
-    for change in changes.iter().filter(|change| change.after.is_some()) {
-        let id = if change.before.is_some() { change.id.as_str() } else { "" };
-        causes.push(effects::of_workload(id, transition(change)));
-    }
-
     let mut harms = Vec::new();
     for effect in at_risk {
         let subject = effect.subject.clone();
@@ -89,9 +82,6 @@ pub(super) fn backups(cx: &Context, view: &View, changes: &[SpecChange]) -> Resu
         // The workload that now decides about a shared volume may be the next to go.
         if changes.iter().any(|change| change.after.is_none()) {
             harm = harm.possibly_temporary();
-        }
-        for cause in causes.drain(..) {
-            harm = harm.with_effect(cause);
         }
         harms.push(harm.with_effect(effect));
     }

@@ -1,6 +1,7 @@
 //! The harms to data that a change of workloads or volumes does, and those changes for other modules' checks.
 
 mod deleted;
+pub mod deploys;
 mod failed;
 pub(crate) mod stranded;
 pub(crate) mod unasked;
@@ -101,6 +102,8 @@ pub fn rehearse(
 
 pub(crate) fn checks() -> Vec<HarmCheck> {
     vec![
+        // Approvers first see the new specs, and then what follows from them.
+        check_specs(deploys::of_specs),
         check_specs(of_specs),
         check_specs(failed::targets),
         HarmCheck::new(VOLUMES.name(), deleted::volumes),
