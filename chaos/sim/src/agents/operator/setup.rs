@@ -167,6 +167,9 @@ async fn create_tenant(
     session.fleet.checks().quotas.limits.insert(name.to_owned(), Quota { instances, cpu_milli });
     let quotas = json!({ "instances": instances, "cpu": cpu_milli as f64 / 1000.0 });
     session.require("tenants.create", json!({ "name": name, "quotas": quotas })).await;
+    // The default that comes with the quota would go with it, and the next apply would restart each process.
+    let limits = json!({ "tenant": name, "defaultCpu": CPU_MILLI as f64 / 1000.0 });
+    session.require("tenants.setLimits", limits).await;
     // An isolated tenant cannot use host paths.
     session.require("tenants.setIsolation", json!({ "tenant": name, "enabled": false })).await;
     let author = create_principal(session, name, "author").await;
