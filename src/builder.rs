@@ -54,6 +54,8 @@ impl Module for Containers {
 pub struct Settings {
     /// The first admin token.
     pub bootstrap: Option<Bootstrap>,
+    /// The cluster was created with its network on.
+    pub starts_network: bool,
     /// How long a node without a session keeps its instances.
     pub node_lost: Duration,
     /// The keys and settings for backups. `None` disables backups in this process.
@@ -63,13 +65,19 @@ pub struct Settings {
 impl Settings {
     /// For modules that are inspected and never started.
     pub(crate) fn offline() -> Self {
-        Self { bootstrap: None, node_lost: palisade_inventory::LOST_GRACE, backups: None }
+        Self {
+            bootstrap: None,
+            starts_network: false,
+            node_lost: palisade_inventory::LOST_GRACE,
+            backups: None,
+        }
     }
 
     fn built_in(&self) -> palisade_builtin::Settings {
         palisade_builtin::Settings {
             version: env!("CARGO_PKG_VERSION"),
             bootstrap: self.bootstrap.clone(),
+            starts_network: self.starts_network,
             node_lost: self.node_lost,
         }
     }

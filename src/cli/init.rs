@@ -27,6 +27,9 @@ pub(crate) struct Init {
     /// Overwrite the context if it exists
     #[arg(long)]
     replace_context: bool,
+    /// Do not turn on the cluster network, which encrypts the traffic between containers on different nodes
+    #[arg(long)]
+    no_network: bool,
 }
 
 impl Init {
@@ -45,6 +48,7 @@ impl Init {
             dir: self.dir,
             replicas: self.replicas,
             context: self.name.clone(),
+            has_network: !self.no_network,
             heartbeat_ms: HEARTBEAT_MS,
             node_lost_ms: NODE_LOST_MS,
         };

@@ -146,7 +146,7 @@ fn join_args(
     push("--token-file", token_file.into());
     push("--data-dir", layout.agent(id).into());
     push("--name", format!("node-{id}").into());
-    push("--label", format!("dev/agent={id}").into());
+    push("--label", format!("{}={id}", palisade_contract::node::Node::DEV_LABEL).into());
     push("--allow-file-root", layout.root().join("files").into());
     push("--address", "127.0.0.1".into());
     push("--ports", format!("{first}-{last}").into());

@@ -56,6 +56,7 @@ fn a_corrupt_configuration_is_refused_by_name_or_is_still_valid() {
         dir: home.path().join("cluster"),
         replicas: vec![replica(1), replica(2), replica(3)],
         context: "t".into(),
+        has_network: false,
         heartbeat_ms: 5_000,
         node_lost_ms: 30_000,
     })

@@ -80,6 +80,7 @@ fn backed_up(home: &Path) -> (ReplicaDir, RestoreOptions) {
         dir: home.join("cluster"),
         replicas: vec![replica(1)],
         context: "t".into(),
+        has_network: false,
         heartbeat_ms: 5_000,
         node_lost_ms: 30_000,
     })

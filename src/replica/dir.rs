@@ -4,7 +4,7 @@
 //! identity.json   cluster, lineage, epoch, replica id
 //! replica.toml    addresses, the initial members
 //! pki/            ca.pem, ca.key, replica.pem, replica.key, backup.key, secrets-<id>.key (keys 0600)
-//! bootstrap.json  id and SHA-256 of the first admin token
+//! bootstrap.json  id and SHA-256 of the first admin token, and whether the network starts on
 //! joined          present if created by `palisade cluster join`: it never forms a cluster
 //! started         made before the replica's first vote: from then on it must have a log
 //! data/           the log and the snapshots
@@ -219,6 +219,9 @@ pub struct BootstrapFile {
     pub token_id: String,
     /// SHA-256 of its secret, hex.
     pub secret_sha256: String,
+    /// The cluster starts with its network on.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub network: bool,
 }
 
 impl From<BootstrapFile> for Bootstrap {

@@ -41,6 +41,8 @@ pub struct InitOptions {
     pub replicas: Vec<NewReplica>,
     /// The name of the context that leads to the cluster.
     pub context: String,
+    /// Whether the cluster starts with its network on.
+    pub has_network: bool,
     /// Milliseconds between an agent's heartbeats.
     pub heartbeat_ms: u32,
     /// Milliseconds after which a node whose session is gone is lost.
@@ -166,7 +168,11 @@ pub(crate) fn init(options: &InitOptions) -> Result<Initialised, InitError> {
     let (cluster, lineage) = (new_id("cl"), new_id("ln"));
     let authority = Authority::create(&lineage, now_ms)?;
     let secret = NewSecret::generate();
-    let bootstrap = BootstrapFile { token_id: token_id(), secret_sha256: secret.sha256() };
+    let bootstrap = BootstrapFile {
+        token_id: token_id(),
+        secret_sha256: secret.sha256(),
+        network: options.has_network,
+    };
     let backup_key = BackupKey::new(edge::random_bytes());
     let members: Vec<MemberConfig> = options.replicas.iter().map(NewReplica::member).collect();
     let life = Life {
@@ -292,6 +298,7 @@ mod tests {
             dir,
             replicas: vec![replica(1), replica(2), replica(3)],
             context: "t".into(),
+            has_network: false,
             heartbeat_ms: HEARTBEAT_MS,
             node_lost_ms: NODE_LOST_MS,
         }

@@ -178,6 +178,7 @@ mod tests {
             dir: home.join("cluster"),
             replicas: vec![replica],
             context: "test".into(),
+            has_network: false,
             heartbeat_ms: HEARTBEAT_MS,
             node_lost_ms: NODE_LOST_MS,
         });

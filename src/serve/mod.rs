@@ -194,6 +194,7 @@ fn refused(what: &str, error: &palisade_contract::Error) -> Failure {
 fn assemble(builder: &Builder, dir: &ReplicaDir, source: &Source) -> Outcome<Assembled> {
     let settings = Settings {
         bootstrap: dir.bootstrap.clone().map(Into::into),
+        starts_network: dir.bootstrap.as_ref().is_some_and(|file| file.network),
         node_lost: Duration::from_millis(dir.config.node_lost_ms),
         backups: Some(source.clone()),
     };

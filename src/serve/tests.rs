@@ -60,6 +60,7 @@ fn replica(dir: &Path, api_port: u16) -> PathBuf {
         dir: dir.join("cluster"),
         replicas: vec![replica],
         context: "test".into(),
+        has_network: false,
         heartbeat_ms: HEARTBEAT_MS,
         node_lost_ms: NODE_LOST_MS,
     });

@@ -355,7 +355,7 @@ mod from_release_0_6 {
     fn restore_in_another_cluster(archive: Archive) {
         let Some(mut servers) = Servers::unpack(archive) else { return };
         servers.lose_machines();
-        servers.run(&format!("init --dir other --as test {REPLICA}")).ok();
+        servers.run(&format!("init --no-network --dir other --as test {REPLICA}")).ok();
         servers.start_replica("other");
         servers.join_empty_agents();
 

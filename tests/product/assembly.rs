@@ -17,6 +17,7 @@ use schemars::generate::SchemaSettings;
 fn assembled(builder: &Builder) -> Result<Assembled> {
     builder.assemble(Settings {
         bootstrap: None,
+        starts_network: false,
         node_lost: Duration::from_secs(30),
         backups: None,
     })

@@ -43,7 +43,12 @@ const COLUMNS: [(Role, bool); 6] = [
 ];
 
 pub(super) fn registry() -> Registry {
-    let settings = Settings { bootstrap: None, node_lost: Duration::from_secs(30), backups: None };
+    let settings = Settings {
+        bootstrap: None,
+        starts_network: false,
+        node_lost: Duration::from_secs(30),
+        backups: None,
+    };
     Builder::new().assemble(settings).unwrap().registry
 }
 

@@ -15,7 +15,12 @@ impl Module for Last {
 
 #[test]
 fn built_in_modules_are_in_their_order_and_others_behind_them() {
-    let settings = Settings { version: "1", bootstrap: None, node_lost: Duration::from_secs(30) };
+    let settings = Settings {
+        version: "1",
+        bootstrap: None,
+        starts_network: false,
+        node_lost: Duration::from_secs(30),
+    };
     let registry = assemble(settings, vec![Arc::new(Last)]).unwrap().registry;
     let mut names: Vec<&str> = registry.modules().iter().map(|m| m.name()).collect();
     assert_eq!(names.pop(), Some("last"));

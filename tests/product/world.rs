@@ -98,8 +98,12 @@ pub fn requester() -> Caller {
 
 impl World {
     pub fn new() -> Self {
-        let settings =
-            Settings { bootstrap: None, node_lost: Duration::from_secs(30), backups: None };
+        let settings = Settings {
+            bootstrap: None,
+            starts_network: false,
+            node_lost: Duration::from_secs(30),
+            backups: None,
+        };
         let Assembled { registry, server } = Builder::new().assemble(settings).unwrap();
         let (store, rt) = (Arc::new(MemoryStore::default()), StepRuntime::new(7));
         let cx = Context::new(rt.clone(), store.clone()).with_registry(&registry);

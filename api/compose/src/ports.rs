@@ -164,14 +164,15 @@ impl Ports {
     }
 
     /// Without a cluster network, the ports that the file does not publish and that anyone can reach.
-    pub(crate) fn left_open(&self) -> impl Iterator<Item = u16> {
-        let open =
-            self.all.iter().filter(|(_, port)| port.published == Published::No && !self.is_private);
+    pub(crate) fn left_open(&self, routes: &[Value]) -> impl Iterator<Item = u16> {
+        let open = self.all.iter().filter(move |(name, port)| {
+            port.published == Published::No && !self.is_private && !is_routed(routes, name)
+        });
         open.map(|(_, port)| port.target).filter(|target| *target != Port::OF_IMAGE)
     }
 
     /// The `ports` of a spec. `is_on_node`: the container has the node's network.
-    pub fn to_spec(&self, target: Target, is_on_node: bool) -> Value {
+    pub fn to_spec(&self, target: Target, is_on_node: bool, routes: &[Value]) -> Value {
         let mut all: Vec<_> = self.all.iter().collect();
         all.sort_by_key(|(_, port)| port.target);
         let entry = |(name, port): &(String, Port)| {
@@ -182,7 +183,9 @@ impl Ports {
             };
             match port.published {
                 Published::Fixed(number) => entry["port"] = json!(number),
-                Published::Any if target == Target::AppOnNetwork => entry["publish"] = json!(true),
+                Published::Any if target == Target::AppOnNetwork || is_routed(routes, name) => {
+                    entry["publish"] = json!(true);
+                }
                 Published::No if self.is_private => entry["private"] = json!(true),
                 _ => {}
             }
@@ -196,6 +199,11 @@ impl Ports {
         };
         all.into_iter().map(entry).collect()
     }
+}
+
+/// Whether a route leads to a port. The cluster closes such a port unless it is published.
+fn is_routed(routes: &[Value], port: &str) -> bool {
+    routes.iter().any(|route| route["port"] == port)
 }
 
 /// Converts the declared ports.

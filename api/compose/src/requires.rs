@@ -127,7 +127,8 @@ fn note_ports(target: Target, service: &Service, has_peers: bool) {
             "has no known port, so other services cannot reach it; if they must, list its ports in `expose`",
         );
     }
-    let numbers: Vec<String> = service.ports.left_open().map(|port| port.to_string()).collect();
+    let numbers: Vec<String> =
+        service.ports.left_open(&service.routes).map(|port| port.to_string()).collect();
     if !numbers.is_empty() {
         service.node.warn(format!(
             "{} will be open to everyone who can reach its node, under another port number",

@@ -240,7 +240,7 @@ impl<'a> Service<'a> {
     pub fn finish(&mut self, context: &Context) {
         if !self.ports.is_empty() {
             let is_on_node = self.has_setting("hostNetwork");
-            self.spec["ports"] = self.ports.to_spec(context.target, is_on_node);
+            self.spec["ports"] = self.ports.to_spec(context.target, is_on_node, &self.routes);
             ports::keep_node(&mut self.spec);
         }
         if self.routes.is_empty() {

@@ -83,6 +83,21 @@ pub struct Node {
 }
 
 impl Node {
+    /// The label that `palisade dev` gives its nodes.
+    pub const DEV_LABEL: &str = "dev/agent";
+
+    /// Whether `palisade dev` has started it. A tenant's node never counts, because its tenant chooses its labels.
+    #[must_use]
+    pub fn is_of_dev(&self) -> bool {
+        self.tenant.is_empty() && self.labels.contains_key(Self::DEV_LABEL)
+    }
+
+    /// Whether it advertises a loopback address, so that it serves only its own machine.
+    #[must_use]
+    pub fn is_on_loopback(&self) -> bool {
+        self.facts.address.parse().is_ok_and(|address: std::net::IpAddr| address.is_loopback())
+    }
+
     /// What its agent can do.
     #[must_use]
     pub fn capabilities(&self) -> Capabilities<'_> {

@@ -72,7 +72,12 @@ const ASSETS: [&str; 11] = [
 ];
 
 fn modules() -> Result<Assembled> {
-    let settings = Settings { version: "0", bootstrap: None, node_lost: Duration::from_secs(30) };
+    let settings = Settings {
+        version: "0",
+        bootstrap: None,
+        starts_network: false,
+        node_lost: Duration::from_secs(30),
+    };
     Ok(assemble(settings, vec![])?)
 }
 

@@ -43,8 +43,12 @@ struct Cluster {
 
 impl Cluster {
     fn new(nodes: usize) -> Result<Self> {
-        let settings =
-            Settings { version: "0", bootstrap: None, node_lost: Duration::from_secs(30) };
+        let settings = Settings {
+            version: "0",
+            bootstrap: None,
+            starts_network: false,
+            node_lost: Duration::from_secs(30),
+        };
         let registry = assemble(settings, vec![])?.registry;
         let mut modules = registry.modules().to_vec();
         modules.retain(|module| MODULES.contains(&module.name()));

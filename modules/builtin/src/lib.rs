@@ -44,6 +44,8 @@ pub struct Settings {
     pub version: &'static str,
     /// The first admin token; none: this process makes none.
     pub bootstrap: Option<Bootstrap>,
+    /// The cluster was created with its network on.
+    pub starts_network: bool,
     /// How long a node without a session keeps its instances.
     pub node_lost: Duration,
 }
@@ -81,7 +83,7 @@ fn built_in(settings: Settings, server: Arc<ServerModule>) -> Vec<Arc<dyn Module
         Arc::new(palisade_drain::DrainModule),
         Arc::new(palisade_services::ServicesModule),
         Arc::new(palisade_ingress::IngressModule),
-        Arc::new(palisade_network::NetworkModule),
+        Arc::new(palisade_network::NetworkModule { starts_enabled: settings.starts_network }),
         Arc::new(palisade_tunnels::TunnelsModule),
         Arc::new(palisade_history::HistoryModule),
         Arc::new(palisade_uploads::UploadsModule::default()),

@@ -11,7 +11,7 @@ use palisade_workloads::{
 
 use crate::{
     node,
-    records::{MEMBERS, REPORTS, SERVICES, SETTINGS, get, member_key, scoped},
+    records::{MEMBERS, NODES, REPORTS, SERVICES, SETTINGS, get, member_key, scoped},
     service,
 };
 
@@ -68,6 +68,7 @@ impl Network for Hooks {
         if needs_rules
             || self.is_enabled(view)
             || view.count(MEMBERS.name()) > 0
+            || view.row(NODES.name(), node.as_str().as_bytes()).is_some()
             || view.row(REPORTS.name(), node.as_str().as_bytes()).is_some()
         {
             tx.enqueue(node::KIND, node.as_str())?;

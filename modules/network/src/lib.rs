@@ -33,7 +33,7 @@ use std::sync::Arc;
 
 use futures::future::{BoxFuture, ready};
 use palisade_contract::{
-    Catalog, Context, Error, Finding, Method, Module, Reconciler, Result, StatusHandler,
+    Catalog, Context, Error, Finding, Method, Migration, Module, Reconciler, Result, StatusHandler,
     cli::CliGroup, feed::NetworkReports, node::Node, node_spec::NodeSpecPart,
 };
 use palisade_node_config::section::{self, Section};
@@ -42,7 +42,10 @@ use palisade_workloads::network::Network;
 
 /// The module.
 #[derive(Debug, Default)]
-pub struct NetworkModule;
+pub struct NetworkModule {
+    /// The cluster was created with its network on. This takes effect once, so a later `network disable` lasts.
+    pub starts_enabled: bool,
+}
 
 impl Module for NetworkModule {
     fn name(&self) -> &'static str {
@@ -55,6 +58,13 @@ impl Module for NetworkModule {
 
     fn tables(&self) -> Vec<Declared> {
         records::all()
+    }
+
+    fn migrations(&self) -> Vec<Migration> {
+        if !self.starts_enabled {
+            return Vec::new();
+        }
+        vec![Migration { name: "network/0001_enable", run: Arc::new(range::start_provisional) }]
     }
 
     fn methods(&self) -> Vec<Method> {

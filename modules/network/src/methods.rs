@@ -141,19 +141,13 @@ fn enable(cx: &MethodContext, tx: &mut Tx, input: EnableNetwork) -> Result<Netwo
         Some(settings) => settings,
         None => {
             let layout = range::first_layout(&cx.context, tx, asked)?;
-            Settings {
-                layout,
-                port: input.port.unwrap_or(DEFAULT_PORT),
-                mtu: None,
-                check: 0,
-                port_change: None,
-                port_failure: None,
-            }
+            Settings::new(layout, input.port.unwrap_or(DEFAULT_PORT))
         }
     };
     if let Some(range) = asked.filter(|range| *range != settings.layout.range) {
         settings.layout = range::next_layout(&cx.context, tx, &settings.layout, range)?;
     }
+    settings.is_provisional &= asked.is_none();
     settings.port_failure = None;
     if let Some(port) = input.port.filter(|port| *port != settings.port) {
         crate::port::change(tx, &mut settings, port)?;

@@ -23,7 +23,7 @@ use palisade_workloads::{
 
 use crate::{
     layout::{self, Layout},
-    reclaim,
+    range, reclaim,
     records::{
         self, APPLIED, BY_ADDRESS, BY_KEY, BY_TOPIC, INGRESS, MEMBERS, Member, NETWORK, NODES,
         NodeRow, ONLY, Policy, REPORTS, ROUTED, SERVICE, SERVICES, SETTINGS, get, is_free,
@@ -40,17 +40,19 @@ pub(crate) const KIND: &str = "network.nodes";
 const BATCH_MAX: usize = 200;
 const BATCH_BYTES: usize = 64 * 1024;
 
-fn policy(cx: &Context, view: &View, node: &NodeId, occupant: &Occupant) -> Result<Policy> {
+fn policy(cx: &Context, view: &View, node: &Node, occupant: &Occupant) -> Result<Policy> {
     let (spec, discovery) = (&*occupant.spec, cx.optional_service::<dyn Discovery>());
     let mut policy = Policy {
         tenant: spec.tenant.clone(),
         workload: occupant.number.map(|_| spec.name.clone()).unwrap_or_default(),
         on_network: spec.is_on_network(),
-        has_private_port: !spec.private_ports().is_empty(),
+        has_private_port: !spec.private_ports().is_empty()
+            || !spec.ports_closed_on(node).is_empty(),
         ..Policy::default()
     };
     for requirement in spec.requirements() {
-        let bound = discovery.as_ref().map(|one| one.provider(view, node, spec, &requirement.name));
+        let bound =
+            discovery.as_ref().map(|one| one.provider(view, &node.id, spec, &requirement.name));
         let bound = bound.transpose()?.flatten();
         let provider = requirement.from.or(bound).unwrap_or_else(|| requirement.name.clone());
         for name in spec.link_names(&requirement.name) {
@@ -79,7 +81,7 @@ fn policy(cx: &Context, view: &View, node: &NodeId, occupant: &Occupant) -> Resu
 fn wanted(cx: &Context, view: &View, node: &Node, is_on: bool) -> Result<BTreeMap<String, Member>> {
     let mut all = BTreeMap::new();
     for occupant in network::occupants(cx, view, &node.id)? {
-        let policy = policy(cx, view, &node.id, &occupant)?;
+        let policy = policy(cx, view, node, &occupant)?;
         let mut member = Member { policy, ..Member::default() };
         if member.policy.on_network {
             (member.number, member.standing) = (occupant.number.unwrap_or(0), occupant.standing);
@@ -269,6 +271,9 @@ fn converge(cx: &Context, tx: &mut Tx, id: &NodeId) -> Result<()> {
         return Ok(());
     }
     let node = node.filter(|_| !is_removed);
+    if let Some(node) = &node {
+        range::give_way(cx, tx, node)?;
+    }
     let layout = tx.get(&SETTINGS, &ONLY.to_owned())?.map(|settings| settings.layout);
     let wanted = node.as_ref().map(|node| wanted(cx, &view, node, layout.is_some()));
     let (wanted, stored) = (wanted.transpose()?.unwrap_or_default(), members_of(&view, &key)?);

@@ -2,14 +2,15 @@
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddrV4};
 
-use palisade_contract::{Code, Context, Error, Result};
+use palisade_contract::{Code, Context, Error, Result, node::Node};
 use palisade_inventory::NodeQuestions;
-use palisade_node_config::network::Cidr;
+use palisade_node_config::network::{Cidr, DEFAULT_PORT};
 use palisade_state::{Tx, View};
 
 use crate::{
     layout::{self, Layout, PREFIXES},
-    records::{MEMBERS, NODES, NodeRow, REPORTS, SERVICES, get},
+    records::{MEMBERS, NODES, NodeRow, ONLY, REPORTS, SERVICES, SETTINGS, Settings, get},
+    topics::{self, EVERY_NODE},
 };
 
 /// Addresses that a node could no longer reach if the range had them, and their description.
@@ -46,18 +47,53 @@ fn obstacles(cx: &Context, view: &View, current: Option<Cidr>) -> Result<Vec<Obs
         all.push((Cidr::new(caller, 32), format!("your own address {caller}")));
     }
     for node in cx.ports.nodes.get()?.list(view)? {
-        if !node.is_member() {
-            continue;
+        if node.is_member() {
+            all.extend(routes_of(view, &node)?);
         }
-        let mut routes = get(&REPORTS, view, node.id.as_str())?.unwrap_or_default().report.routes;
-        // A VPN covers the default route with a few wide ones, which hide nothing.
-        routes.retain(|route| route.prefix() >= *PREFIXES.start());
-        routes.extend(node.facts.address.parse::<Ipv4Addr>().map(|address| Cidr::new(address, 32)));
-        all.extend(
-            routes.into_iter().map(|route| (route, format!("{route} on node {}", node.name))),
-        );
     }
     Ok(all)
+}
+
+fn routes_of(view: &View, node: &Node) -> Result<Vec<Obstacle>> {
+    let mut routes = get(&REPORTS, view, node.id.as_str())?.unwrap_or_default().report.routes;
+    // A VPN covers the default route with a few wide ones, which hide nothing.
+    routes.retain(|route| route.prefix() >= *PREFIXES.start());
+    routes.extend(node.facts.address.parse::<Ipv4Addr>().map(|address| Cidr::new(address, 32)));
+    Ok(routes.into_iter().map(|route| (route, format!("{route} on node {}", node.name))).collect())
+}
+
+/// Turns the network on in a new cluster, which has no node yet.
+pub(crate) fn start_provisional(tx: &mut Tx) -> Result<()> {
+    let key = ONLY.to_owned();
+    if tx.get(&SETTINGS, &key)?.is_some() {
+        return Ok(());
+    }
+    let [range, ..] = layout::default_ranges();
+    let settings = Settings::new(Layout::new(range, 0), DEFAULT_PORT);
+    Ok(tx.put(&SETTINGS, &key, &Settings { is_provisional: true, ..settings })?)
+}
+
+/// Replaces a provisional range that would hide addresses from this node, unless it is in use. If every default range
+/// would, it stays, and the node reports what it cannot reach.
+pub(crate) fn give_way(cx: &Context, tx: &mut Tx, node: &Node) -> Result<()> {
+    let key = ONLY.to_owned();
+    let Some(mut settings) = tx.get(&SETTINGS, &key)?.filter(|found| found.is_provisional) else {
+        return Ok(());
+    };
+    let overlaps = |all: &[Obstacle], range: Cidr| all.iter().any(|one| one.0.overlaps(range));
+    let own = [replicas(cx), routes_of(tx.view(), node)?].concat();
+    if !overlaps(&own, settings.layout.range) || is_used(tx)? {
+        return Ok(());
+    }
+
+    let all = obstacles(cx, tx.view(), None)?;
+    if let Some(range) = layout::default_ranges().into_iter().find(|range| !overlaps(&all, *range))
+    {
+        settings.layout = Layout::new(range, settings.layout.serial + 1);
+        tx.put(&SETTINGS, &key, &settings)?;
+        topics::wake_members(tx, EVERY_NODE)?;
+    }
+    Ok(())
 }
 
 /// The range that was asked for, or else the first default, unless it has an obstacle.

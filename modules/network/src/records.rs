@@ -63,9 +63,24 @@ pub(crate) struct Settings {
     /// Why the last change of the port was undone.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub port_failure: Option<String>,
+    /// The range was set before any node had joined, so it gives way to the nodes' routes while it is unused.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_provisional: bool,
 }
 
 impl Settings {
+    pub(crate) fn new(layout: Layout, port: u16) -> Self {
+        Self {
+            layout,
+            port,
+            mtu: None,
+            check: 0,
+            port_change: None,
+            port_failure: None,
+            is_provisional: false,
+        }
+    }
+
     /// Has all nodes probe their peers.
     pub(crate) fn start_check(&mut self, view: &View) {
         // After a restore, nodes may have finished checks with higher numbers than the stored one.

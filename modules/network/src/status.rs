@@ -116,6 +116,11 @@ impl NodeNetworkState {
         self.node.supports(Capability::Network)
     }
 
+    /// Whether it can keep ports private, and its problems are about the network, such as a missing container engine.
+    fn lacks_only_the_network(&self) -> bool {
+        self.node.supports(Capability::PrivatePorts) && !self.is_capable()
+    }
+
     fn problems(&self, settings: Option<&Settings>, members: &[Member]) -> Vec<String> {
         if !self.node.is_presumed_running() {
             return vec!["it is lost".to_owned()];
@@ -152,7 +157,6 @@ fn needs_network(view: &View, member: &Member) -> bool {
         view.row(SERVICES.name(), scoped(&policy.tenant, name).as_bytes()).is_some()
     };
     policy.on_network
-        || policy.has_private_port
         || policy.requires.values().any(exists)
         || (member.topics().contains(INGRESS)
             && SERVICES.by_index_behind(view, BY_TOPIC, ROUTED, "").next().is_some())
@@ -252,11 +256,15 @@ impl NetworkRecord {
         let (mut problems, connected) =
             (seen.problems(settings, &members), seen.node.can_be_asked());
         if members.iter().any(|member| needs_network(view, member)) {
-            let has_only_private = |one: &Member| one.policy.has_private_port;
-            if problems.is_empty() && attached.is_none() && !members.iter().any(has_only_private) {
+            if problems.is_empty() && attached.is_none() {
                 problems.push(plan::refusal(settings));
             }
             self.problems.extend(problems.iter().map(|one| format!("{}: {one}", seen.node.name)));
+        } else if members.iter().any(|member| member.policy.has_private_port)
+            && !seen.lacks_only_the_network()
+        {
+            let named = report.problems.iter().map(|one| format!("{}: {one}", seen.node.name));
+            self.problems.extend(named);
         }
         let is_checking = attached.is_some_and(|settings| report.checked < settings.check);
         self.checking += usize::from(is_checking && connected && problems.is_empty());

@@ -81,6 +81,8 @@ impl Shared {
         let Some(spec) = crate::credentials::delivered(cx, view, spec)? else { return Ok(None) };
 
         let mut options = spec.shared_options();
+        let closed = crate::network::closed_ports(cx, view, &workload, row)?;
+        options.settings.private_ports.extend(closed);
         options.container = spec.container_options(&digest);
         options.companions =
             spec.companion_options(&digest, |alone| crate::tenancy::user(cx, view, alone))?;
@@ -121,6 +123,10 @@ pub(crate) fn fitting(
         instance.secret_env = secret_env.clone();
         instance.user = user.clone();
         let mut options = options.clone();
+        // Routes change without a new instance, so its version may not have asked for this level.
+        if !options.settings.private_ports.is_empty() {
+            instance.driver = Level::Settings.name(wire::driver(&instance.driver));
+        }
         options.mounts = spec.mounts(&row.name, &row.volumes);
         volumes::mark_used(view, &mut options.mounts)?;
         volumes::mark_pools(view, &mut instance, &mut options)?;

@@ -218,6 +218,28 @@ fn spec_of(view: &View, workload: &WorkloadRow, version: u64) -> Result<Workload
     Ok(WorkloadSpec { networks, routes, contributes, ..old.spec })
 }
 
+/// The ports of a version's instances that a node keeps private because only routes need them.
+pub(crate) fn closed_ports(
+    cx: &Context,
+    view: &View,
+    workload: &WorkloadRow,
+    row: &InstanceRow,
+) -> Result<BTreeSet<String>> {
+    let Some(place) = row.place.as_ref().filter(|place| !place.ports.is_empty()) else {
+        return Ok(BTreeSet::new());
+    };
+    let spec = spec_of(view, workload, row.version)?;
+    if spec.ports_to_close().is_empty() {
+        return Ok(BTreeSet::new());
+    }
+    let node = cx.ports.nodes.get()?.find(view, place.node.as_str())?;
+    Ok(node.map(|node| spec.ports_closed_on(&node)).unwrap_or_default())
+}
+
+fn may_need_rules(spec: &WorkloadSpec) -> bool {
+    spec.has_network_rules() || !spec.ports_to_close().is_empty()
+}
+
 /// The specs of a workload's versions that are on the network, each read once.
 #[derive(Default)]
 pub(crate) struct Attached(BTreeMap<u64, Option<WorkloadSpec>>);
@@ -273,7 +295,7 @@ pub fn occupants(cx: &Context, view: &View, node: &NodeId) -> Result<Vec<Occupan
             }
         };
         let (workload, spec) = &*found;
-        if spec.has_network_rules() || !spec.requirements().is_empty() {
+        if may_need_rules(spec) || !spec.requirements().is_empty() {
             all.push(Occupant {
                 id: row.id.clone(),
                 spec: spec.clone(),
@@ -311,7 +333,7 @@ pub(crate) fn converged(
         let Some(node) = row.node() else { continue };
         if let Entry::Vacant(new) = concerns.entry(row.version) {
             let spec = spec_of(tx.view(), workload, row.version)?;
-            let needs_rules = spec.has_network_rules();
+            let needs_rules = may_need_rules(&spec);
             new.insert((needs_rules || !spec.requirements().is_empty()).then_some(needs_rules));
         }
         if let Some(needs_rules) = concerns.get(&row.version).copied().flatten() {

@@ -283,6 +283,13 @@ pub(crate) fn advance(
             node_spec::invalidate(tx, node)?;
         }
     }
+    // The ports of the instances that stay follow the routes, and so do the nodes' lists of who may connect.
+    if before.spec.ports_to_close() != after.spec.ports_to_close() {
+        for node in rows.iter().filter_map(|row| row.node()) {
+            node_spec::invalidate(tx, node)?;
+            tx.enqueue(crate::records::NODES_KIND, node.as_str())?;
+        }
+    }
 
     let reason = cause.reason();
     let digest = inherited_digest(tx, before, &after.spec, &cause)?;

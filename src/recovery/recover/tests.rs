@@ -45,6 +45,7 @@ fn survivor(home: &Path) -> PathBuf {
         dir: home.join("cluster"),
         replicas: vec![replica(1), replica(2), replica(3)],
         context: "t".into(),
+        has_network: false,
         heartbeat_ms: 5_000,
         node_lost_ms: 30_000,
     })

@@ -27,6 +27,7 @@ fn damaged(home: &Path) -> PathBuf {
         dir: home.join("cluster"),
         replicas: vec![replica(1), replica(2), replica(3)],
         context: "t".into(),
+        has_network: false,
         heartbeat_ms: 1_234,
         node_lost_ms: 30_000,
     })

@@ -29,7 +29,8 @@ impl Machines {
         let (_slot, home) = (Slot::take(), Home::new());
         let hub = Bridge::new(Network::enter_new().unwrap(), "10.78.0", 1);
         let mut all = Self { home, hub, nodes: vec![], replica: None, agents: vec![], _slot };
-        all.run(&format!("init --as test --dir cluster --replica 1={HUB}:7001,7002")).ok();
+        all.run(&format!("init --no-network --as test --dir cluster --replica 1={HUB}:7001,7002"))
+            .ok();
         all.start_replica();
         for (number, engine) in (1..).zip(engines) {
             let network = engine.map_or_else(|| Network::new().unwrap(), network_of);

@@ -51,7 +51,7 @@ impl Replicas {
         let (home, first_port) =
             (Home::new(), palisade_test_support::ports(REPLICA_PORTS + INSTANCE_PORTS).start);
         let mut args: Vec<String> =
-            ["init", "--as", "test", "--dir", "cluster"].map(Into::into).into();
+            ["init", "--no-network", "--as", "test", "--dir", "cluster"].map(Into::into).into();
         for id in 1..=u16::try_from(count).unwrap() {
             let (peer, api) = (first_port + 2 * id - 2, first_port + 2 * id - 1);
             args.extend(["--replica".into(), format!("{id}=127.0.0.1:{peer},{api}")]);

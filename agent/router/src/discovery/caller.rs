@@ -1,4 +1,4 @@
-//! Keeps isolated tenants from entering the cluster network through the local addresses of other processes.
+//! Closes the local addresses of processes to the users of other tenants.
 
 use std::{io, net::SocketAddr};
 
@@ -6,8 +6,9 @@ use palisade_wireguard::netlink::{Message, array};
 use rustix::net::netlink::SOCK_DIAG;
 use tokio::net::TcpStream;
 
-use super::{Plan, routes::Route};
+use super::{Member, Plan, routes::Route};
 
+const ROOT: u32 = 0;
 const SOCK_DIAG_BY_FAMILY: u16 = 20;
 const AF_INET: u8 = 2;
 const IPPROTO_TCP: u8 = 6;
@@ -17,22 +18,30 @@ const INODE_AT: usize = 68;
 
 /// `PLAN-7`: whether a connection to a process's local address may be carried on.
 pub(super) fn may_use(plan: &Plan, route: &Route, client: &TcpStream) -> bool {
-    let is_stranger = |user: &u32| route.member.user != Some(*user);
-    let is_closed = |address: &str| {
-        plan.network.range.zip(address.parse().ok()).is_some_and(|(range, it)| range.contains(it))
+    let owner = &route.member;
+    // A client that has already closed its socket cannot be identified, so ask only if it could be a stranger.
+    let has_strangers = match owner.user {
+        Some(_) => plan.tenants_on_node.iter().any(|tenant| *tenant != owner.tenant),
+        None => !plan.isolated_users.is_empty(),
     };
-    // Without endpoints it is not known yet where the connection will lead.
-    let endpoints = plan.linked(&route.member, &route.link).map_or(&[][..], |one| &one.endpoints);
-    let may_enter = endpoints.is_empty() || endpoints.iter().any(|one| is_closed(&one.address));
-    if plan.network.range.is_none() || !may_enter || !plan.isolated_users.iter().any(is_stranger) {
+    if !has_strangers {
         return true;
     }
+
     match user_of(client) {
-        Ok(user) => !(plan.isolated_users.contains(&user) && is_stranger(&user)),
+        Ok(user) => admits(plan, owner, user),
         Err(error) => {
             tracing::warn!(link = route.link, %error, "cannot tell who has connected to a local address");
             false
         }
+    }
+}
+
+fn admits(plan: &Plan, owner: &Member, user: u32) -> bool {
+    match owner.user {
+        Some(own) => user == own || user == ROOT,
+        // Without isolation its processes can have any user, so only the users of isolated tenants are known strangers.
+        None => !plan.isolated_users.contains(&user),
     }
 }
 
@@ -60,4 +69,20 @@ fn user_of(client: &TcpStream) -> io::Result<u32> {
     // A socket that its process has closed has no inode, and appears to be root's.
     let user = field(UID_AT).filter(|_| field(INODE_AT).is_some_and(|inode| inode != 0));
     user.ok_or_else(|| io::Error::other("it has closed its socket"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_isolated_tenants_address_admits_only_its_own_user_and_root() {
+        let plan = Plan { isolated_users: [70_001, 70_002].into(), ..Plan::default() };
+        let admitted = |user: Option<u32>| {
+            let owner = Member { user, ..Member::default() };
+            [ROOT, 1000, 70_001, 70_002].map(|caller| admits(&plan, &owner, caller))
+        };
+        assert_eq!(admitted(Some(70_001)), [true, false, true, false], "PLAN-7");
+        assert_eq!(admitted(None), [true, true, false, false], "PLAN-7");
+    }
 }

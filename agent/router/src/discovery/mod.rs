@@ -4,7 +4,7 @@
 //! - `PLAN-1` A container's queries and connections are served only with its own links and its own tenant's services.
 //! - `PLAN-2` DNS queries are forwarded only for this node's containers and for loopback clients.
 //! - `PLAN-6` An instance starts only while the router listens on the ports of its `SERVICE_` variables.
-//! - `PLAN-7` An isolated tenant's process does not enter the cluster network through another's local address.
+//! - `PLAN-7` A local address serves no other tenant's user, if either of the two tenants is isolated.
 
 mod answer;
 mod balance;

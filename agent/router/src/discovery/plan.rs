@@ -45,6 +45,8 @@ pub struct Plan {
     pub upstreams: BTreeMap<String, Vec<SocketAddr>>,
     /// The users of the isolated tenants that have processes on the node.
     pub isolated_users: BTreeSet<u32>,
+    /// The tenants that have instances in the node's own network.
+    pub tenants_on_node: BTreeSet<String>,
     /// Changes when the agent finds that firewall rules were removed. The router then checks its own at once.
     pub repairs: u64,
 }

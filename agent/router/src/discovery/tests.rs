@@ -126,7 +126,7 @@ async fn an_address_that_two_tenants_have_leads_nowhere() {
 }
 
 #[tokio::test]
-async fn an_isolated_tenant_enters_the_network_only_through_its_own_local_address() {
+async fn a_local_address_is_closed_to_other_tenants_users() {
     let server = TcpListener::bind("127.0.56.1:0").await.unwrap();
     let ports = json!({"sql": server.local_addr().unwrap().port()});
     tokio::spawn(async move {
@@ -136,15 +136,16 @@ async fn an_isolated_tenant_enters_the_network_only_through_its_own_local_addres
     });
     let caller = rustix::process::geteuid().as_raw();
     for (address, owner, isolated, is_served) in [
-        ("127.0.55.7", caller + 1, [caller, caller + 1], false),
-        ("127.0.55.8", caller, [caller, caller + 1], true),
-        ("127.0.55.9", caller + 1, [caller + 1, caller + 2], true),
+        ("127.0.55.7", None, [caller, caller + 1], false),
+        ("127.0.55.8", Some(caller), [caller, caller + 1], true),
+        ("127.0.55.9", None, [caller + 1, caller + 2], true),
+        ("127.0.55.10", Some(caller + 1), [caller + 1, caller + 2], caller == 0),
     ] {
         let mut member = member("shop", address);
-        member["user"] = owner.into();
+        member["user"] = json!(owner);
         let _open = open(json!({
             "dns": "off", "services": {"db": {"endpoints": [{"address": "127.0.56.1", "ports": ports}]}},
-            "members": {"a": member}, "network": {"range": "127.0.56.0/24"}, "isolatedUsers": isolated,
+            "members": {"a": member}, "tenantsOnNode": ["lab", "shop"], "isolatedUsers": isolated,
         }));
         let mut client = TcpStream::connect((address, local_port(""))).await.unwrap();
         assert_eq!(

@@ -123,6 +123,7 @@ impl Inner {
         plan.ports.clone_from(&view.ports);
         plan.upstreams.clone_from(&view.upstreams);
         plan.isolated_users = view.isolated_users.values().copied().collect();
+        plan.tenants_on_node = view.tenants_on_node.values().cloned().collect();
         let members = view.members.iter().map(|(id, member)| (id.clone(), self.member(id, member)));
         plan.members = members.collect();
         plan

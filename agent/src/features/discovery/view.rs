@@ -7,6 +7,7 @@ use std::{
     sync::Arc,
 };
 
+use palisade_history_wire::TENANT_LABEL;
 use palisade_node_config::{Consumer, Files, Plan, Service};
 use palisade_proto::agent::{InstanceSpec, NodeSpec};
 
@@ -45,6 +46,8 @@ pub(super) struct View {
     pub(super) upstreams: BTreeMap<String, Vec<SocketAddr>>,
     /// The users of isolated tenants' processes, by instance id.
     pub(super) isolated_users: BTreeMap<String, u32>,
+    /// The tenants of the instances in the node's own network, by instance id.
+    pub(super) tenants_on_node: BTreeMap<String, String>,
 }
 
 impl View {
@@ -71,6 +74,11 @@ impl View {
             let user = crate::driver::isolated_uid(&instance.user)
                 .filter(|_| instance.container.is_none());
             view.isolated_users.extend(user.map(|user| (instance.id.clone(), user)));
+            if let Some(tenant) = instance.labels.get(TENANT_LABEL)
+                && instance.container.as_ref().is_none_or(|container| container.host_network)
+            {
+                view.tenants_on_node.insert(instance.id.clone(), tenant.clone());
+            }
             for port in &instance.ports {
                 let known = plan.instances.get(&instance.id).map(|one| [one.tenant.clone()].into());
                 let tenants = known.unwrap_or_else(|| view.tenants_of(instance, port.port));
@@ -83,6 +91,8 @@ impl View {
         }
         let stopping = old.isolated_users.iter().filter(|(id, _)| leaving.contains(*id));
         view.isolated_users.extend(stopping.map(|(id, user)| (id.clone(), *user)));
+        let stopping = old.tenants_on_node.iter().filter(|(id, _)| leaving.contains(*id));
+        view.tenants_on_node.extend(stopping.map(|(id, tenant)| (id.clone(), tenant.clone())));
         // An instance that is stopping keeps its links, to finish its work.
         for (id, member) in old.members.iter().filter(|(id, _)| leaving.contains(*id)) {
             for link in member.consumer.links.values() {

@@ -29,7 +29,9 @@ impl Outcome {
         let ports = private::ports_of(spec, settings);
         if !ports.is_empty() {
             if let Some(why) = &self.private {
-                return Err(format!("its private ports cannot be protected: {why}"));
+                return Err(format!(
+                    "its private ports cannot be protected: {why}; to leave a route's port open, set `publish: true` on it"
+                ));
             }
             if self.wanted.private.get(&spec.id) != Some(&ports) {
                 return Err("waiting for the rules of its private ports".to_owned());

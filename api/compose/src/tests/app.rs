@@ -412,3 +412,18 @@ fn only_the_named_services_and_their_dependencies_need_their_files() {
         assert!(converted(&file, &on_network()).is_err(), "{key}");
     }
 }
+
+#[test]
+fn a_published_port_stays_open_although_it_has_a_route() {
+    let converted_with = |key: &str| {
+        let file = format!(
+            "services: {{web: {{image: web, {key}: ['80'], x-palisade: {{routes: [{{host: a.test}}]}}}}}}"
+        );
+        converted(&file, &Options::default()).unwrap()
+    };
+    assert_eq!(workload(&converted_with("ports"), "web")["ports"][0]["publish"], true);
+
+    let exposed = converted_with("expose");
+    assert!(workload(&exposed, "web")["ports"][0]["publish"].is_null());
+    assert!(!lines(&exposed.notes).contains("will be open"));
+}

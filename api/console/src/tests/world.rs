@@ -163,8 +163,12 @@ impl World {
         let machine =
             Arc::new(Machine { memory, started, ahead_ms: 0.into(), has_quorum: true.into() });
         let context = Context::new(machine.clone(), machine.clone());
-        let settings =
-            Settings { version: "0", bootstrap: None, node_lost: Duration::from_secs(30) };
+        let settings = Settings {
+            version: "0",
+            bootstrap: None,
+            starts_network: false,
+            node_lost: Duration::from_secs(30),
+        };
         let modules = assemble(settings, vec![Arc::new(Pets)]).unwrap();
         for module in modules.registry.modules() {
             module.start(&context).await.unwrap();

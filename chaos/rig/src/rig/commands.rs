@@ -72,6 +72,20 @@ impl Binary {
         command.output().await.with_context(|| format!("cannot run {}", self.0.display()))
     }
 
+    /// Runs `init` and leaves the network off: agents may share a network namespace, where only one could join. A
+    /// scenario that needs the network enables it.
+    pub(crate) async fn init(
+        &self,
+        context_file: &Path,
+        mut args: Vec<OsString>,
+    ) -> Result<String> {
+        // The previous release, with which a rolling upgrade starts, has no such flag and no network by default.
+        if self.run(context_file, &words(&[&"init", &"--help"])).await?.contains("--no-network") {
+            args.push("--no-network".into());
+        }
+        self.run(context_file, &args).await
+    }
+
     /// The product's version, as it says it.
     pub async fn version(&self) -> Result<String> {
         let text = self.run(Path::new("/nonexistent/contexts.toml"), &["--version".into()]).await?;

@@ -203,7 +203,7 @@ impl Rig {
         let logs = dir.join("logs");
         std::fs::create_dir_all(&logs).context("cannot create the log directory")?;
         let context_file = dir.join("contexts.toml");
-        binary.run(&context_file, &commands::init(&cluster, &ports)).await?;
+        binary.init(&context_file, commands::init(&cluster, &ports)).await?;
         let access = Arc::new(access_of(&context_file)?);
         let seats = ports.iter().enumerate().map(|(place, ports)| {
             let address = Address::local(*ports);

@@ -58,7 +58,7 @@ impl Rig {
         let host = places.first().map(|(advertise, _)| advertise.host).context("no replicas")?;
         let advertised: Vec<Ports> =
             places.iter().take(options.replicas).map(|(advertise, _)| advertise.ports).collect();
-        binary.run(&context_file, &commands::init_at(&cluster, host, &advertised)).await?;
+        binary.init(&context_file, commands::init_at(&cluster, host, &advertised)).await?;
         let mut access = access_of(&context_file)?;
         let mut all = Vec::new();
         for (place, (advertise, listen)) in places.into_iter().enumerate() {

@@ -294,7 +294,12 @@ impl Machine {
 
     pub(crate) fn inventory(&self) -> Inventory {
         let variants = |driver| Level::ALL.map(|level| level.name(driver));
-        let own = [Capability::Network, Capability::Failover, Capability::PresentRelease];
+        let own = [
+            Capability::Network,
+            Capability::PrivatePorts,
+            Capability::Failover,
+            Capability::PresentRelease,
+        ];
         let capabilities =
             BASELINE.iter().copied().chain([PULL_ONLY]).chain(own.map(Capability::name));
         let drivers = DRIVERS.into_iter().flat_map(variants);

@@ -182,7 +182,12 @@ async fn serves(
         true => GatewayOptions::default(),
         false => GatewayOptions { heartbeat: HEARTBEAT },
     };
-    let settings = Settings { version: "sim", bootstrap: None, node_lost: fleet.grace_period() };
+    let settings = Settings {
+        version: "sim",
+        bootstrap: None,
+        starts_network: false,
+        node_lost: fleet.grace_period(),
+    };
     let more = vec![
         chores::household(rt.clone()),
         test_commands::module(),

@@ -59,6 +59,15 @@ pub(super) struct Record {
     /// The `COMPOSE_FILE` of the cluster's variables.
     pub listed_files: Option<String>,
     project: Value,
+    joins_network: bool,
+}
+
+/// Replicas of the previous release refuse the field, so it is sent only if it is set.
+fn with_network(mut input: Value, joins_network: bool) -> Value {
+    if joins_network {
+        input["joinNetwork"] = json!(true);
+    }
+    input
 }
 
 impl Record {
@@ -74,6 +83,7 @@ impl Record {
         }
 
         let input = json!({ "project": self.project, "record": self.id, "secrets": self.missing });
+        let input = with_network(input, self.joins_network);
         client
             .call(target.whose.say(Call::post(format!("{}/stage", target.path())).json(input)))
             .await?;
@@ -88,8 +98,8 @@ impl Record {
 pub(super) async fn in_cluster(
     client: &Client,
     target: &Target,
-    files: &[PathBuf],
-    options: &Options,
+    (files, options): (&[PathBuf], &Options),
+    joins_network: bool,
 ) -> Outcome<Option<(App, Record)>> {
     let Some(mut local) = compose::gather(files, options)? else {
         return Ok(not_kept("it is too large, or is not YAML"));
@@ -101,6 +111,7 @@ pub(super) async fn in_cluster(
     for _ in 0..ROUNDS_MAX {
         let project = json!(local.bundle);
         let input = json!({ "project": project, "openRoutes": crate::harms::is_allowed(HarmKind::OpenRoute) });
+        let input = with_network(input, joins_network);
         let call =
             target.whose.say(Call::post_query(format!("{}/convert", target.path())).json(input));
         let mut response: Response = match client.call(call).await {
@@ -127,7 +138,8 @@ pub(super) async fn in_cluster(
         offer_shell(&mut local, &mut response);
 
         if json!(local.bundle) == project {
-            return response.into_app(local.app, project, (files, &options)).map(Some);
+            let (app, record) = response.into_app(local.app, project, (files, &options))?;
+            return Ok(Some((app, Record { joins_network, ..record })));
         }
     }
     Err(disagreement())
@@ -206,6 +218,7 @@ impl Response {
             warnings: self.warnings,
             listed_files: self.client_variables.remove("COMPOSE_FILE"),
             project,
+            joins_network: false,
         };
         Ok((app, record))
     }

@@ -56,6 +56,9 @@ pub(super) struct ProjectFlags {
     /// Whether the command creates a preview.
     #[arg(skip)]
     pub is_preview: bool,
+    /// Whether the command moves the app onto the cluster network.
+    #[arg(skip)]
+    pub joins_network: bool,
 }
 
 /// An app as its files describe it.
@@ -124,6 +127,9 @@ impl ProjectFlags {
         if let Some(tenant) = &target.whose.tenant {
             document["tenant"] = json!(palisade_contract::scope::stored(tenant));
         }
+        if self.joins_network {
+            join_network(&mut document, &defaults)?;
+        }
         add_source(&mut document, &files, &current);
         if let Some(original) = original {
             document["copyOf"] = json!(original.name);
@@ -162,7 +168,7 @@ impl ProjectFlags {
         defaults: &Defaults,
     ) {
         options.name = Some(target.name.clone());
-        options.has_network = has_network(defaults, current);
+        options.has_network = self.joins_network || has_network(defaults, current);
         options.unsets_variables = true;
         options.updates_in_waves = true;
         options.served = served(current).collect();
@@ -186,7 +192,8 @@ impl ProjectFlags {
         let converted = if defaults.awaits_key {
             conversion::not_kept("a replica lacks the encryption key; see `palisade doctor`")
         } else {
-            Box::pin(conversion::in_cluster(client, target, &files.compose, options)).await?
+            let project = (&*files.compose, options);
+            Box::pin(conversion::in_cluster(client, target, project, self.joins_network)).await?
         };
         let (app, record) = match converted {
             Some((app, record)) => (app, Some(record)),
@@ -377,7 +384,16 @@ pub(super) fn workloads_mut(document: &mut Value) -> impl Iterator<Item = (Spec,
     workloads.into_iter().flatten().map(|json| (lenient::read(json), json))
 }
 
-/// An app keeps its kind of network until it is down.
+fn join_network(document: &mut Value, defaults: &Defaults) -> Outcome {
+    if defaults.network != "cluster" {
+        return Err(Failure::new(Exit::Conflict, "the cluster has no network")
+            .hint("run `palisade network enable`"));
+    }
+    document["network"] = json!("cluster");
+    Ok(())
+}
+
+/// An app keeps its kind of network until it is down, or joins the cluster network.
 fn has_network(defaults: &Defaults, current: &AppRecord) -> bool {
     let network = if current.is_up() { &current.network } else { &defaults.network };
     network == "cluster"

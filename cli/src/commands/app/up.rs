@@ -42,6 +42,9 @@ pub struct Up {
     /// Deploy even if the files keep none of the app's services
     #[arg(long)]
     replace_all: bool,
+    /// Move an app that uses ports of its nodes onto the cluster network, which replaces its containers
+    #[arg(long, conflicts_with = "services")]
+    join_network: bool,
     /// Deploy a preview with its own hosts and volumes, and remove it this long after its last `up`, such as 3d; needs --app
     #[arg(long, value_name = "DURATION", requires = "app")]
     expires: Option<String>,
@@ -106,6 +109,7 @@ impl Up {
         let mut request = Request::new(self.project, create, self.up);
         request.images.pull = pull;
         request.project.is_preview = self.expires.is_some() || self.data.data_from.is_some();
+        request.project.joins_network = self.join_network;
         request.data = *self.data;
         request.expires = self.expires;
         request.disclosure = self.disclosure;

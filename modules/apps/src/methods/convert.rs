@@ -26,6 +26,9 @@ pub(crate) struct ConvertApp {
     /// The project's files, variables and flags, as `palisade up` gathers them.
     #[schemars(extend("writeOnly" = true))]
     project: Value,
+    /// Convert it for the cluster network, although the app runs outside it.
+    #[serde(default)]
+    join_network: bool,
     /// Allow routes without protection at addresses that a Traefik middleware may protect.
     #[serde(default)]
     open_routes: bool,
@@ -43,6 +46,9 @@ pub(crate) struct StageApp {
     /// The project, as for `apps.convert`.
     #[schemars(extend("writeOnly" = true))]
     project: Value,
+    /// Convert it for the cluster network, although the app runs outside it.
+    #[serde(default)]
+    join_network: bool,
     /// The `record` that `apps.convert` has returned.
     record: String,
     /// Which of its `missing` secrets to store.
@@ -139,6 +145,7 @@ fn listed(findings: Vec<Finding>) -> Vec<ComposeFinding> {
 
 pub(crate) fn convert(cx: &MethodContext, view: &View, input: ConvertApp) -> Result<AppConversion> {
     let mut held = Held::read(cx, &mut Tx::new(view.clone()), &input.tenant, &input.app)?;
+    held.options.has_network |= input.join_network;
     if input.open_routes {
         held.options.open_addresses = None;
     }
@@ -174,6 +181,7 @@ pub(crate) fn convert(cx: &MethodContext, view: &View, input: ConvertApp) -> Res
 
 pub(crate) fn stage(cx: &MethodContext, tx: &mut Tx, input: StageApp) -> Result<AppStaging> {
     let mut held = Held::read(cx, tx, &input.tenant, &input.app)?;
+    held.options.has_network |= input.join_network;
     held.options.open_addresses = None;
     let (conversion, record) = run(cx, tx.view(), &mut held, &input.project)?;
     refuse(&conversion.refusals)?;

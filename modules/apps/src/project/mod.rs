@@ -6,6 +6,7 @@
 pub mod carry;
 pub mod convert;
 pub mod import;
+mod internal;
 mod nesting;
 pub mod patch;
 pub mod record;

@@ -237,3 +237,29 @@ fn an_invalid_file_of_variables_is_refused_without_its_values() {
     );
     assert_eq!(world.variables(), ["A", "B", "C"]);
 }
+
+#[test]
+fn an_internal_network_that_would_block_nothing_is_refused_except_under_dev() {
+    let (world, _keys) = World::with_keys();
+    let project = |network: &str| {
+        let compose = format!(
+            "services: {{db: {{image: 'db:1', command: [serve], networks: [{network}]}}}}\n\
+             networks: {{{network}: {{internal: true}}}}"
+        );
+        json!({"app": "shop", "files": {"compose.yaml": compose}})
+    };
+    let refusal = world.refusal("apps.deploy", project("back"));
+    assert!(refusal.contains("networks.back.internal"), "{refusal}");
+    assert!(refusal.contains("palisade network enable"), "{refusal}");
+
+    let label = palisade_contract::node::Node::DEV_LABEL;
+    world.bench.nodes.change("a", |node| node.labels.extend([(label.to_owned(), "1".to_owned())]));
+    world.run("apps.deploy", project("back"));
+    world.pass(30);
+
+    // An app keeps what it has, and gets no more of it.
+    world.bench.nodes.change("a", |node| node.labels.clear());
+    world.run("apps.deploy", project("back"));
+    let refusal = world.refusal("apps.deploy", project("other"));
+    assert!(refusal.contains("networks.other.internal"), "{refusal}");
+}

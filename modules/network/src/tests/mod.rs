@@ -2,6 +2,7 @@
 
 mod addresses;
 mod faults;
+mod route_ports;
 mod rules;
 mod scale;
 mod settings;
@@ -53,7 +54,7 @@ impl World {
             Arc::new(WorkloadsModule),
             Arc::new(ServicesModule),
             Arc::new(IngressModule),
-            Arc::new(NetworkModule),
+            Arc::new(NetworkModule::default()),
         ];
         let registry = Registry::new(modules.clone()).unwrap();
         controllers.bind(&registry);
@@ -185,7 +186,8 @@ impl World {
         let (generation, instances) = (spec.generation, instances.collect());
         let status = NodeStatus { generation, instances, ..NodeStatus::default() };
         let mut tx = Tx::new(self.bench.view());
-        for handler in [WorkloadsModule.status_handlers(), NetworkModule.status_handlers()].concat()
+        for handler in
+            [WorkloadsModule.status_handlers(), NetworkModule::default().status_handlers()].concat()
         {
             (handler.handle)(&self.bench.context, &mut tx, &self.nodes[node], &status).unwrap();
         }

@@ -159,3 +159,33 @@ fn a_new_port_is_undone_if_it_cuts_nodes_off() {
         assert!(world.call("network.enable", json!({})).unwrap()["portFailure"].is_null());
     }
 }
+
+#[test]
+fn the_range_of_a_new_cluster_gives_way_to_its_nodes_until_it_is_used() {
+    let mut world = World::without_network(0);
+    world.bench.commit(crate::range::start_provisional);
+    let mut join_with_route = |route: &str| {
+        world.join();
+        let node = world.nodes.len() - 1;
+        world.report(node, &json!({"publicKey": key(node), "routes": [route]})).unwrap();
+        world.settle();
+        world.call("network.get", json!({})).unwrap()["range"].take()
+    };
+    assert_eq!(join_with_route("192.168.0.0/24"), "10.208.0.0/12");
+    assert_eq!(join_with_route("10.210.3.0/24"), "10.80.0.0/12");
+
+    world.apply("db", 0, &json!({}));
+    let address = world.address("db-1");
+    world.join();
+    world.report(2, &json!({"publicKey": key(2), "routes": ["10.80.0.0/24"]})).unwrap();
+    world.settle();
+    assert_eq!(world.call("network.get", json!({})).unwrap()["range"], "10.80.0.0/12");
+    assert_eq!(world.address("db-1"), address);
+}
+
+#[test]
+fn only_a_cluster_that_was_created_with_its_network_turns_it_on() {
+    use palisade_contract::Module;
+    assert!(crate::NetworkModule::default().migrations().is_empty());
+    assert_eq!(crate::NetworkModule { starts_enabled: true }.migrations().len(), 1);
+}

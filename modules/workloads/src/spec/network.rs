@@ -2,11 +2,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use palisade_contract::{Problems, input::pointer_segment};
+use palisade_contract::{
+    Problems,
+    input::pointer_segment,
+    node::{Capability, Node},
+};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::{PortEntry, WorkloadSpec, check::at_most};
+use super::{Exemption, PortEntry, WorkloadSpec, check::at_most};
 
 const NETWORKS_MAX: usize = 16;
 const ALIASES_MAX: usize = 32;
@@ -118,6 +122,52 @@ impl WorkloadSpec {
         };
         let private = self.ports.iter().filter(|port| port.private || is_implied(port));
         private.map(|port| port.name.clone()).collect()
+    }
+
+    /// The node ports that only its routes need, each with whether a route to it has a protection. A port that sets
+    /// `port`, `address` or `publish` is for other clients too.
+    pub(crate) fn route_only_ports(&self) -> BTreeMap<&str, bool> {
+        let mut found = BTreeMap::new();
+        if self.is_on_network() {
+            return found;
+        }
+
+        for route in self.routes.iter().filter(|route| route.redirect.is_none()) {
+            let Some(port) = self.ports.iter().find(|port| port.name == self.port_of(route)) else {
+                continue;
+            };
+            let is_asked_for = port.port.is_some() || port.address.is_some() || port.publish;
+            if !is_asked_for && !port.private {
+                *found.entry(port.name.as_str()).or_default() |= route.is_guarded();
+            }
+        }
+        found
+    }
+
+    /// As [`Self::route_only_ports`], unless it is exempt from closing them.
+    pub(crate) fn ports_to_close(&self) -> BTreeMap<&str, bool> {
+        if self.is_exempt(Exemption::NodePorts) {
+            return BTreeMap::new();
+        }
+        self.route_only_ports()
+    }
+
+    /// The ports that a node keeps private because only routes need them.
+    ///
+    /// A node that cannot install rules still serves the routes without a protection. It is given the other ports, and
+    /// so refuses to start the instance (`RULE-3`).
+    #[must_use]
+    pub fn ports_closed_on(&self, node: &Node) -> BTreeSet<String> {
+        // Such a node publishes containers only on loopback, and `palisade dev` must not change the machine's firewall.
+        if node.is_on_loopback() {
+            return BTreeSet::new();
+        }
+
+        let mut ports = self.ports_to_close();
+        if !node.supports(Capability::PrivatePorts) {
+            ports.retain(|_, is_guarded| *is_guarded);
+        }
+        ports.into_keys().map(str::to_owned).collect()
     }
 
     /// The ports at an instance's address on the cluster network, given its ports on the node.

@@ -109,7 +109,7 @@ pub(super) struct Install {
     /// Addresses of the cluster network [default: 10.208.0.0/12, unless that is in use]
     #[arg(long, value_name = "CIDR")]
     network_range: Option<String>,
-    /// Do not turn on the cluster network
+    /// Do not turn on the cluster network, or add a server to a cluster that has none; traffic between servers is then not encrypted
     #[arg(long, conflicts_with = "network_range")]
     no_network: bool,
     #[command(flatten)]
@@ -242,6 +242,11 @@ impl Install {
             output::say(format!("found cluster {}", state.record.cluster));
             state.route = api_route(&targets, self.over_ssh, state.route.take());
             Box::pin(adopt::survey(state, &mut targets, limit)).await?;
+            // A cluster that is down is asked after it has started.
+            let mut replicas = targets.iter().filter_map(|target| target.replica.as_ref());
+            if !replicas.any(|replica| replica.is_stopped) {
+                Box::pin(self.require_network(state, &targets, limit)).await?;
+            }
         } else {
             for replica in targets.iter_mut().filter_map(|target| target.replica.as_mut()) {
                 replica.id = Some(replica.address.id);
@@ -267,6 +272,16 @@ impl Install {
         Ok((targets, Some(state)))
     }
 
+    /// Refuses to add a server to a cluster whose network stays off without consent. A rebuild keeps the setting.
+    async fn require_network(&self, state: &State, targets: &[Target], limit: Duration) -> Outcome {
+        let turns_it_on = state.owes_network() || self.network_range.is_some();
+        let is_rebuild = self.rebuild.recovery_file.is_some();
+        if self.no_network || turns_it_on || is_rebuild {
+            return Ok(());
+        }
+        network::require(state, targets, limit).await
+    }
+
     fn options(&self, targets: &[Target], context_file: &Path) -> InitOptions {
         let name = self.name.as_deref().unwrap_or("default");
         let replicas = targets.iter().filter_map(|target| target.replica.as_ref());
@@ -277,6 +292,8 @@ impl Install {
                 .unwrap_or_else(|| state::default_dir(Path::new(""), name, context_file)),
             replicas: replicas.map(|replica| replica.address.clone()).collect(),
             context: name.to_owned(),
+            // It turns the network on once the nodes have reported their routes.
+            has_network: false,
             heartbeat_ms: HEARTBEAT_MS,
             node_lost_ms: NODE_LOST_MS,
         }
@@ -394,6 +411,7 @@ impl Install {
         }
 
         let cluster = Box::pin(start_replicas(targets, state, limit)).await?;
+        Box::pin(self.require_network(state, targets, limit)).await?;
         let client = state.client(limit)?;
         let mut known = KnownMachines::load(&state.context_file, &cluster.id)?;
         for target in targets.iter_mut() {

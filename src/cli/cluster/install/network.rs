@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use palisade_cli::output::{self, Outcome, cell, number};
+use palisade_cli::output::{self, Exit, Failure, Outcome, cell, number};
 use palisade_client::{BASE, Call, Client, edge};
 use serde_json::{Value, json};
 
@@ -54,6 +54,32 @@ pub(super) async fn set_up(client: &Client, state: &State, range: Option<&str>) 
     state.settle_network()
 }
 
+/// Fails if the machines would add a node to others that have no network between them.
+pub(super) async fn require(state: &State, targets: &[Target], limit: Duration) -> Outcome {
+    let is_added = |target: &&Target| {
+        target.runs_agent && target.facts.agent.is_none() && target.replaces_node.is_none()
+    };
+    let added = targets.iter().filter(is_added).count();
+    if added == 0 {
+        return Ok(());
+    }
+
+    let client = state.client(limit)?;
+    let network = Box::pin(client.call(Call::get(format!("{BASE}/network")))).await?.body;
+    if !would_be_in_clear_text(&network, added) {
+        return Ok(());
+    }
+    let detail =
+        "the cluster has no network, so traffic between its servers would not be encrypted";
+    Err(Failure::new(Exit::Conflict, detail).hint(
+        "run `palisade network enable`, and `palisade up --join-network` for each app; or accept that with --no-network",
+    ))
+}
+
+fn would_be_in_clear_text(network: &Value, added: usize) -> bool {
+    network["enabled"] != true && nodes(network).count() + added > 1
+}
+
 /// Why a node cannot use the network, if that is on.
 fn problem_of(network: &Value, name: &str) -> Option<String> {
     let node = nodes(network).find(|node| node["name"] == name)?;
@@ -102,6 +128,15 @@ pub(super) fn readiness(targets: &[Target]) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_a_first_node_is_added_without_a_network() {
+        let network = |enabled, nodes| json!({"enabled": enabled, "nodes": vec![json!({}); nodes]});
+        assert!(!would_be_in_clear_text(&network(false, 0), 1));
+        assert!(would_be_in_clear_text(&network(false, 0), 2));
+        assert!(would_be_in_clear_text(&network(false, 1), 1));
+        assert!(!would_be_in_clear_text(&network(true, 1), 1));
+    }
 
     #[test]
     fn a_node_must_report_that_it_can_use_a_network_that_is_on() {
