@@ -57,8 +57,8 @@ pub(crate) struct Data {
     pub(super) homes: Homes,
     /// The machines that a restored cluster has not known. It may have started their volumes again, empty.
     pub(super) forgotten: BTreeSet<String>,
-    /// When each workload was last scaled.
-    scaled: BTreeMap<Key, Duration>,
+    /// When each workload was last scaled, or had a node removed under it.
+    unpinned: BTreeMap<Key, Duration>,
     /// The ids of volumes, and the names of tenants, whose data the operator has asked to delete.
     pub(crate) released: BTreeSet<String>,
 }
@@ -72,7 +72,7 @@ impl Data {
             starts: 0,
             homes: BTreeMap::new(),
             forgotten: BTreeSet::new(),
-            scaled: BTreeMap::new(),
+            unpinned: BTreeMap::new(),
             released: BTreeSet::new(),
         }
     }
@@ -113,7 +113,15 @@ impl Data {
 
     /// A machine's node is removed by force, so its instances may start elsewhere.
     pub(super) fn give_up_host_paths(&mut self, machine: &str) {
-        self.homes.retain(|_, homes| homes.iter().all(|home| home.machine != machine));
+        let has_home_there =
+            |_: &_, homes: &mut Vec<Home>| homes.iter().any(|home| home.machine == machine);
+        let homeless: Vec<_> = self.homes.extract_if(.., has_home_there).collect();
+
+        // An update can start a successor before the loss is handled. If a rollback then drops that successor, the
+        // instance on the removed node is replaced as a lost one, on any node.
+        for ((key, _), _) in homeless {
+            self.unpin(&key);
+        }
     }
 
     /// The operator deletes a rented machine that the cluster has no record of.
@@ -123,9 +131,9 @@ impl Data {
         self.give_up_host_paths(machine);
     }
 
-    /// A workload is scaled. If it only reads its host path, its next instance may go to any node.
+    /// If the workload only reads its host path, its next instance may go to any node.
     pub(crate) fn unpin(&mut self, key: &Key) {
-        self.scaled.insert(key.clone(), now());
+        self.unpinned.insert(key.clone(), now());
     }
 
     pub(super) fn begun(&mut self, new: &Process, moves: &Moves, losses: &Losses) {
@@ -171,7 +179,7 @@ impl Data {
         let is_at_home = homes.iter().any(|home| home.machine == new.machine);
         if let Some(last) = homes.last() {
             let had_to_leave = |home: &Home| {
-                self.scaled.get(&new.key()).is_some_and(|at| *at + LATE_START >= home.since)
+                self.unpinned.get(&new.key()).is_some_and(|at| *at + LATE_START >= home.since)
                     || moves.was_possible(&new.key(), home.since)
                     || losses.was_lost(&home.node, home.since)
             };
