@@ -50,6 +50,7 @@ mod install;
 mod isolation;
 mod jobs;
 mod kills;
+mod leaks;
 mod least_roles;
 mod like_compose;
 mod limits;

@@ -10,6 +10,7 @@ mod assembly;
 mod boundaries;
 mod failover;
 mod interrupted;
+mod leaks;
 mod manual;
 mod matrix;
 mod order;

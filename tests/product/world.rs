@@ -3,6 +3,7 @@
 mod lab;
 mod past;
 mod place;
+mod reading;
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 

@@ -26,7 +26,6 @@ pub type Tls = StreamOwned<ClientConnection, TcpStream>;
 #[derive(Debug)]
 pub struct Answer {
     pub status: u16,
-    #[expect(dead_code, reason = "a failed assertion shows it")]
     pub head: String,
     pub body: String,
 }

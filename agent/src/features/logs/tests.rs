@@ -314,3 +314,25 @@ fn a_batch_of_control_characters_fits_into_a_message() {
     let largest = items.iter().map(|item| serde_json::to_vec(item).unwrap().len()).max().unwrap();
     assert!((700_000..(1 << 20) - super::MESSAGE_BYTES).contains(&largest), "{largest}");
 }
+
+#[test]
+fn a_log_stays_a_clients_after_its_task_has_lost_its_settings_and_the_agent_has_restarted() {
+    let node = Node::new();
+    let finished =
+        InstanceSpec { id: "dump".into(), driver: "process.v4".into(), ..InstanceSpec::default() };
+    let mut running = finished.clone();
+    running
+        .labels
+        .insert(palisade_node_config::instance::LABEL.into(), r#"{"attach": "output"}"#.into());
+    let owner = Owner::of_all(&[running]).remove("dump").unwrap();
+    assert!(owner.is_attached);
+    node.archive.attach("dump", &node.log("dump")).unwrap();
+    node.archive.change("dump", |record| record.owner = owner).unwrap();
+
+    let archive = Archive::open(node.dir.path());
+    archive.attach("dump", &node.log("dump")).unwrap();
+    let recorder =
+        super::runs::Recorder::new(palisade_state::step::StepRuntime::new(1), archive.clone());
+    recorder.follow(&[finished]);
+    assert!(archive.list()[0].owner.is_attached && !recorder.is_behind("dump"), "RUN-3");
+}

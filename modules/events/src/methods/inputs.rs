@@ -70,7 +70,8 @@ pub(crate) struct CreateSubscription {
 }
 
 /// Input of `subscriptions.update`. Omitted fields are unchanged.
-#[derive(Clone, Debug, Deserialize, JsonSchema)]
+// Must not derive `Debug`, because its URL is secret (`SEC-19`).
+#[derive(Clone, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub(crate) struct UpdateSubscription {
     /// The subscription.

@@ -382,3 +382,22 @@ fn events_that_left_memory_unread_are_a_gap_that_is_told() {
     assert_eq!(world.view().count(LETTERS.name()), 0);
     assert!(world.findings().is_empty());
 }
+
+#[test]
+fn a_receivers_error_page_is_quoted_only_if_it_cannot_repeat_a_path() {
+    let world = World::new();
+    world.subscribe("secret", json!({"url": "https://secret.test:8443?key=canary"}));
+    world.subscribe("open", json!({"url": "https://open.test/"}));
+    world
+        .receivers
+        .answer(|_| Ok(Posted { status: 404, retry_after: None, excerpt: "no canary".into() }));
+    world.publish("", "node.lost", "node/nd_1");
+    world.run();
+
+    let secret = world.shown("secret");
+    assert_eq!(secret["url"], "https://secret.test:8443/(hidden)", "SEC-19");
+    assert_eq!(secret["reason"], "the receiver returned 404", "SEC-19");
+    let open = world.shown("open");
+    assert_eq!(open["url"], "https://open.test/");
+    assert!(open["reason"].as_str().unwrap().contains("no canary"), "{open}");
+}
