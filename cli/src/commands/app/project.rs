@@ -127,9 +127,7 @@ impl ProjectFlags {
         if let Some(tenant) = &target.whose.tenant {
             document["tenant"] = json!(palisade_contract::scope::stored(tenant));
         }
-        if self.joins_network {
-            join_network(&mut document, &defaults)?;
-        }
+        self.add_network(&mut document, &defaults)?;
         add_source(&mut document, &files, &current);
         if let Some(original) = original {
             document["copyOf"] = json!(original.name);
@@ -157,6 +155,19 @@ impl ProjectFlags {
             is_copy: options.is_copy,
             origins,
         })
+    }
+
+    /// Puts the app on the cluster network, if the command asks for that.
+    fn add_network(&self, document: &mut Value, defaults: &Defaults) -> Outcome {
+        if !self.joins_network {
+            return Ok(());
+        }
+        if defaults.network != "cluster" {
+            return Err(Failure::new(Exit::Conflict, "the cluster has no network")
+                .hint("run `palisade network enable`"));
+        }
+        document["network"] = json!("cluster");
+        Ok(())
     }
 
     /// Adds to the options what follows from the cluster, and from a command that runs a service once.
@@ -382,15 +393,6 @@ pub(super) fn keep_single_counts(document: &mut Value, deployed: &Value, app: &A
 pub(super) fn workloads_mut(document: &mut Value) -> impl Iterator<Item = (Spec, &mut Value)> {
     let workloads = document.get_mut("workloads").and_then(Value::as_array_mut);
     workloads.into_iter().flatten().map(|json| (lenient::read(json), json))
-}
-
-fn join_network(document: &mut Value, defaults: &Defaults) -> Outcome {
-    if defaults.network != "cluster" {
-        return Err(Failure::new(Exit::Conflict, "the cluster has no network")
-            .hint("run `palisade network enable`"));
-    }
-    document["network"] = json!("cluster");
-    Ok(())
 }
 
 /// An app keeps its kind of network until it is down, or joins the cluster network.
