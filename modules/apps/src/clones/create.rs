@@ -47,7 +47,7 @@ impl DataFrom {
                 Some(Cloned { permits: &cloned.permits | &self.permit, ..cloned.clone() });
             // Only the call that first asks for a permit consents to what that opens.
             let mut caller = methods::lifting(cx, &(&self.permit - &cloned.permits));
-            caller.if_match = cx.if_match;
+            caller.if_match.clone_from(&cx.if_match);
             let mut changed = methods::start(&caller, tx, request)?;
             changed.warnings.push(format!(
                 "it keeps its data, which began as snapshot {}; {}",
