@@ -3,7 +3,7 @@ use palisade_contract::{
     restored::{Change, Trust},
 };
 use palisade_state::{
-    Store,
+    Tx,
     command::{Kind, ReplicaReport},
 };
 use serde_json::{Value, json};
@@ -39,7 +39,7 @@ fn keep(world: &World, input: Value) -> Value {
 }
 
 fn apply(world: &World, changes: &[Change]) {
-    let mut tx = palisade_state::Tx::new(world.view());
+    let mut tx = Tx::new(world.view());
     for change in changes {
         change.apply(&mut tx).unwrap();
     }
@@ -52,7 +52,7 @@ fn restore(world: &World) {
 
 fn has_standing(world: &World, caller: &Principal) -> bool {
     let access = world.cx.ports.access.get().unwrap();
-    access.standing(&mut palisade_state::Tx::new(world.view()), &caller.name).is_ok()
+    access.standing(&mut Tx::new(world.view()), &caller.name).is_ok()
 }
 
 /// `IAM-14`
