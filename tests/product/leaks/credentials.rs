@@ -1,10 +1,7 @@
 //! `SEC-18` and `SEC-19`: the credentials that Palisade itself uses.
 
 use palisade_contract::{Code, Result};
-use palisade_state::{
-    Store,
-    command::{Kind, ReplicaReport},
-};
+use palisade_state::command::{Kind, ReplicaReport};
 use palisade_values::release::OLDEST;
 use serde_json::{Value, json};
 
@@ -139,7 +136,7 @@ fn the_hidden_form_of_a_url_is_never_stored() {
         as_operator(&world, "subscriptions.update", &json!({"subscription": "pager", "url": url}))
     };
     let is_stored = |text: &str| {
-        world.rows().iter().any(|row| row.contains("https://pager.test/") && row.contains(text))
+        world.rows().iter().any(|row| row.starts_with("subscriptions ") && row.contains(text))
     };
 
     let shown =
