@@ -3,7 +3,8 @@
 //! All links are relative and the cookie has no `Path`, so the console works under any prefix without a setting.
 //!
 //! # Invariants
-//! - `UI-1` Pages read, and buttons write, only through REST methods, with the credential of the session.
+//! - `UI-1` Pages read, and buttons write, only through REST methods, with the credential of the session. A
+//!   sign-out is the one exception: it needs no permission, and changes only its own session.
 //! - `UI-2` A change or a terminal needs the session's CSRF token, which only a page of the console can read.
 //! - `UI-3` What comes from the cluster is escaped, and no page runs a script that is not one of the assets.
 //! - `UI-4` is in the API server's `presented.rs`.
