@@ -86,7 +86,7 @@ fn replace_next(all: &mut Replicas, replaced: &[u64]) -> u64 {
     let plan = safe(all);
     let next = number(&plan, "/next");
     assert!(!replaced.contains(&next), "{plan}");
-    assert_eq!(number(&plan, "/format"), 5, "it waits for the last one: {plan}");
+    assert_eq!(number(&plan, "/format"), 6, "it waits for the last one: {plan}");
     if plan["transferFirst"] == true {
         assert_eq!(replaced.len(), 2, "the leader is last: {plan}");
         all.home.palisade(&["cluster", "transfer-leader"]).ok();
@@ -102,7 +102,7 @@ fn replace_next(all: &mut Replicas, replaced: &[u64]) -> u64 {
         let shown: Value = serde_json::from_str(&away.stdout).unwrap();
         assert_eq!(shown["safe"], false, "{away:#?}");
     }
-    all.spawn_rehearsing(index, &format!("{NEW}/6"));
+    all.spawn_rehearsing(index, &format!("{NEW}/7"));
     all.ready(index);
     reported(all, next, NEW);
     next
@@ -112,7 +112,7 @@ fn replace_next(all: &mut Replicas, replaced: &[u64]) -> u64 {
 fn three_replicas_are_upgraded_one_by_one_under_writes_and_the_older_program_is_refused() {
     let mut all = Replicas::start(3);
     (1..=3).for_each(|id| reported(&all, id, OLD));
-    until("this release's format", || (number(&status(&all)?, "/format") == 5).then_some(()));
+    until("this release's format", || (number(&status(&all)?, "/format") == 6).then_some(()));
     let before = safe(&all);
     let leads = |one: &&Value| text(one, "/role") == "leader";
     let led = list(&before, "/members").iter().find(leads).map(|one| number(one, "/id"));
@@ -132,7 +132,7 @@ fn three_replicas_are_upgraded_one_by_one_under_writes_and_the_older_program_is_
         }
         let three: BTreeSet<u64> = replaced.into_iter().collect();
         assert_eq!(three, BTreeSet::from([1, 2, 3]));
-        until("the newer format", || (number(&status(&all)?, "/format") == 6).then_some(()));
+        until("the newer format", || (number(&status(&all)?, "/format") == 7).then_some(()));
         let after = written.load(Ordering::SeqCst);
         until("writes in the newer format", || {
             (written.load(Ordering::SeqCst) > after + 3).then_some(())
@@ -161,12 +161,12 @@ fn older_is_refused(all: &mut Replicas) {
     all.spawn(old);
     assert_eq!(all.ends(old), 1, "{}", all.log(old));
     let said = all.log(old)[seen..].to_owned();
-    for part in ["format to 6", "up to 5", &format!("runs {OLD}"), &format!("runs {NEW}")] {
+    for part in ["format to 7", "up to 6", &format!("runs {OLD}"), &format!("runs {NEW}")] {
         assert!(said.contains(part), "{part}: {said}");
     }
     assert!(!said.contains("panicked"), "{said}");
     all.write(leader, "without-the-older");
-    all.spawn_rehearsing(old, &format!("{NEW}/6"));
+    all.spawn_rehearsing(old, &format!("{NEW}/7"));
     all.ready(old);
     until("what it missed", || {
         all.names(old).contains(&"without-the-older".to_owned()).then_some(())

@@ -15,7 +15,7 @@ pub use outcome::{
 pub const FORMAT: u32 = 1;
 
 /// The newest entry format that this build reads.
-pub const FORMAT_MAX: u32 = 5;
+pub const FORMAT_MAX: u32 = 6;
 
 /// The payload of one Raft entry.
 #[derive(Clone, PartialEq, Message)]
