@@ -61,6 +61,31 @@ fn no_response_omits_a_field_that_the_document_requires() {
     assert_eq!(Vec::from_iter(promised.difference(&sent)), Vec::<&String>::new());
 }
 
+/// `EXEMPT-1`: a spec that is stored without passing `exemptions::admit` would run as root.
+#[test]
+fn each_method_that_takes_a_task_is_known_to_admit_its_exemptions() {
+    let mut takers = Vec::new();
+    for (method, _) in assembled(&Builder::new()).unwrap().registry.methods() {
+        let mut generator = SchemaSettings::draft2020_12().into_generator();
+        (method.input)(&mut generator);
+        if generator.definitions().contains_key("TaskSpec") {
+            takers.push(method.full_name());
+        }
+    }
+    takers.sort();
+
+    let admitting = [
+        "apps.pull",
+        "apps.run",
+        "apps.up",
+        "jobs.run",
+        "schedules.apply",
+        "workloads.apply",
+        "workloads.deploy",
+    ];
+    assert_eq!(takers, admitting, "a new one must call `palisade_workloads::exemptions::admit`");
+}
+
 #[test]
 fn the_method_table_is_the_committed_one() {
     let registry = assembled(&Builder::new()).unwrap().registry;

@@ -91,10 +91,17 @@ class Lifecycle:
         self.until_history("store", ["1", "2", "3"])
         self.cluster.cli("new", "instance", "start", "paused-1")
         self.until_history("paused", ["1", "1"])
+        self.check_user("store", "0")
+        self.check_user("paused", "0")
         # It is a new workload, so it is not root. It still gets the files that root wrote to its volume.
         (self.cluster.home / "detached.history").unlink()
         self.apply("detached", "2")
         self.until_history("detached", ["1", "2"])
+        self.check_user("detached", "65530")
+
+    def check_user(self, name: str, uid: str) -> None:
+        found = self.cluster.cli("new", "exec", name, "--", "id", "-u").strip()
+        check(found == uid, f"{name} runs as the user {found}, and not as {uid}")
 
     def finish_jobs(self) -> None:
         cluster = self.cluster
