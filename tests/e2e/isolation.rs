@@ -71,6 +71,7 @@ fn a_tenant_runs_as_its_own_user_unless_a_cluster_admin_allows_otherwise() {
     let off = dev.palisade(&["tenant", "set-isolation", "acme", "off"]).ok();
     assert!((off.stdout + &off.stderr).contains("until they restart"));
     assert_eq!(pid(&dev, "web"), before);
+    fs::remove_file(format!("/proc/{before}/cwd/who")).unwrap();
     dev.palisade(&["workload", "restart", "web"]).ok();
     until("the default user", || who(&dev, "web").starts_with("65530 ").then_some(()));
 
@@ -97,6 +98,15 @@ fn a_process_reaches_only_its_own_files_below_a_closed_directory() {
     assert!(who(&dev, "plain").starts_with("65530 "));
     dev.palisade(&["instance", "exec", "plain-1", "--", "cat", "conf/private"]).ok();
     dev.palisade(&["instance", "exec", "plain-1", "--", "cat", note.to_str().unwrap()]).ends(1);
+
+    // A program in the closed directory does not hide one of the same name later in `PATH`.
+    let hidden = dev.home.write("echo", "#!/bin/sh\nexit 1\n");
+    fs::set_permissions(hidden, fs::Permissions::from_mode(0o755)).unwrap();
+    let path = format!("PATH={}:/usr/bin:/bin", dev.home.path().display());
+    assert_eq!(
+        dev.palisade(&["run", "--env", &path, "--", "echo", "found"]).ok().stdout,
+        "found\n"
+    );
 }
 
 fn only_its_own_files_are_readable(dev: &Dev, uid: u64) {

@@ -199,8 +199,7 @@ fn add_content(
         put(&file.path, |path| work::write(work, path, content, Some(file.mode), owner))?;
     }
     let own = (rustix::process::geteuid().as_raw(), rustix::process::getegid().as_raw());
-    let mounts = content::mounts_to_own(spec);
-    content::set_process_owner(&mounts, owner.map_or(own, |user| (user.uid, user.gid)))?;
+    content::set_process_owner(spec, owner.map_or(own, |user| (user.uid, user.gid)))?;
     for mount in &spec.mounts {
         if mount.host_path.is_empty() || (mount.volume.is_empty() && !mount.generated) {
             let message = format!("a process can mount only a prepared volume at `{}`", mount.path);

@@ -84,11 +84,23 @@ pub(super) fn spawn_command(dir: &InstanceDir, argv: &[OsString]) -> Result<u32,
         // A group that the workload could not enter either is reported on the instance.
         let _ = Cgroup::enter(group);
     }
-    let (file, mut command) = command(&config, given_secrets::of_run(&config, state.as_ref())?)?;
+    let secrets = given_secrets::of_run(&config, state.as_ref())?;
+    let found = command(&config, secrets.clone())?;
     super::hosts::adopt(dir);
-    super::passage::open(dir, &config, Some(&file));
+    super::passage::open(dir, &config, Some(&found.0));
     assume(&config, user(&config)?.as_ref())?;
+    let (file, mut command) = within_reach(found, &config, secrets);
     command.spawn().map(|child| child.id()).map_err(|error| refused(&config, &file, &error))
+}
+
+/// The first search of `PATH` ran as root. If the workload's user cannot reach what it found, this takes the next
+/// program of that name, as a shell would. Without one, [`refused`] explains the first.
+fn within_reach(
+    found: (PathBuf, Command),
+    config: &RunConfig,
+    secrets: BTreeMap<String, OsString>,
+) -> (PathBuf, Command) {
+    if found.0.exists() { found } else { command(config, secrets).unwrap_or(found) }
 }
 
 /// Why the program could not be executed. This process has the workload's user already, so it sees
@@ -151,13 +163,13 @@ fn prepare(dir: &InstanceDir, args: &[OsString]) -> Result<(RunConfig, PathBuf, 
     let mut config = config(dir)?;
     config.command = given_secrets::command(&config)?;
     rustix::process::setsid().map_err(|error| failed("cannot begin a session", error.into()))?;
-    let (file, mut command) = command(&config, given_secrets::variables(&config)?)?;
-    if let Some(path) = stdin.first() {
-        command.stdin(File::open(path).map_err(|error| failed("cannot open the input", error))?);
-    }
+    let secrets = given_secrets::variables(&config)?;
+    let found = command(&config, secrets.clone())?;
+    let input = stdin.first().map(File::open).transpose();
+    let input = input.map_err(|error| failed("cannot open the input", error))?;
     let user = user(&config)?;
     super::hosts::adopt(dir);
-    super::passage::open(dir, &config, Some(&file));
+    super::passage::open(dir, &config, Some(&found.0));
     let name = group_name(dir, &config);
     let mut cgroup = Cgroup::create(&config.cgroup_bases, &name, &config.limits, Cgroup::enter);
     limit(&config.limits, &mut cgroup);
@@ -176,6 +188,11 @@ fn prepare(dir: &InstanceDir, args: &[OsString]) -> Result<(RunConfig, PathBuf, 
     set_parent_process_death_signal(None)
         .map_err(|error| failed("cannot clear the parent-death signal", error.into()))?;
     assume(&config, user.as_ref())?;
+
+    let (file, mut command) = within_reach(found, &config, secrets);
+    if let Some(input) = input {
+        command.stdin(input);
+    }
     Ok((config, file, command))
 }
 

@@ -145,11 +145,11 @@ fn open_to_all(path: &Path) -> io::Result<()> {
 }
 
 /// As [`set_owner`] for a process, which reaches them through the node's file system.
-pub(crate) fn set_process_owner(mounts: &[Mount], owner: Owner) -> Result<(), Problem> {
+pub(crate) fn set_process_owner(spec: &InstanceSpec, owner: Owner) -> Result<(), Problem> {
     if !rustix::process::geteuid().is_root() {
         return Ok(());
     }
-    each(mounts, |mount, path, dir| {
+    each(&mounts_to_own(spec), |mount, path, dir| {
         // Files from an upload have their sender's id, which nobody could have chosen to be the default user's.
         let is_unclaimed = !mount.generated && !dir.join(super::OWNER).try_exists()?;
         if owner.0 == DEFAULT_UID && (is_unclaimed || is_copy_of_seed(mount, path)) {
@@ -159,10 +159,20 @@ pub(crate) fn set_process_owner(mounts: &[Mount], owner: Owner) -> Result<(), Pr
         if !mount.generated && dir.join(IMPORTED).try_exists()? {
             fs::remove_file(dir.join(IMPORTED))?;
         }
-        // The instance cannot change this directory, so no mode that it sets below lets other groups in.
-        chown(dir, None, Some(owner.1))?;
-        set_mode(dir, 0o710)
+        let_pass(dir, owner)
+    })?;
+
+    // A copy of a shared volume comes with its owner, but in a new directory that is closed to all.
+    each(&spec.mounts, |_, _, dir| {
+        let is_own = read_json::<Owner>(&dir.join(super::OWNER))? == Some(owner);
+        if is_own { let_pass(dir, owner) } else { Ok(()) }
     })
+}
+
+/// The instance cannot change this directory, so no mode that it sets below lets other groups in.
+fn let_pass(dir: &Path, owner: Owner) -> io::Result<()> {
+    chown(dir, None, Some(owner.1))?;
+    set_mode(dir, 0o710)
 }
 
 /// Calls `change` with each volume and generated file, its path, and the agent's directory that holds it.
@@ -274,14 +284,15 @@ mod tests {
             let host_path = volume.path().join("data").display().to_string();
             let mounts = vec![Mount { volume: "data".to_owned(), host_path, ..Mount::default() }];
             if has_run_as_root {
-                set_process_owner(&mounts, (0, 0)).unwrap();
+                let spec = InstanceSpec { mounts: mounts.clone(), ..Default::default() };
+                set_process_owner(&spec, (0, 0)).unwrap();
             }
 
             // A companion is given no volume that has another owner than root.
             let id = "inst_1.sidecar".to_owned();
             let spec =
                 InstanceSpec { id, user: DEFAULT_UID.to_string(), mounts, ..Default::default() };
-            set_process_owner(&mounts_to_own(&spec), (DEFAULT_UID, DEFAULT_UID)).unwrap();
+            set_process_owner(&spec, (DEFAULT_UID, DEFAULT_UID)).unwrap();
             assert_eq!(fs::metadata(file).unwrap().uid(), DEFAULT_UID);
         }
     }
