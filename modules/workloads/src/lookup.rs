@@ -104,3 +104,22 @@ pub(crate) fn instances_of(view: &View, workload: &WorkloadId) -> Result<Vec<Ins
     rows.sort_by(|a, b| a.number.cmp(&b.number).then(a.id.cmp(&b.id)));
     Ok(rows)
 }
+
+/// The workload with this name in a tenant.
+pub(crate) fn by_name(
+    tx: &mut Tx,
+    tenant: &str,
+    name: &str,
+) -> Result<Option<Versioned<WorkloadRow>>> {
+    // Read through the transaction, so that two who make one of the same name conflict.
+    let ids: Vec<String> = tx
+        .by_index(&WORKLOADS, BY_NAME, name)?
+        .into_iter()
+        .filter(|(_, row)| row.spec.tenant == tenant)
+        .map(|(id, _)| id)
+        .collect();
+    match ids.first() {
+        Some(id) => Ok(tx.get_versioned(&WORKLOADS, id)?),
+        None => Ok(None),
+    }
+}

@@ -316,7 +316,7 @@ pub(crate) fn request_protections(
 }
 
 /// Writes the protections that are in force into `earlier` specs, which are to take the place of `newest`. All are of one
-/// tenant. Returns a warning for each route that has changed.
+/// tenant. Returns a warning for each route that has changed. `version` is the number to which a rollback goes.
 ///
 /// # Errors
 /// A record cannot be read.
@@ -325,6 +325,7 @@ pub fn keep_protections(
     tx: &mut Tx,
     newest: &[WorkloadSpec],
     earlier: &mut [WorkloadSpec],
+    version: Option<u64>,
 ) -> Result<Vec<String>> {
     let Some(routing) = cx.optional_service::<dyn Routing>() else { return Ok(Vec::new()) };
     if palisade_state::planted::named("protection-not-inherited") {
@@ -334,9 +335,11 @@ pub fn keep_protections(
     routing.keep_protections(tx, newest, earlier)?;
 
     let routes = earlier.iter().flat_map(|spec| &spec.routes);
+    // A second rollback without a number would go elsewhere.
+    let target = version.map(|version| format!("--to {version} ")).unwrap_or_default();
     let warning = |route: &RouteEntry| {
         format!(
-            "{} keeps its newest protections; to take those back too, add --allow open-route",
+            "{} keeps its newest protections; to take those back too, add {target}--allow open-route",
             route.address()
         )
     };

@@ -10,7 +10,7 @@ use palisade_jobs::process::Needs;
 use palisade_state::{Tx, View};
 use serde_json::json;
 
-use crate::{methods::apply, secrets, spec::WorkloadSpec, tenancy};
+use crate::{lookup, secrets, spec::WorkloadSpec, tenancy};
 
 /// A task's spec with its tenant's default limits.
 ///
@@ -56,7 +56,7 @@ impl<'a> OneOff<'a> {
         // An app's task is named after its service, whose secrets it has.
         let app_of = |spec: &WorkloadSpec| spec.app.as_ref().map(|app| app.name.clone());
         let name = self.0.name.split('.').next().unwrap_or_default();
-        let service = apply::find(tx, &self.0.tenant, name)?.map(|row| row.value.spec);
+        let service = lookup::by_name(tx, &self.0.tenant, name)?.map(|row| row.value.spec);
         let service = service.filter(|spec| spec.app.is_some() && app_of(spec) == app_of(self.0));
         self.admit_continuing(cx, tx, service.as_ref().as_slice())
     }

@@ -293,7 +293,9 @@ fn a_rollback_keeps_the_protection_of_a_service_that_it_removes_also_after_down(
     let routed = |name: &str, route: Value| {
         spec(name, "v1", &json!({"ports": [{"name": "http"}], "routes": [route]}))
     };
-    let web = routed("web", json!({"host": "a.test"}));
+    // An app that is down is kept only while it has a volume.
+    let mut web = routed("web", json!({"host": "a.test"}));
+    web["task"]["mounts"] = json!([{"volume": "data", "path": "data"}]);
     let admin = routed("admin", json!({"host": "a.test", "path": "/admin", "allow": ["::1"]}));
     for is_down in [false, true] {
         let world = World::new();

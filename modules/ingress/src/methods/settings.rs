@@ -60,7 +60,7 @@ pub(super) struct IngressRecord {
     /// Addresses and networks that may name the client's address and the scheme.
     trusted_proxies: Vec<String>,
     /// The other forwarding headers that are taken from them.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
     trusted_headers: Vec<String>,
     /// Addresses and networks whose connections start with a header of the PROXY protocol.
     proxy_protocol: Vec<String>,

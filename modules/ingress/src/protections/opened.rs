@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use palisade_contract::{
     Context, Result,
-    harms::{Harm, HarmKind},
+    harms::{Consent, Harm, HarmKind},
     release::cluster_runs_present,
 };
 use palisade_state::{Changes, Tx, planted};
@@ -19,7 +19,7 @@ use super::{
 };
 use crate::records::{BY_HOST, ROUTES, wildcard_of};
 
-pub(crate) fn harms(_: &Context, tx: &mut Tx, changes: &Changes) -> Result<Vec<Harm>> {
+pub(crate) fn harms(cx: &Context, tx: &mut Tx, changes: &Changes) -> Result<Vec<Harm>> {
     if tx.view().count(ROUTES.name()) == 0 {
         return Ok(Vec::new());
     }
@@ -33,7 +33,35 @@ pub(crate) fn harms(_: &Context, tx: &mut Tx, changes: &Changes) -> Result<Vec<H
     for (tenant, changes) in &by_tenant {
         harms.extend(of_tenant(tx, tenant, changes)?);
     }
+
+    // A failed deploy must come back. It returns to the ports that were open when it began.
+    if cluster_runs_present(tx.view()) && cx.consent() != Consent::automatic() {
+        harms.extend(by_tenant.values().flatten().filter_map(opened_port));
+    }
     Ok(harms)
+}
+
+/// A port that the change opens on the node leads past a protection that stays.
+fn opened_port(change: &SpecChange) -> Option<Harm> {
+    let (before, after) = change.before.as_ref().zip(change.after.as_ref())?;
+    let was_closed = |address: String| {
+        let old = before.routes.iter().find(|old| old.address() == address);
+        old.is_some_and(|old| old.is_guarded() && before.port_open_beside(old).is_none())
+    };
+    let protected = after.routes.iter().filter(|route| route.is_guarded());
+    let (address, port) = protected
+        .filter(|route| was_closed(route.address()))
+        .find_map(|route| Some((route.address(), &after.port_open_beside(route)?.name)))?;
+
+    let workload = &after.name;
+    let message = format!(
+        "after this change, any client reaches {workload} on its published port `{port}`, without the \
+         protection of {address}"
+    );
+    let harm = Harm::new(HarmKind::OpenRoute, format!("route/{address}"), message);
+    Some(
+        harm.hint("leave the port unpublished, or bind it to 127.0.0.1").needing_explicit_consent(),
+    )
 }
 
 fn of_tenant(tx: &mut Tx, tenant: &str, changes: &[SpecChange]) -> Result<Vec<Harm>> {

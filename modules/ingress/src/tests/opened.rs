@@ -57,6 +57,23 @@ fn a_deploy_that_lets_more_clients_in_needs_consent() {
 }
 
 #[test]
+fn publishing_the_port_of_a_protected_route_needs_consent_also_in_a_rollback() {
+    let with = |port: Value| json!({"ports": [port], "routes": routes(&["a.test ::1"])["routes"]});
+    let closed = with(json!({"name": "http"}));
+    for port in [json!({"name": "http", "port": 8080}), json!({"name": "http", "publish": true})] {
+        let world = world();
+        let published = with(port);
+        world.apply("web", &published).unwrap();
+        world.apply("web", &closed).unwrap();
+
+        has(world.apply("web", &published).unwrap_err().detail, "published port `http`");
+        let rollback = json!({"workload": "web", "to": 1});
+        has(world.call("workloads.rollback", rollback).unwrap_err().detail, "published port");
+        world.apply_opening("web", &published).unwrap();
+    }
+}
+
+#[test]
 fn ordinary_changes_need_no_consent() {
     let cases: [(&[&str], &[&str]); 7] = [
         (&["a.test ::1"], &["a.test ::2"]),

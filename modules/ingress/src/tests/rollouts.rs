@@ -458,7 +458,8 @@ fn an_old_port_is_not_kept_without_its_protected_path() {
     let admin = json!({"host": "a.test", "path": "/admin", "port": "http", "allow": ["::1"]});
     let (world, _) = serving(&with(json!([{"host": "a.test", "port": "http"}, admin])));
     world.blocked.borrow_mut().insert("edge-2");
-    world.apply("web", &version(1, &with(json!([{"host": "a.test", "port": "proxy"}])))).unwrap();
+    let proxied = with(json!([{"host": "a.test", "port": "proxy"}]));
+    world.apply_opening("web", &version(1, &proxied)).unwrap();
     assert_eq!(Vec::from_iter(served(&world).into_iter().map(|one| one.port)), ["proxy"]);
 }
 

@@ -25,7 +25,7 @@ fn only_a_route_that_was_plain_stays_so_until_it_has_a_certificate() {
     world.call("routes.addCertificate", json!({"chain": chain, "key": key})).unwrap();
     assert_eq!(paths(false), ["/", "/admin", "/new"]);
     world.call("routes.removeCertificate", json!({"name": "*.a.test", "force": true})).unwrap();
-    world.apply("web", &json!({"routes": [route("/", true)]})).unwrap();
+    world.apply_opening("web", &json!({"routes": [route("/", true)]})).unwrap();
     assert!(paths(true).is_empty());
 }
 

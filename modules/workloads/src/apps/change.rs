@@ -45,7 +45,7 @@ pub struct Current {
 
 /// A workload by name, as part of what the transaction has read.
 pub fn current(tx: &mut Tx, tenant: &str, name: &str) -> Result<Option<Current>> {
-    let Some(found) = apply::find(tx, tenant, name)? else { return Ok(None) };
+    let Some(found) = crate::lookup::by_name(tx, tenant, name)? else { return Ok(None) };
     let (view, row) = (tx.view(), found.value);
     let version = versions::get(view, &row.id, row.version)?;
     Ok(Some(Current {

@@ -17,7 +17,7 @@ pub(crate) fn avoid_harm(
     now: &WorkloadSpec,
     earlier: &mut WorkloadSpec,
 ) -> Result<()> {
-    routing::keep_protections(cx, tx, slice::from_ref(now), slice::from_mut(earlier))?;
+    routing::keep_protections(cx, tx, slice::from_ref(now), slice::from_mut(earlier), None)?;
 
     if let (Some(restored), Some(newest)) = (&mut earlier.backup, &now.backup) {
         restored.keep_at_least(newest);

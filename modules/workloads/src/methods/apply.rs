@@ -13,11 +13,10 @@ use serde_json::Value;
 use super::plan::{self, WorkloadPlan};
 use crate::{
     failover,
+    lookup::by_name,
     lookup::{self, instances_of},
     membership,
-    records::{
-        BY_NAME, InstanceRow, Origin, Origins, RolloutRow, VersionReason, WORKLOADS, WorkloadRow,
-    },
+    records::{InstanceRow, Origin, Origins, RolloutRow, VersionReason, WorkloadRow},
     secrets,
     snapshot::Snapshot,
     spec::{DOCKER, WorkloadSpec},
@@ -83,7 +82,7 @@ pub(super) fn apply(
     tx: &mut Tx,
     mut input: Submitted,
 ) -> Result<ChangeResponse> {
-    let before = find(tx, &input.spec.tenant, &input.spec.name)?.map(|row| row.value.spec);
+    let before = by_name(tx, &input.spec.tenant, &input.spec.name)?.map(|row| row.value.spec);
     crate::exemptions::admit(tx.view(), &mut input.spec, before.as_ref())?;
     membership::check_unchanged(&cx.context, tx, before.as_ref(), &input.spec)?;
     let warnings = crate::routing::warnings(&cx.context, tx.view(), &[&input.spec])?;
@@ -106,13 +105,13 @@ pub(crate) fn apply_as(
 
     let mut problems = Problems::default();
     cx.context.ports.capacity.get()?.check(&spec.resources, "/resources", &mut problems);
-    let stored = find(tx, &spec.tenant, &spec.name)?.map(|row| row.value.spec);
+    let stored = by_name(tx, &spec.tenant, &spec.name)?.map(|row| row.value.spec);
     secrets::require(&cx.context, tx, &spec, stored.as_ref().as_slice(), &mut problems)?;
     tenancy::check_user(&cx.context, tx.view(), &spec, &mut problems)?;
     tenancy::check_container(&cx.context, tx.view(), &spec, &mut problems)?;
 
     let path = spec.workload.take();
-    let found = find(tx, &spec.tenant, &spec.name)?;
+    let found = by_name(tx, &spec.tenant, &spec.name)?;
     let is_named = |path: &String| {
         *path == spec.name || found.as_ref().is_some_and(|row| row.value.id.as_str() == path)
     };
@@ -143,24 +142,6 @@ pub(crate) fn apply_as(
             accept(cx, tx, &found, spec, cause)
         }
         None => create(cx, tx, spec, origin.unwrap_or_default()),
-    }
-}
-
-pub(crate) fn find(
-    tx: &mut Tx,
-    tenant: &str,
-    name: &str,
-) -> Result<Option<Versioned<WorkloadRow>>> {
-    // Read through the transaction, so that two who make one of the same name conflict.
-    let ids: Vec<String> = tx
-        .by_index(&WORKLOADS, BY_NAME, name)?
-        .into_iter()
-        .filter(|(_, row)| row.spec.tenant == tenant)
-        .map(|(id, _)| id)
-        .collect();
-    match ids.first() {
-        Some(id) => Ok(tx.get_versioned(&WORKLOADS, id)?),
-        None => Ok(None),
     }
 }
 

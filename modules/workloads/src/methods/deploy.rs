@@ -210,7 +210,7 @@ fn deploy(cx: &MethodContext, tx: &mut Tx, input: DeployWorkload) -> Result<JobR
     } = input;
     spec.tenant.clone_from(&tenant);
     // Its build runs before the commit.
-    let stored = super::apply::find(tx, &tenant, &spec.name)?.map(|row| row.value.spec);
+    let stored = crate::lookup::by_name(tx, &tenant, &spec.name)?.map(|row| row.value.spec);
     crate::exemptions::admit(tx.view(), &mut spec, stored.as_ref())?;
     crate::tenant_limits::add_defaults(tx.view(), &mut spec)?;
 

@@ -212,7 +212,7 @@ pub(super) fn rollback(cx: &MethodContext, tx: &mut Tx, input: Rollback) -> Resu
         Vec::new()
     } else {
         let earlier = slice::from_mut(&mut spec);
-        routing::keep_protections(&cx.context, tx, slice::from_ref(now), earlier)?
+        routing::keep_protections(&cx.context, tx, slice::from_ref(now), earlier, Some(*version))?
     };
     spec.keep_autoscaled_count(Some(now));
     crate::tenant_limits::add_defaults(tx.view(), &mut spec)?;

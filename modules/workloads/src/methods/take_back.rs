@@ -9,9 +9,10 @@ use palisade_jobs::Jobs;
 use palisade_state::{Tx, planted};
 use serde::{Deserialize, Serialize};
 
-use super::apply::{find, new_row};
+use super::apply::new_row;
 use crate::{
     harms::unasked,
+    lookup::by_name,
     lookup::instances_of,
     records::{BY_WORKLOAD, INSTANCES, InstanceRow, VERSIONS, WORKLOADS, WorkloadRow, version_key},
     secrets,
@@ -62,7 +63,7 @@ impl Deployed {
     /// # Errors
     /// A record cannot be read.
     pub fn written(tx: &mut Tx, tenant: &str, name: &str) -> Result<Option<Self>> {
-        let Some(now) = find(tx, tenant, name)?.map(|row| row.value) else { return Ok(None) };
+        let Some(now) = by_name(tx, tenant, name)?.map(|row| row.value) else { return Ok(None) };
         let stored = WORKLOADS.get(tx.view(), &now.id.key())?;
         if stored.is_some_and(|row| row.value.version == now.version) {
             return Ok(None);
@@ -275,7 +276,7 @@ impl Deployed {
 /// # Errors
 /// A secret is missing, the tenant's quota is used up, or a record cannot be read or written.
 pub fn recreate(cx: &Context, tx: &mut Tx, spec: WorkloadSpec, by: &str) -> Result<()> {
-    if find(tx, &spec.tenant, &spec.name)?.is_some() {
+    if by_name(tx, &spec.tenant, &spec.name)?.is_some() {
         return Err(refusal("its instances have not confirmed that they stopped"));
     }
     require_secrets(cx, tx, &spec)?;

@@ -10,7 +10,7 @@ use palisade_contract::{
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::{Exemption, PortEntry, WorkloadSpec, check::at_most};
+use super::{Exemption, PortEntry, RouteEntry, WorkloadSpec, check::at_most};
 
 const NETWORKS_MAX: usize = 16;
 const ALIASES_MAX: usize = 32;
@@ -150,6 +150,24 @@ impl WorkloadSpec {
             return BTreeMap::new();
         }
         self.route_only_ports()
+    }
+
+    /// A port on which any client of the node reaches what a route leads to, without passing the route.
+    #[must_use]
+    pub fn port_open_beside(&self, route: &RouteEntry) -> Option<&PortEntry> {
+        let target = self.ports.iter().find(|port| port.name == self.port_of(route))?;
+        let leads_there = |port: &PortEntry| {
+            let has_same_number =
+                port.container_port.is_some() && port.container_port == target.container_port;
+            port.name == target.name || (has_same_number && port.protocol == target.protocol)
+        };
+
+        let private = self.private_ports();
+        let closed = self.ports_to_close();
+        self.ports.iter().filter(|port| leads_there(port)).find(|port| {
+            let is_closed = private.contains(&port.name) || closed.contains_key(port.name.as_str());
+            self.is_published(port) && !port.is_on_loopback() && !is_closed
+        })
     }
 
     /// The ports that a node keeps private because only routes need them.

@@ -23,7 +23,11 @@ pub(super) fn keep(
 ) -> Result<Vec<String>> {
     // A clone gets its data by a restore too, but its document is not an earlier one.
     let is_restore = request.restore.is_some() && request.cloned.is_none();
-    let is_earlier = matches!(request.cause, Cause::Rollback(_)) || is_restore;
+    let version = match request.cause {
+        Cause::Rollback(version) => Some(version),
+        _ => None,
+    };
+    let is_earlier = version.is_some() || is_restore;
     if !is_earlier || cx.context.consent().allows(HarmKind::OpenRoute) {
         return Ok(Vec::new());
     }
@@ -43,7 +47,7 @@ pub(super) fn keep(
 
     let written = specs_of(request.resolver(network).all()?);
     let mut protected = written.clone();
-    let warnings = routing::keep_protections(&cx.context, tx, &newest, &mut protected)?;
+    let warnings = routing::keep_protections(&cx.context, tx, &newest, &mut protected, version)?;
 
     let specs = written.iter().zip(&protected);
     for (workload, (old, new)) in request.document.workloads.iter_mut().zip(specs) {
