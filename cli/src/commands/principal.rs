@@ -179,6 +179,13 @@ impl Change {
                 "{name} suspended{note}; to adopt it, run `palisade auth keep {name}`"
             ));
         }
+        for token in record["tokensOfOthers"].as_array().into_iter().flatten() {
+            let name = cell(token, "");
+            output::say(format!(
+                "api-token/{name} stays valid, because it belongs to another principal; its creator may have a \
+                 copy, so replace it, and run `palisade api-token rm {name}`"
+            ));
+        }
         if let Some(name) = text(record, "/lastAdminToken") {
             output::say(format!(
                 "api-token/{name} stays valid, because it is the last cluster-admin token; create another, and \

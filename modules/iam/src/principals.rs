@@ -187,11 +187,19 @@ pub struct PrincipalRecord {
     /// cluster-admin token.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_admin_token: Option<String>,
+    /// In the same response: the tokens that it created for other principals. They stay valid.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub tokens_of_others: Vec<String>,
 }
 
 impl PrincipalRecord {
     fn with(self, left: LeftBehind) -> Self {
-        Self { suspended_tokens: left.suspended, last_admin_token: left.last_admin_token, ..self }
+        Self {
+            suspended_tokens: left.suspended,
+            last_admin_token: left.last_admin_token,
+            tokens_of_others: left.of_others,
+            ..self
+        }
     }
 }
 
@@ -424,5 +432,6 @@ fn record(view: &View, row: &PrincipalRow, revision: u64) -> Result<PrincipalRec
         revision,
         suspended_tokens: Vec::new(),
         last_admin_token: None,
+        tokens_of_others: Vec::new(),
     })
 }

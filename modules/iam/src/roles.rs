@@ -81,7 +81,7 @@ impl Role {
     #[must_use]
     pub fn summary(self) -> &'static str {
         match self {
-            Self::Viewer => "read access to everything, including logs",
+            Self::Viewer => "read access to records and logs, but not to secrets or piped output",
             Self::Operator => {
                 "write access to everything except access control and the cluster itself"
             }

@@ -20,6 +20,8 @@ use crate::{
 pub(crate) struct LeftBehind {
     pub suspended: Vec<String>,
     pub last_admin_token: Option<String>,
+    /// Those that belong to other principals, and stay valid.
+    pub of_others: Vec<String>,
 }
 
 /// Who answers for what a caller creates: a principal itself, and for a standalone token its owner.
@@ -65,6 +67,11 @@ pub(crate) fn suspend_tokens(cx: &MethodContext, tx: &mut Tx, name: &str) -> Res
     for credential in Credential::all(tx)? {
         if is_owned_by(tx, &credential, &caller)? {
             owned.push(credential);
+        } else if let Credential::ApiToken(row) = &credential
+            && ![name, ""].contains(&row.principal.as_str())
+            && owner_of(tx, &row.created_by)? == caller
+        {
+            left.of_others.push(row.name.clone());
         }
     }
     // If an admin token must stay, it is the one that lasts longest.

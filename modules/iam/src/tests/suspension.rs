@@ -157,6 +157,17 @@ fn nothing_is_suspended_during_an_upgrade_until_the_principal_is_disabled_again(
 
 /// `IAM-15`
 #[test]
+fn a_token_that_a_leaver_created_for_another_principal_is_listed_and_stays_valid() {
+    let (world, script, _) = with_leaver();
+    world.principal(3, "bot", "", &[("operator", "")]);
+    let input = json!({"secretSha256": hash(8), "name": "deploy", "principal": "bot"});
+    let made = world.call_as(&world.present(&script).unwrap(), "apiTokens.create", input).unwrap();
+
+    assert_eq!(disable(&world, "leaver")["tokensOfOthers"], json!(["deploy"]));
+    assert!(world.present(&text(made["id"].as_str().unwrap(), 8)).is_ok());
+}
+
+#[test]
 fn keeping_what_a_restore_suspended_revives_no_token_of_a_principal_that_has_left() {
     for leaves_before_backup in [true, false] {
         let (world, script, _) = with_leaver();
@@ -164,6 +175,8 @@ fn keeping_what_a_restore_suspended_revives_no_token_of_a_principal_that_has_lef
             disable(&world, "leaver");
         }
         restore(&world);
+        // This stands for the new admin token of a real restore.
+        keep(&world, json!({"credentials": ["api-token/boot"]}));
         disable(&world, "leaver");
 
         keep(&world, json!({"restored": true}));
