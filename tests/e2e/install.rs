@@ -112,7 +112,7 @@ fn an_upgrade_halts_and_continues(site: &Site) {
 
     pack(&format!(
         "[ \"$1\" != --version ] || exec echo palisade {NEXT_RELEASE}\n\
-         export PALISADE_REHEARSED_BUILD={NEXT_RELEASE}/5; exec '{BINARY}' \"$@\""
+         export PALISADE_REHEARSED_BUILD={NEXT_RELEASE}/6; exec '{BINARY}' \"$@\""
     ));
     let broken = site.home.write("10.79.0.3/broken-palisade", "");
     upgrade("").ends(1).says(&["Job for palisade failed", "run the same command again"]);

@@ -146,7 +146,8 @@ fn servers_use_their_own_setting_for_outside_services_only() {
     let agent = Agent::start(&cluster);
     let run = |line: &str| cluster.home.palisade(&Vec::from_iter(line.split(' ')));
     Agent::sleeper(&cluster);
-    run("run -- echo hello").ok();
+    // Output that goes to a client is not shipped.
+    run("run --no-wait -- echo hello").ok();
     run("workload rm sleep").ok();
 
     run("subscription create private --url https://127.0.0.1:1/").ends(2);

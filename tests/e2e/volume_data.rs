@@ -210,7 +210,10 @@ fn a_backup_is_restored_by_palisade_or_restic_and_a_failed_one_does_not_count() 
     site.store("default", "open sesame\r\n", &format!("--url {}", store.display()));
     site.apply("apply", "").ok();
     site.started(1);
-    fs::write(site.path("db-1.data", "rows"), "first").unwrap();
+    let rows = site.path("db-1.data", "rows");
+    fs::write(&rows, "first").unwrap();
+    // The instance's user replaces it below.
+    fs::set_permissions(&rows, std::os::unix::fs::PermissionsExt::from_mode(0o666)).unwrap();
     site.run("volume backup db-1.data").ok().says(&["made backup"]);
     site.started(2);
     let backups = || list(&site.0.json(&["volume", "backups", "db-1.data"]), "/backups").to_vec();

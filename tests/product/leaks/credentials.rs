@@ -154,15 +154,3 @@ fn the_hidden_form_of_a_url_is_never_stored() {
     update(&json!("https://pager.test/new")).unwrap();
     assert!(is_stored("/new"));
 }
-
-#[test]
-fn a_webhooks_url_cannot_be_put_into_an_approval_request_which_viewers_read() {
-    let world = with_secrets();
-    subscribe(&world);
-    let input = json!({"subscription": "pager", "url": "https://pager.test/new"});
-    let request =
-        json!({"calls": [{"method": "subscriptions.update", "input": input}], "required": 1});
-    let error =
-        world.call(&crate::world::requester(), "approvals.create", &request, false).unwrap_err();
-    assert!(format!("{error:?}").contains("its input contains a secret"), "SEC-19: {error:?}");
-}

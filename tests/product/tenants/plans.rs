@@ -166,7 +166,8 @@ fn a_policy_for_deploys_holds_no_stop_and_no_start() {
 #[test]
 fn a_policy_for_deploys_holds_the_removal_of_a_service() {
     let team = Team::new();
-    team.lab.0.done(&team.requester, "apps.up", &json!({"app": "shop", "workloads": [db(1)]}));
+    let service = json!({"name": "db", "task": {"command": ["x"]}, "count": 0});
+    team.lab.0.done(&team.requester, "apps.up", &json!({"app": "shop", "workloads": [service]}));
     team.lab.0.settle();
     hold_deploys(&team);
     team.submit("workloads.remove", &json!({"workload": "shop-db"}));

@@ -162,7 +162,6 @@ impl World {
         let (memory, started) = (MemoryStore::default(), Instant::now());
         let machine =
             Arc::new(Machine { memory, started, ahead_ms: 0.into(), has_quorum: true.into() });
-        let context = Context::new(machine.clone(), machine.clone());
         let settings = Settings {
             version: "0",
             bootstrap: None,
@@ -170,6 +169,8 @@ impl World {
             node_lost: Duration::from_secs(30),
         };
         let modules = assemble(settings, vec![Arc::new(Pets)]).unwrap();
+        let checks = modules.registry.modules().iter().flat_map(|module| module.harms()).collect();
+        let context = Context::new(machine.clone(), machine.clone()).with_harm_checks(checks);
         for module in modules.registry.modules() {
             module.start(&context).await.unwrap();
         }
