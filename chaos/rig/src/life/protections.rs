@@ -44,7 +44,9 @@ impl Team<'_> {
         }
 
         world.run(&format!("palisade down --app {app} --tenant _")).await?;
-        self.return_route().await
+        self.return_route().await?;
+        // A backup from the middle of this has routes without instances, which `doctor` would rightly report.
+        self.replace_backups().await
     }
 
     async fn check_protected(&self, host: &str, path: &str, after: &str) -> Result<()> {
