@@ -28,7 +28,7 @@ use crate::replica::init::{HEARTBEAT_MS, InitOptions, NODE_LOST_MS, NewReplica, 
 
 pub(super) const POLL: Duration = Duration::from_millis(15);
 const READY_LIMIT: Duration = Duration::from_secs(60);
-/// Whoever starts a development cluster owns its machine already.
+/// The user who starts a development cluster owns its machine already.
 pub(super) const ALLOW_ROOT: &str = "--driver-option=process.allowRoot=true";
 /// How long a cluster that is resumed waits for its nodes before it goes on without them.
 const RESUME_NODES_LIMIT: Duration = Duration::from_secs(20);

@@ -57,7 +57,7 @@ fn is_last_admin_token(tx: &mut Tx, token: &TokenRow) -> Result<bool> {
 /// Suspends the tokens of a principal that this transaction has disabled or removed.
 pub(crate) fn suspend_tokens(cx: &MethodContext, tx: &mut Tx, name: &str) -> Result<LeftBehind> {
     let mut left = LeftBehind::default();
-    // `admin` stands for whoever installed the cluster, and is disabled only to close the way in through the CA's key.
+    // `admin` stands for the installer of the cluster, and is disabled only to close the way in through the CA's key.
     if name == ADMIN || !cluster_runs_present(tx.view()) || planted::named("owners-tokens-stay") {
         return Ok(left);
     }

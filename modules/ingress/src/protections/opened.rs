@@ -199,7 +199,7 @@ fn lost_protection(place: &Place, old: &RouteEntry, new: &RouteEntry) -> Option<
     if new.redirect.is_some() {
         return None;
     }
-    // Whoever edits a route, or writes one for this very place, has named its addresses and passwords.
+    // A user who edits a route, or writes one for this very place, has named its addresses and passwords.
     let missing = old.protection_missing_from(new);
     if missing.is_some() || [old.address(), place.address()].contains(&new.address()) {
         return missing;
