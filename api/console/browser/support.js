@@ -2,7 +2,7 @@
 
 import { execFile, execFileSync, spawn } from "node:child_process";
 import { once } from "node:events";
-import { mkdtempSync, readFileSync, rmSync, writeFileSync } from "node:fs";
+import { chmodSync, mkdtempSync, readFileSync, rmSync, writeFileSync } from "node:fs";
 import http from "node:http";
 import https from "node:https";
 import { tmpdir } from "node:os";
@@ -16,6 +16,8 @@ export class Cluster {
   constructor(binary) {
     this.binary = path.resolve(binary);
     this.directory = mkdtempSync(path.join(tmpdir(), "palisade-console-"));
+    // Tasks run as other users, and read files here.
+    chmodSync(this.directory, 0o711);
     this.env = {
       HOME: this.directory,
       PATH: `${path.dirname(this.binary)}:${process.env.PATH}`,

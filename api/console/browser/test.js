@@ -1,7 +1,7 @@
 // The console in Chromium, against `palisade dev`. Usage: node browser/test.js PALISADE [SCREENSHOT_DIRECTORY]
 
 import assert from "node:assert/strict";
-import { chmodSync, mkdirSync, readFileSync } from "node:fs";
+import { mkdirSync, readFileSync } from "node:fs";
 import axe from "axe-core";
 import { gatewayErrors } from "./errors.js";
 import { follow, press, shows, step } from "./steps.js";
@@ -225,8 +225,6 @@ async function deletions(page, root) {
 /** @param {string} root */
 async function tenant(root) {
   await step("a tenant's user sees the quota, sets a secret, restarts an app and meets no dead link", async () => {
-    // A tenant's instances run as another user.
-    chmodSync(cluster.directory, 0o711);
     await cluster.cli("tenant create acme");
     const token = await cluster.token("acme", "operator --tenant acme");
     const task = { command: ["sleep", "600"], mounts: [{ volume: "data", path: "data" }] };
