@@ -42,7 +42,7 @@ impl Credential {
         }
         all.extend(OpenJoinToken::all(tx)?.into_iter().map(Self::JoinToken));
         for (name, row) in tx.scan(&PRINCIPALS, &[])? {
-            // Whoever has the CA's key regains access as `admin`, and could issue a new certificate anyway.
+            // A holder of the CA's key regains access as `admin`, and could issue a new certificate anyway.
             let has_certificates = row.keys.as_ref().map_or(name != ADMIN, |keys| !keys.is_empty());
             if has_certificates || row.suspended.is_some() {
                 all.push(Self::Certificates(row));

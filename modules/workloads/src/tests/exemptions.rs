@@ -8,7 +8,7 @@ fn running(program: &str, user: &str) -> Value {
     with(web(1), &json!({"task": {"command": [program], "user": user}}))
 }
 
-/// The users of the instances that the node is told to run.
+/// The users of the instances in the spec of the node.
 fn users(world: &World) -> Vec<String> {
     world.settle(&["a"]);
     world.told("a").spec.instances.into_values().map(|instance| instance.user).collect()
