@@ -1,15 +1,14 @@
-// The console in Chromium, against `palisade dev`. Usage: node browser/test.js PALISADE [SCREENSHOT_DIRECTORY]
+// A tour of the console's pages.
 
 import assert from "node:assert/strict";
 import { mkdirSync, readFileSync } from "node:fs";
-import axe from "axe-core";
 import { gatewayErrors } from "./errors.js";
+import { cluster, inspect, open, run, signIn } from "./harness.js";
 import { follow, press, shows, step } from "./steps.js";
-import { behindPrefix, Cluster, launch, serve } from "./support.js";
+import { behindPrefix, serve } from "./support.js";
 
 /** @typedef {import("playwright-core").Page} Page */
 
-const [binary, screenshots] = process.argv.slice(2);
 const HOSTILE = "<img src=x onerror=alert(1)>";
 const SPEC = String.raw`name: web
 count: 2
@@ -21,57 +20,6 @@ resources: {cpumem: {cpu-request: 0.2, memory-request: 256MiB}}
 update: {minHealthy: 0s}
 stopGrace: 1s
 `;
-
-const browser = await launch();
-const cluster = new Cluster(binary);
-/** @type {string[]} */
-const complaints = [];
-
-/** A page of a browser without cookies. Script errors and violations of the content security policy fail the test. */
-async function newPage() {
-  const page = await (await browser.newContext({ viewport: { width: 1280, height: 800 } })).newPage();
-  page.setDefaultTimeout(45000);
-  page.on("pageerror", (error) => complaints.push(`${page.url()}: ${error}`));
-  page.on("dialog", (dialog) => complaints.push(`${page.url()}: alert ${dialog.message()}`));
-  page.on("console", (line) => line.text().includes("Content Security Policy") && complaints.push(line.text()));
-  return page;
-}
-
-/**
- * Runs axe on a page, wide and light and then narrow and dark, and checks that it does not scroll sideways.
- * @param {Page} page
- * @param {string} name
- */
-async function inspect(page, name) {
-  await page.evaluate(axe.source);
-  const checked = ["dark 360", "light 1280"];
-  for (const variant of screenshots ? ["light 360", "dark 1280", ...checked] : checked) {
-    const [scheme, width] = variant.split(" ");
-    await page.emulateMedia({ colorScheme: scheme === "dark" ? "dark" : "light" });
-    await page.setViewportSize({ width: Number(width), height: 800 });
-    if (screenshots) await page.screenshot({ path: `${screenshots}/${name}-${scheme}-${width}.png`, fullPage: true });
-    if (!checked.includes(variant)) continue;
-    /** @type {axe.AxeResults["violations"]} */
-    const violations = await page.evaluate("axe.run({ resultTypes: ['violations'] }).then((it) => it.violations)");
-    complaints.push(...violations.map(({ id, nodes }) => `${name}, ${variant}: ${id}: ${nodes[0].html}`));
-    if (await page.evaluate(() => document.documentElement.scrollWidth > innerWidth)) {
-      complaints.push(`${name}, ${variant}: wider than the window`);
-    }
-  }
-}
-
-/**
- * @param {string} url
- * @param {string} token
- */
-async function signIn(url, token) {
-  const page = await newPage();
-  await page.goto(url);
-  await page.getByLabel("API token").fill(token);
-  await press(page, "Sign in");
-  await page.waitForURL(url);
-  return page;
-}
 
 /** @param {Page} page */
 async function workloads(page) {
@@ -425,16 +373,12 @@ async function failover(page) {
 }
 
 async function main() {
-  const dev = JSON.parse(await cluster.cli("dev --detach -o json"));
+  const { dev, page, root } = await open();
   const task = { command: ["sleep", "600"] };
   const database = { name: "postgres", provides: ["database"], ports: [{ name: "sql" }], task };
   const report = { name: "report", requires: ["database", "web"], placement: { labels: { disk: "ssd" } }, task };
   await Promise.all([database, report].map((it) => cluster.cli(`workload apply --no-wait -f ${cluster.file(it)}`)));
-  const page = await newPage();
-  const link = await cluster.link();
-  const root = new URL("./", link).href;
   await step("sign in with the link of palisade ui", async () => {
-    await page.goto(link);
     await shows(page, "#nodes", "2 ready");
     await shows(page, "#needs-attention", "report");
   });
@@ -467,16 +411,4 @@ async function main() {
   await step("the cluster page follows a failover without a reload", () => failover(page));
 }
 
-for (const signal of ["SIGINT", "SIGTERM"]) process.once(signal, () => process.exit(1));
-process.once("exit", () => cluster.stop());
-try {
-  await main();
-} catch (error) {
-  for (const page of browser.contexts().flatMap((context) => context.pages())) {
-    console.error(`--- ${page.url()}\n${await page.locator("body").innerText()}`);
-  }
-  complaints.push(String(error instanceof Error ? error.stack : error));
-}
-await browser.close();
-for (const complaint of complaints) console.error(`FAILED ${complaint}`);
-process.exit(complaints.length ? 1 : 0);
+await run(main);
