@@ -27,7 +27,10 @@ pub fn from_value<'de, T: Deserialize<'de>>(value: &'de Value) -> Result<T, Erro
 }
 
 /// As [`from_value`], ignoring unknown fields in every nested struct.
-pub(crate) fn from_newer_value<'de, T: Deserialize<'de>>(value: &'de Value) -> Result<T, Error> {
+///
+/// # Errors
+/// The value is not a `T`.
+pub fn from_newer_value<'de, T: Deserialize<'de>>(value: &'de Value) -> Result<T, Error> {
     T::deserialize(Reader { value, is_lenient: true })
 }
 

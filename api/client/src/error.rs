@@ -104,6 +104,22 @@ pub enum ClientError {
     /// A replica rejected the request.
     #[error("{}", .0.detail)]
     Refused(Box<Refusal>),
+    /// A request could not be encoded.
+    #[error("cannot send the request of {method}: {reason}")]
+    Unsendable {
+        /// The method.
+        method: &'static str,
+        /// What is wrong with the request.
+        reason: String,
+    },
+    /// A response does not have its method's type.
+    #[error("cannot read the replica's response to {method}: {reason}")]
+    Unreadable {
+        /// The method.
+        method: &'static str,
+        /// What is wrong with the response.
+        reason: String,
+    },
     /// No replica could be reached.
     #[error("cannot reach {address}: {reason}")]
     Unreachable {

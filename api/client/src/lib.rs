@@ -18,6 +18,7 @@ pub mod secret;
 pub mod ssh;
 mod tls;
 mod tries;
+pub mod typed;
 mod waiting;
 mod websocket;
 
@@ -34,6 +35,7 @@ pub use error::{ClientError, Refusal, chain};
 pub use tls::{SYSTEM_CAS, trusted_pem};
 pub use tries::Seen;
 pub(crate) use tries::{Rounds, Tries};
+pub use typed::{Changed, Record, Request};
 
 use crate::context_file::Secret;
 

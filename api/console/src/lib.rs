@@ -30,6 +30,7 @@ mod restart;
 mod session;
 #[cfg(test)]
 mod tests;
+mod typed;
 mod unfold;
 mod visit;
 mod widgets;

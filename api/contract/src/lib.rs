@@ -29,6 +29,7 @@ pub mod command;
 pub mod context;
 pub mod doctor;
 pub mod effects;
+pub mod endpoint;
 pub mod error;
 pub mod events;
 pub mod extension;
@@ -72,6 +73,7 @@ pub mod warning;
 
 pub use command::{Command, CommandKind, CommandRequest, CommandResult, CommandState};
 pub use context::{Cancelled, Context, IfMatch, MethodContext, Principal, ReconcileContext};
+pub use endpoint::{Endpoint, Page};
 pub use error::{Code, Error, Problem, Result, abridged};
 pub use events::{CloudEvent, EventSink};
 pub use extension::{Extension, Registered};

@@ -206,6 +206,8 @@ pub struct Method {
     pub action: String,
     /// Its REST binding; absent: `POST <group>/<name>`.
     pub binding: Option<Binding>,
+    /// Whether clients call it through an [`Endpoint`](crate::Endpoint), and so read its response into its type.
+    pub has_endpoint: bool,
     /// Whether the response is a list of records.
     pub list: bool,
     /// Lazily produces the list's records after a given id, in id order. If `None`, the whole list is built at once.
@@ -287,6 +289,7 @@ impl Method {
             kind,
             action: action.to_owned(),
             binding: None,
+            has_endpoint: false,
             list: false,
             records: None,
             watched: None,

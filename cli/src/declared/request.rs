@@ -2,9 +2,8 @@
 
 use std::path::{Path, PathBuf};
 
-use palisade_client::{BASE, Call, segment};
+use palisade_client::Call;
 use palisade_contract::{
-    Verb,
     cli::ArgShape,
     fields::{self, FieldKind},
 };
@@ -110,39 +109,12 @@ impl Bound {
     }
 
     /// Puts each field in the path, the query or the body. `SEC-10`: a file may hold a secret, which stays out of URLs.
-    pub(super) fn call(&self, mut input: Input, is_from_file: bool) -> Outcome<Call> {
-        let mut path = format!("{BASE}{}", self.binding.path);
-        for name in self.binding.parameters() {
-            let value = input.remove(name).filter(|value| !value.is_null()).ok_or_else(|| {
-                Failure::usage(format!("the input has no field {name}"))
-                    .hint(format!("add `{name}: ...` to the file given with -f"))
-            })?;
-            path = path.replace(&format!("{{{name}}}"), &segment(&plain(&value)));
-        }
-        let is_flat = !is_from_file && !input.values().any(Value::is_object);
-        Ok(match self.binding.verb {
-            Verb::Get => with_query(Call::get(path), &input),
-            Verb::Delete if is_flat => with_query(Call::delete(path), &input),
-            Verb::Delete => Call::delete(path).json(input.into()),
-            Verb::Post => Call::post(path).json(input.into()),
-            Verb::Put => Call::put(path).json(input.into()),
-            Verb::Patch => Call::patch(path).json(input.into()),
+    pub(super) fn call(&self, input: Input, is_from_file: bool) -> Outcome<Call> {
+        Call::to(&self.binding, input, is_from_file).map_err(|name| {
+            Failure::usage(format!("the input has no field {name}"))
+                .hint(format!("add `{name}: ...` to the file given with -f"))
         })
     }
-}
-
-fn with_query(mut call: Call, input: &Input) -> Call {
-    for (name, value) in input {
-        for value in value.as_array().map_or(std::slice::from_ref(value), Vec::as_slice) {
-            call = call.query(name, plain(value));
-        }
-    }
-    call
-}
-
-/// A value as text, without the quotes of JSON.
-pub(super) fn plain(value: &Value) -> String {
-    value.as_str().map_or_else(|| value.to_string(), str::to_owned)
 }
 
 /// Sets a field that may be nested, such as `quotas/memory`.

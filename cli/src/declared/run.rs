@@ -3,7 +3,7 @@
 use std::ops::ControlFlow;
 
 use clap::FromArgMatches;
-use palisade_client::{Call, Client};
+use palisade_client::{Call, Client, typed::plain};
 use palisade_contract::{
     Verb,
     cli::{ArgShape, CliWait, Progress},
@@ -11,11 +11,7 @@ use palisade_contract::{
 };
 use serde_json::Value;
 
-use super::{
-    Invocation,
-    request::{Input, plain},
-    table,
-};
+use super::{Invocation, request::Input, table};
 use crate::{
     Session,
     commands::{

@@ -1,0 +1,76 @@
+//! Calls of the methods that modules describe, with their own types for the request and the response.
+
+use palisade_contract::{Error, endpoint::Endpoint};
+use serde_json::Value;
+
+use crate::visit::{Fetched, Visit};
+
+/// A request as JSON, for a form or for a call with options.
+pub(crate) fn fields<I, O>(endpoint: Endpoint<I, O>, request: &I) -> Fetched {
+    Ok(endpoint.fields(request).map_err(Error::internal)?.into())
+}
+
+fn read<I, O>(endpoint: Endpoint<I, O>, body: &Value) -> Fetched<O> {
+    Ok(endpoint.response(body).map_err(Error::internal)?)
+}
+
+impl Visit {
+    /// Whether the method exists and the user may call it with this request. The method checks again.
+    pub(crate) fn may_call<I, O>(&self, endpoint: Endpoint<I, O>, request: &I) -> bool {
+        fields(endpoint, request).is_ok_and(|input| self.may(endpoint.id, &input))
+    }
+
+    /// Calls a query.
+    pub(crate) async fn query<I, O>(&self, endpoint: Endpoint<I, O>, request: &I) -> Fetched<O> {
+        self.query_with(endpoint, request, &[]).await
+    }
+
+    /// Calls a query with the options that any list has: `filter`, `sort`, `limit` and `cursor`.
+    pub(crate) async fn query_with<I, O>(
+        &self,
+        endpoint: Endpoint<I, O>,
+        request: &I,
+        options: &[(&str, &str)],
+    ) -> Fetched<O> {
+        let mut input = fields(endpoint, request)?;
+        for &(name, value) in options {
+            input[name] = value.into();
+        }
+        read(endpoint, &self.get(endpoint.id, input).await?)
+    }
+
+    /// Calls a query for an optional part of a page, unless it does not exist or is not allowed.
+    pub(crate) async fn query_if_allowed<I, O>(
+        &self,
+        endpoint: Endpoint<I, O>,
+        request: &I,
+    ) -> Option<Fetched<O>> {
+        if self.may_call(endpoint, request) {
+            Some(self.query(endpoint, request).await)
+        } else {
+            None
+        }
+    }
+
+    /// The page of a list that the URL's `cursor` and `q` select. A single word in `q` is looked for in `field`.
+    pub(crate) async fn page<I, O>(
+        &self,
+        endpoint: Endpoint<I, O>,
+        request: &I,
+        field: &str,
+    ) -> Fetched<O> {
+        read(endpoint, &self.list(endpoint.id, fields(endpoint, request)?, field).await?)
+    }
+
+    /// As [`Self::page`], for a page that is nothing but the list. A refusal fails the page. Another problem, such as an
+    /// invalid filter, is the inner result, so that the page keeps its search box.
+    pub(crate) async fn page_if_allowed<I, O>(
+        &self,
+        endpoint: Endpoint<I, O>,
+        request: &I,
+        field: &str,
+    ) -> Fetched<Fetched<O>> {
+        let page = self.page(endpoint, request, field).await;
+        if self.may_list(endpoint.id) { Ok(page) } else { page.map(Ok) }
+    }
+}
