@@ -5,6 +5,7 @@
 //! with or without a plan. Readers ignore fields that they do not know.
 
 mod cidr;
+mod names;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -12,6 +13,7 @@ use std::{
 };
 
 pub use cidr::Cidr;
+pub use names::{Domain, default_host_name};
 use serde::{Deserialize, Serialize};
 
 /// The key of the [`Plan`] in a node spec's `hostConfig`.
@@ -25,9 +27,6 @@ pub const PRIVATE_PORTS_CAPABILITY: &str = crate::Capability::PrivatePorts.name(
 
 /// The default UDP port of WireGuard.
 pub const DEFAULT_PORT: u16 = 51820;
-
-/// Before a service's name, this gives the addresses of all its instances.
-pub(crate) const ALL_INSTANCES_PREFIX: &str = "tasks.";
 
 /// One node's part of the cluster network.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -65,6 +64,9 @@ pub struct Plan {
     /// The services that the node's instances can name, by `<tenant>/<workload>`.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub services: BTreeMap<String, Service>,
+    /// The names on each named network, by the network's key in [`Profile::accepts`].
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub domains: BTreeMap<String, Domain>,
     /// The node's WireGuard peers, by node name. Each has this node as a peer too.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub peers: BTreeMap<String, Peer>,
@@ -140,6 +142,10 @@ pub struct Member {
     pub address: Ipv4Addr,
     /// Whether it gets connections to the virtual address.
     pub ready: bool,
+    /// The number that it would have under Compose, if that is another. An update that starts a new instance first gives
+    /// it the next free `number`, but Compose always counts from 1.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub replica: Option<u64>,
 }
 
 /// A node that this one exchanges traffic with.
@@ -234,55 +240,6 @@ impl Member {
     /// An instance with this number and address.
     #[must_use]
     pub fn new(number: u64, address: Ipv4Addr, ready: bool) -> Self {
-        Self { number, address, ready }
-    }
-}
-
-impl Plan {
-    /// The addresses of a name, in lower case and without a final dot, for the instances of a profile. `None` if the
-    /// network does not have the name.
-    ///
-    /// For each of [`Profile::names`], such as `db`: `db` is the virtual address, `tasks.db` is all instances, and
-    /// `db-2` is one instance. The number follows the first label, as in `db-2.shop.palisade`.
-    #[must_use]
-    pub fn resolve(&self, profile: &str, name: &str) -> Option<Vec<Ipv4Addr>> {
-        let names = &self.profiles.get(profile)?.names;
-        let service = |name: &str| self.services.get(names.get(name)?);
-        if let Some(service) = service(name) {
-            return Some(vec![service.address]);
-        }
-        if let Some(service) = name.strip_prefix(ALL_INSTANCES_PREFIX).and_then(service) {
-            return Some(service.members.iter().map(|member| member.address).collect());
-        }
-        let (label, domain) = name.split_at(name.find('.').unwrap_or(name.len()));
-        let (stem, number) = label.rsplit_once('-')?;
-        let (service, number) = (service(&format!("{stem}{domain}"))?, number.parse::<u64>().ok()?);
-        let numbered = service.members.iter().filter(|member| member.number == number);
-        Some(numbered.map(|member| member.address).collect())
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_service_has_a_name_for_itself_for_all_instances_and_for_each() {
-        let plan: Plan = serde_json::from_str(
-            r#"{"profiles": {"p": {"names": {"db": "t/db", "db.t.palisade": "t/db"}}},
-                "services": {"t/other": {"address": "10.9.0.2"}, "t/db": {"address": "10.9.0.1", "members": [
-                    {"number": 1, "address": "10.0.0.2", "ready": true},
-                    {"number": 2, "address": "10.0.1.2", "ready": false}]}}}"#,
-        )
-        .unwrap();
-        let resolve = |name| format!("{:?}", plan.resolve("p", name));
-        assert_eq!(resolve("db"), "Some([10.9.0.1])");
-        assert_eq!(resolve("tasks.db"), "Some([10.0.0.2, 10.0.1.2])");
-        assert_eq!(resolve("db-2"), "Some([10.0.1.2])");
-        assert_eq!(resolve("db-1.t.palisade"), "Some([10.0.0.2])");
-        assert_eq!(resolve("db-3"), "Some([])");
-        for unknown in ["other", "db-x", "db-1.example.com", "", "-1"] {
-            assert_eq!(resolve(unknown), "None", "{unknown}");
-        }
+        Self { number, address, ready, replica: None }
     }
 }

@@ -8,9 +8,11 @@ use std::{
 
 use palisade_contract::{Context, Error, NodeId, Result};
 use palisade_inventory::NodeQuestions;
-use palisade_node_config::network::{self as wire, Attachment, Peer, Plan, Profile, Service};
+use palisade_node_config::network::{
+    self as wire, Attachment, Domain, Peer, Plan, Profile, Service,
+};
 use palisade_state::{View, limits::VALUE_BYTES_MAX};
-use palisade_workloads::network::{Standing, is_isolated};
+use palisade_workloads::network::{Standing, is_isolated, newest_spec};
 use serde::Serialize;
 use sha2::{Digest, Sha256};
 
@@ -19,6 +21,7 @@ use crate::{
         BY_TOPIC, INGRESS, MEMBERS, Member, NODES, NodeRow, ONLY, Policy, SERVICE, SERVICES,
         SETTINGS, Settings, USERS, get, members_of, scoped, split_key,
     },
+    service::network_name,
     topics::{self, counterparts_of},
 };
 
@@ -164,8 +167,8 @@ impl Builder<'_> {
         Ok(())
     }
 
-    /// Each name with its service. If a name appears twice, the first wins.
-    fn names(&self, policy: &Policy) -> Result<Vec<(String, String)>> {
+    /// Each name with its service. If a name appears twice, the first wins. It also adds the domains of the networks.
+    fn names(&mut self, policy: &Policy) -> Result<Vec<(String, String)>> {
         let key = |workload: &str| scoped(&policy.tenant, workload);
         let own = policy.service().map(|_| &policy.workload);
         let mut names = Vec::from_iter(policy.requires.iter().map(|(a, b)| (a.clone(), key(b))));
@@ -177,6 +180,7 @@ impl Builder<'_> {
 
         let mut ranked = Vec::new();
         for topic in &policy.networks {
+            let first = ranked.len();
             for (key, mut row) in SERVICES.by_index(self.view, BY_TOPIC, topic)? {
                 // The member's own app comes first, and then the network's. A workload that replaces another takes
                 // over its names, but an app that joins later takes none.
@@ -186,6 +190,15 @@ impl Builder<'_> {
                 let known = row.value.definition.names.remove(topic).unwrap_or_default();
                 ranked.extend(known.into_iter().map(|name| (rank, name, key.clone())));
             }
+
+            ranked[first..].sort_by_key(|(rank, ..)| *rank);
+            let mut domain = Domain { name: network_name(topic), ..Domain::default() };
+            for (_, name, key) in &ranked[first..] {
+                if self.add_service(key)? {
+                    domain.names.entry(name.clone()).or_insert_with(|| key.clone());
+                }
+            }
+            self.plan.domains.insert(topic.clone(), domain);
         }
         ranked.sort_by_key(|(rank, ..)| *rank);
         names.extend(ranked.into_iter().map(|(_, name, key)| (name, key)));
@@ -210,11 +223,29 @@ impl Builder<'_> {
         });
         let mut listed: Vec<_> = listed.collect();
         listed.sort_by_key(|member| member.number);
+        self.number_replicas(key, &mut listed)?;
         if let [only] = listed.as_mut_slice() {
             only.ready |= row.definition.serves_unhealthy;
         }
         self.plan.services.insert(key.clone(), Service::new(address, listed));
         Ok(true)
+    }
+
+    /// Gives the members of an app's service whose numbers exceed its count the numbers that no member has.
+    fn number_replicas(&self, key: &str, members: &mut [wire::Member]) -> Result<()> {
+        if members.iter().zip(1..).all(|(member, number)| member.number == number) {
+            return Ok(());
+        }
+        let (tenant, workload) = split_key(key);
+        let spec = newest_spec(self.view, tenant, workload)?.filter(|spec| spec.app.is_some());
+        let count = spec.map_or(0, |spec| u64::from(spec.count));
+
+        let taken = BTreeSet::from_iter(members.iter().map(|member| member.number));
+        let free = (1..=count).filter(|number| !taken.contains(number));
+        for (member, number) in members.iter_mut().filter(|one| one.number > count).zip(free) {
+            member.replica = Some(number);
+        }
+        Ok(())
     }
 
     /// Opens the ingress to isolated instances, as it is open to anyone outside.
@@ -285,6 +316,10 @@ fn fit(plan: &mut Plan, node: &NodeId) -> Result<bool> {
             service.members.sort_by_cached_key(|member| (!member.ready, rank(member.address)));
             service.members.truncate(limit);
         }
+    }
+    // Traffic matters more than further names.
+    if size(plan)? > BYTES_MAX {
+        plan.domains.clear();
     }
     let is_cut = size(plan)? > BYTES_MAX;
     if is_cut {

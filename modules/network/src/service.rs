@@ -28,6 +28,13 @@ pub(crate) fn network_topic(spec: &WorkloadSpec, network: &NetworkId) -> String 
     format!("{NETWORK}{}/{}/{}", spec.tenant, network.app, network.key)
 }
 
+/// What Compose calls the network of a topic, in lower case.
+pub(crate) fn network_name(topic: &str) -> String {
+    let (_tenant, own) = split_key(topic);
+    let (app, key) = split_key(own);
+    NetworkId { app: app.to_owned(), key: key.to_owned() }.to_string().to_ascii_lowercase()
+}
+
 /// The topics of the networks that a spec is on only by their `name`.
 pub(crate) fn joined_topics(spec: &WorkloadSpec) -> BTreeSet<String> {
     let own = spec.memberships().keys().map(|key| spec.own_network(key)).collect();

@@ -8,7 +8,10 @@ use std::{
 
 use hickory_proto::{
     op::{Edns, Message, MessageType, Metadata, OpCode, ResponseCode},
-    rr::{DNSClass, Name, RData, Record, RecordType, rdata::SRV},
+    rr::{
+        DNSClass, Name, RData, Record, RecordType,
+        rdata::{PTR, SRV},
+    },
     serialize::binary::{BinEncodable, BinEncoder},
 };
 use palisade_node_config::Service;
@@ -127,6 +130,21 @@ fn resolve(
     let lower = |label: &[u8]| String::from_utf8_lossy(label).to_ascii_lowercase();
     let labels: Vec<String> = name.iter().map(lower).collect();
     let labels: Vec<&str> = labels.iter().map(String::as_str).collect();
+    if let Client::Container(id, ..) = client
+        && let Some(address) = reversed(&labels)
+        && plan.network.range.is_some_and(|range| range.contains(address))
+    {
+        response.metadata.authoritative = true;
+        let found = plan.name_on_network(id, address);
+        let Some(Ok(host)) = found.map(|host| Name::from_ascii(format!("{host}."))) else {
+            return Some(ResponseCode::NXDomain);
+        };
+        if kind == RecordType::PTR {
+            response.answers.push(record(name, RData::PTR(PTR(host))));
+        }
+        return Some(ResponseCode::NoError);
+    }
+
     let (port, rest) = match labels.as_slice() {
         [port, "_tcp", rest @ ..] if port.starts_with('_') => (port.get(1..), rest),
         all => (None, all),
@@ -164,6 +182,12 @@ fn resolve(
     let first = turn.checked_rem(response.answers.len()).unwrap_or(0);
     response.answers.rotate_left(first);
     Some(ResponseCode::NoError)
+}
+
+/// The address that a reverse lookup asks about.
+fn reversed(labels: &[&str]) -> Option<Ipv4Addr> {
+    let [fourth, third, second, first, "in-addr", "arpa"] = labels else { return None };
+    format!("{first}.{second}.{third}.{fourth}").parse().ok()
 }
 
 /// `PLAN-1`

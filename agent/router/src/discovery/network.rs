@@ -19,6 +19,11 @@ impl Plan {
             .is_some_and(|one| one.internal)
     }
 
+    /// The name of an address for a reverse lookup by this instance. `None` if it may not know the address.
+    pub(super) fn name_on_network(&self, id: &str, address: Ipv4Addr) -> Option<String> {
+        self.network.name_of(&self.network.instances.get(id)?.profile, address)
+    }
+
     /// The addresses of a name, as this instance sees it. `None` if the network does not have the name for it.
     pub(super) fn on_network(&self, id: &str, labels: &[&str]) -> Option<Vec<Ipv4Addr>> {
         let own = self.network.instances.get(id)?;
