@@ -1,6 +1,10 @@
 //! Engines that the test machine cannot have: a socket answers some requests itself, and passes the others to a real one.
 
-use std::{fs, path::PathBuf, sync::Arc};
+use std::{
+    fs,
+    path::PathBuf,
+    sync::{Arc, atomic::Ordering},
+};
 
 use futures::{FutureExt, StreamExt, channel::oneshot, future::BoxFuture, stream};
 use palisade_agent::driver::Driver;
@@ -79,6 +83,29 @@ async fn a_pull_that_repeats_its_progress_has_stalled() {
     let node = node.with("pullStallSeconds", 1);
     let start = run_of("repeats", &format!("{REGISTRY}/repeats:1"), "true");
     assert_eq!(launch(&node.open().await, &start).await.unwrap_err().code, "IMAGE_PULL_STALLED");
+}
+
+#[tokio::test]
+async fn a_limited_pull_is_explained_and_repeated_only_for_a_new_version() {
+    let Some(engine) = palisade_test_engine::docker() else { return };
+    let line =
+        r#"{"errorDetail": {"message": "toomanyrequests: You have reached your pull rate limit"}}"#;
+    let pulls = Arc::new(std::sync::atomic::AtomicUsize::new(0));
+    let counted = pulls.clone();
+    let node = node(&engine, "limited", "POST /images/create", move || {
+        counted.fetch_add(1, Ordering::Relaxed);
+        stream::iter([line, "\r\n"]).boxed()
+    });
+    let driver = node.open().await;
+
+    let mut start = run_of("limited", &format!("{REGISTRY}/limited:1"), "true");
+    for (version, expected) in [(1, 1), (1, 1), (2, 2)] {
+        start.spec.spec_version = version;
+        let problem = launch(&driver, &start).await.unwrap_err();
+        assert_eq!(problem.code, "IMAGE_PULL_RATE_LIMITED", "{problem}");
+        assert!(problem.message.contains("docker login"), "{problem}");
+        assert_eq!(pulls.load(Ordering::Relaxed), expected);
+    }
 }
 
 #[tokio::test]

@@ -213,9 +213,9 @@ impl Inner {
                     );
                     return Err(Problem::new("IMAGE_NOT_FOUND", why));
                 }
-                _ => self.pull(engine, id, &request).await?,
+                _ => self.pull(engine, &start.spec, &request).await?,
             },
-            None => self.pull(engine, id, &request).await?,
+            None => self.pull(engine, &start.spec, &request).await?,
         };
         if is_id && image.id != pinned {
             return Err(mismatch(&image));

@@ -19,6 +19,7 @@ mod builds;
 pub(crate) mod compose;
 mod connection;
 mod create;
+mod defaults;
 mod devices;
 mod digest;
 mod disk_limits;
@@ -40,6 +41,7 @@ mod owner;
 mod podman;
 mod ports;
 mod pull;
+mod pull_failures;
 mod record;
 mod reference;
 mod remote;
@@ -145,6 +147,7 @@ struct Inner {
     volumes: Volumes,
     sweeping: tokio::sync::Mutex<()>,
     pulls: Mutex<Pulls>,
+    pull_failures: Mutex<pull_failures::Failures>,
     ledger: tokio::sync::Mutex<Ledger>,
     listed_images: Arc<std::sync::Mutex<Option<Problem>>>,
     starts: Semaphore,
@@ -186,6 +189,7 @@ impl DockerDriver {
             volumes: Volumes::load(&context.dir)?,
             sweeping: tokio::sync::Mutex::new(()),
             pulls: Mutex::default(),
+            pull_failures: Mutex::default(),
             builds: builds::Slots::default(),
             listed_images: ledger.listed.clone(),
             ledger: tokio::sync::Mutex::new(ledger),

@@ -14,10 +14,11 @@ use futures::{
     future::{Shared, select},
 };
 use hyper::header::HeaderValue;
+use palisade_proto::agent::InstanceSpec;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::{
-    IMAGE_PULLING, Inner, PENDING_AFTER,
+    ENGINE_UNAVAILABLE, IMAGE_PULLING, Inner, PENDING_AFTER,
     api::{self, Image},
     connection::Connection,
     lock,
@@ -27,6 +28,9 @@ use crate::driver::Problem;
 
 /// A pull for which no instance has waited this long is cancelled.
 const ABANDONED_AFTER: Duration = Duration::from_secs(10);
+
+/// The code of a pull that the registry has answered with the status 429.
+pub(super) const RATE_LIMITED: &str = "IMAGE_PULL_RATE_LIMITED";
 
 /// What to pull.
 #[derive(Clone)]
@@ -39,7 +43,7 @@ pub(super) struct Request {
 }
 
 impl Request {
-    fn is_same(&self, other: &Self) -> bool {
+    pub(super) fn is_same(&self, other: &Self) -> bool {
         self.reference == other.reference
             && self.login == other.login
             && self.has_secret == other.has_secret
@@ -156,15 +160,32 @@ impl Inner {
     pub(super) async fn pull(
         self: &Arc<Self>,
         engine: &Arc<Connection>,
-        id: &str,
+        spec: &InstanceSpec,
         request: &Request,
     ) -> Result<Image, Problem> {
+        let id = &spec.id;
+        let is_waiting = lock(&self.pulls).0.contains_key(id);
+        let paused = lock(&self.pull_failures).pausing(request, spec, Instant::now());
+        if let Some(problem) = paused.filter(|_| !is_waiting) {
+            return Err(problem);
+        }
+
         let pull = self.join(engine, id, request);
         *lock(&pull.wanted_at) = Instant::now();
         let outcome = timeout(PENDING_AFTER, pull.outcome.clone()).await;
         let outcome = outcome.map_err(|_| pull.progress())?;
         lock(&self.pulls).0.remove(id);
-        outcome.unwrap_or_else(|_| Err(pull.progress()))
+        let outcome = outcome.map_err(|_| pull.progress())?;
+
+        let mut failures = lock(&self.pull_failures);
+        match outcome {
+            Ok(image) => {
+                failures.forget(request);
+                Ok(image)
+            }
+            Err(problem) if problem.code == ENGINE_UNAVAILABLE => Err(problem),
+            Err(problem) => Err(failures.add(request, spec, problem, Instant::now())),
+        }
     }
 
     fn join(self: &Arc<Self>, engine: &Arc<Connection>, id: &str, request: &Request) -> Arc<Pull> {
@@ -234,6 +255,16 @@ fn failure(request: &Request, error: &Error) -> Problem {
     let denials = ["unauthorized", "denied", "403 forbidden", "no basic auth", "invalid username"];
     let (code, hint) = if has(&["storing credentials in temporary auth file"]) {
         ("IMAGE_PULL_FAILED", "; put containers-auth.json first in Podman's credential-helpers")
+    } else if has(&["toomanyrequests", "too many requests"]) {
+        let hint = match request.login {
+            Some(_) => {
+                "; the registry limits the pulls of this account (429): wait, or use a mirror"
+            }
+            None => {
+                "; the registry limits the pulls from this node's address (429): wait, use a mirror, or run `docker login` and `palisade up --with-registry-auth`"
+            }
+        };
+        (RATE_LIMITED, hint)
     } else if has(&denials) {
         let hint = match request.login {
             Some(_) => {

@@ -184,6 +184,7 @@ impl Inner {
         kvm::add(&self.settings, &settings.container, Path::new(kvm::DEVICE), &mut body);
         engine.add_remote_volumes(start, &settings, &mut body).await?;
         engine.label_config(spec, &mut body).await?;
+        engine.add_defaults(spec, &mut body)?;
         let found = if keeps { engine.reusable(&last, spec, &body).await? } else { None };
         let (id, not_enforced) = if let Some(Inspected { id, state, config, .. }) = found {
             ports_are_free(start)?;
