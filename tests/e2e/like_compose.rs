@@ -2,6 +2,7 @@
 //! and which files they see. `COMPARE_SEED` and `COMPARE_ROUNDS` choose another sequence.
 
 mod commands;
+mod containers;
 
 use std::{
     collections::BTreeMap,

@@ -42,7 +42,7 @@ mod volumes;
 use expand::Expander;
 pub(super) use filling::Filling;
 pub(crate) use generated::Generated;
-pub(crate) use owner::{IMPORTED, set_owner};
+pub(crate) use owner::{IMPORTED, set_named_owners, set_owner};
 pub(super) use owner::{give_seeds, mounts_to_own, set_process_owner};
 pub(crate) use seeds::SEEDED;
 pub(crate) use volumes::{Lock, OWNER, Volumes, is_shared};

@@ -79,6 +79,10 @@ pub struct Options {
     pub open_addresses: Option<BTreeSet<String>>,
     /// Whether to refuse Traefik labels whose routes could protect less than Traefik does, except at `open_addresses`.
     pub refuses_lost_protections: bool,
+    /// Leaves out what replicas and agents of 0.7.0 cannot run.
+    pub for_older_nodes: bool,
+    /// Which labels may reach the containers. `None` allows all.
+    pub label_limit: Option<crate::LabelLimit>,
 }
 
 /// A converted project.

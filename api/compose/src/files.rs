@@ -5,9 +5,7 @@ use std::{io, path::Path};
 use serde_json::{Value, json};
 
 use crate::{
-    Entry, Secret,
-    gaps::Gap,
-    marks,
+    Entry, Secret, marks,
     node::Node,
     paths,
     service::{Context, Service},
@@ -160,12 +158,7 @@ impl<'a, 's> Files<'a, 's> {
 
     fn reference(&mut self, kind: &str, item: &Node) -> Result<(), String> {
         let source = if item.value.is_object() {
-            let owner = &[(
-                "uid gid",
-                Gap::Harmless,
-                "the file belongs to the user that the service runs as",
-            )];
-            item.keys("source target mode", owner, &[]);
+            item.keys("source target mode uid gid", &[], &[]);
             item.child("source").required()
         } else {
             item.text()
@@ -193,19 +186,61 @@ impl<'a, 's> Files<'a, 's> {
         if kind == "secrets" {
             let mode = format!("{:04o}", mode.unwrap_or(0o444));
             let name = self.secret(source, &definition)?;
-            return self.add_file(&target, json!({"secret": name, "mode": mode}));
+            self.add_file(&target, json!({"secret": name, "mode": mode}))?;
+        } else {
+            self.add_config(&definition, &target, mode)?;
         }
+        for field in ["uid", "gid"] {
+            self.set_owner(&target, field, &item.child(field));
+        }
+        Ok(())
+    }
+
+    /// Gives the file at `target` the `uid` or the `gid` that a node has, if any.
+    fn set_owner(&mut self, target: &str, field: &str, node: &Node) {
+        let Some(text) = node.text().filter(|text| !text.is_empty()) else { return };
+        if !self.context.target.is_app() {
+            return node
+                .warn("has no effect outside an app: the file belongs to the service's user");
+        } else if self.context.variables.options.for_older_nodes {
+            return node.warn(
+                "has no effect until the cluster keeps this project, and all its machines are upgraded: the file \
+                 belongs to the service's user",
+            );
+        }
+        let Some(id) = text.parse::<i32>().ok().filter(|id| *id >= 0) else {
+            return node.cannot_honour("must be a numeric id, such as 1000");
+        };
+        let files = self.service.spec["task"].get_mut("files");
+        let Some(file) = files.and_then(|files| files.get_mut(target)) else {
+            return node.cannot_honour(format!(
+                "has no effect on a config that is not text of up to {} KiB",
+                SMALL_BYTES_MAX >> 10
+            ));
+        };
+        if file.is_string() {
+            *file = json!({"content": file.take()});
+        }
+        file[field] = json!(id);
+    }
+
+    fn add_config(
+        &mut self,
+        definition: &Node,
+        target: &str,
+        mode: Option<u32>,
+    ) -> Result<(), String> {
         match ["file", "content", "environment"].map(|key| definition.child(key).text()) {
             [Some(path), None, None] => {
                 let bytes = self.read_file(path)?;
-                self.add_bytes(path, &target, bytes, mode)
+                self.add_bytes(path, target, bytes, mode)
             }
-            [None, Some(content), None] => self.add_text(&target, content.to_owned(), mode),
+            [None, Some(content), None] => self.add_text(target, content.to_owned(), mode),
             [None, None, Some(name)] => {
                 if self.context.variables.options.app_variables.contains_key(name) {
                     definition.warn(marks::VISIBLE);
                 }
-                self.add_text(&target, self.variable(&definition, name)?, mode)
+                self.add_text(target, self.variable(definition, name)?, mode)
             }
             _ => Err(format!("{} needs one of file, content and environment", definition.path)),
         }

@@ -20,6 +20,7 @@ mod gaps;
 mod health;
 mod hooks;
 mod keys;
+mod labels;
 mod load;
 mod marks;
 mod merge;
@@ -58,6 +59,7 @@ pub use references::{References, expand_variables, write_variables};
 pub use run_changes::RunChanges;
 use serde_json::{Value, json};
 
+pub use crate::labels::LabelLimit;
 use crate::{
     gaps::Gap,
     load::Source,

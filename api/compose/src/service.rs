@@ -277,20 +277,28 @@ pub(crate) fn user_and_directory(service: &Node, task: &mut Value) {
     }
 }
 
+fn add_pairs(labels: &Node, all: &mut Values) {
+    for (key, value, item) in labels.pairs() {
+        if key.is_empty() {
+            item.refuse("must have a key");
+        }
+        all.insert(key.to_owned(), value.unwrap_or_default().to_owned());
+    }
+}
+
 /// Returns those for Traefik.
 fn labels(service: &Node, context: &Context, spec: &mut Value) -> Vec<(String, String)> {
     let (mut all, node) = (Values::new(), service.child("labels"));
     for file in service.child("label_file").one_or_more() {
         environment::read_file(&file, &context.variables.only(&all), &mut all);
     }
-    for (key, value, item) in
-        [&node, &service.child("deploy").child("labels")].into_iter().flat_map(Node::pairs)
-    {
-        if key.is_empty() {
-            item.refuse("must have a key");
-        }
-        all.insert(key.to_owned(), value.unwrap_or_default().to_owned());
+    add_pairs(&node, &mut all);
+    if context.target.is_app() {
+        crate::labels::add_to_container(&all, &node, context, &mut spec["task"]);
     }
+    // As under Swarm, these belong to the service and not to its containers.
+    add_pairs(&service.child("deploy").child("labels"), &mut all);
+
     let traefik = all.clone().into_iter().filter(|(key, _)| key.starts_with(traefik::PREFIX));
     if context.target.is_app() {
         all.retain(|key, _| !key.starts_with(traefik::PREFIX));
@@ -299,10 +307,12 @@ fn labels(service: &Node, context: &Context, spec: &mut Value) -> Vec<(String, S
     }
     for (position, (key, value)) in all.into_iter().enumerate() {
         if position == LABELS_MAX {
-            node.warn(format!("only the first {LABELS_MAX} are kept"));
+            node.warn(format!("only the first {LABELS_MAX} become labels of the workload"));
             break;
         } else if key.len().max(value.len()) > LABEL_BYTES_MAX {
-            node.warn(format!("{key} is left out: it is longer than {LABEL_BYTES_MAX} bytes"));
+            node.warn(format!(
+                "{key} is no label of the workload: it is longer than {LABEL_BYTES_MAX} bytes"
+            ));
         } else {
             spec["labels"][key] = json!(value);
         }

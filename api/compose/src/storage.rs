@@ -205,9 +205,9 @@ fn mount<'a>(item: &Node<'a>) -> Option<Mount<'a>> {
         &[],
     );
     item.child("volume").keys(
-        "nocopy",
+        "nocopy subpath",
         &[("labels", Gap::Harmless, "only workloads have labels")],
-        &[("subpath", "mount the whole volume, or use a volume for each part")],
+        &[],
     );
     item.child("tmpfs").keys("size mode", &[], &[]);
     item.child("type").required()?;
@@ -219,6 +219,18 @@ fn mount<'a>(item: &Node<'a>) -> Option<Mount<'a>> {
         is_read_only: item.child("read_only").flag() == Some(true),
         copies: item.child("volume").child("nocopy").flag() != Some(true),
     })
+}
+
+/// The `volume.subpath` of an entry of `volumes`, without empty parts and dots. `None` stands for the whole volume.
+fn subpath(item: &Node) -> Option<String> {
+    let clean = item.child("volume").child("subpath").parse(|text| {
+        let parts = Vec::from_iter(text.split('/').filter(|part| !matches!(*part, "" | ".")));
+        if text.starts_with('/') || parts.contains(&"..") {
+            return Err("must be a relative path within the volume, without ..");
+        }
+        Ok(parts.join("/"))
+    });
+    clean.filter(|path| !path.is_empty())
 }
 
 const PROPAGATION: &str = "the container sees only the mounts that exist when it starts";
@@ -262,6 +274,9 @@ impl<'a> Storage<'a, '_> {
         target: &str,
     ) -> Result<(), String> {
         self.context.output.add_value(item.value)?;
+        if subpath(item).is_some() && (mount.kind != Type::Volume || mount.source.is_empty()) {
+            return Err("can have a `subpath` only with a named volume".to_owned());
+        }
         let entry = match mount.kind {
             Type::Tmpfs => {
                 self.add_tmpfs(target, &tmpfs_options(&item.child("tmpfs"), mount.is_read_only));
@@ -346,7 +361,11 @@ impl<'a> Storage<'a, '_> {
         let (definition, is_app) = (volumes.child(mount.source), self.context.target.is_app());
         self.context.output.add_value(definition.value)?;
         let (options, external) = (definition.child("driver_opts"), definition.child("external"));
+        let subpath = subpath(item);
         if remote::is_remote(&definition) {
+            if subpath.is_some() {
+                return Err("cannot have a `subpath` of a remote volume; define a volume for that directory".to_owned());
+            }
             let volume = remote::convert(mount.source, self.context, &mut self.service.secrets);
             let mut entry = json!({"remote": volume});
             if mount.copies {
@@ -355,7 +374,8 @@ impl<'a> Storage<'a, '_> {
             return Ok(Some(entry));
         }
         if let Some(source) = remote::bound_path(&definition) {
-            return self.bind(item, &Mount { source, ..*mount }, target);
+            let source = subpath.map_or(source.to_owned(), |part| format!("{source}/{part}"));
+            return self.bind(item, &Mount { source: &source, ..*mount }, target);
         }
         if !options.is_off() {
             options.cannot_honour("has no effect: the volume is on the node's disk; for files in memory, use the service's `tmpfs`");
@@ -365,7 +385,9 @@ impl<'a> Storage<'a, '_> {
                 .refuse("is not supported; remove it for a new volume, or mount an absolute path");
         }
         let mut entry = self.volume(item, mount.source, mount.source, is_app)?;
-        if mount.copies {
+        if let Some(subpath) = subpath {
+            entry["subpath"] = json!(subpath);
+        } else if mount.copies {
             entry["fromImage"] = json!(true);
         }
         Ok(Some(entry))

@@ -357,9 +357,15 @@ pub struct MountSettings {
     /// If the volume has a pool, that is at least this large from now on.
     #[serde(skip_serializing_if = "is_default")]
     pub size_bytes_min: Option<u64>,
-    /// The directory of the volume that is mounted, in place of all of it.
+    /// The directory or the file of the volume that is mounted, in place of all of it.
     #[serde(skip_serializing_if = "is_default")]
     pub subpath: Option<String>,
+    /// The owner of the task's file at this path, in place of the container's user.
+    #[serde(skip_serializing_if = "is_default")]
+    pub uid: Option<u32>,
+    /// The group of that file.
+    #[serde(skip_serializing_if = "is_default")]
+    pub gid: Option<u32>,
     /// An empty volume gets the image's files at the mount's path.
     #[serde(skip_serializing_if = "is_default")]
     pub from_image: bool,

@@ -73,6 +73,10 @@ impl Task {
                 settings.mounts.values().any(|mount| mount.size_bytes_min.is_some()),
                 Capability::PresentRelease,
             ),
+            (
+                settings.mounts.values().any(|mount| mount.uid.is_some() || mount.gid.is_some()),
+                Capability::PresentRelease,
+            ),
         ];
         let own = own.into_iter().filter_map(|(is_used, one)| is_used.then_some(one));
         own.chain(self.companions.iter().flat_map(|one| one.options.needs())).collect()

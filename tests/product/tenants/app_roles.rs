@@ -359,3 +359,24 @@ fn the_role_needs_a_valid_pattern() {
         assert_eq!(refusal(role), Code::InvalidInput, "{role}");
     }
 }
+
+#[test]
+fn it_keeps_the_labels_that_an_operator_has_deployed_and_adds_none() {
+    let site = Site::new();
+    let deploy = |caller: &Caller, labels: &str| {
+        let web = format!(
+            "image: 'web:1', labels: [{labels}], x-palisade: {{update: {{minHealthy: 0s}}}}"
+        );
+        let files = json!({"compose.yaml": format!("services: {{web: {{{web}}}}}")});
+        site.succeed(caller, "apps.deploy", &json!({"app": "shop", "files": files}));
+        let mut workload =
+            site.world.done(caller, "workloads.get", &json!({"workload": "shop-web"}));
+        workload["spec"]["task"]["container"]["labels"].take()
+    };
+    assert_eq!(deploy(&site.operator, "tier=web"), json!({"tier": "web"}));
+    assert_eq!(deploy(&site.ci, "tier=web, proxy=on"), json!({"tier": "web"}));
+
+    let by_hand = app("shop", json!({"task": {"container": {"labels": {"proxy": "on"}}}}));
+    let refusal = site.world.call(&site.ci, "apps.up", &by_hand, false).unwrap_err();
+    assert!(refusal.detail.contains("the label proxy"), "{refusal:?}");
+}

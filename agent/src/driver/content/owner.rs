@@ -76,6 +76,19 @@ pub(crate) fn set_owner(mounts: &[Mount], owner: Owner) -> Result<(), Problem> {
     })
 }
 
+/// Gives a container's files the owners and groups that its spec names. An isolated tenant has only one user, who keeps
+/// them, and an agent that is not root has opened them to all. This blocks.
+pub(crate) fn set_named_owners(spec: &InstanceSpec) -> Result<(), Problem> {
+    if isolated_uid(&spec.user).is_some() || !rustix::process::geteuid().is_root() {
+        return Ok(());
+    }
+    let settings = crate::driver::settings::of(spec);
+    each(&spec.mounts, |mount, path, _| match settings.mounts.get(&mount.path) {
+        Some(own) if mount.generated => chown(path, own.uid, own.gid),
+        _ => Ok(()),
+    })
+}
+
 /// On a Mac, every user of a container can write to a shared folder, so its owner means nothing to the service. Its
 /// files go to the first user other than root. Directories that all can read become writable for all, for further services
 /// and for a program that drops root. Files keep their modes: MySQL, for one, ignores settings that all can write.

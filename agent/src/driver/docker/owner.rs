@@ -41,6 +41,7 @@ impl Connection {
         let given = blocking(move || {
             content::give_seeds(&spec)?;
             content::set_owner(&content::mounts_to_own(&spec), owner)?;
+            content::set_named_owners(&spec)?;
             let given = subpaths.give_empty(owner);
             given.map_err(|error| {
                 io_problem("cannot give a directory to the instance's user", &error)

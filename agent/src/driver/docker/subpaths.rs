@@ -1,13 +1,14 @@
-//! Mounts one directory of a volume into a container.
+//! Mounts one directory or file of a volume into a container.
 //!
 //! The engine resolves the source of a mount by its path, and follows links. A container that has the whole volume could
 //! replace the directory with a link to `/` at any moment. So the agent opens the directory, and mounts that handle in a
 //! place of its own, which the engine then gets as the source.
 //!
 //! # Invariants
-//! - `DOCKER-5` A mount with a subpath gives its container a directory within its volume, whatever others do to that.
+//! - `DOCKER-5` A mount with a subpath gives its container a directory or a file within its volume, whatever others do to that.
 
 use std::{
+    ffi::OsStr,
     fs, io,
     os::{
         fd::OwnedFd,
@@ -19,7 +20,7 @@ use std::{
 use palisade_node_config::instance::Settings;
 use palisade_proto::agent::{InstanceSpec, Mount};
 use rustix::{
-    fs::{Gid, Mode, OFlags, Uid, fchown, fstat, mkdirat, open, openat},
+    fs::{FileType, Gid, Mode, OFlags, Uid, fchown, fstat, mkdirat, open, openat},
     io::Errno,
     thread::{CapabilitySet, capabilities},
 };
@@ -80,7 +81,7 @@ impl Subpaths {
         }
         let own = self.clone();
         let pinned = blocking(move || own.pin_all()).await.flatten();
-        pinned.map_err(|error| io_problem("cannot mount a directory of a volume", &error))
+        pinned.map_err(|error| io_problem("cannot mount a part of a volume", &error))
     }
 
     fn pin_all(&self) -> io::Result<()> {
@@ -92,7 +93,11 @@ impl Subpaths {
             let handle = open_within(Path::new(&mount.host_path), subpath).map_err(|error| {
                 io::Error::new(error.kind(), format!("{subpath} in {}: {error}", mount.volume_name))
             })?;
-            fs::create_dir(&point)?;
+            if FileType::from_raw_mode(fstat(&handle)?.st_mode) == FileType::Directory {
+                fs::create_dir(&point)?;
+            } else {
+                fs::write(&point, "")?;
+            }
             bind(handle, &point)?;
         }
         Ok(())
@@ -101,7 +106,7 @@ impl Subpaths {
     /// Gives the container's user each writable one that is empty, as it gets a new volume. This blocks.
     pub(crate) fn give_empty(&self, (uid, gid): (u32, u32)) -> io::Result<()> {
         for (point, ..) in self.points().filter(|(_, mount, _)| !mount.read_only && uid != 0) {
-            if fs::read_dir(&point)?.next().is_none() {
+            if point.is_dir() && fs::read_dir(&point)?.next().is_none() {
                 chown(&point, Some(uid), Some(gid))?;
             }
         }
@@ -125,11 +130,13 @@ fn unmount(holder: &Path) -> io::Result<()> {
     fs::remove_dir(holder)
 }
 
-/// Opens a directory below `root` without following a link. What is missing is created with its parent's owner.
+/// Opens a directory or a regular file below `root` without following a link. What is missing is created as a directory,
+/// with its parent's owner.
 fn open_within(root: &Path, subpath: &str) -> io::Result<OwnedFd> {
     let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
     let mut directory = open(root, flags, Mode::empty())?;
-    for part in Path::new(subpath).components() {
+    let mut parts = Path::new(subpath).components().peekable();
+    while let Some(part) = parts.next() {
         let Component::Normal(name) = part else {
             return Err(io::Error::other("the path leads out of the volume"));
         };
@@ -138,9 +145,12 @@ fn open_within(root: &Path, subpath: &str) -> io::Result<OwnedFd> {
             created => created.map(|()| true)?,
         };
         let next = match openat(&directory, name, flags | OFlags::NOFOLLOW, Mode::empty()) {
+            Err(Errno::LOOP | Errno::NOTDIR) if parts.peek().is_none() => {
+                return open_file(&directory, name);
+            }
             Err(Errno::LOOP | Errno::NOTDIR) => {
                 return Err(io::Error::other(
-                    "it has a link or a file in its path; mount a real directory",
+                    "it leads through a link or a file; use its real path",
                 ));
             }
             opened => opened?,
@@ -154,14 +164,26 @@ fn open_within(root: &Path, subpath: &str) -> io::Result<OwnedFd> {
     Ok(directory)
 }
 
-/// Mounts an open directory. `mount` gets it as its standard input, and must not turn that into a path again.
+/// `O_PATH` opens a link, a pipe or a device without using it, so the handle shows what is there.
+fn open_file(directory: &OwnedFd, name: &OsStr) -> io::Result<OwnedFd> {
+    let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+    let file = openat(directory, name, flags, Mode::empty())?;
+    if FileType::from_raw_mode(fstat(&file)?.st_mode) != FileType::RegularFile {
+        return Err(io::Error::other(
+            "it is a link or a special file; mount a real directory or file",
+        ));
+    }
+    Ok(file)
+}
+
+/// Mounts an open directory or file. `mount` gets it as its standard input, and must not turn that into a path again.
 fn bind(handle: OwnedFd, point: &Path) -> io::Result<()> {
     let wanted = fs::File::from(handle.try_clone()?).metadata()?;
     run(command("mount -n --no-canonicalize --bind /proc/self/fd/0").arg(point).stdin(handle))?;
 
     let found = fs::metadata(point)?;
     if (found.dev(), found.ino()) != (wanted.dev(), wanted.ino()) {
-        return Err(io::Error::other("`mount` has mounted another directory"));
+        return Err(io::Error::other("`mount` has mounted something else"));
     }
     Ok(())
 }
@@ -184,6 +206,22 @@ mod tests {
         }
         open_within(volume.path(), "public/new/deep").unwrap();
         assert!(volume.path().join("public/new/deep").is_dir());
+    }
+
+    #[test]
+    fn a_regular_file_is_opened_but_no_link_to_one_and_no_pipe() {
+        let volume = tempfile::tempdir().unwrap();
+        let outside = tempfile::NamedTempFile::new().unwrap();
+        fs::write(volume.path().join("site.conf"), "").unwrap();
+        symlink(outside.path(), volume.path().join("link")).unwrap();
+        let pipe = volume.path().join("pipe");
+        rustix::fs::mknodat(rustix::fs::CWD, &pipe, FileType::Fifo, Mode::RUSR, 0).unwrap();
+
+        for subpath in ["link", "pipe", "site.conf/below"] {
+            assert!(open_within(volume.path(), subpath).is_err(), "DOCKER-5: {subpath}");
+        }
+        let file = fs::File::from(open_within(volume.path(), "site.conf").unwrap());
+        assert!(file.metadata().unwrap().is_file());
     }
 
     #[test]

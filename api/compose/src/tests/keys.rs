@@ -160,3 +160,54 @@ fn a_remote_volume_is_a_share_or_belongs_to_a_plugin() {
         );
     }
 }
+
+#[test]
+fn labels_reach_the_container_except_reserved_ones_and_password_hashes() {
+    let keys = "deploy: {labels: {of-service: x}}, labels: {tier: web, traefik.enable: 'false', palisade.node: x, \
+        com.docker.compose.service: x, traefik.http.middlewares.gate.basicauth.users: 'me:hash'}";
+    let labels = &converted(keys)["task"]["container"]["labels"];
+    assert_eq!(*labels, json!({"tier": "web", "traefik.enable": "false"}));
+
+    let allowed = [("kept".to_owned(), "1".to_owned())].into();
+    let limit = LabelLimit { allowed, reason: "of a rule" };
+    let options = Options { label_limit: Some(limit), ..on_network() };
+    let app = project("services: {a: {image: app, labels: [kept=1, new=2]}}", &options).unwrap();
+    assert_eq!(workload(&app, "a")["task"]["container"]["labels"], json!({"kept": "1"}));
+    assert!(lines(&app.notes).contains("do not reach the container, because of a rule"));
+}
+
+#[test]
+fn an_owner_that_is_no_id_is_not_honoured() {
+    let file = "services: {a: {image: app, configs: [{source: c, uid: www-data, gid: '33'}]}}\n\
+        configs: {c: {content: text}}";
+    let app = project(file, &on_network()).unwrap();
+    assert_eq!(workload(&app, "a")["task"]["files"]["/c"], json!({"content": "text", "gid": 33}));
+    assert!(lines(&app.unhonoured).contains("configs[0].uid: must be a numeric id"));
+}
+
+#[test]
+fn a_subpath_stays_within_a_named_volume() {
+    let mount = |source: &str, subpath: &str, volume: &str| {
+        let entry = format!(
+            "type: volume, source: '{source}', target: /m, volume: {{subpath: '{subpath}'}}"
+        );
+        let app = with_volume(&format!("volumes: [{{{entry}}}]"), volume)?;
+        Ok::<_, String>(workload(&app, "a")["task"]["mounts"][0].clone())
+    };
+    let wanted = json!({"volume": "v", "shared": true, "path": "/m", "subpath": "conf/site.conf"});
+    assert_eq!(mount("v", "./conf//site.conf", "").unwrap(), wanted);
+    assert_eq!(mount("v", ".", "").unwrap()["subpath"], Value::Null);
+    let bound = "driver_opts: {type: none, o: bind, device: /srv}";
+    assert_eq!(mount("v", "site", bound).unwrap()["hostPath"], "/srv/site");
+
+    let share = "driver_opts: {type: nfs, device: ':/export'}";
+    for (source, subpath, volume, why) in [
+        ("v", "a/../../b", "", "within the volume"),
+        ("v", "/etc", bound, "within the volume"),
+        ("", "a", "", "only with a named volume"),
+        ("v", "a", share, "of a remote volume"),
+    ] {
+        let refusal = mount(source, subpath, volume).unwrap_err();
+        assert!(refusal.contains(why), "{refusal}");
+    }
+}

@@ -7,8 +7,11 @@ use super::*;
 const KNOWN: &str = include_str!("fields-0.7.0.txt");
 
 /// Each later field as `Type.field`, and the JSON of a task that uses only that field.
-const ADDED: &[(&str, &str)] =
-    &[("MountSettings.size_bytes_min", r#"{"settings": {"mounts": {"/a": {"sizeBytesMin": 1}}}}"#)];
+const ADDED: &[(&str, &str)] = &[
+    ("MountSettings.size_bytes_min", r#"{"settings": {"mounts": {"/a": {"sizeBytesMin": 1}}}}"#),
+    ("MountSettings.uid", r#"{"settings": {"mounts": {"/a": {"uid": 0}}}}"#),
+    ("MountSettings.gid", r#"{"settings": {"mounts": {"/a": {"gid": 0}}}}"#),
+];
 
 /// `Type.field` for each field in the files that define a task.
 fn fields() -> BTreeSet<String> {

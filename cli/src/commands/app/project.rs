@@ -235,7 +235,14 @@ impl ProjectFlags {
         };
         let (app, record) = match converted {
             Some((app, record)) => (app, Some(record)),
-            None => (compose::to_deploy(&files.compose, options)?, None),
+            None => {
+                // Only the cluster knows who may set labels, and which services must keep an earlier form.
+                let reason = "the cluster does not keep this project";
+                let limit = palisade_compose::LabelLimit { allowed: Default::default(), reason };
+                let options =
+                    Options { for_older_nodes: true, label_limit: Some(limit), ..options.clone() };
+                (compose::to_deploy(&files.compose, &options)?, None)
+            }
         };
 
         if let Some(listed) = record.as_ref().and_then(|record| record.listed_files.as_ref())

@@ -108,6 +108,10 @@ impl<'a> Outside<'a> {
                     && !self.taken.contains(need),
                 format!("join the network {network}, which is shared outside the app"),
             ),
+            Need::Label { key, .. } => (
+                false,
+                format!("give a container the label {key}, on which the node's programs may act"),
+            ),
             Need::Resolver(address) => (false, format!("use the DNS server {address}")),
             Need::Priority(priority) => (false, format!("use the priority {priority}")),
             Need::Resource { plugin, .. } => {

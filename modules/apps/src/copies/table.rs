@@ -128,7 +128,7 @@ pub(crate) const KEPT: &str = "
     /task/container/postStart/*: command env privileged user workingDir
     /task/container/preStop/*: command env privileged user workingDir
     /task/env/*: secret
-    /task/files/*: content expand mode secret
+    /task/files/*: content expand gid mode secret uid
     /task/identity/*: audience env ttl
     /task/mounts/*: fromImage overlap path readOnly seed subpath
     /task/mounts/*/remote: driver name options secretOptions/*/secret

@@ -7,7 +7,7 @@ use palisade_compose::App;
 use palisade_contract::{Code, Error, Result};
 use serde_json::Value;
 
-use super::{entries, entry, push};
+use super::{entries, entry, push, tasks};
 
 /// A deployed document, and the conversion that it came from.
 #[derive(Default)]
@@ -50,21 +50,6 @@ fn split<'a>(document: &'a Value, pointer: &'a str) -> Option<(&'a str, &'a str)
         let rest = pointer.strip_prefix(&format!("/{}/{}", entry.list, entry.position))?;
         rest.starts_with('/').then_some((entry.name, rest))
     })
-}
-
-/// The pointers of all tasks that have an image.
-fn tasks(value: &Value, pointer: &str) -> Vec<String> {
-    let below = |(key, part): (String, &Value)| tasks(part, &format!("{pointer}/{key}"));
-    match value {
-        Value::Object(fields) if fields.contains_key("image") => vec![pointer.to_owned()],
-        Value::Object(fields) => {
-            fields.keys().cloned().zip(fields.values()).flat_map(below).collect()
-        }
-        Value::Array(items) => {
-            (0..).map(|position: usize| position.to_string()).zip(items).flat_map(below).collect()
-        }
-        _ => Vec::new(),
-    }
 }
 
 fn registry(task: &Value) -> &str {

@@ -9,9 +9,9 @@ use palisade_workloads::{apps, network, spec::RouteEntry};
 use serde_json::{Value, json};
 
 use super::{
-    each_secret,
+    deferred, each_secret,
     hiding::Hiding,
-    import, nesting,
+    import, labels, nesting,
     record::{CURRENT, Record},
     secrets_in, unhonoured,
     vault::{Files, Vault},
@@ -53,6 +53,7 @@ impl Held {
         let mut options = options_of(cx, &view, &row)?;
         options.open_addresses = Some(open_addresses(app, &document));
         let (secrets, deployed) = (BTreeMap::new(), json!(document));
+        options.for_older_nodes = deferred::is_for_older_nodes(&cx.context, &view, &deployed)?;
         let mut held = Self { row, record, files, vault, options, secrets, deployed };
         held.find_secrets(cx, &view)?;
         Ok(held)
@@ -104,14 +105,24 @@ impl Held {
         let deployed = self.files.as_ref().map(|files| &files.bundle);
 
         let mut conversion = bundle.convert(deployed, &options);
+        let converted = (bundle, &conversion.app.document);
+        options.label_limit = labels::limit(cx, view, (&self.row, &self.deployed), converted)?;
+        if options.label_limit.is_some() {
+            conversion = bundle.convert(deployed, &options);
+        }
         if deployed.is_none() {
             conversion.refusals.extend(import::refusals_of_first_deploy(&conversion, record));
         }
-        let new = unhonoured::refusals(&cx.context, view, &conversion.app, || {
-            deployed.map(|bundle| bundle.convert(Some(bundle), &options).app)
-        })?;
+        let recorded = || deployed.map(|bundle| bundle.convert(Some(bundle), &options).app);
+        let new = unhonoured::refusals(&cx.context, view, &conversion.app, recorded)?;
         conversion.refusals.extend(new);
         if conversion.refusals.is_empty() {
+            let document = &mut conversion.app.document;
+            let unedited =
+                deferred::members(&self.deployed, document, || Some(recorded()?.document));
+            if !unedited.is_empty() && palisade_contract::release::cluster_runs_present(view) {
+                document["unedited"] = json!(unedited);
+            }
             self.name_secrets(cx, view, &mut conversion.app)?;
             let variables = options.app_variables.values();
             Hiding::new(view, (&self.row, &self.deployed), (bundle, &conversion.app), variables)?

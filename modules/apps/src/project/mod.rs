@@ -5,8 +5,10 @@
 
 pub mod carry;
 pub mod convert;
+pub(crate) mod deferred;
 mod hiding;
 pub mod import;
+mod labels;
 mod nesting;
 pub mod patch;
 pub mod record;
@@ -51,6 +53,21 @@ fn counterpart<'a>(deployed: &'a Value, document: &Value, pointer: &str) -> Opti
         let rest = pointer.strip_prefix(&format!("/{}/{}/", own.list, own.position))?;
         entry(deployed, own.name)?.value.pointer(&format!("/{rest}"))
     })
+}
+
+/// The pointers of all tasks that have an image.
+fn tasks(value: &Value, pointer: &str) -> Vec<String> {
+    let below = |(key, part): (String, &Value)| tasks(part, &format!("{pointer}/{key}"));
+    match value {
+        Value::Object(fields) if fields.contains_key("image") => vec![pointer.to_owned()],
+        Value::Object(fields) => {
+            fields.keys().cloned().zip(fields.values()).flat_map(below).collect()
+        }
+        Value::Array(items) => {
+            (0..).map(|position: usize| position.to_string()).zip(items).flat_map(below).collect()
+        }
+        _ => Vec::new(),
+    }
 }
 
 fn push(list: &mut Value, item: Value) {

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 
 use palisade_contract::{Context, Result, node::Capability};
 use palisade_inventory::NodeQuestions;
-use palisade_node_config::volume_names::shared;
+use palisade_node_config::volume_names::{DIRECTORY_PREFIX, shared};
 use palisade_state::View;
 use palisade_workloads::apps::shared_volume_names;
 use serde_json::{Value, json};
@@ -34,11 +34,14 @@ pub(crate) fn joins_except(
     ))
 }
 
+/// Whether a directory is mounted as a part of another. The `subpath` of a named volume says nothing about that.
 fn has_subpath(value: &Value) -> bool {
+    let is_part = |mount: &Value| {
+        let volume = mount["volume"].as_str().unwrap_or_default();
+        mount.get("subpath").is_some() && format!("{volume}-").starts_with(DIRECTORY_PREFIX)
+    };
     match value {
-        Value::Array(items) => {
-            items.iter().any(|item| item.get("subpath").is_some() || has_subpath(item))
-        }
+        Value::Array(items) => items.iter().any(|item| is_part(item) || has_subpath(item)),
         Value::Object(fields) => fields.values().any(has_subpath),
         _ => false,
     }

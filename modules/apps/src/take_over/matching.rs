@@ -172,9 +172,9 @@ impl Wanted<'_> {
                 let is_empty =
                     spec.is_some_and(|spec| spec.task.container.tmpfs.contains_key(path));
                 let subpath = spec.and_then(|spec| subpath_at(spec, path));
-                let is_copied = sources.values().any(|data| match subpath {
-                    Some(subpath) => format!("{}/{subpath}", data.source) == *source,
-                    None => data.source == *source,
+                let is_copied = sources.values().any(|data| {
+                    data.source == *source
+                        || subpath.is_some_and(|part| format!("{}/{part}", data.source) == *source)
                 });
                 if (*is_writable || is_empty) && !stays && !is_copied {
                     warnings

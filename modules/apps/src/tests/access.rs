@@ -106,7 +106,7 @@ const OWN: &str = "
     DisruptionBudget: maxUnavailable minAvailable
     ExecProbe: command
     FailoverSpec: maxLag size
-    FileEntry: mode
+    FileEntry: gid mode uid
     ForwardAuthSpec: copyHeaders path
     HealthSpec: exec healthyThreshold interval restartAfter startPeriod timeout unhealthyThreshold
     HttpProbe: headers path port tls
@@ -193,7 +193,10 @@ fn each_field_that_reaches_a_node_is_found_in_tasks_init_tasks_and_sidecars() {
         ] {
             let spec = Desired::parse(&written).unwrap().spec;
             assert!(spec.reach().iter().any(|one| one.kind == kind), "{fields}: {written}");
-            assert_eq!(node_access(&spec).is_some(), kind != OtherUser, "{written}");
+            let is_refused = kind != OtherUser && kind != Labels;
+            assert_eq!(node_access(&spec).is_some(), is_refused, "{written}");
+            let needs_label = needs(&spec).iter().any(|need| matches!(need, Need::Label { .. }));
+            assert_eq!(needs_label, kind == Labels, "{written}");
         }
     }
 }

@@ -9,6 +9,7 @@ mod commands;
 mod copies;
 mod credentials;
 mod data;
+mod deferred;
 mod deploys;
 mod exemptions;
 mod going_back;

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use palisade_capacity::service::Pools;
 use palisade_contract::{Code, Context, Result};
 use palisade_node_config::reach::Kind;
 use palisade_scheduler::placement::cpumem;
@@ -52,6 +53,13 @@ pub enum Need {
         /// The request as JSON. Only the plugin knows what another one would give.
         request: String,
     },
+    /// A label of a container, on which programs of the node may act.
+    Label {
+        /// Its key.
+        key: String,
+        /// Its value.
+        value: String,
+    },
     /// A named network.
     Network(NetworkId),
 }
@@ -64,8 +72,19 @@ fn with_companions(spec: &WorkloadSpec) -> Vec<WorkloadSpec> {
 /// The first setting with which a spec could reach its node.
 #[must_use]
 pub fn node_access(spec: &WorkloadSpec) -> Option<&'static str> {
-    // It may choose any user and group in its own container.
-    spec.reach().into_iter().find(|one| one.kind != Kind::OtherUser).map(|one| one.setting)
+    // It may choose any user and group in its own container, and each label is a need.
+    let mut all = spec.reach().into_iter();
+    all.find(|one| !matches!(one.kind, Kind::OtherUser | Kind::Labels)).map(|one| one.setting)
+}
+
+/// Whether a tenant's containers may have labels in a pool.
+pub fn allows_labels(cx: &Context, view: &View, tenant: &str, pool: &str) -> Result<bool> {
+    if tenant.is_empty() {
+        return Ok(true);
+    }
+    let pool = cx.service::<dyn Pools>()?.pool(view, pool)?;
+    let rights = pool.map(|pool| pool.policy.tenants).unwrap_or_default();
+    Ok(rights.run_as_root && crate::tenancy::isolated_user(cx, view, tenant)?.is_none())
 }
 
 /// All that a spec needs, except [`node_access`].
@@ -76,6 +95,9 @@ pub fn needs(spec: &WorkloadSpec) -> BTreeSet<Need> {
     needs.extend(spec.route_secrets().map(|(_, name)| Need::Secret(name.to_owned())));
 
     for alone in with_companions(spec) {
+        for (key, value) in &alone.task.container.labels {
+            needs.insert(Need::Label { key: key.clone(), value: value.clone() });
+        }
         for mount in alone.task.mounts.iter().filter(|mount| mount.shared) {
             let Some(volume) = alone.volume_of(mount) else { continue };
             if !mount.read_only || mount.seed.is_some() {

@@ -16,6 +16,8 @@ use super::{EnvValue, TaskSpec, WorkloadSpec, mounts::check_path};
 
 const FILES_MAX: usize = 100;
 const BYTES_MAX: usize = 64 * 1024;
+/// The highest id of a user or a group that container engines accept.
+const ID_MAX: u32 = i32::MAX.cast_unsigned();
 const REFERENCES_MAX: usize = 100;
 /// Templates whose unknown variable is reported. Each takes a search for the nearest name.
 const UNKNOWN_MAX: usize = 50;
@@ -55,6 +57,12 @@ pub struct FileEntry {
     /// Its permissions as octal digits in quotes. Default: `"0644"`, or `"0400"` if it holds a secret.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub mode: Option<String>,
+    /// The id of the user that owns it in a container. Default: the container's user.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub uid: Option<u32>,
+    /// The id of its group in a container. Default: the container's group.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub gid: Option<u32>,
     /// Whether references in `content` are expanded. Default: `task.expand`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub expand: Option<bool>,
@@ -149,12 +157,20 @@ impl TaskSpec {
         others.map(|(path, file)| file.resolve(path, self)).collect()
     }
 
+    /// The files that name their owner or their group, by path.
+    pub(super) fn owned_files(&self) -> impl Iterator<Item = (&String, &FileEntry)> {
+        let entries = self.all_files().filter_map(|(path, file)| Some((path, file.entry?)));
+        entries.filter(|(_, entry)| entry.uid.is_some() || entry.gid.is_some())
+    }
+
     /// The files with their defaults written out, for comparison.
     pub(super) fn canonical_files(&self) -> BTreeMap<String, FileValue> {
         let canonical = |(path, file): (&String, FileRef)| {
             let File { content, mode, expand, .. } = file.resolve(path, self);
             let (content, mode) = (Some(content), Some(mode.to_string()));
-            let entry = FileEntry { content, secret: None, mode, expand: Some(expand) };
+            let uid = file.entry.and_then(|entry| entry.uid);
+            let gid = file.entry.and_then(|entry| entry.gid);
+            let entry = FileEntry { content, secret: None, mode, uid, gid, expand: Some(expand) };
             (path.clone(), FileValue::Entry(entry))
         };
         self.all_files().map(canonical).collect()
@@ -246,6 +262,13 @@ impl TaskSpec {
             if entry.mode.as_ref().is_some_and(|mode| parse_mode(mode).is_none()) {
                 problems
                     .add(format!("{at}/mode"), "must be octal digits up to 0777, such as \"0755\"");
+            }
+            for (field, id) in [("uid", entry.uid), ("gid", entry.gid)] {
+                if id.is_some() && self.image.is_none() {
+                    problems.add(format!("{at}/{field}"), "is only for containers (task.image)");
+                } else if id > Some(ID_MAX) {
+                    problems.add(format!("{at}/{field}"), format!("must be at most {ID_MAX}"));
+                }
             }
             if entry.secret.is_some() && entry.expand == Some(true) {
                 problems.add(

@@ -54,8 +54,8 @@ pub struct MountEntry {
     /// a volume, each instance gets a read-only copy. Only for containers.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub seed: Option<String>,
-    /// Mount only this directory of the volume, such as `public`. It is created if it is missing, and no part of it may be a
-    /// symbolic link. Only for containers, on nodes whose agent runs as root.
+    /// Mount only this directory or file of the volume, such as `public`. If it is missing, a directory is created. No part
+    /// of it may be a symbolic link. Only for containers, on nodes whose agent runs as root.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub subpath: Option<String>,
 }

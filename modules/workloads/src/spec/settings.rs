@@ -277,6 +277,11 @@ impl WorkloadSpec {
                 .subpath
                 .clone_from(&mount.subpath);
         }
+        for (path, file) in self.task.owned_files() {
+            let own = settings.mounts.entry(path.clone()).or_default();
+            own.uid = file.uid;
+            own.gid = file.gid;
+        }
         if let Some(bytes) = self.volume_bytes_min() {
             for mount in self.task.mounts.iter().filter(|mount| mount.volume.is_some()) {
                 settings.mounts.entry(mount.path.clone()).or_default().size_bytes_min = Some(bytes);

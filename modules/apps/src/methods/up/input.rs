@@ -64,6 +64,10 @@ pub struct DeployApp {
     /// Short names that are the app's, although no member has them now.
     #[serde(default)]
     absent: BTreeSet<String>,
+    /// The members whose Compose files have not changed, as `apps.convert` lists them. Each keeps the form in which an
+    /// earlier release deployed it, unless it changes anyway.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    unedited: BTreeSet<String>,
     /// Which members to deploy, and how. Default: the whole app.
     #[serde(default)]
     part: Option<Part>,
@@ -148,6 +152,7 @@ impl DeployApp {
             is_atomic: self.atomic,
             run_steps: true,
             snapshots: self.snapshots,
+            unedited: self.unedited,
             part: self.part,
             take_over: self.take_over,
             starts_empty: self.start_empty,

@@ -5,6 +5,7 @@ mod input;
 mod marks;
 mod protections;
 mod request;
+mod unedited;
 mod volumes;
 
 use palisade_contract::{Code, Context, Error, MethodContext, Result, Warnings, input::decode};
@@ -151,9 +152,10 @@ fn compare(cx: &MethodContext, tx: &mut Tx, mut request: Request) -> Result<Comp
     let record = request.choose_record(cx, tx, &before.row)?;
 
     cx.context.ports.tenant_open(tx, &request.tenant)?;
+    mark_replaced_secrets(cx, tx, &before.row, &mut request)?;
+    warnings.extend(unedited::keep(cx, tx, &before.row, &mut request, network)?);
     let running = if cx.dry_run { None } else { before.running(&request)? };
 
-    mark_replaced_secrets(cx, tx, &before.row, &mut request)?;
     let mut resolved = request.resolve(cx, tx, &before.row, network)?;
     let Request { tenant, app, document, .. } = &request;
     resolved.point_into(&sent);

@@ -1,6 +1,6 @@
 //! A deploy that a user asks for, and what it means for the app as it is.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use palisade_contract::{
     MethodContext, Problems, Result, SecretBytes, harms::HarmKind, instance_options::PullPolicy,
@@ -78,6 +78,8 @@ pub struct Request {
     pub new_row: Option<AppRow>,
     /// How the app's volumes are kept from now on. Default: as before.
     pub snapshots: Option<SnapshotMode>,
+    /// The members that may keep the form in which an earlier release deployed them.
+    pub unedited: BTreeSet<String>,
     pub part: Option<Part>,
     /// What follows from `part`, once the document is merged.
     pub scope: Scope,

@@ -1,0 +1,110 @@
+//! Lets a release convert Compose files differently without restarting what an earlier one has deployed.
+//!
+//! The converter always returns the present form. A conversion also lists the members whose files have not changed, and
+//! that are deployed in an earlier form. A deploy gives those their earlier form again, unless they change anyway.
+//!
+//! To defer a conversion, add its inverse to [`undo`]. If the last release cannot run it, leave it out while
+//! [`Options::for_older_nodes`](palisade_compose::Options::for_older_nodes) is set, and add it to [`needs_present`].
+
+use std::collections::BTreeSet;
+
+use palisade_contract::{Context, Result, node::Capability, release::cluster_runs_present};
+use palisade_inventory::NodeQuestions;
+use palisade_state::View;
+use serde_json::Value;
+
+use super::{entries, entry, tasks};
+
+/// Gives a task the form that 0.7.0 has deployed from the same files.
+fn undo(deployed: &Value, task: &mut Value) {
+    undo_labels(deployed, task);
+    undo_owners(deployed, task);
+}
+
+/// Whether a task has a form that replicas or agents of 0.7.0 cannot run.
+fn needs_present(task: &Value) -> bool {
+    task["files"].as_object().is_some_and(|files| files.values().any(has_owner))
+}
+
+/// 0.7.0 gave a container only the labels of `x-palisade`.
+fn undo_labels(deployed: &Value, task: &mut Value) {
+    let Some(Value::Object(container)) = task.get_mut("container") else { return };
+    let Some(Value::Object(labels)) = container.get_mut("labels") else { return };
+    labels.retain(|key, _| deployed["container"]["labels"].get(key).is_some());
+    if labels.is_empty() {
+        container.remove("labels");
+    }
+}
+
+fn has_owner(file: &Value) -> bool {
+    file.get("uid").is_some() || file.get("gid").is_some()
+}
+
+/// 0.7.0 left out the `uid` and `gid` of secrets and configs.
+fn undo_owners(deployed: &Value, task: &mut Value) {
+    let files = task.get_mut("files").and_then(Value::as_object_mut);
+    for (path, file) in files.into_iter().flatten() {
+        let earlier = &deployed["files"][path];
+        let Value::Object(fields) = file else { continue };
+        if has_owner(earlier) {
+            continue;
+        }
+        fields.retain(|field, _| field != "uid" && field != "gid");
+        if earlier.is_string() && fields.len() == 1 && fields.contains_key("content") {
+            *file = file["content"].take();
+        }
+    }
+}
+
+/// A member of a document, with each task in the form that it has in the deployed member.
+pub(crate) fn earlier_form(deployed: &Value, member: &Value) -> Value {
+    let mut earlier = member.clone();
+    let mut pointers = BTreeSet::from_iter(tasks(member, ""));
+    // An init task need not have an image.
+    for list in ["/init", "/spec/init"] {
+        let count = member.pointer(list).and_then(Value::as_array).map_or(0, Vec::len);
+        pointers.extend((0..count).map(|position| format!("{list}/{position}")));
+    }
+    for pointer in pointers {
+        if let Some((deployed, task)) =
+            deployed.pointer(&pointer).zip(earlier.pointer_mut(&pointer))
+        {
+            undo(deployed, task);
+        }
+    }
+    earlier
+}
+
+/// The members of a conversion that may keep an earlier form. `recorded` converts the deployed files, if there are any.
+pub(super) fn members(
+    deployed: &Value,
+    converted: &Value,
+    recorded: impl FnOnce() -> Option<Value>,
+) -> BTreeSet<String> {
+    let mut members = entries(converted);
+    members.retain(|member| {
+        entry(deployed, member.name)
+            .is_some_and(|old| earlier_form(old.value, member.value) != *member.value)
+    });
+    if members.is_empty() {
+        return BTreeSet::new();
+    }
+
+    // A user who adds a label or an owner has changed the service.
+    let recorded = recorded().unwrap_or_default();
+    members.retain(|member| {
+        entry(&recorded, member.name).is_some_and(|old| old.value == member.value)
+    });
+    members.into_iter().map(|member| member.name.to_owned()).collect()
+}
+
+/// Whether an app's conversions must suit replicas or agents of 0.7.0. It never goes back, because that would restart it.
+pub(super) fn is_for_older_nodes(cx: &Context, view: &View, deployed: &Value) -> Result<bool> {
+    if tasks(deployed, "").iter().filter_map(|at| deployed.pointer(at)).any(needs_present) {
+        return Ok(false);
+    }
+    let mut nodes = cx.ports.nodes.get()?.list(view)?;
+    nodes.retain(|node| node.applies_its_spec() && node.capabilities().has_driver("docker"));
+    let are_upgraded = nodes.iter().all(|node| node.supports(Capability::PresentRelease));
+    Ok(!are_upgraded || !cluster_runs_present(view))
+}

@@ -1,0 +1,89 @@
+//! Conversions that take effect when a service next changes.
+
+use serde_json::{Value, json};
+
+use super::world::World;
+
+const COMPOSE: &str = "
+x-box: &box
+  image: box:1
+  command: [serve]
+  labels: {tier: front}
+  configs: [{source: site, uid: '7'}]
+  x-palisade: {update: {minHealthy: 0s}}
+services:
+  web: {<<: *box, environment: {MODE: first}, depends_on: {migrate: {condition: service_completed_successfully}}}
+  db: {<<: *box, secrets: [{source: key, gid: '8'}]}
+  cache: {<<: *box, configs: [site]}
+  migrate: {<<: *box, command: ['true'], x-palisade: {}}
+  dump: {<<: *box, command: ['true'], x-palisade: {schedule: {cron: '@daily'}}}
+configs: {site: {content: text}}
+secrets: {key: {file: key.txt}}
+";
+
+impl World {
+    fn deploy_compose(&self, compose: &str, key: &str) -> Value {
+        let files = json!({"compose.yaml": compose, "key.txt": key});
+        self.run("apps.deploy", json!({"app": "shop", "files": files}))
+    }
+
+    /// The services whose containers have their label.
+    fn labelled(&self) -> Vec<&'static str> {
+        let has_label = |service: &&str| {
+            self.task_of(&format!("shop-{service}"))["container"]["labels"]["tier"] == "front"
+        };
+        ["web", "db", "cache"].into_iter().filter(has_label).collect()
+    }
+}
+
+/// The app was deployed before the replica and the nodes were upgraded.
+fn upgraded() -> (World, tempfile::TempDir) {
+    let (world, keys) = World::with_keys();
+    world.bench.before_upgrade(|| drop(world.deploy_compose(COMPOSE, "first")));
+    for node in ["a", "b"] {
+        world.connect(node, &[palisade_node_config::Capability::PresentRelease.name()]);
+    }
+    assert_eq!(world.state(), "running");
+    (world, keys)
+}
+
+#[test]
+fn the_same_files_change_nothing_and_the_response_says_what_waits() {
+    let (world, _keys) = upgraded();
+    for _ in 0..2 {
+        let response = world.deploy_compose(COMPOSE, "first");
+        assert_eq!(response["change"], "unchanged", "{response}");
+        let hint = "--force-recreate cache db dump migrate web";
+        assert!(response["warnings"].to_string().contains(hint), "{response}");
+    }
+    assert!(world.labelled().is_empty());
+}
+
+#[test]
+fn each_service_gets_the_present_form_with_its_own_next_change() {
+    let (world, _keys) = upgraded();
+    let edited = COMPOSE.replace("MODE: first", "MODE: second");
+    world.deploy_compose(&edited, "first");
+    assert_eq!(world.labelled(), ["web"]);
+    assert_eq!(world.task_of("shop-web")["files"]["/site"], json!({"content": "text", "uid": 7}));
+
+    // The conversion of `db` is the same, but its secret is another.
+    world.deploy_compose(&edited, "second");
+    assert_eq!(world.labelled(), ["web", "db"]);
+    assert_eq!(world.task_of("shop-db")["files"]["/run/secrets/key"]["gid"], 8);
+
+    // An edit that 0.7.0 would have ignored is a change too.
+    let edited = edited.replace("configs: [site]", "configs: [{source: site, uid: '9'}]");
+    world.deploy_compose(&edited, "second");
+    assert_eq!(world.task_of("shop-cache")["files"]["/site"]["uid"], 9);
+    assert_eq!(world.deploy_compose(&edited, "second")["change"], "unchanged");
+}
+
+#[test]
+fn an_owner_waits_until_the_nodes_can_set_it() {
+    let (world, _keys) = World::with_keys();
+    let response = world.deploy_compose(COMPOSE, "first");
+    assert_eq!(world.state(), "running");
+    assert!(response["warnings"].to_string().contains("uid: has no effect until"), "{response}");
+    assert_eq!(world.labelled(), ["web", "db", "cache"]);
+}
