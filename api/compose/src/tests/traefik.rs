@@ -268,3 +268,51 @@ fn a_router_for_another_containers_service_does_not_lead_to_its_own() {
         assert_eq!(all.is_array(), is_routed, "{labels:?}");
     }
 }
+
+#[test]
+fn a_redirect_that_only_adds_a_slash_keeps_the_routes_of_its_host() {
+    let with = |rule: &str, regex: &str, replacement: &str| {
+        let regex = format!("middlewares.m.redirectregex.regex={}", regex.replace('$', "$$"));
+        let replacement =
+            format!("middlewares.m.redirectregex.replacement={}", replacement.replace('$', "$$"));
+        routes(&[rule, USES, &regex, &replacement])
+    };
+    let below = "routers.r.rule=Host(`a.test`) && PathPrefix(`/queue`)";
+    for (regex, replacement) in [
+        ("^(.*/queue)$", "${1}/"),
+        ("^(.*)/queue$", "$1/queue/"),
+        (r"^https?://a\.test/queue$", "https://a.test/queue/"),
+        ("^https://(.*)/queue$", "https://$1/queue/"),
+        (r"^(https?:\/\/[^\/]+\/[a-z0-9_]+)$", "${1}/"),
+        ("^https?://[^/]+/queue$", "/queue/"),
+    ] {
+        let wanted = yaml("[{host: a.test, path: /queue, port: image, addSlash: true}]");
+        assert_eq!(with(below, regex, replacement), wanted, "{regex}");
+    }
+
+    let wanted =
+        "[{host: a.test, port: image}, {host: a.test, path: /ui, port: image, addSlash: true}]";
+    assert_eq!(with(RULE, "^(.*/ui)$", "$1/"), yaml(wanted));
+    assert_eq!(
+        with(below, "^(.*/other)$", "$1/"),
+        yaml("[{host: a.test, path: /queue, port: image}]")
+    );
+
+    // These lead away from a path, which may be how it is protected.
+    for (regex, replacement) in
+        [("^(.*/queue)(/admin)?$", "$1/"), ("^(.*)/queue/admin$", "$1/queue/")]
+    {
+        assert_eq!(with(below, regex, replacement), Value::Null, "{regex}");
+    }
+}
+
+#[test]
+fn traefik_is_needed_while_a_router_has_no_route() {
+    let is_called_needless = |other: &str| {
+        let b = service(&[other]);
+        let services = json!({"a": service(&[RULE]), "b": b, "t": {"image": "traefik"}});
+        lines(&routes_among(&services).1.notes).contains("is not needed")
+    };
+    assert!(is_called_needless("routers.b.rule=Host(`b.test`)"));
+    assert!(!is_called_needless("routers.b.rule=Host(`b.test`) && Path(`/x`)"));
+}

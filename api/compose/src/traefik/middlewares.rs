@@ -5,7 +5,9 @@ use std::collections::BTreeSet;
 use palisade_node_config::ingress::Passwords;
 use serde_json::{Value, json};
 
-use super::{Labels, Project, bare, below, headers, is_true, list, redirect::Redirect};
+use super::{
+    Labels, Project, bare, below, headers, is_true, list, redirect::Redirect, slash::Slash,
+};
 use crate::{Secret, gaps::Gap, to_name};
 
 /// With those of its chains. This also ends a chain that contains itself.
@@ -18,6 +20,7 @@ pub(super) struct Middlewares {
     pub stripped: BTreeSet<String>,
     pub needs_https: bool,
     pub redirects: Vec<Redirect>,
+    pub slashes: Vec<Slash>,
     /// The host and port that `forwardauth` asks.
     pub auth: Option<(String, u16)>,
     pub secret: Option<Secret>,
@@ -99,10 +102,7 @@ impl Middlewares {
                     only(&options, "middlewares")?;
                     chained.extend(list(&options, "middlewares").into_iter().map(bare));
                 }
-                "redirectregex" => self.redirects.push(
-                    Redirect::parse(&options)
-                        .ok_or("its regex is not a fixed prefix and `(.*)`")?,
-                ),
+                "redirectregex" => self.redirect(&options)?,
                 "ipallowlist" | "ipwhitelist" => {
                     only(&options, "sourcerange rejectstatuscode")?;
                     self.guard("allow", json!(list(&options, "sourcerange")))?;
@@ -115,6 +115,16 @@ impl Middlewares {
             }
         }
         Ok(chained)
+    }
+
+    fn redirect(&mut self, options: &Labels) -> Result<(), String> {
+        if let Some(redirect) = Redirect::parse(options) {
+            self.redirects.push(redirect);
+        } else {
+            let why = "its regex is not a fixed prefix and `(.*)`, and does more than add a slash";
+            self.slashes.push(Slash::parse(options).ok_or(why)?);
+        }
+        Ok(())
     }
 
     fn ignore(&mut self, name: &str, gap: Gap, options: Vec<&str>) {

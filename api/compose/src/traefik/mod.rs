@@ -10,6 +10,7 @@ mod redirect;
 mod router;
 mod rule;
 mod served;
+mod slash;
 
 use std::collections::BTreeMap;
 
@@ -46,6 +47,8 @@ struct Project<'a> {
     entry_points: Vec<(String, String)>,
     /// Entry points with their TLS options.
     tls_options: Vec<(String, String)>,
+    /// Whether routes can have `addSlash`, which a replica of the last release refuses.
+    adds_slashes: bool,
 }
 
 impl Project<'_> {
@@ -74,6 +77,7 @@ pub(crate) fn add_routes(
         names: services.iter().map(|service| service.name.clone()).collect(),
         entry_points: setting(".http.middlewares"),
         tls_options: setting(".http.tls.options"),
+        adds_slashes: !options.for_older_nodes,
     };
     let mut all = Vec::new();
     for (at, service) in services.iter().enumerate() {
@@ -104,8 +108,12 @@ pub(crate) fn add_routes(
     {
         lost::check(&all, services, deployed);
     }
-    let has_routes = all.iter().any(|router| !router.routes.is_empty());
-    for service in services.iter().filter(|service| has_routes && is_traefik(service)) {
+    // Beside a router with TLS, one without is its redirect, which the ingress sends by itself.
+    let has_tls = |at| all.iter().any(|it| it.service == at && !it.is_plain && !it.has_failed);
+    let is_lost = |it: &Converted| it.why.is_some() && !(it.is_plain && has_tls(it.service));
+    let is_replaced =
+        all.iter().any(|router| !router.routes.is_empty()) && !all.iter().any(is_lost);
+    for service in services.iter().filter(|service| is_replaced && is_traefik(service)) {
         service.node.warn(match project.entry_points.is_empty() && project.tls_options.is_empty() {
             true => {
                 "is not needed, because the ingress serves the routes of its labels; remove it to free \

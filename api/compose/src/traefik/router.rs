@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 
 use super::{
     Labels, Project, bare, below, is_guarded, list, middlewares::Middlewares, redirect::Effect,
-    rule,
+    rule, slash,
 };
 use crate::{Secret, gaps::Gap, output::size, to_name};
 
@@ -133,7 +133,7 @@ impl<'a> Router<'a> {
         (host, path): (&str, &str),
     ) -> Result<(), String> {
         // Each redirect can become a route too, and each route gets the secret.
-        let copies = 1 + middlewares.redirects.len();
+        let copies = 1 + middlewares.redirects.len() + middlewares.slashes.len();
         self.project.output.add(copies * (size(&middlewares.settings) + middlewares.bytes))?;
         let mut route = middlewares.settings.clone();
         route["host"] = json!(host);
@@ -187,6 +187,9 @@ impl<'a> Router<'a> {
             ));
         }
         self.set_backend(&mut route)?;
+        if self.project.adds_slashes {
+            add_slashes(converted, middlewares, &mut route, (host, path));
+        }
         converted.routes.push(route);
         Ok(())
     }
@@ -231,5 +234,32 @@ impl<'a> Router<'a> {
         };
         route["port"] = json!(setting("server.port").map(number).transpose()?);
         Ok(())
+    }
+}
+
+fn add_slashes(
+    converted: &mut Converted,
+    middlewares: &Middlewares,
+    route: &mut Value,
+    (host, path): (&str, &str),
+) {
+    for slash in &middlewares.slashes {
+        match slash.effect(path) {
+            slash::Effect::None => {}
+            slash::Effect::Own => route["addSlash"] = json!(true),
+            // With `stripPath`, a route of its own would strip too much.
+            slash::Effect::Below(longer) if route.get("stripPath").is_none() => {
+                let mut below = route.clone();
+                below["path"] = json!(longer);
+                below["addSlash"] = json!(true);
+                converted.routes.push(below);
+            }
+            slash::Effect::Below(_) | slash::Effect::Unknown => {
+                let note = format!(
+                    "paths below {host}{path} get no slash: a route can add one only to its own path"
+                );
+                converted.notes.push((Gap::NotHonoured, note));
+            }
+        }
     }
 }

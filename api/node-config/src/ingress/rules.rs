@@ -27,6 +27,9 @@ pub struct Rules {
     /// Requests get a redirect.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub redirect: Option<Redirect>,
+    /// A request for the route's own path is redirected to that path with a slash.
+    #[serde(skip_serializing_if = "Not::not")]
+    pub add_slash: bool,
     /// A cookie keeps each client with one instance.
     #[serde(skip_serializing_if = "Not::not")]
     pub sticky: bool,

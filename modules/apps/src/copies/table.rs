@@ -113,7 +113,7 @@ pub(crate) const KEPT: &str = "
     /reload: command signal
     /requires/*: credential file local
     /restart: backoffInitial backoffMax crashLoopThreshold crashLoopWindow mode
-    /routes/*: allow backendTls compress http2 maintenance maintenancePage path port
+    /routes/*: addSlash allow backendTls compress http2 maintenance maintenancePage path port
     /routes/*: responseHeaders sticky stripPath tls
     /routes/*/basicAuth: secret stripHeader
     /routes/*/forwardAuth: copyHeaders path route

@@ -125,7 +125,7 @@ const OWN: &str = "
     Requirement: credential file local
     RestartSpec: backoffInitial backoffMax crashLoopThreshold crashLoopWindow mode
     RouteSpec: allow backendTls compress http2 maintenance maintenancePage moveTo port redirect
-    RouteSpec: responseHeaders sticky stripPath tls
+    RouteSpec: addSlash responseHeaders sticky stripPath tls
     ScheduleSpec: cron missed overlap timeZone
     TaskSpec: workingDir
     TcpProbe: port

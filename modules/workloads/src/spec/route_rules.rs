@@ -189,6 +189,7 @@ impl RouteEntry {
     #[must_use]
     pub fn rules(&self) -> Rules {
         let mut rules = Rules {
+            add_slash: self.add_slash,
             sticky: self.sticky,
             compress: self.compress,
             allow: self.allow.clone(),

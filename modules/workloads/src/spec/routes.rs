@@ -31,6 +31,9 @@ pub struct RouteEntry {
     /// Remove `path` from a request before the instance gets it. Default: false.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub strip_path: bool,
+    /// Redirect a request for exactly `path` to `path` with a slash, so that a page's relative links work. Default: false.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub add_slash: bool,
     /// The name of an entry in `ports`. Optional if there is only one.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub port: String,

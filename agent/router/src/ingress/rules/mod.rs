@@ -205,7 +205,18 @@ impl Visit {
         }
         self.has_gzip = spec.compress && compress::unmark_tags(&mut request.headers);
         request.pin = self.pin;
-        spec.redirect.as_ref().map(|redirect| self.redirect(redirect)).transpose()
+        if let Some(redirect) = &spec.redirect {
+            return self.redirect(redirect).map(Some);
+        }
+        let lacks_slash =
+            spec.add_slash && self.target.path() == route.spec.path.trim_end_matches('/');
+        lacks_slash.then(|| self.add_slash()).transpose()
+    }
+
+    /// The redirect is temporary, so that no browser remembers it after the setting is gone.
+    fn add_slash(&self) -> Result<Response<Content>, Refusal> {
+        let query = self.target.query().map(|query| format!("?{query}")).unwrap_or_default();
+        moved(StatusCode::TEMPORARY_REDIRECT, format!("{}/{query}", self.target.path()))
     }
 
     fn redirect(&self, redirect: &Redirect) -> Result<Response<Content>, Refusal> {
@@ -218,10 +229,7 @@ impl Visit {
             }
             false => format!("{to}{rest}"),
         };
-        let status = StatusCode::from_u16(redirect.status).map_err(|_| INVALID)?;
-        let mut response = reply::text(status, "moved\n".to_owned());
-        response.headers_mut().insert(header::LOCATION, url.try_into().map_err(|_| INVALID)?);
-        Ok(response)
+        moved(StatusCode::from_u16(redirect.status).map_err(|_| INVALID)?, url)
     }
 
     pub(super) fn served_by(&mut self, lease: &Lease) {
@@ -262,6 +270,12 @@ impl Visit {
 /// Whether a header holds a proof that its reader verifies, and not a claim that it trusts.
 fn is_credential(name: &str) -> bool {
     matches!(name, "authorization" | "cookie")
+}
+
+fn moved(status: StatusCode, url: String) -> Result<Response<Content>, Refusal> {
+    let mut response = reply::text(status, "moved\n".to_owned());
+    response.headers_mut().insert(header::LOCATION, url.try_into().map_err(|_| INVALID)?);
+    Ok(response)
 }
 
 fn maintenance(page: Bytes) -> Response<Content> {

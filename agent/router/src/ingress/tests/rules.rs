@@ -78,6 +78,19 @@ async fn a_session_stays_with_its_instance_on_every_node() {
 }
 
 #[tokio::test]
+async fn only_the_bare_path_of_a_route_gets_a_slash() {
+    let slash = json!({"addSlash": true});
+    let (proxy, _) = serving(json!([route("/", slash.clone()), route("/queue", slash)])).await;
+    for (path, location) in [("/queue", "/queue/"), ("/queue?a=1", "/queue/?a=1")] {
+        let answer = proxy.get("plain.test", path).await;
+        assert_eq!((answer.status, header(&answer.head, "location")), (307, location));
+    }
+    for path in ["/", "/queue/", "/queue/a", "/queues"] {
+        assert_eq!(proxy.get("plain.test", path).await.status, 200, "{path}");
+    }
+}
+
+#[tokio::test]
 async fn redirects_maintenance_and_response_headers() {
     let to = |to, keep| json!({"redirect": {"to": to, "status": 308, "keepPath": keep}});
     let headers = json!({"Cache-Control": "max-age=9", "X-A": "1", "Retry-After": ""});
