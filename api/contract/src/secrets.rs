@@ -241,6 +241,12 @@ pub trait AppSecrets: Send + Sync {
     /// A record cannot be read.
     fn is_needed(&self, cx: &Context, tx: &mut Tx, tenant: &str, name: &str) -> Result<bool>;
 
+    /// Deletes a user's secret, unless anything uses or needs it, or it is for the control plane.
+    ///
+    /// # Errors
+    /// A record cannot be read or written.
+    fn remove_if_unused(&self, cx: &Context, tx: &mut Tx, tenant: &str, name: &str) -> Result<()>;
+
     /// Creates a secret as `secrets.set` does. It does not authorize the caller.
     ///
     /// # Errors

@@ -24,7 +24,7 @@ use crate::{
 /// The reconciler that records results, removes expired previews and empties the trash. Its keys are those of apps.
 const KIND: &str = "apps.settle";
 /// How many deploys of an app are kept, in addition to the last that succeeded.
-const HISTORY_MAX: usize = 10;
+pub(crate) const HISTORY_MAX: usize = 10;
 const REASON_CHARS_MAX: usize = 600;
 
 /// How many approvals the tenant's policy requires for these changes, and the step that waits for them.

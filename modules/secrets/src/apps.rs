@@ -3,9 +3,10 @@
 use palisade_contract::{
     Check, Context, IfMatch, MethodContext, Problems, Result, SecretBytes, SecretRef,
     removal::Removable,
-    secrets::{APP_FILES_PREFIX, APP_VALUE_PREFIX, AppSecrets},
+    secrets::{APP_FILES_PREFIX, APP_VALUE_PREFIX, AppSecrets, is_kept},
 };
 use palisade_state::{Tx, View};
+use serde_json::json;
 
 use crate::{
     Modules,
@@ -32,6 +33,21 @@ impl AppSecrets for Modules {
         let users = self.users(tx, tenant, &SecretRef { secret: name.to_owned() })?;
         Ok(!users.by.is_empty()
             || !cx.dependents(tx, Removable::Secret { tenant, name })?.is_empty())
+    }
+
+    fn remove_if_unused(&self, cx: &Context, tx: &mut Tx, tenant: &str, name: &str) -> Result<()> {
+        let key = SecretRow::key_of(tenant, name);
+        let Some(row) = tx.get(&SECRETS, &key)? else { return Ok(()) };
+        // SEC-6
+        if row.control_plane_only || is_kept(name) || self.is_needed(cx, tx, tenant, name)? {
+            return Ok(());
+        }
+
+        tx.delete(&SECRETS, &key)?;
+        let data =
+            json!({ "secret": name, "tenant": tenant, "version": row.version, "by": "system" });
+        tx.publish("secret.removed", tenant, format!("secret/{name}"), &data);
+        Ok(())
     }
 
     fn create(

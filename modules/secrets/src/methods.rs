@@ -29,7 +29,7 @@ use crate::{
     Modules,
     apps::is_of_app,
     port::{Port, current, keys, not_found},
-    records::{RingRow, SECRETS, SecretRow, count_of},
+    records::{RingRow, SECRETS, SecretRow, is_full},
     rotation,
     spread::SPREAD_KIND,
 };
@@ -297,7 +297,7 @@ pub(crate) fn set(
     cx.check_if_match(before.as_ref().map_or(0, |before| before.stamp.modified_rev))?;
     cx.context.ports.tenant_open(tx, &input.tenant)?;
     let view = tx.view().clone();
-    if before.is_none() && count_of(&view, &input.tenant) >= SECRETS_MAX {
+    if before.is_none() && is_full(tx, &input.tenant)? {
         return Err(too_many(&input.tenant));
     }
     let was_restricted = before.as_ref().is_some_and(|before| before.value.control_plane_only);

@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use palisade_contract::{Error, Result, secrets::Sealed};
-use palisade_state::{Table, View};
+use palisade_state::{Table, Tx, View};
 use serde::{Deserialize, Serialize};
 
-use crate::apps::is_of_app;
+use crate::{apps::is_of_app, methods::SECRETS_MAX};
 
 /// How many dropped keys the ring remembers, so that replicas that were offline delete their files.
 const DROPPED_MAX: usize = 32;
@@ -210,10 +210,22 @@ pub(crate) fn sealed_with(view: &View) -> Result<BTreeMap<String, u64>> {
 
 /// How many secrets a tenant has.
 pub(crate) fn count_of(view: &View, tenant: &str) -> usize {
-    // The cluster's modules keep a key for each certificate, so theirs have a limit of their own.
-    count_keys(view, tenant, |name| {
-        !is_of_app(name) && (!tenant.is_empty() || !name.contains(&b'.'))
-    })
+    count_keys(view, tenant, |name| is_counted(tenant, name))
+}
+
+/// Whether a tenant is at its limit, even without the secrets that this transaction has deleted.
+pub(crate) fn is_full(tx: &mut Tx, tenant: &str) -> Result<bool> {
+    if count_of(tx.view(), tenant) < SECRETS_MAX {
+        return Ok(false);
+    }
+    let rows = tx.scan(&SECRETS, SecretRow::key_of(tenant, "").as_bytes())?;
+    Ok(rows.iter().filter(|(_, row)| is_counted(tenant, row.name.as_bytes())).count()
+        >= SECRETS_MAX)
+}
+
+/// The cluster's modules keep a key for each certificate, so theirs have a limit of their own.
+fn is_counted(tenant: &str, name: &[u8]) -> bool {
+    !is_of_app(name) && (!tenant.is_empty() || !name.contains(&b'.'))
 }
 
 /// How many secrets modules keep for the cluster.

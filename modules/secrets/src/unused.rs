@@ -2,10 +2,9 @@
 
 use palisade_contract::{
     Context, Result,
-    secrets::{AppSecrets, UnusedSecrets, is_kept},
+    secrets::{AppSecrets, UnusedSecrets},
 };
 use palisade_state::Tx;
-use serde_json::json;
 
 use crate::{
     Modules,
@@ -21,19 +20,10 @@ impl UnusedSecrets for Modules {
         prefix: &str,
         since_ms: u64,
     ) -> Result<()> {
-        for (key, row) in tx.scan(&SECRETS, SecretRow::key_of(tenant, prefix).as_bytes())? {
-            if row.created_at_ms < since_ms || row.control_plane_only || is_kept(&row.name) {
-                continue;
+        for (_, row) in tx.scan(&SECRETS, SecretRow::key_of(tenant, prefix).as_bytes())? {
+            if row.created_at_ms >= since_ms {
+                self.remove_if_unused(cx, tx, tenant, &row.name)?;
             }
-
-            // SEC-6
-            if self.is_needed(cx, tx, tenant, &row.name)? {
-                continue;
-            }
-
-            tx.delete(&SECRETS, &key)?;
-            let data = json!({ "secret": row.name, "tenant": tenant, "version": row.version, "by": "system" });
-            tx.publish("secret.removed", tenant, format!("secret/{}", row.name), &data);
         }
         Ok(())
     }

@@ -10,6 +10,7 @@ mod hiding;
 pub mod import;
 mod labels;
 mod nesting;
+mod old_secrets;
 pub mod patch;
 pub mod record;
 mod unhonoured;

@@ -20,6 +20,7 @@ use serde_json::json;
 use sha2::{Digest, Sha256};
 
 use super::{
+    old_secrets,
     record::{RECORDS, Record},
     secrets_in,
 };
@@ -44,7 +45,7 @@ pub(crate) fn short_hash(text: &str) -> String {
     hex::encode(&Sha256::digest(text)[..12])
 }
 
-fn prefix(kind: &str, app: &str) -> String {
+pub(super) fn prefix(kind: &str, app: &str) -> String {
     format!("{kind}{}.", short_hash(app))
 }
 
@@ -215,6 +216,13 @@ impl Vault {
     pub fn store(&self, cx: &MethodContext, tx: &mut Tx, names: &BTreeSet<String>) -> Result<()> {
         let (tenant, by) = (self.tenant.as_str(), cx.principal.name.as_str());
         cx.context.ports.tenant_open(tx, tenant)?;
+        // The app's old values must not keep a new one out of a tenant that is at its limit.
+        if self.pending.keys().any(|name| names.contains(name) && !is_kept(name)) {
+            let app = AppRow::read_or_new(tx, tenant, &self.app)?;
+            let mut named = named_secrets(tx, &app)?;
+            named.extend(names.iter().cloned());
+            old_secrets::collect(&cx.context, tx, &app, &named)?;
+        }
         for (name, content) in self.pending.iter().filter(|(name, _)| names.contains(*name)) {
             if is_kept(name) {
                 self.secrets.keep(tx, &KeptSecret { tenant, name, content, by })?;
@@ -226,18 +234,31 @@ impl Vault {
     }
 }
 
-/// Deletes an app's files and values that have reached an age, unless a record, a document or anything else names them.
+/// Deletes an app's files and values that have reached an age, and its old Compose secrets, unless a record, a document or
+/// anything else names them.
 pub(crate) fn collect(cx: &Context, tx: &mut Tx, app: &AppRow, age_ms: u64) -> Result<()> {
     let Some(service) = cx.optional_service::<dyn AppSecrets>() else { return Ok(()) };
-    let mut old = Vec::new();
+    let mut stored = Vec::new();
     for kind in [APP_FILES_PREFIX, APP_VALUE_PREFIX] {
-        old.extend(service.with_prefix(tx.view(), &app.tenant, &prefix(kind, &app.name))?);
+        stored.extend(service.with_prefix(tx.view(), &app.tenant, &prefix(kind, &app.name))?);
     }
-    old.retain(|(_, set_at_ms)| tx.view().clock().wall_ms.saturating_sub(*set_at_ms) >= age_ms);
-    if old.is_empty() {
+    if stored.is_empty() {
         return Ok(());
     }
 
+    let named = named_secrets(tx, app)?;
+    old_secrets::collect(cx, tx, app, &named)?;
+    for (name, set_at_ms) in stored {
+        let is_old = tx.view().clock().wall_ms.saturating_sub(set_at_ms) >= age_ms;
+        if is_old && !named.contains(&name) && !service.is_needed(cx, tx, &app.tenant, &name)? {
+            cx.ports.secrets.get()?.discard(tx, &app.tenant, &name)?;
+        }
+    }
+    Ok(())
+}
+
+/// The secrets that an app's records, kept deploys and snapshots name.
+fn named_secrets(tx: &mut Tx, app: &AppRow) -> Result<BTreeSet<String>> {
     let of_app = format!("{}/", app.key());
     let mut named = BTreeSet::new();
     for (_, row) in tx.scan(&RECORDS, of_app.as_bytes())? {
@@ -250,11 +271,5 @@ pub(crate) fn collect(cx: &Context, tx: &mut Tx, app: &AppRow, age_ms: u64) -> R
         named.extend(secrets_in(json!(snapshot.document)));
         named.extend(snapshot.record.secrets());
     }
-
-    for (name, _) in old {
-        if !named.contains(&name) && !service.is_needed(cx, tx, &app.tenant, &name)? {
-            cx.ports.secrets.get()?.discard(tx, &app.tenant, &name)?;
-        }
-    }
-    Ok(())
+    Ok(named)
 }

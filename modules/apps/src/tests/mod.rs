@@ -23,6 +23,7 @@ mod leftovers;
 mod locks;
 mod nesting;
 mod numbers;
+mod old_secrets;
 mod origins;
 mod parts;
 mod places;
