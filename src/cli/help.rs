@@ -88,7 +88,7 @@ const GROUPS: &[(&str, &[&str])] = &[
     ("Install physical machines", &["metal", "signer", "disk-image", "profile", "provision"]),
     (
         "Inspect and troubleshoot",
-        &["why", "ui", "event", "history", "command", "doctor", "support", "telemetry"],
+        &["why", "ui", "mcp", "event", "history", "command", "doctor", "support", "telemetry"],
     ),
     (
         "Set up and operate a cluster",
@@ -228,6 +228,7 @@ pub(super) const EXAMPLES: &[(&str, &[&str])] = &[
     ("agent upgrade", &["--url https://files.example.com/palisade --sha256 9f86… --pause 5m"]),
     ("secret set", &["db-password --from-file password.txt"]),
     ("ui", &["", "--port 7480 --no-open"]),
+    ("mcp", &["--project-directory ~/shop --api-token-file ~/.shop-assistant.token"]),
     ("event ls", &["--last 20"]),
     ("history workload", &["web"]),
     ("doctor", &["", "--production", "-o json"]),

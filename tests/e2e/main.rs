@@ -59,6 +59,7 @@ mod limits;
 mod log_shipping;
 mod logs;
 mod manual;
+mod mcp;
 mod membership;
 mod monitoring;
 mod mounted_files;

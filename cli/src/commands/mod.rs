@@ -24,6 +24,7 @@ mod job;
 pub mod join_token;
 mod links;
 mod logs;
+mod mcp;
 mod node;
 mod pin;
 mod pki;
@@ -124,6 +125,8 @@ pub enum Command {
     Auth(auth::Auth),
     /// Check the cluster for problems
     Doctor(doctor::Doctor),
+    /// Let an AI assistant operate the cluster, as an MCP server on standard input and output
+    Mcp(mcp::Mcp),
     /// Create a support bundle
     Support(support::Support),
     /// Show the client and server versions
@@ -162,6 +165,7 @@ impl Command {
             Self::History(history) => session.run(history.run(session)),
             Self::Auth(auth) => session.run(auth.run(session)),
             Self::Doctor(doctor) => session.run(doctor.run(session)),
+            Self::Mcp(mcp) => session.run(mcp.run(global)),
             Self::Support(support) => session.run(support.run(session)),
             Self::Version(version) => session.run(version.run(session)),
             Self::Context(context) => context.run(global),
