@@ -3,6 +3,7 @@
 
 mod commands;
 mod containers;
+mod written_files;
 
 use std::{
     collections::BTreeMap,

@@ -16,7 +16,7 @@ use std::{
     sync::{Arc, OnceLock},
 };
 
-use palisade_node_config::uploads::UploadId;
+use palisade_node_config::{uploads::UploadId, volume_names::is_of_file};
 use palisade_proto::agent::{InstanceSpec, Mount, health_check::Kind};
 use palisade_runner::{OUTPUT_LABEL, OUTPUT_VARIABLE};
 
@@ -37,6 +37,7 @@ mod generated;
 mod host_path;
 mod owner;
 mod seeds;
+mod shared_files;
 mod volumes;
 
 use expand::Expander;
@@ -53,6 +54,9 @@ pub(crate) const MOUNT_PATH: &str = "/.palisade";
 /// Where a container finds the file for its outputs.
 pub(crate) const OUTPUT_PATH: &str = "/.palisade-output";
 
+/// The files of the node that `nodeTimeZone` gives a container.
+const TIME_ZONE_FILES: [&str; 2] = ["/etc/localtime", "/etc/timezone"];
+
 /// See the module documentation.
 #[derive(Clone)]
 pub struct Content(Arc<Inner>);
@@ -65,6 +69,7 @@ struct Inner {
     volumes: Volumes,
     generated: Generated,
     uploads: OnceLock<Uploads>,
+    has_drafts: tokio::sync::Notify,
 }
 
 /// Whether a spec has anything that only a driver that takes content can apply.
@@ -78,6 +83,7 @@ pub(crate) fn has_options(spec: &InstanceSpec) -> bool {
         || !spec.mounts.is_empty()
         || !spec.file_entries.is_empty()
         || has_tokens(spec)
+        || super::settings::of(spec).container.node_time_zone
         || spec.labels.contains_key(OUTPUT_LABEL)
 }
 
@@ -119,6 +125,7 @@ impl Content {
             volumes: Volumes::new(data_dir.join("volumes"), drivers),
             generated: Generated::new(&data_dir),
             uploads: OnceLock::new(),
+            has_drafts: tokio::sync::Notify::new(),
             data_dir,
         }))
     }
@@ -161,6 +168,8 @@ impl Inner {
         let spec = &mut start.spec;
         let is_container = spec.container.is_some();
         let mut copies = copies::Copies::default();
+        // An instance that does not hold the volume of a written file keeps its draft.
+        spec.mounts.retain(|mount| !mount.volume.is_empty() || !is_of_file(&mount.volume_name));
         for mount in &mut spec.mounts {
             mount.generated = false;
             let path = match mount.volume.as_str() {
@@ -204,14 +213,57 @@ impl Inner {
                 ..Mount::default()
             });
         }
-        if is_container && directory::is_service(spec) {
-            let prepared = copies.prepare(&self.generated.dir_on_disk(&spec.id));
-            prepared.map_err(|error| io_problem("cannot prepare the mounted files", &error))?;
-        }
+        self.finish_files(spec, copies)?;
         if spec.labels.contains_key(OUTPUT_LABEL) {
             self.add_output_file(spec)?;
         }
         Ok(start)
+    }
+
+    /// Applies the edits that a service was sent, and then adds the files that are not the task's alone.
+    fn finish_files(
+        &self,
+        spec: &mut InstanceSpec,
+        mut copies: copies::Copies,
+    ) -> Result<(), Problem> {
+        let failed = |error| io_problem("cannot prepare the mounted files", &error);
+        let takes_edits = spec.container.is_some() && directory::is_service(spec);
+        if takes_edits {
+            copies.apply_edits().map_err(failed)?;
+        }
+        self.share_files(spec, &mut copies)?;
+        if takes_edits {
+            copies.record(&self.generated.dir_on_disk(&spec.id)).map_err(failed)?;
+        }
+        if super::settings::of(spec).container.node_time_zone {
+            self.add_time_zone(spec)?;
+        }
+        Ok(())
+    }
+
+    /// A copy needs no permission for host paths, and ties the instance to no node.
+    fn add_time_zone(&self, spec: &mut InstanceSpec) -> Result<(), Problem> {
+        for path in TIME_ZONE_FILES {
+            // Docker leaves a directory where Compose has mounted one of these, and the node lacked it.
+            if !std::path::Path::new(path).is_file()
+                || spec.mounts.iter().any(|own| own.path == path)
+            {
+                continue;
+            }
+            let content = std::fs::read(path)
+                .map_err(|error| io_problem(&format!("cannot read {path}"), &error))?;
+            // Each earlier file has a mount, so this number is free.
+            let copy =
+                self.generated.write(&spec.id, spec.mounts.len(), (&content, 0o644), false)?;
+            spec.mounts.push(Mount {
+                host_path: text(copy)?,
+                path: path.to_owned(),
+                read_only: true,
+                generated: true,
+                ..Mount::default()
+            });
+        }
+        Ok(())
     }
 
     /// Gives a task an empty file for its outputs, in a directory that it cannot change.

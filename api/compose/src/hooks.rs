@@ -113,7 +113,7 @@ fn init_task(hook: &Node, main: &Value, context: &Context) -> Value {
             task["env"][name] = value.clone();
         }
     }
-    for field in ["files", "mounts"] {
+    for field in ["files", "fileVolumes", "mounts"] {
         if let Some(value) = main.get(field) {
             task[field] = value.clone();
         }

@@ -46,6 +46,7 @@ mod tests;
 mod traefik;
 mod variables;
 mod version1;
+mod written_files;
 
 use std::{collections::BTreeMap, io};
 

@@ -19,6 +19,7 @@ use crate::{
     service::{Context, Kind, Service},
     to_name,
     variables::Variables,
+    written_files::{MountedFile, WritableFiles},
 };
 
 const MOUNTS_MAX: usize = 32;
@@ -30,6 +31,7 @@ const LENDERS_MAX: usize = 16;
 #[derive(Default)]
 pub(crate) struct Usage<'a> {
     directories: Nesting,
+    files: WritableFiles,
     /// The services that a `volumes_from` names.
     lenders: BTreeSet<&'a str>,
 }
@@ -63,8 +65,8 @@ struct Mount<'a> {
 struct Storage<'a, 's> {
     service: &'s mut Service<'a>,
     context: &'s Context<'a>,
-    /// The files of the user's machine that it mounts: each with its source and its target.
-    copied: Vec<(Node<'a>, String, String)>,
+    /// The files of the user's machine that it mounts.
+    copied: Vec<MountedFile<'a>>,
 }
 
 impl<'a> Usage<'a> {
@@ -84,7 +86,8 @@ impl<'a> Usage<'a> {
             let lenders = service.child("volumes_from").texts();
             usage.lenders.extend(lenders.into_iter().filter_map(|text| text.split(':').next()));
         }
-        Self { directories: Nesting::of(&sources, variables), ..usage }
+        let files = WritableFiles::of(&sources, variables);
+        Self { directories: Nesting::of(&sources, variables), files, ..usage }
     }
 }
 
@@ -109,10 +112,18 @@ pub(crate) fn convert<'a>(service: &mut Service<'a>, context: &Context<'a>) {
     }
     let copied = storage.copied;
     let mut files = Files::new(service, context);
-    for (item, source, target) in copied {
-        files.copy(&source, &target).unwrap_or_else(|why| item.refuse(why));
+    for MountedFile { item, source, target, .. } in &copied {
+        files.copy(source, target).unwrap_or_else(|why| item.refuse(why));
     }
     files.add_references();
+
+    for file in &copied {
+        if context.target.is_app() {
+            context.usage.files.share(service, file, context.variables);
+        } else {
+            file.keep_read_only();
+        }
+    }
 }
 
 /// By target: a position, the service that lists the mount, where it does, and the mount.
@@ -405,7 +416,13 @@ impl<'a> Storage<'a, '_> {
         }
         if is_app && mount.source == target && matches!(target, "/etc/localtime" | "/etc/timezone")
         {
-            item.warn("is left out, so the container has its image's time zone; set TZ instead");
+            if variables.options.for_older_nodes {
+                item.warn(
+                    "is left out, so the container has its image's time zone; set TZ instead",
+                );
+            } else {
+                self.service.spec["task"]["container"]["nodeTimeZone"] = json!(true);
+            }
             return Ok(None);
         }
         let Some(source) =
@@ -430,10 +447,12 @@ impl<'a> Storage<'a, '_> {
                 return Err(format!("is a directory of this machine, so it {NEEDS_APP}"));
             }
             Ok(_) => {
-                if !mount.is_read_only {
-                    item.warn("becomes a read-only copy of the file; add `ro` to confirm");
-                }
-                self.copied.push((item.clone(), source, target.to_owned()));
+                self.copied.push(MountedFile {
+                    item: item.clone(),
+                    source,
+                    target: target.to_owned(),
+                    is_read_only: mount.is_read_only,
+                });
                 return Ok(None);
             }
             Err(error) if error.kind() != io::ErrorKind::NotFound => {

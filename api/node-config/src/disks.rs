@@ -32,6 +32,8 @@ pub const PAGE_MAX: usize = 100;
 const PAGE_SNAPSHOTS_MAX: usize = 8000;
 /// The longest list of generations.
 pub const GENERATIONS_MAX: usize = 12;
+/// The longest list of [first users](Disk::first_users). Further ones are replaced.
+pub const FIRST_USERS_MAX: usize = 32;
 /// How many generations a copy inherits. It keeps them for ever, so it can always be compared with its source.
 const INHERITED: usize = 4;
 
@@ -63,6 +65,9 @@ pub struct Disk {
     /// How many generations were added, also those that have left the list. Descriptions that 0.4.0 stored lack this.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub generation_count: Option<u64>,
+    /// If it was made of a file that containers wrote to: the ids of the tasks that had that file.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub first_users: Vec<String>,
     /// If it is in the trash: since when and until when, in milliseconds of the node's wall clock.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub trash_ms: Option<(u64, u64)>,

@@ -156,6 +156,9 @@ pub struct Settings {
     /// The mounts that have settings, by the path at which the task sees them.
     #[serde(skip_serializing_if = "is_default")]
     pub mounts: BTreeMap<String, MountSettings>,
+    /// The files that become volumes when they are written, by the path at which the task sees them.
+    #[serde(skip_serializing_if = "is_default")]
+    pub shared_files: BTreeMap<String, SharedFile>,
     /// Its start waits for a client, which gets its standard streams.
     #[serde(skip_serializing_if = "is_default")]
     pub attach: Option<Attach>,
@@ -168,6 +171,18 @@ pub struct Settings {
     /// After so many restarts, the main task is not restarted again.
     #[serde(skip_serializing_if = "is_default")]
     pub max_restarts: Option<u32>,
+}
+
+/// A file that the tasks of an app share.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct SharedFile {
+    /// The tenant of its volume.
+    pub tenant: String,
+    /// The name of that volume, which exists only once the file is written.
+    pub volume: String,
+    /// This task may not write to it.
+    pub read_only: bool,
 }
 
 /// Which standard streams of a task belong to a client.
@@ -282,6 +297,9 @@ pub struct ContainerSettings {
     /// Each run gets a new container.
     #[serde(skip_serializing_if = "is_default")]
     pub fresh_on_restart: bool,
+    /// It gets copies of the node's `/etc/localtime` and `/etc/timezone`.
+    #[serde(skip_serializing_if = "is_default")]
+    pub node_time_zone: bool,
     /// The variables of its image that it does not get.
     #[serde(skip_serializing_if = "is_default")]
     pub unset_env: Vec<String>,

@@ -57,6 +57,8 @@ impl Task {
         let has_private_ports = !settings.private_ports.is_empty();
         let own = [
             (settings.cluster_network, Capability::Network),
+            (!settings.shared_files.is_empty(), Capability::PresentRelease),
+            (settings.container.node_time_zone, Capability::PresentRelease),
             (has_private_ports && !settings.cluster_network, Capability::PrivatePorts),
             (!settings.container.device_requests.is_empty(), Capability::DeviceRequests),
             (

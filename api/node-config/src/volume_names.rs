@@ -5,6 +5,7 @@
 //! | `db-1.data` | That of the instance `db-1`. |
 //! | `db-1.VOLUME-var-lib` | What `db-1` has at `/var/lib`, which is a `VOLUME` of its image. |
 //! | `shop_uploads` | One that the app or workload `shop` shares. |
+//! | `shop_FILE-app-db` | The mounted file `app.db`, once a service of `shop` has written to it. |
 //! | `PIPELINE-etl_cache` | One that the steps of the pipeline `etl` share. |
 //! | `WORKSPACE-etl_jb_…` | The workspace of one run of that pipeline. |
 //! | `db-1.data~old-3x9f2k` | One that is set aside. The suffix says why, and no instance asks for such a name. |
@@ -13,6 +14,13 @@ use std::collections::BTreeSet;
 
 /// Starts the name, within its app, of a volume that stands for a directory of a Compose project.
 pub const DIRECTORY_PREFIX: &str = "dir-";
+
+/// Starts the name, within its app, of a volume that holds one written file.
+pub const FILE_PREFIX: &str = "FILE-";
+/// The name of that file in the volume.
+pub const FILE_NAME: &str = "file";
+/// A spec mounts such a volume below this path. The agent gives the container only the file, at the file's own path.
+pub const FILES_PATH: &str = "/.palisade-files";
 
 /// Starts the name, within its instance, of the volume for a `VOLUME` of an image. No name in a spec has capitals.
 const IMAGE_PREFIX: &str = "VOLUME";
@@ -179,6 +187,18 @@ pub fn shared(scope: &str, volume: &str) -> String {
     format!("{scope}_{volume}")
 }
 
+/// The name of the volume that a file of an app becomes when it is written.
+#[must_use]
+pub fn of_file(scope: &str, file: &str) -> String {
+    shared(scope, &format!("{FILE_PREFIX}{file}"))
+}
+
+/// Whether the name is that of a file's volume, or of a copy of one.
+#[must_use]
+pub fn is_of_file(name: &str) -> bool {
+    shared_scope(name).is_some_and(|scope| name[scope.len() + 1..].starts_with(FILE_PREFIX))
+}
+
 /// The name of a volume that the steps of a pipeline share.
 #[must_use]
 pub fn of_pipeline(pipeline: &str, volume: &str) -> String {
@@ -248,14 +268,14 @@ pub fn from_docker_name(name: &str) -> String {
 }
 
 /// The names that a volume may have under Docker Compose. An app does not record whether a hyphen was an underscore, so
-/// each part has both spellings. A copy, a directory and an instance's own volume have none.
+/// each part has both spellings. A copy, a directory, a file and an instance's own volume have none.
 #[must_use]
 pub fn docker_names(volume: &str) -> Vec<String> {
     let Some(scope) = shared_scope(volume).filter(|_| !is_aside(volume)) else { return Vec::new() };
     let own = &volume[scope.len() + 1..];
     if scope.is_empty() {
         return vec![own.to_owned()];
-    } else if format!("{own}-").starts_with(DIRECTORY_PREFIX) {
+    } else if format!("{own}-").starts_with(DIRECTORY_PREFIX) || is_of_file(volume) {
         return Vec::new();
     }
 

@@ -7,7 +7,7 @@ use palisade_contract::{Context, Result};
 use palisade_instances::volumes::VolumeRow;
 use palisade_node_config::{
     disks::plain_name,
-    volume_names::{DIRECTORY_PREFIX, image_path},
+    volume_names::{DIRECTORY_PREFIX, image_path, is_of_file},
 };
 use palisade_state::View;
 use palisade_volumes::snapshots::live_volumes;
@@ -42,7 +42,7 @@ pub(crate) enum VolumeKind {
     Named,
     /// It keeps what a service writes to a `VOLUME` of its image.
     OfImage,
-    /// It stands for a directory of the project, which `down --volumes` would not delete under Compose.
+    /// It stands for a directory or a file of the project, which `down --volumes` would not delete under Compose.
     Directory,
     /// The app's files declare it `external`, so the app uses it without owning it.
     External,
@@ -105,7 +105,8 @@ impl AppRow {
         let volume = plain_name(volume);
         let short = volume.strip_prefix(&format!("{}_", self.name)).unwrap_or_default();
         // The directories of a preview or a clone are only copies, so they go with it as its other volumes do.
-        if !self.is_disposable() && (short == "dir" || short.starts_with(DIRECTORY_PREFIX)) {
+        let is_directory = short == "dir" || short.starts_with(DIRECTORY_PREFIX);
+        if !self.is_disposable() && (is_directory || is_of_file(volume)) {
             VolumeKind::Directory
         } else if self.named.iter().any(|entry| entry.volume == volume && entry.external) {
             VolumeKind::External

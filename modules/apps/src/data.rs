@@ -7,7 +7,9 @@ use palisade_contract::{
     Code, Context, Error, Result,
     harms::{Harm, HarmKind},
 };
-use palisade_node_config::volume_names::{from_docker_name, is_docker_name, of_shared_mount};
+use palisade_node_config::volume_names::{
+    from_docker_name, is_docker_name, is_of_file, of_shared_mount,
+};
 use palisade_state::View;
 use palisade_workloads::{VolumeStatus, apps, shared, spec::WorkloadSpec};
 use serde_json::{Value, json};
@@ -254,6 +256,9 @@ pub(crate) fn volumes_of_down(
 pub(crate) fn reason_to_keep(view: &View, row: &AppRow, volume: &str) -> Result<Option<String>> {
     let volume = palisade_node_config::disks::plain_name(volume);
     match row.kind_of(volume) {
+        VolumeKind::Directory if is_of_file(volume) => {
+            return Ok(Some("it holds a file of the project".to_owned()));
+        }
         VolumeKind::Directory => return Ok(Some("it holds a directory of the project".to_owned())),
         VolumeKind::External => return Ok(Some("it is external".to_owned())),
         VolumeKind::Named | VolumeKind::OfImage | VolumeKind::Left => {}

@@ -168,8 +168,36 @@ impl Update {
             for mount in data_mounts(old) {
                 harms.extend(self.changed_directory(view, mount, new)?);
             }
+            for (path, file) in &old.task.file_volumes {
+                harms.extend(self.changed_file(view, path, &file.name, new)?);
+            }
         }
         Ok(harms)
+    }
+
+    /// A written file that was renamed, or that this checkout lacks.
+    fn changed_file(
+        &self,
+        view: &View,
+        path: &str,
+        name: &str,
+        spec: &WorkloadSpec,
+    ) -> Result<Option<Harm>> {
+        let volume = volume_names::of_file(&self.app.name, name);
+        let mut files = self.new.iter().flat_map(|new| new.task.file_volumes.values());
+        if files.any(|file| file.name == name)
+            || volumes::find(view, &self.app.tenant, &volume)?.is_none()
+        {
+            return Ok(None);
+        }
+        let message = format!(
+            "{} no longer gets its written file at {path}, which stays in {volume}",
+            spec.name
+        );
+        let harm = Harm::new(HarmKind::StrandData, format!("volume/{volume}"), message);
+        Ok(Some(harm.hint(
+            "to keep it, mount the same file without `ro`; if your checkout lacks it, create it empty, and pass --keep-written",
+        )))
     }
 
     fn changed_directory(

@@ -266,7 +266,8 @@ impl Task {
         if step.cancelling {
             return Ok(Outcome::Cancelled);
         }
-        let task = with_default_limits(tx.view(), self.spec.clone())?;
+        let mut task = with_default_limits(tx.view(), self.spec.clone())?;
+        task.mount_written_files(tx.view())?;
         // Secrets and the tenant's isolation may have changed since the submit.
         let (task, name) = (OneOff::new(&task), &self.name);
         task.admit_continuing(step.cx, tx, &[&self.spec])?;

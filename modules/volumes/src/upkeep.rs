@@ -21,7 +21,7 @@ use palisade_state::{Tx, View};
 use palisade_workloads::{
     backup_setting,
     spec::{BackupConsistency, BackupSpec},
-    volume_users::{Policy, discard_volume, has_user_with_backup, policy},
+    volume_users::{Policy, announce_file, discard_volume, has_user_with_backup, policy},
 };
 
 use crate::{
@@ -58,6 +58,7 @@ fn step(cx: &Context, tx: &mut Tx, id: &String) -> Result<Option<u64>> {
         return Ok(None);
     };
 
+    announce_file(tx, &volume)?;
     if volume.role() == Role::Offered {
         offers::settle(cx, tx, volume)?;
         return Ok(Some(BUSY_MS));

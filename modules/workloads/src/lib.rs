@@ -72,6 +72,7 @@ mod tests;
 pub mod verdict;
 mod versions;
 mod volumes;
+mod written_files;
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -210,6 +211,7 @@ impl Module for WorkloadsModule {
         let mut findings = Vec::from_iter(status::limits::finding(view)?);
         findings.extend(tenant_limits::finding(view)?);
         findings.extend(harms::stranded::finding(view)?);
+        findings.extend(written_files::finding(view)?);
         findings.extend(outage::findings(cx, view)?);
         findings.extend(status::failing::finding(cx, view)?);
         findings.extend(failover::findings(view)?);

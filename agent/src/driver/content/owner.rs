@@ -212,6 +212,11 @@ fn set_mode(path: &Path, mode: u32) -> io::Result<()> {
 
 /// A volume's owner changes only when its instance's user does. Owners that the instance has set are kept.
 fn give(mount: &Mount, path: &Path, dir: &Path, owner: Owner) -> io::Result<()> {
+    // Neither root, which needs no ownership, nor a reader takes a shared file from the user who writes to it.
+    let is_shared_file = mount.generated && !mount.volume.is_empty();
+    if is_shared_file && (owner.0 == 0 || (mount.read_only && fs::metadata(path)?.uid() != 0)) {
+        return Ok(());
+    }
     if mount.generated {
         return chown(path, Some(owner.0), Some(owner.1));
     }

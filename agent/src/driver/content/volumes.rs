@@ -71,6 +71,17 @@ pub(crate) fn is_shared(mount: &Mount) -> bool {
     mount.volume_name.contains('_') && !mount.volume_name.contains('.')
 }
 
+/// Records the tasks that run with a volume which is about to be created in `dir`, each with its driver.
+pub(super) fn record_users(
+    dir: &std::path::Path,
+    volume: &str,
+    mut others: BTreeMap<String, String>,
+) -> io::Result<()> {
+    let (instance, driver) = others.pop_first().unwrap_or_default();
+    let user = LastUser { volume: volume.to_owned(), instance, driver, others };
+    write_json(&dir.join("user.json"), &user)
+}
+
 fn random() -> u64 {
     TokioRuntime::shared().random()
 }

@@ -26,6 +26,8 @@ pub(super) struct Mounts {
 
 pub(super) fn open(agent: &mut Agent) -> Hooks {
     agent.executors.add(agent.content.volume_deleter());
+    let watching = agent.content.clone().watch_drafts(agent.rt.clone());
+    agent.tasks.push(Box::pin(watching));
     Some(Arc::new(Mounts { rt: agent.rt.clone(), content: agent.content.clone() }))
 }
 

@@ -155,6 +155,26 @@ fn paths_of_this_machine_become_volumes_and_copies() {
 }
 
 #[test]
+fn a_file_without_ro_can_become_a_volume_for_all_that_mount_it() {
+    let app = one(
+        "volumes: ['./site.conf:/site.conf', './logo.png:/logo.png:ro', '/etc/localtime:/etc/localtime:ro']}, \
+         b: {image: b, volumes: ['./site.conf:/other.conf:ro']}, \
+         c: {image: c, volumes: ['./site.conf:/site.conf'], deploy: {mode: global}",
+    );
+    let [a, b, c] = ["a", "b", "c"].map(|name| workload(&app, name)["task"].clone());
+    assert_eq!(a["fileVolumes"], yaml("/site.conf: {name: site-conf}"));
+    assert_eq!(a["container"]["nodeTimeZone"], true);
+    assert_eq!(b["fileVolumes"], yaml("/other.conf: {name: site-conf, readOnly: true}"));
+    assert!(c["fileVolumes"].is_null());
+
+    let notes = lines(&app.notes);
+    assert!(
+        notes.contains("services.c.volumes") && !notes.contains("services.a.volumes"),
+        "{notes}"
+    );
+}
+
+#[test]
 fn volumes_and_networks_can_be_those_of_another_service() {
     let app = one("volumes: ['v:/v', /own]}, b: {image: b, volumes_from: ['a:ro']}, \
          c: {build: app, network_mode: 'service:b', volumes: ['./data:/data'], depends_on: [b]}, \

@@ -178,6 +178,7 @@ pub const CHECKS: &[Check] = &[
     check("volumes.unmounted", "Workloads have stopped mounting their data."),
     check("volumes.unreported", "Nodes have not reported their volumes since a restore.").consequence(),
     check("volumes.unsent", "A copy may have writes that were left behind when its standby took over."),
+    check("volumes.unshared", "Instances cannot run on the node of a written file, so they have their own copy."),
     check("workloads.bunched", "A workload's `spread` is not met, although it could be."),
     check("workloads.escapes-quota", "Workloads can use more than their tenant's quota counts."),
     check("workloads.exempt", "Workloads and schedules keep root, no limits or open ports from 0.7.0."),

@@ -11,7 +11,14 @@ const ADDED: &[(&str, &str)] = &[
     ("MountSettings.size_bytes_min", r#"{"settings": {"mounts": {"/a": {"sizeBytesMin": 1}}}}"#),
     ("MountSettings.uid", r#"{"settings": {"mounts": {"/a": {"uid": 0}}}}"#),
     ("MountSettings.gid", r#"{"settings": {"mounts": {"/a": {"gid": 0}}}}"#),
+    ("Settings.shared_files", SHARED_FILE),
+    ("SharedFile.tenant", SHARED_FILE),
+    ("SharedFile.volume", SHARED_FILE),
+    ("SharedFile.read_only", SHARED_FILE),
+    ("ContainerSettings.node_time_zone", r#"{"settings": {"container": {"nodeTimeZone": true}}}"#),
 ];
+
+const SHARED_FILE: &str = r#"{"settings": {"sharedFiles": {"/a": {"volume": "a_FILE-a"}}}}"#;
 
 /// `Type.field` for each field in the files that define a task.
 fn fields() -> BTreeSet<String> {

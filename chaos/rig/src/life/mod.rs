@@ -25,6 +25,7 @@ mod sweeps;
 mod traffic;
 mod vandal;
 mod world;
+mod written_file;
 
 use std::path::PathBuf;
 

@@ -74,6 +74,7 @@ pub(super) static OPERATIONS: &[Operation] = operations! {
     "drain" drain false "drain a node with its volumes",
     "node-rm" node_rm false "remove a node by mistake, and join it again",
     "image-volume" image_volume false "with data in an image's VOLUME, go back and return, then remove its node",
+    "written-file" written_file false "write to a mounted file of two replicas, go back and return, drain its node, and deploy again",
     "dead-server" dead_server false "lose the database's node with its disk, and follow doctor's steps",
     "agent-stop" agent_stop false "stop an agent for a while",
     "engine-restart" engine_restart false "kill a node's Docker, and start it again soon",

@@ -172,7 +172,16 @@ pub(in crate::commands) struct Task {
     pub image: Option<String>,
     pub mounts: Vec<Mount>,
     files: BTreeMap<String, File>,
+    #[serde(rename = "fileVolumes")]
+    pub file_volumes: BTreeMap<String, FileVolume>,
     pub container: Container,
+}
+
+/// The volume that a file becomes when it is written.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub(in crate::commands) struct FileVolume {
+    pub name: String,
 }
 
 impl Task {

@@ -44,7 +44,7 @@ pub(super) struct Directories<'a> {
 /// What `up` may send although it looks like a mistake.
 #[derive(Clone, Copy, Debug, Default, clap::Args)]
 pub(in crate::commands) struct DirectoryFlags {
-    /// Send a changed directory even if its service has changed the same files; those stay as the service left them
+    /// Send a changed directory or file even if its service has changed the same files; those stay as the service left them
     #[arg(long)]
     pub keep_written: bool,
     /// Send the changes of a directory that Git ignores, and the deletions of ignored files
@@ -203,7 +203,7 @@ pub(in crate::commands) async fn set_baselines(
             continue;
         };
         let listing = listing.unwrap_or_default();
-        match directories.compare(&app, volume, &Contents::default(), listing).await {
+        match directories.compare(&app, volume, None, listing).await {
             Ok((_, merge)) => {
                 let path = path.as_deref().unwrap_or_default();
                 note_unsent(&merge, Directory { volume, path }, tenant);
@@ -395,7 +395,7 @@ impl Directories<'_> {
         }
 
         let files = Some(format!("{hash}@{id}"));
-        match self.compare(app, volume, contents, listing.clone()).await {
+        match self.compare(app, volume, contents.seed.as_ref(), listing.clone()).await {
             Err(failure) if is_same || (is_unknown && is_ignored(path)) => unsent(&failure.detail),
             Err(mut failure) => {
                 failure.detail = format!("cannot send the changes in {path}: {}", failure.detail);
@@ -439,16 +439,16 @@ impl Directories<'_> {
     }
 
     /// Asks the volume's node what a merge would do. It also returns the volume's seed, if that has exactly these files.
-    async fn compare(
+    pub(super) async fn compare(
         &self,
         app: &ReceivingApp,
         volume: &str,
-        contents: &Contents,
+        seed: Option<&String>,
         listing: Listing,
     ) -> Outcome<(Option<String>, Merge)> {
         let call = Call::get(format!("{BASE}/apps/{}/compare", segment(&app.name)))
             .query("volume", volume)
-            .query_some("seed", contents.seed.as_ref())
+            .query_some("seed", seed)
             .query_some("tenant", self.tenant);
         let mut tunnel =
             Tunnel::new(self.client.websocket(call, PROTOCOL).await?, Role::Client).await;

@@ -13,6 +13,7 @@ pub(super) mod pack;
 pub(super) mod patterns;
 mod prepare;
 mod send;
+mod written_files;
 
 use std::path::{Path, PathBuf};
 

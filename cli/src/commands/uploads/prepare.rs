@@ -13,6 +13,7 @@ use super::{
     last_part, name_of,
     pack::pack,
     send::{Content, get, send},
+    written_files::Files,
 };
 use crate::output::Outcome;
 
@@ -69,7 +70,7 @@ pub(in crate::commands) async fn prepare(
         seed.pointers.retain(|pointer| choices.includes(&app.document, pointer));
     }
 
-    let mut has_volumes = false;
+    let mut has_volumes = !Files::of(&app.document).is_empty();
     each_volume_mount(&mut app.document, |_, _, _| has_volumes = true);
     let mut deployed = Value::Null;
     if has_volumes || !app.builds.is_empty() {
@@ -101,6 +102,8 @@ pub(in crate::commands) async fn prepare(
         uploads
             .push((name_of(&format!("{}-{}", app.name, last_part(path))), Content::Files(archive)));
     }
+
+    directories.check_files(app, &deployed).await?;
 
     if mode == Mode::Send {
         for (name, content) in uploads {

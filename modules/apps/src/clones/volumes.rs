@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use palisade_node_config::volume_names::{is_docker_name, of_shared_mount};
+use palisade_node_config::volume_names::{is_docker_name, is_of_file, of_shared_mount};
 use palisade_volumes::snapshots::Replacement;
 use serde_json::json;
 
@@ -79,9 +79,9 @@ pub(super) fn replacements(
     };
     let mut all = Vec::new();
     for part in &snapshot.parts {
-        let of_instance =
-            part.name.strip_prefix(source).map(|rest| format!("{app}{rest}")).filter(has_owner);
-        if let Some(name) = shared.get(&part.name).cloned().or(of_instance) {
+        let renamed = part.name.strip_prefix(source).map(|rest| format!("{app}{rest}"));
+        let own = renamed.filter(|name| has_owner(name) || is_of_file(name));
+        if let Some(name) = shared.get(&part.name).cloned().or(own) {
             all.push(Replacement::new(name, part.clone()));
         }
     }

@@ -122,7 +122,7 @@ pub(crate) const KEPT: &str = "
     /task/container: capAdd capDrop dns dnsOptions dnsSearch domainName extraHosts freshOnRestart
     /task/container: groupAdd hostname imageHealthCheck init keepImageVolumes kvm pidsLimit
     /task/container: portVariables pull pullSecret/secret readOnly runtime securityOpt shmSize
-    /task/container: devices hostIpc hostPid privileged
+    /task/container: devices hostIpc hostPid nodeTimeZone privileged
     /task/container: stdinOpen sysctls tmpfs tty ulimits/*/hard ulimits/*/soft unsetEnv
     /task/container/deviceRequests/*: capabilities count driver ids options
     /task/container/postStart/*: command env privileged user workingDir
@@ -131,6 +131,7 @@ pub(crate) const KEPT: &str = "
     /task/files/*: content expand gid mode secret uid
     /task/identity/*: audience env ttl
     /task/mounts/*: fromImage overlap path readOnly seed subpath
+    /task/fileVolumes/*: name overlap readOnly
     /task/mounts/*/remote: driver name options secretOptions/*/secret
     /update: autoRevert canary canaryTraffic healthDeadline manualPromote maxSurge maxUnavailable
     /update: minHealthy order strategy waveSize

@@ -19,11 +19,26 @@ use super::{entries, entry, tasks};
 fn undo(deployed: &Value, task: &mut Value) {
     undo_labels(deployed, task);
     undo_owners(deployed, task);
+    undo_files(deployed, task);
 }
 
 /// Whether a task has a form that replicas or agents of 0.7.0 cannot run.
 fn needs_present(task: &Value) -> bool {
     task["files"].as_object().is_some_and(|files| files.values().any(has_owner))
+        || task["fileVolumes"].is_object()
+        || task["container"]["nodeTimeZone"] == true
+}
+
+/// 0.7.0 mounted each file read-only, and left out the node's time zone.
+fn undo_files(deployed: &Value, task: &mut Value) {
+    if let Some(fields) = task.as_object_mut().filter(|_| deployed["fileVolumes"].is_null()) {
+        fields.remove("fileVolumes");
+    }
+    if let Some(Value::Object(container)) = task.get_mut("container")
+        && deployed["container"]["nodeTimeZone"].is_null()
+    {
+        container.remove("nodeTimeZone");
+    }
 }
 
 /// 0.7.0 gave a container only the labels of `x-palisade`.

@@ -96,10 +96,10 @@ const OWN: &str = "
     AutoscaleSpec: cpu max min requests scaleDownDelay
     BasicAuthSpec: stripHeader
     BuildSpec: command timeout
-    CompanionSpec: name resources workingDir
+    CompanionSpec: fileVolumes name resources workingDir
     ContainerSpec: capDrop dnsOptions dnsSearch domainName freshOnRestart hostname
     ContainerSpec: imageHealthCheck init keepImageVolumes pidsLimit portVariables pull readOnly
-    ContainerSpec: kvm shmSize stdinOpen tmpfs tty unsetEnv
+    ContainerSpec: kvm nodeTimeZone shmSize stdinOpen tmpfs tty unsetEnv
     CredentialsSpec: issue revoke
     DisconnectSpec: exclusive keep replaceAfter stopAfter
     DiscoverySpec: includeUnhealthy
@@ -109,6 +109,8 @@ const OWN: &str = "
     FileEntry: gid mode uid
     ForwardAuthSpec: copyHeaders path
     HealthSpec: exec healthyThreshold interval restartAfter startPeriod timeout unhealthyThreshold
+    FileVolume: name overlap readOnly
+    TaskSpec: fileVolumes
     HttpProbe: headers path port tls
     IdentityTokenSpec: audience env ttl
     LifecycleHook: command env workingDir

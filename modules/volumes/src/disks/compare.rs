@@ -8,9 +8,9 @@ use palisade_instances::{
     volumes::{self, Basis, Directory, Standing, VOLUMES, VolumeRow},
 };
 use palisade_inventory::NodeQuestions;
-use palisade_node_config::volume_names::Role;
+use palisade_node_config::volume_names::{Role, is_of_file};
 use palisade_state::{Tx, planted};
-use palisade_workloads::volume_users::{Users, discard_volume, wake_deletion};
+use palisade_workloads::volume_users::{Users, announce_file, discard_volume, wake_deletion};
 use serde_json::json;
 
 use super::{conflict, older};
@@ -136,6 +136,14 @@ fn found(cx: &Context, tx: &mut Tx, (node, is_first): (&Node, bool), row: &DiskR
 
     volume.upkeep.lineage = disk.label.lineage.clone();
     volume.set_storage(Storage::of_disk(disk));
+
+    // The first node on which a file is written has its volume. What another has written becomes a found copy.
+    let is_new_file = is_of_file(&row.name) && disk.is_current() && !row.is_orphan && !is_first;
+    if is_new_file && volumes::find_in(tx, &volume.tenant, &volume.name)?.is_none() {
+        tx.enqueue(UPKEEP_KIND, &volume.id)?;
+        announce_file(tx, &volume)?;
+        return claims::save(tx, &[volume]);
+    }
 
     // A former primary without a common round has no generations, but is not empty.
     if volume.is_unsent() || (disk.has_unsent && disk.generations.is_empty()) {

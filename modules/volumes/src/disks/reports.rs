@@ -8,7 +8,7 @@ use palisade_instances::{
     disks::{BY_ID, DISKS, Disk, DiskRow, UNREPORTED},
     volumes::VOLUMES,
 };
-use palisade_node_config::disks::{GENERATIONS_MAX, PAGE_MAX, Report};
+use palisade_node_config::disks::{FIRST_USERS_MAX, GENERATIONS_MAX, PAGE_MAX, Report};
 use palisade_state::Tx;
 use serde_json::json;
 
@@ -50,6 +50,8 @@ fn sanitize(disk: &mut Disk, node: &Node) {
     }
     disk.generations.retain(|generation| is_word(generation, 40));
     disk.generations.truncate(GENERATIONS_MAX);
+    disk.first_users.retain(|task| is_word(task, 128));
+    disk.first_users.truncate(FIRST_USERS_MAX);
 }
 
 impl VolumeReports for Reports {

@@ -93,6 +93,7 @@ impl Desired {
         }
         spec.keep_autoscaled_count(current.map(|current| &current.spec));
         tenant_limits::add_defaults(view, spec)?;
+        spec.mount_written_files(view)?;
         crate::backup_setting::inherit(view, spec)?;
 
         // The digest in `app` is chosen later, so it is no difference here.

@@ -102,6 +102,7 @@ pub(crate) fn apply_as(
 ) -> Result<ChangeResponse> {
     let Submitted { mut spec, has_count } = input;
     crate::tenant_limits::add_defaults(tx.view(), &mut spec)?;
+    spec.mount_written_files(tx.view())?;
     crate::backup_setting::inherit(tx.view(), &mut spec)?;
 
     let mut problems = Problems::default();

@@ -213,6 +213,7 @@ fn deploy(cx: &MethodContext, tx: &mut Tx, input: DeployWorkload) -> Result<JobR
     let stored = crate::lookup::by_name(tx, &tenant, &spec.name)?.map(|row| row.value.spec);
     crate::exemptions::admit(tx.view(), &mut spec, stored.as_ref())?;
     crate::tenant_limits::add_defaults(tx.view(), &mut spec)?;
+    spec.mount_written_files(tx.view())?;
     crate::backup_setting::inherit(tx.view(), &mut spec)?;
     crate::plan::image_data::keep_by_default(tx.view(), &mut spec, stored.as_ref());
 

@@ -33,6 +33,7 @@ pub(crate) mod trial;
 mod update;
 mod volumes;
 pub(crate) mod waves;
+mod written_files;
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -293,9 +293,13 @@ impl ReconcilePlan<'_> {
         } else {
             // With volumes, a vacancy beyond the count belongs to another volume.
             let highest = source.spec.task.has_volumes().then_some(self.workload.spec.count);
+            // `SAFE-1`: the writer of a file is awaited whatever its number.
+            let has_file =
+                |old: &InstanceId| self.rows.get(old).is_some_and(|old| old.holds_only_files());
             vacant.retain(|origin| {
                 highest.is_none_or(|most| origin.vacancy.number <= most.into())
                     || origin.vacancy.node.is_some()
+                    || origin.old.as_ref().is_some_and(has_file)
             });
             vacant.sort_by_key(|origin| (!origin.vacancy.stopped, origin.vacancy.number));
             vacant.extend(others);

@@ -19,6 +19,7 @@ const AGE_POLL_MS: u64 = 60_000;
 pub(crate) fn is_beyond_count(workload: &WorkloadRow, row: &InstanceRow) -> bool {
     row.is_live()
         && row.named_volumes().next().is_some()
+        && !row.holds_only_files()
         && workload.spec.task.has_volumes()
         && row.number > u64::from(workload.spec.count)
 }
@@ -37,6 +38,7 @@ impl ReconcilePlan<'_> {
             self.replace(&row, cause)?;
             self.again = true;
         }
+        self.tend_written_files()?;
         self.tend_image_volumes()
     }
 

@@ -129,6 +129,10 @@ fn converge(cx: &Context, tx: &mut Tx, key: &str, batch_max: usize) -> Result<()
     let Some(id) = WorkloadId::parse(key) else { return Ok(()) };
     let kept = places::end_transfers(cx, tx, &id)?;
     let Some(workload) = tx.get(&WORKLOADS, &key.to_owned())? else { return Ok(()) };
+    // The planner reads the view, which does not have these changes yet.
+    if crate::written_files::follow(cx, tx, &workload)? {
+        return Ok(tx.enqueue(RECONCILE_KIND, key)?);
+    }
     let cluster = Snapshot::new(cx, tx.view());
     let (view, prefix) = (&cluster.view, format!("{key}/"));
     let rows = Cache::of(cx).of_workload(view, &workload.id)?;

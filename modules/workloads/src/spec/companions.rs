@@ -15,7 +15,8 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::{
-    ContainerSettings, EnvValue, FileValue, IdentityTokenSpec, MountEntry, TaskSpec, WorkloadSpec,
+    ContainerSettings, EnvValue, FileValue, FileVolume, IdentityTokenSpec, MountEntry, TaskSpec,
+    WorkloadSpec,
     check::{at_most, name},
 };
 
@@ -49,6 +50,9 @@ pub struct CompanionSpec {
     /// Files, as in `task.files`.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub files: BTreeMap<String, FileValue>,
+    /// The files that it may write to, as in `task.fileVolumes`.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub file_volumes: BTreeMap<String, FileVolume>,
     /// Container settings. Those of the network belong to the main task.
     #[serde(default, skip_serializing_if = "ContainerSettings::is_default")]
     pub container: ContainerSettings,
@@ -86,6 +90,7 @@ impl CompanionSpec {
             working_dir: self.working_dir.clone(),
             user: self.user.clone(),
             file_entries: self.files.clone(),
+            file_volumes: self.file_volumes.clone(),
             container: self.container.clone(),
             mounts: self.mounts.clone().unwrap_or_else(volumes),
             expand: self.expand,

@@ -133,6 +133,9 @@ pub struct ContainerSettings {
     /// Create a new container at each restart. By default the same one starts again, with its files.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub fresh_on_restart: bool,
+    /// Give it read-only copies of the node's `/etc/localtime` and `/etc/timezone`, where the node has them.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub node_time_zone: bool,
     /// Variables of the image that the container does not get. Podman makes them empty instead.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub unset_env: Vec<String>,

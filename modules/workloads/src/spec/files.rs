@@ -142,6 +142,11 @@ impl TaskSpec {
         }))
     }
 
+    /// Whether it has a file at this path whose content is the same for each instance, and holds no secret.
+    pub(super) fn has_fixed_file(&self, path: &str) -> bool {
+        self.all_files().any(|(own, file)| own == path && !file.resolve(own, self).expand)
+    }
+
     /// Whether every agent can write this file.
     fn is_plain(&self, file: FileRef) -> bool {
         file.entry.is_none() && !self.expand && self.image.is_none()

@@ -17,6 +17,7 @@ mod credentials;
 mod cron;
 mod exemptions;
 mod failover;
+mod file_volumes;
 mod files;
 mod identity;
 mod in_place;
@@ -61,6 +62,7 @@ pub use credentials::{CredentialsSpec, RequiresEntry, RequiresValue};
 pub use cron::Cron;
 pub use exemptions::{Exemption, Exemptions};
 pub use failover::{FailoverSpec, FailoverValue};
+pub use file_volumes::FileVolume;
 pub use files::{FileEntry, FileValue};
 pub use identity::IdentityTokenSpec;
 pub(crate) use in_place::PREPARE_MS;
@@ -278,6 +280,10 @@ pub struct TaskSpec {
     /// The files that are only text, by path. After deserialisation they are not in `file_entries`.
     #[serde(skip)]
     pub files: BTreeMap<String, String>,
+    /// Lets a container write to files of `files`, or to uploaded ones, by path. The first write makes a file a shared
+    /// volume, whose mount the cluster adds to `mounts`.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub file_volumes: BTreeMap<String, FileVolume>,
     /// The container image, such as `redis:7` or `registry.example.com/app@sha256:…`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub image: Option<String>,

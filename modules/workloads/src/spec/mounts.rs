@@ -152,12 +152,16 @@ impl TaskSpec {
 }
 
 impl WorkloadSpec {
+    /// The app or the workload within which its volumes are shared.
+    pub(super) fn volume_scope(&self) -> &str {
+        self.app.as_ref().map_or(&self.name, |app| &app.name)
+    }
+
     /// The name under which an instance holds a mount's volume, and which [`volumes::name`] takes.
     pub(crate) fn volume_of(&self, mount: &MountEntry) -> Option<String> {
-        let scope = self.app.as_ref().map_or(&self.name, |app| &app.name);
         let volume = mount.volume.as_ref()?;
         Some(if mount.shared && !mount.has_full_name() {
-            volumes::shared_name(scope, volume)
+            volumes::shared_name(self.volume_scope(), volume)
         } else {
             volume.clone()
         })
@@ -191,12 +195,14 @@ impl WorkloadSpec {
 
         task.check_uploads(at, problems);
         self.check_remote_volumes(at, problems);
+        self.check_file_volumes(at, problems);
         let mut names = BTreeSet::new();
         for (position, mount) in task.mounts.iter().enumerate() {
             let mut add = |field: &str, message: &str| {
                 problems.add(format!("{at}/task/mounts/{position}{field}"), message);
             };
             match (&mount.volume, &mount.host_path) {
+                (Some(_), None) if mount.is_of_file() => {}
                 (Some(name), None) if !is_name(name) && !mount.has_full_name() => {
                     add("/volume", &format!("must be {NAME_RULE}"))
                 }

@@ -100,6 +100,7 @@ impl ContainerSettings {
         all.image_health_check = self.image_health_check;
         all.keeps_image_volumes = self.keeps_image_volumes();
         all.fresh_on_restart = self.fresh_on_restart;
+        all.node_time_zone = self.node_time_zone;
         all.unset_env.clone_from(&self.unset_env);
         all.post_start.clone_from(&self.post_start);
         all.pre_stop.clone_from(&self.pre_stop);
@@ -258,6 +259,7 @@ impl WorkloadSpec {
         settings.ports = self.port_settings();
         settings.cluster_network = self.is_on_network();
         settings.private_ports = self.private_ports();
+        settings.shared_files = self.shared_files();
         settings.identity = self.identity();
         settings.max_restarts = self.max_restarts;
 

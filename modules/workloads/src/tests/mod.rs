@@ -43,6 +43,7 @@ mod volume_removal;
 mod volumes;
 mod volumes_random;
 mod waves;
+mod written_files;
 
 use std::{cell::RefCell, collections::BTreeMap, sync::Arc};
 

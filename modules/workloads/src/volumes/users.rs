@@ -33,6 +33,7 @@ pub use crate::{
     adoption::Adoption,
     relocation::{Destination, Group, require_space},
     tenant_limits::require_volume_quota,
+    written_files::announce_file,
 };
 use crate::{
     failover::images::Image,
