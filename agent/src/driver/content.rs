@@ -35,9 +35,11 @@ mod expand;
 mod filling;
 mod generated;
 mod host_path;
+pub(crate) mod incoming;
 mod owner;
 mod seeds;
 mod shared_files;
+mod staging;
 mod volumes;
 
 use expand::Expander;
@@ -45,7 +47,7 @@ pub(super) use filling::Filling;
 pub(crate) use generated::Generated;
 pub(crate) use owner::{IMPORTED, set_named_owners, set_owner};
 pub(super) use owner::{give_seeds, mounts_to_own, set_process_owner};
-pub(crate) use seeds::SEEDED;
+pub(crate) use seeds::{INTACT, SEEDED};
 pub(crate) use volumes::{Lock, OWNER, Volumes, is_shared};
 
 /// Where a container finds the files of the plan. A file that is mounted by itself could not be replaced atomically.

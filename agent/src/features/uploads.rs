@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use super::{Agent, Hooks};
 use crate::{
     commands::Executor,
-    engine::{Feature, Serving},
+    engine::{Assignment, Feature, Serving},
     system::Problem,
     uploads::Uploads,
 };
@@ -22,6 +22,10 @@ pub(super) fn open(agent: &mut Agent) -> Hooks {
 }
 
 impl Feature for Uploads {
+    fn follow(&self, node: &Assignment<'_>) {
+        self.note_mounted(node.spec);
+    }
+
     fn tunnel<'a>(&'a self, transfer: &str, tunnel: &'a mut Tunnel) -> Option<Serving<'a>> {
         Some(Box::pin(self.serve(Transfer::parse(transfer)?, tunnel)))
     }
@@ -37,7 +41,8 @@ impl Executor for Uploads {
         Box::pin(async move {
             let upload = payload["upload"].as_str().and_then(UploadId::parse);
             let upload = upload.ok_or_else(|| Problem::new("INVALID_PAYLOAD", "no upload"))?;
-            Ok(json!({ "bytes": uploads.fetch(&upload).await? }))
+            let base = payload["base"].as_str().and_then(UploadId::parse);
+            Ok(json!({ "bytes": uploads.fetch_changes(&upload, base).await? }))
         })
     }
 }

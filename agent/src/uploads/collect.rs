@@ -50,7 +50,8 @@ impl Uploads {
     async fn check(&self, kept: Vec<UploadId>, may_delete: bool) {
         // Being listed does not count as a use when space is short.
         let earlier = Instant::now().checked_sub(SHORT_KEEP).unwrap_or_else(Instant::now);
-        for upload in &kept {
+        let mounted = Vec::from_iter(lock(&self.0.mounted).iter().map(|one| one.upload.clone()));
+        for upload in kept.iter().chain(&mounted) {
             let mut used = lock(&self.0.used);
             let (at, _) = used.entry(upload.clone()).or_insert((earlier, 0));
             *at = earlier.max(*at);
@@ -69,7 +70,7 @@ impl Uploads {
                 .is_ok_and(|(missing, _)| !missing.is_empty())
             {
                 tracing::info!(%upload, "parts of an upload are no longer on this node");
-                if let Err(failure) = self.try_fetch(&upload, 0).await {
+                if let Err(failure) = self.try_fetch(&upload, None, 0).await {
                     tracing::debug!(%upload, reason = failure.detail, "fetch failed");
                 }
             }

@@ -5,11 +5,12 @@
 #![allow(clippy::disallowed_methods, reason = "uploads are real files, and never simulated")]
 
 mod backup;
+mod bases;
 mod collect;
 mod import;
 mod store;
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;
 mod transfer;
 mod unpack;
 
@@ -28,7 +29,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 pub(crate) use self::{
     store::{ImageConfig, Store, require_space},
-    unpack::unpack,
+    unpack::{Listed, unpack},
 };
 use crate::{
     identity::Identity,
@@ -43,6 +44,8 @@ const PENDING_AFTER: Duration = Duration::from_secs(1);
 const CONNECT_LIMIT: Duration = Duration::from_secs(10);
 /// Each node that keeps an upload is tried twice.
 const ATTEMPTS: usize = 4;
+/// The later ones ask for the whole upload, because an agent of 0.7.0 cannot send differences.
+const ATTEMPTS_WITH_BASE: usize = 2;
 const ATTEMPT_PAUSE: Duration = Duration::from_millis(300);
 
 type Outcome = Shared<oneshot::Receiver<Result<(), Problem>>>;
@@ -58,6 +61,7 @@ struct Inner {
     server: Mutex<Option<String>>,
     /// When each upload was last needed, and how many of its bytes have arrived.
     used: Mutex<BTreeMap<UploadId, (Instant, u64)>>,
+    mounted: Mutex<Vec<bases::Mounted>>,
     /// Held while blobs are deleted, and while a transfer finds out which ones it can rely on.
     collecting: Mutex<()>,
     /// A tenant has one fetch at a time, so that a layer of two images travels once.
@@ -84,6 +88,7 @@ impl Uploads {
             store: Store { root: data_dir.join("uploads") },
             server: Mutex::default(),
             used: Mutex::default(),
+            mounted: Mutex::default(),
             collecting: Mutex::default(),
             fetching: Mutex::default(),
             jobs: Mutex::default(),
@@ -135,9 +140,19 @@ impl Uploads {
 
     /// Fetches the parts of an upload that this node lacks. Returns the upload's size.
     pub(crate) async fn fetch(&self, upload: &UploadId) -> Result<u64, Problem> {
+        self.fetch_changes(upload, self.mounted_base(upload)).await
+    }
+
+    /// As [`Uploads::fetch`], with an earlier version that the node may have.
+    pub(crate) async fn fetch_changes(
+        &self,
+        upload: &UploadId,
+        base: Option<UploadId>,
+    ) -> Result<u64, Problem> {
         let mut attempt = 0;
         loop {
-            match self.try_fetch(upload, attempt).await {
+            let base = base.clone().filter(|_| attempt < ATTEMPTS_WITH_BASE);
+            match self.try_fetch(upload, base, attempt).await {
                 Ok(bytes) => return Ok(bytes),
                 Err(failure) if attempt + 1 == ATTEMPTS || failure.code == "NO_SPACE" => {
                     return Err(failure.into());
@@ -149,7 +164,12 @@ impl Uploads {
         }
     }
 
-    async fn try_fetch(&self, upload: &UploadId, attempt: usize) -> Result<u64, Failure> {
+    async fn try_fetch(
+        &self,
+        upload: &UploadId,
+        base: Option<UploadId>,
+        attempt: usize,
+    ) -> Result<u64, Failure> {
         let (missing, bytes) = self.missing(upload).await?;
         if missing.is_empty() {
             return Ok(bytes);
@@ -158,7 +178,7 @@ impl Uploads {
         let _turn = turn.lock().await;
         let opened = self.connect(&format!("upload/{upload}/{attempt}")).await;
         let mut tunnel = opened.map_err(|why| Failure::new("UNAVAILABLE", why))?;
-        let bytes = self.receive(upload, None, &mut tunnel).await?;
+        let bytes = self.receive(upload, None, base, &mut tunnel).await?;
         tunnel.close(Some(Control::Exit { code: 0 })).await;
         tracing::info!(%upload, bytes, "upload fetched");
         Ok(bytes)

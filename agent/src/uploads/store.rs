@@ -68,7 +68,7 @@ pub(crate) struct Store {
 /// Reads a blob. At its end it fails, and deletes the blob, if the bytes do not have the blob's hash.
 pub(crate) struct Blob {
     pub(crate) bytes: u64,
-    file: File,
+    pub(super) file: File,
     path: PathBuf,
     hasher: Option<Sha256>,
 }

@@ -4,6 +4,7 @@ use std::{
     collections::BTreeMap,
     fs, io,
     os::unix::fs::MetadataExt,
+    path::Path,
     sync::{Arc, Mutex},
 };
 
@@ -13,7 +14,7 @@ use serde_json::json;
 use sha2::{Digest, Sha256};
 use tar::EntryType;
 
-use super::{Uploads, lock, unpack};
+use super::{Listed, Uploads, lock, unpack};
 
 type Blobs = BTreeMap<String, Vec<u8>>;
 
@@ -53,7 +54,7 @@ async fn send_as(to: &Uploads, transfer: Transfer, blobs: Blobs) -> Result<usize
     let send_all = move |wanted: &[String], sink: &blobs::Sink| {
         *lock(&count) += wanted.len();
         wanted.iter().try_for_each(|hash| {
-            let sent = blobs.get(hash).and_then(|blob| sink.send(&blob[..], true).ok());
+            let sent = blobs.get(hash).and_then(|blob| sink.send(&blob[..], true).ok().map(drop));
             sent.ok_or_else(|| Failure::new("INTERNAL", "broke off"))
         })
     };
@@ -126,7 +127,7 @@ async fn a_node_passes_on_only_intact_parts_of_the_upload_that_it_was_asked_for(
     let copy = async |allowed: &UploadId, wanted: &UploadId| {
         let (mut near, far) = pair().await;
         let receiving = async {
-            let received = other.receive(wanted, None, &mut near).await;
+            let received = other.receive(wanted, None, None, &mut near).await;
             near.close(Some(Control::Exit { code: 0 })).await;
             received
         };
@@ -203,4 +204,92 @@ async fn unpacking_keeps_attributes_and_never_leaves_its_target() {
     if rustix::process::geteuid().is_root() {
         assert_eq!((file.uid(), file.gid(), fs::metadata(&target).unwrap().uid()), (999, 998, 999));
     }
+}
+
+/// Writes files that are given as `path=text`, with spaces between them.
+pub(crate) fn write_files(root: &Path, files: &str) {
+    for (path, text) in files.split_whitespace().map(|one| one.split_once('=').unwrap()) {
+        fs::create_dir_all(root.join(path).parent().unwrap()).unwrap();
+        fs::write(root.join(path), text).unwrap();
+    }
+}
+
+fn files_of(tenant: &str, files: &str) -> (UploadId, Blobs) {
+    let dir = tempfile::tempdir().unwrap();
+    write_files(dir.path(), files);
+    let mut archive = tar::Builder::new(Vec::new());
+    archive.append_dir_all("data", dir.path()).unwrap();
+    upload_of(tenant, archive.into_inner().unwrap(), &[])
+}
+
+/// Gives a node an upload of such files.
+pub(crate) async fn stored_files(uploads: &Uploads, files: &str) -> UploadId {
+    let upload = files_of("", files);
+    send(uploads, upload.clone()).await.unwrap();
+    upload.0
+}
+
+#[tokio::test]
+async fn an_archive_is_put_together_from_an_intact_base_of_its_tenant_and_otherwise_sent_whole() {
+    let (dir, uploads) = node();
+    let large = format!("large={}", "0123456789".repeat(60_000));
+    let base = files_of("a", &format!("{large} page=0"));
+    send(&uploads, base.clone()).await.unwrap();
+
+    // Returns whether the large file stayed at home.
+    let reuses = async |tenant: &str, page: u8, base: &UploadId| {
+        let (upload, all) = files_of(tenant, &format!("{large} page={page}"));
+        let (mut client, agent) = pair().await;
+        let reused = Arc::new(Mutex::new(0));
+        let count = reused.clone();
+        let send_all = move |wanted: &[String], sink: &blobs::Sink| {
+            // The transfer can end before this thread does.
+            let mut count = lock(&count);
+            *count = sink.send(&all[&wanted[0]][..], true).unwrap();
+            Ok(())
+        };
+        let transfer = Transfer::ReceiveChanges {
+            upload: upload.clone(),
+            base: base.clone(),
+            bytes_max: u64::MAX,
+        };
+        let sending = async move { blobs::serve(&mut client, send_all).await };
+        futures::join!(sending, serve(&uploads, transfer, agent)).0.unwrap();
+        assert!(uploads.verified_files(&upload).await.unwrap().is_some());
+        *lock(&reused) >= 600_000
+    };
+    assert!(reuses("a", 1, &base.0).await);
+    assert!(!reuses("b", 2, &base.0).await, "UPL-4");
+    assert!(!reuses("a", 3, &files_of("a", "never=sent").0).await);
+    let mut corrupt = base.1[base.0.hex()].clone();
+    corrupt[0] ^= 1;
+    fs::write(dir.path().join("uploads/a.blobs").join(base.0.hex()), corrupt).unwrap();
+    assert!(!reuses("a", 4, &base.0).await, "UPL-3");
+}
+
+#[tokio::test]
+async fn an_archive_is_listed_as_its_files_are_and_can_be_unpacked_in_part() {
+    use EntryType::{Directory, Link, Regular, Symlink};
+    let (dir, uploads) = node();
+    let entries = [
+        (Directory, "data", ""),
+        (Directory, "data/.git", ""),
+        (Regular, "data/.git/object", ""),
+        (Directory, "data/sub", ""),
+        (Regular, "data/sub/file", ""),
+        (Link, "data/sub/object", "data/.git/object"),
+        (Symlink, "data/to", "sub"),
+        (Link, "data/twin", "data/sub/file"),
+    ];
+    let (upload, blobs) = upload_of("", archive(&entries), &[]);
+    send(&uploads, (upload.clone(), blobs)).await.unwrap();
+    let list = |name: &str| palisade_mirror::listing::list(&dir.path().join(name)).unwrap();
+
+    let listed = Listed::read(uploads.store(), &upload).unwrap();
+    unpack(uploads.store(), &upload, &dir.path().join("whole"), |_| Ok(())).unwrap();
+    assert_eq!(listed.files, list("whole"));
+
+    let paths = ["sub/object".to_owned()];
+    listed.unpack(uploads.store(), &upload, paths.iter(), &dir.path().join("part")).unwrap();
+    assert_eq!(Vec::from_iter(list("part").into_keys()), ["sub", "sub/object"]);
 }

@@ -1,12 +1,13 @@
 //! The two ends of a transfer. A user's client and another agent send in the same way.
 
-use std::io;
+use std::{io, sync::Arc};
 
 use palisade_node_config::uploads::{Transfer, UploadId};
 use palisade_tunnel::{Control, Failure, Receiver, Tunnel, blobs};
 
 use super::{
     Uploads,
+    bases::Earlier,
     store::{Partial, Store},
 };
 use crate::system::{Problem, blocking};
@@ -48,18 +49,18 @@ impl Uploads {
         tunnel: &mut Tunnel,
     ) -> Result<Option<Control>, Failure> {
         match transfer {
-            Transfer::Receive(upload) => {
-                self.receive(&upload, None, tunnel).await?;
-                Ok(Some(Control::Exit { code: 0 }))
-            }
+            Transfer::Receive(upload) => self.receive(&upload, None, None, tunnel).await?,
             Transfer::ReceiveWithin(upload, limit) => {
-                self.receive(&upload, Some(limit), tunnel).await?;
-                Ok(Some(Control::Exit { code: 0 }))
+                self.receive(&upload, Some(limit), None, tunnel).await?
+            }
+            Transfer::ReceiveChanges { upload, base, bytes_max } => {
+                self.receive(&upload, Some(bytes_max), Some(base), tunnel).await?
             }
             Transfer::Send(upload) => {
-                send(self.store().clone(), upload, tunnel).await.map(|()| None)
+                return send(self.store().clone(), upload, tunnel).await.map(|()| None);
             }
-        }
+        };
+        Ok(Some(Control::Exit { code: 0 }))
     }
 
     /// The parts of an upload that this node lacks, and the size of the others.
@@ -75,11 +76,13 @@ impl Uploads {
         self.store().missing(upload)
     }
 
-    /// Asks for the parts that are missing until there are none. Returns the upload's size.
+    /// Asks for the parts that are missing until there are none. If the node has `base`, it asks only for the
+    /// differences. Returns the upload's size.
     pub(crate) async fn receive(
         &self,
         upload: &UploadId,
         limit: Option<u64>,
+        mut base: Option<UploadId>,
         Tunnel { sender, receiver }: &mut Tunnel,
     ) -> Result<u64, Failure> {
         loop {
@@ -87,10 +90,23 @@ impl Uploads {
             if missing.is_empty() {
                 return Ok(bytes);
             }
+
+            let mut earlier = None;
+            // `UPL-4`
+            if let Some(base) = base.take().filter(|base| base.tenant() == upload.tenant()) {
+                let store = self.store().clone();
+                let opening = on_disk(move || Ok(Earlier::open(&store, &base)));
+                if let Some((opened, signature)) = sender.wait(opening).await?? {
+                    for part in blobs::offer(&signature) {
+                        sender.send(part).await?;
+                    }
+                    earlier = Some(Arc::new(opened));
+                }
+            }
             sender.send(blobs::want(&missing)).await?;
             let all = async {
                 for hash in missing {
-                    self.receive_blob(upload, hash, limit, receiver).await?;
+                    self.receive_blob(upload, hash, limit, earlier.clone(), receiver).await?;
                 }
                 Ok::<(), Failure>(())
             };
@@ -103,14 +119,23 @@ impl Uploads {
         upload: &UploadId,
         hash: String,
         limit: Option<u64>,
+        earlier: Option<Arc<Earlier>>,
         receiver: &mut Receiver,
     ) -> Result<(), Failure> {
         let (store, id) = (self.store().clone(), upload.clone());
         let mut partial = on_disk(move || store.begin(&id, &hash, limit)).await?;
         while let Some(chunk) = blobs::next_chunk(receiver).await? {
             let (uploads, id) = (self.clone(), upload.clone());
-            partial = on_disk(move || uploads.append(&id, &mut partial, &chunk).map(|()| partial))
-                .await?;
+            let earlier = earlier.clone();
+            let write = move || {
+                let mut append = |bytes: &[u8]| uploads.append(&id, &mut partial, bytes);
+                match earlier {
+                    Some(earlier) => earlier.expand(&chunk, append)?,
+                    None => append(&chunk)?,
+                }
+                Ok(partial)
+            };
+            partial = on_disk(write).await?;
         }
         on_disk(move || partial.finish()).await
     }

@@ -9,7 +9,9 @@
 
 mod attributes;
 mod blocks;
+mod changes;
 pub mod exchange;
+pub mod index;
 mod link;
 pub mod listing;
 pub mod local;
@@ -31,7 +33,7 @@ pub use link::{Link, over};
 pub use receive::{SAME_NAME, Target, receive};
 pub use send::{Source, send};
 pub use system::is_system_file;
-pub use walk::{disk_usage, touch_changed_since};
+pub use walk::{Except, disk_usage, touch_changed_since};
 
 /// The progress of some work, and the means to stop it.
 #[derive(Debug, Default)]

@@ -12,16 +12,18 @@ use serde::{Serialize, de::DeserializeOwned};
 
 use crate::{
     Link,
-    walk::{Found, walk_except},
+    index::Index,
+    walk::{Except, Found, walk_except},
     wire::{BLOCK, invalid},
 };
 
 /// The most entries of a listing.
-pub(crate) const ENTRIES_MAX: usize = 200_000;
+const ENTRIES_MAX: usize = 300_000;
 const MESSAGE_BYTES_MAX: u64 = 48 << 20;
 /// Tools change these on their own, on both sides.
-const IGNORED: [&str; 3] = [".git", "__pycache__", ".DS_Store"];
-pub(crate) const DIRECTORY: &str = "directory";
+pub const IGNORED: [&str; 3] = [".git", "__pycache__", ".DS_Store"];
+/// What a listing has for a directory.
+pub const DIRECTORY: &str = "directory";
 /// Follows the hash of an executable file.
 pub(crate) const EXECUTABLE: char = '*';
 
@@ -33,24 +35,32 @@ pub type Listing = BTreeMap<String, String>;
 /// # Errors
 /// It cannot be read, has a name that is not UTF-8, or has too many entries.
 pub fn list(root: &Path) -> io::Result<Listing> {
-    list_except(root, &|_| false)
+    list_with(root, Except::NOTHING, &mut Index::default())
 }
 
-/// As [`list`], but leaves out each entry that may not be read and whose relative path `may_skip` accepts.
+/// As [`list`], but leaves out more, and reads only the files that `index` does not know.
 ///
 /// # Errors
 /// As for [`list`].
-pub fn list_except(root: &Path, may_skip: &dyn Fn(&Path) -> bool) -> io::Result<Listing> {
+pub fn list_with(root: &Path, except: Except<'_>, index: &mut Index) -> io::Result<Listing> {
     let mut all = Listing::new();
-    visit_except(root, may_skip, |found| {
-        let path = found.path.to_str().ok_or_else(|| invalid("its name is not UTF-8"))?;
-        if all.len() >= ENTRIES_MAX {
-            return Err(invalid(format!("there are more than {ENTRIES_MAX} files")));
-        }
-        all.extend(describe(found)?.map(|content| (path.to_owned(), content)));
+    visit_except(root, except, |found| {
+        let path = admit(found.path, all.len())?;
+        all.extend(index.describe(found)?.map(|content| (path.to_owned(), content)));
         Ok(())
     })?;
     Ok(all)
+}
+
+/// The text of a path that is to be added to so many others.
+///
+/// # Errors
+/// It is not UTF-8, or there are too many.
+pub fn admit(path: &Path, listed: usize) -> io::Result<&str> {
+    if listed >= ENTRIES_MAX {
+        return Err(invalid(format!("there are more than {ENTRIES_MAX} files")));
+    }
+    path.to_str().ok_or_else(|| invalid("its name is not UTF-8"))
 }
 
 /// Whether two entries have the same data. Entrypoints often change modes.
@@ -69,45 +79,59 @@ pub fn fingerprint(listing: &Listing) -> String {
 }
 
 pub(crate) fn visit(root: &Path, take: impl FnMut(&Found<'_>) -> io::Result<()>) -> io::Result<()> {
-    visit_except(root, &|_| false, take)
+    visit_except(root, Except::NOTHING, take)
 }
 
+/// Visits what a listing has.
 pub(crate) fn visit_except(
     root: &Path,
-    may_skip: &dyn Fn(&Path) -> bool,
+    except: Except<'_>,
     mut take: impl FnMut(&Found<'_>) -> io::Result<()>,
 ) -> io::Result<()> {
-    let is_listed = |path: &Path| {
-        path != Path::new("") && !path.iter().any(|part| IGNORED.iter().any(|one| part == *one))
-    };
-    let may_skip = |path: &Path| path != Path::new("") && may_skip(path);
-    let visit = &mut |found: &Found<'_>| if is_listed(found.path) { take(found) } else { Ok(()) };
-    walk_except(root, Path::new(""), &may_skip, visit).map(drop)
+    let names = [except.names, &IGNORED].concat();
+    let visit =
+        &mut |found: &Found<'_>| if found.path == Path::new("") { Ok(()) } else { take(found) };
+    walk_except(root, Path::new(""), Except { names: &names, ..except }, visit).map(drop)
 }
 
 pub(crate) fn describe(found: &Found<'_>) -> io::Result<Option<String>> {
-    let mut hash = Context::new(&SHA256);
     match found.status.kind {
         FileType::Directory => Ok(Some(DIRECTORY.to_owned())),
         FileType::Symlink => {
-            hash.update(readlinkat(found.parent, found.name, Vec::new())?.as_bytes());
-            Ok(Some(format!("link {}", finish(hash))))
+            Ok(Some(describe_link(readlinkat(found.parent, found.name, Vec::new())?.as_bytes())))
         }
-        FileType::RegularFile => {
-            let Some((mut file, status)) = found.open()? else { return Ok(None) };
-            let mut buffer = vec![0; BLOCK as usize];
-            while let length @ 1.. = file.read(&mut buffer)? {
-                hash.update(&buffer[..length]);
-            }
-            let mut text = finish(hash);
-            text.extend((status.mode & 0o100 != 0).then_some(EXECUTABLE));
-            Ok(Some(text))
-        }
+        FileType::RegularFile => found
+            .open()?
+            .map(|(mut file, status)| describe_file(&mut file, status.mode))
+            .transpose(),
         _ => Ok(None),
     }
 }
 
-fn finish(hash: Context) -> String {
+/// What a listing has for a symbolic link.
+#[must_use]
+pub fn describe_link(target: &[u8]) -> String {
+    let mut hash = Context::new(&SHA256);
+    hash.update(target);
+    format!("link {}", finish(hash))
+}
+
+/// What a listing has for a regular file.
+///
+/// # Errors
+/// It cannot be read.
+pub fn describe_file(content: &mut dyn Read, mode: u32) -> io::Result<String> {
+    let mut hash = Context::new(&SHA256);
+    let mut buffer = vec![0; BLOCK as usize];
+    while let length @ 1.. = content.read(&mut buffer)? {
+        hash.update(&buffer[..length]);
+    }
+    let mut text = finish(hash);
+    text.extend((mode & 0o100 != 0).then_some(EXECUTABLE));
+    Ok(text)
+}
+
+pub(crate) fn finish(hash: Context) -> String {
     let first = hash.finish().as_ref().first_chunk().copied().unwrap_or_default();
     format!("{:032x}", u128::from_be_bytes(first))
 }

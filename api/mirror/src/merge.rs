@@ -7,24 +7,26 @@
 #[cfg(test)]
 pub(crate) mod tests;
 
-use std::{collections::BTreeSet, fs::File, io, os::fd::OwnedFd, path::Path};
+use std::{collections::BTreeSet, io, os::fd::OwnedFd, path::Path};
 
 use rustix::{
     fs::{
-        AtFlags, CWD, FileType, Gid, Mode, Uid, chownat, fchmod, fchown, fstat, mkdirat, renameat,
-        statat, unlinkat,
+        AtFlags, CWD, FileType, Gid, Mode, Uid, chownat, fchmod, fchown, fstat, fsync, mkdirat,
+        renameat, statat, unlinkat,
     },
     io::Errno,
 };
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    exchange::Checkout,
+    exchange::{Checkout, Contents},
+    index::Index,
     listing::{DIRECTORY, EXECUTABLE, Listing, describe, visit},
-    system::sync_file_system,
-    walk::{at, open_directory, unless_gone},
+    walk::{at, look_up, open_directory, unless_gone},
 };
 
+/// The ends of the names of the files that `SQLite` keeps beside a database.
+const DATABASE_SUFFIXES: [&str; 3] = ["-wal", "-shm", "-journal"];
 /// In [`Sent::others`], a file that a merge under way may have deleted.
 const ABSENT: &str = "absent";
 
@@ -49,6 +51,24 @@ impl Sent {
     #[must_use]
     pub fn is_exchanged(&self, path: &str) -> bool {
         self.checkouts.iter().any(|checkout| checkout.files.contains_key(path))
+    }
+
+    /// Whether a merge of a new version could change a path.
+    fn is_affected(&self, path: &str, new: &Listing) -> bool {
+        self.files.get(path) != new.get(path) || self.others.contains_key(path)
+    }
+
+    /// The paths that decide what a merge of a new version does, unless it [`Merge::needs_no_writes`].
+    #[must_use]
+    pub fn decisive_paths(&self, new: &Listing) -> BTreeSet<String> {
+        let all = self.files.keys().chain(self.others.keys()).chain(new.keys());
+        let mut paths = BTreeSet::new();
+        for path in all.filter(|path| self.is_affected(path, new)) {
+            let name = database(path);
+            paths.extend(parents(path).chain([name]).map(str::to_owned));
+            paths.extend(DATABASE_SUFFIXES.map(|end| format!("{name}{end}")));
+        }
+        paths
     }
 
     /// Whether a service has written data below `part` of the copy, at or after the wall-clock second `since`.
@@ -108,7 +128,7 @@ pub struct Merge {
 /// The database that a file belongs to, if it is named like one that `SQLite` keeps beside it. Otherwise the file itself.
 #[must_use]
 pub fn database(path: &str) -> &str {
-    ["-wal", "-shm", "-journal"].iter().find_map(|end| path.strip_suffix(end)).unwrap_or(path)
+    DATABASE_SUFFIXES.iter().find_map(|end| path.strip_suffix(end)).unwrap_or(path)
 }
 
 /// The directories above a path, outermost first.
@@ -121,12 +141,38 @@ fn content(entry: Option<&String>) -> Option<&str> {
     entry.map(|text| text.trim_end_matches(EXECUTABLE))
 }
 
+/// What a copy has at each of these paths.
+///
+/// # Errors
+/// One cannot be read.
+pub fn contents_at(copy: &Path, paths: impl IntoIterator<Item = String>) -> io::Result<Contents> {
+    let read = |path: String| {
+        let content = look_up(copy, Path::new(&path), describe);
+        let content = content.map_err(|error| at(Path::new(&path), &error))?;
+        Ok((path, content.flatten()))
+    };
+    paths.into_iter().map(read).collect()
+}
+
 impl Merge {
     /// Reads the copy, and decides.
     ///
     /// # Errors
     /// The copy cannot be read.
     pub fn plan(copy: &Path, sent: &Sent, new: &Listing) -> io::Result<Self> {
+        Self::plan_with(copy, sent, new, &mut Index::default())
+    }
+
+    /// As [`Merge::plan`], but it does not read the files that `index` knows and that stay as they are.
+    ///
+    /// # Errors
+    /// The copy cannot be read.
+    pub fn plan_with(
+        copy: &Path,
+        sent: &Sent,
+        new: &Listing,
+        index: &mut Index,
+    ) -> io::Result<Self> {
         let paths = sent.files.keys().chain(sent.others.keys()).chain(new.keys());
         let known = BTreeSet::from_iter(paths);
         let names = BTreeSet::from_iter(known.iter().map(|path| database(path)));
@@ -141,7 +187,10 @@ impl Merge {
         visit(copy, |found| {
             let path = found.path.to_string_lossy().into_owned();
             if known.contains(&path) {
-                present.extend(describe(found)?.map(|content| (path, content)));
+                // A write through a mapping need not change a file's times, so they never justify replacing it.
+                let is_affected = sent.is_affected(&path, new);
+                let content = if is_affected { describe(found)? } else { index.describe(found)? };
+                present.extend(content.map(|content| (path, content)));
             // An engine leaves empty files and directories where it has mounted something.
             } else if found.status.kind == FileType::RegularFile && found.status.size > 0 {
                 note_written(&path);
@@ -182,6 +231,12 @@ impl Merge {
         Ok(merge)
     }
 
+    /// Whether it deletes files that a write anywhere in the copy would make it keep.
+    #[must_use]
+    pub fn needs_no_writes(&self, sent: &Sent) -> bool {
+        self.deletions.iter().any(|path| !sent.deletable.contains(path))
+    }
+
     /// What the copy may have been sent while this merge is under way.
     #[must_use]
     pub fn under_way(&self, sent: &Sent) -> Sent {
@@ -207,7 +262,7 @@ impl Merge {
     }
 
     /// Moves files from `new` into the copy, on the same file system. Each gets the owner of the file that it replaces, or
-    /// else that of its directory.
+    /// else that of its directory. The files must be on disk already.
     ///
     /// # Errors
     /// The file system refuses a change.
@@ -223,7 +278,16 @@ impl Merge {
             };
             done.map_err(|error| at(path, &error))?;
         }
-        sync_file_system(&File::open(copy)?)
+
+        // To sync the file system would wait for all that other programs have written.
+        let changed = self.puts.keys().chain(&self.deletions);
+        for path in BTreeSet::from_iter(changed.flat_map(|path| parents(path))) {
+            look_up(copy, Path::new(path), |found| {
+                unless_gone(open_directory(found.parent, found.name))?
+                    .map_or(Ok(()), |dir| Ok(fsync(dir)?))
+            })?;
+        }
+        Ok(fsync(open_directory(CWD, copy.as_os_str())?)?)
     }
 }
 

@@ -73,19 +73,33 @@ impl Found<'_> {
     }
 }
 
+/// What a walk leaves out.
+#[derive(Clone, Copy)]
+pub struct Except<'a> {
+    /// Entries with these names, at any depth.
+    pub names: &'a [&'a str],
+    /// Accepts the relative paths of the entries that are left out if they may not be read.
+    pub unreadable: &'a dyn Fn(&Path) -> bool,
+}
+
+impl Except<'_> {
+    /// It leaves out nothing.
+    pub const NOTHING: Self = Self { names: &[], unreadable: &|_| false };
+}
+
 type Visit<'a> = dyn FnMut(&Found<'_>) -> io::Result<()> + 'a;
 
 /// Visits `base/below` and all that is in it, depth first and by name. Only `base` may contain links. Returns how many
 /// entries vanished.
 pub(crate) fn walk(base: &Path, below: &Path, visit: &mut Visit<'_>) -> io::Result<u64> {
-    walk_except(base, below, &|_| false, visit)
+    walk_except(base, below, Except::NOTHING, visit)
 }
 
-/// As [`walk`], but leaves out each entry that may not be read and that `may_skip` accepts.
+/// As [`walk`], but leaves out some entries.
 pub(crate) fn walk_except(
     base: &Path,
     below: &Path,
-    may_skip: &dyn Fn(&Path) -> bool,
+    except: Except<'_>,
     visit: &mut Visit<'_>,
 ) -> io::Result<u64> {
     let base = base.canonicalize()?;
@@ -100,14 +114,14 @@ pub(crate) fn walk_except(
         name = next;
     }
     statat(&parent, name, AtFlags::SYMLINK_NOFOLLOW).map_err(|error| at(below, &error.into()))?;
-    descend(parent.as_fd(), name, (&mut PathBuf::new(), 0), may_skip, visit)
+    descend(parent.as_fd(), name, (&mut PathBuf::new(), 0), except, visit)
 }
 
 fn descend(
     parent: BorrowedFd<'_>,
     name: &OsStr,
     (path, depth): (&mut PathBuf, usize),
-    may_skip: &dyn Fn(&Path) -> bool,
+    except: Except<'_>,
     visit: &mut Visit<'_>,
 ) -> io::Result<u64> {
     let mut enter = || {
@@ -130,7 +144,11 @@ fn descend(
         Ok(Some(Some((directory, names))))
     };
     let (directory, mut names) = match enter() {
-        Err(error) if error.kind() == io::ErrorKind::PermissionDenied && may_skip(path) => {
+        Err(error)
+            if error.kind() == io::ErrorKind::PermissionDenied
+                && depth > 0
+                && (except.unreadable)(path) =>
+        {
             return Ok(0);
         }
         Err(error) => return Err(at(path, &error)),
@@ -140,6 +158,7 @@ fn descend(
     };
     names.retain(|name| ![c".", c".."].contains(&name.as_c_str()));
     names.retain(|name| !is_system_file(OsStr::from_bytes(name.to_bytes())));
+    names.retain(|name| except.names.iter().all(|other| other.as_bytes() != name.to_bytes()));
     names.sort_unstable();
     // A directory that changes can list a name twice.
     names.dedup();
@@ -147,10 +166,31 @@ fn descend(
     for name in &names {
         let name = OsStr::from_bytes(name.to_bytes());
         path.push(name);
-        vanished += descend(directory.as_fd(), name, (path, depth + 1), may_skip, visit)?;
+        vanished += descend(directory.as_fd(), name, (path, depth + 1), except, visit)?;
         path.pop();
     }
     Ok(vanished)
+}
+
+/// Visits the one entry at a relative path. `None` if there is none, or something above it is no directory.
+pub(crate) fn look_up<T>(
+    root: &Path,
+    path: &Path,
+    visit: impl FnOnce(&Found<'_>) -> io::Result<T>,
+) -> io::Result<Option<T>> {
+    let Some((above, name)) = path.parent().zip(path.file_name()) else { return Ok(None) };
+    let mut parent = openat(CWD, root, SEARCH | OFlags::CLOEXEC, Mode::empty())?;
+    for part in above.components() {
+        let Component::Normal(part) = part else { return Err(invalid("a path cannot have `..`")) };
+        let Some(next) = unless_gone(open_directory(&parent, part))? else { return Ok(None) };
+        parent = next;
+    }
+    let status = match statat(&parent, name, AtFlags::SYMLINK_NOFOLLOW) {
+        Err(Errno::NAMETOOLONG) => None,
+        other => unless_gone(other)?,
+    };
+    let found = |status| Found { parent: parent.as_fd(), name, path, status, directory: None };
+    status.map(|status| visit(&found(status.into()))).transpose()
 }
 
 /// The bytes that a tree takes on its disk.

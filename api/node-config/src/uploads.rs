@@ -6,12 +6,15 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
+use crate::task::Mount;
+
 /// The key in a node spec's `hostConfig` of the list of [`UploadId`]s that the node must keep.
 pub const KEY: &str = "uploads";
 /// The key that lists those of them that only earlier versions name, oldest first. A node deletes them when it needs space.
 pub const SPARE_KEY: &str = "spareUploads";
 
 /// The command that makes an agent fetch an upload. Its payload is `{"upload": UploadId}`, and its result `{"bytes": N}`.
+/// The payload's optional `base` is an earlier version that the node has.
 pub const STORE_COMMAND: &str = "upload.store";
 
 /// What the name of an uploaded image starts with. In a spec, it is `palisade.local/NAME@sha256:HEX`.
@@ -134,6 +137,20 @@ impl From<UploadId> for String {
     }
 }
 
+/// The mount with which a pull gets a successor's seed ready while the old instance still runs. It must not count as a
+/// user of the seed's volume, so it has that volume's id in place of a name. It needs
+/// [`PresentRelease`](crate::Capability::PresentRelease).
+#[must_use]
+pub fn staged_mount(mount: &Mount) -> Mount {
+    Mount {
+        host_path: mount.host_path.clone(),
+        path: mount.path.clone(),
+        read_only: true,
+        volume_name: mount.volume.clone(),
+        ..Mount::default()
+    }
+}
+
 /// What an agent does on a tunnel for an upload. Its text takes the place of the instance's id in the request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Transfer {
@@ -143,6 +160,15 @@ pub enum Transfer {
     Send(UploadId),
     /// As `Receive`, while the node has at most so many bytes of the tenant.
     ReceiveWithin(UploadId, u64),
+    /// As `ReceiveWithin`, for an archive of files. If the node has `base`, it asks only for the differences.
+    ReceiveChanges {
+        /// The archive that is sent.
+        upload: UploadId,
+        /// An earlier version, of the same tenant.
+        base: UploadId,
+        /// The most bytes of the tenant on the node.
+        bytes_max: u64,
+    },
 }
 
 impl Transfer {
@@ -155,6 +181,13 @@ impl Transfer {
                 let (bytes, id) = rest.split_once('-')?;
                 Some(Self::ReceiveWithin(UploadId::parse(id)?, bytes.parse().ok()?))
             }
+            ("changes", rest) => {
+                let (bytes, rest) = rest.split_once('-')?;
+                let (base, id) = rest.split_once('-')?;
+                let upload = UploadId::parse(id)?;
+                let base = UploadId::new(upload.tenant(), &format!("{DIGEST_PREFIX}{base}"))?;
+                Some(Self::ReceiveChanges { upload, base, bytes_max: bytes.parse().ok()? })
+            }
             ("send", id) => UploadId::parse(id).map(Self::Send),
             _ => None,
         }
@@ -166,6 +199,9 @@ impl fmt::Display for Transfer {
         match self {
             Self::Receive(id) => write!(f, "receive-{id}"),
             Self::ReceiveWithin(id, bytes) => write!(f, "within-{bytes}-{id}"),
+            Self::ReceiveChanges { upload, base, bytes_max } => {
+                write!(f, "changes-{bytes_max}-{}-{upload}", base.hex())
+            }
             Self::Send(id) => write!(f, "send-{id}"),
         }
     }
@@ -185,8 +221,11 @@ mod tests {
             assert_eq!(UploadId::of_wire_image(&wire), Some((id.clone(), image.as_str())));
             let wire = UploadId::wire_seed(&digest, tenant);
             assert_eq!(UploadId::of_wire_seed(&wire).as_ref(), Some(&id));
-            let transfer = Transfer::Send(id);
-            assert_eq!(Transfer::parse(&transfer.to_string()), Some(transfer));
+            let base = UploadId::new(tenant, &digest.replace("aa", "bb")).unwrap();
+            let changes = Transfer::ReceiveChanges { upload: id.clone(), base, bytes_max: 7 };
+            for transfer in [Transfer::Send(id), changes] {
+                assert_eq!(Transfer::parse(&transfer.to_string()), Some(transfer));
+            }
         }
         assert_eq!(UploadId::of_wire_image(&image), None);
         assert_eq!(UploadId::wire_image("redis:7", "team-a"), "redis:7");

@@ -1,7 +1,8 @@
 //! Transfers blobs, which are files named by their SHA-256 hash. `docs/internals/uploads.md` describes the protocol.
 //!
 //! The receiver leads. It sends a list of the blobs that it lacks, and the sender sends each in chunks, followed by `eof`.
-//! The receiver ends the transfer with `exit` or `error`.
+//! The receiver ends the transfer with `exit` or `error`. If it sends the signature of an earlier archive before a list,
+//! the chunks are instructions that turn that archive into the wanted one.
 
 use std::{
     io::{self, Read, Write},
@@ -13,10 +14,13 @@ use flate2::{Compression, read::DeflateDecoder, write::DeflateEncoder};
 use futures::future::{Either, pending, select};
 use tokio::sync::mpsc;
 
-use crate::{Control, Data, Error, Failure, Message, Receiver, Sender, Tunnel};
+use crate::{
+    Control, Data, Error, Failure, Message, Receiver, Sender, Tunnel,
+    delta::{BATCH_BYTES_MAX, Format, SIGNATURE_BYTES_MAX, Signature},
+};
 
 /// The most bytes of a blob in one message.
-const CHUNK_BYTES: usize = 256 * 1024;
+const CHUNK_BYTES: usize = BATCH_BYTES_MAX;
 /// Chunks that are read ahead of the connection.
 const QUEUED_MAX: usize = 4;
 
@@ -26,6 +30,8 @@ const WANTED: u8 = 3;
 const PLAIN: u8 = 4;
 /// The same, compressed with DEFLATE. Each message is compressed by itself.
 const DEFLATED: u8 = 5;
+/// The first byte of a message with a part of a signature. A sender of 0.7.0 ends the transfer when it gets one.
+const SIGNATURE: u8 = 6;
 
 fn data(kind: u8, payload: &[u8]) -> Data {
     Data([&[kind], payload].concat().into())
@@ -43,6 +49,12 @@ fn unexpected(message: Option<Message>) -> Error {
 #[must_use]
 pub fn want(hashes: &[String]) -> Data {
     data(WANTED, hashes.join(" ").as_bytes())
+}
+
+/// The messages with which the receiver offers a base for what it wants next.
+#[must_use]
+pub fn offer(signature: &Signature) -> Vec<Data> {
+    signature.0.chunks(CHUNK_BYTES).map(|part| data(SIGNATURE, part)).collect()
 }
 
 /// For the receiver: the next bytes of the current blob, or `None` at its end.
@@ -81,27 +93,38 @@ fn inflate(compressed: &[u8]) -> Result<Vec<u8>, Error> {
 }
 
 /// Where the sender writes blobs. Its methods block.
-pub struct Sink(mpsc::Sender<Result<Message, Failure>>);
+pub struct Sink {
+    queue: mpsc::Sender<Result<Message, Failure>>,
+    /// That of the receiver's base, if it has offered one.
+    signature: Option<Signature>,
+}
 
 impl Sink {
-    /// Sends one blob. Compression costs CPU time, and pays on a slow connection.
+    /// Sends one blob, and returns how many of its bytes the receiver had already. Compression costs CPU time, and pays
+    /// on a slow connection.
     ///
     /// # Errors
     /// `blob` cannot be read, or the transfer has ended.
-    pub fn send(&self, mut blob: impl Read, compress: bool) -> io::Result<()> {
-        let mut chunk = Vec::with_capacity(CHUNK_BYTES);
-        loop {
-            chunk.clear();
-            let message = match blob.by_ref().take(CHUNK_BYTES as u64).read_to_end(&mut chunk)? {
-                0 => Control::Eof.into(),
-                _ if compress => deflate(&chunk).into(),
-                _ => data(PLAIN, &chunk).into(),
-            };
-            self.0.blocking_send(Ok(message)).map_err(|_| io::ErrorKind::BrokenPipe)?;
-            if chunk.is_empty() {
-                return Ok(());
+    pub fn send(&self, mut blob: impl Read, compress: bool) -> io::Result<u64> {
+        let send_chunk = |chunk: &[u8]| {
+            self.push(if compress { deflate(chunk) } else { data(PLAIN, chunk) }.into())
+        };
+        let mut reused = 0;
+        if let Some(signature) = &self.signature {
+            reused = signature.encode(Format::Tar, blob, send_chunk)?;
+        } else {
+            let mut chunk = Vec::with_capacity(CHUNK_BYTES);
+            while blob.by_ref().take(CHUNK_BYTES as u64).read_to_end(&mut chunk)? > 0 {
+                send_chunk(&chunk)?;
+                chunk.clear();
             }
         }
+        self.push(Control::Eof.into())?;
+        Ok(reused)
+    }
+
+    fn push(&self, message: Message) -> io::Result<()> {
+        self.queue.blocking_send(Ok(message)).map_err(|_| io::ErrorKind::BrokenPipe.into())
     }
 }
 
@@ -116,8 +139,18 @@ pub async fn serve(
 ) -> Result<(), Error> {
     let send = Arc::new(send);
     let mut request = tunnel.next().await?;
+    let mut signature: Option<Signature> = None;
     loop {
         let wanted: Vec<String> = match request {
+            Some(Message::Data(part)) if part.0.first() == Some(&SIGNATURE) => {
+                let Signature(hashes) = signature.get_or_insert_default();
+                hashes.extend(part.payload());
+                if hashes.len() > SIGNATURE_BYTES_MAX {
+                    return Err(Error::Invalid("the signature is too long".to_owned()));
+                }
+                request = tunnel.next().await?;
+                continue;
+            }
             Some(Message::Data(list)) if list.0.first() == Some(&WANTED) => {
                 String::from_utf8_lossy(list.payload()).split(' ').map(str::to_owned).collect()
             }
@@ -125,11 +158,11 @@ pub async fn serve(
             other => return Err(unexpected(other)),
         };
         let ((sink, queue), send) = (mpsc::channel(QUEUED_MAX), send.clone());
+        let sink = Sink { queue: sink, signature: signature.take() };
         tokio::task::spawn_blocking(move || {
-            let sink = Sink(sink);
             if let Err(failure) = send(&wanted, &sink) {
                 // It fails only if the transfer has ended, and then that reason is reported.
-                let _ = sink.0.blocking_send(Err(failure));
+                let _ = sink.queue.blocking_send(Err(failure));
             }
         });
         // The receiver can fail in the middle of a blob.

@@ -6,6 +6,7 @@
 #![allow(clippy::disallowed_methods, reason = "tunnels are real sockets, and never simulated")]
 
 pub mod blobs;
+pub mod delta;
 mod layer;
 mod message;
 mod read_ahead;

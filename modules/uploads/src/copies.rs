@@ -43,6 +43,10 @@ struct Payload {
     /// The upload's id.
     #[expect(dead_code, reason = "the agent reads it")]
     upload: String,
+    /// The id of an earlier version that the node has.
+    #[serde(default)]
+    #[expect(dead_code, reason = "the agent reads it")]
+    base: Option<String>,
 }
 
 impl Check for Payload {}
@@ -95,6 +99,20 @@ pub(crate) fn choose(cx: &Context, view: &View, row: &UploadRow) -> Result<Optio
     }))
 }
 
+/// The id of the latest other version of some files that a node keeps. An image needs none, because it has layers.
+fn earlier_version(view: &View, row: &UploadRow, node: &NodeId) -> Result<Option<String>> {
+    if !row.architecture.is_empty() {
+        return Ok(None);
+    }
+    let mut family = UPLOADS.by_index(view, BY_FAMILY, &row.family())?;
+    family
+        .retain(|(_, other)| other.value.digest != row.digest && other.value.stored.contains(node));
+    let latest = family
+        .into_iter()
+        .max_by_key(|(_, other)| other.value.sent_rev.unwrap_or(other.stamp.created_rev));
+    Ok(latest.map(|(id, _)| id))
+}
+
 /// Tells a node to get the parts that it lacks, and to confirm that it has all of them.
 pub(crate) fn start_fetch(
     cx: &Context,
@@ -104,7 +122,11 @@ pub(crate) fn start_fetch(
 ) -> Result<()> {
     // This form of key wakes the reconciler when the command has finished.
     let command = format!("{KIND}:{id}:{}", tx.view().revision());
-    let request = CommandRequest::new(&node, STORE_COMMAND, json!({ "upload": id }), &command);
+    let mut payload = json!({ "upload": id });
+    if let Some(base) = earlier_version(tx.view(), row, &node)? {
+        payload["base"] = base.into();
+    }
+    let request = CommandRequest::new(&node, STORE_COMMAND, payload, &command);
     cx.ports.commands.get()?.enqueue(cx, tx, &request.not_after(FETCH_TIMEOUT))?;
     row.fetch = Some(Fetch { node, command });
     Ok(())

@@ -4,10 +4,14 @@ use std::{cmp::Reverse, collections::BTreeMap};
 
 use palisade_contract::{
     Check, Code, Context, Error, Method, MethodContext, Problems, Resource, Result, Verb, Watched,
-    access::TUNNEL, method::Records, node::Node, time::rfc3339, uploads::TransferTarget,
+    access::TUNNEL, method::Records, node::Node, release::cluster_runs_present, time::rfc3339,
+    uploads::TransferTarget,
 };
 use palisade_inventory::NodeQuestions;
-use palisade_node_config::uploads::{Transfer, UploadId, hex_of, image_architecture};
+use palisade_node_config::{
+    Capability,
+    uploads::{Transfer, UploadId, hex_of, image_architecture},
+};
 use palisade_state::{Tx, View};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -75,6 +79,9 @@ struct UploadRecord {
     /// From `uploads.begin`, for a new upload of a tenant that has a quota: the most bytes that the quota allows it.
     #[serde(skip_serializing_if = "Option::is_none")]
     quota_left: Option<u64>,
+    /// While it waits for data: `uploads.send` accepts a `base`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    takes_base: bool,
     /// For an image that a node has built: the digests of the inputs of its latest builds.
     #[serde(skip_serializing_if = "Option::is_none")]
     built_from: Option<Vec<String>>,
@@ -116,6 +123,20 @@ struct OneUpload {
     /// Its tenant.
     #[serde(default)]
     tenant: Option<String>,
+}
+
+/// Input of `uploads.send`.
+#[derive(Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+struct SendUpload {
+    /// `sha256:` and 64 hexadecimal digits.
+    digest: String,
+    /// Its tenant.
+    #[serde(default)]
+    tenant: Option<String>,
+    /// For files: the digest of an earlier version. If the node has that, it asks only for the differences.
+    #[serde(default)]
+    base: Option<String>,
 }
 
 /// Input of `uploads.begin`.
@@ -164,6 +185,15 @@ impl Check for GetPlatforms {}
 impl Check for OneUpload {
     fn check(&self, at: &str, problems: &mut Problems) {
         check_digest(&self.digest, at, problems);
+    }
+}
+
+impl Check for SendUpload {
+    fn check(&self, at: &str, problems: &mut Problems) {
+        check_digest(&self.digest, at, problems);
+        if self.base.as_ref().is_some_and(|base| hex_of(base).is_none()) {
+            problems.add(format!("{at}/base"), "must be sha256: and 64 hexadecimal digits");
+        }
     }
 }
 
@@ -290,6 +320,7 @@ fn record(cx: &Context, view: &View, id: String, row: UploadRow) -> Result<Uploa
             .transpose()?
             .flatten(),
         quota_left: None,
+        takes_base: row.receiver.is_some() && cluster_runs_present(view),
         built_from: Some(row.built_from).filter(|digests| !digests.is_empty()),
         spare: row.is_spare,
         digest: row.digest,
@@ -419,7 +450,7 @@ fn no_receiver(row: &UploadRow) -> Error {
         .hint("check `palisade node ls`, or join a node")
 }
 
-fn send(_: &MethodContext, view: &View, input: OneUpload) -> Result<TransferTarget> {
+fn send(cx: &MethodContext, view: &View, input: SendUpload) -> Result<TransferTarget> {
     let id = id_of(input.tenant.as_ref(), &input.digest)?;
     let row = UPLOADS.get(view, &id.to_string())?.ok_or_else(|| not_found(&id))?;
     let node = row.value.receiver.ok_or_else(|| {
@@ -427,9 +458,17 @@ fn send(_: &MethodContext, view: &View, input: OneUpload) -> Result<TransferTarg
             "call uploads.begin, and send data only if its state is incomplete or unavailable",
         )
     })?;
-    let transfer = match node_limit(view, id.tenant())? {
-        Some(bytes) => Transfer::ReceiveWithin(id, bytes),
-        None => Transfer::Receive(id),
+
+    // The caller names the base, because it learns the hashes of its files. Only one who knows its digest may.
+    let receiver = cx.context.ports.nodes.get()?.find(view, node.as_str())?;
+    let takes_base = receiver.is_some_and(|node| node.supports(Capability::PresentRelease));
+    let base = input.base.filter(|_| takes_base).and_then(|base| UploadId::new(id.tenant(), &base));
+    let transfer = match (base, node_limit(view, id.tenant())?) {
+        (Some(base), limit) => {
+            Transfer::ReceiveChanges { upload: id, base, bytes_max: limit.unwrap_or(u64::MAX) }
+        }
+        (None, Some(bytes)) => Transfer::ReceiveWithin(id, bytes),
+        (None, None) => Transfer::Receive(id),
     };
     Ok(TransferTarget::new(node, transfer.to_string()))
 }

@@ -6,24 +6,29 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    fs, io,
+    io,
     path::{Path, PathBuf},
 };
 
 use palisade_mirror::{
-    listing::{Listing, list},
+    Link,
+    listing::Listing,
     merge::{Merge, Sent},
 };
 use palisade_node_config::uploads::UploadId;
 use palisade_proto::agent::{InstanceSpec, NodeSpec};
 use serde::{Deserialize, Serialize};
 
-use super::{Content, SEEDED, Volumes};
+use super::{
+    Content, SEEDED, Volumes,
+    incoming::{self, plan_merge},
+    seeds::fetch,
+};
 use crate::{
     driver::{Problem, prepare::io_problem, read_json, write_json},
     port::Rt,
-    system::{blocking, durable, if_found},
-    uploads::{FETCHING, Uploads, unpack},
+    system::{blocking, durable},
+    uploads::{FETCHING, Listed, Uploads},
 };
 
 /// Beside a volume's `data`: a [`Following`].
@@ -59,33 +64,31 @@ impl Following {
 }
 
 /// Records the files that fill a new volume. If they cannot be listed here, `palisade up` cannot list them either.
-pub(super) fn record(dir: &Path, files: &Path) -> io::Result<()> {
-    let mut sent = Sent::default();
-    match list(files) {
-        Err(error) if error.kind() == io::ErrorKind::InvalidData => return Ok(()),
-        listed => sent.files = listed?,
+pub(super) fn record(dir: &Path, files: io::Result<Listing>) -> io::Result<()> {
+    match files {
+        Err(error) if error.kind() == io::ErrorKind::InvalidData => {
+            tracing::warn!(dir = %dir.display(), %error, "cannot list the files of a seed");
+            Ok(())
+        }
+        files => write_json(&dir.join(SENT), &Sent { files: files?, ..Sent::default() }),
     }
-    write_json(&dir.join(SENT), &sent)
 }
 
 fn failed(error: &io::Error) -> Problem {
     io_problem("cannot update a volume from its directory", error)
 }
 
-/// Runs `work` on the volume's directory and the files of an upload that is on the node.
-async fn with_files(
-    uploads: &Uploads,
-    (dir, upload): (PathBuf, UploadId),
-    work: impl FnOnce(&Path, &Path) -> io::Result<()> + Send + 'static,
-) -> Result<(), Problem> {
+/// As [`record`], for a volume that was filled from an upload which is on the node.
+async fn record_upload(uploads: &Uploads, dir: PathBuf, upload: UploadId) -> Result<(), Problem> {
     let store = uploads.store().clone();
-    let all = move || {
-        let files = dir.join("incoming");
-        let clear = || if_found(fs::remove_dir_all(&files)).map(drop);
-        clear()?;
-        unpack(&store, &upload, &files, |_| Ok(())).and_then(|()| work(&dir, &files)).and(clear())
-    };
-    blocking(all).await.flatten().map_err(|error| failed(&error))
+    let work = move || record(&dir, Listed::read(&store, &upload).map(|listed| listed.files));
+    blocking(work).await.flatten().map_err(|error| failed(&error))
+}
+
+/// Whether the start of a new version with this seed would change the volume.
+pub(super) fn would_merge(dir: &Path, upload: &UploadId) -> Result<bool, Problem> {
+    let seed = upload.digest();
+    Ok(following(dir)?.is_some_and(|now| now.seed != seed && now.overridden != seed))
 }
 
 /// Merges a start's seed into its volume, if that follows a directory. The caller has locked the volume.
@@ -102,9 +105,7 @@ pub(super) async fn follow(
         true => after.started.insert(spec.name.clone(), start.clone()) == Some(start),
         false => before.previous == seed,
     };
-    let (fetcher, id) = (uploads.clone(), upload.clone());
-    let fetch = async move { fetcher.fetch(&id).await.map(drop) };
-    let fetched = uploads.wait_for(&upload, "the changed files of a volume", fetch);
+    let fetched = fetch(uploads, &upload, "the changed files of a volume");
     if before.seed != seed {
         if is_outdated || before.overridden == seed {
             return Ok(());
@@ -113,14 +114,11 @@ pub(super) async fn follow(
         after.overridden.clear();
         let after =
             Following { seed, previous: before.seed, is_of_task: !is_service(spec), ..after };
-        return with_files(uploads, (dir, upload.clone()), move |dir, files| {
-            merge(dir, files, &after)
-        })
-        .await;
+        return merge(uploads, dir, upload.clone(), after).await;
     }
     if !dir.join(SENT).exists() {
         match fetched.await {
-            Ok(()) => with_files(uploads, (dir.clone(), upload.clone()), record).await?,
+            Ok(()) => record_upload(uploads, dir.clone(), upload.clone()).await?,
             Err(problem) if problem.code == FETCHING => return Err(problem),
             // The volume has these files, so the service can start.
             Err(problem) => {
@@ -199,24 +197,25 @@ impl Content {
     }
 }
 
-fn merge(dir: &Path, files: &Path, after: &Following) -> io::Result<()> {
-    let (sent, new) = (read_json(&dir.join(SENT))?.unwrap_or_default(), list(files)?);
-    let mut merge = Merge::plan(&dir.join("data"), &sent, &new)?;
-    if palisade_state::planted::named("merge-overwrites") {
-        merge.puts.clone_from(&new);
-    }
-    if let Some(file) = merge.conflicts.first() {
-        tracing::warn!(dir = %dir.display(), file, "keeping files that a service has changed");
-    }
-    write_json(&dir.join(FOLLOWING), &Following::default())?;
-    write_json(&dir.join(SENT), &merge.under_way(&sent))?;
-    merge.apply(files, &dir.join("data"))?;
-    write_json(&dir.join(SENT), &merge.outcome(&sent, new))?;
-    // A backup has this and `SENT`, but not `FOLLOWING`: a restored volume stays as it is until the next comparison.
-    if dir.join(SEEDED).try_exists()? {
-        durable::write(&dir.join(SEEDED), after.seed.as_bytes(), 0o600)?;
-    }
-    write_json(&dir.join(FOLLOWING), after)
+/// Merges an upload that is on the node. An update has prepared that while the service still ran.
+async fn merge(
+    uploads: &Uploads,
+    dir: PathBuf,
+    upload: UploadId,
+    after: Following,
+) -> Result<(), Problem> {
+    let store = uploads.store().clone();
+    let work = move || {
+        let plan = incoming::prepare(&store, &upload, &dir)?;
+        write_json(&dir.join(FOLLOWING), &Following::default())?;
+        incoming::apply(&dir, &plan)?;
+        // A backup has this and `SENT`, but not `FOLLOWING`: a restored volume stays as it is until the next comparison.
+        if dir.join(SEEDED).try_exists()? {
+            durable::write(&dir.join(SEEDED), after.seed.as_bytes(), 0o600)?;
+        }
+        write_json(&dir.join(FOLLOWING), &after)
+    };
+    blocking(work).await.flatten().map_err(|error| failed(&error))
 }
 
 impl Volumes {
@@ -237,7 +236,7 @@ impl Volumes {
         let Some(before) = following(&dir)?.filter(is_due) else { return Ok(()) };
         uploads.fetch(&upload).await?;
         let after = Following { seed, started: before.started, ..Following::default() };
-        with_files(uploads, (dir, upload), move |dir, files| merge(dir, files, &after)).await
+        merge(uploads, dir, upload, after).await
     }
 
     /// Makes a volume follow its directory. `deployed` is the seed in its specs, for a volume that has no note of its own.
@@ -262,7 +261,7 @@ impl Volumes {
         let upload = UploadId::of_wire_seed(&UploadId::wire_seed(&seed, tenant));
         if let Some(upload) = upload.filter(|_| !dir.join(SENT).exists()) {
             match uploads.fetch(&upload).await {
-                Ok(_) => with_files(uploads, (dir.clone(), upload), record).await?,
+                Ok(_) => record_upload(uploads, dir.clone(), upload).await?,
                 Err(problem) => {
                     tracing::warn!(volume = id, %problem, "its seed is gone, so all its files count as written");
                 }
@@ -284,9 +283,19 @@ fn set_baseline(dir: &Path, files: &Listing) -> io::Result<Merge> {
     Ok(merge)
 }
 
-/// What a merge of a directory would do, and the volume's seed if that has exactly these files. This blocks.
-pub(crate) fn compare(dir: &Path, new: &Listing) -> io::Result<(Option<String>, Merge)> {
+/// Responds to `apps.compare`. A client sends its listing, or null and then the changes of it. This blocks.
+pub(crate) fn serve_comparison(dir: &Path, mut link: Link) -> io::Result<()> {
+    let whole: Option<Listing> = link.receive_json()?;
     let sent: Sent = read_json(&dir.join(SENT))?.unwrap_or_default();
+    let new = match whole {
+        Some(listing) => listing,
+        None => link.receive_changes(&sent.files)?,
+    };
+    link.send_json(&compare(dir, &sent, &new)?)
+}
+
+/// What a merge of a directory would do, and the volume's seed if that has exactly these files.
+fn compare(dir: &Path, sent: &Sent, new: &Listing) -> io::Result<(Option<String>, Merge)> {
     let Following { seed, .. } = read_json(&dir.join(FOLLOWING))?.unwrap_or_default();
     if sent.files == *new && !seed.is_empty() && !sent.is_ahead {
         return Ok((Some(seed), Merge::default()));
@@ -294,7 +303,7 @@ pub(crate) fn compare(dir: &Path, new: &Listing) -> io::Result<(Option<String>, 
     if dir.join(AWAITS_BASELINE).try_exists()? {
         return set_baseline(dir, new).map(|merge| (None, merge));
     }
-    let mut merge = Merge::plan(&dir.join("data"), &sent, new)?;
+    let mut merge = plan_merge(dir, sent, new)?;
     merge.is_baseline = sent.files == *new && sent.others.is_empty() && !sent.is_ahead;
     // The user has been told of the others.
     merge.kept.retain(|path| sent.files.contains_key(path));

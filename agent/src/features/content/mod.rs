@@ -5,6 +5,7 @@ mod builds;
 use std::sync::Arc;
 
 use futures::future::BoxFuture;
+use palisade_node_config::wire::PULL_ONLY;
 use palisade_proto::agent::NodeSpec;
 use serde_json::{Value, json};
 
@@ -28,6 +29,7 @@ pub(super) fn open(agent: &mut Agent) -> Hooks {
     agent.executors.add(agent.content.volume_deleter());
     let watching = agent.content.clone().watch_drafts(agent.rt.clone());
     agent.tasks.push(Box::pin(watching));
+    agent.rt.spawn("delete staged files", Box::pin(agent.content.clone().sweep_staged()));
     Some(Arc::new(Mounts { rt: agent.rt.clone(), content: agent.content.clone() }))
 }
 
@@ -49,6 +51,9 @@ impl Feature for Mounts {
             return launch.proceed();
         }
         Box::pin(async move {
+            if launch.start.spec.driver == PULL_ONLY {
+                self.content.stage_seeds(&mut launch.start.spec).await?;
+            }
             let (start, _locks) =
                 self.content.clone().prepare(launch.start, launch.driver.name()).await?;
             launch.start = start;

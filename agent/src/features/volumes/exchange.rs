@@ -8,9 +8,9 @@ use std::{
 };
 
 use palisade_mirror::{
-    Link,
+    Except, Link,
     exchange::{
-        Hashes, Links, Received, Record, Request, Survey, hash_of_file, receive_files, send_files,
+        Columns, Links, Received, Record, Request, Survey, hash_of_file, receive_files, send_files,
     },
     merge::Sent,
     over,
@@ -20,17 +20,19 @@ use rustix::fs::{AtFlags, CWD, StatxFlags, makedev, statx};
 use tokio::runtime::Handle;
 
 use super::{VolumeWork, pools};
-use crate::driver::{
-    Problem,
-    content::{
-        copies::Copies,
-        directory::{SENT, last_seed, supersede},
+use crate::{
+    driver::{
+        Problem,
+        content::{
+            INTACT,
+            copies::Copies,
+            directory::{SENT, last_seed, supersede},
+            incoming::{INDEX, with_index},
+        },
+        id_is_sound, read_json, write_json,
     },
-    id_is_sound, read_json, write_json,
+    system::durable,
 };
-
-/// Beside a volume's `data`: a cache, which nothing else needs.
-const HASHES: &str = "hashes.json";
 
 /// A volume that a replica has opened to a client.
 pub(super) struct Granted {
@@ -114,8 +116,13 @@ impl Granted {
                 link.send_message(&(sent.is_ahead || !sent.checkouts.is_empty()))
             }
             Request::Survey { paths, unless, .. } => {
-                let survey = data.try_exists()?.then(|| self.survey(dir, paths)).transpose()?;
-                link.send_message(&survey.filter(|survey| unless != Some(survey.version())))
+                link.send_message(&self.survey_unless(dir, paths, unless.as_deref())?)
+            }
+            Request::SurveyChanges { unless, .. } => {
+                let paths =
+                    link.receive_changes(&Vec::from_iter(read_sent(dir)?.files.into_keys()))?;
+                let survey = self.survey_unless(dir, paths, unless.as_deref())?;
+                link.send_changes(&survey.map(Columns::from))
             }
             Request::Get(paths) => send_files(link, &data, &paths),
             Request::Record(record) => {
@@ -144,6 +151,17 @@ impl Granted {
         }
     }
 
+    /// `None` if the volume has no data, or still has this version.
+    fn survey_unless(
+        &self,
+        dir: &Path,
+        paths: Vec<String>,
+        version: Option<&str>,
+    ) -> io::Result<Option<Survey>> {
+        let survey = dir.join("data").try_exists()?.then(|| self.survey(dir, paths)).transpose()?;
+        Ok(survey.filter(|survey| version.is_none_or(|version| version != survey.version())))
+    }
+
     fn survey(&self, dir: &Path, paths: Vec<String>) -> io::Result<Survey> {
         let VolumeWork { volumes, uploads, .. } = &self.work;
         if last_seed(dir)?.is_none() || !dir.join(SENT).try_exists()? {
@@ -164,15 +182,9 @@ impl Granted {
                 || sent.is_exchanged(path)
         };
         let open = if survey.is_in_use { open_files() } else { BTreeSet::new() };
-        // A cache that cannot be read is written again.
-        let cached: Hashes = read_json(&dir.join(HASHES)).ok().flatten().unwrap_or_default();
-        let mut hashes = cached.clone();
-        survey.entries = hashes.scan(&dir.join("data"), is_wanted, &|_| false, &open)?;
-        if hashes != cached
-            && let Err(error) = write_json(&dir.join(HASHES), &hashes)
-        {
-            tracing::warn!(volume = self.id, %error, "cannot keep the hashes of its files");
-        }
+        survey.entries = with_index(&dir.join(INDEX), |index| {
+            index.scan(&dir.join("data"), is_wanted, Except::NOTHING, &open)
+        })?;
         Ok(survey)
     }
 }
@@ -204,19 +216,23 @@ fn respond_for_copies(
 ) -> io::Result<()> {
     let directory = |mount: &str| copies.get(mount).filter(|copy| copy.path.is_dir());
     let file = |mount: &str| copies.get(mount).filter(|copy| copy.path.is_file());
+    let survey = |mount: &str| -> io::Result<Option<Survey>> {
+        let Some(copy) = directory(mount) else { return Ok(None) };
+        let entries = with_index(&copy.path.with_extension("index"), |index| {
+            index.scan(&copy.path, |_| true, Except::NOTHING, &BTreeSet::new())
+        })?;
+        Ok(Some(Survey { entries, ..Survey::default() }))
+    };
     match request {
-        Request::Survey { mount, .. } => {
-            let Some(copy) = directory(&mount) else { return link.send_message(&()) };
-            let survey = Survey {
-                entries: Hashes::default().scan(
-                    &copy.path,
-                    |_| true,
-                    &|_| false,
-                    &BTreeSet::new(),
-                )?,
-                ..Default::default()
-            };
-            link.send_message(&survey)
+        Request::IsIntact { mount } => {
+            let marker = directory(&mount).map(|copy| copy.path.with_extension(INTACT));
+            link.send_message(&marker.is_some_and(|marker| marker.exists()))
+        }
+        Request::Survey { mount, .. } => link.send_message(&survey(&mount)?),
+        Request::SurveyChanges { mount, .. } => {
+            // All files of a copy are hashed.
+            let _paths: Vec<String> = link.receive_changes(&())?;
+            link.send_changes(&survey(&mount)?.map(Columns::from))
         }
         Request::Hash { mount } => {
             let hash = file(&mount).map(|copy| hash_of_file(&copy.path)).transpose()?;
@@ -224,6 +240,7 @@ fn respond_for_copies(
         }
         Request::Put { mount, expected, .. } if may_write => {
             let copy = directory(&mount).ok_or_else(not_granted)?;
+            durable::remove(&copy.path.with_extension(INTACT))?;
             let received = receive_files(link, &copy.path, &expected, Links::All)?;
             rustix::fs::syncfs(fs::File::open(&copy.path)?)?;
             link.send_message(&received)

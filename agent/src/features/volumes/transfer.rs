@@ -8,7 +8,7 @@ use std::{
     time::Duration,
 };
 
-use palisade_mirror::{Link, Meter, Source, Summary, Target, over, receive, send};
+use palisade_mirror::{Meter, Source, Summary, Target, over, receive, send};
 use palisade_node_config::volumes::{Order, Pool, Report, Transfer};
 use palisade_tunnel::{Control, Failure, Tunnel};
 use serde::{Deserialize, Serialize};
@@ -18,7 +18,7 @@ use crate::driver::{
     Problem,
     content::{
         IMPORTED, OWNER, SEEDED,
-        directory::{FOLLOWING, Following, compare},
+        directory::{FOLLOWING, Following, serve_comparison},
     },
     prepare::io_problem,
     read_json, write_json,
@@ -180,11 +180,7 @@ impl VolumeWork {
             Transfer::Compare { volume, tenant, seed } => {
                 let begin = self.volumes.begin_following(&self.uploads, &volume, (&tenant, &seed));
                 let dir = tunnel.sender.wait(begin).await??;
-                let work = move |mut link: Link| {
-                    let outcome = compare(&dir, &link.receive_json()?)?;
-                    link.send_json(&outcome)
-                };
-                over(tunnel, work).await?;
+                over(tunnel, move |link| serve_comparison(&dir, link)).await?;
             }
             Transfer::Exchange { volume: id, tenant, seed, may_write } => {
                 Granted { work: self.clone(), id, tenant, seed, may_write }.serve(tunnel).await?;

@@ -20,11 +20,11 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 pub use self::{
     files::{Links, Received, Refusal, receive_files, send_files},
-    survey::{Entry, Hashes, Survey, hash_of_file},
+    survey::{Columns, Entry, Survey, hash_of_file},
 };
 use crate::{Link, merge::Sent, wire::invalid};
 
-const MESSAGE_BYTES_MAX: u64 = 128 << 20;
+pub(crate) const MESSAGE_BYTES_MAX: u64 = 128 << 20;
 /// How many checkouts a copy remembers.
 const CHECKOUTS_MAX: usize = 8;
 
@@ -38,9 +38,14 @@ pub type Contents = BTreeMap<String, Option<String>>;
 pub enum Request {
     /// Returns whether any file of the volume was exchanged outside a deploy.
     IsTouched,
+    /// Returns whether a copy of a directory is known to be as it was deployed. An agent of 0.7.0 refuses this.
+    IsIntact { mount: String },
     /// Returns a [`Survey`] with the hashes of what was sent and of `paths`. It returns null if there is no such
     /// directory, or if its version is still `unless`.
     Survey { mount: String, paths: Vec<String>, unless: Option<String> },
+    /// The same in few bytes: `paths` follows with [`Link::send_changes`], and [`Columns`] come back in that way. An agent
+    /// of 0.7.0 refuses this.
+    SurveyChanges { mount: String, unless: Option<String> },
     /// These files follow, which take `bytes`. Returns a [`Received`].
     Put { mount: String, expected: Contents, bytes: u64, record: Record },
     /// Returns these files of the volume.
@@ -111,8 +116,11 @@ impl Link {
     /// # Errors
     /// The link is broken.
     pub fn send_message(&mut self, value: &impl Serialize) -> io::Result<()> {
-        let json = serde_json::to_vec(value)?;
-        self.output.write_all(&[&(json.len() as u64).to_le_bytes()[..], &json].concat())
+        self.send_frame(&serde_json::to_vec(value)?)
+    }
+
+    pub(crate) fn send_frame(&mut self, bytes: &[u8]) -> io::Result<()> {
+        self.output.write_all(&[&(bytes.len() as u64).to_le_bytes()[..], bytes].concat())
     }
 
     /// Receives such a message.
@@ -120,14 +128,19 @@ impl Link {
     /// # Errors
     /// The link is broken, or the message is invalid or too long.
     pub fn receive_message<T: DeserializeOwned>(&mut self) -> io::Result<T> {
-        let (mut length, mut json) = ([0; 8], Vec::new());
+        Ok(serde_json::from_slice(&self.receive_frame()?)?)
+    }
+
+    pub(crate) fn receive_frame(&mut self) -> io::Result<Vec<u8>> {
+        let mut length = [0; 8];
         self.input.read_exact(&mut length)?;
         let length = u64::from_le_bytes(length);
         if length > MESSAGE_BYTES_MAX {
-            return Err(invalid(format!("the list of files exceeds {MESSAGE_BYTES_MAX} bytes")));
+            return Err(too_long());
         }
-        self.receive_bytes(&mut json, length)?;
-        Ok(serde_json::from_slice(&json)?)
+        let mut bytes = Vec::new();
+        self.receive_bytes(&mut bytes, length)?;
+        Ok(bytes)
     }
 
     /// Sends exactly so many bytes.
@@ -145,6 +158,10 @@ impl Link {
     pub fn receive_bytes(&mut self, to: impl Write, bytes: u64) -> io::Result<()> {
         copy_exactly(&mut self.input, to, bytes)
     }
+}
+
+pub(crate) fn too_long() -> io::Error {
+    invalid(format!("the list of files exceeds {MESSAGE_BYTES_MAX} bytes"))
 }
 
 fn copy_exactly(from: impl Read, mut to: impl Write, bytes: u64) -> io::Result<()> {

@@ -5,22 +5,19 @@ use std::{
     fs,
     io::{self, Read},
     path::Path,
-    time::{SystemTime, UNIX_EPOCH},
 };
 
 use rustix::fs::FileType;
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    listing::{DIRECTORY, ENTRIES_MAX, EXECUTABLE, describe, fingerprint, visit_except},
+    index::Index,
+    listing::{DIRECTORY, EXECUTABLE, Listing, admit, describe, fingerprint, visit_except},
     merge::Sent,
     system::Status,
-    walk::{Found, walk},
-    wire::invalid,
+    walk::{Except, Found, walk},
 };
 
-/// A file that has changed this recently could change again without getting another time.
-const SETTLED_SECONDS: u64 = 2;
 const SQLITE_HEADER: &[u8; 16] = b"SQLite format 3\0";
 
 /// A file, link or directory.
@@ -72,9 +69,39 @@ impl Survey {
     }
 }
 
-/// The hashes of a tree's files, by their stamps and change times.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Hashes(BTreeMap<String, String>);
+/// A survey as it travels. The contents stand apart from the rest, so that they look like the client's own listing, and
+/// only their differences need be sent.
+#[derive(Serialize, Deserialize)]
+pub struct Columns {
+    /// It is empty for a file whose hash was not asked for.
+    contents: Listing,
+    /// The stamp, the size, `is_open` and `is_database` of each.
+    details: Vec<(String, u64, bool, bool)>,
+    /// It has no entries.
+    rest: Survey,
+}
+
+impl From<Survey> for Columns {
+    fn from(mut rest: Survey) -> Self {
+        let split = |(path, entry): (String, Entry)| {
+            let Entry { stamp, content, bytes, is_open, is_database } = entry;
+            ((path, content.unwrap_or_default()), (stamp, bytes, is_open, is_database))
+        };
+        let (contents, details) = std::mem::take(&mut rest.entries).into_iter().map(split).unzip();
+        Self { contents, details, rest }
+    }
+}
+
+impl From<Columns> for Survey {
+    fn from(Columns { contents, details, rest }: Columns) -> Self {
+        let entries = contents.into_iter().zip(details).map(|((path, content), details)| {
+            let (stamp, bytes, is_open, is_database) = details;
+            let content = Some(content).filter(|content| !content.is_empty());
+            (path, Entry { stamp, content, bytes, is_open, is_database })
+        });
+        Self { entries: entries.collect(), ..rest }
+    }
+}
 
 pub(super) fn stamp(status: &Status) -> String {
     let Status { identity: (_, inode), size, modified: (seconds, nanos), .. } = status;
@@ -91,9 +118,8 @@ fn is_database(found: &Found<'_>) -> io::Result<bool> {
     Ok(header == SQLITE_HEADER)
 }
 
-impl Hashes {
+impl Index {
     /// Lists a tree, with the content of the paths that are wanted. `open` has the devices and inodes of open files.
-    /// `may_skip` is as for [`crate::listing::list_except`].
     ///
     /// # Errors
     /// It cannot be read, has a name that is not UTF-8, or has too many entries.
@@ -101,16 +127,12 @@ impl Hashes {
         &mut self,
         root: &Path,
         is_wanted: impl Fn(&str) -> bool,
-        may_skip: &dyn Fn(&Path) -> bool,
+        except: Except<'_>,
         open: &BTreeSet<(u64, u64)>,
     ) -> io::Result<BTreeMap<String, Entry>> {
-        let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
-        let (known, mut entries) = (std::mem::take(&mut self.0), BTreeMap::new());
-        visit_except(root, may_skip, |found| {
-            let path = found.path.to_str().ok_or_else(|| invalid("its name is not UTF-8"))?;
-            if entries.len() >= ENTRIES_MAX {
-                return Err(invalid(format!("there are more than {ENTRIES_MAX} files")));
-            }
+        let mut entries = BTreeMap::new();
+        visit_except(root, except, |found| {
+            let path = admit(found.path, entries.len())?;
             let (status, mut entry) = (&found.status, Entry::default());
             match status.kind {
                 FileType::Directory => entry.content = describe(found)?,
@@ -120,15 +142,11 @@ impl Hashes {
                 FileType::RegularFile => {
                     (entry.stamp, entry.bytes) = (stamp(status), status.size);
                     entry.is_open = open.contains(&status.identity);
-                    let key = format!("{} {:x?}", entry.stamp, status.changed);
-                    entry.content = known.get(&key).cloned();
-                    if !is_wanted(path) {
+                    if is_wanted(path) {
+                        entry.content = self.describe(found)?;
+                    } else {
+                        entry.content = self.get(status);
                         entry.is_database = is_database(found)?;
-                    } else if entry.content.is_none() {
-                        entry.content = describe(found)?;
-                    }
-                    if status.changed.0.unsigned_abs() + SETTLED_SECONDS < now {
-                        self.0.extend(entry.content.clone().map(|content| (key, content)));
                     }
                 }
                 _ => return Ok(()),

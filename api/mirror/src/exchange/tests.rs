@@ -75,3 +75,34 @@ fn a_merge_deletes_what_is_deletable_and_never_a_fetched_file() {
     let merge = Merge::plan(copy.path(), &sent, &listed("new=1")).unwrap();
     assert_eq!((merge.deletions, merge.kept), (vec!["old".into()], vec!["table".into()]));
 }
+
+#[test]
+fn a_survey_arrives_whole_at_the_cost_of_what_the_client_lacks() {
+    use std::os::unix::net::UnixStream;
+
+    let entry = |number: usize| {
+        let content = Some(crate::listing::describe_link(&number.to_le_bytes()));
+        (format!("src/{number}"), Entry { content, bytes: 7, ..Entry::default() })
+    };
+    let local = Survey { entries: (0..5000).map(entry).collect(), ..Survey::default() };
+    let mut remote = Survey { seed: "seed".to_owned(), ..local.clone() };
+    let written = Entry { stamp: "1".to_owned(), is_open: true, ..Entry::default() };
+    remote.entries.insert("src/2500.db".to_owned(), written);
+    let expected = remote.entries.clone();
+
+    // The node's output goes to a file, whose size is what travels.
+    let (client, node) = UnixStream::pair().unwrap();
+    let base = serde_json::to_vec(&Columns::from(local.clone())).unwrap();
+    let format = palisade_tunnel::delta::Format::List;
+    let (_, hashes) = palisade_tunnel::delta::Base::read(format, &base[..]).unwrap();
+    Link { input: Box::new(io::empty()), output: Box::new(client) }.send_frame(&hashes.0).unwrap();
+    let mut wire = tempfile::tempfile().unwrap();
+    let mut link = Link { input: Box::new(node), output: Box::new(wire.try_clone().unwrap()) };
+    link.send_changes(&Columns::from(remote)).unwrap();
+    assert!(wire.stream_position().unwrap() < base.len() as u64 / 50);
+
+    wire.rewind().unwrap();
+    let mut link = Link { input: Box::new(wire), output: Box::new(io::sink()) };
+    let arrived = Survey::from(link.receive_changes::<Columns>(&Columns::from(local)).unwrap());
+    assert!(arrived.entries == expected && arrived.seed == "seed");
+}

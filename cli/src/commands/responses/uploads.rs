@@ -9,7 +9,9 @@ use super::{DeployRecord, Volume, document::Source};
 #[serde(rename_all = "camelCase", default)]
 pub(in crate::commands) struct UploadRecord {
     pub digest: String,
+    pub name: String,
     pub tenant: String,
+    pub created_at: String,
     pub state: UploadState,
     pub bytes: u64,
     /// The connected nodes that have it.
@@ -23,6 +25,8 @@ pub(in crate::commands) struct UploadRecord {
     /// How much space the node has for it.
     pub bytes_max: Option<u64>,
     pub quota_left: Option<u64>,
+    /// The replicas know of bases.
+    pub takes_base: bool,
 }
 
 #[derive(Clone, Copy, Default, PartialEq, Eq, Deserialize)]

@@ -1,6 +1,6 @@
 //! The directories that services can write to. Each is a volume, which gets the directory's files and later its changes.
 
-use std::{collections::BTreeMap, path::Path};
+use std::{collections::BTreeMap, path::Path, sync::Arc};
 
 use palisade_client::{BASE, Call, Client, segment};
 use palisade_compose::App;
@@ -16,7 +16,8 @@ use serde_json::{Value, json};
 
 use super::{
     exchange::{Compared, Mention, Prepared, Remote, is_undeployed},
-    ignored::{Ignored, PLACEHOLDERS, is_ignored, is_only_data, list},
+    ignored::{Ignored, PLACEHOLDERS, is_ignored, is_only_data},
+    index::{fingerprint_of, list},
     name_of,
     pack::{Archive, pack, pack_update},
     prepare::{Mode, each_object},
@@ -91,6 +92,14 @@ struct Contents {
 impl Contents {
     fn fingerprint(&self) -> Option<&str> {
         self.files.as_ref()?.split('@').next()
+    }
+
+    /// Whether the volume has been given the directory as it is now. This asks no node, and usually reads no file.
+    fn is_current(&self, app: &ReceivingApp, Directory { volume, path }: Directory<'_>) -> bool {
+        let is_same = |before: &str| fingerprint_of(Path::new(path)).is_ok_and(|now| now == before);
+        !has_failed(app)
+            && !self.is_of_other_than(&volume_id(app, volume))
+            && self.fingerprint().is_some_and(is_same)
     }
 
     /// Whether another volume has taken the name, as after a restore. It may have the files of an earlier deploy.
@@ -286,11 +295,11 @@ impl Directories<'_> {
             } else {
                 say(format!("note: {path} {} copied into the volume {name}", self.verb()));
                 // `pack` reports a file that cannot be read, and the next `up` a directory that cannot be compared.
-                contents.files = list(Path::new(path)).ok().as_ref().map(fingerprint);
+                contents.files = fingerprint_of(Path::new(path)).ok();
                 Some(pack(Path::new(path), true)?)
             };
-            if let Some(archive) = archive {
-                contents.seed = Some(archive.digest.clone());
+            if let Some(mut archive) = archive {
+                archive.base = contents.seed.replace(archive.digest.clone());
                 uploads.push((name_of(&name), Content::Files(archive)));
             }
         }
@@ -316,6 +325,9 @@ impl Directories<'_> {
             .volume(directory.volume, contents.seed.as_deref());
         if self.mode == Mode::Send {
             remote.follow_restore(root, directory.path).await?;
+        }
+        if contents.is_current(app, directory) && !matches!(remote.is_touched().await, Ok(true)) {
+            return Ok(None);
         }
 
         let listing = match list(root) {
@@ -450,12 +462,29 @@ impl Directories<'_> {
             .query("volume", volume)
             .query_some("seed", seed)
             .query_some("tenant", self.tenant);
-        let mut tunnel =
-            Tunnel::new(self.client.websocket(call, PROTOCOL).await?, Role::Client).await;
-        let ask = move |mut link: Link| link.send_json(&listing).and_then(|()| link.receive_json());
-        let outcome = over(&mut tunnel, ask).await;
-        tunnel.close(None).await;
-        Ok(outcome?)
+        let listing = Arc::new(listing);
+        let ask = async |sends_changes: bool| -> Outcome<(Option<String>, Merge)> {
+            let socket = Box::pin(self.client.websocket(call.clone(), PROTOCOL)).await?;
+            let mut tunnel = Tunnel::new(socket, Role::Client).await;
+            let listing = listing.clone();
+            let work = move |mut link: Link| {
+                if sends_changes {
+                    link.send_json(&())?;
+                    link.send_changes(&*listing)?;
+                } else {
+                    link.send_json(&*listing)?;
+                }
+                link.receive_json()
+            };
+            let outcome = Box::pin(over(&mut tunnel, work)).await;
+            tunnel.close(None).await;
+            Ok(outcome?)
+        };
+        match ask(true).await {
+            // An agent of 0.7.0 takes only the whole listing.
+            Err(_) => ask(false).await,
+            answered => answered,
+        }
     }
 
     /// Corrects the node's plan by what only this machine knows, and refuses what remains in conflict.

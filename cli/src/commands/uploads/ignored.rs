@@ -8,10 +8,7 @@ use std::{
     process::Command,
 };
 
-use palisade_mirror::{
-    listing::{Listing, list_except},
-    merge::Merge,
-};
+use palisade_mirror::{listing::Listing, merge::Merge};
 
 /// A checkout has these in place of a directory's data.
 pub(super) const PLACEHOLDERS: [&str; 3] = [".gitkeep", ".gitignore", ".keep"];
@@ -41,11 +38,6 @@ fn is_left_out(directory: &Path) -> bool {
     let Some((parent, name)) = directory.parent().zip(directory.file_name()) else { return false };
     let probe = format!("{}/{PROBE}", name.to_string_lossy());
     ask_git(parent, &[probe].into()).is_ok_and(|found| !found.is_empty())
-}
-
-/// Lists a mounted directory, without its unreadable data.
-pub(super) fn list(root: &Path) -> io::Result<Listing> {
-    list_except(root, &|path| is_unreadable_data(&root.join(path)))
 }
 
 /// Those of the paths that Git ignores. There are none outside a repository.
@@ -119,7 +111,7 @@ impl Ignored {
 
 #[cfg(test)]
 mod tests {
-    use palisade_mirror::merge::Sent;
+    use palisade_mirror::{listing::list, merge::Sent};
 
     use super::*;
 
@@ -141,7 +133,7 @@ mod tests {
 
         Command::new("git").arg("init").arg(project.path()).output().unwrap();
         assert_eq!(left_out(), [true, false]);
-        assert!(list(project.path()).unwrap().contains_key("database/file"), "it can be read");
+        assert!(!is_unreadable_data(&project.path().join("database")), "it can be read");
     }
 
     #[test]

@@ -7,6 +7,7 @@ pub(super) mod engine;
 pub(super) mod exchange;
 mod ignored;
 mod images;
+mod index;
 mod inputs;
 pub(super) mod keys;
 pub(super) mod pack;
@@ -114,9 +115,10 @@ impl Upload {
                 print(session, "image", &reference)
             }
             Verb::Files { path, no_times, tenant } => {
-                let archive = pack(&path, !no_times)?;
+                let mut archive = pack(&path, !no_times)?;
                 let digest = archive.digest.clone();
                 let name = name_of(&last_part(&path));
+                archive.base = latest_version(&client, tenant.as_deref(), &name).await;
                 send(&client, tenant.as_deref(), &name, Content::Files(archive)).await?;
                 print(session, "seed", &digest)
             }
@@ -143,6 +145,14 @@ impl Upload {
             }
         }
     }
+}
+
+/// The digest of the newest upload of this name. It only saves bytes, so a caller who may not list uploads has none.
+async fn latest_version(client: &Client, tenant: Option<&str>, name: &str) -> Option<String> {
+    let call = Call::get(format!("{BASE}/uploads")).query_some("tenant", tenant);
+    let all: Vec<UploadRecord> = parse_all(&client.list(call).await.ok()?).ok()?;
+    let versions = all.into_iter().filter(|upload| upload.name == name && upload.is_on_a_node());
+    versions.max_by(|one, other| one.created_at.cmp(&other.created_at)).map(|upload| upload.digest)
 }
 
 /// Accepts a digest as a table shows it, and in the name of an image.

@@ -26,6 +26,8 @@ const ROOT: &str = "data";
 pub(super) struct Archive {
     pub(super) digest: String,
     pub(super) file: File,
+    /// The digest of an earlier version. A node that has it gets only the differences.
+    pub(super) base: Option<String>,
 }
 
 struct Packer<'a> {
@@ -69,7 +71,7 @@ impl Archive {
         let mut hasher = Sha256::new();
         file.rewind()?;
         io::copy(&mut file, &mut hasher)?;
-        Ok(Self { digest: format!("sha256:{}", hex::encode(hasher.finalize())), file })
+        Ok(Self { digest: format!("sha256:{}", hex::encode(hasher.finalize())), file, base: None })
     }
 
     /// The same files under another digest than this one. A tar archive may end with any number of empty blocks.

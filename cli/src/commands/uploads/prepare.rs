@@ -1,6 +1,6 @@
 //! Builds an app's images and packs its directories, sends them, and puts their digests into its document.
 
-use std::path::Path;
+use std::{borrow::Cow, path::Path};
 
 use palisade_client::{BASE, Call, Client, segment};
 use palisade_compose::App;
@@ -10,9 +10,9 @@ use super::{
     cluster::Cluster,
     directories::{Directories, DirectoryFlags, each_volume_mount},
     images::{BuildOn, Checkout, ImageChoices, Images, node_architectures},
+    index::CopySource,
     last_part, name_of,
-    pack::pack,
-    send::{Content, get, send},
+    send::{Content, get, is_stored, send},
     written_files::Files,
 };
 use crate::output::Outcome;
@@ -74,8 +74,7 @@ pub(in crate::commands) async fn prepare(
     each_volume_mount(&mut app.document, |_, _, _| has_volumes = true);
     let mut deployed = Value::Null;
     if has_volumes || !app.builds.is_empty() {
-        let call = Call::get(format!("{BASE}/apps/{}/document", segment(&app.name)));
-        deployed = get(client, call.query_some("tenant", tenant)).await?.unwrap_or_default();
+        deployed = deployed_document(client, tenant, &app.name).await?;
     }
     let directories = Directories { client, tenant, mode, flags };
     let mut uploads = directories.prepare(app, &mut deployed).await?;
@@ -93,15 +92,7 @@ pub(in crate::commands) async fn prepare(
     let images = Images::new(choices, mode, architectures, cluster);
     uploads.extend(images.prepare(app, &deployed, checkout).await?);
 
-    for seed in app.seeds.iter().filter(|seed| seed.volume.is_none()) {
-        let path = Path::new(&seed.path);
-        let archive = pack(path, false)?;
-        set_all(&mut app.document, &seed.pointers, |mount| {
-            mount["seed"] = archive.digest.clone().into()
-        });
-        uploads
-            .push((name_of(&format!("{}-{}", app.name, last_part(path))), Content::Files(archive)));
-    }
+    uploads.extend(prepare_copies(client, tenant, app, mode, &deployed).await?);
 
     directories.check_files(app, &deployed).await?;
 
@@ -111,6 +102,51 @@ pub(in crate::commands) async fn prepare(
         }
     }
     Ok(())
+}
+
+/// Null if the app has none.
+async fn deployed_document(client: &Client, tenant: Option<&str>, app: &str) -> Outcome<Value> {
+    let call = Call::get(format!("{BASE}/apps/{}/document", segment(app)));
+    Ok(get(client, call.query_some("tenant", tenant)).await?.unwrap_or_default())
+}
+
+/// Puts the seeds of the read-only copies into the document, and returns what to upload. `deployed` is null if it has
+/// not been read.
+async fn prepare_copies(
+    client: &Client,
+    tenant: Option<&str>,
+    app: &mut App,
+    mode: Mode,
+    deployed: &Value,
+) -> Outcome<Vec<(String, Content)>> {
+    let mut deployed = Cow::Borrowed(deployed);
+    let mut uploads = Vec::new();
+    for seed in app.seeds.iter().filter(|seed| seed.volume.is_none()) {
+        let path = Path::new(&seed.path);
+        let name = name_of(&format!("{}-{}", app.name, last_part(path)));
+        let source = CopySource::new(path);
+        let digest = match source.known_digest() {
+            Some(known)
+                if mode != Mode::Send || is_stored(client, tenant, &name, &known).await? =>
+            {
+                known
+            }
+            _ => {
+                let mut archive = source.pack()?;
+                if mode == Mode::Send && deployed.is_null() {
+                    deployed = Cow::Owned(deployed_document(client, tenant, &app.name).await?);
+                }
+                let earlier =
+                    |at: &String| counterpart(&app.document, at, &deployed)?["seed"].as_str();
+                archive.base = seed.pointers.iter().find_map(earlier).map(str::to_owned);
+                let digest = archive.digest.clone();
+                uploads.push((name, Content::Files(archive)));
+                digest
+            }
+        };
+        set_all(&mut app.document, &seed.pointers, |mount| mount["seed"] = digest.clone().into());
+    }
+    Ok(uploads)
 }
 
 fn member_name(member: &Value) -> Option<&str> {

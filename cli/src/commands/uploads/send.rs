@@ -43,10 +43,17 @@ impl Content {
         }
     }
 
+    fn base(&self) -> Option<&str> {
+        match self {
+            Self::Image(_) => None,
+            Self::Files(archive) => archive.base.as_deref(),
+        }
+    }
+
     fn part(&mut self, hash: &str) -> Outcome<Box<dyn Read + '_>> {
         match self {
             Self::Image(image) => image.part(hash),
-            Self::Files(Archive { digest, file }) if hex_of(digest) == Some(hash) => {
+            Self::Files(Archive { digest, file, .. }) if hex_of(digest) == Some(hash) => {
                 file.rewind()
                     .map_err(|error| Failure::caused("cannot read the archive", &error))?;
                 Ok(Box::new(file))
@@ -61,6 +68,8 @@ impl Content {
 pub(super) struct Sent {
     layers: AtomicUsize,
     bytes: AtomicU64,
+    /// How many of those bytes the node has taken from an earlier version.
+    reused: AtomicU64,
 }
 
 struct Counted<'a, R> {
@@ -90,6 +99,22 @@ async fn call_for_record(client: &Client, call: Call) -> Outcome<UploadRecord> {
     parse(&client.call(call).await?.body)
 }
 
+/// Whether the cluster has an upload, and will keep it until a deploy uses it.
+pub(super) async fn is_stored(
+    client: &Client,
+    tenant: Option<&str>,
+    name: &str,
+    digest: &str,
+) -> Outcome<bool> {
+    let show = Call::get(format!("{BASE}/uploads/{digest}")).query_some("tenant", tenant);
+    let Some(found) = get(client, show.clone()).await? else { return Ok(false) };
+    let mut record: UploadRecord = parse(&found)?;
+    if record.nodes.is_empty() {
+        record = copied(client, &show, name, record).await?;
+    }
+    Ok(record.is_in_use())
+}
+
 /// Returns once two nodes have the upload, if the cluster has two. It writes nothing if the upload is there and in use.
 pub(super) async fn send(
     client: &Client,
@@ -97,18 +122,12 @@ pub(super) async fn send(
     name: &str,
     content: Content,
 ) -> Outcome {
-    let path = format!("{BASE}/uploads/{}", content.digest());
-    let show = Call::get(&path).query_some("tenant", tenant);
-    if let Some(found) = get(client, show.clone()).await? {
-        let mut record: UploadRecord = parse(&found)?;
-        if record.nodes.is_empty() {
-            record = copied(client, &show, name, record).await?;
-        }
-        if record.is_in_use() {
-            return Ok(());
-        }
+    if is_stored(client, tenant, name, content.digest()).await? {
+        return Ok(());
     }
 
+    let path = format!("{BASE}/uploads/{}", content.digest());
+    let show = Call::get(&path).query_some("tenant", tenant);
     let architecture = match &content {
         Content::Image(image) => image.architecture.clone(),
         Content::Files(_) => String::new(),
@@ -119,7 +138,9 @@ pub(super) async fn send(
     let mut sent = None;
     if !record.is_on_a_node() {
         require_space(name, &content, &record)?;
-        let data = Call::get(format!("{path}/data")).query_some("tenant", tenant);
+        let data = Call::get(format!("{path}/data"))
+            .query_some("tenant", tenant)
+            .query_some("base", content.base().filter(|_| record.takes_base));
         let complete = Call::post(format!("{path}/complete")).json(json!({ "tenant": tenant }));
         match transfer(client, data, name, content).await {
             Ok(counts) => {
@@ -144,10 +165,13 @@ pub(super) async fn send(
 
     let record = stored(client, &show, name, record).await?;
     let Some(sent) = sent else { return Ok(()) };
-    let mut amount = human::bytes(sent.bytes.load(Relaxed));
+    let reused = sent.reused.load(Relaxed);
+    let mut amount = human::bytes(sent.bytes.load(Relaxed) - reused);
     if !architecture.is_empty() {
         let layers = human::count(sent.layers.load(Relaxed), "new layer", "new layers");
         amount = format!("{layers}, {amount} of {}", human::bytes(record.bytes));
+    } else if reused > 0 {
+        amount = format!("{amount} of {}", human::bytes(record.bytes));
     }
     output::say(format!("sent {name}: {amount}"));
     warn_of_one_copy(name, &record);
@@ -266,7 +290,9 @@ pub(super) async fn serve(tunnel: &mut Tunnel, name: &str, content: Content) -> 
                 .part(hash)
                 .map_err(|failure| tunnel::Failure::new("INTERNAL", failure.detail))?;
             let sent = sink.send(Counted { reader: part, bytes: &counts.bytes }, true);
-            sent.map_err(|error| tunnel::Failure::new("INTERNAL", error.to_string()))?;
+            let reused =
+                sent.map_err(|error| tunnel::Failure::new("INTERNAL", error.to_string()))?;
+            counts.reused.fetch_add(reused, Relaxed);
         }
         Ok(())
     };

@@ -11,7 +11,13 @@ use palisade_jobs::{
     Outcome, Step,
     process::{Phase, Process, Site},
 };
-use palisade_node_config::{failover::ImageCheck, uploads::UploadId, wire::PULL_ONLY};
+use palisade_node_config::{
+    Capability,
+    failover::ImageCheck,
+    task::Mount,
+    uploads::{UploadId, staged_mount},
+    wire::PULL_ONLY,
+};
 use palisade_state::{Tx, json::from_value};
 use palisade_values::template::port_variable;
 
@@ -101,6 +107,11 @@ pub(super) fn prepare(
         if allows(&spec, &node) {
             ask_for_consent(&mut run.1, &successor);
         }
+        if node.supports(Capability::PresentRelease) {
+            let running = versions::get(tx.view(), &row.workload, row.version)?;
+            let running = running.as_ref().map(|version| &version.spec);
+            run.1.mounts.extend(seeds_to_stage(row, running, &spec)?);
+        }
         // `failover` is not part of the template, so an earlier version may differ in it.
         let latest = if number == 0 { &spec } else { &workload.spec };
         if latest.failover_limits().is_some() && spec.task.container.keeps_image_volumes() {
@@ -113,6 +124,41 @@ pub(super) fn prepare(
     row.ops.preparing = format!("preparing on {}", node.name);
     step.say(&row.ops.preparing);
     Ok(Outcome::Waiting)
+}
+
+/// The seeds that the next start of an instance would have to unpack, as mounts for its pull.
+fn seeds_to_stage(
+    row: &InstanceRow,
+    running: Option<&WorkloadSpec>,
+    next: &WorkloadSpec,
+) -> Result<Vec<Mount>> {
+    let mut seeds = seed_mounts(row, next)?;
+    if let Some(running) = running {
+        let present = seed_mounts(row, running)?;
+        // Another allocation needs another instance, which has the volumes but none of the read-only copies.
+        let keeps_copies = running.same_allocation(next);
+        seeds.retain(|seed| !present.contains(seed) || (seed.volume.is_empty() && !keeps_copies));
+    }
+    Ok(seeds.iter().map(staged_mount).collect())
+}
+
+/// The mounts whose seeds become read-only copies, or update a volume that the instance has.
+fn seed_mounts(row: &InstanceRow, spec: &WorkloadSpec) -> Result<Vec<Mount>> {
+    let settings = spec.shared_options().settings.mounts;
+    let is_writable_part = |mount: &Mount| {
+        !mount.read_only && settings.get(&mount.path).is_some_and(|own| own.subpath.is_some())
+    };
+    let mut mounts = spec.mounts(&row.name, &row.volumes);
+    mounts.retain(|mount| !is_writable_part(mount));
+    for companion in spec.companion_options("", |_| Ok(String::new()))? {
+        mounts.extend(companion.options.mounts);
+    }
+
+    let is_new_volume = |mount: &Mount| mount.volume.is_empty() && !mount.volume_name.is_empty();
+    mounts.retain(|mount| {
+        UploadId::of_wire_seed(&mount.host_path).is_some() && !is_new_volume(mount)
+    });
+    Ok(mounts)
 }
 
 /// `OPS-1`: what the node needs to tell whether it would refuse to start the image.

@@ -173,7 +173,7 @@ impl Build<'_> {
         let context = context.ok_or_else(|| invalid("the digest of the context is malformed"))?;
 
         tunnel.sender.send(Control::Ready).await?;
-        uploads.receive(&context, Some(self.grant.bytes_max), tunnel).await?;
+        uploads.receive(&context, Some(self.grant.bytes_max), None, tunnel).await?;
         tunnel.sender.send(Control::Exit { code: 0 }).await?;
 
         let (store, workspace) = (uploads.store().clone(), self.workspace.clone());

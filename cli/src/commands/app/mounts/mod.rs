@@ -422,10 +422,15 @@ impl<'a> Mounts<'a> {
             Self::of_services(client, flags, (&project.target, &project.current), services).await?;
         // After a deploy that failed or still runs, the instances are not those of the document.
         let is_deployed = project.current.deploy.state == JobState::Done;
-        mounts.all.retain(|(mount, _)| {
+        for (mount, remote) in std::mem::take(&mut mounts.all) {
             let is_copy = matches!(mount.kind, Kind::Upload(_) | Kind::Text(_));
-            is_deployed && is_copy && !mount.is_undeployed(&project.deployed)
-        });
+            if !is_deployed || !is_copy || (mount.source.is_dir() && remote.is_intact().await) {
+                continue;
+            }
+            if !mount.is_undeployed(&project.deployed) {
+                mounts.all.push((mount, remote));
+            }
+        }
         mounts.is_deployer = true;
         let states = mounts.compare_all(&[]).await?;
         mounts.check_all(&states)?;

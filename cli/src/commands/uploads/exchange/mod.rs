@@ -8,7 +8,6 @@ mod tests;
 mod zones;
 
 use std::{
-    collections::BTreeSet,
     fs, io,
     os::unix::fs::MetadataExt,
     path::{Path, PathBuf},
@@ -19,10 +18,10 @@ use palisade_client::{BASE, Call, Client, edge, segment};
 use palisade_mirror::{
     Link,
     exchange::{
-        Contents, Hashes, Links, Received, Record, Refusal, Request, Survey, hash_of_file,
+        Columns, Contents, Links, Received, Record, Refusal, Request, Survey, hash_of_file,
         receive_files, send_files,
     },
-    listing::{Listing, fingerprint},
+    listing::Listing,
     over,
 };
 use palisade_tunnel::{PROTOCOL, Role, Tunnel};
@@ -32,7 +31,7 @@ use sha2::{Digest, Sha256};
 pub(super) use self::deploy::Prepared;
 use self::{
     fetched::FetchedFiles,
-    plan::{Entries, Sides, is_incidental},
+    plan::{Sides, is_incidental},
     zones::{Zone, Zones},
 };
 pub(in crate::commands) use self::{
@@ -42,9 +41,9 @@ pub(in crate::commands) use self::{
 use super::{
     abridged,
     engine::cache_directory,
-    ignored::{is_ignored, is_only_data, is_unreadable_data, list},
-    keys::{DEV_DIRECTORY, refuse_to_send},
-    pack::pack,
+    ignored::{is_ignored, is_only_data},
+    index::{CopySource, fingerprint_of, list, scan},
+    keys::refuse_to_send,
 };
 use crate::output::{self, Exit, Failure, Outcome, say};
 
@@ -109,9 +108,35 @@ impl<'a> Remote<'a> {
         self.request(request, Link::receive_message).await
     }
 
-    async fn survey(&self, paths: Vec<String>, unless: Option<&Survey>) -> Outcome<Option<Survey>> {
-        let (mount, unless) = (self.mount.clone(), unless.map(Survey::version));
-        self.ask(Request::Survey { mount, paths, unless }).await
+    /// What the node has, with the hashes of `paths`. What it has in common with `similar` does not travel.
+    async fn survey(
+        &self,
+        paths: Vec<String>,
+        similar: Survey,
+        unless: Option<String>,
+    ) -> Outcome<Option<Survey>> {
+        let mount = self.mount.clone();
+        let request = Request::SurveyChanges { mount: mount.clone(), unless: unless.clone() };
+        let wanted = paths.clone();
+        let work = move |link: &mut Link| {
+            link.send_changes(&wanted)?;
+            link.receive_changes::<Option<Columns>>(&Columns::from(similar))
+        };
+        match self.request(request, work).await {
+            Ok(columns) => Ok(columns.map(Survey::from)),
+            // An agent of 0.7.0 sends only a whole survey.
+            Err(_) => self.ask(Request::Survey { mount, paths, unless }).await,
+        }
+    }
+
+    /// `None` if nothing has changed since an earlier survey.
+    async fn survey_since(&self, earlier: &Survey) -> Outcome<Option<Survey>> {
+        self.survey(Vec::new(), earlier.clone(), Some(earlier.version())).await
+    }
+
+    /// Whether a read-only copy of a directory is known to be as it was deployed. An agent of 0.7.0 cannot tell.
+    pub(crate) async fn is_intact(&self) -> bool {
+        self.ask(Request::IsIntact { mount: self.mount.clone() }).await.unwrap_or(false)
     }
 
     /// Writes its files into a local directory, at each path that still has the expected content there.
@@ -163,26 +188,6 @@ fn checkout_of(root: &Path) -> io::Result<String> {
     Ok(hex::encode(&Sha256::digest(format!("{} {:?}", found.ino(), found.created().ok()))[..12]))
 }
 
-/// Lists a directory. The cache only saves time, so it may fail.
-fn scan(root: &Path) -> io::Result<Entries> {
-    let name = hex::encode(Sha256::digest(root.canonicalize()?.as_os_str().as_encoded_bytes()));
-    let cache = cache_directory().map(|dir| dir.join("directories"));
-    let stored = cache.as_ref().and_then(|dir| fs::read(dir.join(&name)).ok());
-    let known: Hashes =
-        stored.and_then(|json| serde_json::from_slice(&json).ok()).unwrap_or_default();
-
-    let is_sent = |path: &str| !path.split('/').any(|part| part == DEV_DIRECTORY);
-    let mut hashes = known.clone();
-    let may_skip = |path: &Path| is_unreadable_data(&root.join(path));
-    let mut entries = hashes.scan(root, is_sent, &may_skip, &BTreeSet::new())?;
-    entries.retain(|path, _| is_sent(path));
-    if let Some(dir) = cache.filter(|_| hashes != known) {
-        let json = serde_json::to_vec(&hashes)?;
-        let _ = fs::create_dir_all(&dir).and_then(|()| fs::write(dir.join(name), json));
-    }
-    Ok(entries)
-}
-
 /// Whether Git ignores a file, so that each checkout has its own.
 pub(in crate::commands) fn is_ignored_file(path: &Path) -> bool {
     let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
@@ -191,16 +196,18 @@ pub(in crate::commands) fn is_ignored_file(path: &Path) -> bool {
 
 /// Whether a document's digest for a read-only copy is that of these files.
 pub(in crate::commands) fn is_seed_of(path: &Path, seed: &str) -> bool {
-    pack(path, false).is_ok_and(|archive| archive.digest == seed)
+    let source = CopySource::new(path);
+    let digest = source.known_digest().or_else(|| Some(source.pack().ok()?.digest));
+    digest.is_some_and(|digest| digest == seed)
 }
 
 /// Whether a volume's directory has changes that `up` would send. `files` is its fingerprint in the document.
 pub(in crate::commands) fn is_undeployed(path: &Path, files: &str) -> bool {
-    let is_deployed = |listing: Listing| {
-        listing.keys().all(|file| is_placeholder(file)) || files.starts_with(&fingerprint(&listing))
-    };
+    let is_empty = |listing: Listing| listing.keys().all(|file| is_placeholder(file));
     // What cannot be listed may have changed.
-    !is_only_data(path) && !list(path).is_ok_and(is_deployed)
+    !is_only_data(path)
+        && !fingerprint_of(path).is_ok_and(|now| files.starts_with(&now))
+        && !list(path).is_ok_and(is_empty)
 }
 
 /// A local directory that has been compared with its copy.
@@ -242,8 +249,13 @@ impl<'a> Compared<'a> {
 
     /// Returns whether the node has the copy.
     pub async fn survey(&mut self) -> Outcome<bool> {
-        let paths = self.sides.local.keys().cloned().collect();
-        let Some(mut survey) = self.remote.survey(paths, None).await? else { return Ok(false) };
+        let Sides { local, is_read_only, .. } = &self.sides;
+        // All files of a read-only copy are hashed.
+        let paths = if *is_read_only { Vec::new() } else { local.keys().cloned().collect() };
+        let similar = Survey { entries: local.clone(), ..Survey::default() };
+        let Some(mut survey) = self.remote.survey(paths, similar, None).await? else {
+            return Ok(false);
+        };
         if self.sides.is_read_only {
             let entries = survey.entries.iter();
             let files =
@@ -317,21 +329,21 @@ impl<'a> Compared<'a> {
 
     /// Whether the copy has changed since the last survey.
     pub(crate) async fn has_changed(&self) -> Outcome<bool> {
-        let after = self.remote.survey(Vec::new(), Some(&self.sides.remote)).await?;
+        let after = self.remote.survey_since(&self.sides.remote).await?;
         Ok(after.is_some_and(|after| !self.sides.changes(&after).is_empty()))
     }
 
     /// Fetches what a command has changed since the last survey, and lists it.
     pub(crate) async fn fetch(&self, shown: &str) -> Outcome<Fetched> {
         let Self { remote, root, sides } = self;
-        let after = remote.survey(Vec::new(), Some(&sides.remote)).await?;
+        let after = remote.survey_since(&sides.remote).await?;
         let Some(after) = after.filter(|after| !sides.changes(after).is_empty()) else {
             return Ok(Fetched::default());
         };
         let mut later = None;
         if after.is_in_use {
             edge::sleep(SETTLING).await;
-            later = remote.survey(Vec::new(), Some(&after)).await?;
+            later = remote.survey_since(&after).await?;
         }
         let later = later.as_ref().unwrap_or(&after);
         let zones =
