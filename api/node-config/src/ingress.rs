@@ -96,6 +96,9 @@ pub struct Backend {
     pub targets: Vec<Target>,
     /// The ids of instances that are about to stop. See [`Report::drained`].
     pub draining: BTreeSet<String>,
+    /// Its last instance is being replaced, so requests wait. Any [`Backend::targets`] are not known to accept them yet.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_held: bool,
     /// What routers must try to connect to, by the name under which they report the result.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub candidates: BTreeMap<String, Candidate>,

@@ -12,7 +12,7 @@ use palisade_workloads::{
 };
 
 use crate::{
-    confirm, owners,
+    confirm, holding, owners,
     protections::{self, InForce},
     reach::{self, Routers},
     records::{BACKENDS, BY_HOST, BY_WORKLOAD, BackendRow, ROUTES, RouteRow, scoped, wildcard_of},
@@ -137,6 +137,8 @@ fn update(cx: &Context, tx: &mut Tx, key: &str) -> Result<bool> {
     let stored = (key.as_str(), before.as_ref());
     let unconfirmed = confirm::open(cx, tx, stored, &workload.spec)?;
     confirm::keep_tcp(tx, stored, &unconfirmed, &mut workload)?;
+    let is_interrupted =
+        holding::carry_interruption(tx.view(), before.as_ref(), &mut workload, &mut row);
 
     let mut listed = list(cx, tx.view(), &workload, &mut row)?;
     let routers = match &before {
@@ -147,6 +149,10 @@ fn update(cx: &Context, tx: &mut Tx, key: &str) -> Result<bool> {
     if listed.iter().any(|target| !target.is_reached && !target.instance.is_paused) {
         row.awaited_since_ms = Some(awaited_since_ms(tx.view(), before.as_ref(), &row));
     }
+    // A healthy instance without a health check may not listen yet.
+    let listens = |target: &Listed| target.is_reached || routers.is_listening(&key, &target.name);
+    row.backend.is_held = !listed.iter().any(listens)
+        && before.as_ref().is_some_and(|before| holding::is_held(&workload, before, &row));
 
     let is_unproven = listed.iter().all(|target| !target.is_reached);
     let has_absent = routers.absent().is_some();
@@ -185,7 +191,7 @@ fn update(cx: &Context, tx: &mut Tx, key: &str) -> Result<bool> {
     if before.as_ref() != Some(&row) {
         tx.put(&BACKENDS, &key, &row)?;
     }
-    Ok(has_asked || (reserved.is_waiting && is_ready && has_absent))
+    Ok(has_asked || is_interrupted || (reserved.is_waiting && is_ready && has_absent))
 }
 
 fn has_routes(workload: &RoutedWorkload) -> bool {

@@ -8,7 +8,9 @@ use palisade_workloads::{
 };
 
 use crate::{
-    backends, members, owners, reach,
+    backends,
+    holding::{self, Drain},
+    members, owners, reach,
     records::{BACKENDS, BY_NODE, REPORTS, RouteRow, SettingsRow, get, scoped},
     status::Reader,
 };
@@ -78,6 +80,24 @@ impl Routing for Hooks {
     fn offer(&self, tx: &mut Tx, spec: &WorkloadSpec, address: &str, to: &str) -> Result<()> {
         let Some(old) = owners::held(tx, spec, address)? else { return Ok(()) };
         owners::write(tx, Some(&old), Some(&RouteRow { successor: to.to_owned(), ..old.clone() }))
+    }
+
+    fn interrupt(
+        &self,
+        cx: &Context,
+        tx: &mut Tx,
+        spec: &WorkloadSpec,
+        version: u64,
+    ) -> Result<bool> {
+        Ok(match holding::interrupt(tx, spec, version)? {
+            Drain::Requested => false,
+            Drain::Published => !self.is_draining(cx, tx.view(), spec)?,
+            Drain::Over => true,
+        })
+    }
+
+    fn end_interruption(&self, tx: &mut Tx, spec: &WorkloadSpec) -> Result<()> {
+        holding::end_interruption(tx, spec)
     }
 
     fn is_draining(&self, cx: &Context, view: &View, spec: &WorkloadSpec) -> Result<bool> {

@@ -11,6 +11,7 @@ mod confirm;
 mod feed;
 mod harms;
 mod health;
+mod holding;
 mod hooks;
 mod last_node;
 mod members;

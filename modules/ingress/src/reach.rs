@@ -94,6 +94,16 @@ impl Routers {
         Some(&**node)
     }
 
+    /// Whether a candidate listens: a router has reached it, and any that have not report that they cannot.
+    pub(crate) fn is_listening(&self, key: &str, name: &str) -> bool {
+        let reports = || self.testing.iter().map(|(_, report)| report);
+        let has_failed = |report: &Report| {
+            report.unreachable.get(key).is_some_and(|failures| failures.contains_key(name))
+        };
+        reports().any(|report| has_reached(report, key, name))
+            && reports().all(|report| has_reached(report, key, name) || has_failed(report))
+    }
+
     /// Whether the routers can test a node's listener. Any address but the node's own may lead them to themselves.
     fn can_test(&self, (node, report): &Reported) -> bool {
         let address = &report.settings.address;

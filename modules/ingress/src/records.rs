@@ -8,7 +8,7 @@ use palisade_state::{Declared, Index, Table, View};
 use palisade_workloads::spec::RouteEntry;
 use serde::{Deserialize, Serialize};
 
-use crate::addresses::AddressRow;
+use crate::{addresses::AddressRow, holding::Interruption};
 
 pub(crate) const BY_WORKLOAD: &str = "workload";
 pub(crate) const BY_HOST: &str = "host";
@@ -319,6 +319,9 @@ pub struct BackendRow {
     /// Logical milliseconds since which connected routers have been asked about the same candidates.
     #[serde(default, rename = "awaitedSinceMs", skip_serializing_if = "Option::is_none")]
     pub awaited_since_ms: Option<u64>,
+    /// A job has drained it, in order to stop and start it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub interruption: Option<Interruption>,
     /// Its spec's routes have not changed since the cluster was restored.
     #[serde(default, rename = "isRestored", skip_serializing_if = "std::ops::Not::not")]
     pub is_restored: bool,

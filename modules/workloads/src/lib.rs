@@ -40,6 +40,7 @@ mod moves;
 pub mod network;
 mod ops;
 mod outage;
+mod outlook;
 pub mod placed;
 mod placement;
 mod places;

@@ -11,7 +11,6 @@ use palisade_state::{Tx, View};
 use schemars::JsonSchema;
 use serde::Serialize;
 
-pub use crate::plan::reach::Reachability;
 use crate::{
     cache::Cache,
     network::{self, Attached},
@@ -19,6 +18,7 @@ use crate::{
     spec::{RouteEntry, WorkloadSpec},
     versions,
 };
+pub use crate::{outlook::Outlook, plan::reach::Reachability};
 
 /// The ingress. Each method fails if a record cannot be read or written.
 pub trait Routing: Send + Sync {
@@ -117,6 +117,19 @@ pub trait Routing: Send + Sync {
         Ok(())
     }
 
+    /// Drains a workload that a job is about to stop, and holds its requests until it serves again. Call it until it
+    /// returns that the workload may stop. `version` is its newest.
+    fn interrupt(
+        &self,
+        cx: &Context,
+        tx: &mut Tx,
+        spec: &WorkloadSpec,
+        version: u64,
+    ) -> Result<bool>;
+
+    /// The job that has [interrupted](Routing::interrupt) a workload has started it again, or will not.
+    fn end_interruption(&self, tx: &mut Tx, spec: &WorkloadSpec) -> Result<()>;
+
     /// Whether an instance of a workload that gets no new requests still has some.
     fn is_draining(&self, _: &Context, _: &View, _: &WorkloadSpec) -> Result<bool> {
         Ok(false)
@@ -150,6 +163,10 @@ pub struct RouteStatus {
 pub struct RoutedWorkload {
     /// Its newest spec.
     pub spec: WorkloadSpec,
+    /// The number of that spec.
+    pub version: u64,
+    /// Whether to expect an instance if none is ready.
+    pub outlook: Outlook,
     /// The instances that should get requests.
     pub targets: Vec<RoutedInstance>,
     /// The instances that wait for their requests to end before they stop.
@@ -268,6 +285,8 @@ pub fn routed(
         .filter(|row| row.is_live())
         .any(|row| row.is_successor() || row.moving.is_some() || !workload.is_current(row));
     Ok(Some(RoutedWorkload {
+        outlook: Outlook::of(&workload, &rows),
+        version: workload.version,
         spec: workload.spec,
         targets,
         draining,

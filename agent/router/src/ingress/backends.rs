@@ -13,6 +13,7 @@ use palisade_node_config::ingress::{Backend, Candidate};
 use super::{
     Entries, Shared,
     balance::{Balancer, Instance, Workload},
+    hold::{Hold, Queue},
     metrics::Stats,
     pool::Endpoint,
     probe::Probe,
@@ -26,6 +27,7 @@ use super::{
 pub(super) struct Version {
     pub(super) routes: Vec<Arc<Route>>,
     pub(super) draining: Vec<Arc<Instance>>,
+    pub(super) hold: Option<Hold>,
     probes: BTreeMap<String, Arc<(Candidate, Probe)>>,
 }
 
@@ -73,9 +75,11 @@ impl Backends {
             let workload = old.routes.first().map(|route| route.workload.clone());
             let workload = workload.unwrap_or_else(|| {
                 let (name, status) = (name.clone(), shared.status.clone());
-                Arc::new(Workload { name, open: AtomicUsize::new(0), status })
+                let queue = Queue::new(&shared.limits);
+                Arc::new(Workload { name, open: AtomicUsize::new(0), status, queue })
             });
-            let mut new = self.build(&workload, backend, &old);
+            let hold = Hold::of(backend, old.hold, &shared.limits);
+            let mut new = self.build(&workload, backend, &old, hold);
             for (name, candidate) in &backend.candidates {
                 let start = || Probe::start(&workload, name, candidate, &shared.limits);
                 let same = old.probes.get(name).filter(|it| it.0 == *candidate).cloned();
@@ -88,7 +92,13 @@ impl Backends {
         backends.into_iter().map(change).collect()
     }
 
-    fn build(&mut self, workload: &Arc<Workload>, backend: &Backend, old: &Version) -> Version {
+    fn build(
+        &mut self,
+        workload: &Arc<Workload>,
+        backend: &Backend,
+        old: &Version,
+        hold: Option<Hold>,
+    ) -> Version {
         let (mut endpoints, mut stats) = (BTreeMap::new(), BTreeMap::new());
         let mut ports = BTreeSet::new();
         for route in old.routes.iter().flat_map(Route::versions) {
@@ -134,12 +144,13 @@ impl Backends {
                 workload: workload.clone(),
                 balancer: balancer.clone(),
                 stats,
+                hold,
                 others: earlier.iter().flat_map(Route::versions).cloned().collect(),
                 replaced: AtomicBool::new(false),
             }));
         }
         let draining = backend.draining.iter().map(|id| self.instance(workload, id)).collect();
-        Version { routes, draining, probes: BTreeMap::new() }
+        Version { routes, draining, hold, probes: BTreeMap::new() }
     }
 
     fn instance(&mut self, workload: &Arc<Workload>, id: &str) -> Arc<Instance> {

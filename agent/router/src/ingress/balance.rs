@@ -8,7 +8,7 @@ use std::sync::{
     },
 };
 
-use super::{pool::Endpoint, rules::sticky, status::Status};
+use super::{hold::Queue, pool::Endpoint, rules::sticky, status::Status};
 
 /// A backend. It lasts across updates.
 pub(super) struct Workload {
@@ -16,6 +16,7 @@ pub(super) struct Workload {
     pub(super) name: String,
     pub(super) open: AtomicUsize,
     pub(super) status: Status,
+    pub(super) queue: Queue,
 }
 
 /// An instance. It lasts while the table or a request refers to it.

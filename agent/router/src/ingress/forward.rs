@@ -11,8 +11,8 @@ use super::{
     Shared,
     balance::Lease,
     connection::Accepted,
-    headers,
-    pool::{Connection, Failure, TlsName},
+    headers, hold,
+    pool::{Connection, Endpoint, Failure, TlsName},
     record::{Entry, Record},
     reply::{Content, Download, Refusal},
     rules::NOT_ALLOWED,
@@ -58,14 +58,13 @@ impl Outbound {
         let repeatable = self.method.is_idempotent() && self.body.is_small();
         let age = if repeatable { limits.pooled } else { limits.pooled_unrepeatable };
         let (mut failed, mut refusal) = (vec![], Refusal::UNREACHABLE);
+        let mut may_be_seen = false;
         for attempt in 0..ATTEMPTS {
             let Some(body) = self.body.rewind() else { break };
-            let picked = shared.table.read().pick(
-                &self.route,
-                self.pin,
-                &failed,
-                limits.requests_per_workload,
-            );
+            let picked = match self.pick(shared, &failed) {
+                Err(hold::REPLACING) if !may_be_seen => Ok(Box::pin(self.wait(shared)).await?),
+                picked => picked,
+            };
             let lease = picked.map_err(|none| if attempt == 0 { none } else { refusal })?;
             let pooled = match self.http2 {
                 // Where one pooled connection was closed, the others may be too.
@@ -92,6 +91,7 @@ impl Outbound {
                 biased;
                 sent = connection.send(self.request(body)) => sent,
                 () = lease.0.vanished(limits, may_leave) => {
+                    may_be_seen = true;
                     failed.push(lease.0.clone());
                     continue;
                 }
@@ -105,6 +105,7 @@ impl Outbound {
             }
             tracing::debug!(instance = lease.0.instance.id, ?error, "a request failed");
             refusal = self.explain(&error);
+            may_be_seen |= !unsent;
             lease.0.recheck(&self.route, limits);
             if !(unsent || reused && self.method.is_idempotent() && !error.is_parse()) {
                 break;
@@ -114,6 +115,14 @@ impl Outbound {
             }
         }
         Err(refusal)
+    }
+
+    fn pick(&self, shared: &Shared, failed: &[Arc<Endpoint>]) -> Result<Lease, Refusal> {
+        shared.table.read().pick(&self.route, self.pin, failed, shared.limits.requests_per_workload)
+    }
+
+    async fn wait(&self, shared: &Shared) -> Result<Lease, Refusal> {
+        hold::wait(shared, &self.route, self.pin, self.body.length()).await
     }
 
     fn request(&self, body: Outgoing) -> Request<Outgoing> {
@@ -187,6 +196,11 @@ pub(super) async fn tcp(accepted: Accepted, port: u16) {
         }
         let picked =
             shared.table.read().pick(&route, None, &failed, shared.limits.requests_per_workload);
+        let picked = match picked {
+            // What the client sends meanwhile stays in the socket's buffer.
+            Err(hold::REPLACING) => Box::pin(hold::wait(&shared, &route, None, Some(0))).await,
+            picked => picked,
+        };
         let lease = match picked {
             Ok(lease) => lease,
             Err(refusal) => break refusal,

@@ -58,6 +58,13 @@ pub(super) struct Limits {
     pub(super) bind_retry: Duration,
     /// For the response of an authentication service.
     pub(super) forward_auth: Duration,
+    /// How long one request waits for an instance that is being replaced.
+    pub(super) held_request: Duration,
+    /// How long a replacement may take before requests no longer wait for it.
+    pub(super) hold: Duration,
+    /// The memory of all waiting requests. Each has a least size, so this also limits their number.
+    pub(super) held_bytes: usize,
+    pub(super) held_bytes_per_workload: usize,
 }
 
 impl Default for Limits {
@@ -82,6 +89,10 @@ impl Default for Limits {
             pooled_unrepeatable: Duration::from_secs(1),
             bind_retry: Duration::from_secs(1),
             forward_auth: Duration::from_secs(30),
+            held_request: Duration::from_secs(60),
+            hold: Duration::from_secs(300),
+            held_bytes: 256 << 20,
+            held_bytes_per_workload: 64 << 20,
         }
     }
 }

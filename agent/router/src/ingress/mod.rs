@@ -13,6 +13,7 @@ mod escape;
 mod forward;
 mod frames;
 mod headers;
+mod hold;
 mod limits;
 mod listen;
 mod metrics;
@@ -39,7 +40,7 @@ use std::{
 };
 
 use palisade_node_config::ingress::{Report, Settings, Update};
-use tokio::sync::watch;
+use tokio::sync::{Semaphore, watch};
 
 pub(crate) use self::listen::Place;
 use self::{
@@ -68,6 +69,10 @@ struct Shared {
     tls: Tls,
     admission: Arc<Admission>,
     status: Status,
+    /// What waiting requests may use. One permit is one byte.
+    held_memory: Semaphore,
+    /// Wakes the waiting requests when a backend that was held has changed.
+    hold_changes: watch::Sender<()>,
     /// Counts the requests that match no route.
     unrouted: Arc<Stats>,
     verifier: rules::Verifier,
@@ -103,6 +108,8 @@ impl Ingress {
             tls: Tls::new(table.clone()),
             admission: Arc::new(Admission::new(&limits)),
             status: Status::default(),
+            held_memory: Semaphore::new(limits.held_bytes),
+            hold_changes: watch::Sender::default(),
             unrouted: Arc::default(),
             verifier: rules::Verifier::default(),
             limits,
@@ -170,6 +177,9 @@ impl Ingress {
             }
             // Requests pick their targets under the table's lock, so none is picked but not yet counted.
             status.set_draining(&changes);
+        }
+        if changes.iter().any(|change| change.old.hold.is_some()) {
+            self.shared.hold_changes.send_replace(());
         }
         status.set_certificate_problems(control.certificates.problems());
         if changes.iter().any(backends::Change::has_tcp_routes) {

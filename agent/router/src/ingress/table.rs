@@ -15,6 +15,7 @@ use rustls::sign::CertifiedKey;
 
 use super::{
     balance::{Balancer, Lease, Workload},
+    hold::{self, Hold},
     metrics::Stats,
     path,
     pool::Endpoint,
@@ -30,6 +31,8 @@ pub(super) struct Route {
     pub(super) workload: Arc<Workload>,
     pub(super) balancer: Arc<Balancer>,
     pub(super) stats: Arc<Stats>,
+    /// While this is active, its requests wait and get no target.
+    pub(super) hold: Option<Hold>,
     /// Its other versions, during a rollout that changes its settings.
     pub(super) others: Vec<Arc<Route>>,
     /// It has left the table, so its targets may be draining.
@@ -150,15 +153,9 @@ impl Table {
         by_host(&self.certificates, host)
     }
 
-    /// Picks and counts a target of the route's current version.
-    pub(super) fn pick(
-        &self,
-        route: &Route,
-        pin: Option<u64>,
-        failed: &[Arc<Endpoint>],
-        limit: usize,
-    ) -> Result<Lease, Refusal> {
-        let route = match route.spec.tcp {
+    /// The version of a route in which its requests continue. `None` if its address has no route any more.
+    pub(super) fn current<'a>(&'a self, route: &'a Route) -> Option<&'a Route> {
+        match route.spec.tcp {
             _ if !route.replaced.load(Relaxed) => Some(route),
             0 => {
                 let paths = self.hosts.get(&route.spec.host);
@@ -167,8 +164,21 @@ impl Table {
                     .map(|it| route.continued_in(it))
             }
             port => self.tcp_route(port).map(|it| route.continued_in(it)),
-        };
-        let route = route.ok_or(Refusal::NO_INSTANCE)?;
+        }
+    }
+
+    /// Picks and counts a target of the route's current version. After [`hold::REPLACING`], a request may wait for one.
+    pub(super) fn pick(
+        &self,
+        route: &Route,
+        pin: Option<u64>,
+        failed: &[Arc<Endpoint>],
+        limit: usize,
+    ) -> Result<Lease, Refusal> {
+        let route = self.current(route).ok_or(Refusal::NO_INSTANCE)?;
+        if route.hold.as_ref().is_some_and(Hold::is_active) {
+            return Err(hold::REPLACING);
+        }
         if route.workload.open.load(Relaxed) >= limit {
             return Err(Refusal::BUSY);
         }

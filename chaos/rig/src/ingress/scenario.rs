@@ -4,7 +4,7 @@ use std::{ffi::OsString, fs, time::Duration};
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use palisade_chaos_common::clock::{self, Clock};
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use super::{
     NODES,
@@ -272,7 +272,18 @@ impl<'a> Scenario<'a> {
             let release = self.site.get(host, node).await?.release;
             ensure!(release == "2", "the update succeeded, but {host} serves release {release}");
         }
-        Ok(())
+        self.replace_only_instance(&hosts).await
+    }
+
+    /// `ING-12`: updates and restarts a single instance that must stop first, as one with a volume must.
+    async fn replace_only_instance(&self, hosts: &[String]) -> Result<()> {
+        for release in [2, 3] {
+            let mut spec = self.site.spec(LOADED, 1, release, hosts);
+            spec["update"] = json!({"maxSurge": 0, "maxUnavailable": 1});
+            self.apply(&spec, &[]).await?;
+        }
+        self.palisade(&["workload", "restart", LOADED]).await?;
+        self.apply(&self.site.spec(LOADED, INSTANCES, 3, hosts), &[]).await
     }
 
     /// Drains the node of an instance. The node stays an ingress node.

@@ -159,8 +159,9 @@ fn stop_and_switch(
     let Some(wait) = step.memo::<Wait>()? else {
         // What the switch would refuse is refused while the app still runs.
         apply_stopped(step, &mut Tx::new(tx.view().clone()), running)?;
-        let stop_ms =
-            all.iter().map(steps::gone_within_ms).fold(REPLACEMENT_MS, u64::saturating_add);
+        let drain_ms = all.iter().map(|workload| workload.spec.stop_delay_ms()).max();
+        let stops_ms = all.iter().map(steps::gone_within_ms).chain(drain_ms);
+        let stop_ms = stops_ms.fold(REPLACEMENT_MS, u64::saturating_add);
         step.remember(&Wait { until_ms: step.now_ms.saturating_add(stop_ms), index })?;
         return stop(step, tx, running, restore).map(|()| Outcome::Waiting);
     };
@@ -231,8 +232,18 @@ fn abort_runs(step: &Step<'_>, tx: &mut Tx, app: &AppRow) -> Result<()> {
 fn stop(step: &Step<'_>, tx: &mut Tx, running: &Running, restore: &mut Restore) -> Result<()> {
     abort_runs(step, tx, &running.app)?;
 
+    // An open request may need any of the app's services, so none stops before all requests have ended.
+    let all = workloads(tx, &running.app)?;
+    let mut is_drained = true;
+    for workload in &all {
+        is_drained &= workload.interrupt_requests(step.cx, tx)?;
+    }
+    if !is_drained {
+        return Ok(());
+    }
+
     let mut active = Vec::new();
-    for workload in workloads(tx, &running.app)? {
+    for workload in all {
         if is_active(tx.view(), &workload)? {
             let service =
                 workload.spec.app.as_ref().map(|own| own.service.clone()).unwrap_or_default();
@@ -339,6 +350,7 @@ fn resume(
         if stopped.contains(name) && should_run && !planted::named("restore-leaves-stopped") {
             workload.set_wanted(step.cx, tx, Wanted::Up, step.created_by)?;
         }
+        workload.resume_requests(step.cx, tx)?;
     }
 
     step.output(

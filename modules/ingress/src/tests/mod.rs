@@ -7,6 +7,7 @@ mod cloudflare;
 mod dns;
 mod draining;
 mod handover;
+mod holding;
 mod opened;
 mod ports;
 mod rollouts;

@@ -11,6 +11,7 @@ use super::Current;
 use crate::{
     lookup::instances_of,
     records::VersionReason,
+    routing::Routing,
     store::invalidate_all,
     tenancy,
     versions::{self, Cause},
@@ -34,6 +35,22 @@ impl Current {
         let (after, _) = versions::advance(tx, &self.row, &rows, spec, (cause, by))?;
         tenancy::ask(cx, tx, &after, &rows)?;
         invalidate_all(tx, &rows)
+    }
+
+    /// Has the ingress drain it and hold its requests. Call this until it returns that the workload may stop.
+    pub fn interrupt_requests(&self, cx: &Context, tx: &mut Tx) -> Result<bool> {
+        match cx.optional_service::<dyn Routing>() {
+            Some(routing) if self.row.is_up() => {
+                routing.interrupt(cx, tx, &self.row.spec, self.row.version)
+            }
+            _ => Ok(true),
+        }
+    }
+
+    /// Undoes [`Current::interrupt_requests`]. If it is starting, its requests wait for that.
+    pub fn resume_requests(&self, cx: &Context, tx: &mut Tx) -> Result<()> {
+        let Some(routing) = cx.optional_service::<dyn Routing>() else { return Ok(()) };
+        routing.end_interruption(tx, &self.row.spec)
     }
 
     /// The name of an instance that may still run on a node which is not lost.

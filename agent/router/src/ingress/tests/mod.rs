@@ -2,6 +2,7 @@
 
 mod bad_input;
 mod changes;
+mod holding;
 mod instance;
 mod lenient;
 mod load_balancer;
