@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 
 use palisade_contract::{Context, Finding, Result, Severity, removal::Loss};
 use palisade_instances::{
-    disks,
+    disks::DISKS,
     volumes::{self, VOLUMES, VolumeRow},
 };
 use palisade_node_config::{instance::instance_of, volume_names::is_of_file};
@@ -72,8 +72,9 @@ fn give_to_first_users(cx: &Context, tx: &mut Tx, workload: &WorkloadRow) -> Res
     let mut is_given = false;
     for name in workload.spec.written_files() {
         let Some(volume) = volumes::find(&view, &workload.spec.tenant, &name)? else { continue };
-        let Some(report) = disks::last_report(&view, &volume)? else { continue };
-        let ids = BTreeSet::from_iter(report.disk.first_users.iter().map(|task| instance_of(task)));
+        let Some(report) = DISKS.get(&view, &volume.disk_key())? else { continue };
+        let ids =
+            BTreeSet::from_iter(report.value.disk.first_users.iter().map(|task| instance_of(task)));
 
         for id in ids.into_iter().filter(|_| volume.accepts_new_users()) {
             let lacks_it = INSTANCES.get(&view, &id.to_owned())?.is_some_and(|row| {

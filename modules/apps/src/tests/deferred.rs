@@ -87,3 +87,26 @@ fn an_owner_waits_until_the_nodes_can_set_it() {
     assert!(response["warnings"].to_string().contains("uid: has no effect until"), "{response}");
     assert_eq!(world.labelled(), ["web", "db", "cache"]);
 }
+
+#[test]
+fn a_file_becomes_writable_with_the_next_change_of_its_service() {
+    let compose = "
+services:
+  web:
+    image: box:1
+    command: [serve]
+    volumes: ['./key.txt:/state', '/etc/localtime:/etc/localtime:ro']
+    x-palisade: {update: {minHealthy: 0s}}";
+    let (world, _keys) = World::with_keys();
+    world.bench.before_upgrade(|| drop(world.deploy_compose(compose, "first")));
+    for node in ["a", "b"] {
+        world.connect(node, &[palisade_node_config::Capability::PresentRelease.name()]);
+    }
+    assert_eq!(world.deploy_compose(compose, "first")["change"], "unchanged");
+    assert!(world.task_of("shop-web")["fileVolumes"].is_null());
+
+    world.deploy_compose(compose, "second");
+    let task = world.task_of("shop-web");
+    assert_eq!(task["fileVolumes"], json!({"/state": {"name": "key-txt"}}));
+    assert_eq!(task["container"]["nodeTimeZone"], true);
+}
