@@ -6,7 +6,7 @@ use futures::future::BoxFuture;
 use palisade_cli::output::failure::chain;
 use palisade_contract::{
     Catalog, Check, Code, Context, Error, Finding, Method, MethodContext, Module, Nothing,
-    Problems, Reconciler, Resource, Result, Severity, Verb, method::ByteStream,
+    Problems, Reconciler, Resource, Result, Severity, Verb, api, method::ByteStream,
     release::cluster_runs_present,
 };
 use palisade_raft::backup::{BackupError, BackupKey, Encoder, FORMAT};
@@ -181,20 +181,18 @@ impl Module for Backups {
         let key_file = source.as_ref().map(|source| source.key_file().to_owned());
         let has_schedule = schedule.is_some();
         vec![
-            Method::query("cluster", "risks", RISKS_READ, move |cx: &MethodContext, view: &View, _: Nothing| {
+            api::GET_RISKS.query(RISKS_READ, move |cx: &MethodContext, view: &View, _: Nothing| {
                 risks::report(&cx.context, view, has_schedule)
             })
             .summary("Get the data that has no backup, and what the loss of each machine would cost.")
-            .rest(Verb::Get, "/cluster/risks")
             .on(|_| Resource::cluster("cluster", "")),
-            Method::query("cluster", "backups", READ, move |cx: &MethodContext, view: &View, _: Nothing| {
+            api::GET_BACKUPS.query(READ, move |cx: &MethodContext, view: &View, _: Nothing| {
                 let mut backed = schedule::backed(view, cx.context.rt.wall_ms(), schedule.as_ref())?;
                 // The self-check reports why a key cannot be loaded.
                 backed.key_id = key_file.as_ref().and_then(|file| Some(BackupKey::load(file).ok()?.id()));
                 Ok(backed)
             })
             .summary("Get the time of the last scheduled backup, and any failure since.")
-            .rest(Verb::Get, "/cluster/backups")
             .on(|_| Resource::cluster("cluster", "")),
             Method::stream("cluster", "backup", BACKUP, move |cx, _, input: BackupRequest| {
                 backup(source.clone(), cx, input)

@@ -15,11 +15,12 @@ use palisade_cli::output::failure::chain;
 use palisade_client::edge;
 use palisade_contract::{
     Code, Context, Error, Finding, Periodic, ReconcileContext, Reconciler, Result, Run, Severity,
-    ShardBy, time::rfc3339,
+    ShardBy,
+    api::{BackupStatus, FailedBackup, SettingBackups, SuccessfulBackup},
+    time::rfc3339,
 };
 use palisade_raft::backup::Info;
 use palisade_state::{Table, View};
-use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::{Source, s3, setting::Status, source::Draft};
@@ -93,8 +94,8 @@ impl Scheduled {
         })
     }
 
-    fn last(&self) -> Option<Good> {
-        self.good_ms.map(|_| Good {
+    fn last(&self) -> Option<SuccessfulBackup> {
+        self.good_ms.map(|_| SuccessfulBackup {
             at: rfc3339(self.good_at_ms),
             file: self.file.clone(),
             bytes: self.bytes,
@@ -102,8 +103,9 @@ impl Scheduled {
         })
     }
 
-    fn failure(&self) -> Option<Failed> {
-        self.failed_ms.map(|_| Failed { at: rfc3339(self.failed_at_ms), error: self.error.clone() })
+    fn failure(&self) -> Option<FailedBackup> {
+        self.failed_ms
+            .map(|_| FailedBackup { at: rfc3339(self.failed_at_ms), error: self.error.clone() })
     }
 
     /// The logical time, plus the time that the cluster has been off since the last backup.
@@ -286,67 +288,12 @@ pub(super) fn read(view: &View) -> Result<Scheduled> {
     Ok(SCHEDULED.get(view, &KEY.to_owned())?.map(|row| row.value).unwrap_or_default())
 }
 
-/// A successful backup.
-#[derive(Debug, PartialEq, Eq, Serialize, JsonSchema)]
-#[serde(rename_all = "camelCase")]
-#[schemars(rename = "SuccessfulBackup")]
-struct Good {
-    /// When the backup was created.
-    at: String,
-    /// The backup's file name, as reported by the replica that wrote it.
-    file: String,
-    bytes: u64,
-    /// The replica that wrote the backup.
-    replica: u64,
-}
-
-/// A failure with no successful backup since.
-#[derive(Debug, PartialEq, Eq, Serialize, JsonSchema)]
-#[serde(rename_all = "camelCase")]
-#[schemars(rename = "FailedBackup")]
-struct Failed {
-    at: String,
-    error: String,
-}
-
-/// The backups of the state that the cluster's backup setting makes.
-#[derive(Debug, PartialEq, Eq, Serialize, JsonSchema)]
-#[serde(rename_all = "camelCase")]
-struct SettingBackups {
-    /// The last successful one.
-    last: Option<Good>,
-    /// The failure since, if any.
-    failure: Option<Failed>,
-    /// Whether the backup that follows a change of the setting has yet to end.
-    pending: bool,
-    /// Whether the store also has backups of another cluster's state.
-    shared: bool,
-}
-
-/// The status of scheduled backups: those of the responding replica's `[backup]`, or else those of the cluster's setting.
-#[derive(Debug, PartialEq, Eq, Serialize, JsonSchema)]
-#[serde(rename_all = "camelCase")]
-#[schemars(rename = "BackupStatus")]
-pub(super) struct Backed {
-    /// Hours between backups on the responding replica; null if it has no schedule.
-    every_hours: Option<u32>,
-    /// Where backups are written.
-    target: Option<String>,
-    /// The last successful backup.
-    last: Option<Good>,
-    /// The failure since the last successful backup, if any.
-    failure: Option<Failed>,
-    /// Whether there has been no successful backup for twice the interval.
-    overdue: bool,
-    /// The fingerprint of the responding replica's backup key; null if it has no key.
-    pub key_id: Option<String>,
-    /// Present while the cluster's backup setting is on.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    setting: Option<SettingBackups>,
-}
-
 /// The status of scheduled backups, for the API.
-pub(super) fn backed(view: &View, wall_ms: u64, config: Option<&BackupConfig>) -> Result<Backed> {
+pub(super) fn backed(
+    view: &View,
+    wall_ms: u64,
+    config: Option<&BackupConfig>,
+) -> Result<BackupStatus> {
     let status = Status::read(view)?;
     let setting = status.as_ref().map(|status| SettingBackups {
         last: status.row.last(),
@@ -355,7 +302,7 @@ pub(super) fn backed(view: &View, wall_ms: u64, config: Option<&BackupConfig>) -
         shared: status.row.is_shared,
     });
     if let (None, Some(status)) = (config, status) {
-        return Ok(Backed {
+        return Ok(BackupStatus {
             key_id: None,
             every_hours: Some(status.every_hours()?),
             target: Some(format!("store {}", status.setting.store)),
@@ -368,7 +315,7 @@ pub(super) fn backed(view: &View, wall_ms: u64, config: Option<&BackupConfig>) -
 
     let row = read(view)?;
     let now_ms = row.with_downtime(view.clock().now_ms, wall_ms);
-    Ok(Backed {
+    Ok(BackupStatus {
         key_id: None,
         every_hours: config.map(|config| config.every_hours),
         target: config.map(target),

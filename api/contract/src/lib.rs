@@ -18,6 +18,7 @@
 //! system only through the ports on its context.
 
 pub mod access;
+pub mod api;
 pub mod app_access;
 pub mod app_data;
 pub mod approvals;

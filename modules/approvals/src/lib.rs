@@ -20,6 +20,7 @@
 //!   when the tenant's own admin does it, and for the cluster's policy always.
 //! - `QUO-7` A batch is released only if its plan, computed again, is the one that its approvers saw.
 
+pub mod api;
 mod approvers;
 mod batch;
 mod check;

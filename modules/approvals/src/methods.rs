@@ -8,11 +8,11 @@ use palisade_contract::{
 };
 use palisade_state::{Tx, Versioned, View};
 use schemars::JsonSchema;
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use crate::{
-    APPROVE,
+    APPROVE, api,
     approvers::{self, Hand},
     batch::{self, CALLS_MAX, New},
     lifecycle,
@@ -29,10 +29,10 @@ const REASON_MAX: usize = 500;
 const APPROVALS_MAX: usize = 64;
 
 /// One call in an approval batch.
-#[derive(Clone, Debug, Deserialize, JsonSchema)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 #[schemars(rename = "ApprovalCall")]
-pub(crate) struct CallInput {
+pub struct CallInput {
     /// A destructive method, such as `workloads.remove`.
     pub method: String,
     /// The method's input. If it names no tenant, the batch's tenant is used.
@@ -43,9 +43,9 @@ pub(crate) struct CallInput {
 }
 
 /// Input of `approvals.create`.
-#[derive(Clone, Debug, Deserialize, JsonSchema)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-pub(crate) struct CreateApproval {
+pub struct CreateApproval {
     /// The tenant that owns the targets. If absent, they are cluster-scoped.
     #[serde(default)]
     pub tenant: String,
@@ -81,9 +81,9 @@ fn check_reason(reason: &str, at: &str, problems: &mut Problems) {
 }
 
 /// Input of `approvals.list`.
-#[derive(Clone, Debug, Default, Deserialize, JsonSchema)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-pub(crate) struct ListApprovals {
+pub struct ListApprovals {
     /// Return only resources of this tenant.
     #[serde(default)]
     pub tenant: Option<String>,
@@ -95,10 +95,10 @@ pub(crate) struct ListApprovals {
 impl Check for ListApprovals {}
 
 /// Input of `approvals.get`.
-#[derive(Clone, Debug, Deserialize, JsonSchema)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 #[schemars(rename = "ApprovalSelector")]
-pub(crate) struct OneApproval {
+pub struct OneApproval {
     /// The unique ID.
     pub approval: String,
     /// The tenant that the resource must belong to.
@@ -109,7 +109,7 @@ pub(crate) struct OneApproval {
 impl Check for OneApproval {}
 
 /// Input of `approvals.approve`.
-#[derive(Clone, Debug, Deserialize, JsonSchema)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 #[schemars(rename = "ApproveBatch")]
 pub struct Approve {
@@ -154,30 +154,29 @@ pub(crate) fn methods(known: &Arc<Known>) -> Vec<Method> {
     let (read, request) = ("compute:quorum:read", "compute:quorum:request");
     let (creating, approving) = (known.clone(), known.clone());
     vec![
-        Method::mutation("approvals", "create", request, {
-            move |cx: &MethodContext, tx: &mut Tx, input| create(&creating, cx, tx, input)
-        })
-        .summary(
-            "Request approval for a batch of destructive calls. They run atomically once the \
+        api::CREATE_APPROVAL
+            .mutation(request, {
+                move |cx: &MethodContext, tx: &mut Tx, input| create(&creating, cx, tx, input)
+            })
+            .summary(
+                "Request approval for a batch of destructive calls. They run atomically once the \
              tenant's policy is satisfied.",
-        )
-        .rest(Verb::Post, "/approvals")
-        .on(on),
-        Method::listing("approvals", "list", read, list)
+            )
+            .on(on),
+        api::LIST_APPROVALS
+            .listing(read, list)
             .summary("List pending and recently ended approvals.")
-            .rest(Verb::Get, "/approvals")
             .watched(Watched::Records)
             .on(on),
-        Method::query("approvals", "get", read, get)
-            .summary("Get an approval and its approvers.")
-            .rest(Verb::Get, "/approvals/{approval}")
+        api::GET_APPROVAL.query(read, get).summary("Get an approval and its approvers.").on(on),
+        api::APPROVE
+            .mutation(APPROVE, {
+                move |cx: &MethodContext, tx: &mut Tx, input| approve(&approving, cx, tx, input)
+            })
+            .summary(
+                "Approve another caller's request. The last required approval releases the batch.",
+            )
             .on(on),
-        Method::mutation("approvals", "approve", APPROVE, {
-            move |cx: &MethodContext, tx: &mut Tx, input| approve(&approving, cx, tx, input)
-        })
-        .summary("Approve another caller's request. The last required approval releases the batch.")
-        .rest(Verb::Post, "/approvals/{approval}/approve")
-        .on(on),
         Method::mutation("approvals", "reject", APPROVE, reject)
             .summary("Reject another caller's request, so that it never runs.")
             .rest(Verb::Post, "/approvals/{approval}/reject")

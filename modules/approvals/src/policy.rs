@@ -17,6 +17,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use crate::{
+    api,
     batch::CALLS_MAX,
     operations::Known,
     records::{POLICIES, PolicyRow, policy_key},
@@ -44,7 +45,7 @@ const SIZE_MAX: u32 = CALLS_MAX as u32;
 )]
 #[serde(rename_all = "lowercase")]
 #[schemars(rename = "ApprovalPolicyMode")]
-pub(crate) enum PolicyMode {
+pub enum PolicyMode {
     /// No approval is required.
     #[default]
     Off,
@@ -56,7 +57,7 @@ pub(crate) enum PolicyMode {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 #[schemars(rename = "ApprovalThreshold")]
-pub(crate) struct Threshold {
+pub struct Threshold {
     /// The minimum number of operations in the batch.
     pub size: u32,
     /// Number of distinct operators who must approve.
@@ -74,9 +75,9 @@ pub(crate) const DEFAULT: [Threshold; 3] = [
 ];
 
 /// Input of `approvalPolicies.list`.
-#[derive(Clone, Debug, Default, Deserialize, JsonSchema)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-pub(crate) struct ListPolicies {
+pub struct ListPolicies {
     /// Return only this tenant's policy.
     #[serde(default)]
     pub tenant: Option<String>,
@@ -85,10 +86,10 @@ pub(crate) struct ListPolicies {
 impl Check for ListPolicies {}
 
 /// Input of `approvalPolicies.get`.
-#[derive(Clone, Debug, Deserialize, JsonSchema)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 #[schemars(rename = "PolicySelector")]
-pub(crate) struct OnePolicy {
+pub struct OnePolicy {
     /// The tenant, or `_` for the cluster's own policy.
     pub tenant: String,
 }
@@ -169,9 +170,9 @@ fn check_thresholds(thresholds: &[Threshold], at: &str, problems: &mut Problems)
 }
 
 /// An approval policy.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct PolicyRecord {
+pub struct PolicyRecord {
     /// The tenant name, or `_` for the cluster.
     pub id: String,
     /// The owning tenant. Empty for cluster-scoped resources.
@@ -296,14 +297,14 @@ pub(crate) fn methods(known: &Arc<Known>) -> Vec<Method> {
     let (read, write) = ("compute:quorum-policy:read", "compute:quorum-policy:write");
     let known = known.clone();
     vec![
-        Method::listing("approvalPolicies", "list", read, list)
+        api::LIST_POLICIES
+            .listing(read, list)
             .summary("List the approval policies that have been set.")
-            .rest(Verb::Get, "/approval-policies")
             .watched(Watched::Records)
             .on(on),
-        Method::query("approvalPolicies", "get", read, get)
+        api::GET_POLICY
+            .query(read, get)
             .summary("Get a tenant's approval policy. The default is off.")
-            .rest(Verb::Get, "/approval-policies/{tenant}")
             .on(on),
         Method::mutation("approvalPolicies", "set", write, {
             move |cx: &MethodContext, tx: &mut Tx, input| set(&known, cx, tx, input)

@@ -8,7 +8,7 @@ use palisade_contract::{
 };
 use palisade_state::{Tx, View};
 use schemars::JsonSchema;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use crate::{
@@ -17,10 +17,10 @@ use crate::{
 };
 
 /// A call that runs when its batch is released.
-#[derive(Clone, Debug, PartialEq, Serialize, JsonSchema)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(rename = "ApprovalCallRecord")]
-pub(crate) struct CallRecord {
+pub struct CallRecord {
     /// The method that was called.
     pub method: String,
     /// The call's input. It is discarded when the batch ends.
@@ -30,10 +30,10 @@ pub(crate) struct CallRecord {
 }
 
 /// One operator's approval of a batch.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(rename = "ApprovalVote")]
-pub(crate) struct ApprovedRecord {
+pub struct ApprovedRecord {
     /// The approver.
     pub principal: String,
     /// The time at which this happened.
@@ -47,10 +47,10 @@ pub(crate) struct ApprovedRecord {
 }
 
 /// How a batch ended.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(rename = "ApprovalOutcome")]
-pub(crate) struct EndedRecord {
+pub struct EndedRecord {
     /// The time at which this happened.
     pub at: String,
     /// The caller who ended the batch. Empty if it expired.
@@ -60,9 +60,9 @@ pub(crate) struct EndedRecord {
 }
 
 /// A batch of operations that requires approval.
-#[derive(Clone, Debug, PartialEq, Serialize, JsonSchema)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct ApprovalRecord {
+pub struct ApprovalRecord {
     /// The unique ID.
     pub id: String,
     /// The tenant that owns the targets. Empty if they are cluster-scoped.
@@ -102,22 +102,23 @@ pub(crate) struct ApprovalRecord {
 }
 
 /// A batch of operations that requires approval.
-#[derive(Serialize, JsonSchema)]
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "ApprovalRecord")]
-pub(crate) struct ApprovalResponse {
+pub struct ApprovalResponse {
+    /// The request and its approvals.
     #[serde(flatten)]
-    record: ApprovalRecord,
+    pub record: ApprovalRecord,
     /// For each call, what its input resolved to when the batch was created, such as the disk and
     /// the image of an installation. The batch fails if that changes. An entry is null if the call
     /// resolves nothing, and the list is empty once the batch has ended.
-    targets: Vec<Value>,
+    pub targets: Vec<Value>,
     /// What the batch would do. It fails as stale if that differs at the last approval. Absent in a list, once the batch
     /// has ended, and if a release before 0.4.0 created it.
     #[serde(skip_serializing_if = "Option::is_none")]
-    plan: Option<Vec<Effect>>,
+    pub plan: Option<Vec<Effect>>,
     /// By principal, the names of the API tokens that have requested, approved or ended it.
     #[serde(rename = "tokenNames", default, skip_serializing_if = "BTreeMap::is_empty")]
-    token_names: BTreeMap<String, String>,
+    pub token_names: BTreeMap<String, String>,
 }
 
 /// The error for an unknown batch id.

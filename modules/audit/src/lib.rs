@@ -1,5 +1,6 @@
 //! The audit module: signed checkpoints of the audit chain, export, and offline verification.
 
+pub mod api;
 mod checkpoint;
 mod export;
 pub mod key;
@@ -19,7 +20,7 @@ use palisade_contract::{
 };
 use palisade_state::{Declared, View};
 use schemars::JsonSchema;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 pub use checkpoint::KIND;
 use checkpoint::{CHECKPOINTS, Checkpoints, contradicted, formation, overdue};
@@ -32,16 +33,16 @@ const CHAIN_READ: &str = "compute:audit-chain:read";
 pub struct AuditModule;
 
 /// The public key that verifies this cluster's audit signatures.
-#[derive(Serialize, JsonSchema)]
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(rename = "AuditSigningKey")]
-struct Key {
+pub struct Key {
     /// The key in the format of `palisade audit verify --key`: `<name>+<id>+<base64>`.
-    key: String,
+    pub key: String,
     /// The name.
-    name: String,
+    pub name: String,
     /// The Ed25519 public key, in hex.
-    public_key: String,
+    pub public_key: String,
 }
 
 /// A checkpoint of the audit chain.
@@ -99,9 +100,9 @@ impl Module for AuditModule {
                 .media("application/x-ndjson")
                 .audited()
                 .on(whole),
-            Method::query("audit", "key", CHAIN_READ, key)
+            api::GET_KEY
+                .query(CHAIN_READ, key)
                 .summary("Get the public key that verifies audit checkpoints and exports.")
-                .rest(Verb::Get, "/audit/key")
                 .on(whole),
             Method::query("audit", "checkpoints", CHAIN_READ, checkpoints)
                 .summary("List the signed checkpoints of the audit chain, oldest first.")

@@ -6,6 +6,7 @@
 //!   that equals the last one that it handled.
 //! - `CRON-2` `overlap` applies to all runs of a schedule, whether a due time or a user started them.
 
+pub mod api;
 pub mod apps;
 mod attach;
 mod inputs;

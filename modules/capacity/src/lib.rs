@@ -5,6 +5,7 @@
 //!   placed request. The placer never allocates more than the node offered in the view that the
 //!   transaction was checked against, of any plugin.
 
+pub mod api;
 mod assignments;
 mod check;
 mod cli;

@@ -20,7 +20,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    Engine,
+    Engine, api,
     ledger::{DEMANDS, DemandRow},
     moves::{Move, Mover, Progress},
     pools::{self, gate::Gate},
@@ -32,16 +32,17 @@ const CONSIDERED_MAX: usize = 500;
 /// A move for load alone must gain so many millionths of a node.
 const LOAD_GAIN_PPM: u64 = 200_000;
 
-#[derive(Deserialize, JsonSchema)]
+/// What to even out.
+#[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-struct RebalanceRequest {
+pub struct RebalanceRequest {
     /// The pool. Default: `default`.
     #[serde(default)]
-    pool: Option<String>,
+    pub pool: Option<String>,
     /// The most moves to propose, from 1 to 200. Default: 20.
     #[serde(default)]
     #[schemars(range(min = 1, max = 200))]
-    max_moves: Option<u32>,
+    pub max_moves: Option<u32>,
 }
 
 impl Check for RebalanceRequest {
@@ -51,41 +52,40 @@ impl Check for RebalanceRequest {
 }
 
 /// Moves that even out a pool.
-#[derive(Serialize, JsonSchema)]
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
-struct RebalancePlan {
+pub struct RebalancePlan {
     /// The pool.
-    name: String,
+    pub name: String,
     /// The moves.
-    moves: Vec<PlannedMove>,
+    pub moves: Vec<PlannedMove>,
 }
 
 /// The move of one instance.
-#[derive(Serialize, JsonSchema)]
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
-struct PlannedMove {
+pub struct PlannedMove {
     /// The instance's ID.
-    id: InstanceId,
+    pub id: InstanceId,
     /// The instance's name.
-    instance: String,
+    pub instance: String,
     /// Its tenant.
-    tenant: String,
+    pub tenant: String,
     /// Its node.
-    from: String,
+    pub from: String,
     /// The node for its replacement.
-    to: String,
+    pub to: String,
     /// What the move improves.
-    reason: String,
+    pub reason: String,
     /// Whether it is needed to meet the workload's `placement.spread`.
-    meets_spread: bool,
+    pub meets_spread: bool,
 }
 
 pub(crate) fn methods() -> Vec<Method> {
     let plan = |cx: &MethodContext, view: &View, input| plan(&cx.context, view, &input);
     vec![
-        Method::query("rebalance", "plan", "compute:capacity:read", plan)
+        api::PLAN_REBALANCE.query("compute:capacity:read", plan)
             .summary("Propose moves that even out a pool. Nothing is changed.")
-            .rest(Verb::Get, "/rebalance")
             .on(pools::of_cluster("pool", "pool")),
         Method::mutation("rebalance", "run", "compute:capacity:write", run)
             .summary("Start the moves that even out a pool. Each replacement starts before its instance stops.")

@@ -10,6 +10,7 @@
 //!   started.
 //! - `CMD-6` The transaction that finishes a command wakes the reconciler that waits for it.
 
+pub mod api;
 mod check;
 mod methods;
 mod port;

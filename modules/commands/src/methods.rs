@@ -12,11 +12,11 @@ use palisade_contract::{
 use palisade_inventory::NodeQuestions;
 use palisade_state::{Tx, Versioned, View, table::Corrupt};
 use schemars::JsonSchema;
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use crate::{
-    PING, Port,
+    PING, Port, api,
     port::not_found,
     rows::{BY_ID, COMMANDS, find},
 };
@@ -42,10 +42,10 @@ pub(crate) struct ListCommands {
 impl Check for ListCommands {}
 
 /// Identifies a command.
-#[derive(Clone, Debug, Deserialize, JsonSchema)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 #[schemars(rename = "CommandSelector")]
-pub(crate) struct OneCommand {
+pub struct OneCommand {
     /// The unique ID.
     pub command: String,
     /// The tenant that the resource must belong to.
@@ -92,12 +92,12 @@ pub(crate) fn all(port: &Arc<Port>) -> Vec<Method> {
         .rest(Verb::Get, "/commands")
         .watched(Watched::Records)
         .on(one),
-        Method::query("commands", "get", "compute:commands:read", {
-            move |cx: &MethodContext, view: &View, input| get(&of_get, cx, view, input)
-        })
-        .summary("Get an agent command.")
-        .rest(Verb::Get, "/commands/{command}")
-        .on(one),
+        api::GET_COMMAND
+            .query("compute:commands:read", {
+                move |cx: &MethodContext, view: &View, input| get(&of_get, cx, view, input)
+            })
+            .summary("Get an agent command.")
+            .on(one),
         Method::mutation("commands", "cancel", "compute:commands:cancel", cancel)
             .summary("Cancel a command that has not been sent to the agent.")
             .rest(Verb::Post, "/commands/{command}/cancel")

@@ -7,6 +7,7 @@
 //! - `SAFE-5` A drain cordons its node only when it is submitted, and `nodes.uncordon` cancels it, so it never undoes a
 //!   later uncordon. A forced drain cancels the earlier drains of its node.
 
+pub mod api;
 mod open;
 mod plan;
 mod shutdown;
@@ -24,7 +25,6 @@ use futures::future::{BoxFuture, ready};
 use palisade_capacity::moves::Mover;
 use palisade_contract::{
     Catalog, Check, Context, Error, InstanceId, Method, MethodContext, Module, Resource, Result,
-    Verb,
     node::Node,
     release::cluster_runs_present,
     volumes::{NodeVolumes, Shutdowns, Switches},
@@ -34,7 +34,7 @@ use palisade_inventory::{DrainJobs, NodeQuestions};
 use palisade_jobs::{Edge, JobRecord, JobRequest, Jobs, StepSpec};
 use palisade_state::{Tx, View, planted};
 use schemars::JsonSchema;
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 /// The step of the volumes module that moves a node's volumes until a deadline.
@@ -215,25 +215,25 @@ fn submit(
 }
 
 /// Input of `nodes.drain`.
-#[derive(Deserialize, JsonSchema)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-struct DrainNode {
+pub struct DrainNode {
     /// The ID or name.
-    node: String,
+    pub node: String,
     /// The tenant that the resource must belong to.
     #[serde(default)]
-    tenant: Option<String>,
+    pub tenant: Option<String>,
     /// How long the drain may take, up to 30 days. Default: 3600.
     #[serde(default)]
     #[schemars(range(min = 0, max = 2_592_000))]
-    deadline_seconds: Option<u64>,
+    pub deadline_seconds: Option<u64>,
     /// At the deadline, stop the remaining instances and tasks, whatever blocks them. Otherwise the drain fails then.
     /// A forced drain also cancels the earlier drains of the node.
     #[serde(default)]
-    force: bool,
+    pub force: bool,
     /// First move the node's volumes to other nodes. Otherwise those without a standby block the drain.
     #[serde(default)]
-    move_volumes: bool,
+    pub move_volumes: bool,
 }
 
 impl Check for DrainNode {}
@@ -280,17 +280,15 @@ impl Module for DrainModule {
             Resource::of_tenant("node", text("node"), text("tenant"))
         };
         vec![
-            Method::mutation("nodes", "drain", "compute:nodes:drain", drain)
+            api::DRAIN_NODE.mutation("compute:nodes:drain", drain)
                 .summary("Cordon a node, and start a job that moves its instances to other nodes.")
-                .rest(Verb::Post, "/nodes/{node}/drain")
                 .on(on),
-            Method::query("nodes", "drainPlan", "compute:nodes:drain", |cx, view, input: plan::Input| {
+            api::PLAN_DRAIN.query("compute:nodes:drain", |cx, view, input: plan::DrainPlanRequest| {
                 let found = cx.context.ports.nodes.get()?.find(view, &input.node)?;
                 let node = named(found, &input.node, input.tenant.as_ref())?;
                 plan::of(&cx.context, view, &node, (input.force, input.move_volumes))
             })
                 .summary("Show what a drain would do with each instance and task of a node. Nothing is changed.")
-                .rest(Verb::Get, "/nodes/{node}/drain-plan")
                 .on(on),
         ]
     }

@@ -19,10 +19,9 @@ use serde::{Deserialize, Serialize};
 use crate::{open, steps, ties};
 
 /// Input of `nodes.drainPlan`.
-#[derive(Deserialize, JsonSchema)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-#[schemars(rename = "DrainPlanRequest")]
-pub(crate) struct Input {
+pub struct DrainPlanRequest {
     /// The ID or name.
     pub node: String,
     /// The tenant that the resource must belong to.
@@ -36,17 +35,17 @@ pub(crate) struct Input {
     pub move_volumes: bool,
 }
 
-impl Check for Input {}
+impl Check for DrainPlanRequest {}
 
 /// What a drain that starts now would do.
-#[derive(Serialize, JsonSchema)]
-pub(crate) struct DrainPlan {
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+pub struct DrainPlan {
     /// The node's name.
-    node: String,
+    pub node: String,
     /// Its instances by name, and then its tasks.
-    items: Vec<DrainPlanItem>,
+    pub items: Vec<DrainPlanItem>,
     /// What affects the whole drain, such as a disconnected agent or an earlier drain.
-    notes: Vec<String>,
+    pub notes: Vec<String>,
 }
 
 impl DrainPlan {
@@ -65,26 +64,26 @@ impl DrainPlan {
 }
 
 /// One instance or task in the plan of a drain.
-#[derive(Serialize, JsonSchema)]
-struct DrainPlanItem {
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+pub struct DrainPlanItem {
     /// Its ID.
-    id: InstanceId,
+    pub id: InstanceId,
     /// Its name.
-    name: String,
+    pub name: String,
     /// Whether it is an instance of a workload or a task.
-    kind: DrainItemKind,
+    pub kind: DrainItemKind,
     /// What would happen to it.
-    action: DrainAction,
+    pub action: DrainAction,
     /// The node that its replacement would get. Resource plugins other than `cpumem` are not asked.
-    to: Option<String>,
+    pub to: Option<String>,
     /// What would keep it on the node.
-    blocker: Option<String>,
+    pub blocker: Option<String>,
 }
 
 /// What runs on a node.
-#[derive(Serialize, JsonSchema)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
-enum DrainItemKind {
+pub enum DrainItemKind {
     /// An instance of a workload.
     Instance,
     /// A task of a job.
@@ -92,9 +91,9 @@ enum DrainItemKind {
 }
 
 /// What a drain would do with an instance or a task.
-#[derive(Clone, Copy, Serialize, JsonSchema)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
-enum DrainAction {
+pub enum DrainAction {
     /// Replace it on another node.
     Move,
     /// Stop it after the others have left, without a replacement. An interruptible task stops at once, and runs again.

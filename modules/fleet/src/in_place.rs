@@ -8,24 +8,24 @@ use palisade_drain::Drains;
 use palisade_inventory::NodeQuestions;
 use palisade_state::View;
 use schemars::JsonSchema;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 /// When the process of each instance started, by its node's clock.
 pub(crate) type Runs = BTreeMap<InstanceId, u64>;
 
 /// A node that can be rebooted only in place.
-#[derive(Clone, Debug, Serialize, JsonSchema)]
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "FleetDowntime")]
-pub(crate) struct Downtime {
+pub struct Downtime {
     #[serde(skip)]
     pub id: NodeId,
     /// Those of its listed instances that hold no data.
     #[serde(skip)]
     pub stateless: BTreeSet<InstanceId>,
     /// The node's name.
-    node: String,
+    pub node: String,
     /// The names of the instances that are down until it is back.
-    instances: Vec<String>,
+    pub instances: Vec<String>,
 }
 
 /// Finds the nodes that cannot be emptied, because they hold data, publish a fixed port or are alone in their pool.

@@ -10,6 +10,7 @@
 //! - `FLEET-3` A node is rebooted only after its drain has succeeded, and is uncordoned only once it has a new boot id.
 
 mod action;
+pub mod api;
 mod history;
 mod in_place;
 mod methods;

@@ -6,11 +6,11 @@ use palisade_contract::{
 use palisade_jobs::{JobRecord, Jobs};
 use palisade_state::View;
 use schemars::JsonSchema;
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use crate::{
-    NodeResult, NodeResultStatus, OperationRecord, reboot,
+    NodeResult, NodeResultStatus, OperationRecord, api, reboot,
     records::{self, MEMBERS, OPERATIONS, OperationRow, RESULTS},
     responses::{self, GroupRecord},
     run,
@@ -23,15 +23,15 @@ const NOT_STARTED: &str = "not-started";
 const RUN: &str = "compute:fleet:run";
 
 /// Identifies a fleet operation.
-#[derive(Deserialize, JsonSchema)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 #[schemars(rename = "FleetOperationSelector")]
-struct One {
+pub struct OneOperation {
     /// The ID.
-    operation: String,
+    pub operation: String,
 }
 
-impl Check for One {}
+impl Check for OneOperation {}
 
 pub(crate) fn all() -> Vec<Method> {
     let on =
@@ -46,17 +46,14 @@ pub(crate) fn all() -> Vec<Method> {
             .summary("Start a job that drains and reboots many nodes.")
             .rest(Verb::Post, "/fleet/reboot")
             .on(on),
-        Method::listing("fleet", "list", read, list)
+        api::LIST_OPERATIONS.listing(read, list)
             .summary("List unfinished and recent commands, reboots and agent upgrades.")
-            .rest(Verb::Get, "/fleet/operations")
             .on(on),
-        Method::query("fleet", "get", read, get)
+        api::GET_OPERATION.query(read, get)
             .summary("Get a fleet operation.")
-            .rest(Verb::Get, "/fleet/operations/{operation}")
             .on(on),
-        Method::listing("fleet", "results", read, results)
+        api::LIST_RESULTS.listing(read, results)
             .summary("List the results of a fleet operation, with the nodes that have each. Output needs `compute:fleet:run`.")
-            .rest(Verb::Get, "/fleet/operations/{operation}/results")
             .on(on),
     ]
 }
@@ -69,7 +66,7 @@ fn find(cx: &MethodContext, view: &View, id: &String) -> Result<(JobRecord, Oper
     })
 }
 
-fn get(cx: &MethodContext, view: &View, input: One) -> Result<OperationRecord> {
+fn get(cx: &MethodContext, view: &View, input: OneOperation) -> Result<OperationRecord> {
     find(cx, view, &input.operation).map(|(job, row)| responses::operation(job, row))
 }
 
@@ -90,7 +87,7 @@ fn list<'a>(
 fn results<'a>(
     cx: &'a MethodContext,
     view: &'a View,
-    input: One,
+    input: OneOperation,
     after: &str,
 ) -> Result<Records<'a, GroupRecord>> {
     let (job, row) = find(cx, view, &input.operation)?;

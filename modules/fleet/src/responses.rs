@@ -2,77 +2,77 @@
 
 use palisade_jobs::{JobRecord, JobState};
 use schemars::JsonSchema;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 use crate::{NodeResult, in_place::Downtime, records::OperationRow};
 
 /// A command, a reboot or an agent upgrade on many nodes.
-#[derive(Clone, Debug, Serialize, JsonSchema)]
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(rename = "FleetOperation")]
 pub struct OperationRecord {
     /// The ID, which is also the ID of its job.
-    id: String,
+    pub id: String,
     /// The job's template: `fleet-run`, `fleet-reboot` or `agent-upgrade`.
-    kind: String,
+    pub kind: String,
     /// What it does on each node.
-    description: String,
+    pub description: String,
     /// How the nodes were selected.
-    target: String,
+    pub target: String,
     /// Whether that is every node of the cluster.
-    matches_all: bool,
+    pub matches_all: bool,
     /// The names of the first 20 nodes, in the order in which they start.
-    first_nodes: Vec<String>,
+    pub first_nodes: Vec<String>,
     /// The number of nodes in each wave.
-    waves: Vec<u32>,
+    pub waves: Vec<u32>,
     /// The most nodes at a time.
-    parallel: u32,
+    pub parallel: u32,
     /// It halts when more nodes than this have failed.
-    max_failures: u32,
+    pub max_failures: u32,
     /// The job's state. It is `done` even if nodes failed, as long as they stayed within `maxFailures`.
-    state: JobState,
+    pub state: JobState,
     /// The nodes by state.
-    nodes: NodeCounts,
+    pub nodes: NodeCounts,
     /// What it is doing or waiting for.
-    message: String,
+    pub message: String,
     /// Why it halted. Empty if it did not.
-    error: String,
+    pub error: String,
     /// Who submitted it.
-    created_by: String,
+    pub created_by: String,
     /// When it was submitted.
-    created_at: String,
+    pub created_at: String,
     /// When it ended.
-    finished_at: Option<String>,
+    pub finished_at: Option<String>,
     /// Only in the response to `fleet.reboot`: the nodes that need `inPlace`, and what is down while each reboots.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub(crate) downtime: Vec<Downtime>,
+    pub downtime: Vec<Downtime>,
     /// Only in the response to `fleet.reboot`: the published ports that move to another node with their volumes.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub(crate) notes: Vec<String>,
+    pub notes: Vec<String>,
 }
 
 /// How many nodes of an operation are in each state.
-#[derive(Clone, Copy, Debug, Serialize, JsonSchema)]
+#[derive(Clone, Copy, Debug, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "FleetNodeCounts")]
-struct NodeCounts {
+pub struct NodeCounts {
     /// All selected nodes.
-    total: u32,
+    pub total: u32,
     /// Nodes that wait for their turn.
-    queued: u32,
+    pub queued: u32,
     /// Nodes in progress.
-    running: u32,
+    pub running: u32,
     /// Nodes that succeeded.
-    succeeded: u32,
+    pub succeeded: u32,
     /// Nodes that failed.
-    failed: u32,
+    pub failed: u32,
     /// Nodes that were left out after a halt or a cancellation.
-    skipped: u32,
+    pub skipped: u32,
 }
 
 /// The nodes that have one result in common.
-#[derive(Clone, Debug, Serialize, JsonSchema)]
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "FleetResultGroup")]
-pub(crate) struct GroupRecord {
+pub struct GroupRecord {
     /// Identifies the group within its operation.
     pub id: String,
     /// The result.

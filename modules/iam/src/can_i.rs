@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use palisade_contract::{
-    Check, Error, Method, MethodContext, Principal, Problem, Problems, Resource, Result, Verb,
+    Check, Error, Method, MethodContext, Principal, Problem, Problems, Resource, Result,
     id::{NAME_RULE, is_name},
     scope,
 };
@@ -12,13 +12,13 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    access,
+    access, api,
     catalogue::{Catalogue, Meant},
     rights::Rights,
 };
 
 /// Input of `auth.canI`.
-#[derive(Clone, Debug, Deserialize, JsonSchema)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 #[schemars(rename = "AccessCheck")]
 pub struct CanI {
@@ -30,7 +30,7 @@ pub struct CanI {
 }
 
 /// The resource in an access check.
-#[derive(Clone, Debug, Default, Deserialize, JsonSchema)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields, default)]
 #[schemars(rename = "AccessCheckResource")]
 pub struct OnWhat {
@@ -52,7 +52,7 @@ impl Check for CanI {
 }
 
 /// The result of an access check.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(rename = "AccessCheckResult")]
 pub struct Answer {
@@ -70,17 +70,12 @@ pub struct Answer {
 
 /// The method.
 pub(crate) fn method(catalogue: Catalogue) -> Method {
-    Method::query(
-        "auth",
-        "canI",
-        "compute:auth:read",
-        move |cx: &MethodContext, view: &View, input| {
+    api::CAN_I
+        .query("compute:auth:read", move |cx: &MethodContext, view: &View, input| {
             answer(&catalogue, view, &cx.principal, input)
-        },
-    )
-    .summary("Check whether the caller is allowed to perform an action, and why.")
-    .rest(Verb::Post, "/auth/can-i")
-    .on(|_| Resource::cluster("principal", "self"))
+        })
+        .summary("Check whether the caller is allowed to perform an action, and why.")
+        .on(|_| Resource::cluster("principal", "self"))
 }
 
 fn answer(

@@ -12,6 +12,7 @@
 
 mod access;
 mod admin_access;
+pub mod api;
 mod bindings;
 mod caller_lookup;
 mod can_i;

@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use crate::{
-    admin_access,
+    admin_access, api,
     caller_lookup::hand_of,
     principals::not_found,
     records::{
@@ -38,10 +38,10 @@ const LOOK_MAX: usize = 200;
 const OF_ONE_MAX: usize = 64;
 
 /// Input of `apiTokens.create`.
-#[derive(Clone, Debug, Deserialize, JsonSchema)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 #[schemars(rename = "CreateApiToken")]
-pub(crate) struct CreateToken {
+pub struct CreateToken {
     /// SHA-256 of the secret's 32 raw bytes (not of their text encoding), in lower-case hex.
     pub secret_sha256: String,
     /// The token name, unique among tokens that are not revoked.
@@ -135,10 +135,10 @@ pub(crate) struct RevokeToken {
 impl Check for RevokeToken {}
 
 /// An API token. The cluster never receives its secret.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(rename = "ApiTokenRecord")]
-pub(crate) struct TokenRecord {
+pub struct TokenRecord {
     /// The token ID: the part of the token between `pal_` and the secret.
     pub id: String,
     /// The token name.
@@ -167,7 +167,7 @@ pub(crate) struct TokenRecord {
 }
 
 /// The identity of the caller.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(rename = "CallerIdentity")]
 pub struct Whoami {
@@ -190,28 +190,25 @@ pub(crate) fn methods(uses: &Arc<Uses>) -> Vec<Method> {
         Resource::cluster("api-token", id.and_then(Value::as_str).unwrap_or_default())
     };
     vec![
-        Method::mutation("apiTokens", "create", "compute:api-tokens:write", create)
+        api::CREATE_TOKEN
+            .mutation("compute:api-tokens:write", create)
             .summary("Create an API token. The caller generates and keeps the secret.")
-            .rest(Verb::Post, "/api-tokens")
             .on(on),
-        Method::query(
-            "apiTokens",
-            "list",
-            "compute:api-tokens:read",
-            move |_: &MethodContext, view: &View, _: ListTokens| list(&uses, view),
-        )
-        .summary("List API tokens, without their secrets.")
-        .rest(Verb::Get, "/api-tokens")
-        .list()
-        .watched(Watched::Records)
-        .on(on),
+        api::LIST_TOKENS
+            .query_list(
+                "compute:api-tokens:read",
+                move |_: &MethodContext, view: &View, _: ListTokens| list(&uses, view),
+            )
+            .summary("List API tokens, without their secrets.")
+            .watched(Watched::Records)
+            .on(on),
         Method::mutation("apiTokens", "revoke", "compute:api-tokens:write", revoke)
             .summary("Revoke an API token. This takes effect immediately.")
             .rest(Verb::Delete, "/api-tokens/{token}")
             .on(on),
-        Method::query("auth", "whoami", "compute:auth:read", whoami)
+        api::WHOAMI
+            .query("compute:auth:read", whoami)
             .summary("Get the caller's identity and roles.")
-            .rest(Verb::Get, "/auth/whoami")
             .on(|_| Resource::cluster("principal", "self")),
     ]
 }

@@ -16,7 +16,7 @@ use serde_json::{Value, json};
 
 use crate::{
     access::ADMIN,
-    admin_access,
+    admin_access, api,
     caller_lookup::hand_of,
     methods::revoke_row,
     records::{API_TOKENS, PRINCIPALS, PrincipalRow, ROLE_BINDINGS, is_sha256_hex},
@@ -107,9 +107,9 @@ pub(crate) struct ListPrincipals {
 impl Check for ListPrincipals {}
 
 /// Input of `principals.get`.
-#[derive(Clone, Debug, Deserialize, JsonSchema)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-pub(crate) struct GetPrincipal {
+pub struct GetPrincipal {
     /// The name.
     pub principal: String,
     /// The tenant that the resource must belong to.
@@ -156,7 +156,7 @@ pub(crate) struct RemovePrincipal {
 impl Check for RemovePrincipal {}
 
 /// A principal: a user or service account.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct PrincipalRecord {
     /// The name.
@@ -227,10 +227,7 @@ pub(crate) fn methods() -> Vec<Method> {
             .list()
             .watched(Watched::Records)
             .on(of),
-        Method::query("principals", "get", read, get)
-            .summary("Get a principal.")
-            .rest(Verb::Get, "/principals/{principal}")
-            .on(of),
+        api::GET_PRINCIPAL.query(read, get).summary("Get a principal.").on(of),
         Method::mutation("principals", "update", write, update)
             .summary("Disable or enable a principal, or update its keys or description.")
             .rest(Verb::Patch, "/principals/{principal}")

@@ -3,7 +3,7 @@
 use palisade_contract::{Context, Error, NodeId, Result};
 use palisade_state::{Tx, View};
 use schemars::JsonSchema;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 use crate::{
     lifecycle,
@@ -49,7 +49,7 @@ pub trait Uncordon: Send + Sync {
 }
 
 /// A drain that has not ended.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, JsonSchema)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct NodeDrain {
     /// The ID of its job.
     pub job: String,

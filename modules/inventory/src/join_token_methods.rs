@@ -2,7 +2,7 @@
 //! log, an audit record, an idempotency record or the state.
 
 use palisade_contract::{
-    Check, Code, Context, Error, Method, MethodContext, NodeId, Problems, Resource, Result, Verb,
+    Check, Code, Context, Error, Method, MethodContext, NodeId, Problems, Resource, Result,
     Watched,
     id::{NAME_RULE, is_name},
     method::Records,
@@ -13,6 +13,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use crate::{
+    api,
     identity::ProductUuid,
     records::{Expect, JOIN_TOKENS, Revocation, TokenRow, rfc3339},
     token,
@@ -29,10 +30,10 @@ const FORGET_MAX: usize = 100;
 const LOOK_MAX: usize = 200;
 
 /// Input of `joinTokens.create`.
-#[derive(Clone, Debug, Deserialize, JsonSchema)]
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 #[schemars(rename = "CreateJoinToken")]
-pub(crate) struct CreateToken {
+pub struct CreateToken {
     /// SHA-256 of the secret's 32 raw bytes (not of their text encoding), in lower-case hex.
     pub secret_sha256: String,
     /// The pool that the nodes join.
@@ -117,10 +118,10 @@ fn check_expect(expect: &Expect, uses: u32, at: &str, problems: &mut Problems) {
 }
 
 /// Input of `joinTokens.list`.
-#[derive(Clone, Debug, Default, Deserialize, JsonSchema)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 #[schemars(rename = "ListJoinTokens")]
-pub(crate) struct ListTokens {
+pub struct ListTokens {
     /// Return only tokens for this tenant's nodes.
     #[serde(default)]
     pub tenant: Option<String>,
@@ -129,10 +130,10 @@ pub(crate) struct ListTokens {
 impl Check for ListTokens {}
 
 /// Input of `joinTokens.revoke`.
-#[derive(Clone, Debug, Deserialize, JsonSchema)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 #[schemars(rename = "RevokeJoinToken")]
-pub(crate) struct RevokeToken {
+pub struct RevokeToken {
     /// The unique ID.
     pub token: String,
     /// The tenant that the resource must belong to.
@@ -143,10 +144,10 @@ pub(crate) struct RevokeToken {
 impl Check for RevokeToken {}
 
 /// A join token. The cluster does not store its secret.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(rename = "JoinTokenRecord")]
-pub(crate) struct TokenRecord {
+pub struct TokenRecord {
     /// The token ID: the part of the token between the dots.
     pub id: String,
     /// The pool that the nodes join.
@@ -181,21 +182,21 @@ pub(crate) fn methods() -> Vec<Method> {
         Resource::of_tenant("join-token", text("token"), text("tenant"))
     };
     vec![
-        Method::mutation("joinTokens", "create", "compute:join-tokens:write", create)
+        api::CREATE_JOIN_TOKEN
+            .mutation("compute:join-tokens:write", create)
             .summary(
                 "Create a token that lets machines join as nodes. The caller generates and keeps \
                  the secret.",
             )
-            .rest(Verb::Post, "/join-tokens")
             .on(on),
-        Method::listing("joinTokens", "list", "compute:join-tokens:read", list)
+        api::LIST_JOIN_TOKENS
+            .listing("compute:join-tokens:read", list)
             .summary("List join tokens, without their secrets.")
-            .rest(Verb::Get, "/join-tokens")
             .watched(Watched::Records)
             .on(on),
-        Method::mutation("joinTokens", "revoke", "compute:join-tokens:write", revoke)
+        api::REVOKE_JOIN_TOKEN
+            .mutation("compute:join-tokens:write", revoke)
             .summary("Revoke a join token. Nodes that already joined are not affected.")
-            .rest(Verb::Delete, "/join-tokens/{token}")
             .on(on),
     ]
 }

@@ -7,6 +7,7 @@
 
 mod absence;
 mod allowlist;
+pub mod api;
 mod attest;
 mod certificate;
 mod check;

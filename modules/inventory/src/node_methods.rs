@@ -17,15 +17,15 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use crate::{
-    DrainJobs, NodeDrain, NodeQuestions, absence, clones, labels, lifecycle, problems,
+    DrainJobs, NodeDrain, NodeQuestions, absence, api, clones, labels, lifecycle, problems,
     records::{self, NODES, NodeRow, rfc3339},
     restored,
 };
 
 /// Input of `nodes.list`.
-#[derive(Clone, Debug, Default, Deserialize, JsonSchema)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-pub(crate) struct ListNodes {
+pub struct ListNodes {
     /// Return only nodes in this pool.
     #[serde(default)]
     pub pool: Option<String>,
@@ -40,7 +40,7 @@ pub(crate) struct ListNodes {
 impl Check for ListNodes {}
 
 /// Identifies a node.
-#[derive(Clone, Debug, Deserialize, JsonSchema)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 #[schemars(rename = "NodeSelector")]
 pub struct OneNode {
@@ -71,7 +71,7 @@ pub(crate) struct RemoveNode {
 impl Check for RemoveNode {}
 
 /// A node: a machine that runs an agent.
-#[derive(Clone, Debug, PartialEq, Serialize, JsonSchema)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct NodeRecord {
     /// The unique ID.
@@ -106,27 +106,28 @@ pub struct NodeRecord {
 }
 
 /// A node: a machine that runs an agent.
-#[derive(Serialize, JsonSchema)]
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "NodeRecord")]
-struct NodeResponse {
+pub struct NodeResponse {
+    /// What every response about a node has.
     #[serde(flatten)]
-    node: NodeRecord,
+    pub node: NodeRecord,
     /// The drain that is emptying the node. Absent if there is none.
     #[serde(skip_serializing_if = "Option::is_none")]
-    drain: Option<NodeDrain>,
+    pub drain: Option<NodeDrain>,
     /// The volumes whose data stays on the machine. Only in the response to a removal, and absent if there are none.
     #[serde(rename = "volumesLeft", skip_serializing_if = "Option::is_none")]
-    volumes_left: Option<Vec<String>>,
+    pub volumes_left: Option<Vec<String>>,
     /// The file systems that it uses. Absent unless its agent is connected.
     #[serde(rename = "fileSystems", skip_serializing_if = "Option::is_none")]
-    file_systems: Option<Vec<palisade_contract::node::FileSystem>>,
+    pub file_systems: Option<Vec<palisade_contract::node::FileSystem>>,
     /// `true` while its agent cannot reach its container engine, and absent otherwise.
     #[serde(rename = "engineDown", skip_serializing_if = "Option::is_none")]
-    engine_down: Option<bool>,
+    pub engine_down: Option<bool>,
 }
 
 /// The status of a node.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct NodeCondition {
     /// The current state.
@@ -146,17 +147,13 @@ pub(crate) fn methods() -> Vec<Method> {
         Resource::of_tenant("node", text("node"), text("tenant"))
     };
     vec![
-        Method::listing("nodes", "list", "compute:nodes:read", list)
+        api::LIST_NODES
+            .listing("compute:nodes:read", list)
             .summary("List nodes.")
-            .rest(Verb::Get, "/nodes")
             .past()
             .watched(Watched::Records)
             .on(one),
-        Method::query("nodes", "get", "compute:nodes:read", get)
-            .summary("Get a node.")
-            .rest(Verb::Get, "/nodes/{node}")
-            .past()
-            .on(one),
+        api::GET_NODE.query("compute:nodes:read", get).summary("Get a node.").past().on(one),
         Method::read("nodes", "history", "compute:nodes:read", history)
             .summary("Get a node's change history: what changed, when, and who requested it.")
             .rest(Verb::Get, "/nodes/{node}/history")

@@ -6,6 +6,7 @@
 //!   leader loses no job and repeats no effect.
 //! - `JOB-6` A process is stored before its agent hears of it, under an id that the agent starts once.
 
+pub mod api;
 mod approve;
 mod attach;
 mod history;

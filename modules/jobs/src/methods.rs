@@ -6,11 +6,11 @@ use palisade_contract::{
 };
 use palisade_state::{Tx, Versioned, View};
 use schemars::JsonSchema;
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use crate::{
-    JobRecord, Jobs, attach,
+    JobRecord, Jobs, api, attach,
     listing::{self, Filter},
     logs,
     process::waiting::Explainer,
@@ -20,65 +20,65 @@ use crate::{
 };
 
 /// Input of `jobs.list`.
-#[derive(Deserialize, JsonSchema)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-struct ListJobs {
+pub struct ListJobs {
     /// Return only this tenant's jobs.
     #[serde(default)]
-    tenant: Option<String>,
+    pub tenant: Option<String>,
     /// Return only this job and the jobs that it fanned out.
     #[serde(default)]
-    job: Option<String>,
+    pub job: Option<String>,
     /// Return only jobs that have not ended.
     #[serde(default)]
-    active: bool,
+    pub active: bool,
 }
 
 /// Identifies a job.
-#[derive(Deserialize, JsonSchema)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 #[schemars(rename = "JobSelector")]
-struct OneJob {
+pub struct OneJob {
     /// The ID.
-    job: String,
+    pub job: String,
     /// The tenant that the resource must belong to.
     #[serde(default)]
-    tenant: Option<String>,
+    pub tenant: Option<String>,
 }
 
 /// Input of `jobs.steps`.
-#[derive(Deserialize, JsonSchema)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 #[schemars(rename = "ListJobSteps")]
-struct ListSteps {
+pub struct ListSteps {
     /// The ID.
-    job: String,
+    pub job: String,
     /// The tenant that the resource must belong to.
     #[serde(default)]
-    tenant: Option<String>,
+    pub tenant: Option<String>,
     /// Return only this step with its copies, or this copy.
     #[serde(default)]
-    step: Option<String>,
+    pub step: Option<String>,
     /// Which copies of the job's `sweeps` to return. Default: `all`.
     #[serde(default)]
-    copies: Option<Selection>,
+    pub copies: Option<Selection>,
 }
 
 /// Input of `jobs.cancel`.
-#[derive(Deserialize, JsonSchema)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-struct CancelJob {
+pub struct CancelJob {
     /// The ID.
-    job: String,
+    pub job: String,
     /// The tenant that the resource must belong to.
     #[serde(default)]
-    tenant: Option<String>,
+    pub tenant: Option<String>,
     /// Also cancel the jobs that it fanned out.
     #[serde(default)]
-    children: bool,
+    pub children: bool,
     /// Also cancel its cleanup steps.
     #[serde(default)]
-    skip_cleanup: bool,
+    pub skip_cleanup: bool,
 }
 
 impl Check for ListJobs {}
@@ -93,18 +93,15 @@ pub(crate) fn all() -> Vec<Method> {
     };
     let read = "compute:jobs:read";
     vec![
-        Method::listing("jobs", "list", read, list)
+        api::LIST_JOBS.listing(read, list)
             .summary("List unfinished and recently finished jobs.")
-            .rest(Verb::Get, "/jobs")
             .watched(Watched::Records)
             .on(on),
-        Method::query("jobs", "get", read, get)
+        api::GET_JOB.query(read, get)
             .summary("Get a job.")
-            .rest(Verb::Get, "/jobs/{job}")
             .on(on),
-        Method::listing("jobs", "steps", read, steps)
+        api::LIST_STEPS.listing(read, steps)
             .summary("List the steps of a job.")
-            .rest(Verb::Get, "/jobs/{job}/steps")
             .watched(Watched::Records)
             .on(on),
         Method::stream("jobs", "logs", "compute:jobs:logs", logs::open)
@@ -116,9 +113,8 @@ pub(crate) fn all() -> Vec<Method> {
             .rest(Verb::Get, "/jobs/{job}/steps/{step}/attach")
             .media(TUNNEL)
             .on(on),
-        Method::mutation("jobs", "cancel", "compute:jobs:cancel", cancel)
+        api::CANCEL_JOB.mutation("compute:jobs:cancel", cancel)
             .summary("Cancel a job. No more steps start except cleanup steps, and running steps are interrupted where that is safe.")
-            .rest(Verb::Post, "/jobs/{job}/cancel")
             .on(on),
     ]
 }

@@ -6,7 +6,7 @@ use palisade_contract::{InstanceId, Result, cause::Source, time::rfc3339};
 use palisade_scheduler::dag::{self, Leasing, State};
 use palisade_state::View;
 use schemars::JsonSchema;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use crate::{
@@ -17,7 +17,7 @@ use crate::{
 };
 
 /// The state of a job or of a step.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, JsonSchema)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum JobState {
     /// It waits for a dependency, a lease or a slot.
@@ -45,7 +45,7 @@ impl From<State> for JobState {
 }
 
 /// How many steps of a job are in each state.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, JsonSchema)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "JobStepCounts")]
 pub struct StepCounts {
     /// All steps.
@@ -63,7 +63,7 @@ pub struct StepCounts {
 }
 
 /// A job: an operation that runs as a DAG of steps.
-#[derive(Clone, Debug, PartialEq, Serialize, JsonSchema)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct JobRecord {
     /// The unique ID.
@@ -123,7 +123,7 @@ impl JobRecord {
 }
 
 /// A step of a job.
-#[derive(Clone, Debug, PartialEq, Serialize, JsonSchema)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(rename = "JobStepRecord")]
 pub struct StepRecord {

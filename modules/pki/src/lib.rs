@@ -6,6 +6,7 @@
 //! # Invariants
 //! - `PKI-3` is in `port.rs`, `PKI-5` and `PKI-6` in `rotation.rs`; `PKI-1`, `PKI-2`, `PKI-4` and `PKI-7` are the server's.
 
+pub mod api;
 mod check;
 mod methods;
 mod metrics;

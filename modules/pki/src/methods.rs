@@ -15,6 +15,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use crate::{
+    api,
     port::{authorities, held},
     records::{NODES, REPLICAS, REVOCATIONS, RevocationRow},
     rotation::{self, Blocker},
@@ -143,9 +144,9 @@ pub struct Revoked {
 }
 
 /// A certificate authority.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct CaRecord {
+pub struct CaRecord {
     /// Hex SHA-256 hash of the CA's public key.
     pub key: String,
     /// The hex key identifier that appears in certificates issued by this CA.
@@ -159,10 +160,10 @@ pub(crate) struct CaRecord {
 }
 
 /// The status of CA rotation.
-#[derive(Clone, Debug, Serialize, JsonSchema)]
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(rename = "CaRotationRecord")]
-pub(crate) struct RotationRecord {
+pub struct RotationRecord {
     /// `idle`, `adding`, `trusting`, `issuing` or `dropping`.
     pub phase: Phase,
     /// The rotation number, starting at 1. It is 0 if the CA was never rotated.
@@ -180,10 +181,10 @@ pub(crate) struct RotationRecord {
 }
 
 /// Response of `pki.status`.
-#[derive(Clone, Debug, Serialize, JsonSchema)]
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(rename = "PkiStatus")]
-pub(crate) struct StatusRecord {
+pub struct StatusRecord {
     /// The certificate authorities, the issuing one first.
     pub authorities: Vec<CaRecord>,
     /// The status of CA rotation.
@@ -197,9 +198,9 @@ pub(crate) struct StatusRecord {
 }
 
 /// The certificate that a replica or node last presented.
-#[derive(Clone, Debug, Serialize, JsonSchema)]
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct CertificateRecord {
+pub struct CertificateRecord {
     /// `replica/<id>` or `node/<id>`.
     pub id: String,
     /// Hex SHA-256 hash of the CA's public key.
@@ -223,14 +224,11 @@ pub(crate) fn methods() -> Vec<Method> {
     };
     let ca = |_: &Value| Resource::cluster("ca", "");
     vec![
-        Method::query("pki", "status", READ, status)
+        api::GET_STATUS.query(READ, status)
             .summary("Get the cluster's certificate authorities and the status of CA rotation.")
-            .rest(Verb::Get, "/pki")
             .on(ca),
-        Method::query("pki", "certificates", READ, certificates)
+        api::LIST_CERTIFICATES.query_list(READ, certificates)
             .summary("List the certificates that replicas and nodes last presented.")
-            .rest(Verb::Get, "/pki/certificates")
-            .list()
             .watched(Watched::Records)
             .on(of_key),
         Method::mutation("pki", "rotate", WRITE, rotate)

@@ -15,7 +15,7 @@ use palisade_contract::{
 use palisade_inventory::NodeQuestions;
 use palisade_state::{Tx, View};
 use schemars::JsonSchema;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use crate::{
@@ -33,7 +33,7 @@ const NODE_LIFE_MS: u64 = 24 * 3600 * 1000;
 const SWEEP_MAX: usize = 100;
 
 /// A replica or node that blocks the next phase of a CA rotation.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(rename = "CaRotationBlocker")]
 pub struct Blocker {

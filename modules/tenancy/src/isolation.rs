@@ -38,7 +38,7 @@ pub trait TenantUsers: Send + Sync {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(rename = "TenantIsolation")]
-pub(crate) struct Isolation {
+pub struct Isolation {
     /// Whether the tenant's processes run as its own unprivileged user, with `no_new_privs`.
     pub enabled: bool,
     /// The user and group ID of that user. Absent until isolation is first enabled.

@@ -5,6 +5,7 @@
 //!   in `sweep.rs`, and `TEN-10` in `isolation.rs`.
 //! - `TEN-8` A tenant name is never reused: the row of a removed tenant is kept.
 
+pub mod api;
 mod check;
 mod cli;
 mod guard;

@@ -183,25 +183,25 @@ impl Check for SetTenantLimits {
 }
 
 /// A tenant's default and required resource limits, for each instance and batch task.
-#[derive(Serialize, JsonSchema)]
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct TenantLimits {
+pub struct TenantLimits {
     /// The tenant.
-    tenant: String,
+    pub tenant: String,
     /// The `cpu-limit` of a spec that has none, in CPUs. Null if there is no default.
-    default_cpu: Option<f64>,
+    pub default_cpu: Option<f64>,
     /// The `memory-limit` of a spec that has none, in bytes. Null if there is no default.
-    default_memory: Option<u64>,
+    pub default_memory: Option<u64>,
     /// Whether a spec without a CPU limit is refused.
-    require_cpu: bool,
+    pub require_cpu: bool,
     /// Whether a spec without a memory limit is refused.
-    require_memory: bool,
+    pub require_memory: bool,
     /// Once its volumes take this many bytes, it gets no new one. Null if there is no quota.
-    volume_quota: Option<u64>,
+    pub volume_quota: Option<u64>,
     /// The most bytes of its uploads. Null if there is no quota.
-    upload_quota: Option<u64>,
+    pub upload_quota: Option<u64>,
     /// The most host names in its routes and certificates.
-    host_quota: u64,
+    pub host_quota: u64,
 }
 
 fn record(tenant: String, limits: Limits) -> TenantLimits {

@@ -15,7 +15,7 @@ use serde::{Deserialize, Deserializer};
 use serde_json::{Value, json};
 
 use crate::{
-    SWEEP_KIND, guard, isolation, limits, port,
+    SWEEP_KIND, api, guard, isolation, limits, port,
     records::{Deletion, Quotas, State, Suspension, TENANTS, TenantRow},
     responses::{self, TenantRecord, UsageRecord},
     sweep::Modules,
@@ -151,9 +151,9 @@ impl Check for CreateTenant {
 }
 
 /// Input of `tenants.list`.
-#[derive(Clone, Debug, Default, Deserialize, JsonSchema)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-pub(crate) struct ListTenants {
+pub struct ListTenants {
     /// Return only this tenant.
     #[serde(default)]
     pub tenant: Option<String>,
@@ -165,10 +165,10 @@ pub(crate) struct ListTenants {
 impl Check for ListTenants {}
 
 /// Identifies a tenant.
-#[derive(Clone, Debug, Deserialize, JsonSchema)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 #[schemars(rename = "TenantSelector")]
-pub(crate) struct OneTenant {
+pub struct OneTenant {
     /// The name.
     pub tenant: String,
 }
@@ -250,27 +250,22 @@ pub(crate) fn methods(modules: &Arc<Modules>) -> Vec<Method> {
             .summary("Create a tenant.")
             .rest(Verb::Post, "/tenants")
             .on(move |value| Resource::cluster("tenant", &text(value, "name"))),
-        Method::query("tenants", "list", read, list)
+        api::LIST_TENANTS.query_list(read, list)
             .summary("List tenants.")
-            .rest(Verb::Get, "/tenants")
-            .list()
             .watched(Watched::Records)
             .on(own),
-        Method::query("tenants", "get", read, get)
+        api::GET_TENANT.query(read, get)
             .summary("Get a tenant.")
-            .rest(Verb::Get, "/tenants/{tenant}")
             .on(own),
-        Method::query("tenants", "usage", read, usage)
+        api::GET_USAGE.query(read, usage)
             .summary("Get a tenant's quota usage and remaining quota.")
-            .rest(Verb::Get, "/tenants/{tenant}/usage")
             .on(own),
         Method::mutation("tenants", "update", write, update)
             .summary("Update a tenant's quotas or weight. Existing resources are not affected.")
             .rest(Verb::Patch, "/tenants/{tenant}")
             .on(granted),
-        Method::query("tenants", "limits", read, limits::get)
+        api::GET_LIMITS.query(read, limits::get)
             .summary("Get a tenant's default and required resource limits.")
-            .rest(Verb::Get, "/tenants/{tenant}/limits")
             .on(own),
         Method::mutation("tenants", "setLimits", write, limits::set)
             .summary("Update a tenant's default and required resource limits. Running instances are not affected.")

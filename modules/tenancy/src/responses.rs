@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use palisade_contract::{Result, tenants::Amounts, time::rfc3339};
 use palisade_state::View;
 use schemars::JsonSchema;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 use crate::{
     isolation::{self, Isolation},
@@ -16,9 +16,9 @@ use crate::{
 };
 
 /// A tenant's quotas. An absent quota is unlimited.
-#[derive(Clone, Debug, PartialEq, Serialize, JsonSchema)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct QuotaRecord {
+pub struct QuotaRecord {
     /// Number of workloads.
     pub workloads: Option<u64>,
     /// Total desired instance count of all workloads.
@@ -33,10 +33,10 @@ pub(crate) struct QuotaRecord {
 }
 
 /// A tenant's current usage.
-#[derive(Clone, Debug, PartialEq, Serialize, JsonSchema)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(rename = "QuotaUsage")]
-pub(crate) struct UsedRecord {
+pub struct UsedRecord {
     /// Number of workloads.
     pub workloads: u64,
     /// Total desired instance count of all workloads.
@@ -51,10 +51,10 @@ pub(crate) struct UsedRecord {
 }
 
 /// Details of a tenant's suspension.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(rename = "TenantSuspension")]
-pub(crate) struct SuspendedRecord {
+pub struct SuspendedRecord {
     /// The time at which this happened.
     pub at: String,
     /// The principal that suspended it.
@@ -64,10 +64,10 @@ pub(crate) struct SuspendedRecord {
 }
 
 /// Details of a tenant's deletion.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(rename = "TenantDeletion")]
-pub(crate) struct DeletedRecord {
+pub struct DeletedRecord {
     /// The time at which this happened.
     pub at: String,
     /// The principal that deleted it.
@@ -81,9 +81,9 @@ pub(crate) struct DeletedRecord {
 }
 
 /// A tenant.
-#[derive(Clone, Debug, PartialEq, Serialize, JsonSchema)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct TenantRecord {
+pub struct TenantRecord {
     /// The name.
     pub name: String,
     /// `active`, `suspended`, `deleting` or `deleted`.
@@ -134,9 +134,9 @@ impl Default for TenantRecord {
 }
 
 /// A tenant's usage and remaining amount for each quota.
-#[derive(Clone, Debug, PartialEq, Serialize, JsonSchema)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct UsageRecord {
+pub struct UsageRecord {
     /// The tenant.
     pub tenant: String,
     /// The current state.

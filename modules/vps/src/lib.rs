@@ -11,6 +11,7 @@
 //! - `VPS-4` An adopted server is only read at its provider: it is never marked, powered off, reinstalled or deleted.
 
 mod account;
+pub mod api;
 mod autoscale;
 mod cli;
 mod clients;

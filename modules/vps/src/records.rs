@@ -59,7 +59,7 @@ pub(crate) struct AccountRow {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 #[schemars(rename = "ProviderAccountPhase")]
-pub(crate) enum Standing {
+pub enum Standing {
     /// Its credentials have not been accepted yet.
     #[default]
     Checking,
@@ -73,7 +73,7 @@ pub(crate) enum Standing {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(rename = "OrphanedMachine")]
-pub(crate) struct Orphan {
+pub struct Orphan {
     /// The provider's ID.
     pub id: String,
     /// Its name at the provider.
@@ -105,7 +105,7 @@ pub(crate) struct PoolRow {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 #[schemars(rename = "BootstrapStage")]
-pub(crate) enum Stage {
+pub enum Stage {
     /// The machine is being created, claimed or ordered.
     Claiming,
     /// Its host key and product UUID are being read.

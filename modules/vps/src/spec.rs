@@ -16,7 +16,7 @@ use serde_json::{Map, Value};
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(rename = "ProviderAccountSpec", deny_unknown_fields)]
-pub(crate) struct AccountSpec {
+pub struct AccountSpec {
     /// The account's name.
     pub name: String,
     /// The adapter's ID.
@@ -39,7 +39,7 @@ pub(crate) struct AccountSpec {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(rename = "ProviderPoolSpec", deny_unknown_fields)]
-pub(crate) struct PoolSpec {
+pub struct PoolSpec {
     /// The pool's name. Its nodes join the node pool of this name.
     pub name: String,
     /// The tenant that owns its machines. Empty for the cluster.
@@ -72,7 +72,7 @@ pub(crate) struct PoolSpec {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(rename = "MachineFlavor", deny_unknown_fields)]
-pub(crate) struct Flavor {
+pub struct Flavor {
     /// The flavor's name.
     pub name: String,
     /// The ID of the provider's offer.
@@ -91,7 +91,7 @@ pub(crate) struct Flavor {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(rename = "MachineBootstrap", deny_unknown_fields)]
-pub(crate) struct Bootstrap {
+pub struct Bootstrap {
     /// The HTTPS URL of the `palisade` binary.
     pub binary_url: String,
     /// The SHA-256 of that binary, in hex.

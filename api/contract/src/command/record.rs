@@ -2,7 +2,7 @@
 
 use palisade_state::View;
 use schemars::JsonSchema;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::{Command, CommandResult, CommandState};
@@ -14,7 +14,7 @@ use crate::{
 };
 
 /// A command sent to a node's agent.
-#[derive(Clone, Debug, PartialEq, Serialize, JsonSchema)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct CommandRecord {
     /// The unique ID.

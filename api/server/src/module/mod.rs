@@ -14,15 +14,14 @@ use std::{
 
 use palisade_contract::{
     Catalog, Context, Error, Finding, Method, MethodContext, Module, Nothing, Registry, Resource,
-    Result, Severity, Verb, Watched,
+    Result, Severity, Watched,
+    api::{self, DoctorReport, ServerVersion, ShardsRequest, TrustBundle},
 };
 use palisade_state::{Role, Store, View, limits::IDEMPOTENCY_MAX, port::ClusterStatus};
-use schemars::JsonSchema;
-use serde::Serialize;
 use serde_json::Value;
 
 use self::{
-    cluster::{ShardsRequest, links, shards, status},
+    cluster::{links, shards, status},
     records::{audit, events, time, verify},
 };
 use crate::{
@@ -82,29 +81,6 @@ impl ServerModule {
     }
 }
 
-/// The CA certificates and pins that a client needs to trust this cluster.
-#[derive(Serialize, JsonSchema)]
-#[serde(rename_all = "camelCase")]
-#[schemars(rename = "TrustBundle")]
-struct Trust {
-    lineage: String,
-    cluster: String,
-    /// Pins of the CA key, as `sha256/<base64>`. During a rotation there are two, the issuing CA's
-    /// first.
-    pins: Vec<String>,
-    ca_pem: String,
-}
-
-/// The version of the responding replica.
-#[derive(Serialize, JsonSchema)]
-#[serde(rename_all = "camelCase")]
-#[schemars(rename = "ServerVersion")]
-struct Version {
-    version: String,
-    replica: u64,
-    entry_format: u32,
-}
-
 /// All records of a kind that a tenant has, or that there are.
 fn of_tenant(kind: &'static str) -> impl Fn(&Value) -> Resource + Send + Sync + 'static {
     move |input| {
@@ -113,20 +89,10 @@ fn of_tenant(kind: &'static str) -> impl Fn(&Value) -> Resource + Send + Sync + 
     }
 }
 
-/// The findings of all health checks.
-#[derive(Serialize, JsonSchema)]
-#[serde(rename_all = "camelCase")]
-#[schemars(rename = "DoctorReport")]
-struct Report {
-    /// Whether no finding has the severity `error`.
-    ok: bool,
-    findings: Vec<Finding>,
-}
-
-fn findings(attached: &Attached, cx: &Context, view: &View) -> Report {
+fn findings(attached: &Attached, cx: &Context, view: &View) -> DoctorReport {
     let findings = palisade_contract::doctor::findings(&attached.modules, cx, view);
     let ok = findings.iter().all(|finding| finding.severity != Severity::Error);
-    Report { ok, findings }
+    DoctorReport { ok, findings }
 }
 
 /// What is found when idempotency keys leave before their time: how many are known, and how many left
@@ -182,21 +148,21 @@ impl Module for ServerModule {
         methods.extend(members::methods(&self.attached));
         methods.extend(self.system_methods());
         methods.extend([
-            Method::read("events", "list", EVENTS_READ, events)
+            api::LIST_EVENTS
+                .read(EVENTS_READ, events)
                 .summary("List events in commit order.")
-                .rest(Verb::Get, "/events")
                 .list()
                 .watched(Watched::Numbered(View::last_event))
                 .on(of_tenant("event")),
-            Method::read("audit", "list", AUDIT_READ, audit)
+            api::LIST_AUDIT
+                .read(AUDIT_READ, audit)
                 .summary("List audit records in order.")
-                .rest(Verb::Get, "/audit")
                 .list()
                 .watched(Watched::Numbered(View::last_audit))
                 .on(of_tenant("audit")),
-            Method::query("audit", "verify", AUDIT_READ, verify)
+            api::VERIFY_AUDIT
+                .query(AUDIT_READ, verify)
                 .summary("Verify the part of the audit chain that this replica retains.")
-                .rest(Verb::Get, "/audit/verify")
                 .on(|_| Resource::cluster("audit", "")),
         ]);
         methods
@@ -300,34 +266,25 @@ impl ServerModule {
     fn cluster_methods(&self) -> Vec<Method> {
         let attached = self.attached.clone();
         vec![
-            Method::query(
-                "cluster",
-                "status",
-                CLUSTER_READ,
+            api::GET_CLUSTER.query(CLUSTER_READ,
                 |cx: &MethodContext, _, _: Nothing| Ok(status(cx.context.store.status())),
             )
             .summary("Get the cluster's members, its leader and their replication progress.")
-            .rest(Verb::Get, "/cluster")
             .on(|_| Resource::cluster("cluster", "")),
-            Method::read("cluster", "links", CLUSTER_READ, links)
+            api::TEST_LINKS.read(CLUSTER_READ, links)
                 .summary("Test the responding replica's link to each other member, on new connections.")
-                .rest(Verb::Get, "/cluster/links")
                 .on(|_| Resource::cluster("cluster", "")),
-            Method::query("cluster", "shards", CLUSTER_READ, |_, view: &View, input: ShardsRequest| {
+            api::GET_SHARDS.query(CLUSTER_READ, |_, view: &View, input: ShardsRequest| {
                 Ok(shards(view, &input))
             })
             .summary("Get the number of shards that each replica owns in each role, or each lease with its fence.")
-            .rest(Verb::Get, "/cluster/shards")
             .on(|_| Resource::cluster("cluster", "")),
-            Method::query(
-                "cluster",
-                "trust",
-                TRUST_READ,
+            api::GET_TRUST.query(TRUST_READ,
                 move |cx: &MethodContext, _, _: Nothing| {
                     let status = cx.context.store.status();
                     let live = attached.get().and_then(|attached| attached.live.as_ref());
                     let live = live.ok_or_else(|| Error::internal("not attached"))?;
-                    Ok(Trust {
+                    Ok(TrustBundle {
                         lineage: status.lineage,
                         cluster: status.cluster,
                         pins: live.pins(),
@@ -336,7 +293,6 @@ impl ServerModule {
                 },
             )
             .summary("Get the CA certificates and pins that a client needs to trust this cluster.")
-            .rest(Verb::Get, "/cluster/trust")
             .on(|_| Resource::cluster("cluster", "")),
         ]
     }
@@ -344,33 +300,23 @@ impl ServerModule {
     fn system_methods(&self) -> Vec<Method> {
         let (version, attached) = (self.version.clone(), self.attached.clone());
         vec![
-            Method::query(
-                "system",
-                "version",
-                VERSION_READ,
-                move |cx: &MethodContext, _, _: Nothing| {
-                    Ok(Version {
+            api::GET_VERSION
+                .query(VERSION_READ, move |cx: &MethodContext, _, _: Nothing| {
+                    Ok(ServerVersion {
                         version: version.clone(),
                         replica: cx.context.store.replica().0,
                         entry_format: palisade_state::command::FORMAT_MAX,
                     })
-                },
-            )
-            .summary("Get the version of the responding replica.")
-            .rest(Verb::Get, "/version")
-            .on(|_| Resource::cluster("system", "")),
-            Method::query(
-                "system",
-                "selfCheck",
-                SYSTEM_READ,
-                move |cx: &MethodContext, view: &View, _: Nothing| {
+                })
+                .summary("Get the version of the responding replica.")
+                .on(|_| Resource::cluster("system", "")),
+            api::SELF_CHECK
+                .query(SYSTEM_READ, move |cx: &MethodContext, view: &View, _: Nothing| {
                     let attached = attached.get().ok_or_else(|| Error::internal("not attached"))?;
                     Ok(findings(attached, &cx.context, view))
-                },
-            )
-            .summary("Run the health checks of all modules and return their findings.")
-            .rest(Verb::Get, "/self-check")
-            .on(|_| Resource::cluster("system", "")),
+                })
+                .summary("Run the health checks of all modules and return their findings.")
+                .on(|_| Resource::cluster("system", "")),
         ]
     }
 }

@@ -57,7 +57,7 @@ pub struct Pipeline {
     pub(crate) slots: BTreeMap<String, u32>,
     /// When it runs. Only for schedules.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(crate) schedule: Option<ScheduleSpec>,
+    pub schedule: Option<ScheduleSpec>,
     /// Its steps. Steps without dependencies start at once.
     pub(crate) steps: Vec<PipelineStep>,
     /// For a schedule with variables: `variables`, each with a default, and the fields of the pipeline that refer to

@@ -18,7 +18,7 @@ use super::{
     runs::{self, RunRecord},
 };
 use crate::pipeline::Layout;
-use crate::{Pipeline, pipeline::check_reason, submit};
+use crate::{Pipeline, api, pipeline::check_reason, submit};
 
 const READ: &str = "compute:schedules:read";
 const RUN: &str = "compute:jobs:run";
@@ -26,60 +26,60 @@ const RUN: &str = "compute:jobs:run";
 const SCHEDULES_MAX: usize = 1000;
 
 /// A pipeline that runs on a schedule.
-#[derive(Serialize, JsonSchema)]
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct ScheduleRecord {
+pub struct ScheduleRecord {
     /// `<tenant>/<name>`.
-    id: String,
+    pub id: String,
     /// The name, unique within its tenant.
-    name: String,
+    pub name: String,
     /// The owning tenant. Empty for cluster-scoped resources.
-    tenant: String,
+    pub tenant: String,
     /// The pipeline and its schedule.
-    spec: Pipeline,
+    pub spec: Pipeline,
     /// Whether it is paused.
-    paused: bool,
+    pub paused: bool,
     /// Who paused it. Absent unless it is paused.
     #[serde(skip_serializing_if = "Option::is_none")]
-    paused_by: Option<String>,
+    pub paused_by: Option<String>,
     /// When it was paused. Absent unless it is paused.
     #[serde(skip_serializing_if = "Option::is_none")]
-    paused_at: Option<String>,
+    pub paused_at: Option<String>,
     /// The next due time. Null if there is none, or if it is paused.
-    next_run_at: Option<String>,
+    pub next_run_at: Option<String>,
     /// The ID of the latest job.
-    last_job: Option<String>,
+    pub last_job: Option<String>,
     /// The run that ended last. Null if none has.
-    last_result: Option<RunRecord>,
+    pub last_result: Option<RunRecord>,
     /// Its last 10 finished runs and about as many unfinished ones, newest first. Only `schedules.get` returns them.
     #[serde(skip_serializing_if = "Option::is_none")]
-    runs: Option<Vec<RunRecord>>,
+    pub runs: Option<Vec<RunRecord>>,
     /// Why the latest due time got no run. Empty if it got one.
-    message: String,
+    pub message: String,
     /// The revision of the record. It is 0 in the response to a call that changes the record; use
     /// the revision of the response instead.
-    revision: u64,
+    pub revision: u64,
 }
 
 /// Identifies a schedule.
-#[derive(Deserialize, JsonSchema)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 #[schemars(rename = "ScheduleSelector")]
-struct OneSchedule {
+pub struct OneSchedule {
     /// The name.
-    name: String,
+    pub name: String,
     /// The owning tenant. Default: the caller's tenant, or the cluster.
     #[serde(default)]
-    tenant: String,
+    pub tenant: String,
 }
 
 /// Input of `schedules.list`.
-#[derive(Deserialize, JsonSchema)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-struct ListSchedules {
+pub struct ListSchedules {
     /// Return only this tenant's schedules.
     #[serde(default)]
-    tenant: Option<String>,
+    pub tenant: Option<String>,
 }
 
 /// Input of `schedules.run`.
@@ -303,15 +303,12 @@ pub(crate) fn all() -> Vec<Method> {
             .summary("Create or update a schedule from a pipeline that has one.")
             .rest(Verb::Put, "/schedules/{name}")
             .on(on),
-        Method::listing("schedules", "list", read, list)
+        api::LIST_SCHEDULES
+            .listing(read, list)
             .summary("List schedules.")
-            .rest(Verb::Get, "/schedules")
             .watched(Watched::Records)
             .on(on),
-        Method::query("schedules", "get", read, get)
-            .summary("Get a schedule and its recent runs.")
-            .rest(Verb::Get, "/schedules/{name}")
-            .on(on),
+        api::GET_SCHEDULE.query(read, get).summary("Get a schedule and its recent runs.").on(on),
         Method::mutation("schedules", "run", RUN, run)
             .summary("Run a schedule once now, optionally with other values for its variables.")
             .rest(Verb::Post, "/schedules/{name}/run")

@@ -31,26 +31,26 @@ const CHECK_MS: u64 = 60_000;
 /// When a pipeline runs.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-pub(crate) struct ScheduleSpec {
+pub struct ScheduleSpec {
     /// A cron expression of five fields, of six with seconds first, or an alias such as `@daily`.
-    cron: String,
+    pub cron: String,
     /// The IANA time zone of the expression, such as `Europe/Berlin`. Default: UTC.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    time_zone: Option<String>,
+    pub time_zone: Option<String>,
     /// What happens to runs that are more than two minutes late, or whose next time is due too, as after an outage.
     /// Default: `once`.
     #[serde(default)]
-    missed: Missed,
+    pub missed: Missed,
     /// What happens when an earlier run has not ended, also for manual runs. Default: `allow`.
     #[serde(default)]
-    overlap: Overlap,
+    pub overlap: Overlap,
 }
 
 /// What happens to missed runs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(rename = "MissedRunPolicy")]
-enum Missed {
+pub enum Missed {
     /// One run makes up for all of them.
     #[default]
     Once,
@@ -64,7 +64,7 @@ enum Missed {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(rename = "OverlapPolicy")]
-enum Overlap {
+pub enum Overlap {
     /// Both run.
     #[default]
     Allow,

@@ -9,7 +9,7 @@ use palisade_jobs::{JobRecord, JobRequest, JobState, Jobs, SCHEDULE_PREFIX, Seri
 use palisade_metrics::Samples;
 use palisade_state::{Tx, View};
 use schemars::JsonSchema;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 use super::{Overlap, SCHEDULES, ScheduleRow};
 use crate::Pipeline;
@@ -20,26 +20,26 @@ const UNFINISHED_MAX: usize = 10;
 const NAMES_MAX: usize = 10;
 
 /// One run of a schedule.
-#[derive(Serialize, JsonSchema)]
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(rename = "ScheduleRun")]
-pub(super) struct RunRecord {
+pub struct RunRecord {
     /// The ID of its job.
-    job: String,
+    pub job: String,
     /// The state of its job.
-    state: JobState,
+    pub state: JobState,
     /// Since when it has done nothing but wait for a node. Absent unless it does so now.
     #[serde(skip_serializing_if = "Option::is_none")]
-    waiting_since: Option<String>,
+    pub waiting_since: Option<String>,
     /// Whether a user started it, and not a due time.
-    manual: bool,
+    pub manual: bool,
     /// When it was submitted.
-    created_at: String,
+    pub created_at: String,
     /// When it ended. Null until then.
-    finished_at: Option<String>,
+    pub finished_at: Option<String>,
     /// The first failure of a step. Absent if there is none.
     #[serde(default, skip_serializing_if = "String::is_empty")]
-    error: String,
+    pub error: String,
 }
 
 impl From<JobRecord> for RunRecord {

@@ -26,53 +26,53 @@ use super::{
     reservations,
 };
 use crate::{
-    Engine, PLACER_KIND,
+    Engine, PLACER_KIND, api,
     mirror::PoolState,
     queue, request,
     service::{Groups, Pools},
 };
 
 /// A pool with its totals.
-#[derive(Serialize, JsonSchema)]
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
-struct PoolRecord {
+pub struct PoolRecord {
     /// The name.
-    name: String,
+    pub name: String,
     /// The tenant that owns it. Empty for the cluster.
-    owner: String,
+    pub owner: String,
     /// The kind of machine.
-    class: String,
+    pub class: String,
     /// Who may run in it.
-    sharing: Sharing,
+    pub sharing: Sharing,
     /// Its policy.
-    policy: Policy,
+    pub policy: Policy,
     /// The number of nodes.
-    nodes: u64,
+    pub nodes: u64,
     /// The CPU, memory and counted resources of its nodes.
-    capacity: Value,
+    pub capacity: Value,
     /// What is allocated of them.
-    used: Value,
+    pub used: Value,
     /// The number of requests that are not placed.
-    pending: u64,
+    pub pending: u64,
     /// The tenants that hold or wait for its capacity, by name.
-    shares: Vec<TenantShare>,
+    pub shares: Vec<TenantShare>,
     /// What autoscaling last did, and what keeps the pool from growing.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    autoscaling: Option<String>,
+    pub autoscaling: Option<String>,
     /// The revision of the record. It is 0 for a pool that has no record, and in the response to a change.
-    revision: u64,
+    pub revision: u64,
 }
 
 /// How much of a pool a tenant has.
-#[derive(Clone, Serialize, JsonSchema)]
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct TenantShare {
+pub struct TenantShare {
     /// The tenant. Empty for work without one.
     pub tenant: String,
     /// The largest fraction that it holds of any resource of the pool. A task without requests counts as one CPU.
     pub share: f64,
     /// Its weight. The tenant with the smallest share divided by its weight is next.
-    weight: u32,
+    pub weight: u32,
 }
 
 pub(crate) fn shares(
@@ -91,23 +91,25 @@ pub(crate) fn shares(
     Ok(shares.collect())
 }
 
-#[derive(Deserialize, JsonSchema)]
+/// Input of `pools.list`.
+#[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-struct ListPools {
+pub struct ListPools {
     /// Return only the pools that this tenant owns.
     #[serde(default)]
-    tenant: Option<String>,
+    pub tenant: Option<String>,
 }
 
-#[derive(Deserialize, JsonSchema)]
+/// Names a pool.
+#[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 #[schemars(rename = "PoolSelector")]
-struct OnePool {
+pub struct OnePool {
     /// The name.
-    name: String,
+    pub name: String,
     /// The tenant that must own it.
     #[serde(default)]
-    tenant: Option<String>,
+    pub tenant: Option<String>,
 }
 
 #[derive(Deserialize, JsonSchema)]
@@ -120,48 +122,49 @@ struct RemovePool {
     force: bool,
 }
 
-#[derive(Deserialize, JsonSchema)]
+/// Input of `pools.pending`.
+#[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-struct ListPending {
+pub struct ListPending {
     /// The pool.
-    name: String,
+    pub name: String,
     /// Return only this tenant's requests.
     #[serde(default)]
-    tenant: Option<String>,
+    pub tenant: Option<String>,
 }
 
 /// Equal requests that fit on no node.
-#[derive(Serialize, JsonSchema)]
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
-struct PendingRequests {
+pub struct PendingRequests {
     /// The ID of one of them.
-    id: String,
+    pub id: String,
     /// The ID of their workload or job.
-    group: String,
+    pub group: String,
     /// The name of their workload. Null for a job's tasks.
-    workload: Option<String>,
+    pub workload: Option<String>,
     /// Their tenant.
-    tenant: String,
+    pub tenant: String,
     /// How many there are.
-    count: u64,
+    pub count: u64,
     /// The CPU, memory and counted resources of each.
-    request: Value,
+    pub request: Value,
     /// Since when the oldest has been pending.
-    since: String,
+    pub since: String,
     /// Whether a node would take them if it had capacity.
-    waits_for_capacity: bool,
+    pub waits_for_capacity: bool,
     /// The place of the oldest in the pool's queue, from 1. Null if no node can take them.
-    position: Option<u64>,
+    pub position: Option<u64>,
     /// The rule by which another request is ahead of them. Null if none is.
-    rule: Option<Rule>,
+    pub rule: Option<Rule>,
     /// Whether no node would take them, even if it were in service and empty.
-    never_fits: bool,
+    pub never_fits: bool,
     /// Their tenant's share of the pool, as in the pool's `shares`.
-    share: Option<f64>,
+    pub share: Option<f64>,
     /// Their tenant's weight.
-    weight: Option<u32>,
+    pub weight: Option<u32>,
     /// Why nodes rejected them.
-    misfits: Vec<Misfit>,
+    pub misfits: Vec<Misfit>,
 }
 
 impl Check for ListPools {}
@@ -172,17 +175,11 @@ impl Check for ListPending {}
 pub(super) fn methods() -> Vec<Method> {
     let (read, write) = ("compute:pools:read", "compute:pools:write");
     vec![
-        Method::listing("pools", "list", read, list)
-            .summary("List pools.")
-            .rest(Verb::Get, "/pools")
-            .on(of_tenant("pool", "name")),
-        Method::query("pools", "get", read, get)
-            .summary("Get a pool.")
-            .rest(Verb::Get, "/pools/{name}")
-            .on(of_tenant("pool", "name")),
-        Method::listing("pools", "pending", read, pending)
+        api::LIST_POOLS.listing(read, list).summary("List pools.").on(of_tenant("pool", "name")),
+        api::GET_POOL.query(read, get).summary("Get a pool.").on(of_tenant("pool", "name")),
+        api::LIST_PENDING
+            .listing(read, pending)
             .summary("List the requests that fit on no node of a pool, with the reasons.")
-            .rest(Verb::Get, "/pools/{name}/pending")
             .on(of_tenant("pool", "name")),
         Method::mutation("pools", "apply", write, apply)
             .summary("Create a pool, or replace its settings.")

@@ -51,7 +51,7 @@ impl Wait {
 }
 
 /// How the tasks of a job or a step wait for a node.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, JsonSchema)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(rename = "JobQueue")]
 pub struct QueueRecord {

@@ -6,7 +6,7 @@ use palisade_contract::{Result, time::rfc3339};
 use palisade_runner::Task;
 use palisade_state::View;
 use schemars::JsonSchema;
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 
 use super::{
     SweepRow,
@@ -18,10 +18,10 @@ use crate::{
 };
 
 /// Which copies of a job's sweeps to list.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize, JsonSchema)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 #[schemars(rename = "JobCopies")]
-pub(crate) enum Selection {
+pub enum Selection {
     /// All of them.
     #[default]
     All,

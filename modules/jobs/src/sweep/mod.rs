@@ -121,7 +121,7 @@ pub(crate) struct SweepRow {
 pub(crate) const SWEEPS: Table<String, SweepRow> = Table::new("job_sweeps", &[]);
 
 /// How far the copies of a step have come.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(rename = "JobSweep")]
 pub struct SweepRecord {
@@ -136,7 +136,7 @@ pub struct SweepRecord {
 }
 
 /// Why some copies of a step have failed.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "JobSweepReason")]
 pub struct FailureReason {
     /// The message of their last attempts.

@@ -15,7 +15,7 @@ use serde_json::json;
 
 use super::{MANAGE, READ, on_cluster, records};
 use crate::{
-    KIND,
+    KIND, api,
     clients::Clients,
     records::{ACCOUNTS, AccountRow, Orphan, POOLS, Standing},
     spec::AccountSpec,
@@ -60,21 +60,21 @@ struct ListOffers {
 impl Check for ListOffers {}
 
 /// A provider account.
-#[derive(Serialize, JsonSchema)]
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
-struct ProviderAccountRecord {
+pub struct ProviderAccountRecord {
     /// The account's name.
-    name: String,
+    pub name: String,
     /// Its settings.
-    spec: AccountSpec,
+    pub spec: AccountSpec,
     /// Whether it can be used.
-    phase: Standing,
+    pub phase: Standing,
     /// Why the last sweep failed. Empty if it succeeded.
-    message: String,
+    pub message: String,
     /// Machines that carry Palisade's mark and have no record.
-    orphans: Vec<Orphan>,
+    pub orphans: Vec<Orphan>,
     /// The revision of the record.
-    revision: u64,
+    pub revision: u64,
 }
 
 /// The offers of an account, as of its last sweep.
@@ -211,9 +211,9 @@ pub(crate) fn methods(clients: &Arc<Clients>) -> Vec<Method> {
         Method::mutation(group, "apply", MANAGE, apply)
             .summary("Create or update a provider account.")
             .rest(Verb::Put, path),
-        Method::listing(group, "list", READ, list)
+        api::LIST_ACCOUNTS
+            .listing(READ, list)
             .summary("List provider accounts.")
-            .rest(Verb::Get, "/provider-accounts")
             .watched(Watched::Records),
         Method::query(group, "get", READ, get)
             .summary("Get a provider account.")

@@ -14,6 +14,7 @@ use serde_json::Value;
 
 use super::{owned_pools, records};
 use crate::{
+    api,
     clients::{Clients, check_user_data},
     cost::{self, Spending},
     machine,
@@ -93,12 +94,13 @@ struct EndMachine {
     force: bool,
 }
 
-#[derive(Deserialize, JsonSchema)]
+/// Input of `machines.list`.
+#[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-pub(super) struct ListMachines {
+pub struct ListMachines {
     /// Return only this tenant's.
     #[serde(default)]
-    pub(super) tenant: Option<String>,
+    pub tenant: Option<String>,
 }
 
 impl Check for OneMachine {}
@@ -106,45 +108,45 @@ impl Check for EndMachine {}
 impl Check for ListMachines {}
 
 /// A rented machine.
-#[derive(Serialize, JsonSchema)]
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
-pub(super) struct MachineRecord {
+pub struct MachineRecord {
     /// `tenant/name`.
-    id: String,
+    pub id: String,
     /// The machine's name.
-    name: String,
+    pub name: String,
     /// The owning tenant. Empty for the cluster.
-    tenant: String,
+    pub tenant: String,
     /// The provider pool.
-    pool: String,
+    pub pool: String,
     /// The flavor. Empty if it was adopted.
-    flavor: String,
+    pub flavor: String,
     /// The offer, as it was when the machine was requested.
-    offer: Offer,
+    pub offer: Offer,
     /// The provider's ID. Empty until it is known.
-    provider_id: String,
+    pub provider_id: String,
     /// Its IP addresses.
-    addresses: Vec<String>,
+    pub addresses: Vec<String>,
     /// Such as `creating`, `joining`, `running`, `stopped`, `draining`, `deleting`, `failed` or `lost`.
-    phase: String,
+    pub phase: String,
     /// The code of its current problem, such as `SOLD_OUT`. Empty if it has none.
-    reason: String,
+    pub reason: String,
     /// What it is waiting for, or what went wrong.
-    message: String,
+    pub message: String,
     /// How far it is on its way to being a node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    bootstrap: Option<Stage>,
+    pub bootstrap: Option<Stage>,
     /// Its node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    node: Option<NodeId>,
+    pub node: Option<NodeId>,
     /// Whether autoscaling rented it.
-    autoscaled: bool,
+    pub autoscaled: bool,
     /// Whether it is an adopted server, which stays at its provider when the machine is removed.
-    adopted: bool,
+    pub adopted: bool,
     /// When it was requested.
-    created_at: String,
+    pub created_at: String,
     /// The revision of the record.
-    revision: u64,
+    pub revision: u64,
 }
 
 /// The time for which a machine was rented.
@@ -372,9 +374,8 @@ pub(crate) fn methods(clients: &Arc<Clients>) -> Vec<Method> {
         Method::mutation(group, "create", WRITE, create)
             .summary("Rent a machine.")
             .rest(Verb::Post, path),
-        Method::listing(group, "list", READ, list)
+        api::LIST_MACHINES.listing(READ, list)
             .summary("List rented machines.")
-            .rest(Verb::Get, "/machines")
             .watched(Watched::Records),
         Method::query(group, "get", READ, get).summary("Get a machine.").rest(Verb::Get, path),
         Method::mutation(group, "start", WRITE, start)

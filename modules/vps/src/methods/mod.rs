@@ -1,10 +1,10 @@
 //! The methods. Accounts and pools belong to the cluster, and machines to their pool's owner.
 
-mod accounts;
+pub(crate) mod accounts;
 mod adopt;
-mod machines;
+pub(crate) mod machines;
 mod owned_pools;
-mod pools;
+pub(crate) mod pools;
 
 use std::sync::Arc;
 

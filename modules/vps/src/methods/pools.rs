@@ -16,7 +16,7 @@ use serde_json::json;
 
 use super::{MANAGE, READ, on_cluster, records};
 use crate::{
-    KIND,
+    KIND, api,
     clients::{Clients, is_emulated},
     cost::Spending,
     fleet::Fleet,
@@ -48,28 +48,28 @@ struct RemoveProviderPool {
 impl Check for RemoveProviderPool {}
 
 /// A pool of rented machines.
-#[derive(Serialize, JsonSchema)]
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
-struct ProviderPoolRecord {
+pub struct ProviderPoolRecord {
     /// The pool's name.
-    name: String,
+    pub name: String,
     /// Its settings.
-    spec: PoolSpec,
+    pub spec: PoolSpec,
     /// The number of machines.
-    machines: u32,
+    pub machines: u32,
     /// What those machines cost in a month of 31 days.
-    monthly_cost: f64,
+    pub monthly_cost: f64,
     /// What this calendar month costs if they stay, including machines that are gone.
-    cost_this_month: f64,
+    pub cost_this_month: f64,
     /// What autoscaling last did, and why.
-    last_decision: String,
+    pub last_decision: String,
     /// When it did that.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    decided_at: Option<String>,
+    pub decided_at: Option<String>,
     /// What keeps the pool from growing now. Empty if nothing does.
-    blocked: String,
+    pub blocked: String,
     /// The revision of the record.
-    revision: u64,
+    pub revision: u64,
 }
 
 fn show(view: &View, row: PoolRow, revision: u64) -> Result<ProviderPoolRecord> {
@@ -207,9 +207,9 @@ pub(crate) fn methods(clients: &Arc<Clients>) -> Vec<Method> {
         Method::mutation(group, "apply", MANAGE, apply)
             .summary("Create or update a pool of rented machines.")
             .rest(Verb::Put, path),
-        Method::listing(group, "list", READ, list)
+        api::LIST_POOLS
+            .listing(READ, list)
             .summary("List provider pools.")
-            .rest(Verb::Get, "/provider-pools")
             .watched(Watched::Records),
         Method::query(group, "get", READ, get)
             .summary("Get a provider pool, with its cost and last scaling decision.")

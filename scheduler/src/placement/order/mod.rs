@@ -19,12 +19,12 @@ use std::{
 
 use palisade_state::planted;
 use schemars::JsonSchema;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 use super::share::{Held, Scale, Usage};
 
 /// A rule of the queue. Each decides only among requests that the earlier rules find equal.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, JsonSchema)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(rename = "QueueRule")]
 pub enum Rule {

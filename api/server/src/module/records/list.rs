@@ -14,7 +14,7 @@ use palisade_state::{
     cursor::{Cursor, CursorError},
 };
 
-use super::{From, RECORDS_DEFAULT, Records};
+use super::{ListRecords, NumberedPage, RECORDS_DEFAULT};
 
 /// Records that are read from history at once.
 pub(super) const PAGE: usize = 1000;
@@ -74,11 +74,12 @@ fn invalid(pointer: &str, message: String) -> Error {
 pub(super) async fn list<N: Numbered>(
     cx: MethodContext,
     view: View,
-    asked: From,
-) -> Result<Records<N>> {
+    request: ListRecords,
+) -> Result<NumberedPage<N>> {
     let (first, last) = N::ends(&view);
     let oldest = first.unwrap_or(last.saturating_add(1));
-    let limit = usize::try_from(asked.limit.unwrap_or(RECORDS_DEFAULT)).unwrap_or(usize::MAX);
+    let limit = usize::try_from(request.limit.unwrap_or(RECORDS_DEFAULT)).unwrap_or(usize::MAX);
+    let asked = Asked(request);
     let begin = asked.begin(&view, last)?;
     let mut found = Found { records: vec![], stopped: None };
     let from = match begin {
@@ -104,7 +105,7 @@ fn records<N: Numbered>(
     found: Found<N::Record>,
     limit: usize,
     older: bool,
-) -> Records<N> {
+) -> NumberedPage<N> {
     let Found { mut records, stopped } = found;
     let is_more = records.len() > limit;
     records.truncate(limit);
@@ -112,21 +113,24 @@ fn records<N: Numbered>(
         (Some((last, _)), _) if is_more => Some(*last),
         (_, stopped) => stopped,
     };
-    Records {
+    NumberedPage {
         items: records.into_iter().map(|(seq, record)| N::shown(seq, record)).collect(),
         next_cursor: behind.map(|seq| Cursor::at(view, seq).to_string()),
         older,
     }
 }
 
-impl From {
+/// A request, with the steps that find its page.
+pub(super) struct Asked(pub ListRecords);
+
+impl Asked {
     fn is_wanted<N: Numbered>(&self, record: &N::Record) -> bool {
-        self.tenant.as_ref().is_none_or(|tenant| tenant == N::tenant(record))
+        self.0.tenant.as_ref().is_none_or(|tenant| tenant == N::tenant(record))
     }
 
     /// Where the page starts. `last` is the last sequence number assigned.
     pub(super) fn begin(&self, view: &View, last: u64) -> Result<Begin> {
-        match (&self.cursor, self.from) {
+        match (&self.0.cursor, self.0.from) {
             (Some(text), _) => text
                 .parse::<Cursor>()
                 .and_then(|cursor| cursor.next_among(view, Some(1), last))
@@ -141,7 +145,7 @@ impl From {
     /// The sequence number of the oldest of the newest `limit` records. A tenant's records are searched for in all of
     /// memory, however many others came after them.
     fn newest<N: Numbered>(&self, view: &View, last: u64, limit: usize) -> u64 {
-        if self.tenant.is_none() {
+        if self.0.tenant.is_none() {
             let limit = u64::try_from(limit).unwrap_or(u64::MAX);
             return last.saturating_add(1).saturating_sub(limit).max(1);
         }
@@ -202,7 +206,7 @@ impl From {
         mut found: Found<N::Record>,
         (begin, next, until): (Begin, u64, u64),
     ) -> Result<Found<N::Record>> {
-        found.stopped = match &self.tenant {
+        found.stopped = match &self.0.tenant {
             // `TEN-1`: do not reveal how far other tenants' records go.
             Some(_) => found.records.last().map(|(seq, _)| *seq),
             None if begin == Begin::At(next) => None,
@@ -212,11 +216,11 @@ impl From {
     }
 
     fn pointer(&self) -> &'static str {
-        if self.cursor.is_some() { "/cursor" } else { "/from" }
+        if self.0.cursor.is_some() { "/cursor" } else { "/from" }
     }
 
     fn left_memory(&self, from: u64, oldest: u64) -> Error {
-        let message = match &self.tenant {
+        let message = match &self.0.tenant {
             None => format!(
                 "record {from} is no longer in memory, and the oldest available is {oldest}; \
                  start there, or at 0 for the oldest"
@@ -236,7 +240,7 @@ impl From {
 
     /// The error when history is not open or is disabled.
     fn no_history(&self, oldest: u64) -> Error {
-        let here = match &self.tenant {
+        let here = match &self.0.tenant {
             None => format!("; memory starts at {oldest}"),
             Some(_) => String::new(),
         };
@@ -249,7 +253,7 @@ impl From {
 
     /// The error for records that this replica lacks and another may have.
     fn unknown(&self, from: u64, to: u64, oldest: u64) -> Error {
-        let message = match &self.tenant {
+        let message = match &self.0.tenant {
             None if from == to => {
                 format!("record {from} is not in this replica's history; memory starts at {oldest}")
             }
@@ -268,7 +272,7 @@ impl From {
     }
 
     fn refused(&self, error: &CursorError) -> Error {
-        let message = match (&self.tenant, error) {
+        let message = match (&self.0.tenant, error) {
             (Some(_), CursorError::Ahead { seq, .. }) => {
                 format!(
                     "the cursor is at {seq}, which this replica has not reached; use a replica \

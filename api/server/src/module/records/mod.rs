@@ -8,136 +8,35 @@ mod list;
 
 use futures::future::BoxFuture;
 use palisade_contract::{
-    Check, MethodContext, Nothing, Problems, Result,
+    MethodContext, Nothing, Result,
+    api::{AuditEntry, AuditVerification, EventRecord, ListRecords, NumberedPage},
     past::{History, Reach},
 };
-use palisade_state::{View, audit::AuditRecord, cursor::Cursor, outbox::Event};
-use schemars::JsonSchema;
-use serde::{Deserialize, Serialize};
-use serde_json::Value;
+use palisade_state::{View, audit::AuditRecord, outbox::Event};
 
 use self::list::{Kept, Numbered};
 
-/// The default and maximum page sizes.
+/// The default page size.
 const RECORDS_DEFAULT: u64 = 100;
-const RECORDS_MAX: u64 = 1000;
-
-/// Selects a page of numbered records.
-#[derive(Deserialize, JsonSchema)]
-#[serde(rename_all = "camelCase", deny_unknown_fields)]
-#[schemars(rename = "ListRecords")]
-pub(super) struct From {
-    /// Return only this tenant's records. Sequence numbers are cluster-wide, so the result has
-    /// gaps.
-    #[serde(default)]
-    tenant: Option<String>,
-    /// The first sequence number, or 0 for the oldest retained record. If absent, the newest
-    /// records are returned.
-    #[serde(default)]
-    from: Option<u64>,
-    /// Maximum number of records to return.
-    #[serde(default)]
-    limit: Option<u64>,
-    /// The `nextCursor` of the previous page.
-    #[serde(default)]
-    cursor: Option<String>,
-}
-
-impl Check for From {
-    fn check(&self, at: &str, problems: &mut Problems) {
-        if self.limit.is_some_and(|limit| limit == 0 || limit > RECORDS_MAX) {
-            problems.add(format!("{at}/limit"), format!("must be 1 to {RECORDS_MAX}"));
-        }
-        if let Some(Err(error)) = self.cursor.as_ref().map(|text| text.parse::<Cursor>()) {
-            problems.add(format!("{at}/cursor"), error.to_string());
-        }
-    }
-}
-
-/// A page of numbered records.
-#[derive(Serialize, JsonSchema)]
-#[serde(rename_all = "camelCase")]
-#[schemars(rename = "{T}Page")]
-pub(super) struct Records<T> {
-    items: Vec<T>,
-    next_cursor: Option<String>,
-    /// Whether the page holds the newest records and older ones may exist. Use `from` to read
-    /// those.
-    older: bool,
-}
-
-/// An event.
-#[derive(Serialize, JsonSchema)]
-#[serde(rename_all = "camelCase")]
-pub(super) struct EventRecord {
-    /// The sequence number of the event.
-    seq: u64,
-    /// The revision that published the event.
-    revision: u64,
-    kind: String,
-    tenant: String,
-    subject: String,
-    at: String,
-    data: Value,
-}
-
-/// One record of the audit chain.
-#[derive(Serialize, JsonSchema)]
-#[serde(rename_all = "camelCase")]
-pub(super) struct AuditEntry {
-    /// The sequence number in the audit chain.
-    seq: u64,
-    /// The revision that the record describes.
-    revision: u64,
-    at: String,
-    actor: String,
-    /// The name of the actor's API token, while the cluster has its record. The hash does not cover it.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    token_name: Option<String>,
-    method: String,
-    resource: String,
-    tenant: String,
-    /// `ok` or an error code.
-    outcome: String,
-    request_id: String,
-    prev_hash: String,
-    hash: String,
-}
-
-/// The result of verifying the audit chain.
-#[derive(Serialize, JsonSchema)]
-#[serde(rename_all = "camelCase")]
-#[schemars(rename = "AuditVerification")]
-pub(super) struct Verified {
-    ok: bool,
-    /// Number of retained records that were checked.
-    records: u64,
-    first_seq: Option<u64>,
-    last_seq: Option<u64>,
-    /// The hash of the last record.
-    head: String,
-    /// The first record that fails verification.
-    broken_at: Option<u64>,
-}
 
 pub(super) use palisade_contract::time::rfc3339 as time;
 
 pub(super) fn events(
     cx: MethodContext,
     view: View,
-    input: From,
-) -> BoxFuture<'static, Result<Records<EventRecord>>> {
+    input: ListRecords,
+) -> BoxFuture<'static, Result<NumberedPage<EventRecord>>> {
     Box::pin(list::list(cx, view, input))
 }
 
 pub(super) fn audit(
     cx: MethodContext,
     view: View,
-    input: From,
-) -> BoxFuture<'static, Result<Records<AuditEntry>>> {
+    input: ListRecords,
+) -> BoxFuture<'static, Result<NumberedPage<AuditEntry>>> {
     Box::pin(async move {
         let (context, is_cluster_wide) = (cx.context.clone(), input.tenant.is_none());
-        let mut records: Records<AuditEntry> = list::list(cx, view.clone(), input).await?;
+        let mut records: NumberedPage<AuditEntry> = list::list(cx, view.clone(), input).await?;
         let Some(access) = context.ports.access.filled() else { return Ok(records) };
 
         for entry in &mut records.items {
@@ -237,10 +136,10 @@ impl Numbered for AuditEntry {
 }
 
 #[expect(clippy::unnecessary_wraps, reason = "a method's handler")]
-pub(super) fn verify(_: &MethodContext, view: &View, _: Nothing) -> Result<Verified> {
+pub(super) fn verify(_: &MethodContext, view: &View, _: Nothing) -> Result<AuditVerification> {
     let verified = view.verify_audit();
     let (first, last) = (view.audit(0).next(), view.audit(0).last());
-    Ok(Verified {
+    Ok(AuditVerification {
         ok: verified.is_ok(),
         records: u64::try_from(view.audit(0).count()).unwrap_or(u64::MAX),
         first_seq: first.map(|record| record.seq),

@@ -13,7 +13,7 @@ use palisade_state::{
     rebirth,
     step::StepRuntime,
 };
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::*;
 
@@ -93,7 +93,7 @@ fn context(history: Option<Old>) -> MethodContext {
 
 /// The sequence numbers of a page of the audit chain, and the next cursor.
 fn numbers(cx: &MethodContext, view: &View, asked: &str) -> Result<(Vec<u64>, Option<String>)> {
-    let asked: From = serde_json::from_str(asked).unwrap();
+    let asked: ListRecords = serde_json::from_str(asked).unwrap();
     let part = block_on(audit(cx.clone(), view.clone(), asked))?;
     Ok((part.items.iter().map(|record| record.seq).collect(), part.next_cursor))
 }
@@ -222,7 +222,7 @@ fn of_tenants(tenants: &[&str]) -> View {
 
 /// The sequence numbers of a page of a tenant's events and audit records, and the next cursor.
 fn part(view: &View, asked: &Value) -> Result<(Vec<u64>, Option<String>)> {
-    let of = |asked: &Value| serde_json::from_value::<From>(asked.clone()).unwrap();
+    let of = |asked: &Value| serde_json::from_value::<ListRecords>(asked.clone()).unwrap();
     let cx = context(None);
     let told = block_on(events(cx.clone(), view.clone(), of(asked)))?;
     let noted = block_on(audit(cx, view.clone(), of(asked)))?;
@@ -282,7 +282,7 @@ fn a_tenants_records_in_history_are_found_among_those_of_others() {
     let view = of_tenants(&["b", "a", "b", "b", "b", "b", "b", "a", "b", "a"]);
     let all = Old { view: view.clone(), kept: (1..=10).collect() };
     let cx = context(Some(all));
-    let asked = |limit: u64| From {
+    let asked = |limit: u64| ListRecords {
         tenant: Some("a".to_owned()),
         from: Some(0),
         limit: Some(limit),
@@ -290,7 +290,7 @@ fn a_tenants_records_in_history_are_found_among_those_of_others() {
     };
     let found = |limit| {
         // As if memory started after the last record.
-        let asked = asked(limit);
+        let asked = list::Asked(asked(limit));
         let past = asked.past::<AuditEntry>(&cx, list::Begin::Oldest, 11, limit as usize);
         let found = block_on(past).unwrap();
         found.records.iter().map(|(seq, _)| *seq).collect::<Vec<_>>()
