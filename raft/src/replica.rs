@@ -449,6 +449,8 @@ impl<R: AsyncRuntime> Replica<R> {
                 lag: matched_index
                     .map(|matched| shown.last_log_index.unwrap_or(0).saturating_sub(matched)),
                 last_ack_ms: silent.map(millis),
+                reported_silence_ms: live_leader
+                    .and_then(|leader| self.findings.reported_silence_ms(leader, *id)),
                 drained: roster::is_drained(&view, ReplicaId(*id)),
                 phase: self.asking.members.phase(*id),
                 version: view.replica(*id).map(|row| row.version.clone()),

@@ -203,6 +203,7 @@ impl Store for MemoryStore {
             matched_index: Some(applied.index),
             lag: Some(0),
             last_ack_ms: Some(0),
+            reported_silence_ms: None,
             drained: crate::roster::is_drained(&view, id),
             phase: None,
             version: None,

@@ -246,6 +246,9 @@ pub struct MemberStatus {
     pub lag: Option<u64>,
     /// Milliseconds since it last responded to the leader; known to the leader only.
     pub last_ack_ms: Option<u64>,
+    /// The same, as the leader has last told this voter.
+    #[serde(skip)]
+    pub reported_silence_ms: Option<u64>,
     /// Whether it takes no leadership, no leases and no agents.
     #[serde(default)]
     pub drained: bool,

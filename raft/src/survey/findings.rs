@@ -22,6 +22,7 @@ use crate::{
     peer::{Purpose, wire},
     peers::Peers,
     types::Node,
+    replica::millis,
     wal::Handle,
 };
 
@@ -31,11 +32,12 @@ const QUESTION_ELECTIONS: u32 = 3;
 const HANDSHAKE_TRIPS: u32 = 5;
 
 /// What a peer said about itself in its last question.
-#[derive(Clone, Copy)]
+#[derive(Clone)]
 struct Question {
     asked_at: Duration,
     is_firewalled: bool,
     is_deaf: bool,
+    silences: Vec<wire::Silence>,
 }
 
 #[derive(Default)]
@@ -92,16 +94,40 @@ impl Findings {
         Some(self.rt.now().saturating_sub(self.known().questions.get(&peer)?.asked_at))
     }
 
+    /// The milliseconds for which `leader` had not heard from a member, if it has said so recently.
+    pub(crate) fn reported_silence_ms(&self, leader: u64, member: u64) -> Option<u64> {
+        let silences = self.recent_question(leader)?.silences;
+        silences.iter().find(|silence| silence.replica == member).map(|silence| silence.ms)
+    }
+
+    /// What a leader tells its followers, which get no heartbeats from each other. Empty unless this replica leads.
+    pub(super) fn silences(&self, members: &Members, term: u64) -> Vec<wire::Silence> {
+        let Some(elected_at) = self.leadership.led_since(self.me, term) else { return Vec::new() };
+        // A member that never responded to this leader has been silent at least since the election.
+        let led = self.rt.now().saturating_sub(elected_at);
+        let others = members.peers.iter().filter(|(id, _)| **id != self.me);
+        others
+            .map(|(id, peer)| wire::Silence {
+                replica: *id,
+                ms: millis(peer.silent.unwrap_or(led)),
+            })
+            .collect()
+    }
+
     fn recent_question(&self, peer: u64) -> Option<Question> {
-        let question = *self.known().questions.get(&peer)?;
+        let question = self.known().questions.get(&peer)?.clone();
         (self.rt.now() < question.asked_at + self.election * QUESTION_ELECTIONS).then_some(question)
     }
 
     fn note(&self, request: &wire::ReachRequest) {
         // If this replica has missed the previous question, it was away, and the leader may well hear it now.
         let is_deaf = request.deaf && self.recent_question(request.from).is_some();
-        let question =
-            Question { asked_at: self.rt.now(), is_firewalled: request.firewalled, is_deaf };
+        let question = Question {
+            asked_at: self.rt.now(),
+            is_firewalled: request.firewalled,
+            is_deaf,
+            silences: request.silences.clone(),
+        };
         self.known().questions.insert(request.from, question);
     }
 

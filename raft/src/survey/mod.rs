@@ -104,12 +104,14 @@ impl<R: AsyncRuntime> Survey<R> {
         let me = members.me;
         let voters = Vec::from_iter(members.voters.iter().copied());
         let others = Vec::from_iter(voters.iter().copied().filter(|id| *id != me));
+        let term = self.raft.metrics().borrow_watched().current_term;
         let request = wire::ReachRequest {
             from: me,
             targets: if suspicions.is_missed { voters } else { vec![me] },
             thorough: suspicions.is_missed,
             firewalled: suspicions.is_firewalled,
             deaf: suspicions.is_deaf,
+            silences: self.findings.silences(members, term),
             ..wire::ReachRequest::default()
         };
         self.findings.ask(members, &others, request).await

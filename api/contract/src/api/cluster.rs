@@ -6,7 +6,7 @@ use palisade_state::port::Reach;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::Check;
+use crate::{Check, doctor::links::ReplicaHealth};
 
 /// A replica that is a member of the cluster.
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
@@ -28,6 +28,9 @@ pub struct ClusterMember {
     pub lag: Option<u64>,
     /// Milliseconds since it last responded to the leader.
     pub last_ack_ms: Option<u64>,
+    /// Whether it responds to the leader. Every voter reports this. Release 0.7.0 omits it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub health: Option<ReplicaHealth>,
     /// Whether the replica is drained: it takes no leadership, leases or agents.
     pub drained: bool,
     /// Join progress of a replica that is not yet a voter. Only the leader reports it.
@@ -36,6 +39,18 @@ pub struct ClusterMember {
     pub version: Option<String>,
     /// The newest data format that the replica last reported it can read.
     pub format_max: Option<u32>,
+}
+
+impl ClusterMember {
+    /// Its health. Release 0.7.0 gives only the silence, and only as the leader.
+    #[must_use]
+    pub fn health(&self) -> ReplicaHealth {
+        match self.health {
+            Some(health) => health,
+            None if self.leader => ReplicaHealth::Responding,
+            None => ReplicaHealth::after_silence(self.last_ack_ms),
+        }
+    }
 }
 
 /// The cluster status as seen by the responding replica.

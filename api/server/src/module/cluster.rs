@@ -9,6 +9,7 @@ use palisade_contract::{
         ClusterMember, ClusterStatus, DiskShortage, PendingReplica, ReplicaLink, ReplicaLinks,
         ShardAssignments, ShardOwner, ShardsRequest, VoterChange, WorkerLease,
     },
+    doctor::links::ReplicaHealth,
 };
 use palisade_state::{
     ReplicaId, Role, View,
@@ -43,6 +44,11 @@ pub(super) fn status(status: port::ClusterStatus) -> ClusterStatus {
             .members
             .into_iter()
             .map(|member| ClusterMember {
+                health: Some(if member.leader || member.id == status.replica {
+                    ReplicaHealth::Responding
+                } else {
+                    ReplicaHealth::after_silence(member.last_ack_ms.or(member.reported_silence_ms))
+                }),
                 id: member.id.0,
                 peer_addr: member.peer_addr,
                 api_addr: member.api_addr,

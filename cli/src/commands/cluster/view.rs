@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use palisade_client::{Address, Answer, BASE, Call, Client, ClientError, edge};
 pub use palisade_contract::doctor::links::SILENT_MS;
-use palisade_contract::doctor::links::Table;
+use palisade_contract::doctor::links::{ReplicaHealth, Table};
+use serde::Deserialize as _;
 use serde_json::Value;
 
 use crate::{
@@ -177,10 +178,9 @@ async fn with_the_rest(
     let backups = client.call(read("/cluster/backups", local)).await;
     let backups = backups.map_or(Value::Null, |answer| answer.body);
 
-    // A follower does not know who answers the leader.
     let Examined { seen, table } = examined;
     let seen = Some(&seen).filter(|seen| seen.best().is_some() && !is_of_leader(&status));
-    note_answers(&mut status, seen);
+    note_answers(&mut status, seen, true);
     Ok(Look { status, shards, backups, table })
 }
 
@@ -197,25 +197,31 @@ async fn without_quorum(client: &Client, Examined { seen, table }: Examined) -> 
         asked.map_or(Value::Null, |answer| answer.body)
     };
     let (shards, backups) = (ask("/cluster/shards").await, ask("/cluster/backups").await);
-    note_answers(&mut status, Some(&seen));
+    note_answers(&mut status, Some(&seen), false);
     Some(Look { status, shards, backups, table })
 }
 
-/// Sets each member's `answers`: whether it responded to the survey or, without one, to the leader; null if unknown.
+/// Sets each member's `answers`: its health, or else whether it responded to the survey; null if unknown.
 /// Also records which members a voter change is waiting for.
-fn note_answers(status: &mut Value, seen: Option<&Survey>) {
+fn note_answers(status: &mut Value, seen: Option<&Survey>, has_quorum: bool) {
     let cluster = cell(status, "/cluster");
-    let (replica, is_of_leader) = (number(status, "/replica"), is_of_leader(status));
+    let replica = number(status, "/replica");
     let Some(Value::Array(members)) = status.get_mut("members") else { return };
     for member in members {
         let id = number(member, "/id");
-        let silent = member.get("lastAckMs").and_then(Value::as_u64);
-        let answers = match (silent, seen) {
+        let health = match ReplicaHealth::deserialize(&member["health"]) {
+            Ok(health) => health,
+            // Release 0.7.0 gives only the silence, and only as the leader.
+            Err(_) => ReplicaHealth::after_silence(member["lastAckMs"].as_u64()),
+        };
+        let answers = match (health, seen) {
             _ if id == replica => Some(true),
             // The survey is more recent than the last acknowledgement that a leader without a quorum received.
-            (_, Some(seen)) => Some(seen.answered(&cluster, id)),
-            (Some(silent), None) if is_of_leader => Some(silent <= SILENT_MS),
-            _ => None,
+            (_, Some(seen)) if health == ReplicaHealth::Unknown || !has_quorum => {
+                Some(seen.answered(&cluster, id))
+            }
+            (ReplicaHealth::Unknown, _) => None,
+            _ => Some(health == ReplicaHealth::Responding),
         };
         if let Value::Object(member) = member {
             member.insert("answers".to_owned(), answers.into());
@@ -252,15 +258,23 @@ mod tests {
     fn members_that_do_not_respond_to_the_leader_are_marked() {
         let mut status = json!({"cluster": "c", "replica": 1, "leader": 1, "members": [
             {"id": 1}, {"id": 2, "lastAckMs": 12}, {"id": 3, "lastAckMs": 9_000}, {"id": 4}]});
-        note_answers(&mut status, None);
+        note_answers(&mut status, None, true);
         assert_eq!(answers(&status), [json!(true), json!(true), json!(false), Value::Null]);
+    }
+
+    #[test]
+    fn a_follower_passes_on_the_health_that_the_leader_reports() {
+        let mut status = json!({"cluster": "c", "replica": 2, "leader": 1, "members": [
+            {"id": 1, "health": "responding"}, {"id": 2}, {"id": 3, "health": "unreachable"}]});
+        note_answers(&mut status, None, true);
+        assert_eq!(answers(&status), [json!(true), json!(true), json!(false)]);
     }
 
     #[test]
     fn without_a_leader_the_survey_decides_which_members_respond() {
         let all = Survey(vec![seen(1, "c", None, &[1, 2, 3]), seen(2, "c", None, &[]), silent(3)]);
         let mut status = all.0[0].status().unwrap().clone();
-        note_answers(&mut status, Some(&all));
+        note_answers(&mut status, Some(&all), false);
         assert_eq!(answers(&status), [json!(true), json!(true), json!(false)]);
     }
 
@@ -269,7 +283,7 @@ mod tests {
         let mut status = json!({"cluster": "c", "replica": 1, "leader": 1,
             "members": [{"id": 1}, {"id": 2, "lastAckMs": 9_000}, {"id": 3, "lastAckMs": 2}, {"id": 4, "lastAckMs": 9_000}],
             "change": {"from": [1, 2, 3], "to": [1, 3]}});
-        note_answers(&mut status, None);
+        note_answers(&mut status, None, true);
         assert_eq!(status["change"]["waitsFor"], json!([2]));
     }
 

@@ -21,6 +21,34 @@ use crate::{Finding, host::host_of, released_text};
 /// A follower counts as unreachable after this long without responding to the leader.
 pub const SILENT_MS: u64 = 2_000;
 
+/// Whether a replica takes part in the cluster.
+#[derive(
+    Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize, schemars::JsonSchema,
+)]
+#[serde(rename_all = "camelCase")]
+pub enum ReplicaHealth {
+    /// It leads, responds to the leader, or is the responding replica.
+    Responding,
+    /// It has not responded to the leader for more than two seconds.
+    Unreachable,
+    /// The responding replica has no news of it from a leader.
+    #[default]
+    #[serde(other)]
+    Unknown,
+}
+
+impl ReplicaHealth {
+    /// That of a follower which the leader has not heard from for so long.
+    #[must_use]
+    pub fn after_silence(silence_ms: Option<u64>) -> Self {
+        match silence_ms {
+            Some(silence_ms) if silence_ms > SILENT_MS => Self::Unreachable,
+            Some(_) => Self::Responding,
+            None => Self::Unknown,
+        }
+    }
+}
+
 /// The result of a client's request for a replica's readiness.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Contact {

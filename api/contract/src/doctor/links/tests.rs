@@ -13,6 +13,7 @@ fn member(id: u64) -> MemberStatus {
         matched_index: Some(9),
         lag: Some(0),
         last_ack_ms: (id != 1).then_some(10),
+        reported_silence_ms: None,
         drained: false,
         phase: None,
         version: None,
