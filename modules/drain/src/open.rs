@@ -1,8 +1,8 @@
-//! The drains of a node that have not ended.
+//! The drains of a node, as its record shows them.
 
 use palisade_contract::{Context, NodeId, Result, released_text::split_step_line};
-use palisade_inventory::{DrainJobs, NodeDrain};
-use palisade_jobs::{JobRecord, Jobs};
+use palisade_inventory::{DrainJobs, EndedDrain, NodeDrain};
+use palisade_jobs::{JobRecord, JobState, Jobs};
 use palisade_state::{Tx, View};
 
 pub(crate) const TEMPLATE: &str = "drain";
@@ -26,6 +26,13 @@ pub(crate) fn drains(
     Ok(found)
 }
 
+fn without_step(message: &str) -> &str {
+    match split_step_line(message) {
+        Some(("volumes" | "move" | "empty", message)) => message,
+        _ => message,
+    }
+}
+
 pub(crate) struct Service;
 
 impl DrainJobs for Service {
@@ -39,14 +46,24 @@ impl DrainJobs for Service {
         let found =
             drains(cx, view, node, recorded)?.into_iter().find(|job| job.cancelled_by.is_none());
         Ok(found.map(|job| {
-            let message = match split_step_line(&job.message) {
-                Some(("volumes" | "move" | "empty", message)) => message,
-                _ => job.message.as_str(),
-            };
+            let message = without_step(&job.message);
             NodeDrain {
                 message: if message.is_empty() { "starting" } else { message }.to_owned(),
                 job: job.id,
             }
+        }))
+    }
+
+    fn ended(&self, cx: &Context, view: &View, recorded: &[String]) -> Result<Option<EndedDrain>> {
+        let Some(id) = recorded.last() else { return Ok(None) };
+        let job = cx.service::<Jobs>()?.get(view, id)?.filter(JobRecord::is_finished);
+        Ok(job.map(|job| {
+            let message = match job.state {
+                JobState::Done => without_step(&job.message).to_owned(),
+                JobState::Failed => format!("failed: {}", without_step(&job.error)),
+                _ => "cancelled".to_owned(),
+            };
+            EndedDrain { succeeded: job.state == JobState::Done, message, job: job.id }
         }))
     }
 

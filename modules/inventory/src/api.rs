@@ -3,7 +3,7 @@
 use palisade_contract::{Endpoint, Page, Verb};
 
 pub use crate::{
-    cordon::NodeDrain,
+    cordon::{EndedDrain, NodeDrain},
     join_token_methods::{CreateToken, ListTokens, RevokeToken, TokenRecord},
     node_methods::{ListNodes, NodeCondition, NodeRecord, NodeResponse, OneNode},
     records::Expect,

@@ -57,6 +57,17 @@ pub struct NodeDrain {
     pub message: String,
 }
 
+/// How a drain has ended.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct EndedDrain {
+    /// The ID of its job.
+    pub job: String,
+    /// Whether it succeeded.
+    pub succeeded: bool,
+    /// Its result, or why it did not succeed.
+    pub message: String,
+}
+
 /// Reads and cancels the drains of a node. The drain module provides it. `recorded` is [`Cordon::drains`].
 #[expect(clippy::missing_errors_doc, reason = "each method fails if a record cannot be read")]
 pub trait DrainJobs: Send + Sync {
@@ -68,6 +79,9 @@ pub trait DrainJobs: Send + Sync {
         node: &NodeId,
         recorded: &[String],
     ) -> Result<Option<NodeDrain>>;
+
+    /// The latest of the recorded drains, if it has ended and is still in the history.
+    fn ended(&self, cx: &Context, view: &View, recorded: &[String]) -> Result<Option<EndedDrain>>;
 
     /// Cancels the running drain and the queued ones.
     fn cancel(

@@ -65,7 +65,7 @@ pub use absence::AbsenceLimit;
 pub use allowlist::JoinAllowlist;
 pub(crate) use attest::ATTESTOR_EXTENSION;
 pub use attest::Attestor;
-pub use cordon::{Cordon, DrainJobs, NodeDrain, Uncordon};
+pub use cordon::{Cordon, DrainJobs, EndedDrain, NodeDrain, Uncordon};
 pub use identity::ProductUuid;
 pub(crate) use join_token_methods::CreateToken;
 pub use labels::{Departures, LabelGuard};

@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use crate::{
-    DrainJobs, NodeDrain, NodeQuestions, absence, api, clones, labels, lifecycle, problems,
+    DrainJobs, EndedDrain, NodeDrain, NodeQuestions, absence, api, clones, labels, lifecycle, problems,
     records::{self, NODES, NodeRow, rfc3339},
     restored,
 };
@@ -115,6 +115,9 @@ pub struct NodeResponse {
     /// The drain that is emptying the node. Absent if there is none.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub drain: Option<NodeDrain>,
+    /// How the last drain has ended. Absent while one runs, and if there was none since the node was cordoned.
+    #[serde(rename = "lastDrain", skip_serializing_if = "Option::is_none")]
+    pub last_drain: Option<EndedDrain>,
     /// The volumes whose data stays on the machine. Only in the response to a removal, and absent if there are none.
     #[serde(rename = "volumesLeft", skip_serializing_if = "Option::is_none")]
     pub volumes_left: Option<Vec<String>>,
@@ -124,6 +127,27 @@ pub struct NodeResponse {
     /// `true` while its agent cannot reach its container engine, and absent otherwise.
     #[serde(rename = "engineDown", skip_serializing_if = "Option::is_none")]
     pub engine_down: Option<bool>,
+}
+
+impl NodeResponse {
+    /// What clients show after its phase, such as `cordoned`.
+    #[must_use]
+    pub fn conditions(&self) -> Vec<&'static str> {
+        let all = [
+            ("disk-low", self.file_systems.iter().flatten().any(|disk| disk.low)),
+            ("engine-down", self.engine_down == Some(true)),
+            ("cordoned", !self.node.schedulable),
+            ("draining", self.drain.is_some()),
+        ];
+        all.into_iter().filter(|(_, holds)| *holds).map(|(name, _)| name).collect()
+    }
+
+    /// What its drain waits for, or else how the last one has ended.
+    #[must_use]
+    pub fn drain_message(&self) -> Option<&str> {
+        let running = self.drain.as_ref().map(|drain| drain.message.as_str());
+        running.or(self.last_drain.as_ref().map(|drain| drain.message.as_str()))
+    }
 }
 
 /// The status of a node.
@@ -322,10 +346,14 @@ fn record(cx: &MethodContext, view: &View, row: NodeRow, revision: u64) -> Resul
     let node = row.node;
     let held = held(cx, view, &node)?;
     let is_cordoned = !node.schedulable && node.is_member();
-    let drain = match is_cordoned.then(|| cx.context.optional_service::<dyn DrainJobs>()).flatten()
-    {
+    let drains = cx.context.optional_service::<dyn DrainJobs>().filter(|_| is_cordoned);
+    let drain = match &drains {
         Some(drains) => drains.current(&cx.context, view, &node.id, &row.drains)?,
         None => None,
+    };
+    let last_drain = match &drains {
+        Some(drains) if drain.is_none() => drains.ended(&cx.context, view, &row.drains)?,
+        _ => None,
     };
     let node = NodeRecord {
         status: NodeCondition {
@@ -348,7 +376,7 @@ fn record(cx: &MethodContext, view: &View, row: NodeRow, revision: u64) -> Resul
         allocations: held.allocations,
         revision,
     };
-    Ok(NodeResponse { node, drain, volumes_left: None, file_systems, engine_down })
+    Ok(NodeResponse { node, drain, last_drain, volumes_left: None, file_systems, engine_down })
 }
 
 fn message(view: &View, row: &NodeRow) -> String {
