@@ -19,12 +19,13 @@ use crate::{
 
 /// The kind of step that stands for one that succeeded in an earlier job.
 pub(crate) const REUSE: &str = "batch.reuse";
+const FROM_THE_START: &str = "run it from the start with `palisade job submit --now -f FILE`";
 
 /// Input of `jobs.rerun`.
 #[derive(Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub(crate) struct RerunJob {
-    /// The ID of a pipeline's job that failed or was cancelled.
+    /// The ID of a pipeline's job that failed or was cancelled. If it has been rerun, its latest rerun is continued.
     job: String,
     /// The tenant that the resource must belong to.
     #[serde(default)]
@@ -58,23 +59,40 @@ pub(crate) fn reuse(step: &mut Step<'_>, _: &mut Tx) -> Result<Outcome> {
     Ok(Outcome::Done)
 }
 
+/// Only the latest rerun of a job knows all the steps that have succeeded.
+fn latest_rerun(jobs: &Jobs, view: &View, mut job: JobRecord) -> Result<JobRecord> {
+    while let Some(rerun) = &job.rerun {
+        job = jobs.get(view, rerun)?.ok_or_else(|| {
+            let detail = format!("job {} was continued by {rerun}, which is no longer kept", job.id);
+            Error::new(Code::InvalidState, detail).hint(FROM_THE_START)
+        })?;
+    }
+    Ok(job)
+}
+
 fn find(jobs: &Jobs, view: &View, input: &RerunJob) -> Result<JobRecord> {
     let is_own = |job: &JobRecord| input.tenant.as_ref().is_none_or(|one| *one == job.tenant);
     let job = jobs.get(view, &input.job)?.filter(is_own).ok_or_else(|| {
         Error::not_found("job", &input.job)
             .hint("run `palisade job ls` to list the jobs that are kept")
     })?;
+    let job = latest_rerun(jobs, view, job)?;
     let id = &job.id;
     let (why, hint) = if !matches!(job.template.as_str(), "pipeline" | "schedule") {
         ("is not a pipeline", "repeat the command that submitted it".to_owned())
     } else if !job.is_finished() {
         ("has not ended", format!("wait for it with `palisade job watch {id}`"))
     } else if job.state == JobState::Done {
-        ("succeeded", "run it from the start with `palisade job submit --now -f FILE`".to_owned())
+        ("succeeded", FROM_THE_START.to_owned())
     } else {
         return Ok(job);
     };
-    Err(Error::new(Code::InvalidState, format!("job {id} {why}, so it cannot be rerun")).hint(hint))
+    let detail = if *id == input.job {
+        format!("job {id} {why}, so it cannot be rerun")
+    } else {
+        format!("job {} was continued by job {id}, which {why}", input.job)
+    };
+    Err(Error::new(Code::InvalidState, detail).hint(hint))
 }
 
 /// `APP-1`: a task gets an app's volumes and network only while the app has that task.
@@ -169,6 +187,7 @@ pub(crate) fn rerun(cx: &MethodContext, tx: &mut Tx, input: RerunJob) -> Result<
         Ok(request)
     })?;
     workspace::continue_run(&cx.context, tx, &pipeline, &first_job, &new.id)?;
+    jobs.record_rerun(tx, &job.id, &new.id)?;
     jobs.copy_outputs(tx, (&job.id, &new.id), |name| !outdated.contains(name))?;
     Ok(new)
 }

@@ -32,7 +32,7 @@ impl fmt::Display for StepRef {
     }
 }
 
-/// A job. After the submit, only the runner writes it.
+/// A job. Between the submit and its end, only the runner writes it.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub(crate) struct JobRow {
@@ -73,6 +73,9 @@ pub(crate) struct JobRow {
     /// Logical milliseconds at which it fails unless it has ended. It is set when its first step starts.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub deadline_at_ms: Option<u64>,
+    /// The job that has continued it after its end. Release 0.7.0 does not record that.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub rerun: Option<String>,
 }
 
 /// The part of a job that never changes, except for its steps.

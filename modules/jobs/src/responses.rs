@@ -90,6 +90,9 @@ pub struct JobRecord {
     pub error: String,
     /// The ID of the job that fanned it out.
     pub parent: Option<String>,
+    /// The ID of the rerun that has continued it. Absent if there is none.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub rerun: Option<String>,
     /// Who submitted it. Empty if the control plane did.
     pub created_by: String,
     /// The name of the API token that submitted it, while that exists. Only `jobs.get` and `jobs.list` have it.
@@ -224,6 +227,7 @@ pub(crate) fn job_with(
         message,
         error: row.error.clone(),
         parent: row.parent.as_ref().map(|parent| parent.job.clone()),
+        rerun: row.rerun.clone(),
         created_by: row.created_by.clone(),
         token_name: None,
         source: row.source,

@@ -204,6 +204,13 @@ impl Jobs {
         Ok((plan.value.data, records::all_steps(view, id)?))
     }
 
+    /// Records that `rerun` continues a job that has ended. Two reruns of one job conflict here.
+    pub fn record_rerun(&self, tx: &mut Tx, id: &str, rerun: &str) -> Result<()> {
+        let id = id.to_owned();
+        let row = tx.get(&JOBS, &id)?.ok_or_else(|| Error::not_found("job", &id))?;
+        Ok(tx.put(&JOBS, &id, &JobRow { rerun: Some(rerun.to_owned()), ..row })?)
+    }
+
     /// Whether a job exists and has not ended.
     pub fn is_open(&self, view: &View, id: &str) -> Result<bool> {
         Ok(JOBS.get(view, &id.to_owned())?.is_some_and(|row| !row.value.state.ended))

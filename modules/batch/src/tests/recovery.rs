@@ -144,7 +144,27 @@ fn a_rerun_of_a_scheduled_job_keeps_its_id_and_due_time_and_respects_overlap() {
     let env = &spec.instances.values().next().unwrap().env;
     let names = ["PALISADE_JOB", "PALISADE_RERUN", "PALISADE_SCHEDULED_AT"];
     assert_eq!(names.map(|name| env[name].as_str()), [first, &second, "2023-11-14T22:13:22.000Z"]);
-    assert!(world.refusal("jobs.rerun", json!({"job": first})).contains("overlap: skip"));
+    cancel(&world, &second, false);
+    world.submit("schedules.run", json!({"name": "p"}));
+    assert!(world.refusal("jobs.rerun", json!({"job": second})).contains("overlap: skip"));
+}
+
+#[test]
+fn a_rerun_of_an_earlier_job_does_not_repeat_what_a_later_one_has_completed() {
+    let world = World::new(&["a"]);
+    let steps = [step("one", "true", json!({})), step("two", "false", json!({"after": ["one"]}))];
+    let first = world.submit("jobs.run", json!({"name": "p", "steps": steps}));
+    cancel(&world, &first, false);
+    world.take_effects();
+    let second = rerun(&world, &first);
+    assert_eq!(world.take_effects(), ["start p.one true", "start p.two false"]);
+    assert_eq!(world.call("jobs.get", json!({"job": first}))["rerun"], second);
+
+    let third = world.submit("jobs.rerun", json!({"job": first}));
+    let refusal = world.refusal("jobs.rerun", json!({"job": first}));
+    assert!(refusal.contains(&format!("by job {third}, which has not ended")), "{refusal}");
+    world.settle();
+    assert_eq!(world.take_effects(), ["start p.two false"]);
 }
 
 #[test]

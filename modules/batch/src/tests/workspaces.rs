@@ -110,14 +110,14 @@ fn a_rerun_gets_the_workspace_and_none_can_follow_its_success() {
     let second = rerun(&world, &first);
     assert_eq!(world.lines("volumes.list", json!({}), &["/id"]), ids);
     let refusal = world.refusal("jobs.rerun", json!({ "job": first }));
-    assert!(refusal.contains(&format!("job {second} is using the workspace")), "{refusal}");
+    assert!(refusal.contains(&format!("job {second}, which has not ended")), "{refusal}");
 
     world.call("workloads.remove", json!({"workload": "web"}));
     world.pass(5);
     assert_eq!(world.result(&second), "done");
     assert_eq!(volumes(&world), [""; 0]);
     let refusal = world.refusal("jobs.rerun", json!({ "job": first }));
-    assert!(refusal.contains("was deleted"), "{refusal}");
+    assert!(refusal.contains("which succeeded"), "{refusal}");
 }
 
 #[test]
