@@ -22,6 +22,9 @@ pub struct ListRecords {
     /// records are returned.
     #[serde(default)]
     pub from: Option<u64>,
+    /// Return the newest records whose sequence numbers are below this one.
+    #[serde(default)]
+    pub before: Option<u64>,
     /// Maximum number of records to return.
     #[serde(default)]
     pub limit: Option<u64>,
@@ -34,6 +37,9 @@ impl Check for ListRecords {
     fn check(&self, at: &str, problems: &mut Problems) {
         if self.limit.is_some_and(|limit| limit == 0 || limit > RECORDS_MAX) {
             problems.add(format!("{at}/limit"), format!("must be 1 to {RECORDS_MAX}"));
+        }
+        if self.before.is_some() && (self.from.is_some() || self.cursor.is_some()) {
+            problems.add(format!("{at}/before"), "cannot be combined with `from` or `cursor`");
         }
         if let Some(Err(error)) = self.cursor.as_ref().map(|text| text.parse::<Cursor>()) {
             problems.add(format!("{at}/cursor"), error.to_string());
@@ -50,8 +56,8 @@ pub struct NumberedPage<T> {
     pub items: Vec<T>,
     /// Where the next page starts.
     pub next_cursor: Option<String>,
-    /// Whether the page holds the newest records and older ones may exist. Use `from` to read
-    /// those.
+    /// Whether the page holds the newest records and older ones may exist. Use `before` to read
+    /// those. With `before`, whether older ones do exist.
     pub older: bool,
 }
 

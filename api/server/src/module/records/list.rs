@@ -80,6 +80,14 @@ pub(super) async fn list<N: Numbered>(
     let oldest = first.unwrap_or(last.saturating_add(1));
     let limit = usize::try_from(request.limit.unwrap_or(RECORDS_DEFAULT)).unwrap_or(usize::MAX);
     let asked = Asked(request);
+    if let Some(before) = asked.0.before {
+        let mut found = asked.newest_before::<N>(&cx, &view, before, limit + 1).await?;
+        let older = found.len() > limit;
+        found.truncate(limit);
+        found.reverse();
+        return Ok(records(&view, Found { records: found, stopped: None }, limit, older));
+    }
+
     let begin = asked.begin(&view, last)?;
     let mut found = Found { records: vec![], stopped: None };
     let from = match begin {
@@ -154,6 +162,40 @@ impl Asked {
         newest.map_or(last.saturating_add(1), |(seq, _)| seq)
     }
 
+    /// Up to `count` matching records below `before`, newest first.
+    async fn newest_before<N: Numbered>(
+        &self,
+        cx: &MethodContext,
+        view: &View,
+        before: u64,
+        count: usize,
+    ) -> Result<Vec<(u64, N::Record)>> {
+        let mut found: Vec<_> = N::in_memory(view, 0)
+            .rev()
+            .filter(|(seq, record)| *seq < before && self.is_wanted::<N>(record))
+            .take(count)
+            .map(|(seq, record)| (seq, record.clone()))
+            .collect();
+
+        let reach = cx.context.ports.history.filled().and_then(|history| N::reach(history.reach()));
+        let Some((first_kept, _)) = reach.filter(|(_, last)| *last > 0) else { return Ok(found) };
+        let (first_in_memory, last) = N::ends(view);
+        let mut until = first_in_memory.unwrap_or(last.saturating_add(1)).min(before);
+        // History reads only forward, so it is read in windows. A tenant's records can be far apart.
+        while found.len() < count && until > first_kept {
+            let width = if self.0.tenant.is_some() { PAGE } else { count - found.len() };
+            let from = until.saturating_sub(width as u64).max(first_kept);
+            let window = self.past::<N>(cx, Begin::At(from), until, width).await?;
+            if let Some(stopped) = window.stopped {
+                return Err(self.unknown(stopped + 1, stopped + 1, until));
+            }
+            found.extend(window.records.into_iter().rev());
+            until = from;
+        }
+        found.truncate(count);
+        Ok(found)
+    }
+
     /// Reads up to `limit` + 1 matching records from history, below `until`, where memory starts.
     pub(super) async fn past<N: Numbered>(
         &self,
@@ -216,7 +258,11 @@ impl Asked {
     }
 
     fn pointer(&self) -> &'static str {
-        if self.0.cursor.is_some() { "/cursor" } else { "/from" }
+        match (&self.0.cursor, self.0.before) {
+            (Some(_), _) => "/cursor",
+            (_, Some(_)) => "/before",
+            _ => "/from",
+        }
     }
 
     fn left_memory(&self, from: u64, oldest: u64) -> Error {

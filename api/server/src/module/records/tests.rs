@@ -133,6 +133,23 @@ fn without_a_history_what_has_left_memory_is_refused_with_where_memory_begins() 
 }
 
 #[test]
+fn pages_before_a_number_reach_into_history_and_say_whether_more_follow() {
+    let (whole, view) = trimmed();
+    let page = |cx: &MethodContext, before: u64| {
+        let asked = serde_json::from_value(json!({"before": before, "limit": 3})).unwrap();
+        let page = block_on(audit(cx.clone(), view.clone(), asked))?;
+        Result::<_>::Ok((Vec::from_iter(page.items.iter().map(|record| record.seq)), page.older))
+    };
+    let cx = context(Some(Old { view: whole.clone(), kept: (2..=7).collect() }));
+    assert_eq!(page(&cx, 7).unwrap(), (vec![4, 5, 6], true));
+    assert_eq!(page(&cx, 5).unwrap(), (vec![2, 3, 4], false));
+    assert_eq!(page(&context(None), 7).unwrap(), (vec![5, 6], false));
+
+    let with_gap = context(Some(Old { view: whole, kept: vec![1, 2, 4] }));
+    assert_eq!(problem(page(&with_gap, 5)).1, "/before");
+}
+
+#[test]
 fn what_has_left_memory_is_read_from_history_and_goes_on_in_memory() {
     let (whole, view) = trimmed();
     let cx = context(Some(Old { view: whole, kept: (1..=7).collect() }));
@@ -283,6 +300,7 @@ fn a_tenants_records_in_history_are_found_among_those_of_others() {
     let all = Old { view: view.clone(), kept: (1..=10).collect() };
     let cx = context(Some(all));
     let asked = |limit: u64| ListRecords {
+        before: None,
         tenant: Some("a".to_owned()),
         from: Some(0),
         limit: Some(limit),
