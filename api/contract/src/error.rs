@@ -103,6 +103,8 @@ pub struct Error {
     pub hint: Option<String>,
     /// The input's problems.
     pub problems: Vec<Problem>,
+    /// The harms for which the call was refused, if it lacks consent.
+    pub refusal: Option<Box<crate::harms::Refusal>>,
     /// The same request may succeed later, unchanged.
     pub retryable: bool,
     /// When to retry, if known.
@@ -128,6 +130,7 @@ impl Error {
             detail: detail.into(),
             hint: None,
             problems: vec![],
+            refusal: None,
             retryable,
             retry_after: None,
             source: None,

@@ -311,6 +311,16 @@ fn problem_schema() -> Value {
                     "message": { "type": "string" },
                 },
             } },
+            "harms": { "type": "array", "items": {
+                "type": "object",
+                "properties": {
+                    "kind": { "type": "string" },
+                    "subject": { "type": "string" },
+                    "message": { "type": "string" },
+                    "hint": { "type": "string" },
+                    "allowed": { "type": "boolean" },
+                },
+            } },
             "retryable": { "type": "boolean" },
             "hint": { "type": "string" },
         },

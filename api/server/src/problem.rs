@@ -2,7 +2,7 @@
 //! maps codes to statuses.
 
 use http::StatusCode;
-use palisade_contract::{Code, Error, secrets::without_credentials};
+use palisade_contract::{Code, Error, harms::ReportedHarm, secrets::without_credentials};
 use serde::Serialize;
 
 /// The media type.
@@ -97,6 +97,8 @@ struct Document<'a> {
     request_id: &'a str,
     #[serde(skip_serializing_if = "<[_]>::is_empty")]
     errors: &'a [palisade_contract::Problem],
+    #[serde(skip_serializing_if = "<[_]>::is_empty")]
+    harms: &'a [ReportedHarm],
     retryable: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
     hint: Option<&'a str>,
@@ -114,6 +116,7 @@ pub fn document(error: &Error, status: StatusCode, instance: &str, request_id: &
         code: error.code.as_str(),
         request_id,
         errors: &error.problems,
+        harms: error.refusal.as_deref().map_or(&[], |refusal| refusal.harms.as_slice()),
         retryable: error.retryable,
         hint: error.hint.as_deref(),
     };

@@ -52,6 +52,13 @@ impl HarmCheck {
     }
 }
 
+/// The harms that a refused call would have done.
+#[derive(Debug)]
+pub struct Refusal {
+    /// Up to 50 of them.
+    pub harms: Vec<ReportedHarm>,
+}
+
 /// The consent of one call, step or run, and the harms that have passed under it.
 pub(crate) struct Review {
     pub consent: Consent,
@@ -167,6 +174,8 @@ fn refuse(harms: &[Harm]) -> Result<()> {
 
     let mut error = Error::new(first.code, detail).hint(hint);
     error.retryable = false;
+    let reported = harms.iter().take(REPORTED_MAX).map(|harm| harm.clone().reported(false));
+    error.refusal = Some(Box::new(Refusal { harms: reported.collect() }));
     Err(error)
 }
 
