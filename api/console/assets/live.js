@@ -1,17 +1,21 @@
 // Keeps a page current. The server sends its new content, which is merged in so that focus, scroll and typing survive.
 
 import { find, shown, sleep } from "./page.js";
+import { fetchStream } from "./stream.js";
 
 /** The server sends something about every second. */
 const SILENCE_MS = 8000;
 const RETRY_MS = 500;
 
 /**
- * What makes two nodes the same one.
+ * What makes two nodes the same one. A form for another record is another form, so that neither a click that has begun
+ * nor typed text passes to it.
  * @param {Node} node
  */
 function keyOf(node) {
-  return node instanceof HTMLElement ? node.id || node.dataset.post || "" : "";
+  if (!(node instanceof HTMLElement)) return "";
+  const { post = "", input = "" } = node.dataset;
+  return node.id || post + input;
 }
 
 /**
@@ -66,32 +70,46 @@ function update(old, next) {
 }
 
 /**
+ * The page's server-sent events, until the stream ends for any reason.
+ * @param {AbortSignal} signal
+ */
+async function* events(signal) {
+  try {
+    const response = await fetchStream(location.href, { signal, headers: { accept: "text/event-stream" } });
+    if (!response.ok || !response.body) return;
+    const reader = response.body.pipeThrough(new TextDecoderStream()).getReader();
+    let rest = "";
+    for (let chunk = await reader.read(); !chunk.done; chunk = await reader.read()) {
+      const blocks = (rest + chunk.value).split("\n\n");
+      rest = blocks.pop() ?? "";
+      for (const block of blocks) {
+        const [, name, data] = block.match(/^event: (\S+)\ndata: ?(.*)$/s) ?? [];
+        yield { name, data };
+      }
+    }
+  } catch {
+    // `follow` says that the page is disconnected, and tries again.
+  }
+}
+
+/**
  * Listens until the stream fails or is silent, or the tab is hidden.
  * @param {(html?: string) => void} heard
- * @returns {Promise<void>}
  */
-function listen(heard) {
-  return new Promise((resolve) => {
-    const source = new EventSource(location.href);
-    const end = () => {
-      clearTimeout(silence);
-      source.close();
-      document.removeEventListener("visibilitychange", end);
-      resolve();
-    };
-    let silence = setTimeout(end, SILENCE_MS);
-    /** @param {MessageEvent<string>} event */
-    const receive = ({ data }) => {
-      clearTimeout(silence);
-      silence = setTimeout(end, SILENCE_MS);
-      heard(data ? JSON.parse(data) : undefined);
-    };
-    source.addEventListener("page", receive);
-    source.addEventListener("alive", receive);
-    source.addEventListener("signed-out", () => location.reload());
-    source.addEventListener("error", end);
-    document.addEventListener("visibilitychange", end);
-  });
+async function listen(heard) {
+  const stop = new AbortController();
+  const end = () => stop.abort();
+  let silence = setTimeout(end, SILENCE_MS);
+  document.addEventListener("visibilitychange", end, { signal: stop.signal });
+
+  for await (const { name, data } of events(stop.signal)) {
+    clearTimeout(silence);
+    silence = setTimeout(end, SILENCE_MS);
+    if (name === "signed-out") location.reload();
+    else heard(data ? JSON.parse(data) : undefined);
+  }
+  clearTimeout(silence);
+  end();
 }
 
 /** @param {() => void} changed Called after each update. */

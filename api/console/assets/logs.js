@@ -3,6 +3,7 @@
 
 import { coloured, plain } from "./ansi.js";
 import { find, localTime, refusal, shown, sleep, visible } from "./page.js";
+import { fetchStream } from "./stream.js";
 
 const LINES_MAX = 5000;
 const LINE_CHARACTERS_MAX = 10000;
@@ -155,7 +156,7 @@ class Screen {
  * @param {AbortSignal} signal
  */
 async function read(url, screen, search, signal) {
-  const response = await fetch(url, { signal });
+  const response = await fetchStream(url, { signal });
   if (!response.ok || response.redirected || !response.body) throw new Error(await refusal(response));
   const reader = response.body.pipeThrough(new TextDecoderStream()).getReader();
   screen.begin(search);
@@ -200,7 +201,7 @@ export async function start(element) {
     const url = `${element.dataset.logs}${selection()}&follow=${following.checked}${screen.isMerged ? `&tail=${TAIL}` : ""}`;
     const word = search.value;
     while (element.isConnected && !signal.aborted) {
-      // A browser has only six HTTP/1.1 connections to a host, for all its tabs.
+      // A hidden tab asks for nothing.
       const pause = new AbortController();
       const began = Date.now();
       const check = setInterval(() => {

@@ -1,6 +1,7 @@
 // Starts what a page needs. Scripts for logs, charts and the terminal are loaded only where they are used.
 
 import { submit } from "./actions.js";
+import { ignoreDoubleClicks } from "./clicks.js";
 import { follow } from "./live.js";
 import { toast } from "./page.js";
 
@@ -67,6 +68,7 @@ document.addEventListener("keydown", (event) => {
   }
 });
 
+ignoreDoubleClicks();
 openTabOfAnchor();
 startWidgets();
 if (document.getElementById("main")) follow(startWidgets);

@@ -1,6 +1,8 @@
 // What the other scripts share.
 
 const REFUSAL_CHARACTERS_MAX = 2000;
+/** How long a message stays, unless the user is reading it. */
+const TOAST_MS = { ok: 4000, warn: 30000, bad: 30000 };
 
 /**
  * The element that a page is known to have.
@@ -92,16 +94,26 @@ function unfolding(message) {
   return details;
 }
 
+/** Removes the message of the previous action. */
+export function clearToast() {
+  find(document, "#toasts", HTMLElement).replaceChildren();
+}
+
 /**
- * Shows a message. A failure stays until it is dismissed or replaced.
+ * Shows a message for a while, because it says only what was true at that moment.
  * @param {"ok" | "warn" | "bad"} tone
  * @param {string} message
  */
-export function toast(tone, message) {
+export async function toast(tone, message) {
   const notice = Object.assign(document.createElement("div"), { className: `notice ${tone}` });
   const close = Object.assign(document.createElement("button"), { textContent: "Dismiss" });
   close.addEventListener("click", () => notice.remove());
   notice.append(unfolding(message), close);
   find(document, "#toasts", HTMLElement).replaceChildren(notice);
-  if (tone === "ok") setTimeout(() => notice.remove(), 4000);
+
+  do {
+    await shown();
+    await sleep(TOAST_MS[tone]);
+  } while (notice.isConnected && (document.hidden || notice.matches(":hover, :focus-within")));
+  notice.remove();
 }

@@ -26,8 +26,10 @@ export function shows(page, selector, hasText) {
  * @param {Page} page
  * @param {string} name
  */
-export function press(page, name) {
-  return page.getByRole("button", { name, exact: true }).click();
+export async function press(page, name) {
+  // Two quick clicks without a move between them would be a double click.
+  await page.mouse.move(0, 0);
+  await page.getByRole("button", { name, exact: true }).click();
 }
 
 /**

@@ -2,6 +2,7 @@
 //! while a task computes the next, so that the size of the cluster does not slow the page.
 
 use std::{
+    any::Any,
     collections::BTreeMap,
     sync::{Arc, Mutex, MutexGuard, PoisonError},
     time::Duration,
@@ -26,36 +27,43 @@ const PAUSE_FACTOR: u32 = 9;
 const KEPT: Duration = Duration::from_secs(600);
 
 /// One scan.
-pub(crate) struct Scan {
-    /// The method that it calls.
+pub(crate) struct Scan<T = Value> {
+    /// The method that it calls. No other scan may have the same.
     pub(crate) method: &'static str,
     /// The least time between two scans.
     pub(crate) every: Duration,
-    pub(crate) run: fn(Visit, &'static str) -> BoxFuture<'static, Fetched>,
+    pub(crate) run: fn(Visit, &'static str) -> BoxFuture<'static, Fetched<T>>,
 }
 
 /// The latest result of a scan.
-#[derive(Clone)]
-pub(crate) struct Scanned {
-    pub(crate) result: Arc<Fetched<Value>>,
+pub(crate) struct Scanned<T = Value> {
+    pub(crate) result: Arc<Fetched<T>>,
+    began: Duration,
+}
+
+impl<T> Scanned<T> {
+    pub(crate) fn age(&self, visit: &Visit) -> Duration {
+        visit.context().rt.now().saturating_sub(self.began)
+    }
+}
+
+/// A [`Scanned`] of any type.
+struct Stored {
+    result: Arc<dyn Any + Send + Sync>,
     began: Duration,
     took: Duration,
 }
 
-impl Scanned {
-    pub(crate) fn age(&self, visit: &Visit) -> Duration {
-        visit.context().rt.now().saturating_sub(self.began)
-    }
-
-    fn next_due(&self, scan: &Scan) -> Duration {
+impl Stored {
+    fn next_due(&self, every: Duration) -> Duration {
         let pause = if self.took < WAIT { Duration::ZERO } else { self.took * PAUSE_FACTOR };
-        self.began + self.took + pause.max(scan.every)
+        self.began + self.took + pause.max(every)
     }
 }
 
 #[derive(Default)]
 struct Entry {
-    last: Option<Scanned>,
+    last: Option<Stored>,
     running: Option<Shared<oneshot::Receiver<()>>>,
 }
 
@@ -71,14 +79,16 @@ impl Cache {
     }
 }
 
-impl Scan {
+impl<T: Send + Sync + 'static> Scan<T> {
     /// `None` until the first scan has ended. Check first that the user may still call the method.
-    pub(crate) async fn latest(&self, visit: &Visit) -> Option<Scanned> {
+    pub(crate) async fn latest(&self, visit: &Visit) -> Option<Scanned<T>> {
         let key = (self.method, visit.principal.name.clone(), visit.tenant.clone());
         if let Some(running) = self.refresh(visit, &key) {
             timeout(&*visit.context().rt, WAIT, running).await;
         }
-        visit.console.cache.lock().get(&key)?.last.clone()
+        let entries = visit.console.cache.lock();
+        let last = entries.get(&key)?.last.as_ref()?;
+        Some(Scanned { result: last.result.clone().downcast().ok()?, began: last.began })
     }
 
     /// Starts a scan if one is due. Returns the running one if it is worth waiting for.
@@ -90,7 +100,7 @@ impl Scan {
         let entry = entries.entry(key.clone()).or_default();
         // The sender is dropped when the scan ends, in whatever way.
         entry.running.take_if(|running| running.clone().now_or_never().is_some());
-        let is_due = entry.last.as_ref().is_none_or(|last| began >= last.next_due(self));
+        let is_due = entry.last.as_ref().is_none_or(|last| began >= last.next_due(self.every));
         if is_due && entry.running.is_none() {
             let (sender, receiver) = oneshot::channel();
             entry.running = Some(receiver.shared());
@@ -100,7 +110,7 @@ impl Scan {
             let work = move || {
                 let result = Arc::new(futures::executor::block_on(scan));
                 let took = rt.now().saturating_sub(began);
-                let scanned = Scanned { result, began, took };
+                let scanned = Stored { result, began, took };
                 console.cache.lock().entry(key).or_default().last = Some(scanned);
                 drop(sender);
             };

@@ -1,19 +1,19 @@
 //! What a page's scripts ask for: changes, plans, logs, charts, events and terminals.
 
 use bytes::Bytes;
-use http::{HeaderName, Request, StatusCode, header};
+use http::{Request, StatusCode};
 use maud::Markup;
 use palisade_contract::{Code, Error, Result};
 use serde_json::{Value, json};
 
 use crate::{
-    consent,
     format::Fields as _,
     pages,
     respond::{self, Response},
     responses::{Secret, parse},
     restart,
     session::{self, CSRF_HEADER},
+    socket,
     visit::{Fetched, Visit},
 };
 
@@ -22,6 +22,7 @@ const CHANGES: &[&str] = &[
     "apiTokens.revoke",
     "approvals.approve",
     "approvals.reject",
+    "approvals.withdraw",
     "apps.deleteSnapshot",
     "apps.deploy",
     "apps.down",
@@ -39,6 +40,7 @@ const CHANGES: &[&str] = &[
     "pins.set",
     "schedules.pause",
     "schedules.resume",
+    "schedules.run",
     "secrets.remove",
     "secrets.set",
     "volumes.backup",
@@ -93,15 +95,8 @@ pub(crate) async fn post(visit: &Visit, request: &Request<Bytes>) -> Result<Resp
                 refuse_restricted(visit, &input()?).await?;
             }
             let mut call = visit.request(method, input()?, "")?;
-            let passed = ["idempotency-key", "if-match", "prefer", consent::HEADER];
-            copy_headers(request, &mut call, &passed);
-
-            let mut response = visit.send(call).await;
-            let missing = consent::missing(visit, method, &input()?, response.status()).await;
-            if let Some(kinds) = missing {
-                respond::set(&mut response, HeaderName::from_static(consent::HEADER), &kinds);
-            }
-            Ok(response)
+            copy_headers(request, &mut call, &["idempotency-key", "if-match", "prefer"]);
+            Ok(visit.send(call).await)
         }
         _ => Err(not_offered()),
     }
@@ -158,11 +153,7 @@ pub(crate) async fn read(
     if method != TERMINAL {
         return Err(not_offered());
     }
-    // A browser cannot set headers on a WebSocket, so the token is one of its subprotocols.
-    let offered = request.headers().get(header::SEC_WEBSOCKET_PROTOCOL);
-    let offered = offered.and_then(|offered| offered.to_str().ok()).unwrap_or_default();
-    let token = offered.split(',').find_map(|protocol| protocol.trim().strip_prefix("csrf."));
-    visit.session.check_csrf(request.headers(), token)?;
+    socket::check_csrf(visit, request.headers())?;
     let mut call = visit.request(method, input, "")?;
     let handshake =
         ["upgrade", "sec-websocket-key", "sec-websocket-protocol", "sec-websocket-version"];

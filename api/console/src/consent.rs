@@ -1,87 +1,77 @@
-//! Offers the choice of `--allow`. The cluster decides: a call is offered again if its dry run passes with that.
+//! The choices behind `--allow`. A refusal lists its harms, `assets/actions.js` asks about them, and it then sends the
+//! form again with the user's consent. Every call of that request carries it, so no form needs code of its own.
 
-use http::{HeaderValue, StatusCode};
-use palisade_contract::{Error, harms::HarmKind};
+use http::HeaderValue;
+use maud::{Markup, html};
+use palisade_contract::{
+    Error,
+    harms::{HarmKind, RESPONSE_FIELD, ReportedHarm},
+};
+use palisade_state::json::from_value;
 use serde_json::Value;
 
-use crate::{
-    format::Fields as _,
-    visit::{Fetched, Visit},
-};
+use crate::visit::{Fetched, Problem, Visit};
 
-/// In a refusal, the kinds of harm that the user can allow. In a request, the kinds that the user has allowed.
+/// The kinds of harm that the user has allowed.
 pub(crate) const HEADER: &str = "palisade-allow";
 const DRY_RUN: &str = "dryRun=true";
-/// What a spec does by leaving something out.
-const OFFERED: [HarmKind; 3] = [HarmKind::OpenRoute, HarmKind::StrandData, HarmKind::BreakAuth];
 
-/// Whether a call with this status may have been refused for a harm.
-fn is_refusal(status: StatusCode) -> bool {
-    matches!(status, StatusCode::BAD_REQUEST | StatusCode::CONFLICT)
+/// The harms for which a call was refused.
+pub(crate) fn refused(problem: &Problem) -> Vec<ReportedHarm> {
+    // Any other problem has no such list.
+    from_value(&problem.0[RESPONSE_FIELD]).unwrap_or_default()
 }
 
-fn header(kinds: &[HarmKind]) -> String {
-    Vec::from_iter(kinds.iter().map(|kind| kind.name())).join(",")
+/// A message of the API, which calls consent by the CLI's flag, in the console's terms.
+pub(crate) fn without_flag(text: &str) -> String {
+    text.replace("--allow ", "the choice ")
 }
 
-async fn dry_run(visit: &Visit, method: &str, input: &Value, kinds: &[HarmKind]) -> Fetched<Value> {
-    let mut request = visit.request(method, input.clone(), DRY_RUN)?;
-    if !kinds.is_empty() {
-        let allowed = HeaderValue::try_from(header(kinds)).map_err(Error::internal)?;
-        request.headers_mut().insert(HEADER, allowed);
-    }
-    visit.fetch(request).await
-}
-
-/// The fewest kinds with which the dry run of a call passes, and its result with those.
-async fn least_consent(
-    visit: &Visit,
-    method: &str,
-    input: &Value,
-) -> Fetched<(Value, Vec<HarmKind>)> {
-    let mut needed = OFFERED.to_vec();
-    let mut planned = dry_run(visit, method, input, &needed).await?;
-
-    // Needless consent is not harmless: with `open-route`, a rollback drops the protections that it would keep.
-    for kind in OFFERED {
-        let fewer = Vec::from_iter(needed.iter().copied().filter(|other| *other != kind));
-        match dry_run(visit, method, input, &fewer).await {
-            Ok(passed) => (planned, needed) = (passed, fewer),
-            Err(problem) if is_refusal(problem.status()) => {}
-            Err(problem) => return Err(problem),
+/// Checkboxes for consent that no refusal asks for, because the call succeeds without it and does less.
+pub(crate) fn choices(kinds: &[HarmKind]) -> Markup {
+    let effect = |kind: &HarmKind| match kind {
+        HarmKind::OpenRoute => "take back the newer protections of routes too",
+        HarmKind::JoinNetwork => "connect it with the other apps of its networks",
+        HarmKind::NoUndo => "run one-off steps even if no snapshot can be taken first",
+        _ => "allow this kind of harm",
+    };
+    html! {
+        @if !kinds.is_empty() {
+            details.choices {
+                summary { "Choices" }
+                @for kind in kinds {
+                    label { input type="checkbox" data-allow=(kind.name()); " " code { (kind.name()) } ": " (effect(kind)) }
+                }
+            }
         }
     }
-    Ok((planned, needed))
 }
 
-/// The value for [`HEADER`], if a call that has ended with this status lacks only that consent.
-pub(crate) async fn missing(
-    visit: &Visit,
-    method: &str,
-    input: &Value,
-    status: StatusCode,
-) -> Option<String> {
-    let changes_specs = method.starts_with("apps.") || method.starts_with("workloads.");
-    if !changes_specs || !is_refusal(status) {
-        return None;
-    }
-    // If no consent helps, the user gets the refusal as it is.
-    let (_, needed) = least_consent(visit, method, input).await.ok()?;
-    (!needed.is_empty()).then(|| header(&needed))
-}
-
-/// The dry run of a deploy. If that needs consent, which its button will ask for, the refusal comes with it.
+/// The dry run of a deploy. If that needs consent, which its button will ask for, the refusals come with it.
 pub(crate) async fn plan(
     visit: &Visit,
     method: &str,
     input: &Value,
 ) -> Fetched<(Value, Option<String>)> {
-    let refusal = match dry_run(visit, method, input, &[]).await {
-        Ok(planned) => return Ok((planned, None)),
-        Err(problem) if is_refusal(problem.status()) => problem,
-        Err(problem) => return Err(problem),
-    };
+    let mut visit = visit.clone();
+    let mut harms: Vec<ReportedHarm> = Vec::new();
+    loop {
+        let problem = match visit.call(method, input.clone(), DRY_RUN).await {
+            Ok(planned) => {
+                let messages = Vec::from_iter(harms.into_iter().map(|harm| harm.message));
+                return Ok((planned, (!messages.is_empty()).then(|| messages.join("; "))));
+            }
+            Err(problem) => problem,
+        };
 
-    let (planned, _) = least_consent(visit, method, input).await?;
-    Ok((planned, Some(refusal.0.text("/detail").to_owned())))
+        // A call is checked in stages, so consent to one harm can reveal another.
+        let mut further = refused(&problem);
+        further.retain(|harm| harms.iter().all(|known| known.kind != harm.kind));
+        if further.is_empty() {
+            return Err(problem);
+        }
+        harms.extend(further);
+        let kinds = Vec::from_iter(harms.iter().map(|harm| harm.kind.name()));
+        visit.consent = Some(HeaderValue::try_from(kinds.join(",")).map_err(Error::internal)?);
+    }
 }

@@ -131,6 +131,11 @@ pub(crate) fn span(seconds: u64) -> String {
     }
 }
 
+/// The name of an enum's variant in the API.
+pub(crate) fn word(variant: &impl serde::Serialize) -> String {
+    serde_json::json!(variant).cell("")
+}
+
 /// `awaitingPromotion` and `timed_out` as words.
 pub(crate) fn words(name: &str) -> String {
     let mut words = String::new();

@@ -5,7 +5,7 @@
 //! # Invariants
 //! - `UI-1` Pages read, and buttons write, only through REST methods, with the credential of the session. A
 //!   sign-out is the one exception: it needs no permission, and changes only its own session.
-//! - `UI-2` A change or a terminal needs the session's CSRF token, which only a page of the console can read.
+//! - `UI-2` A change or a WebSocket needs the session's CSRF token, which only a page of the console can read.
 //! - `UI-3` What comes from the cluster is escaped, and no page runs a script that is not one of the assets.
 //! - `UI-4` is in the API server's `presented.rs`.
 
@@ -27,7 +27,9 @@ pub mod proxy;
 mod respond;
 mod responses;
 mod restart;
+mod search;
 mod session;
+mod socket;
 #[cfg(test)]
 mod tests;
 mod typed;
@@ -109,10 +111,19 @@ impl Console {
             visit => visit?,
         };
         if is_post {
-            return calls::post(&visit, &request).await;
+            let consent = request.headers().get(consent::HEADER).cloned();
+            return calls::post(&Visit { consent, ..visit }, &request).await;
         }
         if !is_read {
             return Err(Error::new(Code::Unsupported, "the console accepts only GET and POST"));
+        }
+        if socket::is_requested(request.headers()) {
+            let handshake = socket::Handshake::check(&visit, &request)?;
+            let response = match at.segments().as_slice() {
+                ["read", method] => calls::read(&visit, method, &request).await?,
+                _ => live::stream(visit.clone())?,
+            };
+            return Ok(handshake.carry(&visit, response));
         }
         match at.segments().as_slice() {
             ["read", method] => calls::read(&visit, method, &request).await,

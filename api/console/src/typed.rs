@@ -52,14 +52,29 @@ impl Visit {
         }
     }
 
-    /// The page of a list that the URL's `cursor` and `q` select. A single word in `q` is looked for in `field`.
+    /// The page of a list that the URL's `cursor` and `q` select. See [`Self::list`].
     pub(crate) async fn page<I, O>(
         &self,
         endpoint: Endpoint<I, O>,
         request: &I,
         field: &str,
     ) -> Fetched<O> {
-        read(endpoint, &self.list(endpoint.id, fields(endpoint, request)?, field).await?)
+        self.page_with(endpoint, request, field, &[]).await
+    }
+
+    /// As [`Self::page`], with another `limit` or `sort`. An empty `sort` keeps the order of the method.
+    pub(crate) async fn page_with<I, O>(
+        &self,
+        endpoint: Endpoint<I, O>,
+        request: &I,
+        field: &str,
+        options: &[(&str, &str)],
+    ) -> Fetched<O> {
+        let mut input = fields(endpoint, request)?;
+        for &(name, value) in options {
+            input[name] = value.into();
+        }
+        read(endpoint, &self.list(endpoint.id, input, field).await?)
     }
 
     /// As [`Self::page`], for a page that is nothing but the list. A refusal fails the page. Another problem, such as an

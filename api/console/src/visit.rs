@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use http::{Request, StatusCode};
+use http::{HeaderValue, Method, Request, StatusCode};
 use http_body_util::BodyExt as _;
 use palisade_api::{
     BASE, problem,
@@ -14,7 +14,7 @@ use palisade_contract::{Code, Context, Error, Principal, Result, Verb, app_acces
 use palisade_state::{View, port::timeout};
 use serde_json::{Map, Value, json};
 
-use crate::{Console, format::Fields as _, respond::Response, session::Session};
+use crate::{Console, consent, format::Fields as _, respond::Response, search, session::Session};
 
 /// How long a page waits for a quorum before it shows local data.
 const QUORUM_WAIT: Duration = Duration::from_secs(1);
@@ -145,6 +145,8 @@ pub(crate) struct Visit {
     pub(crate) tenant: String,
     /// The default tenant of the context of `palisade ui`, or empty.
     pub(crate) default_tenant: String,
+    /// The kinds of harm that the user has allowed for this request.
+    pub(crate) consent: Option<HeaderValue>,
 }
 
 impl Visit {
@@ -172,6 +174,7 @@ impl Visit {
             tenants: vec![],
             tenant,
             default_tenant,
+            consent: None,
         };
         // If this fails, so do the calls of the page, which shows why.
         let identity = visit.get("auth.whoami", json!({})).await.unwrap_or_default();
@@ -276,7 +279,10 @@ impl Visit {
     }
 
     /// `UI-1`
-    pub(crate) async fn send(&self, request: Request<Bytes>) -> Response {
+    pub(crate) async fn send(&self, mut request: Request<Bytes>) -> Response {
+        if let Some(kinds) = self.consent.clone().filter(|_| request.method() != Method::GET) {
+            request.headers_mut().insert(consent::HEADER, kinds);
+        }
         self.api.call(self.session.presented(), request).await
     }
 
@@ -302,15 +308,13 @@ impl Visit {
         if self.may(method, &input) { Some(self.get(method, input).await) } else { None }
     }
 
-    /// The page of a list that the URL's `cursor` and `q` select. A single word in `q` is looked for in `field`.
-    pub(crate) async fn list(&self, method: &str, mut input: Value, field: &str) -> Fetched {
-        let search = self.at.param("q").trim();
-        let is_word = search.chars().all(|c| c.is_alphanumeric() || "-_./:".contains(c));
-        input["filter"] = match search {
-            "" => Value::Null,
-            word if is_word => format!("{field} ~ \"{word}\"").into(),
-            filter => filter.into(),
-        };
+    /// The page of a list that the URL's `cursor` and `q` select. `names` are the fields that a row shows as its name,
+    /// separated by commas. A search looks in them, and the first one orders the list unless the input has a `sort`.
+    pub(crate) async fn list(&self, method: &str, mut input: Value, names: &str) -> Fetched {
+        input["filter"] = search::filter(self.at.param("q").trim(), names).into();
+        if input["sort"].is_null() {
+            input["sort"] = names.split(',').next().into();
+        }
         input["cursor"] = self.at.param("cursor").into();
         if input["limit"].is_null() {
             input["limit"] = PAGE_SIZE.into();

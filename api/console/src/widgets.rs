@@ -1,11 +1,14 @@
 //! The parts that pages are made of.
 
 use maud::{Markup, Render, html};
+use palisade_contract::{endpoint::Page, harms::HarmKind};
+use serde::Serialize;
 use serde_json::Value;
 use similar::{ChangeTag, TextDiff};
 
 use crate::{
     cache::Scanned,
+    consent,
     format::{self, Fields as _},
     visit::{Fetched, Problem, Visit, url},
 };
@@ -27,6 +30,11 @@ pub(crate) fn tone(state: &str) -> &'static str {
 
 pub(crate) fn status(state: &str) -> Markup {
     badge(tone(state), &format::words(state))
+}
+
+/// The same for a state that is an enum.
+pub(crate) fn status_of(state: &impl Serialize) -> Markup {
+    status(&format::word(state))
 }
 
 pub(crate) fn badge(tone: &str, label: &str) -> Markup {
@@ -80,6 +88,17 @@ pub(crate) fn listed(
     })
 }
 
+/// The same for a typed list.
+pub(crate) fn paged<T>(
+    visit: &Visit,
+    page: &Fetched<Page<T>>,
+    columns: &[&str],
+    empty: &str,
+    cells: impl Fn(&T) -> Markup,
+) -> Markup {
+    fetched(page, |page| html! { (table(columns, &page.items, empty, cells)) (pager(visit, page)) })
+}
+
 /// An empty state. Text between backticks is code.
 pub(crate) fn nothing(message: &str) -> Markup {
     html! { p.empty { (prose(message)) } }
@@ -89,7 +108,7 @@ pub(crate) fn nothing(message: &str) -> Markup {
 pub(crate) fn prose(text: &str) -> Markup {
     html! {
         @for (position, part) in text.split('`').enumerate() {
-            @if position % 2 == 1 { code { (part) } } @else { (part) }
+            @if position % 2 == 1 { code { (part) } } @else { (consent::without_flag(part)) }
         }
     }
 }
@@ -118,35 +137,39 @@ pub(crate) fn notice(tone: &str, body: Markup) -> Markup {
     html! { div.notice.(tone) { div { (body) } } }
 }
 
-pub(crate) fn problem(Problem(problem): &Problem) -> Markup {
+pub(crate) fn problem(problem: &Problem) -> Markup {
+    let harms = consent::refused(problem);
+    let Problem(document) = problem;
+    let hint = harms.first().map_or(document.text("/hint"), |harm| &harm.hint);
+    let errors = document.items("/errors");
     notice(
         "bad",
         html! {
-            strong { (problem.text("/title")) }
-            @if problem.items("/errors").is_empty() { p { (problem.text("/detail")) } }
-            @for error in problem.items("/errors") {
+            strong { (document.text("/title")) }
+            @if errors.is_empty() { p { (document.text("/detail")) } }
+            @for error in errors {
                 p { code { (error.text("/pointer")) } " " (error.text("/message")) }
             }
-            @if problem.has("/hint") { p.muted { (prose(&format::capitalized(problem.text("/hint")))) } }
+            @if !hint.is_empty() { p.muted { (prose(&format::capitalized(hint))) } }
         },
     )
 }
 
 /// What `show` makes of a response, or why there is none.
-pub(crate) fn fetched(result: &Fetched, show: impl FnOnce(&Value) -> Markup) -> Markup {
+pub(crate) fn fetched<T>(result: &Fetched<T>, show: impl FnOnce(&T) -> Markup) -> Markup {
     result.as_ref().map_or_else(problem, show)
 }
 
 /// The same for a scan, with its age if it is old.
-pub(crate) fn scanned(
+pub(crate) fn scanned<T>(
     visit: &Visit,
-    scan: Option<&Scanned>,
-    show: impl FnOnce(&Value) -> Markup,
+    scan: Option<&Scanned<T>>,
+    show: impl FnOnce(&T) -> Markup,
 ) -> Markup {
     let Some(scan) = scan else { return nothing("Loading…") };
     let age = scan.age(visit).as_secs();
     html! {
-        (fetched(&scan.result, show))
+        (fetched(&*scan.result, show))
         @if age >= 10 { p.footnote { "As of " (format::span(age)) " ago" } }
     }
 }
@@ -210,8 +233,27 @@ pub(crate) fn or_no_match<'a>(visit: &Visit, message: &'a str) -> &'a str {
     if is_narrowed { "Nothing matches." } else { message }
 }
 
-pub(crate) fn pager(visit: &Visit, list: &Value) -> Markup {
-    let (is_later, next) = (!visit.at.param("cursor").is_empty(), list.text("/nextCursor"));
+/// A page of a list.
+pub(crate) trait Paged {
+    /// Empty on the last page.
+    fn next_cursor(&self) -> &str;
+}
+
+impl Paged for Value {
+    fn next_cursor(&self) -> &str {
+        self.text("/nextCursor")
+    }
+}
+
+impl<T> Paged for Page<T> {
+    fn next_cursor(&self) -> &str {
+        self.next_cursor.as_deref().unwrap_or_default()
+    }
+}
+
+pub(crate) fn pager(visit: &Visit, list: &impl Paged) -> Markup {
+    let is_later = !visit.at.param("cursor").is_empty();
+    let next = list.next_cursor();
     html! {
         @if is_later || !next.is_empty() {
             div.pager {
@@ -313,7 +355,13 @@ impl Action<'_> {
         Self { fields, ..self }
     }
 
-    /// Goes to this page afterwards.
+    /// Offers consent that no refusal would ask for. Call it after [`Self::fields`].
+    pub(crate) fn choices(self, kinds: &[HarmKind]) -> Self {
+        let fields = html! { (self.fields) (consent::choices(kinds)) };
+        Self { fields, ..self }
+    }
+
+    /// Goes to this page afterwards. `{id}` stands for the ID of the record that the method returns.
     pub(crate) fn then(self, url: String) -> Self {
         Self { then: Some(url), ..self }
     }

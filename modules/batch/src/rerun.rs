@@ -63,7 +63,8 @@ pub(crate) fn reuse(step: &mut Step<'_>, _: &mut Tx) -> Result<Outcome> {
 fn latest_rerun(jobs: &Jobs, view: &View, mut job: JobRecord) -> Result<JobRecord> {
     while let Some(rerun) = &job.rerun {
         job = jobs.get(view, rerun)?.ok_or_else(|| {
-            let detail = format!("job {} was continued by {rerun}, which is no longer kept", job.id);
+            let detail =
+                format!("job {} was continued by {rerun}, which is no longer kept", job.id);
             Error::new(Code::InvalidState, detail).hint(FROM_THE_START)
         })?;
     }

@@ -21,8 +21,8 @@ use crate::{
     membership::health::Members,
     peer::{Purpose, wire},
     peers::Peers,
-    types::Node,
     replica::millis,
+    types::Node,
     wal::Handle,
 };
 

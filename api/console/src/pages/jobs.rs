@@ -82,7 +82,8 @@ pub(super) fn progress(title: &str, job: &Value) -> Markup {
 }
 
 pub(super) async fn list(visit: &Visit) -> Fetched<Page> {
-    let list = visit.list_if_allowed("jobs.list", json!({ "sort": "-id" }), "subject").await?;
+    let list =
+        visit.list_if_allowed("jobs.list", json!({ "sort": "-id" }), "template,subject").await?;
     let columns = ["Job", "State", "Steps", "Created", "Took", "Message"];
     let empty = or_no_match(visit, "No jobs. `palisade job submit -f FILE` starts one.");
     let row = |job: &Value| {
@@ -113,7 +114,7 @@ struct Steps {
 
 impl Steps {
     async fn read(visit: &Visit, id: &str, copies: Option<&str>) -> Fetched<Self> {
-        let input = json!({ "job": id, "copies": copies, "limit": STEPS_MAX });
+        let input = json!({ "job": id, "copies": copies, "sort": "", "limit": STEPS_MAX });
         let list = visit.list("jobs.steps", input, "name").await?;
         if copies.is_none() {
             return Ok(Self { drawn: list.items("/items").to_vec(), list, chosen: Vec::new() });

@@ -13,7 +13,7 @@ use crate::{
 };
 
 pub(super) async fn page(visit: &Visit) -> Fetched<Page> {
-    let list = visit.list_if_allowed("routes.list", json!({}), "id").await?;
+    let list = visit.list_if_allowed("routes.list", json!({}), "url").await?;
     let ingress = visit.get_if_allowed("ingress.get", json!({})).await;
     let routes = fetched(&list, |list| html! { (routes(visit, list)) (pager(visit, list)) });
     let body = html! {

@@ -18,6 +18,11 @@ async fn posted(user: &User<'_>, path: &str, input: Value) -> String {
     user.post(path, input).await.text().await.unwrap()
 }
 
+async fn refused_harms(response: reqwest::Response) -> Vec<String> {
+    let problem: Value = response.json().await.unwrap();
+    problem.items("/harms").iter().map(|harm| harm.cell("/kind")).collect()
+}
+
 /// Presses the first button of a page that calls `method`.
 async fn press(user: &User<'_>, path: &str, method: &str) {
     let page = user.page(path).await;
@@ -136,10 +141,10 @@ async fn a_change_that_opens_a_route_is_refused_and_offered_with_consent() {
     assert!(plan.contains("does not protect") && plan.contains("call/workloads.apply"), "{plan}");
     let refused = user.post("/call/workloads.apply", open).await;
     assert_eq!(refused.status(), 409);
-    assert_eq!(refused.headers()["palisade-allow"], "open-route");
+    assert_eq!(refused_harms(refused).await, ["open-route"]);
 
     let invalid = user.post("/call/workloads.apply", spec(json!({ "host": "a b" }))).await;
-    assert!(!invalid.headers().contains_key("palisade-allow"));
+    assert!(refused_harms(invalid).await.is_empty());
 }
 
 #[tokio::test]
@@ -166,5 +171,5 @@ async fn a_deploy_without_its_data_is_refused_and_offered_with_only_that_consent
     let plan = posted(&user, "/diff", json!({ "app": "shop", "text": app.to_string() })).await;
     assert!(plan.contains("would lose its files") && plan.contains("call/apps.up"), "{plan}");
     let refused = user.post("/call/apps.up", app).await;
-    assert_eq!(refused.headers()["palisade-allow"], "strand-data");
+    assert_eq!(refused_harms(refused).await, ["strand-data"]);
 }

@@ -34,6 +34,12 @@ impl Route {
         self.known.get_or_init(|| Known::of(&self.method))
     }
 
+    /// Whether its records can have text in this field, when it is a list.
+    #[must_use]
+    pub fn has_text(&self, field: &str) -> bool {
+        crate::lists::Filter::read(&format!("{field} ~ text"), self.known()).is_ok()
+    }
+
     /// The names of the parameters in its path, in order.
     pub fn parameters(&self) -> impl Iterator<Item = &str> {
         self.binding.parameters()
