@@ -6,14 +6,16 @@ use std::{
     time::{Duration, UNIX_EPOCH},
 };
 
-use palisade_client::{BASE, Call, Client, context_file::Contexts, edge};
-use serde_json::Value;
+use palisade_client::{Client, context_file::Contexts, edge};
+use palisade_contract::{
+    Nothing,
+    api::{ClusterStatus, GET_CLUSTER},
+};
 
 use crate::{
     Session,
-    commands::survey::members,
     context_setting::CHECKED,
-    output::{self, Outcome, cell},
+    output::{self, Outcome},
 };
 
 /// How often a command checks for new replicas.
@@ -22,20 +24,20 @@ const INTERVAL: Duration = Duration::from_mins(5);
 const LIMIT: Duration = Duration::from_secs(5);
 
 /// The URLs of the voters in a cluster's status.
-pub(crate) fn voters(status: &Value) -> Vec<String> {
-    let voters = members(status).iter().filter(|member| member["voter"] == true);
-    voters.map(|member| format!("https://{}", cell(member, "/apiAddr"))).collect()
+pub(crate) fn voters(status: &ClusterStatus) -> Vec<String> {
+    let voters = status.members.iter().filter(|member| member.voter);
+    voters.map(|member| format!("https://{}", member.api_addr)).collect()
 }
 
 /// Updates the session's context from a status. Without one, it asks the cluster if a check is due.
 ///
 /// The command has done its work, so a failure is not reported: the context file may be read-only, or the caller may
 /// not read the status. `doctor` reports a context that stays out of date.
-pub(crate) async fn learn(session: &Session, status: Option<&Value>) {
+pub(crate) async fn learn(session: &Session, status: Option<&ClusterStatus>) {
     edge::within(LIMIT, Box::pin(update(session, status))).await;
 }
 
-async fn update(session: &Session, status: Option<&Value>) -> Outcome {
+async fn update(session: &Session, status: Option<&ClusterStatus>) -> Outcome {
     let (resolved, path) = (session.resolve()?, session.context_path()?);
     let Some(name) = resolved.addresses_of else { return Ok(()) };
     // `--addr` finds the session of `palisade login` by its exact addresses.
@@ -47,7 +49,7 @@ async fn update(session: &Session, status: Option<&Value>) -> Outcome {
     let client = session.client_within(LIMIT)?.with_default_tenant(None);
     let voters = match status {
         Some(status) => voters(status),
-        None => voters(&client.call(Call::get(format!("{BASE}/cluster"))).await?.body),
+        None => voters(&client.fetch(GET_CLUSTER, &Nothing {}).await?.value),
     };
     let Some(addrs) = changed_addresses(&client, voters).await else { return Ok(()) };
 

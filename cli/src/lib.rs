@@ -9,7 +9,7 @@
 //! Both run in a [`Session`], which resolves the flags and the context file to a `palisade_client::Client`. They read
 //! input files through `document`, and implement `--watch` through `watch`.
 //!
-//! Responses stay JSON values. [`output`] renders them on stdout, using an [`output::View`] or declared columns for
+//! A command decides by a response's type, and prints its JSON. [`output`] renders that on stdout, using an [`output::View`] or declared columns for
 //! tables, and escapes untrusted text. Every command returns an [`Outcome`], whose [`output::Failure`] carries the
 //! message, the hint and the exit code.
 //!
@@ -34,6 +34,8 @@ pub mod hints;
 pub mod kinds;
 pub mod output;
 pub mod qualified;
+#[cfg(test)]
+mod samples;
 pub mod server_login;
 mod session;
 pub mod tenant;

@@ -35,7 +35,12 @@ impl Read {
 
     /// A read of this path.
     pub fn get(&self, path: impl Into<String>) -> Call {
-        let call = Call::get(path).query_some("at", self.at.as_ref());
+        self.say(Call::get(path))
+    }
+
+    /// Adds the flags to a read.
+    pub fn say(&self, call: Call) -> Call {
+        let call = call.query_some("at", self.at.as_ref());
         if self.local { call.local() } else { call }
     }
 
@@ -64,6 +69,11 @@ impl Whose {
     /// The tenant of a record. A caller with roles in several tenants must name it in each further request.
     pub fn of(record: &Value) -> Self {
         Self { tenant: record["tenant"].as_str().map(scope::label).map(str::to_owned) }
+    }
+
+    /// As [`Self::of`], from the record's field.
+    pub fn named(tenant: &str) -> Self {
+        Self { tenant: Some(scope::label(tenant).to_owned()) }
     }
 
     /// The tenant and the name for an argument that may be written `TENANT/NAME`.

@@ -8,13 +8,14 @@ use std::{
 };
 
 use clap::{Arg, ArgMatches, Command, parser::ValueSource};
-use palisade_client::{BASE, Call, context_file::Resolved, edge};
-use palisade_contract::scope::stored;
+use palisade_client::{Call, context_file::Resolved, edge, typed::Request};
+use palisade_contract::{Nothing, scope::stored};
+use palisade_iam::api::{WHOAMI, Whoami};
 use serde_json::Value;
 
 use crate::{
     context_setting::{SSH, TENANT},
-    output::{self, Failure, Outcome, text},
+    output::{self, Failure, Outcome},
 };
 
 const WHOAMI_BUDGET: Duration = Duration::from_secs(10);
@@ -179,10 +180,10 @@ pub(crate) fn is_needed_in_name(owner: &str, is_searched: bool) -> bool {
 }
 
 /// Whether a caller's bare name cannot lead to another scope than `owner`. `is_found` says that a search finds it.
-fn is_implied(caller: &Value, owner: &str, is_found: bool) -> bool {
-    match text(caller, "/tenant") {
-        Some(own) => own == owner,
-        None => is_found && has_cluster_wide_role(caller),
+fn is_implied(caller: &Whoami, owner: &str, is_found: bool) -> bool {
+    match caller.tenant.as_str() {
+        "" => is_found && has_cluster_wide_role(caller),
+        own => own == owner,
     }
 }
 
@@ -199,8 +200,8 @@ fn context_default(connection: &Resolved) -> &'static Result<Option<String>, Str
 }
 
 /// The response of `auth.whoami`, which is asked at most once.
-fn caller(connection: &Resolved) -> Option<&'static Value> {
-    static CALLER: OnceLock<Option<Value>> = OnceLock::new();
+fn caller(connection: &Resolved) -> Option<&'static Whoami> {
+    static CALLER: OnceLock<Option<Whoami>> = OnceLock::new();
     let warn = |error: &String| {
         output::warn(
             output::Harmless,
@@ -210,28 +211,28 @@ fn caller(connection: &Resolved) -> Option<&'static Value> {
     CALLER.get_or_init(|| whoami(connection.clone()).inspect_err(warn).ok()).as_ref()
 }
 
-fn has_cluster_wide_role(caller: &Value) -> bool {
-    caller["holds"].as_array().into_iter().flatten().any(|held| held["tenant"] == "")
+fn has_cluster_wide_role(caller: &Whoami) -> bool {
+    caller.holds.iter().any(|held| held.tenant.is_empty())
 }
 
-fn reaches_into(caller: &Value, owner: &str, is_qualified: bool) -> bool {
-    match text(caller, "/tenant") {
-        Some(own) => own != owner,
+fn reaches_into(caller: &Whoami, owner: &str, is_qualified: bool) -> bool {
+    match caller.tenant.as_str() {
         // Without a cluster-wide role, a bare name reaches only the caller's default tenant.
-        None => is_qualified || has_cluster_wide_role(caller),
+        "" => is_qualified || has_cluster_wide_role(caller),
+        own => own != owner,
     }
 }
 
 /// Asks on another thread, because output is rendered synchronously. Most commands never need it.
-fn whoami(connection: Resolved) -> Result<Value, String> {
-    let ask = || -> Outcome<Value> {
+fn whoami(connection: Resolved) -> Result<Whoami, String> {
+    let ask = || -> Outcome<Whoami> {
         crate::small_runtime()?.block_on(async {
             let route = match (CONTEXT_FILE.get(), &connection.name) {
                 (Some(file), Some(context)) => SSH.get(file, context)?,
                 _ => None,
             };
             let client = crate::session::client(connection, route.as_ref(), WHOAMI_BUDGET)?;
-            Ok(client.call(Call::get(format!("{BASE}/auth/whoami")).local()).await?.body)
+            Ok(client.request(Request::new(WHOAMI, &Nothing {})?.with(Call::local)).await?.value)
         })
     };
     let (sender, receiver) = mpsc::sync_channel(1);

@@ -3,13 +3,14 @@
 use std::time::Duration;
 
 use palisade_cli::commands::cluster::view;
-use palisade_cli::output::{self, Exit, Failure, Outcome, number, text};
+use palisade_cli::output::{self, Exit, Failure, Outcome, text};
 use palisade_client::{
     BASE, Call, Client, context_file::Context, edge, secret::NewSecret, segment,
 };
+use palisade_contract::api::ClusterStatus;
 use rustix::process::Signal;
 use serde::Serialize;
-use serde_json::{Value, json};
+use serde_json::json;
 
 use super::{
     layout::Layout,
@@ -59,7 +60,7 @@ pub(crate) async fn kill_leader(layout: &Layout) -> Outcome<Killed> {
     let all = client(&context, BUDGET)?;
     whole(&all, layout).await?;
     let status = view::status(&all, false).await?;
-    let Some(replica) = view::leader(&status) else {
+    let Some(replica) = status.leader else {
         return Err(Failure::new(Exit::Unavailable, "there is no leader to kill")
             .hint("`palisade cluster status --local` shows the replicas' local state"));
     };
@@ -86,7 +87,7 @@ pub(crate) async fn kill_leader(layout: &Layout) -> Outcome<Killed> {
             format!("process {} has already exited", process.pid),
         ));
     }
-    let term = number(&status, "/term");
+    let term = status.term;
     let watch = async {
         let after = new_leader(&look, term).await;
         (after, began.elapsed())
@@ -104,8 +105,8 @@ pub(crate) async fn kill_leader(layout: &Layout) -> Outcome<Killed> {
         replica,
         pid: process.pid,
         term,
-        new_leader: view::leader(&after).unwrap_or(0),
-        new_term: number(&after, "/term"),
+        new_leader: after.leader.unwrap_or(0),
+        new_term: after.term,
         leader_after_ms: leader_took.as_secs_f64() * 1000.0,
         write_after_ms: write_took.as_secs_f64() * 1000.0,
     })
@@ -140,17 +141,18 @@ async fn whole(client: &Client, layout: &Layout) -> Outcome {
 
 /// Clients of the replicas that stay, with connections that are open already: what is measured is
 /// the cluster and not our TLS handshake.
-async fn survivors(context: &Context, status: &Value, leader: u64) -> Outcome<(Client, Client)> {
-    let empty = vec![];
-    let members = status.get("members").and_then(Value::as_array).unwrap_or(&empty);
-    let gone = members
+async fn survivors(
+    context: &Context,
+    status: &ClusterStatus,
+    leader: u64,
+) -> Outcome<(Client, Client)> {
+    let gone = status
+        .members
         .iter()
-        .find(|member| number(member, "/id") == leader)
-        .and_then(|member| text(member, "/apiAddr"))
-        .unwrap_or("-")
-        .to_owned();
+        .find(|member| member.id == leader)
+        .map_or("-", |member| &member.api_addr);
     let mut staying = context.clone();
-    staying.addrs.retain(|addr| !addr.ends_with(&gone));
+    staying.addrs.retain(|addr| !addr.ends_with(gone));
     let (writer, looker) = (client(&staying, BUDGET)?, client(&staying, LOOK_BUDGET)?);
     view::status(&writer, true).await?;
     view::status(&looker, true).await?;
@@ -158,12 +160,12 @@ async fn survivors(context: &Context, status: &Value, leader: u64) -> Outcome<(C
 }
 
 /// Waits for the leader of a later term. On a busy machine that can be the same replica, which runs again by then.
-async fn new_leader(client: &Client, term: u64) -> Outcome<Value> {
+async fn new_leader(client: &Client, term: u64) -> Outcome<view::Status> {
     let began = edge::now();
     loop {
         if let Ok(status) = view::status(client, true).await
-            && view::leader(&status).is_some()
-            && number(&status, "/term") > term
+            && status.leader.is_some()
+            && status.term > term
         {
             return Ok(status);
         }

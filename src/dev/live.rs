@@ -5,6 +5,7 @@ use std::time::Duration;
 use palisade_cli::commands::cluster::view;
 use palisade_cli::output::{Outcome, human, number};
 use palisade_client::{BASE, Call, Client, context_file::Context};
+use palisade_contract::api::ClusterStatus;
 use serde_json::Value;
 
 use super::start::{client, ready};
@@ -36,13 +37,13 @@ impl Live {
         let status = view::status(&self.client, true);
         let (status, nodes, workloads) =
             futures::future::join3(status, list("/nodes"), list("/workloads")).await;
-        Ok(describe(&status?, &nodes?, &workloads?))
+        Ok(describe(&status?.value, &nodes?, &workloads?))
     }
 }
 
-fn describe(status: &Value, nodes: &[Value], workloads: &[Value]) -> String {
-    let leader = match view::leader(status) {
-        Some(id) => format!("replica {id} is the leader in term {}", number(status, "/term")),
+fn describe(status: &ClusterStatus, nodes: &[Value], workloads: &[Value]) -> String {
+    let leader = match status.leader {
+        Some(id) => format!("replica {id} is the leader in term {}", status.term),
         None => "no leader".to_owned(),
     };
     let sum = |field: &str| workloads.iter().map(|one| number(one, field)).sum::<u64>();
@@ -63,7 +64,7 @@ mod tests {
     #[test]
     fn instances_are_counted_from_the_status_of_their_workloads() {
         let workload = |healthy, all| json!({"status": {"healthy": healthy, "instances": all}});
-        let line = super::describe(&json!({}), &[], &[workload(2, 3), workload(0, 5000)]);
+        let line = super::describe(&Default::default(), &[], &[workload(2, 3), workload(0, 5000)]);
         assert!(line.ends_with("2 workloads · 2 of 5003 instances healthy"), "{line}");
     }
 }

@@ -9,7 +9,7 @@ use palisade_cli::{
     output::{Failure, Outcome, cell, failure::chain, text},
 };
 use palisade_client::{BASE, Call, Client, context_file::write_private, edge};
-use serde_json::{Value, json};
+use serde_json::Value;
 
 use super::{
     AGENTS,
@@ -95,11 +95,10 @@ async fn join_agent(
     pins: &[String],
     id: u64,
 ) -> Outcome {
-    let input = json!({"pool": "default", "ttlSeconds": TOKEN_TTL_SECONDS, "uses": 1});
-    let made = join_token::create(client, input).await?;
+    let token = join_token::for_one_node(client, "default", "", TOKEN_TTL_SECONDS).await?;
     let token_file = layout.root().join("run").join(format!("agent-{id}.join-token"));
     let _ = fs::remove_file(&token_file);
-    write_private(&token_file, made.text.as_bytes())?;
+    write_private(&token_file, token.as_bytes())?;
     let name = format!("agent-{id}");
     let recipe = Recipe {
         args: join_args(layout, client, ports, pins, id, &token_file),
@@ -211,6 +210,8 @@ pub(super) async fn late(layout: &Layout, client: &Client) -> Vec<String> {
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
 
     fn identity(revoked: bool) -> Identity {

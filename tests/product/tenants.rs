@@ -4,6 +4,7 @@
 mod app_roles;
 mod approvals;
 mod approved;
+mod endpoints;
 mod fixtures;
 mod guards;
 mod harms;

@@ -5,12 +5,21 @@ use futures::TryStreamExt as _;
 use http::header;
 use http_body_util::{BodyExt as _, StreamBody};
 use hyper::body::Frame;
-use serde_json::Value;
+use serde::Deserialize;
 
-use crate::{
-    format::Fields as _,
-    respond::{self, Response},
-};
+use crate::respond::{self, Response};
+
+/// What a line of text needs of a line of `logs.search`.
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+struct Entry {
+    kind: String,
+    time: String,
+    instance: String,
+    instance_id: String,
+    text: String,
+    partial: bool,
+}
 
 /// Converts lines of JSON to lines of a time, an instance and a text.
 #[derive(Default)]
@@ -33,9 +42,9 @@ impl Converter {
         Ok(text)
     }
 
-    fn write(&mut self, entry: &Value, text: &mut String) {
-        let kind = entry.text("/kind");
-        let source = format!("{} {kind}", entry.text("/instanceId"));
+    fn write(&mut self, entry: &Entry, text: &mut String) {
+        let kind = entry.kind.as_str();
+        let source = format!("{} {kind}", entry.instance_id);
         if self.open.take_if(|open| *open != source).is_some() {
             text.push('\n');
         }
@@ -44,10 +53,10 @@ impl Converter {
         }
         if self.open.is_none() {
             let mark = if matches!(kind, "stdout" | "stderr") { " | " } else { " - " };
-            text.extend([entry.text("/time"), " ", entry.text("/instance"), mark]);
+            text.extend([entry.time.as_str(), " ", &entry.instance, mark]);
         }
-        self.open = entry.is("/partial").then_some(source);
-        text.extend([entry.text("/text"), if self.open.is_some() { "" } else { "\n" }]);
+        self.open = entry.partial.then_some(source);
+        text.extend([entry.text.as_str(), if self.open.is_some() { "" } else { "\n" }]);
     }
 }
 

@@ -3,17 +3,23 @@
 use bytes::Bytes;
 use http::{HeaderValue, Request, StatusCode, header};
 use http_body_util::BodyExt as _;
-use palisade_api::{BASE, site::Api};
+use palisade_api::{
+    BASE,
+    site::{Api, http_method},
+};
 use palisade_client::secret::NewSecret;
-use palisade_contract::{Code, Error, Result, ports::Credential};
+use palisade_contract::{Code, Endpoint, Error, Nothing, Result, ports::Credential};
+use palisade_signin::api::{
+    BEGIN, BeginSignin, EndSession, FINISH, GET_CHOICES, LOG_OUT, SigninChoice,
+};
 use serde::{Deserialize, Serialize};
-use serde_json::{Value, json};
 
 use crate::{
     format::Fields as _,
     layout,
     respond::{self, Response},
     session::{self, Source},
+    typed::fields,
     visit::{Fetched, Location, Problem, has_quorum, url},
 };
 
@@ -24,30 +30,33 @@ const LIFETIME_SECONDS: u64 = 15 * 60;
 /// A sign-in in progress.
 #[derive(Serialize, Deserialize)]
 struct Begun {
-    /// The input of `signin.begin`.
-    input: Value,
+    input: BeginSignin,
     next: String,
 }
 
-/// Calls `signin.<step>`, or lists the providers if there is no step.
-async fn call(api: &Api, step: Option<(&str, &Value)>) -> Fetched {
-    let request = match step {
-        None => Request::get(format!("{BASE}/signin")).body(Bytes::new()),
-        Some((step, input)) => Request::post(format!("{BASE}/signin/{step}"))
-            .header(header::CONTENT_TYPE, "application/json")
-            .body(input.to_string().into()),
-    };
+/// Calls a method that needs no credential.
+async fn call<I, O>(api: &Api, endpoint: Endpoint<I, O>, input: &I) -> Fetched<O> {
+    let body =
+        if endpoint.is_query { Bytes::new() } else { fields(endpoint, input)?.to_string().into() };
+    let request = Request::builder()
+        .method(http_method(endpoint.verb))
+        .uri(format!("{BASE}{}", endpoint.path))
+        .header(header::CONTENT_TYPE, "application/json")
+        .body(body);
     let none = Credential::Token(String::new());
     let (head, body) = api.call(none.into(), request.map_err(Error::internal)?).await.into_parts();
     let body = body.collect().await.map_err(Error::internal)?.to_bytes();
     let value = serde_json::from_slice(&body).map_err(Error::internal)?;
-    if head.status.is_success() { Ok(value) } else { Err(Problem(value)) }
+    if !head.status.is_success() {
+        return Err(Problem(value));
+    }
+    Ok(endpoint.response(&value).map_err(Error::internal)?)
 }
 
 /// The providers that the console offers.
-async fn offered(api: &Api) -> Fetched<Vec<Value>> {
-    let mut all = call(api, None).await?["providers"].as_array().cloned().unwrap_or_default();
-    all.retain(|provider| !provider.text("/consoleUrl").is_empty());
+async fn offered(api: &Api) -> Fetched<Vec<SigninChoice>> {
+    let mut all = call(api, GET_CHOICES, &Nothing {}).await?.providers;
+    all.retain(|provider| !provider.console_url.is_empty());
     Ok(all)
 }
 
@@ -56,10 +65,10 @@ pub(crate) async fn page(api: &Api, at: &Location, problem: Option<Problem>) -> 
     let found = if has_quorum(api).await { offered(api).await } else { Ok(vec![]) };
     let status = problem.as_ref().map_or(StatusCode::OK, Problem::status);
     let problem = problem.or_else(|| found.clone().err());
-    let link = |provider: &Value| {
-        let name = provider.text("/name");
+    let link = |provider: &SigninChoice| {
+        let name = provider.name.as_str();
         let path = url(&["sign-in-with"], &[("provider", name), ("next", at.param("next"))]);
-        (name.to_owned(), format!("{}/{path}", provider.text("/consoleUrl")))
+        (name.to_owned(), format!("{}/{path}", provider.console_url))
     };
     let links: Vec<(String, String)> = found.iter().flatten().map(link).collect();
     respond::html(status, layout::sign_in(at, &links, problem.as_ref()))
@@ -76,15 +85,14 @@ async fn or_page(api: &Api, at: &Location, result: Fetched<Response>) -> Respons
 pub(crate) async fn begin(api: &Api, at: &Location) -> Response {
     let begin = async {
         let name = at.param("provider");
-        let provider = offered(api).await?.into_iter().find(|one| one["name"] == name);
+        let provider = offered(api).await?.into_iter().find(|one| one.name == name);
         let provider = provider.ok_or_else(|| Error::not_found("identity provider", name))?;
-        let input = json!({
-            "provider": name,
-            "flow": NewSecret::generate().reveal(),
-            "redirectUri": format!("{}/signed-in", provider.text("/consoleUrl")),
-        });
-        let mut response =
-            respond::redirect(call(api, Some(("begin", &input))).await?.text("/url"));
+        let input = BeginSignin {
+            provider: provider.name,
+            flow: NewSecret::generate().reveal(),
+            redirect_uri: format!("{}/signed-in", provider.console_url),
+        };
+        let mut response = respond::redirect(&call(api, BEGIN, &input).await?.url);
         let cookie = session::seal(api, COOKIE, &Begun { input, next: at.next() })?;
         set_cookie(&mut response, &cookie, LIFETIME_SECONDS)?;
         Ok(response)
@@ -97,8 +105,7 @@ pub(crate) async fn finish(api: &Api, at: &Location, request: &Request<Bytes>) -
     let finish = async {
         let refused =
             |detail: String| Error::new(Code::Unauthenticated, detail).hint("sign in again");
-        let Some(Begun { mut input, next }) = session::unseal(api, COOKIE, request.headers())?
-        else {
+        let Some(Begun { input, next }) = session::unseal(api, COOKIE, request.headers())? else {
             return Err(refused("this browser has no sign-in in progress".to_owned()).into());
         };
         if at.param("code").is_empty() {
@@ -108,10 +115,9 @@ pub(crate) async fn finish(api: &Api, at: &Location, request: &Request<Bytes>) -
             return Err(refused(detail).into());
         }
         let secret = NewSecret::generate();
-        (input["code"], input["state"]) = (at.param("code").into(), at.param("state").into());
-        input["secretSha256"] = secret.sha256().into();
-        let started = call(api, Some(("finish", &input))).await?;
-        let token = format!("pal_{}_{}", started.text("/id"), secret.reveal());
+        let input =
+            input.finish(at.param("state").into(), at.param("code").into(), secret.sha256());
+        let token = format!("pal_{}_{}", call(api, FINISH, &input).await?.id, secret.reveal());
         let cookie = match session::start(api, Credential::Token(token), Source::Provider).await? {
             Ok(cookie) => cookie,
             Err(refusal) => return Ok(refusal),
@@ -132,7 +138,8 @@ fn set_cookie(response: &mut Response, cookie: &str, seconds: u64) -> Result<()>
 
 /// Revokes the token of a session that has signed out.
 pub(crate) async fn revoke(api: &Api, token: &str) {
-    if let Err(Problem(problem)) = call(api, Some(("logout", &json!({"token": token})))).await {
+    if let Err(Problem(problem)) = call(api, LOG_OUT, &EndSession { token: token.to_owned() }).await
+    {
         // Only the cookie held the token, so nobody can use it any more.
         tracing::warn!(detail = problem.text("/detail"), "cannot revoke a console session's token");
     }

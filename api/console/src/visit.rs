@@ -10,7 +10,10 @@ use palisade_api::{
     site::{Api, http_method},
 };
 use palisade_client::segment;
-use palisade_contract::{Code, Context, Error, Principal, Result, Verb, app_access, scope};
+use palisade_contract::{
+    Code, Context, Error, Nothing, Principal, Result, Verb, app_access, scope,
+};
+use palisade_iam::api::WHOAMI;
 use palisade_state::{View, port::timeout};
 use serde_json::{Map, Value, json};
 
@@ -177,9 +180,10 @@ impl Visit {
             consent: None,
         };
         // If this fails, so do the calls of the page, which shows why.
-        let identity = visit.get("auth.whoami", json!({})).await.unwrap_or_default();
-        visit.roles = identity.texts("/roles").map(str::to_owned).collect();
-        let held = identity.items("/holds").iter().map(|grant| grant.text("/tenant"));
+        let identity = visit.query(WHOAMI, &Nothing {}).await;
+        let (roles, holds) = identity.map(|me| (me.roles, me.holds)).unwrap_or_default();
+        visit.roles = roles;
+        let held = holds.iter().map(|grant| grant.tenant.as_str());
         if !visit.principal.tenant.is_empty() {
             visit.tenants = vec![visit.principal.tenant.clone()];
         } else if held.clone().all(|tenant| !tenant.is_empty()) {

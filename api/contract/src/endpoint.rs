@@ -3,6 +3,8 @@
 //! A module declares an [`Endpoint`] as a `static`, and builds its [`Method`] from it. The CLI and the console call the
 //! method through the same value, so the compiler checks that all of them agree on the path and on both types.
 
+use std::sync::Arc;
+
 use futures::future::BoxFuture;
 use palisade_state::{Tx, View, json};
 use schemars::JsonSchema;
@@ -119,10 +121,14 @@ impl<I, O> Endpoint<I, O> {
         (self.read_response)(body)
     }
 
-    fn method(self, build: impl FnOnce(&str, &str) -> Method) -> Method {
+    fn method(self, build: impl FnOnce(&str, &str) -> Method) -> Method
+    where
+        O: 'static,
+    {
         let (group, name) = self.id.split_once('.').unwrap_or((self.id, ""));
         let mut method = build(group, name).rest(self.verb, self.path);
-        method.has_endpoint = true;
+        let read = self.read_response;
+        method.read_response = Some(Arc::new(move |body| read(body).map(drop)));
         method
     }
 }

@@ -139,6 +139,7 @@ type RecordsFn = dyn for<'a> Fn(&'a MethodContext, &'a View, Value, &str) -> Res
     + Send
     + Sync;
 type ValidateFn = dyn Fn(&Value) -> Result<()> + Send + Sync;
+type ReadResponseFn = dyn Fn(&Value) -> serde_json::Result<()> + Send + Sync;
 type QueryFn = dyn Fn(&MethodContext, &View, Value) -> Result<Value> + Send + Sync;
 type MutationFn = dyn Fn(&MethodContext, &mut Tx, Value) -> Result<Value> + Send + Sync;
 type ReadFn = dyn Fn(MethodContext, View, Value) -> BoxFuture<'static, Result<Value>> + Send + Sync;
@@ -206,8 +207,9 @@ pub struct Method {
     pub action: String,
     /// Its REST binding; absent: `POST <group>/<name>`.
     pub binding: Option<Binding>,
-    /// Whether clients call it through an [`Endpoint`](crate::Endpoint), and so read its response into its type.
-    pub has_endpoint: bool,
+    /// Reads a response into its type, as clients do that call it through an [`Endpoint`](crate::Endpoint). Absent if it
+    /// has none.
+    pub read_response: Option<Arc<ReadResponseFn>>,
     /// Whether the response is a list of records.
     pub list: bool,
     /// Lazily produces the list's records after a given id, in id order. If `None`, the whole list is built at once.
@@ -289,7 +291,7 @@ impl Method {
             kind,
             action: action.to_owned(),
             binding: None,
-            has_endpoint: false,
+            read_response: None,
             list: false,
             records: None,
             watched: None,

@@ -332,6 +332,20 @@ pub trait SecretKeys: Send + Sync {
     fn fetch(&self, wanted: Vec<String>) -> BoxFuture<'static, Result<usize>>;
 }
 
+/// Extracts the id from a whole API token or join token. Returns any other text unchanged.
+#[must_use]
+pub fn token_id(given: &str) -> &str {
+    /// 32 bytes in base64 without padding.
+    const SECRET_CHARS: usize = 43;
+
+    let id = |(prefix, end)| {
+        let rest = given.trim().strip_prefix(prefix)?;
+        // From the end: a secret may have underscores.
+        rest.get(..rest.len().checked_sub(SECRET_CHARS)?)?.strip_suffix(end)
+    };
+    [("pal_", '_'), ("palj1.", '.')].into_iter().find_map(id).unwrap_or(given)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -6,7 +6,7 @@
 use std::ops::Deref;
 
 use schemars::JsonSchema;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 /// The output of a job's step that is `true` if its `warning` is [`Warning::NotHonoured`].
 pub const NOT_HONOURED_OUTPUT: &str = "notHonoured";
@@ -21,7 +21,7 @@ pub enum Warning {
 }
 
 /// The warnings of a response. All are harmless, because a method that cannot honour its request returns an error.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, JsonSchema)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(transparent)]
 #[schemars(inline)]
 pub struct Warnings(Vec<String>);

@@ -4,13 +4,13 @@ mod can_i;
 mod keep;
 
 use clap::Subcommand;
-use palisade_client::{BASE, Call};
+use palisade_contract::Nothing;
+use palisade_iam::api::{Held, WHOAMI};
 
 use self::{can_i::CanI, keep::Keep};
-use super::api_token::held;
 use crate::{
     Session,
-    output::{self, Format, Outcome, Table, cell},
+    output::{self, Format, Outcome, Table, shown},
 };
 
 /// Flags of `auth`.
@@ -40,15 +40,15 @@ impl Auth {
     }
 
     async fn whoami(session: &Session) -> Outcome {
-        let me = session.client()?.call(Call::get(format!("{BASE}/auth/whoami"))).await?.body;
+        let me = session.client()?.fetch(WHOAMI, &Nothing {}).await?;
         match session.format() {
             Format::Table | Format::Wide => {
                 let mut table = Table::new(&["NAME", "ROLES", "TENANT"]);
-                table.row(vec![cell(&me, "/name"), held(&me, "/holds"), cell(&me, "/tenant")]);
+                table.row(vec![shown(&me.name), Held::list(&me.holds), shown(&me.tenant)]);
                 output::data(table.render().as_bytes())
             }
-            Format::Name => output::data(format!("{}\n", cell(&me, "/name")).as_bytes()),
-            format => output::data(output::render_value(format, &me)?.as_bytes()),
+            Format::Name => output::data(format!("{}\n", shown(&me.name)).as_bytes()),
+            format => output::data(output::render_value(format, &me.body)?.as_bytes()),
         }
     }
 }

@@ -8,16 +8,18 @@ use palisade_client::{
     context_file::{Context as Stored, ContextError, Contexts},
     ssh::Route,
 };
+use palisade_contract::{Nothing, api::GET_TRUST};
 use palisade_contract::{
     id::{NAME_RULE, is_name},
     scope::CLUSTER,
 };
+use palisade_iam::api::WHOAMI;
 use serde_json::{Value, json};
 
 use crate::{
     Global, Session, context_replicas,
     context_setting::SSH,
-    output::{self, Cell, Column, Exit, Failure, Format, Outcome, Table, View, computed, text},
+    output::{self, Cell, Column, Exit, Failure, Format, Outcome, Table, View, computed},
     server_login::{self, Login},
     session, tenant,
 };
@@ -308,10 +310,8 @@ async fn check_tenant(global: &Global, tenant: &str) -> Outcome {
     }
     let client =
         Session::new(global.clone()).client()?.with_default_tenant(Some(tenant.to_owned()));
-    let me = client.call(Call::get(format!("{BASE}/auth/whoami"))).await?.body;
-    let has_role = |scope: &str| {
-        me["holds"].as_array().into_iter().flatten().any(|held| held["tenant"] == scope)
-    };
+    let me = client.fetch(WHOAMI, &Nothing {}).await?;
+    let has_role = |scope: &str| me.holds.iter().any(|held| held.tenant == scope);
     if !has_role(tenant) && !has_role("") {
         return Err(Failure::new(Exit::Denied, format!("you have no role in tenant {tenant}"))
             .hint("`palisade auth whoami` lists your roles"));
@@ -347,10 +347,10 @@ fn refresh(global: &Global, path: &Path, name: &str, keep_addrs: bool) -> Outcom
 async fn refreshed(global: &Global) -> Outcome<(Vec<String>, String)> {
     let client = super::Session::new(global.clone()).client()?;
     let status = super::cluster::view::status(&client, false).await?;
-    let members = status.get("members").and_then(Value::as_array).map_or(&[][..], Vec::as_slice);
-    let mut addrs: Vec<String> = members
+    let mut addrs: Vec<String> = status
+        .members
         .iter()
-        .filter_map(|member| member.get("apiAddr").and_then(Value::as_str))
+        .map(|member| &member.api_addr)
         .filter(|addr| !addr.is_empty())
         .map(|addr| format!("https://{addr}"))
         .collect();
@@ -358,11 +358,11 @@ async fn refreshed(global: &Global) -> Outcome<(Vec<String>, String)> {
     if addrs.is_empty() {
         return Err(Failure::new(Exit::Error, "the cluster returned no replica addresses"));
     }
-    let trust = client.call(Call::get(format!("{BASE}/cluster/trust"))).await?.body;
-    match text(&trust, "/caPem") {
-        None | Some("") => Err(Failure::new(Exit::Error, "the cluster returned no CA")),
-        Some(ca_pem) => Ok((addrs, ca_pem.to_owned())),
+    let ca_pem = client.fetch(GET_TRUST, &Nothing {}).await?.value.ca_pem;
+    if ca_pem.is_empty() {
+        return Err(Failure::new(Exit::Error, "the cluster returned no CA"));
     }
+    Ok((addrs, ca_pem))
 }
 
 /// Removes all the contexts, or none if a name is unknown.

@@ -3,20 +3,28 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use futures::future::join_all;
-use palisade_client::{Address, BASE, Call, Client};
-use palisade_contract::doctor::{
-    Check, Source,
-    links::{Contact, Table, all_down, diagnose},
+use palisade_client::{
+    Address, BASE, Call, Client,
+    typed::{self, Record},
 };
-use serde_json::{Value, json};
+use palisade_contract::{
+    Finding, Severity,
+    api::{DoctorReport, GET_BACKUPS, SELF_CHECK},
+    doctor::{
+        Check, Source,
+        links::{Contact, Table, all_down, diagnose},
+    },
+};
+use serde_json::json;
 
 use super::{
+    cluster::view::{local_at, status_at},
     links::{Examined, examine},
     survey::{ReplicaProbe, Survey},
 };
 use crate::{
     Session,
-    output::{self, Exit, Failure, Format, Outcome, cell, failure::chain, number, text},
+    output::{self, Exit, Failure, Format, Outcome, failure::chain, shown},
     session,
 };
 
@@ -25,8 +33,8 @@ mod layout;
 mod leftovers;
 mod production;
 
-/// The timeout of a request for one replica's local state.
-const OWN_LIMIT: Duration = Duration::from_secs(2);
+/// The severity that is printed for a check that has found nothing.
+const PASSED: &str = "ok";
 /// Enough for the answer of a replica without a quorum, which takes 5 s.
 const BUDGET: Duration = Duration::from_secs(8);
 
@@ -49,19 +57,19 @@ impl Doctor {
                 let message =
                     "does not trust the cluster CA, so the replicas were not checked one by one";
                 let fix = "for a full check, use a context with the replicas' addresses and the cluster CA";
-                findings.push(finding("context", "info", message, fix));
+                findings.push(finding("context", Severity::Info, message, fix));
                 findings.extend(cluster(client, budget, None).await);
             }
             Ok(client) => findings.extend(look(client, budget, context.as_deref()).await),
             Err(failure) => {
                 let fix = failure.hint.as_deref().unwrap_or("");
-                findings.push(finding("context", "error", &failure.detail, fix));
-                findings.extend((failure.exit == Exit::Unavailable).then(|| json!(all_down())));
+                findings.push(finding("context", Severity::Error, &failure.detail, fix));
+                findings.extend((failure.exit == Exit::Unavailable).then(|| own(all_down())));
             }
         }
         // A cluster that has not answered its self-check would only time out again.
         if let Ok(client) = &client
-            && !findings.iter().any(|found| found["check"] == "cluster" && is_error(found))
+            && !has_failed_itself(&findings)
         {
             findings.extend(leftovers::findings(client).await);
         }
@@ -86,18 +94,16 @@ pub(super) async fn look(
     client: &mut Client,
     budget: Duration,
     context: Option<&str>,
-) -> Vec<Value> {
+) -> Vec<Found> {
     let examined = examine(client).await;
     // If no replica serves, ask the most up-to-date one that responded; another might hang.
     let asked = examined.ready().or_else(|| Some(&examined.seen.best()?.address)).cloned();
     let Examined { seen, mut table } = examined;
 
-    let own = join_all(seen.0.iter().map(|one| of_itself(client, one))).await.concat();
+    let of_replicas = join_all(seen.0.iter().map(|one| of_itself(client, one))).await.concat();
     let mut found = cluster(client, budget, asked).await;
-    table.has_served = !found.iter().any(|one| one["check"] == "cluster" && is_error(one));
-    found.retain(|one| {
-        !is_said(&own, one) && !table.refutes(&cell(one, "/check"), &cell(one, "/message"))
-    });
+    table.has_served = !has_failed_itself(&found);
+    found.retain(|one| !is_said(&of_replicas, one) && !table.refutes(&one.check, &one.message));
 
     let mut findings = reachability(&table);
     let elsewhere = seen.answered_elsewhere();
@@ -106,23 +112,46 @@ pub(super) async fn look(
     findings.extend(join_all(recorded).await.into_iter().flatten());
     findings.extend(addresses::findings(&seen, context));
     findings.extend(backup_keys(client, &seen).await);
-    findings.extend(own);
+    findings.extend(of_replicas);
     findings.extend(found);
     findings
 }
 
-fn finding(check: &str, severity: &str, message: &str, fix: &str) -> Value {
-    json!({"check": check, "severity": severity, "message": message, "fix": fix})
+/// A finding, with its JSON as it is printed.
+pub(super) type Found = Record<Finding>;
+
+fn own(value: Finding) -> Found {
+    Record { body: json!(value), value }
+}
+
+fn finding(check: &str, severity: Severity, message: &str, fix: &str) -> Found {
+    let [check, message, fix] = [check, message, fix].map(str::to_owned);
+    own(Finding { check, severity, message, fix, count: None })
+}
+
+/// A check that has found nothing. The API has no severity for that.
+fn passed(check: &str, message: &str) -> Found {
+    let mut passed = finding(check, Severity::Info, message, "");
+    passed.body["severity"] = PASSED.into();
+    passed
+}
+
+fn findings_of(mut report: Record<DoctorReport>) -> Vec<Found> {
+    let findings = report.value.findings.into_iter().enumerate();
+    findings.map(|(at, value)| Record { value, body: report.body["findings"][at].take() }).collect()
+}
+
+fn has_failed_itself(findings: &[Found]) -> bool {
+    findings.iter().any(|found| found.check == "cluster" && found.severity == Severity::Error)
 }
 
 /// The replicas that are ready, and then what is wrong with the others and with the links.
-fn reachability(table: &Table) -> Vec<Value> {
+fn reachability(table: &Table) -> Vec<Found> {
     let members = table.replicas.values().map(|row| (&row.api_addr, &row.contact));
     let ready = members.chain(&table.strangers).filter(|(_, contact)| **contact == Contact::Ready);
-    let ready = ready.map(|(address, _)| {
-        finding(&format!("replica {address}"), "ok", "reachable and ready", "")
-    });
-    ready.chain(diagnose(table).iter().map(|one| json!(one.finding))).collect()
+    let ready =
+        ready.map(|(address, _)| passed(&format!("replica {address}"), "reachable and ready"));
+    ready.chain(diagnose(table).iter().map(|one| own(one.finding.clone()))).collect()
 }
 
 /// Checks that a replica responds at its recorded address, which agents and other clients use.
@@ -131,13 +160,10 @@ async fn recorded_address(
     id: u64,
     recorded: &Address,
     at: &Address,
-) -> Option<Value> {
-    let call = Call::get(format!("{BASE}/cluster")).local();
-    let why = match client.call_at(recorded, &call, OWN_LIMIT).await {
-        Ok(answer) if number(&answer.body, "/replica") == id => return None,
-        Ok(answer) => {
-            format!("replica {} responds at that address", number(&answer.body, "/replica"))
-        }
+) -> Option<Found> {
+    let why = match status_at(client, recorded, true).await {
+        Ok(status) if status.replica == id => return None,
+        Ok(status) => format!("replica {} responds at that address", status.replica),
         Err(error) => chain(&error),
     };
     let message = format!(
@@ -148,18 +174,16 @@ async fn recorded_address(
     let fix = format!(
         "record its address with `palisade cluster set-address {id}`, or make the recorded address reachable"
     );
-    Some(finding("cluster.address", "error", &message, &fix))
+    Some(finding("cluster.address", Severity::Error, &message, &fix))
 }
 
 /// Checks that all replicas have the same backup key. Any replica may create a backup, so one with a different key
 /// could encrypt it with a key that was never saved or is compromised.
-async fn backup_keys(client: &Client, seen: &Survey) -> Option<Value> {
-    let (cluster, call) =
-        (seen.best()?.cluster(), Call::get(format!("{BASE}/cluster/backups")).local());
+async fn backup_keys(client: &Client, seen: &Survey) -> Option<Found> {
+    let cluster = seen.best()?.cluster();
     let key = async |one: &ReplicaProbe| {
         let replica = one.replica().filter(|_| one.cluster() == cluster)?;
-        let answer = client.call_at(&one.address, &call, OWN_LIMIT).await.ok()?;
-        Some((replica, text(&answer.body, "/keyId")?.to_owned()))
+        Some((replica, local_at(client, &one.address, GET_BACKUPS).await.ok()?.value.key_id?))
     };
     let keys: BTreeMap<_, _> =
         join_all(seen.0.iter().map(key)).await.into_iter().flatten().collect();
@@ -170,41 +194,35 @@ async fn backup_keys(client: &Client, seen: &Survey) -> Option<Value> {
         keys.iter().map(|(replica, key)| format!("replica {replica} has {key}")).collect();
     let message = format!("replicas encrypt backups with different keys: {}", each.join(", "));
     let fix = "copy one pki/backup.key to all replicas; keep the other keys for the backups that they encrypted";
-    Some(finding("backup.keys-differ", "error", &message, fix))
+    Some(finding("backup.keys-differ", Severity::Error, &message, fix))
 }
 
 /// A replica's findings about itself. Needs no leader or quorum.
-async fn of_itself(client: &Client, one: &ReplicaProbe) -> Vec<Value> {
+async fn of_itself(client: &Client, one: &ReplicaProbe) -> Vec<Found> {
     if one.status().is_none() {
         return vec![];
     }
-    let call = Call::get(format!("{BASE}/self-check")).local();
-    let Ok(mut answer) = client.call_at(&one.address, &call, OWN_LIMIT).await else {
-        return vec![];
-    };
-    let Some(Value::Array(findings)) = answer.body.get_mut("findings").map(Value::take) else {
-        return vec![];
-    };
-    findings.into_iter().filter(is_of_itself).collect()
+    let Ok(report) = local_at(client, &one.address, SELF_CHECK).await else { return vec![] };
+    findings_of(report).into_iter().filter(|found| is_of_itself(found)).collect()
 }
 
-fn is_of_itself(finding: &Value) -> bool {
-    text(finding, "/check").is_some_and(|check| Check::source_of(check) == Source::OwnReplica)
+fn is_of_itself(finding: &Finding) -> bool {
+    Check::source_of(&finding.check) == Source::OwnReplica
 }
 
 /// Whether the replica that a finding concerns has already reported it.
-fn is_said(said: &[Value], finding: &Value) -> bool {
-    let about = |one: &Value| {
-        let name: Vec<&str> = text(one, "/message")?.split_whitespace().take(2).collect();
-        let name = name.join(" ").trim_end_matches(':').to_owned();
-        Some((text(one, "/check")?.to_owned(), name))
+fn is_said(said: &[Found], finding: &Finding) -> bool {
+    let about = |one: &Finding| {
+        let name: Vec<&str> = one.message.split_whitespace().take(2).collect();
+        name.join(" ").trim_end_matches(':').to_owned()
     };
-    is_of_itself(finding) && said.iter().any(|one| about(one) == about(finding))
+    is_of_itself(finding)
+        && said.iter().any(|one| one.check == finding.check && about(one) == about(finding))
 }
 
 /// Runs the cluster's self-check, preferably on `first`.
-async fn cluster(client: &Client, budget: Duration, first: Option<Address>) -> Vec<Value> {
-    let call = Call::get(format!("{BASE}/self-check"));
+async fn cluster(client: &Client, budget: Duration, first: Option<Address>) -> Vec<Found> {
+    let call = Call::get(format!("{BASE}{}", SELF_CHECK.path));
     let mut asked = None;
     if let Some(first) = first {
         // `NO_QUORUM` and non-retryable errors are final. After any other error, try the other replicas.
@@ -218,39 +236,31 @@ async fn cluster(client: &Client, budget: Duration, first: Option<Address>) -> V
         Some(asked) => asked,
         None => client.call(call).await,
     };
-    match asked {
-        Ok(answer) => match answer.body.get("findings") {
-            Some(Value::Array(findings))
-                if findings.iter().all(|found| found["severity"] == "info") =>
-            {
-                [vec![finding("cluster", "ok", "passed its self-check", "")], findings.clone()]
-                    .concat()
+    match asked.and_then(|answer| typed::read(SELF_CHECK, answer.body)) {
+        Ok(report) => {
+            let mut findings = findings_of(report);
+            if findings.iter().all(|found| found.severity == Severity::Info) {
+                findings.insert(0, passed("cluster", "passed its self-check"));
             }
-            Some(Value::Array(findings)) => findings.clone(),
-            _ => vec![finding(
-                "cluster",
-                "warning",
-                "returned an unrecognised self-check response",
-                "",
-            )],
-        },
+            findings
+        }
         Err(error) => {
             let failure = Failure::from(error);
             let hint = failure.hint.as_deref().unwrap_or("");
-            vec![finding("cluster", "error", &failure.detail, hint)]
+            vec![finding("cluster", Severity::Error, &failure.detail, hint)]
         }
     }
 }
 
-fn print(session: &Session, findings: &[Value]) -> Outcome {
+fn print(session: &Session, findings: &[Found]) -> Outcome {
     match session.format() {
         Format::Json | Format::Yaml => {
-            let value = Value::Array(findings.to_vec());
+            let value = findings.iter().map(|found| found.body.clone()).collect();
             output::data(output::render_value(session.format(), &value)?.as_bytes())?;
         }
         Format::Name => {
             let names: String =
-                findings.iter().map(|one| format!("check/{}\n", cell(one, "/check"))).collect();
+                findings.iter().map(|one| format!("check/{}\n", shown(&one.check))).collect();
             output::data(names.as_bytes())?;
         }
         format @ (Format::Table | Format::Wide) => {
@@ -260,16 +270,12 @@ fn print(session: &Session, findings: &[Value]) -> Outcome {
     judge(findings)
 }
 
-fn judge(findings: &[Value]) -> Outcome {
-    let wrong = findings.iter().filter(|one| is_error(one)).count();
+fn judge(findings: &[Found]) -> Outcome {
+    let wrong = findings.iter().filter(|one| one.severity == Severity::Error).count();
     if wrong == 0 {
         return Ok(());
     }
     Err(Failure::new(Exit::Error, format!("{wrong} of {} checks failed", findings.len())))
-}
-
-fn is_error(finding: &Value) -> bool {
-    matches!(text(finding, "/severity"), Some("error" | "critical"))
 }
 
 #[cfg(test)]
@@ -280,14 +286,14 @@ mod tests {
     fn findings_reported_by_both_replica_and_cluster_appear_once() {
         let full = |bytes: u64| {
             let message = format!("replica 2 has {bytes} bytes free");
-            finding("cluster.no-space", "error", &message, "")
+            finding("cluster.no-space", Severity::Error, &message, "")
         };
-        let said = [full(10), finding("cluster.replica", "warning", "replica 3: slow", "")];
+        let said = [full(10), finding("cluster.replica", Severity::Warning, "replica 3: slow", "")];
         assert!(is_said(&said, &full(9)));
-        let other = finding("cluster.no-space", "error", "replica 1 has 9 bytes free", "");
+        let other = finding("cluster.no-space", Severity::Error, "replica 1 has 9 bytes free", "");
         assert!(!is_said(&said, &other));
         let silent = "replica 2 (a:1) does not answer";
-        let silent = finding("cluster.member-silent", "warning", silent, "");
+        let silent = finding("cluster.member-silent", Severity::Warning, silent, "");
         assert!(!is_said(&said, &silent), "the leader's word on another");
     }
 }

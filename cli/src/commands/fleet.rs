@@ -3,10 +3,16 @@
 use std::{fmt::Write as _, time::Duration};
 
 use clap::Subcommand;
-use jiff::Timestamp;
-use palisade_client::{BASE, Call, Client, edge, segment};
+use palisade_client::{
+    BASE, Call, Client, edge,
+    typed::{self, Record, Request},
+};
+use palisade_contract::Nothing;
+use palisade_fleet::api::{
+    GET_OPERATION, GroupRecord, LIST_OPERATIONS, LIST_RESULTS, NodeCounts, NodeResultStatus,
+    OneOperation, OperationRecord,
+};
 use palisade_values::duration;
-use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::{
@@ -17,7 +23,8 @@ use crate::{
     Session,
     args::positive_duration,
     output::{
-        self, Exit, Failure, Format, Outcome, Progress, Table, View, cell, human, number, text,
+        self, Cell, Column, Exit, Failure, Format, Outcome, Progress, Table, View, computed,
+        from_record, human, shown,
     },
 };
 
@@ -129,10 +136,6 @@ fn seconds(time: Duration) -> u64 {
     time.as_secs() + u64::from(time.subsec_nanos() > 0)
 }
 
-fn path(operation: &str) -> String {
-    format!("{BASE}/fleet/operations/{}", segment(operation.trim_start_matches("job/")))
-}
-
 fn is_for_people(session: &Session) -> bool {
     matches!(session.format(), Format::Table | Format::Wide)
 }
@@ -155,21 +158,22 @@ impl Fleet {
                 flags.submit(session, &client, "reboot", input).await
             }
             Verb::Ls => {
-                let all = client.list(Call::get(format!("{BASE}/fleet/operations"))).await?;
+                let all = client.list(Request::new(LIST_OPERATIONS, &Nothing {})?.call).await?;
                 output::print_list::<Operations>(session.format(), &all)
             }
             Verb::Show { operation, wait } => {
-                let record = client.call(Call::get(path(&operation))).await?.body;
+                let record =
+                    client.fetch(GET_OPERATION, &one(operation.trim_start_matches("job/"))).await?;
                 if is_for_people(session) {
                     output::print_list::<Operations>(
                         session.format(),
-                        std::slice::from_ref(&record),
+                        std::slice::from_ref(&record.body),
                     )?;
                 }
                 if wait {
                     follow(session, &client, &record).await
                 } else {
-                    print_results(session, &client, record).await
+                    print_results(session, &client, &record).await
                 }
             }
         }
@@ -208,13 +212,18 @@ impl Flags {
             "pauseSeconds": seconds(self.pause),
         });
         let call = |input| Call::post(format!("{BASE}/fleet/{route}")).json(input);
-        let plan = client.call(call(input.clone()).dry_run(true)).await?.body;
+        let plan =
+            typed::read(GET_OPERATION, client.call(call(input.clone()).dry_run(true)).await?.body)?;
         let has_downtime = announce_downtime(&plan);
         if self.dry_run {
-            return print_change::<Operations>(session, &plan, "-", &outline(&plan), true);
+            return print_change::<Operations>(session, &plan.body, "-", &outline(&plan), true);
         }
         if !self.no_wait {
-            crate::committed::require_readable(client, Call::get(path("none"))).await?;
+            crate::committed::require_readable(
+                client,
+                Request::new(GET_OPERATION, &one("none"))?.call,
+            )
+            .await?;
         }
         if !self.yes {
             confirm(&plan, has_downtime && input["force"] != true).await?;
@@ -222,20 +231,19 @@ impl Flags {
         if has_downtime {
             input["inPlace"] = json!(true);
         }
-        input["target"]["expectedCount"] = plan["nodes"]["total"].clone();
-        let operation = client.call(call(input)).await?.body;
+        input["target"]["expectedCount"] = plan.nodes.total.into();
+        let operation = typed::read(GET_OPERATION, client.call(call(input)).await?.body)?;
+        let outline = outline(&operation);
         if self.no_wait {
-            return print_change::<Operations>(
-                session,
-                &operation,
-                "-",
-                &outline(&operation),
-                false,
-            );
+            return print_change::<Operations>(session, &operation.body, "-", &outline, false);
         }
-        output::say(format!("job/{} {}", cell(&operation, "/id"), outline(&operation)));
+        output::say(format!("job/{} {outline}", operation.id));
         follow(session, client, &operation).await
     }
+}
+
+fn one(operation: &str) -> OneOperation {
+    OneOperation { operation: operation.to_owned() }
 }
 
 fn nodes(count: u64) -> String {
@@ -251,42 +259,37 @@ fn some_of(names: &[String], limit: usize, total: u64) -> String {
     }
 }
 
-fn outline(operation: &Value) -> String {
-    let items = |field: &str| -> Vec<String> {
-        operation[field].as_array().into_iter().flatten().map(|item| cell(item, "")).collect()
-    };
-    let (total, waves) = (number(operation, "/nodes/total"), items("waves"));
+fn outline(operation: &OperationRecord) -> String {
+    let total = operation.nodes.total.into();
+    let waves = Vec::from_iter(operation.waves.iter().map(u32::to_string));
     let waves =
         if waves.len() > 1 { format!(" in waves of {}", waves.join(", ")) } else { String::new() };
     format!(
         "submitted for {} ({}){waves}",
         nodes(total),
-        some_of(&items("firstNodes"), NAMES_MAX, total)
+        some_of(&operation.first_nodes, NAMES_MAX, total)
     )
 }
 
 /// Says what a reboot takes down, and returns whether there is any.
-fn announce_downtime(plan: &Value) -> bool {
-    for note in plan["notes"].as_array().into_iter().flatten() {
-        output::warn(output::Harmless, cell(note, ""));
+fn announce_downtime(plan: &OperationRecord) -> bool {
+    for note in &plan.notes {
+        output::warn(output::Harmless, shown(note));
     }
-    let Some(downtime) = plan["downtime"].as_array() else { return false };
-    for node in downtime {
-        let instances = node["instances"].as_array().into_iter().flatten();
-        let names: Vec<String> = instances.map(|name| cell(name, "")).collect();
+    for down in &plan.downtime {
         output::say(format!(
             "{} reboots in place. These cannot move, and will be down until it is back: {}",
-            cell(node, "/node"),
-            names.join(", ")
+            down.node,
+            down.instances.join(", ")
         ));
     }
-    !downtime.is_empty()
+    !plan.downtime.is_empty()
 }
 
 /// Asks if the operation selects every node, or causes downtime.
-async fn confirm(plan: &Value, causes_downtime: bool) -> Outcome {
-    let (effect, alternative) = if plan["matchesAll"] == true {
-        let total = nodes(number(plan, "/nodes/total"));
+async fn confirm(plan: &OperationRecord, causes_downtime: bool) -> Outcome {
+    let (effect, alternative) = if plan.matches_all {
+        let total = nodes(plan.nodes.total.into());
         (
             format!("selects every node of the cluster ({total})"),
             "select fewer nodes with --selector",
@@ -306,15 +309,19 @@ async fn confirm(plan: &Value, causes_downtime: bool) -> Outcome {
 }
 
 /// Reads an operation again. During a reboot, it waits for an API that is away.
-async fn refresh(client: &Client, operation: &Value, progress: &mut Progress) -> Outcome<Value> {
+async fn refresh(
+    client: &Client,
+    operation: &OperationRecord,
+    progress: &mut Progress,
+) -> Outcome<Record<OperationRecord>> {
     let begin = edge::now();
     loop {
-        let failure = match client.call(Call::get(path(&cell(operation, "/id")))).await {
-            Ok(response) => return Ok(response.body),
+        let failure = match client.fetch(GET_OPERATION, &one(&operation.id)).await {
+            Ok(record) => return Ok(record),
             Err(error) => Failure::from(error),
         };
         let is_away = matches!(failure.exit, Exit::Unavailable | Exit::TimedOut);
-        if !is_away || operation["kind"] != "fleet-reboot" || begin.elapsed() >= OUTAGE_LIMIT {
+        if !is_away || operation.kind != "fleet-reboot" || begin.elapsed() >= OUTAGE_LIMIT {
             return Err(failure);
         }
         progress.update("waiting for the API to come back");
@@ -323,77 +330,73 @@ async fn refresh(client: &Client, operation: &Value, progress: &mut Progress) ->
 }
 
 /// Waits for the end, prints the results, and fails unless every node succeeded.
-async fn follow(session: &Session, client: &Client, operation: &Value) -> Outcome {
-    let (id, begin) = (cell(operation, "/id"), edge::now());
+async fn follow(
+    session: &Session,
+    client: &Client,
+    operation: &Record<OperationRecord>,
+) -> Outcome {
+    let begin = edge::now();
     let ended = async {
         let mut progress = Progress::new();
         loop {
             let record = refresh(client, operation, &mut progress).await?;
-            if text(&record, "/finishedAt").is_some() {
+            if record.finished_at.is_some() {
                 return Ok(record);
             }
-            text(&record, "/message").into_iter().for_each(|message| progress.update(message));
+            if !record.message.is_empty() {
+                progress.update(&record.message);
+            }
             pause(begin).await;
         }
     };
-    let ended = interruptible(session, operation, ended).await?;
-    print_results(session, client, ended.clone()).await?;
-    let (failed, total) = (number(&ended, "/nodes/failed"), number(&ended, "/nodes/total"));
-    let detail = match text(&ended, "/error") {
-        Some(error) => error.to_owned(),
-        None if failed > 0 => format!("{failed} of {} failed", nodes(total)),
-        None if number(&ended, "/nodes/succeeded") < total => {
-            "the operation was cancelled".to_owned()
-        }
-        None => return Ok(()),
+    let ended = interruptible(session, &operation.body, ended).await?;
+    print_results(session, client, &ended).await?;
+    let NodeCounts { total, succeeded, failed, .. } = ended.nodes;
+    let detail = match ended.error.as_str() {
+        "" if failed > 0 => format!("{failed} of {} failed", nodes(total.into())),
+        "" if succeeded < total => "the operation was cancelled".to_owned(),
+        "" => return Ok(()),
+        error => error.to_owned(),
     };
     Err(Failure::new(Exit::Error, detail)
-        .hint(format!("`palisade fleet show {id}` shows the results again")))
+        .hint(format!("`palisade fleet show {}` shows the results again", ended.id)))
 }
 
-#[derive(Deserialize)]
-struct Group {
-    result: NodeResult,
-    nodes: Vec<String>,
-}
-
-#[derive(Deserialize)]
-struct NodeResult {
-    status: String,
-    message: String,
-    stdout: String,
-    stderr: String,
-    truncated: bool,
-}
-
-async fn print_results(session: &Session, client: &Client, mut operation: Value) -> Outcome {
-    let call = Call::get(format!("{}/results", path(&cell(&operation, "/id"))));
-    let results = Value::Array(client.list(call).await?);
+async fn print_results(
+    session: &Session,
+    client: &Client,
+    operation: &Record<OperationRecord>,
+) -> Outcome {
+    let results =
+        client.records(Request::new(LIST_RESULTS, &one(&operation.id))?).await?.into_iter();
     if !is_for_people(session) {
-        operation["results"] = results;
-        return session.print::<Operations>(&operation);
+        let mut whole = operation.body.clone();
+        whole["results"] = results.map(|group| group.body).collect();
+        return session.print::<Operations>(&whole);
     }
-    let groups = serde_json::from_value(results)
-        .map_err(|error| Failure::caused("cannot read the results", &error))?;
     let limit = if session.format() == Format::Wide { usize::MAX } else { NAMES_MAX };
-    output::data(output::visible(&render(groups, limit)).as_bytes())
+    let page = render(results.map(|group| group.value).collect(), limit);
+    output::data(output::visible(&page).as_bytes())
 }
 
 /// Successes come first and failures last, each with the largest group first. Output is indented, so that it cannot pass
 /// for a heading.
-fn render(mut groups: Vec<Group>, names_max: usize) -> String {
+fn render(mut groups: Vec<GroupRecord>, names_max: usize) -> String {
     groups.sort_by_key(|group| {
-        let rank =
-            ["succeeded", "skipped", "failed"].iter().position(|one| *one == group.result.status);
+        let rank = match group.result.status {
+            NodeResultStatus::Succeeded => 0,
+            NodeResultStatus::Skipped => 1,
+            NodeResultStatus::Failed => 2,
+        };
         (rank, std::cmp::Reverse(group.nodes.len()), group.nodes.first().cloned())
     });
     let mut page = String::new();
-    for Group { result, nodes: names } in groups {
+    for GroupRecord { result, nodes: names, .. } in groups {
         let count = names.len() as u64;
         let heading = format!(
             "{} {} ({}): {}",
             nodes(count),
-            result.status,
+            output::word(&result.status),
             result.message,
             some_of(&names, names_max, count)
         );
@@ -416,25 +419,25 @@ impl View for Operations {
     const KIND: &'static str = "job";
 
     fn table(records: &[Value], wide: bool) -> Table {
-        let mut table =
-            Table::new(&["ID", "STATE", "TARGET", "SUCCEEDED", "FAILED", "AGE", "OPERATION"]);
-        for record in records {
-            let description = cell(record, "/description");
-            let is_cut = !wide && description.chars().count() > 60;
-            table.row(vec![
-                cell(record, "/id"),
-                cell(record, "/state"),
-                cell(record, "/target"),
-                format!(
-                    "{}/{}",
-                    number(record, "/nodes/succeeded"),
-                    number(record, "/nodes/total")
-                ),
-                cell(record, "/nodes/failed"),
-                human::age(text(record, "/createdAt"), Timestamp::now()),
-                if is_cut { format!("{description:.59}…") } else { description },
-            ]);
-        }
-        table
+        let columns = [
+            Column::text("ID", "/id"),
+            Column::text("STATE", "/state"),
+            Column::text("TARGET", "/target"),
+            computed("SUCCEEDED", |operation| from_record(operation, succeeded)),
+            Column::text("FAILED", "/nodes/failed"),
+            Column::new("AGE", Cell::Age("/createdAt")),
+            computed("OPERATION", |operation| from_record(operation, short_description)).narrow(),
+            Column::text("OPERATION", "/description").wide(),
+        ];
+        output::tabulate(records, wide, &columns)
     }
+}
+
+fn succeeded(operation: &OperationRecord) -> String {
+    format!("{}/{}", operation.nodes.succeeded, operation.nodes.total)
+}
+
+fn short_description(operation: &OperationRecord) -> String {
+    let description = shown(&operation.description);
+    if description.chars().count() > 60 { format!("{description:.59}…") } else { description }
 }

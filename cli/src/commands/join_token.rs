@@ -1,25 +1,25 @@
-//! `palisade join-token`: tokens with which machines join.
+//! `palisade join-token create`. The inventory module declares the other subcommands.
 
 use std::path::{Path, PathBuf};
 
 use clap::Subcommand;
-use jiff::Timestamp;
 use palisade_client::{
-    BASE, Call, Client, context_file::write_private, secret::NewSecret, segment,
+    BASE, Call, Client,
+    context_file::write_private,
+    secret::NewSecret,
+    segment,
+    typed::{Record, Request},
 };
+use palisade_contract::{Nothing, api::GET_TRUST};
+use palisade_inventory::api::{CREATE_JOIN_TOKEN, CreateToken, Expect, TokenRecord};
 use palisade_values::duration;
-use serde_json::{Value, json};
+use serde_json::json;
 
 use super::node::print_change;
 use crate::{
     Session,
-    output::{self, Failure, Format, Outcome, Table, View, cell, human, text},
-    session::{Narrow, Whose},
-    watch::WatchFlag,
+    output::{self, Failure, Format, Outcome, View, human},
 };
-
-/// The length of a token's secret: 32 bytes in base64 without padding.
-const SECRET_CHARS: usize = 43;
 
 /// Flags of `token`.
 #[derive(Debug, clap::Args)]
@@ -32,35 +32,6 @@ pub struct Token {
 enum Verb {
     /// Create a join token, save it to a private file, and print the command to run on the node
     Create(Create),
-    /// List join tokens
-    #[command(visible_alias = "list")]
-    Ls {
-        #[command(flatten)]
-        whose: Whose,
-        #[command(flatten)]
-        list: List,
-    },
-    /// Revoke join tokens
-    #[command(visible_aliases = ["revoke", "remove"])]
-    Rm {
-        /// Token IDs or whole tokens (only the ID is sent)
-        #[arg(required = true, value_name = "TOKEN")]
-        tokens: Vec<String>,
-        #[command(flatten)]
-        whose: Whose,
-        /// Show what would happen without changing anything
-        #[arg(long)]
-        dry_run: bool,
-    },
-}
-
-/// Flags that filter and print a list.
-#[derive(Debug, clap::Args)]
-pub(super) struct List {
-    #[command(flatten)]
-    pub narrow: Narrow,
-    #[command(flatten)]
-    pub flag: WatchFlag,
 }
 
 #[derive(Debug, clap::Args)]
@@ -92,31 +63,40 @@ struct Create {
 }
 
 /// A newly created join token.
-pub struct Made {
-    /// The server's response.
-    pub record: Value,
+struct Made {
+    record: Record<TokenRecord>,
     /// The token itself.
-    pub text: String,
+    text: String,
 }
 
-/// Creates a join token. The secret is generated locally and only its hash is sent.
+/// Creates a join token for one node, and returns its text.
 ///
 /// # Errors
 /// The server refuses.
-pub async fn create(client: &Client, input: Value) -> Outcome<Made> {
-    ask(client, input, false).await
+pub async fn for_one_node(
+    client: &Client,
+    pool: &str,
+    tenant: &str,
+    ttl_seconds: u64,
+) -> Outcome<String> {
+    let token = CreateToken {
+        secret_sha256: String::new(),
+        pool: pool.to_owned(),
+        tenant: (!tenant.is_empty()).then(|| tenant.to_owned()),
+        ttl_seconds,
+        uses: 1,
+        expect: None,
+    };
+    Ok(create(client, token, false).await?.text)
 }
 
-async fn ask(client: &Client, mut input: Value, dry_run: bool) -> Outcome<Made> {
+/// The secret is generated here, and only its hash is sent.
+async fn create(client: &Client, mut token: CreateToken, dry_run: bool) -> Outcome<Made> {
     let secret = NewSecret::generate();
-    input["secretSha256"] = json!(secret.sha256());
-    let call = Call::post(format!("{BASE}/join-tokens")).json(input);
-    let record = client.call(call.dry_run(dry_run)).await?.body;
-    let Some(id) = text(&record, "/id") else {
-        return Err(Failure::new(output::Exit::Error, "the server returned no token id"));
-    };
-    let text = format!("palj1.{id}.{}", secret.reveal());
-    Ok(Made { record, text })
+    token.secret_sha256 = secret.sha256();
+    let request = Request::new(CREATE_JOIN_TOKEN, &token)?.with(|call| call.dry_run(dry_run));
+    let record = client.request(request).await?;
+    Ok(Made { text: format!("palj1.{}.{}", record.id, secret.reveal()), record })
 }
 
 /// The CA key pins with which an agent verifies this cluster.
@@ -124,13 +104,7 @@ async fn ask(client: &Client, mut input: Value, dry_run: bool) -> Outcome<Made> 
 /// # Errors
 /// The server does not return them.
 pub async fn pins(client: &Client) -> Outcome<Vec<String>> {
-    let trust = client.call(Call::get(format!("{BASE}/cluster/trust"))).await?.body;
-    let pins: Vec<String> = match trust.get("pins") {
-        Some(Value::Array(pins)) => {
-            pins.iter().filter_map(Value::as_str).map(str::to_owned).collect()
-        }
-        _ => vec![],
-    };
+    let pins = client.fetch(GET_TRUST, &Nothing {}).await?.value.pins;
     if pins.is_empty() {
         return Err(Failure::new(output::Exit::Error, "the server returned no pins"));
     }
@@ -139,39 +113,25 @@ pub async fn pins(client: &Client) -> Outcome<Vec<String>> {
 
 impl Token {
     pub(super) async fn run(self, session: &Session) -> Outcome {
-        let client = session.client()?;
-        match self.verb {
-            Verb::Create(create) => create.run(session, &client).await,
-            Verb::Ls { whose, list: List { narrow, flag } } => {
-                let call = whose.say(narrow.say(Call::get(format!("{BASE}/join-tokens"))));
-                flag.list::<Tokens>(session, call).await
-            }
-            Verb::Rm { tokens, whose, dry_run } => {
-                for token in session.each(&tokens).map(|given| id_of(given)) {
-                    let call = Call::delete(format!("{BASE}/join-tokens/{}", segment(token)));
-                    let answer = client.call(whose.say(call).dry_run(dry_run)).await?;
-                    print_change::<Tokens>(session, &answer.body, token, "revoked", dry_run)?;
-                }
-                Ok(())
-            }
-        }
+        let Verb::Create(create) = self.verb;
+        create.run(session, &session.client()?).await
     }
 }
 
 impl Create {
-    fn input(&self) -> Value {
-        let mut input =
-            json!({"pool": self.pool, "ttlSeconds": self.ttl.as_secs(), "uses": self.uses});
-        if let Some(tenant) = &self.tenant {
-            input["tenant"] = json!(tenant);
+    fn request(&self) -> CreateToken {
+        let expect = Expect {
+            product_uuid: self.expect_product_uuid.clone(),
+            address: self.expect_address.clone(),
+        };
+        CreateToken {
+            secret_sha256: String::new(),
+            pool: self.pool.clone(),
+            tenant: self.tenant.clone(),
+            ttl_seconds: self.ttl.as_secs(),
+            uses: self.uses,
+            expect: (expect != Expect::default()).then_some(expect),
         }
-        if let Some(uuid) = &self.expect_product_uuid {
-            input["expect"]["productUuid"] = json!(uuid);
-        }
-        if let Some(address) = &self.expect_address {
-            input["expect"]["address"] = json!(address);
-        }
-        input
     }
 
     async fn run(self, session: &Session, client: &Client) -> Outcome {
@@ -180,14 +140,14 @@ impl Create {
                 .hint("choose another --out; existing files are never overwritten"));
         }
         if self.dry_run {
-            let made = ask(client, self.input(), true).await?;
-            crate::tenant::say_if_default(&made.record);
-            return print_change::<Tokens>(session, &made.record, "token", "created", true);
+            let made = create(client, self.request(), true).await?;
+            crate::tenant::say_if_default(&made.record.body);
+            return print_change::<Tokens>(session, &made.record.body, "token", "created", true);
         }
         let (pins, servers) = (pins(client).await?, servers(session, client).await?);
-        let made = create(client, self.input()).await?;
-        crate::tenant::say_if_default(&made.record);
-        let id = cell(&made.record, "/id");
+        let made = create(client, self.request(), false).await?;
+        crate::tenant::say_if_default(&made.record.body);
+        let id = made.record.id.clone();
         let path = self.out.unwrap_or_else(|| PathBuf::from(format!("{id}.join-token")));
         if let Err(error) = write_private(&path, format!("{}\n", made.text).as_bytes()) {
             // The token could not be saved, so revoke it.
@@ -207,14 +167,14 @@ impl Create {
                     } else {
                         format!("{} nodes", self.uses)
                     },
-                    cell(&made.record, "/expiresAt"),
+                    made.record.expires_at,
                 ));
                 output::say("copy the file to the node, preserving its mode, and run this there:");
                 output::data(format!("{command}\n").as_bytes())
             }
-            Format::Name => output::print_one::<Tokens>(Format::Name, &made.record),
+            Format::Name => output::print_one::<Tokens>(Format::Name, &made.record.body),
             format => {
-                let mut record = made.record;
+                let mut record = made.record.body;
                 record["file"] = json!(path.display().to_string());
                 record["command"] = json!(command);
                 record["pins"] = json!(pins);
@@ -230,9 +190,8 @@ async fn servers(session: &Session, client: &Client) -> Outcome<Vec<String>> {
         return Ok(client.addresses().iter().map(|one| one.host_port().to_owned()).collect());
     }
     let status = super::cluster::view::status(client, false).await?;
-    let members = super::survey::members(&status).iter();
-    let addresses = members.filter_map(|member| output::text(member, "/apiAddr"));
-    Ok(addresses.filter(|address| !address.is_empty()).map(str::to_owned).collect())
+    let addresses = status.value.members.into_iter().map(|member| member.api_addr);
+    Ok(addresses.filter(|address| !address.is_empty()).collect())
 }
 
 fn join_command(servers: &[String], pins: &[String], file: &Path) -> String {
@@ -251,38 +210,6 @@ struct Tokens;
 
 impl View for Tokens {
     const KIND: &'static str = "token";
-
-    fn table(tokens: &[Value], _wide: bool) -> Table {
-        let now = Timestamp::now();
-        let mut table = Table::new(&["ID", "POOL", "STATUS", "USED", "EXPIRES", "AGE", "BY"]);
-        for token in tokens {
-            let used = token.get("nodes").and_then(Value::as_array).map_or(0, Vec::len);
-            table.row(vec![
-                cell(token, "/id"),
-                cell(token, "/pool"),
-                cell(token, "/status"),
-                format!("{used}/{}", cell(token, "/uses")),
-                human::until(text(token, "/expiresAt"), now),
-                human::age(text(token, "/createdAt"), now),
-                cell(token, "/createdBy"),
-            ]);
-        }
-        table
-    }
-
-    fn name(token: &Value) -> &str {
-        text(token, "/id").unwrap_or("-")
-    }
-}
-
-/// Extracts the id from a whole API token or join token. Returns any other text unchanged.
-pub(super) fn id_of(given: &str) -> &str {
-    let id = |(prefix, end)| {
-        let rest = given.trim().strip_prefix(prefix)?;
-        // From the end: a secret may have underscores.
-        rest.get(..rest.len().checked_sub(SECRET_CHARS)?)?.strip_suffix(end)
-    };
-    [("pal_", '_'), ("palj1.", '.')].into_iter().find_map(id).unwrap_or(given)
 }
 
 #[cfg(test)]
@@ -294,13 +221,17 @@ mod tests {
 
     #[tokio::test]
     async fn only_the_hash_of_the_secret_is_sent() {
-        let stub = Stub::new(vec![(200, json!({"id": "abcdefghijklmnop"}))]);
+        let stub = Stub::new(vec![(
+            200,
+            crate::samples::complete::<TokenRecord>(json!({"id": "abcdefghijklmnop"})),
+        )]);
         let client = client(vec![stub.address()], Duration::from_secs(5));
-        let made = create(&client, json!({"pool": "default"})).await.unwrap();
-        let secret = made.text.strip_prefix("palj1.abcdefghijklmnop.").unwrap();
+        let token = for_one_node(&client, "default", "", 60).await.unwrap();
+        let secret = token.strip_prefix("palj1.abcdefghijklmnop.").unwrap();
         let sent = stub.seen()[0].body.clone();
         assert!(!sent.contains(secret), "{sent}");
-        let hash = serde_json::from_str::<Value>(&sent).unwrap()["secretSha256"].clone();
+        let hash =
+            serde_json::from_str::<serde_json::Value>(&sent).unwrap()["secretSha256"].clone();
         assert_eq!(hash.as_str().map(str::len), Some(64));
     }
 

@@ -9,10 +9,7 @@ use palisade_state::port::{Link, MemberStatus, PendingChange};
 use serde::Deserialize;
 use serde_json::Value;
 
-use super::{
-    cluster::view,
-    survey::{ReplicaProbe, Survey, survey},
-};
+use super::survey::{ReplicaProbe, Survey, survey};
 use crate::output::{failure::chain, text};
 
 /// With the default timers, a replica tests its links within 2 s.
@@ -52,7 +49,8 @@ pub(crate) async fn examine(client: &mut Client) -> Examined {
 impl Examined {
     /// A replica that serves. The leader comes first, because only it knows the others' progress.
     pub(crate) fn ready(&self) -> Option<&Address> {
-        let leader = self.seen.best().and_then(ReplicaProbe::status).and_then(view::leader);
+        let leader =
+            self.seen.best().and_then(ReplicaProbe::status).and_then(|status| status.leader);
         let ready = self.table.replicas.iter().filter(|(_, row)| row.contact == Contact::Ready);
         let (_, row) = ready.max_by_key(|(id, _)| Some(**id) == leader)?;
         self.seen.0.iter().map(|one| &one.address).find(|at| at.host_port() == row.api_addr)
@@ -86,7 +84,7 @@ fn contact(readiness: Result<(u16, String), ClientError>) -> Contact {
 /// `probed` has an entry for each address of the survey, in its order.
 fn table(seen: &Survey, probed: Vec<Probed>) -> Table {
     let best = seen.best();
-    let membership = best.and_then(|best| Membership::deserialize(best.status()?).ok());
+    let membership = best.and_then(|best| Membership::deserialize(&best.status()?.body).ok());
     let Membership { members, change } = membership.unwrap_or_default();
     let mut table = Table::new(&members, change.as_ref());
 

@@ -88,9 +88,6 @@ pub enum Command {
     Top(top::Top),
     /// Run commands on many nodes, and reboot them
     Fleet(fleet::Fleet),
-    /// Inspect one-off commands sent to agents
-    #[command(visible_alias = "commands")]
-    Command(command::Command),
     /// Manage join tokens for new nodes
     #[command(name = "join-token", visible_alias = "join-tokens", alias = "token")]
     Token(join_token::Token),
@@ -149,7 +146,6 @@ impl Command {
             Self::Job(job) => session.run(job.run(session)),
             Self::Top(top) => session.run(top.run(session)),
             Self::Fleet(fleet) => session.run(fleet.run(session)),
-            Self::Command(command) => session.run(command.run(session)),
             Self::Plan(plan) => session.run(plan.run(session)),
             Self::Pin(pin) => session.run(pin.run(session)),
             Self::Unpin(unpin) => session.run(unpin.run(session)),

@@ -7,7 +7,9 @@ mod usage;
 
 use clap::Subcommand;
 use jiff::Timestamp;
+use palisade_capacity::api::{PLAN_REBALANCE, RebalanceRequest};
 use palisade_client::{BASE, Call, edge, segment};
+use palisade_inventory::api::NodeResponse;
 use serde_json::Value;
 
 use super::{
@@ -17,7 +19,8 @@ use super::{
 use crate::{
     Session,
     output::{
-        self, Cell, Column, Format, Outcome, Table, View, cell, computed, human, number, text,
+        self, Cell, Column, Format, Outcome, Table, View, cell, computed, from_record, human,
+        number, text,
     },
     session::{Narrow, Read, Whose},
     watch::WatchFlag,
@@ -62,17 +65,10 @@ enum Verb {
     Ping(Ping),
     /// Log in to a node, or run a command there, with a short-lived SSH certificate
     Ssh(ssh::Ssh),
-    /// Stop scheduling new instances on nodes
-    Cordon(Change),
     /// Resume scheduling new instances on nodes, and end their drains
     Uncordon(Change),
     /// Cordon a node and move its instances to other nodes
     Drain(drain::Drain),
-    /// Let nodes return after an absence longer than `nodeAbsenceMax`, or after a restore
-    Readmit(Change),
-    /// Remove nodes from the cluster
-    #[command(visible_alias = "remove")]
-    Rm(Removal),
 }
 
 #[derive(Debug, clap::Args)]
@@ -100,24 +96,6 @@ struct Ping {
     /// Show what would happen without changing anything
     #[arg(long)]
     dry_run: bool,
-}
-
-#[derive(Debug, clap::Args)]
-struct Removal {
-    #[command(flatten)]
-    change: Change,
-    #[command(flatten)]
-    flags: RemovalFlags,
-}
-
-#[derive(Debug, Default, clap::Args)]
-struct RemovalFlags {
-    /// Remove a node even if it has instances or volumes; they stay on the machine, unmanaged
-    #[arg(long)]
-    force: bool,
-    /// Do not wait for approval, if that is required
-    #[arg(long)]
-    no_wait: bool,
 }
 
 impl Node {
@@ -152,16 +130,7 @@ impl Node {
             }
             Verb::Drain(drain) => drain.run(session).await,
             Verb::Ping(asked) => ping(session, &asked).await,
-            Verb::Cordon(change) => {
-                change.each(session, "cordon", "cordoned", RemovalFlags::default()).await
-            }
-            Verb::Uncordon(change) => {
-                change.each(session, "uncordon", "uncordoned", RemovalFlags::default()).await
-            }
-            Verb::Readmit(change) => {
-                change.each(session, "readmit", "readmitted", RemovalFlags::default()).await
-            }
-            Verb::Rm(Removal { change, flags }) => change.each(session, "", "removed", flags).await,
+            Verb::Uncordon(change) => change.uncordon(session).await,
         }
     }
 }
@@ -198,28 +167,17 @@ async fn ping(session: &Session, asked: &Ping) -> Outcome {
 }
 
 impl Change {
-    async fn each(
-        self,
-        session: &Session,
-        action: &str,
-        done: &str,
-        flags: RemovalFlags,
-    ) -> Outcome {
-        let RemovalFlags { force, no_wait } = flags;
+    async fn uncordon(self, session: &Session) -> Outcome {
         let client = session.client()?;
         for node in session.each(&self.nodes) {
-            let path = format!("{BASE}/nodes/{}", segment(node));
-            let call = match action {
-                "" => Call::delete(path).query_some("force", force.then_some("true")),
-                action => Call::post(format!("{path}/{action}")),
-            };
-            let call = self.whose.say(call);
+            let call =
+                self.whose.say(Call::post(format!("{BASE}/nodes/{}/uncordon", segment(node))));
             let answer = client.call(call.dry_run(self.dry_run)).await?;
-            if is_held(session, &answer, no_wait).await? {
+            if is_held(session, &answer, false).await? {
                 continue;
             }
-            print_change::<Nodes>(session, &answer.body, node, done, self.dry_run)?;
-            if action == "uncordon" && !self.dry_run {
+            print_change::<Nodes>(session, &answer.body, node, "uncordoned", self.dry_run)?;
+            if !self.dry_run {
                 say_if_bunched(&client, &cell(&answer.body, "/pool")).await;
             }
         }
@@ -229,13 +187,11 @@ impl Change {
 
 /// Instances do not return to a node after its maintenance.
 async fn say_if_bunched(client: &palisade_client::Client, pool: &str) {
-    let call = Call::get(format!("{BASE}/rebalance")).query("pool", pool).query("maxMoves", 200);
+    let request = RebalanceRequest { pool: Some(pool.to_owned()), max_moves: Some(200) };
     // The node is uncordoned, and its operator need not be allowed to plan a rebalance. `doctor` says the same.
-    let Ok(plan) = client.call(call).await else { return };
-    let moves = plan.body["moves"].as_array().into_iter().flatten();
-    let bunched = Vec::from_iter(
-        moves.filter(|one| one["meetsSpread"] == true).map(|one| cell(one, "/instance")),
-    );
+    let Ok(plan) = client.fetch(PLAN_REBALANCE, &request).await else { return };
+    let spreading = plan.moves.iter().filter(|one| one.meets_spread);
+    let bunched = Vec::from_iter(spreading.map(|one| output::shown(&one.instance)));
     if !bunched.is_empty() {
         output::say(format!(
             "note: instances stay where they are, so their `spread` is not met: {}; run `palisade rebalance run --pool {pool}`",
@@ -260,19 +216,9 @@ pub(super) struct Nodes;
 
 impl Nodes {
     /// The phase, with what an operator did to it.
-    pub(super) fn status(node: &Value) -> String {
-        let mut phase = cell(node, "/status/phase");
-        if node["fileSystems"].as_array().into_iter().flatten().any(|one| one["low"] == true) {
-            phase.push_str(",disk-low");
-        }
-        if node["engineDown"] == true {
-            phase.push_str(",engine-down");
-        }
-        match node.pointer("/schedulable").and_then(Value::as_bool) {
-            Some(false) if node.get("drain").is_some() => format!("{phase},cordoned,draining"),
-            Some(false) => format!("{phase},cordoned"),
-            _ => phase,
-        }
+    fn status(node: &NodeResponse) -> String {
+        let phase = output::word(&node.node.status.phase);
+        [vec![phase.as_str()], node.conditions()].concat().join(",")
     }
 
     fn cpu(node: &Value) -> String {
@@ -292,11 +238,9 @@ impl Nodes {
         format!("{}/{}", compact(number(node, "/used/cpumem/memory")), compact(total))
     }
 
-    fn address(node: &Value) -> String {
-        text(node, "/status/address")
-            .or_else(|| text(node, "/facts/address"))
-            .unwrap_or("-")
-            .to_owned()
+    fn address(NodeResponse { node, .. }: &NodeResponse) -> String {
+        let reported = &node.status.address;
+        if reported.is_empty() { node.facts.address.clone() } else { reported.clone() }
     }
 }
 
@@ -315,7 +259,10 @@ impl View for Nodes {
 impl Nodes {
     fn table_at(nodes: &[Value], wide: bool, now: Timestamp) -> Table {
         let is_measured = nodes.iter().any(|node| node.get(usage::FIELD).is_some());
-        let mut columns = vec![Column::text("NAME", "/name"), computed("STATUS", Self::status)];
+        let mut columns = vec![
+            Column::text("NAME", "/name"),
+            computed("STATUS", |node| from_record(node, Self::status)),
+        ];
         if is_measured {
             columns.push(computed("CPU-USED", usage::cpu));
         }
@@ -325,8 +272,8 @@ impl Nodes {
         }
         columns.extend([
             computed("MEMORY-RESERVED", Self::memory),
-            computed("INSTANCES", instances),
-            computed("ADDRESS", Self::address),
+            Column::text("INSTANCES", "/allocations"),
+            computed("ADDRESS", |node| from_record(node, Self::address)),
             Column::new("AGE", Cell::Age("/joinedAt")),
             Column::text("POOL", "/pool").wide(),
             Column::text("REPLICA", "/status/replica").wide(),
@@ -348,15 +295,6 @@ fn compact(bytes: u64) -> String {
     human::bytes(bytes).replace(' ', "")
 }
 
-fn instances(node: &Value) -> String {
-    match node.get("allocations") {
-        Some(Value::Array(allocations)) => allocations.len().to_string(),
-        Some(Value::Object(allocations)) => allocations.len().to_string(),
-        Some(Value::Number(count)) => count.to_string(),
-        _ => "0".to_owned(),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use serde_json::json;
@@ -365,7 +303,7 @@ mod tests {
 
     fn sample() -> Vec<Value> {
         let node = |name: &str, phase: &str, schedulable: bool| {
-            json!({
+            crate::samples::complete::<NodeResponse>(json!({
                 "id": "nd_01", "name": name, "pool": "default", "schedulable": schedulable,
                 "agentVersion": "0.1.0", "joinedAt": "2026-01-01T00:00:00.000Z",
                 "facts": {"threads": 8, "memoryBytes": 17_179_869_184_u64, "kernel": "6.8.0"},
@@ -373,12 +311,12 @@ mod tests {
                 "used": {"cpumem": {"cpu": 0.5, "memory": 268_435_456}},
                 "allocations": 2,
                 "status": {"phase": phase, "replica": 1, "address": "127.0.0.1", "message": ""},
-            })
+            }))
         };
         let mut bare = node("node-3", "joining", true);
         bare["capacity"] = json!({});
         bare["used"] = json!({"cpumem": {"cpu": 0.0, "memory": 0}});
-        bare["allocations"] = json!([]);
+        bare["allocations"] = json!(0);
         vec![node("node-1", "ready", true), node("node-2", "ready", false), bare]
     }
 

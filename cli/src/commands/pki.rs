@@ -4,15 +4,19 @@ use std::path::PathBuf;
 
 use clap::Subcommand;
 use jiff::Timestamp;
-use palisade_client::{BASE, Call, segment};
+use palisade_client::{
+    BASE, Call, segment,
+    typed::{self, Record, Request},
+};
+use palisade_contract::{Nothing, pki::Phase};
+use palisade_pki::api::{GET_STATUS, LIST_CERTIFICATES, StatusRecord};
 use serde_json::{Value, json};
 
 use super::{approval::is_held, principal::key_of};
 use crate::{
     Session,
-    output::{self, Column, Format, Outcome, Table, View, cell, computed, human, number, text},
-    session::{Narrow, Read},
-    watch::WatchFlag,
+    output::{self, Format, Outcome, Table, View, cell, human, shown, text, word},
+    session::Read,
 };
 
 /// Flags of `pki`.
@@ -28,14 +32,6 @@ enum Verb {
     Status {
         #[command(flatten)]
         read: Read,
-    },
-    /// List the certificates of replicas and nodes
-    #[command(visible_alias = "list")]
-    Ls {
-        #[command(flatten)]
-        read: Read,
-        #[command(flatten)]
-        narrow: Narrow,
     },
     /// Start a CA rotation; it continues automatically
     Rotate {
@@ -63,15 +59,6 @@ enum Verb {
     },
     /// Revoke a key permanently
     Revoke(Revoke),
-    /// List revoked keys
-    Revocations {
-        #[command(flatten)]
-        read: Read,
-        #[command(flatten)]
-        narrow: Narrow,
-        #[command(flatten)]
-        flag: WatchFlag,
-    },
     /// Show a revoked key
     #[command(visible_alias = "get")]
     Show {
@@ -120,13 +107,8 @@ impl Pki {
         let rotation = format!("{BASE}/pki/rotation");
         match self.verb {
             Verb::Status { read } => {
-                let answer = session.client()?.call(read.get(format!("{BASE}/pki"))).await?;
-                shown(session, &answer.body)
-            }
-            Verb::Ls { read, narrow } => {
-                let call = narrow.say(read.get(format!("{BASE}/pki/certificates")));
-                let all = narrow.ordered(session.client()?.list(call).await?);
-                output::print_list::<Certificates>(session.format(), &all)
+                let request = Request::new(GET_STATUS, &Nothing {})?.with(|call| read.say(call));
+                print(session, &session.client()?.request(request).await?)
             }
             Verb::Rotate { dry_run } => {
                 output::say(
@@ -138,9 +120,9 @@ impl Pki {
                 change(session, Call::post(rotation).json(json!({})), dry_run).await
             }
             Verb::Advance { force, phase, dry_run } => {
-                let status = session.client()?.call(Call::get(format!("{BASE}/pki"))).await?.body;
-                let number = status.pointer("/rotation/number").cloned();
-                let input = json!({"force": force, "phase": phase, "rotation": number});
+                let status = session.client()?.fetch(GET_STATUS, &Nothing {}).await?;
+                let input =
+                    json!({"force": force, "phase": phase, "rotation": status.rotation.number});
                 let call = Call::post(format!("{rotation}/advance")).json(input);
                 change(session, call, dry_run).await
             }
@@ -149,10 +131,6 @@ impl Pki {
                 change(session, call, dry_run).await
             }
             Verb::Revoke(revoke) => revoke.run(session).await,
-            Verb::Revocations { read, narrow, flag } => {
-                let call = read.get(format!("{BASE}/pki/revocations"));
-                flag.list_by_name::<Revocations>(session, &narrow, call).await
-            }
             Verb::Show { key, read } => {
                 let key = whole_key(session, key).await?;
                 let call = read.get(format!("{BASE}/pki/revocations/{}", segment(&key)));
@@ -168,8 +146,8 @@ async fn whole_key(session: &Session, given: String) -> Outcome<String> {
     if !crate::abbreviated::is_part_of_hash(&given) {
         return Ok(given);
     }
-    let all = session.client()?.list(Call::get(format!("{BASE}/pki/certificates"))).await?;
-    crate::abbreviated::expand("key", &given, all.iter().filter_map(|one| text(one, "/key")))
+    let all = session.client()?.records(Request::new(LIST_CERTIFICATES, &Nothing {})?).await?;
+    crate::abbreviated::expand("key", &given, all.iter().map(|one| one.key.as_str()))
 }
 
 async fn change(session: &Session, call: Call, dry_run: bool) -> Outcome {
@@ -180,51 +158,62 @@ async fn change(session: &Session, call: Call, dry_run: bool) -> Outcome {
     if dry_run && matches!(session.format(), Format::Table | Format::Wide) {
         output::say("dry run: showing what the result would be");
     }
-    shown(session, &answer.body)
+    print(session, &typed::read(GET_STATUS, answer.body)?)
 }
 
-fn shown(session: &Session, status: &Value) -> Outcome {
-    match session.format() {
-        Format::Table | Format::Wide => output::data(rendered(status, Timestamp::now()).as_bytes()),
+fn print(session: &Session, status: &Record<StatusRecord>) -> Outcome {
+    let text = match session.format() {
+        Format::Table | Format::Wide => rendered(status, Timestamp::now()),
         Format::Name => {
-            let all = status.get("authorities").and_then(Value::as_array);
-            output::print_list::<Authorities>(Format::Name, all.map_or(&[], Vec::as_slice))
+            status.authorities.iter().map(|ca| format!("ca/{}\n", shown(&ca.key))).collect()
         }
-        format => output::print_one::<Authorities>(format, status),
-    }
+        format => output::render_value(format, &status.body)?,
+    };
+    output::data(text.as_bytes())
 }
 
-fn rendered(status: &Value, now: Timestamp) -> String {
-    let list = |at: &str| status.pointer(at).and_then(Value::as_array).cloned().unwrap_or_default();
-    let mut out = Authorities::table(&list("/authorities"), false).render();
-    let phase = text(status, "/rotation/phase").unwrap_or_default();
-    let waiting = number(status, "/rotation/waiting");
-    out.push('\n');
-    if phase == "idle" {
+fn rendered(status: &StatusRecord, now: Timestamp) -> String {
+    let mut table = Table::new(&["CA", "ROLE", "VALID FROM", "UNTIL"]);
+    for ca in &status.authorities {
+        table.row(vec![
+            format!("{:.16}", ca.key),
+            ca.role.clone(),
+            ca.not_before.clone(),
+            ca.not_after.clone(),
+        ]);
+    }
+    let mut out = table.render() + "\n";
+
+    let rotation = &status.rotation;
+    if rotation.phase == Phase::Idle {
         out.push_str("no CA rotation is in progress\n");
     } else {
-        let since = human::age(text(status, "/rotation/phaseSince"), now);
-        let nth = number(status, "/rotation/number");
         out.push_str(&format!(
-            "rotation {nth} has been {phase} for {since}, waiting for {waiting}\n"
+            "rotation {} has been {} for {}, waiting for {}\n",
+            rotation.number,
+            word(&rotation.phase),
+            human::age(rotation.phase_since.as_deref(), now),
+            rotation.waiting
         ));
-        let waits_for = list("/rotation/waitsFor");
-        for one in &waits_for {
-            let (id, reason) = (cell(one, "/id"), cell(one, "/reason"));
-            out.push_str(&format!("  {id}: {reason}\n    if skipped: {}\n", cell(one, "/loses")));
+        for one in &rotation.waits_for {
+            let [id, reason, loses] = [&one.id, &one.reason, &one.loses].map(|text| shown(text));
+            out.push_str(&format!("  {id}: {reason}\n    if skipped: {loses}\n"));
         }
-        let more = usize::try_from(waiting).unwrap_or(0).saturating_sub(waits_for.len());
+        let more = rotation.waiting.saturating_sub(rotation.waits_for.len());
         if more > 0 {
             out.push_str(&format!("  and {more} more\n"));
         }
     }
-    let count = number(status, "/certificates");
-    out.push_str(&format!("{count} known certificates"));
-    if status.pointer("/nextEnd/id").is_some() {
-        let (id, ends) = (cell(status, "/nextEnd/id"), cell(status, "/nextEnd/notAfter"));
-        out.push_str(&format!("; the next to expire is {id}'s, at {ends}"));
+
+    out.push_str(&format!("{} known certificates", status.certificates));
+    if let Some(next) = &status.next_end {
+        out.push_str(&format!(
+            "; the next to expire is {}'s, at {}",
+            shown(&next.id),
+            next.not_after
+        ));
     }
-    out.push_str(&format!("\n{} revoked keys\n", number(status, "/revocations")));
+    out.push_str(&format!("\n{} revoked keys\n", status.revocations));
     out
 }
 
@@ -271,67 +260,10 @@ fn revoked(format: Format, all: &[Value], dry_run: bool) -> Outcome<String> {
     Ok(all.iter().map(line).collect())
 }
 
-struct Authorities;
-
-impl View for Authorities {
-    const KIND: &'static str = "ca";
-
-    fn name(ca: &Value) -> &str {
-        text(ca, "/key").unwrap_or("-")
-    }
-
-    fn table(authorities: &[Value], wide: bool) -> Table {
-        let columns = [
-            computed("CA", |ca| cell(ca, "/key").chars().take(16).collect()),
-            Column::text("ROLE", "/role"),
-            Column::text("VALID FROM", "/notBefore"),
-            Column::text("UNTIL", "/notAfter"),
-        ];
-        output::tabulate(authorities, wide, &columns)
-    }
-}
-
-struct Certificates;
-
-impl View for Certificates {
-    const KIND: &'static str = "certificate";
-
-    fn table(certificates: &[Value], wide: bool) -> Table {
-        let mut table = Table::new(&["OF", "UNTIL", "ISSUER", "REVOKED", "KEY"]);
-        let cut = |one: &Value, at: &str| -> String {
-            let text = text(one, at).unwrap_or_default();
-            if wide { text.to_owned() } else { text.chars().take(16).collect() }
-        };
-        for one in certificates {
-            let is_revoked = one.pointer("/revoked") == Some(&Value::Bool(true));
-            table.row(vec![
-                cell(one, "/id"),
-                cell(one, "/notAfter"),
-                cut(one, "/issuer"),
-                if is_revoked { "yes" } else { "no" }.to_owned(),
-                cut(one, "/key"),
-            ]);
-        }
-        table
-    }
-}
-
 struct Revocations;
 
 impl View for Revocations {
     const KIND: &'static str = "certificate";
-
-    fn table(revocations: &[Value], wide: bool) -> Table {
-        let columns = [
-            Column::text("KEY", "/id"),
-            Column::text("OF", "/holder"),
-            Column::text("STATUS", "/status"),
-            Column::text("AT", "/at"),
-            Column::text("BY", "/by"),
-            Column::text("REASON", "/reason"),
-        ];
-        output::tabulate(revocations, wide, &columns)
-    }
 }
 
 #[cfg(test)]
@@ -364,7 +296,7 @@ mod tests {
             "revocations": 0,
         });
         let now = "2026-01-01T00:03:00Z".parse().unwrap();
-        insta::assert_snapshot!(rendered(&status, now), @r"
+        insta::assert_snapshot!(rendered(&crate::samples::sample(status), now), @r"
         CA                ROLE     VALID FROM                UNTIL
         aaaaaaaaaaaaaaaa  issuing  2026-01-01T00:00:00.000Z  2036-01-01T00:00:00.000Z
         bbbbbbbbbbbbbbbb  trusted  2026-01-01T00:00:00.000Z  2036-01-01T00:00:00.000Z

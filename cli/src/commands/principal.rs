@@ -5,18 +5,16 @@ mod certify;
 use std::path::PathBuf;
 
 use clap::Subcommand;
-use jiff::Timestamp;
 use palisade_certs as pki;
-use palisade_client::{BASE, Call, Client, segment};
+use palisade_client::{BASE, Call, Client, segment, typed};
+use palisade_iam::api::{GET_PRINCIPAL, GetPrincipal, PrincipalRecord};
 use serde_json::{Value, json};
 
 use self::certify::Certify;
-use super::{api_token::held, node::print_change};
+use super::node::print_change;
 use crate::{
     Session,
-    output::{self, Failure, Outcome, Table, View, cell, human, number, text},
-    session::{Narrow, Read, Whose},
-    watch::{WatchFlag, watch},
+    output::{self, Failure, Outcome, View},
 };
 
 /// Flags of `principal`.
@@ -28,29 +26,6 @@ pub struct Principal {
 
 #[derive(Debug, Subcommand)]
 enum Verb {
-    /// List principals and their roles
-    #[command(visible_alias = "list")]
-    Ls {
-        /// Only principals of this tenant
-        #[arg(long)]
-        tenant: Option<String>,
-        #[command(flatten)]
-        read: Read,
-        #[command(flatten)]
-        narrow: Narrow,
-        #[command(flatten)]
-        flag: WatchFlag,
-    },
-    /// Show a principal
-    #[command(visible_alias = "get")]
-    Show {
-        /// Principal name
-        principal: String,
-        #[command(flatten)]
-        whose: Whose,
-        #[command(flatten)]
-        read: Read,
-    },
     /// Create a principal with no roles
     Create(Create),
     /// Enrol a key, so that its client certificates authenticate as a principal
@@ -113,23 +88,14 @@ fn path_of(principal: &str) -> String {
     format!("{BASE}/principals/{}", segment(principal))
 }
 
+async fn get(client: &Client, principal: &str) -> Outcome<PrincipalRecord> {
+    let request = GetPrincipal { principal: principal.to_owned(), tenant: None };
+    Ok(client.fetch(GET_PRINCIPAL, &request).await?.value)
+}
+
 impl Principal {
     pub(super) async fn run(self, session: &Session) -> Outcome {
         match self.verb {
-            Verb::Ls { tenant, read, narrow, flag } => {
-                let call =
-                    narrow.say(read.get(format!("{BASE}/principals"))).query_some("tenant", tenant);
-                if flag.watch {
-                    return watch::<Principals>(session, call).await;
-                }
-                let principals = narrow.ordered(session.client()?.list(call).await?);
-                output::print_list::<Principals>(session.format(), &principals)
-            }
-            Verb::Show { principal, whose, read } => {
-                let answer =
-                    session.client()?.call(whose.say(read.get(path_of(&principal)))).await?;
-                output::print_one::<Principals>(session.format(), &answer.body)
-            }
             Verb::Create(create) => create.run(session).await,
             Verb::Enrol(enrol) => enrol.run(session).await,
             Verb::Certify(certify) => certify.run(session).await,
@@ -165,28 +131,26 @@ impl Change {
             };
             let answer = client.call(call.dry_run(self.dry_run)).await?;
             print_change::<Principals>(session, &answer.body, principal, done, self.dry_run)?;
-            self.say_tokens(&answer.body);
+            self.say_tokens(&typed::read(GET_PRINCIPAL, answer.body)?.value);
         }
         Ok(())
     }
 
     /// Reports what becomes of the tokens that the principal created.
-    fn say_tokens(&self, record: &Value) {
+    fn say_tokens(&self, record: &PrincipalRecord) {
         let note = if self.dry_run { " (dry run)" } else { "" };
-        for token in record["suspendedTokens"].as_array().into_iter().flatten() {
-            let name = cell(token, "");
+        for name in &record.suspended_tokens {
             output::say(format!(
                 "{name} suspended{note}; to adopt it, run `palisade auth keep {name}`"
             ));
         }
-        for token in record["tokensOfOthers"].as_array().into_iter().flatten() {
-            let name = cell(token, "");
+        for name in &record.tokens_of_others {
             output::say(format!(
                 "api-token/{name} stays valid, because it belongs to another principal; its creator may have a \
                  copy, so replace it, and run `palisade api-token rm {name}`"
             ));
         }
-        if let Some(name) = text(record, "/lastAdminToken") {
+        if let Some(name) = &record.last_admin_token {
             output::say(format!(
                 "api-token/{name} stays valid, because it is the last cluster-admin token; create another, and \
                  then run `palisade api-token rm {name}`"
@@ -231,11 +195,9 @@ async fn enrol(
 ) -> Outcome<Value> {
     let mut revision = None;
     if !only {
-        let read = client.call(Call::get(path_of(principal))).await?.body;
-        if let Some(Value::Array(enrolled)) = read.pointer("/keys") {
-            keys.extend(enrolled.iter().filter_map(Value::as_str).map(str::to_owned));
-        }
-        revision = Some(number(&read, "/revision"));
+        let read = get(client, principal).await?;
+        keys.extend(read.keys.into_iter().flatten());
+        revision = Some(read.revision);
     }
     let mut call = Call::patch(path_of(principal)).json(json!({ "keys": keys }));
     if let Some(revision) = revision {
@@ -248,39 +210,6 @@ struct Principals;
 
 impl View for Principals {
     const KIND: &'static str = "principal";
-
-    fn table(principals: &[Value], wide: bool) -> Table {
-        Self::table_at(principals, wide, Timestamp::now())
-    }
-}
-
-impl Principals {
-    fn table_at(principals: &[Value], wide: bool, now: Timestamp) -> Table {
-        let mut header = vec!["NAME", "TENANT", "STATUS", "ROLES", "KEYS", "AGE"];
-        if wide {
-            header.extend(["BY", "DESCRIPTION"]);
-        }
-        let mut table = Table::new(&header);
-        for principal in principals {
-            let keys = match principal.pointer("/keys") {
-                Some(Value::Array(keys)) => keys.len().to_string(),
-                _ => "any".to_owned(),
-            };
-            let mut row = vec![
-                cell(principal, "/name"),
-                cell(principal, "/tenant"),
-                cell(principal, "/status"),
-                held(principal, "/roles"),
-                keys,
-                human::age(text(principal, "/createdAt"), now),
-            ];
-            if wide {
-                row.extend([cell(principal, "/createdBy"), cell(principal, "/description")]);
-            }
-            table.row(row);
-        }
-        table
-    }
 }
 
 #[cfg(test)]
@@ -290,29 +219,13 @@ mod tests {
     use super::*;
     use palisade_client::stub::{Stub, client};
 
-    #[test]
-    fn principals_are_a_table() {
-        let principals = [
-            json!({"name": "admin", "tenant": "", "status": "active", "keys": null,
-                "roles": [{"role": "cluster-admin", "tenant": ""}], "createdAt": null,
-                "createdBy": "init", "description": ""}),
-            json!({"name": "ci", "tenant": "acme", "status": "disabled", "keys": ["00"],
-                "roles": [{"role": "operator", "tenant": "acme"}, {"role": "scaler", "tenant": "acme"}],
-                "createdAt": "2026-01-01T00:00:00.000Z", "createdBy": "user/ada",
-                "description": "builds"}),
-        ];
-        let now = "2026-01-01T00:03:00Z".parse().unwrap();
-        insta::assert_snapshot!(Principals::table_at(&principals, true, now).render(), @r"
-        NAME   TENANT  STATUS    ROLES                      KEYS  AGE  BY        DESCRIPTION
-        admin  -       active    cluster-admin              any   -    init      -
-        ci     acme    disabled  operator@acme,scaler@acme  1     3m   user/ada  builds
-        ");
-    }
-
     #[tokio::test]
     async fn a_key_is_enrolled_beside_the_others_at_the_revision_that_was_read() {
         let read = json!({"name": "ci", "keys": ["aa"], "revision": 7});
-        let stub = Stub::new(vec![(200, read), (200, json!({"name": "ci"}))]);
+        let stub = Stub::new(vec![
+            (200, crate::samples::complete::<PrincipalRecord>(read)),
+            (200, json!({"name": "ci"})),
+        ]);
         let client = client(vec![stub.address()], Duration::from_secs(5));
         enrol(&client, "ci", vec!["bb".to_owned()], false, false).await.unwrap();
         let sent: Value = serde_json::from_str(&stub.seen()[1].body).unwrap();

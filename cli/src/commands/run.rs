@@ -4,13 +4,14 @@ use std::{ops::ControlFlow, pin::pin, time::Duration};
 
 use futures::future::{Either, select};
 use palisade_client::{BASE, Call, Client, edge};
+use palisade_jobs::api::{CANCEL_JOB, CancelJob, GET_JOB, JobState, OneJob, StepRecord};
 use palisade_tunnel::Tunnel;
 use serde_json::{Map, Value, json};
 
 use super::job::{
     below,
-    follow::{Submit, failure, interruptible, pause, update},
-    logs, path,
+    follow::{Submit, failure, interruptible, pause, steps_of, update},
+    logs, selector,
 };
 use crate::{
     Session,
@@ -19,7 +20,7 @@ use crate::{
         self,
         attach::{self, Input},
     },
-    output::{self, Exit, Failure, Outcome, Progress, cell, number, text},
+    output::{self, Exit, Failure, Outcome, Progress, shown},
 };
 
 /// The name of the pipeline's only step.
@@ -134,7 +135,7 @@ impl Run {
 
 /// Copies the streams of a job's task, and returns its exit code. A signal or `--timeout` cancels the job.
 pub(super) async fn in_foreground(session: &Session, job: &Value, input: Input) -> Outcome<i32> {
-    let (client, signal, id) = (session.client()?, tunnel::stop_signal()?, cell(job, "/id"));
+    let (client, signal, id) = (session.client()?, tunnel::stop_signal()?, selector(job).job);
     let stopped = async {
         match session.timeout() {
             Some(limit) => edge::within(limit, signal).await,
@@ -147,7 +148,7 @@ pub(super) async fn in_foreground(session: &Session, job: &Value, input: Input) 
             let failed_with = failure_code(&step);
             if let Some((_, code)) = NOT_STARTED.iter().find(|(name, _)| failed_with == Some(*name))
             {
-                output::say(cell(&step, "/message"));
+                output::say(shown(&step.message));
                 return Ok(*code);
             }
             return exit_code(&client, job, &step).await;
@@ -170,27 +171,36 @@ pub(super) async fn in_foreground(session: &Session, job: &Value, input: Input) 
 
 /// Waits until a job's task has started, and fails if it cannot. How it exits does not matter.
 pub(super) async fn in_background(session: &Session, job: &Value) -> Outcome {
-    let (client, shown_by) = (session.client()?, format!("palisade job show {}", cell(job, "/id")));
+    let (client, shown_by) =
+        (session.client()?, format!("palisade job show {}", selector(job).job));
     let look = async || -> Outcome<ControlFlow<(), String>> {
-        let steps = client.list(below(job, "/steps")).await?;
+        let steps = steps_of(&client, job).await?;
         let Some(current) = steps.iter().find(|step| !logs::has_finished(step)) else {
-            let task = steps.last().unwrap_or(&Value::Null);
-            if task["state"] == "done" || failure_code(task) == Some("EXIT_CODE") {
+            let has_run = |task: &StepRecord| {
+                task.state == JobState::Done || failure_code(task) == Some("EXIT_CODE")
+            };
+            if steps.last().is_some_and(has_run) {
                 return Ok(ControlFlow::Break(()));
             }
-            return Err(failure(&client.call(below(job, "")).await?.body));
+            return Err(failure(&client.fetch(GET_JOB, &selector(job)).await?.value));
         };
-        if current["output"]["started"] == true {
+        if current.output.get("started") == Some(&Value::Bool(true)) {
             return Ok(ControlFlow::Break(()));
         }
-        Ok(ControlFlow::Continue(text(current, "/message").unwrap_or("queued").to_owned()))
+        let message = if current.message.is_empty() { "queued" } else { &current.message };
+        Ok(ControlFlow::Continue(message.to_owned()))
     };
     session.until(&shown_by, look).await
 }
 
 /// Why the task of a finished step has failed.
-fn failure_code(step: &Value) -> Option<&str> {
-    text(step, "/output/failureCode")
+fn failure_code(step: &StepRecord) -> Option<&str> {
+    step.output.get("failureCode")?.as_str()
+}
+
+/// That of a task which has run.
+fn own_exit_code(step: &StepRecord) -> Option<i64> {
+    step.output.get("exitCode")?.as_i64()
 }
 
 /// Ends with a task's exit code, which is not one of this program's own. The output is flushed by now.
@@ -199,23 +209,23 @@ pub(super) fn exit_with(code: i32) -> Outcome {
 }
 
 /// That of the task of a finished step.
-async fn exit_code(client: &Client, job: &Value, step: &Value) -> Outcome<i32> {
-    match (cell(step, "/state").as_str(), number(step, "/output/exitCode")) {
-        ("done", _) => Ok(0),
-        ("failed", code @ 1..=255) => {
+async fn exit_code(client: &Client, job: &Value, step: &StepRecord) -> Outcome<i32> {
+    match (step.state, own_exit_code(step)) {
+        (JobState::Done, _) => Ok(0),
+        (JobState::Failed, Some(code @ 1..=255)) => {
             // A plain exit code speaks for itself.
             if failure_code(step) != Some("EXIT_CODE") {
-                output::say(cell(step, "/message"));
+                output::say(shown(&step.message));
             }
             Ok(i32::try_from(code).unwrap_or(1))
         }
-        _ => Err(failure(&client.call(below(job, "")).await?.body)),
+        _ => Err(failure(&client.fetch(GET_JOB, &selector(job)).await?.value)),
     }
 }
 
 async fn cancel(client: &Client, job: &Value) -> Outcome {
-    let call = Call::post(format!("{}/cancel", path(&cell(job, "/id"))));
-    match client.call(call.query_some("tenant", text(job, "/tenant"))).await {
+    let OneJob { job, tenant } = selector(job);
+    match client.fetch(CANCEL_JOB, &CancelJob { job, tenant, ..CancelJob::default() }).await {
         Err(error) if !error.is("INVALID_STATE") => Err(error.into()),
         _ => Ok(()),
     }
@@ -228,18 +238,18 @@ enum Attempt {
     /// It has ended without having run.
     NotStarted,
     /// There is none, because this step has finished.
-    None(Value),
+    None(Box<StepRecord>),
 }
 
 /// Copies the streams of each attempt, and returns the finished step. It fails unless all output was written (`RUN-1`).
-async fn stream(client: &Client, job: &Value, input: Input) -> Outcome<Value> {
+async fn stream(client: &Client, job: &Value, input: Input) -> Outcome<StepRecord> {
     let mut attempt = 0;
     loop {
         attempt += 1;
         let tunnel = match await_attempt(client, job, attempt).await? {
             Attempt::Started(tunnel) => *tunnel,
             Attempt::NotStarted => continue,
-            Attempt::None(step) => return Ok(step),
+            Attempt::None(step) => return Ok(*step),
         };
         if attempt > 1 {
             output::say(format!("attempt {attempt}"));
@@ -253,20 +263,20 @@ async fn stream(client: &Client, job: &Value, input: Input) -> Outcome<Value> {
 }
 
 /// Shows the step's progress until an attempt has started. The task waits for the tunnel, so that can be tried again.
-async fn await_attempt(client: &Client, job: &Value, attempt: u64) -> Outcome<Attempt> {
+async fn await_attempt(client: &Client, job: &Value, attempt: usize) -> Outcome<Attempt> {
     let call = below(job, &format!("/steps/{STEP}/attach")).query("attempt", attempt);
     let open = || Box::pin(tunnel::open(client, call.clone()));
     let started = |tunnel| Attempt::Started(Box::new(tunnel));
     let (since, mut opening, mut progress) = (edge::now(), None, None::<Progress>);
     loop {
-        let mut steps = client.list(below(job, "/steps")).await?;
-        let step = steps.pop().unwrap_or_default();
-        let attempts = number(&step, "/attempts");
+        let mut steps = steps_of(client, job).await?;
+        let step = steps.pop().ok_or_else(|| Failure::new(Exit::Error, "the job has no step"))?;
+        let attempts = step.attempts;
         if logs::has_finished(&step) && attempts < attempt {
-            return Ok(Attempt::None(step));
+            return Ok(Attempt::None(Box::new(step)));
         }
         if logs::has_finished(&step) || attempts > attempt {
-            if step["output"]["exitCode"].is_null() && step["state"] != "done" {
+            if own_exit_code(&step).is_none() && step.state != JobState::Done {
                 return Ok(Attempt::NotStarted);
             }
             let opened = edge::within(READY_LIMIT, opening.unwrap_or_else(open)).await;
@@ -275,10 +285,15 @@ async fn await_attempt(client: &Client, job: &Value, attempt: u64) -> Outcome<At
         }
         // An approval can come before the task.
         let current = steps.iter().find(|one| !logs::has_finished(one)).unwrap_or(&step);
-        if since.elapsed() > QUIET && text(current, "/message").is_some_and(|it| !it.is_empty()) {
-            update(progress.get_or_insert_default(), current, &cell(current, "/message"));
+        if since.elapsed() > QUIET && !current.message.is_empty() {
+            update(
+                progress.get_or_insert_default(),
+                current.queue.as_ref(),
+                &[],
+                &shown(&current.message),
+            );
         }
-        if attempts < attempt || text(&step, "/node").is_none() {
+        if attempts < attempt || step.node.is_none() {
             pause(since).await;
             continue;
         }
@@ -294,7 +309,7 @@ async fn await_attempt(client: &Client, job: &Value, attempt: u64) -> Outcome<At
 }
 
 fn incomplete(job: &Value, failure: Failure) -> Failure {
-    let (id, detail) = (cell(job, "/id"), format!("the output is incomplete: {}", failure.detail));
+    let (id, detail) = (selector(job).job, format!("the output is incomplete: {}", failure.detail));
     Failure { detail, ..failure }.hint(format!(
         "the task may still run: see `palisade job show {id}`, or stop it with `palisade job cancel {id}`"
     ))

@@ -10,11 +10,7 @@ use super::{approval::is_held, node::print_change};
 use crate::{
     Session,
     kinds::{owned, qualified},
-    output::{
-        self, Cell, Column, Failure, Format, Outcome, Table, View, cell, computed, number, text,
-    },
-    session::{Narrow, Read},
-    watch::WatchFlag,
+    output::{self, Failure, Format, Outcome, View, number, text},
 };
 
 mod notify;
@@ -32,44 +28,10 @@ enum Verb {
     Notify(Box<notify::Notify>),
     /// Send future events to a URL, as signed webhooks, or to a sink
     Create(Create),
-    /// List subscriptions
-    #[command(visible_alias = "list")]
-    Ls {
-        /// Only subscriptions of this tenant
-        #[arg(long)]
-        tenant: Option<String>,
-        #[command(flatten)]
-        read: Read,
-        #[command(flatten)]
-        narrow: Narrow,
-        #[command(flatten)]
-        flag: WatchFlag,
-    },
-    /// Show a subscription and its delivery status
-    #[command(visible_alias = "get")]
-    Show {
-        #[command(flatten)]
-        one: One,
-        #[command(flatten)]
-        read: Read,
-    },
     /// Change a subscription's destination or filters
     Update(Update),
-    /// Remove subscriptions, their queued deliveries and their dead-lettered events
-    #[command(visible_alias = "remove")]
-    Rm(Remove),
-    /// Pause delivery; events that occur in the meantime are sent later
-    Pause(Change),
-    /// Resume a paused or disabled subscription, and retry queued deliveries now
-    Resume(Change),
-    /// Send a subscription.test event
-    Test(Change),
     /// Create a new signing secret, shown only once; the old one also signs for a grace period
     Rotate(Rotate),
-    /// List queued and retrying deliveries
-    Deliveries(Rows),
-    /// List dead-lettered events, which could not be delivered
-    DeadLetters(Rows),
     /// Redeliver dead-lettered events
     Replay(Letters),
     /// Discard dead-lettered events
@@ -83,28 +45,6 @@ struct One {
     /// Tenant that owns the subscription
     #[arg(long)]
     tenant: Option<String>,
-}
-
-#[derive(Debug, clap::Args)]
-struct Change {
-    #[command(flatten)]
-    one: One,
-    /// Show what would happen without changing anything
-    #[arg(long)]
-    dry_run: bool,
-}
-
-#[derive(Debug, clap::Args)]
-struct Remove {
-    /// Subscription names, or TENANT/NAME
-    #[arg(required = true, value_name = "SUBSCRIPTION")]
-    subscriptions: Vec<String>,
-    /// Tenant that owns the subscriptions
-    #[arg(long)]
-    tenant: Option<String>,
-    /// Show what would happen without changing anything
-    #[arg(long)]
-    dry_run: bool,
 }
 
 #[derive(Debug, clap::Args)]
@@ -177,16 +117,6 @@ struct Rotate {
 }
 
 #[derive(Debug, clap::Args)]
-struct Rows {
-    #[command(flatten)]
-    one: One,
-    #[command(flatten)]
-    narrow: Narrow,
-    #[command(flatten)]
-    flag: WatchFlag,
-}
-
-#[derive(Debug, clap::Args)]
 struct Letters {
     #[command(flatten)]
     one: One,
@@ -233,34 +163,6 @@ impl One {
         dry_run: bool,
     ) -> Outcome<Answer> {
         Ok(session.client()?.call(self.posting(verb, input).dry_run(dry_run)).await?)
-    }
-}
-
-impl Change {
-    async fn run(self, session: &Session, verb: &str, done: &str) -> Outcome {
-        let body = self.one.post(session, verb, json!({}), self.dry_run).await?.body;
-        print_change::<Subscriptions>(session, &body, &self.one.subscription, done, self.dry_run)
-    }
-}
-
-impl Remove {
-    async fn run(self, session: &Session) -> Outcome {
-        for given in session.each(&self.subscriptions) {
-            let (tenant, name) = owned(given, self.tenant.as_deref())?;
-            let call = Call::delete(format!("{BASE}/subscriptions/{}", segment(name)));
-            let call = call.query_some("tenant", tenant).dry_run(self.dry_run);
-            let answer = session.client()?.call(call).await?;
-            if !is_held(session, &answer, false).await? {
-                print_change::<Subscriptions>(
-                    session,
-                    &answer.body,
-                    name,
-                    "removed",
-                    self.dry_run,
-                )?;
-            }
-        }
-        Ok(())
     }
 }
 
@@ -368,14 +270,6 @@ impl Rotate {
     }
 }
 
-impl Rows {
-    async fn run<V: View>(self, session: &Session, what: &str) -> Outcome {
-        let call = Call::get(self.one.path(what)).query_some("tenant", self.one.tenant.as_ref());
-        let call = self.narrow.say(call);
-        self.flag.list::<V>(session, call).await
-    }
-}
-
 impl Letters {
     async fn replay(self, session: &Session) -> Outcome {
         self.print(session, "replayed", self.replayed(&session.client()?).await?)
@@ -471,15 +365,10 @@ impl Verb {
     /// The subscription that the subcommand names, if it takes exactly one.
     fn one(&mut self) -> Option<&mut One> {
         match self {
-            Self::Ls { .. } | Self::Rm(_) | Self::Notify(_) => None,
-            Self::Show { one, .. }
-            | Self::Create(Create { one, .. })
+            Self::Notify(_) => None,
+            Self::Create(Create { one, .. })
             | Self::Update(Update { one, .. })
             | Self::Rotate(Rotate { one, .. }) => Some(one),
-            Self::Pause(change) | Self::Resume(change) | Self::Test(change) => {
-                Some(&mut change.one)
-            }
-            Self::Deliveries(rows) | Self::DeadLetters(rows) => Some(&mut rows.one),
             Self::Replay(letters) | Self::Drop(letters) => Some(&mut letters.one),
         }
     }
@@ -494,23 +383,8 @@ impl Subscription {
         match self.verb {
             Verb::Notify(notify) => Box::pin(notify.run(session)).await,
             Verb::Create(create) => create.run(session).await,
-            Verb::Ls { tenant, read, narrow, flag } => {
-                let call = read.get(format!("{BASE}/subscriptions")).query_some("tenant", tenant);
-                flag.list_by_name::<Subscriptions>(session, &narrow, call).await
-            }
-            Verb::Show { one, read } => {
-                let call = read.get(one.path("")).query_some("tenant", one.tenant.as_ref());
-                let answer = session.client()?.call(call).await?;
-                output::print_one::<Subscriptions>(session.format(), &answer.body)
-            }
             Verb::Update(update) => update.run(session).await,
-            Verb::Rm(remove) => remove.run(session).await,
-            Verb::Pause(change) => change.run(session, "/pause", "paused").await,
-            Verb::Resume(change) => change.run(session, "/resume", "resumed").await,
-            Verb::Test(change) => change.run(session, "/test", "test event queued").await,
             Verb::Rotate(rotate) => rotate.run(session).await,
-            Verb::Deliveries(rows) => rows.run::<Deliveries>(session, "/deliveries").await,
-            Verb::DeadLetters(rows) => rows.run::<Dead>(session, "/dead-letters").await,
             Verb::Replay(letters) => letters.replay(session).await,
             Verb::Drop(letters) => letters.drop(session).await,
         }
@@ -524,70 +398,6 @@ impl View for Subscriptions {
 
     fn name(record: &Value) -> &str {
         qualified(record)
-    }
-
-    fn table(all: &[Value], wide: bool) -> Table {
-        let columns = [
-            Column::text("NAME", "/name"),
-            Column::text("TENANT", "/tenant"),
-            Column::text("STATE", "/state"),
-            computed("TO", |record| {
-                let field = ["/url", "/notifier/host"]
-                    .into_iter()
-                    .find(|field| text(record, field).is_some());
-                cell(record, field.unwrap_or("/sink"))
-            }),
-            Column::new("TYPES", Cell::List("/types")),
-            Column::text("DELIVERED", "/delivered"),
-            Column::text("WAITING", "/waiting"),
-            Column::text("DEAD", "/deadLetters"),
-            Column::new("SUBJECTS", Cell::List("/subjects")).wide(),
-            Column::text("REASON", "/reason").wide(),
-            Column::text("LAST", "/deliveredAt").wide(),
-        ];
-        output::tabulate(all, wide, &columns)
-    }
-}
-
-struct Deliveries;
-
-impl View for Deliveries {
-    const KIND: &'static str = "delivery";
-
-    fn table(all: &[Value], wide: bool) -> Table {
-        let columns = [
-            Column::text("EVENT", "/event"),
-            Column::text("TYPE", "/type"),
-            Column::text("SUBJECT", "/subject"),
-            Column::text("ATTEMPTS", "/attempts"),
-            computed("RETRY IN", |one| {
-                one["retryInMs"]
-                    .as_u64()
-                    .map(|ms| format!("{} s", ms.div_ceil(1000)))
-                    .unwrap_or_default()
-            }),
-            Column::text("ERROR", "/error"),
-        ];
-        output::tabulate(all, wide, &columns)
-    }
-}
-
-struct Dead;
-
-impl View for Dead {
-    const KIND: &'static str = "dead-letter";
-
-    fn table(all: &[Value], wide: bool) -> Table {
-        let columns = [
-            computed("LETTER", |one| cell(one, "/id").rsplit('/').take(1).collect()),
-            Column::text("REASON", "/reason"),
-            Column::text("TYPE", "/type"),
-            Column::text("SUBJECT", "/subject"),
-            Column::text("ATTEMPTS", "/attempts"),
-            Column::text("SINCE", "/deadAt"),
-            Column::text("ERROR", "/error"),
-        ];
-        output::tabulate(all, wide, &columns)
     }
 }
 
@@ -634,33 +444,5 @@ mod tests {
         assert_eq!(given(None), None);
         assert_eq!(given(Some(vec![String::new()])), Some(vec![]));
         assert_eq!(given(Some(vec!["node".into()])), Some(vec!["node".to_owned()]));
-    }
-
-    #[test]
-    fn subscriptions_and_queued_deliveries_are_tables() {
-        let all = [
-            json!({"name": "pager", "tenant": "acme", "state": "failing", "url": "https://pager.test/x", "sink": "",
-            "types": ["instance.failed"], "delivered": 7, "waiting": 2, "deadLetters": 0}),
-        ];
-        insta::assert_snapshot!(Subscriptions::table(&all, false).render(), @r"
-        NAME   TENANT  STATE    TO                    TYPES            DELIVERED  WAITING  DEAD
-        pager  acme    failing  https://pager.test/x  instance.failed  7          2        0
-        ");
-        let waits = [
-            json!({"event": "cl_1-7", "type": "instance.failed", "subject": "instance/in_1", "attempts": 3,
-            "retryInMs": 17_400, "error": "the receiver answered 500, with no word"}),
-        ];
-        insta::assert_snapshot!(Deliveries::table(&waits, false).render(), @r"
-        EVENT   TYPE             SUBJECT        ATTEMPTS  RETRY IN  ERROR
-        cl_1-7  instance.failed  instance/in_1  3         18 s      the receiver answered 500, with no word
-        ");
-        let dead = [
-            json!({"id": "acme/sub_1/00000000000000000007", "reason": "exhausted", "type": "instance.failed",
-            "subject": "instance/in_1", "attempts": 85, "deadAt": "2026-11-30T02:10:00.000Z", "error": "no"}),
-        ];
-        insta::assert_snapshot!(Dead::table(&dead, false).render(), @r"
-        LETTER                REASON     TYPE             SUBJECT        ATTEMPTS  SINCE                     ERROR
-        00000000000000000007  exhausted  instance.failed  instance/in_1  85        2026-11-30T02:10:00.000Z  no
-        ");
     }
 }

@@ -132,7 +132,8 @@ async fn bundle(session: &Session, client: &mut Client) -> Value {
         let call = Call::get(format!("{BASE}/{list}")).query("limit", NEWEST);
         cluster.insert(list.to_owned(), part(client.call(call).await.map(|answer| answer.body)));
     }
-    let findings = doctor::look(client, LIMIT, None).await;
+    let findings =
+        Vec::from_iter(doctor::look(client, LIMIT, None).await.into_iter().map(|found| found.body));
     let mut bundle = json!({
         "kind": "palisade-support-bundle",
         "version": 1,

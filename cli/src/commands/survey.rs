@@ -1,15 +1,11 @@
 //! Queries the local status of all replicas concurrently. It needs no quorum, and each request has its own timeout.
 
-use std::time::Duration;
-
 use futures::future::join_all;
-use palisade_client::{Address, BASE, Call, Client, ClientError};
-use serde_json::Value;
+use palisade_client::{Address, Client, ClientError};
+use palisade_contract::api::ClusterMember;
 
-use crate::output::{number, text};
+use super::cluster::view::{Status, status_at};
 
-/// The timeout of a request to one replica.
-const LIMIT: Duration = Duration::from_secs(2);
 /// The maximum number of rounds that query newly discovered members.
 const ROUNDS_MAX: usize = 3;
 
@@ -21,7 +17,7 @@ pub(crate) struct ReplicaProbe {
     /// Whether the address was configured in the client, rather than discovered from another replica.
     pub is_given: bool,
     /// Its `cluster.status`.
-    pub said: Result<Value, ClientError>,
+    pub said: Result<Status, ClientError>,
 }
 
 /// The results from all queried replicas.
@@ -42,46 +38,36 @@ pub(crate) async fn survey(client: &Client) -> Survey {
 }
 
 async fn ask(client: &Client, addresses: Vec<Address>, is_given: bool) -> Vec<ReplicaProbe> {
-    let call = Call::get(format!("{BASE}/cluster")).local();
     let one = async |address: Address| {
-        let said = client.call_at(&address, &call, LIMIT).await.map(|answer| {
-            let mut status = answer.body;
-            if let (Value::Object(status), Some(revision)) = (&mut status, answer.revision) {
-                status.entry("revision").or_insert(revision.into());
-            }
-            status
-        });
+        let said = status_at(client, &address, true).await;
         ReplicaProbe { address, is_given, said }
     };
     join_all(addresses.into_iter().map(one)).await
 }
 
-/// A status' members.
-pub fn members(status: &Value) -> &[Value] {
-    status.get("members").and_then(Value::as_array).map_or(&[], Vec::as_slice)
+fn members(status: Option<&Status>) -> &[ClusterMember] {
+    status.map_or(&[], |status| &status.members)
 }
 
 /// Ranks a status by freshness: term, then leadership, then commit index, then last index.
-fn worth(status: &Value) -> (u64, bool, u64, u64) {
-    let leads = text(status, "/state") == Some("leader");
-    let at = |pointer| number(status, pointer);
-    (at("/term"), leads, at("/committedIndex"), at("/lastIndex"))
+fn worth(status: &Status) -> (u64, bool, u64, u64) {
+    (status.term, status.state == "leader", status.committed_index, status.last_index)
 }
 
 impl ReplicaProbe {
     /// Which replica answered.
     pub(crate) fn replica(&self) -> Option<u64> {
-        self.status()?.get("replica").and_then(Value::as_u64)
+        Some(self.status()?.replica)
     }
 
     /// The replica's status, if it responded.
-    pub fn status(&self) -> Option<&Value> {
+    pub fn status(&self) -> Option<&Status> {
         self.said.as_ref().ok()
     }
 
     /// The cluster that it belongs to.
     pub fn cluster(&self) -> Option<&str> {
-        text(self.status()?, "/cluster")
+        Some(&self.status()?.cluster)
     }
 }
 
@@ -105,31 +91,31 @@ impl Survey {
         let answered = self.0.iter().filter(|seen| seen.status().is_some());
         answered.max_by_key(|seen| {
             // Terms restart in each epoch, so compare epochs first.
-            let epoch = seen.status().map(|status| number(status, "/epoch"));
+            let epoch = seen.status().map(|status| status.epoch);
             (epoch, seen.status().map(worth))
         })
     }
 
     /// The statuses of one cluster's replicas.
-    fn of<'a>(&'a self, cluster: &'a str) -> impl Iterator<Item = &'a Value> + 'a {
+    fn of<'a>(&'a self, cluster: &'a str) -> impl Iterator<Item = &'a Status> + 'a {
         let of_it = self.0.iter().filter(move |seen| seen.cluster() == Some(cluster));
         of_it.filter_map(ReplicaProbe::status)
     }
 
     /// Whether a member of a cluster responded.
     pub fn answered(&self, cluster: &str, id: u64) -> bool {
-        self.of(cluster).any(|status| number(status, "/replica") == id)
+        self.of(cluster).any(|status| status.replica == id)
     }
 
     /// Members that responded at an address other than their recorded one: id, recorded address and actual address.
     pub(crate) fn answered_elsewhere(&self) -> Vec<(u64, Address, &Address)> {
         let mut found = vec![];
         let best = self.best().and_then(ReplicaProbe::status);
-        for member in best.map_or(&[][..], members) {
-            let id = number(member, "/id");
-            let Some(Ok(recorded)) = text(member, "/apiAddr").map(Address::parse) else { continue };
+        for member in members(best) {
+            let id = member.id;
+            let Ok(recorded) = Address::parse(&member.api_addr) else { continue };
             let was_asked = |seen: &&ReplicaProbe| seen.address.host_port() == recorded.host_port();
-            let of_it = best.and_then(|best| text(best, "/cluster"));
+            let of_it = best.map(|best| best.cluster.as_str());
             let answers =
                 |seen: &&ReplicaProbe| seen.replica() == Some(id) && seen.cluster() == of_it;
             if self.0.iter().any(|seen| was_asked(&seen)) {
@@ -148,10 +134,9 @@ impl Survey {
         for cluster in self.clusters() {
             let best = self.best_of(cluster).and_then(ReplicaProbe::status);
             // Skip members that already responded at another address.
-            let silent = |member: &&Value| !self.answered(cluster, number(member, "/id"));
-            let places = best.map_or(&[][..], members).iter().filter(silent);
-            let places = places.filter_map(|member| text(member, "/apiAddr"));
-            for address in places.filter_map(|place| Address::parse(place).ok()) {
+            let silent = |member: &&ClusterMember| !self.answered(cluster, member.id);
+            let places = members(best).iter().filter(silent);
+            for address in places.filter_map(|member| Address::parse(&member.api_addr).ok()) {
                 let is_known = self.0.iter().any(|s| s.address.host_port() == address.host_port());
                 if !is_known && !named.contains(&address) {
                     named.push(address);
@@ -164,9 +149,12 @@ impl Survey {
 
 #[cfg(test)]
 pub(crate) mod tests {
+    use palisade_client::typed;
+    use palisade_contract::api::{ClusterStatus, GET_CLUSTER};
     use serde_json::json;
 
     use super::*;
+    use crate::samples::complete;
 
     /// Replica `id` at port 7400 + `id` of a cluster of these members.
     pub(crate) fn seen(
@@ -184,7 +172,11 @@ pub(crate) mod tests {
             "state": if leader == Some(id) { "leader" } else { "follower" },
             "members": members.iter().map(member).collect::<Vec<_>>(),
         });
-        ReplicaProbe { address: address(id), is_given: true, said: Ok(status) }
+        ReplicaProbe {
+            address: address(id),
+            is_given: true,
+            said: typed::read(GET_CLUSTER, complete::<ClusterStatus>(status)),
+        }
     }
 
     pub(crate) fn address(id: u64) -> Address {

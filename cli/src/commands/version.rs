@@ -2,12 +2,19 @@
 
 use std::time::Duration;
 
-use palisade_client::{BASE, Call};
-use serde_json::{Value, json};
+use palisade_client::{
+    Call,
+    typed::{Record, Request},
+};
+use palisade_contract::{
+    Nothing,
+    api::{GET_VERSION, ServerVersion},
+};
+use serde_json::json;
 
 use crate::{
     Session,
-    output::{self, Format, Outcome, cell},
+    output::{self, Format, Outcome, shown},
 };
 
 /// How long the server may take; the client's version does not wait longer.
@@ -30,14 +37,14 @@ impl Version {
         if matches!(session.format(), Format::Json | Format::Yaml) {
             let value = json!({
                 "client": {"version": VERSION},
-                "server": server.as_ref().and_then(|server| server.as_ref().ok()),
+                "server": server.as_ref().and_then(|server| Some(&server.as_ref().ok()?.body)),
             });
             return output::data(output::render_value(session.format(), &value)?.as_bytes());
         }
         output::data(format!("client {VERSION}\n").as_bytes())?;
         match server {
             Some(Ok(server)) => {
-                output::data(format!("server {}\n", cell(&server, "/version")).as_bytes())
+                output::data(format!("server {}\n", shown(&server.version)).as_bytes())
             }
             Some(Err(why)) => {
                 output::say(format!("server unknown: {}", why.detail));
@@ -48,7 +55,7 @@ impl Version {
     }
 }
 
-async fn server(session: &Session) -> Outcome<Value> {
+async fn server(session: &Session) -> Outcome<Record<ServerVersion>> {
     let client = session.client_within(SERVER_LIMIT)?;
-    Ok(client.call(Call::get(format!("{BASE}/version")).local()).await?.body)
+    Ok(client.request(Request::new(GET_VERSION, &Nothing {})?.with(Call::local)).await?)
 }

@@ -198,9 +198,11 @@ impl Bound {
     }
 
     fn with_change_flags(&self, command: Command) -> Command {
-        let no_wait = self.spec.wait.as_ref().map(|wait| switch("no-wait", wait.help));
+        let for_approval =
+            self.spec.has_no_wait.then_some("Do not wait for approval, if that is required");
+        let no_wait = self.spec.wait.as_ref().map(|wait| wait.help).or(for_approval);
         command
-            .args(no_wait)
+            .args(no_wait.map(|help| switch("no-wait", help)))
             .arg(switch("dry-run", "Show what would happen without changing anything"))
     }
 }

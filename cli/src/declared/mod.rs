@@ -69,8 +69,7 @@ impl Declared {
         for Group { module, spec, commands } in &self.0 {
             let refuse =
                 |rule| Err(Error::new(Code::InvalidConfig, format!("module {module}: {rule}")));
-            let mut names = spec.aliases.iter().chain([&spec.name]);
-            if let Some(noun) = names.find(|name| root.find_subcommand(name).is_some()) {
+            if let Some(noun) = clash(spec, root) {
                 return refuse(format!("command {noun} conflicts with a built-in command"));
             }
             for bound in commands {
@@ -91,7 +90,15 @@ impl Declared {
     /// Adds the commands to `root`.
     #[must_use]
     pub fn extend(&self, root: Command) -> Command {
-        root.subcommands(self.0.iter().map(Group::command))
+        let own = self.0.iter().filter(|group| !group.spec.is_built_in);
+        root.subcommands(own.map(Group::command)).mut_subcommands(|command| {
+            let joins =
+                |group: &&Group| group.spec.is_built_in && group.name() == command.get_name();
+            match self.0.iter().find(joins) {
+                Some(group) => group.add_to(command),
+                None => command,
+            }
+        })
     }
 
     /// The declared command that a parsed command line names, if it names one.
@@ -102,6 +109,18 @@ impl Declared {
         let group = self.0.iter().find(|one| one.name() == group)?;
         Some(Invocation { group, command: group.find(command)?, given })
     }
+}
+
+/// The first name of a group that a hand-written command has already.
+fn clash(group: &CliGroup, root: &Command) -> Option<String> {
+    let Some(joined) = root.find_subcommand(group.name).filter(|_| group.is_built_in) else {
+        let mut names = group.aliases.iter().chain([&group.name]);
+        return names.find(|name| root.find_subcommand(name).is_some()).map(ToString::to_string);
+    };
+    let mut names = group.commands.iter().flat_map(|one| one.aliases.iter().chain([&one.name]));
+    names
+        .find(|name| joined.find_subcommand(name).is_some())
+        .map(|name| format!("{} {name}", group.name))
 }
 
 impl Group {
@@ -125,6 +144,11 @@ impl Group {
 
     fn find(&self, name: &str) -> Option<&Bound> {
         self.commands.iter().find(|one| one.spec.name == name)
+    }
+
+    /// Adds the subcommands to a hand-written command.
+    fn add_to(&self, command: Command) -> Command {
+        command.subcommands(self.commands.iter().map(|one| one.command(self.spec.name)))
     }
 
     fn command(&self) -> Command {

@@ -40,7 +40,8 @@ impl Invocation<'_> {
             }
             let client = session.client()?;
             let answer = client.call(call).await?;
-            let no_wait = self.command.spec.wait.is_some() && self.is_set("no-wait");
+            let spec = &self.command.spec;
+            let no_wait = (spec.wait.is_some() || spec.has_no_wait) && self.is_set("no-wait");
             if is_held(session, &answer, no_wait).await? {
                 if let Some(wait) = self.command.spec.wait.as_ref().filter(|_| !no_wait) {
                     let last =

@@ -26,6 +26,7 @@ pub(super) fn layout(group: &CliGroup, command: &CliCommand) -> Layout {
     if !command.columns.is_empty() && command.name != "ls" {
         layout.empty = Some("nothing to show");
     }
+    layout.empty = command.empty.or(layout.empty);
     layout
 }
 

@@ -2,7 +2,7 @@
 
 use jiff::Timestamp;
 use palisade_contract::cli::Width;
-pub(crate) use palisade_contract::cli::{Cell, CliColumn as Column};
+pub(crate) use palisade_contract::cli::{Cell, CliColumn as Column, from_record};
 use serde_json::Value;
 
 use super::{Table, cell, human, name_or_id, on_one_line, text};
@@ -40,6 +40,11 @@ fn render(format: Cell, record: &Value, now: Timestamp) -> Option<String> {
     let rendered = match format {
         Cell::Text(at) => cell(record, at),
         Cell::Age(at) => human::age(text(record, at), now),
+        Cell::Ago(at) => match text(record, at) {
+            None => "never".to_owned(),
+            time => format!("{} ago", human::age(time, now)),
+        },
+        Cell::Until(at) => human::until(text(record, at), now),
         Cell::Size(at) => human::bytes(record.pointer(at)?.as_u64()?).replace(' ', ""),
         Cell::YesNo(at) => if record.pointer(at)?.as_bool()? { "yes" } else { "no" }.to_owned(),
         Cell::Count(at) => record.pointer(at)?.as_array()?.len().to_string(),

@@ -31,7 +31,7 @@ use rustix::event::{PollFd, PollFlags, poll};
 use serde_json::Value;
 
 pub use cause::ExitRule;
-pub(crate) use columns::{Cell, Column, computed, tabulate, tabulate_at};
+pub(crate) use columns::{Cell, Column, computed, from_record, tabulate, tabulate_at};
 pub use exit::Exit;
 pub use failure::{Failure, Outcome};
 pub use palisade_contract::Warning::{self, Harmless, NotHonoured};
@@ -62,8 +62,10 @@ pub trait View {
     /// The kind, as `-o name` says it.
     const KIND: &'static str;
 
-    /// The table of some records.
-    fn table(records: &[Value], wide: bool) -> Table;
+    /// The table of some records. Default: their names.
+    fn table(records: &[Value], wide: bool) -> Table {
+        tabulate(records, wide, &[])
+    }
 
     /// What identifies a record to a person.
     fn name(record: &Value) -> &str {
@@ -360,10 +362,27 @@ pub fn text<'a>(record: &'a Value, pointer: &str) -> Option<&'a str> {
 pub fn cell(record: &Value, pointer: &str) -> String {
     match record.pointer(pointer) {
         None | Some(Value::Null) => "-".to_owned(),
-        Some(Value::String(text)) if text.is_empty() => "-".to_owned(),
-        Some(Value::String(text)) => on_one_line(details::shown(text).into_owned()),
+        Some(Value::String(text)) => shown(text),
         Some(other) => on_one_line(other.to_string()),
     }
+}
+
+/// A text from a record on one line, or `-` if it is empty.
+#[must_use]
+pub fn shown(text: &str) -> String {
+    if text.is_empty() { "-".to_owned() } else { on_one_line(details::shown(text).into_owned()) }
+}
+
+/// As [`shown`], for a field that may be absent.
+#[must_use]
+pub fn shown_or_dash(field: Option<impl ToString>) -> String {
+    shown(&field.map(|field| field.to_string()).unwrap_or_default())
+}
+
+/// What the API calls a value of an enum.
+#[must_use]
+pub fn word(value: &impl serde::Serialize) -> String {
+    cell(&serde_json::json!(value), "")
 }
 
 /// The whole number at a JSON pointer; 0 when there is none.

@@ -24,6 +24,7 @@ pub mod api;
 mod approvers;
 mod batch;
 mod check;
+mod cli;
 mod digest;
 mod expiry;
 pub mod gates;
@@ -44,7 +45,7 @@ use std::{collections::BTreeSet, sync::Arc};
 use futures::future::{BoxFuture, ready};
 use palisade_contract::{
     Catalog, Context, Finding, Method, Module, Reconciler, Registry, Result, Sweep,
-    approvals::Approvals, scope::owner_in, tenants::sweep,
+    approvals::Approvals, cli::CliGroup, scope::owner_in, tenants::sweep,
 };
 use palisade_state::{Declared, Tx, View};
 
@@ -106,6 +107,10 @@ impl Module for QuorumModule {
         let mut methods = methods::methods(&self.known);
         methods.extend(policy::methods(&self.known));
         methods
+    }
+
+    fn cli_groups(&self) -> Vec<CliGroup> {
+        vec![cli::approval()]
     }
 
     fn reconcilers(&self) -> Vec<Arc<dyn Reconciler>> {

@@ -2,6 +2,7 @@
 
 pub mod api;
 mod checkpoint;
+mod cli;
 mod export;
 pub mod key;
 pub mod line;
@@ -16,7 +17,7 @@ use std::sync::Arc;
 
 use palisade_contract::{
     Catalog, Context, Finding, Method, MethodContext, Module, Nothing, Reconciler, Resource,
-    Result, Severity, Verb, Watched, time::rfc3339,
+    Result, Severity, Verb, Watched, cli::CliGroup, time::rfc3339,
 };
 use palisade_state::{Declared, View};
 use schemars::JsonSchema;
@@ -111,6 +112,10 @@ impl Module for AuditModule {
                 .watched(Watched::Records)
                 .on(whole),
         ]
+    }
+
+    fn cli_groups(&self) -> Vec<CliGroup> {
+        vec![cli::audit()]
     }
 
     fn reconcilers(&self) -> Vec<Arc<dyn Reconciler>> {

@@ -12,6 +12,7 @@
 
 pub mod api;
 mod check;
+mod cli;
 mod methods;
 mod port;
 mod restored;
@@ -31,6 +32,7 @@ use futures::future::BoxFuture;
 use palisade_contract::{
     Catalog, CommandKind, Context, Finding, Method, Module, Nothing, Reconciler, Registry, Result,
     Sweep,
+    cli::CliGroup,
     command::{Commands, Deliveries},
 };
 use palisade_state::{Declared, Tx, View};
@@ -115,6 +117,10 @@ impl Module for CommandsModule {
 
     fn methods(&self) -> Vec<Method> {
         methods::all(&self.port)
+    }
+
+    fn cli_groups(&self) -> Vec<CliGroup> {
+        vec![cli::command()]
     }
 
     fn reconcilers(&self) -> Vec<Arc<dyn Reconciler>> {

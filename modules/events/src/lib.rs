@@ -7,6 +7,7 @@
 
 mod backlog;
 mod check;
+mod cli;
 mod deliver;
 mod dispatch;
 mod filter;
@@ -33,7 +34,7 @@ use std::{
 use futures::future::BoxFuture;
 use palisade_contract::{
     Catalog, Code, Context, Error, EventSink, Finding, Method, Module, Reconciler, Registry,
-    Result, SecretRef, Sweep, removal::Loss, secrets::SecretUsers, tenants::sweep,
+    Result, SecretRef, Sweep, cli::CliGroup, removal::Loss, secrets::SecretUsers, tenants::sweep,
     waking::Watching,
 };
 use palisade_state::{Declared, Tx, View};
@@ -100,6 +101,10 @@ impl Module for EventsModule {
 
     fn methods(&self) -> Vec<Method> {
         methods::methods(&self.sinks)
+    }
+
+    fn cli_groups(&self) -> Vec<CliGroup> {
+        vec![cli::subscription()]
     }
 
     fn reconcilers(&self) -> Vec<Arc<dyn Reconciler>> {

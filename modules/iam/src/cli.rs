@@ -1,6 +1,11 @@
-//! The `palisade role` and `palisade binding` commands.
+//! The `palisade role` and `palisade binding` commands, and those of `api-token` and `principal` that only call one method.
 
-use palisade_contract::cli::{Cell, CliArg, CliColumn, CliCommand, CliGroup};
+use palisade_contract::{
+    cli::{Cell, CliArg, CliColumn, CliCommand, CliGroup, from_record},
+    secrets::token_id,
+};
+
+use crate::api::{Held, PrincipalRecord, TokenRecord};
 
 pub(crate) fn role() -> CliGroup {
     let name = || CliArg::positional("role", "Role name");
@@ -92,4 +97,86 @@ pub(crate) fn binding() -> CliGroup {
         .command(show.at())
         .command(create.done("created"))
         .command(remove.done("removed"))
+}
+
+pub(crate) fn api_token() -> CliGroup {
+    let list =
+        CliCommand::new("ls", "apiTokens.list").about("List API tokens").alias("list").args([]);
+    let tokens = CliArg::each("token", "Token names, IDs or whole tokens (only the ID is sent)")
+        .parser(|given| Ok(token_id(given).into()));
+    let remove = CliCommand::new("rm", "apiTokens.revoke")
+        .about("Revoke API tokens")
+        .alias("revoke")
+        .alias("remove")
+        .args([tokens]);
+    CliGroup::new("api-token")
+        .built_in()
+        .alias("api-tokens")
+        .name_at("/name")
+        .id_when(|token| token["status"] != "active" && token["status"] != "suspended")
+        .columns([
+            CliColumn::text("NAME", "/name"),
+            CliColumn::new("ROLES", Cell::Computed(|token| from_record(token, roles_of_token))),
+            CliColumn::text("TENANT", "/tenant"),
+            CliColumn::text("STATUS", "/status"),
+            CliColumn::new("LAST USED", Cell::Ago("/lastUsedAt")),
+            CliColumn::new("EXPIRES", Cell::Until("/expiresAt")),
+            CliColumn::new("AGE", Cell::Age("/createdAt")),
+            CliColumn::text("ID", "/id"),
+        ])
+        .command(list.server_order())
+        .command(remove.done("revoked"))
+}
+
+fn roles_of_token(token: &TokenRecord) -> String {
+    if token.principal.is_empty() {
+        token.roles.join(",")
+    } else {
+        format!("as {}", token.principal)
+    }
+}
+
+pub(crate) fn principal() -> CliGroup {
+    let list = CliCommand::new("ls", "principals.list")
+        .about("List principals and their roles")
+        .alias("list")
+        .args([CliArg::flag("tenant", "Only principals of this tenant")]);
+    let show = CliCommand::new("show", "principals.get")
+        .about("Show a principal")
+        .alias("get")
+        .args([CliArg::positional("principal", "Principal name"), CliArg::tenant()]);
+    let roles =
+        Cell::Computed(|one| from_record(one, |one: &PrincipalRecord| Held::list(&one.roles)));
+    CliGroup::new("principal")
+        .built_in()
+        .alias("principals")
+        .name_at("/name")
+        .columns([
+            CliColumn::text("NAME", "/name"),
+            CliColumn::text("TENANT", "/tenant"),
+            CliColumn::text("STATUS", "/status"),
+            CliColumn::new("ROLES", roles),
+            CliColumn::new("KEYS", Cell::Computed(|one| from_record(one, keys))),
+            CliColumn::new("AGE", Cell::Age("/createdAt")),
+            CliColumn::text("BY", "/createdBy").wide(),
+            CliColumn::text("DESCRIPTION", "/description").wide(),
+        ])
+        .command(list.at())
+        .command(show.at())
+}
+
+fn keys(principal: &PrincipalRecord) -> String {
+    principal.keys.as_ref().map_or("any".to_owned(), |keys| keys.len().to_string())
+}
+
+impl Held {
+    /// Roles for a table, each with its tenant unless it is cluster-wide.
+    #[must_use]
+    pub fn list(all: &[Self]) -> String {
+        let one = |held: &Self| match held.tenant.as_str() {
+            "" => held.role.clone(),
+            tenant => format!("{}@{tenant}", held.role),
+        };
+        Vec::from_iter(all.iter().map(one)).join(",")
+    }
 }

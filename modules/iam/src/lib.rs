@@ -135,7 +135,7 @@ impl Module for Iam {
     }
 
     fn cli_groups(&self) -> Vec<CliGroup> {
-        vec![cli::role(), cli::binding()]
+        vec![cli::role(), cli::binding(), cli::api_token(), cli::principal()]
     }
 
     fn owner(&self, _: &Context, view: &View, kind: &str, id: &str) -> Result<Option<String>> {

@@ -11,6 +11,7 @@ pub mod api;
 mod attest;
 mod certificate;
 mod check;
+mod cli;
 mod clones;
 mod cordon;
 mod deaths;
@@ -53,6 +54,7 @@ use futures::future::BoxFuture;
 use palisade_contract::{
     Catalog, Context, Error, Finding, Method, Module, NodeId, Reconciler, Result, SessionId,
     StatusHandler, Sweep,
+    cli::CliGroup,
     node::{Condition, FileSystem, HostFacts, Node, NodePhase, NodeSession},
     pki::RefusedMachine,
     ports::{JoinRequest, Nodes},
@@ -154,6 +156,10 @@ impl Module for Inventory {
         let mut methods = node_methods::methods();
         methods.extend(join_token_methods::methods());
         methods
+    }
+
+    fn cli_groups(&self) -> Vec<CliGroup> {
+        vec![cli::node(), cli::join_token()]
     }
 
     fn reconcilers(&self) -> Vec<Arc<dyn Reconciler>> {

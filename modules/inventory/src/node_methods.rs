@@ -17,7 +17,8 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use crate::{
-    DrainJobs, EndedDrain, NodeDrain, NodeQuestions, absence, api, clones, labels, lifecycle, problems,
+    DrainJobs, EndedDrain, NodeDrain, NodeQuestions, absence, api, clones, labels, lifecycle,
+    problems,
     records::{self, NODES, NodeRow, rfc3339},
     restored,
 };

@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use crate::{
+    listing::JOIN_KIND,
     outputs,
     process::{self, Phase, Process, waiting::QueueRecord},
     records::{self, CANCELS, JobRow, RESOURCES},
@@ -30,6 +31,25 @@ pub enum JobState {
     Failed,
     /// It was cancelled, or a dependency did not succeed.
     Cancelled,
+}
+
+impl JobState {
+    /// What clients show. It is `running` for as long as there is work left, and `waiting` while that only waits for a node.
+    #[must_use]
+    pub fn shown(self, has_work_left: bool, is_waiting: bool) -> &'static str {
+        match if has_work_left { Self::Running } else { self } {
+            Self::Running if is_waiting => "waiting",
+            Self::Running => "running",
+            Self::Queued => "queued",
+            Self::Done => "done",
+            Self::Failed => "failed",
+            Self::Cancelled => "cancelled",
+        }
+    }
+}
+
+fn is_waiting(queue: Option<&QueueRecord>) -> bool {
+    queue.is_some_and(|queue| queue.since.is_some())
 }
 
 impl From<State> for JobState {
@@ -123,6 +143,19 @@ impl JobRecord {
     pub fn is_finished(&self) -> bool {
         self.finished_at.is_some()
     }
+
+    /// Whether it runs a pipeline.
+    #[must_use]
+    pub fn is_pipeline(&self) -> bool {
+        matches!(self.template.as_str(), "pipeline" | "schedule")
+    }
+
+    /// The state that clients show. `state` is failed from the first failed step, although a pipeline continues.
+    #[must_use]
+    pub fn shown_state(&self) -> &'static str {
+        let continues = self.state == JobState::Failed && self.is_pipeline() && !self.is_finished();
+        self.state.shown(continues, is_waiting(self.queue.as_ref()))
+    }
 }
 
 /// A step of a job.
@@ -160,6 +193,19 @@ pub struct StepRecord {
     pub started_at: Option<String>,
     /// When it finished.
     pub finished_at: Option<String>,
+}
+
+impl StepRecord {
+    /// The state that clients show. `state` calls a sweep's own step queued until its copies have ended.
+    #[must_use]
+    pub fn shown_state(&self) -> &'static str {
+        let has_work_left = match self.state {
+            JobState::Queued => self.kind == JOIN_KIND && self.started_at.is_some(),
+            JobState::Failed => self.finished_at.is_none(),
+            _ => false,
+        };
+        self.state.shown(has_work_left, is_waiting(self.queue.as_ref()))
+    }
 }
 
 pub(crate) fn job(view: &View, row: &JobRow, revision: u64) -> Result<JobRecord> {

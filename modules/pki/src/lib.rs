@@ -8,6 +8,7 @@
 
 pub mod api;
 mod check;
+mod cli;
 mod methods;
 mod metrics;
 mod port;
@@ -21,6 +22,7 @@ use std::{collections::BTreeSet, sync::Arc};
 use futures::future::{BoxFuture, ready};
 use palisade_contract::{
     Catalog, Context, Finding, Method, Module, Reconciler, Result,
+    cli::CliGroup,
     pki::{Certificates, Phase},
     restored::{Change, Trust},
 };
@@ -109,6 +111,10 @@ impl Module for PkiModule {
 
     fn methods(&self) -> Vec<Method> {
         methods::methods()
+    }
+
+    fn cli_groups(&self) -> Vec<CliGroup> {
+        vec![cli::pki()]
     }
 
     fn reconcilers(&self) -> Vec<Arc<dyn Reconciler>> {

@@ -4,14 +4,15 @@ use std::sync::Arc;
 
 use futures::future::BoxFuture;
 use palisade_contract::{
-    Check, Code, Error, Method, MethodContext, Problems, Resource, Result, Verb, input::Nothing,
-    method::PUBLIC,
+    Check, Code, Endpoint, Error, Method, MethodContext, Problems, Resource, Result,
+    input::Nothing, method::PUBLIC,
 };
 use palisade_state::View;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 use crate::{
+    api,
     claims::{self, text},
     oauth::{Flow, Person, Polled},
     providers::{self, Kind, PROVIDERS},
@@ -23,145 +24,154 @@ use crate::{
 const TOKEN_BYTES_MAX: usize = 32 * 1024;
 
 /// The ways to sign in.
-#[derive(Serialize, JsonSchema)]
-struct SigninChoices {
+#[derive(Clone, Serialize, Deserialize, JsonSchema)]
+pub struct SigninChoices {
     /// The identity providers.
-    providers: Vec<SigninChoice>,
+    pub providers: Vec<SigninChoice>,
 }
 
 /// What anyone may know of an identity provider.
-#[derive(Serialize, JsonSchema)]
+#[derive(Clone, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
-struct SigninChoice {
+pub struct SigninChoice {
     /// The name.
-    name: String,
+    pub name: String,
     /// Who signs in through it.
-    kind: Kind,
+    pub kind: Kind,
     /// The issuer URL.
-    issuer: String,
+    pub issuer: String,
     /// The `aud` claim that its tokens must have.
-    audience: String,
+    pub audience: String,
     /// The console's address, if the console offers this provider.
-    console_url: String,
+    pub console_url: String,
 }
 
 /// Input of `signin.begin`.
-#[derive(Deserialize, JsonSchema)]
+#[derive(Clone, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-struct BeginSignin {
+pub struct BeginSignin {
     /// The identity provider.
-    provider: String,
+    pub provider: String,
     /// A random secret of 32 to 128 characters, which the client keeps until `signin.finish`.
     #[schemars(extend("writeOnly" = true))]
-    flow: String,
+    pub flow: String,
     /// `http://localhost:PORT/callback`, or the console's address followed by `/signed-in`.
-    redirect_uri: String,
+    pub redirect_uri: String,
+}
+
+impl BeginSignin {
+    /// The request that finishes this sign-in, with what the browser has returned.
+    #[must_use]
+    pub fn finish(self, state: String, code: String, secret_sha256: String) -> FinishSignin {
+        let Self { provider, flow, redirect_uri } = self;
+        FinishSignin { provider, flow, redirect_uri, state, code, secret_sha256 }
+    }
 }
 
 /// Where to send the browser.
-#[derive(Serialize, JsonSchema)]
-struct SigninAddress {
+#[derive(Clone, Serialize, Deserialize, JsonSchema)]
+pub struct SigninAddress {
     /// The provider's sign-in page.
-    url: String,
+    pub url: String,
     /// The `state` with which the browser will return.
-    state: String,
+    pub state: String,
 }
 
 /// Input of `signin.finish`.
-#[derive(Deserialize, JsonSchema)]
+#[derive(Clone, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-struct FinishSignin {
+pub struct FinishSignin {
     /// As for `signin.begin`.
-    provider: String,
+    pub provider: String,
     /// As for `signin.begin`.
     #[schemars(extend("writeOnly" = true))]
-    flow: String,
+    pub flow: String,
     /// As for `signin.begin`.
-    redirect_uri: String,
+    pub redirect_uri: String,
     /// The `state` with which the browser returned.
-    state: String,
+    pub state: String,
     /// The `code` with which the browser returned.
     #[schemars(extend("writeOnly" = true))]
-    code: String,
+    pub code: String,
     /// SHA-256 of the 32 bytes that the client chose as the session's secret, in lower-case hex.
-    secret_sha256: String,
+    pub secret_sha256: String,
 }
 
 /// Input of `signin.device`.
-#[derive(Deserialize, JsonSchema)]
+#[derive(Clone, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-struct BeginDeviceSignin {
+pub struct BeginDeviceSignin {
     /// The identity provider.
-    provider: String,
+    pub provider: String,
 }
 
 /// What a person needs to sign in on another device.
-#[derive(Serialize, JsonSchema)]
+#[derive(Clone, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
-struct DeviceSignin {
+pub struct DeviceSignin {
     /// The page to open.
-    url: String,
+    pub url: String,
     /// The code to enter there.
-    user_code: String,
+    pub user_code: String,
     /// The secret for `signin.poll`.
-    device_code: String,
+    pub device_code: String,
     /// The time to wait between polls.
-    interval_seconds: u64,
+    pub interval_seconds: u64,
     /// How long the codes are valid.
-    expires_in_seconds: u64,
+    pub expires_in_seconds: u64,
 }
 
 /// Input of `signin.poll`.
-#[derive(Deserialize, JsonSchema)]
+#[derive(Clone, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-struct PollSignin {
+pub struct PollSignin {
     /// The identity provider.
-    provider: String,
+    pub provider: String,
     /// From `signin.device`.
     #[schemars(extend("writeOnly" = true))]
-    device_code: String,
+    pub device_code: String,
     /// SHA-256 of the 32 bytes that the client chose as the session's secret, in lower-case hex.
-    secret_sha256: String,
+    pub secret_sha256: String,
 }
 
 /// The state of a sign-in on another device.
-#[derive(Serialize, JsonSchema)]
+#[derive(Clone, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
-struct SigninProgress {
+pub struct SigninProgress {
     /// The session. Null until the person has signed in.
-    session: Option<SigninSession>,
+    pub session: Option<SigninSession>,
     /// Whether to wait five seconds longer between polls from now on.
-    slow_down: bool,
+    pub slow_down: bool,
     /// Why the provider could not be asked this time. Keep polling.
     #[serde(skip_serializing_if = "Option::is_none")]
-    warning: Option<String>,
+    pub warning: Option<String>,
 }
 
 /// Input of `signin.jwt`.
-#[derive(Deserialize, JsonSchema)]
+#[derive(Clone, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-struct JwtSignin {
+pub struct JwtSignin {
     /// The ID token that the CI system gave the job.
     #[schemars(extend("writeOnly" = true))]
-    jwt: String,
+    pub jwt: String,
     /// SHA-256 of the 32 bytes that the client chose as the session's secret, in lower-case hex.
-    secret_sha256: String,
+    pub secret_sha256: String,
 }
 
 /// Input of `signin.logout`.
-#[derive(Deserialize, JsonSchema)]
+#[derive(Clone, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-struct EndSession {
+pub struct EndSession {
     /// The session's token.
     #[schemars(extend("writeOnly" = true))]
-    token: String,
+    pub token: String,
 }
 
 /// The result of `signin.logout`.
-#[derive(Serialize, JsonSchema)]
-struct SessionEnd {
+#[derive(Clone, Serialize, Deserialize, JsonSchema)]
+pub struct SessionEnd {
     /// Whether the token was that of a valid session, which has now ended.
-    revoked: bool,
+    pub revoked: bool,
 }
 
 fn check_size(text: &str, least: usize, most: usize, at: String, problems: &mut Problems) {
@@ -209,7 +219,7 @@ impl Check for EndSession {}
 
 fn action<I, O, F>(
     issuers: &Arc<Issuers>,
-    name: &'static str,
+    endpoint: Endpoint<I, O>,
     run: fn(Arc<Issuers>, MethodContext, I) -> F,
 ) -> Method
 where
@@ -218,6 +228,7 @@ where
     F: Future<Output = Result<O>> + Send + 'static,
 {
     let issuers = issuers.clone();
+    let name = endpoint.id.trim_start_matches("signin.");
     let handler = move |cx: MethodContext, input: I| -> BoxFuture<'static, Result<O>> {
         let from = cx.principal.name.clone();
         let work = run(issuers.clone(), cx, input);
@@ -232,32 +243,29 @@ where
                 .inspect_err(|error| tracing::warn!(%from, step = name, %error, "sign-in refused"))
         })
     };
-    Method::action("signin", name, PUBLIC, handler)
-        .rest(Verb::Post, &format!("/signin/{name}"))
-        .on(|_| Resource::cluster("session", ""))
+    endpoint.action(PUBLIC, handler).on(|_| Resource::cluster("session", ""))
 }
 
 pub(crate) fn methods(issuers: &Arc<Issuers>) -> Vec<Method> {
     vec![
-        Method::query("signin", "choices", PUBLIC, choices)
+        api::GET_CHOICES.query(PUBLIC, choices)
             .summary("List the ways to sign in. Needs no credential.")
-            .rest(Verb::Get, "/signin")
             .on(|_| Resource::cluster("session", "")),
-        action(issuers, "begin", begin)
+        action(issuers, api::BEGIN, begin)
             .summary("Begin a sign-in with a browser. Needs no credential.")
             .secret(&["flow"]),
-        action(issuers, "finish", finish)
+        action(issuers, api::FINISH, finish)
             .summary("Exchange the code that the browser returned for a session. Needs no credential.")
             .secret(&["flow", "code"]),
-        action(issuers, "device", device)
+        action(issuers, api::BEGIN_ON_DEVICE, device)
             .summary("Begin a sign-in with a browser on another device. Needs no credential."),
-        action(issuers, "poll", poll)
+        action(issuers, api::POLL, poll)
             .summary("Get a session once the person has signed in on another device. Needs no credential.")
             .secret(&["deviceCode"]),
-        action(issuers, "jwt", jwt)
+        action(issuers, api::EXCHANGE_JWT, jwt)
             .summary("Exchange a CI job's ID token for a session. Needs no credential.")
             .secret(&["jwt"]),
-        action(issuers, "logout", logout)
+        action(issuers, api::LOG_OUT, logout)
             .summary("End the session with the given token. Needs no other credential.")
             .secret(&["token"]),
     ]

@@ -10,6 +10,7 @@
 //! - `SIGN-3` A rule for a CI provider names the repositories that it admits, or their owner.
 //! - `SIGN-4` Only sign-ins wait for a provider, and the time, size and number of its calls are bounded.
 
+pub mod api;
 mod claims;
 mod cli;
 mod client_auth;

@@ -28,7 +28,7 @@ pub(crate) const FILE_BYTES_MAX: usize = 32 * 1024;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(rename = "IdentityProviderKind")]
-pub(crate) enum Kind {
+pub enum Kind {
     /// People, with a browser.
     #[default]
     People,

@@ -9,7 +9,7 @@ use palisade_iam::{
 };
 use palisade_state::{Tx, View, command::AuditDraft};
 use schemars::JsonSchema;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use crate::{
@@ -23,17 +23,17 @@ pub(crate) const LABELS: [&str; 5] =
     ["repository", "project_path", "preferred_username", "email", "name"];
 
 /// A session. Its token is `pal_<id>_<secret>`.
-#[derive(Serialize, JsonSchema)]
+#[derive(Clone, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct SigninSession {
+pub struct SigninSession {
     /// The token's ID.
-    id: String,
+    pub id: String,
     /// The name under which the audit log lists the caller.
-    principal: String,
+    pub principal: String,
     /// Each role, with the tenant in which it applies.
-    holds: Vec<Held>,
+    pub holds: Vec<Held>,
     /// Expiry time.
-    expires_at: String,
+    pub expires_at: String,
     /// Reasons why roles may be missing.
     pub warnings: Warnings,
 }

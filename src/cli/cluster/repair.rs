@@ -4,12 +4,13 @@ use std::{net::SocketAddr, path::PathBuf, time::Duration};
 
 use palisade_cli::{
     Session,
-    commands::{cluster::view, survey::members},
-    output::{self, Exit, Failure, Format, Outcome, cell, failure::chain, number, text},
+    commands::cluster::view,
+    output::{self, Exit, Failure, Format, Outcome, failure::chain},
 };
 use palisade_client::{BASE, Call, Client, edge};
+use palisade_contract::api::{ClusterMember, ClusterStatus};
 use palisade_provider::bootstrap::quote;
-use serde_json::{Value, json};
+use serde_json::json;
 
 use super::{
     join::enrolled,
@@ -90,15 +91,14 @@ impl RepairArgs {
         let why = repair.finding().why().to_owned();
         let client = session.client().map_err(|failure| self.without_access(failure))?;
         let status = match view::of_leader(&client).await {
-            Ok(status) => status,
+            Ok(status) => status.value,
             Err(failure) => {
                 self.print_finding(session.format(), &repair, &why)?;
                 return Err(self.alone(failure));
             }
         };
         let wanted = self.wanted(&repair, &status)?;
-        let is_member =
-            members(&status).iter().any(|member| Some(number(member, "/id")) == wanted.replaces);
+        let is_member = status.members.iter().any(|member| Some(member.id) == wanted.replaces);
         self.print(session.format(), &repair, &wanted, &why, Some(is_member))?;
         if !self.yes {
             return Err(undone());
@@ -183,7 +183,7 @@ impl RepairArgs {
     }
 
     /// Determines the repaired replica's addresses, and which member it replaces.
-    fn wanted(&self, repair: &Repair, status: &Value) -> Outcome<Wanted> {
+    fn wanted(&self, repair: &Repair, status: &ClusterStatus) -> Outcome<Wanted> {
         let known = repair.known();
         let is_same_life = check_life(known, status)?;
         if let (Some(given), Some(own)) = (self.replica, known.replica)
@@ -196,33 +196,31 @@ impl RepairArgs {
         }
         let replica = self.replica.or(known.replica);
         let own = own_address(repair, replica);
-        let member = |wanted: &dyn Fn(&Value) -> bool| {
-            members(status).iter().find(|member| wanted(member)).cloned()
+        let member = |wanted: &dyn Fn(&ClusterMember) -> bool| {
+            status.members.iter().find(|member| wanted(member)).cloned()
         };
-        let by_id = replica
-            .filter(|_| is_same_life)
-            .and_then(|id| member(&|member| number(member, "/id") == id));
+        let by_id =
+            replica.filter(|_| is_same_life).and_then(|id| member(&|member| member.id == id));
         let given = self.advertise.as_ref().map(NewReplica::member);
         // A replica that enrolled but never joined has a different id from the member it was to replace, so also match
         // by address.
         let there = given.as_ref().or(own.as_ref());
         let by_address = || {
             let there = there?;
-            member(&|member| text(member, "/peerAddr") == Some(there.peer_addr.as_str()))
+            member(&|member| member.peer_addr == there.peer_addr)
         };
         let replaced = by_id.or_else(by_address);
         let recorded = replaced.as_ref().map(|member| MemberConfig {
-            id: number(member, "/id"),
-            peer_addr: cell(member, "/peerAddr"),
-            api_addr: cell(member, "/apiAddr"),
+            id: member.id,
+            peer_addr: member.peer_addr.clone(),
+            api_addr: member.api_addr.clone(),
         });
         // Its own pending enrolment reserves its addresses until it is replaced.
-        let pending = status.get("pending").and_then(Value::as_array).into_iter().flatten();
-        let never_came = replica
-            .filter(|id| is_same_life && pending.clone().any(|join| number(join, "/id") == *id));
+        let never_came =
+            replica.filter(|id| is_same_life && status.pending.iter().any(|join| join.id == *id));
         let replaces = recorded.as_ref().map(|member| member.id).or(never_came);
         if let Some(given) = self.replica.filter(|_| replaces.is_none() && is_same_life) {
-            let known: Vec<String> = members(status).iter().map(|one| cell(one, "/id")).collect();
+            let known: Vec<String> = status.members.iter().map(|one| one.id.to_string()).collect();
             let known = known.join(", ");
             return Err(Failure::new(
                 Exit::NotFound,
@@ -373,21 +371,20 @@ fn own_address(repair: &Repair, replica: Option<u64>) -> Option<MemberConfig> {
 
 /// Returns `true` if the cluster is in the replica's epoch, and `false` if it is in a later one, where ids differ. Any
 /// other cluster is an error.
-fn check_life(known: &Known, status: &Value) -> Outcome<bool> {
-    let (cluster, lineage) = (cell(status, "/cluster"), cell(status, "/lineage"));
-    let epoch = number(status, "/epoch");
+fn check_life(known: &Known, status: &ClusterStatus) -> Outcome<bool> {
+    let ClusterStatus { cluster, lineage, epoch, .. } = status;
     let stranger = |what: String| {
         Err(Failure::new(Exit::Conflict, what).hint("select the context of this replica's cluster"))
     };
-    if let Some(own) = known.lineage.as_ref().filter(|own| **own != lineage) {
+    if let Some(own) = known.lineage.as_ref().filter(|own| *own != lineage) {
         return stranger(format!(
             "the responding cluster has lineage {lineage}, but this replica has lineage {own}"
         ));
     }
     match &known.life {
         None => Ok(true),
-        Some((own, _)) if *own == cluster => Ok(true),
-        Some((_, own)) if *own < epoch => Ok(false),
+        Some((own, _)) if own == cluster => Ok(true),
+        Some((_, own)) if own < epoch => Ok(false),
         Some((own, own_epoch)) => stranger(format!(
             "the responding cluster is {cluster}, epoch {epoch}, but this replica belongs to {own}, epoch \
              {own_epoch}, which is not an earlier epoch of that cluster"
@@ -396,12 +393,12 @@ fn check_life(known: &Known, status: &Value) -> Outcome<bool> {
 }
 
 /// Waits until the leader has not heard from a replica for a while.
-async fn is_away(client: &Client, mut status: Value, replica: u64) -> Outcome {
+async fn is_away(client: &Client, mut status: ClusterStatus, replica: u64) -> Outcome {
     let deadline = edge::now() + AWAY_LIMIT;
     loop {
-        let member = members(&status).iter().find(|one| number(one, "/id") == replica);
-        let silent = member.and_then(|member| member.get("lastAckMs").and_then(Value::as_u64));
-        let leads = view::leader(&status) == Some(replica);
+        let member = status.members.iter().find(|one| one.id == replica);
+        let silent = member.and_then(|member| member.last_ack_ms);
+        let leads = status.leader == Some(replica);
         if !leads && silent.is_none_or(|silent| silent > SILENT_MS) {
             return Ok(());
         }
@@ -416,6 +413,6 @@ async fn is_away(client: &Client, mut status: Value, replica: u64) -> Outcome {
             ));
         }
         edge::sleep(POLL).await;
-        status = view::of_leader(client).await?;
+        status = view::of_leader(client).await?.value;
     }
 }

@@ -6,7 +6,6 @@ use hyper::{Response, StatusCode, server::conn::http1, service::service_fn};
 use hyper_util::rt::TokioIo;
 use palisade_cli::output::{Exit, Failure, Outcome};
 use palisade_client::edge;
-use serde_json::Value;
 use tokio::{
     net::{TcpListener, TcpStream},
     sync::{mpsc, oneshot},
@@ -35,11 +34,11 @@ impl Listener {
     }
 
     /// Waits for the browser, passes its code to `finish`, and shows it the result.
-    pub(crate) async fn receive(
+    pub(crate) async fn receive<T>(
         self,
         state: &str,
-        finish: impl AsyncFnOnce(String) -> Outcome<Value>,
-    ) -> Outcome<Value> {
+        finish: impl AsyncFnOnce(String) -> Outcome<T>,
+    ) -> Outcome<T> {
         let ((sender, mut returns), state) = (mpsc::channel(1), state.to_owned());
         let accepting = edge::spawn(async move {
             while let Ok((stream, _)) = self.socket.accept().await {

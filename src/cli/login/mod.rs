@@ -6,18 +6,22 @@ mod saved;
 
 use std::{path::PathBuf, time::Duration};
 
-use palisade_api::BASE;
 use palisade_cli::{
     Global, Session,
-    output::{self, Exit, Failure, Format, Outcome, cell, number},
+    output::{self, Exit, Failure, Format, Outcome, shown},
 };
 use palisade_client::{
-    Call, Client, Options,
+    Client, Options,
     context_file::{Resolved, Secret},
     edge,
     secret::NewSecret,
+    typed::Record,
 };
-use serde_json::{Value, json};
+use palisade_contract::Nothing;
+use palisade_signin::api::{
+    self, BeginDeviceSignin, BeginSignin, EndSession, JwtSignin, Kind, PollSignin, SigninChoice,
+    SigninSession,
+};
 
 /// How long a person has to sign in, unless `--timeout` says otherwise.
 const WAIT: Duration = Duration::from_mins(10);
@@ -66,8 +70,9 @@ fn connect(global: &Global) -> Outcome<(Resolved, Client)> {
     Ok((cluster, Client::through(options, route.as_ref())?))
 }
 
-async fn post(client: &Client, step: &str, body: Value) -> Outcome<Value> {
-    Ok(client.call(Call::post(format!("{BASE}/signin/{step}")).json(body)).await?.body)
+async fn end_session(client: &Client, token: &Secret) -> Outcome {
+    client.fetch(api::LOG_OUT, &EndSession { token: token.reveal().to_owned() }).await?;
+    Ok(())
 }
 
 impl Login {
@@ -81,9 +86,9 @@ impl Login {
         let hash = secret.sha256();
         let mut session = match &self.jwt {
             Some(file) => {
-                let audience = async || Ok(cell(&self.choose(&client, "ci").await?, "/audience"));
+                let audience = async || Ok(self.choose(&client, Kind::Ci).await?.audience);
                 let jwt = job_token::find(file.as_deref(), audience).await?;
-                post(&client, "jwt", json!({"jwt": jwt, "secretSha256": hash})).await?
+                client.fetch(api::EXCHANGE_JWT, &JwtSignin { jwt, secret_sha256: hash }).await?
             }
             None => {
                 edge::within(wait, self.as_person(&client, &hash)).await.ok_or_else(|| {
@@ -92,27 +97,26 @@ impl Login {
                 })??
             }
         };
-        let token = format!("pal_{}_{}", cell(&session, "/id"), secret.reveal());
+        let token = format!("pal_{}_{}", session.id, secret.reveal());
         let (context, replaced) = saved::save(global, &cluster, Secret::new(token))?;
-        session["context"] = context.into();
+        session.body["context"] = context.into();
         // Revoke the replaced session, which would otherwise stay valid after its token is overwritten.
         if let Some(old) = replaced {
-            post(&client, "logout", json!({"token": old.reveal()})).await?;
+            end_session(&client, &old).await?;
         }
         report(global.output, &session)
     }
 
     /// The provider of this kind that `--provider` names, or the only one.
-    async fn choose(&self, client: &Client, kind: &str) -> Outcome<Value> {
-        let body = client.call(Call::get(format!("{BASE}/signin"))).await?.body;
-        let mut all = body["providers"].as_array().cloned().unwrap_or_default();
-        all.retain(|one| one["kind"] == kind);
-        let names = all.iter().map(|one| cell(one, "/name")).collect::<Vec<_>>().join(", ");
-        all.retain(|one| self.provider.as_ref().is_none_or(|name| one["name"] == **name));
+    async fn choose(&self, client: &Client, kind: Kind) -> Outcome<SigninChoice> {
+        let mut all = client.fetch(api::GET_CHOICES, &Nothing {}).await?.value.providers;
+        all.retain(|one| one.kind == kind);
+        let names = all.iter().map(|one| shown(&one.name)).collect::<Vec<_>>().join(", ");
+        all.retain(|one| self.provider.as_ref().is_none_or(|name| one.name == *name));
         match all.as_slice() {
             [one] => Ok(one.clone()),
             _ if names.is_empty() => {
-                let whom = if kind == "ci" { "CI jobs" } else { "people" };
+                let whom = if kind == Kind::Ci { "CI jobs" } else { "people" };
                 let detail = format!("the cluster has no identity provider for {whom}");
                 Err(Failure::new(Exit::NotFound, detail)
                     .hint("a cluster-admin can add one with `palisade identity-provider set`"))
@@ -121,16 +125,16 @@ impl Login {
         }
     }
 
-    async fn as_person(&self, client: &Client, hash: &str) -> Outcome<Value> {
-        let provider = cell(&self.choose(client, "people").await?, "/name");
+    async fn as_person(&self, client: &Client, hash: &str) -> Outcome<Record<SigninSession>> {
+        let provider = self.choose(client, Kind::People).await?.name;
         if self.device {
-            return on_another_device(client, &provider, hash).await;
+            return on_another_device(client, provider, hash).await;
         }
         let listener = callback::Listener::bind(self.port).await?;
         let flow = NewSecret::generate().reveal();
-        let mut body = json!({"provider": provider, "flow": flow, "redirectUri": listener.url});
-        let begun = post(client, "begin", body.clone()).await?;
-        let (url, state) = (cell(&begun, "/url"), cell(&begun, "/state"));
+        let begin = BeginSignin { provider, flow, redirect_uri: listener.url.clone() };
+        let begun = client.fetch(api::BEGIN, &begin).await?.value;
+        let url = shown(&begun.url);
         output::say(format!(
             "Sign in at this address (over SSH, use --device instead):\n\n{url}\n"
         ));
@@ -138,49 +142,54 @@ impl Login {
             super::ui::open(&url);
         }
         let finish = async |code: String| {
-            (body["code"], body["state"]) = (code.into(), state.clone().into());
-            body["secretSha256"] = hash.into();
-            post(client, "finish", body).await
+            let request = begin.finish(begun.state.clone(), code, hash.to_owned());
+            Ok(client.fetch(api::FINISH, &request).await?)
         };
-        listener.receive(&state, finish).await
+        listener.receive(&begun.state, finish).await
     }
 }
 
-async fn on_another_device(client: &Client, provider: &str, hash: &str) -> Outcome<Value> {
-    let begun = post(client, "device", json!({"provider": provider})).await?;
-    let (url, code) = (cell(&begun, "/url"), cell(&begun, "/userCode"));
+async fn on_another_device(
+    client: &Client,
+    provider: String,
+    hash: &str,
+) -> Outcome<Record<SigninSession>> {
+    let begun = client
+        .fetch(api::BEGIN_ON_DEVICE, &BeginDeviceSignin { provider: provider.clone() })
+        .await?
+        .value;
+    let (url, code) = (shown(&begun.url), shown(&begun.user_code));
     output::say(format!("Open {url} on any device, and enter the code {code}"));
-    let body =
-        json!({"provider": provider, "deviceCode": begun["deviceCode"], "secretSha256": hash});
-    let mut seconds = number(&begun, "/intervalSeconds").clamp(1, 60);
+    let poll =
+        PollSignin { provider, device_code: begun.device_code, secret_sha256: hash.to_owned() };
+    let mut seconds = begun.interval_seconds.clamp(1, 60);
     loop {
         edge::sleep(Duration::from_secs(seconds)).await;
-        let mut polled = post(client, "poll", body.clone()).await?;
-        if polled["session"].is_object() {
-            return Ok(polled["session"].take());
+        let Record { value: polled, mut body } = client.fetch(api::POLL, &poll).await?;
+        if let Some(value) = polled.session {
+            return Ok(Record { value, body: body["session"].take() });
         }
-        if let Some(warning) = polled["warning"].as_str() {
+        if let Some(warning) = polled.warning {
             output::warn(output::Harmless, format!("{warning}; still trying"));
         }
-        seconds += if polled["slowDown"] == true { 5 } else { 0 };
+        seconds += if polled.slow_down { 5 } else { 0 };
     }
 }
 
-fn report(format: Format, session: &Value) -> Outcome {
-    let each = |field: &str| session[field].as_array().into_iter().flatten();
-    each("warnings").for_each(|warning| output::warn(output::Harmless, cell(warning, "")));
-    let role = |held: &Value| match held["tenant"].as_str().unwrap_or_default() {
-        "" => cell(held, "/role"),
-        tenant => format!("{} in tenant {tenant}", cell(held, "/role")),
-    };
+fn report(format: Format, session: &Record<SigninSession>) -> Outcome {
+    session.warnings.iter().for_each(|warning| output::warn(output::Harmless, shown(warning)));
+    let roles = session.holds.iter().map(|held| match held.tenant.as_str() {
+        "" => shown(&held.role),
+        tenant => format!("{} in tenant {tenant}", shown(&held.role)),
+    });
+    let principal = shown(&session.principal);
     let text = match format {
-        Format::Json | Format::Yaml => output::render_value(format, session)?,
-        Format::Name => format!("{}\n", cell(session, "/principal")),
+        Format::Json | Format::Yaml => output::render_value(format, &session.body)?,
+        Format::Name => format!("{principal}\n"),
         _ => format!(
-            "signed in as {} ({}) until {}\n",
-            cell(session, "/principal"),
-            each("holds").map(role).collect::<Vec<_>>().join(", "),
-            cell(session, "/expiresAt")
+            "signed in as {principal} ({}) until {}\n",
+            Vec::from_iter(roles).join(", "),
+            session.expires_at
         ),
     };
     output::data(text.as_bytes())
@@ -197,7 +206,7 @@ pub(super) fn logout(global: &Global) -> Outcome {
         output::say("not signed in");
         return Ok(());
     };
-    let revoke = post(&client, "logout", json!({"token": token.reveal()}));
+    let revoke = end_session(&client, token);
     palisade_cli::small_runtime()?.block_on(revoke)?;
     saved::forget(global, token)?;
     output::say("signed out");

@@ -28,7 +28,9 @@ impl List {
     pub(crate) fn declared(registry: &Registry) -> Vec<Self> {
         let mut lists = vec![];
         for module in registry.modules() {
-            let (methods, groups) = (module.methods(), module.cli_groups());
+            let (methods, mut groups) = (module.methods(), module.cli_groups());
+            // Like the rest of such a command, its pages are written by hand.
+            groups.retain(|group| !group.is_built_in);
             for (group, command) in
                 groups.iter().flat_map(|group| group.commands.iter().map(move |one| (group, one)))
             {
@@ -101,7 +103,7 @@ fn name_or_id(record: &Value) -> String {
 
 fn cell(visit: &Visit, cell: Cell, record: &Value) -> Markup {
     let text = match cell {
-        Cell::Age(at) => return time(visit, record.text(at)),
+        Cell::Age(at) | Cell::Ago(at) | Cell::Until(at) => return time(visit, record.text(at)),
         Cell::Status(state, reason) => {
             return html! { (status(record.text(state))) " " span.muted { (record.text(reason)) } };
         }

@@ -1,12 +1,12 @@
 //! Rented machines, their pools and their cost. The page exists only in a binary that has these methods.
 
 use maud::{Markup, html};
-use palisade_contract::{Code, Error};
-use serde_json::{Value, json};
+use palisade_contract::{Code, Error, Nothing};
+use palisade_vps::api::{LIST_POOLS, ProviderPoolRecord};
 
 use super::{Page, lists};
 use crate::{
-    format::{self, Fields as _, command},
+    format::{self, command},
     visit::{Fetched, PAGE_SIZE, Visit},
     widgets::{card, facts, meter, notice, problem, prose, time},
 };
@@ -18,15 +18,22 @@ pub(super) async fn page(visit: &Visit) -> Fetched<Page> {
     if !visit.may_list(LIST) {
         return Err(Error::new(Code::AccessDenied, "you may not list machines").into());
     }
+    let pools = async {
+        let limit = PAGE_SIZE.to_string();
+        if !visit.may_call(LIST_POOLS, &Nothing {}) {
+            return None;
+        }
+        Some(visit.query_with(LIST_POOLS, &Nothing {}, &[("limit", &limit)]).await)
+    };
     let (pools, machines, accounts) = futures::join!(
-        visit.get_if_allowed("providerPools.list", json!({ "limit": PAGE_SIZE })),
+        pools,
         lists::section(visit, LIST),
         lists::section(visit, "providerAccounts.list"),
     );
     let body = html! {
         @match &pools {
-            Some(Ok(pools)) if !pools.items("/items").is_empty() => {
-                div.columns #pools { @for one in pools.items("/items") { (pool(visit, one)) } }
+            Some(Ok(pools)) if !pools.items.is_empty() => {
+                div.columns #pools { @for one in &pools.items { (pool(visit, one)) } }
             },
             Some(Err(why)) => (problem(why)),
             _ => {},
@@ -40,21 +47,21 @@ fn money(amount: f64) -> String {
     format!("{amount:.2}")
 }
 
-fn pool(visit: &Visit, pool: &Value) -> Markup {
-    let (monthly, has_ceiling) = (pool.real("/monthlyCost"), pool.has("/spec/monthlyCeiling"));
+fn pool(visit: &Visit, pool: &ProviderPoolRecord) -> Markup {
+    let ceiling = pool.spec.monthly_ceiling;
     let decision = html! {
-        @if pool.has("/decidedAt") { (prose(pool.text("/lastDecision"))) " " span.muted { (time(visit, pool.text("/decidedAt"))) } }
+        @if let Some(at) = &pool.decided_at { (prose(&pool.last_decision)) " " span.muted { (time(visit, at)) } }
     };
     let body = html! {
-        @if !pool.text("/blocked").is_empty() { (notice("warn", prose(pool.text("/blocked")))) }
-        (meter("Machines", pool.real("/machines"), pool.real("/spec/max"), format::decimal))
-        @if has_ceiling { (meter("Monthly cost", monthly, pool.real("/spec/monthlyCeiling"), money)) }
+        @if !pool.blocked.is_empty() { (notice("warn", prose(&pool.blocked))) }
+        (meter("Machines", pool.machines.into(), pool.spec.max.into(), format::decimal))
+        @if let Some(ceiling) = ceiling { (meter("Monthly cost", pool.monthly_cost, ceiling, money)) }
         (facts(&[
-            ("Account", html! { (pool.text("/spec/account")) }),
-            ("Monthly cost", html! { @if !has_ceiling { (money(monthly)) } }),
-            ("Forecast for this month", html! { (money(pool.real("/costThisMonth"))) }),
+            ("Account", html! { (pool.spec.account) }),
+            ("Monthly cost", html! { @if ceiling.is_none() { (money(pool.monthly_cost)) } }),
+            ("Forecast for this month", html! { (money(pool.cost_this_month)) }),
             ("Last decision", decision),
         ]))
     };
-    card(&format!("Pool {}", pool.text("/name")), body)
+    card(&format!("Pool {}", pool.name), body)
 }

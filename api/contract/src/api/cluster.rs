@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use crate::{Check, doctor::links::ReplicaHealth};
 
 /// A replica that is a member of the cluster.
-#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct ClusterMember {
     /// The replica ID.
@@ -54,7 +54,7 @@ impl ClusterMember {
 }
 
 /// The cluster status as seen by the responding replica.
-#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct ClusterStatus {
     /// The cluster's name.

@@ -73,6 +73,12 @@ impl CliArg {
         Self::new(ArgShape::Switch, field, help)
     }
 
+    /// `--tenant`, for a method that acts in one tenant.
+    pub fn tenant() -> Self {
+        let help = "Tenant, or _ for the cluster itself [default: the context's, or your own]";
+        Self::flag("tenant", help).value_name("NAME")
+    }
+
     /// Sets the flag's name.
     #[must_use]
     pub fn long(self, long: &'static str) -> Self {

@@ -1,5 +1,7 @@
 //! Columns of a declared table.
 
+use palisade_state::json::from_newer_value;
+use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 /// How a cell is printed. Each pointer is a JSON Pointer (RFC 6901) into the record; a missing value prints as `-`.
@@ -9,6 +11,10 @@ pub enum Cell {
     Text(&'static str),
     /// The time since an RFC 3339 timestamp: `3m`.
     Age(&'static str),
+    /// The time since something last happened: `3m ago`, or `never`.
+    Ago(&'static str),
+    /// The time until something expires: `3d`, or `expired`.
+    Until(&'static str),
     /// A number of bytes: `1.5GiB`.
     Size(&'static str),
     /// A boolean: `yes` or `no`.
@@ -21,6 +27,12 @@ pub enum Cell {
     Status(&'static str, &'static str),
     /// The text that a function computes from the record.
     Computed(fn(&Value) -> String),
+}
+
+/// Computes a cell from a record's type. One record that a later release wrote must not fail the whole table, so the cell
+/// is `?` if the record cannot be read.
+pub fn from_record<T: DeserializeOwned>(record: &Value, cell: impl FnOnce(&T) -> String) -> String {
+    from_newer_value(record).map_or_else(|_| "?".to_owned(), |record| cell(&record))
 }
 
 /// The table formats in which a column appears.
@@ -76,6 +88,8 @@ impl CliColumn {
         match self.cell {
             Cell::Text(at)
             | Cell::Age(at)
+            | Cell::Ago(at)
+            | Cell::Until(at)
             | Cell::Size(at)
             | Cell::YesNo(at)
             | Cell::Count(at)

@@ -9,7 +9,7 @@ use serde_json::Value;
 
 pub use self::{
     arg::{ArgShape, CliArg, ValueParser, text_file},
-    column::{Cell, CliColumn, Width},
+    column::{Cell, CliColumn, Width, from_record},
 };
 use crate::{error::Result, module::CliVerb};
 
@@ -29,6 +29,8 @@ pub struct CliGroup {
     pub name_at: Option<&'static str>,
     /// Whether another record may have taken this one's name. If so, `-o name` prints its `id`.
     pub has_left_its_name: fn(&Value) -> bool,
+    /// Whether the CLI has a hand-written command of this name, to which the group adds its subcommands.
+    pub is_built_in: bool,
     /// The subcommands, in the order of the help.
     pub commands: Vec<CliCommand>,
 }
@@ -44,6 +46,7 @@ impl CliGroup {
             columns: vec![],
             name_at: None,
             has_left_its_name: |_| false,
+            is_built_in: false,
             commands: vec![],
         }
     }
@@ -78,6 +81,11 @@ impl CliGroup {
     #[must_use]
     pub fn id_when(self, has_left_its_name: fn(&Value) -> bool) -> Self {
         Self { has_left_its_name, ..self }
+    }
+
+    /// Adds the subcommands to the CLI's hand-written command of this name, which keeps its help and its aliases.
+    pub fn built_in(self) -> Self {
+        Self { is_built_in: true, ..self }
     }
 
     /// Adds a subcommand.
@@ -134,12 +142,16 @@ pub struct CliCommand {
     pub kind: Option<&'static str>,
     /// Whether a list keeps the server's order. Default: sorted by name.
     pub has_server_order: bool,
+    /// What a list without records prints.
+    pub empty: Option<&'static str>,
     /// What a change prints after the record's name, such as `created`.
     pub done: Option<&'static str>,
     /// What it says on standard error about the record that it has changed.
     pub remark: fn(&Value) -> Option<String>,
     /// How it waits for a change that the cluster completes later.
     pub wait: Option<CliWait>,
+    /// Whether it has `--no-wait` for a change that is held for approval.
+    pub has_no_wait: bool,
 }
 
 impl CliCommand {
@@ -161,9 +173,11 @@ impl CliCommand {
             text_at: None,
             kind: None,
             has_server_order: false,
+            empty: None,
             done: None,
             remark: |_| None,
             wait: None,
+            has_no_wait: false,
         }
     }
 
@@ -242,6 +256,11 @@ impl CliCommand {
         Self { has_server_order: true, ..self }
     }
 
+    /// Sets what a list without records prints.
+    pub fn empty(self, text: &'static str) -> Self {
+        Self { empty: Some(text), ..self }
+    }
+
     /// Prints `<group>/<name> <done>` in place of the record, unless `-o` asks for another format.
     #[must_use]
     pub fn done(self, done: &'static str) -> Self {
@@ -258,6 +277,11 @@ impl CliCommand {
     #[must_use]
     pub fn wait(self, wait: CliWait) -> Self {
         Self { wait: Some(wait), ..self }
+    }
+
+    /// Adds `--no-wait`, with which it does not wait for an approval.
+    pub fn no_wait(self) -> Self {
+        Self { has_no_wait: true, ..self }
     }
 }
 

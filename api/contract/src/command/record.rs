@@ -59,6 +59,24 @@ pub struct CommandRecord {
 }
 
 impl CommandRecord {
+    /// The node's name, or its id if it has been removed.
+    #[must_use]
+    pub fn node_label(&self) -> String {
+        if self.node_name.is_empty() { self.node.to_string() } else { self.node_name.clone() }
+    }
+
+    /// Its result on one line, or `-` if it has none.
+    #[must_use]
+    pub fn result_line(&self) -> String {
+        let Some(result) = &self.result else { return "-".to_owned() };
+        match (result.code.as_str(), result.message.as_str()) {
+            ("", "") if result.data.is_null() => "-".to_owned(),
+            ("", "") => result.data.to_string(),
+            (one, "") | ("", one) => one.to_owned(),
+            (code, message) => format!("{code}: {message}"),
+        }
+    }
+
     /// Builds the API record of a command.
     ///
     /// # Errors

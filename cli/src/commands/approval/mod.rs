@@ -10,16 +10,19 @@ use std::{
 };
 
 use clap::Subcommand;
-use palisade_client::{Answer, BASE, Call, Client, edge, segment};
-use serde_json::{Value, json};
+use palisade_approvals::api::{APPROVE, ApprovalRecord, Approve, GET_APPROVAL, OneApproval, State};
+use palisade_client::{
+    Answer, edge,
+    typed::{self, Request},
+};
+use serde_json::Value;
 
 use self::render::{Approvals, page, progress};
 use super::node::print_change;
 use crate::{
     Session,
-    output::{self, Exit, Failure, Format, Outcome, Progress, cell, human, text},
-    session::{Narrow, Read, Whose},
-    watch::WatchFlag,
+    output::{self, Exit, Failure, Format, Outcome, Progress, human, word},
+    session::{Read, Whose},
 };
 
 /// Flags of `approval`.
@@ -31,22 +34,6 @@ pub struct Approval {
 
 #[derive(Debug, Subcommand)]
 enum Verb {
-    /// List pending and recently finished approval requests
-    #[command(visible_alias = "list")]
-    Ls {
-        /// Only requests of this tenant
-        #[arg(long)]
-        tenant: Option<String>,
-        /// Only requests in this state: held, released, rejected, expired, withdrawn or failed
-        #[arg(long, value_name = "STATE")]
-        state: Option<String>,
-        #[command(flatten)]
-        read: Read,
-        #[command(flatten)]
-        narrow: Narrow,
-        #[command(flatten)]
-        flag: WatchFlag,
-    },
     /// Show a request's operations, targets and approvers
     #[command(visible_alias = "get")]
     Show {
@@ -72,10 +59,6 @@ enum Verb {
         #[arg(long)]
         dry_run: bool,
     },
-    /// Reject someone else's request, so that it never runs
-    Reject(End),
-    /// Withdraw your own request
-    Withdraw(End),
     /// Wait for a request to finish
     Wait {
         /// Approval request ID
@@ -87,56 +70,31 @@ enum Verb {
     Policy(policy::Policy),
 }
 
-#[derive(Debug, clap::Args)]
-struct End {
-    /// Approval request ID
-    approval: String,
-    /// Reason, shown to the requester
-    #[arg(long, default_value_t, hide_default_value = true)]
-    reason: String,
-    #[command(flatten)]
-    whose: Whose,
-    /// Show what would happen without changing anything
-    #[arg(long)]
-    dry_run: bool,
-}
-
 impl Approval {
     pub(super) async fn run(self, session: &Session) -> Outcome {
         match self.verb {
-            Verb::Ls { tenant, state, read, narrow, flag } => {
-                let call = narrow
-                    .say(read.get(format!("{BASE}/approvals")))
-                    .query_some("tenant", tenant)
-                    .query_some("state", state);
-                flag.list::<Approvals>(session, call).await
-            }
             Verb::Show { approval, whose, read } => {
-                let answer = session.client()?.call(whose.say(read.get(path(&approval)))).await?;
+                let request =
+                    Request::new(GET_APPROVAL, &OneApproval { approval, tenant: whose.tenant })?;
+                let answer = session.client()?.call(read.say(request.call)).await?;
                 read.tell(&answer);
                 match session.format() {
-                    Format::Table | Format::Wide => output::data(page(&answer.body).as_bytes()),
+                    Format::Table | Format::Wide => output::data(
+                        page(&typed::read(GET_APPROVAL, answer.body)?.value).as_bytes(),
+                    ),
                     format => output::print_one::<Approvals>(format, &answer.body),
                 }
             }
             Verb::Request(request) => request.run(session).await,
             Verb::Approve { approval, digest, whose, dry_run } => {
-                approve(session, &approval, &whose, digest, dry_run).await
+                approve(session, Approve { approval, tenant: whose.tenant, digest }, dry_run).await
             }
-            Verb::Reject(end) => end.run(session, "reject", "rejected").await,
-            Verb::Withdraw(end) => end.run(session, "withdraw", "withdrawn").await,
             Verb::Wait { approval, whose } => {
-                let client = session.client()?;
-                let record = ended(session, &client, &approval, &whose).await?;
-                print_change::<Approvals>(session, &record, &approval, "released", false)
+                await_release(session, &OneApproval { approval, tenant: whose.tenant }).await
             }
             Verb::Policy(policy) => policy.run(session).await,
         }
     }
-}
-
-fn path(approval: &str) -> String {
-    format!("{BASE}/approvals/{}", segment(approval))
 }
 
 /// Whether a write was held, and the command has not passed its response to [`is_held`] or [`announce`].
@@ -160,7 +118,7 @@ pub(crate) fn require_none_unnoticed() -> Outcome {
 pub(crate) fn announce(session: &Session, request: &Value) -> Outcome {
     IS_UNNOTICED.store(false, Ordering::Relaxed);
     print_change::<Approvals>(session, request, "-", "held", false)?;
-    output::say(progress(request));
+    output::say(progress(&typed::read(GET_APPROVAL, request.clone())?.value));
     Ok(())
 }
 
@@ -175,47 +133,35 @@ pub(crate) async fn is_held(session: &Session, answer: &Answer, no_wait: bool) -
     }
 
     IS_UNNOTICED.store(false, Ordering::Relaxed);
-    let id = cell(&answer.body, "/id");
-    let whose = Whose::of(&answer.body);
-    let record = Box::pin(ended(session, &session.client()?, &id, &whose)).await?;
-    print_change::<Approvals>(session, &record, &id, "released", false).map(|()| true)
+    let held = typed::read(GET_APPROVAL, answer.body.clone())?.value.record;
+    let request = OneApproval { tenant: Whose::named(&held.tenant).tenant, approval: held.id };
+    Box::pin(await_release(session, &request)).await.map(|()| true)
 }
 
-async fn approve(
-    session: &Session,
-    approval: &str,
-    whose: &Whose,
-    digest: Option<String>,
-    dry_run: bool,
-) -> Outcome {
-    let client = session.client()?;
-    let digest = match digest {
-        Some(digest) => digest,
-        None => {
-            let now = client.call(whose.say(Call::get(path(approval)))).await?.body;
-            output::say(page(&now).trim_end());
-            let question = format!("Approve {approval}?");
-            let agreed = if dry_run { Some(true) } else { edge::asked(&question).await };
-            seen(approval, agreed)?;
-            cell(&now, "/digest")
-        }
-    };
-    let call = Call::post(format!("{}/approve", path(approval))).json(json!({ "digest": digest }));
-    let record = client.call(whose.say(call).dry_run(dry_run)).await?.body;
-    let done = match text(&record, "/state") {
-        Some("released") => "approved and released",
-        Some("failed") => "approved, but the operation failed",
+async fn approve(session: &Session, mut vote: Approve, dry_run: bool) -> Outcome {
+    let (client, approval) = (session.client()?, vote.approval.clone());
+    if vote.digest.is_none() {
+        let request = OneApproval { approval: approval.clone(), tenant: vote.tenant.clone() };
+        let now = client.fetch(GET_APPROVAL, &request).await?.value;
+        output::say(page(&now).trim_end());
+        let question = format!("Approve {approval}?");
+        let agreed = if dry_run { Some(true) } else { edge::asked(&question).await };
+        seen(&approval, agreed)?;
+        vote.digest = Some(now.record.digest);
+    }
+
+    let request = Request::new(APPROVE, &vote)?.with(|call| call.dry_run(dry_run));
+    let approved = client.request(request).await?;
+    let done = match approved.record.state {
+        State::Released => "approved and released",
+        State::Failed => "approved, but the operation failed",
         _ => "approved",
     };
-    print_change::<Approvals>(session, &record, approval, done, dry_run)?;
-    match end_of(&record) {
-        Some(Err(failure)) => Err(failure),
-        Some(Ok(())) => Ok(()),
-        None => {
-            output::say(progress(&record));
-            Ok(())
-        }
-    }
+    print_change::<Approvals>(session, &approved.body, &approval, done, dry_run)?;
+    end_of(&approved.record).unwrap_or_else(|| {
+        output::say(progress(&approved));
+        Ok(())
+    })
 }
 
 /// Without a digest, requires that the user has reviewed and confirmed the request at a terminal.
@@ -234,34 +180,22 @@ fn seen(approval: &str, agreed: Option<bool>) -> Outcome {
     }
 }
 
-impl End {
-    async fn run(self, session: &Session, verb: &str, done: &str) -> Outcome {
-        let call = Call::post(format!("{}/{verb}", path(&self.approval)));
-        let call = call.json(json!({ "reason": self.reason })).dry_run(self.dry_run);
-        let answer = session.client()?.call(self.whose.say(call)).await?;
-        print_change::<Approvals>(session, &answer.body, &self.approval, done, self.dry_run)
-    }
-}
-
 const POLL_FIRST: Duration = Duration::from_millis(50);
 const POLL_MAX: Duration = Duration::from_secs(2);
 
-/// Waits for a request to finish, and fails unless it was released.
-async fn ended(
-    session: &Session,
-    client: &Client,
-    approval: &str,
-    whose: &Whose,
-) -> Outcome<Value> {
+/// Waits for a request to finish, and prints it. Fails unless it was released.
+async fn await_release(session: &Session, request: &OneApproval) -> Outcome {
+    let (client, approval) = (session.client()?, &request.approval);
     let (begin, limit) = (edge::now(), session.wait_limit());
     let (mut lines, mut pause) = (Progress::new(), POLL_FIRST);
     loop {
-        let record = client.call(whose.say(Call::get(path(approval)))).await?.body;
-        if let Some(end) = end_of(&record) {
+        let current = client.fetch(GET_APPROVAL, request).await?;
+        if let Some(end) = end_of(&current.record) {
             lines.end();
-            return end.map(|()| record);
+            end?;
+            return print_change::<Approvals>(session, &current.body, approval, "released", false);
         }
-        let state = progress(&record);
+        let state = progress(&current);
         if begin.elapsed() >= limit {
             lines.end();
             let detail = format!("after {}, {state}", human::limit(limit));
@@ -276,22 +210,32 @@ async fn ended(
 }
 
 /// The outcome of a request, or `None` while it is pending.
-fn end_of(record: &Value) -> Option<Outcome> {
-    let (exit, hint) = match text(record, "/state")? {
-        "released" => return Some(Ok(())),
-        "held" => return None,
-        "rejected" => (Exit::Denied, "contact the person who rejected it"),
-        "expired" => (Exit::TimedOut, "run the command again to create a new request"),
-        _ => (Exit::Conflict, "run the command again to create a new request"),
+fn end_of(record: &ApprovalRecord) -> Option<Outcome> {
+    let (exit, hint) = match record.state {
+        State::Released => return Some(Ok(())),
+        State::Held => return None,
+        State::Rejected => (Exit::Denied, "contact the person who rejected it"),
+        State::Expired => (Exit::TimedOut, "run the command again to create a new request"),
+        State::Withdrawn | State::Failed => {
+            (Exit::Conflict, "run the command again to create a new request")
+        }
     };
-    let (id, state) = (cell(record, "/id"), cell(record, "/state"));
-    let why = text(record, "/ended/why").map_or(String::new(), |why| format!(": {why}"));
-    let by = text(record, "/ended/by").map_or(String::new(), |by| format!(" ({by})"));
+    let (id, state) = (&record.id, word(&record.state));
+    let ended = record.ended.iter();
+    let why: String = ended
+        .clone()
+        .filter(|end| !end.why.is_empty())
+        .map(|end| format!(": {}", end.why))
+        .collect();
+    let by: String =
+        ended.filter(|end| !end.by.is_empty()).map(|end| format!(" ({})", end.by)).collect();
     Some(Err(Failure::new(exit, format!("approval {id} is {state}{by}{why}")).hint(hint)))
 }
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
 
     #[test]
@@ -307,7 +251,8 @@ mod tests {
         let end = |state: &str| {
             let ended = json!({"by": "user/bob", "why": "no"});
             let record = json!({"id": "ap_1", "state": state, "ended": ended});
-            end_of(&record).map(|end| end.map_err(|failure| (failure.exit, failure.detail)))
+            end_of(&crate::samples::sample(record))
+                .map(|end| end.map_err(|failure| (failure.exit, failure.detail)))
         };
         assert_eq!(end("held"), None);
         assert_eq!(end("released"), Some(Ok(())));

@@ -3,19 +3,19 @@
 use std::time::Duration;
 
 use clap::Subcommand;
-use palisade_client::{BASE, Call, segment};
+use palisade_approvals::api::PolicyRecord;
+use palisade_client::{BASE, Call, segment, typed::Request};
+use palisade_contract::scope;
+use palisade_iam::api::{CAN_I, CanI};
 use palisade_values::duration;
 use serde_json::{Value, json};
 
 use crate::{
     Session,
-    commands::{api_token::words, approval::is_held, node::print_change},
-    output::{self, Outcome, Table, View, cell, human, number, text},
+    commands::{approval::is_held, node::print_change},
+    output::{self, Column, Outcome, Table, View, computed, from_record, human},
     session::{Narrow, Read},
 };
-
-/// The placeholder tenant name for the cluster's own policy.
-const CLUSTER: &str = "_";
 
 /// Flags of `approval policy`.
 #[derive(Debug, clap::Args)]
@@ -94,9 +94,10 @@ async fn meant(session: &Session, given: Option<String>, is_local: bool) -> Outc
         return Ok(tenant);
     }
     // An access check names the tenant that the caller's other commands go to.
-    let call = Call::post(format!("{BASE}/auth/can-i")).json(json!({"action": "workloads.list"}));
-    let caller = session.client()?.call(if is_local { call.local() } else { call }).await?.body;
-    Ok(text(&caller, "/tenant").unwrap_or(CLUSTER).to_owned())
+    let check = CanI { action: "workloads.list".to_owned(), ..CanI::default() };
+    let request =
+        Request::new(CAN_I, &check)?.with(|call| if is_local { call.local() } else { call });
+    Ok(scope::label(&session.client()?.request(request).await?.tenant).to_owned())
 }
 
 impl Policy {
@@ -147,32 +148,30 @@ struct Policies;
 impl View for Policies {
     const KIND: &'static str = "approval-policy";
 
-    fn table(records: &[Value], _wide: bool) -> Table {
-        let mut table = Table::new(&["TENANT", "MODE", "REQUIRES", "KINDS", "WAITS", "BY"]);
-        for record in records {
-            let thresholds = record.pointer("/thresholds").and_then(Value::as_array);
-            let one =
-                |one: &Value| format!("{}={}", number(one, "/size"), number(one, "/required"));
-            let requires: Vec<String> = thresholds.into_iter().flatten().map(one).collect();
-            let kinds = match words(record, "/kinds") {
-                none if none == "-" => "all destructive".to_owned(),
-                kinds => kinds,
-            };
-            table.row(vec![
-                cell(record, "/id"),
-                cell(record, "/mode"),
-                requires.join(","),
-                kinds,
-                human::span(i64::try_from(number(record, "/lifeSeconds")).unwrap_or(i64::MAX)),
-                cell(record, "/setBy"),
-            ]);
-        }
-        table
+    fn table(records: &[Value], wide: bool) -> Table {
+        let columns = [
+            Column::text("TENANT", "/id"),
+            Column::text("MODE", "/mode"),
+            computed("REQUIRES", |policy| from_record(policy, requires)),
+            computed("KINDS", |policy| from_record(policy, kinds)),
+            computed("WAITS", |policy| from_record(policy, waits)),
+            Column::text("BY", "/setBy"),
+        ];
+        output::tabulate(records, wide, &columns)
     }
+}
 
-    fn name(record: &Value) -> &str {
-        text(record, "/id").unwrap_or("-")
-    }
+fn requires(policy: &PolicyRecord) -> String {
+    Vec::from_iter(policy.thresholds.iter().map(|one| format!("{}={}", one.size, one.required)))
+        .join(",")
+}
+
+fn kinds(policy: &PolicyRecord) -> String {
+    if policy.kinds.is_empty() { "all destructive".to_owned() } else { policy.kinds.join(",") }
+}
+
+fn waits(policy: &PolicyRecord) -> String {
+    human::span(i64::try_from(policy.life_seconds).unwrap_or(i64::MAX))
 }
 
 #[cfg(test)]
@@ -184,7 +183,7 @@ mod tests {
         let policy = json!({"id": "acme", "mode": "on", "kinds": [], "lifeSeconds": 86400,
             "thresholds": [{"size": 1, "required": 1}, {"size": 5, "required": 2}],
             "setBy": "user/tess"});
-        insta::assert_snapshot!(Policies::table(&[policy], false).render(), @r"
+        insta::assert_snapshot!(Policies::table(&[crate::samples::complete::<PolicyRecord>(policy)], false).render(), @r"
         TENANT  MODE  REQUIRES  KINDS            WAITS  BY
         acme    on    1=1,5=2   all destructive  24h    user/tess
         ");

@@ -1,157 +1,114 @@
 //! Renders approval requests.
 
-use jiff::Timestamp;
-use serde_json::Value;
+use palisade_approvals::api::{ApprovalRecord, ApprovalResponse, State};
 
-use crate::output::{self, Cell, Column, Table, View, cell, computed, number, text};
+use crate::output::{Table, View, cell, shown, shown_or_dash, word};
 
 /// The maximum number of scope entries shown for a request.
 const SCOPE_MAX: usize = 100;
 
-/// How approval requests are listed.
+/// How approval requests are named.
 pub(crate) struct Approvals;
-
-impl Approvals {
-    fn what(record: &Value) -> String {
-        let scope = record.pointer("/scope").and_then(Value::as_array);
-        let first = scope.and_then(|scope| scope.first());
-        let Some(first) = first else { return "-".to_owned() };
-        let more = match number(record, "/size") {
-            0 | 1 => String::new(),
-            size => format!(" and {} more", size - 1),
-        };
-        format!("{} {}{more}", cell(first, "/kind"), cell(first, "/subject"))
-    }
-
-    fn table_at(records: &[Value], wide: bool, now: Timestamp) -> Table {
-        let columns = [
-            Column::text("ID", "/id"),
-            Column::text("TENANT", "/tenant"),
-            Column::text("STATE", "/state"),
-            computed("APPROVED", |one| {
-                format!("{}/{}", number(one, "/approved"), number(one, "/required"))
-            }),
-            computed("WHAT", Self::what),
-            computed("BY", |approval| who(approval, "/createdBy")),
-            Column::new("AGE", Cell::Age("/createdAt")),
-            Column::text("NOT AFTER", "/notAfter").wide(),
-            Column::text("REASON", "/reason").wide(),
-        ];
-        output::tabulate_at(records, wide, now, &columns)
-    }
-}
 
 impl View for Approvals {
     const KIND: &'static str = "approval";
-
-    fn table(records: &[Value], wide: bool) -> Table {
-        Self::table_at(records, wide, Timestamp::now())
-    }
-
-    fn name(record: &Value) -> &str {
-        text(record, "/id").unwrap_or("-")
-    }
 }
 
-/// The principal at a pointer. A token keeps its id beside its name, because it could be named after someone else.
-fn who(record: &Value, pointer: &str) -> String {
-    let principal = cell(record, pointer);
-    match record["tokenNames"].get(&principal) {
-        Some(name) => format!("{} ({principal})", cell(name, "")),
-        None => principal,
-    }
+fn who(approval: &ApprovalResponse, principal: &str) -> String {
+    shown(&approval.label_of(principal))
 }
 
 /// Describes the owner of the request's targets.
-fn whose(record: &Value) -> String {
-    match text(record, "/tenant") {
-        Some(_) => format!("tenant {}", cell(record, "/tenant")),
-        None => "the cluster".to_owned(),
+fn whose(record: &ApprovalRecord) -> String {
+    match record.tenant.as_str() {
+        "" => "the cluster".to_owned(),
+        tenant => format!("tenant {}", shown(tenant)),
     }
 }
 
 /// Who must do what next.
-pub(crate) fn progress(record: &Value) -> String {
-    let id = cell(record, "/id");
-    let (approved, required) = (number(record, "/approved"), number(record, "/required"));
-    let left = required.saturating_sub(approved);
+pub(crate) fn progress(approval: &ApprovalResponse) -> String {
+    let ApprovalRecord { id, approved, required, not_after, created_by, .. } = &approval.record;
+    let left = required.saturating_sub(*approved);
     let people = if left == 1 { "operator" } else { "operators" };
     format!(
-        "approval {id} needs {left} more {people} of {}, other than {}, by {} ({approved} of {required} have \
+        "approval {id} needs {left} more {people} of {}, other than {}, by {not_after} ({approved} of {required} have \
          approved): `palisade approval approve {id}`",
-        whose(record),
-        who(record, "/createdBy"),
-        cell(record, "/notAfter"),
+        whose(&approval.record),
+        who(approval, created_by),
     )
 }
 
 /// One approval as a page: what it does, to what, and who has approved.
-pub(super) fn page(record: &Value) -> String {
+pub(super) fn page(approval: &ApprovalResponse) -> String {
+    let record = &approval.record;
     let mut page = String::new();
-    let approved = format!("{} of {}", number(record, "/approved"), number(record, "/required"));
     for (label, value) in [
-        ("Id", cell(record, "/id")),
-        ("State", cell(record, "/state")),
+        ("Id", shown(&record.id)),
+        ("State", word(&record.state)),
         ("Of", whose(record)),
-        ("By", who(record, "/createdBy")),
-        ("Reason", cell(record, "/reason")),
-        ("Created", cell(record, "/createdAt")),
-        ("Not after", cell(record, "/notAfter")),
-        ("Approved", approved),
-        ("Digest", cell(record, "/digest")),
+        ("By", who(approval, &record.created_by)),
+        ("Reason", shown(&record.reason)),
+        ("Created", shown(&record.created_at)),
+        ("Not after", shown(&record.not_after)),
+        ("Approved", format!("{} of {}", record.approved, record.required)),
+        ("Digest", shown(&record.digest)),
     ] {
         page.push_str(&format!("{label:<10} {value}\n"));
     }
-    if record.pointer("/ended").is_some_and(|ended| !ended.is_null()) {
-        let [at, why] = ["/ended/at", "/ended/why"].map(|pointer| cell(record, pointer));
-        let by = who(record, "/ended/by");
-        page.push_str(&format!("{:<10} {at} by {by}: {why}\n", "Ended"));
+    if let Some(ended) = &record.ended {
+        let by = who(approval, &ended.by);
+        page.push_str(&format!(
+            "{:<10} {} by {by}: {}\n",
+            "Ended",
+            shown(&ended.at),
+            shown(&ended.why)
+        ));
     }
     page.push('\n');
-    page.push_str(&does(record).render());
-    page.push_str(&plan(record));
-    let approvals = record.pointer("/approvals").and_then(Value::as_array);
-    if let Some(all) = approvals.filter(|all| !all.is_empty()) {
+    page.push_str(&does(approval).render());
+    page.push_str(&plan(approval));
+    if !record.approvals.is_empty() {
         page.push('\n');
-        page.push_str(&approvers(record, all).render());
+        page.push_str(&approvers(approval).render());
     }
     page
 }
 
-fn does(record: &Value) -> Table {
+fn does(ApprovalResponse { record, targets, .. }: &ApprovalResponse) -> Table {
     let mut table = Table::new(&["DOES", "TO", "WITH"]);
-    let none = vec![];
-    let list = |pointer| record.pointer(pointer).and_then(Value::as_array).unwrap_or(&none);
-    let (scope, calls) = (list("/scope"), list("/calls"));
-    for (position, one) in scope.iter().take(SCOPE_MAX).enumerate() {
-        let with = calls.get(position).map_or("-".to_owned(), |call| cell(call, "/input"));
-        table.row(vec![cell(one, "/kind"), cell(one, "/subject"), with]);
-        let target = format!("/targets/{position}");
-        if record.pointer(&target).is_some_and(|target| !target.is_null()) {
-            table.row(vec![String::new(), "resolves to".to_owned(), cell(record, &target)]);
+    for (position, one) in record.scope.iter().take(SCOPE_MAX).enumerate() {
+        let with = record.calls.get(position).map(|call| cell(&call.input, "")).unwrap_or_default();
+        table.row(vec![shown(&one.kind), shown(&one.subject), with]);
+        if let Some(target) = targets.get(position).filter(|target| !target.is_null()) {
+            table.row(vec![String::new(), "resolves to".to_owned(), cell(target, "")]);
         }
     }
     table
 }
 
 /// Each effect, with every value in full.
-fn plan(record: &Value) -> String {
+fn plan(approval: &ApprovalResponse) -> String {
     let mut lines = Vec::new();
-    for effect in record["plan"].as_array().into_iter().flatten() {
+    for effect in approval.plan.iter().flatten() {
         let id =
-            text(effect, "/id").map(|_| format!(" ({})", cell(effect, "/id"))).unwrap_or_default();
-        lines.push(format!("  {} {}{id}", cell(effect, "/action"), cell(effect, "/subject")));
-        lines.extend(text(effect, "/note").map(|_| format!("      {}", cell(effect, "/note"))));
-        for field in effect["fields"].as_array().into_iter().flatten() {
-            let [path, before, after] = ["/path", "/before", "/after"].map(|at| cell(field, at));
-            lines.push(match (field.get("before"), field.get("after")) {
+            if effect.id.is_empty() { String::new() } else { format!(" ({})", shown(&effect.id)) };
+        lines.push(format!("  {} {}{id}", shown(&effect.action), shown(&effect.subject)));
+        if !effect.note.is_empty() {
+            lines.push(format!("      {}", shown(&effect.note)));
+        }
+        for field in &effect.fields {
+            let path = shown(&field.path);
+            let [before, after] =
+                [&field.before, &field.after].map(|value| shown_or_dash(value.as_ref()));
+            lines.push(match (&field.before, &field.after) {
                 (None, _) => format!("    + {path}: {after}"),
                 (_, None) => format!("    - {path}: {before}"),
                 _ => format!("    ~ {path}: {before} -> {after}"),
             });
         }
     }
-    if record["state"] == "held" && record["plan"].is_null() {
+    if approval.record.state == State::Held && approval.plan.is_none() {
         lines.push(
             "  none was recorded, because an earlier release created this request".to_owned(),
         );
@@ -159,15 +116,12 @@ fn plan(record: &Value) -> String {
     if lines.is_empty() { String::new() } else { format!("\nPLAN\n{}\n", lines.join("\n")) }
 }
 
-fn approvers(record: &Value, all: &[Value]) -> Table {
+fn approvers(approval: &ApprovalResponse) -> Table {
     let mut table = Table::new(&["APPROVED BY", "AT", "COUNTS"]);
-    for (position, one) in all.iter().enumerate() {
-        let principal = who(record, &format!("/approvals/{position}/principal"));
-        let counts = match text(one, "/why") {
-            None => "yes".to_owned(),
-            Some(_) => format!("no: {}", cell(one, "/why")),
-        };
-        table.row(vec![principal, cell(one, "/at"), counts]);
+    for vote in &approval.record.approvals {
+        let counts =
+            vote.why.as_ref().map_or("yes".to_owned(), |why| format!("no: {}", shown(why)));
+        table.row(vec![who(approval, &vote.principal), shown(&vote.at), counts]);
     }
     table
 }
@@ -177,9 +131,10 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+    use crate::samples::sample;
 
-    fn record() -> Value {
-        json!({
+    fn record() -> ApprovalResponse {
+        sample(json!({
             "id": "ap_1", "tenant": "acme", "state": "held", "size": 2, "approved": 1,
             "required": 2, "createdBy": "user/ada", "createdAt": "2026-01-01T00:00:00.000Z",
             "notAfter": "2026-01-02T00:00:00.000Z", "reason": "old", "digest": "4be1",
@@ -193,13 +148,13 @@ mod tests {
                     "why": "user/eve would not be let in any more"},
             ],
             "ended": null, "plan": [],
-        })
+        }))
     }
 
     #[test]
     fn a_call_is_shown_with_what_it_resolves_to() {
         let mut record = record();
-        record["targets"] = json!([{"disk": "/dev/sda"}, null]);
+        record.targets = vec![json!({"disk": "/dev/sda"}), json!(null)];
         insta::assert_snapshot!(does(&record).render(), @r#"
         DOES              TO            WITH
         workloads.remove  workload/web  {"workload":"web"}
@@ -214,19 +169,14 @@ mod tests {
         let effect =
             json!({"action": "update", "subject": "workload/web", "id": "wl_1", "fields": fields});
         assert_eq!(
-            plan(&json!({ "plan": [effect] })),
+            plan(&sample(json!({ "plan": [effect] }))),
             "\nPLAN\n  update workload/web (wl_1)\n    ~ /count: 1 -> 2\n    + /a\\u{1b}: 3\n"
         );
-        assert!(plan(&json!({"state": "held"})).contains("none was recorded"));
+        assert!(plan(&sample(json!({"state": "held"}))).contains("none was recorded"));
     }
 
     #[test]
-    fn approvals_are_a_table_and_one_is_a_page() {
-        let now = "2026-01-01T00:05:00Z".parse().unwrap();
-        insta::assert_snapshot!(Approvals::table_at(&[record()], true, now).render(), @r"
-        ID    TENANT  STATE  APPROVED  WHAT                                      BY        AGE  NOT AFTER                 REASON
-        ap_1  acme    held   1/2       workloads.remove workload/web and 1 more  user/ada  5m   2026-01-02T00:00:00.000Z  old
-        ");
+    fn an_approval_is_a_page() {
         insta::assert_snapshot!(page(&record()), @r#"
         Id         ap_1
         State      held

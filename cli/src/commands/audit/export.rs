@@ -9,19 +9,19 @@ use std::{
 
 use futures::StreamExt as _;
 use palisade_audit::{
+    api::GET_KEY,
     line::Line,
     note::Verifier,
     statement::Extent,
     verify::{Report, verify},
 };
 use palisade_client::{BASE, Call};
-use serde_json::{Value, json};
+use palisade_contract::Nothing;
+use serde_json::json;
 
 use crate::{
     Session,
-    output::{
-        self, Column, Exit, Failure, Format, Outcome, Table, View, cell, computed, failure::chain,
-    },
+    output::{self, Exit, Failure, Format, Outcome, failure::chain},
 };
 
 /// An export fails after this many consecutive attempts without progress.
@@ -276,38 +276,12 @@ fn tell(format: Format, report: &Report) -> Outcome {
 
 /// Prints the key.
 pub(super) async fn key(session: &Session) -> Outcome {
-    let key = session.client()?.call(Call::get(format!("{BASE}/audit/key"))).await?.body;
+    let key = session.client()?.fetch(GET_KEY, &Nothing {}).await?;
     match session.format() {
         Format::Json | Format::Yaml => {
-            output::data(output::render_value(session.format(), &key)?.as_bytes())
+            output::data(output::render_value(session.format(), &key.body)?.as_bytes())
         }
-        _ => output::data(format!("{}\n", cell(&key, "/key")).as_bytes()),
-    }
-}
-
-/// Lists the checkpoints.
-pub(super) async fn checkpoints(session: &Session) -> Outcome {
-    let listed = session.client()?.list(Call::get(format!("{BASE}/audit/checkpoints"))).await?;
-    output::print_list::<Checkpoints>(session.format(), &listed)
-}
-
-struct Checkpoints;
-
-impl View for Checkpoints {
-    const KIND: &'static str = "checkpoint";
-
-    fn table(checkpoints: &[Value], wide: bool) -> Table {
-        let columns = [
-            Column::text("SIZE", "/size"),
-            Column::text("TIME", "/at"),
-            computed("SIGNED", |one| if one["note"].is_string() { "yes" } else { "no" }.to_owned()),
-            Column::text("HEAD", "/head"),
-        ];
-        output::tabulate(checkpoints, wide, &columns)
-    }
-
-    fn name(checkpoint: &Value) -> &str {
-        output::text(checkpoint, "/id").unwrap_or("-")
+        _ => output::data(format!("{}\n", output::shown(&key.key)).as_bytes()),
     }
 }
 

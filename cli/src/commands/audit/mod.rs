@@ -4,16 +4,18 @@ mod chain;
 mod export;
 
 use clap::Subcommand;
-use palisade_client::{BASE, Call};
+use palisade_client::typed;
+use palisade_contract::{
+    Nothing,
+    api::{AuditEntry, LIST_AUDIT, VERIFY_AUDIT},
+};
 use serde_json::{Value, json};
 
 use self::export::{Export, Verify};
 use super::event::{Tail, Window};
 use crate::{
     Session,
-    output::{
-        self, Column, Exit, Failure, Format, Outcome, Table, View, cell, computed, number, text,
-    },
+    output::{self, Column, Exit, Failure, Format, Outcome, Table, View, cell, computed, text},
 };
 
 /// Flags of `audit`.
@@ -37,8 +39,6 @@ enum AuditVerb {
     Verify(Verify),
     /// Print the key that verifies exports
     Key,
-    /// List the signed checkpoints of the audit log
-    Checkpoints,
 }
 
 impl Audit {
@@ -53,62 +53,60 @@ impl Audit {
             AuditVerb::Verify(file) if file.offline(session.format())? => Ok(()),
             AuditVerb::Verify(_) => verify(session).await,
             AuditVerb::Key => export::key(session).await,
-            AuditVerb::Checkpoints => export::checkpoints(session).await,
         }
     }
 }
 
 async fn verify(session: &Session) -> Outcome {
     // This call rejects tenant-scoped callers, who cannot see the whole chain.
-    session.client()?.call(Call::get(format!("{BASE}/audit/verify"))).await?;
-    let records = Window::ALL.read(session, "audit").await?;
-    let checked = check_chain(&records)?;
+    session.client()?.fetch(VERIFY_AUDIT, &Nothing {}).await?;
+    let page = json!({ "items": Window::ALL.read(session, "audit").await?, "older": false });
+    let records = typed::read(LIST_AUDIT, page)?.value.items;
+    check_chain(&records)?;
+
+    let first = records.first().map_or(0, |record| record.seq);
+    let (last, head) = records.last().map_or((0, ""), |record| (record.seq, record.hash.as_str()));
     match session.format() {
         Format::Json | Format::Yaml => {
+            let checked =
+                json!({ "records": records.len(), "first": first, "last": last, "head": head });
             output::data(output::render_value(session.format(), &checked)?.as_bytes())
         }
         _ => {
+            let count = records.len();
             output::say(format!(
-                "{} records, {} to {}: no gaps, and the hash chain is valid",
-                records.len(),
-                cell(&checked, "/first"),
-                cell(&checked, "/last"),
+                "{count} records, {first} to {last}: no gaps, and the hash chain is valid"
             ));
-            output::data(format!("{}\n", cell(&checked, "/head")).as_bytes())
+            output::data(format!("{}\n", output::shown(head)).as_bytes())
         }
     }
 }
 
 /// Recomputes each record's hash and checks its link to the previous record.
-fn check_chain(records: &[Value]) -> Outcome<Value> {
-    let mut before: Option<&Value> = None;
+fn check_chain(records: &[AuditEntry]) -> Outcome {
+    let mut before: Option<&AuditEntry> = None;
     for record in records {
-        let seq = number(record, "/seq");
+        let seq = record.seq;
         let broken = |why: &str| {
             Failure::new(Exit::Error, format!("the audit chain is broken at record {seq}: {why}"))
                 .hint("a record was altered, removed or inserted: preserve this replica's directory, and query another replica with --addr")
         };
         if let Some(before) = before {
-            if number(before, "/seq") + 1 != seq {
-                return Err(broken(&format!("it follows record {}", number(before, "/seq"))));
+            if before.seq + 1 != seq {
+                return Err(broken(&format!("it follows record {}", before.seq)));
             }
-            if text(before, "/hash") != text(record, "/prevHash") {
+            if before.hash != record.prev_hash {
                 return Err(broken("it does not contain the hash of the previous record"));
             }
         }
         match chain::hash(record) {
-            Some(hash) if text(record, "/hash") == Some(hash.as_str()) => {}
+            Some(hash) if hash == record.hash => {}
             Some(_) => return Err(broken("its hash does not match its content")),
             None => return Err(broken("it is incomplete")),
         }
         before = Some(record);
     }
-    Ok(json!({
-        "records": records.len(),
-        "first": records.first().map_or(0, |record| number(record, "/seq")),
-        "last": before.map_or(0, |record| number(record, "/seq")),
-        "head": before.map_or(String::new(), |record| cell(record, "/hash")),
-    }))
+    Ok(())
 }
 
 struct Records;
@@ -143,17 +141,17 @@ impl View for Records {
 mod tests {
     use super::*;
 
-    fn chain() -> Vec<Value> {
+    fn chain() -> Vec<AuditEntry> {
         let mut before = hex::encode([0; 32]);
         let mut records = Vec::new();
         for seq in 1..=3_u64 {
-            let mut record = json!({
+            let mut record: AuditEntry = crate::samples::sample(json!({
                 "seq": seq, "revision": seq * 10, "at": "2026-01-01T00:00:00.123Z", "actor": "token/a",
                 "method": "nodes.cordon", "resource": "node/n", "tenant": "", "outcome": "ok",
                 "requestId": format!("req_{seq}"), "prevHash": before,
-            });
+            }));
             before = chain::hash(&record).unwrap();
-            record["hash"] = json!(before);
+            record.hash.clone_from(&before);
             records.push(record);
         }
         records
@@ -161,14 +159,14 @@ mod tests {
 
     #[test]
     fn an_untouched_chain_is_good() {
-        assert_eq!(check_chain(&chain()).unwrap()["records"], 3);
-        assert_eq!(check_chain(&chain()[1..]).unwrap()["first"], 2);
+        assert_eq!(check_chain(&chain()), Ok(()));
+        assert_eq!(check_chain(&chain()[1..]), Ok(()));
     }
 
     #[test]
     fn an_altered_record_and_a_missing_one_are_found() {
         let mut altered = chain();
-        altered[1]["actor"] = json!("token/b");
+        altered[1].actor = "token/b".to_owned();
         let failure = check_chain(&altered).unwrap_err();
         assert!(failure.detail.contains("at record 2: its hash does not match"), "{failure}");
         let mut missing = chain();

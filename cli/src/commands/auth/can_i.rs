@@ -1,11 +1,10 @@
 //! `palisade auth can-i`: whether one may do something, without doing it.
 
-use palisade_client::{BASE, Call};
-use serde_json::{Value, json};
+use palisade_iam::api::{self, OnWhat};
 
 use crate::{
     Session,
-    output::{self, Exit, Failure, Format, Outcome, cell, text},
+    output::{self, Exit, Failure, Format, Outcome, shown},
 };
 
 /// Arguments of `auth can-i`.
@@ -67,15 +66,13 @@ fn action(verb: &str, area: &str) -> String {
     format!("compute:{area}:{word}")
 }
 
-fn input(asked: &CanI) -> Value {
+fn input(asked: &CanI) -> api::CanI {
     let (kind, id) = asked.resource.split_once('/').unwrap_or((&asked.resource, ""));
     let area = area(kind);
     let kind = if SINGULAR.contains(&area.as_str()) { &area } else { area.trim_end_matches('s') };
-    let mut resource = json!({ "kind": kind, "id": id });
-    if let Some(tenant) = &asked.tenant {
-        resource["tenant"] = json!(tenant);
-    }
-    json!({ "action": action(&asked.verb, &area), "resource": resource })
+    let resource =
+        OnWhat { kind: kind.to_owned(), id: id.to_owned(), tenant: asked.tenant.clone() };
+    api::CanI { action: action(&asked.verb, &area), resource }
 }
 
 impl CanI {
@@ -85,20 +82,18 @@ impl CanI {
             (self.resource, self.tenant) = (format!("{kind}/{name}"), tenant.map(str::to_owned));
         }
         self.tenant = self.tenant.or(session.default_tenant(&session.resolve()?)?);
-        let call = Call::post_query(format!("{BASE}/auth/can-i")).json(input(&self));
-        let answer = session.client()?.call(call).await?.body;
-        let is_allowed = answer.pointer("/allowed") == Some(&Value::Bool(true));
+        let answer = session.client()?.fetch(api::CAN_I, &input(&self)).await?;
         match session.format() {
             Format::Json | Format::Yaml => {
-                output::data(output::render_value(session.format(), &answer)?.as_bytes())?;
+                output::data(output::render_value(session.format(), &answer.body)?.as_bytes())?;
             }
-            _ => output::data(if is_allowed { b"yes\n" } else { b"no\n" })?,
+            _ => output::data(if answer.allowed { b"yes\n" } else { b"no\n" })?,
         }
-        if is_allowed {
+        if answer.allowed {
             return Ok(());
         }
-        let refused = Failure::new(Exit::Denied, cell(&answer, "/why"));
-        Err(match text(&answer, "/hint") {
+        let refused = Failure::new(Exit::Denied, shown(&answer.why));
+        Err(match answer.value.hint {
             Some(hint) => refused.hint(hint),
             None => refused,
         })
@@ -107,9 +102,11 @@ impl CanI {
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
 
-    fn asked(verb: &str, resource: &str, tenant: Option<&str>) -> Value {
+    fn asked(verb: &str, resource: &str, tenant: Option<&str>) -> api::CanI {
         let tenant = tenant.map(str::to_owned);
         input(&CanI { verb: verb.to_owned(), resource: resource.to_owned(), tenant })
     }
@@ -134,15 +131,15 @@ mod tests {
             ("nodes.cordon", "node", "nodes.cordon"),
             ("compute:acme:feed", "pets", "compute:acme:feed"),
         ] {
-            assert_eq!(asked(verb, resource, None)["action"], action, "{verb} {resource}");
+            assert_eq!(asked(verb, resource, None).action, action, "{verb} {resource}");
         }
     }
 
     #[test]
     fn the_resource_and_tenant_are_sent() {
         let one = asked("rm", "workload/web", Some("acme"));
-        assert_eq!(one["resource"], json!({"kind": "workload", "id": "web", "tenant": "acme"}));
+        assert_eq!(json!(one.resource), json!({"kind": "workload", "id": "web", "tenant": "acme"}));
         let all = asked("read", "audit", None);
-        assert_eq!(all["resource"], json!({"kind": "audit", "id": ""}));
+        assert_eq!(json!(all.resource), json!({"kind": "audit", "id": "", "tenant": null}));
     }
 }

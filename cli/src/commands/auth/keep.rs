@@ -25,7 +25,8 @@ pub(super) struct Keep {
 impl Keep {
     pub(super) async fn run(self, session: &Session) -> Outcome {
         let client = session.client()?;
-        let names = self.credentials.iter().map(|given| crate::commands::join_token::id_of(given));
+        let names =
+            self.credentials.iter().map(|given| palisade_contract::secrets::token_id(given));
         let input = json!({"credentials": Vec::from_iter(names), "restored": self.restored});
         let mut kept: Vec<Value> = Vec::new();
         loop {

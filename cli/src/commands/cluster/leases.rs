@@ -1,6 +1,7 @@
 //! `palisade cluster leases`.
 
-use palisade_client::{BASE, Call};
+use palisade_client::typed::Request;
+use palisade_contract::api::{GET_SHARDS, ShardsRequest};
 use serde_json::Value;
 
 use crate::{
@@ -19,7 +20,7 @@ pub struct Leases {
 impl Leases {
     /// Runs the command.
     pub async fn run(self, session: &Session) -> Outcome {
-        let call = Call::get(format!("{BASE}/cluster/shards")).query("leases", true);
+        let call = Request::new(GET_SHARDS, &ShardsRequest { leases: Some(true) })?.call;
         let call = if self.local { call.local() } else { call };
         let body = session.client()?.call(call).await?.body;
         let leases = body["leases"].as_array().map_or(&[][..], Vec::as_slice);

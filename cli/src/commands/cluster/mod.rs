@@ -11,12 +11,21 @@ pub mod view;
 pub mod window;
 
 use palisade_client::Call;
+use palisade_contract::api::ClusterMember;
 use serde_json::Value;
 
 use crate::{
     Session,
     output::{self, Format, Outcome, cell},
 };
+
+fn role(member: &ClusterMember, is_leader: bool) -> &'static str {
+    match member.voter {
+        _ if is_leader => "leader",
+        true => "follower",
+        false => "learner",
+    }
+}
 
 /// Requests a membership change and prints the result.
 pub async fn change(session: &Session, call: Call, dry_run: bool) -> Outcome {

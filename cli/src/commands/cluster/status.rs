@@ -1,15 +1,17 @@
 //! `palisade cluster status`: members, leader, replication progress, shard ownership and broken links.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
-use palisade_contract::doctor::links::{self, Fault, diagnose};
+use palisade_contract::{
+    api::{BackupStatus, ClusterMember, ClusterStatus, PendingReplica, ShardOwner},
+    doctor::links::{self, Fault, diagnose},
+};
 use serde_json::{Value, json};
 
-use super::view::{Change, Look, Scope, leader, listed, look};
+use super::view::{Answers, Look, Scope, described, listed, look, waits_for};
 use crate::{
     Session,
-    commands::survey::members,
-    output::{self, Format, Outcome, Table, cell, human, number, text},
+    output::{self, Format, Outcome, Table, cell, human, shown, shown_or_dash},
 };
 
 /// Flags of `cluster status`.
@@ -31,28 +33,33 @@ impl Status {
         } else {
             Scope::Each
         };
-        let Look { mut status, shards, backups, table } = look(&mut client, scope).await?;
-        if !self.local && leader(&status).is_some() {
-            crate::context_replicas::learn(session, Some(&status)).await;
+        let look = look(&mut client, scope).await?;
+        if !self.local && look.status.leader.is_some() {
+            crate::context_replicas::learn(session, Some(&look.status)).await;
         }
 
-        match session.format() {
-            Format::Table | Format::Wide => {
-                output::data((page(&status, &shards, &backups) + &broken_links(&table)).as_bytes())
-            }
-            Format::Name => {
-                output::data(format!("cluster/{}\n", cell(&status, "/cluster")).as_bytes())
-            }
-            format => {
-                if let Value::Object(status) = &mut status {
-                    status.insert("shards".to_owned(), shards);
-                    status.insert("backups".to_owned(), backups);
-                    status.insert("links".to_owned(), all_links(&table));
-                }
-                output::data(output::render_value(format, &status)?.as_bytes())
-            }
-        }
+        let text = match session.format() {
+            Format::Table | Format::Wide => page(&look) + &broken_links(&look.table),
+            Format::Name => format!("cluster/{}\n", shown(&look.status.cluster)),
+            format => output::render_value(format, &document(look))?,
+        };
+        output::data(text.as_bytes())
     }
+}
+
+/// The status as it was sent, with all else that was found.
+fn document(Look { status, answers, shards, backups, table }: Look) -> Value {
+    let mut document = status.body;
+    for (position, member) in status.value.members.iter().enumerate() {
+        document["members"][position]["answers"] = json!(answers.get(&member.id));
+    }
+    if let Some(change) = &status.value.change {
+        document["change"]["waitsFor"] = waits_for(change, &answers).into();
+    }
+    document["shards"] = shards.map(|shards| shards.body).into();
+    document["backups"] = backups.map(|backups| backups.body).into();
+    document["links"] = all_links(&table);
+    document
 }
 
 fn all_links(table: &links::Table) -> Value {
@@ -77,189 +84,160 @@ fn broken_links(table: &links::Table) -> String {
     if lines.is_empty() { lines } else { format!("\n{lines}") }
 }
 
-/// A one-line summary of the backups, if there is anything to report.
-fn backup_line(backups: &Value) -> Option<String> {
-    let every = backups.get("everyHours").and_then(Value::as_u64);
-    let last = text(backups, "/last/at")
-        .map(|at| format!("{at} {}", text(backups, "/last/file").unwrap_or_default()));
-    let mut line = match (last, every) {
-        (Some(last), _) => last,
+/// A one-line summary of the backups.
+fn backup_line(backups: &BackupStatus) -> String {
+    let mut line = match (&backups.last, backups.every_hours) {
+        (Some(last), _) => format!("{} {}", last.at, last.file),
         (None, Some(_)) => "none yet".to_owned(),
-        (None, None) if backups.is_null() => return None,
-        (None, None) => return Some("none scheduled".to_owned()),
+        (None, None) => return "none scheduled".to_owned(),
     };
-    if let Some(every) = every {
+    if let Some(every) = backups.every_hours {
         line.push_str(&format!(", every {every} h"));
     }
-    if backups.get("overdue").and_then(Value::as_bool) == Some(true) {
+    if backups.overdue {
         line.push_str(", OVERDUE");
     }
-    if let Some(error) = text(backups, "/failure/error") {
-        let at = text(backups, "/failure/at").unwrap_or_default();
-        line.push_str(&format!("; failed {at}: {error}"));
+    if let Some(failure) = &backups.failure {
+        line.push_str(&format!("; failed {}: {}", failure.at, failure.error));
     }
-    Some(line)
+    line
 }
 
 /// A change of the members, and a disk that is nearly full, in a line each.
-fn under_way(status: &Value) -> String {
+fn under_way(status: &ClusterStatus, answers: &Answers) -> String {
     let mut lines = String::new();
-    if let Some(change) = Change::of(status) {
-        let away = status.pointer("/change/waitsFor").and_then(Value::as_array);
-        let away: Vec<u64> = away.into_iter().flatten().filter_map(Value::as_u64).collect();
-        let waits = match away.as_slice() {
+    if let Some(change) = &status.change {
+        let waits = match waits_for(change, answers).as_slice() {
             [] => String::new(),
             away => format!("; replica {} is not responding", listed(away)),
         };
-        lines.push_str(&format!("{:<12} {change} is in progress{waits}\n", "Members"));
+        lines.push_str(&format!("{:<12} {} is in progress{waits}\n", "Members", described(change)));
     }
-    if let Some(path) = text(status, "/noSpace/path") {
-        let bytes = |at| number(status, at);
+    if let Some(disk) = &status.no_space {
         lines.push_str(&format!(
-            "{:<12} replica {} refuses writes while it is the leader: {} bytes are free under {path}, {} are required\n",
-            "No space",
-            cell(status, "/replica"),
-            bytes("/noSpace/freeBytes"),
-            bytes("/noSpace/neededBytes"),
+            "{:<12} replica {} refuses writes while it is the leader: {} bytes are free under {}, {} are required\n",
+            "No space", status.replica, disk.free_bytes, disk.path, disk.needed_bytes,
         ));
     }
     lines
 }
 
-fn page(status: &Value, shards: &Value, backups: &Value) -> String {
+fn page(Look { status, answers, shards, backups, .. }: &Look) -> String {
     let mut page = String::new();
-    let leader_text = leader(status).map_or("none".to_owned(), |id| format!("replica {id}"));
     for (label, value) in [
-        ("Cluster", cell(status, "/cluster")),
-        ("Lineage", cell(status, "/lineage")),
-        ("Leader", leader_text),
-        ("Term", cell(status, "/term")),
-        ("Last index", cell(status, "/lastIndex")),
-        ("Revision", cell(status, "/revision")),
-        ("Format", cell(status, "/format")),
-        ("Answered by", format!("replica {}", cell(status, "/replica"))),
+        ("Cluster", shown(&status.cluster)),
+        ("Lineage", shown(&status.lineage)),
+        ("Leader", status.leader.map_or("none".to_owned(), |id| format!("replica {id}"))),
+        ("Term", status.term.to_string()),
+        ("Last index", status.last_index.to_string()),
+        ("Revision", cell(&status.body, "/revision")),
+        ("Format", status.format.to_string()),
+        ("Answered by", format!("replica {}", status.replica)),
     ] {
         page.push_str(&format!("{label:<12} {value}\n"));
     }
-    page.push_str(&under_way(status));
-    if let Some(line) = backup_line(backups) {
-        page.push_str(&format!("{:<12} {line}\n", "Last backup"));
+    page.push_str(&under_way(status, answers));
+    if let Some(backups) = backups {
+        page.push_str(&format!("{:<12} {}\n", "Last backup", backup_line(backups)));
     }
     page.push('\n');
-    page.push_str(&member_table(status, &owned(shards)).render());
+    let owners = shards.as_ref().map_or(&[][..], |shards| &shards.owners);
+    page.push_str(&member_table(status, answers, owners).render());
     page
 }
 
-fn member_table(status: &Value, owned: &Owned) -> Table {
+fn member_table(status: &ClusterStatus, answers: &Answers, owners: &[ShardOwner]) -> Table {
     let mut table =
         Table::new(&["REPLICA", "STATE", "LAST INDEX", "LAG", "API", "PEER", "VERSION", "SHARDS"]);
-    for member in members(status) {
-        let id = number(member, "/id");
-        let is_leader = leader(status) == Some(id);
-        let (index, lag) = if is_leader {
-            (cell(status, "/lastIndex"), "0".to_owned())
-        } else {
-            (cell(member, "/matchedIndex"), cell(member, "/lag"))
-        };
+    for member in &status.members {
+        let is_leader = status.leader == Some(member.id);
         table.row(vec![
-            id.to_string(),
-            state(member, is_leader),
-            index,
-            lag,
-            cell(member, "/apiAddr"),
-            cell(member, "/peerAddr"),
-            cell(member, "/version"),
-            owned.of(id),
+            member.id.to_string(),
+            state(member, is_leader, answers),
+            shown_or_dash(if is_leader { Some(status.last_index) } else { member.matched_index }),
+            shown_or_dash(if is_leader { Some(0) } else { member.lag }),
+            shown(&member.api_addr),
+            shown(&member.peer_addr),
+            shown_or_dash(member.version.as_ref()),
+            shards_of(member.id, owners),
         ]);
     }
-    let pending = status.get("pending").and_then(Value::as_array).map_or(&[][..], Vec::as_slice);
-    for join in pending {
-        let none = || "-".to_owned();
-        table.row(vec![
-            cell(join, "/id"),
-            pending_state(join),
-            none(),
-            none(),
-            cell(join, "/apiAddr"),
-            cell(join, "/peerAddr"),
-            none(),
-            none(),
-        ]);
+    for join in &status.pending {
+        let cells: [&str; 8] = [
+            &join.id.to_string(),
+            &pending_state(join),
+            "",
+            "",
+            &join.api_addr,
+            &join.peer_addr,
+            "",
+            "",
+        ];
+        table.row(cells.map(shown).into());
     }
     table
 }
 
 /// The state of a replica that is allowed to join but has not joined yet.
-fn pending_state(join: &Value) -> String {
-    let since = i64::try_from(number(join, "/forMs") / 1000).unwrap_or(i64::MAX);
-    let place = join.get("replaces").and_then(Value::as_u64);
-    let place = place.map(|id| format!(" to replace {id}")).unwrap_or_default();
+fn pending_state(join: &PendingReplica) -> String {
+    let since = i64::try_from(join.for_ms / 1000).unwrap_or(i64::MAX);
+    let place = join.replaces.map(|id| format!(" to replace {id}")).unwrap_or_default();
     format!("enrolled{place}, not seen for {}", human::span(since))
 }
 
-fn state(member: &Value, is_leader: bool) -> String {
-    let drained = member.get("drained").and_then(Value::as_bool).unwrap_or(false);
-    let drained = if drained { ", drained" } else { "" };
-    if let Some(phase) = text(member, "/phase") {
+fn state(member: &ClusterMember, is_leader: bool, answers: &Answers) -> String {
+    let drained = if member.drained { ", drained" } else { "" };
+    if let Some(phase) = &member.phase {
         return format!("learner, {phase}{drained}");
     }
-    let role = match member.get("voter").and_then(Value::as_bool) {
-        _ if is_leader => "leader",
-        Some(false) => "learner",
-        _ => "follower",
-    };
-    if member.get("answers").and_then(Value::as_bool) != Some(false) {
+    let role = super::role(member, is_leader);
+    if answers.get(&member.id) != Some(&false) {
         return format!("{role}{drained}");
     }
-    match member.get("lastAckMs").and_then(Value::as_u64) {
+    match member.last_ack_ms {
         Some(silent) => format!("{role}, unreachable for {} s{drained}", silent / 1000),
         None => format!("{role}, not responding{drained}"),
     }
 }
 
-/// How many shards each replica owns, by role.
-#[derive(Debug, Default, PartialEq, Eq)]
-struct Owned {
-    roles: BTreeSet<String>,
-    counts: BTreeMap<(u64, String), u64>,
-}
-
-/// Reads `{"owners": [{"role": …, "owner": "1", "shards": 86}, …]}`.
-fn owned(shards: &Value) -> Owned {
-    let mut owned = Owned::default();
-    let owners = shards.get("owners").and_then(Value::as_array).map_or(&[][..], Vec::as_slice);
-    for entry in owners {
-        let role = cell(entry, "/role");
-        let owner = text(entry, "/owner").and_then(|owner| owner.parse().ok()).unwrap_or(0);
-        owned.roles.insert(role.clone());
-        *owned.counts.entry((owner, role)).or_default() += number(entry, "/shards");
+/// How many shards a replica owns in each role, in one cell.
+fn shards_of(replica: u64, owners: &[ShardOwner]) -> String {
+    if owners.is_empty() {
+        return "0".to_owned();
     }
-    owned
-}
-
-impl Owned {
-    /// What a replica owns, in one cell.
-    fn of(&self, replica: u64) -> String {
-        if self.roles.is_empty() {
-            return "0".to_owned();
-        }
-        let count = |role: &String| self.counts.get(&(replica, role.clone())).copied().unwrap_or(0);
-        self.roles
-            .iter()
-            .map(|role| format!("{role} {}", count(role)))
-            .collect::<Vec<_>>()
-            .join(", ")
+    let mut counts = BTreeMap::<&str, u64>::new();
+    for one in owners {
+        let own = if one.owner.parse() == Ok(replica) { one.shards } else { 0 };
+        *counts.entry(&one.role).or_default() += own;
     }
+    Vec::from_iter(counts.iter().map(|(role, count)| format!("{role} {count}"))).join(", ")
 }
 
 #[cfg(test)]
 mod tests {
+    use palisade_client::typed::Record;
+
     use super::*;
+    use crate::samples::sample;
+
+    fn record<T: schemars::JsonSchema + serde::de::DeserializeOwned>(body: Value) -> Record<T> {
+        Record { value: sample(body.clone()), body }
+    }
+
+    fn look(status: Value, answers: Answers) -> Look {
+        Look {
+            status: record(status),
+            answers,
+            shards: None,
+            backups: None,
+            table: links::Table::default(),
+        }
+    }
 
     fn status_sample() -> Value {
         let member = |id: u64, lag: Option<u64>| {
             json!({"id": id, "matchedIndex": lag.map(|lag| 42 - lag), "lag": lag, "voter": true,
-                "leader": id == 2, "version": "0.1.0", "lastAckMs": if id == 3 { 9_000 } else { 12 }, "answers": id != 3,
+                "leader": id == 2, "version": "0.1.0", "lastAckMs": if id == 3 { 9_000 } else { 12 },
                 "apiAddr": format!("127.0.0.1:740{id}"), "peerAddr": format!("127.0.0.1:741{id}")})
         };
         json!({"cluster": "cl_1", "lineage": "ln_1", "leader": 2, "term": 3, "lastIndex": 42,
@@ -275,7 +253,10 @@ mod tests {
         let backups = json!({"everyHours": 24, "overdue": false,
             "last": {"at": "2026-11-30T04:00:00Z", "file": "/kept/ln_1.backup"},
             "failure": {"at": "2026-12-01T04:00:00Z", "error": "no room"}});
-        insta::assert_snapshot!(page(&status_sample(), &shards, &backups), @r"
+        let mut look = look(status_sample(), [(3, false)].into());
+        look.shards = Some(record(shards));
+        look.backups = Some(record(backups));
+        insta::assert_snapshot!(page(&look), @r"
         Cluster      cl_1
         Lineage      ln_1
         Leader       replica 2
@@ -298,12 +279,12 @@ mod tests {
         let status = json!({"cluster": "cl_1", "lineage": "ln_1", "leader": null, "term": 3, "lastIndex": 42,
             "revision": 40, "replica": 2, "format": 1,
             "members": [
-                {"id": 1, "voter": true, "answers": false, "apiAddr": "a:1", "peerAddr": "a:2"},
-                {"id": 2, "voter": true, "answers": true, "apiAddr": "b:1", "peerAddr": "b:2"}],
-            "change": {"from": [1, 2, 3], "to": [1, 2], "waitsFor": [1]},
+                {"id": 1, "voter": true, "apiAddr": "a:1", "peerAddr": "a:2"},
+                {"id": 2, "voter": true, "apiAddr": "b:1", "peerAddr": "b:2"}],
+            "change": {"from": [1, 2, 3], "to": [1, 2]},
             "noSpace": {"path": "/data/log", "freeBytes": 53_000_000, "neededBytes": 67_108_864},
             "pending": [{"id": 77, "apiAddr": "c:1", "peerAddr": "c:2", "replaces": 3, "forMs": 200_000}]});
-        insta::assert_snapshot!(page(&status, &Value::Null, &Value::Null), @r"
+        insta::assert_snapshot!(page(&look(status, [(1, false), (2, true)].into())), @r"
         Cluster      cl_1
         Lineage      ln_1
         Leader       none
@@ -324,8 +305,7 @@ mod tests {
 
     #[test]
     fn backups_are_summarized_in_one_line() {
-        assert_eq!(backup_line(&Value::Null), None, "nobody says");
-        let said = |value: Value| backup_line(&value).unwrap();
+        let said = |value: Value| backup_line(&sample(value));
         assert_eq!(said(json!({"everyHours": null, "last": null})), "none scheduled");
         let late = json!({"everyHours": 1, "last": null, "overdue": true});
         assert_eq!(said(late), "none yet, every 1 h, OVERDUE");

@@ -1,6 +1,6 @@
 //! `palisade cluster trust`: the identity that agents use to verify this cluster.
 
-use palisade_client::{BASE, Call};
+use palisade_contract::{Nothing, api::GET_TRUST};
 
 use crate::{
     Session,
@@ -10,7 +10,7 @@ use crate::{
 /// Prints the lineage, the CA and the pins.
 pub async fn run(session: &Session) -> Outcome {
     let client = session.client()?;
-    let trust = client.call(Call::get(format!("{BASE}/cluster/trust"))).await?.body;
+    let trust = client.fetch(GET_TRUST, &Nothing {}).await?.body;
     let format = match session.format() {
         Format::Json => Format::Json,
         _ => Format::Yaml,

@@ -1,17 +1,17 @@
 //! `palisade cluster upgrade`: shows each replica's version and which to upgrade next. It changes nothing.
 
+use palisade_contract::api::{ClusterMember, ClusterStatus};
 use palisade_values::release::{PRESENT, is_older};
 use semver::Version;
 use serde_json::{Value, json};
 
 use super::{
-    view::{Change, SILENT_MS, leader, of_leader},
+    view::{SILENT_MS, described, of_leader},
     window,
 };
 use crate::{
     Session,
-    commands::survey::members,
-    output::{self, Exit, Failure, Format, Outcome, Table, cell, number, text},
+    output::{self, Exit, Failure, Format, Outcome, Table},
 };
 
 /// The maximum lag, in log entries, at which it is safe to stop another replica.
@@ -47,7 +47,7 @@ fn is_same(one: &str, other: &str) -> bool {
 ///
 /// # Errors
 /// It is not safe to stop a replica now.
-pub fn next_replica(status: &Value, target: &str) -> Outcome<Option<u64>> {
+pub fn next_replica(status: &ClusterStatus, target: &str) -> Outcome<Option<u64>> {
     let plan = plan(status, target, Some(target));
     plan.require_safe()?;
     Ok(plan.order.first().copied())
@@ -77,47 +77,35 @@ struct UpgradePlan {
     reasons: Vec<String>,
 }
 
-fn trouble(member: &Value, leads: bool) -> Option<String> {
-    let id = number(member, "/id");
-    if leads {
-        return None;
-    }
-    match member.get("lastAckMs").and_then(Value::as_u64) {
-        None => return Some(format!("replica {id} has not responded to the leader")),
-        Some(silent) if silent > SILENT_MS => {
-            return Some(format!(
-                "replica {id} is unreachable: it has not responded for {} s",
-                silent / 1000
-            ));
-        }
-        Some(_) => {}
-    }
-    if let Some(phase) = text(member, "/phase") {
-        return Some(format!("replica {id} is still joining ({phase})"));
-    }
-    match member.get("lag").and_then(Value::as_u64) {
-        Some(lag) if lag <= LAG_MAX => None,
-        Some(lag) => Some(format!("replica {id} is {lag} entries behind")),
-        None => Some(format!("the lag of replica {id} is unknown")),
+fn trouble(member: &ClusterMember) -> Option<String> {
+    let id = member.id;
+    match (member.last_ack_ms, &member.phase, member.lag) {
+        (None, ..) => Some(format!("replica {id} has not responded to the leader")),
+        (Some(silent), ..) if silent > SILENT_MS => Some(format!(
+            "replica {id} is unreachable: it has not responded for {} s",
+            silent / 1000
+        )),
+        (_, Some(phase), _) => Some(format!("replica {id} is still joining ({phase})")),
+        (.., Some(lag)) if lag <= LAG_MAX => None,
+        (.., Some(lag)) => Some(format!("replica {id} is {lag} entries behind")),
+        (.., None) => Some(format!("the lag of replica {id} is unknown")),
     }
 }
 
-fn plan(status: &Value, own: &str, to: Option<&str>) -> UpgradePlan {
-    let leads = |member: &Value| Some(number(member, "/id")) == leader(status);
-    let versions = members(status).iter().filter_map(|member| text(member, "/version"));
+fn plan(status: &ClusterStatus, own: &str, to: Option<&str>) -> UpgradePlan {
+    let versions = status.members.iter().filter_map(|member| member.version.as_deref());
     let newest = versions
         .fold(own, |newest, version| if is_older(newest, version) { version } else { newest });
     let target = to.unwrap_or(newest).to_owned();
     let mut steps: Vec<Step> = vec![];
     let mut reasons = vec![];
-    let asked = status.get("replica").and_then(Value::as_u64);
     // Only the leader knows the lag of the other replicas.
-    let is_known = match leader(status) {
+    let is_known = match status.leader {
         None => {
             reasons.push("there is no leader".to_owned());
             false
         }
-        Some(id) if asked.is_some_and(|asked| asked != id) => {
+        Some(id) if status.replica != id => {
             reasons.push(format!(
                 "replica {id} is the leader and cannot be queried for the lag of the others"
             ));
@@ -125,18 +113,15 @@ fn plan(status: &Value, own: &str, to: Option<&str>) -> UpgradePlan {
         }
         Some(_) => true,
     };
-    if let Some(change) = Change::of(status) {
-        reasons.push(format!("{change} is still in progress"));
+    if let Some(change) = &status.change {
+        reasons.push(format!("{} is still in progress", described(change)));
     }
-    for member in members(status) {
-        let version = text(member, "/version").map(str::to_owned);
-        let role = match member.get("voter").and_then(Value::as_bool) {
-            _ if leads(member) => "leader",
-            Some(false) => "learner",
-            _ => "follower",
-        };
-        let trouble = trouble(member, leads(member)).filter(|_| is_known);
-        let id = number(member, "/id");
+    for member in &status.members {
+        let id = member.id;
+        let version = member.version.clone();
+        let leads = status.leader == Some(id);
+        let role = super::role(member, leads);
+        let trouble = trouble(member).filter(|_| is_known && !leads);
         if version.is_none() && trouble.is_none() {
             reasons.push(format!("replica {id} has not reported its version yet"));
         }
@@ -149,9 +134,7 @@ fn plan(status: &Value, own: &str, to: Option<&str>) -> UpgradePlan {
     let next_leads = left.first().is_some_and(|step| step.role == "leader");
     let order: Vec<u64> = left.iter().map(|step| step.id).collect();
     // An upgraded replica must be undrained before the next one stops.
-    for member in members(status) {
-        let id = number(member, "/id");
-        let drained = member.get("drained").and_then(Value::as_bool) == Some(true);
+    for &ClusterMember { id, drained, .. } in &status.members {
         if drained && order.first() != Some(&id) && !order.is_empty() {
             reasons.push(format!("replica {id} is still drained: `palisade cluster undrain {id}`"));
         }
@@ -166,10 +149,10 @@ fn plan(status: &Value, own: &str, to: Option<&str>) -> UpgradePlan {
 }
 
 /// Reports a downgrade: an older release may be unable to read what a newer replica writes.
-fn newer_than(status: &Value, target: &str) -> Option<String> {
-    let newer = members(status).iter().find_map(|member| {
-        let version = text(member, "/version").filter(|version| is_older(target, version))?;
-        Some((number(member, "/id"), version))
+fn newer_than(status: &ClusterStatus, target: &str) -> Option<String> {
+    let newer = status.members.iter().find_map(|member| {
+        let version = member.version.as_deref().filter(|version| is_older(target, version))?;
+        Some((member.id, version))
     });
     newer.map(|(id, version)| format!("{target} is older than {version}, which replica {id} runs"))
 }
@@ -243,7 +226,7 @@ impl UpgradePlan {
         lines
     }
 
-    fn page(&self, format: &str) -> String {
+    fn page(&self, format: u32) -> String {
         let mut table = Table::new(&["REPLICA", "ROLE", "VERSION", "TURN"]);
         for step in &self.steps {
             let turn = self.order.iter().position(|id| *id == step.id);
@@ -261,7 +244,7 @@ impl UpgradePlan {
         page
     }
 
-    fn document(&self, status: &Value) -> Value {
+    fn document(&self, status: &ClusterStatus) -> Value {
         let members: Vec<Value> = self
             .steps
             .iter()
@@ -271,7 +254,7 @@ impl UpgradePlan {
             })
             .collect();
         json!({
-            "target": self.target, "format": status.get("format"), "members": members, "order": self.order,
+            "target": self.target, "format": status.format, "members": members, "order": self.order,
             "next": self.order.first(), "transferFirst": self.next_leads && self.steps.len() > 1,
             "done": self.is_done(), "safe": self.is_safe(), "servesMeanwhile": self.goes_on, "reasons": self.reasons,
         })
@@ -287,7 +270,7 @@ impl Upgrade {
 
         let plan = plan(&status, PRESENT, self.to.as_deref());
         let data = match session.format() {
-            Format::Table | Format::Wide => plan.page(&cell(&status, "/format")),
+            Format::Table | Format::Wide => plan.page(status.format),
             Format::Name => plan.order.iter().map(|id| format!("replica/{id}\n")).collect(),
             format => output::render_value(format, &plan.document(&status))?,
         };
@@ -299,13 +282,14 @@ impl Upgrade {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::samples::sample;
 
     fn member(id: u64, version: &str, ack: Option<u64>, lag: Option<u64>) -> Value {
         json!({"id": id, "voter": true, "version": version, "lastAckMs": ack, "lag": lag})
     }
 
-    fn status(members: &[Value]) -> Value {
-        json!({"leader": 1, "format": 1, "members": members})
+    fn status(members: &[Value]) -> ClusterStatus {
+        sample(json!({"leader": 1, "replica": 1, "members": members}))
     }
 
     #[test]
@@ -346,12 +330,12 @@ mod tests {
         let mut silent = member(2, "", Some(5), Some(0));
         silent["version"] = Value::Null;
         assert!(of(silent).contains("has not reported its version"));
-        let nobody = plan(&json!({"members": []}), "1.1.0", None);
+        let nobody = plan(&ClusterStatus::default(), "1.1.0", None);
         assert!(!nobody.is_safe(), "there is no leader");
         let mut changing = status(&[leads()]);
-        changing["change"] = json!({"from": [1, 2], "to": [1]});
+        changing.change = Some(sample(json!({"from": [1, 2], "to": [1]})));
         assert!(plan(&changing, "1.1.0", None).reasons.concat().contains("is still in progress"));
-        let hearsay = json!({"leader": 1, "replica": 2, "members": [leads()]});
+        let hearsay = ClusterStatus { replica: 2, ..status(&[leads()]) };
         assert!(plan(&hearsay, "1.1.0", None).reasons.concat().contains("cannot be queried"));
     }
 

@@ -1,33 +1,30 @@
 //! Checks of the context's addresses.
 
-use serde_json::Value;
+use palisade_contract::{Severity, api::ClusterStatus};
 
-use super::finding;
-use crate::{
-    commands::survey::{ReplicaProbe, Survey, members},
-    output::{number, text},
-};
+use super::{Found, finding};
+use crate::commands::survey::{ReplicaProbe, Survey};
 
 /// Whether a configured address belongs to no member, according to the most up-to-date replica.
 fn is_stale(all: &Survey, one: &ReplicaProbe) -> bool {
     let Some(best) = all.best().and_then(ReplicaProbe::status) else { return false };
-    let is_of_it = one.status().is_some() && one.cluster() == text(best, "/cluster");
-    one.is_given && !is_of_it && !members(best).is_empty() && !has(best, one.address.host_port())
+    let is_of_it = one.cluster() == Some(&best.cluster);
+    one.is_given && !is_of_it && !best.members.is_empty() && !has(best, one.address.host_port())
 }
 
-fn has(status: &Value, place: &str) -> bool {
-    members(status).iter().any(|member| text(member, "/apiAddr") == Some(place))
+fn has(status: &ClusterStatus, place: &str) -> bool {
+    status.members.iter().any(|member| member.api_addr == place)
 }
 
 /// Findings about the addresses of `context` and the cluster's members.
-pub(super) fn findings(all: &Survey, context: Option<&str>) -> Vec<Value> {
+pub(super) fn findings(all: &Survey, context: Option<&str>) -> Vec<Found> {
     let mut findings = Vec::from_iter(two_clusters(all));
     findings.extend(context.and_then(|context| stale(all, context)));
     findings
 }
 
 /// Reports addresses that belong to different clusters, since a request could reach any of them.
-fn two_clusters(all: &Survey) -> Option<Value> {
+fn two_clusters(all: &Survey) -> Option<Found> {
     let clusters = all.clusters();
     if clusters.len() < 2 {
         return None;
@@ -41,7 +38,7 @@ fn two_clusters(all: &Survey) -> Option<Value> {
     let best = all.best().and_then(ReplicaProbe::cluster).unwrap_or_default();
     Some(finding(
         "context.clusters",
-        "error",
+        Severity::Error,
         &format!("the addresses belong to {} clusters: {}", clusters.len(), places.join("; ")),
         &format!(
             "{best} is the newest: permanently stop the remaining replicas of the others, then run `palisade \
@@ -51,10 +48,10 @@ fn two_clusters(all: &Survey) -> Option<Value> {
 }
 
 /// Reports stale addresses in the context, and members that it lacks.
-fn stale(all: &Survey, context: &str) -> Option<Value> {
+fn stale(all: &Survey, context: &str) -> Option<Found> {
     let best = all.best()?.status()?;
     // `two_clusters` reports multiple clusters; it is then unclear which addresses are stale.
-    if all.clusters().len() != 1 || members(best).is_empty() {
+    if all.clusters().len() != 1 || best.members.is_empty() {
         return None;
     }
     let given: Vec<&str> =
@@ -68,9 +65,10 @@ fn stale(all: &Survey, context: &str) -> Option<Value> {
     // Compare by id: a member may be reachable at an address other than its recorded one.
     let reached: Vec<u64> =
         all.0.iter().filter(|seen| seen.is_given).filter_map(ReplicaProbe::replica).collect();
-    let lacking: Vec<String> = members(best)
+    let lacking: Vec<String> = best
+        .members
         .iter()
-        .filter_map(|member| Some((number(member, "/id"), text(member, "/apiAddr")?)))
+        .map(|member| (member.id, member.api_addr.as_str()))
         .filter(|(_, place)| !place.is_empty() && !given.contains(place))
         .filter(|(id, _)| !reached.contains(id))
         .map(|(id, place)| format!("replica {id} at {place}"))
@@ -87,7 +85,7 @@ fn stale(all: &Survey, context: &str) -> Option<Value> {
     }
     Some(finding(
         "context.stale",
-        "warning",
+        Severity::Warning,
         &format!("the context {context} {}", what.join(", and ")),
         &format!(
             "run `palisade --context {context} context refresh` to fetch the current replica addresses"
@@ -98,13 +96,10 @@ fn stale(all: &Survey, context: &str) -> Option<Value> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{
-        commands::survey::tests::{seen, silent},
-        output::cell,
-    };
+    use crate::commands::survey::tests::{seen, silent};
 
-    fn checks(findings: &[Value]) -> Vec<String> {
-        findings.iter().map(|one| cell(one, "/check")).collect()
+    fn checks(findings: &[Found]) -> Vec<String> {
+        findings.iter().map(|one| one.check.clone()).collect()
     }
 
     #[test]
@@ -131,12 +126,12 @@ mod tests {
         assert!(is_stale(&all, &all.0[1]));
         let found = findings(&all, Some("x"));
         assert_eq!(checks(&found), ["context.stale"]);
-        let message = cell(&found[0], "/message");
+        let message = &found[0].message;
         assert_eq!(
             message,
             "the context x lists 127.0.0.1:7403, where no member is reachable, and is missing replica 4 at 127.0.0.1:7404"
         );
-        assert!(cell(&found[0], "/fix").contains("palisade --context x context refresh"));
+        assert!(found[0].fix.contains("palisade --context x context refresh"));
         assert!(findings(&all, None).is_empty(), "a flag gave them");
     }
 
@@ -145,8 +140,8 @@ mod tests {
         let all = Survey(vec![seen(1, "cl_old", Some(1), &[1]), seen(2, "cl_new", Some(2), &[2])]);
         let found = findings(&all, Some("x"));
         assert_eq!(checks(&found), ["context.clusters"]);
-        assert_eq!(found[0]["severity"], "error");
-        let message = cell(&found[0], "/message");
+        assert_eq!(found[0].severity, Severity::Error);
+        let message = &found[0].message;
         assert!(
             message.contains("cl_new at 127.0.0.1:7402; cl_old at 127.0.0.1:7401"),
             "{message}"

@@ -2,9 +2,9 @@
 
 use palisade_contract::doctor::{Check, SERVERS_DOWN};
 use rustix::termios::tcgetwinsize;
-use serde_json::Value;
 
-use crate::output::{Format, Table, cell, text, visible};
+use super::{Found, PASSED};
+use crate::output::{Format, Table, cell, shown, visible};
 
 /// As wide as the column of severities.
 const INDENT: &str = "          ";
@@ -18,12 +18,12 @@ pub(super) fn width(format: Format) -> usize {
 }
 
 /// The cause of the findings if they have one, and then the others.
-pub(super) fn findings(findings: &[Value], width: usize) -> String {
-    let Some(cause) = findings.iter().find(|finding| finding["check"] == SERVERS_DOWN) else {
+pub(super) fn findings(findings: &[Found], width: usize) -> String {
+    let Some(cause) = findings.iter().find(|finding| finding.check == SERVERS_DOWN) else {
         return list(findings, width);
     };
-    let others = findings.iter().filter(|one| *one != cause).cloned();
-    let (consequences, others): (Vec<Value>, Vec<Value>) = others.partition(is_consequence);
+    let others = findings.iter().filter(|one| one.value != cause.value).cloned();
+    let (consequences, others): (Vec<Found>, Vec<Found>) = others.partition(is_consequence);
 
     let mut page = headline(cause, "", width);
     if !consequences.is_empty() {
@@ -31,7 +31,7 @@ pub(super) fn findings(findings: &[Value], width: usize) -> String {
         page.extend(consequences.iter().map(|one| headline(one, "    ", width)));
     }
     page.push_str("  What to do, in this order:\n");
-    for (number, step) in (1..).zip(text(cause, "/fix").unwrap_or_default().lines()) {
+    for (number, step) in (1..).zip(cause.fix.lines()) {
         page.push_str(&wrap(&visible(step), [&format!("    {number}. "), "       "], width));
     }
     if !others.is_empty() {
@@ -41,23 +41,28 @@ pub(super) fn findings(findings: &[Value], width: usize) -> String {
 }
 
 /// The fix of a consequence is left out, because it would treat a symptom, and can do harm at the wrong moment.
-fn is_consequence(finding: &Value) -> bool {
-    let check = text(finding, "/check").and_then(Check::named);
-    finding["severity"] != "ok" && check.is_some_and(|check| check.is_consequence)
+fn is_consequence(finding: &Found) -> bool {
+    let check = Check::named(&finding.check);
+    severity(finding) != PASSED && check.is_some_and(|check| check.is_consequence)
+}
+
+fn severity(finding: &Found) -> String {
+    cell(&finding.body, "/severity")
+}
+
+fn cells(finding: &Found) -> [String; 4] {
+    [severity(finding), shown(&finding.check), shown(&finding.message), shown(&finding.fix)]
 }
 
 /// A finding without its fix.
-fn headline(finding: &Value, indent: &str, width: usize) -> String {
-    let [severity, check, message] =
-        ["/severity", "/check", "/message"].map(|at| cell(finding, at));
+fn headline(finding: &Found, indent: &str, width: usize) -> String {
+    let [severity, check, message, _] = cells(finding);
     let prefixes = [format!("{indent}{severity:<9} "), format!("{indent}{INDENT}")];
     wrap(&format!("{check}: {message}"), [&prefixes[0], &prefixes[1]], width)
 }
 
 /// A table if that fits, and otherwise a paragraph for each finding.
-fn list(findings: &[Value], width: usize) -> String {
-    let cells =
-        |finding| ["/severity", "/check", "/message", "/fix"].map(|pointer| cell(finding, pointer));
+fn list(findings: &[Found], width: usize) -> String {
     let mut table = Table::new(&["SEVERITY", "CHECK", "MESSAGE", "FIX"]);
     for finding in findings {
         table.row(cells(finding).to_vec());
@@ -70,7 +75,7 @@ fn list(findings: &[Value], width: usize) -> String {
     let mut page = "SEVERITY  CHECK\n".to_owned();
     for finding in findings {
         page.push_str(&headline(finding, "", width));
-        let fix = cell(finding, "/fix");
+        let fix = shown(&finding.fix);
         if fix != "-" {
             page.push_str(&wrap(&format!("fix: {fix}"), [INDENT, INDENT], width));
         }
@@ -103,15 +108,20 @@ pub(super) fn wrap(text: &str, [first, rest]: [&str; 2], width: usize) -> String
 
 #[cfg(test)]
 mod tests {
-    use super::{super::finding, *};
+    use palisade_contract::Severity;
+
+    use super::{
+        super::{finding, passed},
+        *,
+    };
 
     #[test]
     fn findings_fit_the_terminal_and_commands_stay_whole() {
         let all = [
-            finding("cluster", "ok", "passed", ""),
+            passed("cluster", "passed"),
             finding(
                 "backup",
-                "warning",
+                Severity::Warning,
                 "the volumes of shop have no backup",
                 "make one with `palisade volume backup`",
             ),
@@ -130,11 +140,11 @@ mod tests {
     #[test]
     fn a_cause_comes_first_and_its_steps_replace_the_fixes_of_its_consequences() {
         let all = [
-            finding("replica a:7401", "ok", "ready", ""),
-            finding("replica b:7401", "error", "no response", "start it"),
-            finding("volumes.backup-late", "warning", "shop_db", "back it up"),
-            finding("nodes.disk-low", "warning", "node a", "enlarge it"),
-            finding(SERVERS_DOWN, "error", "server b is down", "Check it.\nReplace it."),
+            passed("replica a:7401", "ready"),
+            finding("replica b:7401", Severity::Error, "no response", "start it"),
+            finding("volumes.backup-late", Severity::Warning, "shop_db", "back it up"),
+            finding("nodes.disk-low", Severity::Warning, "node a", "enlarge it"),
+            finding(SERVERS_DOWN, Severity::Error, "server b is down", "Check it.\nReplace it."),
         ];
         insta::assert_snapshot!(findings(&all, usize::MAX), @r"
         error     servers.down: server b is down

@@ -1,18 +1,18 @@
 //! The check for old copies of apps' data. It asks the nodes, so it is no part of the cluster's self-check.
 
 use palisade_client::Client;
-use serde_json::Value;
+use palisade_contract::Severity;
 
-use super::finding;
+use super::{Found, finding};
 use crate::commands::app::leftovers::{Kind, Leftovers};
 
 const CHECK: &str = "apps.leftovers";
 
-pub(super) async fn findings(client: &Client) -> Vec<Value> {
+pub(super) async fn findings(client: &Client) -> Vec<Found> {
     let unknown = |what: String| {
         finding(
             CHECK,
-            "info",
+            Severity::Info,
             &format!("cannot look for old copies of apps' data{what}"),
             "try again",
         )
@@ -24,7 +24,7 @@ pub(super) async fn findings(client: &Client) -> Vec<Value> {
 
     let data = items.iter().filter(|leftover| leftover.kind != Kind::OldContainers);
     let mut found = Vec::from_iter(
-        data.map(|leftover| finding(CHECK, "warning", &leftover.message, &leftover.hint)),
+        data.map(|leftover| finding(CHECK, Severity::Warning, &leftover.message, &leftover.hint)),
     );
     if !unchecked.is_empty() {
         found.push(unknown(format!(" on {}", unchecked.join(", "))));

@@ -1,29 +1,29 @@
 //! `doctor --production`: fails on risks to data, and shows what the loss of each machine would cost.
 
-use palisade_client::{BASE, Call, Client};
-use palisade_contract::risks::RiskReport;
-use serde_json::{Value, json};
+use palisade_client::Client;
+use palisade_contract::{Finding, Nothing, Severity, api::GET_RISKS, risks::RiskReport};
+use serde_json::json;
 
-use super::{finding, judge, layout, print};
+use super::{Found, finding, judge, layout, own, print};
 use crate::{
     Session,
-    output::{self, Exit, Failure, Format, Outcome},
+    output::{self, Failure, Format, Outcome},
 };
 
 /// Prints the findings of a plain `doctor` together with the risks.
 pub(super) async fn run(
     session: &Session,
     client: Option<&Client>,
-    mut findings: Vec<Value>,
+    mut findings: Vec<Found>,
 ) -> Outcome {
     let mut report = RiskReport::default();
     if let Some(client) = client {
-        match fetch(client).await {
-            Ok(fetched) => report = fetched,
+        match client.fetch(GET_RISKS, &Nothing {}).await.map_err(Failure::from) {
+            Ok(fetched) => report = fetched.value,
             Err(failure) => {
                 let message = format!("the risks are unknown: {}", failure.detail);
                 let fix = failure.hint.as_deref().unwrap_or("");
-                findings.push(finding("production", "error", &message, fix));
+                findings.push(finding("production", Severity::Error, &message, fix));
             }
         }
     }
@@ -37,7 +37,7 @@ pub(super) async fn run(
         }
         Format::Json | Format::Yaml => {
             let mut document = json!(report);
-            document["findings"] = json!(findings);
+            document["findings"] = findings.iter().map(|found| found.body.clone()).collect();
             output::render_value(session.format(), &document)?
         }
     };
@@ -45,22 +45,14 @@ pub(super) async fn run(
     judge(&findings)
 }
 
-async fn fetch(client: &Client) -> Outcome<RiskReport> {
-    let body = client.call(Call::get(format!("{BASE}/cluster/risks"))).await?.body;
-    palisade_state::json::from_value(&body)
-        .map_err(|error| Failure::new(Exit::Error, format!("cannot read the response: {error}")))
-}
-
-fn merge(findings: &mut Vec<Value>, report: &RiskReport) {
-    findings.retain(|plain| report.findings.iter().all(|risk| plain["check"] != risk.check));
+fn merge(findings: &mut Vec<Found>, report: &RiskReport) {
+    findings.retain(|plain| report.findings.iter().all(|risk| plain.check != risk.check));
     for plain in findings.iter_mut() {
-        if plain["severity"] == "warning"
-            && report.strict_checks.iter().any(|check| plain["check"] == *check)
-        {
-            plain["severity"] = json!("error");
+        if plain.severity == Severity::Warning && report.strict_checks.contains(&plain.check) {
+            *plain = own(Finding { severity: Severity::Error, ..plain.value.clone() });
         }
     }
-    findings.extend(report.findings.iter().map(|risk| json!(risk)));
+    findings.extend(report.findings.iter().cloned().map(own));
 }
 
 fn render(report: &RiskReport, width: usize) -> String {
@@ -86,13 +78,13 @@ mod tests {
         let mut report = RiskReport::default();
         report.strict_checks.push("backup.scheduled".to_owned());
         for (check, severity, fails) in [
-            ("backup.scheduled", "warning", true),
-            ("backup.scheduled", "info", false),
-            ("cluster.replica", "warning", false),
+            ("backup.scheduled", Severity::Warning, true),
+            ("backup.scheduled", Severity::Info, false),
+            ("cluster.replica", Severity::Warning, false),
         ] {
             let mut findings = vec![finding(check, severity, "", "")];
             merge(&mut findings, &report);
-            assert_eq!(judge(&findings).is_err(), fails, "{check} {severity}");
+            assert_eq!(judge(&findings).is_err(), fails, "{check} {severity:?}");
         }
     }
 }

@@ -4,17 +4,23 @@ use std::{collections::BTreeMap, pin::pin, time::Duration};
 
 use futures::future::{Either, select};
 use indicatif::MultiProgress;
-use jiff::Timestamp;
-use palisade_client::{Answer, BASE, Call, Client, edge};
+use palisade_client::{
+    Answer, BASE, Call, Client, edge,
+    typed::{Record, Request},
+};
 use palisade_contract::warning::NOT_HONOURED_OUTPUT;
+use palisade_jobs::api::{
+    CANCEL_JOB, CancelJob, JobRecord, JobState, LIST_JOBS, LIST_STEPS, ListJobs, ListSteps, OneJob,
+    QueueRecord, StepRecord, SweepRecord,
+};
 use serde_json::Value;
 
-use super::{Jobs, duration, is_batch, state, steps_done, sweeps};
+use super::{Jobs, duration_of, selector, steps_done, sweeps};
 use crate::{
     Session,
     commands::{approval, node::print_change},
     committed::require_readable,
-    output::{self, Exit, Failure, Format, Outcome, Progress, cell, human, number, text},
+    output::{self, Exit, Failure, Format, Outcome, Progress, cell, human, shown, text, word},
     session::Whose,
 };
 
@@ -66,16 +72,16 @@ impl Submit {
         if returns { Ok(()) } else { to_end(session, client, job).await }
     }
 
-    pub async fn cancel(&self, session: &Session, call: Call, children: bool) -> Outcome {
+    pub async fn cancel(&self, session: &Session, cancel: CancelJob) -> Outcome {
         let client = session.client()?;
-        let job = client.call(self.whose.say(call).dry_run(self.dry_run)).await?.body;
+        let request = Request::new(CANCEL_JOB, &cancel)?.with(|call| call.dry_run(self.dry_run));
+        let job = client.request(request).await?.body;
         if self.no_wait || self.dry_run {
             return print_change::<Jobs>(session, &job, "-", "is being cancelled", self.dry_run);
         }
-        let ended = interruptible(session, &job, watch(&client, &job, children)).await?;
-        let state =
-            if text(&ended[0], "/state") == Some("cancelled") { "cancelled" } else { "has ended" };
-        print_change::<Jobs>(session, &ended[0], "-", state, false)
+        let ended = interruptible(session, &job, watch(&client, &job, cancel.children)).await?;
+        let state = if ended[0].state == JobState::Cancelled { "cancelled" } else { "has ended" };
+        print_change::<Jobs>(session, &ended[0].body, "-", state, false)
     }
 }
 
@@ -117,7 +123,7 @@ pub(crate) async fn interruptible<T>(
     job: &Value,
     work: impl Future<Output = Outcome<T>>,
 ) -> Outcome<T> {
-    let id = cell(job, "/id");
+    let id = selector(job).job;
     let stopped = async {
         let Some(limit) = session.timeout() else {
             edge::stop_signal().await;
@@ -147,13 +153,12 @@ pub(in crate::commands) async fn to_end(
 ) -> Outcome {
     let family = interruptible(session, job, watch(client, job, true)).await?;
     if !matches!(session.format(), Format::Table | Format::Wide) {
-        session.print::<Jobs>(&family[0])?;
+        session.print::<Jobs>(&family[0].body)?;
     }
     // Ignore `last-pass` children: a volume job may retry them, so its own state decides.
-    let counts =
-        |one: &&Value| text(one, "/template") != Some("last-pass") || one["id"] == job["id"];
-    let mut judged = family.iter().filter(counts);
-    judged.find(|one| text(one, "/state") != Some("done")).map_or(Ok(()), |one| Err(failure(one)))
+    let mut judged =
+        family.iter().filter(|one| one.template != "last-pass" || one.id == family[0].id);
+    judged.find(|one| one.state != JobState::Done).map_or(Ok(()), |one| Err(failure(one)))
 }
 
 /// Waits for a job that only prepares a command's output, and so prints nothing on standard output.
@@ -168,25 +173,29 @@ pub(crate) async fn failure_at_end(
     job: &Value,
 ) -> Outcome<Option<Failure>> {
     let ended = interruptible(session, job, watch(client, job, false)).await?;
-    Ok(ended.iter().find(|one| text(one, "/state") != Some("done")).map(failure))
+    Ok(ended.iter().find(|one| one.state != JobState::Done).map(|one| failure(one)))
+}
+
+/// The steps of a job that has no sweep.
+pub(crate) async fn steps_of(client: &Client, job: &Value) -> Outcome<Vec<StepRecord>> {
+    let OneJob { job, tenant } = selector(job);
+    let request = Request::new(LIST_STEPS, &ListSteps { job, tenant, ..ListSteps::default() })?;
+    Ok(client.records(request).await?.into_iter().map(|step| step.value).collect())
 }
 
 /// Prints the warnings among the outputs of a job's steps.
 pub(crate) async fn say_warnings(client: &Client, job: &Value) -> Outcome {
-    for step in client.list(sweeps::steps(job, "none")).await? {
+    for step in steps_of(client, job).await? {
         say_outputs_of(&step, |name| name.starts_with("warning"));
     }
     Ok(())
 }
 
 /// Prints the outputs of a step that `is_wanted` chooses by name.
-pub(crate) fn say_outputs_of(step: &Value, is_wanted: impl Fn(&str) -> bool) {
-    let outputs = &step["output"];
-    let kind =
-        if outputs[NOT_HONOURED_OUTPUT] == true { output::NotHonoured } else { output::Harmless };
-    for (name, value) in
-        outputs.as_object().into_iter().flatten().filter(|(name, _)| is_wanted(name))
-    {
+pub(crate) fn say_outputs_of(step: &StepRecord, is_wanted: impl Fn(&str) -> bool) {
+    let is_honoured = step.output.get(NOT_HONOURED_OUTPUT) != Some(&Value::Bool(true));
+    let kind = if is_honoured { output::Harmless } else { output::NotHonoured };
+    for (name, value) in step.output.iter().filter(|(name, _)| is_wanted(name)) {
         match name.as_str() {
             NOT_HONOURED_OUTPUT => {}
             "warning" => output::warn(kind, cell(value, "")),
@@ -195,83 +204,86 @@ pub(crate) fn say_outputs_of(step: &Value, is_wanted: impl Fn(&str) -> bool) {
     }
 }
 
-pub(in crate::commands) fn failure(job: &Value) -> Failure {
-    let id = cell(job, "/id");
-    let detail = match (text(job, "/error"), text(job, "/cancelledBy")) {
-        (Some(error), _) => format!("{} failed: {error}", title(job)),
-        (None, Some(by)) => format!("{} was cancelled by {by}", title(job)),
-        (None, None) => format!("{} was cancelled", title(job)),
+pub(in crate::commands) fn failure(job: &JobRecord) -> Failure {
+    let detail = match (job.error.as_str(), job.cancelled_by.as_deref().unwrap_or_default()) {
+        ("", "") => format!("{} was cancelled", title(job)),
+        ("", by) => format!("{} was cancelled by {by}", title(job)),
+        (error, _) => format!("{} failed: {error}", title(job)),
     };
 
-    let failed = sweeps::of(job).iter().filter(|sweep| number(sweep, "/copies/failed") > 0);
+    let failed = job.sweeps.iter().filter(|sweep| sweep.copies.failed > 0);
     let mut notes = Vec::from_iter(failed.flat_map(sweeps::summary));
     // Copies with volumes of their own are ordinary steps, and have no summary.
-    if notes.is_empty() && is_batch(job) && number(job, "/steps/failed") > 1 {
-        let [failed, total] = ["/steps/failed", "/steps/total"].map(|at| number(job, at));
-        notes.push(format!("{failed} of {total} steps failed"));
+    if notes.is_empty() && job.is_pipeline() && job.steps.failed > 1 {
+        notes.push(format!("{} of {} steps failed", job.steps.failed, job.steps.total));
     }
     let flag = if notes.is_empty() { "" } else { " --failed" };
+    let id = &job.id;
     Failure { notes, ..Failure::new(Exit::Error, detail) }
         .hint(format!("see `palisade job show {id}` and `palisade job logs {id}{flag}`"))
 }
 
 /// Shows a line about a job or a step. The reason and the place of one that waits change with each placement, and
 /// the counts of a sweep with each report.
-pub(in crate::commands) fn update(progress: &mut Progress, record: &Value, line: &str) {
-    let is_waiting = text(record, "/queue/since").and(text(record, "/queue/reason")).is_some();
-    let has_sweep = record["sweeps"]
-        .as_array()
-        .into_iter()
-        .flatten()
-        .any(|sweep| number(sweep, "/copies/done") > 0);
+pub(in crate::commands) fn update(
+    progress: &mut Progress,
+    queue: Option<&QueueRecord>,
+    sweeps: &[SweepRecord],
+    line: &str,
+) {
+    let is_waiting = queue.is_some_and(|queue| queue.since.is_some() && queue.reason.is_some());
+    let has_sweep = sweeps.iter().any(|sweep| sweep.copies.done > 0);
     if is_waiting || has_sweep { progress.update_slowly(line) } else { progress.update(line) }
 }
 
-fn title(job: &Value) -> String {
-    format!("{} {}", cell(job, "/template"), cell(job, "/subject"))
+fn title(job: &JobRecord) -> String {
+    format!("{} {}", shown(&job.template), shown(&job.subject))
 }
 
-fn line(job: &Value) -> String {
-    let state = match (text(job, "/finishedAt"), text(job, "/startedAt")) {
-        (Some(_), Some(_)) => {
-            format!("{} after {}", cell(job, "/state"), duration(job, Timestamp::now()))
+fn line(job: &JobRecord) -> String {
+    let state = match (&job.finished_at, &job.started_at) {
+        (Some(_), Some(_)) => format!("{} after {}", word(&job.state), duration_of(job)),
+        (None, _) if job.cancelled_by.as_ref().is_some_and(|by| !by.is_empty()) => {
+            "cancelling".to_owned()
         }
-        (None, _) if text(job, "/cancelledBy").is_some() => "cancelling".to_owned(),
-        _ => state(job),
+        _ => job.shown_state().to_owned(),
     };
-    let message = text(job, "/message").map(|_| format!(" ({})", cell(job, "/message")));
-    let mut steps = format!("{} steps", steps_done(job));
+    let mut line = format!("{}: {state}, {} steps", title(job), steps_done(job));
     // Its state does not show these failures yet.
-    if is_batch(job) && text(job, "/finishedAt").is_none() && number(job, "/steps/failed") > 0 {
-        steps.push_str(&format!(", {} failed", number(job, "/steps/failed")));
+    if job.is_pipeline() && job.finished_at.is_none() && job.steps.failed > 0 {
+        line.push_str(&format!(", {} failed", job.steps.failed));
     }
-    format!("{}: {state}, {steps}{}", title(job), message.unwrap_or_default())
+    if !job.message.is_empty() {
+        line.push_str(&format!(" ({})", shown(&job.message)));
+    }
+    line
 }
 
 /// Returns the job, and then its children.
-async fn watch(client: &Client, job: &Value, children: bool) -> Outcome<Vec<Value>> {
-    let (id, begin, screen) = (cell(job, "/id"), edge::now(), MultiProgress::new());
-    let call = Call::get(format!("{BASE}/jobs"))
-        .query("job", &id)
-        .query_some("tenant", text(job, "/tenant"));
+async fn watch(client: &Client, job: &Value, children: bool) -> Outcome<Vec<Record<JobRecord>>> {
+    let OneJob { job: id, tenant } = selector(job);
+    let request = ListJobs { tenant, job: Some(id.clone()), active: false };
+    let (begin, screen) = (edge::now(), MultiProgress::new());
     // A job that has ended has no line any more.
     let mut lines: BTreeMap<String, Option<Progress>> = BTreeMap::new();
     loop {
-        let mut family = client.list(call.clone()).await?;
-        family.retain(|one| children || cell(one, "/id") == id);
-        family.sort_by_key(|one| cell(one, "/id") != id);
-        let (ended, open): (Vec<&Value>, Vec<&Value>) =
-            family.iter().partition(|one| text(one, "/finishedAt").is_some());
+        let mut family = client.records(Request::new(LIST_JOBS, &request)?).await?;
+        family.retain(|one| children || one.id == id);
+        family.sort_by_key(|one| one.id != id);
+        let (ended, open): (Vec<_>, Vec<_>) =
+            family.iter().partition(|one| one.finished_at.is_some());
         // A parent ends after its children.
-        for one in ended.iter().filter(|one| cell(one, "/id") != id).chain(ended.iter().take(1)) {
-            if !matches!(lines.insert(cell(one, "/id"), None), Some(None)) {
+        for one in ended.iter().filter(|one| one.id != id).chain(ended.iter().take(1)) {
+            if !matches!(lines.insert(one.id.clone(), None), Some(None)) {
                 screen.suspend(|| output::say(line(one)));
             }
         }
         for one in open.iter().take(LINES_MAX) {
-            let shown =
-                lines.entry(cell(one, "/id")).or_insert_with(|| Some(Progress::among(&screen)));
-            shown.iter_mut().for_each(|shown| update(shown, one, &line(one)));
+            let progress =
+                lines.entry(one.id.clone()).or_insert_with(|| Some(Progress::among(&screen)));
+            if let Some(progress) = progress {
+                update(progress, one.queue.as_ref(), &one.sweeps, &line(one));
+            }
         }
         if open.is_empty() && !family.is_empty() {
             return Ok(family);

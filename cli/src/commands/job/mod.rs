@@ -10,14 +10,21 @@ use std::time::Duration;
 
 use clap::Subcommand;
 use jiff::Timestamp;
-use palisade_client::{BASE, Call, segment};
+use palisade_client::{
+    BASE, Call, segment,
+    typed::{self, Record, Request},
+};
+use palisade_jobs::api::{CancelJob, GET_JOB, JobRecord, LIST_JOBS, ListJobs, OneJob, QueueRecord};
 use serde_json::{Value, json};
 
 use self::follow::Submit;
 pub(super) use self::submit::documents;
 use crate::{
     Session,
-    output::{Exit, Failure, Outcome, Table, View, cell, human, number, text},
+    output::{
+        self, Cell, Column, Exit, Failure, Outcome, Table, View, cell, computed, from_record,
+        human, shown, text,
+    },
     session::{Narrow, Whose},
     watch::WatchFlag,
 };
@@ -109,15 +116,31 @@ pub(super) fn path(id: &str) -> String {
     format!("{BASE}/jobs/{}", segment(id))
 }
 
+/// The ID and the tenant of a job, which is all that a caller needs to have of it.
+pub(super) fn selector(job: &Value) -> OneJob {
+    OneJob { job: cell(job, "/id"), tenant: text(job, "/tenant").map(str::to_owned) }
+}
+
 /// A read below a job's path, in the job's tenant.
 pub(super) fn below(job: &Value, rest: &str) -> Call {
-    Call::get(format!("{}{rest}", path(&cell(job, "/id"))))
-        .query_some("tenant", text(job, "/tenant"))
+    let OneJob { job, tenant } = selector(job);
+    Call::get(format!("{}{rest}", path(&job))).query_some("tenant", tenant)
+}
+
+/// The tenant to name in a request about a job.
+fn tenant_of(job: &JobRecord) -> Option<String> {
+    (!job.tenant.is_empty()).then(|| job.tenant.clone())
+}
+
+/// Reads a job from the response of the method that has submitted it.
+pub(super) fn read(job: &Value) -> Outcome<Record<JobRecord>> {
+    Ok(typed::read(GET_JOB, job.clone())?)
 }
 
 impl One {
-    async fn read(&self, session: &Session) -> Outcome<Value> {
-        Ok(session.client()?.call(self.whose.say(Call::get(path(&self.job)))).await?.body)
+    async fn read(self, session: &Session) -> Outcome<Record<JobRecord>> {
+        let request = OneJob { job: self.job, tenant: self.whose.tenant };
+        Ok(session.client()?.fetch(GET_JOB, &request).await?)
     }
 }
 
@@ -131,9 +154,8 @@ impl Job {
                 submit.send(session, call.json(input)).await
             }
             Verb::Ls { active, whose, narrow, flag } => {
-                let call =
-                    Call::get(format!("{BASE}/jobs")).query_some("active", active.then_some(true));
-                let call = whose.say(narrow.say(call));
+                let request = ListJobs { tenant: whose.tenant, job: None, active };
+                let call = narrow.say(Request::new(LIST_JOBS, &request)?.call);
                 flag.list::<Jobs>(session, call).await
             }
             Verb::Show { one, step } => {
@@ -141,12 +163,12 @@ impl Job {
             }
             Verb::Watch(one) => {
                 let job = one.read(session).await?;
-                follow::to_end(session, &session.client()?, &job).await
+                follow::to_end(session, &session.client()?, &job.body).await
             }
             Verb::Logs { one, step, follow, failed } => {
                 let (job, client) = (one.read(session).await?, session.client()?);
                 let selection = logs::Selection { step: step.as_deref(), failed, follow };
-                logs::print(&client, &job, selection).await
+                logs::print(&client, &job.body, selection).await
             }
             Verb::Cancel { jobs, children, skip_cleanup, submit } => {
                 // `job logs` takes a step after the job, but that must not cancel all of the job here.
@@ -157,10 +179,14 @@ impl Job {
                     )
                     .hint("give only IDs of jobs; a single step or copy cannot be cancelled"));
                 }
-                let input = json!({ "children": children, "skipCleanup": skip_cleanup });
                 for job in session.each(&jobs) {
-                    let call = Call::post(format!("{}/cancel", path(job)));
-                    submit.cancel(session, call.json(input.clone()), children).await?;
+                    let tenant = submit.whose.tenant.clone();
+                    submit
+                        .cancel(
+                            session,
+                            CancelJob { job: job.clone(), tenant, children, skip_cleanup },
+                        )
+                        .await?;
                 }
                 Ok(())
             }
@@ -173,56 +199,53 @@ fn selects(given: &str, step: &str) -> bool {
     step.strip_prefix(given).is_some_and(|rest| rest.is_empty() || rest.starts_with('.'))
 }
 
-fn no_such_step(job: &Value, name: &str) -> Failure {
+fn no_such_step(job: &JobRecord, name: &str) -> Failure {
     Failure::new(Exit::NotFound, format!("the job has no step {name:?}"))
-        .hint(format!("`palisade job show {}` lists its steps", cell(job, "/id")))
-}
-
-/// Whether a job runs a pipeline. A step and a schedule's run have no template, and count as well.
-fn is_batch(record: &Value) -> bool {
-    matches!(text(record, "/template"), None | Some("pipeline" | "schedule"))
-}
-
-/// The state of a job or a step, which is `waiting` while it only waits for a node.
-///
-/// The API calls a job failed from its first failed step. A pipeline is still running while it has work left.
-pub(super) fn state(record: &Value) -> String {
-    let is_running = match text(record, "/state") {
-        Some("failed") => is_batch(record) && text(record, "/finishedAt").is_none(),
-        // The API calls a sweep's own step queued until its copies have ended.
-        Some("queued") => record["kind"] == "batch.join" && text(record, "/startedAt").is_some(),
-        state => state == Some("running"),
-    };
-    match text(record, "/queue/since") {
-        Some(_) if is_running => "waiting".to_owned(),
-        None if is_running => "running".to_owned(),
-        _ => cell(record, "/state"),
-    }
+        .hint(format!("`palisade job show {}` lists its steps", job.id))
 }
 
 /// For how long a job or a step ran, or has been running, without its waits for a node.
-fn duration(record: &Value, now: Timestamp) -> String {
-    let time = |pointer| text(record, pointer).and_then(|text| text.parse::<Timestamp>().ok());
-    let Some(start) = time("/startedAt") else { return "-".to_owned() };
-    let end = time("/queue/since").or(time("/finishedAt")).unwrap_or(now);
-    let waited = Duration::from_millis(number(record, "/queue/waitedMs"));
+fn duration(
+    started_at: Option<&str>,
+    finished_at: Option<&str>,
+    queue: Option<&QueueRecord>,
+    now: Timestamp,
+) -> String {
+    let time = |text: Option<&str>| text?.parse::<Timestamp>().ok();
+    let Some(start) = time(started_at) else { return "-".to_owned() };
+    let waiting_since = time(queue.and_then(|queue| queue.since.as_deref()));
+    let end = waiting_since.or(time(finished_at)).unwrap_or(now);
+    let waited = Duration::from_millis(queue.map_or(0, |queue| queue.waited_ms));
     match (end.duration_since(start).as_secs_f64() - waited.as_secs_f64()).max(0.0) {
         seconds if seconds < 100.0 => format!("{seconds:.1}s"),
         seconds => human::span(seconds as i64),
     }
 }
 
+fn duration_of(job: &JobRecord) -> String {
+    duration(
+        job.started_at.as_deref(),
+        job.finished_at.as_deref(),
+        job.queue.as_ref(),
+        Timestamp::now(),
+    )
+}
+
 /// Who submitted a job, with the name of an API token.
-fn creator(job: &Value) -> String {
-    match text(job, "/tokenName") {
-        Some(_) => format!("{} ({})", cell(job, "/tokenName"), cell(job, "/createdBy")),
-        None => cell(job, "/createdBy"),
+fn creator(job: &JobRecord) -> String {
+    match &job.token_name {
+        Some(name) => format!("{name} ({})", job.created_by),
+        None => job.created_by.clone(),
     }
 }
 
 /// `<succeeded>/<all>`
-fn steps_done(job: &Value) -> String {
-    format!("{}/{}", number(job, "/steps/done"), number(job, "/steps/total"))
+fn steps_done(job: &JobRecord) -> String {
+    format!("{}/{}", job.steps.done, job.steps.total)
+}
+
+fn message(job: &JobRecord) -> String {
+    shown(if job.error.is_empty() { &job.message } else { &job.error })
 }
 
 /// How jobs are shown.
@@ -232,30 +255,31 @@ impl View for Jobs {
     const KIND: &'static str = "job";
 
     fn table(jobs: &[Value], wide: bool) -> Table {
-        let mut header = vec!["ID", "TEMPLATE", "SUBJECT", "STATE", "STEPS", "AGE", "DURATION"];
-        header.extend(if wide { &["TENANT", "BY", "PARENT", "MESSAGE"][..] } else { &["MESSAGE"] });
-        let (mut table, now) = (Table::new(&header), Timestamp::now());
-        for job in jobs {
-            let mut row = Vec::from(["/id", "/template", "/subject"].map(|at| cell(job, at)));
-            row.extend([
-                state(job),
-                steps_done(job),
-                human::age(text(job, "/createdAt"), now),
-                duration(job, now),
-            ]);
-            if wide {
-                row.extend([cell(job, "/tenant"), creator(job), cell(job, "/parent")]);
-            }
-            row.push(cell(job, if text(job, "/error").is_some() { "/error" } else { "/message" }));
-            table.row(row);
-        }
-        table
+        let columns = [
+            Column::text("ID", "/id"),
+            Column::text("TEMPLATE", "/template"),
+            Column::text("SUBJECT", "/subject"),
+            computed("STATE", |job| {
+                from_record(job, |job: &JobRecord| job.shown_state().to_owned())
+            }),
+            computed("STEPS", |job| from_record(job, steps_done)),
+            Column::new("AGE", Cell::Age("/createdAt")),
+            computed("DURATION", |job| from_record(job, duration_of)),
+            Column::text("TENANT", "/tenant").wide(),
+            computed("BY", |job| from_record(job, creator)).wide(),
+            Column::text("PARENT", "/parent").wide(),
+            computed("MESSAGE", |job| from_record(job, message)),
+        ];
+        output::tabulate(jobs, wide, &columns)
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use palisade_jobs::api::StepRecord;
+
     use super::*;
+    use crate::samples::sample;
 
     #[test]
     fn the_name_of_a_step_selects_its_copies() {
@@ -265,6 +289,7 @@ mod tests {
 
     #[test]
     fn a_pipeline_has_failed_only_when_no_work_is_left() {
+        let state = |job: &Value| sample::<JobRecord>(job.clone()).shown_state().to_owned();
         let mut job = json!({"template": "pipeline", "state": "failed"});
         assert_eq!(state(&job), "running");
         job["queue"] = json!({"since": "then"});
@@ -276,21 +301,21 @@ mod tests {
 
     #[test]
     fn a_sweep_that_has_started_is_running() {
-        let mut sweep = json!({"kind": "batch.join", "state": "queued"});
-        assert_eq!(state(&sweep), "queued");
-        sweep["startedAt"] = json!("then");
-        assert_eq!(state(&sweep), "running");
+        let mut sweep: StepRecord = sample(json!({"kind": "batch.join", "state": "queued"}));
+        assert_eq!(sweep.shown_state(), "queued");
+        sweep.started_at = Some("then".to_owned());
+        assert_eq!(sweep.shown_state(), "running");
     }
 
     #[test]
     fn a_failed_job_counts_its_failures() {
         let mut job = json!({"id": "j", "template": "pipeline", "error": "t.1", "steps": {"total": 13, "failed": 3}});
-        assert_eq!(follow::failure(&job).notes, ["3 of 13 steps failed"]);
+        assert_eq!(follow::failure(&sample(job.clone())).notes, ["3 of 13 steps failed"]);
 
         let copies = json!({"total": 12, "done": 9, "failed": 3});
         job["sweeps"] =
             json!([{"step": "t", "copies": copies, "failedIndexes": [1, 5, 9]}, {"step": "u"}]);
-        let failure = follow::failure(&job);
+        let failure = follow::failure(&sample(job));
         assert_eq!(
             failure.notes,
             ["t: 3 of 12 copies failed, 9 done", "  failed indexes: 1, 5, 9"]
@@ -299,17 +324,13 @@ mod tests {
     }
 
     #[test]
-    fn a_task_without_a_node_is_waiting_and_its_waits_are_not_part_of_its_duration() {
+    fn the_waits_for_a_node_are_not_part_of_a_duration() {
         let at = |second: u32| format!("2027-01-01T00:00:{second:02}Z");
-        let shown = |record: &Value| (state(record), duration(record, at(50).parse().unwrap()));
-        let mut step = json!({"state": "running", "startedAt": at(0), "queue": {"since": at(0)}});
-        assert_eq!(shown(&step), ("waiting".to_owned(), "0.0s".to_owned()));
-
-        step["queue"] = json!({"since": null, "waitedMs": 30_000});
-        assert_eq!(shown(&step), ("running".to_owned(), "20.0s".to_owned()));
-
-        step["state"] = json!("done");
-        step["finishedAt"] = json!(at(32));
-        assert_eq!(shown(&step), ("done".to_owned(), "2.0s".to_owned()));
+        let shown = |finished_at: Option<&str>, queue: Value| {
+            duration(Some(&at(0)), finished_at, Some(&sample(queue)), at(50).parse().unwrap())
+        };
+        assert_eq!(shown(None, json!({"since": at(0)})), "0.0s");
+        assert_eq!(shown(None, json!({"waitedMs": 30_000})), "20.0s");
+        assert_eq!(shown(Some(&at(32)), json!({"waitedMs": 30_000})), "2.0s");
     }
 }

@@ -2,7 +2,8 @@
 
 use std::path::PathBuf;
 
-use palisade_client::{Answer, BASE, Call, Client};
+use palisade_batch::api::GET_SCHEDULE;
+use palisade_client::{Answer, BASE, Call, Client, typed};
 use serde_json::{Value, json};
 
 use super::follow::Submit;
@@ -14,7 +15,7 @@ use crate::{
         variables::{Settings, VariableFlags},
         workload::apply,
     },
-    output::{self, Failure, Outcome, Table, cell, text},
+    output::{self, Failure, Outcome, Table, shown_or_dash, text},
 };
 
 #[derive(Debug, clap::Args)]
@@ -140,11 +141,13 @@ async fn run_file(
     if is_held(session, &answer, submit.no_wait).await? {
         return Ok(());
     }
-    let record = answer.body;
-    let done = match record["paused"] == true {
+    let record = typed::read(GET_SCHEDULE, answer.body)?;
+    let done = match record.paused {
         true => "applied; it stays paused until you run `palisade schedule resume`".to_owned(),
-        false => format!("applied; the next run is at {}", cell(&record, "/nextRunAt")),
+        false => {
+            format!("applied; the next run is at {}", shown_or_dash(record.next_run_at.as_ref()))
+        }
     };
     let layout = output::Layout::new("schedule", |_, _| Table::default(), output::name_or_id);
-    session.print_change(&layout, &record, name, &done, submit.dry_run)
+    session.print_change(&layout, &record.body, name, &done, submit.dry_run)
 }

@@ -2,14 +2,14 @@
 
 use std::time::Duration;
 
-use palisade_client::{BASE, Call, Client, segment};
+use palisade_client::{Client, typed::Request};
+use palisade_drain::api::{DRAIN_NODE, DrainNode, DrainPlan, DrainPlanRequest, PLAN_DRAIN};
 use palisade_values::duration;
-use serde_json::{Value, json};
 
 use crate::{
     Session,
     commands::job::follow::{Submit, submitted},
-    output::{self, Exit, Failure, Format, Outcome, Table, cell},
+    output::{self, Exit, Failure, Format, Outcome, Table, shown, shown_or_dash, word},
 };
 
 /// Flags of `node drain`.
@@ -33,37 +33,45 @@ pub struct Drain {
 impl Drain {
     pub async fn run(self, session: &Session) -> Outcome {
         let seconds = self.deadline.as_secs() + u64::from(self.deadline.subsec_nanos() > 0);
-        let path = format!("{BASE}/nodes/{}/drain", segment(&self.node));
-        let input = json!({ "deadlineSeconds": seconds, "force": self.force, "moveVolumes": self.move_volumes });
-        let call = Call::post(path.clone()).json(input);
         let (client, whose) = (session.client()?, &self.submit.whose);
-        let plan = Call::get(format!("{path}-plan"))
-            .query_some("force", self.force.then_some("true"))
-            .query_some("moveVolumes", self.move_volumes.then_some("true"));
+        let plan = DrainPlanRequest {
+            node: self.node,
+            tenant: whose.tenant.clone(),
+            force: self.force,
+            move_volumes: self.move_volumes,
+        };
+        let drain = DrainNode {
+            node: plan.node.clone(),
+            tenant: plan.tenant.clone(),
+            deadline_seconds: Some(seconds),
+            force: self.force,
+            move_volumes: self.move_volumes,
+        };
+        let call = Request::new(DRAIN_NODE, &drain)?.call;
         if !self.submit.dry_run {
-            warn(&client, whose.say(plan)).await?;
-            let call = whose.say(call);
+            warn(&client, &plan).await?;
             self.submit.check(&client, &call).await?;
             let job = submitted(session, client.call(call).await?)?;
             return self.submit.announce_and_wait(session, &client, &job).await;
         }
 
-        let mut job = client.call(whose.say(call).dry_run(true)).await?.body;
-        job["plan"] = client.call(whose.say(plan)).await?.body;
+        let mut job = client.call(call.dry_run(true)).await?.body;
+        let plan = client.fetch(PLAN_DRAIN, &plan).await?;
+        job["plan"] = plan.body;
         self.submit.announce_and_wait(session, &client, &job).await?;
         match session.format() {
-            Format::Table | Format::Wide => output::data(render(&job["plan"]).as_bytes()),
+            Format::Table | Format::Wide => output::data(render(&plan.value).as_bytes()),
             _ => Ok(()),
         }
     }
 }
 
 /// Prints the notes of the drain's plan. A cluster that gives no plan may still accept the drain.
-async fn warn(client: &Client, plan: Call) -> Outcome {
-    match client.call(plan).await.map_err(Failure::from) {
+async fn warn(client: &Client, plan: &DrainPlanRequest) -> Outcome {
+    match client.fetch(PLAN_DRAIN, plan).await.map_err(Failure::from) {
         Ok(plan) => {
-            for note in plan.body["notes"].as_array().into_iter().flatten() {
-                output::warn(output::Harmless, cell(note, ""));
+            for note in &plan.notes {
+                output::warn(output::Harmless, shown(note));
             }
         }
         Err(failure) => match failure.exit {
@@ -79,15 +87,20 @@ async fn warn(client: &Client, plan: Call) -> Outcome {
     Ok(())
 }
 
-fn render(plan: &Value) -> String {
-    let list = |field: &str| plan[field].as_array().map_or(&[][..], Vec::as_slice);
+fn render(plan: &DrainPlan) -> String {
     let mut table = Table::new(&["NAME", "KIND", "ACTION", "TO", "BLOCKER"]);
-    for item in list("items") {
-        table.row(["/name", "/kind", "/action", "/to", "/blocker"].map(|at| cell(item, at)).into());
+    for item in &plan.items {
+        table.row(vec![
+            shown(&item.name),
+            word(&item.kind),
+            word(&item.action),
+            shown_or_dash(item.to.as_ref()),
+            shown_or_dash(item.blocker.as_ref()),
+        ]);
     }
-    let items = match list("items") {
-        [] => format!("node {} has no instances or tasks\n", cell(plan, "/node")),
+    let items = match plan.items[..] {
+        [] => format!("node {} has no instances or tasks\n", shown(&plan.node)),
         _ => table.render(),
     };
-    list("notes").iter().fold(items, |text, note| format!("{text}note: {}\n", cell(note, "")))
+    plan.notes.iter().fold(items, |text, note| format!("{text}note: {}\n", shown(note)))
 }

@@ -193,7 +193,7 @@ async fn start(
 
 /// Prints the results of a job's steps, such as the backup that was restored.
 pub(crate) async fn say_outputs(client: &Client, job: &Value) -> Outcome {
-    for step in client.list(below(job, "/steps")).await? {
+    for step in follow::steps_of(client, job).await? {
         follow::say_outputs_of(&step, |_| true);
     }
     Ok(())

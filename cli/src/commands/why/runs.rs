@@ -1,7 +1,9 @@
 //! The timelines of apps and schedules, from their deploys and runs.
 
 use futures::StreamExt;
+use palisade_batch::api::RunRecord;
 use palisade_client::{BASE, Call, Client, segment};
+use palisade_jobs::api::{JobRecord, JobState, Selection};
 use palisade_node_config::volume_names::is_aside;
 use serde_json::{Value, json};
 
@@ -11,7 +13,7 @@ use crate::{
         job::{self, sweeps},
         responses::{Volume, lenient},
     },
-    output::{Failure, Outcome, cell, number, text},
+    output::{self, Failure, Outcome, cell, text},
     session::Whose,
 };
 
@@ -80,7 +82,7 @@ fn stranded_volumes(app: &Value) -> Option<String> {
 pub(super) fn of_job(job: &Value) -> Value {
     let mut run = job.clone();
     (run["job"], run["name"]) = (job["id"].clone(), job["id"].clone());
-    run["state"] = job::state(job).into();
+    run["state"] = output::from_record(job, |job: &JobRecord| job.shown_state().to_owned()).into();
     let state = format!("Job {} is {}", cell(job, "/id"), cell(&run, "/state"));
     timeline(
         "job",
@@ -98,7 +100,8 @@ pub(super) fn of_schedule(schedule: &Value) -> Value {
         None => format!("Schedule {name} has no next run"),
     };
     let runs = list(schedule, "runs").iter().cloned().map(|mut run| {
-        run["state"] = job::state(&run).into();
+        run["state"] =
+            output::from_record(&run, |run: &RunRecord| run.shown_state().to_owned()).into();
         entry(&format!("A run of {name}"), &run)
     });
     timeline("schedule", schedule, state, runs.collect())
@@ -107,16 +110,13 @@ pub(super) fn of_schedule(schedule: &Value) -> Value {
 /// The last lines of a job's first failed step that has a log.
 pub(super) async fn last_lines(client: &Client, job: &str, whose: &Whose) -> Outcome<Vec<String>> {
     let path = format!("{BASE}/jobs/{}", segment(job));
-    let record = client.call(whose.say(Call::get(&path))).await?.body;
-    let call = sweeps::steps(&record, "failed");
-    // Even the failed copies of a sweep can be a million.
-    let steps = match sweeps::of(&record) {
-        [] => client.list(call).await?,
-        _ => sweeps::page(client, &call, None).await?.0,
-    };
-    let failed = steps.iter().find(|step| step["state"] == "failed" && number(step, "/logs") > 0);
+    let record = job::read(&client.call(whose.say(Call::get(&path))).await?.body)?;
+    // Even the failed copies of a sweep can be a million, so this reads one page.
+    let steps =
+        sweeps::page(client, &sweeps::steps(&record, Selection::Failed), None, None).await?.items;
+    let failed = steps.iter().find(|step| step.state == JobState::Failed && step.logs > 0);
     let Some(step) = failed else { return Ok(Vec::new()) };
-    let call = Call::get(format!("{path}/steps/{}/logs", segment(&cell(step, "/name"))));
+    let call = Call::get(format!("{path}/steps/{}/logs", segment(&step.name)));
     let (mut body, mut tail) = (client.chunks(client.stream(whose.say(call)).await?), Vec::new());
     while let Some(chunk) = body.next().await {
         tail.extend(chunk.map_err(|error| Failure::caused("the log was interrupted", &error))?);

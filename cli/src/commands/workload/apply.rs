@@ -122,7 +122,7 @@ struct Pending {
 
 impl Pending {
     fn hold(&mut self, name: String, approval: Value) {
-        let progress = approval::render::progress(&approval);
+        let progress = output::from_record(&approval, approval::render::progress);
         output::say(format!("workload/{name} is not applied yet: {progress}"));
         self.held.push(name);
         self.approvals.push(approval);

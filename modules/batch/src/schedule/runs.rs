@@ -42,6 +42,15 @@ pub struct RunRecord {
     pub error: String,
 }
 
+impl RunRecord {
+    /// See [`JobRecord::shown_state`].
+    #[must_use]
+    pub fn shown_state(&self) -> &'static str {
+        let continues = self.state == JobState::Failed && self.finished_at.is_none();
+        self.state.shown(continues, self.waiting_since.is_some())
+    }
+}
+
 impl From<JobRecord> for RunRecord {
     fn from(job: JobRecord) -> Self {
         Self {

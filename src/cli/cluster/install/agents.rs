@@ -120,14 +120,10 @@ async fn join(target: &Target, client: &Client) -> Outcome<String> {
     let token = if target.facts.agent.is_some() {
         String::new()
     } else {
-        let mut input = json!({"pool": "default", "ttlSeconds": TOKEN_TTL_SECONDS, "uses": 1});
-        if let Some(dead) = &target.replaces_node {
-            input["pool"] = json!(dead.pool);
-            if !dead.tenant.is_empty() {
-                input["tenant"] = json!(dead.tenant);
-            }
-        }
-        join_token::create(client, input).await?.text
+        let dead = target.replaces_node.as_ref();
+        let pool = dead.map_or("default", |dead| &dead.pool);
+        let tenant = dead.map_or("", |dead| &dead.tenant);
+        join_token::for_one_node(client, pool, tenant, TOKEN_TTL_SECONDS).await?
     };
 
     let printed = target.machine.run("join the agent", &script, token.as_bytes()).await?;

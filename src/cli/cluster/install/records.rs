@@ -48,11 +48,11 @@ impl Member {
 
 impl Cluster {
     pub(crate) async fn read(client: &Client) -> Outcome<Self> {
-        decode(&Box::pin(view::status(client, false)).await?)
+        decode(&Box::pin(view::status(client, false)).await?.body)
     }
 
     pub(crate) async fn read_from_leader(client: &Client) -> Outcome<Self> {
-        decode(&Box::pin(view::of_leader(client)).await?)
+        decode(&Box::pin(view::of_leader(client)).await?.body)
     }
 
     pub(crate) fn voters(&self) -> impl Iterator<Item = &Member> {

@@ -8,12 +8,17 @@ mod tests;
 use std::collections::BTreeMap;
 
 use futures::future::join_all;
-use palisade_client::{Client, edge};
+use palisade_client::{
+    Client, edge,
+    typed::{Record, Request},
+};
+use palisade_contract::Page;
+use palisade_jobs::api::{self, JobRecord, JobState, LIST_STEPS, StepRecord};
 use serde_json::Value;
 
 use self::{missing::Missing, read::Log};
 use super::{follow::pause, no_such_step, selects, sweeps};
-use crate::output::{self, Outcome, cell, number, text};
+use crate::output::{self, Outcome};
 
 /// How many logs are fetched at once.
 const AHEAD_MAX: usize = 16;
@@ -21,8 +26,8 @@ const AHEAD_MAX: usize = 16;
 const PAGE_SIZE: usize = 256;
 
 /// Whether a step will make no more attempts.
-pub(in crate::commands) fn has_finished(step: &Value) -> bool {
-    text(step, "/finishedAt").is_some()
+pub(in crate::commands) fn has_finished(step: &StepRecord) -> bool {
+    step.finished_at.is_some()
 }
 
 /// Which logs to print.
@@ -44,11 +49,11 @@ pub(in crate::commands) async fn print(
 ) -> Outcome {
     // From here on, a closed pipe ends the process.
     output::stream(b"")?;
-    Printer::new(client, job, selection, &mut output::stream).run().await
+    Printer::new(client, &super::read(job)?, selection, &mut output::stream).run().await
 }
 
 /// How many logs of each step were printed, by its name.
-type Printed = BTreeMap<String, u64>;
+type Printed = BTreeMap<String, usize>;
 
 /// How far the copies of a sweep were printed.
 #[derive(Default)]
@@ -62,7 +67,7 @@ struct Position {
 
 struct Printer<'a> {
     client: &'a Client,
-    job: &'a Value,
+    job: &'a Record<JobRecord>,
     selection: Selection<'a>,
     write: &'a mut dyn FnMut(&[u8]) -> Outcome,
     /// Whether each log gets a line with its step's name.
@@ -74,7 +79,7 @@ struct Printer<'a> {
 impl<'a> Printer<'a> {
     fn new(
         client: &'a Client,
-        job: &'a Value,
+        job: &'a Record<JobRecord>,
         selection: Selection<'a>,
         write: &'a mut dyn FnMut(&[u8]) -> Outcome,
     ) -> Self {
@@ -89,12 +94,12 @@ impl<'a> Printer<'a> {
         loop {
             let steps = self.steps().await?;
             let job = self.job;
-            let is_sweep = |step: &Value| sweeps::is_sweep(job, &cell(step, "/name"));
+            let is_sweep = |step: &StepRecord| sweeps::is_sweep(job, &step.name);
             self.has_headings = steps.len() > 1 || steps.iter().any(is_sweep);
             for group in steps.chunk_by(|step, next| !is_sweep(step) && !is_sweep(next)) {
                 match group {
                     [sweep] if is_sweep(sweep) => {
-                        let position = positions.entry(cell(sweep, "/name")).or_default();
+                        let position = positions.entry(sweep.name.clone()).or_default();
                         self.print_copies(sweep, position).await?;
                     }
                     _ => self.print_new(group, &mut printed).await?,
@@ -119,29 +124,32 @@ impl<'a> Printer<'a> {
     }
 
     /// The selected steps in the order of their starts. A sweep is one step.
-    async fn steps(&self) -> Outcome<Vec<Value>> {
-        let call = match self.selection.step.filter(|name| sweeps::is_copy(self.job, name)) {
-            Some(copy) => sweeps::steps(self.job, "all").query("step", copy),
-            None => sweeps::steps(self.job, "none"),
+    async fn steps(&self) -> Outcome<Vec<StepRecord>> {
+        let request = match self.selection.step.filter(|name| sweeps::is_copy(self.job, name)) {
+            Some(copy) => sweeps::copies(self.job, copy, api::Selection::All),
+            None => sweeps::steps(self.job, api::Selection::None),
         };
-        let mut steps = self.client.list(call).await?;
+        let steps = self.client.records(Request::new(LIST_STEPS, &request)?).await?;
+        let mut steps = Vec::from_iter(steps.into_iter().map(|step| step.value));
         if let Some(name) = self.selection.step {
-            steps.retain(|step| selects(name, &cell(step, "/name")));
+            steps.retain(|step| selects(name, &step.name));
             if steps.is_empty() {
                 return Err(no_such_step(self.job, name));
             }
         }
-        steps.sort_by_cached_key(|step| (step["startedAt"].is_null(), cell(step, "/startedAt")));
+        steps.sort_by_cached_key(|step| (step.started_at.is_none(), step.started_at.clone()));
         Ok(steps)
     }
 
     /// Prints a sweep's new logs. While it follows, it stops after the first page that has an unfinished copy.
-    async fn print_copies(&mut self, sweep: &Value, position: &mut Position) -> Outcome {
-        let copies = if self.selection.failed { "failed" } else { "all" };
-        let call = sweeps::steps(self.job, copies).query("step", cell(sweep, "/name"));
-        let call = call.query("limit", PAGE_SIZE);
+    async fn print_copies(&mut self, sweep: &StepRecord, position: &mut Position) -> Outcome {
+        let copies =
+            if self.selection.failed { api::Selection::Failed } else { api::Selection::All };
+        let request = sweeps::copies(self.job, &sweep.name, copies);
         while !position.is_at_end {
-            let (page, next) = sweeps::page(self.client, &call, position.cursor.as_deref()).await?;
+            let cursor = position.cursor.as_deref();
+            let Page { items: page, next_cursor: next } =
+                sweeps::page(self.client, &request, Some(PAGE_SIZE), cursor).await?;
             self.print_new(&page, &mut position.printed).await?;
             if self.selection.follow && !has_finished(sweep) && !page.iter().all(has_finished) {
                 break;
@@ -153,13 +161,15 @@ impl<'a> Printer<'a> {
     }
 
     /// Prints the logs of these steps that are not in `printed`, and adds them to it.
-    async fn print_new(&mut self, steps: &[Value], printed: &mut Printed) -> Outcome {
+    async fn print_new(&mut self, steps: &[StepRecord], printed: &mut Printed) -> Outcome {
         let mut logs = Vec::new();
-        for step in steps.iter().filter(|step| !self.selection.failed || step["state"] == "failed")
+        for step in
+            steps.iter().filter(|step| !self.selection.failed || step.state == JobState::Failed)
         {
-            let count = number(step, "/logs");
-            let before = printed.insert(cell(step, "/name"), count).unwrap_or(0);
-            logs.extend((before + 1..=count).map(|attempt| Log::new(self.job, step, attempt)));
+            let before = printed.insert(step.name.clone(), step.logs).unwrap_or(0);
+            logs.extend(
+                (before + 1..=step.logs).map(|attempt| Log::new(&self.job.body, step, attempt)),
+            );
         }
         self.has_found_log |= !logs.is_empty();
 

@@ -4,12 +4,13 @@ use std::time::Duration;
 
 use futures::StreamExt;
 use palisade_client::{Call, Client, edge, segment};
+use palisade_jobs::api::StepRecord;
 use serde_json::Value;
 
 use super::has_finished;
 use crate::{
     commands::{job::below, logs::marks::Marks},
-    output::{Failure, Outcome, Untrusted, cell, number, text},
+    output::{Failure, Outcome, Untrusted, shown},
 };
 
 /// The maximum number of consecutive reconnects without progress.
@@ -20,7 +21,7 @@ pub(super) const SHORT_BYTES_MAX: usize = 256 * 1024;
 /// The log of one attempt of a step.
 pub(super) struct Log {
     step: String,
-    pub attempt: u64,
+    pub attempt: usize,
     /// A step's record names only the node of its latest attempt.
     pub node: Option<String>,
     has_ended: bool,
@@ -28,14 +29,14 @@ pub(super) struct Log {
 }
 
 impl Log {
-    pub fn new(job: &Value, step: &Value, attempt: u64) -> Self {
-        let name = cell(step, "/name");
-        let is_latest = attempt >= number(step, "/attempts");
+    pub fn new(job: &Value, step: &StepRecord, attempt: usize) -> Self {
+        let name = shown(&step.name);
+        let is_latest = attempt >= step.attempts;
         Self {
             call: below(job, &format!("/steps/{}/logs", segment(&name))).query("attempt", attempt),
             step: name,
             attempt,
-            node: text(step, "/node").filter(|_| is_latest).map(str::to_owned),
+            node: step.node.clone().filter(|_| is_latest),
             has_ended: !is_latest || has_finished(step),
         }
     }

@@ -9,7 +9,10 @@ use palisade_client::stub::{Stub, client};
 use serde_json::json;
 
 use super::*;
-use crate::output::Exit;
+use crate::{
+    output::{Exit, cell},
+    samples::complete,
+};
 
 /// The value of a query parameter in a request line.
 fn parameter<'a>(line: &'a str, name: &str) -> Option<&'a str> {
@@ -24,12 +27,14 @@ fn log_of(line: &str) -> Option<&str> {
 fn step(name: &str, state: &str, node: &str) -> Value {
     let logs = u64::from(!node.is_empty());
     let finished_at = matches!(state, "done" | "failed").then_some("now");
-    json!({"name": name, "state": state, "node": node, "attempts": logs, "logs": logs, "finishedAt": finished_at})
+    json!({"id": name, "name": name, "kind": "", "state": state, "node": node, "after": [], "message": "",
+        "attempts": logs, "logs": logs, "output": {}, "finishedAt": finished_at})
 }
 
 /// The page that a request line asks for, of the sweep `t` with these copies.
 fn listing(line: &str, copies: Vec<Value>) -> Value {
-    let state = if copies.iter().all(has_finished) { "done" } else { "running" };
+    let state =
+        if copies.iter().all(|copy| copy["finishedAt"].is_string()) { "done" } else { "running" };
     let wanted = parameter(line, "copies").unwrap();
     let mut all = copies;
     all.retain(|copy| wanted == "all" || copy["state"] == wanted);
@@ -53,7 +58,8 @@ async fn logs(stub: &Stub, job: &Value, selection: Selection<'_>) -> (String, Ou
         printed.extend_from_slice(bytes);
         Ok(())
     };
-    let outcome = Printer::new(&client, job, selection, &mut write).run().await;
+    let job = crate::commands::job::read(&complete::<JobRecord>(job.clone())).unwrap();
+    let outcome = Printer::new(&client, &job, selection, &mut write).run().await;
     (String::from_utf8(printed).unwrap(), outcome)
 }
 

@@ -71,7 +71,7 @@ impl UpgradeCluster {
         let status = Box::pin(view::of_leader(&client)).await?;
         let mut offline =
             if self.skip_offline { Offline::of(&status, &nodes) } else { Offline::default() };
-        Box::pin(window::check(&client, &offline.omit_from(status))).await?;
+        Box::pin(window::check(&client, &offline.omit_from(status.value))).await?;
 
         let mut known = KnownMachines::load(&session.context_path()?, &cluster.id)?;
         if self.ssh_config.is_some() {

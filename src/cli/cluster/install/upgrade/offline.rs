@@ -2,11 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use palisade_cli::{
-    commands::cluster::view::{self, SILENT_MS},
-    output::number,
-};
-use serde_json::Value;
+use palisade_cli::commands::cluster::view::SILENT_MS;
+use palisade_contract::api::ClusterStatus;
 
 use crate::cli::cluster::install::records::Node;
 
@@ -19,13 +16,12 @@ pub(super) struct Offline {
 
 impl Offline {
     /// Those that the cluster does not hear from, by the leader's status.
-    pub fn of(status: &Value, nodes: &[Node]) -> Self {
+    pub fn of(status: &ClusterStatus, nodes: &[Node]) -> Self {
         let mut offline = Self::default();
-        for member in status["members"].as_array().into_iter().flatten() {
-            let id = number(member, "/id");
-            let is_silent = member["lastAckMs"].as_u64().is_none_or(|silence| silence > SILENT_MS);
-            if is_silent && view::leader(status) != Some(id) {
-                offline.replicas.insert(id);
+        for member in &status.members {
+            let is_silent = member.last_ack_ms.is_none_or(|silence| silence > SILENT_MS);
+            if is_silent && status.leader != Some(member.id) {
+                offline.replicas.insert(member.id);
             }
         }
 
@@ -36,10 +32,8 @@ impl Offline {
     }
 
     /// The leader's status without these replicas.
-    pub(crate) fn omit_from(&self, mut status: Value) -> Value {
-        if let Some(members) = status.get_mut("members").and_then(Value::as_array_mut) {
-            members.retain(|member| !self.replicas.contains(&number(member, "/id")));
-        }
+    pub(crate) fn omit_from(&self, mut status: ClusterStatus) -> ClusterStatus {
+        status.members.retain(|member| !self.replicas.contains(&member.id));
         status
     }
 
@@ -53,22 +47,33 @@ impl Offline {
 #[cfg(test)]
 mod tests {
     use palisade_cli::commands::cluster::upgrade::next_replica;
-    use serde_json::json;
+    use palisade_contract::api::ClusterMember;
 
     use super::*;
 
     #[test]
     fn a_replica_that_was_off_is_left_out_and_one_that_fails_later_halts_the_upgrade() {
-        let member = |id: u64, silence: Option<u64>| json!({"id": id, "voter": true, "version": "0.5.0", "lastAckMs": silence, "lag": 0});
-        let members = [member(1, None), member(2, None), member(3, Some(5))];
-        let mut status = json!({"leader": 1, "members": members});
+        let member = |id, last_ack_ms| {
+            let version = Some("0.5.0".to_owned());
+            ClusterMember {
+                id,
+                voter: true,
+                version,
+                last_ack_ms,
+                lag: Some(0),
+                ..Default::default()
+            }
+        };
+        let members = vec![member(1, None), member(2, None), member(3, Some(5))];
+        let mut status =
+            ClusterStatus { replica: 1, leader: Some(1), members, ..Default::default() };
         assert!(next_replica(&status, "0.6.0").is_err());
 
         let offline = Offline::of(&status, &[]);
         assert_eq!(offline.names(&[]), ["replica/2"]);
         assert_eq!(next_replica(&offline.omit_from(status.clone()), "0.6.0").unwrap(), Some(3));
 
-        status["members"][2] = member(3, Some(60_000));
+        status.members[2] = member(3, Some(60_000));
         assert!(next_replica(&offline.omit_from(status), "0.6.0").is_err());
     }
 }

@@ -62,7 +62,7 @@ impl Rollout<'_> {
         let start = edge::now();
         loop {
             let status = Box::pin(view::of_leader(self.client)).await?;
-            let next = next_replica(&self.offline.omit_from(status), self.version);
+            let next = next_replica(&self.offline.omit_from(status.value), self.version);
             if next.is_ok() || start.elapsed() >= limit {
                 return next;
             }
