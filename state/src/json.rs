@@ -34,6 +34,14 @@ pub fn from_newer_value<'de, T: Deserialize<'de>>(value: &'de Value) -> Result<T
     T::deserialize(Reader { value, is_lenient: true })
 }
 
+/// For `#[serde(deserialize_with)]`: ignores unknown fields also inside a flattened struct, which serde buffers.
+///
+/// # Errors
+/// The value is not a `T`.
+pub fn newer<'de, D: Deserializer<'de>, T: de::DeserializeOwned>(from: D) -> Result<T, D::Error> {
+    from_newer_value(&Value::deserialize(from)?).map_err(de::Error::custom)
+}
+
 #[derive(Clone, Copy)]
 struct Reader<'de> {
     value: &'de Value,

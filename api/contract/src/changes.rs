@@ -12,7 +12,7 @@ use std::{
 
 use palisade_state::{Stamp, Table, View, audit::AuditRecord, key::Key};
 use schemars::JsonSchema;
-use serde::{Serialize, de::DeserializeOwned};
+use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use serde_json::Value;
 
 use crate::{
@@ -43,7 +43,7 @@ pub fn hide_values(before: &mut Value, after: &mut Value) {
 }
 
 /// The kind of change.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, JsonSchema)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(rename = "ChangeKind")]
 pub enum Became {
@@ -56,7 +56,7 @@ pub enum Became {
 }
 
 /// A field that changed.
-#[derive(Clone, Debug, PartialEq, Serialize, JsonSchema)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(rename = "FieldChange")]
 pub struct Difference {
@@ -69,7 +69,7 @@ pub struct Difference {
 }
 
 /// An API call that caused a change.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(rename = "ChangeCause")]
 pub struct By {
@@ -84,7 +84,7 @@ pub struct By {
 }
 
 /// One change to a record.
-#[derive(Clone, Debug, PartialEq, Serialize, JsonSchema)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(rename = "RecordChange")]
 pub struct Change {
@@ -106,7 +106,7 @@ pub struct Change {
 }
 
 /// A range of revisions.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(rename = "RevisionRange")]
 pub struct Unknown {
@@ -117,7 +117,7 @@ pub struct Unknown {
 }
 
 /// The change history of a record.
-#[derive(Clone, Debug, PartialEq, Serialize, JsonSchema)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(rename = "ChangeHistory")]
 pub struct Changes {

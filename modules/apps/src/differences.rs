@@ -7,7 +7,7 @@ use palisade_contract::{
     input::pointer_segment,
 };
 use schemars::JsonSchema;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 /// A response is stored with its request's idempotency key, so it must stay small.
@@ -16,7 +16,7 @@ const ALL_DIFFERENCES_MAX: usize = 800;
 const VALUE_CHARS_MAX: usize = 160;
 
 /// A field that changes.
-#[derive(Clone, Debug, PartialEq, Serialize, JsonSchema)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(rename = "AppDifference")]
 pub struct Difference {

@@ -27,6 +27,7 @@ const MEMBERS_MAX: usize = 200;
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(transparent, bound = "")]
 pub struct Written<T> {
+    /// Its JSON.
     pub value: Value,
     #[serde(skip)]
     of: PhantomData<T>,
@@ -201,7 +202,7 @@ impl Document {
         self.aliases().into_iter().map(str::to_owned).chain(self.services()).collect()
     }
 
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.workloads.is_empty() && self.steps.is_empty() && self.schedules.is_empty()
     }
 

@@ -24,6 +24,7 @@
 
 mod access;
 mod admit;
+pub mod api;
 mod clones;
 mod commit;
 mod contents;

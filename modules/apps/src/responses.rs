@@ -4,7 +4,7 @@ use palisade_contract::Warnings;
 use palisade_jobs::StepRecord;
 use palisade_workloads::{InstanceResponse, VolumeStatus, WorkloadPlan};
 use schemars::JsonSchema;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 use crate::{
     commit::Commit,
@@ -14,7 +14,7 @@ use crate::{
 };
 
 /// What a call does to an app or to one of its members.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, JsonSchema)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(rename = "AppChangeKind")]
 pub enum Change {
@@ -37,7 +37,7 @@ pub enum Change {
 }
 
 /// What a call does to one member of an app.
-#[derive(Clone, Debug, Serialize, JsonSchema)]
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(rename = "AppMemberChange")]
 pub struct MemberChange {
@@ -60,7 +60,7 @@ pub struct MemberChange {
 }
 
 impl MemberChange {
-    pub fn new(member: &Member, change: Change) -> Self {
+    pub(crate) fn new(member: &Member, change: Change) -> Self {
         let (service, name) = (member.service.clone(), member.name.clone());
         Self {
             kind: member.kind,
@@ -83,7 +83,7 @@ impl MemberChange {
 }
 
 /// The response of the methods that change an app.
-#[derive(Clone, Debug, Serialize, JsonSchema)]
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(rename = "AppChangeResult")]
 pub struct Changed {
@@ -114,9 +114,9 @@ pub struct Changed {
 }
 
 /// The state of an app.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, JsonSchema)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
-pub(crate) enum AppState {
+pub enum AppState {
     /// A deploy is running.
     Deploying,
     /// Its last deploy succeeded, and its workloads are as they should be.
@@ -132,9 +132,9 @@ pub(crate) enum AppState {
 }
 
 /// An app: workloads, one-off steps and schedules that are deployed together.
-#[derive(Clone, Debug, Serialize, JsonSchema)]
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct AppRecord {
+pub struct AppRecord {
     /// `<tenant>/<name>`.
     pub id: String,
     /// The name, unique within its tenant.
@@ -202,10 +202,10 @@ pub(crate) struct AppRecord {
 }
 
 /// A lock that refuses deploys, rollbacks and the removal of an app.
-#[derive(Clone, Debug, Serialize, JsonSchema)]
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(rename = "AppLock")]
-pub(crate) struct LockRecord {
+pub struct LockRecord {
     /// The reason.
     pub message: String,
     /// Who locked the app.
@@ -215,10 +215,10 @@ pub(crate) struct LockRecord {
 }
 
 /// The expiry of a preview.
-#[derive(Clone, Debug, Serialize, JsonSchema)]
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(rename = "AppPreview")]
-pub(crate) struct PreviewRecord {
+pub struct PreviewRecord {
     /// How long it stays after each `up`, such as `3d`.
     pub lifetime: String,
     /// When it is removed with its volumes. A lock or an outage of the cluster delays that.
@@ -226,9 +226,9 @@ pub(crate) struct PreviewRecord {
 }
 
 /// The deploy to which a cancel has returned an app.
-#[derive(Clone, Copy, Debug, Serialize, JsonSchema)]
+#[derive(Clone, Copy, Debug, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "AppRestored")]
-pub(crate) struct Restored {
+pub struct Restored {
     /// Its number.
     pub version: u64,
     /// `running` or `degraded`.
@@ -236,10 +236,10 @@ pub(crate) struct Restored {
 }
 
 /// A route of an app.
-#[derive(Clone, Debug, Serialize, JsonSchema)]
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(rename = "AppUrl")]
-pub(crate) struct Url {
+pub struct Url {
     /// The short name of the workload that has it.
     pub service: String,
     /// Where clients reach it.
@@ -252,10 +252,10 @@ pub(crate) struct Url {
 }
 
 /// A workload, one-off step or schedule of an app.
-#[derive(Clone, Debug, Serialize, JsonSchema)]
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(rename = "AppMemberRecord")]
-pub(crate) struct MemberRecord {
+pub struct MemberRecord {
     /// What it is.
     pub kind: Kind,
     /// Its short name.
@@ -281,10 +281,10 @@ pub(crate) struct MemberRecord {
 }
 
 /// One deploy of an app, or its removal.
-#[derive(Clone, Debug, Serialize, JsonSchema)]
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(rename = "AppDeployRecord")]
-pub(crate) struct DeployRecord {
+pub struct DeployRecord {
     /// Its number.
     pub version: u64,
     /// `up`, `rollback to N` or `down`. A partial deploy adds its services, as in `up web`.

@@ -3,6 +3,7 @@
 //! Logs and usage stay on the nodes. This module decides who may see which instance, asks the nodes, and merges their
 //! responses. It stores nothing.
 
+pub mod api;
 mod autoscale;
 mod logs;
 pub mod time;

@@ -4,6 +4,7 @@
 //! ingress nodes, whose routers serve them.
 
 mod addresses;
+pub mod api;
 mod backends;
 mod certificates;
 mod cli;

@@ -158,7 +158,7 @@ pub(crate) struct SettingsRow {
 /// How DNS challenges are answered for a domain.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct DnsDomain {
+pub struct DnsDomain {
     /// The domain, which includes all names below it.
     pub domain: String,
     /// The DNS server that takes dynamic updates, or empty.

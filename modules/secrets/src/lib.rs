@@ -6,6 +6,7 @@
 //!   `methods.rs`, `SEC-7` to `SEC-9` in `rotation.rs`.
 //! - `SEC-11` is in the gateway, `SEC-12` and `SEC-13` in the agent.
 
+pub mod api;
 mod apps;
 mod check;
 mod key_sync;

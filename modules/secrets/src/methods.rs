@@ -26,7 +26,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use crate::{
-    Modules,
+    Modules, api,
     apps::is_of_app,
     port::{Port, current, keys, not_found},
     records::{RingRow, SECRETS, SecretRow, is_full},
@@ -118,9 +118,9 @@ impl Check for SetSecret {
 }
 
 /// Input of `secrets.list`.
-#[derive(Clone, Debug, Default, Deserialize, JsonSchema)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-pub(crate) struct ListSecrets {
+pub struct ListSecrets {
     /// Return only this tenant's resources. An empty string selects cluster-scoped ones.
     #[serde(default)]
     pub tenant: Option<String>,
@@ -129,10 +129,10 @@ pub(crate) struct ListSecrets {
 impl Check for ListSecrets {}
 
 /// Identifies a secret.
-#[derive(Clone, Debug, Deserialize, JsonSchema)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 #[schemars(rename = "SecretSelector")]
-pub(crate) struct OneSecret {
+pub struct OneSecret {
     /// The name.
     pub secret: String,
     /// The tenant that owns the secret. If absent, the secret is cluster-scoped.
@@ -159,9 +159,9 @@ struct RemoveSecret {
 impl Check for RemoveSecret {}
 
 /// A secret's metadata. The value is never returned.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct SecretRecord {
+pub struct SecretRecord {
     /// `<tenant>/<name>`.
     pub id: String,
     /// The name.
@@ -189,15 +189,16 @@ pub(crate) struct SecretRecord {
 }
 
 /// A secret's metadata. The value is never returned.
-#[derive(Serialize, JsonSchema)]
+#[derive(Clone, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(rename = "SecretRecord")]
-pub(crate) struct Response {
+pub struct Response {
+    /// Its metadata.
     #[serde(flatten)]
-    record: SecretRecord,
+    pub record: SecretRecord,
     /// Whether only the control plane can use the secret: it was set that way, or it is the credential of a provider, a
     /// BMC, a subscription or log shipping.
-    control_plane_only: bool,
+    pub control_plane_only: bool,
 }
 
 /// The methods, in the order of their documentation.
@@ -219,21 +220,21 @@ pub(crate) fn methods(modules: &Arc<Modules>) -> Vec<Method> {
         .rest(Verb::Put, "/secrets/{secret}")
         .secret(&["value", "base64"])
         .on(on),
-        Method::listing("secrets", "list", read, {
-            move |cx: &MethodContext, view, input, after: &str| {
-                list(of_list.clone(), &cx.context, view, input, after)
-            }
-        })
-        .summary("List secrets, without their values.")
-        .rest(Verb::Get, "/secrets")
-        .watched(Watched::Records)
-        .on(on),
-        Method::query("secrets", "get", read, move |cx: &MethodContext, view: &View, input| {
-            get(&of_get, &cx.context, view, input)
-        })
-        .summary("Get a secret's metadata.")
-        .rest(Verb::Get, "/secrets/{secret}")
-        .on(on),
+        api::LIST_SECRETS
+            .listing(read, {
+                move |cx: &MethodContext, view, input, after: &str| {
+                    list(of_list.clone(), &cx.context, view, input, after)
+                }
+            })
+            .summary("List secrets, without their values.")
+            .watched(Watched::Records)
+            .on(on),
+        api::GET_SECRET
+            .query(read, move |cx: &MethodContext, view: &View, input| {
+                get(&of_get, &cx.context, view, input)
+            })
+            .summary("Get a secret's metadata.")
+            .on(on),
         Method::mutation(
             "secrets",
             "remove",

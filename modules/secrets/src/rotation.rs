@@ -13,14 +13,15 @@ use std::{collections::BTreeSet, time::Duration};
 use futures::future::BoxFuture;
 use palisade_contract::{
     Code, Context, Error, Method, MethodContext, Nothing, ReconcileContext, Reconciler, Resource,
-    Result, Run, ShardBy, Verb, Watched, time::rfc3339,
+    Result, Run, ShardBy, Watched, time::rfc3339,
 };
 use palisade_state::{Tx, View};
 use schemars::JsonSchema;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use crate::{
+    api,
     port::keys,
     records::{
         HOLDERS, KeyRow, KeyState, RING, RING_KEY, RingRow, SECRETS, SecretRow, sealed_with,
@@ -41,9 +42,9 @@ const STEP_BYTES_MAX: usize = 256 * 1024;
 const STEPS_MAX: usize = 50;
 
 /// Metadata of a key that encrypts secrets. The key material is never returned.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct SecretKeyRecord {
+pub struct SecretKeyRecord {
     /// The key ID, which names its file: `pki/secrets-<id>.key`.
     pub id: String,
     /// The version number, starting at 1.
@@ -63,10 +64,10 @@ pub(crate) struct SecretKeyRecord {
 }
 
 /// The response to starting a key rotation.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(rename = "SecretKeyRotation")]
-pub(crate) struct RotationRecord {
+pub struct RotationRecord {
     /// The version that the next key will have.
     pub version: u64,
     /// A description of what happens next.
@@ -76,21 +77,20 @@ pub(crate) struct RotationRecord {
 pub(crate) fn methods() -> Vec<Method> {
     let on = |_: &serde_json::Value| Resource::cluster("secret-key", "");
     vec![
-        Method::query("secretKeys", "list", "compute:secret-keys:read", list)
+        api::LIST_KEYS
+            .query_list("compute:secret-keys:read", list)
             .summary(
                 "List the keys that encrypt secrets, and which replicas have them. Key material \
                  is not returned.",
             )
-            .rest(Verb::Get, "/secret-keys")
-            .list()
             .watched(Watched::Records)
             .on(on),
-        Method::mutation("secretKeys", "rotate", "compute:secret-keys:rotate", rotate)
+        api::ROTATE_KEY
+            .mutation("compute:secret-keys:rotate", rotate)
             .summary(
                 "Rotate the encryption key: create a new key, re-encrypt all secrets, and drop \
                  the old key.",
             )
-            .rest(Verb::Post, "/secret-keys/rotate")
             .on(on),
     ]
 }

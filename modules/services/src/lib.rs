@@ -9,6 +9,7 @@
 //! - `SVC-3` A requirement resolves only within its tenant.
 //! - `SVC-6` Only a caller who can read the cluster's secrets can apply or assign a bundle that uses one.
 
+pub mod api;
 mod bundle;
 mod choose;
 mod cli;

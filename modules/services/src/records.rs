@@ -60,7 +60,7 @@ pub(crate) struct ServiceRow {
 /// An instance that is listed in a service.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct Listed {
+pub struct Listed {
     /// The instance's name.
     pub instance: String,
     /// Its node's id.
@@ -332,7 +332,7 @@ pub(crate) const STATES: Table<String, NodeState> = Table::new("bundle_states", 
 /// The stage of a credential.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
-pub(crate) enum Stage {
+pub enum Stage {
     /// Its secret does not exist yet.
     New,
     /// The provider runs its `issue` command.

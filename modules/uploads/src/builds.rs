@@ -29,34 +29,34 @@ const CACHE_WEIGHT: u64 = 2;
 const INPUTS_MAX: usize = 8;
 
 /// Input of `uploads.builders`.
-#[derive(Deserialize, JsonSchema)]
+#[derive(Clone, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-pub(crate) struct FindBuilders {
+pub struct FindBuilders {
     /// The tenant.
     #[serde(default)]
-    tenant: Option<String>,
+    pub tenant: Option<String>,
     /// The name of the upload. The node that built the last one is preferred, because it has the cache.
     #[serde(default)]
-    name: String,
+    pub name: String,
     /// Only nodes of this architecture, such as `amd64`.
     #[serde(default)]
-    architecture: Option<String>,
+    pub architecture: Option<String>,
 }
 
 /// The nodes that can build an image.
-#[derive(Serialize, JsonSchema)]
-pub(crate) struct Builders {
+#[derive(Clone, Serialize, Deserialize, JsonSchema)]
+pub struct Builders {
     /// The best is first.
-    nodes: Vec<BuilderNode>,
+    pub nodes: Vec<BuilderNode>,
 }
 
 /// A node that can build an image.
-#[derive(Serialize, JsonSchema)]
-struct BuilderNode {
+#[derive(Clone, Serialize, Deserialize, JsonSchema)]
+pub struct BuilderNode {
     /// Its id.
-    id: NodeId,
+    pub id: NodeId,
     /// Its name.
-    name: String,
+    pub name: String,
 }
 
 /// Input of `uploads.build`.
@@ -73,13 +73,13 @@ pub(crate) struct StartBuild {
 }
 
 /// The build that has produced an upload.
-#[derive(Deserialize, JsonSchema)]
+#[derive(Clone, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-pub(crate) struct FinishedBuild {
+pub struct FinishedBuild {
     /// The id of its node.
-    node: String,
+    pub node: String,
     /// A SHA-256 digest of its inputs, by which the client recognises that they are unchanged.
-    pub(crate) digest: String,
+    pub digest: String,
 }
 
 impl Check for FindBuilders {}

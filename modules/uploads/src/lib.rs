@@ -7,6 +7,7 @@
 //! - `UPL-1` A node gets an upload only if it keeps a copy, or runs an instance of the upload's tenant that names it.
 //! - `UPL-2` A copy counts only after its agent has confirmed it.
 
+pub mod api;
 mod builds;
 mod collect;
 mod copies;

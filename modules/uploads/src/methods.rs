@@ -18,6 +18,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use crate::{
+    api,
     builds::{self, FinishedBuild},
     collect::{self, SpecTables},
     copies::{self, is_open_to},
@@ -34,9 +35,9 @@ const UPLOADS_MAX: usize = 5000;
 const NAME_BYTES_MAX: usize = 128;
 
 /// The state of an upload.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, JsonSchema)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
-pub(crate) enum UploadState {
+pub enum UploadState {
     /// No node has all of it.
     Incomplete,
     /// A node is checking or copying it.
@@ -48,81 +49,81 @@ pub(crate) enum UploadState {
 }
 
 /// An image or files that a user has sent to the nodes.
-#[derive(Serialize, JsonSchema)]
+#[derive(Clone, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
-struct UploadRecord {
+pub struct UploadRecord {
     /// Its id, which is unique among all tenants.
-    id: String,
+    pub id: String,
     /// The SHA-256 digest of the image's configuration, or of the archive of the files.
-    digest: String,
+    pub digest: String,
     /// Its name.
-    name: String,
+    pub name: String,
     /// Its tenant; empty for the cluster's own.
-    tenant: String,
+    pub tenant: String,
     /// The architecture of an image; empty for files.
-    architecture: String,
+    pub architecture: String,
     /// Its size, including the layers that it shares with other images.
-    bytes: u64,
+    pub bytes: u64,
     /// Its state.
-    state: UploadState,
+    pub state: UploadState,
     /// The names of the nodes that keep it.
-    nodes: Vec<String>,
+    pub nodes: Vec<String>,
     /// Why the last copy could not be made.
-    message: String,
+    pub message: String,
     /// No spec names it, so it will be deleted within a day.
-    unused: bool,
+    pub unused: bool,
     /// Only earlier versions name it, so a node that needs space deletes it.
-    spare: bool,
+    pub spare: bool,
     /// While it waits for data: the most that the receiving node can store, if that is known.
     #[serde(skip_serializing_if = "Option::is_none")]
-    bytes_max: Option<u64>,
+    pub bytes_max: Option<u64>,
     /// From `uploads.begin`, for a new upload of a tenant that has a quota: the most bytes that the quota allows it.
     #[serde(skip_serializing_if = "Option::is_none")]
-    quota_left: Option<u64>,
+    pub quota_left: Option<u64>,
     /// While it waits for data: `uploads.send` accepts a `base`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    takes_base: bool,
+    pub takes_base: bool,
     /// For an image that a node has built: the digests of the inputs of its latest builds.
     #[serde(skip_serializing_if = "Option::is_none")]
-    built_from: Option<Vec<String>>,
+    pub built_from: Option<Vec<String>>,
     /// When it was created.
-    created_at: String,
+    pub created_at: String,
 }
 
 /// Input of `uploads.list`.
-#[derive(Deserialize, JsonSchema)]
+#[derive(Clone, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-struct ListUploads {
+pub struct ListUploads {
     /// Only uploads of this tenant.
     #[serde(default)]
-    tenant: Option<String>,
+    pub tenant: Option<String>,
 }
 
 /// Input of `uploads.platforms`.
-#[derive(Deserialize, JsonSchema)]
+#[derive(Clone, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-struct GetPlatforms {
+pub struct GetPlatforms {
     /// The tenant.
     #[serde(default)]
-    tenant: Option<String>,
+    pub tenant: Option<String>,
 }
 
 /// What images can be built for.
-#[derive(Serialize, JsonSchema)]
-struct Platforms {
+#[derive(Clone, Serialize, Deserialize, JsonSchema)]
+pub struct Platforms {
     /// The architectures of the nodes, such as `amd64`. The most common is first.
-    architectures: Vec<String>,
+    pub architectures: Vec<String>,
 }
 
 /// Input of the methods that act on one upload.
-#[derive(Deserialize, JsonSchema)]
+#[derive(Clone, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-struct OneUpload {
+pub struct OneUpload {
     /// `sha256:` and 64 hexadecimal digits.
-    digest: String,
+    pub digest: String,
     /// Its tenant.
     #[serde(default)]
-    tenant: Option<String>,
+    pub tenant: Option<String>,
 }
 
 /// Input of `uploads.send`.
@@ -140,36 +141,36 @@ struct SendUpload {
 }
 
 /// Input of `uploads.begin`.
-#[derive(Deserialize, JsonSchema)]
+#[derive(Clone, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-struct BeginUpload {
+pub struct BeginUpload {
     /// `sha256:` and 64 hexadecimal digits.
-    digest: String,
+    pub digest: String,
     /// Its tenant.
     #[serde(default)]
-    tenant: Option<String>,
+    pub tenant: Option<String>,
     /// Its name. Uploads of one name go to the same nodes, so that their common layers are sent once.
-    name: String,
+    pub name: String,
     /// The architecture of an image, such as `amd64`. Leave it out for files.
     #[serde(default)]
-    architecture: String,
+    pub architecture: String,
     /// After `uploads.build`. That node has the data, so call `uploads.complete` next.
     #[serde(default)]
-    build: Option<FinishedBuild>,
+    pub build: Option<FinishedBuild>,
 }
 
 /// Input of `uploads.remove`.
-#[derive(Deserialize, JsonSchema)]
+#[derive(Clone, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-struct RemoveUpload {
+pub struct RemoveUpload {
     /// `sha256:` and 64 hexadecimal digits.
-    digest: String,
+    pub digest: String,
     /// Its tenant.
     #[serde(default)]
-    tenant: Option<String>,
+    pub tenant: Option<String>,
     /// Also delete it if a spec names it. That spec can then start only on nodes that still have the image.
     #[serde(default)]
-    force: bool,
+    pub force: bool,
 }
 
 fn check_digest(digest: &str, at: &str, problems: &mut Problems) {
@@ -234,41 +235,34 @@ pub(crate) fn all(spec_tables: &SpecTables) -> Vec<Method> {
     let tables = spec_tables.clone();
     let begin = move |cx: &MethodContext, tx: &mut Tx, input| begin(&tables, cx, tx, input);
     let methods = [
-        Method::listing("uploads", "list", READ, list)
+        api::LIST_UPLOADS
+            .listing(READ, list)
             .summary("Lists uploaded images and files.")
-            .rest(Verb::Get, "/uploads")
             .watched(Watched::Records),
-        Method::query("uploads", "platforms", READ, platforms)
-            .summary("Shows the architectures of the nodes that a tenant can use.")
-            .rest(Verb::Get, "/uploads/platforms"),
-        Method::read("uploads", "builders", WRITE, |cx, view, input| {
-            Box::pin(builds::rank(cx, view, input))
-        })
-        .summary("Shows the nodes that can build an image, the most idle first.")
-        .rest(Verb::Get, "/uploads/builders"),
+        api::GET_PLATFORMS
+            .query(READ, platforms)
+            .summary("Shows the architectures of the nodes that a tenant can use."),
+        api::FIND_BUILDERS
+            .read(WRITE, |cx, view, input| Box::pin(builds::rank(cx, view, input)))
+            .summary("Shows the nodes that can build an image, the most idle first."),
         Method::query("uploads", "build", WRITE, builds::open)
             .summary("Opens a WebSocket on which a node builds an image.")
             .rest(Verb::Get, "/uploads/build")
             .media(TUNNEL)
             .audited(),
-        Method::query("uploads", "get", READ, get)
-            .summary("Shows an upload.")
-            .rest(Verb::Get, "/uploads/{digest}"),
-        Method::mutation("uploads", "begin", WRITE, begin)
-            .summary("Records an upload, and chooses a node to receive it unless one has it.")
-            .rest(Verb::Put, "/uploads/{digest}"),
+        api::GET_UPLOAD.query(READ, get).summary("Shows an upload."),
+        api::BEGIN_UPLOAD
+            .mutation(WRITE, begin)
+            .summary("Records an upload, and chooses a node to receive it unless one has it."),
         Method::query("uploads", "send", WRITE, send)
             .summary("Opens a WebSocket on which a node asks for the parts that it lacks.")
             .rest(Verb::Get, "/uploads/{digest}/data")
             .media(TUNNEL)
             .audited(),
-        Method::mutation("uploads", "complete", WRITE, complete)
-            .summary("Has the receiving node confirm an upload, and copies it to a second node.")
-            .rest(Verb::Post, "/uploads/{digest}/complete"),
-        Method::mutation("uploads", "remove", REMOVE, remove)
-            .summary("Deletes an upload.")
-            .rest(Verb::Delete, "/uploads/{digest}")
-            .destructive(),
+        api::COMPLETE_UPLOAD
+            .mutation(WRITE, complete)
+            .summary("Has the receiving node confirm an upload, and copies it to a second node."),
+        api::REMOVE_UPLOAD.mutation(REMOVE, remove).summary("Deletes an upload.").destructive(),
     ];
     methods.into_iter().map(|method| method.on(resource)).collect()
 }

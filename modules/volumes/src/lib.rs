@@ -9,6 +9,7 @@
 //! - `VOL-8` A node gets a volume's files or a store's credentials only for a command of an unfinished job.
 
 mod adopt;
+pub mod api;
 mod backup;
 mod chooser;
 mod claims;

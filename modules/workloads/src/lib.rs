@@ -18,6 +18,7 @@
 //! it in `src/tests/layers.rs`.
 
 mod adoption;
+pub mod api;
 pub mod apps;
 pub mod autoscale;
 pub mod backup_setting;

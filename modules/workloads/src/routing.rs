@@ -9,7 +9,7 @@ use palisade_contract::{Code, Context, Error, InstanceId, NodeId, Result, node::
 use palisade_instances::{State, Stop};
 use palisade_state::{Tx, View};
 use schemars::JsonSchema;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 use crate::{
     cache::Cache,
@@ -137,7 +137,7 @@ pub trait Routing: Send + Sync {
 }
 
 /// The state of a route.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, JsonSchema)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct RouteStatus {
     /// Where clients reach it.

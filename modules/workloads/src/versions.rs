@@ -24,7 +24,7 @@ const RESCHEDULED_MAX: usize = 200;
 const VERSIONS_MAX: usize = 50;
 
 /// The effect of a call on a workload.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, JsonSchema)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 #[schemars(rename = "WorkloadChangeKind")]
 pub enum Change {

@@ -41,6 +41,7 @@ pub enum Permit {
     Node,
 }
 
+/// The limits of a clone that are lifted.
 pub type Permits = BTreeSet<Permit>;
 
 impl Permit {
@@ -108,13 +109,13 @@ impl Cloned {
 }
 
 /// What an app that is a clone has started from, and what it may do.
-#[derive(Clone, Debug, Serialize, JsonSchema)]
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "AppClone")]
-pub(crate) struct CloneRecord {
+pub struct CloneRecord {
     /// The id of the snapshot of the app in `copyOf`.
-    snapshot: String,
+    pub snapshot: String,
     /// The limits that are lifted.
-    permits: Permits,
+    pub permits: Permits,
 }
 
 impl From<&Cloned> for CloneRecord {

@@ -24,28 +24,28 @@ use crate::{
 };
 
 /// Input of `apps.clone`.
-#[derive(Deserialize, JsonSchema)]
+#[derive(Clone, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-pub(crate) struct CloneApp {
+pub struct CloneApp {
     /// The name of the clone: lower-case letters, digits and hyphens.
-    app: String,
+    pub app: String,
     /// The owning tenant. Default: the caller's tenant, or the cluster.
     #[serde(default)]
-    tenant: String,
+    pub tenant: String,
     /// The app of the tenant whose deploy, secrets and data it starts with.
-    from: String,
+    pub from: String,
     /// The id of a snapshot of that app. Default: the newest.
     #[serde(default)]
-    snapshot: Option<String>,
+    pub snapshot: Option<String>,
     /// Makes it a preview, which is removed with its volumes this long after its last deploy.
     #[serde(default)]
-    expires: Option<Span>,
+    pub expires: Option<Span>,
     /// The limits of a clone that it starts without. One that cannot be enforced must be listed.
     #[serde(default)]
-    permit: Permits,
+    pub permit: Permits,
     /// Replace the data of a clone that exists, and run its steps again. It keeps its deploy, variables, permits and password.
     #[serde(default)]
-    refresh: bool,
+    pub refresh: bool,
 }
 
 impl Check for CloneApp {
@@ -63,28 +63,28 @@ impl Check for CloneApp {
 }
 
 /// Input of `apps.permit`.
-#[derive(Deserialize, JsonSchema)]
+#[derive(Clone, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-pub(crate) struct PermitClone {
+pub struct PermitClone {
     /// The name of a clone, a preview or a staging copy.
-    app: String,
+    pub app: String,
     /// The owning tenant. Default: the caller's tenant, or the cluster.
     #[serde(default)]
-    tenant: String,
+    pub tenant: String,
     /// The limits to lift, in addition to those that are lifted already.
     #[schemars(length(min = 1))]
-    permit: Permits,
+    pub permit: Permits,
 }
 
 impl Check for PermitClone {}
 
 /// What the routes of a clone ask for.
-#[derive(Serialize, JsonSchema)]
-pub(crate) struct ClonePassword {
+#[derive(Clone, Serialize, Deserialize, JsonSchema)]
+pub struct ClonePassword {
     /// The user name.
-    user: &'static str,
+    pub user: String,
     /// The password.
-    password: String,
+    pub password: String,
 }
 
 /// The response is that of a deploy. `apps.password` returns the password, because this one is stored for retries.
@@ -185,5 +185,8 @@ pub(crate) fn password(
     input: AppSelector,
 ) -> Result<ClonePassword> {
     let (row, cloned) = find(&mut Tx::new(view.clone()), &input.tenant, &input.app)?;
-    Ok(ClonePassword { user: password::USER, password: password::read(cx, view, &row, &cloned)? })
+    Ok(ClonePassword {
+        user: password::USER.to_owned(),
+        password: password::read(cx, view, &row, &cloned)?,
+    })
 }

@@ -5,7 +5,7 @@ use palisade_jobs::Jobs;
 use palisade_state::{Tx, View};
 use palisade_workloads::{VolumeStatus, apps};
 use schemars::JsonSchema;
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 
 use crate::{
     admit::{authorize, removals, without_if_match},
@@ -17,17 +17,17 @@ use crate::{
 };
 
 /// Input of `apps.down`.
-#[derive(Deserialize, JsonSchema)]
+#[derive(Clone, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-pub(crate) struct RemoveApp {
+pub struct RemoveApp {
     /// The app's name.
-    app: String,
+    pub app: String,
     /// The owning tenant. Default: the caller's tenant, or the cluster.
     #[serde(default)]
-    tenant: String,
+    pub tenant: String,
     /// Also delete its volumes, except directories, external volumes and those that others use.
     #[serde(default)]
-    volumes: bool,
+    pub volumes: bool,
 }
 
 impl Check for RemoveApp {}

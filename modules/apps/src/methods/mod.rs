@@ -1,22 +1,22 @@
 //! The methods `apps.*`.
 
 mod backups;
-mod clone;
+pub(crate) mod clone;
 mod compare;
 mod convert;
-mod down;
+pub(crate) mod down;
 mod exchange;
 mod images;
 mod lock;
-mod project;
+pub(crate) mod project;
 mod pull;
-mod read;
-mod rollback;
+pub(crate) mod read;
+pub(crate) mod rollback;
 mod run;
-mod snapshots;
+pub(crate) mod snapshots;
 mod up;
-mod values;
-mod variables;
+pub(crate) mod values;
+pub(crate) mod variables;
 mod verify;
 
 use palisade_contract::{
@@ -26,7 +26,7 @@ use palisade_contract::{
 use palisade_state::Versioned;
 use serde_json::Value;
 
-use crate::records::AppRow;
+use crate::{api, records::AppRow};
 pub(crate) use {
     self::clone::lifting, self::read::display_name, self::snapshots::listed_snapshots,
     self::up::check_idle,
@@ -59,9 +59,8 @@ pub(crate) fn all() -> Vec<Method> {
 
 fn of_snapshots() -> Vec<Method> {
     vec![
-        Method::query("apps", "snapshots", READ, snapshots::list)
+        api::LIST_SNAPSHOTS.query(READ, snapshots::list)
             .summary("List the snapshots that an app can return to.")
-            .rest(Verb::Get, "/apps/{app}/snapshots")
             .on(on),
         Method::mutation("apps", "snapshot", DEPLOY, snapshots::take)
             .summary(
@@ -69,9 +68,8 @@ fn of_snapshots() -> Vec<Method> {
             )
             .rest(Verb::Post, "/apps/{app}/snapshots")
             .on(on),
-        Method::query("apps", "restorePlan", READ, rollback::restore_plan)
+        api::GET_RESTORE_PLAN.query(READ, rollback::restore_plan)
             .summary("Get the backups that a restore takes if it names no snapshot.")
-            .rest(Verb::Get, "/apps/{app}/restore-plan")
             .on(on),
         Method::mutation("apps", "deleteSnapshot", REMOVE, snapshots::delete)
             .summary(
@@ -79,32 +77,27 @@ fn of_snapshots() -> Vec<Method> {
             )
             .rest(Verb::Delete, "/apps/{app}/snapshots/{snapshot}")
             .on(on),
-        Method::mutation("apps", "setSnapshots", DEPLOY, snapshots::set)
+        api::SET_SNAPSHOTS.mutation(DEPLOY, snapshots::set)
             .summary("Set whether an app takes snapshots before deploys and every hour.")
-            .rest(Verb::Put, "/apps/{app}/snapshot-settings")
             .on(on),
-        Method::mutation("apps", "setSnapshotMode", DEPLOY, snapshots::set_mode)
+        api::SET_SNAPSHOT_MODE.mutation(DEPLOY, snapshots::set_mode)
             .summary("Turn an app's instant snapshots on or off, with a deploy that converts its volumes.")
-            .rest(Verb::Post, "/apps/{app}/snapshot-mode")
             .on(on),
     ]
 }
 
 fn of_clones() -> Vec<Method> {
     vec![
-        Method::mutation("apps", "clone", DEPLOY, clone::clone)
+        api::CLONE_APP.mutation(DEPLOY, clone::clone)
             .summary(
                 "Create a confined app from the deploy and the data of another app's snapshot, or refresh its data.",
             )
-            .rest(Verb::Post, "/apps/{app}/clone")
             .on(on),
-        Method::mutation("apps", "permit", DEPLOY, clone::permit)
+        api::PERMIT_CLONE.mutation(DEPLOY, clone::permit)
             .summary("Lift limits of a clone, and deploy it again.")
-            .rest(Verb::Post, "/apps/{app}/permit")
             .on(on),
-        Method::query("apps", "password", DEPLOY, clone::password)
+        api::GET_PASSWORD.query(DEPLOY, clone::password)
             .summary("Get the generated password of a clone's routes.")
-            .rest(Verb::Get, "/apps/{app}/password")
             .audited()
             .on(on),
         Method::mutation("apps", "verify", DEPLOY, verify::verify)
@@ -126,27 +119,22 @@ fn of_projects() -> Vec<Method> {
             .summary("Record in an app's history that mounted files are sent without a deploy.")
             .rest(Verb::Post, "/apps/{app}/sent-files")
             .on(on),
-        Method::mutation("apps", "deploy", DEPLOY, project::deploy)
+        api::DEPLOY_PROJECT.mutation(DEPLOY, project::deploy)
             .summary("Deploy Compose files, with the app's variables and the images that the cluster has.")
-            .rest(Verb::Post, "/apps/{app}/deploy")
             .secret(&["files"])
             .on(on),
-        Method::query("apps", "project", DEPLOY, project::get)
+        api::GET_PROJECT.query(DEPLOY, project::get)
             .summary("Get the Compose files of an app, or of one of its deploys.")
-            .rest(Verb::Get, "/apps/{app}/project")
             .on(on),
-        Method::query("apps", "variables", READ, variables::list)
+        api::LIST_VARIABLES.query(READ, variables::list)
             .summary("List an app's variables, without their values.")
-            .rest(Verb::Get, "/apps/{app}/variables")
             .on(on),
-        Method::query("apps", "variableValues", DEPLOY, values::get)
+        api::GET_VARIABLE_VALUES.query(DEPLOY, values::get)
             .summary("Get the values of an app's variables.")
-            .rest(Verb::Get, "/apps/{app}/variable-values")
             .audited()
             .on(on),
-        Method::mutation("apps", "setVariables", DEPLOY, variables::set)
+        api::SET_VARIABLES.mutation(DEPLOY, variables::set)
             .summary("Set or remove variables of an app, and deploy the services that use them.")
-            .rest(Verb::Post, "/apps/{app}/variables")
             .secret(&["set", "text"])
             .on(on),
         Method::query("apps", "convert", DEPLOY, convert::convert)
@@ -159,9 +147,8 @@ fn of_projects() -> Vec<Method> {
             .summary("Ask the nodes whether Docker Compose has data that a deploy would start without.")
             .rest(Verb::Post, "/apps/{app}/find-compose")
             .on(on),
-        Method::read("apps", "leftovers", READ, crate::take_over::leftovers::run)
+        api::FIND_LEFTOVERS.read(READ, crate::take_over::leftovers::run)
             .summary("Ask the nodes for volumes and directories that a script would mistake for the data of apps.")
-            .rest(Verb::Get, "/app-leftovers")
             .on(on),
         Method::mutation("apps", "stage", DEPLOY, convert::stage)
             .summary("Store the files and secrets of a converted project, before it is deployed.")
@@ -179,26 +166,21 @@ fn of_documents() -> Vec<Method> {
             )
             .rest(Verb::Put, "/apps/{app}")
             .on(on),
-        Method::listing("apps", "list", READ, read::list)
+        api::LIST_APPS.listing(READ, read::list)
             .summary("List apps.")
-            .rest(Verb::Get, "/apps")
             .watched(Watched::Records)
             .on(on),
-        Method::query("apps", "get", READ, read::get)
+        api::GET_APP.query(READ, read::get)
             .summary("Get an app, with its members, instances, volumes and deploys.")
-            .rest(Verb::Get, "/apps/{app}")
             .on(on),
-        Method::query("apps", "document", READ, read::document)
+        api::GET_DOCUMENT.query(READ, read::document)
             .summary("Get the document of one of an app's deploys.")
-            .rest(Verb::Get, "/apps/{app}/document")
             .on(on),
-        Method::read("apps", "images", READ, images::moved)
+        api::GET_MOVED_TAGS.read(READ, images::moved)
             .summary("Ask an app's nodes which of its images were rebuilt under their tags.")
-            .rest(Verb::Get, "/apps/{app}/images")
             .on(on),
-        Method::query("apps", "defaults", READ, read::defaults)
+        api::GET_DEFAULTS.query(READ, read::defaults)
             .summary("Get the settings that a new app would have.")
-            .rest(Verb::Get, "/app-defaults")
             .on(on),
         Method::query("apps", "compare", DEPLOY, compare::compare)
             .summary("Open a WebSocket on which a node compares a volume with a directory. Later seeds then update the volume.")
@@ -210,9 +192,8 @@ fn of_documents() -> Vec<Method> {
             .summary("Pull the images of services, which the app's next deploy then runs.")
             .rest(Verb::Post, "/apps/{app}/pull")
             .on(on),
-        Method::mutation("apps", "rollback", DEPLOY, rollback::rollback)
+        api::ROLL_BACK_APP.mutation(DEPLOY, rollback::rollback)
             .summary("Deploy the document and the images of an earlier deploy again, and on request return to its data.")
-            .rest(Verb::Post, "/apps/{app}/rollback")
             .on(on),
         Method::mutation("apps", "run", DEPLOY, run::run)
             .summary("Run a command once, with the image, variables, volumes and network of a service.")
@@ -226,9 +207,8 @@ fn of_documents() -> Vec<Method> {
             .summary("Remove an app's deploy lock.")
             .rest(Verb::Delete, "/apps/{app}/lock")
             .on(on),
-        Method::mutation("apps", "down", REMOVE, down::down)
+        api::REMOVE_APP.mutation(REMOVE, down::down)
             .summary("Remove an app's workloads and schedules, and on request its volumes.")
-            .rest(Verb::Delete, "/apps/{app}")
             .on(on),
     ]
 }

@@ -34,47 +34,47 @@ const FILES_MAX: usize = 200;
 pub(super) const NOTES_MAX: usize = 50;
 
 /// The Compose project of a deploy. It leaves out its files of variables and its secrets.
-#[derive(Serialize, JsonSchema)]
-pub(crate) struct AppProject {
+#[derive(Clone, Serialize, Deserialize, JsonSchema)]
+pub struct AppProject {
     /// The paths of its Compose files, in the order in which they are merged.
-    compose: Vec<String>,
+    pub compose: Vec<String>,
     /// By path, those files and the ones that they include, as they were written.
-    files: BTreeMap<String, String>,
+    pub files: BTreeMap<String, String>,
     /// The profiles that its command line named.
-    profiles: Vec<String>,
+    pub profiles: Vec<String>,
     /// The files that its command line named with `--env-file`.
-    #[serde(rename = "envFiles")]
-    env_files: Vec<String>,
+    #[serde(default, rename = "envFiles")]
+    pub env_files: Vec<String>,
 }
 
 /// Input of `apps.deploy`.
-#[derive(Deserialize, JsonSchema)]
+#[derive(Clone, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-pub(crate) struct DeployProject {
+pub struct DeployProject {
     /// The app's name: lower-case letters, digits and hyphens.
-    app: String,
+    pub app: String,
     /// The owning tenant. Default: the caller's tenant, or the cluster.
     #[serde(default)]
-    tenant: String,
+    pub tenant: String,
     /// By path, the text of files such as `compose.yaml` and `.env`. Other files keep their deployed content.
     #[serde(default)]
     #[schemars(extend("writeOnly" = true))]
-    files: BTreeMap<String, String>,
+    pub files: BTreeMap<String, String>,
     /// The paths of the Compose files, in the order in which they are merged. Default: as before, or `compose.yaml`.
     #[serde(default)]
-    compose: Vec<String>,
+    pub compose: Vec<String>,
     /// The active profiles. Default: as before.
     #[serde(default)]
-    profiles: Option<Vec<String>>,
+    pub profiles: Option<Vec<String>>,
     /// Another app of the tenant, whose files, variables, secrets and images a new app starts with. It gets none of its data.
     #[serde(default)]
-    from: Option<String>,
+    pub from: Option<String>,
     /// Makes a new app a preview, which is removed with its volumes this long after its last deploy.
     #[serde(default)]
-    expires: Option<Span>,
+    pub expires: Option<Span>,
     /// Deploy even if an external volume is missing, a Compose project has data for a new volume, or its take-over has failed.
     #[serde(default)]
-    start_empty: bool,
+    pub start_empty: bool,
 }
 
 impl Check for DeployProject {

@@ -25,42 +25,42 @@ use crate::{
 const INSTANCES_MAX: usize = 1000;
 
 /// Input of `apps.list` and `apps.defaults`.
-#[derive(Deserialize, JsonSchema)]
+#[derive(Clone, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-pub(crate) struct ListApps {
+pub struct ListApps {
     /// Return only this tenant's apps.
     #[serde(default)]
-    tenant: Option<String>,
+    pub tenant: Option<String>,
 }
 
 /// Identifies an app.
-#[derive(Deserialize, JsonSchema)]
+#[derive(Clone, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-pub(crate) struct AppSelector {
+pub struct AppSelector {
     /// The app's name.
-    pub(super) app: String,
+    pub app: String,
     /// The owning tenant. Default: the caller's tenant, or the cluster.
     #[serde(default)]
-    pub(super) tenant: String,
+    pub tenant: String,
 }
 
 /// Input of `apps.document` and `apps.project`.
-#[derive(Deserialize, JsonSchema)]
+#[derive(Clone, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-pub(crate) struct GetAppDocument {
+pub struct GetAppDocument {
     /// The app's name.
-    pub(super) app: String,
+    pub app: String,
     /// The owning tenant. Default: the caller's tenant, or the cluster.
     #[serde(default)]
-    pub(super) tenant: String,
+    pub tenant: String,
     /// The deploy. Default: the newest that has a document; for a project, the last that succeeded.
     #[serde(default)]
-    pub(super) version: Option<u64>,
+    pub version: Option<u64>,
 }
 
 /// The settings that a new app would have.
-#[derive(Serialize, JsonSchema)]
-pub(crate) struct AppDefaults {
+#[derive(Clone, Serialize, Deserialize, JsonSchema)]
+pub struct AppDefaults {
     /// Where its containers would be.
     pub network: Network,
     /// Whether `apps.up` takes `source`, `volumes`, `together` and `switchVolumes`. Always true.

@@ -5,7 +5,7 @@ use palisade_state::{Tx, View, json::from_value};
 use palisade_volumes::snapshots::BackupChoice;
 use palisade_workloads::spec::RouteEntry;
 use schemars::JsonSchema;
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 
 use super::{
     AppSnapshot,
@@ -26,32 +26,32 @@ use crate::{
 };
 
 /// Input of `apps.rollback`.
-#[derive(Deserialize, JsonSchema)]
+#[derive(Clone, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-pub(crate) struct RollBackApp {
+pub struct RollBackApp {
     /// The app's name.
-    app: String,
+    pub app: String,
     /// The owning tenant. Default: the caller's tenant, or the cluster.
     #[serde(default)]
-    tenant: String,
+    pub tenant: String,
     /// The deploy to return to. Default: the last one before the newest that succeeded.
     #[serde(default)]
-    version: Option<u64>,
+    pub version: Option<u64>,
     /// Also run its one-off steps. By default they are skipped, because an old migration rarely suits a newer schema.
     #[serde(default)]
-    run_steps: bool,
+    pub run_steps: bool,
     /// Also return to the data of the snapshot that was taken when the app left that deploy. Later writes are set aside.
     #[serde(default)]
-    with_data: bool,
+    pub with_data: bool,
     /// In place of `version`, the id of a snapshot whose deploy and data to return to.
     #[serde(default)]
-    snapshot: Option<String>,
+    pub snapshot: Option<String>,
     /// With data, also restore the volumes that workloads outside the app use.
     #[serde(default)]
-    shared_volumes: bool,
+    pub shared_volumes: bool,
     /// Keep the present deploy, and give each volume the data of its newest backup. It excludes the other choices.
     #[serde(default)]
-    backups: Option<BackupChoice>,
+    pub backups: Option<BackupChoice>,
 }
 
 impl Check for RollBackApp {
@@ -70,17 +70,17 @@ impl Check for RollBackApp {
 }
 
 /// Input of `apps.restorePlan`.
-#[derive(Deserialize, JsonSchema)]
+#[derive(Clone, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-pub(crate) struct PlanAppRestore {
+pub struct PlanAppRestore {
     /// The app's name.
-    app: String,
+    pub app: String,
     /// The owning tenant. Default: the caller's tenant, or the cluster.
     #[serde(default)]
-    tenant: String,
+    pub tenant: String,
     /// The store's name. Default: for each volume, the one with its last backup.
     #[serde(default)]
-    store: Option<String>,
+    pub store: Option<String>,
 }
 
 impl Check for PlanAppRestore {}

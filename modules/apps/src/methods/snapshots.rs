@@ -36,83 +36,83 @@ const MESSAGE_CHARS_MAX: usize = 200;
 const REMOVE_VOLUME: &str = "compute:volumes:remove";
 
 /// An app's snapshots, and when it takes them.
-#[derive(Serialize, JsonSchema)]
+#[derive(Clone, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct AppSnapshots {
+pub struct AppSnapshots {
     /// Whether a deploy that may change data begins with one.
-    before_deploy: BeforeDeploy,
+    pub before_deploy: BeforeDeploy,
     /// Whether it takes one every hour.
-    hourly: bool,
+    pub hourly: bool,
     /// Whether it has the setting `snapshots: instant`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    instant: bool,
+    pub instant: bool,
     /// Whether its backups are known to work.
-    tests: crate::verify::Tests,
+    pub tests: crate::verify::Tests,
     /// Those that it can return to, the newest first.
-    snapshots: Vec<AppSnapshot>,
+    pub snapshots: Vec<AppSnapshot>,
     /// Those that a user or a rule has deleted, the newest first. It can still return to one by its id.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    trash: Vec<AppSnapshot>,
+    pub trash: Vec<AppSnapshot>,
 }
 
 /// One deploy of an app and its volumes, at one moment.
-#[derive(Clone, Debug, Serialize, JsonSchema)]
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct AppSnapshot {
     /// Its id.
-    id: String,
+    pub id: String,
     /// Its moment.
-    created_at: String,
+    pub created_at: String,
     /// Who started its job. Empty for a schedule.
-    created_by: String,
+    pub created_by: String,
     /// Why it was taken.
-    cause: Occasion,
+    pub cause: Occasion,
     /// What its creator has noted.
-    message: String,
+    pub message: String,
     /// The number of the deploy that ran.
-    deploy: u64,
+    pub deploy: u64,
     /// The number of the deploy that took it before its first change.
-    before_deploy: Option<u64>,
+    pub before_deploy: Option<u64>,
     /// The size of its files. Snapshots share those that have not changed.
-    bytes: u64,
+    pub bytes: u64,
     /// How long the app was paused for it.
-    pause_ms: u64,
+    pub pause_ms: u64,
     /// Its volumes.
-    volumes: Vec<AppSnapshotVolume>,
+    pub volumes: Vec<AppSnapshotVolume>,
     /// The app's data that is in no volume, and so not in the snapshot.
-    left_out: BTreeSet<String>,
+    pub left_out: BTreeSet<String>,
     /// The last test of its backup.
-    test: Option<crate::verify::Test>,
+    pub test: Option<crate::verify::Test>,
     /// It is no moment of the whole app: it has the volumes that a switch has replaced, or the writes that a fail-over has
     /// left behind. Choose it by its id, never by its time.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    partial: bool,
+    pub partial: bool,
     /// In the list of the trash, until when it stays there. A node that lacks space deletes its part sooner.
     #[serde(skip_serializing_if = "Option::is_none")]
-    trashed_until: Option<String>,
+    pub trashed_until: Option<String>,
 }
 
 /// One volume in a snapshot.
-#[derive(Clone, Debug, Serialize, JsonSchema)]
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
-struct AppSnapshotVolume {
+pub struct AppSnapshotVolume {
     /// Its name.
-    name: String,
+    pub name: String,
     /// The size of its files.
-    bytes: u64,
+    pub bytes: u64,
     /// The name of the node that has it.
-    node: Option<String>,
+    pub node: Option<String>,
     /// The name of the copy that holds it there, if that is not the volume which instances get.
     #[serde(skip_serializing_if = "Option::is_none")]
-    copy: Option<String>,
+    pub copy: Option<String>,
     /// The name of the store that has it.
-    store: Option<String>,
+    pub store: Option<String>,
     /// The id of its backup there.
-    backup: Option<String>,
+    pub backup: Option<String>,
 }
 
 impl AppSnapshot {
-    pub fn of(cx: &Context, view: &View, tenant: &str, snapshot: &Snapshot) -> Result<Self> {
+    pub(crate) fn of(cx: &Context, view: &View, tenant: &str, snapshot: &Snapshot) -> Result<Self> {
         let mut volumes = Vec::new();
         for part in &snapshot.parts {
             let (store, backup) =
@@ -177,35 +177,35 @@ impl Check for TakeAppSnapshot {
 }
 
 /// Input of `apps.setSnapshots`. An omitted field is unchanged.
-#[derive(Deserialize, JsonSchema)]
+#[derive(Clone, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-pub(crate) struct SetAppSnapshots {
+pub struct SetAppSnapshots {
     /// The app's name.
-    app: String,
+    pub app: String,
     /// The owning tenant. Default: the caller's tenant, or the cluster.
     #[serde(default)]
-    tenant: String,
+    pub tenant: String,
     /// Whether a deploy that may change data begins with a snapshot.
     #[serde(default)]
-    before_deploy: Option<BeforeDeploy>,
+    pub before_deploy: Option<BeforeDeploy>,
     /// Whether to take one every hour.
     #[serde(default)]
-    hourly: Option<bool>,
+    pub hourly: Option<bool>,
 }
 
 impl Check for SetAppSnapshots {}
 
 /// Input of `apps.setSnapshotMode`.
-#[derive(Deserialize, JsonSchema)]
+#[derive(Clone, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-pub(crate) struct SetAppSnapshotMode {
+pub struct SetAppSnapshotMode {
     /// The app's name.
-    app: String,
+    pub app: String,
     /// The owning tenant. Default: the caller's tenant, or the cluster.
     #[serde(default)]
-    tenant: String,
+    pub tenant: String,
     /// How its volumes are kept. A later deploy changes that only if it has `snapshots`.
-    mode: SnapshotMode,
+    pub mode: SnapshotMode,
 }
 
 impl Check for SetAppSnapshotMode {}

@@ -21,17 +21,17 @@ use crate::{
 };
 
 /// Input of `apps.variableValues`.
-#[derive(Deserialize, JsonSchema)]
+#[derive(Clone, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-pub(crate) struct GetAppVariableValues {
+pub struct GetAppVariableValues {
     /// The app's name.
-    app: String,
+    pub app: String,
     /// The owning tenant. Default: the caller's tenant, or the cluster.
     #[serde(default)]
-    tenant: String,
+    pub tenant: String,
     /// Return only this variable.
     #[serde(default)]
-    name: Option<String>,
+    pub name: Option<String>,
 }
 
 impl Check for GetAppVariableValues {
@@ -41,13 +41,13 @@ impl Check for GetAppVariableValues {
 }
 
 /// The values of an app's variables, with those of its deployed files. Its secrets are never returned.
-#[derive(Serialize, JsonSchema)]
-pub(crate) struct AppVariableValues {
+#[derive(Clone, Serialize, Deserialize, JsonSchema)]
+pub struct AppVariableValues {
     /// By name, with references to other variables expanded.
-    values: BTreeMap<String, String>,
+    pub values: BTreeMap<String, String>,
     /// All variables in the format of `.env`, with their references. Absent if the request names one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    text: Option<String>,
+    pub text: Option<String>,
 }
 
 pub(crate) fn get(

@@ -40,48 +40,48 @@ const BYTES_MAX: usize = 256 * 1024;
 const TITLE_CHARS_MAX: usize = 60;
 
 /// A variable of an app, without its value.
-#[derive(Default, Serialize, JsonSchema)]
+#[derive(Clone, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct AppVariable {
+pub struct AppVariable {
     /// Its name.
-    name: String,
+    pub name: String,
     /// Who set it. Empty if its value comes from a file.
-    set_by: String,
+    pub set_by: String,
     /// When it was set. Empty if its value comes from a file.
-    set_at: String,
+    pub set_at: String,
     /// The deployed file that its value comes from, such as `.env`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    file: Option<String>,
+    pub file: Option<String>,
 }
 
 /// The variables of an app.
-#[derive(Serialize, JsonSchema)]
-pub(crate) struct AppVariables {
+#[derive(Clone, Serialize, Deserialize, JsonSchema)]
+pub struct AppVariables {
     /// In the order of their names.
-    items: Vec<AppVariable>,
+    pub items: Vec<AppVariable>,
 }
 
 /// Input of `apps.setVariables`.
-#[derive(Deserialize, JsonSchema)]
+#[derive(Clone, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-pub(crate) struct SetAppVariables {
+pub struct SetAppVariables {
     /// The app's name. It need not be deployed yet.
-    app: String,
+    pub app: String,
     /// The owning tenant. Default: the caller's tenant, or the cluster.
     #[serde(default)]
-    tenant: String,
+    pub tenant: String,
     /// The values to set, by name.
     #[serde(default)]
     #[schemars(extend("writeOnly" = true))]
-    set: BTreeMap<String, String>,
+    pub set: BTreeMap<String, String>,
     /// More values to set, in the format of `.env`. One that refers to other variables follows their later changes. A new
     /// name is refused if it would replace the value of another file of the project.
     #[serde(default)]
     #[schemars(extend("writeOnly" = true))]
-    text: String,
+    pub text: String,
     /// The variables to remove, also from the deployed files.
     #[serde(default)]
-    unset: BTreeSet<String>,
+    pub unset: BTreeSet<String>,
 }
 
 impl Check for SetAppVariables {
@@ -91,17 +91,17 @@ impl Check for SetAppVariables {
 }
 
 /// The response of `apps.setVariables`.
-#[derive(Default, Serialize, JsonSchema)]
+#[derive(Clone, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct AppVariablesChange {
+pub struct AppVariablesChange {
     /// The variables that change.
-    changed: Vec<String>,
+    pub changed: Vec<String>,
     /// The services that use them.
-    services: BTreeSet<String>,
+    pub services: BTreeSet<String>,
     /// The deploy of those services. The change holds only if it succeeds. Null if nothing has to be deployed.
-    deploy: Option<Changed>,
+    pub deploy: Option<Changed>,
     /// What else the user should know.
-    warnings: Warnings,
+    pub warnings: Warnings,
 }
 
 pub(crate) fn list(cx: &MethodContext, view: &View, input: AppSelector) -> Result<AppVariables> {

@@ -10,7 +10,7 @@ use palisade_contract::{Code, Context, Error, Result, abridged};
 use palisade_state::{Tx, View, planted};
 use palisade_volumes::snapshots::{BackupChoice, BackupPlan, NewestBackups, PlannedBackup};
 use schemars::JsonSchema;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 use super::{Occasion, Snapshot};
 use crate::records::{AppRow, Cause, DeployRow, State};
@@ -194,12 +194,13 @@ fn is_there(view: &View, app: &AppRow, restore: &DeployRow, snapshot: &str) -> R
 }
 
 /// What a restore of an app's newest backups brings back. The app keeps its present deploy.
-#[derive(Serialize, JsonSchema)]
+#[derive(Clone, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "AppRestorePlan")]
-pub(crate) struct RestorePlan {
+pub struct RestorePlan {
     /// The id of the snapshot that all the backups are part of. Absent if there is no record of one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub snapshot: Option<String>,
+    /// The backup of each volume.
     #[serde(flatten)]
     pub backups: BackupPlan,
 }

@@ -6,7 +6,7 @@
 mod events;
 mod exits;
 mod fold;
-mod response;
+pub(crate) mod response;
 mod sentences;
 mod stored;
 mod subject;
@@ -17,13 +17,13 @@ use std::collections::BTreeSet;
 
 use futures::future::{BoxFuture, join_all};
 use palisade_contract::{
-    Check, Code, Error, Method, MethodContext, Problems, Resource, Result, Verb, time::rfc3339,
+    Check, Code, Error, Method, MethodContext, Problems, Resource, Result, time::rfc3339,
 };
 use palisade_state::{View, outbox::Event};
 use palisade_values::size::rounded;
 use palisade_workloads::known::Known;
 use schemars::JsonSchema;
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 
 use self::{
     events::Period,
@@ -31,6 +31,7 @@ use self::{
     response::{Entry, Kind, Level, Timeline},
     subject::{Scope, Subject},
 };
+use crate::api;
 
 pub(crate) const ACTION: &str = "compute:timeline:read";
 const EVENTS_READ: &str = "compute:events:read";
@@ -45,23 +46,23 @@ const ENTRIES_MAX: usize = 200;
 const DETAILED_MAX: usize = 5;
 
 /// Input of `timeline.get`.
-#[derive(Deserialize, JsonSchema)]
+#[derive(Clone, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-struct GetTimeline {
+pub struct GetTimeline {
     /// The name or ID of a workload, an instance or a node. It may have been removed.
-    name: String,
+    pub name: String,
     /// What the name refers to, if several things have it.
     #[serde(default)]
-    kind: Option<Kind>,
+    pub kind: Option<Kind>,
     /// The start: an age such as `30m`, or an RFC 3339 time. Default: 24 hours before `until`.
     #[serde(default)]
-    since: Option<String>,
+    pub since: Option<String>,
     /// The end, in the same form. Default: now.
     #[serde(default)]
-    until: Option<String>,
+    pub until: Option<String>,
     /// Only this tenant's workloads, instances and nodes.
     #[serde(default)]
-    tenant: Option<String>,
+    pub tenant: Option<String>,
 }
 
 impl Check for GetTimeline {
@@ -90,9 +91,9 @@ impl GetTimeline {
 }
 
 pub(crate) fn method() -> Method {
-    Method::read("timeline", "get", ACTION, get)
+    api::GET_TIMELINE
+        .read(ACTION, get)
         .summary("Explains what happened to a workload, an instance or a node.")
-        .rest(Verb::Get, "/timeline")
         .on(|input| {
             Resource::of_tenant("timeline", "", input["tenant"].as_str().unwrap_or_default())
         })

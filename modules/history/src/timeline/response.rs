@@ -7,14 +7,17 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(rename = "TimelineKind")]
-pub(crate) enum Kind {
+pub enum Kind {
+    /// A workload.
     Workload,
+    /// An instance.
     Instance,
+    /// A node.
     Node,
 }
 
 impl Kind {
-    pub fn word(self) -> &'static str {
+    pub(crate) fn word(self) -> &'static str {
         match self {
             Self::Workload => "workload",
             Self::Instance => "instance",
@@ -24,9 +27,9 @@ impl Kind {
 }
 
 /// What happened to a workload, an instance or a node.
-#[derive(Clone, Debug, Serialize, JsonSchema)]
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct Timeline {
+pub struct Timeline {
     /// What it is.
     pub kind: Kind,
     /// Its name.
@@ -50,21 +53,26 @@ pub(crate) struct Timeline {
 }
 
 /// How much attention an entry deserves.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, JsonSchema)]
+#[derive(
+    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema,
+)]
 #[serde(rename_all = "camelCase")]
 #[schemars(rename = "TimelineLevel")]
-pub(crate) enum Level {
+pub enum Level {
+    /// It is normal.
     #[default]
     Info,
+    /// It may need attention.
     Warning,
+    /// Something has failed.
     Error,
 }
 
 /// One thing that happened, or several of the same kind.
-#[derive(Clone, Debug, Default, Serialize, JsonSchema)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(rename = "TimelineEntry")]
-pub(crate) struct Entry {
+pub struct Entry {
     /// When it happened, in RFC 3339. If it was repeated, the last time.
     pub at: String,
     /// How many times it happened.

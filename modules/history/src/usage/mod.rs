@@ -1,13 +1,13 @@
 //! What nodes and instances use: now, and over the last week.
 
 mod merge;
-mod now;
+pub(crate) mod now;
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use futures::{StreamExt, future::BoxFuture, stream};
 use palisade_contract::{
-    Check, Code, Context, Error, InstanceId, Method, MethodContext, NodeId, Resource, Result, Verb,
+    Check, Code, Context, Error, InstanceId, Method, MethodContext, NodeId, Resource, Result,
     node::Node, time::rfc3339,
 };
 use palisade_history_wire::{
@@ -22,6 +22,8 @@ use palisade_workloads::{
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
+
+use crate::api;
 
 pub(crate) const ACTION: &str = "compute:usage:read";
 
@@ -45,7 +47,7 @@ pub enum Subject<'a> {
 }
 
 /// Usage over time.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, JsonSchema)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct UsageHistory {
     /// The start of the first step.
@@ -65,7 +67,7 @@ pub struct UsageHistory {
 }
 
 /// The usage of one instance over time.
-#[derive(Clone, Debug, PartialEq, Serialize, JsonSchema)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(rename = "InstanceUsageHistory")]
 pub struct InstanceHistory {
@@ -84,7 +86,7 @@ pub struct InstanceHistory {
 }
 
 /// The usage of a whole machine over time.
-#[derive(Clone, Debug, PartialEq, Serialize, JsonSchema)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(rename = "NodeUsageHistory")]
 pub struct NodeHistory {
@@ -101,7 +103,7 @@ pub struct NodeHistory {
 }
 
 /// Usage during one step. A field is absent if it was not measured.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, JsonSchema)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct UsagePoint {
     /// The start of the step in Unix milliseconds, by the node's clock.
@@ -129,7 +131,7 @@ pub struct UsagePoint {
 }
 
 /// A node whose part is missing.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct MissingUsage {
     /// The node's name.
@@ -139,30 +141,30 @@ pub struct MissingUsage {
 }
 
 /// Input of `usage.history`.
-#[derive(Deserialize, JsonSchema)]
+#[derive(Clone, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-struct GetUsageHistory {
+pub struct GetUsageHistory {
     /// A workload's present and removed instances. Set exactly one of `workload`, `instance`, `app` and `node`.
     #[serde(default)]
-    workload: Option<String>,
+    pub workload: Option<String>,
     /// One instance, by name or id.
     #[serde(default)]
-    instance: Option<String>,
+    pub instance: Option<String>,
     /// An app's present and removed instances.
     #[serde(default)]
-    app: Option<String>,
+    pub app: Option<String>,
     /// A machine and its instances, by name or id.
     #[serde(default)]
-    node: Option<String>,
+    pub node: Option<String>,
     /// The start: an age such as `30m`, or an RFC 3339 time. Default: an hour before `until`.
     #[serde(default)]
-    since: Option<String>,
+    pub since: Option<String>,
     /// The end, in the same form. Default: now.
     #[serde(default)]
-    until: Option<String>,
+    pub until: Option<String>,
     /// Only this tenant's instances and its own nodes.
     #[serde(default)]
-    tenant: Option<String>,
+    pub tenant: Option<String>,
 }
 
 impl Check for GetUsageHistory {}
@@ -204,13 +206,13 @@ pub(crate) fn methods() -> Vec<Method> {
         Resource::of_tenant("usage", "", input["tenant"].as_str().unwrap_or_default())
     };
     vec![
-        Method::read("usage", "get", ACTION, now::get)
+        api::GET_USAGE
+            .read(ACTION, now::get)
             .summary("Asks agents what nodes and instances use now.")
-            .rest(Verb::Get, "/usage")
             .on(on),
-        Method::read("usage", "history", ACTION, history)
+        api::GET_USAGE_HISTORY
+            .read(ACTION, history)
             .summary("Returns the usage of a workload, instance, app or node over the last week.")
-            .rest(Verb::Get, "/usage/history")
             .on(on),
     ]
 }

@@ -19,68 +19,77 @@ use serde::{Deserialize, Serialize};
 const NODES_MAX: usize = 1000;
 
 /// Input of `usage.get`.
-#[derive(Deserialize, JsonSchema)]
+#[derive(Clone, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-pub(crate) struct GetUsage {
+pub struct GetUsage {
     /// Only this workload's instances, and their nodes.
     #[serde(default)]
-    workload: Option<String>,
+    pub workload: Option<String>,
     /// Only this node, by name or id, and its instances.
     #[serde(default)]
-    node: Option<String>,
+    pub node: Option<String>,
     /// Only this pool's nodes, and their instances.
     #[serde(default)]
-    pool: Option<String>,
+    pub pool: Option<String>,
     /// Only this tenant's instances and its own nodes.
     #[serde(default)]
-    tenant: Option<String>,
+    pub tenant: Option<String>,
 }
 
 impl Check for GetUsage {}
 
 /// What nodes and instances use now.
-#[derive(Serialize, JsonSchema)]
-pub(crate) struct Usage {
-    nodes: Vec<NodeUsage>,
-    instances: Vec<InstanceUsage>,
+#[derive(Clone, Serialize, Deserialize, JsonSchema)]
+pub struct Usage {
+    /// The usage of each node.
+    pub nodes: Vec<NodeUsage>,
+    /// The usage of each instance.
+    pub instances: Vec<InstanceUsage>,
 }
 
 /// What a whole machine uses.
-#[derive(Serialize, JsonSchema)]
+#[derive(Clone, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
-struct NodeUsage {
-    id: NodeId,
-    name: String,
+pub struct NodeUsage {
+    /// The node's ID.
+    pub id: NodeId,
+    /// Its name.
+    pub name: String,
     /// The machine's CPU threads, in thousandths.
-    cpu_total_milli: u64,
-    memory_total_bytes: u64,
+    pub cpu_total_milli: u64,
+    /// Its memory.
+    pub memory_total_bytes: u64,
     /// Null if the node did not respond.
-    usage: Option<ResourceUsage>,
+    pub usage: Option<ResourceUsage>,
     /// Why the node did not respond.
-    error: Option<String>,
+    pub error: Option<String>,
 }
 
 /// What an instance or a running batch task uses.
-#[derive(Serialize, JsonSchema)]
+#[derive(Clone, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
-struct InstanceUsage {
-    id: InstanceId,
-    name: String,
+pub struct InstanceUsage {
+    /// The instance's ID.
+    pub id: InstanceId,
+    /// Its name.
+    pub name: String,
     /// Empty for a batch task.
-    workload: String,
+    pub workload: String,
     /// The ID of a batch task's job. Absent for an instance of a workload.
     #[serde(skip_serializing_if = "Option::is_none")]
-    job: Option<String>,
-    tenant: String,
-    node_name: String,
+    pub job: Option<String>,
+    /// The owning tenant.
+    pub tenant: String,
+    /// The name of its node.
+    pub node_name: String,
     /// Null without a limit.
-    cpu_limit_milli: Option<u64>,
+    pub cpu_limit_milli: Option<u64>,
     /// Null without a limit.
-    memory_limit_bytes: Option<u64>,
+    pub memory_limit_bytes: Option<u64>,
     /// Null if the instance is not running, or its node did not respond.
-    usage: Option<ResourceUsage>,
+    pub usage: Option<ResourceUsage>,
     /// Why its node did not respond.
-    error: Option<String>,
+    pub error: Option<String>,
 }
 
 /// An instance or a batch task to measure.

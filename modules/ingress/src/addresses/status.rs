@@ -15,7 +15,7 @@ const NODES_SHOWN_MAX: usize = 3;
 
 /// An address that follows a healthy ingress node.
 #[derive(Serialize, Deserialize, JsonSchema)]
-pub(crate) struct IngressAddress {
+pub struct IngressAddress {
     /// An IP address or a DNS name.
     pub address: String,
     /// How it is moved: `network`, `provider` or `dns`.
@@ -35,7 +35,7 @@ pub(crate) struct IngressAddress {
 /// Whether an address is where it should be.
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
-pub(crate) enum IngressAddressState {
+pub enum IngressAddressState {
     /// It is on a healthy node.
     Active,
     /// It is on its way to one.

@@ -4,12 +4,12 @@ mod acme;
 mod addresses;
 mod certificates;
 mod grants;
-mod routes;
-mod settings;
+pub(crate) mod routes;
+pub(crate) mod settings;
 
 use palisade_contract::{Check, Method, Resource};
 use schemars::JsonSchema;
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 pub(crate) const INGRESS_READ: &str = "compute:ingress:read";
@@ -30,13 +30,13 @@ pub(crate) fn all() -> Vec<Method> {
 }
 
 /// The input of a list.
-#[derive(Deserialize, JsonSchema)]
+#[derive(Clone, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 #[schemars(rename = "IngressTenantFilter")]
-struct OfTenant {
+pub struct OfTenant {
     /// Only those of this tenant.
     #[serde(default)]
-    tenant: Option<String>,
+    pub tenant: Option<String>,
 }
 
 impl Check for OfTenant {}

@@ -1,39 +1,40 @@
 //! `routes.list`.
 
-use palisade_contract::{Method, MethodContext, Result, Verb, Watched, method::Records};
+use palisade_contract::{Method, MethodContext, Result, Watched, method::Records};
 use palisade_state::View;
 use palisade_workloads::routing::RouteStatus;
 use schemars::JsonSchema;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 use super::{OfTenant, ROUTES_READ, of_tenant};
 use crate::{
+    api,
     records::{ROUTES, RouteRow},
     status::Reader,
 };
 
 /// A route of a workload.
-#[derive(Serialize, JsonSchema)]
+#[derive(Clone, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
-struct RouteRecord {
+pub struct RouteRecord {
     /// Its host and path, or `tcp:<port>`.
-    id: String,
+    pub id: String,
     /// Its workload's tenant; empty for the cluster's own.
-    tenant: String,
+    pub tenant: String,
     /// Its workload's name.
-    workload: String,
+    pub workload: String,
     /// The name of the port that it leads to.
-    port: String,
+    pub port: String,
     /// Its state.
     #[serde(flatten)]
-    status: RouteStatus,
+    pub status: RouteStatus,
 }
 
 pub(crate) fn all() -> Vec<Method> {
     vec![
-        Method::listing("routes", "list", ROUTES_READ, list)
+        api::LIST_ROUTES
+            .listing(ROUTES_READ, list)
             .summary("Lists routes, with their targets, certificates and problems.")
-            .rest(Verb::Get, "/routes")
             .watched(Watched::Records)
             .on(of_tenant("route", "route")),
     ]

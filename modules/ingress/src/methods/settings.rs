@@ -20,7 +20,7 @@ use serde_json::{Value, json};
 use super::{INGRESS_READ, INGRESS_WRITE, ROUTES_READ, of_tenant};
 use crate::{
     addresses::{self, status::IngressAddress},
-    backends,
+    api, backends,
     certificates::{self, keys},
     members, moving,
     records::{
@@ -42,63 +42,63 @@ const DIRECTORIES: [(&str, &str); 2] = [
 ];
 
 /// The ingress: its settings and its nodes.
-#[derive(Serialize, JsonSchema)]
+#[derive(Clone, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
-pub(super) struct IngressRecord {
+pub struct IngressRecord {
     /// Whether it is on.
-    enabled: bool,
+    pub enabled: bool,
     /// The labels that make a node an ingress node. Empty: any node that belongs to no tenant.
-    selector: BTreeMap<String, String>,
+    pub selector: BTreeMap<String, String>,
     /// The names of the ingress nodes. Empty: any node that matches the selector.
-    node_names: BTreeSet<String>,
+    pub node_names: BTreeSet<String>,
     /// The addresses that it listens on: `all`, `node` or an IP address.
-    listen: String,
+    pub listen: String,
     /// The port for HTTP.
-    http_port: u16,
+    pub http_port: u16,
     /// The port for HTTPS.
-    https_port: u16,
+    pub https_port: u16,
     /// Addresses and networks that may name the client's address and the scheme.
-    trusted_proxies: Vec<String>,
+    pub trusted_proxies: Vec<String>,
     /// The other forwarding headers that are taken from them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    trusted_headers: Vec<String>,
+    pub trusted_headers: Vec<String>,
     /// Addresses and networks whose connections start with a header of the PROXY protocol.
-    proxy_protocol: Vec<String>,
+    pub proxy_protocol: Vec<String>,
     /// Whether each request is logged.
-    access_log: bool,
+    pub access_log: bool,
     /// Who issues certificates: the URL of an ACME directory, or `local`. Empty: users add their own.
-    issuer: String,
+    pub issuer: String,
     /// The contact of the ACME account.
-    acme_email: String,
+    pub acme_email: String,
     /// The key id of the external account that the ACME account is bound to.
-    eab_key_id: String,
+    pub eab_key_id: String,
     /// The host whose certificate a client without SNI gets. Empty: a self-signed one.
-    default_certificate: String,
+    pub default_certificate: String,
     /// The domains for which the cluster answers DNS challenges.
-    dns: Vec<DnsDomain>,
+    pub dns: Vec<DnsDomain>,
     /// The ingress nodes.
-    nodes: Vec<IngressNode>,
+    pub nodes: Vec<IngressNode>,
     /// The addresses that follow a healthy ingress node.
-    pub(super) addresses: Vec<IngressAddress>,
+    pub addresses: Vec<IngressAddress>,
     /// The revision of the settings.
-    revision: u64,
+    pub revision: u64,
 }
 
 /// A node that runs the ingress.
-#[derive(Serialize, JsonSchema)]
+#[derive(Clone, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
-struct IngressNode {
+pub struct IngressNode {
     /// Its name.
-    name: String,
+    pub name: String,
     /// Its address in the cluster.
-    address: String,
+    pub address: String,
     /// Whether its agent is connected.
-    connected: bool,
+    pub connected: bool,
     /// What is wrong with it.
-    problems: Vec<String>,
+    pub problems: Vec<String>,
     /// Present if its only problem is that it has not applied the settings yet.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    starting: bool,
+    pub starting: bool,
 }
 
 /// The certificate of the local CA.
@@ -289,9 +289,9 @@ impl Check for GetLocalCa {}
 pub(crate) fn all() -> Vec<Method> {
     let on = |_: &Value| Resource::cluster("ingress", "");
     vec![
-        Method::query("ingress", "get", INGRESS_READ, show)
+        api::GET_INGRESS
+            .query(INGRESS_READ, show)
             .summary("Shows the settings and the nodes of the ingress.")
-            .rest(Verb::Get, "/ingress")
             .on(on),
         Method::mutation("ingress", "enable", INGRESS_WRITE, enable)
             .summary("Turns the ingress on, or changes its settings.")

@@ -1,9 +1,9 @@
 //! The REST methods.
 
 mod bundles;
-mod pins;
-mod plans;
-mod services;
+pub(crate) mod pins;
+pub(crate) mod plans;
+pub(crate) mod services;
 
 use palisade_contract::{Context, Error, Method, Resource, Result, node::Node};
 use palisade_inventory::NodeQuestions;

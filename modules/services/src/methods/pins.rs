@@ -12,6 +12,7 @@ use serde_json::json;
 
 use super::{READ, WRITE, cluster, node_in};
 use crate::{
+    api,
     choose::Refusal,
     reader::Reader,
     records::{PINS, Pin, scoped},
@@ -19,17 +20,17 @@ use crate::{
 };
 
 /// A node's choice among the providers of a name.
-#[derive(Serialize, JsonSchema)]
+#[derive(Clone, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
-struct PinRecord {
+pub struct PinRecord {
     /// `<node id>/<provision>`.
-    id: String,
+    pub id: String,
     /// The name of the consumers' node.
-    node: String,
+    pub node: String,
     /// What they require.
-    provision: String,
+    pub provision: String,
     /// The name of the provider's node, or `workload/<name>`.
-    from: String,
+    pub from: String,
 }
 
 #[derive(Deserialize, JsonSchema)]
@@ -64,9 +65,9 @@ impl Check for OnePin {}
 
 pub(crate) fn all() -> Vec<Method> {
     vec![
-        Method::listing("pins", "list", READ, list)
+        api::LIST_PINS
+            .listing(READ, list)
             .summary("Lists pins.")
-            .rest(Verb::Get, "/pins")
             .watched(Watched::Records)
             .on(cluster("pin", "node")),
         Method::mutation("pins", "set", WRITE, set)

@@ -17,6 +17,7 @@ use serde_json::{Value, json};
 
 use super::{READ, cluster, node};
 use crate::{
+    api,
     bundle::{self, Preview, spec::Bundle},
     consumers, publish,
     reader::Reader,
@@ -27,96 +28,97 @@ use crate::{
 };
 
 /// What a node resolves to.
-#[derive(Serialize, JsonSchema)]
+#[derive(Clone, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
-struct PlanRecord {
+pub struct PlanRecord {
     /// The node's name.
-    node: String,
+    pub node: String,
     /// Its bundles, each with the bundle that it was installed for; `null` if it is assigned.
-    bundles: BTreeMap<String, Option<String>>,
+    pub bundles: BTreeMap<String, Option<String>>,
     /// Its bundles' files, as the agent has them and as they resolve now.
-    files: Vec<FileChange>,
+    pub files: Vec<FileChange>,
     /// Its bundles' instances.
-    instances: Vec<BundleInstance>,
+    pub instances: Vec<BundleInstance>,
     /// Its bundles' credentials.
-    credentials: Vec<PlannedCredential>,
+    pub credentials: Vec<PlannedCredential>,
     /// Its requirements that are met from elsewhere.
-    takes: Vec<Take>,
+    pub takes: Vec<Take>,
     /// What does not resolve, and how to fix it.
-    refusals: Vec<String>,
+    pub refusals: Vec<String>,
     /// What the agent cannot apply.
-    failures: Vec<String>,
+    pub failures: Vec<String>,
     /// The document that the agent is sent.
-    plan: Value,
+    pub plan: Value,
 }
 
 /// A host file.
-#[derive(Serialize, JsonSchema)]
+#[derive(Clone, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
-struct FileChange {
+pub struct FileChange {
     /// Its path.
-    path: String,
+    pub path: String,
     /// Its bundle.
-    bundle: String,
+    pub bundle: String,
     /// Its `content`, `mode` and `owner` in the agent's plan; `null` if it is new.
-    before: Value,
+    pub before: Value,
     /// The same as it resolves now; `null` if it is removed.
-    after: Value,
+    pub after: Value,
 }
 
 /// An instance of a bundle.
-#[derive(Serialize, JsonSchema)]
+#[derive(Clone, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
-struct BundleInstance {
+pub struct BundleInstance {
     /// Its id, which names its directory on the node.
-    id: String,
+    pub id: String,
     /// `<bundle>.<name>`.
-    name: String,
+    pub name: String,
     /// What the agent last reported.
-    phase: InstancePhase,
+    pub phase: InstancePhase,
     /// What is wrong, if anything.
-    message: String,
+    pub message: String,
 }
 
 /// A credential of a bundle.
-#[derive(Serialize, JsonSchema)]
+#[derive(Clone, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
-struct PlannedCredential {
+pub struct PlannedCredential {
     /// The user name.
-    user: String,
+    pub user: String,
     /// `<bundle>.<node>`.
-    consumer: String,
+    pub consumer: String,
     /// Who issues it.
-    provider: String,
+    pub provider: String,
     /// Its stage.
-    stage: Stage,
+    pub stage: Stage,
     /// What is wrong, if anything.
-    message: String,
+    pub message: String,
 }
 
 /// A requirement and its provider.
-#[derive(Serialize, JsonSchema)]
+#[derive(Clone, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
-struct Take {
+pub struct Take {
     /// The name of the consumer's node.
-    node: String,
+    pub node: String,
     /// The consumer's tenant.
-    tenant: String,
+    pub tenant: String,
     /// `workload/<name>` or `bundle/<name>`.
-    consumer: String,
+    pub consumer: String,
     /// What it requires.
-    provision: String,
+    pub provision: String,
     /// Who provides it.
-    provider: String,
+    pub provider: String,
     /// Whether a pin or `from` chose the provider.
-    pinned: bool,
+    pub pinned: bool,
 }
 
-#[derive(Deserialize, JsonSchema)]
+/// Identifies a node's plan.
+#[derive(Clone, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-struct OnePlan {
+pub struct OnePlan {
     /// The node's name or id.
-    node: String,
+    pub node: String,
 }
 
 #[derive(Deserialize, JsonSchema)]
@@ -139,17 +141,15 @@ impl Check for PreviewPlan {
 pub(crate) fn all() -> Vec<Method> {
     let on = cluster("plan", "node");
     vec![
-        Method::query("plans", "get", READ, get)
+        api::GET_PLAN.query(READ, get)
             .summary("Shows what a node's bundles and requirements resolve to.")
-            .rest(Verb::Get, "/plans/{node}")
             .on(on),
         Method::query("plans", "preview", READ, preview)
             .summary("Shows what a node would resolve to with a bundle, and changes nothing.")
             .rest(Verb::Post, "/plans/{node}/preview")
             .on(on),
-        Method::query("plans", "dependents", READ, dependents)
+        api::LIST_DEPENDENTS.query(READ, dependents)
             .summary("Lists the requirements on other nodes that would lose their provider with this node.")
-            .rest(Verb::Get, "/plans/{node}/dependents")
             .on(on),
     ]
 }

@@ -15,31 +15,31 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use crate::{
-    publish,
+    api, publish,
     records::{BY_PROVISION, Listed, SERVICES, ServiceRow, scoped},
     some_of,
 };
 
 /// A workload's ports, and the instances that serve them.
-#[derive(Serialize, JsonSchema)]
+#[derive(Clone, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
-struct ServiceRecord {
+pub struct ServiceRecord {
     /// `<tenant>/<name>`.
-    id: String,
+    pub id: String,
     /// The workload's name.
-    name: String,
+    pub name: String,
     /// Its tenant; empty for the cluster's own.
-    tenant: String,
+    pub tenant: String,
     /// The names under which it can be required.
-    provides: BTreeSet<String>,
+    pub provides: BTreeSet<String>,
     /// Its ports, each with its `containerPort` or fixed `port` if it has one.
-    ports: BTreeMap<String, Option<u16>>,
+    pub ports: BTreeMap<String, Option<u16>>,
     /// How many instances are listed.
-    listed: usize,
+    pub listed: usize,
     /// The first 1,000 of them.
-    endpoints: Vec<Listed>,
+    pub endpoints: Vec<Listed>,
     /// The revision of its record.
-    revision: u64,
+    pub revision: u64,
 }
 
 /// A group of targets in Prometheus HTTP service discovery.
@@ -51,12 +51,13 @@ struct TargetGroup {
     labels: BTreeMap<String, String>,
 }
 
-#[derive(Deserialize, JsonSchema)]
+/// Input of `services.list`.
+#[derive(Clone, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-struct ListServices {
+pub struct ListServices {
     /// Only services of this tenant.
     #[serde(default)]
-    tenant: Option<String>,
+    pub tenant: Option<String>,
 }
 
 #[derive(Deserialize, JsonSchema)]
@@ -94,9 +95,9 @@ pub(crate) fn all() -> Vec<Method> {
         Resource::of_tenant("service", text("service"), text("tenant"))
     };
     vec![
-        Method::listing("services", "list", READ, list)
+        api::LIST_SERVICES
+            .listing(READ, list)
             .summary("Lists services.")
-            .rest(Verb::Get, "/services")
             .watched(Watched::Records)
             .on(on),
         Method::query("services", "get", READ, get)

@@ -9,7 +9,7 @@
 //! - `UNDO-7` Unless the user names a backup, a volume that began empty without anyone's choice gets none of its own.
 
 mod companions;
-mod newest;
+pub(crate) mod newest;
 mod origin;
 mod whole;
 
@@ -21,7 +21,7 @@ use palisade_node_config::volumes::Backup;
 use palisade_state::{View, planted};
 use palisade_workloads::volume_users::policy;
 use schemars::JsonSchema;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 pub use self::newest::{BackupChoice, NewestBackups};
 pub(crate) use self::{
@@ -39,7 +39,7 @@ use crate::{
 };
 
 /// What a restore of an app's newest backups brings back.
-#[derive(Clone, Debug, Default, Serialize, JsonSchema)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 pub struct BackupPlan {
     /// The backup that each volume gets.
     pub volumes: Vec<PlannedBackup>,
@@ -48,7 +48,7 @@ pub struct BackupPlan {
 }
 
 /// The backup that a volume gets.
-#[derive(Clone, Debug, Serialize, JsonSchema)]
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct PlannedBackup {
     /// The volume's name.

@@ -3,7 +3,7 @@
 use palisade_contract::{Check, Problems};
 use palisade_workloads::spec::BackupConsistency;
 use schemars::JsonSchema;
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 
 use crate::claims::VOLUMES_MAX;
 
@@ -73,9 +73,9 @@ pub(super) struct BackUpVolume {
 }
 
 /// Input of `volumes.backups`.
-#[derive(Deserialize, JsonSchema)]
+#[derive(Clone, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-pub(super) struct ListVolumeBackups {
+pub struct ListVolumeBackups {
     /// The volume's name. It need not exist any more.
     pub volume: String,
     /// Its tenant.

@@ -1,6 +1,6 @@
 //! This module's methods of the group `volumes`.
 
-mod inputs;
+pub(crate) mod inputs;
 
 use palisade_contract::{
     Code, Error, Method, MethodContext, Resource, Result, Verb, access::TUNNEL,
@@ -12,7 +12,7 @@ use palisade_node_config::{volume_names::is_id, volumes::Transfer};
 use palisade_state::{Tx, View};
 use palisade_workloads::volume_users::{Group, authorize_purge, find, find_deleted};
 use schemars::JsonSchema;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use self::inputs::{
@@ -20,7 +20,7 @@ use self::inputs::{
     PromoteVolume, RestoreVolume, SendVolume, SwitchVolume, UndeleteVolume,
 };
 use crate::{
-    backup,
+    api, backup,
     chooser::{BackupChoice, NewestBackups, Origin, add_companions},
     claims,
     errand::work_id,
@@ -39,42 +39,42 @@ pub const BACKUPS_WRITE: &str = "compute:volume-backups:write";
 pub(crate) const ACTIONS: [&str; 5] = [MOVE, REPLACE, EXPORT, BACKUPS_READ, BACKUPS_WRITE];
 
 /// The backups that a volume's store had when it was last used.
-#[derive(Serialize, JsonSchema)]
+#[derive(Clone, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
-struct VolumeBackups {
+pub struct VolumeBackups {
     /// The store's name.
-    store: String,
+    pub store: String,
     /// The store that a restore reads by default. It differs after the backups in another have been listed.
-    default_store: String,
+    pub default_store: String,
     /// Up to 100, the newest first.
-    backups: Vec<VolumeBackup>,
+    pub backups: Vec<VolumeBackup>,
     /// The cluster was restored, and has not read the store since. That may have newer backups.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    outdated: bool,
+    pub outdated: bool,
 }
 
 /// A backup of a volume.
-#[derive(Serialize, JsonSchema)]
+#[derive(Clone, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
-struct VolumeBackup {
+pub struct VolumeBackup {
     /// Its id, which is also that of its restic snapshot.
-    id: String,
+    pub id: String,
     /// When it was made.
-    created_at: String,
+    pub created_at: String,
     /// The size of its files.
-    bytes: u64,
+    pub bytes: u64,
     /// `pause`, `stop`, `commands`, `live` or `snapshot`.
-    consistency: String,
+    pub consistency: String,
     /// Another cluster made it.
-    foreign: bool,
+    pub foreign: bool,
     /// Tells apart the volumes that have had this name. Moves and restores keep it, unless they go back to older
     /// data. Empty for a backup that was made before release 0.4.0.
-    lineage: String,
+    pub lineage: String,
     /// It lacks the consistency that the workload's spec asks for, as when `before` did not run.
-    doubtful: bool,
+    pub doubtful: bool,
     /// Present if it is in the trash, where it stays at least until then. It can still be restored by its id.
     #[serde(skip_serializing_if = "Option::is_none")]
-    trashed_until: Option<String>,
+    pub trashed_until: Option<String>,
 }
 
 pub(crate) fn all() -> Vec<Method> {
@@ -88,9 +88,8 @@ pub(crate) fn all() -> Vec<Method> {
         Method::mutation("volumes", "backup", BACKUPS_WRITE, back_up)
             .summary("Starts a job that backs a volume up.")
             .rest(Verb::Post, "/volumes/{volume}/backups"),
-        Method::query("volumes", "backups", BACKUPS_READ, backups)
-            .summary("Lists the backups of a volume that this cluster knows of.")
-            .rest(Verb::Get, "/volumes/{volume}/backups"),
+        api::LIST_BACKUPS.query(BACKUPS_READ, backups)
+            .summary("Lists the backups of a volume that this cluster knows of."),
         Method::mutation("volumes", "findBackups", BACKUPS_WRITE, find_backups)
             .summary("Starts a job that reads the list of a volume's backups from a store.")
             .rest(Verb::Post, "/volumes/{volume}/backups/refresh"),

@@ -12,7 +12,7 @@ mod pull;
 mod replaced;
 mod restore;
 mod run;
-mod tags;
+pub(crate) mod tags;
 pub mod take_over;
 mod volumes;
 

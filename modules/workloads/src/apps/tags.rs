@@ -13,7 +13,7 @@ use palisade_history_wire::Question;
 use palisade_instances::node_history::ask_all;
 use palisade_state::{View, port::timeout};
 use schemars::JsonSchema;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 use super::Current;
 use crate::lookup::instances_of;
@@ -24,7 +24,7 @@ const ASK_LIMIT: Duration = Duration::from_secs(5);
 const NODES_MAX: usize = 3;
 
 /// The tags that mean another image on the nodes than the one that runs.
-#[derive(Clone, Debug, Default, Serialize, JsonSchema)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 pub struct MovedTags {
     /// The new digest of each such tag.
     pub images: BTreeMap<String, String>,

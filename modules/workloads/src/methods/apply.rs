@@ -27,10 +27,10 @@ use crate::{
 };
 
 /// The response of the methods that change a workload.
-#[derive(Clone, Debug, PartialEq, Serialize, JsonSchema)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(rename = "WorkloadChangeResult")]
-pub(crate) struct ChangeResponse {
+pub struct ChangeResponse {
     /// The workload.
     #[serde(flatten)]
     pub workload: WorkloadResponse,

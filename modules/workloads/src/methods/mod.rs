@@ -5,30 +5,30 @@ pub(crate) mod change;
 pub(crate) mod deploy;
 mod instances;
 mod past;
-mod plan;
+pub(crate) mod plan;
 mod read;
-mod rollouts;
+pub(crate) mod rollouts;
 mod signal;
 pub(crate) mod take_back;
 pub(crate) mod undo;
-mod verdict;
-mod warnings;
+pub(crate) mod verdict;
+pub(crate) mod warnings;
 
 use palisade_contract::{Check, Method, Problems, Verb, Watched};
 use schemars::JsonSchema;
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 
-use crate::{lookup::resource, spec::COUNT_MAX};
+use crate::{api, lookup::resource, spec::COUNT_MAX};
 
 pub use plan::{Start, WorkloadPlan};
 pub(crate) use signal::{grace_kind, kind as signal_kind};
 pub use warnings::WarningCode;
 
 /// Identifies a workload.
-#[derive(Clone, Debug, Deserialize, JsonSchema)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 #[schemars(rename = "WorkloadSelector")]
-pub(crate) struct OneWorkload {
+pub struct OneWorkload {
     /// The ID or name.
     pub workload: String,
     /// The tenant that the resource must belong to.
@@ -39,9 +39,9 @@ pub(crate) struct OneWorkload {
 impl Check for OneWorkload {}
 
 /// Input of `workloads.start` and `workloads.restart`.
-#[derive(Clone, Debug, Deserialize, JsonSchema)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-pub(crate) struct StartWorkload {
+pub struct StartWorkload {
     /// The ID or name.
     pub workload: String,
     /// The tenant that the resource must belong to.
@@ -55,10 +55,10 @@ pub(crate) struct StartWorkload {
 impl Check for StartWorkload {}
 
 /// Input of `workloads.scale`.
-#[derive(Clone, Debug, Deserialize, JsonSchema)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 #[schemars(rename = "ScaleWorkload")]
-pub(crate) struct Scale {
+pub struct Scale {
     /// The ID or name.
     pub workload: String,
     /// The tenant that the resource must belong to.
@@ -72,9 +72,9 @@ pub(crate) struct Scale {
 impl Check for Scale {}
 
 /// Input of `workloads.list`.
-#[derive(Clone, Debug, Default, Deserialize, JsonSchema)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-pub(crate) struct ListWorkloads {
+pub struct ListWorkloads {
     /// Return only this tenant's workloads.
     #[serde(default)]
     pub tenant: Option<String>,
@@ -86,9 +86,9 @@ pub(crate) struct ListWorkloads {
 impl Check for ListWorkloads {}
 
 /// Input of `instances.list`.
-#[derive(Clone, Debug, Default, Deserialize, JsonSchema)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-pub(crate) struct ListInstances {
+pub struct ListInstances {
     /// Return only this tenant's instances.
     #[serde(default)]
     pub tenant: Option<String>,
@@ -103,10 +103,10 @@ pub(crate) struct ListInstances {
 impl Check for ListInstances {}
 
 /// Identifies an instance.
-#[derive(Clone, Debug, Deserialize, JsonSchema)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 #[schemars(rename = "InstanceSelector")]
-pub(crate) struct OneInstance {
+pub struct OneInstance {
     /// The ID or name.
     pub instance: String,
     /// The tenant that the resource must belong to.
@@ -189,40 +189,40 @@ fn workload_methods() -> Vec<Method> {
             )
             .rest(Verb::Put, "/workloads/{workload}")
             .on(workload),
-        Method::listing("workloads", "list", "compute:workloads:read", read::list)
+        api::LIST_WORKLOADS
+            .listing("compute:workloads:read", read::list)
             .summary("List workloads.")
-            .rest(Verb::Get, "/workloads")
             .past()
             .watched(Watched::Records)
             .on(workload),
-        Method::query("workloads", "get", "compute:workloads:read", read::get)
+        api::GET_WORKLOAD
+            .query("compute:workloads:read", read::get)
             .summary("Get a workload.")
-            .rest(Verb::Get, "/workloads/{workload}")
             .past()
             .on(workload),
-        Method::read("workloads", "history", "compute:workloads:read", past::workload)
+        api::GET_WORKLOAD_HISTORY
+            .read("compute:workloads:read", past::workload)
             .summary("Get a workload's change history: what changed, when, and who requested it.")
-            .rest(Verb::Get, "/workloads/{workload}/history")
             .on(workload),
-        Method::mutation("workloads", "scale", "compute:workloads:scale", change::scale)
+        api::SCALE_WORKLOAD
+            .mutation("compute:workloads:scale", change::scale)
             .summary("Set the number of instances of a workload.")
-            .rest(Verb::Post, "/workloads/{workload}/scale")
             .on(workload),
-        Method::mutation("workloads", "start", write, change::start)
+        api::START_WORKLOAD
+            .mutation(write, change::start)
             .summary("Start a workload's stopped instances on their current nodes.")
-            .rest(Verb::Post, "/workloads/{workload}/start")
             .on(workload),
-        Method::mutation("workloads", "stop", write, change::stop)
+        api::STOP_WORKLOAD
+            .mutation(write, change::stop)
             .summary("Stop a workload's instances. They keep their allocations.")
-            .rest(Verb::Post, "/workloads/{workload}/stop")
             .on(workload),
-        Method::mutation("workloads", "restart", write, change::restart)
+        api::RESTART_WORKLOAD
+            .mutation(write, change::restart)
             .summary("Restart a workload's instances in place, a few at a time.")
-            .rest(Verb::Post, "/workloads/{workload}/restart")
             .on(workload),
-        Method::mutation("workloads", "remove", "compute:workloads:remove", change::remove)
+        api::REMOVE_WORKLOAD
+            .mutation("compute:workloads:remove", change::remove)
             .summary("Remove a workload, after its agents have stopped its instances.")
-            .rest(Verb::Delete, "/workloads/{workload}")
             .destructive()
             .pinned("/version")
             .on(workload),
@@ -231,20 +231,17 @@ fn workload_methods() -> Vec<Method> {
 
 fn instance_methods() -> Vec<Method> {
     vec![
-        Method::listing("instances", "list", "compute:instances:read", instances::list)
+        api::LIST_INSTANCES.listing("compute:instances:read", instances::list)
             .summary("List the instances of all workloads, or of one.")
-            .rest(Verb::Get, "/instances")
             .past()
             .watched(Watched::Records)
             .on(resource("instance")),
-        Method::query("instances", "get", "compute:instances:read", instances::get)
+        api::GET_INSTANCE.query("compute:instances:read", instances::get)
             .summary("Get an instance.")
-            .rest(Verb::Get, "/instances/{instance}")
             .past()
             .on(resource("instance")),
-        Method::read("instances", "history", "compute:instances:read", past::instance)
+        api::GET_INSTANCE_HISTORY.read("compute:instances:read", past::instance)
             .summary("Get an instance's change history: what changed, when, and who requested it.")
-            .rest(Verb::Get, "/instances/{instance}/history")
             .on(resource("instance")),
         Method::stream("instances", "logs", "compute:instances:logs", instances::logs)
             .summary("Read or follow an instance's log.")
@@ -268,25 +265,20 @@ fn rollout_methods() -> Vec<Method> {
     let workload = resource("workload");
     let write = "compute:workloads:write";
     vec![
-        Method::query("workloads", "versions", "compute:workloads:read", rollouts::list_versions)
+        api::LIST_VERSIONS.query("compute:workloads:read", rollouts::list_versions)
             .summary("List the versions of a workload, with their specs and the results of their rollouts.")
-            .rest(Verb::Get, "/workloads/{workload}/versions")
             .on(workload),
-        Method::mutation("workloads", "pause", write, rollouts::pause)
+        api::PAUSE_ROLLOUT.mutation(write, rollouts::pause)
             .summary("Pause the rollout in progress.")
-            .rest(Verb::Post, "/workloads/{workload}/pause")
             .on(workload),
-        Method::mutation("workloads", "resume", write, rollouts::resume)
+        api::RESUME_ROLLOUT.mutation(write, rollouts::resume)
             .summary("Resume a paused rollout, or retry a halted one.")
-            .rest(Verb::Post, "/workloads/{workload}/resume")
             .on(workload),
-        Method::mutation("workloads", "promote", write, rollouts::promote)
+        api::PROMOTE_CANARIES.mutation(write, rollouts::promote)
             .summary("Promote the canaries, so that the rollout replaces the old instances.")
-            .rest(Verb::Post, "/workloads/{workload}/promote")
             .on(workload),
-        Method::mutation("workloads", "rollback", write, rollouts::rollback)
+        api::ROLL_BACK_WORKLOAD.mutation(write, rollouts::rollback)
             .summary("Roll back to the spec of an earlier version. The count is unchanged.")
-            .rest(Verb::Post, "/workloads/{workload}/rollback")
             .on(workload),
     ]
 }

@@ -14,7 +14,7 @@ use palisade_instances::volumes;
 use palisade_scheduler::placement::counted;
 use palisade_state::View;
 use schemars::JsonSchema;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 use super::warnings::{WarningCode, Warnings};
 use crate::{
@@ -36,7 +36,7 @@ use crate::{
 const EXPLAINED_MAX: usize = 20;
 
 /// The effect of a change on a workload's instances, listed by name.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, JsonSchema)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct WorkloadPlan {
     /// Instances that are unchanged.
@@ -58,12 +58,13 @@ pub struct WorkloadPlan {
     pub stop: Vec<String>,
     /// Why other nodes cannot take the new instances. A dry run names every node; other calls sum up.
     pub misfits: Vec<Misfit>,
+    /// What else the user should know.
     #[serde(flatten)]
-    pub(crate) warnings: Warnings,
+    pub warnings: Warnings,
 }
 
 /// An instance that will be created.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(rename = "PlannedInstance")]
 pub struct Start {

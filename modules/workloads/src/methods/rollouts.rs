@@ -23,10 +23,10 @@ use crate::{
 };
 
 /// Input of `workloads.rollback`.
-#[derive(Clone, Debug, Deserialize, JsonSchema)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 #[schemars(rename = "RollbackWorkload")]
-pub(crate) struct Rollback {
+pub struct Rollback {
     /// The workload ID or name.
     pub workload: String,
     /// The tenant that the resource must belong to.
@@ -41,19 +41,20 @@ pub(crate) struct Rollback {
 impl Check for Rollback {}
 
 /// The retained versions of a workload.
-#[derive(Clone, Debug, PartialEq, Serialize, JsonSchema)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct WorkloadVersions {
+pub struct WorkloadVersions {
     /// Oldest first.
     pub items: Vec<WorkloadVersion>,
 }
 
 /// One version of a workload.
-#[derive(Clone, Debug, PartialEq, Serialize, JsonSchema)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct WorkloadVersion {
+pub struct WorkloadVersion {
     /// The version number.
     pub version: u64,
+    /// The deploy that it comes from.
     #[serde(flatten)]
     pub origin: Origin,
     /// Creation time.

@@ -1,41 +1,41 @@
 //! `workloads.verdict`: whether a workload has reached a goal.
 
 use palisade_contract::{
-    Check, Error, Method, MethodContext, Result, Verb,
+    Check, Error, Method, MethodContext, Result,
     verdict::{Goal, Verdict},
 };
 use palisade_state::View;
 use schemars::JsonSchema;
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 
-use crate::{cache::Cache, lookup, verdict::Facts};
+use crate::{api, cache::Cache, lookup, verdict::Facts};
 
 /// Input of `workloads.verdict`.
-#[derive(Deserialize, JsonSchema)]
+#[derive(Clone, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-struct GetWorkloadVerdict {
+pub struct GetWorkloadVerdict {
     /// The ID or name.
-    workload: String,
+    pub workload: String,
     /// The tenant that the resource must belong to.
     #[serde(default)]
-    tenant: Option<String>,
+    pub tenant: Option<String>,
     /// The version that should reach the goal. A later one supersedes it. Without a version, a rollout that is paused,
     /// halted or waiting for promotion is not waited for.
     #[serde(default)]
-    version: Option<u64>,
+    pub version: Option<u64>,
     /// What the workload should reach. Default: `ready`.
     #[serde(default)]
-    goal: Goal,
+    pub goal: Goal,
 }
 
 impl Check for GetWorkloadVerdict {}
 
 pub(crate) fn method() -> Method {
-    Method::query("workloads", "verdict", "compute:workloads:read", verdict)
+    api::GET_VERDICT
+        .query("compute:workloads:read", verdict)
         .summary(
             "Get whether a change of a workload is done, is still waiting or has failed, and why.",
         )
-        .rest(Verb::Get, "/workloads/{workload}/verdict")
         .on(lookup::resource("workload"))
 }
 

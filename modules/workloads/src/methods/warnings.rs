@@ -1,10 +1,10 @@
 //! The warnings of a plan, each with a code by which programs recognise it.
 
 use schemars::JsonSchema;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 /// What a warning of a plan is about.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, JsonSchema)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(rename = "WorkloadWarningCode")]
 pub enum WarningCode {
@@ -21,7 +21,7 @@ pub enum WarningCode {
 }
 
 /// The meaning of one warning.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "WorkloadWarningMeaning")]
 struct Meaning {
     /// What it is about.
@@ -31,10 +31,11 @@ struct Meaning {
     volume: Option<String>,
 }
 
+/// The warnings of a plan.
 // The API lists the warnings as plain strings, so the codes are a second list. Both are private, to keep them
 // in the same order.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, JsonSchema)]
-pub(crate) struct Warnings {
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct Warnings {
     /// Data that the change discards or stops using.
     #[serde(rename = "warnings", default, skip_serializing_if = "Vec::is_empty")]
     texts: Vec<String>,
@@ -44,7 +45,18 @@ pub(crate) struct Warnings {
 }
 
 impl Warnings {
-    pub fn add(&mut self, code: WarningCode, text: String) {
+    /// The warnings, for people.
+    pub fn texts(&self) -> &[String] {
+        &self.texts
+    }
+
+    /// Each warning with its code, and the volume that it is about.
+    pub fn with_meanings(&self) -> impl Iterator<Item = (&str, WarningCode, Option<&str>)> {
+        let pairs = self.texts.iter().zip(&self.meanings);
+        pairs.map(|(text, meaning)| (text.as_str(), meaning.code, meaning.volume.as_deref()))
+    }
+
+    pub(crate) fn add(&mut self, code: WarningCode, text: String) {
         self.add_about(code, None, text);
     }
 

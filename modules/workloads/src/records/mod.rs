@@ -1,7 +1,7 @@
 //! The tables, and the keys of the reconcilers that keep them.
 
 mod instance;
-mod origins;
+pub(crate) mod origins;
 mod place;
 mod reason;
 mod rows;

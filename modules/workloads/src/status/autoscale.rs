@@ -3,14 +3,14 @@
 use palisade_contract::Result;
 use palisade_state::View;
 use schemars::JsonSchema;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 use crate::records::{AUTOSCALING, WorkloadRow, rfc3339};
 
 /// The state of a workload's autoscaler.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct AutoscaleStatus {
+pub struct AutoscaleStatus {
     /// What it is doing, or why it cannot.
     pub message: String,
     /// Whether the load needs more instances than `max` or a quota allows.

@@ -3,7 +3,7 @@
 //! # Invariants
 //! - `SAFE-8` An instance counts as healthy only while its agent is connected and reports that. Whatever waits says on what.
 
-mod autoscale;
+pub(crate) mod autoscale;
 pub(crate) mod failing;
 pub(crate) mod limits;
 pub(crate) mod metrics;
@@ -20,7 +20,7 @@ use palisade_contract::{
 };
 use palisade_scheduler::placement::summarised;
 use schemars::JsonSchema;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 use self::progress::{RolloutState, RolloutStatus};
 use crate::{
@@ -30,7 +30,7 @@ use crate::{
 };
 
 /// The status of a workload.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct WorkloadStatus {
     /// The overall phase.

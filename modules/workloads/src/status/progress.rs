@@ -3,7 +3,7 @@
 use palisade_contract::node::InstancePhase;
 use palisade_instances::State;
 use schemars::JsonSchema;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 use crate::{
     plan::{hold, trial::overdue_at},
@@ -11,7 +11,7 @@ use crate::{
 };
 
 /// The state of a rollout.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, JsonSchema)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub enum RolloutState {
     /// Instances are being replaced.
@@ -31,7 +31,7 @@ pub enum RolloutState {
 }
 
 /// The latest rollout of a workload.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct RolloutStatus {
     /// The version that started it.

@@ -13,7 +13,7 @@ use palisade_node_config::disks::AWAITED;
 use palisade_scheduler::rehearsal;
 use palisade_state::View;
 use schemars::JsonSchema;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 use super::{
     WorkloadStatus,
@@ -31,10 +31,10 @@ use crate::{
 };
 
 /// A workload: a spec and the instances that run it.
-#[derive(Clone, Debug, PartialEq, Serialize, JsonSchema)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(rename = "WorkloadRecord")]
-pub(crate) struct WorkloadResponse {
+pub struct WorkloadResponse {
     /// The unique ID.
     pub id: WorkloadId,
     /// The workload name, unique within its tenant: 1 to 63 lower-case letters, digits and hyphens,
@@ -46,15 +46,17 @@ pub(crate) struct WorkloadResponse {
     pub pool: String,
     /// The version number of the latest spec.
     pub version: u64,
+    /// The deploy that its version comes from.
     #[serde(flatten)]
     pub origin: Origin,
     #[serde(skip)]
-    pub origins: Origins,
+    pub(crate) origins: Origins,
     /// The desired run state.
     pub wanted: Wanted,
     /// The desired number of instances.
     pub count: u32,
     /// The latest spec.
+    #[serde(deserialize_with = "palisade_state::json::newer")]
     pub spec: WorkloadSpec,
     /// Creation time.
     pub created_at: String,
@@ -74,7 +76,7 @@ pub(crate) struct WorkloadResponse {
 }
 
 /// An instance: one running copy of a workload.
-#[derive(Clone, Debug, PartialEq, Serialize, JsonSchema)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct InstanceRecord {
     /// The unique ID.
@@ -107,7 +109,7 @@ pub struct InstanceRecord {
 }
 
 /// The status of an instance.
-#[derive(Clone, Debug, PartialEq, Serialize, JsonSchema)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct InstanceCondition {
     /// The current phase.
@@ -153,7 +155,7 @@ impl Default for InstanceCondition {
 }
 
 /// How a process exited.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct ExitRecord {
     /// Exit code.
@@ -233,7 +235,7 @@ pub(crate) fn workload_with<'a>(
 }
 
 /// One copy of a workload.
-#[derive(Clone, Debug, PartialEq, Serialize, JsonSchema)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "InstanceRecord")]
 pub struct InstanceResponse {
     /// The instance.

@@ -8,7 +8,7 @@ use palisade_contract::{
 use palisade_inventory::NodeQuestions;
 use palisade_state::{Tx, Versioned, View};
 use schemars::JsonSchema;
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 
 use super::{
     Deletion, VOLUMES, VolumeRow, delete,
@@ -16,32 +16,33 @@ use super::{
     trash,
 };
 use crate::{
+    api,
     lookup::{self, resource},
     membership::Apps,
     records::{BY_NAME, InstanceRow, RECONCILE_KIND},
 };
 
 /// Input of `volumes.list`.
-#[derive(Deserialize, JsonSchema)]
+#[derive(Clone, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-struct ListVolumes {
+pub struct ListVolumes {
     /// Only volumes of this tenant.
     #[serde(default)]
-    tenant: Option<String>,
+    pub tenant: Option<String>,
     /// List the volumes in the trash instead.
     #[serde(default)]
-    deleted: bool,
+    pub deleted: bool,
 }
 
 /// Input of `volumes.get`.
-#[derive(Deserialize, JsonSchema)]
+#[derive(Clone, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-struct OneVolume {
+pub struct OneVolume {
     /// Its id or name.
-    volume: String,
+    pub volume: String,
     /// The tenant that it must belong to.
     #[serde(default)]
-    tenant: Option<String>,
+    pub tenant: Option<String>,
 }
 
 /// Input of `volumes.remove`.
@@ -68,14 +69,14 @@ impl Check for RemoveVolume {}
 
 pub(crate) fn all() -> Vec<Method> {
     vec![
-        Method::listing("volumes", "list", "compute:volumes:read", list)
+        api::LIST_VOLUMES
+            .listing("compute:volumes:read", list)
             .summary("Lists volumes.")
-            .rest(Verb::Get, "/volumes")
             .watched(Watched::Records)
             .on(resource("volume")),
-        Method::query("volumes", "get", "compute:volumes:read", get)
+        api::GET_VOLUME
+            .query("compute:volumes:read", get)
             .summary("Shows a volume.")
-            .rest(Verb::Get, "/volumes/{volume}")
             .on(resource("volume")),
         Method::mutation("volumes", "remove", "compute:volumes:remove", remove)
             .summary("Moves a volume to its node's trash, or deletes its data at once.")

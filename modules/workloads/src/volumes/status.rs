@@ -16,7 +16,7 @@ use palisade_instances::{
 use palisade_node_config::volume_names::{Role, plain_name};
 use palisade_state::View;
 use schemars::JsonSchema;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 use super::VolumeRow;
 use crate::{
@@ -26,7 +26,7 @@ use crate::{
 };
 
 /// The state of a volume.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, JsonSchema)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 #[schemars(rename = "VolumeState")]
 pub enum VolumePhase {
@@ -45,7 +45,7 @@ pub enum VolumePhase {
 }
 
 /// A named volume.
-#[derive(Clone, Debug, PartialEq, Serialize, JsonSchema)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(rename = "VolumeRecord")]
 pub struct VolumeStatus {

@@ -10,15 +10,15 @@ use palisade_node_config::{
 };
 use palisade_state::View;
 use schemars::JsonSchema;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 use crate::{records::AppRow, take_over::Completed};
 
 /// What was found.
-#[derive(Clone, Copy, Serialize, JsonSchema)]
+#[derive(Clone, Copy, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(rename = "AppLeftoverKind")]
-enum Kind {
+pub enum Kind {
     /// The engine has a volume with Compose's name for one of the app's.
     EngineVolume,
     /// The volumes and directories that a take-over has copied.
@@ -28,23 +28,23 @@ enum Kind {
 }
 
 /// Something on a node that looks like a part of an app, and is not.
-#[derive(Serialize, JsonSchema)]
+#[derive(Clone, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct AppLeftover {
+pub struct AppLeftover {
     /// What it is.
-    kind: Kind,
+    pub kind: Kind,
     /// The app's name.
-    app: String,
+    pub app: String,
     /// The app's tenant.
-    tenant: String,
+    pub tenant: String,
     /// The name of the node.
-    node_name: String,
+    pub node_name: String,
     /// What can go wrong.
-    message: String,
+    pub message: String,
     /// What to use in its place.
-    hint: String,
+    pub hint: String,
     /// Always empty: a take-over sets the old copy aside itself.
-    commands: Vec<String>,
+    pub commands: Vec<String>,
 }
 
 /// By tenant, the names of the live shared volumes. Only those have names under Compose.

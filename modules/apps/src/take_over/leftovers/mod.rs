@@ -2,7 +2,7 @@
 //!
 //! Agents make most such scripts fail. This reports what they must leave alone, such as a directory that Git tracks.
 
-mod findings;
+pub(crate) mod findings;
 
 use std::{
     collections::{BTreeMap, BTreeSet, btree_map::Entry},
@@ -29,26 +29,26 @@ use crate::{
 const ASK_LIMIT: Duration = Duration::from_secs(2);
 
 /// Input of `apps.leftovers`.
-#[derive(Deserialize, JsonSchema)]
+#[derive(Clone, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-pub(crate) struct FindLeftovers {
+pub struct FindLeftovers {
     /// Only this app. Default: all.
     #[serde(default)]
-    app: Option<String>,
+    pub app: Option<String>,
     /// Only this tenant's apps. Default: the caller's tenant; or else the cluster for one app, and all tenants for all.
     #[serde(default)]
-    tenant: Option<String>,
+    pub tenant: Option<String>,
 }
 
 impl Check for FindLeftovers {}
 
 /// What the nodes have that looks like the data of apps, and is not.
-#[derive(Default, Serialize, JsonSchema)]
-pub(crate) struct AppLeftovers {
+#[derive(Clone, Default, Serialize, Deserialize, JsonSchema)]
+pub struct AppLeftovers {
     /// The findings.
-    items: Vec<AppLeftover>,
+    pub items: Vec<AppLeftover>,
     /// The connected nodes that have not answered, each with the reason.
-    unchecked: Vec<String>,
+    pub unchecked: Vec<String>,
 }
 
 pub(crate) fn run(
