@@ -5,6 +5,7 @@ use palisade_contract::{
     endpoint::{Endpoint, Page},
 };
 use palisade_workloads::api::MovedTags;
+use serde_json::Value;
 
 pub use crate::{
     clones::{CloneRecord, OnlyIn, Permit, Permits},
@@ -113,3 +114,74 @@ pub static GET_VARIABLE_VALUES: Endpoint<GetAppVariableValues, AppVariableValues
 /// `apps.variables`.
 pub static LIST_VARIABLES: Endpoint<AppSelector, AppVariables> =
     Endpoint::new("apps.variables", Verb::Get, "/apps/{app}/variables");
+
+/// `apps.up`. Its request is a user's document, which a client sends as it was written.
+pub static DEPLOY_APP: Endpoint<Value, Changed> =
+    Endpoint::new("apps.up", Verb::Put, "/apps/{app}");
+
+impl MemberRecord {
+    /// Whether it is a workload.
+    pub fn is_workload(&self) -> bool {
+        self.kind == Kind::Workload
+    }
+
+    /// Whether it is a one-off step.
+    pub fn is_step(&self) -> bool {
+        self.kind == Kind::Step
+    }
+
+    /// Whether it is a schedule.
+    pub fn is_schedule(&self) -> bool {
+        self.kind == Kind::Schedule
+    }
+
+    /// Whether the app lists it although it does not exist.
+    pub fn is_missing(&self) -> bool {
+        self.state == "missing"
+    }
+
+    /// Whether it is a workload that was stopped.
+    pub fn is_stopped(&self) -> bool {
+        self.state == "stopped"
+    }
+}
+
+impl DeployRecord {
+    /// Whether it has removed the app.
+    pub fn is_removal(&self) -> bool {
+        self.cause == "down"
+    }
+
+    /// Whether it may have deployed a member.
+    pub fn may_include(&self, member: &str) -> bool {
+        !self.is_removal() && !self.untouched.iter().any(|name| name == member)
+    }
+}
+
+impl MemberChange {
+    /// Whether it gets new instances in place of those that it has.
+    pub fn replaces_instances(&self) -> bool {
+        self.plan.as_ref().is_some_and(|plan| !plan.replace.is_empty() || !plan.restart.is_empty())
+    }
+
+    /// Whether any of its instances stops.
+    pub fn stops_instances(&self) -> bool {
+        self.replaces_instances() || self.plan.as_ref().is_some_and(|plan| !plan.stop.is_empty())
+    }
+}
+
+impl AppSnapshot {
+    /// Why it was taken, for people.
+    pub fn shown_cause(&self) -> String {
+        let words = match (self.cause, self.before_deploy) {
+            (Occasion::Deploy, Some(number)) => return format!("before deploy {number}"),
+            (Occasion::Deploy, None) => "deploy",
+            (Occasion::Restore, _) if self.partial => "set aside",
+            (Occasion::Restore, _) => "before a restore",
+            (Occasion::Manual, _) => "manual",
+            (Occasion::Hourly, _) => "hourly",
+            (Occasion::Backup, _) => "backup",
+        };
+        words.to_owned()
+    }
+}

@@ -293,11 +293,12 @@ impl fmt::Display for Cause {
 }
 
 /// The state of a deploy, or of a one-off step in it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(rename = "AppDeployState")]
 pub enum State {
     /// Its job has not ended.
+    #[default]
     Running,
     /// It succeeded.
     Done,

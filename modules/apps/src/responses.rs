@@ -114,7 +114,7 @@ pub struct Changed {
 }
 
 /// The state of an app.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub enum AppState {
     /// A deploy is running.
@@ -128,11 +128,12 @@ pub enum AppState {
     /// It is being removed.
     Removing,
     /// It was removed, and only its volumes are left.
+    #[default]
     Down,
 }
 
 /// An app: workloads, one-off steps and schedules that are deployed together.
-#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct AppRecord {
     /// `<tenant>/<name>`.
@@ -281,7 +282,7 @@ pub struct MemberRecord {
 }
 
 /// One deploy of an app, or its removal.
-#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(rename = "AppDeployRecord")]
 pub struct DeployRecord {

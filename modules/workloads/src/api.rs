@@ -4,8 +4,10 @@ use palisade_contract::{
     Verb,
     changes::Changes,
     endpoint::{Endpoint, Page},
+    node::InstancePhase,
     verdict::Verdict,
 };
+use serde_json::Value;
 
 pub use crate::{
     apps::tags::MovedTags,
@@ -104,3 +106,53 @@ pub static GET_VERDICT: Endpoint<GetWorkloadVerdict, Verdict> =
 /// `workloads.versions`.
 pub static LIST_VERSIONS: Endpoint<OneWorkload, WorkloadVersions> =
     Endpoint::new("workloads.versions", Verb::Get, "/workloads/{workload}/versions");
+
+/// `workloads.apply`. Its request is a user's spec, which a client sends as it was written.
+pub static APPLY_WORKLOAD: Endpoint<Value, ChangeResponse> =
+    Endpoint::new("workloads.apply", Verb::Put, "/workloads/{workload}");
+
+impl std::ops::Deref for InstanceResponse {
+    type Target = InstanceRecord;
+
+    fn deref(&self) -> &InstanceRecord {
+        &self.record
+    }
+}
+
+impl InstanceResponse {
+    /// The phases in which its process can run, the best first.
+    pub const RUNNING_PHASES: [InstancePhase; 3] =
+        [InstancePhase::Healthy, InstancePhase::Unhealthy, InstancePhase::Starting];
+
+    /// Whether it is in one of these phases.
+    pub fn is_running(&self) -> bool {
+        Self::RUNNING_PHASES.contains(&self.status.phase)
+    }
+
+    /// Whether it has a process that a signal can reach.
+    pub fn has_process(&self) -> bool {
+        self.status.pid.is_some()
+            && (self.is_running() || self.status.phase == InstancePhase::Stopping)
+    }
+}
+
+impl WorkloadResponse {
+    /// Whether it has an init task or a sidecar of this name.
+    pub fn has_task(&self, name: &str) -> bool {
+        self.spec.init.iter().chain(&self.spec.sidecars).any(|task| task.name == name)
+    }
+}
+
+impl VolumeStatus {
+    /// The volume that has this name. One that is being deleted has given its name up.
+    pub fn find<'a>(all: &'a [Self], name: &str) -> Option<&'a Self> {
+        all.iter().find(|volume| volume.name == name && volume.phase != VolumePhase::Deleting)
+    }
+}
+
+impl WarningCode {
+    /// Whether it applies to most changes, so that only a diff shows it.
+    pub fn is_routine(self) -> bool {
+        matches!(self, Self::DiscardsFiles | Self::PluginNotAsked)
+    }
+}

@@ -164,7 +164,7 @@ fn of_documents() -> Vec<Method> {
             .summary(
                 "Create or update an app from its document, or preview the changes with a dry run.",
             )
-            .rest(Verb::Put, "/apps/{app}")
+            .rest(api::DEPLOY_APP.verb, api::DEPLOY_APP.path)
             .on(on),
         api::LIST_APPS.listing(READ, read::list)
             .summary("List apps.")

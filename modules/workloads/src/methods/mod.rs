@@ -187,7 +187,7 @@ fn workload_methods() -> Vec<Method> {
             .summary(
                 "Create or update a workload from its spec, or preview the change with a dry run.",
             )
-            .rest(Verb::Put, "/workloads/{workload}")
+            .rest(api::APPLY_WORKLOAD.verb, api::APPLY_WORKLOAD.path)
             .on(workload),
         api::LIST_WORKLOADS
             .listing("compute:workloads:read", read::list)

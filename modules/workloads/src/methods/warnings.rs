@@ -17,6 +17,7 @@ pub enum WarningCode {
     /// A removed instance leaves data behind in its image's `VOLUME`. Only 0.7.0 sends it; it is now a harm.
     LeavesImageData,
     /// Anything else. A later release may give such a warning a code of its own.
+    #[serde(other)]
     Other,
 }
 
