@@ -69,7 +69,7 @@ pub enum Level {
 }
 
 /// One thing that happened, or several of the same kind.
-#[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(rename = "TimelineEntry")]
 pub struct Entry {

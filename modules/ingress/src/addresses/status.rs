@@ -14,7 +14,7 @@ use super::{
 const NODES_SHOWN_MAX: usize = 3;
 
 /// An address that follows a healthy ingress node.
-#[derive(Serialize, Deserialize, JsonSchema)]
+#[derive(Clone, Serialize, Deserialize, JsonSchema)]
 pub struct IngressAddress {
     /// An IP address or a DNS name.
     pub address: String,
