@@ -153,9 +153,9 @@ async fn serve(
     };
     let (engine, handle) = Engine::open(parts).await?;
     let watchdogs = watchdog::Processes::new(&config.data_dir.join("watchdogs"), shim.clone());
-    let history = History::open(rt, &config.data_dir, drivers.clone());
     let content = Content::new(&config, &address, drivers.clone()).with_uploads(&uploads);
     let services = Services::with_router(&config, &address, drivers.clone(), shim);
+    let history = History::open(rt, &config.data_dir, drivers.clone(), services.router());
     let agent = Agent {
         rt: rt.clone(),
         history,

@@ -13,7 +13,10 @@ use std::{
     path::PathBuf,
     pin::pin,
     process::Stdio,
-    sync::{Arc, Mutex},
+    sync::{
+        Arc, Mutex,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
     time::Duration,
 };
 
@@ -23,7 +26,7 @@ use futures::{
     stream::{self, BoxStream},
 };
 use palisade_backoff::doubled;
-use palisade_node_config::ingress::{Report, Settings, Update};
+use palisade_node_config::ingress::{Report, RouteSample, Settings, TrafficQuery, Update};
 use palisade_router::{
     control::{BINARY_VARIABLE, Dir, Event, Plan, Reader, Request, Served, Status, Writer},
     discovery::Identify,
@@ -88,8 +91,25 @@ pub(crate) struct Router {
     /// The ingress's settings, and whether the plan lacks them for now.
     ingress: Mutex<(Option<Settings>, bool)>,
     requests: Mutex<Option<mpsc::Sender<Request>>>,
-    scrapes: Mutex<(u64, BTreeMap<u64, oneshot::Sender<String>>)>,
+    scrapes: Questions<String>,
+    traffic: Questions<Vec<RouteSample>>,
     served: Mutex<Option<oneshot::Sender<Served>>>,
+}
+
+/// The questions of one kind that wait for the router's response, by their numbers.
+#[derive(Default)]
+struct Questions<T> {
+    last: AtomicU64,
+    open: Mutex<BTreeMap<u64, oneshot::Sender<T>>>,
+}
+
+impl<T> Questions<T> {
+    fn respond(&self, number: u64, response: T) {
+        if let Some(asker) = lock(&self.open).remove(&number) {
+            // The question may have been given up.
+            let _ = asker.send(response);
+        }
+    }
 }
 
 /// How routers are started.
@@ -240,14 +260,26 @@ impl Router {
         if !self.is_ingress() {
             return Some(String::new());
         }
-        let (respond, response) = oneshot::channel();
-        {
-            let (last, open) = &mut *lock(&self.scrapes);
-            *last += 1;
-            lock(&self.requests).as_ref()?.try_send(Request::Metrics(*last)).ok()?;
-            open.retain(|_, scrape| !scrape.is_closed());
-            open.insert(*last, respond);
+        self.ask(&self.scrapes, Request::Metrics).await
+    }
+
+    /// The recent requests of routes; none on other nodes, and `None` if the router does not respond.
+    pub(crate) async fn traffic(&self, query: TrafficQuery) -> Option<Vec<RouteSample>> {
+        if !self.is_ingress() {
+            return Some(Vec::new());
         }
+        self.ask(&self.traffic, |number| Request::Traffic(number, query)).await
+    }
+
+    async fn ask<T>(&self, questions: &Questions<T>, request: impl FnOnce(u64) -> Request) -> Option<T> {
+        let (respond, response) = oneshot::channel();
+        let number = questions.last.fetch_add(1, Relaxed);
+        {
+            let mut open = lock(&questions.open);
+            open.retain(|_, asker| !asker.is_closed());
+            open.insert(number, respond);
+        }
+        lock(&self.requests).as_ref()?.try_send(request(number)).ok()?;
         timeout(METRICS_LIMIT, response).await.ok()?.ok()
     }
 
@@ -366,12 +398,8 @@ impl Router {
                         let _ = sample.send(served);
                     }
                 }
-                Event::Metrics(number, text) => {
-                    if let Some(scrape) = lock(&self.scrapes).1.remove(&number) {
-                        // The scrape may have been given up.
-                        let _ = scrape.send(text);
-                    }
-                }
+                Event::Metrics(number, text) => self.scrapes.respond(number, text),
+                Event::Traffic(number, samples) => self.traffic.respond(number, samples),
             }
         }
     }

@@ -207,7 +207,7 @@ fn the_newest_rows_are_of_every_table() {
 /// Where an object is a map by names of its own, in which what is added is another entry, and what gets no field in a minor
 /// release: a reference to a secret and the limits of fail-over, which serde buffers, and the tag of a probe or of a deploy's
 /// cause.
-const MAPS: [&str; 46] = [
+const MAPS: [&str; 47] = [
     "/rehearsalUsers",
     "/record/variables",
     "/machineCost",
@@ -215,6 +215,7 @@ const MAPS: [&str; 46] = [
     "/responseHeaders",
     "/candidates",
     "/reached",
+    "/failing",
     "/unreachable",
     "/unreachable/web",
     "/after",

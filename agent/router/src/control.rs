@@ -12,7 +12,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use palisade_node_config::ingress::{Report, Settings, Update};
+use palisade_node_config::ingress::{Report, RouteSample, Settings, TrafficQuery, Update};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use tokio::{
     io::{AsyncBufReadExt, AsyncWriteExt, BufReader},
@@ -76,6 +76,8 @@ pub enum Request {
     Metrics(u64),
     /// Send [`Event::Served`], and count from zero again.
     TakeServed,
+    /// Send [`Event::Traffic`] with this number.
+    Traffic(u64, TrafficQuery),
     /// Close the listeners, delete the stored plan, and exit when the last connection has ended.
     Retire,
 }
@@ -92,6 +94,8 @@ pub enum Event {
     Metrics(u64, String),
     /// The response to [`Request::TakeServed`].
     Served(Served),
+    /// The response to the [`Request::Traffic`] with this number.
+    Traffic(u64, Vec<RouteSample>),
 }
 
 /// The requests that an ingress has sent in a period.

@@ -7,6 +7,12 @@ pub mod logs;
 pub mod shipping;
 pub mod usage;
 
+pub mod traffic {
+    //! Questions about the requests of routes.
+
+    pub use palisade_node_config::ingress::{LATENCY_BUCKETS, RouteSample, TrafficQuery};
+}
+
 use serde::{Deserialize, Serialize};
 
 /// The transfer of a tunnel that carries a [`Question`].
@@ -30,6 +36,9 @@ pub enum Question {
     Usage(usage::Query),
     /// The recent load of these instances. The response is one [`usage::Load`].
     Load(Vec<String>),
+    /// The recent requests through the node's ingress. The response has one [`traffic::RouteSample`] for each route that
+    /// has had any.
+    Traffic(traffic::TrafficQuery),
     /// Which tags have moved in the node's engine. It has pairs of a tag and the digest that runs under it. The response
     /// has a pair of the tag and its new digest for each that has moved.
     MovedTags(Vec<(String, String)>),

@@ -7,6 +7,7 @@
 mod addresses;
 mod passwords;
 mod rules;
+mod traffic;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -19,6 +20,7 @@ pub use self::{
     addresses::{AddressReport, Claim, PublicAddress},
     passwords::Passwords,
     rules::{BasicAuth, ForwardAuth, Redirect, Rules, header_problem},
+    traffic::{KeptRequest, LATENCY_BUCKETS, RouteSample, TrafficQuery},
 };
 
 /// The key of [`Settings`] in a node spec's `hostConfig`.
@@ -245,6 +247,9 @@ pub struct Report {
     /// For each backend, what it cannot connect to: candidates by name, and targets as `<instance>/<port>`.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub unreachable: BTreeMap<String, BTreeMap<String, Unreachable>>,
+    /// For each backend, the routes whose instances have failed most of their requests for five minutes.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub failing: BTreeMap<String, BTreeSet<String>>,
     /// In the first report of a stream: the protected routes in the node's table, each with its backend.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub protected: Vec<(String, Route)>,

@@ -41,6 +41,7 @@ mod subscription;
 mod support;
 pub mod survey;
 mod top;
+mod traffic;
 mod tunnel;
 mod uploads;
 mod variables;

@@ -3,11 +3,13 @@
 mod history;
 
 use palisade_client::{BASE, Call};
+use palisade_history::api::GetTraffic;
 use serde_json::Value;
 
+use super::traffic;
 use crate::{
     Session,
-    output::{self, Format, Outcome, Table, View, cell, human, text},
+    output::{self, Failure, Format, Outcome, Table, View, cell, human, text},
     session::Whose,
 };
 
@@ -15,7 +17,7 @@ use crate::{
 #[derive(Debug, clap::Args)]
 #[command(group = clap::ArgGroup::new("subject").args(["workload", "node", "instance", "app"]).multiple(true))]
 pub struct Top {
-    /// Show only nodes, or only instances and running batch tasks
+    /// Show only nodes, only instances and running batch tasks, or only routes
     #[arg(value_enum)]
     only: Option<Part>,
     /// Only this workload's instances, and their nodes
@@ -50,6 +52,7 @@ pub struct Top {
 enum Part {
     Nodes,
     Instances,
+    Routes,
 }
 
 #[derive(Clone, Copy, Debug, clap::ValueEnum)]
@@ -76,6 +79,11 @@ impl Top {
         if self.since.is_some() {
             return self.history(session).await;
         }
+        let routes = self.routes();
+        if self.only == Some(Part::Routes) {
+            let routes = routes.ok_or_else(|| Failure::usage("a route has no node and no pool"))?;
+            return traffic::print(&session.client()?, session.format(), &routes).await;
+        }
         let call = Call::get(format!("{BASE}/usage"))
             .query_some("workload", self.workload.as_ref())
             .query_some("node", self.node.as_ref())
@@ -101,7 +109,19 @@ impl Top {
         for warning in warnings(&nodes, &instances) {
             output::warn(output::Harmless, warning);
         }
-        Ok(())
+        match routes.filter(|_| self.only.is_none()) {
+            Some(routes) => traffic::append(&session.client()?, format, &routes).await,
+            None => Ok(()),
+        }
+    }
+
+    /// The routes that the flags select. `None` if they select by place.
+    fn routes(&self) -> Option<GetTraffic> {
+        (self.node.is_none() && self.pool.is_none()).then(|| GetTraffic {
+            workload: self.workload.clone(),
+            app: None,
+            tenant: self.whose.tenant.clone(),
+        })
     }
 
     fn sorted(&self, records: &Value) -> Vec<Value> {

@@ -162,7 +162,10 @@ impl Why {
             }
             Format::Table | Format::Wide => render(&timeline, &TimeZone::system()),
         };
-        output::data(page.as_bytes())
+        output::data(page.as_bytes())?;
+        let subject = (&*cell(&timeline, "/kind"), &*cell(&timeline, "/name"));
+        let whose = Whose::of(&timeline);
+        super::traffic::append_for(&session.client()?, session.format(), subject, whose).await
     }
 }
 

@@ -8,6 +8,7 @@ mod autoscale;
 mod logs;
 pub mod time;
 mod timeline;
+mod traffic;
 pub mod usage;
 
 pub mod nodes {
@@ -45,6 +46,6 @@ impl Module for HistoryModule {
     }
 
     fn methods(&self) -> Vec<Method> {
-        [logs::method(), timeline::method()].into_iter().chain(usage::methods()).collect()
+        [logs::method(), timeline::method()].into_iter().chain(usage::methods()).chain(traffic::methods()).collect()
     }
 }

@@ -1,5 +1,7 @@
 //! Findings for `palisade doctor`, and metrics.
 
+use std::collections::BTreeSet;
+
 use palisade_contract::{Context, Finding, Result, Severity, node::Node};
 use palisade_inventory::NodeQuestions;
 use palisade_metrics::{Collectors, Samples, Scrape};
@@ -140,7 +142,30 @@ pub(crate) fn findings(cx: &Context, view: &View) -> Result<Vec<Finding>> {
             fix: "`palisade workload show NAME` says why",
         },
     ];
-    Ok(warnings.into_iter().filter(|warning| !warning.items.is_empty()).map(finding).collect())
+    let warnings = warnings.into_iter().filter(|warning| !warning.items.is_empty());
+    Ok(warnings.map(finding).chain(failing_routes(cx, view)?).collect())
+}
+
+/// The routes whose instances keep failing the requests of any ingress node.
+fn failing_routes(cx: &Context, view: &View) -> Result<Option<Finding>> {
+    let mut routes = BTreeSet::new();
+    for (_, report) in members::active(cx, view)? {
+        for (key, failing) in &report.failing {
+            let name = key.trim_start_matches('/');
+            routes.extend(failing.iter().map(|route| format!("{route} ({name})")));
+        }
+    }
+    if routes.is_empty() {
+        return Ok(None);
+    }
+
+    let found = finding(Warning {
+        check: "ingress.failing",
+        what: "routes have failed most of their requests for five minutes",
+        items: routes.into_iter().collect(),
+        fix: "see `palisade logs --requests WORKLOAD`, and the workload's own log",
+    });
+    Ok(Some(Finding { severity: Severity::Error, ..found }))
 }
 
 /// What a check reports if it has found any items.

@@ -16,6 +16,7 @@ pub(crate) const LISTENERS: &str = "nodes";
 /// The entries of a report that are stored, which keeps its row within its size. The others follow as these leave.
 const REACHED_MAX: usize = 1500;
 const UNREACHABLE_MAX: usize = 300;
+const FAILING_MAX: usize = 100;
 const LISTENERS_MAX: usize = 2000;
 const REASON_CHARS_MAX: usize = 300;
 
@@ -38,6 +39,7 @@ pub(crate) fn limit(report: &mut Report) {
     }
     share(&mut report.reached, REACHED_MAX);
     share(&mut report.unreachable, UNREACHABLE_MAX);
+    share(&mut report.failing, FAILING_MAX);
 
     if !listeners.is_empty() {
         report.unreachable.insert(LISTENERS.to_owned(), listeners);

@@ -1,7 +1,7 @@
 //! What connects workloads with the ingress, if another module provides one.
 
 use std::{
-    collections::{BTreeMap, btree_map::Entry},
+    collections::{BTreeMap, BTreeSet, btree_map::Entry},
     net::Ipv4Addr,
 };
 
@@ -13,6 +13,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     cache::Cache,
+    known::Known,
     network::{self, Attached},
     records::{BY_NAME, InstanceRow, RECONCILE_KIND, WORKLOADS, WorkloadRow},
     spec::{RouteEntry, WorkloadSpec},
@@ -294,6 +295,25 @@ pub fn routed(
         is_healthy,
         is_changing,
     }))
+}
+
+/// The workloads of these instances that have routes, as `<tenant>/<workload>`. One that is gone or has left its app
+/// is left out, because its name may now belong to someone else.
+///
+/// # Errors
+/// A record cannot be read.
+pub fn backends_of(view: &View, instances: &[Known]) -> Result<BTreeSet<String>> {
+    let owners = BTreeSet::from_iter(instances.iter().map(|one| (&one.workload_id, &one.app)));
+    let mut backends = BTreeSet::new();
+    for (id, app) in owners {
+        let Some(workload) = WORKLOADS.get(view, &id.key())? else { continue };
+        let spec = workload.value.spec;
+        let own_app = spec.app.as_ref().map_or("", |own| &own.name);
+        if own_app == app && !spec.routes.is_empty() && !workload.value.removing {
+            backends.insert(format!("{}/{}", spec.tenant, spec.name));
+        }
+    }
+    Ok(backends)
 }
 
 /// The routes of a spec, each with the name of its port.

@@ -239,7 +239,7 @@ pub fn bodies(method: &str) -> Vec<Value> {
     let task = json!({"command": ["false"]});
     match method {
         "audit.list" | "events.list" => vec![json!({"from": 0, "limit": 1000})],
-        "logs.search" | "usage.history" => {
+        "logs.requests" | "logs.search" | "usage.history" => {
             vec![json!({"workload": NAME}), json!({"workload": "shop-web"})]
         }
         "timeline.get" => Vec::from([NAME, "shop-web", "n1"].map(|name| json!({ "name": name }))),

@@ -26,7 +26,7 @@ const OWN: &str = "apps.compare apps.convert apps.deploy apps.document apps.down
     apps.recordFiles apps.restorePlan apps.stage apps.unlock apps.up apps.variables apps.variableValues \
     apps.leftovers apps.clone apps.findCompose apps.exchange apps.password apps.permit apps.verify apps.deleteSnapshot \
     instances.get instances.list instances.logs instances.setGrace instances.signal \
-    jobs.attach jobs.cancel jobs.get jobs.list jobs.logs jobs.steps logs.search schedules.get secrets.get \
+    jobs.attach jobs.cancel jobs.get jobs.list jobs.logs jobs.steps logs.requests logs.search schedules.get secrets.get \
     secrets.remove secrets.set tunnels.exec tunnels.execWith tunnels.files workloads.get workloads.restart \
     workloads.scale workloads.start workloads.stop workloads.verdict workloads.versions";
 
@@ -140,7 +140,7 @@ impl Site {
             self.world.registry.methods().iter().filter(|(method, _)| method.action != PUBLIC)
         {
             let (name, mut input) = (method.full_name(), all_fields.clone());
-            if name == "logs.search" {
+            if name.starts_with("logs.") {
                 input["app"] = Value::Null;
             }
             let writes = matches!(method.kind, MethodKind::Mutation | MethodKind::Destructive);

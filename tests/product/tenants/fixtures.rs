@@ -111,6 +111,9 @@ fn workloads(victim: &Things, all: &mut BTreeMap<&'static str, Vec<Case>>) {
     past.extend(of("instance", &names, &json!({})));
     past.extend(of("node", &["vault-1", &victim.node], &json!({})));
     all.insert("usage.history", past);
+    for method in ["usage.routes", "logs.requests"] {
+        all.insert(method, of("workload", &["ledger", &victim.workload], &json!({})));
+    }
     let mut logs = of("workload", &["ledger", &victim.workload], &json!({}));
     logs.extend(of("instance", &names, &json!({})));
     all.insert("logs.search", logs);

@@ -65,6 +65,8 @@ pub(super) struct Limits {
     /// The memory of all waiting requests. Each has a least size, so this also limits their number.
     pub(super) held_bytes: usize,
     pub(super) held_bytes_per_workload: usize,
+    /// A request is kept as slow if its response begins this late.
+    pub(super) slow_response: Duration,
 }
 
 impl Default for Limits {
@@ -93,6 +95,7 @@ impl Default for Limits {
             hold: Duration::from_secs(300),
             held_bytes: 256 << 20,
             held_bytes_per_workload: 64 << 20,
+            slow_response: Duration::from_secs(1),
         }
     }
 }

@@ -3,44 +3,82 @@
 use std::{
     fmt,
     sync::{
-        Arc, OnceLock,
+        Arc, Mutex, OnceLock,
         atomic::{AtomicU64, Ordering::Relaxed},
     },
-    time::Duration,
+    time::{Duration, Instant},
 };
 
-use super::limits::Admission;
+use palisade_node_config::ingress::{KeptRequest, LATENCY_BUCKETS as BUCKETS, RouteSample};
+use tokio::sync::OwnedSemaphorePermit;
+
+use super::{
+    limits::Admission,
+    lock,
+    recent::{Counts, Recent},
+};
 
 const REQUESTS: &str = "palisade_ingress_requests";
 const DURATION: &str = "palisade_ingress_request_duration_seconds";
 const OPEN: &str = "palisade_ingress_connections";
 const REFUSED: &str = "palisade_ingress_connections_refused";
 
-/// The upper bounds of the histogram's buckets, in seconds.
-const BUCKETS: [f64; 12] = [0.001, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0];
-
 /// The labels and counters of one route. They last across updates.
-#[derive(Default)]
 pub(super) struct Stats {
     pub(super) tenant: String,
     pub(super) workload: String,
     pub(super) route: String,
+    since: Instant,
     /// Allocated by the first request.
     counters: OnceLock<Box<Counters>>,
 }
 
-#[derive(Default)]
 struct Counters {
     /// 2xx to 5xx.
     codes: [AtomicU64; 4],
     buckets: [AtomicU64; BUCKETS.len() + 1],
     microseconds: AtomicU64,
+    /// The requests that instances have served, and have failed. The proxy's own decisions are in neither.
+    served: AtomicU64,
+    failed: AtomicU64,
+    recent: Mutex<Recent>,
+}
+
+impl Counters {
+    fn read(&self) -> Counts {
+        let [.., errors] = &self.codes;
+        Counts {
+            latencies: self.buckets.each_ref().map(|bucket| bucket.load(Relaxed)),
+            errors: errors.load(Relaxed),
+            served: self.served.load(Relaxed),
+            failed: self.failed.load(Relaxed),
+        }
+    }
 }
 
 impl Stats {
     pub(super) fn new(backend: &str, route: String) -> Self {
         let (tenant, workload) = backend.split_once('/').unwrap_or(("", backend));
-        Self { tenant: tenant.into(), workload: workload.into(), route, counters: OnceLock::new() }
+        Self {
+            tenant: tenant.into(),
+            workload: workload.into(),
+            route,
+            since: Instant::now(),
+            counters: OnceLock::new(),
+        }
+    }
+
+    fn counters(&self) -> &Counters {
+        self.counters.get_or_init(|| {
+            Box::new(Counters {
+                codes: Default::default(),
+                buckets: Default::default(),
+                microseconds: AtomicU64::new(0),
+                served: AtomicU64::new(0),
+                failed: AtomicU64::new(0),
+                recent: Mutex::new(Recent::new(self.since)),
+            })
+        })
     }
 
     pub(super) fn is_used(&self) -> bool {
@@ -48,11 +86,50 @@ impl Stats {
     }
 
     pub(super) fn count(&self, status: u16, duration: Duration) {
-        let counters = self.counters.get_or_init(Box::default);
+        let counters = self.counters();
         counters.codes[usize::from((status / 100).clamp(2, 5) - 2)].fetch_add(1, Relaxed);
         let bucket = BUCKETS.partition_point(|bound| *bound < duration.as_secs_f64());
         counters.buckets[bucket].fetch_add(1, Relaxed);
         counters.microseconds.fetch_add(duration.as_micros() as u64, Relaxed);
+    }
+
+    /// Counts how the instances have done with a request that was meant for them.
+    pub(super) fn count_outcome(&self, has_failed: bool) {
+        let counters = self.counters();
+        let counter = if has_failed { &counters.failed } else { &counters.served };
+        counter.fetch_add(1, Relaxed);
+    }
+
+    /// See [`Recent::keep`].
+    pub(super) fn keep(&self, request: KeptRequest, permit: Option<OwnedSemaphorePermit>) {
+        lock(&self.counters().recent).keep(request, permit);
+    }
+
+    /// See [`Recent::end_step`].
+    pub(super) fn end_step(&self, wall_ms: u64) -> bool {
+        let counters = self.counters();
+        lock(&counters.recent).end_step(Instant::now(), wall_ms, counters.read())
+    }
+
+    pub(super) fn sample(&self, with_kept: bool) -> RouteSample {
+        let counters = self.counters();
+        let recent = lock(&counters.recent);
+        let (length, start) = recent.period(Instant::now());
+        let now = counters.read();
+        RouteSample {
+            tenant: self.tenant.clone(),
+            workload: self.workload.clone(),
+            route: self.route.clone(),
+            seconds: length.as_secs_f64(),
+            latencies: now.latencies.iter().zip(start.latencies).map(|(now, then)| now - then).collect(),
+            errors: now.errors - start.errors,
+            kept: if with_kept { recent.kept() } else { Vec::new() },
+        }
+    }
+
+    /// The key of its backend.
+    pub(super) fn backend(&self) -> String {
+        format!("{}/{}", self.tenant, self.workload)
     }
 
     fn labels(&self) -> String {

@@ -21,6 +21,7 @@ mod path;
 mod pool;
 mod probe;
 mod proxy_protocol;
+mod recent;
 mod record;
 mod reply;
 mod request;
@@ -34,15 +35,15 @@ mod upload;
 mod versions;
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     sync::{Arc, Mutex},
     time::Instant,
 };
 
-use palisade_node_config::ingress::{Report, Settings, Update};
+use palisade_node_config::ingress::{Report, RouteSample, Settings, TrafficQuery, Update};
 use tokio::sync::{Semaphore, watch};
 
-pub(crate) use self::listen::Place;
+pub(crate) use self::{listen::Place, recent::STEP};
 use self::{
     addresses::Addresses,
     backends::Backends,
@@ -75,6 +76,8 @@ struct Shared {
     hold_changes: watch::Sender<()>,
     /// Counts the requests that match no route.
     unrouted: Arc<Stats>,
+    /// One permit for each failed or slow request that a route may keep.
+    kept_requests: Arc<Semaphore>,
     verifier: rules::Verifier,
     access_log: Arc<dyn Fn(&str) + Send + Sync>,
 }
@@ -110,7 +113,8 @@ impl Ingress {
             status: Status::default(),
             held_memory: Semaphore::new(limits.held_bytes),
             hold_changes: watch::Sender::default(),
-            unrouted: Arc::default(),
+            unrouted: Arc::new(Stats::new("", String::new())),
+            kept_requests: Arc::new(Semaphore::new(recent::KEPT_ON_NODE_MAX)),
             verifier: rules::Verifier::default(),
             limits,
             table,
@@ -194,7 +198,7 @@ impl Ingress {
 
     /// The ids of the instances that have open requests or connections.
     #[cfg(test)]
-    fn in_use(&self) -> std::collections::BTreeSet<String> {
+    fn in_use(&self) -> BTreeSet<String> {
         lock(&self.control).backends.in_use()
     }
 
@@ -210,6 +214,28 @@ impl Ingress {
         let mut control = lock(&self.control);
         let from = std::mem::replace(&mut control.counted_from, Instant::now());
         Served { ms: from.elapsed().as_millis() as u64, requests: control.backends.take_requests() }
+    }
+
+    /// The recent requests of the routes that have had any.
+    pub(crate) fn traffic(&self, query: &TrafficQuery) -> Vec<RouteSample> {
+        let mut routes = lock(&self.control).backends.used_routes();
+        if let Some(backends) = &query.backends {
+            routes.retain(|route| backends.contains(&route.backend()));
+        }
+        routes.iter().map(|route| route.sample(query.with_kept)).collect()
+    }
+
+    /// Notes the counts of each route, and reports those that keep failing. Call it every [`STEP`].
+    pub(crate) fn end_step(&self) {
+        let routes = lock(&self.control).backends.used_routes();
+        let wall_ms = record::wall_ms();
+        let mut failing = BTreeMap::<String, BTreeSet<String>>::new();
+        for route in routes {
+            if route.end_step(wall_ms) {
+                failing.entry(route.backend()).or_default().insert(route.route.clone());
+            }
+        }
+        self.shared.status.set_failing(failing);
     }
 
     /// Stops accepting for good, asks clients to close their connections, and returns when all have ended.

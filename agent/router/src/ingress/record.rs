@@ -6,13 +6,17 @@ use std::{
     time::{Duration, Instant},
 };
 
-use http::{StatusCode, Version, header, request::Parts};
+use http::{Method, StatusCode, Version, header, request::Parts, uri::PathAndQuery};
+use palisade_node_config::ingress::KeptRequest;
 use serde::Serialize;
 
-use super::{Shared, balance::Lease, client::Client, headers, metrics::Stats, table::Options};
+use super::{Shared, balance::{Instance, Lease}, client::Client, headers, metrics::Stats, table::Options};
 
 /// The status of a request whose client left before the response, as in nginx.
 const ABANDONED: u16 = 499;
+/// How much of its method and of its path a kept request has.
+const METHOD_CHARS_MAX: usize = 20;
+const PATH_CHARS_MAX: usize = 200;
 
 /// An open request. Dropping it writes the log line.
 pub(super) struct Record {
@@ -22,6 +26,10 @@ pub(super) struct Record {
     /// Of the body that the client got.
     pub(super) bytes: u64,
     pub(super) error: Option<&'static str>,
+    /// Set once it has a route. It goes with the response's headers, because it shares the connection's read buffer.
+    pub(super) request: Option<(Method, PathAndQuery)>,
+    /// The instance that has responded, until the request is counted.
+    instance: Option<Arc<Instance>>,
     status: Option<u16>,
     started: Instant,
     client: Option<Arc<Client>>,
@@ -104,10 +112,11 @@ impl Record {
             client.activity.open.fetch_add(1, Relaxed);
         }
         let started = Instant::now();
-        Self { stats, entry: None, bytes: 0, error: None, status: None, started, client }
+        Self { stats, entry: None, bytes: 0, error: None, request: None, instance: None, status: None, started, client }
     }
 
     pub(super) fn served_by(&mut self, lease: &Lease) {
+        self.instance = Some(lease.0.instance.clone());
         if let Some(entry) = &mut self.entry {
             entry.instance = Some(lease.0.instance.id.clone());
         }
@@ -116,7 +125,34 @@ impl Record {
     /// Counts the request, once the response's headers are known.
     pub(super) fn respond(&mut self, status: StatusCode) {
         self.status = Some(status.as_u16());
-        self.stats.count(status.as_u16(), self.started.elapsed());
+        self.count(status.as_u16());
+    }
+
+    fn count(&mut self, status: u16) {
+        let duration = self.started.elapsed();
+        let instance = self.instance.take();
+        let has_failed = status >= 500;
+        self.stats.count(status, duration);
+        // With 502 and 504, the proxy says that the instances gave no response.
+        if instance.is_some() || matches!(status, 502 | 504) {
+            self.stats.count_outcome(has_failed);
+        }
+
+        if let Some((method, target)) = self.request.take()
+            && let Some(client) = &self.client
+            && (has_failed || duration >= client.shared.limits.slow_response)
+        {
+            let request = KeptRequest {
+                at_ms: wall_ms(),
+                method: method.as_str().chars().take(METHOD_CHARS_MAX).collect(),
+                path: target.path().chars().take(PATH_CHARS_MAX).collect(),
+                status,
+                duration_ms: duration.as_millis() as u64,
+                instance: instance.map(|instance| instance.id.clone()),
+                error: self.error.map(str::to_owned),
+            };
+            self.stats.keep(request, client.shared.kept_requests.clone().try_acquire_owned().ok());
+        }
     }
 }
 
@@ -126,7 +162,7 @@ impl Drop for Record {
             client.activity.open.fetch_sub(1, Relaxed);
         }
         if self.status.is_none() {
-            self.stats.count(ABANDONED, self.started.elapsed());
+            self.count(ABANDONED);
         }
         let Some(entry) = &self.entry else { return };
         let line = Line {
@@ -150,6 +186,10 @@ impl Line<'_> {
             Err(error) => tracing::warn!(%error, "cannot encode a line of the access log"),
         }
     }
+}
+
+pub(super) fn wall_ms() -> u64 {
+    u64::try_from(jiff::Timestamp::now().as_millisecond()).unwrap_or(0)
 }
 
 /// Counts and logs a refusal that comes before a request could be read.

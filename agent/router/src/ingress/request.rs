@@ -179,6 +179,7 @@ fn decide(
     }
     let route = route.ok_or(Refusal::NO_ROUTE)?;
     record.stats = route.stats.clone();
+    record.request = head.uri.path_and_query().map(|target| (head.method.clone(), target.clone()));
     path::after_prefix(path, &route.spec.path).ok_or(AMBIGUOUS_PATH)?;
     // No password is asked for over plain HTTP.
     let token = token.filter(|_| !route.spec.rules.is_guarded());

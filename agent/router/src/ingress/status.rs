@@ -1,7 +1,7 @@
 //! Keeps the [`Report`] current.
 
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     sync::{Arc, Mutex, atomic::Ordering::SeqCst},
 };
 
@@ -49,6 +49,10 @@ impl Status {
 
     pub(super) fn set_addresses(&self, addresses: Vec<AddressReport>) {
         self.report.send_if_modified(|report| set(&mut report.addresses, addresses));
+    }
+
+    pub(super) fn set_failing(&self, failing: BTreeMap<String, BTreeSet<String>>) {
+        self.report.send_if_modified(|report| set(&mut report.failing, failing));
     }
 
     pub(super) fn set_certificate_problems(&self, problems: Vec<String>) {

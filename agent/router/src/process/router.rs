@@ -26,7 +26,7 @@ use super::{
 use crate::{
     control::{CURRENT, Dir, Event, Plan, Request, SOCKET_SUFFIX, Status},
     discovery::{self, Discovery},
-    ingress::Ingress,
+    ingress::{self, Ingress},
     sockets::Sockets,
     tunnel,
 };
@@ -42,6 +42,8 @@ enum Wake {
     /// A part of the status has changed.
     Changed,
     Check,
+    /// A step of the routes' figures has ended.
+    Step,
     Exit(&'static str),
 }
 
@@ -103,6 +105,7 @@ impl Router {
                 .map(|()| Wake::Exit("SIGTERM"))
                 .boxed(),
             stream::repeat(CHECK_EVERY).then(sleep).map(|()| Wake::Check).boxed(),
+            stream::repeat(ingress::STEP).then(sleep).map(|()| Wake::Step).boxed(),
             changes(discovery.status()),
             changes(ingress.reports()),
             changes(tunnel.status.subscribe()),
@@ -151,6 +154,7 @@ impl Router {
                     return self.exit("its directory was removed").await;
                 }
                 Wake::Check => self.sockets.close_unused(),
+                Wake::Step => self.ingress.end_step(),
                 Wake::Exit(reason) => return self.exit(reason).await,
             }
         }
@@ -187,6 +191,11 @@ impl Router {
             Request::TakeServed => {
                 if events.try_send(Event::Served(self.ingress.take_served())).is_err() {
                     tracing::warn!("the agent does not take its counts of requests");
+                }
+            }
+            Request::Traffic(number, query) => {
+                if events.try_send(Event::Traffic(number, self.ingress.traffic(&query))).is_err() {
+                    tracing::warn!("the agent does not take the figures of routes");
                 }
             }
             _ if self.is_finishing() => {}

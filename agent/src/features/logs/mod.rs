@@ -32,6 +32,7 @@ use crate::{
     engine::{Assignment, Feature, Hook, Launch, Serving},
     features::usage::UsageHistory,
     port::{Rt, timeout},
+    router::Router,
     sections::Feed,
     system::{blocking, lock},
 };
@@ -52,6 +53,7 @@ pub struct History {
     recorder: Recorder,
     patterns: Arc<Semaphore>,
     pub(crate) usage: UsageHistory,
+    router: Arc<Router>,
 }
 
 pub(super) fn open(agent: &mut Agent) -> Hooks {
@@ -78,12 +80,12 @@ impl Feature for History {
 }
 
 impl History {
-    pub(crate) fn open(rt: &Rt, data_dir: &Path, drivers: Drivers) -> Self {
+    pub(crate) fn open(rt: &Rt, data_dir: &Path, drivers: Drivers, router: Arc<Router>) -> Self {
         let archive = Archive::open(data_dir);
         let recorder = Recorder::new(rt.clone(), archive.clone());
         let patterns = Arc::new(Semaphore::new(PATTERNS_MAX));
         let usage = UsageHistory::new(rt, data_dir);
-        Self { rt: rt.clone(), drivers, archive, recorder, patterns, usage }
+        Self { rt: rt.clone(), drivers, archive, recorder, patterns, usage, router }
     }
 
     /// Keeps the logs of the instances that are on the node already, and all logs within their limits. It never returns.
@@ -171,6 +173,12 @@ impl History {
             Question::Load(ids) => {
                 let load = self.usage.load(&ids);
                 respond(tunnel, move |out| out.write(&load)).await
+            }
+            Question::Traffic(query) => {
+                let samples = tunnel.sender.wait(self.router.traffic(query)).await?;
+                let samples =
+                    samples.ok_or_else(|| Failure::new("UNAVAILABLE", "its router does not respond"))?;
+                respond(tunnel, move |out| samples.iter().try_for_each(|one| out.write(one))).await
             }
             Question::MovedTags(tags) => {
                 let mut moved = Vec::new();

@@ -90,6 +90,14 @@ impl<'a> Subject<'a> {
         html! { @if self.allows(visit, USAGE) { (card_with("Usage", periods, charts)) } }
     }
 
+    /// The rate, errors and latency of its routes.
+    pub(super) fn traffic(self, visit: &Visit) -> Markup {
+        let source = self.url(&["fragment", "traffic"], "");
+        let routes = self.frame("traffic", &source, DEFAULT_PERIOD.1);
+        let is_allowed = self.allows(visit, palisade_history::api::GET_TRAFFIC.id);
+        html! { @if is_allowed { (card("Requests in the last five minutes", routes)) } }
+    }
+
     /// The timeline of the last day, or of the week if the charts show that.
     pub(super) fn events(self, visit: &Visit) -> Markup {
         let since = if visit.at.param("period") == "7d" { "7d" } else { "" };
@@ -144,6 +152,7 @@ pub(crate) async fn fragment(visit: &Visit, name: &str, input: Value) -> Option<
         "events" => {
             fetched(&visit.get(TIMELINE, input).await, |found| timeline(&with_names(visit, found)))
         }
+        "traffic" => super::traffic::fragment(visit).await,
         _ => return None,
     })
 }

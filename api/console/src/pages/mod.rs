@@ -28,6 +28,7 @@ mod services;
 pub(crate) mod snapshot;
 mod sweeps;
 mod totals;
+mod traffic;
 pub(crate) mod up;
 mod volumes;
 mod workload;

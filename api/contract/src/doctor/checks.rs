@@ -65,6 +65,7 @@ pub const CHECKS: &[Check] = &[
     check("idempotency.forgotten-early", "Idempotency keys are dropped before they expire, because there are too many."),
     check("ingress.addresses", "A public address has a problem.").consequence(),
     check("ingress.certificates", "Certificates of routes expire soon."),
+    check("ingress.failing", "The instances of a route have failed most of its requests for five minutes.").consequence(),
     check("ingress.nodes", "An ingress node has a problem.").consequence(),
     check("ingress.refused", "Workloads have routes that they may not use."),
     check("ingress.restored", "Routes keep protections that the restored specs lack."),

@@ -44,6 +44,9 @@ pub struct Logs {
     /// Which of the service's instances, counted from 1 in the order of their numbers
     #[arg(long, value_name = "NUMBER", requires = "names")]
     index: Option<std::num::NonZeroU32>,
+    /// List the failed and slow requests that the ingress has kept for the routes of the app or these workloads
+    #[arg(long, conflicts_with_all = ["index", "follow", "task", "grep", "previous", "all"])]
+    requests: bool,
     #[command(flatten)]
     flags: LogFlags,
     #[command(flatten)]
@@ -72,6 +75,10 @@ impl Logs {
             let whose = app.as_ref().map_or(wanted.whose.clone(), AppRecord::whose);
             let target = search::Target { app: Some(&wanted.name), whose, ..Default::default() };
             match app {
+                Ok(_) if self.requests => {
+                    return logs::requests::print(session, target, &self.flags).await;
+                }
+                Err(failure) if self.requests => return Err(failure),
                 Ok(_) if self.flags.is_search() => {
                     return search::print(session, &client, &target, &self.flags).await;
                 }
@@ -82,7 +89,7 @@ impl Logs {
             }
         } else {
             match (self.scope.app(&client).await, self.scope.app.find(&self.scope.files)?) {
-                (Err(failure), Some(removed)) => {
+                (Err(failure), Some(removed)) if !self.requests => {
                     let app = AppRecord {
                         name: removed.name,
                         tenant: removed.whose.tenant,
@@ -108,6 +115,7 @@ impl Logs {
         let found = self.names.iter().map(|name| self.scope.find(&client, &app, name));
         let found = try_join_all(found).await;
         match found {
+            found if self.requests => self.print_requests(session, found?).await,
             Ok(found) => self.print(session, &client, &app, self.at_index(found)?).await,
             Err(failure) if self.index.is_some() => Err(failure),
             Err(failure) => self.of_other(session, &app, failure).await,
@@ -156,6 +164,19 @@ impl Logs {
         };
         let instance = at_position(&parse::<Identity>(workload)?.name, instances, index.get())?;
         Ok(vec![Found::Instance(instance.clone())])
+    }
+
+    async fn print_requests(&self, session: &Session, found: Vec<Found>) -> Outcome {
+        let mut target = search::Target::default();
+        for (name, meaning) in self.names.iter().zip(found) {
+            let Found::Workload(record, _) = meaning else {
+                return Err(Failure::usage(format!("{name} is not a service or a workload"))
+                    .hint("only those have routes"));
+            };
+            target.workloads.push(parse::<Identity>(&record)?.id);
+            target.whose = Whose::of(&record);
+        }
+        logs::requests::print(session, target, &self.flags).await
     }
 
     /// Prints the logs of what each name means.

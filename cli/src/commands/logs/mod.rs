@@ -1,6 +1,7 @@
 //! `palisade workload logs` and `palisade instance logs`: which logs are printed, and for how long.
 
 pub(super) mod marks;
+pub(super) mod requests;
 pub(crate) mod search;
 mod source;
 mod stream;

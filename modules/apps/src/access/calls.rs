@@ -61,7 +61,7 @@ fn subject<'a>(method: &str, input: &'a Value) -> Option<Subject<'a>> {
         "instances.get" | "instances.signal" | "instances.setGrace" | "tunnels.exec"
         | "tunnels.execWith" | "tunnels.files" => field("instance").map(Subject::Instance),
         "instances.logs" => field("instance").map(Subject::InstanceLogs),
-        "logs.search" => match (field("workload"), field("app")) {
+        "logs.search" | "logs.requests" => match (field("workload"), field("app")) {
             (Some(names), None) => Some(Subject::WorkloadLogs(names)),
             (None, Some(app)) => Some(Subject::App(app)),
             (None, None) => field("instance").map(Subject::InstanceLogs),

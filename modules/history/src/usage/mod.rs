@@ -28,9 +28,9 @@ use crate::api;
 pub(crate) const ACTION: &str = "compute:usage:read";
 
 /// Nodes that one call may ask.
-const NODES_MAX: usize = 1000;
+pub(crate) const NODES_MAX: usize = 1000;
 /// Nodes that are asked at once.
-const ASKS_MAX: usize = 128;
+pub(crate) const ASKS_MAX: usize = 128;
 const DEFAULT_SINCE_MS: u64 = 3_600_000;
 
 /// Whose usage to return, by name or id.

@@ -169,3 +169,19 @@ fn the_first_path_of_a_host_below_its_tenants_wildcard_gets_a_warning() {
     assert_eq!(warnings("deep", "", "a.b.w.test", "/api"), Value::Null);
     assert_eq!(warnings("foreign", "acme", "acme.w.test", "/api"), Value::Null);
 }
+
+#[test]
+fn a_route_that_keeps_failing_on_an_ingress_node_is_an_error() {
+    let world = World::with_ingress(json!({"localCa": true}));
+    let cx = &world.bench.context;
+    let report = json!({"listening": true, "failing": {"acme/web": ["a.test"]}}).to_string();
+    let mut tx = Tx::new(world.bench.view());
+    Feed.report(cx, &mut tx, world.id("edge-2"), report.as_bytes()).unwrap();
+    world.bench.store.apply(tx.build().unwrap().into()).unwrap();
+
+    let found = IngressModule.self_check(cx, &world.bench.view()).unwrap();
+    assert_eq!(found[0].severity, palisade_contract::Severity::Error);
+    has(&found[0].message, "five minutes: a.test (acme/web)");
+    world.settle();
+    assert!(world.findings().is_empty());
+}

@@ -11,6 +11,7 @@ mod retries;
 mod rollouts;
 mod routing;
 mod rules;
+mod traffic;
 
 use std::{
     net::{Ipv4Addr, SocketAddr},

@@ -36,7 +36,7 @@ pub(super) async fn tab(visit: &Visit, app: &Value) -> Markup {
         @if shows_steps { (deploy_steps(app)) }
         (copy_jobs)
         @if details.iter().any(|(_, value)| !value.0.is_empty()) { (card("Details", facts(&details))) }
-        @if app.has("/urls/0") { (card("URLs", urls(app))) }
+        @if app.has("/urls/0") { (card("URLs", urls(app))) (Subject::of("app", app).traffic(visit)) }
         (card("Services", members(app, &jobs)))
         (card("Instances", instance::table(visit, &instances[..instances.len().min(PAGE_SIZE)], "Node")))
         (Subject::of("app", app).usage(visit))
