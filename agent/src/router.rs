@@ -271,7 +271,11 @@ impl Router {
         self.ask(&self.traffic, |number| Request::Traffic(number, query)).await
     }
 
-    async fn ask<T>(&self, questions: &Questions<T>, request: impl FnOnce(u64) -> Request) -> Option<T> {
+    async fn ask<T>(
+        &self,
+        questions: &Questions<T>,
+        request: impl FnOnce(u64) -> Request,
+    ) -> Option<T> {
         let (respond, response) = oneshot::channel();
         let number = questions.last.fetch_add(1, Relaxed);
         {

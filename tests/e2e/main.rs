@@ -48,6 +48,7 @@ mod golden_directories;
 mod golden_servers;
 mod hosts;
 mod identity;
+mod ingress;
 mod install;
 mod isolation;
 mod jobs;

@@ -46,6 +46,10 @@ impl Module for HistoryModule {
     }
 
     fn methods(&self) -> Vec<Method> {
-        [logs::method(), timeline::method()].into_iter().chain(usage::methods()).chain(traffic::methods()).collect()
+        [logs::method(), timeline::method()]
+            .into_iter()
+            .chain(usage::methods())
+            .chain(traffic::methods())
+            .collect()
     }
 }

@@ -148,12 +148,18 @@ pub(crate) fn methods() -> Vec<Method> {
         // A path can say as much as a line of the instance's own log.
         api::GET_REQUEST_LOG
             .read("compute:instances:logs", request_log)
-            .summary("Asks the ingress nodes for the failed and slow requests of workloads or an app.")
+            .summary(
+                "Asks the ingress nodes for the failed and slow requests of workloads or an app.",
+            )
             .on(of_tenant("instance")),
     ]
 }
 
-fn traffic(cx: MethodContext, view: View, input: GetTraffic) -> BoxFuture<'static, Result<Traffic>> {
+fn traffic(
+    cx: MethodContext,
+    view: View,
+    input: GetTraffic,
+) -> BoxFuture<'static, Result<Traffic>> {
     Box::pin(async move {
         let instances = select(&view, &input)?;
         let backends = instances.map(|all| routing::backends_of(&view, &all)).transpose()?;
@@ -188,7 +194,8 @@ fn request_log(
         let name_of = |id: &String| names.get(id.as_str()).copied().unwrap_or(id).clone();
         let mut requests = Vec::new();
         for sample in &samples {
-            let in_time = sample.kept.iter().filter(|one| (since_ms..=until_ms).contains(&one.at_ms));
+            let in_time =
+                sample.kept.iter().filter(|one| (since_ms..=until_ms).contains(&one.at_ms));
             requests.extend(in_time.map(|kept| LoggedRequest {
                 time: rfc3339(kept.at_ms),
                 route: sample.route.clone(),
@@ -220,7 +227,8 @@ fn select(view: &View, input: &GetTraffic) -> Result<Option<Vec<Known>>> {
         }
     };
     if selectors.len() > WORKLOADS_MAX {
-        let detail = format!("{} workloads are named; the limit is {WORKLOADS_MAX}", selectors.len());
+        let detail =
+            format!("{} workloads are named; the limit is {WORKLOADS_MAX}", selectors.len());
         return Err(Error::new(Code::TooLarge, detail));
     }
 
@@ -243,7 +251,8 @@ async fn ask(
         _ => Vec::new(),
     };
     if nodes.len() > NODES_MAX {
-        let detail = format!("this would ask {} ingress nodes; the limit is {NODES_MAX}", nodes.len());
+        let detail =
+            format!("this would ask {} ingress nodes; the limit is {NODES_MAX}", nodes.len());
         return Err(Error::new(Code::TooLarge, detail).hint("use the agents' metrics instead"));
     }
 
@@ -278,16 +287,17 @@ fn merge(samples: &[RouteSample]) -> Vec<RouteTraffic> {
     }
 
     sums.retain(|_, sum| sum.requests > 0);
-    let finish = |((route, tenant, workload), sum): ((&String, &String, &String), Sum)| RouteTraffic {
-        route: route.clone(),
-        workload: workload.clone(),
-        tenant: tenant.clone(),
-        requests: sum.requests,
-        requests_per_second: (sum.per_second * 1000.0).round() / 1000.0,
-        errors: sum.errors,
-        median_ms: sum.quantile_ms(0.5),
-        p95_ms: sum.quantile_ms(0.95),
-    };
+    let finish =
+        |((route, tenant, workload), sum): ((&String, &String, &String), Sum)| RouteTraffic {
+            route: route.clone(),
+            workload: workload.clone(),
+            tenant: tenant.clone(),
+            requests: sum.requests,
+            requests_per_second: (sum.per_second * 1000.0).round() / 1000.0,
+            errors: sum.errors,
+            median_ms: sum.quantile_ms(0.5),
+            p95_ms: sum.quantile_ms(0.95),
+        };
     sums.into_iter().map(finish).collect()
 }
 

@@ -121,7 +121,12 @@ impl Stats {
             workload: self.workload.clone(),
             route: self.route.clone(),
             seconds: length.as_secs_f64(),
-            latencies: now.latencies.iter().zip(start.latencies).map(|(now, then)| now - then).collect(),
+            latencies: now
+                .latencies
+                .iter()
+                .zip(start.latencies)
+                .map(|(now, then)| now - then)
+                .collect(),
             errors: now.errors - start.errors,
             kept: if with_kept { recent.kept() } else { Vec::new() },
         }

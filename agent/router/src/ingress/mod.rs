@@ -43,7 +43,6 @@ use std::{
 use palisade_node_config::ingress::{Report, RouteSample, Settings, TrafficQuery, Update};
 use tokio::sync::{Semaphore, watch};
 
-pub(crate) use self::{listen::Place, recent::STEP};
 use self::{
     addresses::Addresses,
     backends::Backends,
@@ -54,6 +53,7 @@ use self::{
     table::{Options, SharedTable},
     tls::{Certificates, Tls},
 };
+pub(crate) use self::{listen::Place, recent::STEP};
 use crate::{control::Served, lock, sockets::Sockets};
 
 /// The proxy of an ingress node. Clones share it. Call its methods inside a Tokio runtime.

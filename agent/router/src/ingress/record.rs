@@ -10,7 +10,14 @@ use http::{Method, StatusCode, Version, header, request::Parts, uri::PathAndQuer
 use palisade_node_config::ingress::KeptRequest;
 use serde::Serialize;
 
-use super::{Shared, balance::{Instance, Lease}, client::Client, headers, metrics::Stats, table::Options};
+use super::{
+    Shared,
+    balance::{Instance, Lease},
+    client::Client,
+    headers,
+    metrics::Stats,
+    table::Options,
+};
 
 /// The status of a request whose client left before the response, as in nginx.
 const ABANDONED: u16 = 499;
@@ -112,7 +119,17 @@ impl Record {
             client.activity.open.fetch_add(1, Relaxed);
         }
         let started = Instant::now();
-        Self { stats, entry: None, bytes: 0, error: None, request: None, instance: None, status: None, started, client }
+        Self {
+            stats,
+            entry: None,
+            bytes: 0,
+            error: None,
+            request: None,
+            instance: None,
+            status: None,
+            started,
+            client,
+        }
     }
 
     pub(super) fn served_by(&mut self, lease: &Lease) {

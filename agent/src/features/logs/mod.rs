@@ -176,8 +176,8 @@ impl History {
             }
             Question::Traffic(query) => {
                 let samples = tunnel.sender.wait(self.router.traffic(query)).await?;
-                let samples =
-                    samples.ok_or_else(|| Failure::new("UNAVAILABLE", "its router does not respond"))?;
+                let samples = samples
+                    .ok_or_else(|| Failure::new("UNAVAILABLE", "its router does not respond"))?;
                 respond(tunnel, move |out| samples.iter().try_for_each(|one| out.write(one))).await
             }
             Question::MovedTags(tags) => {

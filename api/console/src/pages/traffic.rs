@@ -53,7 +53,8 @@ mod tests {
 
     #[test]
     fn a_route_that_fails_most_of_its_requests_stands_out() {
-        let route = RouteTraffic { requests: 10, errors: 9, p95_ms: 250, ..RouteTraffic::default() };
+        let route =
+            RouteTraffic { requests: 10, errors: 9, p95_ms: 250, ..RouteTraffic::default() };
         let shown = routes(&Traffic { routes: vec![route], missing: Vec::new() }).into_string();
         for text in [badge("bad", "90%").into_string().as_str(), "250 ms"] {
             assert!(shown.contains(text), "{text}: {shown}");

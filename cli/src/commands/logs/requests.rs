@@ -36,7 +36,9 @@ pub(in crate::commands) async fn print(
     }
     let mut failure = Failure::new(Exit::Unavailable, "part of the requests is missing")
         .hint("they are kept on the ingress nodes; check `palisade node ls`, and try again");
-    failure.notes.extend(log.missing.iter().map(|one| format!("node {}: {}", one.node, one.reason)));
+    failure
+        .notes
+        .extend(log.missing.iter().map(|one| format!("node {}: {}", one.node, one.reason)));
     Err(failure)
 }
 
