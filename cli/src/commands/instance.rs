@@ -188,7 +188,7 @@ impl Instances {
     fn table_at(instances: &[Value], wide: bool, now: Timestamp) -> Table {
         let columns = [
             Column::text("NAME", "/name"),
-            Column::text("STATUS", "/status/phase"),
+            computed("STATUS", super::workload::condition_cell),
             computed("NODE", |one| {
                 cell(one, text(one, "/nodeName").map_or("/node", |_| "/nodeName"))
             }),

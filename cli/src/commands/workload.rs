@@ -373,7 +373,7 @@ fn page(record: &Value, instances: &[Value], wide: bool) -> Outcome<String> {
     for (label, value) in [
         ("Name", cell(record, "/name")),
         ("Id", cell(record, "/id")),
-        ("Status", Workloads::status(record)),
+        ("Status", condition_cell(record)),
         ("Message", cell(record, "/status/message")),
         ("Healthy", Workloads::healthy(record)),
         (if is_in_app(record) { "Deploy" } else { "Version" }, shown_version(record)),
@@ -453,14 +453,15 @@ async fn logs(
     logs::of_instance(&client, found, flags).await
 }
 
+/// How a workload or an instance is. A replica of the last release sends only its phase.
+pub(super) fn condition_cell(record: &Value) -> String {
+    cell(record, text(record, "/status/condition").map_or("/status/phase", |_| "/status/condition"))
+}
+
 /// How workloads are shown.
 pub(super) struct Workloads;
 
 impl Workloads {
-    fn status(workload: &Value) -> String {
-        cell(workload, "/status/phase")
-    }
-
     fn healthy(workload: &Value) -> String {
         format!("{}/{}", number(workload, "/status/healthy"), cell(workload, "/count"))
     }
@@ -468,7 +469,7 @@ impl Workloads {
     fn table_at(workloads: &[Value], wide: bool, now: Timestamp) -> Table {
         let columns = [
             Column::text("NAME", "/name"),
-            computed("STATUS", Self::status),
+            computed("STATUS", condition_cell),
             computed("HEALTHY", Self::healthy),
             Column::text("UP-TO-DATE", "/status/upToDate"),
             computed("VERSION", shown_version),

@@ -27,6 +27,7 @@ mod admit;
 pub mod api;
 mod clones;
 mod commit;
+mod condition;
 mod contents;
 mod copies;
 mod data;

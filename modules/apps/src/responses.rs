@@ -2,12 +2,13 @@
 
 use palisade_contract::Warnings;
 use palisade_jobs::StepRecord;
-use palisade_workloads::{InstanceResponse, VolumeStatus, WorkloadPlan};
+use palisade_workloads::{InstanceResponse, VolumeStatus, WorkloadCondition, WorkloadPlan};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::{
     commit::Commit,
+    condition::Condition,
     differences::Difference,
     document::Network,
     records::{Kind, Member, State},
@@ -167,8 +168,11 @@ pub struct AppRecord {
     pub clone: Option<crate::clones::CloneRecord>,
     /// Where its containers are.
     pub network: Network,
-    /// Its state.
+    /// How its newest deploy has ended, and whether its workloads are as they were asked to be.
     pub state: AppState,
+    /// What to show. It also knows a stopped app, and a crash loop between its crashes. A 0.7.0 replica omits it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub condition: Option<Condition>,
     /// What runs, if its newest deploy was cancelled and every change since the last successful one was taken back.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub restored: Option<Restored>,
@@ -268,6 +272,9 @@ pub struct MemberRecord {
     /// A workload's phase, the state of a step's last run, or `scheduled`. It is `missing` for a workload or schedule
     /// that does not exist, and `pending` for a step that has not run.
     pub state: String,
+    /// For a workload that exists, what to show in place of `state`. A 0.7.0 replica omits it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub condition: Option<WorkloadCondition>,
     /// The number of healthy instances.
     pub healthy: u32,
     /// The desired number of instances.

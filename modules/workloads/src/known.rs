@@ -3,6 +3,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet, btree_map::Entry},
+    sync::Arc,
     time::Duration,
 };
 
@@ -20,7 +21,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     lookup::missing,
-    records::{BY_NAME, BY_NODE, BY_WORKLOAD, INSTANCES, InstanceRow, WORKLOADS},
+    records::{
+        BY_NAME, BY_NODE, BY_WORKLOAD, EarlierVersions, INSTANCES, InstanceRow, Origins, WORKLOADS,
+    },
 };
 
 /// The removed instances that are remembered for one workload.
@@ -48,9 +51,11 @@ pub struct Known {
     pub app: String,
     /// The version of the spec that it ran last.
     pub version: u64,
-    /// The deploy of its app that the version comes from, while the workload exists. It is not stored: [`find`] adds it.
+    #[serde(default, skip_serializing_if = "EarlierVersions::is_empty")]
+    earlier_versions: EarlierVersions,
+    /// The deploys of its app that its versions come from, while the workload exists. It is not stored: [`find`] adds it.
     #[serde(skip)]
-    pub deploy: Option<u64>,
+    origins: Arc<Origins>,
     /// Its node.
     pub node: NodeId,
     /// Its node's name.
@@ -64,6 +69,18 @@ pub struct Known {
 }
 
 impl Known {
+    /// The version that it ran at a time, in Unix milliseconds. It is 0 if that is forgotten.
+    #[must_use]
+    pub fn version_at(&self, at_ms: u64) -> u64 {
+        self.earlier_versions.at(at_ms).unwrap_or(self.version)
+    }
+
+    /// The deploy of its app that one of its versions comes from.
+    #[must_use]
+    pub fn deploy_of(&self, version: u64) -> Option<u64> {
+        self.origins.deploy_of(version)
+    }
+
     fn of(row: &InstanceRow, app: &str) -> Option<Self> {
         let place = row.place.as_ref()?;
         Some(Self {
@@ -74,7 +91,8 @@ impl Known {
             tenant: row.tenant.clone(),
             app: app.to_owned(),
             version: row.version,
-            deploy: None,
+            earlier_versions: row.ops.earlier_versions.clone(),
+            origins: Arc::default(),
             node: place.node.clone(),
             node_name: place.node_name.clone(),
             resources: place.limits.clone(),
@@ -185,10 +203,10 @@ fn add_deploys(view: &View, instances: &mut [Known]) -> Result<()> {
             Entry::Occupied(read) => read.into_mut(),
             Entry::Vacant(new) => {
                 let workload = WORKLOADS.get(view, &known.workload_id.key())?;
-                new.insert(workload.map(|row| row.value.origins).unwrap_or_default())
+                new.insert(Arc::new(workload.map(|row| row.value.origins).unwrap_or_default()))
             }
         };
-        known.deploy = origins.of(known.version).deploy;
+        known.origins = Arc::clone(origins);
     }
     Ok(())
 }

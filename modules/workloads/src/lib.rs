@@ -99,6 +99,7 @@ pub use records::{Halt, NODES_KIND, Origin, Phase, RECONCILE_KIND, Revert};
 pub use removal::{refuse_protected_volumes, volumes_lost_with};
 pub use status::{
     WorkloadStatus,
+    condition::WorkloadCondition,
     progress::{RolloutState, RolloutStatus},
     responses::{ExitRecord, InstanceCondition, InstanceRecord, InstanceResponse},
 };

@@ -5,14 +5,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use palisade_contract::{
     Code, Context, Error, Problems, Result, SecretRef,
     input::pointer_segment,
-    secrets::{SecretUse, SecretUsers, credential_of},
+    secrets::{AppSecrets, SecretUse, SecretUsers, credential_of},
 };
 use palisade_state::{Tx, View};
 
 use crate::{
     lookup::instances_of,
     records::{BY_SECRET, InstanceRow, VERSIONS, WORKLOADS, secret_key},
-    spec::WorkloadSpec,
+    spec::{PULL_SECRET, WorkloadSpec},
 };
 
 /// Bytes of all secrets in one environment: Linux starts no process with much more (`execve(2)`, a quarter of the stack's limit).
@@ -37,7 +37,7 @@ pub(crate) fn require(
             Error::new(Code::Unsupported, "this process has no secret store; use a replica")
         })?;
         if let Some(why) = unusable(cx, tx, &spec.tenant, secret, stored)? {
-            let at = if *variable == *crate::spec::PULL_SECRET {
+            let at = if *variable == *PULL_SECRET {
                 "/task/container/pullSecret/secret".to_owned()
             } else {
                 format!("/task/env/{}/secret", pointer_segment(variable))
@@ -148,6 +148,38 @@ pub(crate) fn uses(
         uses.insert(variable.clone(), SecretUse { tenant, secret, version, revision });
     }
     Ok(uses)
+}
+
+/// The secrets that are newer than the process of one of these instances, each with its present version.
+pub(crate) fn replaced<'a>(
+    cx: &Context,
+    view: &View,
+    spec: &WorkloadSpec,
+    instances: impl Iterator<Item = &'a InstanceRow>,
+) -> Result<BTreeMap<String, u64>> {
+    let mut replaced = BTreeMap::new();
+    let Some(store) = cx.optional_service::<dyn AppSecrets>() else { return Ok(replaced) };
+
+    // The start is by the node's clock, which can be behind. No process is older than its instance.
+    let running = instances.filter(|row| row.is_live() && row.seen.pid != 0);
+    let starts = running.map(|row| row.seen.started_at_ms.max(row.created_at_ms));
+    let Some(oldest_start_ms) = starts.min() else { return Ok(replaced) };
+
+    let tenant = &spec.tenant;
+    for (key, secret) in spec.all_secrets() {
+        let facts = cx.ports.secrets.get()?.facts(view, tenant, &secret)?;
+        let version = facts.map_or(0, |facts| facts.version);
+        // A registry's login is read at each pull.
+        if version <= 1 || key.ends_with(PULL_SECRET.as_str()) {
+            continue;
+        }
+        for (name, set_at_ms) in store.with_prefix(view, tenant, &secret.secret)? {
+            if name == secret.secret && oldest_start_ms < set_at_ms {
+                replaced.insert(name, version);
+            }
+        }
+    }
+    Ok(replaced)
 }
 
 /// Who uses a secret: workloads whose newest spec names it, or that have an instance of one which does, or whose

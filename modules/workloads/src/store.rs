@@ -31,7 +31,15 @@ pub(crate) fn save(
     if (before.version, &old.build, &old.prepared) != (after.version, &new.build, &new.prepared) {
         invalidate_all(tx, std::slice::from_ref(after))?;
     }
-    Ok(tx.put(&INSTANCES, &after.id.key(), after)?)
+    if before.version == after.version || !before.seen.has_run() {
+        return Ok(tx.put(&INSTANCES, &after.id.key(), after)?);
+    }
+
+    // The times of its log are by the node's clock, which can be ahead.
+    let ended_ms = before.seen.last_exit.as_ref().map_or(0, |exit| exit.at_ms);
+    let mut updated = after.clone();
+    updated.ops.earlier_versions.add(before.version, cx.rt.wall_ms().max(ended_ms));
+    Ok(tx.put(&INSTANCES, &after.id.key(), &updated)?)
 }
 
 /// Has the specs of the nodes of these instances merged again.

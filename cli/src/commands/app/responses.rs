@@ -75,7 +75,7 @@ pub(super) struct AppRecord {
     /// The app of which it is a preview, a staging copy or a clone.
     pub copy_of: Option<String>,
     pub clone: Option<CloneRecord>,
-    pub restored: Option<Restored>,
+    condition: Option<Condition>,
     /// Its newest deploy.
     pub deploy: DeployRecord,
     /// The newest is first. An app in a list has no history, volumes, members or instances.
@@ -106,6 +106,21 @@ impl AppRecord {
     /// Whether its last deploy has succeeded, and its workloads are as they should be.
     pub fn is_running(&self) -> bool {
         self.state == "running"
+    }
+
+    /// Its condition, or its own state if a replica of the last release has sent it.
+    pub fn condition(&self) -> Condition {
+        self.condition.clone().unwrap_or_else(|| Condition {
+            version: self.version,
+            state: self.state.clone(),
+            message: self.message.clone(),
+        })
+    }
+
+    /// Its condition, for a table.
+    pub fn shown_condition(&self) -> Condition {
+        let Condition { version, state, message } = self.condition();
+        Condition { version, state: printable(&state), message: printable(&message) }
     }
 
     pub fn whose(&self) -> Whose {
@@ -161,12 +176,13 @@ pub(super) struct CloneRecord {
     pub permits: BTreeSet<String>,
 }
 
-/// The deploy that runs again after a cancel has taken the newest one back.
-#[derive(Default, Deserialize)]
+/// How an app is.
+#[derive(Clone, Default, Deserialize)]
 #[serde(default)]
-pub(super) struct Restored {
+pub(super) struct Condition {
     pub version: u64,
     pub state: String,
+    pub message: String,
 }
 
 #[derive(Default, Deserialize)]
@@ -188,6 +204,7 @@ pub(super) struct Member {
     pub name: String,
     pub image: Option<String>,
     pub state: String,
+    pub condition: Option<String>,
     pub healthy: u32,
     pub desired: u32,
     pub message: String,
@@ -197,6 +214,10 @@ pub(super) struct Member {
 }
 
 impl Member {
+    pub(crate) fn condition(&self) -> &str {
+        self.condition.as_deref().unwrap_or(&self.state)
+    }
+
     pub(crate) fn is_workload(&self) -> bool {
         self.kind == "workload"
     }

@@ -17,13 +17,13 @@ use super::{
     commit::Commit,
     is_for_people, items, leftovers, lock,
     overview::{Overview, Selection},
-    responses::{AppRecord, JobState, Url, printable},
+    responses::{AppRecord, Condition, Url, printable},
     standbys,
     target::AppFlags,
 };
 use crate::{
     Session,
-    commands::{instance::Instances, responses::lenient},
+    commands::{instance::Instances, responses::lenient, workload::condition_cell},
     output::{self, Failure, Format, Outcome, Table, View, cell, human, text},
 };
 
@@ -66,7 +66,8 @@ impl Ps {
                 output::by_name(app.instances.into_iter().map(|one| one.json).collect());
             return output::print_list::<Instances>(session.format(), &instances);
         }
-        if !app.is_running() {
+        let condition = app.condition();
+        if condition.state != "running" || !condition.message.is_empty() {
             output::say(summary(&app));
         }
         if app.members.is_empty() {
@@ -111,12 +112,13 @@ fn instances(app: &AppRecord, wide: bool, now: Timestamp) -> Table {
         let own = output::by_name(app.instances_of(member).map(|one| one.json.clone()).collect());
         if own.is_empty() {
             let mut cells: [String; 8] = Default::default();
-            cells[1] = printable(&member.state);
+            cells[1] = printable(member.condition());
             row(cells, printable(&member.message));
         }
         for instance in &own {
-            let [name, phase, node, restarts, deploy, commit] =
-                ["/name", "/status/phase", "/nodeName", "/status/restarts", "/deploy", "/commit"]
+            let phase = condition_cell(instance);
+            let [name, node, restarts, deploy, commit] =
+                ["/name", "/nodeName", "/status/restarts", "/deploy", "/commit"]
                     .map(|at| cell(instance, at));
             let age = human::age(text(instance, "/createdAt"), now);
             let cells =
@@ -127,32 +129,12 @@ fn instances(app: &AppRecord, wide: bool, now: Timestamp) -> Table {
     table
 }
 
-/// How an app is described to people. Its record's `state` and `version` are those of its newest deploy, even if a
-/// cancel has taken that back.
-struct Standing {
-    state: String,
-    version: u64,
-    message: String,
-}
-
-impl Standing {
-    fn of(app: &AppRecord) -> Self {
-        let (version, message) = (app.version, printable(&app.message));
-        if let Some(restored) = &app.restored {
-            let message = format!("deploy {version}: {message}");
-            return Self { state: printable(&restored.state), version: restored.version, message };
-        }
-        let is_cancelled = app.deploy.state == JobState::Cancelled;
-        let state = printable(if is_cancelled { "cancelled" } else { &app.state });
-        Self { state, version, message }
-    }
-}
-
 /// The app's state in one line.
 pub(super) fn summary(app: &AppRecord) -> String {
-    let Standing { state, version, message } = Standing::of(app);
-    let note = if app.message.is_empty() { String::new() } else { format!(" ({message})") };
-    let counter = if note.is_empty() || app.restored.is_some() { "version" } else { "deploy" };
+    let Condition { state, version, message } = app.shown_condition();
+    let note =
+        if app.condition().message.is_empty() { String::new() } else { format!(" ({message})") };
+    let counter = if note.is_empty() || version != app.version { "version" } else { "deploy" };
     format!("app/{} {state}, {counter} {version}{note}", printable(&app.name))
         + &crate::output::tenant_note(&app.json)
 }
@@ -185,7 +167,7 @@ fn section<T>(records: &[T], header: &[&'static str], row: impl Fn(&T) -> Vec<St
 
 /// The page of `app show`.
 pub(super) fn page(app: &AppRecord, now: Timestamp) -> String {
-    let Standing { state, version, message } = Standing::of(app);
+    let Condition { state, version, message } = app.shown_condition();
     let mut page = String::new();
     for (label, value) in [
         ("Name", printable(&app.name)),
@@ -217,8 +199,8 @@ pub(super) fn page(app: &AppRecord, now: Timestamp) -> String {
         } else {
             String::new()
         };
-        let first = [&member.service, &member.kind, &member.name, &member.state]
-            .map(|text| printable(text));
+        let first = [member.service.as_str(), &member.kind, &member.name, member.condition()]
+            .map(printable);
         let image = printable(member.image.as_deref().unwrap_or_default());
         first.into_iter().chain([count, image, printable(&member.message)]).collect()
     }));
@@ -296,7 +278,7 @@ impl View for Apps {
 
         let (mut table, now) = (Table::new(&header), Timestamp::now());
         for (app, record) in apps.iter().zip(records) {
-            let Standing { state, version, message } = Standing::of(app);
+            let Condition { state, version, message } = app.shown_condition();
             let mut row = vec![
                 printable(&app.name),
                 state,
@@ -315,7 +297,7 @@ impl View for Apps {
                 row.push(human::until(expiry(app), now));
             }
             row.push(match app.lock.as_ref().map(lock::describe) {
-                Some(lock) if !app.message.is_empty() => format!("{message}; {lock}"),
+                Some(lock) if !app.condition().message.is_empty() => format!("{message}; {lock}"),
                 Some(lock) => lock,
                 None => message,
             });
@@ -358,20 +340,16 @@ mod tests {
     }
 
     #[test]
-    fn a_cancelled_deploy_is_not_called_failed() {
-        let mut app = json!({
-            "name": "shop", "state": "failed", "version": 2, "message": "cancelled by ana",
-            "deploy": {"state": "cancelled"},
-        });
-        assert_eq!(
-            summary(&AppRecord::new(app.clone()).unwrap()),
-            "app/shop cancelled, deploy 2 (cancelled by ana)"
-        );
+    fn the_summary_has_the_condition_or_else_the_state_of_an_older_replica() {
+        let mut app =
+            json!({"name": "shop", "state": "failed", "version": 2, "message": "cancelled by ana"});
+        let line = |app: &Value| summary(&AppRecord::new(app.clone()).unwrap());
+        assert_eq!(line(&app), "app/shop failed, deploy 2 (cancelled by ana)");
 
-        app["restored"] = json!({"state": "running", "version": 1});
-        assert_eq!(
-            summary(&AppRecord::new(app.clone()).unwrap()),
-            "app/shop running, version 1 (deploy 2: cancelled by ana)"
-        );
+        app["condition"] =
+            json!({"state": "running", "version": 1, "message": "deploy 2: cancelled by ana"});
+        assert_eq!(line(&app), "app/shop running, version 1 (deploy 2: cancelled by ana)");
+        app["condition"] = json!({"state": "stopped", "version": 2, "message": ""});
+        assert_eq!(line(&app), "app/shop stopped, version 2");
     }
 }

@@ -254,7 +254,7 @@ pub(super) fn summary(
     let is_cancelled = deploy.state == State::Cancelled;
     let restored = if is_cancelled { restored(cx, view, row, &workloads)? } else { None };
 
-    let record = AppRecord {
+    let mut record = AppRecord {
         id: row.key(),
         name: row.name.clone(),
         tenant: row.tenant.clone(),
@@ -268,6 +268,7 @@ pub(super) fn summary(
         clone: row.cloned.as_ref().map(Into::into),
         copy_of: row.original.as_ref().map(|original| original.name.clone()),
         state,
+        condition: None,
         restored,
         message,
         healthy: workloads.iter().map(|workload| workload.status.healthy).sum(),
@@ -282,6 +283,7 @@ pub(super) fn summary(
         updated_at: rfc3339(row.updated_at_ms),
         revision: found.stamp.modified_rev,
     };
+    record.condition = Some(crate::condition::of(&record, &workloads));
     Ok((record, workloads))
 }
 
@@ -334,6 +336,7 @@ fn member_record(
         name,
         image,
         state,
+        condition: None,
         healthy: 0,
         desired: 0,
         message,
@@ -373,6 +376,7 @@ fn member_record(
                 record.image = spec.task.image.clone();
                 record.message = status.message.clone();
                 record.state = word(status.phase);
+                record.condition = status.condition;
                 record.healthy = status.healthy;
                 record.desired = status.desired;
             }

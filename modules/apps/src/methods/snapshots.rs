@@ -26,7 +26,7 @@ use crate::{
     records::{APPS, AppRow, scoped},
     responses::Changed,
     snapshots::{
-        BeforeDeploy, Occasion, SNAPSHOTS, Snapshot, jobs, key,
+        BeforeDeploy, Occasion, SNAPSHOTS, Snapshot, chooser, jobs, key,
         take::{self, Taking},
         trash::{self, Extent},
     },
@@ -53,6 +53,18 @@ pub struct AppSnapshots {
     /// Those that a user or a rule has deleted, the newest first. It can still return to one by its id.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub trash: Vec<AppSnapshot>,
+    /// The deploys that it can roll back to with their data. Absent if there are none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub rollbacks: Vec<AppRollback>,
+}
+
+/// What a rollback with data returns to.
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+pub struct AppRollback {
+    /// The number of a deploy.
+    pub deploy: u64,
+    /// The id of the snapshot from when the app left that deploy.
+    pub snapshot: String,
 }
 
 /// One deploy of an app and its volumes, at one moment.
@@ -249,10 +261,12 @@ pub(crate) fn listed_snapshots(cx: &Context, view: &View, app: &AppRow) -> Resul
 }
 
 fn describe(cx: &Context, view: &View, app: &AppRow) -> Result<AppSnapshots> {
+    let listed = listed_snapshots(cx, view, app)?;
     let mut snapshots = Vec::new();
-    for snapshot in listed_snapshots(cx, view, app)? {
-        snapshots.push(AppSnapshot::of(cx, view, &app.tenant, &snapshot)?);
+    for snapshot in &listed {
+        snapshots.push(AppSnapshot::of(cx, view, &app.tenant, snapshot)?);
     }
+    let rollbacks = chooser::all_taken_on_leaving(cx, view, app, &listed)?.into_iter();
 
     let mut trash = Vec::new();
     for snapshot in Snapshot::restorable(view, app)? {
@@ -264,6 +278,7 @@ fn describe(cx: &Context, view: &View, app: &AppRow) -> Result<AppSnapshots> {
 
     Ok(AppSnapshots {
         trash,
+        rollbacks: rollbacks.map(|(deploy, snapshot)| AppRollback { deploy, snapshot }).collect(),
         before_deploy: app.snapshots.before_deploy,
         tests: app.verification.tests.clone(),
         hourly: app.snapshots.next_hourly_ms.is_some(),

@@ -6,6 +6,8 @@
 //! # Invariants
 //! - `UNDO-8` Repeating a rollback with data brings back nothing that the first one has replaced.
 
+use std::collections::BTreeMap;
+
 use palisade_contract::{Code, Context, Error, Result, abridged};
 use palisade_state::{Tx, View, planted};
 use palisade_volumes::snapshots::{BackupChoice, BackupPlan, NewestBackups, PlannedBackup};
@@ -59,13 +61,43 @@ pub(crate) fn taken_on_leaving(
     app: &AppRow,
     version: u64,
 ) -> Result<Option<Snapshot>> {
+    let Some(number) = left_by(cx, view, app, &app.deploys(view)?, version)? else {
+        return Ok(None);
+    };
+    Ok(Snapshot::usable(view, app)?.into_iter().find(|snapshot| snapshot.before == Some(number)))
+}
+
+/// For each deploy that has one among `snapshots`, the id of its [`taken_on_leaving`].
+pub(crate) fn all_taken_on_leaving(
+    cx: &Context,
+    view: &View,
+    app: &AppRow,
+    snapshots: &[Snapshot],
+) -> Result<BTreeMap<u64, String>> {
     let deploys = app.deploys(view)?;
-    let mut snapshots = Snapshot::usable(view, app)?.into_iter();
+    let mut found = BTreeMap::new();
+    for deploy in deploys.iter().filter(|deploy| deploy.cause != Cause::Down) {
+        let Some(number) = left_by(cx, view, app, &deploys, deploy.version)? else { continue };
+        if let Some(snapshot) = snapshots.iter().find(|snapshot| snapshot.before == Some(number)) {
+            found.insert(deploy.version, snapshot.id.clone());
+        }
+    }
+    Ok(found)
+}
+
+/// The number of the first deploy after `version` that has had an effect.
+fn left_by(
+    cx: &Context,
+    view: &View,
+    app: &AppRow,
+    deploys: &[DeployRow],
+    version: u64,
+) -> Result<Option<u64>> {
     for number in version + 1..=app.version {
         // One that has left the history may have had an effect too.
         let deploy = deploys.iter().find(|deploy| deploy.version == number);
         if deploy.map_or(Ok(true), |deploy| has_had_effect(cx, view, deploy))? {
-            return Ok(snapshots.find(|snapshot| snapshot.before == Some(number)));
+            return Ok(Some(number));
         }
     }
     Ok(None)

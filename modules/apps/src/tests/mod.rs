@@ -6,6 +6,7 @@ mod approvals;
 mod checkouts;
 mod clones;
 mod commands;
+mod conditions;
 mod copies;
 mod credentials;
 mod data;

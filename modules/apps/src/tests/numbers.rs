@@ -43,8 +43,26 @@ fn the_logs_of_removed_instances_have_their_deploys() {
 
     let found = known::find(&world.bench.view(), Selector::Workload("shop-web"), None).unwrap();
     let (oldest, newest) = (&found[0], found.last().unwrap());
-    assert_eq!((oldest.deploy, newest.deploy), (Some(1), Some(2)));
+    assert_eq!([oldest, newest].map(|one| one.deploy_of(one.version)), [Some(1), Some(2)]);
     assert!(oldest.removed_at_ms.is_some() && newest.version > 2, "{found:?}");
+}
+
+#[test]
+fn the_log_of_an_instance_that_was_updated_in_place_has_each_deploy() {
+    let world = World::new();
+    let volume = json!({"task": {"mounts": [{"volume": "data", "path": "data"}]}});
+    let mut times = Vec::new();
+    for release in ["v1", "v2", "v3"] {
+        world.up(json!({"app": "shop", "workloads": [spec("db", release, &volume)]}));
+        world.pass(10);
+        times.push(world.bench.context.rt.wall_ms());
+        world.pass(1);
+    }
+
+    let found = known::find(&world.bench.view(), Selector::Workload("shop-db"), None).unwrap();
+    let [db] = found.as_slice() else { panic!("it was replaced: {found:?}") };
+    let deploys = Vec::from_iter(times.into_iter().map(|at_ms| db.deploy_of(db.version_at(at_ms))));
+    assert_eq!(deploys, [Some(1), Some(2), Some(3)]);
 }
 
 #[test]

@@ -32,6 +32,12 @@ fn up_updates_the_services_that_have_an_older_value_once() {
     assert_eq!(world.up(document())["change"], "unchanged");
 
     set(&world, "third");
+    let app = world.app();
+    assert_eq!(app["condition"]["state"], "running");
+    let message = app["condition"]["message"].as_str().unwrap();
+    assert!(message.starts_with("web: it has an older value of the secret key"), "{message}");
+    assert!(message.contains("worker: ") && !message.contains("db: "), "{message}");
+
     world.effects();
     let response = world.call("apps.up", document());
     assert_eq!(
@@ -44,6 +50,7 @@ fn up_updates_the_services_that_have_an_older_value_once() {
     world.pass(30);
     let starts = world.effects().into_iter().filter(|effect| effect.starts_with("start"));
     assert_eq!(starts.count(), 2);
+    assert_eq!(world.app()["condition"]["message"], "");
     assert_eq!(world.up(document())["change"], "unchanged");
 }
 

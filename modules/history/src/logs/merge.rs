@@ -348,7 +348,7 @@ impl Reader {
         self.write(&Entry {
             kind,
             time: rfc3339(at_ms),
-            of: Some(origin(one)),
+            of: Some(origin(one, at_ms)),
             text,
             base64,
             partial,
@@ -377,7 +377,10 @@ impl Reader {
     }
 
     fn add(&mut self, kind: Kind, at_ms: u64, of: Option<&Known>, text: String) -> Result<()> {
-        let (time, of) = (rfc3339(at_ms), of.map(origin));
+        let time = rfc3339(at_ms);
+        // An announcement has the instance's last version, because it stands for all its lines.
+        let version_at_ms = if kind == Kind::Instance { u64::MAX } else { at_ms };
+        let of = of.map(|one| origin(one, version_at_ms));
         self.write(&Entry { kind, time, of, text, base64: None, partial: false })
     }
 
@@ -407,14 +410,15 @@ impl Reader {
     }
 }
 
-fn origin(one: &Known) -> Origin<'_> {
+fn origin(one: &Known, at_ms: u64) -> Origin<'_> {
+    let version = one.version_at(at_ms);
     Origin {
         instance: &one.name,
         instance_id: one.id.as_str(),
         workload: &one.workload,
-        version: one.version,
+        version,
         app: &one.app,
-        deploy: one.deploy,
+        deploy: one.deploy_of(version),
         node: &one.node_name,
     }
 }

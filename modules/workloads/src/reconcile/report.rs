@@ -12,7 +12,7 @@ use super::digest::Pins;
 use crate::{
     cache::Cache,
     discovery, ops,
-    records::{InstanceRow, RECONCILE_KIND},
+    records::{Crashes, InstanceRow, RECONCILE_KIND},
     status::resize,
     store, versions,
 };
@@ -100,6 +100,8 @@ fn record(
     let Some(before) = row.instance.observe(seen) else { return Ok(false) };
     // The loss of its node overwrites the report too.
     row.note_image_data();
+
+    row.ops.crashes = Crashes::after(row.ops.crashes, &before, &row.seen, now_ms);
 
     let affects_rollout =
         row.trial.as_mut().is_some_and(|trial| trial.observe(&before, &row.instance, now_ms));

@@ -8,6 +8,8 @@ use palisade_instances::{Instance, State, Stop};
 use palisade_jobs::StepRef;
 use serde::{Deserialize, Serialize};
 
+use super::{Crashes, EarlierVersions};
+
 /// An instance of a workload. [`super::stored`] has its form in the table.
 #[derive(Clone, Debug, PartialEq)]
 pub struct InstanceRow {
@@ -159,6 +161,10 @@ pub struct Ops {
     /// Where its data at a `VOLUME` of its image is, once it or a predecessor may have any.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub image_data: Option<ImageData>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub crashes: Option<Crashes>,
+    #[serde(skip_serializing_if = "EarlierVersions::is_empty")]
+    pub earlier_versions: EarlierVersions,
 }
 
 /// The data at the `VOLUME` paths of an image, which passes from an instance to its successors on one node.

@@ -5,6 +5,7 @@ pub(crate) mod origins;
 mod place;
 mod reason;
 mod rows;
+mod runs;
 mod stored;
 
 use std::collections::BTreeSet;
@@ -19,6 +20,7 @@ use serde::{Deserialize, Serialize};
 
 pub use self::origins::{Origin, Origins};
 pub(crate) use self::reason::VersionReason;
+pub use self::runs::{Crashes, EarlierVersions};
 use crate::spec::WorkloadSpec;
 
 /// The reconciler that converges workloads; its keys are their ids.

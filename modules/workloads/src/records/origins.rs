@@ -42,6 +42,10 @@ impl Origins {
         entry.map(|entry| entry.origin.clone()).unwrap_or_default()
     }
 
+    pub fn deploy_of(&self, version: u64) -> Option<u64> {
+        self.0.iter().rfind(|entry| entry.version <= version)?.origin.deploy
+    }
+
     /// Records the origin of the newest version.
     pub fn set(&mut self, version: u64, origin: Origin) {
         if self.of(version) != origin {

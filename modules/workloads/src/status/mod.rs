@@ -4,6 +4,7 @@
 //! - `SAFE-8` An instance counts as healthy only while its agent is connected and reports that. Whatever waits says on what.
 
 pub(crate) mod autoscale;
+pub(crate) mod condition;
 pub(crate) mod failing;
 pub(crate) mod limits;
 pub(crate) mod metrics;
@@ -22,7 +23,10 @@ use palisade_scheduler::placement::summarised;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use self::progress::{RolloutState, RolloutStatus};
+use self::{
+    condition::WorkloadCondition,
+    progress::{RolloutState, RolloutStatus},
+};
 use crate::{
     plan::{Cluster, WAITS, demand::target, trial::overdue_at},
     records::{InstanceRow, Phase, RolloutRow, WorkloadRow},
@@ -35,6 +39,9 @@ use crate::{
 pub struct WorkloadStatus {
     /// The overall phase.
     pub phase: Phase,
+    /// What to show: the phase, or `crashLoop` while an instance keeps crashing. A 0.7.0 replica omits it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub condition: Option<WorkloadCondition>,
     /// Desired number of instances.
     pub desired: u32,
     /// Current number of instances, including those being removed.
@@ -56,12 +63,16 @@ pub struct WorkloadStatus {
     /// Why requirements have no provider, or keep their last good one.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub unresolved: Vec<String>,
+    /// The secrets of which a running process has an older value. Absent if there are none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub replaced_secrets: Vec<String>,
 }
 
 impl Default for WorkloadStatus {
     fn default() -> Self {
         Self {
             phase: Phase::Pending,
+            condition: None,
             desired: 0,
             instances: 0,
             healthy: 0,
@@ -71,6 +82,7 @@ impl Default for WorkloadStatus {
             pending_since: None,
             rollout: None,
             unresolved: Vec::new(),
+            replaced_secrets: Vec::new(),
         }
     }
 }
@@ -203,7 +215,7 @@ pub(crate) fn of<'a>(
         message,
         misfits: waiting,
         rollout,
-        unresolved: Vec::new(),
+        ..WorkloadStatus::default()
     })
 }
 

@@ -114,6 +114,9 @@ pub struct InstanceRecord {
 pub struct InstanceCondition {
     /// The current phase.
     pub phase: InstancePhase,
+    /// What to show: the phase, or `crashLoop` while it keeps crashing. A 0.7.0 replica omits it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub condition: Option<InstancePhase>,
     /// Number of restarts.
     pub restarts: u32,
     /// Details about the phase. Empty if there are none.
@@ -137,10 +140,19 @@ pub struct InstanceCondition {
     pub misfits: Vec<Misfit>,
 }
 
+impl InstanceCondition {
+    /// Its condition, or its phase if a replica of the last release has sent it.
+    #[must_use]
+    pub fn condition(&self) -> InstancePhase {
+        self.condition.unwrap_or(self.phase)
+    }
+}
+
 impl Default for InstanceCondition {
     fn default() -> Self {
         Self {
             phase: InstancePhase::Pending,
+            condition: None,
             restarts: 0,
             message: String::new(),
             code: String::new(),
@@ -207,11 +219,11 @@ pub(crate) fn workload_with<'a>(
 ) -> Result<WorkloadResponse> {
     let cluster = Snapshot::new(cx, view);
     let row = cluster.fill_size(row, rows.clone())?;
-    let mut status = super::of(&cluster, &row, rollout, rows)?;
+    let mut status = super::of(&cluster, &row, rollout, rows.clone())?;
+    super::condition::add(cx, view, &row, &Vec::from_iter(rows), &mut status)?;
     status.unresolved = discovery::unresolved(cx, view, &row.spec)?;
-    if let Some(first) = status.unresolved.first() {
-        let separator = if status.message.is_empty() { "" } else { "; " };
-        status.message.extend([separator, first]);
+    if let Some(first) = status.unresolved.first().cloned() {
+        status.remark(&first);
     }
 
     Ok(WorkloadResponse {
@@ -295,6 +307,11 @@ pub fn instance(
         message = super::sentence(&misfits);
     }
 
+    let crash_loop = super::condition::crash_loop(row, phase, view.clock().now_ms);
+    if let Some(history) = crash_loop.as_ref().filter(|_| message.is_empty()) {
+        message.clone_from(history);
+    }
+
     let is_unexplained = message.is_empty() || !row.is_live();
     if is_unexplained
         && let Some(node) = &node
@@ -323,6 +340,7 @@ pub fn instance(
         created_at: rfc3339(row.created_at_ms),
         status: InstanceCondition {
             phase,
+            condition: Some(if crash_loop.is_some() { InstancePhase::CrashLoop } else { phase }),
             restarts: row.seen.restarts,
             message,
             code,

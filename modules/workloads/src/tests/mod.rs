@@ -6,6 +6,7 @@ mod changes;
 mod cluster;
 mod codes;
 mod companions;
+mod conditions;
 mod containers;
 mod costs;
 mod counted;
