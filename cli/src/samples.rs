@@ -16,6 +16,14 @@ pub(crate) fn sample<T: JsonSchema + DeserializeOwned>(fields: Value) -> T {
     serde_json::from_value(complete::<T>(fields)).unwrap()
 }
 
+/// As [`sample`], with its JSON.
+pub(crate) fn record<T: JsonSchema + DeserializeOwned>(
+    fields: Value,
+) -> palisade_client::Record<T> {
+    let body = complete::<T>(fields);
+    palisade_client::Record { value: sample(body.clone()), body }
+}
+
 /// Follows references, and takes the first of several choices.
 fn resolve<'a>(root: &'a Value, schema: &'a Value) -> &'a Value {
     let target = schema["$ref"].as_str().and_then(|to| root.pointer(to.trim_start_matches('#')));

@@ -2,13 +2,17 @@
 
 use std::path::PathBuf;
 
-use palisade_client::{BASE, Call, segment};
+use palisade_client::{BASE, Call, segment, typed};
+use palisade_services::api::{
+    BundleInstance, FileChange, GET_PLAN, LIST_DEPENDENTS, OnePlan, PlanRecord, PlannedCredential,
+    Take,
+};
 use serde_json::{Value, json};
 
 use super::file_diff;
 use crate::{
     Session, document,
-    output::{self, Exit, Failure, Format, Outcome, cell, text},
+    output::{self, Exit, Failure, Format, Outcome, shown, text, word},
 };
 
 /// Arguments of `bundle-plan`.
@@ -51,20 +55,20 @@ impl Plan {
             None => Call::get(path),
             Some(file) => {
                 let bundle = document::read_object(file)?;
-                // The schema comes from the cluster, because this crate does not link the module of bundles.
+                // The schema comes from the cluster, whose release may have more fields.
                 let api = session.client()?.call(Call::get("/openapi.json")).await?.body;
                 let bundle = bundle.conform(&api["components"]["schemas"]["Bundle"], &api);
                 Call::post(format!("{path}/preview")).json(json!({ "bundle": bundle }))
             }
         };
-        let plan = session.client()?.call(call).await?.body;
+        let plan = typed::read(GET_PLAN, session.client()?.call(call).await?.body)?;
         if self.json {
             return output::data(
-                format!("{}\n", output::visible_json(&plan["plan"].to_string())).as_bytes(),
+                format!("{}\n", output::visible_json(&plan.plan.to_string())).as_bytes(),
             );
         }
-        print(session, &plan, || page(&plan))?;
-        let problem = match (items(&plan, "refusals"), items(&plan, "failures")) {
+        print(session, &plan.body, || page(&plan))?;
+        let problem = match (plan.refusals.as_slice(), plan.failures.as_slice()) {
             ([], []) => return Ok(()),
             ([], _) => "the node's agent cannot apply part of its plan",
             _ => {
@@ -77,13 +81,13 @@ impl Plan {
 
 async fn without(session: &Session, node: Option<&str>, gone: &str) -> Outcome {
     let client = session.client()?;
-    let all = client.call(Call::get(format!("{}/dependents", path_of(gone)))).await?.body;
-    let mut all = all.as_array().cloned().unwrap_or_default();
+    let of = |node: &str| OnePlan { node: node.to_owned() };
+    let mut all = client.fetch(LIST_DEPENDENTS, &of(gone)).await?.value;
     if let Some(node) = node {
-        let name = client.call(Call::get(path_of(node))).await?.body["node"].take();
-        all.retain(|one| one["node"] == name);
+        let name = client.fetch(GET_PLAN, &of(node)).await?.value.node;
+        all.retain(|one| one.node == name);
     }
-    let line = |one: &Value| format!("{}: {}", cell(one, "/node"), take(one));
+    let line = |one: &Take| format!("{}: {}", shown(&one.node), take(one));
     print(session, &json!(all), || match all.is_empty() {
         true => format!("Nothing loses its provider without {gone}.\n"),
         false => {
@@ -92,73 +96,62 @@ async fn without(session: &Session, node: Option<&str>, gone: &str) -> Outcome {
     })
 }
 
-fn items<'a>(plan: &'a Value, field: &str) -> &'a [Value] {
-    plan[field].as_array().map(Vec::as_slice).unwrap_or_default()
-}
-
 fn section(title: &str, lines: impl Iterator<Item = String>) -> String {
     let body: String = lines.map(|line| format!("  {line}\n")).collect();
     if body.is_empty() { body } else { format!("{title}:\n{body}") }
 }
 
-/// A field between `before` and `after`, or nothing if it is empty.
-fn optional(record: &Value, pointer: &str, before: &str, after: &str) -> String {
-    let found = text(record, pointer).filter(|text| !text.is_empty());
-    found.map(|text| format!("{before}{text}{after}")).unwrap_or_default()
+/// A text between `before` and `after`, or nothing if it is empty.
+fn optional(before: &str, text: &str, after: &str) -> String {
+    if text.is_empty() { String::new() } else { format!("{before}{text}{after}") }
 }
 
-fn take(one: &Value) -> String {
-    let [consumer, name, provider] =
-        ["/consumer", "/provision", "/provider"].map(|at| cell(one, at));
-    let pinned = if one["pinned"] == true { " (pinned)" } else { "" };
-    format!(
-        "{consumer}{} uses {name} from {provider}{pinned}",
-        optional(one, "/tenant", " of ", "")
-    )
+fn take(Take { consumer, tenant, provision, provider, pinned, .. }: &Take) -> String {
+    let pinned = if *pinned { " (pinned)" } else { "" };
+    format!("{consumer}{} uses {provision} from {provider}{pinned}", optional(" of ", tenant, ""))
 }
 
-fn file(change: &Value) -> String {
-    let name = format!("{} ({})", cell(change, "/path"), cell(change, "/bundle"));
-    if change["before"] == change["after"] {
+fn file(change: &FileChange) -> String {
+    let name = format!("{} ({})", shown(&change.path), change.bundle);
+    if change.before == change.after {
         return format!("  file {name} unchanged\n");
     }
-    let side = |at: &str| {
-        let file = change.get(at).filter(|file| !file.is_null())?;
-        let (mode, owner) =
-            (output::number(file, "/mode"), optional(file, "/owner", ", owner ", ""));
-        Some(json!(format!("(mode {mode:04o}{owner})\n{}", optional(file, "/content", "", ""))))
+    let side = |file: &Value| {
+        let mode = output::number(file, "/mode");
+        let owner = optional(", owner ", text(file, "/owner").unwrap_or_default(), "");
+        let content = text(file, "/content").unwrap_or_default();
+        (!file.is_null()).then(|| json!(format!("(mode {mode:04o}{owner})\n{content}")))
     };
-    file_diff::one(&name, side("before").as_ref(), side("after").as_ref())
+    file_diff::one(&name, side(&change.before).as_ref(), side(&change.after).as_ref())
 }
 
-fn page(plan: &Value) -> String {
-    let bundle = |(name, by): (&String, &Value)| {
-        format!("{name}{}", optional(by, "", " (required by ", ")"))
+fn page(plan: &PlanRecord) -> String {
+    let bundle = |(name, by): (&String, &Option<String>)| {
+        format!("{name}{}", optional(" (required by ", by.as_deref().unwrap_or_default(), ")"))
     };
-    let state = |one: &Value, name: String, at| {
-        format!("{name}: {}{}", cell(one, at), optional(one, "/message", " (", ")"))
+    let instance = |BundleInstance { name, phase, message, .. }: &BundleInstance| {
+        format!("{name}: {}{}", word(phase), optional(" (", message, ")"))
     };
-    let instance = |one: &Value| state(one, cell(one, "/name"), "/phase");
-    let credential = |one: &Value| {
-        let [user, consumer, provider] =
-            ["/user", "/consumer", "/provider"].map(|at| cell(one, at));
-        state(one, format!("{user} for {consumer} from {provider}"), "/stage")
-    };
-    let files: String = items(plan, "files").iter().map(file).collect();
-    let texts = |field| items(plan, field).iter().filter_map(Value::as_str).map(str::to_owned);
+    let credential =
+        |PlannedCredential { user, consumer, provider, stage, message }: &PlannedCredential| {
+            format!(
+                "{user} for {consumer} from {provider}: {}{}",
+                word(stage),
+                optional(" (", message, ")")
+            )
+        };
+    let files: String = plan.files.iter().map(file).collect();
     let page = [
-        section("Bundles", plan["bundles"].as_object().into_iter().flatten().map(bundle)),
-        if files.is_empty() { files } else { format!("Files:\n{files}") },
-        section("Instances", items(plan, "instances").iter().map(instance)),
-        section("Credentials", items(plan, "credentials").iter().map(credential)),
-        section("Provided from elsewhere", items(plan, "takes").iter().map(take)),
-        section("Refused", texts("refusals")),
-        section("Failed on the node", texts("failures")),
+        section("Bundles", plan.bundles.iter().map(bundle)),
+        optional("Files:\n", &files, ""),
+        section("Instances", plan.instances.iter().map(instance)),
+        section("Credentials", plan.credentials.iter().map(credential)),
+        section("Provided from elsewhere", plan.takes.iter().map(take)),
+        section("Refused", plan.refusals.iter().cloned()),
+        section("Failed on the node", plan.failures.iter().cloned()),
     ];
     match page.concat() {
-        page if page.is_empty() => {
-            format!("{} has no bundles or requirements.\n", cell(plan, "/node"))
-        }
+        page if page.is_empty() => format!("{} has no bundles or requirements.\n", plan.node),
         page => page,
     }
 }
@@ -189,7 +182,10 @@ mod tests {
             file /etc/b (shell) unchanged\n\
             Provided from elsewhere:\n  bundle/board uses database from bundle/pg on b (pinned)\n\
             Refused:\n  nothing provides cache\nFailed on the node:\n  PLAN_RELOAD_FAILED: bundle board\n";
-        assert_eq!(page(&plan), expected);
-        assert_eq!(page(&json!({"node": "a"})), "a has no bundles or requirements.\n");
+        assert_eq!(page(&crate::samples::sample(plan)), expected);
+        assert_eq!(
+            page(&crate::samples::sample(json!({"node": "a"}))),
+            "a has no bundles or requirements.\n"
+        );
     }
 }

@@ -13,11 +13,13 @@ use palisade_compose::{
     Project, to_app_name,
 };
 use palisade_document::{Document, Language, Limits};
+use palisade_workloads::api::Change;
 use serde_json::Value;
 
 use super::{
+    responses::{workload, workload_change},
     spec_file::Spec,
-    workload::{apply::send, workload},
+    workload::apply::send,
 };
 use crate::{
     commands::uploads::keys::refuse_to_send,
@@ -297,13 +299,17 @@ impl Member {
     /// Refuses to replace a workload of another project. Under Compose, two projects can each have a `db`.
     pub(super) async fn check_owner(&self, client: &Client, origin: &str, call: &Call) -> Outcome {
         let look = call.clone().dry_run(true).idempotency_key(edge::idempotency_key());
-        let after = send(client, origin, look).await?.body;
-        match (output::text(&after, "/change"), output::text(&after, "/id")) {
-            (Some("updated"), Some(id)) => {
-                self.check_replaces(origin, &workload(client, id, &Whose::of(&after)).await?)
+        let after = workload_change(send(client, origin, look).await?.body)?;
+        match after.change {
+            Change::Updated => {
+                let whose = Whose::named(&after.workload.tenant);
+                self.check_replaces(
+                    origin,
+                    &workload(client, after.workload.id.as_str(), &whose).await?.body,
+                )
             }
-            (Some("created"), _) => self.warn_of_app(client, &after).await,
-            _ => Ok(()),
+            Change::Created => self.warn_of_app(client, &after.body).await,
+            Change::Unchanged => Ok(()),
         }
     }
 

@@ -2,14 +2,15 @@
 
 use std::collections::BTreeSet;
 
+use palisade_contract::changes::Difference;
 use serde_json::Value;
 use similar::TextDiff;
 
 use crate::output::text;
 
 /// Where a difference lies within `task.files`: `Some("")` for all files, `Some("/name")` for one.
-fn within_files(difference: &Value) -> Option<&str> {
-    let pointer = text(difference, "/pointer")?;
+fn within_files(difference: &Difference) -> Option<&str> {
+    let pointer = difference.pointer.as_str();
     let rest = pointer.strip_prefix("/spec").unwrap_or(pointer).strip_prefix("/task/files")?;
     // Of a file with settings, only the content gets a line diff.
     match rest.rsplit_once('/') {
@@ -20,13 +21,13 @@ fn within_files(difference: &Value) -> Option<&str> {
 }
 
 /// Whether a difference between two specs or workload records is about files.
-pub(super) fn is_about_files(difference: &Value) -> bool {
+pub(super) fn is_about_files(difference: &Difference) -> bool {
     within_files(difference).is_some()
 }
 
 /// A unified diff of each file that a difference is about, indented. Empty for any other difference.
-pub(super) fn render(difference: &Value) -> String {
-    let (before, after) = (difference.get("before"), difference.get("after"));
+pub(super) fn render(difference: &Difference) -> String {
+    let (before, after) = (Some(&difference.before), Some(&difference.after));
     match within_files(difference).map(|rest| rest.strip_prefix('/')) {
         None => String::new(),
         Some(Some(segment)) => one(&segment.replace("~1", "/").replace("~0", "~"), before, after),
@@ -66,17 +67,13 @@ pub(super) fn one(name: &str, before: Option<&Value>, after: Option<&Value>) -> 
     page
 }
 
-/// The file diffs of a list of changes, each under a heading made of `label` and the change's field of that name.
-pub(super) fn of_changes(changes: &[Value], label: &str) -> String {
-    let mut page = String::new();
-    for change in changes {
-        let differences = change.get("differences").and_then(Value::as_array);
-        let diffs: String = differences.into_iter().flatten().map(render).collect();
-        if let Some(number) = change.get(label).filter(|_| !diffs.is_empty()) {
-            page.push_str(&format!("\n{label} {number}:\n{diffs}"));
-        }
+/// The file diffs of one change, under a heading such as `version 2`. Empty if no file has changed.
+pub(super) fn of_change(heading: &str, differences: &[Difference]) -> String {
+    let diffs: String = differences.iter().map(render).collect();
+    if diffs.is_empty() {
+        return diffs;
     }
-    crate::output::visible(&page).into_owned()
+    crate::output::visible(&format!("\n{heading}:\n{diffs}")).into_owned()
 }
 
 #[cfg(test)]
@@ -93,11 +90,10 @@ mod tests {
             json!({"pointer": "/spec/task/files/etc~1app.conf", "before": before, "after": after});
         let first = json!({"pointer": "/task/files", "before": null, "after": {"a": "x\r\n"}});
         let count = json!({"pointer": "/spec/count", "before": 1, "after": 2});
-        let changes = [
-            json!({"version": 1, "differences": [count]}),
-            json!({"version": 2, "differences": [changed, first]}),
-        ];
-        insta::assert_snapshot!(of_changes(&changes, "version").trim_start(), @r"
+        let [count, changed, first]: [Difference; 3] =
+            [count, changed, first].map(crate::samples::sample);
+        assert_eq!(of_change("version 1", &[count]), "");
+        insta::assert_snapshot!(of_change("version 2", &[changed, first]).trim_start(), @r"
         version 2:
           file etc/app.conf changed
             @@ -27,7 +27,7 @@

@@ -1,13 +1,15 @@
 //! `palisade history`: the changes to one resource, and who requested them.
 
 use clap::Subcommand;
-use palisade_client::{BASE, Call, segment};
+use palisade_client::{BASE, Call, segment, typed};
+use palisade_contract::changes::{Became, By, Change, Changes, Difference};
+use palisade_workloads::api::GET_WORKLOAD_HISTORY;
 use serde_json::Value;
 
 use super::file_diff;
 use crate::{
     Session,
-    output::{self, Column, Format, Outcome, Table, View, cell, computed, number, text},
+    output::{self, Format, Layout, Outcome, Table, shown, word},
 };
 
 /// The maximum number of differences that a table shows per change.
@@ -50,119 +52,106 @@ impl History {
         };
         let call = Call::get(format!("{BASE}/{kind}/{}/history", segment(&one.name)))
             .query_some("tenant", one.tenant);
-        let answer = session.client()?.call(call).await?.body;
-        tell(&answer);
-        let none = vec![];
-        let changes = answer.get("items").and_then(Value::as_array).unwrap_or(&none);
-        print_with_files::<Changes>(session, changes, "revision")
-    }
-}
+        // The three methods have the same response.
+        let history = typed::read(GET_WORKLOAD_HISTORY, session.client()?.call(call).await?.body)?;
+        say_if_incomplete(&history);
 
-/// Prints a list of changes, and below a table the line diffs of changed files, each under its change's field `label`.
-pub(super) fn print_with_files<V: View>(
-    session: &Session,
-    changes: &[Value],
-    label: &str,
-) -> Outcome {
-    output::print_list::<V>(session.format(), changes)?;
-    match session.format() {
-        Format::Table | Format::Wide => {
-            output::data(file_diff::of_changes(changes, label).as_bytes())
+        let format = session.format();
+        let bodies = history.body["items"].as_array().map_or(&[][..], Vec::as_slice);
+        let table = table(&history.items, format == Format::Wide);
+        Layout::of_table("change", table).print_list(format, bodies)?;
+        if matches!(format, Format::Table | Format::Wide) {
+            for change in &history.items {
+                let heading = format!("revision {}", change.revision);
+                let differences = change.differences.as_deref().unwrap_or_default();
+                output::data(file_diff::of_change(&heading, differences).as_bytes())?;
+            }
         }
-        _ => Ok(()),
+        Ok(())
     }
 }
 
-/// Prints a note if the history is incomplete.
-fn tell(answer: &Value) {
-    if answer.get("older") == Some(&Value::Bool(true)) {
+fn say_if_incomplete(history: &Changes) {
+    if history.older {
         output::say("showing only the newest changes; older ones exist");
     }
-    let from = number(answer, "/knownFrom");
-    if from > 0 {
+    if let from @ 1.. = history.known_from {
         output::say(format!(
             "this replica has the versions that ended at revision {from} or later"
         ));
     }
-    for gap in answer.get("unknown").and_then(Value::as_array).into_iter().flatten() {
-        let (from, to) = (number(gap, "/from"), number(gap, "/to"));
+    for gap in &history.unknown {
+        let (from, to) = (gap.from, gap.to);
         output::say(format!(
             "this replica has no history for revisions {from} to {to}: query another replica with --addr"
         ));
     }
 }
 
-/// How changes are shown.
-pub(super) struct Changes;
-
-impl Changes {
-    fn who(change: &Value, field: &str) -> String {
-        match change.get("by") {
-            Some(Value::Array(calls)) if calls.is_empty() => "(control plane)".to_owned(),
-            Some(Value::Array(calls)) => {
-                calls.iter().map(|call| cell(call, field)).collect::<Vec<_>>().join(",")
-            }
-            _ => "?".to_owned(),
-        }
-    }
-
-    fn short(value: &Value, chars: usize) -> String {
-        let whole = match value {
-            Value::Null => "-".to_owned(),
-            Value::String(text) => text.clone(),
-            other => other.to_string(),
-        };
-        if whole.chars().count() <= chars {
-            return whole;
-        }
-        format!("{}…", whole.chars().take(chars).collect::<String>())
-    }
-
-    /// `/spec/count: 2 → 3`, with each value cut to `chars` characters.
-    pub fn difference(one: &Value, chars: usize) -> String {
-        if file_diff::is_about_files(one) {
-            return format!("{}: see below", cell(one, "/pointer"));
-        }
-        let of = |field: &str| Self::short(one.get(field).unwrap_or(&Value::Null), chars);
-        format!("{}: {} → {}", cell(one, "/pointer"), of("before"), of("after"))
-    }
-
-    pub fn differences(change: &Value, wide: bool) -> String {
-        let Some(Value::Array(all)) = change.get("differences") else {
-            return if text(change, "/what") == Some("changed") { "?" } else { "-" }.to_owned();
-        };
-        let (shown, chars) = if wide { (all.len(), usize::MAX) } else { (SHOWN, CHARS) };
-        let mut told: Vec<String> =
-            all.iter().take(shown).map(|one| Self::difference(one, chars)).collect();
-        if all.len() > shown {
-            told.push(format!("and {} more", all.len() - shown));
-        }
-        if told.is_empty() { "-".to_owned() } else { told.join("; ") }
+/// One field of each request that is part of a change.
+fn who(change: &Change, field: fn(&By) -> &str) -> String {
+    match change.by.as_deref() {
+        None => "?".to_owned(),
+        Some([]) => "(control plane)".to_owned(),
+        Some(calls) => Vec::from_iter(calls.iter().map(|call| shown(field(call)))).join(","),
     }
 }
 
-impl View for Changes {
-    const KIND: &'static str = "change";
+fn short(value: &Value, chars: usize) -> String {
+    let whole = if value.is_null() { "-".to_owned() } else { typed::plain(value) };
+    if whole.chars().count() <= chars {
+        return whole;
+    }
+    format!("{}…", whole.chars().take(chars).collect::<String>())
+}
 
-    fn table(changes: &[Value], wide: bool) -> Table {
-        let columns = [
-            Column::text("REVISION", "/revision"),
-            Column::text("TIME", "/at"),
-            Column::text("WHAT", "/what"),
-            computed("BY", |change| Self::who(change, "/actor")),
-            computed("METHOD", |change| Self::who(change, "/method")),
-            computed("DIFFERENCES", |change| Self::differences(change, false)).narrow(),
-            computed("DIFFERENCES", |change| Self::differences(change, true)).wide(),
-            Column::text("VERSION", "/version").wide(),
-            computed("REQUEST", |change| Self::who(change, "/requestId")).wide(),
-            Column::text("ID", "/id").wide(),
+/// `/spec/count: 2 → 3`, with each value cut to `chars` characters.
+pub(super) fn difference(one: &Difference, chars: usize) -> String {
+    let pointer = shown(&one.pointer);
+    if file_diff::is_about_files(one) {
+        return format!("{pointer}: see below");
+    }
+    format!("{pointer}: {} → {}", short(&one.before, chars), short(&one.after, chars))
+}
+
+/// The cell for the differences of one change.
+pub(super) fn differences(all: &[Difference], wide: bool) -> String {
+    let (count, chars) = if wide { (all.len(), usize::MAX) } else { (SHOWN, CHARS) };
+    let mut parts = Vec::from_iter(all.iter().take(count).map(|one| difference(one, chars)));
+    if all.len() > count {
+        parts.push(format!("and {} more", all.len() - count));
+    }
+    parts.join("; ")
+}
+
+fn table(changes: &[Change], wide: bool) -> Table {
+    let mut header = vec!["REVISION", "TIME", "WHAT", "BY", "METHOD", "DIFFERENCES"];
+    if wide {
+        header.extend(["VERSION", "REQUEST", "ID"]);
+    }
+    let mut table = Table::new(&header);
+    for change in changes {
+        let mut row = vec![
+            change.revision.to_string(),
+            change.at.clone().unwrap_or_default(),
+            word(&change.what),
+            who(change, |by| &by.actor),
+            who(change, |by| &by.method),
+            match &change.differences {
+                None if change.what == Became::Changed => "?".to_owned(),
+                all => differences(all.as_deref().unwrap_or_default(), wide),
+            },
         ];
-        output::tabulate(changes, wide, &columns)
+        if wide {
+            row.extend([
+                change.version.to_string(),
+                who(change, |by| &by.request_id),
+                change.id.clone(),
+            ]);
+        }
+        table.row(row);
     }
-
-    fn name(change: &Value) -> &str {
-        text(change, "/id").unwrap_or("-")
-    }
+    table
 }
 
 #[cfg(test)]
@@ -181,7 +170,7 @@ mod tests {
             json!({"revision": 2, "what": "changed", "by": [], "differences": [difference(1), difference(2), difference(3), difference(4)]}),
             json!({"revision": 3, "what": "changed", "by": null, "differences": null}),
         ];
-        let shown = Changes::table(&changes, false).render();
+        let shown = table(&changes.map(crate::samples::sample), false).render();
         let lines: Vec<&str> = shown.lines().skip(1).collect();
         assert!(lines[0].contains("token/ada") && lines[0].contains("workloads.scale"), "{shown}");
         assert!(lines[1].contains("(control plane)"), "{shown}");

@@ -11,6 +11,7 @@ use self::operations::Operate;
 use super::{
     command::{Commands, finished},
     logs::{self, LogFlags, search},
+    responses,
     tunnel::{Exec, PortForward},
 };
 use crate::{
@@ -152,14 +153,13 @@ impl Instance {
 
 async fn logs(session: &Session, instance: &str, whose: Whose, flags: &LogFlags) -> Outcome {
     let client = session.client()?;
-    let call = whose.say(Call::get(format!("{BASE}/instances/{}", segment(instance))));
     let target = search::Target { instance: Some(instance), whose, ..Default::default() };
     if flags.is_search() {
         return search::print(session, &client, &target, flags).await;
     }
-    match client.call(call).await {
-        Ok(found) => logs::of_instance(&client, &found.body, flags).await,
-        Err(error) => search::of_removed(session, &target, flags, error.into()).await,
+    match responses::instance(&client, instance, &target.whose).await {
+        Ok(found) => logs::of_instance(&client, &found, flags).await,
+        Err(failure) => search::of_removed(session, &target, flags, failure).await,
     }
 }
 

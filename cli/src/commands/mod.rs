@@ -28,7 +28,6 @@ mod mcp;
 mod node;
 mod pin;
 mod pki;
-mod plan_warnings;
 mod principal;
 mod responses;
 mod run;

@@ -14,16 +14,20 @@ use std::{
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use clap::Subcommand;
-use palisade_client::{BASE, Call, Client, segment};
-use palisade_contract::{SecretBytes, secrets::SECRET_BYTES_MAX};
+use palisade_client::{BASE, Call, Client, Record, Request, segment, typed};
+use palisade_contract::{Nothing, SecretBytes, secrets::SECRET_BYTES_MAX};
+use palisade_ingress::api::{LIST_ROUTES, OfTenant};
+use palisade_secrets::api::{
+    GET_SECRET, KeyState, LIST_KEYS, ROTATE_KEY, SecretKeyRecord, SecretRecord,
+};
 use serde_json::{Value, json};
 
 use super::{approval::is_held, node::print_change};
 use crate::{
     Session,
     kinds::{owned, qualified},
-    output::{self, Cell, Column, Exit, Failure, Outcome, Table, View, cell, computed, number},
-    session::{Narrow, Read},
+    output::{self, Cell, Column, Exit, Failure, Outcome, Table, View, computed, number, shown},
+    session::{Narrow, Read, Whose},
     watch::WatchFlag,
 };
 
@@ -184,41 +188,43 @@ fn path(secret: &str) -> String {
 
 async fn rotate_key(session: &Session, no_wait: bool, dry_run: bool) -> Outcome {
     let client = session.client()?;
-    let call = Call::post(format!("{BASE}/secret-keys/rotate")).json(json!({}));
-    let asked = client.call(call.dry_run(dry_run)).await?.body;
-    let version = number(&asked, "/version");
+    let request = Request::new(ROTATE_KEY, &Nothing {})?.with(|call| call.dry_run(dry_run));
+    let asked = client.request(request).await?;
+    let name = asked.version.to_string();
     if no_wait || dry_run {
-        return print_change::<Keys>(session, &asked, &version.to_string(), "requested", dry_run);
+        return print_change::<Keys>(session, &asked.body, &name, "requested", dry_run);
     }
     let look = async || {
-        Ok(rotation(&client.list(Call::get(format!("{BASE}/secret-keys"))).await?, version))
+        let keys = client.records(Request::new(LIST_KEYS, &Nothing {})?).await?;
+        Ok(rotation(&keys, asked.version))
     };
-    let Some(key) = crate::committed::waited(session.until("palisade secret keys", look).await)?
-    else {
-        return print_change::<Keys>(session, &asked, &version.to_string(), "requested", false);
-    };
-    let done = format!("encrypts all secrets, version {}", number(&key, "/version"));
-    print_change::<Keys>(session, &key, &version.to_string(), &done, false)
+    match crate::committed::waited(session.until("palisade secret keys", look).await)? {
+        Some(key) => {
+            let done = format!("encrypts all secrets, version {}", key.version);
+            print_change::<Keys>(session, &key.body, &name, &done, false)
+        }
+        None => print_change::<Keys>(session, &asked.body, &name, "requested", false),
+    }
 }
+
+type Key = Record<SecretKeyRecord>;
 
 /// Continues with a progress message while the rotation to `version` runs. Then breaks with the current key, which is a
 /// later one if that version was abandoned.
-fn rotation(keys: &[Value], version: u64) -> ControlFlow<Value, String> {
-    let is_gone = |key| matches!(cell(key, "/state").as_str(), "dropped" | "lost");
-    let before = keys.iter().find(|key| number(key, "/version") < version && !is_gone(key));
-    let in_state = |state| keys.iter().find(|key| cell(key, "/state") == state);
-    if let (None, Some(current)) = (before, in_state("current")) {
+fn rotation(keys: &[Key], version: u64) -> ControlFlow<Key, String> {
+    let is_gone = |key: &Key| matches!(key.state, KeyState::Dropped | KeyState::Lost);
+    let before = keys.iter().find(|key| key.version < version && !is_gone(key));
+    let in_state = |state| keys.iter().find(|key| key.state == state);
+    if let (None, Some(current)) = (before, in_state(KeyState::Current)) {
         return ControlFlow::Break(current.clone());
     }
-    ControlFlow::Continue(match (before, in_state("pending")) {
-        (Some(old), _) if cell(old, "/state") == "retiring" => {
-            format!("the old key still encrypts {} of the secrets", number(old, "/secrets"))
+    ControlFlow::Continue(match (before, in_state(KeyState::Pending)) {
+        (Some(old), _) if old.state == KeyState::Retiring => {
+            format!("the old key still encrypts {} of the secrets", old.secrets)
         }
-        (_, Some(new)) if replicas(new, "/lacking") != "-" => {
-            format!(
-                "replica {} must receive the new key before it is used",
-                replicas(new, "/lacking")
-            )
+        (_, Some(new)) if !new.lacking.is_empty() => {
+            let replicas = Vec::from_iter(new.lacking.iter().map(u64::to_string)).join(", ");
+            format!("replica {replicas} must receive the new key before it is used")
         }
         _ => "the new key is not in use yet".to_owned(),
     })
@@ -264,41 +270,39 @@ impl Set {
         if let Some(revision) = self.if_match {
             call = call.if_match(revision);
         }
-        let answer = client.call(call.dry_run(self.dry_run)).await?;
-        let done = format!("set, version {}", number(&answer.body, "/version"));
-        print_change::<Secrets>(session, &answer.body, &self.secret, &done, self.dry_run)?;
-        outdated::print(outdated::lock_warnings(&client, &answer.body).await);
+        let Record { value, body } =
+            typed::read(GET_SECRET, client.call(call.dry_run(self.dry_run)).await?.body)?;
+        let secret = &value.record;
+        let done = format!("set, version {}", secret.version);
+        print_change::<Secrets>(session, &body, &self.secret, &done, self.dry_run)?;
+        outdated::print(outdated::lock_warnings(&client, secret).await);
         if !self.dry_run {
-            outdated::print(outdated::after_set(&client, &answer.body).await);
+            outdated::print(outdated::after_set(&client, secret).await);
         }
         if self.dry_run || self.no_wait {
             return Ok(());
         }
-        await_routes(session, &client, &answer.body).await
+        await_routes(session, &client, secret).await
     }
 }
 
 /// Waits until no ingress node accepts the earlier passwords of a secret.
-async fn await_routes(session: &Session, client: &Client, secret: &Value) -> Outcome {
-    if !secret["usedBy"].to_string().contains("workload/") {
+async fn await_routes(session: &Session, client: &Client, secret: &SecretRecord) -> Outcome {
+    if !secret.used_by.iter().any(|user| user.contains("workload/")) {
         return Ok(());
     }
-    let is_pending = |route: &&Value| route["unconfirmedSecret"] == secret["name"];
-    let tenant = secret["tenant"].as_str().unwrap_or_default();
+    let request = OfTenant { tenant: Whose::named(&secret.tenant).tenant };
     let look = async || {
-        let call = Call::get(format!("{BASE}/routes"))
-            .query("tenant", palisade_contract::scope::label(tenant));
-        let routes = match client.list(call).await {
+        let routes = match client.records(Request::new(LIST_ROUTES, &request)?).await {
             // The caller may not read routes.
             Err(error) if error.is("ACCESS_DENIED") => Vec::new(),
             listed => listed?,
         };
-        Ok(match routes.iter().find(is_pending) {
-            Some(route) => ControlFlow::Continue(format!(
-                "{}: {}",
-                cell(route, "/url"),
-                cell(route, "/problem")
-            )),
+        let mut all = routes.iter().map(|route| &route.status);
+        Ok(match all.find(|route| route.unconfirmed_secret.as_ref() == Some(&secret.name)) {
+            Some(route) => {
+                ControlFlow::Continue(format!("{}: {}", shown(&route.url), shown(&route.problem)))
+            }
             None => ControlFlow::Break(()),
         })
     };
@@ -422,7 +426,11 @@ mod tests {
     #[test]
     fn a_rotation_is_not_over_while_the_old_key_seals_anything() {
         let seen = |states: &[&str]| {
-            let key = |(version, state)| json!({"version": version, "state": state, "lacking": [3], "secrets": 7});
+            let key = |(version, state)| {
+                crate::samples::record(
+                    json!({"version": version, "state": state, "lacking": [3], "secrets": 7}),
+                )
+            };
             rotation(&(1..).zip(states).map(key).collect::<Vec<_>>(), 2)
         };
         let waits = |states| seen(states).continue_value().unwrap();
@@ -430,7 +438,7 @@ mod tests {
         assert!(waits(&["current", "pending"]).contains("replica 3"));
         assert!(waits(&["lost", "pending"]).contains("replica 3"));
         assert!(waits(&["retiring", "current"]).contains("encrypts 7"));
-        let seals = |states| number(&seen(states).break_value().unwrap(), "/version");
+        let seals = |states| seen(states).break_value().unwrap().version;
         assert_eq!(seals(&["dropped", "current"]), 2);
         assert_eq!(seals(&["lost", "current"]), 2);
         assert_eq!(seals(&["dropped", "current", "pending"]), 2, "that is somebody else's");

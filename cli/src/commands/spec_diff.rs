@@ -1,9 +1,9 @@
 //! Prints the fields that a deploy would change. The text often ends up in the log of a CI job.
 
-use palisade_contract::changes::{CONFIDENTIAL_FIELDS, hide_values};
-use serde_json::{Value, json};
+use palisade_contract::changes::{CONFIDENTIAL_FIELDS, Difference, hide_values};
+use serde_json::Value;
 
-use super::{file_diff, history::Changes};
+use super::{file_diff, history};
 
 /// The flag of a command that prints differences.
 #[derive(Clone, Copy, Debug, Default, clap::Args)]
@@ -15,22 +15,23 @@ pub(super) struct Disclosure {
 
 impl Disclosure {
     /// The lines for the field at a pointer.
-    pub fn render(self, pointer: &Value, before: &Value, after: &Value) -> String {
-        let difference = json!({"pointer": pointer, "before": before, "after": after});
+    pub fn render(self, pointer: &str, before: &Value, after: &Value) -> String {
+        let mut difference = Difference {
+            pointer: pointer.to_owned(),
+            before: before.clone(),
+            after: after.clone(),
+        };
         if file_diff::is_about_files(&difference) {
             return file_diff::render(&difference);
         }
 
-        let (mut before, mut after) = (before.clone(), after.clone());
-        let mut parts = pointer.as_str().unwrap_or_default().split('/');
-        let is_confidential = parts.any(|part| CONFIDENTIAL_FIELDS.contains(&part))
-            || has_confidential_field(&before)
-            || has_confidential_field(&after);
+        let is_confidential = pointer.split('/').any(|part| CONFIDENTIAL_FIELDS.contains(&part))
+            || has_confidential_field(before)
+            || has_confidential_field(after);
         if is_confidential && !self.show_values {
-            hide_values(&mut before, &mut after);
+            hide_values(&mut difference.before, &mut difference.after);
         }
-        let difference = json!({"pointer": pointer, "before": before, "after": after});
-        format!("  {}\n", Changes::difference(&difference, usize::MAX))
+        format!("  {}\n", history::difference(&difference, usize::MAX))
     }
 }
 

@@ -2,14 +2,17 @@
 
 mod history;
 
-use palisade_client::{BASE, Call};
-use palisade_history::api::GetTraffic;
+use palisade_client::Record;
+use palisade_contract::access::ResourceUsage;
+use palisade_history::api::{
+    GET_USAGE, GET_USAGE_HISTORY, GetTraffic, GetUsage, GetUsageHistory, InstanceUsage, NodeUsage,
+};
 use serde_json::Value;
 
 use super::traffic;
 use crate::{
     Session,
-    output::{self, Failure, Format, Outcome, Table, View, cell, human, text},
+    output::{self, Failure, Format, Layout, Outcome, Table, human, shown},
     session::Whose,
 };
 
@@ -64,14 +67,16 @@ enum Order {
 
 impl Top {
     async fn history(&self, session: &Session) -> Outcome {
-        let call = Call::get(format!("{BASE}/usage/history"))
-            .query_some("workload", self.workload.as_ref())
-            .query_some("node", self.node.as_ref())
-            .query_some("instance", self.instance.as_ref())
-            .query_some("app", self.app.as_ref())
-            .query_some("since", self.since.as_ref())
-            .query_some("until", self.until.as_ref());
-        let history = session.client()?.call(self.whose.say(call)).await?.body;
+        let request = GetUsageHistory {
+            workload: self.workload.clone(),
+            node: self.node.clone(),
+            instance: self.instance.clone(),
+            app: self.app.clone(),
+            since: self.since.clone(),
+            until: self.until.clone(),
+            tenant: self.whose.tenant.clone(),
+        };
+        let history = session.client()?.fetch(GET_USAGE_HISTORY, &request).await?;
         history::print(session.format(), &history)
     }
 
@@ -84,27 +89,40 @@ impl Top {
             let routes = routes.ok_or_else(|| Failure::usage("a route has no node and no pool"))?;
             return traffic::print(&session.client()?, session.format(), &routes).await;
         }
-        let call = Call::get(format!("{BASE}/usage"))
-            .query_some("workload", self.workload.as_ref())
-            .query_some("node", self.node.as_ref())
-            .query_some("pool", self.pool.as_ref());
-        let usage = session.client()?.call(self.whose.say(call)).await?.body;
-        let (nodes, instances) = (self.sorted(&usage["nodes"]), self.sorted(&usage["instances"]));
+        let request = GetUsage {
+            workload: self.workload.clone(),
+            node: self.node.clone(),
+            pool: self.pool.clone(),
+            tenant: self.whose.tenant.clone(),
+        };
+        let Record { value: usage, body } = session.client()?.fetch(GET_USAGE, &request).await?;
+        let (nodes, node_bodies) =
+            self.sorted(usage.nodes, &body["nodes"], |node| (&node.name, &node.usage));
+        let (instances, instance_bodies) =
+            self.sorted(usage.instances, &body["instances"], |one| (&one.name, &one.usage));
+
         let format = session.format();
+        let print_nodes =
+            || Layout::of_table("node", node_table(&nodes)).print_list(format, &node_bodies);
+        let print_instances = || {
+            let table = instance_table(&instances, format == Format::Wide);
+            Layout::of_table("instance", table).print_list(format, &instance_bodies)
+        };
         match (self.only, format) {
-            (Some(Part::Nodes), _) => output::print_list::<Nodes>(format, &nodes)?,
+            (Some(Part::Nodes), _) => print_nodes()?,
             (None, Format::Json | Format::Yaml) => {
-                let both = serde_json::json!({ "nodes": nodes, "instances": instances });
+                let both =
+                    serde_json::json!({ "nodes": node_bodies, "instances": instance_bodies });
                 output::data(output::render_value(format, &both)?.as_bytes())?;
             }
             (None, _) if !nodes.is_empty() => {
-                output::print_list::<Nodes>(format, &nodes)?;
+                print_nodes()?;
                 if format != Format::Name && !instances.is_empty() {
                     output::data(b"\n")?;
                 }
-                output::print_list::<Instances>(format, &instances)?;
+                print_instances()?;
             }
-            _ => output::print_list::<Instances>(format, &instances)?,
+            _ => print_instances()?,
         }
         for warning in warnings(&nodes, &instances) {
             output::warn(output::Harmless, warning);
@@ -124,98 +142,108 @@ impl Top {
         })
     }
 
-    fn sorted(&self, records: &Value) -> Vec<Value> {
-        let mut records = output::by_name(records.as_array().cloned().unwrap_or_default());
-        let by = match self.sort {
-            Order::Name => return records,
-            Order::Cpu => "/usage/cpuMilli",
-            Order::Memory => "/usage/memoryBytes",
+    /// Sorts records together with their JSON.
+    fn sorted<T>(
+        &self,
+        records: Vec<T>,
+        bodies: &Value,
+        key: fn(&T) -> (&String, &Option<ResourceUsage>),
+    ) -> (Vec<T>, Vec<Value>) {
+        let amount = |record: &T| {
+            let usage = key(record).1.as_ref()?;
+            match self.sort {
+                Order::Name => None,
+                Order::Cpu => usage.cpu_milli,
+                Order::Memory => usage.memory_bytes,
+            }
         };
-        records.sort_by_key(|record| std::cmp::Reverse(amount(record, by)));
-        records
+        let bodies = bodies.as_array().into_iter().flatten().cloned();
+        let mut all = Vec::from_iter(records.into_iter().zip(bodies));
+        all.sort_by(|(one, _), (other, _)| {
+            let by_name = || output::numbered(key(one).0).cmp(&output::numbered(key(other).0));
+            amount(other).cmp(&amount(one)).then_with(by_name)
+        });
+        all.into_iter().unzip()
     }
 }
 
 /// One line for each node that did not respond.
-fn warnings(nodes: &[Value], instances: &[Value]) -> std::collections::BTreeSet<String> {
-    let named = nodes.iter().map(|one| (one, "/name"));
-    let named = named.chain(instances.iter().map(|one| (one, "/nodeName")));
-    let line = |(record, name): (&Value, &str)| {
-        let why = text(record, "/error")?;
-        Some(format!("node {} did not respond: {why}", cell(record, name)))
-    };
-    named.filter_map(line).collect()
-}
-
-fn amount(record: &Value, pointer: &str) -> Option<u64> {
-    record.pointer(pointer).and_then(Value::as_u64)
+fn warnings(
+    nodes: &[NodeUsage],
+    instances: &[InstanceUsage],
+) -> std::collections::BTreeSet<String> {
+    let errors = nodes.iter().map(|node| (&node.name, &node.error));
+    let errors = errors.chain(instances.iter().map(|one| (&one.node_name, &one.error)));
+    errors
+        .filter_map(|(node, why)| {
+            Some(format!("node {} did not respond: {}", shown(node), why.as_ref()?))
+        })
+        .collect()
 }
 
 const COLUMNS: [&str; 9] =
     ["CPU", "CPU%", "MEMORY", "MEMORY%", "NET-IN", "NET-OUT", "DISK-READ", "DISK-WRITE", "NOTE"];
 
-/// The cells under [`COLUMNS`]. The percentages are of the amounts at the two pointers.
-fn cells(record: &Value, cpu_of: &str, memory_of: &str) -> Vec<String> {
-    let used = |field: &str| amount(record, &format!("/usage/{field}"));
-    let share = |field: &str, of: &str| {
-        let percent = used(field)?.saturating_mul(100).checked_div(amount(record, of)?)?;
-        Some(format!("{percent}%"))
+/// The cells under [`COLUMNS`]. The percentages are of `cpu_max` and `memory_max`.
+fn cells(
+    usage: Option<&ResourceUsage>,
+    has_error: bool,
+    cpu_max: Option<u64>,
+    memory_max: Option<u64>,
+) -> Vec<String> {
+    let used = usage.copied().unwrap_or_default();
+    let share = |part: Option<u64>, whole: Option<u64>| {
+        Some(format!("{}%", part?.saturating_mul(100).checked_div(whole?)?))
     };
-    let rate = |what: &str| {
-        used(&format!("{what}BytesPerSecond")).map(|bytes| format!("{}/s", human::bytes(bytes)))
-    };
-    let note = match (text(record, "/error"), record["usage"].is_null()) {
-        (Some(_), _) => Some("no response"),
-        (None, true) => Some("not running"),
-        (None, false) => None,
+    let rate = |bytes: Option<u64>| bytes.map(|bytes| format!("{}/s", human::bytes(bytes)));
+    let note = match usage {
+        _ if has_error => Some("no response"),
+        None => Some("not running"),
+        Some(_) => None,
     };
     let cells = [
-        used("cpuMilli").map(|milli| format!("{milli}m")),
-        share("cpuMilli", cpu_of),
-        used("memoryBytes").map(human::bytes),
-        share("memoryBytes", memory_of),
-        rate("received"),
-        rate("sent"),
-        rate("read"),
-        rate("written"),
+        used.cpu_milli.map(|milli| format!("{milli}m")),
+        share(used.cpu_milli, cpu_max),
+        used.memory_bytes.map(human::bytes),
+        share(used.memory_bytes, memory_max),
+        rate(used.received_bytes_per_second),
+        rate(used.sent_bytes_per_second),
+        rate(used.read_bytes_per_second),
+        rate(used.written_bytes_per_second),
         note.map(str::to_owned),
     ];
     cells.into_iter().map(Option::unwrap_or_default).collect()
 }
 
-struct Nodes;
-
-impl View for Nodes {
-    const KIND: &'static str = "node";
-
-    fn table(nodes: &[Value], _wide: bool) -> Table {
-        let mut table = Table::new(&[&["NODE"][..], &COLUMNS].concat());
-        for node in nodes {
-            let usage = cells(node, "/cpuTotalMilli", "/memoryTotalBytes");
-            table.row([vec![cell(node, "/name")], usage].concat());
-        }
-        table
+fn node_table(nodes: &[NodeUsage]) -> Table {
+    let mut table = Table::new(&[&["NODE"][..], &COLUMNS].concat());
+    for node in nodes {
+        let usage = cells(
+            node.usage.as_ref(),
+            node.error.is_some(),
+            Some(node.cpu_total_milli),
+            Some(node.memory_total_bytes),
+        );
+        table.row([vec![node.name.clone()], usage].concat());
     }
+    table
 }
 
-struct Instances;
-
-impl View for Instances {
-    const KIND: &'static str = "instance";
-
-    fn table(instances: &[Value], wide: bool) -> Table {
-        let names = [("INSTANCE", "/name"), ("NODE", "/nodeName"), ("TENANT", "/tenant")];
-        let has_tenants = instances.iter().any(|one| text(one, "/tenant").is_some());
-        let names = &names[..if wide || has_tenants { 3 } else { 2 }];
-        let header: Vec<&str> = names.iter().map(|(title, _)| *title).chain(COLUMNS).collect();
-        let mut table = Table::new(&header);
-        for instance in instances {
-            let names = names.iter().map(|(_, pointer)| cell(instance, pointer));
-            table
-                .row(names.chain(cells(instance, "/cpuLimitMilli", "/memoryLimitBytes")).collect());
-        }
-        table
+fn instance_table(instances: &[InstanceUsage], wide: bool) -> Table {
+    let has_tenants = instances.iter().any(|one| !one.tenant.is_empty());
+    let name_count = if wide || has_tenants { 3 } else { 2 };
+    let mut table = Table::new(&[&["INSTANCE", "NODE", "TENANT"][..name_count], &COLUMNS].concat());
+    for one in instances {
+        let names = [&one.name, &one.node_name, &one.tenant].into_iter().take(name_count).cloned();
+        let usage = cells(
+            one.usage.as_ref(),
+            one.error.is_some(),
+            one.cpu_limit_milli,
+            one.memory_limit_bytes,
+        );
+        table.row(names.chain(usage).collect());
     }
+    table
 }
 
 #[cfg(test)]
@@ -231,14 +259,16 @@ mod tests {
             json!({"name": "web-1", "nodeName": "a", "usage": usage, "memoryLimitBytes": 4 << 20}),
             json!({"name": "web-2", "nodeName": "a"}),
             json!({"name": "web-3", "nodeName": "b", "error": "its agent is not connected"}),
-        ];
-        insta::assert_snapshot!(Instances::table(&instances, false).render(), @r"
+        ]
+        .map(crate::samples::sample);
+        insta::assert_snapshot!(instance_table(&instances, false).render(), @r"
         INSTANCE  NODE  CPU   CPU%  MEMORY  MEMORY%  NET-IN  NET-OUT  DISK-READ  DISK-WRITE  NOTE
         web-1     a     250m  -     1 MiB   25%      -       -        -          2 KiB/s     -
         web-2     a     -     -     -       -        -       -        -          -           not running
         web-3     b     -     -     -       -        -       -        -          -           no response
         ");
-        let nodes = [json!({"name": "b", "error": "its agent is not connected"})];
+        let nodes =
+            [crate::samples::sample(json!({"name": "b", "error": "its agent is not connected"}))];
         let expected = ["node b did not respond: its agent is not connected"];
         assert_eq!(Vec::from_iter(warnings(&nodes, &instances)), expected);
     }

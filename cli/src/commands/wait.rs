@@ -9,16 +9,18 @@ use std::time::Duration;
 
 use palisade_client::{BASE, Call, Client, edge, segment};
 use palisade_contract::{
+    node::Wanted,
     released_text::failed_build,
-    verdict::{NETWORK_PATIENCE_MS, Reason, State, Suspect, Verdict},
+    verdict::{self, NETWORK_PATIENCE_MS, Reason, State, Suspect, Verdict},
 };
-use palisade_state::json::from_value;
-use serde_json::{Value, json};
+use palisade_workloads::api::{
+    Change, ChangeResponse, GET_VERDICT, GetWorkloadVerdict, WorkloadResponse,
+};
 
-use super::plan_warnings::{Meaning, Warnings};
+use super::responses::Instance;
 use crate::{
     Session,
-    output::{self, Exit, Failure, Outcome, Progress, cell, on_one_line, text},
+    output::{self, Exit, Failure, Outcome, Progress, on_one_line},
     session::Whose,
 };
 
@@ -46,20 +48,20 @@ pub(super) enum Goal {
 
 impl Goal {
     /// What a workload's own record asks for.
-    pub fn of(workload: &Value) -> Self {
-        match text(workload, "/wanted") {
-            Some("offline") => Self::Stopped,
-            _ => Self::Healthy,
+    pub fn of(workload: &WorkloadResponse) -> Self {
+        match workload.wanted {
+            Wanted::Offline => Self::Stopped,
+            Wanted::Up => Self::Healthy,
         }
     }
 
     /// Its name in `workloads.verdict`.
-    fn parameter(self) -> &'static str {
+    fn parameter(self) -> verdict::Goal {
         match self {
-            Self::Healthy => "settled",
-            Self::Restarted => "restarted",
-            Self::Stopped => "stopped",
-            Self::Gone => "gone",
+            Self::Healthy => verdict::Goal::Settled,
+            Self::Restarted => verdict::Goal::Restarted,
+            Self::Stopped => verdict::Goal::Stopped,
+            Self::Gone => verdict::Goal::Gone,
         }
     }
 }
@@ -108,18 +110,15 @@ impl Watch {
     }
 
     /// Pins the wait to this record's id and tenant, since names are not unique, and prints its warnings.
-    pub fn of(self, workload: &Value) -> Self {
-        warn(workload);
-        self.pinned(workload)
+    pub fn of(self, response: &ChangeResponse) -> Self {
+        warn(response);
+        self.pinned(response)
     }
 
     /// As [`Self::of`], but prints nothing.
-    pub(super) fn pinned(self, workload: &Value) -> Self {
-        let is_change = text(workload, "/change") == Some("updated");
-        match text(workload, "/id") {
-            Some(id) => Self { id: id.to_owned(), whose: Whose::of(workload), is_change, ..self },
-            None => self,
-        }
+    pub(super) fn pinned(self, ChangeResponse { workload, change, .. }: &ChangeResponse) -> Self {
+        let whose = Whose::named(&workload.tenant);
+        Self { id: workload.id.to_string(), whose, is_change: *change == Change::Updated, ..self }
     }
 
     /// Looks the name up in this tenant.
@@ -133,11 +132,14 @@ impl Watch {
     }
 
     async fn verdict(&self, client: &Client) -> Outcome<Verdict> {
-        let call = Call::get(format!("{BASE}/workloads/{}/verdict", segment(&self.id)))
-            .query("goal", self.goal.parameter())
-            .query_some("version", self.version);
+        let request = GetWorkloadVerdict {
+            workload: self.id.clone(),
+            tenant: self.whose.tenant.clone(),
+            version: self.version,
+            goal: self.goal.parameter(),
+        };
         let name = &self.name;
-        match client.call(self.whose.say(call)).await {
+        match client.fetch(GET_VERDICT, &request).await {
             Err(error) if error.is("NOT_FOUND") => Ok(match self.goal {
                 Goal::Gone => Verdict::new(Reason::Reached, format!("{name} was removed")),
                 _ => Verdict::new(
@@ -145,9 +147,7 @@ impl Watch {
                     format!("workload {name:?} was removed during the wait"),
                 ),
             }),
-            response => from_value(&response?.body).map_err(|error| {
-                Failure::new(Exit::Error, format!("cannot read the replica's verdict: {error}"))
-            }),
+            response => Ok(response?.value),
         }
     }
 
@@ -261,57 +261,38 @@ pub(super) async fn wait(client: &Client, mut watches: Vec<Watch>, session: &Ses
     Ok(())
 }
 
-/// A route's URL, and its problem if it has one.
-pub(super) fn route_line(route: &Value) -> String {
-    match text(route, "/problem").filter(|problem| !problem.is_empty()) {
-        Some(_) => format!("{} ({})", cell(route, "/url"), cell(route, "/problem")),
-        None => cell(route, "/url"),
-    }
-}
-
 /// Prints the warnings of a call that has created or updated a workload.
-pub(super) fn warn(workload: &Value) {
-    for warning in plan_warnings(workload) {
+pub(super) fn warn(response: &ChangeResponse) {
+    for warning in plan_warnings(response) {
         output::warn(output::Harmless, warning);
     }
 }
 
-fn plan_warnings(workload: &Value) -> Vec<String> {
-    if !matches!(text(workload, "/change"), Some("created" | "updated")) {
+fn plan_warnings(response: &ChangeResponse) -> Vec<&str> {
+    if response.change == Change::Unchanged {
         return Vec::new();
     }
-
-    let Some(plan) = workload.get("plan") else { return Vec::new() };
-    match from_value(plan) {
-        Ok(Warnings(all)) => {
-            let unusual = all.into_iter().filter(|warning| warning.meaning != Meaning::Routine);
-            unusual.map(|warning| warning.text).collect()
-        }
-        // The change has been made, so this must not fail the command.
-        Err(error) => vec![format!("cannot read the warnings of the plan: {error}")],
-    }
-}
-
-/// The instances of a workload.
-pub(super) async fn instances(client: &Client, name: &str, whose: &Whose) -> Outcome<Vec<Value>> {
-    let call = Call::get(format!("{BASE}/instances")).query("workload", name);
-    Ok(client.list(whose.say(call)).await?)
+    let all = response.plan.warnings.with_meanings();
+    all.filter(|(_, code, _)| !code.is_routine()).map(|(text, ..)| text).collect()
 }
 
 /// The name and the last lines of the instance that halted a rollout, if the old version has taken its place since.
 pub(super) async fn log_of_removed(
     client: &Client,
-    (workload, instances): (&Value, &[Value]),
+    workload: &WorkloadResponse,
+    instances: &[Instance],
     lines: usize,
 ) -> Option<(String, String)> {
-    let rollout = workload.pointer("/status/rollout")?;
-    let halt = rollout.pointer("/revert/halt").or(rollout.get("halt"))?;
-    let id = text(halt, "/instance")?;
-    let has_run = text(halt, "/reason").and_then(failed_build).is_none();
-    if !has_run || instances.iter().any(|instance| instance["id"] == id) {
+    let rollout = workload.status.rollout.as_ref()?;
+    let halt = rollout.revert.as_ref().map(|revert| &revert.halt).or(rollout.halt.as_ref())?;
+    let has_run = failed_build(&halt.reason).is_none();
+    if !has_run || instances.iter().any(|instance| instance.id == halt.instance) {
         return None;
     }
-    edge::within(LOG_LIMIT, super::logs::search::tail(client, workload, id, lines)).await?
+    let whose = Whose::named(&workload.tenant);
+    let tail =
+        super::logs::search::tail(client, &workload.name, &whose, halt.instance.as_str(), lines);
+    edge::within(LOG_LIMIT, tail).await?
 }
 
 /// The end of the log of an instance that failed.
@@ -337,8 +318,9 @@ impl Log {
 async fn tail(client: &Client, watch: &Watch, suspect: &Suspect) -> Option<String> {
     // Only a search finds the log of an instance that has been removed.
     if suspect.phase.is_none() {
-        let workload = json!({"name": watch.name, "tenant": watch.whose.tenant});
-        return Some(super::logs::search::tail(client, &workload, &suspect.id, LOG_LINES).await?.1);
+        let found =
+            super::logs::search::tail(client, &watch.name, &watch.whose, &suspect.id, LOG_LINES);
+        return Some(found.await?.1);
     }
     let call = Call::get(format!("{BASE}/instances/{}/logs", segment(&suspect.id)))
         .query("tail", LOG_LINES)

@@ -3,15 +3,52 @@
 mod runs;
 
 use jiff::{Timestamp, tz::TimeZone};
-use palisade_client::{BASE, Call, Client};
+use palisade_client::{Client, Record};
+use palisade_history::api::{Entry, GET_TIMELINE, GetTimeline, Kind, Level};
+use serde::Serialize;
 use serde_json::{Value, json};
 
 use super::app::names::{self, Named};
 use crate::{
     Session,
-    output::{self, Exit, Failure, Format, Outcome, cell, text},
+    output::{self, Exit, Failure, Format, Outcome, shown, word},
     session::Whose,
 };
+
+/// A replica's timeline, or one that this command puts together for an app, a schedule or a job.
+#[derive(Default, Serialize)]
+#[serde(rename_all = "camelCase")]
+struct Timeline {
+    kind: String,
+    name: String,
+    tenant: String,
+    summary: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    last_failure: Option<String>,
+    since: String,
+    entries: Vec<Event>,
+    missing: Vec<String>,
+    #[serde(skip)]
+    shortages: Vec<String>,
+    /// The response, if it is a replica's.
+    #[serde(skip)]
+    body: Option<Value>,
+}
+
+#[derive(PartialEq, Serialize)]
+struct Event {
+    #[serde(flatten)]
+    entry: Entry,
+    /// The job of a deploy or a run.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    job: Option<String>,
+}
+
+impl Event {
+    fn is_failure(&self) -> bool {
+        self.entry.level == Level::Error
+    }
+}
 
 /// Flags of `why`.
 #[derive(Debug, clap::Args)]
@@ -36,15 +73,30 @@ impl Why {
     async fn ask(
         &self,
         client: &Client,
-        (kind, name): (Option<&str>, &str),
+        kind: Option<Kind>,
+        name: &str,
         whose: &Whose,
-    ) -> Outcome<Value> {
-        let call = Call::get(format!("{BASE}/timeline"))
-            .query("name", name)
-            .query_some("kind", kind)
-            .query_some("since", self.since.as_ref())
-            .query_some("until", self.until.as_ref());
-        Ok(client.call(whose.say(call)).await?.body)
+    ) -> Outcome<Timeline> {
+        let request = GetTimeline {
+            name: name.to_owned(),
+            kind,
+            since: self.since.clone(),
+            until: self.until.clone(),
+            tenant: whose.tenant.clone(),
+        };
+        let Record { value, body } = client.fetch(GET_TIMELINE, &request).await?;
+        Ok(Timeline {
+            kind: word(&value.kind),
+            name: value.name,
+            tenant: value.tenant,
+            summary: value.summary,
+            last_failure: value.last_failure,
+            since: value.since,
+            entries: value.entries.into_iter().map(|entry| Event { entry, job: None }).collect(),
+            missing: value.missing,
+            shortages: value.shortages,
+            body: Some(body),
+        })
     }
 
     async fn of_kind(
@@ -52,16 +104,22 @@ impl Why {
         client: &Client,
         (kind, name): (&str, &str),
         whose: &Whose,
-    ) -> Outcome<Value> {
-        if !["app", "schedule"].contains(&kind) {
-            return self.ask(client, (Some(kind), name), whose).await;
-        }
-        let unknown = || Failure::new(Exit::NotFound, format!("there is no {kind} {name:?}"));
-        let found = names::read(client, kind, name, whose).await?.ok_or_else(unknown)?;
-        Box::pin(self.of_named(client, found)).await
+    ) -> Outcome<Timeline> {
+        let kind = match kind {
+            "workload" => Kind::Workload,
+            "instance" => Kind::Instance,
+            "node" => Kind::Node,
+            _ => {
+                let unknown =
+                    || Failure::new(Exit::NotFound, format!("there is no {kind} {name:?}"));
+                let found = names::read(client, kind, name, whose).await?.ok_or_else(unknown)?;
+                return Box::pin(self.of_named(client, found)).await;
+            }
+        };
+        self.ask(client, Some(kind), name, whose).await
     }
 
-    async fn timeline(&self, client: &Client) -> Outcome<Value> {
+    async fn timeline(&self, client: &Client) -> Outcome<Timeline> {
         let name = names::printed_or_task(client, &self.name, &self.whose).await?;
         let (stated, name) = names::stated(&name);
         let whose = &self.whose;
@@ -75,11 +133,11 @@ impl Why {
         let service = names::service(client, name, whose).await;
         if let Ok(Some(names::AppPart { app, kind, name })) = service {
             return match kind.as_str() {
-                "step" => self.of_named(client, Named::App(app)).await,
-                kind => self.of_kind(client, (kind, name.as_str()), &Whose::of(&app)).await,
+                "step" => self.of_named(client, Named::App(Box::new(app))).await,
+                kind => self.of_kind(client, (kind, name.as_str()), &app.whose()).await,
             };
         }
-        match self.ask(client, (None, name), whose).await {
+        match self.ask(client, None, name, whose).await {
             Err(unknown) if unknown.exit == Exit::NotFound => {
                 let found = names::find(client, name, whose).await?;
                 self.of_named(client, found.ok_or(service.err().unwrap_or(unknown))?).await
@@ -88,94 +146,83 @@ impl Why {
         }
     }
 
-    async fn of_named(&self, client: &Client, named: Named) -> Outcome<Value> {
-        let (mut timeline, record) = match &named {
-            Named::Task(one, _) => {
-                return self
-                    .ask(client, (Some("workload"), &cell(one, "/id")), &Whose::of(one))
-                    .await;
+    async fn of_named(&self, client: &Client, named: Named) -> Outcome<Timeline> {
+        let (mut timeline, members) = match &named {
+            Named::Task(workload, _) => {
+                let whose = Whose::named(&workload.tenant);
+                return self.ask(client, Some(Kind::Workload), workload.id.as_str(), &whose).await;
             }
-            Named::Job(job) => (runs::of_job(job), job),
-            Named::App(app) => (runs::of_app(app), app),
-            Named::Schedule(schedule) => (runs::of_schedule(schedule), schedule),
+            Named::Job(job) => (runs::of_job(job)?, &[][..]),
+            Named::App(app) => (runs::of_app(app), app.members.as_slice()),
+            Named::Schedule(schedule) => (runs::of_schedule(schedule)?, &[][..]),
         };
         // Few deploys and runs are kept, and the last one may be older than a day.
-        let (since, until) = (
-            instant(self.since.as_deref(), Timestamp::UNIX_EPOCH)?,
-            instant(self.until.as_deref(), Timestamp::MAX)?,
-        );
-        let (mut entries, mut missing, whose) =
-            (list(&timeline, "entries").to_vec(), Vec::new(), Whose::of(record));
-        entries.retain(|one| {
-            cell(one, "/at").parse().is_ok_and(|at: Timestamp| (since..=until).contains(&at))
+        let since = instant(self.since.as_deref(), Timestamp::UNIX_EPOCH)?;
+        let until = instant(self.until.as_deref(), Timestamp::MAX)?;
+        let whose = Whose::named(&timeline.tenant);
+        timeline.since = since.to_string();
+        timeline.entries.retain(|one| {
+            one.entry.at.parse().is_ok_and(|at: Timestamp| (since..=until).contains(&at))
         });
-        if let Some(last) = entries
-            .iter_mut()
-            .filter(|one| one["level"] == "error")
-            .max_by_key(|one| cell(one, "/at"))
+
+        let failures = timeline.entries.iter_mut().filter(|one| one.is_failure());
+        if let Some(Event { entry, job: Some(job) }) =
+            failures.max_by_key(|one| one.entry.at.clone())
         {
-            match runs::last_lines(client, &cell(last, "/job"), &whose).await {
-                Ok(lines) => last["lines"] = json!(lines),
-                Err(failure) => missing
-                    .push(json!(format!("The last lines could not be read: {}.", failure.detail))),
+            match runs::last_lines(client, job, &whose).await {
+                Ok(lines) => entry.lines = lines,
+                Err(failure) => timeline
+                    .missing
+                    .push(format!("The last lines could not be read: {}.", failure.detail)),
             }
         }
-        for member in list(record, "members")
-            .iter()
-            .filter(|one| one["kind"] == "workload" || one["kind"] == "schedule")
-        {
-            match self
-                .of_kind(client, (&cell(member, "/kind"), &cell(member, "/name")), &whose)
-                .await
-            {
+        for member in members.iter().filter(|one| one.is_workload() || one.is_schedule()) {
+            match self.of_kind(client, (&word(&member.kind), &member.name), &whose).await {
                 Err(failure) if failure.exit == Exit::NotFound => {}
-                part => {
-                    let part = part?;
-                    entries.extend_from_slice(list(&part, "entries"));
-                    missing.extend_from_slice(list(&part, "missing"));
-                    add_shortages(&mut timeline, &part);
-                }
+                part => timeline.add(part?),
             }
         }
-        entries.sort_by_key(|one| cell(one, "/at"));
+
+        timeline.entries.sort_by_key(|one| one.entry.at.clone());
         // Workloads on the same node repeat that node's events.
-        entries.dedup();
-        missing.dedup();
-        if let Some(failure) = entries.iter().rfind(|one| one["level"] == "error") {
-            timeline["lastFailure"] = failure["text"].clone();
-        }
-        (timeline["entries"], timeline["missing"], timeline["since"]) =
-            (json!(entries), json!(missing), json!(since.to_string()));
+        timeline.entries.dedup();
+        timeline.missing.dedup();
+        let last_failure = timeline.entries.iter().rfind(|one| one.is_failure());
+        timeline.last_failure = last_failure.map(|one| one.entry.text.clone());
         Ok(timeline)
     }
 
     pub(super) async fn run(self, session: &Session) -> Outcome {
-        let timeline = self.timeline(&session.client()?).await?;
+        let mut timeline = self.timeline(&session.client()?).await?;
+        let body = timeline.body.take().unwrap_or_else(|| json!(timeline));
         let page = match session.format() {
-            format @ (Format::Json | Format::Yaml) => output::render_value(format, &timeline)?,
+            format @ (Format::Json | Format::Yaml) => output::render_value(format, &body)?,
             Format::Name => {
                 // What an id means may be gone, and its name in use again.
                 let id = self.name.rsplit('/').next().filter(|last| crate::qualified::is_id(last));
-                let name = id.map_or_else(|| cell(&timeline, "/name"), str::to_owned);
-                let kind = cell(&timeline, "/kind");
-                format!("{kind}/{name}{}\n", output::scope_suffix(&kind, &timeline, &name, false))
+                let name = id.map_or_else(|| shown(&timeline.name), str::to_owned);
+                let kind = &timeline.kind;
+                format!("{kind}/{name}{}\n", output::scope_suffix(kind, &body, &name, false))
             }
             Format::Table | Format::Wide => render(&timeline, &TimeZone::system()),
         };
         output::data(page.as_bytes())?;
-        let subject = (&*cell(&timeline, "/kind"), &*cell(&timeline, "/name"));
-        let whose = Whose::of(&timeline);
+        let subject = (timeline.kind.as_str(), timeline.name.as_str());
+        let whose = Whose::of(&body);
         super::traffic::append_for(&session.client()?, session.format(), subject, whose).await
     }
 }
 
-/// Adds a member's volumes that lack space to the summary of its app.
-fn add_shortages(timeline: &mut Value, member: &Value) {
-    for shortage in list(member, "shortages").iter().filter_map(Value::as_str) {
-        let summary = cell(timeline, "/summary");
-        // Members can share a volume.
-        if !summary.contains(shortage) {
-            timeline["summary"] = json!(format!("{summary} {shortage}"));
+impl Timeline {
+    /// Adds a member's timeline to that of its app, and its volumes that lack space to the summary.
+    fn add(&mut self, member: Self) {
+        self.entries.extend(member.entries);
+        self.missing.extend(member.missing);
+        for shortage in member.shortages {
+            // Members can share a volume.
+            if !self.summary.contains(&shortage) {
+                self.summary = format!("{} {shortage}", self.summary);
+            }
         }
     }
 }
@@ -191,80 +238,80 @@ fn instant(text: Option<&str>, default: Timestamp) -> Outcome<Timestamp> {
     })
 }
 
-fn list<'a>(record: &'a Value, field: &str) -> &'a [Value] {
-    record[field].as_array().map_or(&[], Vec::as_slice)
-}
-
-fn time(record: &Value, pointer: &str, zone: &TimeZone, format: &str) -> String {
-    match text(record, pointer).and_then(|at| at.parse::<Timestamp>().ok()) {
-        Some(at) => at.to_zoned(zone.clone()).strftime(format).to_string(),
-        None => cell(record, pointer),
+fn time(text: &str, zone: &TimeZone, format: &str) -> String {
+    match text.parse::<Timestamp>() {
+        Ok(at) => at.to_zoned(zone.clone()).strftime(format).to_string(),
+        Err(_) => shown(text),
     }
 }
 
 /// The entries under their days, and then the conclusion, where a terminal shows it.
-fn render(timeline: &Value, zone: &TimeZone) -> String {
+fn render(timeline: &Timeline, zone: &TimeZone) -> String {
     let (mut lines, mut day) = (Vec::new(), String::new());
-    let entries = list(timeline, "entries");
-    for entry in entries {
-        let its_day = time(entry, "/at", zone, "%a %Y-%m-%d (%Z)");
+    for Event { entry, .. } in &timeline.entries {
+        let its_day = time(&entry.at, zone, "%a %Y-%m-%d (%Z)");
         if its_day != day {
             lines.push(its_day.clone());
             day = its_day;
         }
-        let mark = match text(entry, "/level") {
-            Some("error") => "!!",
-            Some("warning") => " !",
-            _ => "  ",
+        let mark = match entry.level {
+            Level::Error => "!!",
+            Level::Warning => " !",
+            Level::Info => "  ",
         };
-        lines.push(format!("{} {mark} {}", time(entry, "/at", zone, "%T"), cell(entry, "/text")));
-        for line in list(entry, "lines").iter().filter_map(Value::as_str) {
-            lines.push(format!("            | {}", output::on_one_line(line.to_owned())));
+        lines.push(format!("{} {mark} {}", time(&entry.at, zone, "%T"), shown(&entry.text)));
+        for line in &entry.lines {
+            lines.push(format!("            | {}", output::on_one_line(line.clone())));
         }
     }
-    if entries.is_empty() && timeline["kind"] == "schedule" {
+    if timeline.entries.is_empty() && timeline.kind == "schedule" {
         lines.push("It has no run in this period.".to_owned());
-    } else if entries.is_empty() {
-        let since = time(timeline, "/since", zone, "%F %T %Z");
+    } else if timeline.entries.is_empty() {
+        let since = time(&timeline.since, zone, "%F %T %Z");
         lines.push(format!("Nothing happened in the period from {since}. Try an earlier --since."));
     }
-    lines.extend([String::new(), format!("Now: {}", cell(timeline, "/summary"))]);
-    if let Some(entry) = entries.iter().rfind(|entry| entry["level"] == "error") {
-        let at = time(entry, "/at", zone, "%a %T");
-        lines.push(format!("Last failure, {at}: {}", cell(entry, "/text")));
+    lines.extend([String::new(), format!("Now: {}", shown(&timeline.summary))]);
+    if let Some(Event { entry, .. }) = timeline.entries.iter().rfind(|one| one.is_failure()) {
+        lines.push(format!(
+            "Last failure, {}: {}",
+            time(&entry.at, zone, "%a %T"),
+            shown(&entry.text)
+        ));
     }
-    lines.extend(
-        list(timeline, "missing").iter().map(|note| format!("Missing: {}", cell(note, ""))),
-    );
+    lines.extend(timeline.missing.iter().map(|note| format!("Missing: {}", shown(note))));
     lines.join("\n") + "\n"
 }
 
 #[cfg(test)]
 mod tests {
-
     use super::*;
 
     #[test]
     fn an_app_names_a_full_volume_once() {
-        let mut timeline = json!({"summary": "App shop is running."});
-        let member = json!({"shortages": ["Its volume shop_db is full."]});
-        for member in [&member, &json!({}), &member] {
-            add_shortages(&mut timeline, member);
+        let mut timeline =
+            Timeline { summary: "App shop is running.".to_owned(), ..Timeline::default() };
+        let full = || vec!["Its volume shop_db is full.".to_owned()];
+        for shortages in [full(), Vec::new(), full()] {
+            timeline.add(Timeline { shortages, ..Timeline::default() });
         }
-        assert_eq!(timeline["summary"], "App shop is running. Its volume shop_db is full.");
+        assert_eq!(timeline.summary, "App shop is running. Its volume shop_db is full.");
     }
 
     #[test]
     fn a_timeline_ends_with_its_conclusion_and_log_lines_cannot_control_the_terminal() {
-        let timeline = json!({
-            "summary": "Workload web is running.",
-            "entries": [
-                {"at": "2026-03-01T22:30:00.000Z", "level": "info", "text": "ada created web."},
-                {"at": "2026-03-01T23:10:00.000Z", "level": "error", "text": "web-1 exited with code 3.",
-                    "lines": ["boom\u{1b}[2J\nNow: fine"]},
-            ],
-            "missing": ["Memory is missing."],
-        });
+        let entries = [
+            json!({"at": "2026-03-01T22:30:00.000Z", "level": "info", "text": "ada created web."}),
+            json!({"at": "2026-03-01T23:10:00.000Z", "level": "error", "text": "web-1 exited with code 3.",
+                "lines": ["boom\u{1b}[2J\nNow: fine"]}),
+        ];
+        let timeline = Timeline {
+            summary: "Workload web is running.".to_owned(),
+            entries: entries
+                .map(|entry| Event { entry: crate::samples::sample(entry), job: None })
+                .into(),
+            missing: vec!["Memory is missing.".to_owned()],
+            ..Timeline::default()
+        };
         insta::assert_snapshot!(render(&timeline, &TimeZone::fixed(jiff::tz::offset(1))), @r"
         Sun 2026-03-01 (+01)
         23:30:00    ada created web.

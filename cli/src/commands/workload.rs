@@ -8,7 +8,9 @@ mod versions;
 
 use clap::Subcommand;
 use jiff::Timestamp;
-use palisade_client::{BASE, Call, Client, segment};
+use palisade_client::{BASE, Call, Client, segment, typed};
+use palisade_contract::node::InstancePhase;
+use palisade_workloads::api::{self, WorkloadResponse};
 use serde_json::{Value, json};
 
 use self::{apply::Apply, deploy::Deploy, diff::Diff};
@@ -17,11 +19,14 @@ use super::{
     instance::Instances,
     logs::{self, LogFlags, search},
     node::print_change,
-    wait::{Goal, Watch, instances, wait},
+    responses::{self, Instance, instances, workload, workload_change},
+    wait::{Goal, Watch, wait},
 };
 use crate::{
     Session,
-    output::{self, Cell, Column, Format, Outcome, Table, View, cell, computed, number, text},
+    output::{
+        self, Cell, Column, Format, Outcome, Table, View, cell, computed, number, shown, text, word,
+    },
     session::{Narrow, Read, Whose},
     watch::WatchFlag,
 };
@@ -252,8 +257,9 @@ impl Change {
             }
             return Ok(());
         }
-        let mut record = answer.body;
-        if operation == Restart && Goal::of(&record) == Goal::Stopped {
+        let change = workload_change(answer.body)?;
+        let mut record = change.body.clone();
+        if operation == Restart && Goal::of(&change.workload) == Goal::Stopped {
             output::say(crate::hints::scoped(&format!(
                 "the workload is stopped; start it with `palisade workload start {name}`"
             )));
@@ -267,15 +273,15 @@ impl Change {
         }
         if waiting {
             let settle = async {
-                let watch = match Goal::of(&record) {
+                let watch = match Goal::of(&change.workload) {
                     _ if removing => Watch::new(name, Goal::Gone),
                     Goal::Healthy if operation == Restart => Watch::new(name, Goal::Restarted),
                     goal if matches!(operation, Rollback | Resume | Promote) => {
-                        Watch::new(name, goal).of_version(number(&record, "/version"))
+                        Watch::new(name, goal).of_version(change.workload.version)
                     }
                     goal => Watch::new(name, goal),
                 };
-                wait(client, vec![watch.of(&record)], session).await?;
+                wait(client, vec![watch.of(&change)], session).await?;
                 let now = match operation {
                     Restart | Start => instances(client, name, &self.whose).await?,
                     _ => vec![],
@@ -289,7 +295,7 @@ impl Change {
                 }
                 let as_record = matches!(session.format(), Format::Json | Format::Yaml);
                 if !removing && as_record {
-                    record = workload(client, name, &self.whose).await?;
+                    record = workload(client, name, &self.whose).await?.body;
                 }
                 Ok(())
             };
@@ -300,8 +306,8 @@ impl Change {
 }
 
 /// Starting or restarting a workload does not undo `instance stop`, so it may leave nothing running.
-fn check_not_all_stopped(name: &str, instances: &[Value]) -> Outcome {
-    let is_stopped = |one: &Value| text(one, "/status/code") == Some("INSTANCE_STOPPED");
+fn check_not_all_stopped(name: &str, instances: &[Instance]) -> Outcome {
+    let is_stopped = |one: &Instance| one.status.code == "INSTANCE_STOPPED";
     if instances.is_empty() || !instances.iter().all(is_stopped) {
         return Ok(());
     }
@@ -312,19 +318,14 @@ fn check_not_all_stopped(name: &str, instances: &[Value]) -> Outcome {
 }
 
 /// Whether all instances have exited, and none has run since `before`.
-fn has_not_run(before: &[Value], now: &[Value]) -> bool {
+fn has_not_run(before: &[Instance], now: &[Instance]) -> bool {
     let ends =
-        |all: &[Value]| all.iter().map(|one| cell(one, "/status/lastExit/at")).collect::<Vec<_>>();
-    now.iter().all(|one| text(one, "/status/phase") == Some("exited")) && ends(before) == ends(now)
+        |all: &[Instance]| Vec::from_iter(all.iter().map(|one| one.status.last_exit.clone()));
+    now.iter().all(|one| one.status.phase == InstancePhase::Exited) && ends(before) == ends(now)
 }
 
 fn path(workload: &str) -> String {
     format!("{BASE}/workloads/{}", segment(workload))
-}
-
-/// One workload's record.
-pub(super) async fn workload(client: &Client, name: &str, whose: &Whose) -> Outcome<Value> {
-    Ok(client.call(whose.say(Call::get(path(name)))).await?.body)
 }
 
 async fn show(session: &Session, name: &str, whose: &Whose, read: &Read) -> Outcome {
@@ -338,7 +339,7 @@ async fn show(session: &Session, name: &str, whose: &Whose, read: &Read) -> Outc
     let call = read.get(format!("{BASE}/instances")).query("workload", name);
     let instances = output::by_name(client.list(whose.say(call)).await?);
     let wide = session.format() == Format::Wide;
-    output::data(page(&record, &instances, wide)?.as_bytes())
+    output::data(page(&typed::read(api::GET_WORKLOAD, record)?, &instances, wide)?.as_bytes())
 }
 
 fn is_in_app(record: &Value) -> bool {
@@ -350,71 +351,77 @@ pub(super) fn shown_version(record: &Value) -> String {
     cell(record, if is_in_app(record) { "/deploy" } else { "/version" })
 }
 
-/// What the autoscaler is doing, and what it did last.
-fn autoscale_lines(record: &Value) -> String {
-    if record.get("autoscale").is_none() {
-        return String::new();
+/// The labels and values at the top of a workload's page.
+fn facts(workload: &WorkloadResponse) -> Vec<(&'static str, String)> {
+    let status = &workload.status;
+    let is_in_app = workload.spec.app.is_some() || workload.origin.deploy.is_some();
+    let version = match workload.origin.deploy {
+        Some(deploy) => ("Deploy", deploy.to_string()),
+        None if is_in_app => ("Deploy", "-".to_owned()),
+        None => ("Version", workload.version.to_string()),
+    };
+    let mut facts = vec![
+        ("Name", shown(&workload.name)),
+        ("Id", workload.id.to_string()),
+        ("Status", word(&status.condition())),
+        ("Message", shown(&status.message)),
+        ("Healthy", format!("{}/{}", status.healthy, workload.count)),
+        version,
+        ("Wanted", word(&workload.wanted)),
+        ("Pool", shown(&workload.pool)),
+        ("Created", shown(&workload.created_at)),
+        ("Updated", shown(&workload.updated_at)),
+    ];
+    if !workload.tenant.is_empty() && crate::tenant::is_foreign(&workload.tenant) {
+        facts.push(("Tenant", shown(&workload.tenant)));
     }
-    let [min, max, message, change, at] = [
-        "/spec/autoscale/min",
-        "/spec/autoscale/max",
-        "/autoscale/message",
-        "/autoscale/lastChange",
-        "/autoscale/lastChangeAt",
-    ]
-    .map(|pointer| cell(record, pointer));
-    let last = text(record, "/autoscale/lastChange").map(|_| format!("          {at} {change}\n"));
-    format!("Autoscale {min} to {max} instances: {message}\n{}", last.unwrap_or_default())
+    for route in &workload.routes {
+        let problem = if route.problem.is_empty() {
+            String::new()
+        } else {
+            format!(" ({})", shown(&route.problem))
+        };
+        facts.push(("Route", shown(&route.url) + &problem));
+    }
+    if let Some((scaler, spec)) = workload.autoscale.as_ref().zip(workload.spec.autoscale.as_ref())
+    {
+        facts.push((
+            "Autoscale",
+            format!("{} to {} instances: {}", spec.min, spec.max, shown(&scaler.message)),
+        ));
+        if let Some(change) = &scaler.last_change {
+            let at = scaler.last_change_at.as_deref().unwrap_or("-");
+            facts.push(("", format!("{at} {}", shown(change))));
+        }
+    }
+    if let Some(rollout) = &status.rollout {
+        let which =
+            if is_in_app { String::new() } else { format!(" (version {})", rollout.version) };
+        facts.push(("Rollout", word(&rollout.state) + &which));
+        if let Some(revert) = &rollout.revert {
+            let which =
+                if is_in_app { String::new() } else { format!("version {}: ", revert.from) };
+            facts.push(("Reverted", which + &output::on_one_line(revert.halt.reason.clone())));
+        }
+    }
+    facts
 }
 
 /// One workload as a page: its state, its spec, its instances.
-fn page(record: &Value, instances: &[Value], wide: bool) -> Outcome<String> {
+fn page(workload: &responses::Workload, instances: &[Value], wide: bool) -> Outcome<String> {
     let mut page = String::new();
-    for (label, value) in [
-        ("Name", cell(record, "/name")),
-        ("Id", cell(record, "/id")),
-        ("Status", condition_cell(record)),
-        ("Message", cell(record, "/status/message")),
-        ("Healthy", Workloads::healthy(record)),
-        (if is_in_app(record) { "Deploy" } else { "Version" }, shown_version(record)),
-        ("Wanted", cell(record, "/wanted")),
-        ("Pool", cell(record, "/pool")),
-        ("Created", cell(record, "/createdAt")),
-        ("Updated", cell(record, "/updatedAt")),
-    ] {
+    for (label, value) in facts(workload) {
         page.push_str(&format!("{label:<9} {value}\n"));
     }
-    if text(record, "/tenant").is_some_and(crate::tenant::is_foreign) {
-        page.push_str(&format!("Tenant    {}\n", cell(record, "/tenant")));
-    }
-    for route in record["routes"].as_array().into_iter().flatten() {
-        page.push_str(&format!("Route     {}\n", super::wait::route_line(route)));
-    }
-    page.push_str(&autoscale_lines(record));
-    if let Some(state) = text(record, "/status/rollout/state") {
-        let version = cell(record, "/status/rollout/version");
-        let which = if is_in_app(record) { String::new() } else { format!(" (version {version})") };
-        page.push_str(&format!("Rollout   {state}{which}\n"));
-    }
-    if let Some(reason) = text(record, "/status/rollout/revert/halt/reason") {
-        let version = cell(record, "/status/rollout/revert/from");
-        let reason = output::on_one_line(reason.to_owned());
-        let which = if is_in_app(record) { String::new() } else { format!("version {version}: ") };
-        page.push_str(&format!("Reverted  {which}{reason}\n"));
-    }
-    if let Some(Value::Array(misfits)) = record.pointer("/status/misfits")
-        && !misfits.is_empty()
-    {
+    if !workload.status.misfits.is_empty() {
         page.push_str("\nPlacement failures:\n");
-        for misfit in misfits {
-            page.push_str(&format!("  {}: {}\n", cell(misfit, "/node"), cell(misfit, "/reason")));
-        }
     }
-    if let Some(spec) = record.get("spec") {
-        page.push_str("\nSpec:\n");
-        for line in output::render_value(Format::Yaml, spec)?.lines() {
-            page.push_str(&format!("  {line}\n"));
-        }
+    for misfit in &workload.status.misfits {
+        page.push_str(&format!("  {}: {}\n", shown(&misfit.node), shown(&misfit.reason)));
+    }
+    page.push_str("\nSpec:\n");
+    for line in output::render_value(Format::Yaml, &workload.body["spec"])?.lines() {
+        page.push_str(&format!("  {line}\n"));
     }
     if !instances.is_empty() {
         page.push('\n');
@@ -436,14 +443,14 @@ async fn logs(
         return search::print(session, &client, &target, flags).await;
     }
     let instances = match instances(&client, workload, whose).await {
-        Ok(found) => output::by_name(found),
+        Ok(found) => found,
         Err(failure) => return search::of_removed(session, &target, flags, failure).await,
     };
     let Some(wanted) = instance else {
-        let workload = self::workload(&client, workload, whose).await?;
+        let workload = responses::workload(&client, workload, whose).await?;
         return logs::of_workloads(&client, &[(workload, instances)], flags).await;
     };
-    let is_wanted = |one: &&Value| [text(one, "/name"), text(one, "/id")].contains(&Some(wanted));
+    let is_wanted = |one: &&Instance| one.name == wanted || one.id.as_str() == wanted;
     let Some(found) = instances.iter().find(is_wanted) else {
         let detail = format!("workload {workload:?} has no instance {wanted:?}");
         let unknown = output::Failure::new(output::Exit::NotFound, detail)
@@ -499,7 +506,7 @@ mod tests {
     fn sample() -> Value {
         json!({
             "id": "wl_01", "name": "hello", "tenant": "", "pool": "default", "version": 2, "wanted": "up",
-            "count": 3, "spec": {"name": "hello", "count": 3, "command": ["palisade", "hello"]},
+            "count": 3, "spec": {"name": "hello", "count": 3, "task": {"command": ["palisade", "hello"]}},
             "createdAt": "2026-01-01T00:00:00.000Z", "updatedAt": "2026-01-01T00:01:00.000Z",
             "status": {"phase": "degraded", "desired": 3, "instances": 3, "healthy": 2, "upToDate": 3,
                 "message": "1 instance is pending", "misfits": [{"node": "node-1", "reason": "memory: 1 GiB wanted, 0 B free"}]},
@@ -519,7 +526,7 @@ mod tests {
 
     #[test]
     fn one_workload_is_a_page() {
-        insta::assert_snapshot!(page(&sample(), &[], false).unwrap(), @r"
+        insta::assert_snapshot!(page(&crate::samples::record(sample()), &[], false).unwrap(), @r"
         Name      hello
         Id        wl_01
         Status    degraded
@@ -535,11 +542,12 @@ mod tests {
           node-1: memory: 1 GiB wanted, 0 B free
 
         Spec:
-          command:
-          - palisade
-          - hello
           count: 3
           name: hello
+          task:
+            command:
+            - palisade
+            - hello
         ");
     }
 }

@@ -124,6 +124,11 @@ impl Layout {
         Self { kind, table: Box::new(table), reference: name.clone(), label: name, empty: None }
     }
 
+    /// For records whose table is built from their types.
+    pub(crate) fn of_table(kind: &'static str, table: Table) -> Self {
+        Self::new(kind, move |_, _| table.clone(), name_or_id)
+    }
+
     /// Makes `-o name` print something other than the label.
     pub(crate) fn with_reference(self, reference: impl Fn(&Value) -> &str + 'static) -> Self {
         Self { reference: Rc::new(reference), ..self }
@@ -319,7 +324,7 @@ pub fn by_name(mut records: Vec<Value>) -> Vec<Value> {
 }
 
 /// A sort key that compares a trailing number numerically: `web-2` before `web-10`.
-fn numbered(name: &str) -> (&str, u64, &str) {
+pub(crate) fn numbered(name: &str) -> (&str, u64, &str) {
     let stem = name.trim_end_matches(|letter: char| letter.is_ascii_digit());
     let number = name.get(stem.len()..).unwrap_or_default();
     (stem, number.parse().unwrap_or(0), name)

@@ -10,6 +10,7 @@ use serde_json::Value;
 pub use crate::{
     clones::{CloneRecord, OnlyIn, Permit, Permits},
     commit::Commit,
+    condition::{Condition as OverallCondition, OverallState},
     differences::Difference,
     document::{After, Condition, Document, Network, Source, StepEntry, VolumeEntry, Written},
     methods::clone::{CloneApp, ClonePassword, PermitClone},
@@ -18,7 +19,8 @@ pub use crate::{
     methods::read::{AppDefaults, AppSelector, GetAppDocument, ListApps},
     methods::rollback::{PlanAppRestore, RollBackApp},
     methods::snapshots::{
-        AppSnapshot, AppSnapshotVolume, AppSnapshots, SetAppSnapshotMode, SetAppSnapshots,
+        AppRollback, AppSnapshot, AppSnapshotVolume, AppSnapshots, SetAppSnapshotMode,
+        SetAppSnapshots,
     },
     methods::values::{AppVariableValues, GetAppVariableValues},
     methods::variables::{AppVariable, AppVariables, AppVariablesChange, SetAppVariables},

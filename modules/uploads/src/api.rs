@@ -40,3 +40,15 @@ pub static GET_PLATFORMS: Endpoint<GetPlatforms, Platforms> =
 /// `uploads.remove`.
 pub static REMOVE_UPLOAD: Endpoint<RemoveUpload, UploadRecord> =
     Endpoint::new("uploads.remove", Verb::Delete, "/uploads/{digest}");
+
+impl UploadRecord {
+    /// Whether a connected node has all of it.
+    pub fn is_on_a_node(&self) -> bool {
+        matches!(self.state, UploadState::Ready | UploadState::Copying)
+    }
+
+    /// Whether it is on a node, and will not be deleted before a deploy uses it.
+    pub fn is_in_use(&self) -> bool {
+        self.is_on_a_node() && !self.unused && !self.spare
+    }
+}

@@ -22,6 +22,7 @@ pub use crate::{
     routing::RouteStatus,
     status::WorkloadStatus,
     status::autoscale::AutoscaleStatus,
+    status::condition::WorkloadCondition,
     status::progress::{RolloutState, RolloutStatus},
     status::responses::{
         ExitRecord, InstanceCondition, InstanceRecord, InstanceResponse, WorkloadResponse,

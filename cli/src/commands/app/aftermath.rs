@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 
 use palisade_client::Client;
 use serde::Deserialize;
-use serde_json::{Value, json};
+use serde_json::Value;
 
 use super::responses::Step;
-use crate::{commands::logs::search::tail, output::Failure};
+use crate::{commands::logs::search::tail, output::Failure, session::Whose};
 
 /// The output of the step `app:undo`, or of those that end a restore or a take-over.
 #[derive(Default, Deserialize)]
@@ -32,7 +32,7 @@ impl Aftermath {
     pub fn of(steps: &[Step]) -> Self {
         let kinds = ["app.undo", "app.resume", "app.withdraw", "app.handBack"];
         let last = steps.iter().filter(|step| kinds.contains(&step.kind.as_str()));
-        let outputs = last.filter_map(|step| step.output.as_object().cloned()).flatten();
+        let outputs = last.flat_map(|step| step.output.clone());
         Self::deserialize(Value::Object(outputs.collect())).unwrap_or_default()
     }
 
@@ -45,8 +45,7 @@ impl Aftermath {
         lines: usize,
     ) -> Option<(String, String)> {
         let culprit = self.culprits.get(service)?;
-        let workload = json!({ "name": culprit.workload, "tenant": job["tenant"] });
-        tail(client, &workload, &culprit.instance, lines).await
+        tail(client, &culprit.workload, &Whose::of(job), &culprit.instance, lines).await
     }
 
     pub fn add_to(self, mut failure: Failure) -> Failure {
@@ -60,13 +59,15 @@ impl Aftermath {
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
 
     #[test]
     fn a_failure_says_what_runs_and_how_to_go_back() {
         let output = json!({"services": ["web: on version 1"], "advice": "roll back"});
         let aftermath =
-            Aftermath::of(&[Step { kind: "app.undo".to_owned(), output, ..Step::default() }]);
+            Aftermath::of(&[crate::samples::sample(json!({"kind": "app.undo", "output": output}))]);
         let failure = aftermath.add_to(Failure::usage("it failed"));
         assert_eq!(failure.to_string(), "error: it failed\n  web: on version 1\nhint: roll back");
     }

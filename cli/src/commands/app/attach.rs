@@ -5,8 +5,9 @@ use std::{
     path::PathBuf,
 };
 
-use palisade_client::{BASE, Call, Client, segment};
+use palisade_client::Client;
 use palisade_contract::InstanceId;
+use palisade_workloads::api::InstanceResponse;
 use serde_json::{Value, json};
 
 use super::{
@@ -19,9 +20,8 @@ use super::{
 use crate::{
     Session,
     commands::{
+        responses::{self, Workload, by_name, instances, workload},
         tunnel::{self, Overrides, copy},
-        wait::instances,
-        workload::workload,
     },
     output::{self, Exit, Failure, Outcome},
     session::Whose,
@@ -47,16 +47,16 @@ pub(super) fn at_position<'a, T>(name: &str, all: &'a [T], index: u32) -> Outcom
 
 impl Index {
     /// Those of `name`'s instances that it chooses and that run, healthy ones first. There is at least one.
-    pub fn running(self, name: &str, instances: Vec<Value>) -> Outcome<Vec<Value>> {
-        let mut all = Instance::all(output::by_name(instances))?;
+    pub fn running(self, name: &str, instances: Vec<Instance>) -> Outcome<Vec<Value>> {
+        let mut all = by_name(instances);
         if self.index > 0 {
             all = vec![at_position(name, &all, self.index)?.clone()];
         }
 
         let mut running = Vec::new();
-        for phase in Instance::RUNNING_PHASES {
-            for instance in all.iter().filter(|instance| instance.phase() == phase) {
-                running.push(instance.json.clone());
+        for phase in InstanceResponse::RUNNING_PHASES {
+            for instance in all.iter().filter(|instance| instance.status.phase == phase) {
+                running.push(instance.body.clone());
             }
         }
         if running.is_empty() {
@@ -135,8 +135,8 @@ pub(super) struct Scope {
 /// What a name means.
 pub(super) enum Found {
     /// Its record, and its instances.
-    Workload(Value, Vec<Value>),
-    Instance(Value),
+    Workload(Box<Workload>, Vec<Instance>),
+    Instance(Box<Instance>),
     /// A one-off step or a schedule, as the app lists it.
     Task(Member),
 }
@@ -191,13 +191,14 @@ impl Scope {
         index: Index,
     ) -> Outcome<Vec<Value>> {
         match self.find(client, app, name).await? {
-            Found::Instance(instance) if index.index == 0 => Ok(vec![instance]),
+            Found::Instance(instance) if index.index == 0 => Ok(vec![instance.body]),
             Found::Instance(_) => {
                 Err(Failure::usage(format!("{name} is one instance, so it takes no --index")))
             }
             Found::Workload(_, instances) => index.running(name, instances),
             Found::Task(member) => {
-                let detail = format!("{name} is a {}, and has no instance", member.kind);
+                let detail =
+                    format!("{name} is a {}, and has no instance", output::word(&member.kind));
                 Err(Failure::usage(detail).hint("name a service that keeps running"))
             }
         }
@@ -217,7 +218,7 @@ impl Scope {
                 app.instances.iter().any(|instance| instance.name == name)
             } else {
                 let member = app.members.iter().find(|member| member.name == name);
-                member.is_some_and(|member| member.kind == kind)
+                member.is_some_and(|member| output::word(&member.kind) == kind)
             };
             if !is_in_app {
                 return Err(unknown(app, &format!("{kind}/{name}")));
@@ -227,10 +228,7 @@ impl Scope {
 
         match kind {
             "workload" => of_workload(client, name, &whose).await,
-            "instance" => {
-                let call = Call::get(format!("{BASE}/instances/{}", segment(name)));
-                Ok(Found::Instance(client.call(whose.say(call)).await?.body))
-            }
+            "instance" => of_instance(client, name, &whose).await,
             _ => Err(unknown(&AppRecord::default(), &format!("{kind}/{name}"))),
         }
     }
@@ -250,7 +248,7 @@ impl Scope {
         let full = format!("{}-{}", app.name, palisade_compose::to_app_name(name));
         for instance in &app.instances {
             if instance.name == name || instance.name == full {
-                return Ok(Found::Instance(instance.json.clone()));
+                return Ok(Found::Instance(Box::new(instance.clone())));
             }
         }
 
@@ -263,18 +261,21 @@ impl Scope {
             Err(failure) if failure.exit == Exit::NotFound => {}
             found => return found,
         }
-        let call = Call::get(format!("{BASE}/instances/{}", segment(name)));
-        match client.call(self.app.whose.say(call)).await {
-            Err(error) if error.is("NOT_FOUND") => Err(unknown(app, name)),
-            answer => Ok(Found::Instance(answer?.body)),
+        match of_instance(client, name, &self.app.whose).await {
+            Err(failure) if failure.exit == Exit::NotFound => Err(unknown(app, name)),
+            found => found,
         }
     }
 }
 
+async fn of_instance(client: &Client, name: &str, whose: &Whose) -> Outcome<Found> {
+    Ok(Found::Instance(Box::new(responses::instance(client, name, whose).await?)))
+}
+
 async fn of_workload(client: &Client, name: &str, whose: &Whose) -> Outcome<Found> {
     let record = workload(client, name, whose).await?;
-    let own = instances(client, &parse::<Identity>(&record)?.id, &Whose::of(&record)).await?;
-    Ok(Found::Workload(record, output::by_name(own)))
+    let own = instances(client, record.id.as_str(), &Whose::named(&record.tenant)).await?;
+    Ok(Found::Workload(Box::new(record), own))
 }
 
 pub(super) fn unknown(app: &AppRecord, name: &str) -> Failure {
@@ -382,8 +383,11 @@ mod tests {
 
     #[test]
     fn an_index_is_a_position_and_never_a_number() {
-        let all = [("web-10", "healthy"), ("web-9", "starting"), ("web-3", "stopped")]
-            .map(|(name, phase)| json!({"name": name, "status": {"phase": phase}}));
+        let all = [("web-10", "healthy"), ("web-9", "starting"), ("web-3", "stopped")].map(
+            |(name, phase)| {
+                crate::samples::record(json!({"name": name, "status": {"phase": phase}}))
+            },
+        );
         let first = |index| {
             let running = Index { index }.running("web", all.to_vec());
             running.map(|running| cell(&running[0], "/name")).map_err(|failure| failure.exit)

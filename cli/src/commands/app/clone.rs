@@ -1,19 +1,20 @@
 //! `palisade app clone`, `app permit`, `app password`, and `up --data-from`.
 
+use palisade_apps::api::{CloneRecord, GET_PASSWORD, Permit as Lifted};
 use palisade_client::{Call, Client};
 use serde_json::json;
 
 use super::{
     Named, is_for_people,
-    responses::{AppRecord, CloneRecord, Plan, Step, parse_all, printable, snapshot_taken_by},
+    responses::{AppRecord, Plan, printable, read_steps, snapshot_taken_by},
     snapshots::selector::Selector,
     target::Target,
     wait::{Wait, print_preview},
 };
 use crate::{
     Session,
-    commands::job::{below, follow},
-    output::{self, Exit, Failure, Format, Outcome, cell},
+    commands::job::follow,
+    output::{self, Exit, Failure, Format, Outcome},
     session::Whose,
 };
 
@@ -107,7 +108,7 @@ async fn take_snapshot(
     if let Some(failure) = follow::failure_at_end(session, client, &job).await? {
         return Err(failure);
     }
-    let steps: Vec<Step> = parse_all(&client.list(below(&job, "/steps")).await?)?;
+    let steps = read_steps(client, &job).await?;
     snapshot_taken_by(&steps)
         .ok_or_else(|| Failure::new(Exit::Error, "the cluster has named no snapshot"))
 }
@@ -131,14 +132,14 @@ async fn deploy(
 }
 
 /// The limits that a clone has, each with the permit that lifts it.
-fn limits(clone: &CloneRecord) -> Vec<(&'static str, &'static str)> {
+fn limits(clone: &CloneRecord) -> Vec<(Lifted, &'static str)> {
     let mut all = vec![
-        ("network", "no way out of its network"),
-        ("schedules", "no schedules"),
-        ("routes", "a password on its routes"),
-        ("ports", "no published ports"),
+        (Lifted::Network, "no way out of its network"),
+        (Lifted::Schedules, "no schedules"),
+        (Lifted::Routes, "a password on its routes"),
+        (Lifted::Ports, "no published ports"),
     ];
-    all.retain(|(permit, _)| !clone.permits.contains(*permit));
+    all.retain(|(permit, _)| !clone.permits.contains(permit));
     all
 }
 
@@ -157,22 +158,23 @@ pub(super) async fn say_limits(client: &Client, target: &Target) -> Outcome {
     let Some(clone) = &app.clone else { return Ok(()) };
 
     let has_routes = !app.urls.is_empty();
-    if has_routes || clone.permits.contains("ports") {
+    if has_routes || clone.permits.contains(&Lifted::Ports) {
         let source = printable(app.copy_of.as_deref().unwrap_or_default());
         output::say(format!(
             "note: if the app keeps its own address in its data, the clone's links and redirects lead to {source}"
         ));
     }
     for (permit, limit) in limits(clone) {
-        if permit == "routes" && !has_routes {
+        if permit == Lifted::Routes && !has_routes {
             continue;
         }
         output::say(format!(
-            "note: the clone has {limit} until `palisade app permit {argument} {permit}`"
+            "note: the clone has {limit} until `palisade app permit {argument} {}`",
+            output::word(&permit)
         ));
-        if permit == "routes" {
+        if permit == Lifted::Routes {
             output::say(format!("note: `palisade app password {argument}` prints that password"));
-        } else if permit == "ports" && !has_routes {
+        } else if permit == Lifted::Ports && !has_routes {
             output::say(format!("note: `palisade ps --app {argument}` then shows their addresses"));
         }
     }
@@ -206,14 +208,13 @@ impl Permit {
 /// `app password`
 pub(super) async fn password(session: &Session, named: Named) -> Outcome {
     let target = named.target()?;
-    let call = target.whose.say(Call::get(format!("{}/password", target.path())));
-    let login = session.client()?.call(call).await?.body;
+    let login = session.client()?.fetch(GET_PASSWORD, &target.selector()).await?;
     if is_for_people(session) || session.format() == Format::Name {
         return output::data(
-            format!("{}:{}\n", cell(&login, "/user"), cell(&login, "/password")).as_bytes(),
+            format!("{}:{}\n", printable(&login.user), printable(&login.password)).as_bytes(),
         );
     }
-    output::data(output::render_value(session.format(), &login)?.as_bytes())
+    output::data(output::render_value(session.format(), &login.body)?.as_bytes())
 }
 
 /// The flags with which `up` creates a clone.

@@ -1,14 +1,13 @@
 //! Notices when a deploy would start a service on other data than the user expects.
 
+use palisade_client::typed;
 use palisade_client::{BASE, Call, Client};
 use palisade_compose::PROJECT_LABEL;
 use palisade_contract::app_data;
+use palisade_workloads::api::GET_WORKLOAD;
 use serde_json::Value;
 
-use super::{
-    project::Project,
-    responses::{Workload, parse},
-};
+use super::project::Project;
 use crate::{
     commands::responses::document::Document,
     output::{self, Exit, Failure, Outcome},
@@ -40,7 +39,7 @@ pub(super) async fn warn_of_plain_workloads(client: &Client, project: &Project) 
             {
                 continue;
             }
-            answer => parse::<Workload>(&answer?.body)?,
+            answer => typed::read(GET_WORKLOAD, answer?.body)?,
         };
 
         if found.spec.labels.get(PROJECT_LABEL) == Some(&project.target.name) {

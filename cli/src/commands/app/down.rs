@@ -13,7 +13,7 @@ use super::{
     follow, leftovers, lock,
     plan::{self, Detail},
     power,
-    responses::{Change, Plan, printable},
+    responses::{Change, Plan},
     target::{AppFlags, Target},
     wait::{Report, Wait, announce},
 };
@@ -182,7 +182,7 @@ impl Removal {
         announce(&plan);
         if self.wait.no_wait {
             let verb = if plan.change == Change::Updated { "changed" } else { "removed" };
-            let done = format!("is being {verb} by job {}", printable(&plan.job));
+            let done = format!("is being {verb} by job {}", plan.shown_job());
             return self.report.result(session, &plan.json, &done);
         }
 
@@ -223,7 +223,7 @@ mod tests {
     #[test]
     fn a_locked_app_keeps_its_grace_period() {
         let app = json!({"name": "shop", "tenant": "lab", "lock": {"message": "sale"}});
-        let stub = Stub::new(vec![(200, app)]);
+        let stub = Stub::new(vec![(200, super::super::responses::AppRecord::sample(app).json)]);
         let client = client(vec![stub.address()], Duration::from_secs(30));
         let dir = tempfile::tempdir().unwrap();
         let context_file = Some(dir.path().join("none"));

@@ -8,13 +8,15 @@ use std::{
 
 use clap::Subcommand;
 use jiff::Timestamp;
-use palisade_client::{Call, Client};
-use serde::Deserialize;
+use palisade_apps::api::{
+    AppVariableValues, AppVariablesChange, GET_VARIABLE_VALUES, SET_VARIABLES,
+};
+use palisade_client::{Call, Client, Record, typed};
 use serde_json::{Value, json};
 
 use super::{
     is_for_people, items,
-    responses::{Plan, parse},
+    responses::Plan,
     target::{AppFlags, Target},
     wait::{Deploy, Report, Wait},
 };
@@ -87,24 +89,6 @@ struct ChangeFlags {
     which: Which,
     #[command(flatten)]
     wait: Wait,
-}
-
-/// The response of `apps.setVariables`.
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct Changed {
-    changed: Vec<String>,
-    services: Vec<String>,
-    deploy: Option<Value>,
-    warnings: Vec<String>,
-}
-
-/// The response of `apps.variableValues`.
-#[derive(Default, Deserialize)]
-#[serde(default)]
-pub(super) struct VariableValues {
-    values: BTreeMap<String, String>,
-    text: Option<String>,
 }
 
 impl Env {
@@ -185,7 +169,7 @@ async fn print_values(session: &Session, which: Which, name: Option<String>) -> 
     let call = Call::get(format!("{path}/variable-values")).query_some("name", name);
     let body = client.call(target.whose.say(call)).await?.body;
 
-    let VariableValues { values, text } = parse(&body)?;
+    let AppVariableValues { values, text } = typed::read(GET_VARIABLE_VALUES, body)?.value;
     let page = match (session.format(), text) {
         (format @ (Format::Json | Format::Yaml), _) => {
             output::render_value(format, &json!(values))?
@@ -204,16 +188,16 @@ impl ChangeFlags {
         let (target, path) = self.which.find(&client).await?;
         let call = Call::post(format!("{path}/variables")).json(input);
         let call = target.whose.say(call).dry_run(wait.dry_run);
-        let body = client.call(call).await?.body;
-        let response: Changed = parse(&body)?;
+        let Record { value: response, body } =
+            typed::read(SET_VARIABLES, client.call(call).await?.body)?;
 
-        for warning in &response.warnings {
+        for warning in response.warnings.iter() {
             output::warn(output::Harmless, warning);
         }
         let report = if is_for_people(session) { Report::Data } else { Report::Progress };
-        report.lines(session, &response.summary(wait.dry_run))?;
+        report.lines(session, &summary(&response, wait.dry_run))?;
 
-        match response.deploy.map(Plan::new).transpose()? {
+        match response.deploy.as_ref().map(|_| Plan::new(body["deploy"].clone())).transpose()? {
             Some(plan) if wait.dry_run => report.preview(session, &plan)?,
             Some(plan) => {
                 let app = target.name.clone();
@@ -223,7 +207,7 @@ impl ChangeFlags {
                     target,
                     plan,
                     report,
-                    healthy: Some(response.services.into_iter().collect()),
+                    healthy: Some(response.services),
                 };
                 let hint =
                     format!("`palisade env ls --app {app}` shows which variables are in force");
@@ -244,19 +228,18 @@ impl ChangeFlags {
     }
 }
 
-impl Changed {
-    fn summary(&self, is_dry_run: bool) -> String {
-        let verb = if is_dry_run { "would change" } else { "changed" };
-        match (self.changed.join(", "), self.services.join(", ")) {
-            (names, services) if names.is_empty() && !services.is_empty() => {
-                format!("the app's values replace those that overrode them in {services}\n")
-            }
-            (names, _) if names.is_empty() => {
-                "the variables have these values already\n".to_owned()
-            }
-            (names, services) if services.is_empty() => format!("{names} {verb}\n"),
-            (names, services) => format!("{names}: used by {services}\n"),
+fn summary(change: &AppVariablesChange, is_dry_run: bool) -> String {
+    let verb = if is_dry_run { "would change" } else { "changed" };
+    match (
+        change.changed.join(", "),
+        Vec::from_iter(change.services.iter().map(String::as_str)).join(", "),
+    ) {
+        (names, services) if names.is_empty() && !services.is_empty() => {
+            format!("the app's values replace those that overrode them in {services}\n")
         }
+        (names, _) if names.is_empty() => "the variables have these values already\n".to_owned(),
+        (names, services) if services.is_empty() => format!("{names} {verb}\n"),
+        (names, services) => format!("{names}: used by {services}\n"),
     }
 }
 

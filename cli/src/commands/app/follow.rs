@@ -3,12 +3,13 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use palisade_client::{BASE, Call, Client, edge, segment};
+use palisade_contract::node::InstancePhase;
+use palisade_jobs::api::JobRecord;
 use serde_json::Value;
 
 use super::{
-    items,
     responses::{
-        AppRecord, Job, JobState, Member, Plan, Step, StepOutput, parse, parse_all, printable,
+        AppRecord, JobState, Member, Plan, Step, StepOutput, printable, read_job, read_steps,
     },
     target::Target,
 };
@@ -19,10 +20,12 @@ use crate::{
             below,
             follow::{interruptible, pause},
         },
+        responses::workload,
         stored,
         wait::log_of_removed,
     },
     output::{self, Exit, Failure, Outcome, Progress, cell, style::Style},
+    session::Whose,
 };
 
 /// How much of a failed step's or instance's output is shown.
@@ -46,7 +49,7 @@ pub(super) async fn to_end(
     let replaced = Some(plan.version.saturating_sub(1));
     let (ended, steps) = super::stop_hooks::reporting(client, target, replaced, watching).await?;
     if ended.state == JobState::Done {
-        return Ok(!steps.iter().any(|step| step.outputs().unchanged));
+        return Ok(!steps.iter().any(|step| StepOutput::of(step).unchanged));
     }
     Err(failure(client, target, &job, &ended, &steps).await)
 }
@@ -55,13 +58,13 @@ async fn watch(
     client: &Client,
     job: &Value,
     approval_limit: Option<Duration>,
-) -> Outcome<(Job, Vec<Step>)> {
+) -> Outcome<(JobRecord, Vec<Step>)> {
     let (mut progress, mut reported) = (Progress::new(), BTreeSet::new());
     let mut since = edge::now();
     let (begin, mut stall) = (since, Stall::default());
     loop {
-        let now: Job = parse(&client.call(below(job, "")).await?.body)?;
-        let mut steps: Vec<Step> = parse_all(&client.list(below(job, "/steps")).await?)?;
+        let now = read_job(client, job).await?;
+        let mut steps = read_steps(client, job).await?;
         steps.sort_by_key(|step| step.finished_at.clone());
 
         for step in steps.iter().filter(|step| step.state == JobState::Done) {
@@ -75,7 +78,7 @@ async fn watch(
                 remarks(step).for_each(|line| progress.line(&line));
             }
         }
-        if now.has_ended() {
+        if now.finished_at.is_some() {
             // A switch that fails afterwards has still set data aside.
             let unfinished = steps.iter().filter(|step| step.state != JobState::Done);
             unfinished.flat_map(remarks).for_each(|line| progress.line(&line));
@@ -84,7 +87,7 @@ async fn watch(
 
         let running = steps.iter().filter(|step| step.state == JobState::Running);
         if let Some(limit) = approval_limit.filter(|limit| since.elapsed() >= *limit)
-            && let Some(approval) = running.clone().find_map(|step| step.outputs().approval)
+            && let Some(approval) = running.clone().find_map(|step| StepOutput::of(step).approval)
         {
             let (id, limit) = (cell(job, "/id"), output::human::limit(limit));
             let detail = format!("job {id} still waits for approval {approval} after {limit}");
@@ -172,7 +175,7 @@ fn result(step: &Step) -> Option<String> {
 /// The warning and the note of a step that handles the app's data.
 fn remarks(step: &Step) -> impl Iterator<Item = String> {
     let (phase, _) = split(step);
-    let StepOutput { warning, note, .. } = step.outputs();
+    let StepOutput { warning, note, .. } = StepOutput::of(step);
     let remarks = [("warning", warning), ("note", note)].into_iter();
     remarks
         .filter(move |_| phase == "data")
@@ -194,7 +197,7 @@ async fn failure(
     client: &Client,
     target: &Target,
     job: &Value,
-    ended: &Job,
+    ended: &JobRecord,
     steps: &[Step],
 ) -> Failure {
     let (id, app) = (cell(job, "/id"), &target.name);
@@ -249,23 +252,22 @@ async fn log_of(
         (("wait" | "start", service), _) => {
             let app = target.find(client).await.ok()??;
             let member = app.member(service)?;
-            let call = Call::get(format!("{BASE}/workloads/{}", member.name));
-            if let Ok(workload) = client.call(app.whose().say(call)).await
-                && let Some(log) = log_of_removed(
-                    client,
-                    (&workload.body, items(&app.json, "instances")),
-                    LOG_LINES,
-                )
-                .await
+            if let Ok(workload) = workload(client, &member.name, &app.whose()).await
+                && let Some(log) =
+                    log_of_removed(client, &workload, &app.instances, LOG_LINES).await
             {
                 return Some(log);
             }
 
-            let unhealthy =
-                app.instances_of(member).filter(|instance| instance.phase() != "healthy");
+            let unhealthy = app
+                .instances_of(member)
+                .filter(|instance| instance.status.phase != InstancePhase::Healthy);
             let instance = unhealthy.max_by_key(|instance| instance.version)?;
             let call = Call::get(format!("{BASE}/instances/{}/logs", instance.id));
-            (instance.name.clone(), instance.whose().say(call).query("tail", LOG_LINES))
+            (
+                instance.name.clone(),
+                Whose::named(&instance.tenant).say(call).query("tail", LOG_LINES),
+            )
         }
         _ => return None,
     };
@@ -310,18 +312,19 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+    use crate::samples;
 
     #[test]
     fn the_steps_for_data_report_their_results_and_remarks() {
         for (name, message, output, expected) in [
             ("data:snapshot", "took s1", json!({"snapshot": "s1"}), "snapshot: took s1"),
-            ("data:snapshot", "", Value::Null, ""),
+            ("data:snapshot", "", json!({}), ""),
             ("data:snapshot", "skipped", json!({"warning": "no space"}), "warning: no space"),
-            ("data:fill", "copying", Value::Null, ""),
+            ("data:fill", "copying", json!({}), ""),
             ("data:switch", "done", json!({"note": "kept"}), "restore: done|note: kept"),
         ] {
-            let step =
-                Step { name: name.into(), message: message.into(), output, ..Step::default() };
+            let step: Step =
+                samples::sample(json!({"name": name, "message": message, "output": output}));
             assert_eq!(
                 Vec::from_iter(result(&step).into_iter().chain(remarks(&step))).join("|"),
                 expected
@@ -334,7 +337,7 @@ mod tests {
         let mut stall = Stall::default();
         let mut observe = |message: &str, seconds: u64| {
             let step = json!({"name": "wait:db", "state": "running", "message": message});
-            let reported = stall.observe(&[parse(&step).unwrap()], Duration::from_secs(seconds));
+            let reported = stall.observe(&[samples::sample(step)], Duration::from_secs(seconds));
             reported.map(|time| time.as_secs())
         };
         assert_eq!(observe("copying: 1 GiB", 0), None);
@@ -352,8 +355,10 @@ mod tests {
         for (state, exit) in [("running", Some(Exit::TimedOut)), ("done", None)] {
             let gate =
                 json!({"name": "app:approve", "state": state, "output": {"approval": "ap_1"}});
-            let (job, steps) = (json!({"id": "j"}), json!({"items": [gate]}));
-            let bodies = [job.clone(), steps.clone(), json!({"finishedAt": "now"}), steps];
+            let job = samples::complete::<JobRecord>(json!({"id": "j"}));
+            let finished = samples::complete::<JobRecord>(json!({"finishedAt": "now"}));
+            let steps = json!({"items": [samples::complete::<Step>(gate)]});
+            let bodies = [job.clone(), steps.clone(), finished, steps];
             let stub = Stub::new(bodies.map(|body| (200, body)).to_vec());
             let client = client(vec![stub.address()], Duration::from_secs(30));
             let ended = crate::small_runtime().unwrap().block_on(watch(

@@ -6,15 +6,15 @@ pub(super) mod selection;
 
 use std::{fs, path::Path};
 
-use palisade_client::{Call, Client};
+use palisade_apps::api::GET_MOVED_TAGS;
+use palisade_client::Client;
 use palisade_compose::{App, to_app_name};
-use serde::Deserialize;
 use serde_json::{Map, Value};
 
 use super::{
     mounts::refuse_replaced_data,
     project::{Project, names},
-    responses::{AppRecord, parse},
+    responses::AppRecord,
 };
 use crate::{
     commands::{
@@ -190,33 +190,23 @@ fn is_running(app: &AppRecord, service: &str) -> bool {
     count > 0 && super::power::with_process(app, &[service.to_owned()]).len() == count
 }
 
-/// The response of `apps.images`.
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct MovedTags {
-    images: Map<String, Value>,
-    warnings: Vec<String>,
-}
-
 /// Adds the new digests of the images that were rebuilt under their tags since the last deploy.
 async fn add_rebuilt(client: &Client, project: &mut Project) -> Outcome {
     if !project.current.exists() {
         return Ok(());
     }
 
-    let target = &project.target;
-    let call = target.whose.say(Call::get(format!("{}/images", target.path())));
-    let moved: MovedTags = match client.call(call).await {
+    let moved = match client.fetch(GET_MOVED_TAGS, &project.target.selector()).await {
         // The app has just been removed.
         Err(error) if error.is("NOT_FOUND") => return Ok(()),
-        response => parse(&response?.body)?,
+        response => response?.value,
     };
 
-    for warning in &moved.warnings {
+    for warning in moved.warnings.iter() {
         output::warn(output::Harmless, warning);
     }
     if !moved.images.is_empty() {
-        project.document["images"] = Value::Object(moved.images);
+        project.document["images"] = serde_json::json!(moved.images);
     }
     Ok(())
 }
@@ -262,7 +252,7 @@ mod tests {
                 "instances": [{"workload": "shop-web", "status": {"phase": phase, "pid": 7}}],
             });
             let mut document = written.clone();
-            keep_override(&mut document, deployed, &AppRecord::new(app).unwrap(), &tasks);
+            keep_override(&mut document, deployed, &AppRecord::sample(app), &tasks);
             document
         };
         assert_eq!(next(&deployed, "healthy"), deployed);

@@ -1,12 +1,13 @@
 //! `palisade app lock` and `palisade app unlock`.
 
+use palisade_apps::api::{LockRecord, State};
 use palisade_client::Call;
 use palisade_contract::scope;
 use serde_json::json;
 
 use super::{
     Named,
-    responses::{AppRecord, JobState, Lock, printable},
+    responses::{AppRecord, printable},
     status::Apps,
 };
 use crate::{
@@ -37,7 +38,7 @@ impl LockFlags {
         let call = target.whose.say(call).dry_run(self.dry_run);
         let app = AppRecord::new(client.call(call).await?.body)?;
 
-        if message.is_some() && app.deploy.state == JobState::Running {
+        if message.is_some() && app.deploy.state == State::Running {
             let job = &app.deploy.job;
             output::warn(
                 output::Harmless,
@@ -51,13 +52,13 @@ impl LockFlags {
 }
 
 /// Who has locked an app, and why.
-pub(super) fn describe(lock: &Lock) -> String {
+pub(super) fn describe(lock: &LockRecord) -> String {
     format!("locked by {}: {}", printable(&lock.locked_by), printable(&lock.message))
 }
 
 /// Refuses a locked app. The cluster would do so only after the images are built and the secrets stored.
 pub(super) fn check(app: &AppRecord) -> Outcome {
-    let Some(Lock { locked_by, message, .. }) = &app.lock else { return Ok(()) };
+    let Some(LockRecord { locked_by, message, .. }) = &app.lock else { return Ok(()) };
     let name = &app.name;
     let tenant = scope::label(app.tenant.as_deref().unwrap_or_default());
     let is_implied = tenant == scope::CLUSTER

@@ -20,7 +20,7 @@ use super::{
     attach::{Found, Scope, at_position},
     names::{self, Named},
     overview::{Overview, Selection},
-    responses::{AppRecord, Identity, Member, parse},
+    responses::{AppRecord, Member, parse},
     target::{AppFlags, Target},
 };
 use crate::{
@@ -90,11 +90,7 @@ impl Logs {
         } else {
             match (self.scope.app(&client).await, self.scope.app.find(&self.scope.files)?) {
                 (Err(failure), Some(removed)) if !self.requests => {
-                    let app = AppRecord {
-                        name: removed.name,
-                        tenant: removed.whose.tenant,
-                        ..AppRecord::default()
-                    };
+                    let app = AppRecord::absent(removed.name, removed.whose.tenant);
                     return self.of_removed(session, &app, failure).await;
                 }
                 (app, _) => app?,
@@ -146,12 +142,12 @@ impl Logs {
         let selection = Selection::new(target, services);
         for member in &app.members {
             if selection.includes(&member.service) {
-                let instances = app.instances_of(member).map(|instance| &instance.json);
-                logs::print_init_tasks(client, instances.collect(), &self.flags).await;
+                logs::print_init_tasks(client, app.instances_of(member).collect(), &self.flags)
+                    .await;
             }
         }
 
-        let mut sources = AppSources::new(selection, Overview::of(client, app.json).await?);
+        let mut sources = AppSources::new(selection, Overview::of(client, app).await?);
         let first = sources.listing().sources;
         logs::of_sources(client, &mut sources, first, &self.flags).await
     }
@@ -162,8 +158,8 @@ impl Logs {
         let [Found::Workload(workload, instances)] = found.as_slice() else {
             return Err(Failure::usage("--index needs exactly one service or workload"));
         };
-        let instance = at_position(&parse::<Identity>(workload)?.name, instances, index.get())?;
-        Ok(vec![Found::Instance(instance.clone())])
+        let instance = at_position(&workload.name, instances, index.get())?;
+        Ok(vec![Found::Instance(Box::new(instance.clone()))])
     }
 
     async fn print_requests(&self, session: &Session, found: Vec<Found>) -> Outcome {
@@ -173,8 +169,8 @@ impl Logs {
                 return Err(Failure::usage(format!("{name} is not a service or a workload"))
                     .hint("only those have routes"));
             };
-            target.workloads.push(parse::<Identity>(&record)?.id);
-            target.whose = Whose::of(&record);
+            target.workloads.push(record.id.to_string());
+            target.whose = Whose::named(&record.tenant);
         }
         logs::requests::print(session, target, &self.flags).await
     }
@@ -190,15 +186,18 @@ impl Logs {
         let mut workloads = Vec::new();
         for (name, meaning) in self.names.iter().zip(found) {
             match meaning {
-                Found::Workload(record, instances) => workloads.push((record, instances)),
+                Found::Workload(record, instances) => workloads.push((*record, instances)),
                 _ if self.names.len() > 1 => {
                     return Err(Failure::usage(format!("{name} is not a workload"))
                         .hint("name an instance or a one-off step alone"));
                 }
                 Found::Instance(record) if self.flags.is_search() => {
-                    let (name, whose) = (parse::<Identity>(&record)?.name, Whose::of(&record));
-                    let target =
-                        search::Target { instance: Some(&name), whose, ..Default::default() };
+                    let whose = Whose::named(&record.tenant);
+                    let target = search::Target {
+                        instance: Some(&record.name),
+                        whose,
+                        ..Default::default()
+                    };
                     return search::print(session, client, &target, &self.flags).await;
                 }
                 Found::Task(_) if self.flags.is_search() => {
@@ -215,9 +214,8 @@ impl Logs {
         if self.flags.is_search()
             && let Some((first, _)) = workloads.first()
         {
-            let whose = Whose::of(first);
-            let ids = workloads.iter().map(|(record, _)| Ok(parse::<Identity>(record)?.id));
-            let workloads = ids.collect::<Outcome<_>>()?;
+            let whose = Whose::named(&first.tenant);
+            let workloads = workloads.iter().map(|(record, _)| record.id.to_string()).collect();
             let target = search::Target { workloads, whose, ..Default::default() };
             return search::print(session, client, &target, &self.flags).await;
         }
@@ -250,13 +248,13 @@ impl Logs {
             Some(Named::App(record)) => {
                 self.names.clear();
                 self.scope.app = AppFlags {
-                    app: Some(parse::<Identity>(&record)?.name),
-                    whose: Whose::of(&record),
+                    app: Some(record.name.clone()),
+                    whose: record.whose(),
                     ..Default::default()
                 };
             }
             Some(Named::Task(record, task)) => {
-                self.names = vec![parse::<Identity>(&record)?.id];
+                self.names = vec![record.id.to_string()];
                 self.flags.task = Some(task);
             }
         }

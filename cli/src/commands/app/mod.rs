@@ -26,13 +26,11 @@ mod plan;
 mod power;
 mod project;
 mod remembered;
-mod responses;
+pub(super) mod responses;
 mod restore;
 mod rollback;
 mod run;
 mod scale;
-#[cfg(test)]
-mod schema_tests;
 mod secrets;
 mod snapshots;
 mod source;

@@ -2,28 +2,30 @@
 
 pub(in crate::commands) mod arguments;
 
-use palisade_client::{BASE, Call, Client, segment};
+use palisade_client::{BASE, Call, Client, segment, typed};
 use palisade_contract::scope;
+use palisade_workloads::api::GET_WORKLOAD;
 use serde_json::Value;
 
 use super::{
-    responses::{Identity, Workload, parse, parse_all},
+    responses::{AppRecord, Identity, parse, parse_all},
     target::AppFlags,
 };
 use crate::{
+    commands::responses::Workload,
     kinds,
-    output::{Exit, Failure, Outcome, cell},
+    output::{Exit, Failure, Outcome, word},
     qualified::is_id,
     session::Whose,
 };
 
 /// The resource that a name resolves to, with its record.
 pub(in crate::commands) enum Named {
-    App(Value),
+    App(Box<AppRecord>),
     Schedule(Value),
     Job(Value),
     /// A workload, and the name of one of its sidecars or init tasks.
-    Task(Value, String),
+    Task(Box<Workload>, String),
 }
 
 /// The kind that a name states, as `-o name` prints it, and the rest. Such a name means nothing of another kind, and
@@ -48,7 +50,7 @@ pub(in crate::commands) async fn printed_or_task(
         Some(("job", id)) if is_id(id) => return Ok(id.to_owned()),
         Some(parts) => parts,
     };
-    let workloads: Vec<Workload> = parse_all(&list(client, "workload", whose).await?)?;
+    let workloads = workloads(client, whose).await?;
     let task = given.replace('/', ".");
 
     if !kinds::is_printed(first) {
@@ -96,6 +98,11 @@ async fn list(client: &Client, kind: &str, whose: &Whose) -> Outcome<Vec<Value>>
     }
 }
 
+async fn workloads(client: &Client, whose: &Whose) -> Outcome<Vec<Workload>> {
+    let bodies = list(client, "workload", whose).await?;
+    bodies.into_iter().map(|body| Ok(typed::read(GET_WORKLOAD, body)?)).collect()
+}
+
 /// The whole record of an `app` or a `schedule`.
 pub(in crate::commands) async fn read(
     client: &Client,
@@ -121,7 +128,11 @@ pub(in crate::commands) async fn read(
 
     let whose = Whose { tenant };
     let record = client.call(whose.say(Call::get(format!("{BASE}/{kind}s/{name}")))).await?.body;
-    Ok(Some(if kind == "app" { Named::App(record) } else { Named::Schedule(record) }))
+    Ok(Some(if kind == "app" {
+        Named::App(Box::new(AppRecord::new(record)?))
+    } else {
+        Named::Schedule(record)
+    }))
 }
 
 /// A sidecar or an init task is named alone, or as `WORKLOAD/TASK`.
@@ -150,32 +161,27 @@ pub(in crate::commands) async fn find(
         Some((owner, task)) => (Some(owner), task),
         None => (None, name),
     };
-    let mut found = Vec::new();
-    for record in list(client, "workload", whose).await? {
-        let workload: Workload = parse(&record)?;
-        if owner.is_none_or(|owner| workload.name == owner) && workload.has_task(task) {
-            found.push(record);
-        }
-    }
+    let mut found = workloads(client, whose).await?;
+    found.retain(|workload| {
+        owner.is_none_or(|owner| workload.name == owner) && workload.has_task(task)
+    });
 
     if let [first, _, ..] = &found[..] {
-        let hint = format!(
-            "name one, such as {}/{task}, and its --tenant if it has one",
-            cell(first, "/name")
-        );
+        let hint =
+            format!("name one, such as {}/{task}, and its --tenant if it has one", first.name);
         return Err(Failure::new(
             Exit::Conflict,
             format!("{} workloads have a task {task:?}", found.len()),
         )
         .hint(hint));
     }
-    Ok(found.pop().map(|workload| Named::Task(workload, task.to_owned())))
+    Ok(found.pop().map(|workload| Named::Task(Box::new(workload), task.to_owned())))
 }
 
 /// A member or an instance of an app.
 pub(in crate::commands) struct AppPart {
     /// The app's record.
-    pub app: Value,
+    pub app: AppRecord,
     pub kind: String,
     /// Its full name.
     pub name: String,
@@ -193,13 +199,13 @@ pub(in crate::commands) async fn service(
 
     let full = format!("{}-{}", target.name, palisade_compose::to_app_name(name));
     let (kind, name) = if let Some(member) = app.member(name) {
-        (member.kind.clone(), member.name.clone())
+        (word(&member.kind), member.name.clone())
     } else if app.instances.iter().any(|instance| instance.name == full) {
         ("instance".to_owned(), full)
     } else {
         return Ok(None);
     };
-    Ok(Some(AppPart { app: app.json, kind, name }))
+    Ok(Some(AppPart { app, kind, name }))
 }
 
 #[cfg(test)]
@@ -212,7 +218,7 @@ mod tests {
     fn a_name_with_a_slash_is_a_task_or_else_a_tenants() {
         let spec = json!({"sidecars": [{"name": "proxy"}]});
         let all = ["web", "shop"].map(|name| json!({"name": name, "tenant": "shop", "spec": spec}));
-        let all: Vec<Workload> = parse_all(&all).unwrap();
+        let all = Vec::from_iter(all.into_iter().map(crate::samples::record));
         assert!(means_task(&all, "shop", "proxy") && means_task(&all, "web", "porxy"));
         assert!(!means_task(&all, "shop", "web") && !means_task(&all, "_", "web"));
     }

@@ -80,7 +80,8 @@ mod tests {
         let web = json!({"image": "a", "labels": labels, "x-palisade": {"ignore": ["labels"]}});
         let text = json!({"services": {"web": web}}).to_string();
         parse_app(&text, "shop", true, &Value::Null).unwrap();
-        let current = json!({"urls": [{"url": "https://a.test/", "service": "web"}]});
+        let current =
+            AppRecord::sample(json!({"urls": [{"url": "https://a.test/", "service": "web"}]})).json;
         let detail = parse_app(&text, "shop", true, &current).unwrap_err().detail;
         assert!(detail.contains("https://a.test/ would lose its route"), "{detail}");
     }

@@ -1,17 +1,11 @@
 //! Prints what a deploy changes, from the response of `up`, `rollback` or `down`.
 
-use serde_json::Value;
+use palisade_apps::api::MemberChange;
+use palisade_workloads::api::WarningCode;
 
-use super::{
-    items,
-    responses::{Change, Plan, printable},
-};
+use super::responses::{Change, Plan, printable};
 use crate::{
-    commands::{
-        plan_warnings::{Meaning, Warning},
-        spec_diff::Disclosure,
-        workload::diff,
-    },
+    commands::{spec_diff::Disclosure, workload::diff},
     output,
 };
 
@@ -47,10 +41,8 @@ pub(super) fn render(plan: &Plan, detail: Detail) -> String {
 
     let mut page = String::new();
     for (change, verb) in changes {
-        // The details are printed from the JSON, because they contain any values of a spec.
-        let members = plan.members.iter().zip(items(&plan.json, "members"));
-        for (member, record) in members.filter(|(member, _)| member.change == *change) {
-            let (kind, name) = (printable(&member.kind), printable(&member.name));
+        for member in plan.members.iter().filter(|member| member.change == *change) {
+            let (kind, name) = (output::word(&member.kind), printable(&member.name));
             page.push_str(&format!("{verb:<6}  {kind}/{name}\n"));
             for line in &member.summary {
                 page.push_str(&format!("  {line}\n"));
@@ -58,32 +50,32 @@ pub(super) fn render(plan: &Plan, detail: Detail) -> String {
             if let Detail::All(disclosure) = detail
                 && *change != Change::Unchanged
             {
-                page.push_str(&details(record, disclosure));
+                page.push_str(&details(member, disclosure));
             }
         }
     }
     output::visible(&page).into_owned()
 }
 
-fn details(member: &Value, disclosure: Disclosure) -> String {
+fn details(member: &MemberChange, disclosure: Disclosure) -> String {
     let mut page = String::new();
-    for field in items(member, "differences") {
-        page.push_str(&disclosure.render(&field["path"], &field["before"], &field["after"]));
+    for field in &member.differences {
+        page.push_str(&disclosure.render(&field.path, &field.before, &field.after));
     }
-    if member["plan"].is_object() {
-        page.push_str(&format!("  instances: {}\n", diff::plan(member)));
+    if let Some(plan) = &member.plan {
+        page.push_str(&format!("  instances: {}\n", diff::counts(plan)));
     }
     page
 }
 
 /// Prints the warnings of a plan and of its workloads. Those that most updates have need [`Detail::All`].
 pub(super) fn warn(plan: &Plan, detail: Detail) {
-    for warning in warnings(plan, detail) {
+    for warning in warnings(plan, matches!(detail, Detail::All(_))) {
         output::warn(output::Harmless, warning);
     }
 }
 
-fn warnings(plan: &Plan, detail: Detail) -> Vec<String> {
+pub(super) fn warnings(plan: &Plan, with_routine: bool) -> Vec<String> {
     // The client has printed the harms.
     let is_harm = |volume: &str| {
         let mut subjects = plan.harms.iter().map(|harm| harm.subject.as_str());
@@ -92,30 +84,31 @@ fn warnings(plan: &Plan, detail: Detail) -> Vec<String> {
         })
     };
 
-    let mut lines = plan.warnings.clone();
+    let mut lines = plan.warnings.to_vec();
     for member in plan.members.iter().filter(|member| member.change != Change::Unchanged) {
-        for Warning { text: warning, meaning } in &member.plan.warnings.0 {
-            let is_shown = match meaning {
-                Meaning::Routine => matches!(detail, Detail::All(_)),
-                Meaning::UnmountsVolume { volume } => !is_harm(volume),
-                Meaning::Other => true,
+        let all = member.plan.iter().flat_map(|own| own.warnings.with_meanings());
+        for (warning, code, volume) in all {
+            let is_shown = match (code, volume) {
+                (WarningCode::UnmountsVolume, Some(volume)) => !is_harm(volume),
+                _ => with_routine || !code.is_routine(),
             };
             if is_shown {
                 lines.push(format!("{}: {warning}", member.service));
             }
         }
     }
+    lines.retain(|line| !plan.seen_warnings.contains(line));
     lines
 }
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use serde_json::{Value, json};
 
     use super::*;
 
     fn shown(plan: &Value) -> Vec<String> {
-        warnings(&Plan::new(plan.clone()).unwrap(), Detail::Others)
+        warnings(&Plan::sample(plan.clone()), false)
     }
 
     fn update(meaning: &Value) -> Value {

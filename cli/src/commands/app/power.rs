@@ -10,14 +10,15 @@ use std::{
 };
 
 use palisade_client::{Answer, BASE, Call, Client, segment};
-use serde_json::{Value, json};
+use palisade_contract::node::InstancePhase;
+use serde_json::json;
 
 pub(super) use self::signals::{send_signal, set_grace, with_process};
 use super::{
     is_for_people,
     mounts::{say_if_outdated, warn_of_unsent_data},
     project::ProjectFlags,
-    responses::{AppRecord, Instance, Workload, parse},
+    responses::{AppRecord, Instance},
     target::{AppFlags, Target},
     wait::{Wait, print_result},
 };
@@ -25,8 +26,11 @@ use crate::{
     Session,
     commands::{
         approval::is_held,
-        responses::document::{Condition, Document},
-        wait::{Goal, Watch, instances, wait},
+        responses::{
+            document::{Condition, Document},
+            instances, workload_change,
+        },
+        wait::{Goal, Watch, wait},
     },
     output::{self, Exit, Failure, Outcome},
     session::Whose,
@@ -262,7 +266,7 @@ impl Change {
             if let Some(grace) = self.grace
                 && !self.dry_run
             {
-                let running = Instance::all(instances(&client, &service.workload, &whose).await?)?;
+                let running = instances(&client, &service.workload, &whose).await?;
                 signals::limit_stops(session, &client, &running, grace).await?;
             }
             let replaced = replaced(&client, &service.workload, &whose, operation).await?;
@@ -277,15 +281,16 @@ impl Change {
             }
 
             if self.until != Until::Accepted && !self.dry_run {
+                let change = workload_change(answer.body)?;
                 let watch = match operation {
                     Operation::Stop => Watch::new(&service.workload, Goal::Stopped),
                     _ => Watch::new(&service.workload, Goal::Restarted),
                 };
                 open.push(Accepted {
                     service,
-                    watch: watch.of(&answer.body),
-                    has_health_check: parse::<Workload>(&answer.body)?.spec.health.is_some(),
-                    starts: started::Starts::new(&answer.body, &Instance::all(replaced)?)?,
+                    watch: watch.of(&change),
+                    has_health_check: change.workload.spec.health.is_some(),
+                    starts: started::Starts::new(&change.workload, &replaced),
                 });
             }
         }
@@ -405,17 +410,17 @@ async fn replaced(
     name: &str,
     whose: &Whose,
     operation: Operation,
-) -> Outcome<Vec<Value>> {
+) -> Outcome<Vec<Instance>> {
     if operation == Operation::Stop {
         return Ok(Vec::new());
     }
 
-    let mut replaced = Vec::new();
-    for instance in Instance::all(instances(client, name, whose).await?)? {
-        let is_down = matches!(instance.phase(), "failed" | "crashLoop" | "exited" | "stopped");
-        if is_down || operation == Operation::Restart {
-            replaced.push(instance.json);
-        }
+    use InstancePhase::{CrashLoop, Exited, Failed, Stopped};
+    let mut replaced = instances(client, name, whose).await?;
+    if operation != Operation::Restart {
+        replaced.retain(|instance| {
+            matches!(instance.status.phase, Failed | CrashLoop | Exited | Stopped)
+        });
     }
     Ok(replaced)
 }

@@ -6,6 +6,7 @@ use std::{
 };
 
 use clap::builder::{OsStringValueParser, TypedValueParser};
+use palisade_apps::api::Network;
 use palisade_client::{Call, Client};
 use palisade_compose::{Model, ModelOptions, Options};
 use serde_json::{Value, json};
@@ -187,7 +188,7 @@ impl ProjectFlags {
         if !self.joins_network {
             return Ok(());
         }
-        if defaults.network != "cluster" {
+        if defaults.network != Network::Cluster {
             return Err(Failure::new(Exit::Conflict, "the cluster has no network")
                 .hint("run `palisade network enable`"));
         }
@@ -460,7 +461,7 @@ pub(super) fn workloads_mut(document: &mut Value) -> impl Iterator<Item = (Spec,
 /// An app keeps its kind of network until it is down, or joins the cluster network.
 fn has_network(defaults: &Defaults, current: &AppRecord) -> bool {
     let network = if current.is_up() { &current.network } else { &defaults.network };
-    network == "cluster"
+    *network == Network::Cluster
 }
 
 /// Adds the commit and the source to a document. Only the present release takes the commit's branch.

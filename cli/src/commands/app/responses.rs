@@ -1,24 +1,23 @@
-//! The parts of the API's responses that the commands for apps decide by.
-//!
-//! A replica may be older or newer than the CLI. So an unknown field is ignored, one that is null or absent has its
-//! default, and no state is refused. A field named `json` has the whole response, for printing and passing on.
+//! The responses that the commands for apps decide by. A field named `json` has the whole response, for printing and
+//! passing on.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, ops::Deref};
 
+use palisade_apps::api::{self, AppState, Changed, DeployRecord, MemberChange};
+pub(super) use palisade_apps::api::{AppDefaults as Defaults, Change, MemberRecord as Member};
+use palisade_client::{Client, Record, Request, typed};
 use palisade_contract::scope;
+use palisade_jobs::api::{GET_JOB, JobRecord, LIST_STEPS, ListSteps, OneJob};
+pub(super) use palisade_jobs::api::{JobState, StepRecord as Step};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::{commit::Commit, items, remembered::Flags, snapshots::record::AppSnapshot};
-pub(super) use crate::commands::responses::{JobState, parse, parse_all};
+use super::{commit::Commit, items, remembered::Flags};
+pub(super) use crate::commands::responses::{Instance, parse, parse_all};
 use crate::{
     commands::{
-        plan_warnings::Warnings,
-        responses::{
-            DeployRecord, Volume,
-            document::{Source, Spec},
-            lenient,
-        },
+        job::selector,
+        responses::{Volume, decode, document::Source, lenient},
     },
     output::{self, Outcome},
     session::Whose,
@@ -38,60 +37,66 @@ pub(super) struct Identity {
     pub tenant: Option<String>,
 }
 
-/// The settings that a new app would have.
-#[derive(Default, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub(super) struct Defaults {
-    pub network: String,
-    /// The replica lacks the encryption key, so it cannot keep projects or variables.
-    pub awaits_key: bool,
-    /// Names the cluster and the tenant. Absent until the whole cluster compares checkouts.
-    pub checkout_scope: Option<String>,
-}
-
-/// An app. The default stands for one that does not exist.
-#[derive(Default, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub(super) struct AppRecord {
-    #[serde(skip)]
+/// An app, which may not exist. Its lists are moved out of its record, where they are optional.
+#[derive(Default)]
+pub(in crate::commands) struct AppRecord {
     pub json: Value,
-    pub id: String,
-    pub name: String,
+    pub record: api::AppRecord,
+    /// For an app that does not exist, the tenant in which it was looked for, if one was named.
     pub tenant: Option<String>,
-    pub version: u64,
-    pub state: String,
-    pub network: String,
-    pub message: String,
-    pub healthy: u32,
-    pub desired: u32,
-    /// Apps that 0.3.0 stored lack this until their next deploy.
+    /// This and the next two describe a checkout, in the types in which this client finds its own.
     pub source: Option<Source>,
-    /// Absent until a client of the present release deploys it.
-    pub flags: Option<Flags>,
-    /// The one that its files were last deployed or sent from.
-    pub commit: Option<Commit>,
-    pub lock: Option<Lock>,
-    pub preview: Option<Preview>,
-    /// The app of which it is a preview, a staging copy or a clone.
-    pub copy_of: Option<String>,
-    pub clone: Option<CloneRecord>,
-    condition: Option<Condition>,
-    /// Its newest deploy.
-    pub deploy: DeployRecord,
+    pub(super) flags: Option<Flags>,
+    pub(super) commit: Option<Commit>,
     /// The newest is first. An app in a list has no history, volumes, members or instances.
     pub history: Vec<DeployRecord>,
     pub volumes: Vec<Volume>,
     pub members: Vec<Member>,
-    pub urls: Vec<Url>,
-    #[serde(skip)]
     pub instances: Vec<Instance>,
 }
 
+impl Deref for AppRecord {
+    type Target = api::AppRecord;
+
+    fn deref(&self) -> &api::AppRecord {
+        &self.record
+    }
+}
+
 impl AppRecord {
+    /// Null stands for an app that does not exist.
     pub fn new(json: Value) -> Outcome<Self> {
-        let fields: Self = parse(&json)?;
-        let instances = Instance::all(items(&json, "instances").to_vec())?;
-        Ok(Self { json, instances, ..fields })
+        if json.is_null() {
+            return Ok(Self::default());
+        }
+        let Record { value: mut record, body: json } = typed::read(api::GET_APP, json)?;
+        let instances =
+            record.instances.take().into_iter().flatten().zip(items(&json, "instances"));
+        Ok(Self {
+            tenant: Some(record.tenant.clone()),
+            source: decode(&json!(record.source))?,
+            flags: decode(&json!(record.flags))?,
+            commit: decode(&json!(record.commit))?,
+            history: record.history.take().unwrap_or_default(),
+            volumes: record.volumes.take().unwrap_or_default(),
+            members: record.members.take().unwrap_or_default(),
+            instances: instances
+                .map(|(value, body)| Record { value, body: body.clone() })
+                .collect(),
+            record,
+            json,
+        })
+    }
+
+    /// An app that does not exist.
+    pub fn absent(name: String, tenant: Option<String>) -> Self {
+        let record = api::AppRecord { name, ..api::AppRecord::default() };
+        Self { record, tenant, ..Self::default() }
+    }
+
+    #[cfg(test)]
+    pub fn sample(fields: Value) -> Self {
+        Self::new(crate::samples::complete::<api::AppRecord>(fields)).unwrap()
     }
 
     pub fn exists(&self) -> bool {
@@ -100,27 +105,12 @@ impl AppRecord {
 
     /// Whether it exists, and more than its volumes is left.
     pub fn is_up(&self) -> bool {
-        self.exists() && self.state != "down"
+        self.state != AppState::Down
     }
 
     /// Whether its last deploy has succeeded, and its workloads are as they should be.
     pub fn is_running(&self) -> bool {
-        self.state == "running"
-    }
-
-    /// Its condition, or its own state if a replica of the last release has sent it.
-    pub fn condition(&self) -> Condition {
-        self.condition.clone().unwrap_or_else(|| Condition {
-            version: self.version,
-            state: self.state.clone(),
-            message: self.message.clone(),
-        })
-    }
-
-    /// Its condition, for a table.
-    pub fn shown_condition(&self) -> Condition {
-        let Condition { version, state, message } = self.condition();
-        Condition { version, state: printable(&state), message: printable(&message) }
+        self.state == AppState::Running
     }
 
     pub fn whose(&self) -> Whose {
@@ -152,210 +142,44 @@ impl AppRecord {
     }
 }
 
-#[derive(Default, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub(super) struct Lock {
-    pub locked_by: String,
-    pub locked_at: String,
-    pub message: String,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub(super) struct Preview {
-    pub lifetime: String,
-    pub expires_at: String,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default)]
-pub(super) struct CloneRecord {
-    /// The snapshot that its data comes from.
-    pub snapshot: String,
-    /// The limits that are lifted.
-    pub permits: BTreeSet<String>,
-}
-
-/// How an app is.
-#[derive(Clone, Default, Deserialize)]
-#[serde(default)]
-pub(super) struct Condition {
-    pub version: u64,
-    pub state: String,
-    pub message: String,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub(super) struct Url {
-    pub service: String,
-    pub url: String,
-    pub problem: String,
-    pub awaits_certificate: bool,
-}
-
-/// A workload, a one-off step or a schedule of an app.
-#[derive(Clone, Default, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub(super) struct Member {
-    pub kind: String,
-    /// Its short name.
-    pub service: String,
-    pub name: String,
-    pub image: Option<String>,
-    pub state: String,
-    pub condition: Option<String>,
-    pub healthy: u32,
-    pub desired: u32,
-    pub message: String,
-    /// The job that ran a step last.
-    pub job: Option<String>,
-    pub has_image_data: bool,
-}
-
-impl Member {
-    pub(crate) fn condition(&self) -> &str {
-        self.condition.as_deref().unwrap_or(&self.state)
-    }
-
-    pub(crate) fn is_workload(&self) -> bool {
-        self.kind == "workload"
-    }
-
-    pub(crate) fn is_step(&self) -> bool {
-        self.kind == "step"
-    }
-
-    pub(crate) fn is_schedule(&self) -> bool {
-        self.kind == "schedule"
-    }
-
-    /// Whether the app lists it although it does not exist.
-    pub(crate) fn is_missing(&self) -> bool {
-        self.state == "missing"
-    }
-
-    pub fn is_stopped(&self) -> bool {
-        self.state == "stopped"
-    }
-}
-
-#[derive(Clone, Default, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub(super) struct Instance {
-    #[serde(skip)]
-    pub json: Value,
-    pub id: String,
-    pub name: String,
-    pub workload: String,
-    pub node_name: String,
-    pub version: u64,
-    pub status: InstanceStatus,
-}
-
-#[derive(Clone, Default, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub(super) struct InstanceStatus {
-    pub phase: String,
-    pub code: String,
-    pub pid: Option<u32>,
-    pub started_at: String,
-    pub last_exit: Value,
-}
-
-impl Instance {
-    /// The phases in which its process can run, the best first.
-    pub(crate) const RUNNING_PHASES: [&'static str; 3] = ["healthy", "unhealthy", "starting"];
-
-    pub fn new(json: Value) -> Outcome<Self> {
-        let fields: Self = parse(&json)?;
-        Ok(Self { json, ..fields })
-    }
-
-    pub fn all(records: Vec<Value>) -> Outcome<Vec<Self>> {
-        records.into_iter().map(Self::new).collect()
-    }
-
-    pub fn whose(&self) -> Whose {
-        Whose::of(&self.json)
-    }
-
-    pub fn phase(&self) -> &str {
-        &self.status.phase
-    }
-
-    pub fn is_running(&self) -> bool {
-        Self::RUNNING_PHASES.contains(&self.phase())
-    }
-
-    pub(crate) fn has_process(&self) -> bool {
-        self.status.pid.is_some() && (self.is_running() || self.phase() == "stopping")
-    }
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default)]
-pub(super) struct Workload {
-    pub id: String,
-    pub name: String,
-    pub tenant: String,
-    pub count: u64,
-    pub spec: Spec,
-}
-
-impl Workload {
-    /// Whether it has an init task or a sidecar of this name.
-    pub(crate) fn has_task(&self, name: &str) -> bool {
-        self.spec.init.iter().chain(&self.spec.sidecars).any(|task| task.name == name)
-    }
-}
-
-/// What a call does to an app, or to one of its members.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
-#[serde(rename_all = "camelCase")]
-pub(super) enum Change {
-    Created,
-    Updated,
-    Unchanged,
-    Removed,
-    /// The one-off step runs.
-    Run,
-    /// The volume stays, although nothing will mount it.
-    Kept,
-    /// A job is already doing the same.
-    Running,
-    /// It is unchanged, and what is down starts.
-    Started,
-    /// Only a later release knows the change.
-    #[default]
-    #[serde(other)]
-    Other,
-}
-
 /// The response of `up`, `rollback` or `down`.
-#[derive(Default, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
 pub(super) struct Plan {
-    #[serde(skip)]
     pub json: Value,
-    tenant: Option<String>,
-    pub change: Change,
-    pub version: u64,
-    /// Empty in a dry run, and if there is nothing to do.
-    pub job: String,
-    pub approvals: u64,
-    pub rollback_to: Option<u64>,
-    /// The snapshot whose data the app gets.
-    pub snapshot: Option<AppSnapshot>,
-    pub members: Vec<MemberChange>,
-    pub warnings: Vec<String>,
+    changed: Changed,
+    /// The request pipeline adds them to the response of any write.
     pub harms: Vec<Harm>,
+    /// The warnings that the user has seen in a dry run.
+    pub seen_warnings: Vec<String>,
+}
+
+#[derive(Deserialize)]
+pub(super) struct Harm {
+    pub subject: String,
+}
+
+impl Deref for Plan {
+    type Target = Changed;
+
+    fn deref(&self) -> &Changed {
+        &self.changed
+    }
 }
 
 impl Plan {
     pub fn new(json: Value) -> Outcome<Self> {
-        let fields: Self = parse(&json)?;
-        Ok(Self { json, ..fields })
+        let Record { value: changed, body: json } = typed::read(api::DEPLOY_APP, json)?;
+        let harms = items(&json, "harms").iter().map(decode).collect::<Outcome<_>>()?;
+        Ok(Self { json, changed, harms, seen_warnings: Vec::new() })
+    }
+
+    #[cfg(test)]
+    pub fn sample(fields: Value) -> Self {
+        Self::new(crate::samples::complete::<Changed>(fields)).unwrap()
+    }
+
+    /// The id of its job, for a message.
+    pub(crate) fn shown_job(&self) -> String {
+        printable(self.job.as_deref().unwrap_or_default())
     }
 
     pub(crate) fn is_unchanged(&self) -> bool {
@@ -368,107 +192,36 @@ impl Plan {
 
     /// As much of its job's record as a request about that job needs.
     pub(crate) fn job_reference(&self) -> Option<Value> {
-        if self.job.is_empty() {
-            return None;
-        }
-        Some(json!({ "id": self.job, "tenant": self.tenant }))
+        let id = self.job.as_ref().filter(|id| !id.is_empty())?;
+        Some(json!({ "id": id, "tenant": self.tenant }))
     }
 
     /// Drops the warnings that the user has seen in a dry run.
     pub(crate) fn omit_warnings_of(&mut self, preview: &Self) {
-        self.warnings.retain(|warning| !preview.warnings.contains(warning));
-        for member in &mut self.members {
-            for seen in preview.members.iter().filter(|seen| seen.name == member.name) {
-                member.plan.warnings.0.retain(|warning| !seen.plan.warnings.0.contains(warning));
-            }
-        }
+        self.seen_warnings = super::plan::warnings(preview, true);
     }
 
     pub(crate) fn omit_kept_volumes(&mut self) {
-        if let Some(Value::Array(members)) = self.json.get_mut("members") {
-            members.retain(|member| lenient::read::<MemberChange>(member).change != Change::Kept);
+        let is_kept = |member: &MemberChange| member.change == Change::Kept;
+        if let Some(Value::Array(bodies)) = self.json.get_mut("members") {
+            let mut members = self.changed.members.iter();
+            bodies.retain(|_| !members.next().is_some_and(is_kept));
         }
-        self.members.retain(|member| member.change != Change::Kept);
+        self.changed.members.retain(|member| !is_kept(member));
     }
 }
 
-#[derive(Default, Deserialize)]
-#[serde(default)]
-pub(super) struct Harm {
-    pub subject: String,
+/// The present record of a job.
+pub(super) async fn read_job(client: &Client, job: &Value) -> Outcome<JobRecord> {
+    Ok(client.fetch(GET_JOB, &selector(job)).await?.value)
 }
 
-#[derive(Default, Deserialize)]
-#[serde(default)]
-pub(super) struct MemberChange {
-    pub kind: String,
-    pub service: String,
-    pub name: String,
-    pub change: Change,
-    pub differences: Vec<Difference>,
-    /// Lines for people about what changes.
-    pub summary: Vec<String>,
-    pub plan: InstanceChanges,
-}
-
-/// A field of a spec that changes.
-#[derive(Default, Deserialize)]
-#[serde(default)]
-pub(super) struct Difference {
-    pub path: String,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default)]
-pub(super) struct InstanceChanges {
-    replace: Vec<String>,
-    restart: Vec<String>,
-    stop: Vec<String>,
-    #[serde(flatten)]
-    pub warnings: Warnings,
-}
-
-impl MemberChange {
-    /// Whether it gets new instances in place of those that it has.
-    pub(crate) fn replaces_instances(&self) -> bool {
-        !self.plan.replace.is_empty() || !self.plan.restart.is_empty()
-    }
-
-    pub(crate) fn stops_instances(&self) -> bool {
-        self.replaces_instances() || !self.plan.stop.is_empty()
-    }
-}
-
-#[derive(Default, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub(super) struct Job {
-    pub subject: String,
-    pub state: JobState,
-    pub error: String,
-    pub cancelled_by: Option<String>,
-    pub created_at: String,
-    finished_at: Option<String>,
-}
-
-impl Job {
-    pub(crate) fn has_ended(&self) -> bool {
-        self.finished_at.is_some()
-    }
-}
-
-/// A step of a job.
-#[derive(Default, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub(super) struct Step {
-    pub name: String,
-    pub kind: String,
-    pub state: JobState,
-    pub message: String,
-    /// How many of its attempts have a log.
-    pub logs: u64,
-    /// Its fields depend on the kind.
-    pub output: Value,
-    pub finished_at: Option<String>,
+/// The steps of a job.
+pub(super) async fn read_steps(client: &Client, job: &Value) -> Outcome<Vec<Step>> {
+    let OneJob { job, tenant } = selector(job);
+    let request = ListSteps { job, tenant, ..ListSteps::default() };
+    let steps = client.records(Request::new(LIST_STEPS, &request)?).await?;
+    Ok(steps.into_iter().map(|step| step.value).collect())
 }
 
 /// The outputs of the built-in steps. Each kind of step sets only some of them.
@@ -487,16 +240,16 @@ pub(super) struct StepOutput {
     pub note: Option<String>,
 }
 
-impl Step {
+impl StepOutput {
     /// Another kind of step may use the same names for values of other types, so this refuses nothing.
-    pub fn outputs(&self) -> StepOutput {
-        lenient::read(&self.output)
+    pub fn of(step: &Step) -> Self {
+        lenient::read(&json!(step.output))
     }
 }
 
 /// The id of the snapshot that a job's steps have taken.
 pub(super) fn snapshot_taken_by(steps: &[Step]) -> Option<String> {
-    steps.iter().filter_map(|step| step.outputs().snapshot).find(|id| !id.is_empty())
+    steps.iter().filter_map(|step| StepOutput::of(step).snapshot).find(|id| !id.is_empty())
 }
 
 #[cfg(test)]
@@ -504,30 +257,28 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_app_can_have_null_absent_and_unknown_fields() {
-        let instance =
-            json!({"workload": "shop-web", "nodeName": null, "status": {"phase": "new"}});
-        let member =
-            json!({"kind": "workload", "service": "web", "name": "shop-web", "healthy": null});
-        let response =
-            json!({"members": [member], "instances": [instance], "urls": null, "new": 1});
+    fn an_app_keeps_the_fields_of_a_newer_release_for_printing() {
+        let instance = json!({"workload": "shop-web", "new": 1});
+        let member = json!({"kind": "workload", "service": "web", "name": "shop-web"});
+        let app =
+            AppRecord::sample(json!({"members": [member], "instances": [instance], "new": 2}));
 
-        let app = AppRecord::new(response.clone()).unwrap();
         assert!(app.is_up() && app.lock.is_none());
-        assert_eq!(app.json, response);
-        assert_eq!(app.instances_of(app.workload("web").unwrap()).next().unwrap().json, instance);
-        assert!(!AppRecord::new(Value::Null).unwrap().exists());
+        assert_eq!(app.json["new"], 2);
+        assert_eq!(app.instances_of(app.workload("web").unwrap()).next().unwrap().body["new"], 1);
+        let absent = AppRecord::new(Value::Null).unwrap();
+        assert!(!absent.exists() && !absent.is_up());
     }
 
     #[test]
-    fn a_plan_can_have_no_job_and_an_unknown_change() {
-        let members = json!([{"change": "new", "plan": null}, {"change": "kept"}]);
-        let mut plan =
-            Plan::new(json!({"change": "unchanged", "job": null, "members": members})).unwrap();
+    fn kept_volumes_leave_both_forms_of_a_plan() {
+        let members = json!([{"name": "a", "change": "kept"}, {"name": "b", "change": "removed"}]);
+        let mut plan = Plan::sample(json!({"change": "unchanged", "members": members}));
         assert!(plan.is_unchanged() && plan.job_reference().is_none());
 
         plan.omit_kept_volumes();
-        assert!(plan.has_member_with(Change::Other) && !plan.has_member_with(Change::Kept));
-        assert_eq!(plan.json["members"], json!([members[0]]));
+        assert!(plan.has_member_with(Change::Removed) && !plan.has_member_with(Change::Kept));
+        assert_eq!(items(&plan.json, "members").len(), 1);
+        assert_eq!(plan.json["members"][0]["name"], "b");
     }
 }

@@ -7,14 +7,19 @@ mod whole;
 
 use std::path::PathBuf;
 
+use palisade_apps::api::RestorePlan;
+use palisade_client::typed;
 use palisade_client::{Call, Client};
+use palisade_jobs::api::GET_JOB;
 use palisade_node_config::volume_names::is_aside;
+use palisade_volumes::api::LIST_BACKUPS;
+use palisade_workloads::api::VolumePhase;
 use serde_json::json;
 
-use self::{plan::RestorePlan, uploads::Uploads, whole::Whole};
+use self::{uploads::Uploads, whole::Whole};
 use super::{
     Named,
-    responses::{Job, parse, printable},
+    responses::printable,
     rollback::{Choice, Consent, WithData},
     snapshots::selector::Selector,
     status::Apps,
@@ -26,7 +31,7 @@ use crate::{
     commands::{
         job::follow,
         node::print_change,
-        responses::{KnownBackups, Volume, decode},
+        responses::Volume,
         volume::{path, say_outputs},
     },
     output::{self, Exit, Failure, Outcome},
@@ -101,9 +106,9 @@ impl Restore {
         let stores = Stores { session, client, whose: app.whose(), wanted: self.store.clone() };
         let uploads = Uploads::of_app(client, &stores.whose, &app).await?;
         let has_only_uploads = app.volumes.is_empty() && !uploads.is_empty();
-        let volumes = stores.with_backups(app.volumes).await?;
+        let volumes = stores.with_backups(app.volumes.clone()).await?;
 
-        let plan = RestorePlan::read(client, target, self.store.as_deref()).await?;
+        let plan = plan::read(client, target, self.store.as_deref()).await?;
         let call = self.without_deploy(&stores, &plan);
         let mut whole = None;
         if let Some(call) = &call {
@@ -111,7 +116,7 @@ impl Restore {
             let choice = json!({ "store": self.store, "node": self.node, "only": self.only });
             whole = Whole::prepare(client, target, choice).await?;
         }
-        let has_warned = plan.print(client, target).await?;
+        let has_warned = plan::print(&plan, client, target).await?;
         if has_warned && !self.dry_run {
             self.consent.confirm().await?;
         }
@@ -150,7 +155,7 @@ impl Restore {
 
     /// The call that switches all volumes of a plan at once, and changes nothing else. `None` if the plan has none.
     fn without_deploy(&self, stores: &Stores<'_>, plan: &RestorePlan) -> Option<Call> {
-        let names = Vec::from_iter(plan.volumes.iter().map(|volume| &volume.name));
+        let names = Vec::from_iter(plan.backups.volumes.iter().map(|volume| &volume.name));
         let (first, others) = names.split_first()?;
         let input = json!({
             "with": others, "store": self.store, "node": self.node, "only": self.only, "switch": true, "together": true,
@@ -160,7 +165,7 @@ impl Restore {
 
     /// Fails unless the cluster would accept the call.
     async fn check(&self, client: &Client, call: &Call) -> Outcome {
-        let job: Job = parse(&client.call(call.clone().dry_run(true)).await?.body)?;
+        let job = typed::read(GET_JOB, client.call(call.clone().dry_run(true)).await?.body)?;
         if self.dry_run {
             output::say(format!("would restore {}", printable(&job.subject)));
         }
@@ -179,7 +184,7 @@ async fn restore_volumes(session: &Session, client: &Client, call: Call) -> Outc
 impl Stores<'_> {
     /// The names of the volumes that have backups.
     async fn with_backups(&self, mut volumes: Vec<Volume>) -> Outcome<Vec<String>> {
-        volumes.retain(|volume| !is_aside(&volume.name) && !volume.is_deleting());
+        volumes.retain(|volume| !is_aside(&volume.name) && volume.phase != VolumePhase::Deleting);
 
         let mut names = Vec::new();
         for Volume { name, .. } in volumes {
@@ -218,7 +223,7 @@ impl Stores<'_> {
             Err(error) if error.is("NOT_FOUND") => return Ok(None),
             response => response?.body,
         };
-        let known: KnownBackups = decode(&body)?;
+        let known = typed::read(LIST_BACKUPS, body)?.value;
         let mut stores = [known.default_store, known.store].into_iter();
         let store = stores.find(|store| self.wanted.as_ref().is_none_or(|wanted| wanted == store));
         Ok(store.map(|store| (store, known.outdated)))

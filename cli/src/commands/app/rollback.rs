@@ -1,6 +1,7 @@
 //! `palisade app rollback`, and the return to a snapshot that it shares with `app restore --to`.
 
 use jiff::{Timestamp, tz::TimeZone};
+use palisade_apps::api::AppSnapshot;
 use palisade_client::{Call, Client, edge};
 use serde_json::{Value, json};
 
@@ -8,10 +9,7 @@ use super::{
     Named,
     plan::{self, Detail},
     responses::Plan,
-    snapshots::{
-        record::{AppSnapshot, AppSnapshots},
-        selector::time_of,
-    },
+    snapshots::{record, selector::time_of},
     target::Target,
     wait::{Report, Wait, print_preview, print_result},
 };
@@ -135,8 +133,8 @@ impl WithData {
         };
         output::say(explanation(&self.target.name, snapshot));
         if !is_named {
-            let all = AppSnapshots::read(client, &self.target).await?;
-            all.note_on_newer(&self.target, snapshot).into_iter().for_each(output::say);
+            let all = record::read(client, &self.target).await?;
+            record::note_on_newer(&all, &self.target, snapshot).into_iter().for_each(output::say);
         }
         if self.wait.dry_run {
             return print_preview(session, &preview);
@@ -164,13 +162,13 @@ impl WithData {
 }
 
 fn explanation(app: &str, snapshot: &AppSnapshot) -> String {
-    let AppSnapshot { id, deploy, created_at, .. } = snapshot;
+    let AppSnapshot { id, deploy, .. } = snapshot;
     let time = time_of(snapshot, &[], &TimeZone::system());
-    let age = human::span(Timestamp::now().as_second() - created_at.as_second());
+    let age = human::span(Timestamp::now().as_second() - record::taken_at(snapshot).as_second());
     format!(
         "This returns app {app} to deploy {deploy} and its data of {time}, {age} ago.\n\
          That is snapshot {id} ({}).\n\
          The app stops while its volumes are switched. Later writes are set aside as another snapshot.",
-        snapshot.occasion()
+        record::occasion(snapshot)
     )
 }

@@ -14,6 +14,7 @@ use crate::{
     Session,
     commands::{
         approval::is_held,
+        responses::workload_change,
         wait::{Goal, Watch, wait, warn},
     },
     output::{Exit, Failure, Outcome},
@@ -74,8 +75,9 @@ impl Scale {
                 changes.push(format!("{service} to {count}"));
                 continue;
             }
-            warn(&answer.body);
-            watches.push(Watch::new(workload, Goal::of(&answer.body)).of(&answer.body));
+            let change = workload_change(answer.body)?;
+            warn(&change);
+            watches.push(Watch::new(workload, Goal::of(&change.workload)).of(&change));
             changes.push(format!("{service} to {count}"));
         }
 

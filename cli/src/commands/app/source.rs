@@ -7,7 +7,7 @@ use sha2::{Digest, Sha256};
 
 use super::{
     project::{Project, names},
-    responses::{AppRecord, parse_all},
+    responses::AppRecord,
     target::Target,
 };
 use crate::{
@@ -164,7 +164,8 @@ pub(super) async fn check(client: &Client, project: &Project) -> Outcome {
     }
 
     let call = target.whose.say(Call::get(format!("{BASE}/apps")));
-    let apps: Vec<AppRecord> = parse_all(&client.list(call).await?)?;
+    let apps =
+        client.list(call).await?.into_iter().map(AppRecord::new).collect::<Outcome<Vec<_>>>()?;
     // A preview comes from the same files, but is not the app that they name.
     for listed in apps.iter().filter(|app| app.preview.is_none()) {
         if listed.source.as_ref().and_then(|theirs| own.is_same(theirs)) != Some(true) {

@@ -68,7 +68,7 @@ mod tests {
             {"name": "plain", "used": true},
         ]});
         assert_eq!(
-            super::lines(&super::AppRecord::new(app).unwrap()),
+            super::lines(&super::AppRecord::sample(app)),
             "volume a: standby ready on n2 (lag up to 5s)\nvolume b: standby not ready: n2 is full\n"
         );
     }

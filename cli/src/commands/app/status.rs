@@ -6,7 +6,7 @@ mod template;
 use std::path::PathBuf;
 
 use jiff::Timestamp;
-use serde::Deserialize;
+use palisade_apps::api::{self, MemberRecord, OverallState, Url};
 use serde_json::Value;
 
 pub(super) use self::{
@@ -15,16 +15,19 @@ pub(super) use self::{
 };
 use super::{
     commit::Commit,
-    is_for_people, items, leftovers, lock,
+    is_for_people, leftovers, lock,
     overview::{Overview, Selection},
-    responses::{AppRecord, Condition, Url, printable},
+    responses::{AppRecord, printable},
     standbys,
     target::AppFlags,
 };
 use crate::{
     Session,
-    commands::{instance::Instances, responses::lenient, workload::condition_cell},
-    output::{self, Failure, Format, Outcome, Table, View, cell, human, text},
+    commands::{
+        instance::Instances,
+        responses::{by_name, decode},
+    },
+    output::{self, Failure, Format, Outcome, Table, View, human, shown, word},
 };
 
 /// Flags of `ps`.
@@ -53,7 +56,7 @@ impl Ps {
 
         if flags.chooses_output() || flags.has_states() || !flags.services.is_empty() {
             let selection = Selection::new(target, &flags.services);
-            let overview = Overview::of(&client, app.json.clone()).await?;
+            let overview = Overview::of(&client, AppRecord::new(app.json.clone())?).await?;
             selection.check(&overview)?;
             if flags.chooses_output() {
                 return flags.print(&selection, &overview);
@@ -62,12 +65,11 @@ impl Ps {
         }
 
         if !is_for_people(session) {
-            let instances =
-                output::by_name(app.instances.into_iter().map(|one| one.json).collect());
+            let instances = Vec::from_iter(by_name(app.instances).into_iter().map(|one| one.body));
             return output::print_list::<Instances>(session.format(), &instances);
         }
         let condition = app.condition();
-        if condition.state != "running" || !condition.message.is_empty() {
+        if condition.state != OverallState::Running || !condition.message.is_empty() {
             output::say(summary(&app));
         }
         if app.members.is_empty() {
@@ -84,14 +86,15 @@ fn narrow(app: &mut AppRecord, flags: &PsFlags, selection: &Selection, overview:
     let mut shown = selection.among(overview);
     shown.retain(|container| !flags.has_states() || flags.shows(container.state));
 
-    app.instances
-        .retain(|instance| shown.iter().any(|container| container.instance_id == instance.id));
+    app.instances.retain(|instance| {
+        shown.iter().any(|container| container.instance_id == instance.id.as_str())
+    });
     app.members.retain(|member| {
         app.instances.iter().any(|instance| instance.workload == member.name)
             || shown.iter().any(|container| container.service == member.service)
             || (!flags.has_states() && selection.includes(&member.service))
     });
-    app.urls.retain(|url| app.members.iter().any(|member| member.service == url.service));
+    app.record.urls.retain(|url| app.members.iter().any(|member| member.service == url.service));
 }
 
 /// A row for each instance, and one for each member that has none.
@@ -109,29 +112,42 @@ fn instances(app: &AppRecord, wide: bool, now: Timestamp) -> Table {
             table.row(cells.chain(image).chain([message]).collect());
         };
 
-        let own = output::by_name(app.instances_of(member).map(|one| one.json.clone()).collect());
+        let own = by_name(app.instances_of(member).cloned().collect());
         if own.is_empty() {
             let mut cells: [String; 8] = Default::default();
-            cells[1] = printable(member.condition());
+            cells[1] = member_condition(member);
             row(cells, printable(&member.message));
         }
         for instance in &own {
-            let phase = condition_cell(instance);
-            let [name, node, restarts, deploy, commit] =
-                ["/name", "/nodeName", "/status/restarts", "/deploy", "/commit"]
-                    .map(|at| cell(instance, at));
-            let age = human::age(text(instance, "/createdAt"), now);
-            let cells =
-                [name, phase, node, Instances::address(instance), restarts, age, deploy, commit];
-            row(cells, cell(instance, "/status/message"));
+            let cells = [
+                shown(&instance.name),
+                word(&instance.status.condition()),
+                shown(&instance.node_name),
+                Instances::address(&instance.body),
+                instance.status.restarts.to_string(),
+                human::age(Some(&instance.created_at), now),
+                instance.origin.deploy.map(|number| number.to_string()).unwrap_or_default(),
+                instance.origin.commit.clone().unwrap_or_default(),
+            ];
+            row(cells, shown(&instance.status.message));
         }
     }
     table
 }
 
+/// The state, the version and the message of an app's condition, for a table.
+fn shown_condition(app: &AppRecord) -> (String, u64, String) {
+    let condition = app.condition();
+    (word(&condition.state), condition.version, printable(&condition.message))
+}
+
+fn member_condition(member: &MemberRecord) -> String {
+    member.condition.as_ref().map_or_else(|| printable(&member.state), word)
+}
+
 /// The app's state in one line.
 pub(super) fn summary(app: &AppRecord) -> String {
-    let Condition { state, version, message } = app.shown_condition();
+    let (state, version, message) = shown_condition(app);
     let note =
         if app.condition().message.is_empty() { String::new() } else { format!(" ({message})") };
     let counter = if note.is_empty() || version != app.version { "version" } else { "deploy" };
@@ -167,7 +183,7 @@ fn section<T>(records: &[T], header: &[&'static str], row: impl Fn(&T) -> Vec<St
 
 /// The page of `app show`.
 pub(super) fn page(app: &AppRecord, now: Timestamp) -> String {
-    let Condition { state, version, message } = app.shown_condition();
+    let (state, version, message) = shown_condition(app);
     let mut page = String::new();
     for (label, value) in [
         ("Name", printable(&app.name)),
@@ -176,7 +192,7 @@ pub(super) fn page(app: &AppRecord, now: Timestamp) -> String {
         ("Message", message),
         ("Healthy", format!("{}/{}", app.healthy, app.desired)),
         ("Version", version.to_string()),
-        ("Network", printable(&app.network)),
+        ("Network", word(&app.network)),
     ] {
         page.push_str(&format!("{label:<8} {value}\n"));
     }
@@ -199,32 +215,71 @@ pub(super) fn page(app: &AppRecord, now: Timestamp) -> String {
         } else {
             String::new()
         };
-        let first = [member.service.as_str(), &member.kind, &member.name, member.condition()]
-            .map(printable);
+        let first = [
+            printable(&member.service),
+            word(&member.kind),
+            printable(&member.name),
+            member_condition(member),
+        ];
         let image = printable(member.image.as_deref().unwrap_or_default());
         first.into_iter().chain([count, image, printable(&member.message)]).collect()
     }));
 
     page.push_str(&section(&app.volumes, &["VOLUME", "NODE", "STATE"], |volume| {
-        [&volume.name, &volume.node_name, &volume.state].map(|text| printable(text)).into()
+        vec![printable(&volume.name), printable(&volume.node_name), word(&volume.phase)]
     }));
     page.push_str(&paragraph(&standbys::lines(app)));
 
     let header = ["VERSION", "CAUSE", "RESULT", "BY", "JOB", "AGE", "COMMIT", "MESSAGE"];
-    page + &section(&history(app), &header, |deploy| history_row(deploy, now))
+    page + &section(&history(app, now), &header, Vec::clone)
 }
 
-/// The deploys, and the times that files were sent between them. The newest is first.
-fn history(app: &AppRecord) -> Vec<Value> {
-    let mut all = Vec::new();
-    for deploy in items(&app.json, "history") {
-        for mut sent in items(deploy, "sentFiles").iter().cloned() {
-            sent["cause"] = "sent files".into();
-            all.push(sent);
+/// The rows of the deploys, and of the times that files were sent between them. The newest is first.
+fn history(app: &AppRecord, now: Timestamp) -> Vec<Vec<String>> {
+    let mut rows = Vec::new();
+    for deploy in &app.history {
+        for sent in &deploy.sent_files {
+            let [label, message] = commit_cells(sent.commit.as_ref(), "");
+            let age = human::age(Some(&sent.created_at), now);
+            let none = String::new;
+            rows.push(vec![
+                none(),
+                "sent files".to_owned(),
+                none(),
+                shown(&sent.created_by),
+                none(),
+                age,
+                label,
+                message,
+            ]);
         }
-        all.push(deploy.clone());
+        let by = match &deploy.token_name {
+            Some(name) => format!("{name} ({})", shown(&deploy.created_by)),
+            None => shown(&deploy.created_by),
+        };
+        let [label, message] = commit_cells(deploy.commit.as_ref(), &deploy.message);
+        let age = human::age(Some(&deploy.created_at), now);
+        rows.push(vec![
+            deploy.version.to_string(),
+            shown(&deploy.cause),
+            word(&deploy.state),
+            by,
+            shown(&deploy.job),
+            age,
+            label,
+            message,
+        ]);
     }
-    all
+    rows
+}
+
+/// A commit's label, and the message or else the commit's subject.
+fn commit_cells(commit: Option<&api::Commit>, message: &str) -> [String; 2] {
+    match decode::<Commit>(&serde_json::json!(commit)) {
+        Ok(commit) if message.is_empty() => [commit.label(), commit.subject],
+        Ok(commit) => [commit.label(), shown(message)],
+        Err(_) => [String::new(), shown(message)],
+    }
 }
 
 /// When a preview is removed.
@@ -232,23 +287,14 @@ fn expiry(app: &AppRecord) -> Option<&str> {
     app.preview.as_ref().map(|preview| preview.expires_at.as_str())
 }
 
-fn history_row(deploy: &Value, now: Timestamp) -> Vec<String> {
-    let commit = Commit::deserialize(&deploy["commit"]).ok();
-
-    let mut row = Vec::from(["/version", "/cause", "/state"].map(|at| cell(deploy, at)));
-    let by = cell(deploy, "/createdBy");
-    row.push(match text(deploy, "/tokenName") {
-        Some(name) => format!("{name} ({by})"),
-        None => by,
-    });
-    row.push(cell(deploy, "/job"));
-    row.push(human::age(text(deploy, "/createdAt"), now));
-    row.push(commit.as_ref().map_or_else(|| "-".to_owned(), Commit::label));
-    row.push(match commit {
-        Some(commit) if text(deploy, "/message").is_none() => commit.subject,
-        _ => cell(deploy, "/message"),
-    });
-    row
+/// A table cannot fail, so it has a row that says why a record cannot be read.
+fn listed(record: &Value) -> AppRecord {
+    AppRecord::new(record.clone()).unwrap_or_else(|failure| {
+        let mut app = AppRecord::absent(output::name_or_id(record).to_owned(), None);
+        app.record.state = api::AppState::Degraded;
+        app.record.message = failure.detail;
+        app
+    })
 }
 
 /// How apps are shown.
@@ -258,8 +304,7 @@ impl View for Apps {
     const KIND: &'static str = "app";
 
     fn table(records: &[Value], wide: bool) -> Table {
-        // A table cannot fail, so it shows what it can read of each record.
-        let apps: Vec<AppRecord> = records.iter().map(lenient::read).collect();
+        let apps: Vec<AppRecord> = records.iter().map(listed).collect();
         let tenant = |app: &AppRecord| app.tenant.clone().unwrap_or_default();
 
         let mut header = vec!["NAME", "STATUS", "HEALTHY", "VERSION", "UPDATED", "URL"];
@@ -277,21 +322,21 @@ impl View for Apps {
         header.push("MESSAGE");
 
         let (mut table, now) = (Table::new(&header), Timestamp::now());
-        for (app, record) in apps.iter().zip(records) {
-            let Condition { state, version, message } = app.shown_condition();
+        for app in &apps {
+            let (state, version, message) = shown_condition(app);
             let mut row = vec![
                 printable(&app.name),
                 state,
                 format!("{}/{}", app.healthy, app.desired),
                 version.to_string(),
-                human::age(text(record, "/updatedAt"), now),
+                human::age(Some(&app.updated_at), now),
                 printable(app.urls.first().map_or("", |first| &first.url)),
             ];
             if has_tenants {
                 row.push(printable(&tenant(app)));
             }
             if wide {
-                row.push(printable(&app.network));
+                row.push(word(&app.network));
             }
             if has_previews {
                 row.push(human::until(expiry(app), now));
@@ -320,7 +365,7 @@ mod tests {
             "name": "shop", "lock": {"lockedBy": "user/bob", "message": "sale"},
             "history": [{"version": 1, "createdBy": "user/ada", "commit": commit}],
         });
-        let shown = page(&AppRecord::new(app).unwrap(), Timestamp::UNIX_EPOCH);
+        let shown = page(&AppRecord::sample(app), Timestamp::UNIX_EPOCH);
         for part in ["locked by user/bob: sale", "user/ada", "0123456-dirty", "Fix the cart"] {
             assert!(shown.contains(part), "{shown}");
         }
@@ -331,9 +376,9 @@ mod tests {
         let app = json!({
             "name": "shop", "tenant": "acme", "state": "degraded", "version": 3, "healthy": 1, "desired": 2,
             "message": "web is down", "urls": [{"url": "https://shop.test/"}], "preview": {"lifetime": "3d"},
-            "lock": {"lockedBy": "user/bob", "message": "sale"}, "deploy": {"state": "aNewState"}, "members": null,
+            "lock": {"lockedBy": "user/bob", "message": "sale"}, "deploy": {"state": "done"},
         });
-        insta::assert_snapshot!(Apps::table(&[app], false).render(), @r"
+        insta::assert_snapshot!(Apps::table(&[AppRecord::sample(app).json], false).render(), @r"
         NAME  STATUS    HEALTHY  VERSION  UPDATED  URL                 TENANT  EXPIRES  MESSAGE
         shop  degraded  1/2      3        -        https://shop.test/  acme    -        web is down; locked by user/bob: sale
         ");
@@ -343,7 +388,7 @@ mod tests {
     fn the_summary_has_the_condition_or_else_the_state_of_an_older_replica() {
         let mut app =
             json!({"name": "shop", "state": "failed", "version": 2, "message": "cancelled by ana"});
-        let line = |app: &Value| summary(&AppRecord::new(app.clone()).unwrap());
+        let line = |app: &Value| summary(&AppRecord::sample(app.clone()));
         assert_eq!(line(&app), "app/shop failed, deploy 2 (cancelled by ana)");
 
         app["condition"] =

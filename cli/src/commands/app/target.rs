@@ -2,13 +2,14 @@
 
 use std::path::PathBuf;
 
+use palisade_apps::api::{AppSelector, GET_DEFAULTS, ListApps};
 use palisade_client::{BASE, Call, Client, segment};
 use palisade_compose::Options;
 use palisade_contract::id::{NAME_RULE, is_name};
 
 use super::{
     files::{Files, Rules},
-    responses::{AppRecord, Defaults, Identity, Member, parse, parse_all},
+    responses::{AppRecord, Defaults, Identity, Member, parse_all},
     specs::{Header, Specs},
 };
 use crate::{
@@ -203,6 +204,14 @@ impl Target {
         format!("{BASE}/apps/{}", segment(&self.name))
     }
 
+    /// The request that names it.
+    pub fn selector(&self) -> AppSelector {
+        AppSelector {
+            app: self.name.clone(),
+            tenant: self.whose.tenant.clone().unwrap_or_default(),
+        }
+    }
+
     /// What names it in a suggested command.
     pub fn argument(&self) -> String {
         match &self.whose.tenant {
@@ -212,8 +221,8 @@ impl Target {
     }
 
     pub async fn defaults(&self, client: &Client) -> Outcome<Defaults> {
-        let call = self.whose.say(Call::get(format!("{BASE}/app-defaults")));
-        parse(&client.call(call).await?.body)
+        let request = ListApps { tenant: self.whose.tenant.clone() };
+        Ok(client.fetch(GET_DEFAULTS, &request).await?.value)
     }
 
     /// As [`Self::defaults`], but gives a new cluster ten seconds to create its encryption key.

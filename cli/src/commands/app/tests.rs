@@ -192,7 +192,7 @@ fn removals_are_listed_first() {
         {"kind": "workload", "name": "shop-cache", "change": "removed"},
     ]});
     let detail = Detail::All(crate::commands::spec_diff::Disclosure::default());
-    insta::assert_snapshot!(plan::render(&Plan::new(plan).unwrap(), detail), @r"
+    insta::assert_snapshot!(plan::render(&Plan::sample(plan), detail), @r"
     remove  workload/shop-cache
     keep    volume/shop_cache
     update  workload/shop-web
@@ -240,7 +240,7 @@ fn a_parent_folder_names_the_app_but_never_moves_a_named_one_to_its_tenant() {
 #[test]
 fn the_app_of_a_parent_folder_yields_to_a_namesake_of_its_services() {
     let app = json!({"id": "a", "name": "web", "tenant": "acme", "members": [{"service": "web", "name": "web-web"}]});
-    let app = AppRecord::new(app).unwrap();
+    let app = AppRecord::sample(app);
     let is_namesake = |other: &Value| target::is_namesake(&app, &parse::<Identity>(other).unwrap());
     let yields =
         |name: &str, tenant: &str| is_namesake(&json!({"id": "b", "name": name, "tenant": tenant}));

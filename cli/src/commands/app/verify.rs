@@ -1,23 +1,18 @@
 //! `palisade app verify`.
 
+use palisade_apps::api::{Test, Tests};
 use palisade_client::Call;
-use serde_json::{Value, json};
+use serde_json::json;
 
 use super::{
     Named,
-    responses::{Step, parse, printable},
-    snapshots::{
-        record::{BackupTest, BackupTests},
-        selector::Selector,
-    },
+    responses::{StepOutput, printable, read_steps},
+    snapshots::selector::Selector,
     wait::print_result,
 };
 use crate::{
     Session,
-    commands::{
-        job::{below, follow},
-        responses::decode,
-    },
+    commands::{job::follow, responses::decode},
     output::Outcome,
 };
 
@@ -49,48 +44,51 @@ impl Verify {
         let failure = follow::failure_at_end(session, client, &job).await?;
         follow::say_warnings(client, &job).await?;
 
-        // Unlike `parse`, `decode` keeps the nulls in a step's output, which `-o json` prints.
-        let steps: Vec<Step> = decode(&Value::Array(client.list(below(&job, "/steps")).await?))?;
-        let json = steps.iter().find_map(|step| step.outputs().test).unwrap_or_default();
-        let test: BackupTest = parse(&json)?;
-        match failure {
-            Some(failure) if test.failure.is_some() && !test.snapshot.is_empty() => Err(failure
-                .hint(format!(
-                    "to look into it, run `palisade app clone {} NEW --snapshot {}`",
-                    target.argument(),
-                    test.snapshot
-                ))),
-            Some(failure) => Err(failure),
-            None => {
-                let record = json!({ "name": target.name, "tenant": job["tenant"], "test": json });
-                let done =
-                    format!("verified: backup {} {}", printable(&test.snapshot), result(&test));
-                print_result(session, &record, &done)
-            }
+        let steps = read_steps(client, &job).await?;
+        let json = steps.iter().find_map(|step| StepOutput::of(step).test).unwrap_or_default();
+        let test: Option<Test> = decode(&json)?;
+        if let Some(failure) = failure {
+            return Err(
+                match test.filter(|test| test.failure.is_some() && !test.snapshot.is_empty()) {
+                    Some(test) => failure.hint(format!(
+                        "to look into it, run `palisade app clone {} NEW --snapshot {}`",
+                        target.argument(),
+                        test.snapshot
+                    )),
+                    None => failure,
+                },
+            );
         }
+        let record = json!({ "name": target.name, "tenant": job["tenant"], "test": json });
+        let done = match test {
+            Some(test) => {
+                format!("verified: backup {} {}", printable(&test.snapshot), result(&test))
+            }
+            None => "verified".to_owned(),
+        };
+        print_result(session, &record, &done)
     }
 }
 
-/// How a test has ended, or nothing if there was none.
-pub(super) fn result(test: &BackupTest) -> String {
-    match test.duration_ms {
-        None => String::new(),
-        Some(_) if test.failure.is_some() => "failed".to_owned(),
-        Some(ms) => format!("passed in {}s", ms.div_ceil(1000)),
+/// How a test has ended.
+pub(super) fn result(test: &Test) -> String {
+    match test.failure {
+        Some(_) => "failed".to_owned(),
+        None => format!("passed in {}s", test.duration_ms.div_ceil(1000)),
     }
 }
 
 /// The lines about an app's tests below its snapshots.
-pub(super) fn summary(BackupTests { last, skipped }: &BackupTests) -> Vec<String> {
+pub(super) fn summary(Tests { last, skipped }: &Tests) -> Vec<String> {
     let mut lines = Vec::new();
-    if !last.finished_at.is_empty() {
+    if let Some(last) = last {
         let failure = last.failure.as_deref().filter(|why| !why.is_empty());
         let why = failure.map(|why| format!(": {why}")).unwrap_or_default();
         let (time, snapshot) = (&last.finished_at, printable(&last.snapshot));
         lines.push(format!("last test, at {time}: backup {snapshot} {}{why}", result(last)));
     }
-    if !skipped.is_empty() {
-        lines.push(format!("the weekly test was skipped, because {skipped}"));
+    if let Some(reason) = skipped {
+        lines.push(format!("the weekly test was skipped, because {reason}"));
     }
     lines
 }

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use palisade_apps::api::PreviewRecord;
 use palisade_client::{Call, Client};
 use serde_json::Value;
 
@@ -9,7 +10,7 @@ use super::{
     checkout::History,
     follow, is_for_people,
     plan::{self, Detail},
-    responses::{Change, Plan, Preview, printable},
+    responses::{Change, Plan},
     standbys,
     status::{self, Apps},
     target::Target,
@@ -145,7 +146,7 @@ impl Deploy {
     /// Waits for its end, and prints the app's URLs.
     pub async fn follow(&self, session: &Session, client: &Client, no_wait: bool) -> Outcome {
         let Self { target, plan, report, healthy, .. } = self;
-        let (version, job) = (plan.version, printable(&plan.job));
+        let (version, job) = (plan.version, plan.shown_job());
         report.lines(session, &plan::render(plan, Detail::Others))?;
         announce(plan);
         if no_wait && !plan.is_unchanged() {
@@ -185,10 +186,10 @@ impl Deploy {
             format!("{otherwise}, version {}", app.version)
         };
         app.json["change"] =
-            if has_changed { plan.json["change"].clone() } else { otherwise.into() };
+            if has_changed { serde_json::json!(plan.change) } else { otherwise.into() };
         report.result(session, &app.json, &done)?;
 
-        if let Some(Preview { lifetime, .. }) = &app.preview {
+        if let Some(PreviewRecord { lifetime, .. }) = &app.preview {
             output::say(format!(
                 "note: this preview is removed with its volumes {lifetime} after its last `up`"
             ));
@@ -201,7 +202,7 @@ impl Deploy {
 /// Says what the user should know before the wait.
 pub(super) fn announce(plan: &Plan) {
     plan::warn(plan, Detail::Others);
-    let job = printable(&plan.job);
+    let job = plan.shown_job();
     if plan.change == Change::Running {
         output::say(format!("job {job} is already doing this"));
     }
@@ -226,7 +227,7 @@ mod tests {
     #[test]
     fn the_dry_run_of_a_rollback_names_its_target() {
         let plan = serde_json::json!({"change": "updated", "version": 5, "rollbackTo": 3});
-        let plan = super::Plan::new(plan).unwrap();
+        let plan = super::Plan::sample(plan);
         assert_eq!(super::prospect(&plan), "would be rolled back to version 3");
     }
 }

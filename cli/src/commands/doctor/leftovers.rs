@@ -1,10 +1,11 @@
 //! The check for old copies of apps' data. It asks the nodes, so it is no part of the cluster's self-check.
 
+use palisade_apps::api::{AppLeftoverKind as Kind, AppLeftovers, FindLeftovers};
 use palisade_client::Client;
 use palisade_contract::Severity;
 
 use super::{Found, finding};
-use crate::commands::app::leftovers::{Kind, Leftovers};
+use crate::commands::app::leftovers;
 
 const CHECK: &str = "apps.leftovers";
 
@@ -17,10 +18,11 @@ pub(super) async fn findings(client: &Client) -> Vec<Found> {
             "try again",
         )
     };
-    let Leftovers { items, unchecked } = match Leftovers::of_all(client).await {
-        Ok(found) => found,
-        Err(failure) => return vec![unknown(format!(": {}", failure.detail))],
-    };
+    let AppLeftovers { items, unchecked } =
+        match leftovers::find(client, &FindLeftovers::default()).await {
+            Ok(found) => found,
+            Err(failure) => return vec![unknown(format!(": {}", failure.detail))],
+        };
 
     let data = items.iter().filter(|leftover| leftover.kind != Kind::OldContainers);
     let mut found = Vec::from_iter(

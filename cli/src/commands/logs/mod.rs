@@ -14,8 +14,9 @@ use futures::{
     stream::FuturesUnordered,
 };
 use jiff::Timestamp;
-use palisade_client::{BASE, Call, Client, ClientError, edge, segment};
-use serde_json::Value;
+use palisade_client::{Client, edge};
+use palisade_contract::node::{InstancePhase, RestartMode, Wanted};
+use palisade_workloads::api::{InstanceResponse, WorkloadResponse};
 
 use self::stream::{Log, Shared};
 pub(super) use self::{
@@ -23,7 +24,8 @@ pub(super) use self::{
     stream::interrupted,
 };
 use crate::{
-    output::{self, Exit, Failure, Outcome, cell, number, text},
+    commands::responses::{self, Instance, Workload},
+    output::{self, Exit, Failure, Outcome},
     session::Whose,
 };
 
@@ -87,7 +89,7 @@ impl LogFlags {
 }
 
 /// Prints the log of one instance. `--follow` ends when the instance has finished or is removed.
-pub(super) async fn of_instance(client: &Client, instance: &Value, flags: &LogFlags) -> Outcome {
+pub(super) async fn of_instance(client: &Client, instance: &Instance, flags: &LogFlags) -> Outcome {
     let shared = Shared::new(client, flags);
     let mut log = Log::new(Source::of(instance), flags);
     if !flags.follow {
@@ -97,12 +99,11 @@ pub(super) async fn of_instance(client: &Client, instance: &Value, flags: &LogFl
         log = Log::new(Source::of(instance), &flags);
     }
     let finished = async {
-        let call = Call::get(format!("{BASE}/instances/{}", segment(&cell(instance, "/id"))));
-        let call = Whose::of(instance).say(call);
+        let whose = Whose::named(&instance.tenant);
         // A failed poll only delays the end: the stream reports an outage or a removal.
         loop {
-            if let Ok(now) = client.call(call.clone()).await
-                && is_instance_finished(client, &now.body).await
+            if let Ok(now) = responses::instance(client, instance.id.as_str(), &whose).await
+                && is_instance_finished(client, &now).await
             {
                 shared.end_when_quiet();
                 break;
@@ -117,26 +118,26 @@ pub(super) async fn of_instance(client: &Client, instance: &Value, flags: &LogFl
 /// Prints the logs of workloads, each given with its instances. With several instances, each line begins with a name.
 pub(super) async fn of_workloads(
     client: &Client,
-    workloads: &[(Value, Vec<Value>)],
+    workloads: &[(Workload, Vec<Instance>)],
     flags: &LogFlags,
 ) -> Outcome {
     let instances = || workloads.iter().flat_map(|(_, instances)| instances);
     let shared = || {
         let shared = Shared::new(client, flags);
-        shared.name_lines(instances().map(|one| cell(one, "/name")));
+        shared.name_lines(instances().map(|one| one.name.clone()));
         shared
     };
     if flags.follow {
         print_init_tasks(client, instances().collect(), flags).await;
         // Each workload gets its own `Shared`, because one can end while the others continue.
-        let follow = async |(workload, first): &(Value, Vec<Value>)| {
+        let follow = async |(workload, first): &(Workload, Vec<Instance>)| {
             let first = first.iter().map(Source::of).collect();
             follow(&shared(), &mut Instances(workload), first, flags).await
         };
         return try_join_all(workloads.iter().map(follow)).await.map(drop);
     }
     for (workload, _) in workloads.iter().filter(|(_, instances)| instances.is_empty()) {
-        output::say(format!("workload {} has no instances", cell(workload, "/name")));
+        output::say(format!("workload {} has no instances", workload.name));
     }
     let shared = shared();
     // One after the other, so that each log stays in one piece, and one that fails hides no other.
@@ -158,7 +159,7 @@ pub(super) async fn of_sources(
 }
 
 /// Prints the logs of the init tasks that these instances wait for.
-pub(super) async fn print_init_tasks(client: &Client, instances: Vec<&Value>, flags: &LogFlags) {
+pub(super) async fn print_init_tasks(client: &Client, instances: Vec<&Instance>, flags: &LogFlags) {
     let once = LogFlags { follow: false, ..flags.clone() };
     for instance in instances {
         let Some(flags) = for_init_task(instance, &once) else { continue };
@@ -169,7 +170,7 @@ pub(super) async fn print_init_tasks(client: &Client, instances: Vec<&Value>, fl
     }
 }
 
-async fn print_once(shared: &Shared<'_>, instance: &Value, flags: &LogFlags) -> Outcome {
+async fn print_once(shared: &Shared<'_>, instance: &Instance, flags: &LogFlags) -> Outcome {
     out_of_reach(instance).map_or(Ok(()), Err)?;
     Log::new(Source::of(instance), for_init_task(instance, flags).as_ref().unwrap_or(flags))
         .print(shared)
@@ -177,22 +178,22 @@ async fn print_once(shared: &Shared<'_>, instance: &Value, flags: &LogFlags) -> 
 }
 
 /// If the main task is wanted and waits for an init task, says so and returns the flags for that task's log.
-fn for_init_task(instance: &Value, flags: &LogFlags) -> Option<LogFlags> {
-    let message = text(instance, "/status/message").filter(|_| flags.task.is_none())?;
+fn for_init_task(instance: &Instance, flags: &LogFlags) -> Option<LogFlags> {
+    let message = flags.task.is_none().then_some(&instance.status.message)?;
     let task = palisade_node_config::released_text::Remarks::parse("", message).init_task?;
     output::say(format!(
         "--- {} has not started; this is the log of its init task {task}",
-        cell(instance, "/name")
+        instance.name
     ));
     Some(LogFlags { task: Some(task.to_owned()), ..flags.clone() })
 }
 
 /// Why a log cannot be read. Asking for it would wait for its node until the timeout.
-fn out_of_reach(instance: &Value) -> Option<Failure> {
-    let is_away = text(instance, "/status/phase") == Some("lost")
-        || text(instance, "/status/code") == Some("NODE_UNREACHABLE");
+fn out_of_reach(instance: &Instance) -> Option<Failure> {
+    let is_away =
+        instance.status.phase == InstancePhase::Lost || instance.status.code == "NODE_UNREACHABLE";
     is_away.then(|| {
-        let (name, node) = (cell(instance, "/name"), cell(instance, "/nodeName"));
+        let (name, node) = (&instance.name, output::shown(&instance.node_name));
         Failure::new(Exit::Unavailable, format!("cannot read the log of {name}: node {node} is not connected"))
             .hint("logs are stored on the node; check `palisade node ls`, and try again when it reconnects")
     })
@@ -296,59 +297,50 @@ fn take_due(
 }
 
 /// The instances of the workload of this record.
-struct Instances<'a>(&'a Value);
+struct Instances<'a>(&'a Workload);
 
 impl Sources for Instances<'_> {
     fn list<'a>(&'a mut self, client: &'a Client) -> LocalBoxFuture<'a, Outcome<Listing>> {
-        let (id, whose) = (cell(self.0, "/id"), Whose::of(self.0));
         Box::pin(async move {
-            let workload = read_workload(client, &id, &whose).await?;
-            let call = Call::get(format!("{BASE}/instances")).query("workload", id);
-            let instances = output::by_name(client.list(whose.say(call)).await?);
+            let (id, whose) = (self.0.id.as_str(), Whose::named(&self.0.tenant));
+            let workload = responses::workload(client, id, &whose).await?;
+            let instances = responses::instances(client, id, &whose).await?;
             let is_over = is_workload_finished(&workload, &instances);
             Ok(Listing { sources: instances.iter().map(Source::of).collect(), is_over })
         })
     }
 }
 
-async fn read_workload(client: &Client, id: &str, whose: &Whose) -> Result<Value, ClientError> {
-    Ok(client.call(whose.say(Call::get(format!("{BASE}/workloads/{}", segment(id))))).await?.body)
-}
-
-async fn is_instance_finished(client: &Client, instance: &Value) -> bool {
-    // Only the workload says whether a failed instance is restarted.
-    let workload = match text(instance, "/status/phase") {
-        Some("failed") => {
-            read_workload(client, &cell(instance, "/workloadId"), &Whose::of(instance)).await.ok()
-        }
-        _ => None,
-    };
-    is_finished(instance, &workload.unwrap_or_default())
-}
-
-fn is_finished(instance: &Value, workload: &Value) -> bool {
-    match text(instance, "/status/phase") {
-        Some("exited" | "stopped") => true,
-        Some("failed") => {
-            let limit = workload["spec"]["maxRestarts"].as_u64();
-            text(workload, "/spec/restart/mode") == Some("never")
-                || limit.is_some_and(|limit| number(instance, "/status/restarts") >= limit)
-        }
-        _ => false,
+async fn is_instance_finished(client: &Client, instance: &InstanceResponse) -> bool {
+    if instance.status.phase != InstancePhase::Failed {
+        return has_ended(instance);
     }
+    // Only the workload says whether a failed instance is restarted.
+    let whose = Whose::named(&instance.tenant);
+    let workload = responses::workload(client, instance.workload_id.as_str(), &whose).await;
+    workload.is_ok_and(|workload| has_failed_for_good(instance, &workload))
 }
 
-fn is_workload_finished(workload: &Value, instances: &[Value]) -> bool {
-    let count = number(workload, "/count");
-    let is_complete = match text(workload, "/wanted") {
-        Some("up") => {
-            let is_updated = number(workload, "/status/upToDate") >= count;
-            let is_restarting = |one: &Value| text(one, "/status/phase") == Some("stopped");
-            count > 0 && is_updated && !instances.iter().any(is_restarting)
+fn has_ended(instance: &InstanceResponse) -> bool {
+    matches!(instance.status.phase, InstancePhase::Exited | InstancePhase::Stopped)
+}
+
+fn has_failed_for_good(instance: &InstanceResponse, workload: &WorkloadResponse) -> bool {
+    let is_last_run = workload.spec.restart.mode == RestartMode::Never
+        || workload.spec.max_restarts.is_some_and(|limit| instance.status.restarts >= limit);
+    instance.status.phase == InstancePhase::Failed && is_last_run
+}
+
+fn is_workload_finished(workload: &WorkloadResponse, instances: &[Instance]) -> bool {
+    let is_complete = match workload.wanted {
+        Wanted::Up => {
+            let is_updated = workload.status.up_to_date >= workload.count;
+            let is_restarting = |one: &Instance| one.status.phase == InstancePhase::Stopped;
+            workload.count > 0 && is_updated && !instances.iter().any(is_restarting)
         }
-        _ => true,
+        Wanted::Offline => true,
     };
-    is_complete && instances.iter().all(|one| is_finished(one, workload))
+    is_complete && instances.iter().all(|one| has_ended(one) || has_failed_for_good(one, workload))
 }
 
 #[cfg(test)]
@@ -377,9 +369,11 @@ mod tests {
             let workload = json!({
                 "count": 2, "wanted": wanted, "spec": {"restart": {"mode": mode}}, "status": {"upToDate": up_to_date},
             });
-            let instances: Vec<_> =
-                phases.iter().map(|phase| json!({"status": {"phase": phase}})).collect();
-            is_workload_finished(&workload, &instances)
+            let instances: Vec<_> = phases
+                .iter()
+                .map(|phase| crate::samples::record(json!({"status": {"phase": phase}})))
+                .collect();
+            is_workload_finished(&crate::samples::sample(workload), &instances)
         };
         assert!(ends("up", "never", 2, &["exited", "failed"]));
         assert!(ends("offline", "always", 2, &["stopped", "stopped"]));

@@ -195,15 +195,16 @@ pub(in crate::commands) async fn of_removed(
 /// log that cannot be read is left out.
 pub(in crate::commands) async fn tail(
     client: &Client,
-    workload: &serde_json::Value,
+    workload: &str,
+    whose: &Whose,
     instance: &str,
     lines: usize,
 ) -> Option<(String, String)> {
     let call = Call::get(format!("{BASE}/logs"))
-        .query("workload", output::cell(workload, "/name"))
+        .query("workload", workload)
         .query("instance", instance)
         .query("tail", lines);
-    let body = client.stream(Whose::of(workload).say(call)).await.ok()?.text().await.ok()?;
+    let body = client.stream(whose.say(call)).await.ok()?.text().await.ok()?;
     let entries = body.lines().filter_map(|line| serde_json::from_str::<Entry>(line).ok());
     let printed: Vec<_> = entries.filter(|one| matches!(&*one.kind, "stdout" | "stderr")).collect();
     let texts = Vec::from_iter(printed.iter().map(|one| one.text.as_str()));

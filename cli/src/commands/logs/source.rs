@@ -3,12 +3,9 @@
 use futures::future::LocalBoxFuture;
 use jiff::Timestamp;
 use palisade_client::{BASE, Call, Client, segment};
-use serde_json::Value;
+use palisade_contract::node::InstancePhase;
 
-use crate::{
-    output::{Outcome, cell, number, text},
-    session::Whose,
-};
+use crate::{commands::responses::Instance, output::Outcome, session::Whose};
 
 /// The log of an instance, or of one attempt of a job's step.
 #[derive(Clone)]
@@ -48,13 +45,14 @@ impl Source {
     }
 
     /// The log of the instance of this record.
-    pub(super) fn of(record: &Value) -> Self {
-        let phase = text(record, "/status/phase");
-        let started_at = text(record, "/status/startedAt").filter(|_| phase != Some("stopping"));
+    pub(super) fn of(record: &Instance) -> Self {
+        let status = &record.status;
+        let started_at =
+            status.started_at.as_ref().filter(|_| status.phase != InstancePhase::Stopping);
         Self {
-            has_started: phase != Some("pending") || number(record, "/status/restarts") > 0,
+            has_started: status.phase != InstancePhase::Pending || status.restarts > 0,
             running_since: started_at.and_then(|time| time.parse().ok()),
-            ..Self::instance(&cell(record, "/id"), &cell(record, "/name"), &Whose::of(record))
+            ..Self::instance(record.id.as_str(), &record.name, &Whose::named(&record.tenant))
         }
     }
 }

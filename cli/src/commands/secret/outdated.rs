@@ -2,13 +2,17 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use palisade_client::{BASE, Call, Client, segment};
+use palisade_apps::api::{AppSelector, GET_APP};
+use palisade_client::{Client, ClientError, Record};
+use palisade_contract::node::Wanted;
+use palisade_secrets::api::SecretRecord;
 use palisade_values::template::{self, Part};
+use palisade_workloads::api::{GET_WORKLOAD, OneWorkload, WorkloadResponse};
 use serde_json::Value;
 
 use crate::{
     commands::uploads::each_object,
-    output::{self, Outcome, cell, number, text},
+    output::{self, Outcome, shown},
     session::Whose,
 };
 
@@ -24,29 +28,21 @@ pub(super) fn print(notes: Outcome<Vec<String>>) {
 }
 
 /// The notes for a secret that has just been set.
-pub(super) async fn after_set(client: &Client, secret: &Value) -> Outcome<Vec<String>> {
+pub(super) async fn after_set(client: &Client, secret: &SecretRecord) -> Outcome<Vec<String>> {
     let mut notes = Vec::new();
-    if number(secret, "/version") < 2 {
+    if secret.version < 2 {
         return Ok(notes);
     }
 
-    let (whose, name) = (Whose::of(secret), cell(secret, "/name"));
     let mut by_app: BTreeMap<String, Vec<String>> = BTreeMap::new();
-    for user in list(secret, "usedBy") {
-        let Some(workload) = user.as_str().and_then(|user| user.strip_prefix("workload/")) else {
-            continue;
-        };
-        let record =
-            read(client, &whose, format!("{BASE}/workloads/{}", segment(workload))).await?;
-        let is_running = record["wanted"] == "up" && number(&record, "/count") > 0;
-        if !is_running || !read_at_start(&record["spec"]).contains(&name) {
+    for Record { value: workload, body } in workloads(client, secret).await? {
+        let is_running = workload.wanted == Wanted::Up && workload.count > 0;
+        if !is_running || !read_at_start(&body["spec"]).contains(&secret.name) {
             continue;
         }
-        match text(&record, "/spec/app/name") {
-            Some(app) => {
-                by_app.entry(app.to_owned()).or_default().push(cell(&record, "/spec/app/service"))
-            }
-            None => notes.push(note(secret, "workload restart", &[workload.to_owned()])),
+        match workload.spec.app {
+            Some(member) => by_app.entry(member.name).or_default().push(member.service),
+            None => notes.push(note(secret, "workload restart", &[workload.name])),
         }
     }
 
@@ -58,23 +54,21 @@ pub(super) async fn after_set(client: &Client, secret: &Value) -> Outcome<Vec<St
 
 /// The warnings for the locked apps that use a secret. A lock does not refuse a new value, which reaches an app with its
 /// next restart.
-pub(super) async fn lock_warnings(client: &Client, secret: &Value) -> Outcome<Vec<String>> {
-    let whose = Whose::of(secret);
+pub(super) async fn lock_warnings(client: &Client, secret: &SecretRecord) -> Outcome<Vec<String>> {
     let mut apps = BTreeSet::new();
     // This also finds an app in which only a step or a schedule uses it.
-    apps.extend(text(secret, "/name").and_then(|name| Some(name.split_once("--")?.0.to_owned())));
-    for user in list(secret, "usedBy").iter().filter_map(Value::as_str) {
-        let Some(workload) = user.strip_prefix("workload/") else { continue };
-        let record =
-            read(client, &whose, format!("{BASE}/workloads/{}", segment(workload))).await?;
-        apps.extend(text(&record, "/spec/app/name").map(str::to_owned));
+    apps.extend(secret.name.split_once("--").map(|(app, _)| app.to_owned()));
+    for workload in workloads(client, secret).await? {
+        apps.extend(workload.value.spec.app.map(|member| member.name));
     }
 
     let mut warnings = Vec::new();
     for name in apps {
-        let app = read(client, &whose, format!("{BASE}/apps/{}", segment(&name))).await?;
-        if app["lock"].is_object() {
-            let [by, message] = ["/lock/lockedBy", "/lock/message"].map(|at| cell(&app, at));
+        let tenant = palisade_contract::scope::label(&secret.tenant).to_owned();
+        let app =
+            if_readable(client.fetch(GET_APP, &AppSelector { app: name.clone(), tenant }).await)?;
+        if let Some(lock) = app.and_then(|app| app.value.lock) {
+            let (by, message) = (shown(&lock.locked_by), shown(&lock.message));
             warnings.push(format!("warning: app {name} is locked by {by}: {message}"));
         }
     }
@@ -105,26 +99,39 @@ fn read_at_start(spec: &Value) -> BTreeSet<String> {
     names
 }
 
-fn note(secret: &Value, restart: &str, users: &[String]) -> String {
-    let tenant = text(secret, "/tenant").map(|tenant| format!(" --tenant {tenant}"));
+fn note(secret: &SecretRecord, restart: &str, users: &[String]) -> String {
+    let tenant = if secret.tenant.is_empty() {
+        String::new()
+    } else {
+        format!(" --tenant {}", secret.tenant)
+    };
     format!(
-        "note: the old value of the secret {} is still in use by {}; run `palisade {restart}{} {}`",
-        cell(secret, "/name"),
+        "note: the old value of the secret {} is still in use by {}; run `palisade {restart}{tenant} {}`",
+        secret.name,
         users.join(", "),
-        tenant.unwrap_or_default(),
         users.join(" "),
     )
 }
 
-fn list<'a>(record: &'a Value, field: &str) -> &'a [Value] {
-    record[field].as_array().map_or(&[], Vec::as_slice)
+/// The workloads that use a secret.
+async fn workloads(
+    client: &Client,
+    secret: &SecretRecord,
+) -> Outcome<Vec<Record<WorkloadResponse>>> {
+    let mut found = Vec::new();
+    for name in secret.used_by.iter().filter_map(|user| user.strip_prefix("workload/")) {
+        let request =
+            OneWorkload { workload: name.to_owned(), tenant: Whose::named(&secret.tenant).tenant };
+        found.extend(if_readable(client.fetch(GET_WORKLOAD, &request).await)?);
+    }
+    Ok(found)
 }
 
-/// A record, or null if it is gone or the caller may not read it.
-async fn read(client: &Client, whose: &Whose, path: String) -> Outcome<Value> {
-    match client.call(whose.say(Call::get(path))).await {
-        Err(error) if error.is("NOT_FOUND") || error.is("ACCESS_DENIED") => Ok(Value::Null),
-        response => Ok(response?.body),
+/// A record, unless it is gone or the caller may not read it.
+fn if_readable<T>(response: Result<T, ClientError>) -> Outcome<Option<T>> {
+    match response {
+        Err(error) if error.is("NOT_FOUND") || error.is("ACCESS_DENIED") => Ok(None),
+        response => Ok(Some(response?)),
     }
 }
 
@@ -155,11 +162,16 @@ mod tests {
         let secret = json!({
             "name": "key", "tenant": "", "version": 2, "setAt": "2026-01-02T00:00:00Z", "usedBy": ["workload/shop-web"],
         });
-        let stub = Stub::new(vec![(200, json!({"wanted": "up", "count": 1, "spec": spec}))]);
+        let stub = Stub::new(vec![(
+            200,
+            crate::samples::complete::<WorkloadResponse>(
+                json!({"wanted": "up", "count": 1, "spec": spec}),
+            ),
+        )]);
         let client = client(vec![stub.address()], Duration::from_secs(30));
 
         crate::small_runtime().unwrap().block_on(async {
-            let notes = after_set(&client, &secret).await.unwrap();
+            let notes = after_set(&client, &crate::samples::sample(secret)).await.unwrap();
             assert!(
                 notes[0].ends_with("by web; run `palisade restart --app shop web`"),
                 "{notes:?}"

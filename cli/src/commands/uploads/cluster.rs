@@ -1,13 +1,13 @@
 //! Builds an image on a node, for `--build-on cluster`.
 
-use palisade_client::{BASE, Call, Client};
+use palisade_client::{BASE, Call, Client, typed};
 use palisade_compose::Build;
 use palisade_node_config::{
     builds::{Built, Request},
     uploads::image_architecture,
 };
-use palisade_state::json::from_value;
 use palisade_tunnel::{Channel, Control, Data, Message, PROTOCOL, Receiver, Role, Tunnel};
+use palisade_uploads::api::{BuilderNode, FIND_BUILDERS, GET_UPLOAD};
 use serde_json::json;
 
 use super::{
@@ -18,13 +18,7 @@ use super::{
     prepare::Mode,
     send::{Content, get, record_built, serve},
 };
-use crate::{
-    commands::responses::{
-        parse,
-        uploads::{BuilderNode, Builders, UploadRecord},
-    },
-    output::{self, Exit, Failure, Outcome, say},
-};
+use crate::output::{self, Exit, Failure, Outcome, say};
 
 /// The builds of one deploy.
 pub(super) struct Cluster<'a> {
@@ -99,9 +93,9 @@ impl Cluster<'_> {
     }
 
     async fn is_built_from(&self, image: &str, inputs: &str) -> Outcome<bool> {
-        let record: UploadRecord =
-            parse(&get(self.client, self.call(image)).await?.unwrap_or_default())?;
-        Ok(record.built_from.iter().any(|digest| digest == inputs) && record.is_in_use())
+        let Some(found) = get(self.client, self.call(image)).await? else { return Ok(false) };
+        let record = typed::read(GET_UPLOAD, found)?;
+        Ok(record.built_from.iter().flatten().any(|digest| digest == inputs) && record.is_in_use())
     }
 
     /// The best is first.
@@ -119,9 +113,7 @@ impl Cluster<'_> {
             }
             response => response?.body,
         };
-        from_value::<Builders>(&found)
-            .map(|builders| builders.nodes)
-            .map_err(|error| Failure::caused("cannot read the list of nodes", &error))
+        Ok(typed::read(FIND_BUILDERS, found)?.value.nodes)
     }
 
     /// Returns once the node has accepted the build, and has a slot for it.

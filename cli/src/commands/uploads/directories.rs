@@ -2,6 +2,7 @@
 
 use std::{collections::BTreeMap, path::Path, sync::Arc};
 
+use palisade_apps::api::{DeployRecord, State as DeployState};
 use palisade_client::{BASE, Call, Client, segment};
 use palisade_compose::App;
 use palisade_mirror::{
@@ -24,11 +25,11 @@ use super::{
     send::{Content, get},
 };
 use crate::{
+    commands::app::responses::AppRecord,
     commands::responses::{
-        DeployRecord, JobState, Volume,
+        Volume,
         document::{Document, Mount, Source},
-        lenient, parse,
-        uploads::ReceivingApp,
+        lenient,
     },
     output::{self, Exit, Failure, Outcome, say},
 };
@@ -95,7 +96,7 @@ impl Contents {
     }
 
     /// Whether the volume has been given the directory as it is now. This asks no node, and usually reads no file.
-    fn is_current(&self, app: &ReceivingApp, Directory { volume, path }: Directory<'_>) -> bool {
+    fn is_current(&self, app: &AppRecord, Directory { volume, path }: Directory<'_>) -> bool {
         let is_same = |before: &str| fingerprint_of(Path::new(path)).is_ok_and(|now| now == before);
         !has_failed(app)
             && !self.is_of_other_than(&volume_id(app, volume))
@@ -109,7 +110,7 @@ impl Contents {
     }
 }
 
-fn volume_id(app: &ReceivingApp, name: &str) -> String {
+fn volume_id(app: &AppRecord, name: &str) -> String {
     Volume::find(&app.volumes, name).map(|volume| volume.id.clone()).unwrap_or_default()
 }
 
@@ -140,14 +141,14 @@ fn is_updated(app: &App, volume: &str) -> bool {
 }
 
 /// An app's deploys, newest first, without its removals.
-fn deploys(app: &ReceivingApp) -> impl Iterator<Item = &DeployRecord> {
+fn deploys(app: &AppRecord) -> impl Iterator<Item = &DeployRecord> {
     app.history.iter().filter(|deploy| !deploy.is_removal())
 }
 
-fn has_failed(app: &ReceivingApp) -> bool {
+fn has_failed(app: &AppRecord) -> bool {
     deploys(app)
         .next()
-        .is_some_and(|deploy| matches!(deploy.state, JobState::Failed | JobState::Cancelled))
+        .is_some_and(|deploy| matches!(deploy.state, DeployState::Failed | DeployState::Cancelled))
 }
 
 fn read(document: &mut Value) -> BTreeMap<String, Contents> {
@@ -205,7 +206,7 @@ pub(in crate::commands) async fn set_baselines(
 ) {
     let directories =
         Directories { client, tenant, mode: Mode::Send, flags: DirectoryFlags::default() };
-    let app = ReceivingApp { name: app.to_owned(), ..ReceivingApp::default() };
+    let app = AppRecord::absent(app.to_owned(), None);
     for (volume, path) in taken {
         // The next `up` reports a directory that cannot be read.
         let Ok(listing) = path.as_ref().map(|path| list(Path::new(path))).transpose() else {
@@ -264,10 +265,10 @@ impl Directories<'_> {
 
         let call = Call::get(format!("{BASE}/apps/{}", segment(&app.name)));
         let found = get(self.client, call.query_some("tenant", self.tenant)).await?;
-        let record: ReceivingApp = parse(&found.unwrap_or_default())?;
+        let record = AppRecord::new(found.unwrap_or_default())?;
         // The files of a deploy that failed must not arrive with a later one that sends nothing.
         if has_failed(&record)
-            && let Some(good) = deploys(&record).find(|deploy| deploy.state == JobState::Done)
+            && let Some(good) = deploys(&record).find(|deploy| deploy.state == DeployState::Done)
         {
             let call = Call::get(format!("{BASE}/apps/{}/document", segment(&app.name)));
             let call = call.query("version", good.version).query_some("tenant", self.tenant);
@@ -315,7 +316,7 @@ impl Directories<'_> {
     /// The new seed of a volume that is in use, if it needs one.
     async fn update(
         &self,
-        app: &ReceivingApp,
+        app: &AppRecord,
         directory: Directory<'_>,
         contents: &mut Contents,
         is_deployer: bool,
@@ -387,7 +388,7 @@ impl Directories<'_> {
     /// Packs a directory if it has changed, and if the volume can take the changes.
     async fn changes(
         &self,
-        app: &ReceivingApp,
+        app: &AppRecord,
         directory: Directory<'_>,
         contents: &mut Contents,
         listing: Listing,
@@ -453,7 +454,7 @@ impl Directories<'_> {
     /// Asks the volume's node what a merge would do. It also returns the volume's seed, if that has exactly these files.
     pub(super) async fn compare(
         &self,
-        app: &ReceivingApp,
+        app: &AppRecord,
         volume: &str,
         seed: Option<&String>,
         listing: Listing,

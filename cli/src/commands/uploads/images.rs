@@ -3,12 +3,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use jiff::Timestamp;
-use palisade_client::{BASE, Call, Client};
+use palisade_apps::api::DeployRecord;
+use palisade_client::Client;
 use palisade_compose::{
     App, LocalImage,
     checkout::{Choice, Hashes, Seen, Side, Verdict},
 };
 use palisade_node_config::uploads::{IMAGE_PREFIX, image_architecture};
+use palisade_uploads::api::{GET_PLATFORMS, GetPlatforms};
 use serde_json::Value;
 
 use super::{
@@ -20,10 +22,7 @@ use super::{
     send::Content,
 };
 use crate::{
-    commands::{
-        app::checkout::History,
-        responses::{DeployRecord, parse, uploads::Platforms},
-    },
+    commands::app::checkout::History,
     output::{self, Exit, Failure, Outcome, say},
 };
 
@@ -408,9 +407,9 @@ pub(in crate::commands) async fn node_architectures(
     client: &Client,
     tenant: Option<&str>,
 ) -> Outcome<Vec<String>> {
-    let call = Call::get(format!("{BASE}/uploads/platforms")).query_some("tenant", tenant);
-    match client.call(call).await {
-        Ok(answer) => Ok(parse::<Platforms>(&answer.body)?.architectures),
+    let request = GetPlatforms { tenant: tenant.map(str::to_owned) };
+    match client.fetch(GET_PLATFORMS, &request).await {
+        Ok(platforms) => Ok(platforms.value.architectures),
         Err(error) if error.is("ACCESS_DENIED") => Ok(Vec::new()),
         Err(error) => Err(error.into()),
     }

@@ -19,8 +19,9 @@ mod written_files;
 use std::path::{Path, PathBuf};
 
 use clap::Subcommand;
-use palisade_client::{BASE, Call, Client, segment};
+use palisade_client::{BASE, Call, Client, Request, segment};
 use palisade_node_config::uploads::IMAGE_PREFIX;
+use palisade_uploads::api::{LIST_UPLOADS, ListUploads};
 use serde_json::{Value, json};
 
 pub(super) use self::directories::{DirectoryFlags, abridged, deployed_seed, each_volume_mount};
@@ -34,12 +35,7 @@ use self::{
     pack::pack,
     send::{Content, send},
 };
-use super::{
-    api_token::words,
-    approval::is_held,
-    node::print_change,
-    responses::{parse_all, uploads::UploadRecord},
-};
+use super::{api_token::words, approval::is_held, node::print_change};
 use crate::{
     Session, abbreviated,
     output::{self, Failure, Format, Outcome, Table, View, cell, human, number, text},
@@ -149,10 +145,12 @@ impl Upload {
 
 /// The digest of the newest upload of this name. It only saves bytes, so a caller who may not list uploads has none.
 async fn latest_version(client: &Client, tenant: Option<&str>, name: &str) -> Option<String> {
-    let call = Call::get(format!("{BASE}/uploads")).query_some("tenant", tenant);
-    let all: Vec<UploadRecord> = parse_all(&client.list(call).await.ok()?).ok()?;
+    let request = ListUploads { tenant: tenant.map(str::to_owned) };
+    let all = client.records(Request::new(LIST_UPLOADS, &request).ok()?).await.ok()?;
     let versions = all.into_iter().filter(|upload| upload.name == name && upload.is_on_a_node());
-    versions.max_by(|one, other| one.created_at.cmp(&other.created_at)).map(|upload| upload.digest)
+    versions
+        .max_by(|one, other| one.created_at.cmp(&other.created_at))
+        .map(|upload| upload.value.digest)
 }
 
 /// Accepts a digest as a table shows it, and in the name of an image.
@@ -165,9 +163,8 @@ async fn whole_digest(client: &Client, given: &str, tenant: Option<&str>) -> Out
     if !abbreviated::is_part_of_hash(given) {
         return Ok(given.to_owned());
     }
-    let all =
-        client.list(Call::get(format!("{BASE}/uploads")).query_some("tenant", tenant)).await?;
-    let all: Vec<UploadRecord> = parse_all(&all)?;
+    let request = ListUploads { tenant: tenant.map(str::to_owned) };
+    let all = client.records(Request::new(LIST_UPLOADS, &request)?).await?;
     abbreviated::expand("digest", given, all.iter().map(|upload| upload.digest.as_str()))
 }
 

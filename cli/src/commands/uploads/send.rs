@@ -11,19 +11,14 @@ use std::{
 };
 
 use futures::future::{Either, select};
-use palisade_client::{BASE, Call, Client, edge};
+use palisade_client::{BASE, Call, Client, edge, typed};
 use palisade_node_config::{builds::Built, uploads::hex_of};
 use palisade_tunnel::{self as tunnel, PROTOCOL, Role, Tunnel, blobs};
+use palisade_uploads::api::{GET_UPLOAD, UploadRecord, UploadState};
 use serde_json::{Value, json};
 
 use super::{engine::Image, pack::Archive};
-use crate::{
-    commands::responses::{
-        parse,
-        uploads::{UploadRecord, UploadState},
-    },
-    output::{self, Exit, Failure, Outcome, Progress, human},
-};
+use crate::output::{self, Exit, Failure, Outcome, Progress, human};
 
 const POLL_FIRST: Duration = Duration::from_millis(20);
 const POLL_MAX: Duration = Duration::from_millis(500);
@@ -96,7 +91,7 @@ pub(super) async fn get(client: &Client, call: Call) -> Outcome<Option<Value>> {
 
 /// Makes a call whose response is an upload.
 async fn call_for_record(client: &Client, call: Call) -> Outcome<UploadRecord> {
-    parse(&client.call(call).await?.body)
+    Ok(typed::read(GET_UPLOAD, client.call(call).await?.body)?.value)
 }
 
 /// Whether the cluster has an upload, and will keep it until a deploy uses it.
@@ -108,7 +103,7 @@ pub(super) async fn is_stored(
 ) -> Outcome<bool> {
     let show = Call::get(format!("{BASE}/uploads/{digest}")).query_some("tenant", tenant);
     let Some(found) = get(client, show.clone()).await? else { return Ok(false) };
-    let mut record: UploadRecord = parse(&found)?;
+    let mut record = typed::read(GET_UPLOAD, found)?.value;
     if record.nodes.is_empty() {
         record = copied(client, &show, name, record).await?;
     }

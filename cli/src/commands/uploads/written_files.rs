@@ -10,11 +10,10 @@ use serde_json::Value;
 
 use super::{directories::Directories, engine::no_temporary_file, send::get};
 use crate::{
+    commands::app::responses::AppRecord,
     commands::responses::{
         Volume,
         document::{Task, at_any_depth},
-        parse,
-        uploads::ReceivingApp,
     },
     output::{self, Exit, Failure, Outcome},
 };
@@ -88,7 +87,7 @@ impl Directories<'_> {
 
         let call = Call::get(format!("{BASE}/apps/{}", segment(&app.name)));
         let found = get(self.client, call.query_some("tenant", self.tenant)).await?;
-        let record: ReceivingApp = parse(&found.unwrap_or_default())?;
+        let record = AppRecord::new(found.unwrap_or_default())?;
         for ((name, version), path) in &edited {
             let volume = volume_names::of_file(&app.name, name);
             if !Volume::find(&record.volumes, &volume).is_some_and(|found| found.used) {

@@ -9,18 +9,18 @@ use std::{
 };
 
 use futures::future::{Either, select};
-use palisade_client::{BASE, Call, Client, edge};
+use palisade_client::{Call, Client, Request, edge};
 use palisade_mirror::{Link, Meter, Source, Summary, Target, over, receive, send};
 use palisade_node_config::volume_names::{from_docker_name, is_docker_name, is_id};
 use palisade_tunnel::{Control, PROTOCOL, Role, Tunnel};
-use serde_json::{Value, json};
+use palisade_workloads::api::{LIST_VOLUMES, ListVolumes};
+use serde_json::json;
 
 use super::path;
 use crate::{
     Session,
     commands::{
         job::follow::{require_job_readable, to_end},
-        responses::{Volume, decode},
         uploads::keys::refuse_to_send,
     },
     output::{self, Exit, Failure, Outcome, Progress, cell, human, text},
@@ -92,13 +92,10 @@ impl Copy {
         if let Some(tenant) = &self.whose.tenant {
             return Ok(tenant == word);
         }
-        match session
-            .client()?
-            .list(Call::get(format!("{BASE}/volumes")).query("tenant", word))
-            .await
-        {
+        let request = ListVolumes { tenant: Some(word.to_owned()), deleted: false };
+        match session.client()?.records(Request::new(LIST_VOLUMES, &request)?).await {
             Err(error) if error.is("NOT_FOUND") || error.is("ACCESS_DENIED") => Ok(false),
-            listed => Ok(listed?.iter().any(|volume| volume["tenant"] == word)),
+            listed => Ok(listed?.iter().any(|volume| volume.tenant == word)),
         }
     }
 
@@ -107,15 +104,11 @@ impl Copy {
         if name.contains('/') || is_id(name) {
             return Ok(name.to_owned());
         }
-        let all = match session
-            .client()?
-            .list(self.whose.say(Call::get(format!("{BASE}/volumes"))))
-            .await
-        {
+        let request = ListVolumes { tenant: self.whose.tenant.clone(), deleted: false };
+        let volumes = match session.client()?.records(Request::new(LIST_VOLUMES, &request)?).await {
             Err(error) if error.is("ACCESS_DENIED") => Vec::new(),
             listed => listed?,
         };
-        let volumes: Vec<Volume> = decode(&Value::Array(all))?;
 
         let mut names = volumes.iter().map(|volume| volume.name.as_str());
         let exact = names.clone().find(|listed| *listed == name);

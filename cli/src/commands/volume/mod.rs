@@ -6,19 +6,16 @@ use std::time::Duration;
 
 use clap::Subcommand;
 use jiff::Timestamp;
-use palisade_client::{BASE, Call, Client, segment};
+use palisade_client::{BASE, Call, Client, segment, typed};
 use palisade_values::duration;
+use palisade_volumes::api::LIST_BACKUPS;
 use serde_json::{Value, json};
 
 use self::copy::Copy;
-use super::job::{
-    below,
-    follow::{self, Submit},
-};
+use super::job::follow::{self, Submit};
 use crate::{
     Global, Session,
-    commands::responses::{KnownBackups, decode},
-    output::{self, Format, Outcome, Table, cell, human, number, text},
+    output::{self, Format, Outcome, Table, cell, human},
     session::Whose,
 };
 
@@ -259,16 +256,17 @@ impl Backups {
             follow::wait(session, &client, &client.call(self.whose.say(call)).await?.body).await?;
         }
 
-        let known = client.call(self.whose.say(Call::get(path))).await?.body;
+        let known =
+            typed::read(LIST_BACKUPS, client.call(self.whose.say(Call::get(path))).await?.body)?;
         if let Some(store) = &self.store
-            && decode::<KnownBackups>(&known)?.store != *store
+            && known.store != *store
         {
             let why = format!("store {store} has no backup of volume {}", self.volume);
             return Err(output::Failure::new(output::Exit::NotFound, why));
         }
 
         if let format @ (Format::Json | Format::Yaml) = session.format() {
-            return output::data(output::render_value(format, &known)?.as_bytes());
+            return output::data(output::render_value(format, &known.body)?.as_bytes());
         }
         let mut table = Table::new(&[
             "ID",
@@ -280,18 +278,18 @@ impl Backups {
             "CLUSTER",
             "LINEAGE",
         ]);
-        for backup in known["backups"].as_array().into_iter().flatten() {
+        for backup in &known.backups {
             table.row(vec![
-                cell(backup, "/id"),
-                cell(backup, "/createdAt"),
-                human::age(text(backup, "/createdAt"), Timestamp::now()),
-                human::bytes(number(backup, "/bytes")),
-                cell(backup, "/consistency")
-                    + if backup["doubtful"] == true { ",doubtful" } else { "" }
-                    + if backup["trashedUntil"].is_string() { ",trash" } else { "" },
-                cell(&known, "/store"),
-                if backup["foreign"] == true { "another" } else { "this" }.to_owned(),
-                cell(backup, "/lineage"),
+                backup.id.clone(),
+                backup.created_at.clone(),
+                human::age(Some(&backup.created_at), Timestamp::now()),
+                human::bytes(backup.bytes),
+                output::shown(&backup.consistency)
+                    + if backup.doubtful { ",doubtful" } else { "" }
+                    + if backup.trashed_until.is_some() { ",trash" } else { "" },
+                known.store.clone(),
+                if backup.foreign { "another" } else { "this" }.to_owned(),
+                backup.lineage.clone(),
             ]);
         }
         output::data(table.render().as_bytes())

@@ -1,6 +1,7 @@
 //! Tests of when a wait ends, and with which result. The workloads module tests the verdicts.
 
 use palisade_client::stub::{Stub, client};
+use serde_json::json;
 
 use super::*;
 
@@ -74,6 +75,7 @@ fn a_new_workload_shows_its_warnings() {
             "warnings": ["gpu was not asked", "paths will return 404"],
             "warningCodes": [{"code": "pluginNotAsked"}, {"code": "other"}],
         });
-        assert_eq!(plan_warnings(&json!({"change": change, "plan": plan})).len(), count);
+        let response = crate::samples::sample(json!({"change": change, "plan": plan}));
+        assert_eq!(plan_warnings(&response).len(), count);
     }
 }

@@ -1,75 +1,130 @@
 //! The timelines of apps and schedules, from their deploys and runs.
 
 use futures::StreamExt;
-use palisade_batch::api::RunRecord;
-use palisade_client::{BASE, Call, Client, segment};
-use palisade_jobs::api::{JobRecord, JobState, Selection};
+use palisade_apps::api::State;
+use palisade_batch::api::GET_SCHEDULE;
+use palisade_client::{BASE, Call, Client, Request, segment, typed};
+use palisade_history::api::{Entry, Level};
+use palisade_jobs::api::{GET_JOB, JobState, LIST_STEPS, ListSteps, OneJob, Selection};
 use palisade_node_config::volume_names::is_aside;
-use serde_json::{Value, json};
+use palisade_workloads::api::VolumePhase;
+use serde_json::Value;
 
-use super::list;
+use super::{Event, Timeline};
 use crate::{
-    commands::{
-        job::{self, sweeps},
-        responses::{Volume, lenient},
-    },
-    output::{self, Failure, Outcome, cell, text},
+    commands::{app::responses::AppRecord, job},
+    output::{Failure, Outcome, shown, word},
     session::Whose,
 };
 
 const LINES: usize = 10;
 const TAIL_BYTES: usize = 4096;
 
-fn with_message(what: String, message: Option<&str>) -> String {
-    match message.filter(|message| !message.is_empty()) {
-        Some(message) => format!("{what}: {}.", message.trim_end_matches('.')),
-        None => format!("{what}."),
+fn with_message(what: &str, message: &str) -> String {
+    match message {
+        "" => format!("{what}."),
+        message => format!("{what}: {}.", message.trim_end_matches('.')),
     }
 }
 
-/// The entry of a deploy or a run, which `what` names.
-fn entry(what: &str, run: &Value) -> Value {
-    let (level, how) = match text(run, "/state") {
-        Some("failed") => ("error", "failed"),
-        Some("cancelled") => ("warning", "was cancelled"),
-        Some("done") => ("info", "succeeded"),
-        _ => ("info", "has not finished"),
-    };
-    let message = text(run, "/error").or(text(run, "/message"));
-    json!({
-        "at": text(run, "/finishedAt").or(text(run, "/createdAt")), "count": 1, "level": level, "kind": "job", "job": run["job"],
-        "text": with_message(format!("{what} ({}) {how}", cell(run, "/job")), message),
-    })
+/// A deploy, or a run of a job.
+struct Run<'a> {
+    /// What a sentence calls it.
+    subject: String,
+    job: &'a str,
+    state: JobState,
+    message: &'a str,
+    at: &'a str,
 }
 
-fn timeline(kind: &str, record: &Value, state: String, entries: Vec<Value>) -> Value {
-    let summary = with_message(state, text(record, "/message"));
-    json!({ "kind": kind, "name": record["name"], "tenant": record["tenant"], "summary": summary, "entries": entries, "missing": [] })
+impl Run<'_> {
+    fn event(self) -> Event {
+        let (level, how) = match self.state {
+            JobState::Failed => (Level::Error, "failed"),
+            JobState::Cancelled => (Level::Warning, "was cancelled"),
+            JobState::Done => (Level::Info, "succeeded"),
+            _ => (Level::Info, "has not finished"),
+        };
+        let text =
+            with_message(&format!("{} ({}) {how}", self.subject, shown(self.job)), self.message);
+        let entry = Entry {
+            at: self.at.to_owned(),
+            count: 1,
+            level,
+            kind: "job".to_owned(),
+            text,
+            ..Entry::default()
+        };
+        Event { entry, job: Some(self.job.to_owned()) }
+    }
+}
+
+/// A pipeline with a failed step has not failed while it is shown as running.
+fn outcome(state: JobState, shown_state: &str) -> JobState {
+    if word(&state) == shown_state { state } else { JobState::Running }
+}
+
+fn timeline(
+    kind: &str,
+    name: &str,
+    tenant: &str,
+    summary: String,
+    entries: Vec<Event>,
+) -> Timeline {
+    Timeline {
+        kind: kind.to_owned(),
+        name: name.to_owned(),
+        tenant: tenant.to_owned(),
+        summary,
+        entries,
+        ..Timeline::default()
+    }
 }
 
 /// The timeline of an app itself, without those of its members.
-pub(super) fn of_app(app: &Value) -> Value {
-    let [name, state, healthy, desired] =
-        ["/name", "/state", "/healthy", "/desired"].map(|field| cell(app, field));
-    let deploy = |one: &Value| {
-        entry(
-            &format!("The `{}` of {name} by {}", cell(one, "/cause"), cell(one, "/createdBy")),
-            one,
-        )
-    };
-    let state = format!("App {name} is {state}, with {healthy} of {desired} instances healthy");
-    let entries = list(app, "history").iter().map(deploy).collect();
-    let mut timeline = timeline("app", app, state, entries);
-    if let Some(stranded) = stranded_volumes(app) {
-        timeline["summary"] = format!("{} {stranded}", cell(&timeline, "/summary")).into();
+pub(super) fn of_app(app: &AppRecord) -> Timeline {
+    let name = &app.name;
+    let mut entries = Vec::new();
+    for deploy in &app.history {
+        let run = Run {
+            subject: format!(
+                "The `{}` of {name} by {}",
+                shown(&deploy.cause),
+                shown(&deploy.created_by)
+            ),
+            job: &deploy.job,
+            state: match deploy.state {
+                State::Running => JobState::Running,
+                State::Done => JobState::Done,
+                State::Failed => JobState::Failed,
+                State::Cancelled => JobState::Cancelled,
+            },
+            message: &deploy.message,
+            at: deploy.finished_at.as_ref().unwrap_or(&deploy.created_at),
+        };
+        entries.push(run.event());
     }
-    timeline
+
+    let condition = app.condition();
+    let state = format!(
+        "App {name} is {}, with {} of {} instances healthy",
+        word(&condition.state),
+        app.healthy,
+        app.desired
+    );
+    let mut summary = with_message(&state, &condition.message);
+    if let Some(stranded) = stranded_volumes(app) {
+        summary = format!("{summary} {stranded}");
+    }
+    timeline("app", name, &app.record.tenant, summary, entries)
 }
 
 /// Names the volumes of an app whose node is lost or removed. Its own message says only that instances wait.
-fn stranded_volumes(app: &Value) -> Option<String> {
-    let volumes = list(app, "volumes").iter().map(lenient::read::<Volume>);
-    let stranded = volumes.filter(|volume| volume.is_unavailable() && !is_aside(&volume.name));
+fn stranded_volumes(app: &AppRecord) -> Option<String> {
+    let stranded = app
+        .volumes
+        .iter()
+        .filter(|volume| volume.phase == VolumePhase::Unavailable && !is_aside(&volume.name));
     let places = Vec::from_iter(stranded.map(|own| format!("{} on {}", own.name, own.node_name)));
     (!places.is_empty()).then(|| {
         format!(
@@ -79,44 +134,59 @@ fn stranded_volumes(app: &Value) -> Option<String> {
     })
 }
 
-pub(super) fn of_job(job: &Value) -> Value {
-    let mut run = job.clone();
-    (run["job"], run["name"]) = (job["id"].clone(), job["id"].clone());
-    run["state"] = output::from_record(job, |job: &JobRecord| job.shown_state().to_owned()).into();
-    let state = format!("Job {} is {}", cell(job, "/id"), cell(&run, "/state"));
-    timeline(
-        "job",
-        &run,
-        state,
-        vec![entry(&format!("The job for {}", cell(job, "/subject")), &run)],
-    )
+pub(super) fn of_job(job: &Value) -> Outcome<Timeline> {
+    let job = job::read(job)?;
+    let run = Run {
+        subject: format!("The job for {}", shown(&job.subject)),
+        job: &job.id,
+        state: outcome(job.state, job.shown_state()),
+        message: if job.error.is_empty() { &job.message } else { &job.error },
+        at: job.finished_at.as_ref().unwrap_or(&job.created_at),
+    };
+    let summary = with_message(&format!("Job {} is {}", job.id, job.shown_state()), &job.message);
+    Ok(timeline("job", &job.id, &job.tenant, summary, vec![run.event()]))
 }
 
-pub(super) fn of_schedule(schedule: &Value) -> Value {
-    let name = cell(schedule, "/name");
-    let state = match text(schedule, "/nextRunAt") {
-        _ if schedule["paused"] == true => format!("Schedule {name} is paused"),
+pub(super) fn of_schedule(schedule: &Value) -> Outcome<Timeline> {
+    let schedule = typed::read(GET_SCHEDULE, schedule.clone())?;
+    let name = &schedule.name;
+    let state = match &schedule.next_run_at {
+        _ if schedule.paused => format!("Schedule {name} is paused"),
         Some(at) => format!("Schedule {name} runs next at {at}"),
         None => format!("Schedule {name} has no next run"),
     };
-    let runs = list(schedule, "runs").iter().cloned().map(|mut run| {
-        run["state"] =
-            output::from_record(&run, |run: &RunRecord| run.shown_state().to_owned()).into();
-        entry(&format!("A run of {name}"), &run)
+    let runs = schedule.runs.iter().flatten().map(|run| Run {
+        subject: format!("A run of {name}"),
+        job: &run.job,
+        state: outcome(run.state, run.shown_state()),
+        message: &run.error,
+        at: run.finished_at.as_ref().unwrap_or(&run.created_at),
     });
-    timeline("schedule", schedule, state, runs.collect())
+    let summary = with_message(&state, &schedule.message);
+    Ok(timeline("schedule", name, &schedule.tenant, summary, runs.map(Run::event).collect()))
 }
 
 /// The last lines of a job's first failed step that has a log.
 pub(super) async fn last_lines(client: &Client, job: &str, whose: &Whose) -> Outcome<Vec<String>> {
-    let path = format!("{BASE}/jobs/{}", segment(job));
-    let record = job::read(&client.call(whose.say(Call::get(&path))).await?.body)?;
-    // Even the failed copies of a sweep can be a million, so this reads one page.
-    let steps =
-        sweeps::page(client, &sweeps::steps(&record, Selection::Failed), None, None).await?.items;
+    let (job, tenant) = (job.to_owned(), whose.tenant.clone());
+    let record =
+        client.fetch(GET_JOB, &OneJob { job: job.clone(), tenant: tenant.clone() }).await?;
+    let mut request = ListSteps { job, tenant, ..ListSteps::default() };
+    let steps = if record.sweeps.is_empty() {
+        let all = client.records(Request::new(LIST_STEPS, &request)?).await?;
+        all.into_iter().map(|step| step.value).collect()
+    } else {
+        // Even the failed copies of a sweep can be a million, so this reads one page.
+        request.copies = Some(Selection::Failed);
+        client.fetch(LIST_STEPS, &request).await?.value.items
+    };
     let failed = steps.iter().find(|step| step.state == JobState::Failed && step.logs > 0);
     let Some(step) = failed else { return Ok(Vec::new()) };
-    let call = Call::get(format!("{path}/steps/{}/logs", segment(&step.name)));
+    let call = Call::get(format!(
+        "{BASE}/jobs/{}/steps/{}/logs",
+        segment(&record.id),
+        segment(&step.name)
+    ));
     let (mut body, mut tail) = (client.chunks(client.stream(whose.say(call)).await?), Vec::new());
     while let Some(chunk) = body.next().await {
         tail.extend(chunk.map_err(|error| Failure::caused("the log was interrupted", &error))?);

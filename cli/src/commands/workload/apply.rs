@@ -2,23 +2,25 @@
 
 use std::{collections::BTreeMap, path::PathBuf};
 
-use palisade_client::{Answer, BASE, Call, Client, edge, segment};
+use palisade_client::{Answer, BASE, Call, Client, Record, edge, segment};
 use palisade_contract::id::{NAME_RULE, is_name};
 use palisade_contract::scope;
+use palisade_workloads::api::ChangeResponse;
 use serde_json::{Value, json};
 
-use super::{Workloads, dry_run, workload};
+use super::{Workloads, dry_run};
 use crate::{
     Session,
     commands::{
         approval,
         compose::Member,
+        responses::{workload, workload_change},
         spec_file,
         variables::VariableFlags,
         wait::{Goal, Watch, wait, warn},
     },
     committed::waited,
-    output::{self, Exit, Failure, Format, Outcome, cell, number, text},
+    output::{self, Exit, Failure, Format, Outcome, cell, text},
     session::Whose,
 };
 
@@ -57,7 +59,7 @@ impl Apply {
                 send(&client, origin, look).await?;
             }
         }
-        let mut answers: Vec<(String, Value)> = Vec::new();
+        let mut answers: Vec<Record<ChangeResponse>> = Vec::new();
         let is_alone = calls.len() == 1;
         let mut names: Vec<String> = calls.iter().map(|(name, ..)| name.clone()).collect();
         let mut pending = Pending::default();
@@ -69,7 +71,8 @@ impl Apply {
             }
             let answer = async {
                 if !after.is_empty() && !self.dry_run && !self.no_wait {
-                    let needed = answers.iter().filter(|(name, _)| after.contains(name));
+                    let needed =
+                        answers.iter().filter(|answer| after.contains(&answer.workload.name));
                     wait(&client, needed.map(watch).collect(), session).await?;
                 }
                 send(&client, &origin, call.dry_run(self.dry_run)).await
@@ -95,8 +98,9 @@ impl Apply {
                 names.remove(answers.len());
                 continue;
             }
-            announce(session, &name, &answer.body, self.dry_run)?;
-            answers.push((name, answer.body));
+            let response = workload_change(answer.body)?;
+            announce(session, &response, self.dry_run)?;
+            answers.push(response);
         }
         let has_waited = !self.dry_run
             && !self.no_wait
@@ -104,7 +108,7 @@ impl Apply {
         let records = if has_waited {
             reread(&client, session, answers).await?
         } else {
-            answers.into_iter().map(|(_, body)| body).collect()
+            answers.into_iter().map(|answer| answer.body).collect()
         };
         print(session, records, &pending.approvals)?;
         pending.outcome()
@@ -150,8 +154,9 @@ impl Pending {
     }
 }
 
-fn watch((name, record): &(String, Value)) -> Watch {
-    Watch::new(name, Goal::of(record)).pinned(record).of_version(number(record, "/version"))
+fn watch(response: &Record<ChangeResponse>) -> Watch {
+    let workload = &response.workload;
+    Watch::new(&workload.name, Goal::of(workload)).pinned(response).of_version(workload.version)
 }
 
 /// A spec's name, where it is from, the call that applies it, and its place in a Compose file.
@@ -226,22 +231,24 @@ pub(in crate::commands) async fn send(
 }
 
 /// Prints the result for one spec: on stdout for table output, otherwise on stderr.
-fn announce(session: &Session, name: &str, record: &Value, dry: bool) -> Outcome {
-    let change = text(record, "/change").unwrap_or("accepted");
+fn announce(session: &Session, response: &Record<ChangeResponse>, dry: bool) -> Outcome {
+    let name = &response.workload.name;
+    let change = output::word(&response.change);
     let dry_note = if dry { " (dry run)" } else { "" };
-    let line =
-        format!("workload/{name} {change}, version {}{dry_note}", super::shown_version(record))
-            + &output::tenant_note(record);
+    let line = format!(
+        "workload/{name} {change}, version {}{dry_note}",
+        super::shown_version(&response.body)
+    ) + &output::tenant_note(&response.body);
     match session.format() {
         Format::Table | Format::Wide => {
             output::data(format!("{line}\n").as_bytes())?;
-            if let Some(plan) = record.get("plan").filter(|plan| dry && !plan.is_null()) {
-                return output::data(dry_run::sentences(plan).as_bytes());
+            if dry {
+                return output::data(dry_run::sentences(&response.plan).as_bytes());
             }
         }
         _ => output::say(line),
     }
-    warn(record);
+    warn(response);
     Ok(())
 }
 
@@ -249,19 +256,17 @@ fn announce(session: &Session, name: &str, record: &Value, dry: bool) -> Outcome
 async fn reread(
     client: &Client,
     session: &Session,
-    answers: Vec<(String, Value)>,
+    answers: Vec<Record<ChangeResponse>>,
 ) -> Outcome<Vec<Value>> {
     if matches!(session.format(), Format::Table | Format::Wide) {
         return Ok(vec![]);
     }
     let mut records = Vec::new();
-    for (name, answer) in answers {
+    for answer in answers {
         // Look it up by id: another tenant may have a workload of the same name.
-        let id = text(&answer, "/id").unwrap_or(&name);
-        let mut record = workload(client, id, &Whose::of(&answer)).await?;
-        if let (Value::Object(record), Some(change)) = (&mut record, answer.get("change")) {
-            record.insert("change".to_owned(), change.clone());
-        }
+        let whose = Whose::named(&answer.workload.tenant);
+        let mut record = workload(client, answer.workload.id.as_str(), &whose).await?.body;
+        record["change"] = json!(answer.change);
         records.push(record);
     }
     Ok(records)

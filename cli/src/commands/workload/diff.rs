@@ -2,17 +2,20 @@
 
 use std::path::PathBuf;
 
-use palisade_contract::changes::differences;
+use palisade_client::Record;
+use palisade_contract::changes::{Difference, differences};
+use palisade_workloads::api::{Change, ChangeResponse, WorkloadPlan};
 use serde_json::{Value, json};
 
-use super::{
-    apply::{calls, send},
-    workload,
-};
+use super::apply::{calls, send};
 use crate::{
     Session,
-    commands::{spec_diff::Disclosure, variables::VariableFlags},
-    output::{self, Exit, Failure, Format, Outcome, Table, View, cell, text},
+    commands::{
+        responses::{workload, workload_change},
+        spec_diff::Disclosure,
+        variables::VariableFlags,
+    },
+    output::{self, Exit, Failure, Format, Outcome},
     session::Whose,
 };
 
@@ -39,22 +42,26 @@ impl Diff {
         let calls = calls(session, &self.file, self.tenant.as_deref(), &self.variables)?;
         let client = session.client()?;
         let mut found = vec![];
-        for (name, origin, call, compose) in calls {
-            let after = send(&client, &origin, call.dry_run(true)).await?.body;
-            let before = match (text(&after, "/change"), text(&after, "/id")) {
-                (Some("created"), _) | (_, None) => Value::Null,
+        for (_, origin, call, compose) in calls {
+            let after = workload_change(send(&client, &origin, call.dry_run(true)).await?.body)?;
+            let mut before = Value::Null;
+            if after.change != Change::Created {
                 // Look it up by id: another tenant may have a workload of the same name.
-                (_, Some(id)) => workload(&client, id, &Whose::of(&after)).await?,
-            };
+                let whose = Whose::named(&after.workload.tenant);
+                before = workload(&client, after.workload.id.as_str(), &whose).await?.body;
+            }
             compose.map_or(Ok(()), |member| member.check_replaces(&origin, &before))?;
-            found.push(compared(&name, &before, &after));
+            found.push(Compared::new(&before, after));
         }
-        let differs = |one: &&Value| text(one, "/change") != Some("unchanged");
-        let changed: Vec<Value> = found.iter().filter(differs).cloned().collect();
+        let differing = found.iter().filter(|one| one.after.change != Change::Unchanged);
+        let changed = Vec::from_iter(differing.map(Compared::json));
         match session.format() {
-            Format::Name => output::print_list::<Diffs>(Format::Name, &changed)?,
+            Format::Name => output::print_list::<super::Workloads>(Format::Name, &changed)?,
             Format::Table | Format::Wide => output::data(page(&found, self.disclosure).as_bytes())?,
-            format => output::print_list::<Diffs>(format, &found)?,
+            format => {
+                let all = Vec::from_iter(found.iter().map(Compared::json));
+                output::print_list::<super::Workloads>(format, &all)?;
+            }
         }
         let changed = changed.len();
         if self.exit_code && changed > 0 {
@@ -66,31 +73,45 @@ impl Diff {
 }
 
 /// What a spec would change of a workload, and of its instances.
-fn compared(name: &str, before: &Value, after: &Value) -> Value {
-    let spec = |of: &Value| of.get("spec").cloned().unwrap_or(Value::Null);
-    let differences = match before {
-        Value::Null => vec![],
-        before => differences(&spec(before), &spec(after)),
-    };
-    json!({
-        "name": name, "tenant": after.get("tenant"), "change": after.get("change"),
-        "differences": differences, "plan": after.get("plan"),
-    })
+struct Compared {
+    after: Record<ChangeResponse>,
+    differences: Vec<Difference>,
 }
 
-fn page(found: &[Value], disclosure: Disclosure) -> String {
+impl Compared {
+    /// `before` is null for a new workload.
+    fn new(before: &Value, after: Record<ChangeResponse>) -> Self {
+        let differences = match before.get("spec") {
+            Some(spec) => differences(spec, &after.body["spec"]),
+            None => Vec::new(),
+        };
+        Self { after, differences }
+    }
+
+    fn json(&self) -> Value {
+        let ChangeResponse { workload, change, .. } = &self.after.value;
+        json!({
+            "name": workload.name, "tenant": workload.tenant, "change": change,
+            "differences": self.differences, "plan": self.after.body["plan"],
+        })
+    }
+}
+
+fn page(found: &[Compared], disclosure: Disclosure) -> String {
     let mut page = String::new();
-    for one in found {
-        page.push_str(&format!("workload/{} {}\n", cell(one, "/name"), would(one)));
-        for difference in one.get("differences").and_then(Value::as_array).into_iter().flatten() {
-            let [pointer, before, after] =
-                ["pointer", "before", "after"].map(|key| &difference[key]);
-            page.push_str(&disclosure.render(pointer, before, after));
+    for Compared { after, differences } in found {
+        let would = match after.change {
+            Change::Created => "would be created",
+            Change::Updated => "would be changed",
+            Change::Unchanged => "is unchanged",
+        };
+        page.push_str(&format!("workload/{} {would}\n", after.workload.name));
+        for field in differences {
+            page.push_str(&disclosure.render(&field.pointer, &field.before, &field.after));
         }
-        if text(one, "/change") != Some("unchanged") {
-            page.push_str(&format!("  instances: {}\n", plan(one)));
-            let warnings = one.pointer("/plan/warnings").and_then(Value::as_array);
-            for warning in warnings.into_iter().flatten().filter_map(Value::as_str) {
+        if after.change != Change::Unchanged {
+            page.push_str(&format!("  instances: {}\n", counts(&after.plan)));
+            for warning in after.plan.warnings.texts() {
                 page.push_str(&format!("  warning: {warning}\n"));
             }
         }
@@ -98,39 +119,21 @@ fn page(found: &[Value], disclosure: Disclosure) -> String {
     output::visible(&page).into_owned()
 }
 
-fn would(one: &Value) -> &'static str {
-    match text(one, "/change") {
-        Some("created") => "would be created",
-        Some("unchanged") => "is unchanged",
-        _ => "would be changed",
-    }
-}
-
 /// Counts the instances for each planned action, such as `2 stay, 1 replace`.
-pub(in crate::commands) fn plan(one: &Value) -> String {
-    let count = |field: &str| {
-        let all = one.pointer(&format!("/plan/{field}")).and_then(Value::as_array);
-        (all.map_or(0, Vec::len), field.to_owned())
-    };
-    let words: Vec<String> =
-        ["stay", "resize", "restart", "halt", "resume", "start", "replace", "stop"]
-            .map(count)
-            .into_iter()
-            .filter(|(count, _)| *count > 0)
-            .map(|(count, word)| format!("{count} {word}"))
-            .collect();
+pub(in crate::commands) fn counts(plan: &WorkloadPlan) -> String {
+    let all = [
+        (plan.stay.len(), "stay"),
+        (plan.resize.len(), "resize"),
+        (plan.restart.len(), "restart"),
+        (plan.halt.len(), "halt"),
+        (plan.resume.len(), "resume"),
+        (plan.start.len(), "start"),
+        (plan.replace.len(), "replace"),
+        (plan.stop.len(), "stop"),
+    ];
+    let present = all.into_iter().filter(|(count, _)| *count > 0);
+    let words = Vec::from_iter(present.map(|(count, word)| format!("{count} {word}")));
     if words.is_empty() { "none".to_owned() } else { words.join(", ") }
-}
-
-/// How diffs are shown.
-struct Diffs;
-
-impl View for Diffs {
-    const KIND: &'static str = "workload";
-
-    fn table(_: &[Value], _: bool) -> Table {
-        Table::new(&[])
-    }
 }
 
 #[cfg(test)]
@@ -139,19 +142,21 @@ mod tests {
 
     #[test]
     fn a_diff_lists_changed_fields_and_counts_affected_instances() {
-        let of = |spec: Value, change: &str, plan: Value| json!({"tenant": "", "spec": spec, "change": change, "plan": plan});
-        let before = of(json!({"count": 2, "task": {"env": {"A": "1"}}}), "", json!({}));
-        let plan = json!({"stay": ["web-1", "web-2"], "start": [{"instance": "web-3", "node": "n"}], "stop": []});
-        let after =
-            of(json!({"count": 3, "task": {"env": {"A": {"secret": "db"}}}}), "updated", plan);
-        let same =
-            compared("api", &before, &json!({"change": "unchanged", "spec": before["spec"]}));
-        let new = compared(
-            "new",
-            &Value::Null,
-            &of(json!({"count": 1}), "created", json!({"start": [1]})),
-        );
-        let found = [compared("web", &before, &after), same, new];
+        let of = |name: &str, spec: Value, change: &str, plan: Value| {
+            crate::samples::record(
+                json!({"name": name, "spec": spec, "change": change, "plan": plan}),
+            )
+        };
+        let old = json!({"name": "", "count": 2, "task": {"env": {"A": "1"}}});
+        let new = json!({"name": "", "count": 3, "task": {"env": {"A": {"secret": "db"}}}});
+        let before = json!({ "spec": old });
+        let plan =
+            json!({"stay": ["web-1", "web-2"], "start": [{"instance": "web-3", "node": "n"}]});
+        let found = [
+            Compared::new(&before, of("web", new.clone(), "updated", plan)),
+            Compared::new(&before, of("api", old, "unchanged", json!({}))),
+            Compared::new(&Value::Null, of("new", new, "created", json!({"start": [{}]}))),
+        ];
         insta::assert_snapshot!(page(&found, Disclosure::default()), @r#"
         workload/web would be changed
           /count: 2 → 3

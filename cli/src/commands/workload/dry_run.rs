@@ -1,43 +1,40 @@
 //! Describes the plan of a workload's dry run in sentences.
 
-use serde_json::Value;
+use palisade_workloads::api::WorkloadPlan;
 
-use crate::output::{self, cell, text};
-
-/// The lists of instances in a plan, and what would happen to each.
-const EFFECTS: [(&str, &str); 7] = [
-    ("stay", "stay unchanged"),
-    ("resize", "be resized without a restart"),
-    ("restart", "restart in place"),
-    ("halt", "be stopped"),
-    ("resume", "be started again"),
-    ("replace", "be replaced"),
-    ("stop", "be removed"),
-];
+use crate::output::{self, shown};
 
 /// One indented line for each effect of the plan.
-pub(super) fn sentences(plan: &Value) -> String {
-    let items = |field: &str| plan[field].as_array().into_iter().flatten();
+pub(super) fn sentences(plan: &WorkloadPlan) -> String {
     let mut lines = Vec::new();
-    for (field, effect) in EFFECTS {
-        let names: Vec<&str> = items(field).filter_map(Value::as_str).collect();
+    for (names, effect) in [
+        (&plan.stay, "stay unchanged"),
+        (&plan.resize, "be resized without a restart"),
+        (&plan.restart, "restart in place"),
+        (&plan.halt, "be stopped"),
+        (&plan.resume, "be started again"),
+        (&plan.replace, "be replaced"),
+        (&plan.stop, "be removed"),
+    ] {
         if !names.is_empty() {
             lines.push(format!("{} would {effect}.", names.join(", ")));
         }
     }
-    for start in items("start") {
-        let name = cell(start, "/instance");
-        lines.push(match text(start, "/node") {
+    for start in &plan.start {
+        let name = &start.instance;
+        lines.push(match &start.node {
             Some(node) => format!("{name} would start on {node}."),
             None => format!("{name} would be created, and has no node yet."),
         });
     }
-    for misfit in items("misfits") {
-        let node = text(misfit, "/node").filter(|node| *node != "*");
-        let subject = node.map_or_else(|| "Placement".to_owned(), |node| format!("Not on {node}"));
-        lines.push(format!("{subject}: {}", cell(misfit, "/reason")));
+    for misfit in &plan.misfits {
+        let subject = match misfit.node.as_str() {
+            "" | "*" => "Placement".to_owned(),
+            node => format!("Not on {node}"),
+        };
+        lines.push(format!("{subject}: {}", shown(&misfit.reason)));
     }
-    lines.extend(items("warnings").filter_map(Value::as_str).map(|one| format!("Warning: {one}")));
+    lines.extend(plan.warnings.texts().iter().map(|one| format!("Warning: {one}")));
     lines.into_iter().map(|line| ["  ", &output::on_one_line(line), "\n"].concat()).collect()
 }
 
@@ -60,6 +57,9 @@ mod tests {
             "  Not on b: it is cordoned",
             "  Warning: data is lost",
         ];
-        assert_eq!(super::sentences(&plan).lines().collect::<Vec<_>>(), wanted);
+        assert_eq!(
+            super::sentences(&crate::samples::sample(plan)).lines().collect::<Vec<_>>(),
+            wanted
+        );
     }
 }

@@ -20,6 +20,7 @@ use crate::{
         },
     },
     output::Outcome,
+    session::Whose,
 };
 
 /// Which volumes a removal deletes.
@@ -122,7 +123,7 @@ pub(in crate::commands::app) fn retain_with_anonymous(
 
 pub(super) fn deletion(volume: &Volume) -> Call {
     let path = format!("{BASE}/volumes/{}", segment(&volume.id));
-    volume.whose().say(Call::delete(path))
+    Whose::named(&volume.tenant).say(Call::delete(path))
 }
 
 #[cfg(test)]
@@ -135,7 +136,7 @@ mod tests {
     fn a_service_does_not_take_the_volumes_of_one_with_a_longer_name() {
         let volumes = ["shop-web-1.tmp", "shop-web-2-1.tmp", "shop_data", "shop_other"];
         let app = json!({"name": "shop", "volumes": volumes.map(|name| json!({"name": name}))});
-        let app = AppRecord::new(app).unwrap();
+        let app = AppRecord::sample(app);
         let mounts = json!([
             {"volume": "tmp", "fromImage": true},
             {"volume": "data", "fromImage": true, "shared": true},

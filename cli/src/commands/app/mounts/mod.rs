@@ -11,6 +11,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use palisade_apps::api::State as DeployState;
 use palisade_client::{Call, Client};
 use palisade_node_config::volume_names;
 use serde_json::Value;
@@ -26,7 +27,7 @@ use super::{
     commit::Commit,
     compose_model::ComposeModel,
     project::{Project, ProjectFlags, names},
-    responses::{AppRecord, JobState},
+    responses::AppRecord,
     target::Target,
 };
 use crate::{
@@ -421,7 +422,7 @@ impl<'a> Mounts<'a> {
         let mut mounts =
             Self::of_services(client, flags, (&project.target, &project.current), services).await?;
         // After a deploy that failed or still runs, the instances are not those of the document.
-        let is_deployed = project.current.deploy.state == JobState::Done;
+        let is_deployed = project.current.deploy.state == DeployState::Done;
         for (mount, remote) in std::mem::take(&mut mounts.all) {
             let is_copy = matches!(mount.kind, Kind::Upload(_) | Kind::Text(_));
             if !is_deployed || !is_copy || (mount.source.is_dir() && remote.is_intact().await) {

@@ -222,7 +222,7 @@ mod tests {
         );
         let instances = [("shop-web", 4), ("shop-logs", 1), ("shop-logs", 2)]
             .map(|(workload, number)| json!({"workload": workload, "name": format!("{workload}-{number}")}));
-        AppRecord::new(json!({"tenant": "", "members": members, "instances": instances})).unwrap()
+        AppRecord::sample(json!({"tenant": "", "members": members, "instances": instances}))
     }
 
     #[test]

@@ -5,10 +5,39 @@ use std::collections::BTreeMap;
 use jiff::Timestamp;
 use palisade_contract::node::{InstancePhase, RestartMode, Wanted};
 use palisade_node_config::{released_text::Remarks, volume_names};
+use palisade_workloads::{
+    api::{InstanceCondition, InstanceResponse},
+    spec::{MountEntry, NetworkKind, WorkloadSpec},
+};
 use serde::Serialize;
 
-use super::records::{Instance, InstanceStatus, LastExit, Spec, Step, Task};
-use crate::commands::app::responses::Member;
+use crate::{
+    commands::app::responses::{Member, Step},
+    output::word,
+};
+
+/// How a container's process has ended.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(in crate::commands::app) struct LastExit {
+    code: i32,
+    signal: i32,
+    pub at: Option<Timestamp>,
+}
+
+impl LastExit {
+    /// The exit code as a shell gives it. As in Docker, it is 255 if it is unknown.
+    pub fn code(self) -> i32 {
+        match (self.signal, self.code) {
+            (1.., _) => self.signal.saturating_add(128),
+            (_, 0..) => self.code,
+            _ => 255,
+        }
+    }
+}
+
+pub(super) fn time(text: Option<&String>) -> Option<Timestamp> {
+    text?.parse().ok()
+}
 
 /// The states that Docker has for a container.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
@@ -112,22 +141,27 @@ impl Container {
     pub(super) fn of_instance(
         app: &str,
         service: &str,
-        instance: &Instance,
-        spec: &Spec,
+        instance: &InstanceResponse,
+        spec: &WorkloadSpec,
         wanted: Wanted,
     ) -> Vec<Self> {
         let status = &instance.status;
         let suffix = instance.name.strip_prefix(&instance.workload).unwrap_or_default();
         let has_ended = has_ended(status, spec, wanted);
+        let last_exit = status.last_exit.as_ref().map(|exit| LastExit {
+            code: exit.code,
+            signal: exit.signal,
+            at: time(Some(&exit.at)),
+        });
         let main = Self {
             service: service.to_owned(),
             name: format!("{service}{suffix}"),
             number: suffix.trim_start_matches('-').parse().unwrap_or(1),
-            instance_id: instance.id.clone(),
+            instance_id: instance.id.to_string(),
             role: Role::Main,
             state: state(status, has_ended),
-            exit_code: has_ended.then(|| status.last_exit.map_or(0, LastExit::code)),
-            last_exit: status.last_exit,
+            exit_code: has_ended.then(|| last_exit.map_or(0, LastExit::code)),
+            last_exit,
             health: match status.phase {
                 InstancePhase::Starting => "starting",
                 InstancePhase::Healthy => "healthy",
@@ -135,14 +169,14 @@ impl Container {
                 _ => "",
             },
             has_health_check: spec.health.is_some(),
-            created_at: instance.created_at,
-            started_at: status.started_at,
+            created_at: time(Some(&instance.created_at)),
+            started_at: time(status.started_at.as_ref()),
             node: instance.node_name.clone(),
             image: spec.task.image.clone().unwrap_or_default(),
             image_digest: status.image_digest.clone(),
-            command: command(&spec.task),
+            command: command(&spec.task.command, &spec.task.args),
             ports: if has_ended { Vec::new() } else { publishers(instance, spec) },
-            volumes: volumes(app, instance, &spec.task),
+            volumes: volumes(app, instance, &spec.task.mounts),
             networks: spec.networks.keys().cloned().collect(),
             labels: spec.labels.clone(),
         };
@@ -156,9 +190,9 @@ impl Container {
                 has_health_check: false,
                 image: task.image.clone().unwrap_or_else(|| main.image.clone()),
                 image_digest: None,
-                command: command(task),
+                command: command(&task.command, &task.args),
                 ports: Vec::new(),
-                volumes: volumes(app, instance, task),
+                volumes: volumes(app, instance, task.mounts.as_deref().unwrap_or_default()),
                 ..main.clone()
             });
         }
@@ -166,29 +200,34 @@ impl Container {
         all
     }
 
-    /// The last run of a one-off step. `step` is empty if its job is no longer kept.
-    pub(super) fn of_step(member: &Member, job: &str, step: &Step) -> Self {
+    /// The last run of a one-off step. There is no `step` if its job is no longer kept.
+    pub(super) fn of_step(member: &Member, job: &str, step: Option<&Step>) -> Self {
+        let logs = step.map_or(0, |step| step.logs as u32);
+        let started_at = step.and_then(|step| time(step.started_at.as_ref()));
+        let finished_at = step.and_then(|step| time(step.finished_at.as_ref()));
+        let reported =
+            step.and_then(|step| i32::try_from(step.output.get("exitCode")?.as_i64()?).ok());
         let exit_code = match member.state.as_str() {
             "running" => None,
             "done" => Some(0),
-            _ => Some(step.output.exit_code.filter(|code| *code != 0).unwrap_or(1)),
+            _ => Some(reported.filter(|code| *code != 0).unwrap_or(1)),
         };
         Self {
             service: member.service.clone(),
             name: format!("{}-1", member.service),
             number: 1,
             instance_id: format!("{job}.{}", member.service),
-            role: Role::Step { job: job.to_owned(), logs: step.logs },
-            state: match (exit_code, step.logs) {
+            role: Role::Step { job: job.to_owned(), logs },
+            state: match (exit_code, logs) {
                 (Some(_), _) => State::Exited,
                 (None, 0) => State::Created,
                 (None, _) => State::Running,
             },
             exit_code,
-            last_exit: exit_code.map(|code| LastExit { code, signal: 0, at: step.finished_at }),
-            created_at: step.started_at,
-            started_at: step.started_at.filter(|_| step.logs > 0),
-            node: step.node.clone().unwrap_or_default(),
+            last_exit: exit_code.map(|code| LastExit { code, signal: 0, at: finished_at }),
+            created_at: started_at,
+            started_at: started_at.filter(|_| logs > 0),
+            node: step.and_then(|step| step.node.clone()).unwrap_or_default(),
             image: member.image.clone().unwrap_or_default(),
             ..Self::default()
         }
@@ -213,8 +252,8 @@ impl Container {
 }
 
 /// Whether only a user's command would start it again.
-fn has_ended(status: &InstanceStatus, spec: &Spec, wanted: Wanted) -> bool {
-    let is_last_run = spec.restart.mode == Some(RestartMode::Never)
+fn has_ended(status: &InstanceCondition, spec: &WorkloadSpec, wanted: Wanted) -> bool {
+    let is_last_run = spec.restart.mode == RestartMode::Never
         || spec.max_restarts.is_some_and(|limit| status.restarts >= limit);
     match status.phase {
         InstancePhase::Exited => true,
@@ -225,7 +264,7 @@ fn has_ended(status: &InstanceStatus, spec: &Spec, wanted: Wanted) -> bool {
     }
 }
 
-fn state(status: &InstanceStatus, has_ended: bool) -> State {
+fn state(status: &InstanceCondition, has_ended: bool) -> State {
     use InstancePhase::{Exited, Healthy, Lost, Starting, Stopping, Unhealthy};
     match status.phase {
         Starting | Healthy | Unhealthy => State::Running,
@@ -241,14 +280,14 @@ fn state(status: &InstanceStatus, has_ended: bool) -> State {
     }
 }
 
-fn command(task: &Task) -> String {
-    [task.command.as_slice(), task.args.as_slice()].concat().join(" ")
+fn command(command: &[String], args: &[String]) -> String {
+    [command, args].concat().join(" ")
 }
 
 /// The full names of the volumes that a task mounts.
-fn volumes(app: &str, instance: &Instance, task: &Task) -> Vec<String> {
+fn volumes(app: &str, instance: &InstanceResponse, mounts: &[MountEntry]) -> Vec<String> {
     let mut names = Vec::new();
-    for mount in task.mounts.iter().flatten() {
+    for mount in mounts {
         match &mount.volume {
             Some(volume) if !mount.shared => names.push(volume_names::own(&instance.name, volume)),
             Some(volume) => names.push(volume_names::of_shared_mount(app, volume)),
@@ -258,34 +297,36 @@ fn volumes(app: &str, instance: &Instance, task: &Task) -> Vec<String> {
     names
 }
 
-fn publishers(instance: &Instance, spec: &Spec) -> Vec<Publisher> {
+fn publishers(instance: &InstanceResponse, spec: &WorkloadSpec) -> Vec<Publisher> {
     let mut all = Vec::new();
     for port in &spec.ports {
         let on_node = instance.ports.get(&port.name).copied();
         let Some(target_port) = port.container_port.or(on_node) else { continue };
-        let protocol = port.protocol.as_deref().unwrap_or("tcp");
         let at = |address: &str, published_port: u16| Publisher {
             address: address.to_owned(),
             target_port,
             published_port,
-            protocol: protocol.to_owned(),
+            protocol: word(&port.protocol),
         };
 
         let count_before = all.len();
         for route in &spec.routes {
             if let Some(number) = route.tcp
-                && (route.port == port.name || route.port == target_port || route.port.is_null())
+                && (route.port == port.name || route.port.is_empty())
             {
                 // Every ingress node serves it.
                 all.push(at("0.0.0.0", number));
             }
         }
-        let is_on_node = spec.network != "cluster" || port.port.is_some() || port.publish;
+        let is_on_node =
+            spec.network != NetworkKind::Cluster || port.port.is_some() || port.publish;
         if let Some(number) = on_node
             && is_on_node
             && !port.private
         {
-            all.push(at(port.address.as_deref().unwrap_or(&instance.address), number));
+            let address =
+                port.address.map_or_else(|| instance.address.clone(), |own| own.to_string());
+            all.push(at(&address, number));
         } else if all.len() == count_before {
             all.push(at("", 0));
         }

@@ -1,7 +1,6 @@
 //! An app's containers at one moment, for the commands that list them, follow them or wait for them.
 
 mod container;
-mod records;
 mod selection;
 #[cfg(test)]
 pub(super) mod tests;
@@ -9,20 +8,23 @@ pub(super) mod tests;
 use std::time::Duration;
 
 use futures::future::try_join_all;
-use palisade_client::{BASE, Call, Client, segment};
+use palisade_apps::api::{AppState, Kind, State as DeployState};
+use palisade_client::{Client, ClientError, Record, Request};
 use palisade_compose::to_app_name;
 use palisade_contract::node::Wanted;
-use serde_json::Value;
+use palisade_jobs::api::{LIST_JOBS, LIST_STEPS, ListJobs, ListSteps};
+use palisade_workloads::api::{GET_WORKLOAD, LIST_VERSIONS, OneWorkload};
 
-use self::records::{App, Job, Step, Versions, Workload};
+use self::container::time;
 pub(super) use self::{
-    container::{Container, Role, State},
-    records::LastExit,
+    container::{Container, LastExit, Role, State},
     selection::Selection,
 };
-use super::{responses::Member, target::Target};
-pub(super) use crate::commands::responses::decode;
-use crate::{output::Outcome, session::Whose};
+use super::{
+    responses::{AppRecord, Member, Step},
+    target::Target,
+};
+use crate::{commands::responses::instances, output::Outcome, session::Whose};
 
 /// How often a command that follows an app reads it.
 pub(super) const POLL: Duration = Duration::from_millis(500);
@@ -32,8 +34,7 @@ const LISTED_MAX: usize = 1000;
 /// See the module documentation. That of an app that does not exist is empty.
 #[derive(Default)]
 pub(super) struct Overview {
-    record: Value,
-    pub app: App,
+    pub app: AppRecord,
     pub whose: Whose,
     /// Ordered by service and number.
     pub containers: Vec<Container>,
@@ -50,26 +51,22 @@ struct Part {
 
 impl Overview {
     pub async fn read(client: &Client, target: &Target) -> Outcome<Self> {
-        Self::of(client, target.find(client).await?.unwrap_or_default().json).await
+        Self::of(client, target.find(client).await?.unwrap_or_default()).await
     }
 
     /// Reads it again. That takes one request if the app has not changed.
     pub async fn refresh(&mut self, client: &Client, target: &Target) -> Outcome {
-        let record = target.find(client).await?.unwrap_or_default().json;
+        let app = target.find(client).await?.unwrap_or_default();
         let is_settled = self.incomplete.is_empty() && self.app.instances.len() < LISTED_MAX;
-        if record != self.record || !is_settled {
-            *self = Self::of(client, record).await?;
+        if app.json != self.app.json || !is_settled {
+            *self = Self::of(client, app).await?;
         }
         Ok(())
     }
 
-    /// Completes an app's record, which may be null.
-    pub async fn of(client: &Client, record: Value) -> Outcome<Self> {
-        if record.is_null() {
-            return Ok(Self::default());
-        }
-        let (app, whose) = (decode::<App>(&record)?, Whose::of(&record));
-        let mut overview = Self { record, app, whose, ..Self::default() };
+    /// Completes an app's record.
+    pub async fn of(client: &Client, app: AppRecord) -> Outcome<Self> {
+        let mut overview = Self { whose: app.whose(), app, ..Self::default() };
 
         let parts = overview.app.members.iter().map(|member| overview.part(client, member));
         let parts = try_join_all(parts).await?;
@@ -82,12 +79,12 @@ impl Overview {
     }
 
     async fn part(&self, client: &Client, member: &Member) -> Outcome<Part> {
-        match (member.kind.as_str(), &member.job) {
-            ("workload", _) if !member.is_missing() => self.workload(client, member).await,
-            ("step", Some(job)) => {
+        match (member.kind, &member.job) {
+            (Kind::Workload, _) if !member.is_missing() => self.workload(client, member).await,
+            (Kind::Step, Some(job)) => {
                 let steps = self.steps(client, job).await?;
                 let step = steps.into_iter().find(|step| step.name == member.service);
-                let container = Container::of_step(member, job, &step.unwrap_or_default());
+                let container = Container::of_step(member, job, step.as_ref());
                 Ok(Part { containers: vec![container], incomplete: None })
             }
             _ => Ok(Part::default()),
@@ -95,28 +92,29 @@ impl Overview {
     }
 
     async fn workload(&self, client: &Client, member: &Member) -> Outcome<Part> {
-        let path = format!("{BASE}/workloads/{}", segment(&member.name));
-        let Some(record) = self.find(client, &path).await? else { return Ok(Part::default()) };
-        let workload: Workload = decode(&record)?;
+        let request =
+            OneWorkload { workload: member.name.clone(), tenant: self.whose.tenant.clone() };
+        let Some(workload) = unless_removed(client.fetch(GET_WORKLOAD, &request).await)? else {
+            return Ok(Part::default());
+        };
 
-        let mut versions = Versions::default();
+        let mut versions = Vec::new();
         if workload.status.up_to_date < workload.status.instances
-            && let Some(found) = self.find(client, &format!("{path}/versions")).await?
+            && let Some(found) = unless_removed(client.fetch(LIST_VERSIONS, &request).await)?
         {
-            versions = decode(&found)?;
+            versions = found.items;
         }
-        let listed: Vec<records::Instance>;
+        let listed;
         let instances = if self.app.instances.len() < LISTED_MAX {
             &self.app.instances
         } else {
-            let call = Call::get(format!("{BASE}/instances")).query("workload", &member.name);
-            listed = decode(&Value::Array(client.list(self.whose.say(call)).await?))?;
+            listed = instances(client, &member.name, &self.whose).await?;
             &listed
         };
 
         let (app, service, mut containers) = (&self.app.name, &member.service, Vec::new());
         for instance in instances.iter().filter(|instance| instance.workload == member.name) {
-            let own = versions.items.iter().find(|old| old.version == instance.version);
+            let own = versions.iter().find(|old| old.version == instance.version);
             let spec = own.map_or(&workload.spec, |own| &own.spec);
             containers.extend(Container::of_instance(
                 app,
@@ -133,26 +131,22 @@ impl Overview {
     /// The steps of a job; none if it is no longer kept, or the caller may not read jobs.
     async fn steps(&self, client: &Client, job: &str) -> Outcome<Vec<Step>> {
         if job == self.app.deploy.job {
-            return Ok(self.app.deploy.steps.clone());
+            return Ok(self.app.deploy.steps.clone().unwrap_or_default());
         }
-        let call = Call::get(format!("{BASE}/jobs/{}/steps", segment(job)));
-        match client.list(self.whose.say(call)).await {
+        let request = ListSteps {
+            job: job.to_owned(),
+            tenant: self.whose.tenant.clone(),
+            ..ListSteps::default()
+        };
+        match client.records(Request::new(LIST_STEPS, &request)?).await {
             Err(error) if error.is("NOT_FOUND") || error.is("ACCESS_DENIED") => Ok(Vec::new()),
-            steps => decode(&Value::Array(steps?)),
-        }
-    }
-
-    /// A record, unless it was removed since the app was read.
-    async fn find(&self, client: &Client, path: &str) -> Outcome<Option<Value>> {
-        match client.call(self.whose.say(Call::get(path))).await {
-            Err(error) if error.is("NOT_FOUND") => Ok(None),
-            response => Ok(Some(response?.body)),
+            steps => Ok(steps?.into_iter().map(|step| step.value).collect()),
         }
     }
 
     /// Adds the services that a running or failed deploy has not reached. They have no instance, and so no id.
     pub(crate) fn add_unstarted(&mut self) {
-        if !matches!(self.app.state.as_str(), "deploying" | "failed") {
+        if !matches!(self.app.state, AppState::Deploying | AppState::Failed) {
             return;
         }
         for member in &self.app.members {
@@ -171,11 +165,12 @@ impl Overview {
 
     /// Adds the commands of `run` that have not ended. Their services need not be deployed.
     pub(crate) async fn add_one_offs(&mut self, client: &Client, selection: &Selection) -> Outcome {
-        if self.record.is_null() {
+        if !self.app.exists() {
             return Ok(());
         }
-        let call = Call::get(format!("{BASE}/jobs")).query("active", true);
-        let jobs: Vec<Job> = decode(&Value::Array(client.list(self.whose.say(call)).await?))?;
+        let request =
+            ListJobs { active: true, tenant: self.whose.tenant.clone(), ..ListJobs::default() };
+        let jobs = client.records(Request::new(LIST_JOBS, &request)?).await?;
 
         let prefix = format!("{}-", self.app.name);
         for job in jobs.iter().filter(|job| job.template == "app-run") {
@@ -188,8 +183,8 @@ impl Overview {
                     instance_id: job.id.clone(),
                     role: Role::Step { job: job.id.clone(), logs: 0 },
                     state: State::Running,
-                    created_at: job.created_at,
-                    started_at: job.created_at,
+                    created_at: time(Some(&job.created_at)),
+                    started_at: time(Some(&job.created_at)),
                     ..Container::default()
                 });
             }
@@ -205,8 +200,16 @@ impl Overview {
 
     /// Whether the selected containers have all ended, with no other to come.
     pub fn is_over(&self, selection: &Selection) -> bool {
-        self.app.deploy.state != "running"
+        (!self.app.exists() || self.app.deploy.state != DeployState::Running)
             && !self.incomplete.iter().any(|service| selection.includes(service))
             && selection.among(self).iter().all(|container| container.exit_code.is_some())
+    }
+}
+
+/// A record, unless it was removed since the app was read.
+fn unless_removed<T>(response: Result<Record<T>, ClientError>) -> Outcome<Option<T>> {
+    match response {
+        Err(error) if error.is("NOT_FOUND") => Ok(None),
+        response => Ok(Some(response?.value)),
     }
 }

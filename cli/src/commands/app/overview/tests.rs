@@ -1,9 +1,11 @@
 //! How instances and steps become containers.
 
 use palisade_client::stub::{Stub, client};
-use serde_json::json;
+use palisade_workloads::api::{WorkloadResponse, WorkloadVersions};
+use serde_json::{Value, json};
 
 use super::*;
+use crate::samples;
 
 fn instance(number: u32, status: &Value) -> Value {
     json!({
@@ -15,8 +17,8 @@ fn instance(number: u32, status: &Value) -> Value {
 
 /// The container `web-1` with this status and this spec.
 pub(in crate::commands::app) fn web(status: &Value, spec: &Value) -> Container {
-    let instance: records::Instance = decode(&instance(1, status)).unwrap();
-    let spec: records::Spec = decode(spec).unwrap();
+    let instance = samples::sample(instance(1, status));
+    let spec = samples::sample(spec.clone());
     Container::of_instance("shop", "web", &instance, &spec, Wanted::Up).pop().unwrap()
 }
 
@@ -71,10 +73,13 @@ async fn a_snapshot_has_steps_and_the_image_of_each_version() {
     let workload =
         json!({"spec": {"task": {"image": "new"}}, "status": {"instances": 2, "upToDate": 1}});
     let versions = json!({"items": [{"version": 2, "spec": {"task": {"image": "old"}}}]});
-    let stub = Stub::new(vec![(200, workload), (200, versions)]);
+    let stub = Stub::new(vec![
+        (200, samples::complete::<WorkloadResponse>(workload)),
+        (200, samples::complete::<WorkloadVersions>(versions)),
+    ]);
     let client = client(vec![stub.address()], Duration::from_secs(30));
 
-    let overview = Overview::of(&client, app).await.unwrap();
+    let overview = Overview::of(&client, AppRecord::sample(app)).await.unwrap();
     let found =
         overview.containers.iter().map(|found| (&*found.name, &*found.image, found.exit_code));
     let expected =
@@ -95,8 +100,7 @@ fn a_service_that_its_deploy_has_not_reached_is_listed() {
     let member = json!({"kind": "workload", "service": "web", "state": "missing"});
     for (state, count) in [("failed", 1), ("deploying", 1), ("removing", 0), ("degraded", 0)] {
         let record = json!({"state": state, "members": [member]});
-        let mut overview =
-            Overview { app: decode(&record).unwrap(), record, ..Overview::default() };
+        let mut overview = Overview { app: AppRecord::sample(record), ..Overview::default() };
         overview.add_unstarted();
         assert_eq!(overview.containers.len(), count, "{state}");
     }

@@ -15,6 +15,7 @@ use crate::{
         command::finished,
     },
     output::{self, Outcome},
+    session::Whose,
 };
 
 /// The instances of these services that have a process. Empty `services` stand for all.
@@ -34,7 +35,7 @@ pub(in crate::commands::app) fn with_process(
 }
 
 fn path(instance: &Instance) -> String {
-    format!("{BASE}/instances/{}", segment(&instance.id))
+    format!("{BASE}/instances/{}", segment(instance.id.as_str()))
 }
 
 /// Waits until each instance has received the signal.
@@ -47,7 +48,7 @@ pub(in crate::commands::app) async fn send_signal(
     for instance in instances {
         let call =
             Call::post(format!("{}/signal", path(instance))).json(json!({ "signal": signal }));
-        sent.push(client.call(instance.whose().say(call)).await?.body);
+        sent.push(client.call(Whose::named(&instance.tenant).say(call)).await?.body);
     }
     for command in &sent {
         finished(session, &client, command).await?;
@@ -102,7 +103,7 @@ async fn send_grace(
 ) -> Outcome<Option<Value>> {
     let call =
         Call::post(format!("{}/grace", path(instance))).json(json!({ "seconds": grace.as_secs() }));
-    match client.call(instance.whose().say(call)).await {
+    match client.call(Whose::named(&instance.tenant).say(call)).await {
         Err(error) if error.is("NOT_FOUND") => Ok(None),
         response => Ok(Some(response?.body)),
     }

@@ -4,13 +4,14 @@ use std::{collections::BTreeSet, pin::pin, time::Duration};
 
 use futures::future::{Either, select};
 use palisade_client::{Client, edge};
-use serde_json::Value;
+use palisade_contract::node::InstancePhase::{CrashLoop, Exited, Failed};
+use palisade_workloads::api::WorkloadResponse;
 
 use crate::{
     Session,
     commands::{
-        app::responses::{Instance, Workload, parse},
-        wait::{Watch, instances, wait},
+        responses::{Instance, instances},
+        wait::{Watch, wait},
     },
     output::Outcome,
     session::Whose,
@@ -22,43 +23,40 @@ const POLL: Duration = Duration::from_millis(100);
 pub(super) struct Starts {
     id: String,
     whose: Whose,
-    count: u64,
+    count: u32,
     /// The runs from before, which do not count.
     replaced: BTreeSet<String>,
 }
 
 /// Identifies the process that an instance runs, or that has exited by itself.
 fn run_of(instance: &Instance) -> Option<String> {
-    let Instance { id, status, .. } = instance;
-    match instance.phase() {
-        "starting" | "healthy" | "unhealthy" => {
-            Some(format!("{id} {} {}", status.pid?, status.started_at))
-        }
-        "failed" if status.code != "EXIT_CODE" => None,
-        "exited" | "failed" | "crashLoop" => Some(format!("{id} {}", status.last_exit)),
+    let (id, status) = (&instance.id, &instance.status);
+    match status.phase {
+        _ if instance.is_running() => Some(format!("{id} {} {:?}", status.pid?, status.started_at)),
+        Failed if status.code != "EXIT_CODE" => None,
+        Exited | Failed | CrashLoop => Some(format!("{id} {:?}", status.last_exit)),
         _ => None,
     }
 }
 
 impl Starts {
-    pub fn new(workload: &Value, replaced: &[Instance]) -> Outcome<Self> {
-        let Workload { id, count, .. } = parse::<Workload>(workload)?;
-        Ok(Self {
-            id,
-            whose: Whose::of(workload),
-            count,
+    pub fn new(workload: &WorkloadResponse, replaced: &[Instance]) -> Self {
+        Self {
+            id: workload.id.to_string(),
+            whose: Whose::named(&workload.tenant),
+            count: workload.count,
             replaced: replaced.iter().filter_map(run_of).collect(),
-        })
+        }
     }
 
     fn are_among(&self, instances: &[Instance]) -> bool {
         let is_new =
             |instance: &Instance| run_of(instance).is_some_and(|run| !self.replaced.contains(&run));
-        instances.len() as u64 >= self.count && instances.iter().all(is_new)
+        instances.len() >= self.count as usize && instances.iter().all(is_new)
     }
 
     async fn have_happened(&self, client: &Client) -> Outcome<bool> {
-        let present = Instance::all(instances(client, &self.id, &self.whose).await?)?;
+        let present = instances(client, &self.id, &self.whose).await?;
         Ok(self.are_among(&present))
     }
 
@@ -83,16 +81,16 @@ impl Starts {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use serde_json::{Value, json};
 
     use super::*;
+    use crate::samples;
 
     #[test]
     fn a_new_process_counts_even_if_it_is_unhealthy_or_has_exited() {
-        let instance =
-            |status: Value| [Instance::new(json!({"id": "in_1", "status": status})).unwrap()];
+        let instance = |status: Value| [samples::record(json!({"id": "in_1", "status": status}))];
         let old = json!({"phase": "healthy", "pid": 7});
-        let starts = Starts::new(&json!({"count": 1}), &instance(old.clone())).unwrap();
+        let starts = Starts::new(&samples::sample(json!({"count": 1})), &instance(old.clone()));
         assert!(!starts.are_among(&[]));
 
         for (status, expected) in [

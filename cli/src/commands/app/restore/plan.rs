@@ -1,72 +1,46 @@
 //! Reads and prints the cluster's choice of an app's newest backups.
 
-use palisade_client::{Call, Client};
-use serde::Deserialize;
+use palisade_apps::api::{GET_RESTORE_PLAN, PlanAppRestore, RestorePlan};
+use palisade_client::Client;
+use palisade_volumes::api::PlannedBackup;
 
 use crate::{
-    commands::app::{
-        responses::{parse, printable},
-        snapshots::record::AppSnapshots,
-        target::Target,
-    },
+    commands::app::{responses::printable, snapshots::record, target::Target},
     output::{self, Outcome},
 };
 
-/// The response of `apps.restorePlan`.
-#[derive(Default, Deserialize)]
-#[serde(default)]
-pub(super) struct RestorePlan {
-    snapshot: Option<String>,
-    pub volumes: Vec<PlannedBackup>,
-    warnings: Vec<String>,
+pub(super) async fn read(
+    client: &Client,
+    target: &Target,
+    store: Option<&str>,
+) -> Outcome<RestorePlan> {
+    target.own_path(client).await?;
+    let request = PlanAppRestore {
+        app: target.name.clone(),
+        tenant: target.selector().tenant,
+        store: store.map(str::to_owned),
+    };
+    Ok(client.fetch(GET_RESTORE_PLAN, &request).await?.value)
 }
 
-#[derive(Default, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub(super) struct PlannedBackup {
-    pub name: String,
-    created_at: String,
-}
-
-impl RestorePlan {
-    pub async fn read(client: &Client, target: &Target, store: Option<&str>) -> Outcome<Self> {
-        let path = format!("{}/restore-plan", target.own_path(client).await?);
-        parse(
-            &client.call(target.whose.say(Call::get(path).query_some("store", store))).await?.body,
-        )
-    }
-
-    /// Returns whether there was a warning.
-    pub async fn print(&self, client: &Client, target: &Target) -> Outcome<bool> {
-        let all = AppSnapshots::read(client, target).await?;
-        match all.snapshots.iter().find(|snapshot| Some(&snapshot.id) == self.snapshot.as_ref()) {
-            Some(snapshot) => {
-                let (id, time) = (&snapshot.id, snapshot.created_at);
-                output::say(format!("the backup is snapshot {id}, from {time:.0}"));
-                all.note_on_newer(target, snapshot).into_iter().for_each(output::say);
-            }
-            None => {
-                for PlannedBackup { name, created_at } in &self.volumes {
-                    output::say(printable(&format!("the backup of {name} is from {created_at}")));
-                }
+/// Returns whether there was a warning.
+pub(super) async fn print(plan: &RestorePlan, client: &Client, target: &Target) -> Outcome<bool> {
+    let all = record::read(client, target).await?;
+    match all.snapshots.iter().find(|snapshot| Some(&snapshot.id) == plan.snapshot.as_ref()) {
+        Some(snapshot) => {
+            let (id, time) = (&snapshot.id, record::taken_at(snapshot));
+            output::say(format!("the backup is snapshot {id}, from {time:.0}"));
+            record::note_on_newer(&all, target, snapshot).into_iter().for_each(output::say);
+        }
+        None => {
+            for PlannedBackup { name, created_at, .. } in &plan.backups.volumes {
+                output::say(printable(&format!("the backup of {name} is from {created_at}")));
             }
         }
-
-        for warning in &self.warnings {
-            output::warn(output::Harmless, printable(warning));
-        }
-        Ok(!self.warnings.is_empty())
     }
-}
 
-#[cfg(test)]
-mod tests {
-    use palisade_test_support::OpenApi;
-
-    use super::*;
-
-    #[test]
-    fn the_plan_fits_its_schema() {
-        assert_eq!(OpenApi::read().mismatches::<RestorePlan>("AppRestorePlan"), [""; 0]);
+    for warning in plan.backups.warnings.iter() {
+        output::warn(output::Harmless, printable(warning));
     }
+    Ok(!plan.backups.warnings.is_empty())
 }

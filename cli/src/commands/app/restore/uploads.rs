@@ -2,8 +2,10 @@
 
 use std::collections::BTreeMap;
 
+use palisade_apps::api::State as DeployState;
 use palisade_client::{BASE, Call, Client, segment};
 use palisade_node_config::uploads::{IMAGE_PREFIX, hex_of};
+use palisade_uploads::api::{GET_UPLOAD, OneUpload};
 use serde::Serialize;
 use serde_json::{Value, json};
 
@@ -12,12 +14,7 @@ use crate::{
     commands::{
         app::responses::AppRecord,
         job::follow,
-        responses::{
-            JobState,
-            document::{Mount, Task, at_any_depth},
-            parse,
-            uploads::UploadRecord,
-        },
+        responses::document::{Mount, Task, at_any_depth},
         volume::say_outputs,
     },
     output::{self, Exit, Failure, Outcome},
@@ -46,7 +43,7 @@ impl Uploads {
         let mut deploys = app.history.iter().take_while(|deploy| !deploy.is_removal());
         let newest = deploys.clone().next().map(|deploy| deploy.version);
         let good =
-            deploys.find(|deploy| deploy.state == JobState::Done).map(|deploy| deploy.version);
+            deploys.find(|deploy| deploy.state == DeployState::Done).map(|deploy| deploy.version);
 
         for version in newest.into_iter().chain(good.filter(|_| good != newest)) {
             let call = Call::get(format!("{BASE}/apps/{}/document", segment(&app.name)));
@@ -131,12 +128,12 @@ impl Uploads {
     async fn lost(&self, client: &Client, whose: &Whose) -> Outcome<Vec<&Wanted>> {
         let mut lost = Vec::new();
         for upload in self.0.values() {
-            let call = whose.say(Call::get(format!("{BASE}/uploads/{}", segment(&upload.digest))));
-            let record = match client.call(call).await {
-                Err(error) if error.is("NOT_FOUND") => UploadRecord::default(),
-                response => parse(&response?.body)?,
+            let request = OneUpload { digest: upload.digest.clone(), tenant: whose.tenant.clone() };
+            let is_on_a_node = match client.fetch(GET_UPLOAD, &request).await {
+                Err(error) if error.is("NOT_FOUND") => false,
+                response => response?.is_on_a_node(),
             };
-            if !record.is_on_a_node() {
+            if !is_on_a_node {
                 lost.push(upload);
             }
         }

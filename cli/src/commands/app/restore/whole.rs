@@ -5,16 +5,12 @@ use serde_json::{Value, json};
 
 use crate::{
     Session,
-    commands::{
-        app::{
-            follow,
-            responses::{Change, Plan, Step, printable},
-            rollback::submit,
-            target::Target,
-            wait::Wait,
-        },
-        job::below,
-        responses::decode,
+    commands::app::{
+        follow,
+        responses::{Change, Plan, printable, read_steps},
+        rollback::submit,
+        target::Target,
+        wait::Wait,
     },
     output::{self, Exit, Outcome, cell},
 };
@@ -51,12 +47,11 @@ impl Whole {
         follow::to_end(session, client, target, &plan, None).await?;
 
         let Some(job) = plan.job_reference() else { return Ok(plan.version) };
-        for record in client.list(below(&job, "/steps")).await? {
-            let step: Step = decode(&record)?;
+        for step in read_steps(client, &job).await? {
             if step.name != "data:fill" {
                 continue;
             }
-            for (name, value) in step.output.as_object().into_iter().flatten() {
+            for (name, value) in &step.output {
                 output::say(format!("{name}: {}", cell(value, "")));
             }
         }

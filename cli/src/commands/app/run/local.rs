@@ -1,6 +1,7 @@
 //! The spec of a command's service as the user's files have it, for a run that does not use the deployed one.
 
 use palisade_client::Client;
+use palisade_contract::node::InstancePhase;
 use palisade_node_config::volume_names;
 use serde_json::{Value, json};
 
@@ -76,8 +77,9 @@ impl Local {
                     .workload(&member.service)
                     .is_some_and(|spec| spec.fixed_ports().any(|other| other == port));
                 // An instance that has finished has given its ports back.
-                let has_ports =
-                    |instance: &Instance| !matches!(instance.phase(), "exited" | "failed");
+                let has_ports = |instance: &Instance| {
+                    !matches!(instance.status.phase, InstancePhase::Exited | InstancePhase::Failed)
+                };
                 if publishes && app.instances_of(member).any(has_ports) {
                     let holder = &member.service;
                     let detail = format!(

@@ -5,20 +5,21 @@ mod remove;
 pub(super) mod selector;
 
 use jiff::tz::TimeZone;
+use palisade_apps::api::{AppSnapshots, SET_SNAPSHOTS};
 use palisade_client::{Call, Client};
+use palisade_client::{Record, typed};
 use serde_json::json;
 
-use self::record::AppSnapshots;
 pub(super) use self::remove::Remove;
 use super::{
     Named, items,
-    responses::{Plan, Step, parse_all, snapshot_taken_by},
+    responses::{Plan, read_steps, snapshot_taken_by},
     target::Target,
     wait::{Wait, print_preview, print_result},
 };
 use crate::{
     Session,
-    commands::job::{below, follow},
+    commands::job::follow,
     output::{self, Format, Outcome, Table, human},
 };
 
@@ -55,16 +56,18 @@ impl List {
             return convert(session, &client, target, state == "on", wait).await;
         }
 
-        let mut all = if self.before_deploy.is_some() || self.hourly.is_some() {
+        let Record { value: mut all, body } = if self.before_deploy.is_some()
+            || self.hourly.is_some()
+        {
             let hourly = self.hourly.map(|state| state == "on");
             let call = Call::put(format!("{}/snapshot-settings", target.own_path(&client).await?))
                 .json(json!({ "beforeDeploy": self.before_deploy, "hourly": hourly }));
-            AppSnapshots::new(follow::submitted(
-                session,
-                record::call(&client, &target, call).await?,
-            )?)?
+            typed::read(
+                SET_SNAPSHOTS,
+                follow::submitted(session, record::call(&client, &target, call).await?)?,
+            )?
         } else {
-            AppSnapshots::read(&client, &target).await?
+            record::read(&client, &target).await?
         };
         if self.deleted {
             all.snapshots = std::mem::take(&mut all.trash);
@@ -72,7 +75,7 @@ impl List {
 
         match session.format() {
             format @ (Format::Json | Format::Yaml) => {
-                output::data(output::render_value(format, &all.json)?.as_bytes())
+                output::data(output::render_value(format, &body)?.as_bytes())
             }
             Format::Name => all.snapshots.iter().try_for_each(|snapshot| print_id(&snapshot.id)),
             format => {
@@ -96,7 +99,7 @@ impl List {
                 let instant = if all.instant { "on" } else { "off" };
                 output::say(format!(
                     "before deploys: {}; hourly: {hourly}; instant: {instant}",
-                    all.before_deploy
+                    output::word(&all.before_deploy)
                 ));
                 Ok(())
             }
@@ -148,7 +151,7 @@ fn table(all: &AppSnapshots, zone: &TimeZone, is_wide: bool) -> Table {
             selector::time_of(snapshot, &all.snapshots, zone),
             snapshot.deploy.to_string(),
             human::bytes(snapshot.bytes),
-            snapshot.places(),
+            record::places(snapshot),
         ];
         if is_wide {
             let volumes =
@@ -163,7 +166,7 @@ fn table(all: &AppSnapshots, zone: &TimeZone, is_wide: bool) -> Table {
             row.push(snapshot.test.as_ref().map(super::verify::result).unwrap_or_default());
         }
         row.extend(snapshot.trashed_until.clone());
-        row.push(snapshot.occasion());
+        row.push(record::occasion(snapshot));
         table.row(row);
     }
     table
@@ -192,7 +195,7 @@ impl Take {
         let failure = follow::failure_at_end(session, client, &job).await?;
         follow::say_warnings(client, &job).await?;
 
-        let steps: Vec<Step> = parse_all(&client.list(below(&job, "/steps")).await?)?;
+        let steps = read_steps(client, &job).await?;
         let id = snapshot_taken_by(&steps);
         if let Some(mut failure) = failure {
             failure
@@ -202,7 +205,7 @@ impl Take {
         }
 
         // A node that has dropped its part for space backs that volume up by itself.
-        let all = AppSnapshots::read(client, &target).await?;
+        let all = record::read(client, &target).await?;
         let id =
             id.filter(|id| !self.backup || all.snapshots.iter().any(|listed| listed.id == *id));
         match session.format() {
@@ -210,7 +213,7 @@ impl Take {
             format @ (Format::Json | Format::Yaml) => {
                 let position =
                     all.snapshots.iter().position(|listed| Some(&listed.id) == id.as_ref());
-                let found = position.and_then(|at| items(&all.json, "snapshots").get(at));
+                let found = position.and_then(|at| items(&all.body, "snapshots").get(at));
                 let record = found.cloned().unwrap_or_else(|| json!({ "id": id }));
                 output::data(output::render_value(format, &record)?.as_bytes())
             }
@@ -236,13 +239,13 @@ mod tests {
 
     #[test]
     fn the_table_says_why_each_snapshot_was_taken_and_where_it_is() {
-        let all = AppSnapshots::new(json!({"snapshots": [
+        let all = crate::samples::sample(json!({"snapshots": [
             {"id": "s0000002", "createdAt": "2027-01-04T14:00:05.120Z", "cause": "deploy", "deploy": 3, "beforeDeploy": 4,
              "bytes": 2048, "volumes": [{"node": "a", "store": null}, {"node": "b"}]},
             {"id": "s0000001", "createdAt": "2027-01-04T03:00:00.000Z", "cause": "backup", "deploy": 3, "message": "a\nb",
              "volumes": [{"node": "a", "store": "s3"}, {"node": "a"}]},
         ]}));
-        insta::assert_snapshot!(table(&all.unwrap(), &TimeZone::UTC, false).render(), @r"
+        insta::assert_snapshot!(table(&all, &TimeZone::UTC, false).render(), @r"
         ID        TIME                  DEPLOY  SIZE   WHERE                 CAUSE
         s0000002  2027-01-04T14:00:05Z  3       2 KiB  a, b                  before deploy 4
         s0000001  2027-01-04T03:00:00Z  3       0 B    a; store s3 (1 of 2)  backup: a\nb

@@ -3,7 +3,7 @@
 use palisade_client::{Call, Client, segment};
 use serde_json::{Value, json};
 
-use super::{print_id, record::AppSnapshots};
+use super::{print_id, record};
 use crate::{
     Session,
     commands::{
@@ -41,13 +41,13 @@ impl Remove {
     pub async fn run(self, session: &Session) -> Outcome {
         let target = Named { app: self.app.clone(), whose: self.whose.clone() }.target()?;
         let client = session.client()?;
-        let all = AppSnapshots::read(&client, &target).await?;
+        let all = record::read(&client, &target).await?.value;
         let listed = Vec::from_iter(all.snapshots.into_iter().chain(all.trash));
         let find = |id: &String| listed.iter().find(|snapshot| snapshot.id == *id);
 
         // What a restore has set aside holds earlier snapshots, and is refused while they exist.
         let mut ids = self.snapshots.clone();
-        ids.sort_by_key(|id| find(id).map(|snapshot| snapshot.created_at));
+        ids.sort_by_key(|id| find(id).map(record::taken_at));
         for id in &ids {
             let job = self.delete(session, &client, &target, id).await?;
             let mut volumes = find(id).into_iter().flat_map(|snapshot| &snapshot.volumes);
@@ -58,7 +58,7 @@ impl Remove {
                 ));
             }
 
-            let trash = AppSnapshots::read(&client, &target).await?.trash;
+            let trash = record::read(&client, &target).await?.value.trash;
             if trash.iter().any(|snapshot| snapshot.id == *id) && !self.dry_run {
                 output::say(format!(
                     "note: snapshot {id} is in the trash for 48 hours; `palisade app restore {} --to {id}` returns to it",

@@ -7,9 +7,10 @@ use jiff::{
     civil::{DateTime, Time},
     tz::TimeZone,
 };
+use palisade_apps::api::AppSnapshot;
 use palisade_client::Client;
 
-use super::record::{AppSnapshot, AppSnapshots};
+use super::record::{self, taken_at};
 use crate::{
     commands::app::target::Target,
     output::{Exit, Failure, Outcome},
@@ -46,7 +47,7 @@ impl Selector {
             Self::Id(id) => return Ok(id),
             Self::Until(time) => time,
         };
-        let all = AppSnapshots::read(client, target).await?.snapshots;
+        let all = record::read(client, target).await?.value.snapshots;
         if let Some(snapshot) = newest_until(&all, time) {
             return Ok(snapshot.id.clone());
         }
@@ -94,8 +95,8 @@ fn last_time_of_day(text: &str, now: &Zoned) -> Option<Timestamp> {
 
 fn newest_until(all: &[AppSnapshot], time: Timestamp) -> Option<&AppSnapshot> {
     all.iter()
-        .filter(|snapshot| snapshot.created_at <= time && !snapshot.partial)
-        .max_by_key(|snapshot| snapshot.created_at)
+        .filter(|snapshot| taken_at(snapshot) <= time && !snapshot.partial)
+        .max_by_key(|snapshot| taken_at(snapshot))
 }
 
 /// It has an offset, because an hour occurs twice when the clocks go back.
@@ -112,10 +113,10 @@ pub(in crate::commands::app) fn time_of(
     all: &[AppSnapshot],
     zone: &TimeZone,
 ) -> String {
-    let second = snapshot.created_at.as_second();
+    let second = taken_at(snapshot).as_second();
     let is_shared =
-        all.iter().any(|other| other.id != snapshot.id && other.created_at.as_second() == second);
-    format_time(snapshot.created_at, zone, if is_shared { 3 } else { 0 })
+        all.iter().any(|other| other.id != snapshot.id && taken_at(other).as_second() == second);
+    format_time(taken_at(snapshot), zone, if is_shared { 3 } else { 0 })
 }
 
 #[cfg(test)]
@@ -132,7 +133,7 @@ mod tests {
     fn snapshots() -> Vec<AppSnapshot> {
         let records = ["13:00:00.900", "13:00:00.000", "01:30:00.700", "00:30:00.700"]
             .map(|time| json!({"id": time, "createdAt": format!("2027-10-31T{time}Z")}));
-        AppSnapshots::new(json!({ "snapshots": records })).unwrap().snapshots
+        crate::samples::sample(json!(records))
     }
 
     fn chosen(text: &str) -> Option<String> {

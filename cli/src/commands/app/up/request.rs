@@ -24,7 +24,7 @@ use crate::{
             mounts::Mounts,
             plan::{self, Detail},
             project::{Project, ProjectFlags, names},
-            responses::{Plan, printable},
+            responses::Plan,
             secrets::{self, Missing},
             source,
             wait::{Deploy, Report, Wait},
@@ -108,7 +108,7 @@ impl Request {
         let following = Box::pin(deploy.follow(session, client, self.wait.no_wait));
         if let Some(seconds @ 1..) = self.up.wait_timeout {
             let Some(outcome) = edge::within(Duration::from_secs(seconds), following).await else {
-                let (app, job) = (&deploy.target.name, printable(&deploy.plan.job));
+                let (app, job) = (&deploy.target.name, deploy.plan.shown_job());
                 let detail =
                     format!("app {app} is not healthy after {seconds}s; its deploy continues");
                 return Err(Failure::new(Exit::TimedOut, detail).hint(format!(

@@ -274,7 +274,7 @@ mod tests {
         let members =
             members.map(|(service, change)| json!({"service": service, "change": change}));
         let (mut selection, mut document) = (Selection::default(), shop());
-        let plan = Plan::new(json!({ "members": members })).unwrap();
+        let plan = Plan::sample(json!({ "members": members }));
         selection.hold_back(&mut document, &AppRecord::default(), &plan);
         assert_eq!(json!(selection.only), json!(["web"]));
         assert_eq!(document["workloads"][1]["wanted"], "offline");
@@ -286,7 +286,7 @@ mod tests {
         let model = json!({"services": {"web": asking(true), "worker": asking(false)}});
         let plan = json!({"members": [{"service": "db", "plan": {"restart": ["shop-db-1"]}}]});
         let mut selection = Selection::default();
-        selection.add_restarts(&shop(), &ComposeModel::of(&model), &Plan::new(plan).unwrap());
+        selection.add_restarts(&shop(), &ComposeModel::of(&model), &Plan::sample(plan));
         assert_eq!(json!(selection.recreate), json!(["web"]));
     }
 
@@ -297,7 +297,7 @@ mod tests {
         request.set_counts(&mut deployed, &Selection::default()).unwrap();
 
         let members = json!([{"service": "db", "desired": 1}, {"service": "web", "desired": 3}]);
-        let app = AppRecord::new(json!({ "members": members })).unwrap();
+        let app = AppRecord::sample(json!({ "members": members }));
         keep_single_counts(&mut document, &deployed, &app);
         assert_eq!(document["workloads"][0], deployed["workloads"][0]);
         assert!(document["workloads"][1]["count"].is_null());

@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use palisade_apps::api::State as DeployState;
 use palisade_client::{Call, Client, edge};
 use palisade_node_config::volume_names::{DIRECTORY_PREFIX, shared};
 use serde::Deserialize;
@@ -13,7 +14,7 @@ use crate::{
     commands::{
         app::{
             project::{Project, names},
-            responses::{JobState, parse, printable},
+            responses::{parse, printable},
         },
         responses::{
             document::{Document, VolumeEntry, at_any_depth},
@@ -146,7 +147,7 @@ fn outline(document: &Value) -> BTreeSet<String> {
 /// Whether the app's last deploy has succeeded with all these services and volumes, so that nobody need be asked.
 fn is_routine(project: &Project) -> bool {
     project.current.is_up()
-        && project.current.history.first().is_some_and(|deploy| deploy.state == JobState::Done)
+        && project.current.history.first().is_some_and(|deploy| deploy.state == DeployState::Done)
         && outline(&project.document).is_subset(&outline(&project.deployed))
 }
 

@@ -73,7 +73,7 @@ impl<'a> Containers<'a> {
             let archive = pack_as(&changes.copied)?;
             for instance in &self.instances {
                 copy::extract_at_root(
-                    &mut copy::Remote::new(self.client, &instance.json, None),
+                    &mut copy::Remote::new(self.client, &instance.body, None),
                     &archive,
                 )
                 .await?;
@@ -112,7 +112,8 @@ impl<'a> Containers<'a> {
             }
         }
 
-        let call = Call::get(format!("{BASE}/instances/{}/exec-with", segment(&instance.id)));
+        let call =
+            Call::get(format!("{BASE}/instances/{}/exec-with", segment(instance.id.as_str())));
         let call = self.whose.say(call.query_some("user", exec.user.as_ref()));
         let Tunnel { sender, receiver } = &mut tunnel::open(self.client, call).await?;
         sender

@@ -111,8 +111,7 @@ impl Running {
         }
 
         let member = member.ok_or_else(|| unknown(&app, service))?;
-        let records = app.instances_of(member).map(|instance| instance.json.clone());
-        let instances = index.running(service, records.collect())?;
+        let instances = index.running(service, app.instances_of(member).cloned().collect())?;
         Ok(Self { target, app, instances, task })
     }
 }

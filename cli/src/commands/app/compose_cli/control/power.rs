@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use palisade_client::edge;
+use palisade_contract::node::RestartMode;
 use serde_json::Value;
 
 use super::{Invocation, naming};
@@ -14,10 +15,10 @@ use crate::{
             leftovers,
             mounts::{Mounts, warn_of_stale_data},
             power::{self, Change, Operation, Until},
-            responses::{AppRecord, Workload, parse},
+            responses::AppRecord,
             target::Target,
         },
-        workload::workload,
+        responses::workload,
     },
     output::{self, Exit, Failure, Outcome},
 };
@@ -159,8 +160,10 @@ impl Services {
         for member in &self.app.members {
             let name = &member.service;
             if !member.is_workload() && named.contains(name) {
-                let detail =
-                    format!("{name} is a {}, which keeps no container to start", member.kind);
+                let detail = format!(
+                    "{name} is a {}, which keeps no container to start",
+                    output::word(&member.kind)
+                );
                 return Err(
                     Failure::usage(detail).hint(format!("use `palisade compose run {name}`"))
                 );
@@ -319,7 +322,7 @@ async fn warn_of_restarts(
             continue;
         }
         let record = workload(&client, &member.name, &app.whose()).await?;
-        if parse::<Workload>(&record)?.spec.restart.mode != "never" {
+        if record.spec.restart.mode != RestartMode::Never {
             output::warn(
                 output::Harmless,
                 format!(

@@ -55,7 +55,7 @@ fn shop() -> Services {
         "proxy": {"network_mode": "service:web"},
         "new": {},
     });
-    let app = AppRecord::new(json!({ "members": members })).unwrap();
+    let app = AppRecord::sample(json!({ "members": members }));
     Services { target: Target::default(), app, declared }
 }
 

@@ -5,6 +5,7 @@ use std::{collections::BTreeSet, time::Duration};
 use futures::future::{Either, select};
 use jiff::Timestamp;
 use palisade_client::{BASE, Call, Client, edge};
+use palisade_jobs::api::JobRecord;
 use serde_json::{Value, json};
 
 use crate::{
@@ -14,13 +15,13 @@ use crate::{
             exits::{Container, containers},
             logs::{self, Attached},
             power,
-            responses::{Job, parse},
+            responses::read_job,
             target::Target,
             up::{Request, main_of, member_of},
             wait::Deploy,
             watch,
         },
-        job::{below, follow::pause},
+        job::follow::pause,
     },
     output::{self, Exit, Failure, Outcome},
     session::Whose,
@@ -185,15 +186,15 @@ impl Foreground<'_> {
         &self.deploy.target
     }
 
-    async fn job(&self) -> Outcome<Option<Job>> {
+    async fn job(&self) -> Outcome<Option<JobRecord>> {
         let Some(job) = self.deploy.plan.job_reference() else { return Ok(None) };
-        Ok(Some(parse(&self.client.call(below(&job, "")).await?.body)?))
+        Ok(Some(read_job(self.client, &job).await?))
     }
 
     /// By the cluster's clock if possible, so that no output is lost if that of this machine is ahead.
     async fn began_at(&self) -> Outcome<Timestamp> {
-        let job = self.job().await?.unwrap_or_default();
-        Ok(job.created_at.parse::<Timestamp>().unwrap_or_else(|_| Timestamp::now()))
+        let created_at = self.job().await?.and_then(|job| job.created_at.parse().ok());
+        Ok(created_at.unwrap_or_else(Timestamp::now))
     }
 
     /// Returns the command's exit code.
@@ -278,9 +279,9 @@ impl Foreground<'_> {
     async fn abandon_deploy(&self) -> Outcome {
         let begin = edge::now();
         let plan = &self.deploy.plan;
-        while let Some(job) = self.job().await?.filter(|job| !job.has_ended()) {
+        while let Some(job) = self.job().await?.filter(|job| job.finished_at.is_none()) {
             if job.cancelled_by.is_none() {
-                let call = Call::post(format!("{BASE}/jobs/{}/cancel", plan.job))
+                let call = Call::post(format!("{BASE}/jobs/{}/cancel", job.id))
                     .json(json!({ "skipCleanup": true }));
                 match self.client.call(Whose::of(&plan.json).say(call)).await {
                     // It has just ended.

@@ -13,9 +13,9 @@ use crate::{
             compose_cli::Invocation,
             images::{logins, selection::Selection},
             project::{Project, ProjectFlags, names},
-            responses::{Job, JobState, Step, parse},
+            responses::{JobState, read_job, read_steps},
         },
-        job::{below, follow},
+        job::follow,
         uploads::{self, builder::chosen_platform, counterpart, engine::Engine},
     },
     output::{self, Exit, Failure, Outcome, cell, say, text},
@@ -224,7 +224,7 @@ impl Pull {
         let job = client.call(call).await?.body;
         let ended = async {
             let begin = edge::now();
-            while !parse::<Job>(&client.call(below(&job, "")).await?.body)?.has_ended() {
+            while read_job(client, &job).await?.finished_at.is_none() {
                 follow::pause(begin).await;
             }
             Outcome::Ok(())
@@ -232,10 +232,12 @@ impl Pull {
         follow::interruptible(session, &job, ended).await?;
 
         let mut failures = Vec::new();
-        for record in client.list(below(&job, "/steps")).await? {
-            let step: Step = parse(&record)?;
-            let message =
-                if step.message.is_empty() { cell(&record, "/state") } else { step.message };
+        for step in read_steps(client, &job).await? {
+            let message = if step.message.is_empty() {
+                crate::output::word(&step.state)
+            } else {
+                step.message
+            };
             let line = format!("{}: {message}", step.name);
             if step.state == JobState::Done {
                 self.report(line);

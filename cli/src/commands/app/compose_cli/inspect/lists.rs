@@ -257,7 +257,7 @@ impl Volumes {
                 "Driver": "local",
                 "Scope": "local",
                 "Size": volume.bytes.map_or_else(|| UNKNOWN.to_owned(), human::bytes),
-                "Status": volume.state,
+                "Status": volume.phase,
                 "Labels": {"com.docker.compose.project": overview.app.name},
                 "Node": volume.node_name,
             }));

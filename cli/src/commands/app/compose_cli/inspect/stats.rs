@@ -6,14 +6,14 @@ use std::{
 };
 
 use futures::future::try_join_all;
-use palisade_client::{BASE, Call, edge};
-use serde::Deserialize;
+use palisade_client::edge;
+use palisade_history::api::{GET_USAGE, GetUsage, InstanceUsage, Usage};
 use serde_json::{Value, json};
 
 use super::{Deployed, Invocation};
 use crate::{
     commands::app::{
-        overview::{Role, decode},
+        overview::Role,
         status::{Fields, Template},
     },
     output::{self, Outcome, human},
@@ -55,40 +55,6 @@ pub(crate) struct Stats {
     _no_trunc: bool,
 }
 
-/// The response of `usage.get`.
-#[derive(Default, Deserialize)]
-struct Usage {
-    nodes: Vec<NodeUsage>,
-    instances: Vec<InstanceUsage>,
-}
-
-#[derive(Deserialize)]
-#[serde(rename_all = "camelCase")]
-struct NodeUsage {
-    name: String,
-    memory_total_bytes: u64,
-}
-
-#[derive(Clone, Default, Deserialize)]
-#[serde(rename_all = "camelCase")]
-struct InstanceUsage {
-    id: String,
-    memory_limit_bytes: Option<u64>,
-    usage: Option<Figures>,
-    error: Option<String>,
-}
-
-#[derive(Clone, Copy, Default, Deserialize)]
-#[serde(rename_all = "camelCase")]
-struct Figures {
-    cpu_milli: Option<u64>,
-    memory_bytes: Option<u64>,
-    received_bytes_per_second: Option<u64>,
-    sent_bytes_per_second: Option<u64>,
-    read_bytes_per_second: Option<u64>,
-    written_bytes_per_second: Option<u64>,
-}
-
 impl Stats {
     pub(super) async fn run(self, compose: &Invocation<'_>) -> Outcome {
         let template = Template::parse(self.format.as_deref(), FIELDS, &COLUMNS)?;
@@ -116,10 +82,10 @@ impl Stats {
             }
             // Only instances are measured.
             let is_own = |own: &&InstanceUsage| {
-                container.role == Role::Main && own.id == container.instance_id
+                container.role == Role::Main && own.id.as_str() == container.instance_id
             };
-            let own = usage.instances.iter().find(is_own).cloned().unwrap_or_default();
-            if let Some(why) = &own.error {
+            let own = usage.instances.iter().find(is_own);
+            if let Some(why) = own.and_then(|own| own.error.as_ref()) {
                 output::warn(
                     output::Harmless,
                     format!("the node of {} did not respond: {why}", container.name),
@@ -127,8 +93,10 @@ impl Stats {
             }
 
             let node = usage.nodes.iter().find(|node| node.name == container.node);
-            let limit = own.memory_limit_bytes.or(node.map(|node| node.memory_total_bytes));
-            let used = own.usage.unwrap_or_default();
+            let limit = own
+                .and_then(|own| own.memory_limit_bytes)
+                .or(node.map(|node| node.memory_total_bytes));
+            let used = own.and_then(|own| own.usage).unwrap_or_default();
             rows.push(json!({
                 "Container": container.id(),
                 "ID": container.id(),
@@ -150,18 +118,22 @@ async fn usage(Deployed { client, selection, overview }: &Deployed) -> Outcome<U
     let mut calls = Vec::new();
     for member in &overview.app.members {
         if member.is_workload() && selection.includes(&member.service) {
-            let call = Call::get(format!("{BASE}/usage")).query("workload", &member.name);
+            let request = GetUsage {
+                workload: Some(member.name.clone()),
+                tenant: overview.whose.tenant.clone(),
+                ..GetUsage::default()
+            };
             calls.push(async move {
-                match client.call(overview.whose.say(call)).await {
-                    Err(error) if error.is("NOT_FOUND") => Ok(Usage::default()),
-                    response => decode::<Usage>(&response?.body),
+                match client.fetch(GET_USAGE, &request).await {
+                    Err(error) if error.is("NOT_FOUND") => Ok(None),
+                    response => response.map(|usage| Some(usage.value)),
                 }
             });
         }
     }
 
-    let mut all = Usage::default();
-    for usage in try_join_all(calls).await? {
+    let mut all = Usage { nodes: Vec::new(), instances: Vec::new() };
+    for usage in try_join_all(calls).await?.into_iter().flatten() {
         all.nodes.extend(usage.nodes);
         all.instances.extend(usage.instances);
     }
