@@ -325,10 +325,10 @@ fn only_a_node_of_the_present_release_is_told_of_a_base() {
     let world = World::new(&["n1"]);
     world.call("begin", '2').unwrap();
     let [base, upload] = ['1', '2'].map(|digit| UploadId::new("a", &digest(digit)).unwrap());
-    let send = |base: String| {
+    let send = |base: String| -> Result<Transfer> {
         let input = json!({ "digest": digest('2'), "tenant": "a", "base": base });
         let target = world.bench.call("uploads.send", input)?;
-        Result::Ok(Transfer::parse(target["transfer"].as_str().unwrap()).unwrap())
+        Ok(Transfer::parse(target["transfer"].as_str().unwrap()).unwrap())
     };
     let present = palisade_node_config::Capability::PresentRelease.name();
     world.change("n1", |node| node.facts.drivers.retain(|name| name != present));

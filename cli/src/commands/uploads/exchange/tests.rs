@@ -4,7 +4,7 @@ use std::process::Command;
 
 use palisade_mirror::exchange::Entry;
 
-use super::*;
+use super::{plan::Entries, *};
 
 fn entries(files: &str) -> Entries {
     let entry = |(path, text): (&str, &str)| {
