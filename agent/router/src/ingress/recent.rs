@@ -9,7 +9,7 @@ use palisade_node_config::ingress::{KeptRequest, LATENCY_BUCKETS};
 use tokio::sync::OwnedSemaphorePermit;
 
 /// How often the counts are noted.
-pub(super) const STEP: Duration = Duration::from_secs(60);
+pub(crate) const STEP: Duration = Duration::from_secs(60);
 /// The whole steps that figures cover, and for which a route must fail before that is reported.
 const STEPS: usize = 5;
 /// Fewer failures say too little about a route.
