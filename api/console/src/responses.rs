@@ -162,44 +162,8 @@ pub(crate) struct Rollout {
 
 #[derive(Default, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-pub(crate) struct Job {
-    pub state: String,
-    pub template: String,
-    pub finished_at: Option<String>,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default)]
-pub(crate) struct Node {
-    pub schedulable: bool,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
 pub(crate) struct Secret {
     pub control_plane_only: bool,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub(crate) struct Approval {
-    pub state: String,
-    pub created_by: String,
-    pub approvals: Vec<Vote>,
-}
-
-impl Approval {
-    /// Nobody votes twice, or on their own request.
-    pub(crate) fn may_vote(&self, principal: &str) -> bool {
-        self.created_by != principal
-            && self.approvals.iter().all(|vote| vote.principal != principal)
-    }
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default)]
-pub(crate) struct Vote {
-    pub principal: String,
 }
 
 #[cfg(test)]

@@ -17,11 +17,12 @@ use crate::{
 pub(crate) fn tone(state: &str) -> &'static str {
     match state {
         "healthy" | "ready" | "running" | "complete" | "ok" | "succeeded" | "done" | "released"
-        | "active" | "attached" | "leader" | "follower" => "ok",
+        | "active" | "attached" | "responding" => "ok",
         "pending" | "starting" | "progressing" | "joining" | "stopping" | "removing"
         | "draining" | "inProgress" | "deploying" | "deleting" => "busy",
         "degraded" | "warning" | "blocked" | "paused" | "awaitingPromotion" | "held"
-        | "cordoned" | "suspended" | "overdue" | "missing" | "found" | "disk-low" => "warn",
+        | "cordoned" | "suspended" | "overdue" | "missing" | "found" | "disk-low"
+        | "engine-down" | "incomplete" => "warn",
         "unhealthy" | "failed" | "crashLoop" | "lost" | "halted" | "error" | "rejected"
         | "unreachable" | "unavailable" | "broken" | "timed_out" => "bad",
         _ => "idle",

@@ -79,7 +79,7 @@ fn find(jobs: &Jobs, view: &View, input: &RerunJob) -> Result<JobRecord> {
     })?;
     let job = latest_rerun(jobs, view, job)?;
     let id = &job.id;
-    let (why, hint) = if !matches!(job.template.as_str(), "pipeline" | "schedule") {
+    let (why, hint) = if !job.is_pipeline() {
         ("is not a pipeline", "repeat the command that submitted it".to_owned())
     } else if !job.is_finished() {
         ("has not ended", format!("wait for it with `palisade job watch {id}`"))

@@ -14,7 +14,7 @@ use crate::{
 };
 
 /// The kind that a sweep's own step shows. Its copies show that of their executor.
-const JOIN_KIND: &str = "batch.join";
+pub(crate) const JOIN_KIND: &str = "batch.join";
 const ID_DIGITS: usize = 5;
 
 /// Which steps to list.

@@ -3,10 +3,10 @@
 use std::collections::BTreeSet;
 
 use maud::{Markup, html};
-use palisade_contract::events::wording;
-use serde_json::Value;
+use palisade_contract::{api::EventRecord, events::wording};
+use serde_json::{Value, json};
 
-use super::{Page, access};
+use super::{Page, numbered};
 use crate::{
     format::{self, Fields as _, abridged, command},
     links::{Links, Target},
@@ -19,8 +19,8 @@ use crate::{
 const LINKED: [&str; 6] = ["app", "instance", "job", "node", "volume", "workload"];
 
 pub(super) async fn page(visit: &Visit) -> Fetched<Page> {
-    let (records, pager) = access::numbered(visit, "events.list").await?;
-    let events = list(visit, &records).await;
+    let (records, pager) = numbered::page::<EventRecord>(visit).await?;
+    let events = list(visit, json!(records).items("")).await;
     let cli = command(&["event", "ls"], &[("--tenant", &visit.tenant)]);
     Ok(Page::new("Events", cli, card("All events", html! { (events) (pager) })))
 }

@@ -3,196 +3,231 @@
 use std::collections::BTreeMap;
 
 use maud::{Markup, html};
-use serde_json::{Value, json};
+use palisade_jobs::api::{
+    GET_JOB, JobRecord, JobState, LIST_JOBS, LIST_STEPS, ListJobs, ListSteps, OneJob, QueueRecord,
+    Selection, StepCounts, StepRecord,
+};
+use serde_json::json;
 
-use super::{Page, history, schedules, sweeps};
+use super::{Page, history, queue, schedules, sweeps};
 use crate::{
-    format::{self, Fields as _, abridged, command},
+    format::{self, abridged, command},
     graph::{self, Edge, Node},
     people::person,
-    responses::{Job, parse},
     unfold,
     visit::{Fetched, Visit, url},
     widgets::{
-        badge, bar, card, card_with, facts, listed, notice, or_no_match, pager, search, table,
-        time, tone,
+        badge, bar, card, card_with, facts, notice, or_no_match, paged, pager, prose, search,
+        table, time, tone,
     },
 };
 
 /// Steps on a page.
-const STEPS_MAX: usize = 100;
+const STEPS_LIMIT: (&str, &str) = ("limit", "100");
+/// The fields in a job's [`title`].
+const NAME: &str = "template,subject";
 
 /// A running workload is as it should be, but a running job is still busy.
 fn tone_of(state: &str) -> &'static str {
     if state == "running" { "busy" } else { tone(state) }
 }
 
-/// The state of a job or a step, which is `waiting` while it only waits for a node.
-///
-/// The API calls a job failed from its first failed step. A pipeline is still running while it has work left.
-fn state_of(record: &Value) -> &str {
-    // A step and a schedule's run have no template.
-    let is_batch = matches!(record.text("/template"), "" | "pipeline" | "schedule");
-    let state = match record.text("/state") {
-        "failed" if is_batch && record.text("/finishedAt").is_empty() => "running",
-        // The API calls a sweep's own step queued until its copies have ended.
-        "queued" if record["kind"] == "batch.join" && record.has("/startedAt") => "running",
-        state => state,
-    };
-    if state == "running" && !record.text("/queue/since").is_empty() { "waiting" } else { state }
+pub(super) fn state(state: &str) -> Markup {
+    badge(tone_of(state), state)
 }
 
-pub(super) fn state(record: &Value) -> Markup {
-    badge(tone_of(state_of(record)), state_of(record))
+fn title(job: &JobRecord) -> String {
+    format!("{} {}", job.template, job.subject).trim().to_owned()
 }
 
-fn title(job: &Value) -> String {
-    format!("{} {}", job.text("/template"), job.text("/subject")).trim().to_owned()
+pub(super) fn href(id: &str, tenant: &str) -> String {
+    url(&["jobs", id], &[("tenant", tenant)])
 }
 
-fn href(job: &Value) -> String {
-    url(&["jobs", job.text("/id")], &[("tenant", job.text("/tenant"))])
-}
-
-fn steps_bar(job: &Value) -> Markup {
-    let parts = ["done", "running", "failed", "cancelled"];
-    let parts = parts.map(|state| (tone_of(state), job["steps"][state].real("")));
+/// How many steps or copies have succeeded.
+pub(super) fn counts_bar(counts: StepCounts) -> Markup {
+    let StepCounts { total, done, running, failed, cancelled, .. } = counts;
+    let parts = [("ok", done), ("busy", running), ("bad", failed), ("idle", cancelled)];
+    let parts = parts.map(|(tone, count)| (tone, f64::from(count)));
     html! {
-        div.ratio { (bar(&parts, job.real("/steps/total"))) (job.number("/steps/done")) " / " (job.number("/steps/total")) }
+        div.ratio { (bar(&parts, f64::from(total))) (format::count(done.into())) " / " (format::count(total.into())) }
     }
 }
 
-fn message(job: &Value) -> &str {
-    job.text(if job.text("/error").is_empty() { "/message" } else { "/error" })
+fn message(job: &JobRecord) -> &str {
+    // A cancelled job no longer waits for what it last said.
+    if job.error.is_empty() && job.state != JobState::Cancelled { &job.message } else { &job.error }
 }
 
-fn took(visit: &Visit, record: &Value) -> String {
-    let second = |at| record.text(at).parse::<jiff::Timestamp>().ok().map(|at| at.as_second());
+/// For how long a job or a step ran, or has been running, without its waits for a node.
+fn took(
+    visit: &Visit,
+    started_at: Option<&str>,
+    finished_at: Option<&str>,
+    queue: Option<&QueueRecord>,
+) -> String {
+    let second = |at: &str| at.parse::<jiff::Timestamp>().ok().map(|at| at.as_second());
+    let Some(start) = started_at.and_then(second) else { return String::new() };
     let now = (visit.context().rt.wall_ms() / 1000).cast_signed();
-    let end = second("/queue/since").or(second("/finishedAt")).unwrap_or(now);
-    let waited = (record.number("/queue/waitedMs") / 1000).cast_signed();
-    let seconds = second("/startedAt").map(|start| end - start - waited);
-    seconds.map(|seconds| format::span(seconds.max(0).unsigned_abs())).unwrap_or_default()
+    let waiting_since = queue.and_then(|queue| queue.since.as_deref());
+    let end = waiting_since.or(finished_at).and_then(second).unwrap_or(now);
+    let waited = queue.map_or(0, |queue| queue.waited_ms / 1000).cast_signed();
+    format::span((end - start - waited).max(0).unsigned_abs())
+}
+
+fn job_took(visit: &Visit, job: &JobRecord) -> String {
+    took(visit, job.started_at.as_deref(), job.finished_at.as_deref(), job.queue.as_ref())
+}
+
+fn step_took(visit: &Visit, step: &StepRecord) -> String {
+    took(visit, step.started_at.as_deref(), step.finished_at.as_deref(), step.queue.as_ref())
+}
+
+/// What a job waits for is shown whole, because the reason comes last.
+fn status_message(job: &JobRecord) -> Markup {
+    if job.is_finished() || !job.error.is_empty() {
+        unfold::message(message(job))
+    } else {
+        prose(message(job))
+    }
 }
 
 /// A job's progress, as a section of another page.
-pub(super) fn progress(title: &str, job: &Value) -> Markup {
-    let body = html! { div.legend { (state(job)) (steps_bar(job)) div { (unfold::message(message(job))) } } };
-    card_with(title, html! { a href=(href(job)) { "Show the job" } }, body)
+pub(super) fn progress(title: &str, job: &JobRecord) -> Markup {
+    let body = html! { div.legend { (state(job.shown_state())) (counts_bar(job.steps)) div { (status_message(job)) } } };
+    card_with(title, html! { a href=(href(&job.id, &job.tenant)) { "Show the job" } }, body)
 }
 
 pub(super) async fn list(visit: &Visit) -> Fetched<Page> {
-    let list =
-        visit.list_if_allowed("jobs.list", json!({ "sort": "-id" }), "template,subject").await?;
+    let list = visit.page_with(LIST_JOBS, &ListJobs::default(), NAME, &[("sort", "-id")]).await;
+    let list = if visit.may_list(LIST_JOBS.id) { list } else { Ok(list?) };
     let columns = ["Job", "State", "Steps", "Created", "Took", "Message"];
     let empty = or_no_match(visit, "No jobs. `palisade job submit -f FILE` starts one.");
-    let row = |job: &Value| {
+    let jobs = paged(visit, &list, &columns, empty, |job| {
         html! {
-            td.name { a href=(href(job)) { (abridged(&title(job), 60)) } }
-            td { (state(job)) }
-            td { (steps_bar(job)) }
-            td { (time(visit, job.text("/createdAt"))) }
-            td { (took(visit, job)) }
+            td.name { a href=(href(&job.id, &job.tenant)) { (abridged(&title(job), 60)) } }
+            td { (state(job.shown_state())) }
+            td { (counts_bar(job.steps)) }
+            td { (time(visit, &job.created_at)) }
+            td { (job_took(visit, job)) }
             td.wrap.muted { (unfold::message(message(job))) }
         }
-    };
-    let jobs = listed(visit, &list, &columns, empty, row);
+    });
+
+    let queue = queue::section(visit).await;
     let schedules = schedules::section(visit).await;
-    let body = html! { (card_with("Recent jobs", search(visit, "Subject, or state = failed"), jobs)) (schedules) };
+    let body = html! {
+        (queue) (card_with("Recent jobs", search(visit, "Name, or state = failed"), jobs)) (schedules)
+    };
     Ok(Page::new("Jobs", command(&["job", "ls"], &[("--tenant", &visit.tenant)]), body))
 }
 
 /// The steps that a job's page shows.
 struct Steps {
     /// The page of the table.
-    list: Value,
+    list: palisade_contract::Page<StepRecord>,
     /// Those in the graph, which leaves out the copies of large sweeps.
-    drawn: Vec<Value>,
+    drawn: Vec<StepRecord>,
     /// The copy that the URL names, which need not be in either.
-    chosen: Vec<Value>,
+    chosen: Vec<StepRecord>,
 }
 
 impl Steps {
-    async fn read(visit: &Visit, id: &str, copies: Option<&str>) -> Fetched<Self> {
-        let input = json!({ "job": id, "copies": copies, "sort": "", "limit": STEPS_MAX });
-        let list = visit.list("jobs.steps", input, "name").await?;
+    async fn read(visit: &Visit, id: &str, copies: Option<Selection>) -> Fetched<Self> {
+        let all = ListSteps { job: id.to_owned(), ..Default::default() };
+        let request = ListSteps { copies, ..all.clone() };
+        let list =
+            visit.page_with(LIST_STEPS, &request, "name", &[STEPS_LIMIT, ("sort", "")]).await?;
         if copies.is_none() {
-            return Ok(Self { drawn: list.items("/items").to_vec(), list, chosen: Vec::new() });
+            return Ok(Self { drawn: list.items.clone(), list, chosen: Vec::new() });
         }
 
-        let input = json!({ "job": id, "copies": "none", "limit": STEPS_MAX });
-        let drawn = visit.get("jobs.steps", input).await?.items("/items").to_vec();
+        let request = ListSteps { copies: Some(Selection::None), ..all.clone() };
+        let drawn = visit.query_with(LIST_STEPS, &request, &[STEPS_LIMIT]).await?.items;
         let chosen = match visit.at.param("step") {
-            "" => Value::Null,
-            name => visit.get("jobs.steps", json!({ "job": id, "step": name, "limit": 1 })).await?,
+            "" => Vec::new(),
+            name => {
+                let request = ListSteps { step: Some(name.to_owned()), ..all };
+                visit.query_with(LIST_STEPS, &request, &[("limit", "1")]).await?.items
+            }
         };
-        Ok(Self { list, drawn, chosen: chosen.items("/items").to_vec() })
+        Ok(Self { list, drawn, chosen })
     }
 }
 
 pub(super) async fn job(visit: &Visit, id: &str) -> Fetched<Page> {
-    let job = visit.get("jobs.get", json!({ "job": id })).await?;
-    let selected = json!({ "job": id, "tenant": job["tenant"] });
+    let job = visit.query(GET_JOB, &OneJob { job: id.to_owned(), tenant: None }).await?;
     let copies = sweeps::listed_copies(visit, &job);
     let Steps { list, drawn, chosen } = Steps::read(visit, id, copies).await?;
-    let steps = list.items("/items");
-    let details = facts(&[
-        ("Steps", steps_bar(&job)),
-        (
-            "Created",
-            html! { (time(visit, job.text("/createdAt"))) @if job["createdBy"] != "" { " by " (person(visit, job.text("/createdBy"), job.text("/tenant"))) } },
-        ),
-        ("Took", html! { (took(visit, &job)) }),
-        ("Source", html! { (job.text("/source")) }),
-        ("Reason", html! { (job.text("/reason")) }),
-        ("Approval", html! { (job.text("/approval")) }),
-        ("Cancelled by", person(visit, job.text("/cancelledBy"), job.text("/tenant"))),
-        (
-            "Parent",
-            html! { @if job.has("/parent") { a href=(visit.link(&["jobs", job.text("/parent")], &[])) { (job.text("/parent")) } } },
-        ),
-    ]);
+
+    let selector = json!({ "job": id, "tenant": job.tenant });
     let body = html! {
-        @if !message(&job).is_empty() { (notice(tone_of(job.text("/state")), unfold::message(message(&job)))) }
-        @for sweep in job.items("/sweeps") {
-            @if copies.is_some() || sweep.number("/copies/failed") > 0 { (sweeps::summary(visit, sweep)) }
+        @if let Some(rerun) = &job.rerun {
+            (notice("busy", html! { "This job has been continued by " a href=(href(rerun, &job.tenant)) { "a rerun" } "." }))
         }
-        (card("Graph", html! { (dag(visit, &drawn)) (details) }))
-        @if visit.may("jobs.logs", &selected) { (log(visit, &job, &[&drawn[..], steps, &chosen].concat())) }
+        @if !message(&job).is_empty() { (notice(tone_of(&format::word(&job.state)), status_message(&job))) }
+        @for sweep in &job.sweeps { (sweeps::summary(visit, sweep)) }
+        (card("Graph", html! { (dag(visit, &drawn)) (details(visit, &job)) }))
+        @if visit.may("jobs.logs", &selector) { (log(visit, &job, drawn.iter().chain(&list.items).chain(&chosen))) }
         (card("Steps", html! {
             @if let Some(copies) = copies { (sweeps::tabs(visit, copies)) }
-            (step_table(visit, steps))
+            (step_table(visit, &list.items))
             (pager(visit, &list))
         }))
     };
-
-    let record: Job = parse(&job)?;
     let actions = html! {
-        @if record.finished_at.is_none() {
-            (visit.action("Cancel", "jobs.cancel", selected).confirm(format!("Cancel {}?", title(&job))))
-        } @else if record.state != "done" && matches!(record.template.as_str(), "pipeline" | "schedule") {
-            (visit.action("Rerun", "jobs.rerun", selected).then(visit.link(&["jobs"], &[]))
+        @if !job.is_finished() {
+            (visit.action("Cancel", "jobs.cancel", selector).confirm(format!("Cancel {}?", title(&job))))
+        } @else if job.is_pipeline() && job.state != JobState::Done && job.rerun.is_none() {
+            (visit.action("Rerun", "jobs.rerun", selector).then(new_job(&job.tenant))
                 .confirm(format!("Run the steps of {} that did not succeed?", title(&job))))
         }
     };
     let page = Page::new(abridged(&title(&job), 80), command(&["job", "show", id], &[]), body);
-    Ok(Page { badges: state(&job), actions, ..page })
+    Ok(Page { badges: state(job.shown_state()), actions, ..page })
 }
 
-fn log_link(visit: &Visit, step: &Value) -> Option<String> {
-    (step.number("/attempts") > 0).then(|| visit.at.with(&[("step", step.text("/name"))]))
+/// For a button that submits a job, the page of that job.
+pub(super) fn new_job(tenant: &str) -> String {
+    url(&["jobs"], &[("tenant", tenant)]).replacen("jobs", "jobs/{id}", 1)
 }
 
-fn dag(visit: &Visit, steps: &[Value]) -> Markup {
-    let positions: BTreeMap<_, _> = steps.iter().map(|step| step.text("/name")).zip(0..).collect();
-    let (mut nodes, mut edges) = (vec![], vec![]);
+fn details(visit: &Visit, job: &JobRecord) -> Markup {
+    let created = html! {
+        (time(visit, &job.created_at))
+        @if !job.created_by.is_empty() { " by " (person(visit, &job.created_by, &job.tenant)) }
+    };
+    let parent = html! { @if let Some(id) = &job.parent { a href=(visit.link(&["jobs", id], &[])) { (id) } } };
+    facts(&[
+        ("Steps", counts_bar(job.steps)),
+        ("Created", created),
+        ("Took", html! { (job_took(visit, job)) }),
+        ("Source", html! { (format::word(&job.source)) }),
+        ("Reason", html! { (job.reason) }),
+        ("Approval", html! { (job.approval.as_deref().unwrap_or_default()) }),
+        (
+            "Cancelled by",
+            person(visit, job.cancelled_by.as_deref().unwrap_or_default(), &job.tenant),
+        ),
+        ("Parent", parent),
+    ])
+}
+
+fn log_link(visit: &Visit, step: &StepRecord) -> Option<String> {
+    (step.attempts > 0).then(|| visit.at.with(&[("step", &step.name)]))
+}
+
+fn dag(visit: &Visit, steps: &[StepRecord]) -> Markup {
+    let positions: BTreeMap<_, _> = steps.iter().map(|step| &step.name).zip(0..).collect();
+    let mut nodes = Vec::new();
+    let mut edges = Vec::new();
     for (to, step) in steps.iter().enumerate() {
-        let sources = step.texts("/after").filter_map(|name| positions.get(name));
+        let sources = step.after.iter().filter_map(|name| positions.get(name));
         edges.extend(sources.map(|from| Edge { from: *from, to }));
         nodes.push(Node {
-            label: step.text("/name").to_owned(),
-            detail: format!("{} {}", state_of(step), took(visit, step)),
-            tone: tone_of(state_of(step)),
+            label: step.name.clone(),
+            detail: format!("{} {}", step.shown_state(), step_took(visit, step)),
+            tone: tone_of(step.shown_state()),
             href: log_link(visit, step),
         });
     }
@@ -200,48 +235,31 @@ fn dag(visit: &Visit, steps: &[Value]) -> Markup {
 }
 
 /// The log of the step in the URL, or else of one that failed, is running or ran last.
-fn log(visit: &Visit, job: &Value, steps: &[Value]) -> Markup {
-    let rank = |step: &&Value| {
-        let is_chosen = step.text("/name") == visit.at.param("step");
-        (is_chosen, step["state"] == "failed", step["state"] == "running")
+fn log<'a>(visit: &Visit, job: &JobRecord, steps: impl Iterator<Item = &'a StepRecord>) -> Markup {
+    let rank = |step: &&StepRecord| {
+        let is_chosen = step.name == visit.at.param("step");
+        (is_chosen, step.state == JobState::Failed, step.state == JobState::Running)
     };
-    let Some(step) = steps.iter().filter(|step| step.number("/attempts") > 0).max_by_key(rank)
-    else {
+    let Some(step) = steps.filter(|step| step.attempts > 0).max_by_key(rank) else {
         return html! {};
     };
-    let name = step.text("/name");
-    let query = [("job", job.text("/id")), ("step", name), ("tenant", job.text("/tenant"))];
-    let id = format!("{}-{}", step.text("/id"), step.number("/attempts"));
-    let viewer = history::log_viewer(&id, &url(&["read", "jobs.logs"], &query), name, None);
-    card_with("Log", html! { span { (name) " " (state(step)) } }, viewer)
+    let query = [("job", job.id.as_str()), ("step", &step.name), ("tenant", &job.tenant)];
+    let id = format!("{}-{}", step.id, step.attempts);
+    let viewer = history::log_viewer(&id, &url(&["read", "jobs.logs"], &query), &step.name, None);
+    card_with("Log", html! { span { (step.name) " " (state(step.shown_state())) } }, viewer)
 }
 
-fn step_table(visit: &Visit, steps: &[Value]) -> Markup {
+fn step_table(visit: &Visit, steps: &[StepRecord]) -> Markup {
     table(&["Step", "State", "Node", "Took", "Message"], steps, "No steps.", |step| {
-        let name = step.text("/name");
         html! {
-            td.name { @if let Some(href) = log_link(visit, step) { a href=(href) { (name) } } @else { (name) } }
-            td { (state(step)) }
-            td { (step.text("/node")) }
-            td { (took(visit, step)) }
+            td.name { @if let Some(href) = log_link(visit, step) { a href=(href) { (step.name) } } @else { (step.name) } }
+            td { (state(step.shown_state())) }
+            td { (step.node.as_deref().unwrap_or_default()) }
+            td { (step_took(visit, step)) }
             td.wrap.muted {
-                (unfold::message(step.text("/message")))
-                @if step.has("/output/interruption") { " (" (step.text("/output/interruption")) ")" }
+                (unfold::message(&step.message))
+                @if let Some(why) = step.output.get("interruption").and_then(|why| why.as_str()) { " (" (why) ")" }
             }
         }
     })
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_pipeline_has_failed_only_when_no_work_is_left() {
-        let mut job = json!({"template": "pipeline", "state": "failed"});
-        assert_eq!(state_of(&job), "running");
-        job["finishedAt"] = json!("now");
-        assert_eq!(state_of(&job), "failed");
-        assert_eq!(state_of(&json!({"template": "up", "state": "failed"})), "failed");
-    }
 }

@@ -15,6 +15,9 @@ use crate::{
     widgets::{self, card, card_with, fetched, or_no_match, pager, search, status, table, time},
 };
 
+/// The fields in which a search looks. A filter has a limited length.
+const SEARCHED_MAX: usize = 4;
+
 /// A declared command that lists records and has no argument in its path.
 pub(crate) struct List {
     group: &'static str,
@@ -79,6 +82,18 @@ impl List {
         // `tenant ls` has no such flag.
         let tenant = if self.group == "tenant" { "" } else { input.text("/tenant") };
         command(&[self.group, self.command], &[("--tenant", tenant)])
+    }
+
+    /// The fields in which a search looks: the name, and the first columns that show a text.
+    fn name_fields(&self, visit: &Visit) -> Fetched<Vec<String>> {
+        let route = visit.api.envelope().find(&self.method)?;
+        let shown = self.columns.iter().filter_map(|column| match column.cell {
+            Cell::Text(at) => Some(at.trim_start_matches('/').replace('/', ".")),
+            _ => None,
+        });
+        let others = shown.filter(|field| field != "name" && field != "id");
+        let fields = ["name".to_owned(), "id".to_owned()].into_iter().chain(others);
+        Ok(fields.filter(|field| route.has_text(field)).take(SEARCHED_MAX).collect())
     }
 
     fn table(&self, visit: &Visit, records: &Value) -> Markup {
@@ -156,12 +171,10 @@ pub(super) async fn index(visit: &Visit) -> Fetched<Page> {
 pub(super) async fn page(visit: &Visit, group: &str, name: &str) -> Fetched<Page> {
     let found = visit.console.lists.iter().find(|list| (list.group, list.command) == (group, name));
     let list = found.ok_or_else(|| Error::not_found("list", &format!("{group} {name}")))?;
-    // A word is looked for in the first column that shows a field.
-    let searched = list.columns.iter().find_map(|column| match column.cell {
-        Cell::Text(at) => Some(at.trim_start_matches('/').replace('/', ".")),
-        _ => None,
-    });
-    let records = visit.list(&list.method, json!({}), searched.as_deref().unwrap_or("name")).await;
+    let names = list.name_fields(visit)?;
+    // Records without a name, such as commands, stay in the order of their creation.
+    let sort = if names.contains(&"name".to_owned()) { "name" } else { "" };
+    let records = visit.list(&list.method, json!({ "sort": sort }), &names.join(",")).await;
     if !visit.may_list(&list.method) {
         records.as_ref().map_err(Clone::clone)?;
     }

@@ -4,6 +4,7 @@ mod access;
 pub(crate) mod app;
 mod app_tiles;
 pub(crate) mod apply;
+mod approvals;
 mod apps;
 pub(crate) mod clone;
 mod cluster;
@@ -19,7 +20,9 @@ mod maintenance;
 pub(crate) mod menu;
 mod node;
 mod nodes;
+mod numbered;
 mod overview;
+mod queue;
 mod risks;
 mod routes;
 mod schedules;
@@ -96,8 +99,8 @@ fn find<'a>(visit: &'a Visit, path: &[&'a str]) -> Option<BoxFuture<'a, Fetched<
         ["secrets"] => secrets::page(visit).boxed(),
         ["machines"] => machines::page(visit).boxed(),
         ["cluster"] => cluster::page(visit).boxed(),
-        ["approvals"] => access::approvals(visit).boxed(),
-        ["approvals", id] => access::approval(visit, id).boxed(),
+        ["approvals"] => approvals::list(visit).boxed(),
+        ["approvals", id] => approvals::page(visit, id).boxed(),
         ["audit"] => access::audit(visit).boxed(),
         ["events"] => events::page(visit).boxed(),
         ["tokens"] => access::tokens(visit).boxed(),

@@ -1,39 +1,43 @@
 //! One node: its facts, its instances, its plan and its drain.
 
 use maud::{Markup, html};
-use serde_json::{Value, json};
+use palisade_inventory::api::{GET_NODE, NodeResponse, OneNode};
+use palisade_services::api::{GET_PLAN, OnePlan, PlanRecord};
+use palisade_workloads::api::{LIST_INSTANCES, ListInstances};
+use serde_json::json;
 
 use super::{Page, history::Subject, instance, jobs, load::Load, nodes, services};
 use crate::{
     format::{self, Fields as _, command},
-    responses::{Node, parse},
     visit::{Fetched, Visit},
     widgets::{
-        card, card_with, facts, fetched, labels, notice, pager, problem, prose, search, status,
-        table, time, tone,
+        card, card_with, facts, fetched, notice, pager, prose, search, status_of, table, time, tone,
     },
 };
 
 pub(super) async fn page(visit: &Visit, name: &str) -> Fetched<Page> {
-    let node = visit.get("nodes.get", json!({ "node": name })).await?;
-    let (name, id, message) = (node.text("/name"), node.text("/id"), node.text("/status/message"));
-    let instances = visit.list("instances.list", json!({ "node": id }), "name").await;
+    let found = visit.query(GET_NODE, &OneNode { node: name.to_owned(), tenant: None }).await?;
+    let node = &found.node;
+    let name = node.name.as_str();
+    let request = ListInstances { node: Some(node.id.to_string()), ..Default::default() };
+    let instances = visit.page(LIST_INSTANCES, &request, "name").await;
     let instances = fetched(&instances, |list| {
-        html! { (instance::table(visit, list.items("/items"), "Workload")) (pager(visit, list)) }
+        html! { (instance::table(visit, json!(list.items).items(""), "Workload")) (pager(visit, list)) }
     });
-    let plan = visit.get_if_allowed("plans.get", json!({ "node": id })).await;
-    let Node { schedulable } = parse::<Node>(&node)?;
-    let drain = if schedulable { None } else { drain(visit, &node).await };
+    let plan = visit.query_if_allowed(GET_PLAN, &OnePlan { node: node.id.to_string() }).await;
     let load = Load::latest(visit).await;
+
     let without =
         html! { a href=(visit.link(&["services"], &[("without", name)])) { "What depends on it" } };
-    let subject = Subject::of("node", &node).within(&visit.tenant);
+    let record = json!(node);
+    let subject = Subject::of("node", &record).within(&visit.tenant);
+    let message = &node.status.message;
     let body = html! {
-        @if !message.is_empty() { (notice(tone(node.text("/status/phase")), prose(message))) }
-        @if let Some(drain) = drain { (drain) }
+        @if !message.is_empty() { (notice(tone(&format::word(&node.status.phase)), prose(message))) }
+        (drain(visit, &found))
         div.columns #summary {
-            (card("Facts", details(visit, &node)))
-            (card("Resources", load.of_node(&node)))
+            (card("Facts", details(visit, &found)))
+            (card("Resources", load.of_node(&record)))
         }
         (subject.usage(visit))
         (card_with("Instances", search(visit, "Name, or workload = web"), instances))
@@ -42,72 +46,82 @@ pub(super) async fn page(visit: &Visit, name: &str) -> Fetched<Page> {
     };
     let action = |label, method| visit.action(label, method, json!({ "node": name }));
     let actions = html! {
-        @if schedulable { (action("Cordon", "nodes.cordon")) } @else { (action("Uncordon", "nodes.uncordon")) }
-        (action("Drain", "nodes.drain").confirm(format!("Cordon {name} and move all its instances to other nodes?")))
+        @if node.schedulable { (action("Cordon", "nodes.cordon")) } @else { (action("Uncordon", "nodes.uncordon")) }
+        @if found.drain.is_none() {
+            (action("Drain", "nodes.drain").confirm(format!("Cordon {name} and move all its instances to other nodes?")))
+        }
     };
     let page = Page::new(name, command(&["node", "show", name], &[]), body);
-    Ok(Page { badges: nodes::badges(&node), actions, ..page })
+    Ok(Page { badges: nodes::badges(&found), actions, ..page })
 }
 
-/// The progress of the drain that is working on the node, or else of its latest one.
-async fn drain(visit: &Visit, node: &Value) -> Option<Markup> {
-    let filter = match node.text("/drain/job") {
-        "" => format!("template = drain and subject = \"{}\"", node.text("/name")),
-        job => format!("id = \"{job}\""),
+/// The drain that is working on the node, or else how the last one has ended.
+fn drain(visit: &Visit, node: &NodeResponse) -> Markup {
+    let (job, state) = match (&node.drain, &node.last_drain) {
+        (Some(drain), _) => (&drain.job, "running"),
+        (_, Some(last)) if last.succeeded => (&last.job, "done"),
+        (_, Some(last)) => (&last.job, "incomplete"),
+        (None, None) => return html! {},
     };
-    let input = json!({ "filter": filter, "sort": "-id", "limit": 1 });
-    match visit.get_if_allowed("jobs.list", input).await {
-        Some(Ok(list)) => list.items("/items").first().map(|job| jobs::progress("Drain", job)),
-        Some(Err(why)) => Some(problem(&why)),
-        None => node.has("/drain").then(|| card("Drain", prose(node.text("/drain/message")))),
-    }
+    let tenant = &node.node.tenant;
+    let may_open = visit.may("jobs.get", &json!({ "job": job, "tenant": tenant }));
+    let link = html! { @if may_open { a href=(jobs::href(job, tenant)) { "Show the job" } } };
+    let message = format::capitalized(node.drain_message().unwrap_or_default());
+    card_with(
+        "Drain",
+        link,
+        html! { div.legend { (jobs::state(state)) div { (prose(&message)) } } },
+    )
 }
 
-fn details(visit: &Visit, node: &Value) -> Markup {
-    let host = &node["facts"];
-    let system = ["/os", "/kernel", "/arch"].map(|field| host.text(field)).join(" ");
+fn details(visit: &Visit, found: &NodeResponse) -> Markup {
+    let node = &found.node;
+    let host = &node.facts;
+    let system = format!("{} {} {}", host.os, host.kernel, host.arch);
     // Names with a dot are capabilities of the agent.
-    let drivers: Vec<_> = host.texts("/drivers").filter(|name| !name.contains('.')).collect();
-    let gpus = host.items("/gpus").len();
+    let drivers = host.drivers.iter().map(String::as_str).filter(|name| !name.contains('.'));
+    let disks = html! {
+        @for disk in found.file_systems.iter().flatten() {
+            div {
+                (format::bytes(disk.free_bytes as f64)) " of " (format::bytes(disk.size_bytes as f64)) " free "
+                span.muted { (disk.path) }
+            }
+        }
+    };
     facts(&[
-        ("Pool", html! { (node.text("/pool")) }),
-        ("Tenant", html! { (node.text("/tenant")) }),
-        ("Address", html! { (host.text("/address")) }),
-        ("Host name", html! { (host.text("/hostname")) }),
+        ("Pool", html! { (node.pool) }),
+        ("Tenant", html! { (node.tenant) }),
+        ("Address", html! { (host.address) }),
+        ("Host name", html! { (host.hostname) }),
         ("System", html! { (system.trim()) }),
+        ("CPU", html! { (host.threads) " threads " span.muted { (host.cpu_model) } }),
+        ("Memory", html! { (format::bytes(host.memory_bytes as f64)) }),
+        ("Disks", disks),
+        ("GPUs", html! { @if !host.gpus.is_empty() { (host.gpus.len()) } }),
+        ("Drivers", html! { (Vec::from_iter(drivers).join(", ")) }),
         (
-            "CPU",
-            html! { (host.number("/threads")) " threads " span.muted { (host.text("/cpuModel")) } },
+            "Labels",
+            html! { @for (name, value) in &node.labels { span.tag { (name) "=" (value) } " " } },
         ),
-        ("Memory", html! { (format::bytes(host.real("/memoryBytes"))) }),
-        ("Disks", html! { @for one in node.items("/fileSystems") { div { (free_space(one)) } } }),
-        ("GPUs", html! { @if gpus > 0 { (gpus) } }),
-        ("Drivers", html! { (drivers.join(", ")) }),
-        ("Labels", labels(node, "/labels")),
-        ("Agent", html! { (node.text("/agentVersion")) }),
-        ("Joined", time(visit, node.text("/joinedAt"))),
+        ("Agent", html! { (node.agent_version) }),
+        ("Joined", time(visit, &node.joined_at)),
     ])
 }
 
-fn free_space(disk: &Value) -> Markup {
-    let [free, size] = ["/freeBytes", "/sizeBytes"].map(|field| format::bytes(disk.real(field)));
-    html! { (free) " of " (size) " free " span.muted { (disk.text("/path")) } }
-}
-
-fn resolved(plan: &Value) -> Markup {
-    let bundles: Vec<_> = plan.entries("/bundles").collect();
+fn resolved(plan: &PlanRecord) -> Markup {
+    let bundles = Vec::from_iter(&plan.bundles);
     html! {
-        @for refusal in plan.texts("/refusals") { (notice("warn", prose(refusal))) }
+        @for refusal in &plan.refusals { (notice("warn", prose(refusal))) }
         @if !bundles.is_empty() {
             (table(&["Bundle", "Reason"], &bundles, "", |(name, by)| html! {
-                td { (name) } td.muted { @if by.is_null() { "assigned" } @else { "required by " (by.text("")) } }
+                td { (name) } td.muted { @if let Some(by) = by { "required by " (by) } @else { "assigned" } }
             }))
         }
-        @if !plan.items("/instances").is_empty() {
-            (table(&["Program", "Status", "Message"], plan.items("/instances"), "", |one| html! {
-                td { (one.text("/name")) } td { (status(one.text("/phase"))) } td.wrap.muted { (one.text("/message")) }
+        @if !plan.instances.is_empty() {
+            (table(&["Program", "Status", "Message"], &plan.instances, "", |one| html! {
+                td { (one.name) } td { (status_of(&one.phase)) } td.wrap.muted { (one.message) }
             }))
         }
-        (services::takes(plan.items("/takes"), "Nothing on this node requires a service."))
+        (services::takes(json!(plan.takes).items(""), "Nothing on this node requires a service."))
     }
 }

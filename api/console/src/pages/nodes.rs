@@ -1,43 +1,53 @@
 //! The fleet: a map with each node's instances as blocks.
 
 use maud::{Markup, html};
-use serde_json::{Value, json};
+use palisade_contract::node::InstancePhase;
+use palisade_inventory::api::{LIST_NODES, ListNodes, NodeResponse};
+use palisade_workloads::api::{InstanceResponse, LIST_INSTANCES, ListInstances};
+use serde_json::json;
 
 use super::{Page, load::Load, totals};
 use crate::{
     format::{self, Fields as _, command},
     visit::{Fetched, Visit},
     widgets::{
-        card, card_with, link, nothing, or_no_match, pager, problem, scanned, search, status, tone,
+        card, card_with, fetched, link, nothing, or_no_match, pager, problem, scanned, search,
+        status, status_of, tone,
     },
 };
 
 /// Nodes on a page.
-const NODES_MAX: usize = 24;
+const NODES_LIMIT: (&str, &str) = ("limit", "24");
 /// Blocks of a node.
-const BLOCKS_MAX: usize = 40;
+const BLOCKS_LIMIT: (&str, &str) = ("limit", "40");
 
-pub(super) fn badges(node: &Value) -> Markup {
-    let cordon = if node.has("/drain") { "draining" } else { "cordoned" };
+type Instances = palisade_contract::Page<InstanceResponse>;
+
+pub(super) fn badges(node: &NodeResponse) -> Markup {
     html! {
-        (status(node.text("/status/phase")))
-        @if !node.is("/schedulable") { " " (status(cordon)) }
-        @if node.items("/fileSystems").iter().any(|one| one.is("/low")) { " " (status("disk-low")) }
+        (status_of(&node.node.status.phase))
+        @for condition in node.conditions() { " " (status(condition)) }
     }
 }
 
 pub(super) async fn page(visit: &Visit) -> Fetched<Page> {
-    let (phase, pool) = (visit.at.param("phase"), visit.at.param("pool"));
-    let input = json!({ "limit": NODES_MAX, "phase": phase, "pool": pool });
-    let list = visit.list("nodes.list", input, "name").await;
+    // The method checks the URL's values.
+    let options =
+        [NODES_LIMIT, ("phase", visit.at.param("phase")), ("pool", visit.at.param("pool"))];
+    let list = visit.page_with(LIST_NODES, &ListNodes::default(), "name", &options).await;
     let may_scan = visit.may_list(totals::NODES.method);
     let totals =
         if may_scan { totals::NODES.latest(visit).await } else { list.clone().map(|_| None)? };
     let load = Load::latest(visit).await;
     let mut tiles = vec![];
-    for node in list.iter().flat_map(|list| list.items("/items")) {
-        let input = json!({ "node": node["id"], "limit": BLOCKS_MAX });
-        tiles.push(tile(node, &load, visit.get_if_allowed("instances.list", input).await));
+    for node in list.iter().flat_map(|list| &list.items) {
+        let request = ListInstances { node: Some(node.node.id.to_string()), ..Default::default() };
+        let instances = if visit.may_call(LIST_INSTANCES, &request) {
+            fetched(&visit.query_with(LIST_INSTANCES, &request, &[BLOCKS_LIMIT]).await, blocks)
+        } else {
+            html! {}
+        };
+        tiles.push(tile(node, &load, &instances));
     }
     let empty = or_no_match(
         visit,
@@ -63,46 +73,29 @@ pub(super) async fn page(visit: &Visit) -> Fetched<Page> {
     Ok(Page::new("Nodes", command(&["node", "ls"], &[]), body))
 }
 
-fn tile(node: &Value, load: &Load, instances: Option<Fetched>) -> Markup {
+fn tile(found: &NodeResponse, load: &Load, instances: &Markup) -> Markup {
+    let node = &found.node;
     html! {
         div.node {
-            div.title { (link("nodes", node.text("/name"), node.text("/tenant"))) span { (badges(node)) } }
-            (load.of_node(node))
-            @match &instances {
-                Some(Ok(list)) => (blocks(list)),
-                Some(Err(why)) => (problem(why)),
-                None => {},
-            }
-            @if node.has("/drain") { p.footnote { (node.text("/drain/message")) } }
-            p.footnote { (node.number("/allocations")) " allocated · pool " (node.text("/pool")) }
+            div.title { (link("nodes", &node.name, &node.tenant)) span { (badges(found)) } }
+            (load.of_node(&json!(node)))
+            (instances)
+            @if let Some(message) = found.drain_message() { p.footnote { "Drain: " (message) } }
+            p.footnote { (node.allocations) " allocated · pool " (node.pool) }
         }
     }
 }
 
-fn blocks(list: &Value) -> Markup {
-    let instances = list.items("/items");
-    let healthy = instances.iter().filter(|one| one.text("/status/phase") == "healthy").count();
+fn blocks(list: &Instances) -> Markup {
+    let healthy =
+        list.items.iter().filter(|one| one.status.phase == InstancePhase::Healthy).count();
     html! {
-        div.blocks role="img" aria-label={ (healthy) " of " (instances.len()) " instances shown are healthy" } {
-            @for instance in instances {
-                @let phase = instance.text("/status/phase");
-                i.(tone(phase)) title={ (instance.text("/name")) ": " (phase) } {}
+        div.blocks role="img" aria-label={ (healthy) " of " (list.items.len()) " instances shown are healthy" } {
+            @for instance in &list.items {
+                @let phase = format::word(&instance.status.phase);
+                i.(tone(&phase)) title={ (instance.name) ": " (phase) } {}
             }
-            @if list.has("/nextCursor") { "…" }
+            @if list.next_cursor.is_some() { "…" }
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_draining_node_says_what_it_waits_for() {
-        let mut node = json!({"name": "a", "schedulable": false, "status": {"phase": "ready"}});
-        assert!(tile(&node, &Load::default(), None).into_string().contains("cordoned"));
-        node["drain"] = json!({"job": "jb_1", "message": "db-1: it holds volume db-1.data"});
-        let tile = tile(&node, &Load::default(), None).into_string();
-        assert!(tile.contains("draining") && tile.contains("it holds volume"), "{tile}");
     }
 }

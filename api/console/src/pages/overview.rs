@@ -4,10 +4,16 @@ use std::time::Duration;
 
 use futures::FutureExt as _;
 use maud::{Markup, html};
+use palisade_approvals::api::{ApprovalResponse, LIST_APPROVALS, ListApprovals, State};
+use palisade_contract::{
+    Finding, Nothing,
+    api::{DoctorReport, SELF_CHECK},
+};
+use palisade_tenancy::api::{self as tenancy, GET_LIMITS, GET_USAGE, OneTenant, UsageRecord};
 use serde_json::{Value, json};
 
 use super::{
-    Page, access, app_tiles, apps, events,
+    Page, app_tiles, approvals, apps, events,
     load::Load,
     risks::{self, Findings},
     totals, workloads,
@@ -16,31 +22,45 @@ use crate::{
     cache::{Scan, Scanned},
     format::{self, Fields as _, command},
     people::identified,
-    visit::{Fetched, Visit, url},
+    visit::{Fetched, Problem, Visit},
     widgets::{
         badge, bar, card, card_with, fetched, link, meter, notice, problem, prose, scanned, status,
     },
 };
 
-const FINDINGS: Scan = Scan {
+const FINDINGS: Scan<DoctorReport> = Scan {
     method: "system.selfCheck",
     every: Duration::from_secs(3),
-    run: |visit, method| async move { visit.get(method, json!({})).await }.boxed(),
+    run: |visit, _| async move { visit.query(SELF_CHECK, &Nothing {}).await }.boxed(),
 };
 
 /// `None` if the user may not see it, and `Some(None)` while it is computed.
-type Part = Option<Option<Scanned>>;
+type Part<T> = Option<Option<Scanned<T>>>;
+type Approvals = Fetched<palisade_contract::Page<ApprovalResponse>>;
 
-async fn part(visit: &Visit, scan: &Scan) -> Part {
+async fn part<T: Send + Sync + 'static>(visit: &Visit, scan: &Scan<T>) -> Part<T> {
     if visit.may_list(scan.method) { Some(scan.latest(visit).await) } else { None }
 }
 
-/// What a scan has found. Null if it has not, or has failed.
-fn found(part: &Part) -> &Value {
-    match part {
-        Some(Some(scan)) => (*scan.result).as_ref().unwrap_or(&Value::Null),
-        _ => &Value::Null,
+fn result<T>(part: &Part<T>) -> Option<&Fetched<T>> {
+    Some(&*part.as_ref()?.as_ref()?.result)
+}
+
+/// What a scan has found, unless it has not ended or has failed.
+fn found<T>(part: &Part<T>) -> Option<&T> {
+    result(part)?.as_ref().ok()
+}
+
+fn failure<T>(result: Option<&Fetched<T>>) -> Option<&Problem> {
+    result?.as_ref().err()
+}
+
+async fn held_approvals(visit: &Visit) -> Option<Approvals> {
+    let request = ListApprovals { state: Some(State::Held), tenant: None };
+    if !visit.may_call(LIST_APPROVALS, &request) {
+        return None;
     }
+    Some(visit.query_with(LIST_APPROVALS, &request, &[("limit", "10")]).await)
 }
 
 pub(super) async fn page(visit: &Visit) -> Fetched<Page> {
@@ -50,20 +70,23 @@ pub(super) async fn page(visit: &Visit) -> Fetched<Page> {
         part(visit, &FINDINGS),
         part(visit, &risks::REPORT),
         Load::latest(visit),
-        visit.get_if_allowed("approvals.list", json!({ "state": "held", "limit": 10 })),
+        held_approvals(visit),
     );
     let first_apps = first_apps(visit).await;
     let recent_events = recent_events(visit).await;
     let is_tenant = !palisade_contract::scope::stored(&visit.tenant).is_empty();
-    let usage =
-        if is_tenant { visit.get_if_allowed("tenants.usage", json!({})).await } else { None };
-    let quota = quota(visit, usage.as_ref()).await;
+    let tenant = OneTenant { tenant: visit.tenant.clone() };
+    let usage = if is_tenant { visit.query_if_allowed(GET_USAGE, &tenant).await } else { None };
+    let quota = quota(visit, &tenant, usage.as_ref()).await;
 
     // A tenant sees only the nodes that it owns, and most own none.
     let nodes = if is_tenant && !may_have_nodes(&nodes) { None } else { nodes };
-    let findings = Findings::of(found(&self_check), found(&report));
-    let is_checked = !found(&self_check).is_null();
-    let scans = [&workloads, &nodes, &self_check];
+    let checked = found(&self_check).map(|report| report.findings.as_slice());
+    let findings = Findings::of(checked.unwrap_or_default(), found(&report));
+    let is_checked = checked.is_some();
+    let totals = [&workloads, &nodes];
+    let attention =
+        attention(visit, totals, &self_check, &findings, approvals.as_ref(), usage.as_ref());
 
     let body = html! {
         @if visit.roles.is_empty() {
@@ -71,7 +94,7 @@ pub(super) async fn page(visit: &Visit) -> Fetched<Page> {
         }
         (first_apps)
         div.columns #problems {
-            (card("Needs attention", attention(visit, scans, &findings, approvals.as_ref(), usage.as_ref())))
+            (card("Needs attention", attention))
             @if let Some(scan) = &report {
                 (card("Production risks", scanned(visit, scan.as_ref(), |report| risks::show(report, &findings.risks, is_checked))))
             }
@@ -103,12 +126,12 @@ pub(super) async fn page(visit: &Visit) -> Fetched<Page> {
     Ok(Page { actions: apps::deploy_button(visit), ..Page::new("Overview", cli, body) })
 }
 
-fn may_have_nodes(nodes: &Part) -> bool {
-    matches!(nodes, Some(Some(_))) && found(nodes)["count"] != 0
+fn may_have_nodes(nodes: &Part<Value>) -> bool {
+    result(nodes).is_some() && found(nodes).is_none_or(|totals| totals["count"] != 0)
 }
 
 async fn first_apps(visit: &Visit) -> Markup {
-    let input = json!({ "limit": app_tiles::TILES_MAX });
+    let input = json!({ "limit": app_tiles::TILES_MAX, "sort": "name" });
     let Some(list) = visit.get_if_allowed("apps.list", input).await else {
         return Markup::default();
     };
@@ -149,46 +172,49 @@ fn instances(totals: &Value) -> Markup {
     }
 }
 
-async fn quota(visit: &Visit, usage: Option<&Fetched>) -> Option<Markup> {
+async fn quota(
+    visit: &Visit,
+    tenant: &OneTenant,
+    usage: Option<&Fetched<UsageRecord>>,
+) -> Option<Markup> {
     let usage = usage?;
-    let limits = visit.get("tenants.limits", json!({})).await;
-    let row = |name: &str, limit: &Value, unit: fn(f64) -> String| {
-        html! { @if let Some(limit) = limit.as_f64() { div.meter { span { (name) } span.muted { "up to " (unit(limit)) } } } }
+    let limits = visit.query(GET_LIMITS, tenant).await;
+    let row = |name: &str, limit: Option<f64>, unit: fn(f64) -> String| {
+        html! { @if let Some(limit) = limit { div.meter { span { (name) } span.muted { "up to " (unit(limit)) } } } }
     };
     Some(html! {
         (fetched(usage, used_quota))
         (fetched(&limits, |limits| html! {
-            (row("Default CPU", &limits["defaultCpu"], format::decimal))
-            (row("Default memory", &limits["defaultMemory"], format::bytes))
-            (row("Volumes", &limits["volumeQuota"], format::bytes))
-            (row("Uploads", &limits["uploadQuota"], format::bytes))
-            (row("Host names", &limits["hostQuota"], format::decimal))
+            (row("Default CPU", limits.default_cpu, format::decimal))
+            (row("Default memory", real(limits.default_memory), format::bytes))
+            (row("Volumes", real(limits.volume_quota), format::bytes))
+            (row("Uploads", real(limits.upload_quota), format::bytes))
+            (row("Host names", Some(limits.host_quota as f64), format::decimal))
         }))
     })
 }
 
-fn used_quota(usage: &Value) -> Markup {
-    let row = |name: &str, field: &str, unit: fn(f64) -> String| {
-        let used = usage["used"][field].real("");
-        match usage["quotas"][field].as_f64() {
-            Some(limit) => meter(name, used, limit, unit),
-            None => {
-                html! { div.meter { span { (name) } span.muted { (unit(used)) ", no limit" } } }
-            }
-        }
+fn real(limit: Option<u64>) -> Option<f64> {
+    limit.map(|limit| limit as f64)
+}
+
+fn used_quota(UsageRecord { used, quotas, .. }: &UsageRecord) -> Markup {
+    let row = |name: &str, used: f64, limit: Option<f64>, unit: fn(f64) -> String| match limit {
+        Some(limit) => meter(name, used, limit, unit),
+        None => html! { div.meter { span { (name) } span.muted { (unit(used)) ", no limit" } } },
     };
     html! {
-        (row("CPU", "cpu", format::decimal))
-        (row("Memory", "memory", format::bytes))
-        (row("Workloads", "workloads", format::decimal))
-        (row("Instances", "instances", format::decimal))
+        (row("CPU", used.cpu, quotas.cpu, format::decimal))
+        (row("Memory", used.memory as f64, real(quotas.memory), format::bytes))
+        (row("Workloads", used.workloads as f64, real(quotas.workloads), format::decimal))
+        (row("Instances", used.instances as f64, real(quotas.instances), format::decimal))
     }
 }
 
-pub(super) fn finding(finding: &Value) -> Markup {
+pub(super) fn finding(finding: &Finding) -> Markup {
     let [message, fix] =
-        ["/message", "/fix"].map(|at| prose(&format::capitalized(finding.text(at))));
-    item(finding.text("/severity"), message, fix)
+        [&finding.message, &finding.fix].map(|text| prose(&format::capitalized(text)));
+    item(&format::word(&finding.severity), message, fix)
 }
 
 fn item(state: &str, subject: Markup, detail: Markup) -> Markup {
@@ -199,23 +225,26 @@ fn item(state: &str, subject: Markup, detail: Markup) -> Markup {
 
 fn attention(
     visit: &Visit,
-    scans: [&Part; 3],
+    [workloads, nodes]: [&Part<Value>; 2],
+    self_check: &Part<DoctorReport>,
     findings: &Findings,
-    approvals: Option<&Fetched>,
-    usage: Option<&Fetched>,
+    approvals: Option<&Approvals>,
+    usage: Option<&Fetched<UsageRecord>>,
 ) -> Markup {
-    let [workloads, nodes, _] = scans;
-    let results = scans.map(|part| Some(&*part.as_ref()?.as_ref()?.result));
     let mut items = vec![];
     if let Some(Ok(usage)) = usage
-        && usage["state"] != "active"
+        && usage.state != tenancy::State::Active
     {
         let subject = html! { "Tenant " (visit.tenant) };
-        items.push(item(usage.text("/state"), subject, html! { "Its users cannot deploy." }));
+        items.push(item(
+            &format::word(&usage.state),
+            subject,
+            html! { "Its users cannot deploy." },
+        ));
     }
     for (scan, section, kind) in [(workloads, "workloads", "Workload "), (nodes, "nodes", "Node ")]
     {
-        let totals = found(scan);
+        let Some(totals) = found(scan) else { continue };
         for one in totals.items("/attention") {
             let subject = html! { (kind) (link(section, one.text("/name"), one.text("/tenant"))) };
             items.push(item(one.text("/state"), subject, prose(one.text("/message"))));
@@ -226,21 +255,23 @@ fn attention(
             items.push(item("warning", subject, html! {}));
         }
     }
-    for held in approvals.into_iter().flatten().flat_map(|list| list.items("/items")) {
-        let href = url(&["approvals", held.text("/id")], &[("tenant", held.text("/tenant"))]);
-        let subject = html! { "Approval of " a href=(href) { (access::request(held)) } };
-        let author = identified(visit, held.text("/createdBy"), held.text("/tenant"));
+    for held in approvals.into_iter().flatten().flat_map(|list| &list.items) {
+        let subject = html! { "Approval of " (approvals::link(&held.record)) };
+        let author = identified(visit, &held.record.created_by, &held.record.tenant);
         items.push(item("held", subject, html! { "Requested by " (author) }));
     }
     items.extend(findings.others.iter().map(finding));
 
-    let failures: Vec<_> = results
-        .into_iter()
-        .chain([approvals])
-        .flatten()
-        .filter_map(|one| one.as_ref().err())
-        .collect();
-    let is_checking = scans.iter().any(|part| matches!(part, Some(None)));
+    let failures = [
+        failure(result(workloads)),
+        failure(result(nodes)),
+        failure(result(self_check)),
+        failure(approvals),
+    ];
+    let failures = Vec::from_iter(failures.into_iter().flatten());
+    let is_checking = matches!(workloads, Some(None))
+        || matches!(nodes, Some(None))
+        || matches!(self_check, Some(None));
     html! {
         @for failure in &failures { (problem(failure)) }
         @if !items.is_empty() { ul.attention { @for item in &items { (item) } } }

@@ -4,64 +4,50 @@ use std::time::Duration;
 
 use futures::FutureExt as _;
 use maud::{Markup, html};
-use palisade_contract::{Error, risks::RiskReport};
-use palisade_state::json::from_value;
-use serde_json::{Value, json};
+use palisade_contract::{Finding, Nothing, Severity, api::GET_RISKS, risks::RiskReport};
 
 use super::overview;
-use crate::{
-    cache::Scan,
-    format::{self, Fields as _},
-    visit::Problem,
-    widgets::{problem, status},
-};
+use crate::{cache::Scan, format, widgets::status};
 
 /// Machines whose loss is described.
 const MACHINES_MAX: usize = 5;
 
-pub(super) const REPORT: Scan = Scan {
+pub(super) const REPORT: Scan<RiskReport> = Scan {
     method: "cluster.risks",
     every: Duration::from_secs(10),
-    run: |visit, method| async move { visit.get(method, json!({})).await }.boxed(),
+    run: |visit, _| async move { visit.query(GET_RISKS, &Nothing {}).await }.boxed(),
 };
 
 /// The warnings and errors of both reports, each once.
 pub(super) struct Findings {
-    pub(super) risks: Vec<Value>,
-    pub(super) others: Vec<Value>,
+    pub(super) risks: Vec<Finding>,
+    pub(super) others: Vec<Finding>,
 }
 
 impl Findings {
-    pub(super) fn of(self_check: &Value, report: &Value) -> Self {
-        let production = report.items("/findings");
+    pub(super) fn of(self_check: &[Finding], report: Option<&RiskReport>) -> Self {
+        let production = report.map_or(&[][..], |report| report.findings.as_slice());
         let mut findings = Self { risks: production.to_vec(), others: Vec::new() };
-        for finding in self_check.items("/findings") {
-            let check = finding.text("/check");
-            if finding["severity"] == "info" || production.iter().any(|risk| risk["check"] == check)
-            {
+        for finding in self_check {
+            let is_known = production.iter().any(|risk| risk.check == finding.check);
+            if is_known || finding.severity == Severity::Info {
                 continue;
             }
 
-            let mut finding = finding.clone();
-            if report.texts("/strictChecks").any(|strict| strict == check) {
-                finding["severity"] = json!("error");
-                findings.risks.push(finding);
+            if report.is_some_and(|report| report.strict_checks.contains(&finding.check)) {
+                findings.risks.push(Finding { severity: Severity::Error, ..finding.clone() });
             } else {
-                findings.others.push(finding);
+                findings.others.push(finding.clone());
             }
         }
 
-        findings.risks.sort_by_key(|risk| risk["severity"] != "error");
+        findings.risks.sort_by_key(|risk| risk.severity);
         findings
     }
 }
 
 /// `is_checked` says whether `risks` includes those of the self-check, which finds failing backups.
-pub(super) fn show(report: &Value, risks: &[Value], is_checked: bool) -> Markup {
-    let report: RiskReport = match from_value(report) {
-        Ok(report) => report,
-        Err(error) => return problem(&Problem::from(Error::internal(error.to_string()))),
-    };
+pub(super) fn show(report: &RiskReport, risks: &[Finding], is_checked: bool) -> Markup {
     html! {
         @if !risks.is_empty() {
             ul.attention { @for risk in risks { (overview::finding(risk)) } }
@@ -92,14 +78,23 @@ mod tests {
 
     #[test]
     fn a_finding_is_shown_once_and_a_failing_backup_is_a_risk() {
-        let finding = |check: &str, severity: &str| json!({ "check": check, "severity": severity });
-        let plain = ["none", "late", "clock"].map(|check| finding(check, "warning"));
-        let report = json!({ "findings": [finding("none", "error")], "strictChecks": ["late"] });
+        let finding = |check: &str, severity| Finding {
+            check: check.to_owned(),
+            severity,
+            message: String::new(),
+            fix: String::new(),
+            count: None,
+        };
+        let plain = ["none", "late", "clock"].map(|check| finding(check, Severity::Warning));
+        let errors = ["none", "late"].map(|check| finding(check, Severity::Error));
+        let mut report = RiskReport::default();
+        report.findings.push(errors[0].clone());
+        report.strict_checks.push("late".to_owned());
 
-        let findings = Findings::of(&json!({ "findings": plain }), &report);
-        assert_eq!(findings.risks, [finding("none", "error"), finding("late", "error")]);
-        assert_eq!(findings.others, [finding("clock", "warning")]);
-        assert_eq!(Findings::of(&json!({ "findings": plain }), &Value::Null).others, plain);
+        let findings = Findings::of(&plain, Some(&report));
+        assert_eq!(findings.risks, errors);
+        assert_eq!(findings.others, [finding("clock", Severity::Warning)]);
+        assert_eq!(Findings::of(&plain, None).others, plain);
     }
 
     #[test]
@@ -110,7 +105,7 @@ mod tests {
         let mut report = RiskReport::default();
         report.machines.push(machine);
 
-        let shown = show(&json!(report), &[], false).into_string();
+        let shown = show(&report, &[], false).into_string();
         assert!(shown.contains("If node-1 dies") && shown.contains("all routes"), "{shown}");
         assert!(!shown.contains("No problems"), "{shown}");
     }

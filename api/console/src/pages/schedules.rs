@@ -1,109 +1,124 @@
 //! Schedules: the list with each one's last result, and one schedule with its runs.
 
 use maud::{Markup, html};
+use palisade_batch::api::{
+    GET_SCHEDULE, LIST_SCHEDULES, ListSchedules, OneSchedule, Overlap, ScheduleRecord,
+};
 use palisade_contract::scope;
-use serde_json::{Value, json};
+use serde_json::json;
 
 use super::{Page, jobs};
 use crate::{
-    format::{self, Fields as _, abridged, command},
+    format::{self, abridged, command},
     people::person,
-    visit::{Fetched, Visit, url},
+    visit::{Fetched, Visit},
     widgets::{
-        self, card, card_with, facts, fetched, listed, notice, or_no_match, prose, search, status,
+        self, card, card_with, facts, fetched, notice, or_no_match, paged, prose, search, status,
         table, time,
     },
 };
 
-const LIST: &str = "schedules.list";
 const COLUMNS: [&str; 7] =
-    ["Name", "Last result", "Next run", "Cron", "Tenant", "Message", "Action"];
+    ["Name", "Last result", "Next run", "Cron", "Tenant", "Message", "Actions"];
 const EMPTY: &str = "No schedules. Run a job file that has a `schedule`.";
-/// Schedules on the page of jobs.
-const SECTION_ROWS: usize = 10;
 
-fn run_link(schedule: &Value, run: &Value, content: Markup) -> Markup {
-    html! { a href=(url(&["jobs", run.text("/job")], &[("tenant", schedule.text("/tenant"))])) { (content) } }
+fn time_if_any(visit: &Visit, at: Option<&String>) -> Markup {
+    at.map(|at| time(visit, at)).unwrap_or_default()
 }
 
-fn last_result(visit: &Visit, schedule: &Value) -> Markup {
-    let run = &schedule["lastResult"];
+fn last_result(visit: &Visit, schedule: &ScheduleRecord) -> Markup {
     html! {
-        @if !run.is_null() { (run_link(schedule, run, jobs::state(run))) " " (time(visit, run.text("/finishedAt"))) }
+        @if let Some(run) = &schedule.last_result {
+            a href=(jobs::href(&run.job, &schedule.tenant)) { (jobs::state(run.shown_state())) }
+            " " (time_if_any(visit, run.finished_at.as_ref()))
+        }
     }
 }
 
-fn next_run(visit: &Visit, schedule: &Value) -> Markup {
-    if schedule.is("/paused") { status("paused") } else { time(visit, schedule.text("/nextRunAt")) }
-}
-
 /// Why the latest due time got no run, or else why the last run failed.
-fn message(schedule: &Value) -> &str {
-    schedule.text(if schedule["message"] == "" { "/lastResult/error" } else { "/message" })
+fn message(schedule: &ScheduleRecord) -> &str {
+    match &schedule.last_result {
+        Some(run) if schedule.message.is_empty() => &run.error,
+        _ => &schedule.message,
+    }
 }
 
-fn pause_or_resume(visit: &Visit, schedule: &Value) -> Markup {
-    let (label, method) = if schedule.is("/paused") {
-        ("Resume", "schedules.resume")
-    } else {
-        ("Pause", "schedules.pause")
-    };
-    let input = json!({ "name": schedule["name"], "tenant": schedule["tenant"] });
-    html! { (visit.action(label, method, input)) }
-}
-
-fn row(visit: &Visit, schedule: &Value) -> Markup {
+fn actions(visit: &Visit, schedule: &ScheduleRecord) -> Markup {
+    let input = json!({ "name": schedule.name, "tenant": schedule.tenant });
+    let replaces =
+        schedule.spec.schedule.as_ref().is_some_and(|timing| timing.overlap == Overlap::Replace);
+    let effect = if replaces { " This cancels its unfinished runs." } else { "" };
+    let run = visit
+        .action("Run now", "schedules.run", input.clone())
+        .confirm(format!("Run {} now?{effect}", schedule.name))
+        .then(jobs::new_job(&schedule.tenant));
     html! {
-        td.name { (widgets::link("schedules", schedule.text("/name"), schedule.text("/tenant"))) }
+        (run)
+        @if schedule.paused { (visit.action("Resume", "schedules.resume", input)) }
+        @else { (visit.action("Pause", "schedules.pause", input)) }
+    }
+}
+
+fn row(visit: &Visit, schedule: &ScheduleRecord) -> Markup {
+    html! {
+        td.name { (widgets::link("schedules", &schedule.name, &schedule.tenant)) }
         td { (last_result(visit, schedule)) }
-        td { (next_run(visit, schedule)) }
-        td { code { (schedule.text("/spec/schedule/cron")) } }
-        td { (schedule.text("/tenant")) }
+        td { @if schedule.paused { (status("paused")) } @else { (time_if_any(visit, schedule.next_run_at.as_ref())) } }
+        td { @if let Some(timing) = &schedule.spec.schedule { code { (timing.cron) } } }
+        td { (schedule.tenant) }
         td.text.muted { (abridged(message(schedule), 160)) }
-        td { (pause_or_resume(visit, schedule)) }
+        td { div.actions { (actions(visit, schedule)) } }
     }
 }
 
 /// The first schedules, as a section of the page of jobs.
 pub(super) async fn section(visit: &Visit) -> Markup {
-    let Some(list) = visit.get_if_allowed(LIST, json!({ "limit": SECTION_ROWS })).await else {
+    if !visit.may_list(LIST_SCHEDULES.id) {
         return html! {};
-    };
+    }
+    let first = [("sort", "name"), ("limit", "10")];
+    let list = visit.query_with(LIST_SCHEDULES, &ListSchedules::default(), &first).await;
     let all = html! { a href=(visit.link(&["schedules"], &[])) { "All schedules" } };
-    let rows = |list: &Value| table(&COLUMNS, list.items("/items"), EMPTY, |one| row(visit, one));
-    card_with("Schedules", all, fetched(&list, rows))
+    let rows = fetched(&list, |list| table(&COLUMNS, &list.items, EMPTY, |one| row(visit, one)));
+    card_with("Schedules", all, rows)
 }
 
 pub(super) async fn list(visit: &Visit) -> Fetched<Page> {
-    let list = visit.list_if_allowed(LIST, json!({}), "name").await?;
-    let rows = listed(visit, &list, &COLUMNS, or_no_match(visit, EMPTY), |one| row(visit, one));
+    let list = visit.page_if_allowed(LIST_SCHEDULES, &ListSchedules::default(), "name").await?;
+    let rows = paged(visit, &list, &COLUMNS, or_no_match(visit, EMPTY), |one| row(visit, one));
     let body =
         card_with("All schedules", search(visit, "Name, or lastResult.state = failed"), rows);
     Ok(Page::new("Schedules", command(&["schedule", "ls"], &[("--tenant", &visit.tenant)]), body))
 }
 
 pub(super) async fn page(visit: &Visit, name: &str) -> Fetched<Page> {
-    let schedule = visit.get("schedules.get", json!({ "name": name })).await?;
-    let timing = schedule.at("/spec/schedule");
+    let request = OneSchedule { name: name.to_owned(), tenant: String::new() };
+    let schedule = visit.query(GET_SCHEDULE, &request).await?;
+    let timing = schedule.spec.schedule.as_ref();
+    let cron = html! {
+        @if let Some(timing) = timing { code { (timing.cron) } " " (timing.time_zone.as_deref().unwrap_or_default()) }
+    };
     let paused = html! {
-        @if schedule.is("/paused") { (time(visit, schedule.text("/pausedAt"))) " by " (person(visit, schedule.text("/pausedBy"), schedule.text("/tenant"))) }
+        @if let Some(by) = &schedule.paused_by {
+            (time_if_any(visit, schedule.paused_at.as_ref())) " by " (person(visit, by, &schedule.tenant))
+        }
     };
     let details = facts(&[
-        ("Cron", html! { code { (timing.text("/cron")) } " " (timing.text("/timeZone")) }),
-        ("Overlap", html! { (timing.text("/overlap")) }),
-        ("Next run", time(visit, schedule.text("/nextRunAt"))),
+        ("Cron", cron),
+        ("Overlap", html! { (format::word(&timing.map(|timing| timing.overlap))) }),
+        ("Next run", time_if_any(visit, schedule.next_run_at.as_ref())),
         ("Paused", paused),
         ("Last result", last_result(visit, &schedule)),
-        ("Tenant", html! { (schedule.text("/tenant")) }),
+        ("Tenant", html! { (schedule.tenant) }),
     ]);
     let columns = ["Submitted", "State", "Started by", "Finished", "Error"];
-    let runs = table(&columns, schedule.items("/runs"), "It has not run yet.", |run| {
+    let runs = table(&columns, schedule.runs.iter().flatten(), "It has not run yet.", |run| {
         html! {
-            td.name { (run_link(&schedule, run, time(visit, run.text("/createdAt")))) }
-            td { (jobs::state(run)) }
-            td { @if run.is("/manual") { "a user" } @else { "the schedule" } }
-            td { (time(visit, run.text("/finishedAt"))) }
-            td.wrap.muted { (abridged(run.text("/error"), 300)) }
+            td.name { a href=(jobs::href(&run.job, &schedule.tenant)) { (time(visit, &run.created_at)) } }
+            td { (jobs::state(run.shown_state())) }
+            td { @if run.manual { "a user" } @else { "the schedule" } }
+            td { (time_if_any(visit, run.finished_at.as_ref())) }
+            td.wrap.muted { (abridged(&run.error, 300)) }
         }
     });
     let message = format::capitalized(message(&schedule));
@@ -112,14 +127,11 @@ pub(super) async fn page(visit: &Visit, name: &str) -> Fetched<Page> {
         (card("Details", details))
         (card("Runs", runs))
     };
-    let cli = command(
-        &["schedule", "runs", name],
-        &[("--tenant", scope::label(schedule.text("/tenant")))],
-    );
+    let cli = command(&["schedule", "runs", name], &[("--tenant", scope::label(&schedule.tenant))]);
     Ok(Page {
         parents: vec![("Schedules".to_owned(), visit.link(&["schedules"], &[]))],
-        badges: html! { @if schedule.is("/paused") { (status("paused")) } },
-        actions: pause_or_resume(visit, &schedule),
+        badges: html! { @if schedule.paused { (status("paused")) } },
+        actions: actions(visit, &schedule),
         ..Page::new(name, cli, body)
     })
 }

@@ -1,78 +1,85 @@
 //! The sweeps on a job's page. One can have a million copies, so the page summarizes it and lists only some.
 
 use maud::{Markup, html};
-use serde_json::Value;
+use palisade_jobs::api::{JobRecord, Selection, StepCounts, SweepRecord};
 
+use super::jobs;
 use crate::{
-    format::{self, Fields as _},
-    unfold,
+    format, unfold,
     visit::Visit,
     widgets::{self, card, facts},
 };
 
 /// The graph has a box for each copy only up to this many.
-const COPIES_DRAWN_MAX: u64 = 16;
-/// The choices of copies to list, as label and value of the parameter `copies`.
-const CHOICES: [(&str, &str); 3] =
-    [("Failed copies", "failed"), ("Running copies", "running"), ("All copies", "all")];
-
-fn count(job: &Value, state: &str) -> u64 {
-    job.items("/sweeps").iter().map(|sweep| sweep["copies"][state].number("")).sum()
-}
+const COPIES_DRAWN_MAX: u32 = 16;
+/// The choices of copies to list, which the parameter `copies` names.
+const CHOICES: [(&str, Selection); 3] = [
+    ("Failed copies", Selection::Failed),
+    ("Running copies", Selection::Running),
+    ("All copies", Selection::All),
+];
 
 /// Which copies the page lists, if the job has too many to show them all.
-pub(super) fn listed_copies(visit: &Visit, job: &Value) -> Option<&'static str> {
-    if count(job, "total") <= COPIES_DRAWN_MAX {
+pub(super) fn listed_copies(visit: &Visit, job: &JobRecord) -> Option<Selection> {
+    let counts = || job.sweeps.iter().map(|sweep| sweep.copies);
+    if counts().map(|copies| copies.total).sum::<u32>() <= COPIES_DRAWN_MAX {
         return None;
     }
-    let default = match (count(job, "failed"), count(job, "running")) {
-        (0, 0) => "all",
-        (0, _) => "running",
-        _ => "failed",
+    let default = if counts().any(|copies| copies.failed > 0) {
+        Selection::Failed
+    } else if counts().any(|copies| copies.running > 0) {
+        Selection::Running
+    } else {
+        Selection::All
     };
-    let chosen = CHOICES.iter().find(|(_, copies)| *copies == visit.at.param("copies"));
-    Some(chosen.map_or(default, |(_, copies)| copies))
+    let mut choices = CHOICES.into_iter().map(|(_, copies)| copies);
+    Some(choices.find(|copies| format::word(copies) == visit.at.param("copies")).unwrap_or(default))
 }
 
 /// Links that choose other copies to list.
-pub(super) fn tabs(visit: &Visit, listed: &str) -> Markup {
+pub(super) fn tabs(visit: &Visit, listed: Selection) -> Markup {
     widgets::tabs(CHOICES.map(|(label, copies)| {
-        (label.to_owned(), visit.at.with(&[("copies", copies), ("cursor", "")]), copies == listed)
+        let href = visit.at.with(&[("copies", &format::word(&copies)), ("cursor", "")]);
+        (label.to_owned(), href, copies == listed)
     }))
 }
 
-/// A sweep's counts, its failed indexes and their commonest reasons. Each index links to that copy's log.
-pub(super) fn summary(visit: &Visit, sweep: &Value) -> Markup {
-    let name = sweep.text("/step");
-    let copies = |state: &str| sweep["copies"][state].number("");
-    let states = ["failed", "done", "running", "queued", "cancelled"];
-    let counts = states.into_iter().filter(|state| copies(state) > 0);
-    let counts = counts.map(|state| format!("{} {state}", format::count(copies(state))));
+/// A sweep's progress, its failed indexes and their commonest reasons. Each index links to that copy's log.
+pub(super) fn summary(visit: &Visit, sweep: &SweepRecord) -> Markup {
+    let StepCounts { total, queued, running, done, failed, cancelled } = sweep.copies;
+    let states = [
+        ("failed", failed),
+        ("done", done),
+        ("running", running),
+        ("queued", queued),
+        ("cancelled", cancelled),
+    ];
+    let counts = states.into_iter().filter(|(_, count)| *count > 0);
+    let counts = counts.map(|(state, count)| format!("{} {state}", format::count(count.into())));
+    let percent = (u64::from(done + failed) * 100).checked_div(total.into()).unwrap_or(0);
 
-    let indexes = sweep.items("/failedIndexes");
-    let unlisted = copies("failed").saturating_sub(indexes.len() as u64);
-    let failed = html! {
-        @for index in indexes {
-            a href=(visit.at.with(&[("step", &format!("{name}.{index}"))])) { (index.number("")) } " "
+    let unlisted = u64::from(failed).saturating_sub(sweep.failed_indexes.len() as u64);
+    let indexes = html! {
+        @for index in &sweep.failed_indexes {
+            a href=(visit.at.with(&[("step", &format!("{}.{index}", sweep.step))])) { (index) } " "
         }
         @if unlisted > 0 { "and " (format::count(unlisted)) " more" }
     };
     let reasons = html! {
-        @for reason in sweep.items("/reasons") {
-            div { (format::count(reason.number("/count"))) " × " (unfold::message(reason.text("/reason"))) }
+        @for reason in &sweep.reasons {
+            div { (format::count(reason.count.into())) " × " (unfold::message(&reason.reason)) }
         }
     };
-
-    let total = facts(&[
-        ("Copies", html! { (format::count(copies("total"))) }),
-        ("States", html! { (Vec::from_iter(counts).join(", ")) }),
-    ]);
     let body = html! {
-        (total)
-        @if copies("failed") > 0 {
-            (facts(&[("Failed indexes", failed)]))
+        (facts(&[
+            ("Finished", html! { (percent) "%" }),
+            ("Succeeded", jobs::counts_bar(sweep.copies)),
+            ("States", html! { (Vec::from_iter(counts).join(", ")) }),
+        ]))
+        @if failed > 0 {
+            (facts(&[("Failed indexes", indexes)]))
             (facts(&[("Commonest reasons", reasons)]))
         }
     };
-    card(&format!("Sweep {name}"), body)
+    card(&format!("Sweep {}", sweep.step), body)
 }

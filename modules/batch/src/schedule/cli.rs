@@ -1,7 +1,10 @@
 //! The commands `palisade schedule`.
 
 use palisade_contract::cli::{Cell, CliArg, CliColumn, CliCommand, CliGroup};
+use palisade_state::json::from_newer_value;
 use serde_json::Value;
+
+use super::runs::RunRecord;
 
 fn next_run(schedule: &Value) -> String {
     let next = schedule["nextRunAt"].as_str().unwrap_or_default();
@@ -9,12 +12,7 @@ fn next_run(schedule: &Value) -> String {
 }
 
 fn run_state(run: &Value) -> String {
-    let state = match run["state"].as_str().unwrap_or_default() {
-        // The API calls a job failed from its first failed step.
-        "failed" if run["finishedAt"].is_null() => "running",
-        state => state,
-    };
-    if state == "running" && run["waitingSince"].is_string() { "waiting" } else { state }.to_owned()
+    from_newer_value::<RunRecord>(run).map_or("unknown", |run| run.shown_state()).to_owned()
 }
 
 /// Why the latest due time got no run, or else why the last run failed.

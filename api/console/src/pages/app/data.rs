@@ -2,6 +2,7 @@
 
 use maud::{Markup, html};
 use palisade_contract::scope;
+use palisade_jobs::api::{JobRecord, JobState, LIST_JOBS, ListJobs};
 use serde_json::{Value, json};
 
 use super::{named, snapshot_url};
@@ -32,13 +33,16 @@ pub(super) async fn copy_jobs(visit: &Visit, app: &Value) -> Markup {
     let mut cards = Vec::new();
     for (template, title) in [("app-snapshot", "Snapshot"), ("app-backup", "Backup")] {
         let filter = format!("template = \"{template}\" and subject = {}", app["name"]);
-        let input = json!({ "tenant": scope::label(app.text("/tenant")), "filter": filter, "sort": "-id", "limit": 1 });
-        let Some(list) = visit.get_if_allowed("jobs.list", input).await else { continue };
-        cards.push(fetched(&list, |list| {
-            let shown = list
-                .items("/items")
-                .first()
-                .filter(|job| !matches!(job.text("/state"), "done" | "cancelled"));
+        let tenant = Some(scope::label(app.text("/tenant")).to_owned());
+        let request = ListJobs { tenant, ..Default::default() };
+        if !visit.may_call(LIST_JOBS, &request) {
+            continue;
+        }
+        let newest = [("filter", filter.as_str()), ("sort", "-id"), ("limit", "1")];
+        cards.push(fetched(&visit.query_with(LIST_JOBS, &request, &newest).await, |list| {
+            let is_over =
+                |job: &&JobRecord| matches!(job.state, JobState::Done | JobState::Cancelled);
+            let shown = list.items.first().filter(|job| !is_over(job));
             shown.map(|job| jobs::progress(title, job)).unwrap_or_default()
         }));
     }
