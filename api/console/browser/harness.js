@@ -15,8 +15,10 @@ const complaints = [];
 
 /** A page of a browser without cookies. Script errors and violations of the content security policy fail the test. */
 export async function newPage() {
-  const page = await (await browser.newContext({ viewport: { width: 1280, height: 800 } })).newPage();
-  page.setDefaultTimeout(45000);
+  // The certificate of nginx is self-signed.
+  const context = await browser.newContext({ viewport: { width: 1280, height: 800 }, ignoreHTTPSErrors: true });
+  const page = await context.newPage();
+  context.setDefaultTimeout(45000);
   page.on("pageerror", (error) => complaints.push(`${page.url()}: ${error}`));
   page.on("dialog", (dialog) => complaints.push(`${page.url()}: alert ${dialog.message()}`));
   page.on("console", (line) => line.text().includes("Content Security Policy") && complaints.push(line.text()));

@@ -6,6 +6,25 @@ use super::world::{World, between, until};
 use crate::format::Fields as _;
 
 #[tokio::test]
+async fn older_leads_through_all_records_of_a_tenant_and_never_to_an_empty_page() {
+    let world = World::start().await;
+    world.call("tenants.create", json!({ "name": "acme" })).await;
+    for number in 0..60 {
+        for tenant in ["acme", ""] {
+            let secret = json!({ "secret": format!("s{number}"), "tenant": tenant, "value": "v" });
+            world.call("secrets.set", secret).await;
+        }
+    }
+    let user = world.user("cluster-admin", None).await;
+
+    let newest = user.page("/audit?tenant=acme").await;
+    let before = between(&newest, "before=", "\"");
+    let oldest = user.page(&format!("/audit?tenant=acme&before={before}")).await;
+    assert_eq!([&newest, &oldest].map(|page| page.matches(">secrets.set<").count()), [50, 10]);
+    assert!(!oldest.contains(">Older<"), "{oldest}");
+}
+
+#[tokio::test]
 async fn a_tenant_sees_its_quota_and_no_link_to_what_is_gone() {
     let world = World::start().await;
     world.call("tenants.create", json!({ "name": "acme", "quotas": { "instances": 7 } })).await;
