@@ -221,6 +221,10 @@ impl Nodes {
         [vec![phase.as_str()], node.conditions()].concat().join(",")
     }
 
+    fn drain(node: &NodeResponse) -> String {
+        node.drain_message().unwrap_or_default().to_owned()
+    }
+
     fn cpu(node: &Value) -> String {
         let total = node.pointer("/capacity/cpumem/cpu").and_then(Value::as_f64);
         let used = node.pointer("/used/cpumem/cpu").and_then(Value::as_f64).unwrap_or(0.0);
@@ -282,8 +286,8 @@ impl Nodes {
             Column::text("ID", "/id").wide(),
             Column::text("MESSAGE", "/status/message").wide(),
         ]);
-        if nodes.iter().any(|node| node.get("drain").is_some()) {
-            columns.push(Column::text("DRAIN", "/drain/message"));
+        if nodes.iter().any(|node| node.get("drain").or(node.get("lastDrain")).is_some()) {
+            columns.push(computed("DRAIN", |node| from_record(node, Self::drain)));
         }
 
         output::tabulate_at(nodes, wide, now, &columns)

@@ -163,7 +163,7 @@ pub(super) async fn job(visit: &Visit, id: &str) -> Fetched<Page> {
     let selector = json!({ "job": id, "tenant": job.tenant });
     let body = html! {
         @if let Some(rerun) = &job.rerun {
-            (notice("busy", html! { "This job has been continued by " a href=(href(rerun, &job.tenant)) { "a rerun" } "." }))
+            (notice("idle", html! { "This job has been continued by " a href=(href(rerun, &job.tenant)) { "a rerun" } "." }))
         }
         @if !message(&job).is_empty() { (notice(tone_of(&format::word(&job.state)), status_message(&job))) }
         @for sweep in &job.sweeps { (sweeps::summary(visit, sweep)) }
@@ -243,7 +243,8 @@ fn log<'a>(visit: &Visit, job: &JobRecord, steps: impl Iterator<Item = &'a StepR
     let Some(step) = steps.filter(|step| step.attempts > 0).max_by_key(rank) else {
         return html! {};
     };
-    let query = [("job", job.id.as_str()), ("step", &step.name), ("tenant", &job.tenant)];
+    let query =
+        [("job", job.id.as_str()), ("step", step.name.as_str()), ("tenant", job.tenant.as_str())];
     let id = format!("{}-{}", step.id, step.attempts);
     let viewer = history::log_viewer(&id, &url(&["read", "jobs.logs"], &query), &step.name, None);
     card_with("Log", html! { span { (step.name) " " (state(step.shown_state())) } }, viewer)

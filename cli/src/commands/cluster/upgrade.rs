@@ -1,12 +1,13 @@
 //! `palisade cluster upgrade`: shows each replica's version and which to upgrade next. It changes nothing.
 
 use palisade_contract::api::{ClusterMember, ClusterStatus};
+use palisade_contract::doctor::links::ReplicaHealth;
 use palisade_values::release::{PRESENT, is_older};
 use semver::Version;
 use serde_json::{Value, json};
 
 use super::{
-    view::{SILENT_MS, described, of_leader},
+    view::{described, of_leader},
     window,
 };
 use crate::{
@@ -81,7 +82,7 @@ fn trouble(member: &ClusterMember) -> Option<String> {
     let id = member.id;
     match (member.last_ack_ms, &member.phase, member.lag) {
         (None, ..) => Some(format!("replica {id} has not responded to the leader")),
-        (Some(silent), ..) if silent > SILENT_MS => Some(format!(
+        (Some(silent), ..) if member.health() == ReplicaHealth::Unreachable => Some(format!(
             "replica {id} is unreachable: it has not responded for {} s",
             silent / 1000
         )),

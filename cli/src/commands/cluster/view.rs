@@ -6,7 +6,6 @@ use palisade_client::{
     Address, Answer, Call, Client, ClientError, edge,
     typed::{self, Record, Request},
 };
-pub use palisade_contract::doctor::links::SILENT_MS;
 use palisade_contract::{
     Endpoint, Nothing,
     api::{

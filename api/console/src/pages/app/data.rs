@@ -3,7 +3,7 @@
 use maud::{Markup, html};
 use palisade_contract::scope;
 use palisade_jobs::api::{JobRecord, JobState, LIST_JOBS, ListJobs};
-use serde_json::{Value, json};
+use serde_json::Value;
 
 use super::{named, snapshot_url};
 use crate::{

@@ -2,8 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use palisade_cli::commands::cluster::view::SILENT_MS;
-use palisade_contract::api::ClusterStatus;
+use palisade_contract::{api::ClusterStatus, doctor::links::ReplicaHealth};
 
 use crate::cli::cluster::install::records::Node;
 
@@ -19,7 +18,7 @@ impl Offline {
     pub fn of(status: &ClusterStatus, nodes: &[Node]) -> Self {
         let mut offline = Self::default();
         for member in &status.members {
-            let is_silent = member.last_ack_ms.is_none_or(|silence| silence > SILENT_MS);
+            let is_silent = member.health() != ReplicaHealth::Responding;
             if is_silent && status.leader != Some(member.id) {
                 offline.replicas.insert(member.id);
             }
