@@ -17,7 +17,7 @@ pub static CREATE_TOKEN: Endpoint<CreateToken, TokenRecord> =
     Endpoint::new("apiTokens.create", Verb::Post, "/api-tokens");
 
 /// Lists API tokens, without their secrets.
-pub static LIST_TOKENS: Endpoint<ListTokens, Page<TokenRecord>> =
+pub static LIST_TOKENS: Endpoint<Nothing, Page<TokenRecord>> =
     Endpoint::new("apiTokens.list", Verb::Get, "/api-tokens");
 
 /// Gets the caller's identity and roles.

@@ -11,7 +11,7 @@ use palisade_contract::{
 };
 use palisade_state::{Tx, Versioned, View};
 use schemars::JsonSchema;
-use serde::{Deserialize, Deserializer};
+use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::{Value, json};
 
 use crate::{
