@@ -17,19 +17,22 @@ pub(crate) type Runs = BTreeMap<InstanceId, u64>;
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "FleetDowntime")]
 pub struct Downtime {
-    #[serde(skip)]
-    pub id: NodeId,
-    /// Those of its listed instances that hold no data.
-    #[serde(skip)]
-    pub stateless: BTreeSet<InstanceId>,
     /// The node's name.
     pub node: String,
     /// The names of the instances that are down until it is back.
     pub instances: Vec<String>,
 }
 
+/// Such a node, as its reboot needs it.
+pub(crate) struct InPlace {
+    pub id: NodeId,
+    /// Those of its listed instances that hold no data.
+    pub stateless: BTreeSet<InstanceId>,
+    pub downtime: Downtime,
+}
+
 /// Finds the nodes that cannot be emptied, because they hold data, publish a fixed port or are alone in their pool.
-pub(crate) fn downtime(cx: &Context, view: &View, nodes: &[Node]) -> Result<Vec<Downtime>> {
+pub(crate) fn downtime(cx: &Context, view: &View, nodes: &[Node]) -> Result<Vec<InPlace>> {
     let mover = cx.service::<dyn Mover>()?;
     let drains = cx.service::<Drains>()?;
     let mut pool_sizes = BTreeMap::<_, usize>::new();
@@ -58,11 +61,10 @@ pub(crate) fn downtime(cx: &Context, view: &View, nodes: &[Node]) -> Result<Vec<
 
             let mut instances: Vec<String> = immovable.into_values().collect();
             instances.sort();
-            found.push(Downtime {
+            found.push(InPlace {
                 id: node.id.clone(),
                 stateless,
-                node: node.name.clone(),
-                instances,
+                downtime: Downtime { node: node.name.clone(), instances },
             });
         }
     }

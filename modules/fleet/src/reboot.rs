@@ -106,7 +106,7 @@ pub fn submit(cx: &MethodContext, tx: &mut Tx, input: Input) -> Result<Operation
     let (target, pace) = (input.target, input.pace.or(&[], 1));
     let mut operation =
         crate::submit(cx, tx, Request::<Reboot> { target, pace, description, params })?;
-    operation.downtime = downtime;
+    operation.downtime = downtime.into_iter().map(|node| node.downtime).collect();
     let drains = cx.context.service::<Drains>()?;
     for node in &nodes {
         operation.notes.extend(drains.moving_ports(&cx.context, tx.view(), node)?);
