@@ -21,12 +21,12 @@ pub(in crate::commands) async fn find(
 
 /// Warns of the data that a script could take for an app's. It never fails the command.
 pub(super) async fn warn_of_data(client: &Client, target: &Target) {
-    warn(client, target, |kind| *kind != AppLeftoverKind::OldContainers).await;
+    warn(client, target, |kind| !matches!(kind, AppLeftoverKind::OldContainers)).await;
 }
 
 /// Warns of the containers that a take-over has stopped. They matter only to someone who removes the app.
 pub(super) async fn warn_of_containers(client: &Client, target: &Target) {
-    warn(client, target, |kind| *kind == AppLeftoverKind::OldContainers).await;
+    warn(client, target, |kind| matches!(kind, AppLeftoverKind::OldContainers)).await;
 }
 
 async fn warn(client: &Client, target: &Target, is_wanted: fn(&AppLeftoverKind) -> bool) {
