@@ -7,9 +7,12 @@ use palisade_compose::to_app_name;
 use serde::Deserialize;
 use serde_json::Value;
 
-use super::{Container, Overview, decode};
+use super::{Container, Overview};
 use crate::{
-    commands::app::{attach::at_position, target::Target},
+    commands::{
+        app::{attach::at_position, target::Target},
+        responses::decode,
+    },
     output::{Exit, Failure, Outcome},
 };
 
@@ -56,7 +59,7 @@ impl Selection {
     pub async fn read(&self, client: &Client) -> Outcome<Overview> {
         let record = self.target.find(client).await?.unwrap_or_default();
         self.target.check_source(&record)?;
-        let overview = Overview::of(client, record.json).await?;
+        let overview = Overview::of(client, record).await?;
 
         // Without files, a service that is not deployed may still be one of the project.
         if !self.declared.is_empty() {
