@@ -3,6 +3,7 @@
 use std::{
     fs,
     os::unix::fs::{PermissionsExt, chown, symlink},
+    path::PathBuf,
     process::Command,
 };
 
@@ -86,6 +87,63 @@ fn up_sends_only_what_has_changed_and_keeps_what_the_service_wrote() {
     fs::remove_dir_all(home.path().join("data")).unwrap();
     up();
     assert_eq!(inside("cat /data/orders /data/link"), "order\nseeded\n");
+    dev.palisade(&["down"]).ok();
+}
+
+#[test]
+fn an_edit_sends_its_changes_and_is_ready_before_the_service_stops() {
+    let Some(engine) = palisade_test_engine::docker() else { return };
+    engine.import("edits-base", &Image::busybox());
+    let dev = Dev::with_engine(&engine.socket());
+    let home = &dev.home;
+    // The service stops only once the test has created `go`, which lets the test look at the node in between.
+    let compose = "
+name: shop
+services:
+  web:
+    image: edits-base
+    pull_policy: never
+    command: [sh, -c, 'trap \"touch /code/stopping; until [ -e /code/go ]; do sleep 0.1; done; exit\" TERM; sleep 600 & wait']
+    stop_grace_period: 2m
+    volumes: ['./code:/code', './static:/static:ro']
+    x-palisade: {update: {minHealthy: 0s}}
+";
+    home.write("compose.yaml", compose);
+    let edit = |text: &str| ["code", "static"].map(|dir| home.write(&format!("{dir}/page"), text));
+    for dir in ["code", "static"] {
+        fs::create_dir(home.path().join(dir)).unwrap();
+        home.write(&format!("{dir}/large"), &dir.repeat(1 << 19));
+    }
+    edit("one\n");
+    dev.palisade(&["up"]).ok();
+    let seen =
+        || dev.palisade(&["exec", "web", "--", "cat", "/code/page", "/static/page"]).ok().stdout;
+    let find = |pattern: &str| {
+        let mut find = Command::new("find");
+        find.arg(home.path()).args(["-ignore_readdir_race", "-path", pattern]);
+        finish(&mut find).stdout.lines().map(PathBuf::from).collect::<Vec<_>>()
+    };
+
+    edit("two\n");
+    let sent = dev.palisade(&["up", "--no-wait"]).ok();
+    for name in ["shop-dir-code", "shop-static"] {
+        let line = sent.stderr.lines().find(|line| line.starts_with(&format!("sent {name}: ")));
+        assert!(line.is_some_and(|line| line.contains("KiB of ")), "{}", sent.stderr);
+    }
+    let stopping = until("the service to be stopped", || find("*/data/stopping").pop());
+    assert_eq!(
+        find("*/incoming/files/*"),
+        [stopping.parent().unwrap().with_file_name("incoming/files/page")]
+    );
+    assert_eq!(find("*/staged/*/page").len(), 1);
+    assert_eq!(fs::read_to_string(stopping.with_file_name("page")).unwrap(), "one\n");
+
+    fs::write(stopping.with_file_name("go"), "").unwrap();
+    until("the prepared copy to be taken", || find("*/staged/*/page").is_empty().then_some(()));
+    dev.palisade(&["up"]).ok();
+    assert_eq!(seen(), "two\ntwo\n");
+    dev.palisade(&["app", "rollback"]).ok();
+    assert_eq!(seen(), "one\none\n");
     dev.palisade(&["down"]).ok();
 }
 

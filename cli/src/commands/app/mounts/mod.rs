@@ -153,7 +153,7 @@ impl<'a> Mounts<'a> {
                     continue;
                 }
                 for instance in app.instances_of(member) {
-                    let remote = mounts.remote().copy(&instance.id, sidecar, &mount.target);
+                    let remote = mounts.remote().copy(instance.id.as_str(), sidecar, &mount.target);
                     mounts.all.push((mount.clone(), remote));
                 }
             }
