@@ -47,7 +47,8 @@ function isOutput({ kind }) {
  */
 function versionOf({ app, deploy, version }) {
   if (deploy) return `deploy ${deploy}`;
-  return app ? "an earlier deploy" : `version ${version}`;
+  if (app) return "an earlier deploy";
+  return version ? `version ${version}` : "an earlier version";
 }
 
 /** The lines that are shown, and those that wait for the next drawing. */

@@ -2,6 +2,7 @@
 
 import { submit } from "./actions.js";
 import { ignoreDoubleClicks } from "./clicks.js";
+import { startEditor } from "./editor.js";
 import { follow } from "./live.js";
 import { toast } from "./page.js";
 
@@ -42,13 +43,6 @@ document.addEventListener("submit", (event) => {
   }
 });
 
-// A plan is for the text that it was made from.
-document.addEventListener("input", ({ target }) => {
-  const into = target instanceof HTMLTextAreaElement && target.form?.dataset.into;
-  const result = into ? document.getElementById(into) : null;
-  if (target instanceof Node && !result?.contains(target)) result?.replaceChildren();
-});
-
 document.addEventListener("click", async ({ target }) => {
   if (!(target instanceof HTMLElement && target.matches("[data-copy]"))) return;
   try {
@@ -70,5 +64,6 @@ document.addEventListener("keydown", (event) => {
 
 ignoreDoubleClicks();
 openTabOfAnchor();
+startEditor();
 startWidgets();
 if (document.getElementById("main")) follow(startWidgets);

@@ -23,6 +23,7 @@ pub(crate) const ALL: &[(&str, &str)] = assets![
     "actions.js",
     "ansi.js",
     "clicks.js",
+    "editor.js",
     "fragment.js",
     "live.js",
     "logs.js",

@@ -4,14 +4,14 @@ use bytes::Bytes;
 use http::{Request, StatusCode};
 use maud::Markup;
 use palisade_contract::{Code, Error, Result};
-use serde_json::{Value, json};
+use palisade_secrets::api::{GET_SECRET, OneSecret};
+use serde_json::Value;
 
 use crate::{
     format::Fields as _,
     pages,
+    power::Operation,
     respond::{self, Response},
-    responses::{Secret, parse},
-    restart,
     session::{self, CSRF_HEADER},
     socket,
     visit::{Fetched, Visit},
@@ -74,9 +74,7 @@ pub(crate) async fn post(visit: &Visit, request: &Request<Bytes>) -> Result<Resp
         ["sign-out"] => session::sign_out(visit).await,
         ["plan"] => {
             pages::apply::check_permission(visit)?;
-            let input = input()?;
-            let plans = pages::apply::plans(visit, input.text("/spec"), input.text("/base")).await;
-            Ok(respond::html(StatusCode::OK, plans))
+            Ok(respond::html(StatusCode::OK, pages::apply::plans(visit, &input()?).await))
         }
         ["diff"] => {
             let input = input()?;
@@ -89,7 +87,7 @@ pub(crate) async fn post(visit: &Visit, request: &Request<Bytes>) -> Result<Resp
         }
         [pages::snapshot::PLAN_PATH] => Ok(result(pages::snapshot::plan(visit, input()?).await)),
         [pages::clone::PATH] => Ok(result(pages::clone::create(visit, input()?).await)),
-        [restart::PATH] => Ok(restart::app(visit, input()?).await),
+        [path] => Ok(Operation::at(path).ok_or_else(not_offered)?.run(visit, &input()?).await),
         ["call", method] if CHANGES.contains(method) => {
             if *method == "secrets.set" {
                 refuse_restricted(visit, &input()?).await?;
@@ -116,9 +114,8 @@ fn result(content: Fetched<Markup>) -> Response {
 
 /// The control plane's secrets include signing keys, with which a stolen cookie could create a lasting credential.
 async fn refuse_restricted(visit: &Visit, input: &Value) -> Result<()> {
-    let selector = json!({ "secret": input["secret"], "tenant": input["tenant"] });
-    let found = visit.get("secrets.get", selector).await;
-    let why = match found.and_then(|secret| parse::<Secret>(&secret)) {
+    let selector = OneSecret { secret: input.cell("/secret"), tenant: input.cell("/tenant") };
+    let why = match visit.query(GET_SECRET, &selector).await {
         Ok(secret) if secret.control_plane_only => "it is for the control plane only".into(),
         Err(problem) if problem.status() != StatusCode::NOT_FOUND => problem.0.cell("/detail"),
         _ => return Ok(()),

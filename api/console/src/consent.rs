@@ -18,8 +18,12 @@ const DRY_RUN: &str = "dryRun=true";
 
 /// The harms for which a call was refused.
 pub(crate) fn refused(problem: &Problem) -> Vec<ReportedHarm> {
-    // Any other problem has no such list.
-    from_value(&problem.0[RESPONSE_FIELD]).unwrap_or_default()
+    reported(&problem.0)
+}
+
+/// The harms in a response. Most have no such list.
+pub(crate) fn reported(body: &Value) -> Vec<ReportedHarm> {
+    from_value(&body[RESPONSE_FIELD]).unwrap_or_default()
 }
 
 /// A message of the API, which calls consent by the CLI's flag, in the console's terms.

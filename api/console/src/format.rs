@@ -200,13 +200,12 @@ pub(crate) fn command(words: &[&str], flags: &[(&str, &str)]) -> String {
     let all = words.iter().copied().chain(flags.flat_map(|(name, value)| [*name, *value]));
     format!("palisade {}", shlex::try_join(all).unwrap_or_default())
 }
-/// What people call the version of a workload or an instance. In an app, that is its deploy.
-pub(crate) fn version(record: &Value) -> String {
-    let data = serde_json::json!({ "app": record["spec"]["app"]["name"], "deploy": record["deploy"], "version": record["version"] });
-    palisade_contract::events::wording::version(&data)
-}
 
-/// As [`version`], under a heading that says "Version".
-pub(crate) fn version_cell(record: &Value) -> String {
-    version(record).trim_start_matches("version ").to_owned()
+/// What people call a version of a workload. In an app, that is its deploy.
+pub(crate) fn version(is_in_app: bool, deploy: Option<u64>, version: u64) -> String {
+    match deploy {
+        Some(deploy) => format!("deploy {deploy}"),
+        None if is_in_app => "an earlier deploy".to_owned(),
+        None => format!("version {version}"),
+    }
 }

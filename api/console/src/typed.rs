@@ -1,6 +1,7 @@
 //! Calls of the methods that modules describe, with their own types for the request and the response.
 
-use palisade_contract::{Error, endpoint::Endpoint};
+use palisade_contract::{Code, Error, endpoint::Endpoint};
+use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 use crate::visit::{Fetched, Visit};
@@ -10,7 +11,13 @@ pub(crate) fn fields<I, O>(endpoint: Endpoint<I, O>, request: &I) -> Fetched {
     Ok(endpoint.fields(request).map_err(Error::internal)?.into())
 }
 
-fn read<I, O>(endpoint: Endpoint<I, O>, body: &Value) -> Fetched<O> {
+/// What a form has posted.
+pub(crate) fn form<T: DeserializeOwned>(input: &Value) -> Fetched<T> {
+    let invalid = |error| Error::new(Code::InvalidInput, format!("invalid form: {error}"));
+    Ok(palisade_state::json::from_value(input).map_err(invalid)?)
+}
+
+pub(crate) fn read<I, O>(endpoint: Endpoint<I, O>, body: &Value) -> Fetched<O> {
     Ok(endpoint.response(body).map_err(Error::internal)?)
 }
 
@@ -18,6 +25,11 @@ impl Visit {
     /// Whether the method exists and the user may call it with this request. The method checks again.
     pub(crate) fn may_call<I, O>(&self, endpoint: Endpoint<I, O>, request: &I) -> bool {
         fields(endpoint, request).is_ok_and(|input| self.may(endpoint.id, &input))
+    }
+
+    /// Calls a method that changes something, or that must not read a local copy.
+    pub(crate) async fn submit<I, O>(&self, endpoint: Endpoint<I, O>, request: &I) -> Fetched<O> {
+        read(endpoint, &self.call(endpoint.id, fields(endpoint, request)?, "").await?)
     }
 
     /// Calls a query.

@@ -1,5 +1,7 @@
 //! The parts that pages are made of.
 
+use std::collections::BTreeMap;
+
 use maud::{Markup, Render, html};
 use palisade_contract::{endpoint::Page, harms::HarmKind};
 use serde::Serialize;
@@ -22,7 +24,7 @@ pub(crate) fn tone(state: &str) -> &'static str {
         | "draining" | "inProgress" | "deploying" | "deleting" => "busy",
         "degraded" | "warning" | "blocked" | "paused" | "awaitingPromotion" | "held"
         | "cordoned" | "suspended" | "overdue" | "missing" | "found" | "disk-low"
-        | "engine-down" | "incomplete" => "warn",
+        | "engine-down" | "incomplete" | "partlyStopped" => "warn",
         "unhealthy" | "failed" | "crashLoop" | "lost" | "halted" | "error" | "rejected"
         | "unreachable" | "unavailable" | "broken" | "timed_out" => "bad",
         _ => "idle",
@@ -125,8 +127,8 @@ pub(crate) fn facts(facts: &[(&str, Markup)]) -> Markup {
     }
 }
 
-pub(crate) fn labels(record: &Value, pointer: &str) -> Markup {
-    html! { @for (name, value) in record.entries(pointer) { span.tag { (name) "=" (value.cell("")) } " " } }
+pub(crate) fn tags(pairs: &BTreeMap<String, impl Render>) -> Markup {
+    html! { @for (name, value) in pairs { span.tag { (name) "=" (value) } " " } }
 }
 
 /// A name and its value, within a line of text.

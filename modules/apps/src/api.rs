@@ -4,7 +4,7 @@ use palisade_contract::{
     Verb,
     endpoint::{Endpoint, Page},
 };
-use palisade_workloads::api::MovedTags;
+use palisade_workloads::api::{InstanceResponse, MovedTags, VolumeStatus};
 use serde_json::Value;
 
 pub use crate::{
@@ -120,6 +120,36 @@ pub static LIST_VARIABLES: Endpoint<AppSelector, AppVariables> =
 /// `apps.up`. Its request is a user's document, which a client sends as it was written.
 pub static DEPLOY_APP: Endpoint<Value, Changed> =
     Endpoint::new("apps.up", Verb::Put, "/apps/{app}");
+
+impl AppRecord {
+    /// Its members. An app in a list has none, nor any of the next three.
+    pub fn members(&self) -> &[MemberRecord] {
+        self.members.as_deref().unwrap_or_default()
+    }
+
+    /// Its first instances.
+    pub fn instances(&self) -> &[InstanceResponse] {
+        self.instances.as_deref().unwrap_or_default()
+    }
+
+    /// Its volumes.
+    pub fn volumes(&self) -> &[VolumeStatus] {
+        self.volumes.as_deref().unwrap_or_default()
+    }
+
+    /// Its deploys, the newest first.
+    pub fn history(&self) -> &[DeployRecord] {
+        self.history.as_deref().unwrap_or_default()
+    }
+}
+
+impl AppSnapshots {
+    /// The snapshot that a rollback with data to this deploy returns to.
+    pub fn for_rollback_to(&self, deploy: u64) -> Option<&AppSnapshot> {
+        let rollback = self.rollbacks.iter().find(|rollback| rollback.deploy == deploy)?;
+        self.snapshots.iter().find(|snapshot| snapshot.id == rollback.snapshot)
+    }
+}
 
 impl MemberRecord {
     /// Whether it is a workload.

@@ -6,18 +6,19 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use maud::{Markup, html};
+use palisade_apps::api::AppRecord;
+use palisade_history::api::{
+    Entry, GET_TIMELINE, GET_USAGE_HISTORY, Level, Timeline, UsageHistory, UsagePoint,
+};
 use serde_json::{Value, json};
 
 use crate::{
     chart::{self, Line, Period, Unit},
-    format::{self, Fields as _},
-    people,
+    format, people, typed,
     visit::{Visit, url},
-    widgets::{self, badge, card, card_with, fetched, nothing, notice, prose},
+    widgets::{self, card, card_with, fetched, nothing, notice, prose},
 };
 
-const USAGE: &str = "usage.history";
-const TIMELINE: &str = "timeline.get";
 pub(crate) const LOGS: &str = "logs.search";
 
 /// The periods of the charts, each with the seconds between two refreshes.
@@ -45,15 +46,13 @@ pub(super) struct Subject<'a> {
 }
 
 impl<'a> Subject<'a> {
-    pub(super) fn of(kind: &'static str, record: &'a Value) -> Self {
-        let (name, tenant) = (record.text("/name"), record.text("/tenant"));
-        let tenant = if kind == "app" { palisade_contract::scope::label(tenant) } else { tenant };
-        Self { kind, name, key: if kind == "app" { name } else { record.text("/id") }, tenant }
+    /// It shows only what `tenant` may see, or everything if that is empty.
+    pub(super) fn of(kind: &'static str, name: &'a str, id: &'a str, tenant: &'a str) -> Self {
+        Self { kind, name, key: id, tenant }
     }
 
-    /// Only what this tenant may see. Empty for everything.
-    pub(super) fn within(self, tenant: &'a str) -> Self {
-        Self { tenant, ..self }
+    pub(super) fn of_app(app: &'a AppRecord) -> Self {
+        Self::of("app", &app.name, &app.name, palisade_contract::scope::label(&app.tenant))
     }
 
     fn allows(self, visit: &Visit, method: &str) -> bool {
@@ -87,7 +86,7 @@ impl<'a> Subject<'a> {
             }
         };
         let charts = self.frame("charts", &self.url(&["fragment", "usage"], chosen), every);
-        html! { @if self.allows(visit, USAGE) { (card_with("Usage", periods, charts)) } }
+        html! { @if self.allows(visit, GET_USAGE_HISTORY.id) { (card_with("Usage", periods, charts)) } }
     }
 
     /// The rate, errors and latency of its routes.
@@ -105,7 +104,7 @@ impl<'a> Subject<'a> {
             [("name", self.key), ("kind", self.kind), ("tenant", self.tenant), ("since", since)];
         let events =
             self.frame("timeline", &url(&["fragment", "events"], &query), EVENTS_EVERY_SECONDS);
-        html! { @if self.allows(visit, TIMELINE) { (card("Events", events)) } }
+        html! { @if self.allows(visit, GET_TIMELINE.id) { (card("Events", events)) } }
     }
 
     /// The merged log of all its instances, including those that were replaced.
@@ -148,9 +147,16 @@ pub(super) fn log_viewer(id: &str, source: &str, file: &str, as_text: Option<&st
 /// The content of a frame. `None` if there is no such fragment.
 pub(crate) async fn fragment(visit: &Visit, name: &str, input: Value) -> Option<Markup> {
     Some(match name {
-        "usage" => fetched(&visit.get(USAGE, input).await, |history| charts(visit, history)),
+        "usage" => {
+            let body = visit.get(GET_USAGE_HISTORY.id, input).await;
+            fetched(&body.and_then(|body| typed::read(GET_USAGE_HISTORY, &body)), |history| {
+                charts(visit, history)
+            })
+        }
         "events" => {
-            fetched(&visit.get(TIMELINE, input).await, |found| timeline(&with_names(visit, found)))
+            let body = visit.get(GET_TIMELINE.id, input).await;
+            let found = body.and_then(|body| typed::read(GET_TIMELINE, &body));
+            fetched(&found.map(|found| with_names(visit, found)), timeline)
         }
         "traffic" => super::traffic::fragment(visit).await,
         _ => return None,
@@ -166,17 +172,20 @@ fn missing(reasons: impl Iterator<Item = String>) -> Markup {
     html! { @if !reasons.is_empty() { (notice("warn", body)) } }
 }
 
-fn charts(visit: &Visit, history: &Value) -> Markup {
-    let millisecond = |at| {
-        let time = history.text(at).parse::<jiff::Timestamp>().unwrap_or_default();
-        time.as_millisecond().unsigned_abs()
+fn charts(visit: &Visit, history: &UsageHistory) -> Markup {
+    let millisecond = |at: &str| {
+        at.parse::<jiff::Timestamp>().unwrap_or_default().as_millisecond().unsigned_abs()
     };
-    let (since, until) = (millisecond("/since"), millisecond("/until"));
-    let period = Period { since, until, step: history.number("/stepSeconds") * 1000 };
-    let points = history.items(if history.has("/node") { "/node/points" } else { "/total" });
-    let line = |name, field: &str, scale: f64| {
-        let point = |point: &Value| Some((point.number("/atMs"), point[field].as_f64()? * scale));
-        Line { name, points: points.iter().filter_map(point).collect() }
+    let until = millisecond(&history.until);
+    let period =
+        Period { since: millisecond(&history.since), until, step: history.step_seconds * 1000 };
+    let points = history.node.as_ref().map_or(&history.total, |node| &node.points);
+    let line = |name, value: &dyn Fn(&UsagePoint) -> Option<f64>| {
+        let points = points.iter().filter_map(|point| Some((point.at_ms, value(point)?)));
+        Line { name, points: points.collect() }
+    };
+    let bytes = |name, value: fn(&UsagePoint) -> Option<u64>| {
+        line(name, &|point| Some(value(point)? as f64))
     };
     // The figure is the latest value, unless that is too old to pass for the present one.
     let draw = |title, suffix: &str, lines: &[Line], unit: Unit| {
@@ -184,37 +193,42 @@ fn charts(visit: &Visit, history: &Value) -> Markup {
         let figure = last.map(|(_, value)| format!("{}{suffix}", (unit.show)(*value)));
         chart::draw(title, &figure.unwrap_or_default(), lines, unit, period)
     };
-    let memory = [line("average", "memoryBytes", 1.0), line("peak", "memoryPeakBytes", 1.0)];
-    let network =
-        [line("received", "receivedBytesPerSecond", 1.0), line("sent", "sentBytesPerSecond", 1.0)];
+
+    let cpu = [line("cores", &|point| Some(point.cpu_milli? as f64 / 1000.0))];
+    let memory = [
+        bytes("average", |point| point.memory_bytes),
+        bytes("peak", |point| point.memory_peak_bytes),
+    ];
+    let network = [
+        bytes("received", |point| point.received_bytes_per_second),
+        bytes("sent", |point| point.sent_bytes_per_second),
+    ];
+    let requests = [line("per second", &|point| point.requests_per_second)];
     // A machine's own series has no restarts.
-    let restarts = history.items("/total").iter();
-    let restarts = restarts.map(|point| (point.number("/atMs"), point.real("/restarts")));
+    let restarts = history.total.iter().map(|point| (point.at_ms, point.restarts as f64));
     let restarts = [Line { name: "restarts", points: restarts.collect() }];
-    let restarted: f64 = restarts[0].points.iter().map(|(_, count)| count).sum();
-    let reasons = history.items("/missing").iter();
+    let restarted: u64 = history.total.iter().map(|point| point.restarts).sum();
     html! {
-        (missing(reasons.map(|one| format!("Node {}: {}.", one.text("/node"), one.text("/reason")))))
+        (missing(history.missing.iter().map(|one| format!("Node {}: {}.", one.node, one.reason))))
         @if points.is_empty() { (nothing("No samples in this period.")) } @else {
             div.charts {
-                (draw("CPU", " cores", &[line("cores", "cpuMilli", 0.001)], CORES))
+                (draw("CPU", " cores", &cpu, CORES))
                 (draw("Memory", "", &memory, BYTES))
                 (draw("Network", "/s received", &network, BYTES))
-                (draw("Requests", "/s", &[line("per second", "requestsPerSecond", 1.0)], NUMBER))
+                (draw("Requests", "/s", &requests, NUMBER))
                 @if visit.at.param("instance").is_empty() { (draw("Instances", "", &[running(history)], NUMBER)) }
-                @if restarted > 0.0 { (chart::draw("Restarts", &format!("{restarted} in this period"), &restarts, NUMBER, period)) }
+                @if restarted > 0 { (chart::draw("Restarts", &format!("{restarted} in this period"), &restarts, NUMBER, period)) }
             }
         }
     }
 }
 
 /// How many instances were measured in each step. One and its replacement of the same name count once.
-fn running(history: &Value) -> Line {
+fn running(history: &UsageHistory) -> Line {
     let mut names = BTreeMap::<u64, BTreeSet<_>>::new();
-    for instance in history.items("/instances") {
-        for point in instance.items("/points").iter().filter(|point| point.has("/memoryBytes")) {
-            let name = (instance.text("/tenant"), instance.text("/name"));
-            names.entry(point.number("/atMs")).or_default().insert(name);
+    for instance in &history.instances {
+        for point in instance.points.iter().filter(|point| point.memory_bytes.is_some()) {
+            names.entry(point.at_ms).or_default().insert((&instance.tenant, &instance.name));
         }
     }
     let points = names.into_iter().map(|(at, names)| (at, names.len() as f64)).collect();
@@ -222,38 +236,34 @@ fn running(history: &Value) -> Line {
 }
 
 /// A timeline whose sentences begin with names in place of principals.
-fn with_names(visit: &Visit, timeline: &Value) -> Value {
-    let mut named = timeline.clone();
-    for entry in named["entries"].as_array_mut().into_iter().flatten() {
-        entry["text"] = people::in_sentence(visit, entry.text("/text"), &visit.tenant).into();
+fn with_names(visit: &Visit, mut timeline: Timeline) -> Timeline {
+    for entry in &mut timeline.entries {
+        entry.text = people::in_sentence(visit, &entry.text, &visit.tenant);
     }
-    named
+    timeline
 }
 
-fn timeline(timeline: &Value) -> Markup {
-    let entries: Vec<_> = timeline.items("/entries").iter().rev().collect();
+fn timeline(timeline: &Timeline) -> Markup {
+    let entries: Vec<_> = timeline.entries.iter().rev().collect();
     let (newest, older) = entries.split_at(entries.len().min(EVENTS_SHOWN));
-    let list = |entries: &[&Value]| html! { ol.timeline { @for one in entries { (entry(one)) } } };
+    let list = |entries: &[&Entry]| html! { ol.timeline { @for one in entries { (entry(one)) } } };
     html! {
-        (missing(timeline.texts("/missing").map(format::capitalized)))
-        @if timeline.has("/lastFailure") {
-            p { strong { "Last failure: " } (prose(timeline.text("/lastFailure"))) }
-        }
+        (missing(timeline.missing.iter().map(|why| format::capitalized(why))))
+        @if let Some(failure) = &timeline.last_failure { p { strong { "Last failure: " } (prose(failure)) } }
         @if newest.is_empty() { (nothing("No events in this period.")) } @else { (list(newest)) }
         @if !older.is_empty() { details #older-events { summary { (older.len()) " older" } (list(older)) } }
-        p.footnote { "Since " span data-at=(timeline.text("/since")) {} }
+        p.footnote { "Since " span data-at=(timeline.since) {} }
     }
 }
 
-fn entry(entry: &Value) -> Markup {
-    let level = entry.text("/level");
-    let lines: Vec<_> = entry.texts("/lines").map(format::without_colours).collect();
+fn entry(entry: &Entry) -> Markup {
+    let lines: Vec<_> = entry.lines.iter().map(|line| format::without_colours(line)).collect();
     html! {
         li {
-            time.muted datetime=(entry.text("/at")) data-at=(entry.text("/at")) data-seconds {}
+            time.muted datetime=(entry.at) data-at=(entry.at) data-seconds {}
             div {
-                @if level != "info" { (badge(widgets::tone(level), level)) " " }
-                (prose(entry.text("/text")))
+                @if entry.level != Level::Info { (widgets::status_of(&entry.level)) " " }
+                (prose(&entry.text))
                 @if !lines.is_empty() { (widgets::code(&lines.join("\n"))) }
             }
         }
@@ -266,14 +276,16 @@ mod tests {
 
     #[test]
     fn events_are_newest_first_and_their_log_lines_stay_text() {
-        let shown = timeline(&json!({
-            "missing": ["node-2 is not connected."],
-            "entries": [
-                { "level": "info", "text": "Deployed." },
-                { "level": "error", "text": "web-1 exited.", "lines": ["\u{1b}[1;31m<b>panic\u{1b}[0m"] },
-            ],
-        }))
-        .into_string();
+        let lines = vec!["\u{1b}[1;31m<b>panic\u{1b}[0m".to_owned()];
+        let entries = [
+            Entry { text: "Deployed.".into(), ..Entry::default() },
+            Entry { level: Level::Error, text: "web-1 exited.".into(), lines, ..Entry::default() },
+        ];
+        let body = json!({
+            "kind": "workload", "name": "web", "tenant": "", "summary": "", "shortages": [], "since": "",
+            "missing": ["node-2 is not connected."], "entries": entries,
+        });
+        let shown = timeline(&GET_TIMELINE.response(&body).unwrap()).into_string();
         assert!(shown.find("web-1 exited.").unwrap() < shown.find("Deployed.").unwrap());
         for text in [">&lt;b&gt;panic<", "is not connected."] {
             assert!(shown.contains(text), "{text}: {shown}");

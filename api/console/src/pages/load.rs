@@ -6,8 +6,11 @@ use futures::FutureExt as _;
 use maud::{Markup, html};
 use palisade_client::edge;
 use palisade_contract::Error;
-use serde_json::{Value, json};
+use palisade_history::api::{GET_USAGE, GetUsage, NodeUsage};
+use palisade_inventory::api::{LIST_NODES, ListNodes, NodeRecord};
+use serde_json::Value;
 
+use super::totals::Totals;
 use crate::{
     cache::{Scan, Scanned},
     format::{self, Fields as _},
@@ -16,26 +19,27 @@ use crate::{
 };
 
 /// An open page asks every node again and again, so a larger fleet is not measured.
-const NODES_MAX: usize = 100;
+const NODES_MAX: &str = "100";
+const RESOURCE: &str = "cpumem";
 /// An older measurement does not pass for the present.
 const AGE_MAX: Duration = Duration::from_secs(90);
 
-const USAGE: Scan = Scan {
+const USAGE: Scan<Vec<NodeUsage>> = Scan {
     method: "usage.get",
     every: Duration::from_secs(10),
-    run: |visit, method| measure(visit, method).boxed(),
+    run: |visit, _| measure(visit).boxed(),
 };
 
-async fn measure(visit: Visit, method: &'static str) -> Fetched {
-    let nodes = visit.get("nodes.list", json!({ "limit": NODES_MAX })).await?;
-    if nodes.items("/items").is_empty() || nodes.has("/nextCursor") {
-        return Ok(Value::Null);
+async fn measure(visit: Visit) -> Fetched<Vec<NodeUsage>> {
+    let nodes =
+        visit.query_with(LIST_NODES, &ListNodes::default(), &[("limit", NODES_MAX)]).await?;
+    if nodes.items.is_empty() || nodes.next_cursor.is_some() {
+        return Ok(Vec::new());
     }
 
     // A task ends with the runtime. On the scan's thread, the call's timers would panic when the replica stops.
-    let asking = edge::spawn(async move { visit.get(method, json!({})).await });
-    let usage = asking.await.map_err(Error::internal)??;
-    Ok(usage.at("/nodes").clone())
+    let asking = edge::spawn(async move { visit.query(GET_USAGE, &GetUsage::default()).await });
+    Ok(asking.await.map_err(Error::internal)??.nodes)
 }
 
 #[derive(Clone, Copy, Default)]
@@ -46,45 +50,50 @@ struct Share {
 
 /// Cores and bytes.
 #[derive(Default)]
-struct Shares {
+pub(super) struct Shares {
     cpu: Share,
     memory: Share,
 }
 
+impl Shares {
+    /// Adds what a node's instances have reserved of its capacity.
+    pub(super) fn add_reservations(&mut self, node: &NodeRecord) {
+        // Each resource plugin has its own form of an amount.
+        let amount = |of: Option<&Value>, pointer| of.map_or(0.0, |amounts| amounts.real(pointer));
+        for (share, pointer) in [(&mut self.cpu, "/cpu"), (&mut self.memory, "/memory")] {
+            share.part += amount(node.used.get(RESOURCE), pointer);
+            share.total += amount(node.capacity.get(RESOURCE), pointer);
+        }
+    }
+}
+
 /// The latest measurement of the nodes, if there is one that the user may see.
 #[derive(Default)]
-pub(super) struct Load(Option<Scanned>);
+pub(super) struct Load(Option<Scanned<Vec<NodeUsage>>>);
 
 impl Load {
     pub(super) async fn latest(visit: &Visit) -> Self {
-        if !visit.may_list(USAGE.method) || !visit.may_list("nodes.list") {
+        if !visit.may_list(USAGE.method) || !visit.may_list(LIST_NODES.id) {
             return Self::default();
         }
         Self(USAGE.latest(visit).await.filter(|scan| scan.age(visit) < AGE_MAX))
     }
 
-    pub(super) fn of_node(&self, node: &Value) -> Markup {
-        let share = |field: &str| Share {
-            part: node["used"]["cpumem"][field].real(""),
-            total: node["capacity"]["cpumem"][field].real(""),
-        };
-        self.show(Some(node.text("/id")), &Shares { cpu: share("cpu"), memory: share("memory") })
+    pub(super) fn of_node(&self, node: &NodeRecord) -> Markup {
+        let mut reserved = Shares::default();
+        reserved.add_reservations(node);
+        self.show(|report| report.id == node.id, &reserved)
     }
 
-    pub(super) fn of_fleet(&self, totals: &Value) -> Markup {
-        let cpu = Share { part: totals.real("/sums/cpuUsed"), total: totals.real("/sums/cpu") };
-        let memory =
-            Share { part: totals.real("/sums/memoryUsed"), total: totals.real("/sums/memory") };
-        self.show(None, &Shares { cpu, memory })
+    pub(super) fn of_fleet(&self, totals: &Totals) -> Markup {
+        self.show(|_| true, &totals.reserved)
     }
 
-    fn show(&self, node_id: Option<&str>, reserved: &Shares) -> Markup {
+    fn show(&self, is_wanted: impl Fn(&NodeUsage) -> bool, reserved: &Shares) -> Markup {
         match self.0.as_ref().map(|scan| &*scan.result) {
             None => meters(&[], reserved),
             Some(Ok(nodes)) => {
-                let mut reports = Vec::from_iter(nodes.items(""));
-                reports.retain(|report| node_id.is_none_or(|id| report.text("/id") == id));
-                meters(&reports, reserved)
+                meters(&Vec::from_iter(nodes.iter().filter(|report| is_wanted(report))), reserved)
             }
             Some(Err(problem)) => html! {
                 (meters(&[], reserved))
@@ -94,18 +103,20 @@ impl Load {
     }
 }
 
-fn meters(reports: &[&Value], reserved: &Shares) -> Markup {
+fn meters(reports: &[&NodeUsage], reserved: &Shares) -> Markup {
     let mut used = Shares::default();
     let mut unmeasured = Vec::new();
     for report in reports {
-        if !report.has("/usage/cpuMilli") || !report.has("/usage/memoryBytes") {
-            unmeasured.push(report.text("/name"));
+        let Some((cpu_milli, memory_bytes)) =
+            report.usage.and_then(|usage| usage.cpu_milli.zip(usage.memory_bytes))
+        else {
+            unmeasured.push(report.name.as_str());
             continue;
-        }
-        used.cpu.part += report.real("/usage/cpuMilli") / 1000.0;
-        used.cpu.total += report.real("/cpuTotalMilli") / 1000.0;
-        used.memory.part += report.real("/usage/memoryBytes");
-        used.memory.total += report.real("/memoryTotalBytes");
+        };
+        used.cpu.part += cpu_milli as f64 / 1000.0;
+        used.cpu.total += report.cpu_total_milli as f64 / 1000.0;
+        used.memory.part += memory_bytes as f64;
+        used.memory.total += report.memory_total_bytes as f64;
     }
 
     html! {
@@ -129,14 +140,20 @@ fn resource(name: &str, used: Share, reserved: Share, unit: fn(f64) -> String) -
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
 
     #[test]
     fn neither_a_busy_node_nor_a_silent_one_looks_idle() {
         let reserved = Shares { cpu: Share { part: 0.0, total: 4.0 }, ..Shares::default() };
-        let busy =
-            json!({ "cpuTotalMilli": 2000, "usage": { "cpuMilli": 1500, "memoryBytes": 1 } });
-        let silent = json!({ "name": "node-2", "cpuTotalMilli": 2000, "usage": null });
+        let node = |name: &str, usage: Value| -> NodeUsage {
+            let id = format!("nd_{:026}", 1);
+            let node = json!({ "id": id, "name": name, "cpuTotalMilli": 2000, "memoryTotalBytes": 0, "usage": usage });
+            serde_json::from_value(node).unwrap()
+        };
+        let busy = node("node-1", json!({ "cpuMilli": 1500, "memoryBytes": 1 }));
+        let silent = node("node-2", Value::Null);
 
         let shown = meters(&[&busy, &silent], &reserved).into_string();
         for text in ["CPU used", "1.5 of 2", "0 of 4 reserved", "Not measured: node-2"] {

@@ -11,7 +11,8 @@ use crate::{
     format::{self, Fields as _, command},
     visit::{Fetched, Visit},
     widgets::{
-        card, card_with, facts, fetched, notice, pager, prose, search, status_of, table, time, tone,
+        card, card_with, facts, fetched, notice, pager, prose, search, status_of, table, tags,
+        time, tone,
     },
 };
 
@@ -22,22 +23,21 @@ pub(super) async fn page(visit: &Visit, name: &str) -> Fetched<Page> {
     let request = ListInstances { node: Some(node.id.to_string()), ..Default::default() };
     let instances = visit.page(LIST_INSTANCES, &request, "name").await;
     let instances = fetched(&instances, |list| {
-        html! { (instance::table(visit, json!(list.items).items(""), "Workload")) (pager(visit, list)) }
+        html! { (instance::table(visit, &list.items, "Workload")) (pager(visit, list)) }
     });
     let plan = visit.query_if_allowed(GET_PLAN, &OnePlan { node: node.id.to_string() }).await;
     let load = Load::latest(visit).await;
 
     let without =
         html! { a href=(visit.link(&["services"], &[("without", name)])) { "What depends on it" } };
-    let record = json!(node);
-    let subject = Subject::of("node", &record).within(&visit.tenant);
+    let subject = Subject::of("node", name, node.id.as_str(), &visit.tenant);
     let message = &node.status.message;
     let body = html! {
         @if !message.is_empty() { (notice(tone(&format::word(&node.status.phase)), prose(message))) }
         (drain(visit, &found))
         div.columns #summary {
             (card("Facts", details(visit, &found)))
-            (card("Resources", load.of_node(&record)))
+            (card("Resources", load.of_node(node)))
         }
         (subject.usage(visit))
         (card_with("Instances", search(visit, "Name, or workload = web"), instances))
@@ -99,10 +99,7 @@ fn details(visit: &Visit, found: &NodeResponse) -> Markup {
         ("Disks", disks),
         ("GPUs", html! { @if !host.gpus.is_empty() { (host.gpus.len()) } }),
         ("Drivers", html! { (Vec::from_iter(drivers).join(", ")) }),
-        (
-            "Labels",
-            html! { @for (name, value) in &node.labels { span.tag { (name) "=" (value) } " " } },
-        ),
+        ("Labels", tags(&node.labels)),
         ("Agent", html! { (node.agent_version) }),
         ("Joined", time(visit, &node.joined_at)),
     ])

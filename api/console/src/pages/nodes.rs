@@ -4,11 +4,10 @@ use maud::{Markup, html};
 use palisade_contract::node::InstancePhase;
 use palisade_inventory::api::{LIST_NODES, ListNodes, NodeResponse};
 use palisade_workloads::api::{InstanceResponse, LIST_INSTANCES, ListInstances};
-use serde_json::json;
 
 use super::{Page, load::Load, totals};
 use crate::{
-    format::{self, Fields as _, command},
+    format::{self, command},
     visit::{Fetched, Visit},
     widgets::{
         card, card_with, fetched, link, nothing, or_no_match, pager, problem, scanned, search,
@@ -63,7 +62,7 @@ pub(super) async fn page(visit: &Visit) -> Fetched<Page> {
     let body = html! {
         div.columns #totals {
             (card("Fleet", scanned(visit, totals.as_ref(), |totals| html! {
-                p.figure { (format::count(totals.number("/count"))) }
+                p.figure { (format::count(totals.count)) }
                 (totals::phases(totals, |phase| visit.link(&["nodes"], &[("phase", phase)])))
             })))
             (card("Resources", scanned(visit, totals.as_ref(), |totals| load.of_fleet(totals))))
@@ -78,7 +77,7 @@ fn tile(found: &NodeResponse, load: &Load, instances: &Markup) -> Markup {
     html! {
         div.node {
             div.title { (link("nodes", &node.name, &node.tenant)) span { (badges(found)) } }
-            (load.of_node(&json!(node)))
+            (load.of_node(node))
             (instances)
             @if let Some(message) = found.drain_message() { p.footnote { "Drain: " (message) } }
             p.footnote { (node.allocations) " allocated · pool " (node.pool) }
@@ -88,11 +87,11 @@ fn tile(found: &NodeResponse, load: &Load, instances: &Markup) -> Markup {
 
 fn blocks(list: &Instances) -> Markup {
     let healthy =
-        list.items.iter().filter(|one| one.status.phase == InstancePhase::Healthy).count();
+        list.items.iter().filter(|one| one.status.condition() == InstancePhase::Healthy).count();
     html! {
         div.blocks role="img" aria-label={ (healthy) " of " (list.items.len()) " instances shown are healthy" } {
             @for instance in &list.items {
-                @let phase = format::word(&instance.status.phase);
+                @let phase = format::word(&instance.status.condition());
                 i.(tone(&phase)) title={ (instance.name) ": " (phase) } {}
             }
             @if list.next_cursor.is_some() { "…" }

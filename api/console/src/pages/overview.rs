@@ -5,18 +5,20 @@ use std::time::Duration;
 use futures::FutureExt as _;
 use maud::{Markup, html};
 use palisade_approvals::api::{ApprovalResponse, LIST_APPROVALS, ListApprovals, State};
+use palisade_apps::api::{LIST_APPS, ListApps};
 use palisade_contract::{
     Finding, Nothing,
     api::{DoctorReport, SELF_CHECK},
 };
 use palisade_tenancy::api::{self as tenancy, GET_LIMITS, GET_USAGE, OneTenant, UsageRecord};
-use serde_json::{Value, json};
+use serde_json::json;
 
 use super::{
     Page, app_tiles, approvals, apps, events,
     load::Load,
     risks::{self, Findings},
-    totals, workloads,
+    totals::{self, Totals},
+    workloads,
 };
 use crate::{
     cache::{Scan, Scanned},
@@ -102,7 +104,7 @@ pub(super) async fn page(visit: &Visit) -> Fetched<Page> {
         div.tiles #totals {
             @if let Some(scan) = &workloads {
                 (card("Workloads", scanned(visit, scan.as_ref(), |totals| html! {
-                    p.figure { (format::count(totals.number("/count"))) }
+                    p.figure { (format::count(totals.count)) }
                     (totals::phases(totals, |phase| workloads::in_phase(visit, phase)))
                 })))
                 (card("Instances", scanned(visit, scan.as_ref(), instances)))
@@ -110,7 +112,7 @@ pub(super) async fn page(visit: &Visit) -> Fetched<Page> {
             @if let Some(quota) = quota { (card("Quota", quota)) }
             @if let Some(scan) = &nodes {
                 (card("Nodes", scanned(visit, scan.as_ref(), |totals| html! {
-                    p.figure { (format::count(totals.number("/count"))) }
+                    p.figure { (format::count(totals.count)) }
                     (totals::phases(totals, |phase| visit.link(&["nodes"], &[("phase", phase)])))
                 })))
                 (card("Resources", scanned(visit, scan.as_ref(), |totals| load.of_fleet(totals))))
@@ -126,18 +128,19 @@ pub(super) async fn page(visit: &Visit) -> Fetched<Page> {
     Ok(Page { actions: apps::deploy_button(visit), ..Page::new("Overview", cli, body) })
 }
 
-fn may_have_nodes(nodes: &Part<Value>) -> bool {
-    result(nodes).is_some() && found(nodes).is_none_or(|totals| totals["count"] != 0)
+fn may_have_nodes(nodes: &Part<Totals>) -> bool {
+    result(nodes).is_some() && found(nodes).is_none_or(|totals| totals.count != 0)
 }
 
 async fn first_apps(visit: &Visit) -> Markup {
-    let input = json!({ "limit": app_tiles::TILES_MAX, "sort": "name" });
-    let Some(list) = visit.get_if_allowed("apps.list", input).await else {
+    if !visit.may_list(LIST_APPS.id) {
         return Markup::default();
-    };
+    }
+    let first = [("limit", app_tiles::TILES_MAX), ("sort", "name")];
+    let list = visit.query_with(LIST_APPS, &ListApps::default(), &first).await;
     let tiles = app_tiles::of(visit, &list).await;
 
-    let has_more = list.is_ok_and(|list| list.has("/nextCursor"));
+    let has_more = list.is_ok_and(|list| list.next_cursor.is_some());
     card_with(
         "Apps",
         html! { @if has_more { a href=(visit.link(&["apps"], &[])) { "More apps" } } },
@@ -158,9 +161,9 @@ async fn recent_events(visit: &Visit) -> Markup {
     )
 }
 
-fn instances(totals: &Value) -> Markup {
-    let (healthy, desired) = (totals.real("/sums/healthy"), totals.real("/sums/desired"));
-    let down = totals.number("/down");
+fn instances(totals: &Totals) -> Markup {
+    let [healthy, desired] = [totals.healthy, totals.desired].map(|count| count as f64);
+    let down = totals.down as u64;
     html! {
         p.figure { (format::decimal(healthy)) span.muted { " of " (format::decimal(desired)) } }
         (bar(&[("ok", healthy), (if down > 0 { "bad" } else { "warn" }, desired - healthy)], desired))
@@ -219,13 +222,13 @@ pub(super) fn finding(finding: &Finding) -> Markup {
 
 fn item(state: &str, subject: Markup, detail: Markup) -> Markup {
     // An app that is down was taken down on purpose, so `tone` does not know this state.
-    let state = if state == "down" { badge("bad", state) } else { status(state) };
+    let state = if state == totals::DOWN { badge("bad", state) } else { status(state) };
     html! { li { div { (state) } div { (subject) div.muted { (detail) } } } }
 }
 
 fn attention(
     visit: &Visit,
-    [workloads, nodes]: [&Part<Value>; 2],
+    [workloads, nodes]: [&Part<Totals>; 2],
     self_check: &Part<DoctorReport>,
     findings: &Findings,
     approvals: Option<&Approvals>,
@@ -245,11 +248,11 @@ fn attention(
     for (scan, section, kind) in [(workloads, "workloads", "Workload "), (nodes, "nodes", "Node ")]
     {
         let Some(totals) = found(scan) else { continue };
-        for one in totals.items("/attention") {
-            let subject = html! { (kind) (link(section, one.text("/name"), one.text("/tenant"))) };
-            items.push(item(one.text("/state"), subject, prose(one.text("/message"))));
+        for one in &totals.attention {
+            let subject = html! { (kind) (link(section, &one.name, &one.tenant)) };
+            items.push(item(&one.state, subject, prose(&one.message)));
         }
-        let more = totals.number("/troubled") - totals.items("/attention").len() as u64;
+        let more = (totals.troubled - totals.attention.len()) as u64;
         if more > 0 {
             let subject = html! { a href=(visit.link(&[section], &[])) { (format::count(more)) " more " (section) } };
             items.push(item("warning", subject, html! {}));

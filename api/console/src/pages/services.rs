@@ -3,9 +3,13 @@
 use std::collections::BTreeMap;
 
 use maud::{Markup, html};
+use palisade_workloads::spec::RequiresValue;
 use serde_json::{Value, json};
 
-use super::{Page, totals};
+use super::{
+    Page,
+    totals::{self, Related},
+};
 use crate::{
     format::{self, Fields as _, command},
     graph::{self, Edge, Node},
@@ -30,7 +34,7 @@ pub(super) async fn page(visit: &Visit) -> Fetched<Page> {
     };
     let services = fetched(&list, |list| html! { (services(visit, list)) (pager(visit, list)) });
     let body = html! {
-        @if may_scan { (card("Dependencies", scanned(visit, workloads.as_ref(), |all| dependencies(all.items("/related"))))) }
+        @if may_scan { (card("Dependencies", scanned(visit, workloads.as_ref(), |all| dependencies(&all.related)))) }
         (card_with("All services", search(visit, "Name, or listed = 0"), services))
         @if visit.may_list("plans.dependents") { (without(visit, dependents.as_ref())) }
         @if let Some(pins) = &pins { (card("Pins", fetched(pins, |pins| pin_table(visit, pins)))) }
@@ -53,30 +57,33 @@ fn services(visit: &Visit, list: &Value) -> Markup {
     })
 }
 
-/// A relation is a name, or an object with one.
-fn name_of(relation: &Value) -> &str {
-    relation.as_str().unwrap_or_else(|| relation.text("/name"))
+/// The name of what a requirement is taken from.
+fn source(requirement: &RequiresValue) -> &str {
+    match requirement {
+        RequiresValue::Name(name) => name,
+        RequiresValue::Entry(entry) => entry.from.as_ref().unwrap_or(&entry.name),
+    }
 }
 
 /// Arrows lead from each workload to what it requires.
-fn dependencies(related: &[Value]) -> Markup {
+fn dependencies(related: &[Related]) -> Markup {
     let (mut nodes, mut edges) = (vec![], vec![]);
     let mut providers: BTreeMap<(&str, &str), Vec<usize>> = BTreeMap::new();
     for workload in related {
-        let (tenant, name) = (workload.text("/tenant"), workload.text("/name"));
-        let provided: Vec<_> = workload.items("/provides").iter().map(name_of).collect();
+        let (tenant, name) = (workload.tenant.as_str(), workload.name.as_str());
+        let provided: Vec<_> = workload.provides.iter().map(String::as_str).collect();
         for provision in provided.iter().copied().chain([name]) {
             providers.entry((tenant, provision)).or_default().push(nodes.len());
         }
-        let phase = workload.text("/phase");
-        let detail = [phase].into_iter().chain(provided).collect::<Vec<_>>().join(" · ");
+        let phase = format::word(&workload.condition);
+        let detail = [phase.as_str()].into_iter().chain(provided).collect::<Vec<_>>().join(" · ");
         let href = Some(url(&["workloads", name], &[("tenant", tenant)]));
-        nodes.push(Node { label: name.to_owned(), detail, tone: tone(phase), href });
+        nodes.push(Node { label: name.to_owned(), detail, tone: tone(&phase), href });
     }
     for (from, workload) in related.iter().enumerate() {
-        for requirement in workload.items("/requires") {
-            let name = requirement.at("/from").as_str().unwrap_or_else(|| name_of(requirement));
-            let found = providers.entry((workload.text("/tenant"), name)).or_insert_with(|| {
+        for requirement in &workload.requires {
+            let name = source(requirement);
+            let found = providers.entry((workload.tenant.as_str(), name)).or_insert_with(|| {
                 let (label, detail) = (name.to_owned(), "service".to_owned());
                 nodes.push(Node { label, detail, tone: "idle", href: None });
                 vec![nodes.len() - 1]

@@ -4,144 +4,193 @@ use std::{collections::BTreeMap, time::Duration};
 
 use futures::FutureExt as _;
 use maud::{Markup, html};
-use serde::Serialize;
-use serde_json::{Value, json};
+use palisade_contract::{
+    endpoint::{Endpoint, Page},
+    node::{NodePhase, Wanted},
+};
+use palisade_inventory::api::{LIST_NODES, NodeResponse};
+use palisade_workloads::{
+    api::{LIST_WORKLOADS, Phase, RolloutState, WorkloadCondition, WorkloadResponse},
+    spec::RequiresValue,
+};
 
+use super::load::Shares;
 use crate::{
     cache::Scan,
-    format::{self, Fields as _},
+    format,
     visit::{Fetched, Visit},
     widgets::{bar, tone},
 };
 
 /// Records that a scan reads at once.
-const BATCH: usize = 100;
+const BATCH: &str = "100";
 /// Records that need attention, of each kind.
 const ATTENTION_MAX: usize = 10;
 /// Workloads with relations.
 const RELATED_MAX: usize = 200;
 const EVERY: Duration = Duration::from_millis(50);
+/// The state of a workload that should have a healthy instance, and has none.
+pub(super) const DOWN: &str = "down";
 
-pub(super) const NODES: Scan = Scan {
+pub(super) const NODES: Scan<Totals> = Scan {
     method: "nodes.list",
     every: EVERY,
-    run: |visit, method| add_up(visit, method, Totals::add_node).boxed(),
+    run: |visit, _| add_up(visit, LIST_NODES, Totals::add_node).boxed(),
 };
 
-pub(super) const WORKLOADS: Scan = Scan {
+pub(super) const WORKLOADS: Scan<Totals> = Scan {
     method: "workloads.list",
     every: EVERY,
-    run: |visit, method| add_up(visit, method, Totals::add_workload).boxed(),
+    run: |visit, _| add_up(visit, LIST_WORKLOADS, Totals::add_workload).boxed(),
 };
 
-#[derive(Default, Serialize)]
-struct Totals {
-    count: u64,
+#[derive(Default)]
+pub(super) struct Totals {
+    pub count: u64,
     phases: BTreeMap<String, u64>,
-    sums: BTreeMap<&'static str, f64>,
-    attention: Vec<Value>,
+    /// Of the nodes that work.
+    pub reserved: Shares,
+    /// Instances of the workloads that should run.
+    pub desired: u64,
+    pub healthy: u64,
+    pub attention: Vec<Trouble>,
     /// How many need attention, including those that are not listed.
-    troubled: usize,
-    /// Workloads that should have a healthy instance, and have none.
-    down: u64,
-    related: Vec<Value>,
+    pub troubled: usize,
+    /// How many workloads are [`DOWN`].
+    pub down: usize,
+    pub related: Vec<Related>,
+}
+
+/// A node or a workload that needs attention.
+pub(super) struct Trouble {
+    pub name: String,
+    pub tenant: String,
+    pub state: String,
+    pub message: String,
+}
+
+/// A workload that requires or provides something.
+pub(super) struct Related {
+    pub name: String,
+    pub tenant: String,
+    pub condition: WorkloadCondition,
+    pub requires: Vec<RequiresValue>,
+    pub provides: Vec<String>,
 }
 
 impl Totals {
-    fn sum(&mut self, record: &Value, pointers: &[(&'static str, &str)]) {
-        for (name, pointer) in pointers {
-            *self.sums.entry(name).or_default() += record.real(pointer);
-        }
+    fn count_as(&mut self, phase: String) {
+        self.count += 1;
+        *self.phases.entry(phase).or_default() += 1;
     }
 
-    fn attend(&mut self, record: &Value, state: &str) {
+    fn attend(&mut self, trouble: Trouble) {
         self.troubled += 1;
         // Workloads that are down come first, so that lesser troubles cannot crowd them out.
-        let position = if state == "down" { self.down as usize } else { self.attention.len() };
+        let is_down = trouble.state == DOWN;
+        let position = if is_down { self.down } else { self.attention.len() };
+        self.down += usize::from(is_down);
         if position < ATTENTION_MAX {
-            let item = json!({
-                "name": record["name"], "tenant": record["tenant"], "state": state,
-                "message": record.at("/status/message"),
-            });
-            self.attention.insert(position, item);
+            self.attention.insert(position, trouble);
             self.attention.truncate(ATTENTION_MAX);
         }
     }
 
-    fn add_node(&mut self, node: &Value) {
-        match node.text("/status/phase") {
-            phase @ ("lost" | "unhealthy") => self.attend(node, phase),
-            "retired" => {}
-            _ => self.sum(
-                node,
-                &[
-                    ("cpu", "/capacity/cpumem/cpu"),
-                    ("cpuUsed", "/used/cpumem/cpu"),
-                    ("memory", "/capacity/cpumem/memory"),
-                    ("memoryUsed", "/used/cpumem/memory"),
-                ],
-            ),
+    fn add_node(&mut self, found: NodeResponse) {
+        let node = found.node;
+        let state = format::word(&node.status.phase);
+        self.count_as(state.clone());
+        match node.status.phase {
+            NodePhase::Lost | NodePhase::Unhealthy => {
+                self.attend(Trouble {
+                    name: node.name,
+                    tenant: node.tenant,
+                    state,
+                    message: node.status.message,
+                });
+            }
+            NodePhase::Retired => {}
+            _ => self.reserved.add_reservations(&node),
         }
     }
 
-    fn add_workload(&mut self, workload: &Value) {
-        let (phase, rollout) =
-            (workload.text("/status/phase"), workload.text("/status/rollout/state"));
-        let is_wanted = workload["wanted"] != "offline" && phase != "removing";
-        let (desired, healthy) =
-            (workload.real("/status/desired"), workload.real("/status/healthy"));
+    fn add_workload(&mut self, workload: WorkloadResponse) {
+        use RolloutState::{AwaitingPromotion, Blocked, Halted};
+        let WorkloadResponse { name, tenant, wanted, spec, status, .. } = workload;
+        let condition = status.condition();
+        self.count_as(format::word(&condition));
+
+        let is_wanted = wanted != Wanted::Offline && status.phase != Phase::Removing;
         if is_wanted {
-            *self.sums.entry("desired").or_default() += desired;
+            self.desired += u64::from(status.desired);
             // The extra instances of a rollout do not make up for those that another workload lacks.
-            *self.sums.entry("healthy").or_default() += healthy.min(desired);
+            self.healthy += u64::from(status.healthy.min(status.desired));
         }
-        if is_wanted && phase != "stopped" && healthy == 0.0 {
-            self.attend(workload, "down");
-            self.down += 1;
-        } else if matches!(rollout, "halted" | "blocked" | "awaitingPromotion") {
-            self.attend(workload, rollout);
-        } else if phase == "degraded" || !workload.items("/status/misfits").is_empty() {
-            self.attend(workload, phase);
+
+        let is_impaired =
+            matches!(condition, WorkloadCondition::Degraded | WorkloadCondition::CrashLoop);
+        let state = match status.rollout.map(|rollout| rollout.state) {
+            _ if is_wanted && status.phase != Phase::Stopped && status.healthy == 0 => {
+                Some(DOWN.to_owned())
+            }
+            Some(held @ (Halted | Blocked | AwaitingPromotion)) => Some(format::word(&held)),
+            _ if is_impaired || !status.misfits.is_empty() => Some(format::word(&condition)),
+            _ => None,
+        };
+        if let Some(state) = state {
+            self.attend(Trouble {
+                name: name.clone(),
+                tenant: tenant.clone(),
+                state,
+                message: status.message,
+            });
         }
-        let (requires, provides) = (workload.at("/spec/requires"), workload.at("/spec/provides"));
-        let is_related = [requires, provides].iter().any(|names| !names.items("").is_empty());
+
+        let is_related = !spec.requires.is_empty() || !spec.provides.is_empty();
         if is_related && self.related.len() < RELATED_MAX {
-            self.related.push(json!({
-                "name": workload["name"], "tenant": workload["tenant"], "phase": phase,
-                "requires": requires, "provides": provides,
-            }));
+            self.related.push(Related {
+                name,
+                tenant,
+                condition,
+                requires: spec.requires,
+                provides: spec.provides,
+            });
         }
     }
 }
 
-async fn add_up(visit: Visit, method: &'static str, add: fn(&mut Totals, &Value)) -> Fetched {
-    let (mut totals, mut cursor) = (Totals::default(), Value::Null);
+async fn add_up<I: Default, T>(
+    visit: Visit,
+    list: Endpoint<I, Page<T>>,
+    add: fn(&mut Totals, T),
+) -> Fetched<Totals> {
+    let mut totals = Totals::default();
+    let mut cursor = String::new();
     loop {
-        let list = visit.get(method, json!({ "limit": BATCH, "cursor": cursor })).await?;
-        for record in list.items("/items") {
-            totals.count += 1;
-            *totals.phases.entry(record.text("/status/phase").to_owned()).or_default() += 1;
+        let page =
+            visit.query_with(list, &I::default(), &[("limit", BATCH), ("cursor", &cursor)]).await?;
+        for record in page.items {
             add(&mut totals, record);
         }
-        cursor = list.at("/nextCursor").clone();
-        if cursor.is_null() {
-            return Ok(json!(totals));
+        match page.next_cursor {
+            Some(next) => cursor = next,
+            None => return Ok(totals),
         }
     }
 }
 
 /// A bar of the records by phase, and its legend, which links to the records in each phase.
-pub(super) fn phases(totals: &Value, link: impl Fn(&str) -> String) -> Markup {
+pub(super) fn phases(totals: &Totals, link: impl Fn(&str) -> String) -> Markup {
     let order =
         |phase: &str| ["ok", "busy", "warn", "bad"].iter().position(|one| *one == tone(phase));
-    let mut phases: Vec<_> = totals.entries("/phases").collect();
+    let mut phases = Vec::from_iter(&totals.phases);
     phases.sort_by_key(|(phase, _)| order(phase).unwrap_or(usize::MAX));
-    let parts: Vec<_> = phases.iter().map(|(phase, count)| (tone(phase), count.real(""))).collect();
+    let parts: Vec<_> = phases.iter().map(|(phase, count)| (tone(phase), **count as f64)).collect();
     html! {
-        (bar(&parts, totals.real("/count")))
+        (bar(&parts, totals.count as f64))
         div.legend {
             @for (phase, count) in phases {
-                a.badge.(tone(phase)) href=(link(phase)) { (format::count(count.number(""))) " " (format::words(phase)) }
+                a.badge.(tone(phase)) href=(link(phase)) { (format::count(*count)) " " (format::words(phase)) }
             }
         }
     }
@@ -149,27 +198,28 @@ pub(super) fn phases(totals: &Value, link: impl Fn(&str) -> String) -> Markup {
 
 #[cfg(test)]
 mod tests {
+    use palisade_workloads::WorkloadStatus;
+
     use super::*;
+    use crate::tests::samples;
 
     #[test]
     fn a_rollout_does_not_hide_workloads_that_are_down() {
         let mut totals = Totals::default();
-        let mut add = |name: &str, wanted: &str, phase: &str, healthy: u32, desired: u32| {
-            let status = json!({ "phase": phase, "healthy": healthy, "desired": desired });
-            totals.add_workload(&json!({ "name": name, "wanted": wanted, "status": status }));
+        let mut add = |name: &str, wanted: &str, phase: Phase, healthy: u32, desired: u32| {
+            let status = WorkloadStatus { phase, healthy, desired, ..WorkloadStatus::default() };
+            totals.add_workload(samples::workload(name, wanted, &status));
         };
         for _ in 0..ATTENTION_MAX {
-            add("limping", "up", "degraded", 1, 2);
+            add("limping", "up", Phase::Degraded, 1, 2);
         }
-        add("surging", "up", "progressing", 12, 11);
-        add("crashing", "up", "degraded", 0, 1);
-        add("waiting", "up", "pending", 0, 1);
-        add("parked", "offline", "stopped", 0, 5);
-        add("empty", "up", "stopped", 0, 0);
-        let totals = json!(totals);
-        assert_eq!(totals["sums"], json!({ "healthy": 21.0, "desired": 33.0 }));
-        assert_eq!((totals.number("/down"), totals.number("/troubled")), (2, 12));
-        let names: Vec<_> = totals.items("/attention").iter().map(|it| it.text("/name")).collect();
+        add("surging", "up", Phase::Progressing, 12, 11);
+        add("crashing", "up", Phase::Degraded, 0, 1);
+        add("waiting", "up", Phase::Pending, 0, 1);
+        add("parked", "offline", Phase::Stopped, 0, 5);
+        add("empty", "up", Phase::Stopped, 0, 0);
+        assert_eq!((totals.healthy, totals.desired, totals.down, totals.troubled), (21, 33, 2, 12));
+        let names: Vec<_> = totals.attention.iter().map(|one| one.name.as_str()).collect();
         assert_eq!((&names[..3], names.len()), (&["crashing", "waiting", "limping"][..], 10));
     }
 }

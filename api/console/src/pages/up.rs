@@ -1,22 +1,40 @@
 //! Deploying an app: an editor, then the changes, then the button.
 
 use maud::{Markup, html};
-use palisade_contract::{Code, Error, scope};
+use palisade_apps::api::{
+    AppProject, AppRecord, AppState, Change, DEPLOY_APP, DEPLOY_PROJECT, Difference, Document,
+    GET_DEFAULTS, GET_DOCUMENT, GET_PROJECT, GetAppDocument, ListApps, MemberChange, Network,
+    StepEntry,
+};
+use palisade_contract::{Code, Error, harms::HarmKind, scope};
+use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::{Page, apply, editor};
+use super::{Page, app, apply, editor};
 use crate::{
-    format::{self, Fields as _, command},
-    responses::{App, AppDefaults, AppPlan, MemberChange, parse},
+    consent,
+    format::{self, command},
+    typed,
     visit::{Fetched, Visit, url},
     widgets::{self, badge, card, card_with, facts, nothing, notice, prose, table},
 };
 
 const EXAMPLE: &str = "services:\n  web:\n    image: nginx:alpine\n    ports: [\"8080:80\"]\n";
 
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Form {
+    app: String,
+    text: String,
+    /// The text that the editor of an existing app began with.
+    base: String,
+    /// The path of the text, if it is one of the app's Compose files.
+    file: String,
+}
+
 /// Comes before a pasted text is parsed.
 pub(crate) fn check_permission(visit: &Visit, app: &str) -> Result<(), Error> {
-    if visit.may("apps.up", &json!({ "app": app })) {
+    if visit.may(DEPLOY_APP.id, &json!({ "app": app })) {
         return Ok(());
     }
     Err(Error::new(Code::AccessDenied, "you may not deploy apps"))
@@ -37,28 +55,27 @@ impl Source {
         if name.is_empty() {
             return Ok(Self { text: EXAMPLE.to_owned(), ..Self::default() });
         }
-        let Some(project) = project(visit, name).await? else {
-            let text = as_specs(&visit.get("apps.document", json!({ "app": name })).await?);
+        let request = GetAppDocument { app: name.to_owned(), ..GetAppDocument::default() };
+        let Some(AppProject { compose, mut files, .. }) = project(visit, &request).await? else {
+            let text = as_specs(&visit.query(GET_DOCUMENT, &request).await?);
             return Ok(Self { text, ..Self::default() });
         };
 
-        let path = if path.is_empty() { project.text("/compose/0") } else { path };
-        let text = project["files"][path].as_str().ok_or_else(|| Error::not_found("file", path))?;
-        let all = project["files"].as_object().into_iter().flat_map(|files| files.keys());
-        let others = all.filter(|other| *other != path).cloned().collect();
-        Ok(Self { text: text.to_owned(), file: Some(path.to_owned()), others })
+        let path = compose.first().filter(|_| path.is_empty()).map_or(path, String::as_str);
+        let text = files.remove(path).ok_or_else(|| Error::not_found("file", path))?;
+        Ok(Self { text, file: Some(path.to_owned()), others: files.into_keys().collect() })
     }
 }
 
-async fn defaults(visit: &Visit) -> Fetched<AppDefaults> {
-    parse(&visit.get("apps.defaults", json!({})).await?)
-}
-
-async fn project(visit: &Visit, name: &str) -> Fetched<Option<Value>> {
-    if !defaults(visit).await?.takes_project {
+async fn project(visit: &Visit, request: &GetAppDocument) -> Fetched<Option<AppProject>> {
+    if !visit.query(GET_DEFAULTS, &ListApps::default()).await?.takes_project {
         return Ok(None);
     }
-    match visit.get("apps.project", json!({ "app": name })).await {
+    if_found(visit.query(GET_PROJECT, request).await)
+}
+
+fn if_found<T>(result: Fetched<T>) -> Fetched<Option<T>> {
+    match result {
         Err(problem) if problem.status() == http::StatusCode::NOT_FOUND => Ok(None),
         found => found.map(Some),
     }
@@ -69,8 +86,10 @@ pub(super) async fn page(visit: &Visit) -> Fetched<Page> {
     check_permission(visit, name)?;
     let source = Source::of(visit, name, visit.at.param("file")).await?;
     let text = &source.text;
+    let file = source.file.as_deref().unwrap_or_default();
+    let draft = url(&["up"], &[("app", name), ("tenant", &visit.tenant), ("file", file)]);
     let editor = html! {
-        form.editor data-post=(url(&["diff"], &[("tenant", &visit.tenant)])) data-dry-run data-into="plans" {
+        form.editor data-post=(url(&["diff"], &[("tenant", &visit.tenant)])) data-dry-run data-into="plans" data-draft=(draft) {
             label.muted for="app" { "Name" }
             input #app name="app" value=(name) readonly[!name.is_empty()] pattern="[a-z0-9]([a-z0-9\\-]*[a-z0-9])?" required;
             @if !source.others.is_empty() {
@@ -101,25 +120,28 @@ pub(super) async fn page(visit: &Visit) -> Fetched<Page> {
 }
 
 /// A document in the form of an app's spec files.
-fn as_specs(document: &Value) -> String {
-    let step = |entry: &Value| {
-        let (mut options, mut spec) = (entry.clone(), entry["spec"].clone());
-        options.as_object_mut().map(|fields| fields.remove("spec"));
+fn as_specs(document: &Document) -> String {
+    let step = |entry: &StepEntry| {
+        let mut options = json!(entry);
+        if let Some(fields) = options.as_object_mut() {
+            fields.retain(|name, _| name != "spec");
+        }
+        let mut spec = entry.spec.value.clone();
         spec["oneOff"] = if options == json!({}) { true.into() } else { options };
         spec
     };
-    let (workloads, schedules) = (document.items("/workloads"), document.items("/schedules"));
-    let steps = document.items("/steps").iter().map(step);
-    let all =
-        workloads.iter().cloned().chain(steps).chain(schedules.iter().cloned()).map(|mut spec| {
-            let after = &document["after"][spec.text("/name")];
-            if !after.is_null() {
-                spec["after"] = after.clone();
-            }
-            let text = format::editable(&spec);
-            if text.ends_with('\n') { text } else { text + "\n" }
-        });
-    Vec::from_iter(all).join("---\n")
+    let workloads = document.workloads.iter().map(|spec| (spec.name(), spec.value.clone()));
+    let steps = document.steps.iter().map(|entry| (entry.spec.name(), step(entry)));
+    let schedules = document.schedules.iter().map(|spec| (spec.name(), spec.value.clone()));
+
+    let texts = workloads.chain(steps).chain(schedules).map(|(name, mut spec)| {
+        if let Some(after) = document.after.get(name) {
+            spec["after"] = json!(after);
+        }
+        let text = format::editable(&spec);
+        if text.ends_with('\n') { text } else { text + "\n" }
+    });
+    Vec::from_iter(texts).join("---\n")
 }
 
 /// What deploying the editor's text would do.
@@ -129,31 +151,28 @@ pub(crate) async fn changes(visit: &Visit, form: &Value) -> Markup {
 }
 
 /// The conflict, if the app is no longer as it was when the editor was opened.
-async fn conflict(visit: &Visit, app: &Value, form: &Value) -> Fetched<Option<Markup>> {
-    let [name, base, file] = ["/app", "/base", "/file"].map(|field| form.text(field));
+async fn conflict(visit: &Visit, app: Option<&AppRecord>, form: &Form) -> Fetched<Option<Markup>> {
+    let Form { app: name, base, file, .. } = form;
     if base.is_empty() {
         return Ok(None);
     }
-    if app.is_null() {
-        return Ok(Some(editor::conflict(
-            name,
-            base,
-            None,
-            &url(&["up"], &[("tenant", &visit.tenant)]),
-        )));
-    }
+    let Some(app) = app else {
+        let again = url(&["up"], &[("tenant", &visit.tenant)]);
+        return Ok(Some(editor::conflict(name, base, None, &again)));
+    };
     let text = Source::of(visit, name, file).await?.text;
-    let again = url(&["up"], &[("app", name), ("tenant", app.text("/tenant"))]);
-    Ok((text != base).then(|| editor::conflict(name, base, Some(&text), &again)))
+    let again = url(&["up"], &[("app", name), ("tenant", &app.tenant)]);
+    Ok((text != *base).then(|| editor::conflict(name, base, Some(&text), &again)))
 }
 
 /// What to ask before a deploy that removes services or scales them to zero.
 fn question(name: &str, members: &[MemberChange]) -> Option<String> {
     let mut effects = Vec::new();
     for member in members {
-        if member.change == "removed" {
+        if member.change == Change::Removed {
             effects.push(format!("remove {}", member.service));
-        } else if member.scales_to_zero() {
+        } else if member.differences.iter().any(|field| field.path == "/count" && field.after == 0)
+        {
             effects.push(format!("scale {} to 0", member.service));
         }
     }
@@ -163,14 +182,15 @@ fn question(name: &str, members: &[MemberChange]) -> Option<String> {
 }
 
 /// The refusal of a text that names another tenant than the editor's, or that would replace another app than it names.
-fn misdirected(visit: &Visit, current: &Value, document: &Value) -> Option<Markup> {
+fn misdirected(visit: &Visit, current: Option<&AppRecord>, document: &Value) -> Option<Markup> {
     let own = scope::label(&visit.tenant);
     let tenant = document["tenant"].as_str().map_or(own, scope::label);
-    let (key, named, edited) = match (document["app"].as_str(), current["name"].as_str()) {
-        _ if tenant != own => ("tenant", tenant, own),
-        (Some(named), Some(edited)) if named != edited => ("app", named, edited),
-        _ => return None,
-    };
+    let (key, named, edited) =
+        match (document["app"].as_str(), current.map(|app| app.name.as_str())) {
+            _ if tenant != own => ("tenant", tenant, own),
+            (Some(named), Some(edited)) if named != edited => ("app", named, edited),
+            _ => return None,
+        };
     let body = html! {
         strong {
             "The text is for " (key) " " (named) ", but this would deploy it to "
@@ -193,112 +213,108 @@ struct Deploy {
 
 impl Deploy {
     /// The cluster converts a Compose file, once it has its encryption key.
-    async fn of(visit: &Visit, current: &Value, form: &Value) -> Fetched<Self> {
-        let [name, text, file] = ["/app", "/text", "/file"].map(|field| form.text(field));
-        let defaults = defaults(visit).await?;
+    async fn of(visit: &Visit, current: Option<&AppRecord>, form: &Form) -> Fetched<Self> {
+        let Form { app: name, text, file, .. } = form;
+        let of_files = |input| Self { method: DEPLOY_PROJECT.id, input, notes: Vec::new() };
         if !file.is_empty() {
-            return Ok(Self {
-                method: "apps.deploy",
-                input: json!({ "files": { file: text } }),
-                notes: Vec::new(),
-            });
+            return Ok(of_files(json!({ "files": { file.as_str(): text } })));
         }
+        let defaults = visit.query(GET_DEFAULTS, &ListApps::default()).await?;
         if defaults.takes_project && palisade_compose::is_compose_text(text) {
-            let input = json!({ "files": { "compose.yaml": text }, "compose": ["compose.yaml"] });
-            return Ok(Self { method: "apps.deploy", input, notes: Vec::new() });
+            return Ok(of_files(
+                json!({ "files": { "compose.yaml": text }, "compose": ["compose.yaml"] }),
+            ));
         }
 
         // An app keeps its kind of network until it is down.
-        let network = match current.text("/state") {
-            "" | "down" => &defaults.network,
-            _ => current.text("/network"),
-        };
-        let parsed = (visit.console.parse_app)(text, name, network == "cluster", current);
+        let network = current
+            .filter(|app| app.state != AppState::Down)
+            .map_or(defaults.network, |app| app.network);
+        let parsed =
+            (visit.console.parse_app)(text, name, network == Network::Cluster, &json!(current));
         let (input, notes) = parsed.map_err(|why| Error::new(Code::InvalidInput, why))?;
-        Ok(Self { method: "apps.up", input, notes })
+        Ok(Self { method: DEPLOY_APP.id, input, notes })
     }
 }
 
 async fn plan(visit: &Visit, form: &Value) -> Fetched<Markup> {
-    let (name, base) = (form.text("/app"), form.text("/base"));
-    let current = match visit.get("apps.get", json!({ "app": name })).await {
-        Err(problem) if problem.status() == http::StatusCode::NOT_FOUND => Value::Null,
-        found => found?,
-    };
-    if let Some(conflict) = conflict(visit, &current, form).await? {
+    let form: Form = typed::form(form)?;
+    let name = form.app.as_str();
+    let current = if_found(app::find(visit, name).await)?;
+    let current = current.as_ref();
+    if let Some(conflict) = conflict(visit, current, &form).await? {
         return Ok(conflict);
     }
-
-    let app: App = parse(&current)?;
-    let Deploy { method, mut input, notes } = Deploy::of(visit, &current, form).await?;
-    if let Some(refusal) = misdirected(visit, &current, &input) {
+    let Deploy { method, mut input, notes } = Deploy::of(visit, current, &form).await?;
+    if let Some(refusal) = misdirected(visit, current, &input) {
         return Ok(refusal);
     }
 
     input["app"] = name.into();
-    let (planned, refusal) = crate::consent::plan(visit, method, &input).await?;
-    let plan: AppPlan = parse(&planned)?;
-    let change = plan.change.as_str();
-    let members = planned.items("/members");
+    let (body, refusal) = consent::plan(visit, method, &input).await?;
+    // Both methods have this response.
+    let planned = typed::read(DEPLOY_APP, &body)?;
+    let members = &planned.members;
 
     // What is deployed is what was shown: it fails if someone else deploys first.
-    let mut deploy = visit.action("Deploy", method, input).primary().if_match(app.revision);
-    let is_taken = base.is_empty() && !current.is_null();
+    let mut deploy =
+        visit.action("Deploy", method, input).primary().if_match(current.map(|app| app.revision));
+    let is_taken = form.base.is_empty() && current.is_some();
     let replace = is_taken.then(|| format!("The app {name} exists already. Deploy over it?"));
-    if let Some(question) = question(name, &plan.members).or(replace) {
+    if let Some(question) = question(name, members).or(replace) {
         deploy = deploy.confirm(question);
     }
+    let deploy = deploy.choices(&[HarmKind::JoinNetwork, HarmKind::NoUndo]);
 
-    let warnings = notes.iter().map(String::as_str).chain(planned.texts("/warnings"));
     let body = html! {
-        (facts(&[("Tenant", html! { (planned.text("/tenant")) })]))
+        (facts(&[("App", html! { (name) }), ("Tenant", html! { (planned.tenant) })]))
         @if let Some(why) = &refusal { (notice("bad", prose(&format::capitalized(why)))) }
-        @for warning in warnings { (notice("warn", prose(warning))) }
+        @for warning in notes.iter().chain(planned.warnings.iter()) { (notice("warn", prose(warning))) }
         (member_warnings(members))
-        @if change == "unchanged" { (nothing("Nothing would change.")) } @else {
+        @if planned.change == Change::Unchanged { (nothing("Nothing would change.")) } @else {
             (table(&["Service", "Kind", "Change"], members, "", summary))
-            @for member in members.iter().filter(|one| one["change"] == "updated" || one.has("/differences/0")) { (details(member)) }
-            @if plan.approvals > 0 { (notice("warn", html! { "The deploy will wait for approval." })) }
-            (deploy.then(url(&["apps", name], &[("tenant", planned.text("/tenant"))])))
+            @for member in members.iter().filter(|one| one.change == Change::Updated || !one.differences.is_empty()) { (details(member)) }
+            @if planned.approvals > 0 { (notice("warn", html! { "The deploy will wait for approval." })) }
+            (deploy.then(url(&["apps", name], &[("tenant", &planned.tenant)])))
         }
     };
-    Ok(card_with(
-        "Changes",
-        badge("idle", if change == "created" { "new app" } else { change }),
-        body,
-    ))
+    let verb = if planned.change == Change::Created {
+        "new app".to_owned()
+    } else {
+        format::word(&planned.change)
+    };
+    Ok(card_with("Changes", badge("idle", &verb), body))
 }
 
-pub(super) fn member_warnings(members: &[Value]) -> Markup {
+pub(super) fn member_warnings(members: &[MemberChange]) -> Markup {
     html! {
-        @for member in members.iter().filter(|one| one["change"] != "unchanged") {
-            @for warning in member.texts("/plan/warnings") {
-                (notice("warn", html! { (member.text("/service")) ": " (prose(warning)) }))
+        @for member in members.iter().filter(|one| one.change != Change::Unchanged) {
+            @for warning in member.plan.iter().flat_map(|plan| plan.warnings.texts()) {
+                (notice("warn", html! { (member.service) ": " (prose(warning)) }))
             }
         }
     }
 }
 
-pub(super) fn summary(member: &Value) -> Markup {
-    let change = member.text("/change");
-    let tone = match change {
-        "removed" => "warn",
-        "unchanged" | "kept" => "idle",
+pub(super) fn summary(member: &MemberChange) -> Markup {
+    let tone = match member.change {
+        Change::Removed => "warn",
+        Change::Unchanged | Change::Kept => "idle",
         _ => "busy",
     };
-    html! { td.name { (member.text("/service")) } td { (member.text("/kind")) } td { (badge(tone, change)) } }
+    html! { td.name { (member.service) } td { (format::word(&member.kind)) } td { (badge(tone, &format::word(&member.change))) } }
 }
 
-fn details(member: &Value) -> Markup {
-    let side = |field: &str| -> Value {
-        let present = member.items("/differences").iter().filter(|one| !one[field].is_null());
-        present.map(|one| (one.text("/path"), one[field].clone())).collect()
+fn details(member: &MemberChange) -> Markup {
+    let side = |value: fn(&Difference) -> &Value| -> Value {
+        let present = member.differences.iter().filter(|field| !value(field).is_null());
+        present.map(|field| (field.path.as_str(), value(field).clone())).collect()
     };
     html! {
         details open {
-            summary { (member.text("/service")) }
-            (widgets::diff(&side("before"), &side("after")))
-            (apply::steps(&member["plan"]))
+            summary { (member.service) }
+            (widgets::diff(&side(|field| &field.before), &side(|field| &field.after)))
+            @if let Some(plan) = &member.plan { (apply::steps(plan)) }
         }
     }
 }

@@ -73,7 +73,7 @@ fn row(visit: &Visit, volume: &Value) -> Markup {
     html! {
         td.name { a href=(url(&["volumes", volume.text("/id")], &[("tenant", tenant)])) { (name) } }
         td { (status(state)) }
-        td { (instance::node(visit, volume)) }
+        td { (instance::node(visit, volume.text("/nodeName"))) }
         td { (standby(volume)) }
         td { @if volume.has("/bytes") { (format::bytes(volume.real("/bytes"))) } }
         td {
@@ -95,7 +95,7 @@ fn trash(visit: &Visit, list: &Value) -> Markup {
         let input = json!({ "volume": volume["id"], "tenant": volume["tenant"] });
         html! {
             td.name { (volume.text("/name")) }
-            td { (instance::node(visit, volume)) }
+            td { (instance::node(visit, volume.text("/nodeName"))) }
             td { (time(visit, volume.text("/deletedAt"))) }
             td { (time(visit, volume.text("/expiresAt"))) }
             td { (volume.text("/tenant")) }
@@ -136,7 +136,7 @@ pub(super) async fn one(visit: &Visit, id: &str) -> Fetched<Page> {
         known.or_else(|error| if error.status() == 404 { Ok(Value::Null) } else { Err(error) })
     });
     let details = facts(&[
-        ("Node", instance::node(visit, &volume)),
+        ("Node", instance::node(visit, volume.text("/nodeName"))),
         ("Standby", standby(&volume)),
         ("Size", html! { @if volume.has("/bytes") { (format::bytes(volume.real("/bytes"))) } }),
         ("Snapshots", html! { (volume.joined("/snapshots")) }),

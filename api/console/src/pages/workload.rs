@@ -1,247 +1,295 @@
 //! One workload: its rollout, instances, history and versions.
 
 use maud::{Markup, html};
-use serde_json::{Value, json};
+use palisade_contract::{
+    harms::HarmKind,
+    node::{InstancePhase, Wanted},
+    ports::Misfit,
+    scope, verdict,
+};
+use palisade_workloads::{
+    api::{
+        APPLY_WORKLOAD, GET_VERDICT, GET_WORKLOAD, GetWorkloadVerdict, InstanceResponse,
+        LIST_INSTANCES, LIST_VERSIONS, ListInstances, OneWorkload, Phase, ROLL_BACK_WORKLOAD,
+        RolloutState, WorkloadCondition, WorkloadResponse, WorkloadVersion,
+    },
+    spec::AutoscaleSpec,
+};
+use serde_json::json;
 
 use super::{Page, history::Subject, instance, maintenance, routes, workloads};
 use crate::{
-    format::{self, Fields as _, command},
+    format::{self, command},
     people::person,
-    responses::{Workload, parse},
     visit::{Fetched, PAGE_SIZE, Visit, url},
     widgets::{
-        self, badge, bar, card, card_with, facts, fetched, labels, notice, pager, prose, search,
-        status, table, time, tone,
+        self, badge, bar, card, card_with, facts, fetched, notice, pager, prose, search, status_of,
+        table, time, tone,
     },
 };
 
-fn selector(workload: &Value) -> Value {
-    json!({ "workload": workload["name"], "tenant": workload["tenant"] })
+/// The workload of this name in the page's tenant.
+pub(super) async fn find(visit: &Visit, name: &str) -> Fetched<WorkloadResponse> {
+    visit.query(GET_WORKLOAD, &OneWorkload { workload: name.to_owned(), tenant: None }).await
 }
 
-fn frame(visit: &Visit, workload: &Value, verb: &str, content: Markup) -> Fetched<Page> {
-    let record: Workload = parse(workload)?;
-    let (name, tenant) = (workload.text("/name"), [("tenant", workload.text("/tenant"))]);
+/// The input that names a workload. The cluster's own is named as such, so that a tenant's cannot take its place.
+pub(super) fn named(name: &str, tenant: &str) -> OneWorkload {
+    OneWorkload { workload: name.to_owned(), tenant: Some(scope::label(tenant).to_owned()) }
+}
+
+fn frame(visit: &Visit, workload: &WorkloadResponse, verb: &str, content: Markup) -> Page {
+    let name = workload.name.as_str();
+    let tenant = [("tenant", workload.tenant.as_str())];
     let tabs = widgets::tabs([
         ("Status".to_owned(), url(&["workloads", name], &tenant), verb == "show"),
         ("Versions".to_owned(), url(&["workloads", name, "versions"], &tenant), verb != "show"),
     ]);
     let cli = command(&["workload", verb, name], &[("--tenant", visit.at.param("tenant"))]);
     let page = Page::new(name, cli, html! { (tabs) (content) });
-    let actions = actions(visit, workload, &record);
-    Ok(Page { badges: workloads::badges(workload), actions, ..page })
+    Page { badges: workloads::badges(workload), actions: actions(visit, workload), ..page }
 }
 
 pub(super) fn zero_question(name: &str) -> String {
     format!("Scale {name} to 0? All its instances are removed, and it serves nothing.")
 }
 
-fn delete_question(workload: &Value) -> String {
-    let name = workload.text("/name");
-    let question = format!("Delete {name} and all its instances? Its named volumes are kept.");
-    match workload.text("/spec/app/name") {
-        "" => question,
-        app => format!("{question} The next deploy of the app {app} creates it again."),
+fn delete_question(workload: &WorkloadResponse) -> String {
+    let question =
+        format!("Delete {} and all its instances? Its named volumes are kept.", workload.name);
+    match &workload.spec.app {
+        None => question,
+        Some(app) => {
+            format!("{question} The next deploy of the app {} creates it again.", app.name)
+        }
     }
 }
 
-fn actions(visit: &Visit, workload: &Value, record: &Workload) -> Markup {
-    let (name, rollout) = (workload.text("/name"), record.status.rollout.state.as_str());
-    let action = |label, method| visit.action(label, method, selector(workload));
-    let count = html! {
-        input.count type="number" name="count" min="0" value=(workload.number("/count")) aria-label="Instances"
-            data-confirm-zero=(zero_question(name)) required;
-    };
-    let edit = url(&["apply"], &[("workload", name), ("tenant", workload.text("/tenant"))]);
-    let delete = action("Delete", "workloads.remove").confirm(delete_question(workload));
-    if record.status.phase == "removing" {
+fn actions(visit: &Visit, workload: &WorkloadResponse) -> Markup {
+    use RolloutState::{AwaitingPromotion, Blocked, Halted, Paused, Progressing};
+    if workload.status.phase == Phase::Removing {
         return html! {};
     }
+
+    let name = workload.name.as_str();
+    let rollout = workload.status.rollout.as_ref().map(|rollout| rollout.state);
+    let input = json!(named(name, &workload.tenant));
+    let action = |label, method| visit.action(label, method, input.clone());
+    let count = html! {
+        input.count type="number" name="count" min="0" value=(workload.count) aria-label="Instances"
+            data-confirm-zero=(zero_question(name)) required;
+    };
+    let edit = url(&["apply"], &[("workload", name), ("tenant", &workload.tenant)]);
     html! {
-        @if record.spec.mode != "perNode" && record.spec.autoscale.is_none() { (action("Scale", "workloads.scale").fields(count)) }
-        @if rollout == "awaitingPromotion" { (action("Promote", "workloads.promote").primary()) }
-        @if matches!(rollout, "progressing" | "blocked") { (action("Pause rollout", "workloads.pause")) }
-        @if matches!(rollout, "paused" | "halted") { (action("Resume rollout", "workloads.resume")) }
-        @if record.wanted == "offline" {
+        @if !workload.spec.is_per_node() && workload.spec.autoscale.is_none() { (action("Scale", "workloads.scale").fields(count)) }
+        @if rollout == Some(AwaitingPromotion) { (action("Promote", "workloads.promote").primary()) }
+        @if matches!(rollout, Some(Progressing | Blocked)) { (action("Pause rollout", "workloads.pause")) }
+        @if matches!(rollout, Some(Paused | Halted)) { (action("Resume rollout", "workloads.resume")) }
+        @if workload.wanted == Wanted::Offline {
             (action("Start", "workloads.start").primary())
         } @else {
             (action("Restart", "workloads.restart").confirm(format!("Restart all instances of {name}?")))
             (action("Stop", "workloads.stop").confirm(format!("Stop all instances of {name}?")))
         }
-        @if visit.may("workloads.apply", &selector(workload)) { a.button href=(edit) { "Edit" } }
-        (delete.then(visit.link(&["workloads"], &[])))
+        @if visit.may(APPLY_WORKLOAD.id, &input) { a.button href=(edit) { "Edit" } }
+        (action("Delete", "workloads.remove").confirm(delete_question(workload)).then(visit.link(&["workloads"], &[])))
     }
 }
 
 pub(super) async fn page(visit: &Visit, name: &str) -> Fetched<Page> {
-    let workload = visit.get("workloads.get", json!({ "workload": name })).await?;
-    let instances = visit.list("instances.list", selector(&workload), "name").await;
-    let mut asked = selector(&workload);
-    asked["version"] = workload["version"].clone();
-    let verdict = visit.get("workloads.verdict", asked).await?;
-    let (message, misfits) = (verdict.text("/message"), workload.items("/status/misfits"));
-    let message_tone = match (verdict.text("/state"), workload.text("/status/phase")) {
-        ("waiting", "running") => "warn",
-        (_, phase) => tone(phase),
+    let workload = find(visit, name).await?;
+    let OneWorkload { workload: name, tenant } = named(&workload.name, &workload.tenant);
+    let own = ListInstances { workload: Some(name.clone()), tenant: tenant.clone(), node: None };
+    let instances = visit.page(LIST_INSTANCES, &own, "name").await;
+    let asked = GetWorkloadVerdict {
+        workload: name,
+        tenant,
+        version: Some(workload.version),
+        ..Default::default()
     };
-    let urls = urls(&workload, instances.as_ref().map_or(&[], |list| list.items("/items")));
-    let instances = fetched(&instances, |list| {
-        html! { (instance::table(visit, list.items("/items"), "Node")) (pager(visit, list)) }
-    });
-    let subject = Subject::of("workload", &workload);
-    let content = html! {
-        @if !message.is_empty() {
-            (notice(message_tone, prose(&format::capitalized(message))))
+    let verdict = visit.query(GET_VERDICT, &asked).await?;
+
+    let status = &workload.status;
+    let condition = status.condition();
+    // The verdict is about the last change, which can be done although something needs attention now.
+    let needs_attention =
+        condition == WorkloadCondition::CrashLoop || !status.replaced_secrets.is_empty();
+    let message = if needs_attention { &status.message } else { &verdict.message };
+    let message_tone = match condition {
+        WorkloadCondition::Running
+            if needs_attention || verdict.state == verdict::State::Waiting =>
+        {
+            "warn"
         }
+        _ => tone(&format::word(&condition)),
+    };
+
+    let urls =
+        urls(&workload, instances.as_ref().map(|list| list.items.as_slice()).unwrap_or_default());
+    let instances = fetched(
+        &instances,
+        |list| html! { (instance::table(visit, &list.items, "Node")) (pager(visit, list)) },
+    );
+    let subject = Subject::of("workload", &workload.name, workload.id.as_str(), &workload.tenant);
+    let content = html! {
+        @if !message.is_empty() { (notice(message_tone, prose(&format::capitalized(message)))) }
         div.columns #summary { (card("Rollout", rollout(&workload))) (card("Details", details(visit, &workload, &urls))) }
-        @if workload.has("/spec/autoscale") { (autoscaling(visit, &workload)) }
-        @if workload.has("/routes") { (card("Routes", routes::of_workload(workload.items("/routes")))) }
-        @if !misfits.is_empty() { (card("Why instances are pending", reasons(misfits))) }
+        @if let Some(rule) = &workload.spec.autoscale { (autoscaling(visit, &workload, rule)) }
+        @if !workload.routes.is_empty() { (card("Routes", routes::of_workload(&Vec::from_iter(workload.routes.iter().map(|route| json!(route)))))) }
+        @if !status.misfits.is_empty() { (card("Why instances are pending", reasons(&status.misfits))) }
         (subject.usage(visit))
-        (card_with("Instances", search(visit, "Name, or status.phase != healthy"), instances))
+        (card_with("Instances", search(visit, "Name, or status.condition != healthy"), instances))
         (subject.logs(visit))
         (subject.events(visit))
     };
-    frame(visit, &workload, "show", content)
+    Ok(frame(visit, &workload, "show", content))
 }
 
 /// Why nodes did not fit.
-pub(super) fn reasons(misfits: &[Value]) -> Markup {
+pub(super) fn reasons(misfits: &[Misfit]) -> Markup {
     table(&["Node", "Reason"], misfits.iter().take(PAGE_SIZE), "", |misfit| {
-        html! { td { (misfit.text("/node")) } td.wrap { (prose(misfit.text("/reason"))) } }
+        html! { td { (misfit.node) } td.wrap { (prose(&misfit.reason)) } }
     })
 }
 
-fn rollout(workload: &Value) -> Markup {
-    let [desired, all, current, healthy] = ["desired", "instances", "upToDate", "healthy"]
-        .map(|field| workload.number(&format!("/status/{field}")));
-    let (version, rollout) = (format::version(workload), workload.at("/status/rollout"));
-    let is_in_app = workload.has("/spec/app");
-    let row = |label: String, tone, count: u64| {
+fn rollout(workload: &WorkloadResponse) -> Markup {
+    let status = &workload.status;
+    let version = workloads::version(workload);
+    let is_in_app = workload.spec.app.is_some();
+    let row = |label: &str, tone, count: u32| {
         html! {
             div.meter {
-                span { (label) } span.muted { (format::count(count)) " of " (format::count(desired)) }
-                (bar(&[(tone, count as f64)], desired.max(count) as f64))
+                span { (label) } span.muted { (format::count(count.into())) " of " (format::count(status.desired.into())) }
+                (bar(&[(tone, count.into())], status.desired.max(count).into()))
             }
         }
     };
+    let health_tone =
+        if status.condition() == WorkloadCondition::CrashLoop { "warn" } else { "ok" };
     html! {
-        (row(format!("Up to date with {version}"), "busy", current))
-        @if all > current { (row("Earlier versions, or being removed".to_owned(), "idle", all - current)) }
-        (row("Healthy".to_owned(), "ok", healthy))
-        @if !rollout.is_null() {
-            p.legend {
-                "Rollout of " @if is_in_app { (version) } @else { "version " (rollout.number("/version")) }
-                " " (status(rollout.text("/state")))
+        (row(&format!("Up to date with {version}"), "busy", status.up_to_date))
+        @if status.instances > status.up_to_date { (row("Earlier versions, or being removed", "idle", status.instances - status.up_to_date)) }
+        (row("Healthy", health_tone, status.healthy))
+        @if let Some(rollout) = &status.rollout {
+            p.legend { "Rollout of " @if is_in_app { (version) } @else { "version " (rollout.version) } " " (status_of(&rollout.state)) }
+            @if let Some(halt) = &rollout.halt { (notice("bad", prose(&halt.reason))) }
+            @if let Some(revert) = &rollout.revert {
+                (notice("warn", html! {
+                    @if is_in_app { "An update was rolled back: " } @else { "Version " (revert.from) " was rolled back to " (revert.to) ": " }
+                    (prose(&revert.halt.reason))
+                }))
             }
-        }
-        @if rollout.has("/halt") { (notice("bad", prose(rollout.text("/halt/reason")))) }
-        @if rollout.has("/revert") {
-            (notice("warn", html! {
-                @if is_in_app { "An update was rolled back: " } @else {
-                    "Version " (rollout.number("/revert/from")) " was rolled back to " (rollout.number("/revert/to")) ": "
-                }
-                (prose(rollout.text("/revert/halt/reason")))
-            }))
         }
     }
 }
 
-fn autoscaling(visit: &Visit, workload: &Value) -> Markup {
-    let (rule, state) = (workload.at("/spec/autoscale"), workload.at("/autoscale"));
-    let targets = [("/cpu", "% of its CPU request"), ("/requests", " requests/s")];
-    let targets = targets.iter().filter(|(at, _)| rule.has(at));
-    let targets: Vec<_> = targets.map(|(at, unit)| format!("{}{unit}", rule.number(at))).collect();
-    let last = html! {
-        @if state.has("/lastChange") {
-            (prose(&format::capitalized(state.text("/lastChange")))) " "
-            span.muted { (time(visit, state.text("/lastChangeAt"))) }
-        }
-    };
-    let [count, min, max] = [workload.number("/count"), rule.number("/min"), rule.number("/max")];
-    let body = facts(&[
-        ("Instances", html! { (count) span.muted { ", between " (min) " and " (max) } }),
+fn autoscaling(visit: &Visit, workload: &WorkloadResponse, rule: &AutoscaleSpec) -> Markup {
+    let cpu = rule.cpu.map(|percent| format!("{percent}% of its CPU request"));
+    let requests = rule.requests.map(|rate| format!("{rate} requests/s"));
+    let targets = Vec::from_iter(cpu.into_iter().chain(requests));
+    let mut all = vec![
+        (
+            "Instances",
+            html! { (workload.count) span.muted { ", between " (rule.min) " and " (rule.max) } },
+        ),
         ("Target", html! { (targets.join(" and ")) " for each instance" }),
-        ("State", prose(&format::capitalized(state.text("/message")))),
-        ("Last change", last),
-    ]);
-    card_with(
-        "Autoscaling",
-        html! { @if state.is("/limited") { (badge("warn", "at its limit")) } },
-        body,
-    )
+    ];
+
+    let state = workload.autoscale.as_ref();
+    if let Some(state) = state {
+        all.push(("State", prose(&format::capitalized(&state.message))));
+        if let Some((change, at)) = state.last_change.as_ref().zip(state.last_change_at.as_ref()) {
+            all.push(("Last change", html! { (prose(&format::capitalized(change))) " " span.muted { (time(visit, at)) } }));
+        }
+    }
+    let limit =
+        html! { @if state.is_some_and(|state| state.limited) { (badge("warn", "at its limit")) } };
+    card_with("Autoscaling", limit, facts(&all))
 }
 
 /// The URLs of its routes. Without any, that of the port `http` or `https` of a healthy instance.
-fn urls(workload: &Value, instances: &[Value]) -> Vec<String> {
-    if workload.has("/routes/0") {
-        return workload.items("/routes").iter().map(|route| route.cell("/url")).collect();
+fn urls(workload: &WorkloadResponse, instances: &[InstanceResponse]) -> Vec<String> {
+    if !workload.routes.is_empty() {
+        return workload.routes.iter().map(|route| route.url.clone()).collect();
     }
-    let healthy = instances.iter().filter(|one| one.text("/status/phase") == "healthy");
+    let healthy = instances.iter().filter(|one| one.status.phase == InstancePhase::Healthy);
     let direct = healthy.flat_map(|one| ["https", "http"].map(|scheme| (one, scheme))).find_map(
         |(one, scheme)| {
-            let (address, port) = (one.text("/address"), one["ports"][scheme].as_u64()?);
-            let host = if address.contains(':') { format!("[{address}]") } else { address.into() };
+            let port = one.ports.get(scheme)?;
+            let host = if one.address.contains(':') {
+                format!("[{}]", one.address)
+            } else {
+                one.address.clone()
+            };
             Some(format!("{scheme}://{host}:{port}/"))
         },
     );
     Vec::from_iter(direct)
 }
 
-fn details(visit: &Visit, workload: &Value, urls: &[String]) -> Markup {
-    let task = workload.at("/spec/task");
-    let words = task.texts("/command").chain(task.texts("/args")).collect::<Vec<_>>().join(" ");
+fn details(visit: &Visit, workload: &WorkloadResponse, urls: &[String]) -> Markup {
+    let spec = &workload.spec;
+    let words = [spec.task.command.as_slice(), spec.task.args.as_slice()].concat().join(" ");
     facts(&[
         ("URL", html! { @for url in urls { div { (routes::address(url)) } } }),
-        ("App", widgets::link("apps", workload.text("/spec/app/name"), workload.text("/tenant"))),
-        ("Image", html! { (task.text("/image")) }),
+        (
+            "App",
+            html! { @if let Some(app) = &spec.app { (widgets::link("apps", &app.name, &workload.tenant)) } },
+        ),
+        ("Image", html! { (spec.task.image.as_deref().unwrap_or_default()) }),
         ("Command", html! { @if !words.is_empty() { code { (format::abridged(&words, 200)) } } }),
-        ("Driver", html! { (workload.text("/spec/driver")) }),
-        ("Tenant", html! { (workload.text("/tenant")) }),
-        ("Pool", html! { (workload.text("/pool")) }),
-        ("Labels", labels(workload, "/spec/labels")),
-        ("Updated", time(visit, workload.text("/updatedAt"))),
+        ("Driver", html! { (spec.driver) }),
+        ("Tenant", html! { (workload.tenant) }),
+        ("Pool", html! { (workload.pool) }),
+        ("Labels", widgets::tags(&spec.labels)),
+        ("Updated", time(visit, &workload.updated_at)),
     ])
 }
 
 pub(super) async fn versions(visit: &Visit, name: &str) -> Fetched<Page> {
-    let workload = visit.get("workloads.get", json!({ "workload": name })).await?;
-    let history = visit.get("workloads.versions", selector(&workload)).await?;
-    let mut versions: Vec<_> = history.items("/items").iter().collect();
-    versions.sort_by_key(|version| std::cmp::Reverse(version.number("/version")));
+    let workload = find(visit, name).await?;
+    let mut versions =
+        visit.query(LIST_VERSIONS, &named(&workload.name, &workload.tenant)).await?.items;
+    versions.sort_by_key(|version| std::cmp::Reverse(version.version));
     let content = html! {
         @for (position, version) in versions.iter().enumerate() {
-            (version_card(visit, &workload, version, versions.get(position + 1).copied()))
+            (version_card(visit, &workload, version, versions.get(position + 1)))
         }
     };
-    frame(visit, &workload, "history", content)
+    Ok(frame(visit, &workload, "history", content))
 }
 
-fn version_card(visit: &Visit, workload: &Value, version: &Value, older: Option<&Value>) -> Markup {
-    let (name, number) = (workload.text("/name"), version.number("/version"));
-    let mut input = selector(workload);
-    input["to"] = number.into();
-    let question = maintenance::question(
-        format!("Roll {name} back to {}?", format::version(version)),
-        &maintenance::of(&workload["spec"]),
-        std::slice::from_ref(&version["spec"]),
-    );
+fn version_card(
+    visit: &Visit,
+    workload: &WorkloadResponse,
+    version: &WorkloadVersion,
+    older: Option<&WorkloadVersion>,
+) -> Markup {
+    let label = format::version(version.spec.app.is_some(), version.origin.deploy, version.version);
+    let mut input = json!(named(&workload.name, &workload.tenant));
+    input["to"] = version.version.into();
+    let routes = &workload.spec.routes;
+    let question = format!("Roll {} back to {label}?", workload.name);
+    let question = maintenance::question(question, &maintenance::of(routes), &version.spec.routes);
+    let choices: &[HarmKind] = if routes.is_empty() { &[] } else { &[HarmKind::OpenRoute] };
     let aside = html! {
         div.actions {
-            @if version.has("/rollout") { (status(version.text("/rollout"))) }
-            @if number == workload.number("/version") { (badge("busy", "current")) } @else {
-                (visit.action("Roll back", "workloads.rollback", input).confirm(question))
+            @if let Some(rollout) = &version.rollout { (status_of(rollout)) }
+            @if version.version == workload.version { (badge("busy", "current")) } @else {
+                (visit.action("Roll back", ROLL_BACK_WORKLOAD.id, input).confirm(question).choices(choices))
             }
         }
     };
+
+    let spec = json!(version.spec);
     let body = html! {
         p.muted {
-            (format::capitalized(version.text("/reason"))) " " (time(visit, version.text("/createdAt")))
-            @if !version.text("/by").is_empty() { " by " (person(visit, version.text("/by"), workload.text("/tenant"))) }
+            (format::capitalized(&version.reason)) " " (time(visit, &version.created_at))
+            @if !version.by.is_empty() { " by " (person(visit, &version.by, &workload.tenant)) }
         }
-        @if version.has("/halt") { (notice("bad", prose(version.text("/halt/reason")))) }
-        @if let Some(older) = older { (widgets::diff(&older["spec"], &version["spec"])) }
-        details { summary { "Whole spec" } (widgets::code(&format::yaml(&version["spec"]))) }
+        @if let Some(halt) = &version.halt { (notice("bad", prose(&halt.reason))) }
+        @if let Some(older) = older { (widgets::diff(&json!(older.spec), &spec)) }
+        details { summary { "Whole spec" } (widgets::code(&format::yaml(&spec))) }
     };
-    card_with(&format::capitalized(&format::version(version)), aside, body)
+    card_with(&format::capitalized(&label), aside, body)
 }

@@ -1,71 +1,78 @@
 //! The list of workloads.
 
 use maud::{Markup, html};
-use serde_json::{Value, json};
+use palisade_workloads::api::{
+    APPLY_WORKLOAD, LIST_WORKLOADS, ListWorkloads, RolloutState, WorkloadCondition,
+    WorkloadResponse,
+};
 
-use super::{Page, totals};
+use super::{Page, apps::health, totals};
 use crate::{
-    format::{Fields as _, abridged, command},
+    format::{self, abridged, command},
     visit::{Fetched, Visit},
-    widgets::{
-        bar, card_with, fetched, link, or_no_match, pager, scanned, search, status, table, time,
-    },
+    widgets::{card_with, link, or_no_match, paged, scanned, search, status_of, time},
 };
 
 /// A workload's status is computed from its instances, so a row costs more than in other lists.
-const ROWS: usize = 25;
+const ROWS: &str = "25";
 
-pub(super) fn in_phase(visit: &Visit, phase: &str) -> String {
-    visit.link(&["workloads"], &[("q", &format!("status.phase = {phase}"))])
+pub(super) fn in_phase(visit: &Visit, condition: &str) -> String {
+    visit.link(&["workloads"], &[("q", &format!("status.condition = {condition}"))])
 }
 
 fn apply_button(visit: &Visit) -> Markup {
     html! {
-        @if visit.may_list("workloads.apply") { a.button.primary href=(visit.link(&["apply"], &[])) { "Apply a spec" } }
+        @if visit.may_list(APPLY_WORKLOAD.id) { a.button.primary href=(visit.link(&["apply"], &[])) { "Apply a spec" } }
     }
 }
 
-/// The phase, and the state of a rollout that has stopped.
-pub(super) fn badges(workload: &Value) -> Markup {
-    let rollout = workload.text("/status/rollout/state");
+/// The condition, and the state of a rollout that has stopped.
+pub(super) fn badges(workload: &WorkloadResponse) -> Markup {
+    use RolloutState::{AwaitingPromotion, Blocked, Halted, Paused};
+    let rollout = workload.status.rollout.as_ref().map(|rollout| rollout.state);
     html! {
-        (status(workload.text("/status/phase")))
-        @if matches!(rollout, "halted" | "blocked" | "paused" | "awaitingPromotion") { " " (status(rollout)) }
+        (status_of(&workload.status.condition()))
+        @if let Some(state @ (Halted | Blocked | Paused | AwaitingPromotion)) = rollout { " " (status_of(&state)) }
     }
+}
+
+/// What people call the version of a workload. In an app, that is its deploy.
+pub(super) fn version(workload: &WorkloadResponse) -> String {
+    format::version(workload.spec.app.is_some(), workload.origin.deploy, workload.version)
 }
 
 pub(super) async fn page(visit: &Visit) -> Fetched<Page> {
-    let list = visit.list("workloads.list", json!({ "limit": ROWS }), "name").await;
-    let may_scan = visit.may_list(totals::WORKLOADS.method);
-    let totals = if may_scan {
+    let list = visit
+        .page_with(LIST_WORKLOADS, &ListWorkloads::default(), "name", &[("limit", ROWS)])
+        .await;
+    let totals = if visit.may_list(LIST_WORKLOADS.id) {
         totals::WORKLOADS.latest(visit).await
     } else {
-        list.clone().map(|_| None)?
+        list.as_ref().map(|_| None).map_err(Clone::clone)?
     };
     let columns = ["Name", "Status", "Healthy", "Version", "Tenant", "Updated", "Message"];
     let empty = or_no_match(
         visit,
         "No workloads yet. Apply a spec, here or with `palisade workload apply -f FILE`.",
     );
-    let row = |workload: &Value| {
-        let (healthy, desired) =
-            (workload.number("/status/healthy"), workload.number("/status/desired"));
+    let rows = paged(visit, &list, &columns, empty, |workload| {
+        let status = &workload.status;
         html! {
-            td.name { (link("workloads", workload.text("/name"), workload.text("/tenant"))) }
+            td.name { (link("workloads", &workload.name, &workload.tenant)) }
             td { (badges(workload)) }
-            td { div.ratio { (bar(&[("ok", healthy as f64)], desired as f64)) (healthy) " / " (desired) } }
-            td { (crate::format::version_cell(workload)) }
-            td { (workload.text("/tenant")) }
-            td { (time(visit, workload.text("/updatedAt"))) }
-            td.wrap.muted { (abridged(workload.text("/status/message"), 160)) }
+            td { (health(status.healthy, status.desired, status.condition() == WorkloadCondition::CrashLoop)) }
+            td { (version(workload).trim_start_matches("version ")) }
+            td { (workload.tenant) }
+            td { (time(visit, &workload.updated_at)) }
+            td.wrap.muted { (abridged(&status.message, 160)) }
         }
-    };
+    });
     let content = html! {
         div.summary { (scanned(visit, totals.as_ref(), |totals| totals::phases(totals, |phase| in_phase(visit, phase)))) }
-        (fetched(&list, |list| html! { (table(&columns, list.items("/items"), empty, row)) (pager(visit, list)) }))
+        (rows)
     };
     let body =
-        card_with("All workloads", search(visit, "Name, or status.phase != running"), content);
+        card_with("All workloads", search(visit, "Name, or status.condition != running"), content);
     let cli = command(&["workload", "ls"], &[("--tenant", &visit.tenant)]);
     Ok(Page { actions: apply_button(visit), ..Page::new("Workloads", cli, body) })
 }

@@ -2,6 +2,7 @@ mod app;
 mod changes;
 mod jobs;
 mod pages;
+pub(crate) mod samples;
 mod sessions;
 mod tenants;
 mod world;

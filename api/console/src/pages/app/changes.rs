@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use palisade_apps::api::Document;
 use serde_json::Value;
 
 use crate::format::{Fields as _, abridged};
@@ -10,8 +11,8 @@ use crate::format::{Fields as _, abridged};
 const FIELDS_MAX: usize = 6;
 const IMAGE_CHARS_MAX: usize = 60;
 
-/// A line for each service that differs between two responses of `apps.document`.
-pub(super) fn between(before: &Value, after: &Value) -> Vec<String> {
+/// A line for each service that differs between two documents, whose specs are as their user wrote them.
+pub(super) fn between(before: &Document, after: &Document) -> Vec<String> {
     let (before, after) = (specs(before), specs(after));
 
     let mut lines = Vec::new();
@@ -27,10 +28,10 @@ pub(super) fn between(before: &Value, after: &Value) -> Vec<String> {
     lines
 }
 
-fn specs(document: &Value) -> BTreeMap<&str, &Value> {
-    let steps = document.items("/steps").iter().map(|step| &step["spec"]);
-    let all = document.items("/workloads").iter().chain(steps).chain(document.items("/schedules"));
-    all.map(|spec| (spec.text("/name"), spec)).collect()
+fn specs(document: &Document) -> BTreeMap<&str, &Value> {
+    let tasks = document.workloads.iter().chain(document.steps.iter().map(|step| &step.spec));
+    let schedules = document.schedules.iter().map(|spec| (spec.name(), &spec.value));
+    tasks.map(|spec| (spec.name(), &spec.value)).chain(schedules).collect()
 }
 
 fn differences(before: &Value, after: &Value) -> Vec<String> {
@@ -81,6 +82,9 @@ mod tests {
             "workloads": [web("web:2", "new", 2), { "name": "db", "wanted": "up" }],
             "steps": [{ "spec": { "name": "migrate" } }],
         });
+
+        let [before, after]: [Document; 2] =
+            [before, after].map(|one| serde_json::from_value(one).unwrap());
 
         assert_eq!(
             between(&before, &after),

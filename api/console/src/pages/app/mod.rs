@@ -5,21 +5,19 @@ mod changes;
 mod data;
 mod glance;
 mod history;
+mod logs;
 mod overview;
 pub(crate) mod variables;
 
 use maud::{Markup, html};
+use palisade_apps::api::{AppRecord, AppSelector, AppSnapshot, GET_APP};
 use palisade_contract::scope;
-use serde_json::{Value, json};
 
-use super::{Page, apps::state_of, history::Subject};
+use super::Page;
 use crate::{
-    format::{self, Fields as _, command},
-    links::Target,
-    people,
-    responses::{App, parse},
+    format::{self, command},
     visit::{Fetched, Visit, url},
-    widgets::{nothing, status},
+    widgets::status_of,
 };
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -60,11 +58,11 @@ impl Tab {
         }
     }
 
-    pub(super) fn url(self, app: &Value) -> String {
-        let (name, tenant) = (app.text("/name"), [("tenant", app.text("/tenant"))]);
+    pub(super) fn url(self, app: &AppRecord) -> String {
+        let tenant = [("tenant", app.tenant.as_str())];
         match self {
-            Self::Overview => url(&["apps", name], &tenant),
-            _ => url(&["apps", name, self.name()], &tenant),
+            Self::Overview => url(&["apps", &app.name], &tenant),
+            _ => url(&["apps", &app.name, self.name()], &tenant),
         }
     }
 
@@ -81,25 +79,22 @@ impl Tab {
 }
 
 pub(super) async fn page(visit: &Visit, name: &str, tab: Tab) -> Fetched<Page> {
-    let app = visit.get("apps.get", json!({ "app": name })).await?;
-    let record: App = parse(&app)?;
-
+    let app = find(visit, name).await?;
     let content = match tab {
         Tab::Overview => overview::tab(visit, &app).await,
-        Tab::History => history::tab(visit, &app, &record).await,
-        Tab::Logs => logs(visit, &app),
+        Tab::History => history::tab(visit, &app).await,
+        Tab::Logs => logs::tab(visit, &app),
         Tab::Variables => variables::tab(visit, &app).await,
         Tab::Data => data::tab(visit, &app).await,
     };
-    let cli = tab.command(name, app.text("/tenant"));
     Ok(Page {
-        badges: status(state_of(&app)),
-        actions: actions::buttons(visit, &app, &record),
-        ..Page::new(name, cli, html! { (tabs(&app, tab)) (content) })
+        badges: status_of(&app.condition().state),
+        actions: actions::buttons(visit, &app),
+        ..Page::new(name, tab.command(name, &app.tenant), html! { (tabs(&app, tab)) (content) })
     })
 }
 
-fn tabs(app: &Value, current: Tab) -> Markup {
+fn tabs(app: &AppRecord, current: Tab) -> Markup {
     html! {
         nav.tabs aria-label="Views" {
             @for tab in Tab::ALL {
@@ -111,28 +106,20 @@ fn tabs(app: &Value, current: Tab) -> Markup {
     }
 }
 
-fn logs(visit: &Visit, app: &Value) -> Markup {
-    let viewer = Subject::of("app", app).logs(visit);
-    html! {
-        @if viewer.0.is_empty() { (nothing("You may not read this app's logs.")) } @else { div.tall { (viewer) } }
-    }
+/// The app of this name in the page's tenant.
+pub(super) async fn find(visit: &Visit, name: &str) -> Fetched<AppRecord> {
+    visit.query(GET_APP, &AppSelector { app: name.to_owned(), tenant: String::new() }).await
 }
 
 /// The input that names an app. The cluster's own is named as such, so that a tenant's app cannot take its place.
-fn named(app: &Value) -> Value {
-    json!({ "app": app["name"], "tenant": scope::label(app.text("/tenant")) })
+pub(super) fn named(app: &AppRecord) -> AppSelector {
+    AppSelector { app: app.name.clone(), tenant: scope::label(&app.tenant).to_owned() }
 }
 
-/// The job of a deploy or a member. Old jobs are deleted.
-fn job_of<'a>(app: &'a Value, record: &'a Value) -> Target<'a> {
-    ("job", record.text("/job"), app.text("/tenant"))
+fn snapshot_url(app: &AppRecord, snapshot: &AppSnapshot) -> String {
+    url(&["apps", &app.name, "snapshots", &snapshot.id], &[("tenant", &app.tenant)])
 }
 
-fn snapshot_url(app: &Value, snapshot: &Value) -> String {
-    let path = ["apps", app.text("/name"), "snapshots", snapshot.text("/id")];
-    url(&path, &[("tenant", app.text("/tenant"))])
-}
-
-fn author(visit: &Visit, app: &Value, deploy: &Value) -> Markup {
-    people::person(visit, deploy.text("/createdBy"), app.text("/tenant"))
+fn job_url(app: &AppRecord, job: &str, step: &str) -> String {
+    url(&["jobs", job], &[("tenant", &app.tenant), ("step", step)])
 }

@@ -1,104 +1,121 @@
 //! The overview tab: how an app is doing, and what it consists of.
 
 use maud::{Markup, html};
-use serde_json::Value;
+use palisade_apps::api::{AppRecord, LIST_SNAPSHOTS, MemberRecord, OverallState, State};
+use palisade_jobs::{JobState, StepRecord};
+use palisade_workloads::WorkloadCondition;
 
-use super::{data, glance, job_of, named};
+use super::{data, glance, job_url, named};
 use crate::{
-    format::{self, Fields as _, abridged},
-    links::Links,
+    format::{self, abridged},
+    links::{Links, Target},
     pages::{
         app_tiles,
-        apps::{health, progress, state_of},
+        apps::{health, progress},
         history::Subject,
         instance, routes,
     },
     unfold,
     visit::{PAGE_SIZE, Visit, url},
-    widgets::{bar, card, card_with, facts, notice, status, table, tone},
+    widgets::{bar, card, card_with, facts, notice, status, status_of, table, tone},
 };
 
-pub(super) async fn tab(visit: &Visit, app: &Value) -> Markup {
-    let (state, message, instances) =
-        (state_of(app), app.text("/message"), app.items("/instances"));
-    let shows_steps = matches!(state, "deploying" | "removing" | "failed" | "cancelled")
-        && app.has("/deploy/steps/0");
+pub(super) async fn tab(visit: &Visit, app: &AppRecord) -> Markup {
+    let condition = app.condition();
+    let message_tone = match condition.state {
+        // It has a message only if there is something to do.
+        OverallState::Running => "warn",
+        state => tone(&format::word(&state)),
+    };
+    let steps = app.deploy.steps.as_deref().unwrap_or_default();
+    let shows_steps =
+        app.deploy.state != State::Done && app.restored.is_none() && !steps.is_empty();
     let details = app_tiles::circumstances(visit, app);
+    let instances = app.instances();
 
-    let jobs = app.items("/members").iter().map(|member| job_of(app, member)).collect();
+    let jobs = app.members().iter().filter_map(|member| job_of(app, member)).collect();
     let jobs = Links::check(visit, jobs).await;
-    let snapshots = visit.get("apps.snapshots", named(app)).await;
+    let snapshots = visit.query(LIST_SNAPSHOTS, &named(app)).await;
     let copy_jobs = data::copy_jobs(visit, app).await;
 
     html! {
-        @if !message.is_empty() { (notice(tone(state), unfold::message(message))) }
+        @if !condition.message.is_empty() { (notice(message_tone, unfold::message(&condition.message))) }
         (glance::section(visit, app, &snapshots))
-        @if shows_steps { (deploy_steps(app)) }
+        @if shows_steps { (deploy_steps(app, steps)) }
         (copy_jobs)
         @if details.iter().any(|(_, value)| !value.0.is_empty()) { (card("Details", facts(&details))) }
-        @if app.has("/urls/0") { (card("URLs", urls(app))) (Subject::of("app", app).traffic(visit)) }
+        @if !app.urls.is_empty() { (card("URLs", urls(app))) (Subject::of_app(app).traffic(visit)) }
         (card("Services", members(app, &jobs)))
         (card("Instances", instance::table(visit, &instances[..instances.len().min(PAGE_SIZE)], "Node")))
-        (Subject::of("app", app).usage(visit))
+        (Subject::of_app(app).usage(visit))
     }
 }
 
-fn job_url(app: &Value, job: &str, step: &str) -> String {
-    url(&["jobs", job], &[("tenant", app.text("/tenant")), ("step", step)])
+/// The job that ran a step last. Old jobs are deleted.
+fn job_of<'a>(app: &'a AppRecord, member: &'a MemberRecord) -> Option<Target<'a>> {
+    Some(("job", member.job.as_deref()?, &app.tenant))
 }
 
 /// The steps of the newest deploy that are under way or have failed.
-fn deploy_steps(app: &Value) -> Markup {
-    let (steps, job) = (app.items("/deploy/steps"), app.text("/deploy/job"));
-    let count = |state: &str| steps.iter().filter(|step| step["state"] == state).count() as f64;
-    let shares = [("ok", count("done")), ("busy", count("running")), ("bad", count("failed"))];
-    let active = steps.iter().filter(|step| matches!(step.text("/state"), "running" | "failed"));
+fn deploy_steps(app: &AppRecord, steps: &[StepRecord]) -> Markup {
+    let job = &app.deploy.job;
+    let count = |state: JobState| steps.iter().filter(|step| step.state == state).count() as f64;
+    let shares = [
+        ("ok", count(JobState::Done)),
+        ("busy", count(JobState::Running)),
+        ("bad", count(JobState::Failed)),
+    ];
+    let active =
+        steps.iter().filter(|step| matches!(step.state, JobState::Running | JobState::Failed));
     let rows = table(
         &["Step", "State", "Message"],
         active.take(PAGE_SIZE),
         "No step is running.",
         |step| {
-            let name = step.text("/name");
             html! {
-                td.name { a href=(job_url(app, job, name)) { (name) } }
-                td { (progress(step.text("/state"))) }
-                td.wrap { (unfold::message(step.text("/message"))) }
+                td.name { a href=(job_url(app, job, &step.name)) { (step.name) } }
+                td { (progress(&step.state)) }
+                td.wrap { (unfold::message(&step.message)) }
             }
         },
     );
-    let body = html! { div.legend { div.ratio { (bar(&shares, steps.len() as f64)) (count("done")) " / " (steps.len()) } } (rows) };
+    let body = html! { div.legend { div.ratio { (bar(&shares, steps.len() as f64)) (count(JobState::Done)) " / " (steps.len()) } } (rows) };
     card_with("Progress", html! { a href=(job_url(app, job, "")) { "Show the job" } }, body)
 }
 
-fn urls(app: &Value) -> Markup {
-    table(&["URL", "Service", "Problem"], app.items("/urls"), "", |route| {
+fn urls(app: &AppRecord) -> Markup {
+    table(&["URL", "Service", "Problem"], &app.urls, "", |route| {
         html! {
-            td.name { (routes::address(route.text("/url"))) }
-            td { (route.text("/service")) }
-            td.wrap { (unfold::message(&format::capitalized(route.text("/problem")))) }
+            td.name { (routes::address(&route.url)) }
+            td { (route.service) }
+            td.wrap { (unfold::message(&format::capitalized(&route.problem))) }
         }
     })
 }
 
-fn members(app: &Value, jobs: &Links) -> Markup {
+fn members(app: &AppRecord, jobs: &Links) -> Markup {
     let columns = ["Service", "Kind", "Status", "Healthy", "Image", "Message"];
-    table(&columns, app.items("/members"), "No services.", |member| {
-        let (service, state) = (member.text("/service"), member.text("/state"));
-        let is_workload = member["kind"] == "workload";
-        let href = match member.text("/job") {
-            "" if is_workload && state != "missing" => {
-                Some(url(&["workloads", member.text("/name")], &[("tenant", app.text("/tenant"))]))
+    table(&columns, app.members(), "No services.", |member| {
+        let href = match job_of(app, member) {
+            Some(target @ (_, job, _)) => {
+                jobs.has(target).then(|| job_url(app, job, &member.service))
             }
-            "" => None,
-            job => jobs.has(job_of(app, member)).then(|| job_url(app, job, service)),
+            None => (member.is_workload() && !member.is_missing())
+                .then(|| url(&["workloads", &member.name], &[("tenant", &app.tenant)])),
         };
+        let state = match member.condition {
+            Some(condition) => status_of(&condition),
+            None if member.is_step() => progress(&member.state),
+            None => status(&member.state),
+        };
+        let is_looping = member.condition == Some(WorkloadCondition::CrashLoop);
         html! {
-            td.name { @if let Some(href) = href { a href=(href) { (service) } } @else { (service) } }
-            td { (member.text("/kind")) }
-            td { @if is_workload { (status(state)) } @else { (progress(state)) } }
-            td { @if is_workload { (health(member)) } }
-            td { (abridged(member.text("/image"), 60)) }
-            td.wrap.muted { (unfold::message(member.text("/message"))) }
+            td.name { @if let Some(href) = href { a href=(href) { (member.service) } } @else { (member.service) } }
+            td { (format::word(&member.kind)) }
+            td { (state) }
+            td { @if member.is_workload() { (health(member.healthy, member.desired, is_looping)) } }
+            td { (abridged(member.image.as_deref().unwrap_or_default(), 60)) }
+            td.wrap.muted { (unfold::message(&member.message)) }
         }
     })
 }
