@@ -43,6 +43,8 @@ fn has_confidential_field(value: &Value) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
 
     #[test]
@@ -54,8 +56,7 @@ mod tests {
             ("/steps", json!(r#"[{"task":{"env":{"A":"canary…"#), true),
             ("/task/image", json!("canary"), false),
         ] {
-            let line =
-                |show_values| Disclosure { show_values }.render(&json!(pointer), &value, &value);
+            let line = |show_values| Disclosure { show_values }.render(pointer, &value, &value);
             assert_eq!(!line(false).contains("canary"), is_hidden, "{}", line(false));
             assert!(line(false).contains(pointer) && line(true).contains("canary"));
         }

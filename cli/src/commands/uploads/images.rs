@@ -426,7 +426,7 @@ mod tests {
         let deploys = [("down", vec![], 5), ("up db", vec!["web"], 4), ("up", vec![], 2)];
         let deploys = deploys.map(|(cause, untouched, second)| {
             let created_at = at(second).unwrap().to_string();
-            parse(&serde_json::json!({"cause": cause, "untouched": untouched, "createdAt": created_at})).unwrap()
+            crate::samples::sample(serde_json::json!({"cause": cause, "untouched": untouched, "createdAt": created_at}))
         });
         // The image that this checkout has deployed, the one that runs, the local one, and when that was built.
         for (had, deployed, own, built, expected) in [

@@ -146,7 +146,7 @@ mod tests {
     fn no_time_selects_a_partial_snapshot() {
         let mut all = snapshots();
         all[0].partial = true;
-        assert_eq!(newest_until(&all, all[0].created_at).unwrap().id, all[1].id);
+        assert_eq!(newest_until(&all, taken_at(&all[0])).unwrap().id, all[1].id);
     }
 
     #[test]
