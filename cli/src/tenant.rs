@@ -331,10 +331,14 @@ pub(crate) mod tests {
         }
     }
 
+    fn caller(own: &str, other: &str) -> Whoami {
+        crate::samples::sample(
+            json!({"tenant": own, "holds": [{"tenant": "lab"}, {"tenant": other}]}),
+        )
+    }
+
     #[test]
     fn only_a_caller_from_outside_reaches_into_a_tenant() {
-        let caller =
-            |own, other| json!({"tenant": own, "holds": [{"tenant": "lab"}, {"tenant": other}]});
         assert!(!reaches_into(&caller("lab", "lab"), "lab", true));
         assert!(!reaches_into(&caller("", "shop"), "lab", false));
         assert!(reaches_into(&caller("", "shop"), "lab", true));
@@ -343,8 +347,6 @@ pub(crate) mod tests {
 
     #[test]
     fn a_printed_name_omits_only_a_tenant_that_the_next_command_finds() {
-        let caller =
-            |own, other| json!({"tenant": own, "holds": [{"tenant": "lab"}, {"tenant": other}]});
         assert!(is_implied(&caller("lab", "lab"), "lab", false));
         assert!(is_implied(&caller("", ""), "lab", true));
         assert!(!is_implied(&caller("", ""), "lab", false), "it would mean the cluster's");

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use maud::{Markup, html};
 use palisade_contract::{api::EventRecord, events::wording};
-use serde_json::{Value, json};
+use serde_json::Value;
 
 use super::{Page, numbered};
 use crate::{
@@ -20,13 +20,13 @@ const LINKED: [&str; 6] = ["app", "instance", "job", "node", "volume", "workload
 
 pub(super) async fn page(visit: &Visit) -> Fetched<Page> {
     let (records, pager) = numbered::page::<EventRecord>(visit).await?;
-    let events = list(visit, json!(records).items("")).await;
+    let events = list(visit, &records).await;
     let cli = command(&["event", "ls"], &[("--tenant", &visit.tenant)]);
     Ok(Page::new("Events", cli, card("All events", html! { (events) (pager) })))
 }
 
 /// Events, newest first.
-pub(super) async fn list(visit: &Visit, events: &[Value]) -> Markup {
+pub(super) async fn list(visit: &Visit, events: &[EventRecord]) -> Markup {
     if events.is_empty() {
         return nothing("No events here.");
     }
@@ -39,11 +39,11 @@ pub(super) async fn list(visit: &Visit, events: &[Value]) -> Markup {
             @for event in events.iter().rev() {
                 @let sentence = Sentence::of(&with_name(visit, event));
                 li {
-                    span.muted { (time(visit, event.text("/at"))) }
-                    div title=(event.text("/kind")) {
+                    span.muted { (time(visit, &event.at)) }
+                    div title=(event.kind) {
                         (sentence.before) strong { (links.to(subject(event), &sentence.name)) } (prose(&sentence.after))
-                        @if visit.tenant.is_empty() && !event.text("/tenant").is_empty() {
-                            " " span.tag { "tenant " (event.text("/tenant")) }
+                        @if visit.tenant.is_empty() && !event.tenant.is_empty() {
+                            " " span.tag { "tenant " (event.tenant) }
                         }
                     }
                 }
@@ -53,24 +53,24 @@ pub(super) async fn list(visit: &Visit, events: &[Value]) -> Markup {
 }
 
 /// The event, with its author's name in place of the principal.
-fn with_name(visit: &Visit, event: &Value) -> Value {
+fn with_name(visit: &Visit, event: &EventRecord) -> EventRecord {
     let mut named = event.clone();
-    if let Some(Value::String(author)) = named.pointer_mut("/data/by") {
-        *author = people::name(visit, author, event.text("/tenant"));
+    if let Some(Value::String(author)) = named.data.get_mut("by") {
+        *author = people::name(visit, author, &event.tenant);
     }
     named
 }
 
-fn subject(event: &Value) -> Target<'_> {
-    let path = event.text("/subject");
+fn subject(event: &EventRecord) -> Target<'_> {
+    let path = event.subject.as_str();
     let (kind, key) = path.split_once('/').unwrap_or((path, ""));
-    let name = match event.text("/data/name") {
+    let name = match event.data.text("/name") {
         // There is only one, as of the ingress or the cluster.
         _ if matches!(key, "" | "*") => "",
         "" => key,
         name => name,
     };
-    (kind, name, event.text("/tenant"))
+    (kind, name, &event.tenant)
 }
 
 /// A sentence, split at the name of its subject.
@@ -81,9 +81,9 @@ struct Sentence {
 }
 
 impl Sentence {
-    fn of(event: &Value) -> Self {
+    fn of(event: &EventRecord) -> Self {
         let (about, name, _) = subject(event);
-        let (kind, data) = (event.text("/kind"), &event["data"]);
+        let (kind, data) = (event.kind.as_str(), &event.data);
         if kind == "workload.applied" {
             return Self::applied(name, data);
         }
@@ -239,8 +239,9 @@ mod tests {
             ("pet.adopted", "pet/rex", Value::Null, "Pet rex was adopted."),
             ("pet.bowl.filled", "pet/rex", Value::Null, "Pet rex had the event `pet.bowl.filled`."),
         ] {
+            let event = json!({ "seq": 1, "revision": 1, "tenant": "", "at": "", "kind": kind, "subject": subject, "data": data });
             let Sentence { before, name, after } =
-                Sentence::of(&json!({ "kind": kind, "subject": subject, "data": data }));
+                Sentence::of(&serde_json::from_value(event).unwrap());
             assert_eq!([before, name, after].concat(), wanted);
         }
     }

@@ -8,10 +8,9 @@ use palisade_approvals::api::{ApprovalResponse, LIST_APPROVALS, ListApprovals, S
 use palisade_apps::api::{LIST_APPS, ListApps};
 use palisade_contract::{
     Finding, Nothing,
-    api::{DoctorReport, SELF_CHECK},
+    api::{DoctorReport, LIST_EVENTS, ListRecords, SELF_CHECK},
 };
 use palisade_tenancy::api::{self as tenancy, GET_LIMITS, GET_USAGE, OneTenant, UsageRecord};
-use serde_json::json;
 
 use super::{
     Page, app_tiles, approvals, apps, events,
@@ -22,7 +21,7 @@ use super::{
 };
 use crate::{
     cache::{Scan, Scanned},
-    format::{self, Fields as _, command},
+    format::{self, command},
     people::identified,
     visit::{Fetched, Problem, Visit},
     widgets::{
@@ -149,8 +148,9 @@ async fn first_apps(visit: &Visit) -> Markup {
 }
 
 async fn recent_events(visit: &Visit) -> Markup {
-    let content = match visit.get_if_allowed("events.list", json!({ "limit": 8 })).await {
-        Some(Ok(list)) => events::list(visit, list.items("/items")).await,
+    let newest = ListRecords { limit: Some(8), ..ListRecords::default() };
+    let content = match visit.query_if_allowed(LIST_EVENTS, &newest).await {
+        Some(Ok(list)) => events::list(visit, &list.items).await,
         Some(Err(why)) => problem(&why),
         None => return Markup::default(),
     };
