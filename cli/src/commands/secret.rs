@@ -1,4 +1,4 @@
-//! `palisade secret`: manages secrets, whose values cannot be read back.
+//! `palisade secret`: manages secrets, whose values cannot be read back. The secrets module declares `ls`, `show` and `rm`.
 //!
 //! # Invariants
 //! - `SEC-10` No command takes a value from the command line, and none prints one.
@@ -22,13 +22,12 @@ use palisade_secrets::api::{
 };
 use serde_json::{Value, json};
 
-use super::{approval::is_held, node::print_change};
+use super::node::print_change;
 use crate::{
     Session,
     kinds::{owned, qualified},
-    output::{self, Cell, Column, Exit, Failure, Outcome, Table, View, computed, number, shown},
-    session::{Narrow, Read, Whose},
-    watch::WatchFlag,
+    output::{self, Column, Exit, Failure, Outcome, Table, View, computed, number, shown},
+    session::{Read, Whose},
 };
 
 const SHORT: &str = "read the value from a file or a pipe: `palisade secret set NAME --from-file FILE`, or `PROGRAM | palisade \
@@ -45,49 +44,6 @@ pub struct Secret {
 enum Verb {
     /// Create a secret or change its value
     Set(Set),
-    /// List secrets, without their values
-    #[command(visible_alias = "list")]
-    Ls {
-        /// Only secrets of this tenant
-        #[arg(long)]
-        tenant: Option<String>,
-        #[command(flatten)]
-        read: Read,
-        #[command(flatten)]
-        narrow: Narrow,
-        #[command(flatten)]
-        flag: WatchFlag,
-    },
-    /// Show a secret, without its value
-    #[command(visible_alias = "get")]
-    Show {
-        /// Secret name, or TENANT/NAME
-        secret: String,
-        /// Tenant that owns the secret
-        #[arg(long)]
-        tenant: Option<String>,
-        #[command(flatten)]
-        read: Read,
-    },
-    /// Remove secrets that are not in use
-    #[command(visible_alias = "remove")]
-    Rm {
-        /// Secret names, or TENANT/NAME
-        #[arg(required = true, value_name = "SECRET")]
-        secrets: Vec<String>,
-        /// Tenant that owns the secrets
-        #[arg(long)]
-        tenant: Option<String>,
-        /// Also remove a secret that a step of an unfinished job will need
-        #[arg(long)]
-        force: bool,
-        /// Do not wait for approval, if that is required
-        #[arg(long)]
-        no_wait: bool,
-        /// Show what would happen without changing anything
-        #[arg(long)]
-        dry_run: bool,
-    },
     /// List the keys that encrypt secrets, without the key material
     Keys {
         #[command(flatten)]
@@ -144,33 +100,6 @@ impl Secret {
     pub(super) async fn run(self, session: &Session) -> Outcome {
         match self.verb {
             Verb::Set(set) => set.run(session).await,
-            Verb::Ls { tenant, read, narrow, flag } => {
-                let call =
-                    read.get(format!("{BASE}/secrets")).query_some("tenant", tenant.as_ref());
-                let call = narrow.say(call);
-                flag.list::<Secrets>(session, call).await
-            }
-            Verb::Show { secret, tenant, read } => {
-                let (tenant, name) = owned(&secret, tenant.as_deref())?;
-                let call = read.get(path(name)).query_some("tenant", tenant);
-                let answer = session.client()?.call(call).await?;
-                output::print_one::<Secrets>(session.format(), &answer.body)
-            }
-            Verb::Rm { secrets, tenant, force, no_wait, dry_run } => {
-                let client = session.client()?;
-                for secret in session.each(&secrets) {
-                    let (tenant, name) = owned(secret, tenant.as_deref())?;
-                    let call = Call::delete(path(name))
-                        .query_some("tenant", tenant)
-                        .query_some("force", force.then_some("true"));
-                    let answer = client.call(call.dry_run(dry_run)).await?;
-                    if is_held(session, &answer, no_wait).await? {
-                        continue;
-                    }
-                    print_change::<Secrets>(session, &answer.body, secret, "removed", dry_run)?;
-                }
-                Ok(())
-            }
             Verb::Keys { read } => {
                 let call = read.get(format!("{BASE}/secret-keys"));
                 let mut keys = session.client()?.list(call).await?;
@@ -347,21 +276,6 @@ impl View for Secrets {
     fn name(record: &Value) -> &str {
         qualified(record)
     }
-
-    fn table(secrets: &[Value], wide: bool) -> Table {
-        let columns = [
-            Column::text("NAME", "/name"),
-            Column::text("TENANT", "/tenant"),
-            Column::text("VERSION", "/version"),
-            Column::text("BYTES", "/bytes"),
-            Column::text("SET", "/setAt"),
-            Column::new("USED BY", Cell::List("/usedBy")),
-            Column::text("KEY", "/keyVersion").wide(),
-            Column::text("BY", "/setBy").wide(),
-            Column::text("CONTROL PLANE ONLY", "/controlPlaneOnly").wide(),
-        ];
-        output::tabulate(secrets, wide, &columns)
-    }
 }
 
 /// Encryption keys, without their key material.
@@ -461,14 +375,7 @@ mod tests {
     }
 
     #[test]
-    fn secrets_and_their_keys_are_tables_without_values() {
-        let secrets =
-            [json!({"name": "db", "tenant": "acme", "version": 3, "keyVersion": 1, "bytes": 12,
-            "usedBy": ["workload/web"], "setBy": "token/ci", "setAt": "2026-11-30T02:10:00.000Z"})];
-        insta::assert_snapshot!(Secrets::table(&secrets, false).render(), @r"
-        NAME  TENANT  VERSION  BYTES  SET                       USED BY
-        db    acme    3        12     2026-11-30T02:10:00.000Z  workload/web
-        ");
+    fn keys_are_a_table_without_their_material() {
         let keys = [
             json!({"version": 2, "id": "00ff", "state": "pending", "secrets": 0, "heldBy": [1, 3],
             "lacking": [2], "madeAt": "2026-11-30T02:10:00.000Z"}),

@@ -9,6 +9,7 @@
 pub mod api;
 mod apps;
 mod check;
+mod cli;
 mod key_sync;
 pub mod keyring;
 mod methods;
@@ -30,6 +31,7 @@ use futures::future::BoxFuture;
 use palisade_contract::{
     Catalog, Context, Error, Finding, Method, Module, Reconciler, Registry, Result, SecretRef,
     Sweep,
+    cli::CliGroup,
     removal::Loss,
     secrets::{AppSecrets, SecretUsers, UnusedSecrets, is_kept},
     tenants::sweep,
@@ -119,6 +121,10 @@ impl Module for SecretsModule {
 
     fn methods(&self) -> Vec<Method> {
         methods::methods(&self.modules)
+    }
+
+    fn cli_groups(&self) -> Vec<CliGroup> {
+        vec![cli::group()]
     }
 
     fn reconcilers(&self) -> Vec<Arc<dyn Reconciler>> {
