@@ -325,16 +325,4 @@ impl Visit {
         }
         self.get(method, input).await
     }
-
-    /// As [`Self::list`], for a page that is nothing but the list. A refusal fails the page. Another problem, such as an
-    /// invalid filter, is the inner result, so that the page keeps its search box.
-    pub(crate) async fn list_if_allowed(
-        &self,
-        method: &str,
-        input: Value,
-        field: &str,
-    ) -> Fetched<Fetched> {
-        let list = self.list(method, input, field).await;
-        if self.may_list(method) { Ok(list) } else { list.map(Ok) }
-    }
 }

@@ -79,19 +79,6 @@ pub(crate) fn table<'a, T: 'a>(
 }
 
 /// One page of a list as a table, or why there is none.
-pub(crate) fn listed(
-    visit: &Visit,
-    list: &Fetched,
-    columns: &[&str],
-    empty: &str,
-    cells: impl Fn(&Value) -> Markup,
-) -> Markup {
-    fetched(list, |list| {
-        html! { (table(columns, list.items("/items"), empty, cells)) (pager(visit, list)) }
-    })
-}
-
-/// The same for a typed list.
 pub(crate) fn paged<T>(
     visit: &Visit,
     page: &Fetched<Page<T>>,

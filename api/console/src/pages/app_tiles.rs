@@ -139,11 +139,7 @@ pub(super) fn standby(data: &[&VolumeStatus]) -> Markup {
     let worst = paired.iter().copied().max_by_key(|volume| {
         volume.standby.as_ref().map(|standby| (!standby.ready, standby.lag_ms))
     });
-    coverage(
-        worst.map(|volume| volumes::standby(&serde_json::json!(volume))),
-        paired.len(),
-        data.len(),
-    )
+    coverage(worst.map(volumes::standby), paired.len(), data.len())
 }
 
 /// A volume may opt out, so a gap is stated here and judged among the production risks.

@@ -8,7 +8,7 @@ use serde_json::json;
 
 use super::{Page, history::Subject, instance, jobs, load::Load, nodes, services};
 use crate::{
-    format::{self, Fields as _, command},
+    format::{self, command},
     visit::{Fetched, Visit},
     widgets::{
         card, card_with, facts, fetched, notice, pager, prose, search, status_of, table, tags,
@@ -119,6 +119,6 @@ fn resolved(plan: &PlanRecord) -> Markup {
                 td { (one.name) } td { (status_of(&one.phase)) } td.wrap.muted { (one.message) }
             }))
         }
-        (services::takes(json!(plan.takes).items(""), "Nothing on this node requires a service."))
+        (services::takes(&plan.takes, "Nothing on this node requires a service."))
     }
 }

@@ -1,11 +1,13 @@
 //! Routes, their certificates, and the ingress nodes that serve them.
 
 use maud::{Markup, html};
-use serde_json::{Value, json};
+use palisade_contract::Nothing;
+use palisade_ingress::api::{GET_INGRESS, IngressRecord, LIST_ROUTES, OfTenant, RouteRecord};
+use palisade_workloads::api::RouteStatus;
 
 use super::Page;
 use crate::{
-    format::{self, Fields as _, command},
+    format::{self, command},
     visit::{Fetched, PAGE_SIZE, Visit},
     widgets::{
         badge, card, card_with, fetched, link, nothing, or_no_match, pager, prose, search, table,
@@ -13,9 +15,9 @@ use crate::{
 };
 
 pub(super) async fn page(visit: &Visit) -> Fetched<Page> {
-    let list = visit.list_if_allowed("routes.list", json!({}), "url").await?;
-    let ingress = visit.get_if_allowed("ingress.get", json!({})).await;
-    let routes = fetched(&list, |list| html! { (routes(visit, list)) (pager(visit, list)) });
+    let list = visit.page_if_allowed(LIST_ROUTES, &OfTenant::default(), "url").await?;
+    let ingress = visit.query_if_allowed(GET_INGRESS, &Nothing {}).await;
+    let routes = fetched(&list, |list| html! { (routes(visit, &list.items)) (pager(visit, list)) });
     let body = html! {
         (card_with("All routes", search(visit, "targets = 0"), routes))
         @if let Some(ingress) = &ingress { (card("Ingress nodes", fetched(ingress, nodes))) }
@@ -30,44 +32,44 @@ pub(super) fn address(url: &str) -> Markup {
 }
 
 /// The cells that the list of all routes and a workload's page share.
-fn state(route: &Value) -> Markup {
-    let targets = route.number("/targets");
-    let expiry = route.text("/expiresAt").split('T').next().filter(|day| !day.is_empty());
+fn state(route: &RouteStatus) -> Markup {
+    let targets = route.targets as u64;
+    let expiry = route.expires_at.as_ref().and_then(|time| time.split('T').next());
     html! {
-        td.name { (address(route.text("/url"))) }
+        td.name { (address(&route.url)) }
         td { (badge(if targets > 0 { "ok" } else { "warn" }, &format::count(targets))) }
-        td { (route.text("/certificate")) @if let Some(day) = expiry { ", until " (day) } }
-        td.wrap { (prose(&format::capitalized(route.text("/problem")))) }
+        td { (route.certificate) @if let Some(day) = expiry { ", until " (day) } }
+        td.wrap { (prose(&format::capitalized(&route.problem))) }
     }
 }
 
 /// The routes of one workload.
-pub(super) fn of_workload(routes: &[Value]) -> Markup {
+pub(super) fn of_workload(routes: &[RouteStatus]) -> Markup {
     table(&["URL", "Targets", "Certificate", "Problem"], routes, "", state)
 }
 
-fn routes(visit: &Visit, list: &Value) -> Markup {
+fn routes(visit: &Visit, routes: &[RouteRecord]) -> Markup {
     let empty = or_no_match(visit, "No routes. Add `routes` to a workload's spec.");
     let columns = ["URL", "Targets", "Certificate", "Problem", "Workload", "Tenant"];
-    table(&columns, list.items("/items"), empty, |route| {
+    table(&columns, routes, empty, |route| {
         html! {
-            (state(route))
-            td { (link("workloads", route.text("/workload"), route.text("/tenant"))) }
-            td { (route.text("/tenant")) }
+            (state(&route.status))
+            td { (link("workloads", &route.workload, &route.tenant)) }
+            td { (route.tenant) }
         }
     })
 }
 
-fn nodes(ingress: &Value) -> Markup {
-    if !ingress.is("/enabled") {
+fn nodes(ingress: &IngressRecord) -> Markup {
+    if !ingress.enabled {
         return nothing("The ingress is off. Turn it on with `palisade ingress enable`.");
     }
-    let nodes = ingress.items("/nodes").iter().take(PAGE_SIZE);
+    let nodes = ingress.nodes.iter().take(PAGE_SIZE);
     table(&["Node", "Address", "State"], nodes, "No node is selected.", |node| {
-        let problems = node.joined("/problems");
+        let problems = node.problems.join(", ");
         html! {
-            td.name { (link("nodes", node.text("/name"), "")) }
-            td { (node.text("/address")) }
+            td.name { (link("nodes", &node.name, "")) }
+            td { (node.address) }
             td.wrap { @if problems.is_empty() { (badge("ok", "serving")) } @else { (prose(&format::capitalized(&problems))) } }
         }
     })

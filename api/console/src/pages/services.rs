@@ -3,15 +3,20 @@
 use std::collections::BTreeMap;
 
 use maud::{Markup, html};
+use palisade_contract::Nothing;
+use palisade_services::api::{
+    LIST_DEPENDENTS, LIST_PINS, LIST_SERVICES, ListServices, OnePlan, PinRecord, ServiceRecord,
+    Take,
+};
 use palisade_workloads::spec::RequiresValue;
-use serde_json::{Value, json};
+use serde_json::json;
 
 use super::{
     Page,
     totals::{self, Related},
 };
 use crate::{
-    format::{self, Fields as _, command},
+    format::{self, command},
     graph::{self, Edge, Node},
     visit::{Fetched, PAGE_SIZE, Visit, url},
     widgets::{
@@ -21,38 +26,41 @@ use crate::{
 };
 
 pub(super) async fn page(visit: &Visit) -> Fetched<Page> {
-    let list = visit.list("services.list", json!({}), "name").await;
-    if !visit.may_list("services.list") {
-        list.as_ref().map_err(Clone::clone)?;
-    }
+    let list = visit.page_if_allowed(LIST_SERVICES, &ListServices::default(), "name").await?;
     let may_scan = visit.may_list(totals::WORKLOADS.method);
     let workloads = if may_scan { totals::WORKLOADS.latest(visit).await } else { None };
-    let pins = visit.get_if_allowed("pins.list", json!({ "limit": PAGE_SIZE })).await;
+    let mut pins = None;
+    if visit.may_call(LIST_PINS, &Nothing {}) {
+        pins = Some(
+            visit.query_with(LIST_PINS, &Nothing {}, &[("limit", &PAGE_SIZE.to_string())]).await,
+        );
+    }
     let dependents = match visit.at.param("without") {
         "" => None,
-        node => Some(visit.get("plans.dependents", json!({ "node": node })).await),
+        node => Some(visit.query(LIST_DEPENDENTS, &OnePlan { node: node.to_owned() }).await),
     };
-    let services = fetched(&list, |list| html! { (services(visit, list)) (pager(visit, list)) });
+    let services =
+        fetched(&list, |list| html! { (services(visit, &list.items)) (pager(visit, list)) });
     let body = html! {
         @if may_scan { (card("Dependencies", scanned(visit, workloads.as_ref(), |all| dependencies(&all.related)))) }
         (card_with("All services", search(visit, "Name, or listed = 0"), services))
-        @if visit.may_list("plans.dependents") { (without(visit, dependents.as_ref())) }
+        @if visit.may_list(LIST_DEPENDENTS.id) { (without(visit, dependents.as_ref())) }
         @if let Some(pins) = &pins { (card("Pins", fetched(pins, |pins| pin_table(visit, pins)))) }
     };
     Ok(Page::new("Services", command(&["service", "ls"], &[("--tenant", &visit.tenant)]), body))
 }
 
-fn services(visit: &Visit, list: &Value) -> Markup {
+fn services(visit: &Visit, services: &[ServiceRecord]) -> Markup {
     let empty = or_no_match(visit, "No services. A workload with `ports` is a service.");
     let columns = ["Name", "Endpoints", "Ports", "Provides", "Tenant"];
-    table(&columns, list.items("/items"), empty, |service| {
-        let listed = service.number("/listed");
+    table(&columns, services, empty, |service| {
+        let listed = service.listed as u64;
         html! {
-            td.name { (link("workloads", service.text("/name"), service.text("/tenant"))) }
+            td.name { (link("workloads", &service.name, &service.tenant)) }
             td { (badge(if listed > 0 { "ok" } else { "warn" }, &format::count(listed))) }
-            td { @for (name, port) in service.entries("/ports") { span.tag { (name) @if !port.is_null() { "=" (port.cell("")) } } " " } }
-            td { (service.joined("/provides")) }
-            td { (service.text("/tenant")) }
+            td { @for (name, port) in &service.ports { span.tag { (name) @if let Some(port) = port { "=" (port) } } " " } }
+            td { (Vec::from_iter(service.provides.iter().map(String::as_str)).join(", ")) }
+            td { (service.tenant) }
         }
     })
 }
@@ -100,34 +108,31 @@ fn dependencies(related: &[Related]) -> Markup {
 }
 
 /// Which provider each consumer uses.
-pub(super) fn takes(takes: &[Value], empty: &str) -> Markup {
+pub(super) fn takes(takes: &[Take], empty: &str) -> Markup {
     let rows = table(
         &["Node", "Consumer", "Requires", "Provider"],
         takes.iter().take(PAGE_SIZE),
         empty,
         |take| {
             html! {
-                td { (link("nodes", take.text("/node"), "")) }
-                td { (take.text("/consumer")) }
-                td { (take.text("/provision")) }
-                td { (take.text("/provider")) @if take.is("/pinned") { " " span.tag { "pinned" } } }
+                td { (link("nodes", &take.node, "")) }
+                td { (take.consumer) }
+                td { (take.provision) }
+                td { (take.provider) @if take.pinned { " " span.tag { "pinned" } } }
             }
         },
     );
     html! { (rows) @if takes.len() > PAGE_SIZE { p.footnote { "And " (takes.len() - PAGE_SIZE) " more." } } }
 }
 
-fn without(visit: &Visit, dependents: Option<&Fetched>) -> Markup {
+fn without(visit: &Visit, dependents: Option<&Fetched<Vec<Take>>>) -> Markup {
     let form = html! {
         form.action action="services" {
             input name="without" value=(visit.at.param("without")) aria-label="Node" placeholder="Node" required;
             button { "Check" }
         }
     };
-    let show = |found: &Value| {
-        let found = if found.is_array() { found.items("") } else { found.items("/items") };
-        takes(found, "Nothing on another node would lose its provider.")
-    };
+    let show = |found: &Vec<Take>| takes(found, "Nothing on another node would lose its provider.");
     let body = match dependents {
         Some(dependents) => fetched(dependents, show),
         None => nothing("Name a node to see which requirements would lose their provider."),
@@ -135,7 +140,7 @@ fn without(visit: &Visit, dependents: Option<&Fetched>) -> Markup {
     card_with("What breaks without a node", form, body)
 }
 
-fn pin_table(visit: &Visit, pins: &Value) -> Markup {
+fn pin_table(visit: &Visit, pins: &palisade_contract::Page<PinRecord>) -> Markup {
     let empty = "No pins. A pin chooses the provider that a node's consumers use.";
     let fields = html! {
         @for (name, label) in [("node", "Node"), ("provision", "Requirement"), ("from", "Node or workload/NAME")] {
@@ -143,13 +148,13 @@ fn pin_table(visit: &Visit, pins: &Value) -> Markup {
         }
     };
     html! {
-        (table(&["Node", "Requirement", "Provider", "Action"], pins.items("/items"), empty, |pin| html! {
-            td { (link("nodes", pin.text("/node"), "")) }
-            td { (pin.text("/provision")) }
-            td { (pin.text("/from")) }
-            td { (visit.action("Unpin", "pins.remove", json!({ "node": pin["node"], "provision": pin["provision"] }))) }
+        (table(&["Node", "Requirement", "Provider", "Action"], &pins.items, empty, |pin| html! {
+            td { (link("nodes", &pin.node, "")) }
+            td { (pin.provision) }
+            td { (pin.from) }
+            td { (visit.action("Unpin", "pins.remove", json!({ "node": pin.node, "provision": pin.provision }))) }
         }))
-        @if pins.has("/nextCursor") { p.footnote { a href="lists/service/pins" { "All pins" } } }
+        @if pins.next_cursor.is_some() { p.footnote { a href="lists/service/pins" { "All pins" } } }
         (visit.action("Pin", "pins.set", json!({})).fields(fields))
     }
 }

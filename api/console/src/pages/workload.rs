@@ -135,7 +135,7 @@ pub(super) async fn page(visit: &Visit, name: &str) -> Fetched<Page> {
         @if !message.is_empty() { (notice(message_tone, prose(&format::capitalized(message)))) }
         div.columns #summary { (card("Rollout", rollout(&workload))) (card("Details", details(visit, &workload, &urls))) }
         @if let Some(rule) = &workload.spec.autoscale { (autoscaling(visit, &workload, rule)) }
-        @if !workload.routes.is_empty() { (card("Routes", routes::of_workload(&Vec::from_iter(workload.routes.iter().map(|route| json!(route)))))) }
+        @if !workload.routes.is_empty() { (card("Routes", routes::of_workload(&workload.routes))) }
         @if !status.misfits.is_empty() { (card("Why instances are pending", reasons(&status.misfits))) }
         (subject.usage(visit))
         (card_with("Instances", search(visit, "Name, or status.condition != healthy"), instances))

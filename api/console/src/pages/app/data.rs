@@ -55,7 +55,7 @@ pub(super) async fn copy_jobs(visit: &Visit, app: &AppRecord) -> Markup {
 
 fn volume_table(visit: &Visit, app: &AppRecord) -> Markup {
     let columns = ["Name", "State", "Node", "Last backup", "Standby", "Message"];
-    let shown = app.volumes().iter().filter(|volume| !volumes::is_folded(&json!(volume)));
+    let shown = app.volumes().iter().filter(|volume| !volumes::is_folded(volume));
     table(&columns, shown.take(PAGE_SIZE), "No named volumes.", |volume| {
         html! {
             td.name { (volume.name) }
@@ -65,7 +65,7 @@ fn volume_table(visit: &Visit, app: &AppRecord) -> Markup {
                 @if let Some(at) = &volume.last_backup_at { (time(visit, at)) }
                 @if volume.backup_late { " " (status("overdue")) }
             }
-            td { (volumes::standby(&json!(volume))) }
+            td { (volumes::standby(volume)) }
             td.text.muted { (unfold::message(&volume.message)) }
         }
     })
