@@ -77,7 +77,7 @@ fn current_plan(dir: &Path, seed: &str) -> io::Result<Option<Plan>> {
         return Ok(None);
     }
     let now = contents_at(&dir.join("data"), plan.decisive.keys().cloned())?;
-    if now != plan.decisive && !palisade_state::planted::named("merge-overwrites") {
+    if now != plan.decisive {
         return Ok(None);
     }
     if plan.needs_no_writes {
