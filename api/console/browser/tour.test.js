@@ -196,7 +196,7 @@ async function tenant(root) {
     await page.goto(`${root}apps/blog#variables`);
     await page.locator("#values").pressSequentially("MODE=test");
     await press(page, "Set variables");
-    await shows(page, "#variables-form", "MODE changed");
+    await shows(page, "#variables-form", "Stored MODE");
     await press(page, "Restart");
     await press(page, "Confirm");
     await shows(page, "#toasts", "accepted");
