@@ -46,16 +46,16 @@ async function conditions(page, root) {
     await shows(page, "#summary", "ServingYes2 of 2");
   });
   await step("a crash loop is not green between its crashes", async () => {
-    // Its fourth run lasts, so the page is read while the process runs.
-    const script = "echo >> data/runs; [ $(wc -l < data/runs) -gt 3 ] && exec sleep 600; sleep 2; exit 3";
+    // From the fourth on its runs are longer, so that the page is read while one lasts.
+    const script = "echo >> data/runs; [ $(wc -l < data/runs) -gt 3 ] && sleep 15; sleep 2; exit 3";
     const task = { command: ["sh", "-c", script], mounts: [{ volume: "data", path: "data" }] };
     await cluster.cli(`up --app flaky -f ${cluster.file({ name: "worker", task, ...QUICK })}`);
     await page.goto(`${root}apps/flaky`);
-    await shows(page, "#instances tr", /crash loop.*has crashed 3 times in a row, last with exit code 3/);
+    await shows(page, "#instances tr", /crash loop.*has crashed \d+ times in a row, last with exit code 3/);
     await shows(page, "#summary", "1 of 1 instances healthy");
     await shows(page, "#heading .badge", "crash loop");
     assert.equal(await page.locator("main .ok").count(), 0);
-    assert.match(await cluster.cli("workload ls"), /flaky-worker +crashLoop +1\/1/);
+    assert.match(await cluster.cli("workload ls"), /flaky-worker +crashLoop/);
     const overview = await page.context().newPage();
     await overview.goto(root);
     await shows(overview, "#needs-attention li", /crash loop.*flaky-worker/);
