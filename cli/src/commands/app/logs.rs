@@ -6,8 +6,8 @@ mod reader;
 mod sources;
 
 use futures::future::try_join_all;
-use palisade_client::{BASE, Call, Client, segment};
-use serde::Deserialize;
+use palisade_batch::api::{GET_SCHEDULE, ScheduleRecord};
+use palisade_client::{BASE, Call, Client, segment, typed};
 use serde_json::json;
 
 use self::sources::AppSources;
@@ -20,7 +20,7 @@ use super::{
     attach::{Found, Scope, at_position},
     names::{self, Named},
     overview::{Overview, Selection},
-    responses::{AppRecord, Member, parse},
+    responses::{AppRecord, Member},
     target::{AppFlags, Target},
 };
 use crate::{
@@ -51,15 +51,6 @@ pub struct Logs {
     flags: LogFlags,
     #[command(flatten)]
     scope: Scope,
-}
-
-/// A schedule or a one-off step, and the job that ran it last.
-#[derive(Default, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-struct LastRun {
-    name: String,
-    tenant: Option<String>,
-    last_job: Option<String>,
 }
 
 impl Logs {
@@ -243,7 +234,9 @@ impl Logs {
                 return job::logs::print(&client, &record, all).await;
             }
             Some(Named::Schedule(record)) => {
-                return self.of_last_run(&client, &parse::<LastRun>(&record)?, None).await;
+                let ScheduleRecord { name, tenant, last_job, .. } =
+                    typed::read(GET_SCHEDULE, record)?.value;
+                return self.of_last_run(&client, &name, &tenant, last_job, None).await;
             }
             Some(Named::App(record)) => {
                 self.names.clear();
@@ -303,21 +296,28 @@ impl Logs {
         let mut last_job = member.job.clone();
         if member.is_schedule() {
             let call = Call::get(format!("{BASE}/schedules/{}", segment(&member.name)));
-            last_job = parse::<LastRun>(&client.call(app.whose().say(call)).await?.body)?.last_job;
+            last_job = typed::read(GET_SCHEDULE, client.call(app.whose().say(call)).await?.body)?
+                .value
+                .last_job;
         }
 
-        let run = LastRun { name: member.service.clone(), tenant: app.tenant.clone(), last_job };
         let step = member.is_step().then_some(member.service.as_str());
-        self.of_last_run(client, &run, step).await
+        self.of_last_run(client, &member.service, &app.record.tenant, last_job, step).await
     }
 
-    async fn of_last_run(&self, client: &Client, run: &LastRun, step: Option<&str>) -> Outcome {
-        let Some(id) = &run.last_job else {
-            return Err(Failure::new(Exit::NotFound, format!("{} has no log", run.name))
+    async fn of_last_run(
+        &self,
+        client: &Client,
+        name: &str,
+        tenant: &str,
+        last_job: Option<String>,
+        step: Option<&str>,
+    ) -> Outcome {
+        let Some(id) = last_job else {
+            return Err(Failure::new(Exit::NotFound, format!("{name} has no log"))
                 .hint("`palisade job ls` lists its runs, and `palisade job logs JOB` prints one"));
         };
-        let job =
-            client.call(job::below(&json!({ "id": id, "tenant": run.tenant }), "")).await?.body;
+        let job = client.call(job::below(&json!({ "id": id, "tenant": tenant }), "")).await?.body;
         let selection = job::logs::Selection { step, failed: false, follow: self.flags.follow };
         job::logs::print(client, &job, selection).await
     }

@@ -2,15 +2,12 @@
 
 use std::path::{Path, PathBuf};
 
-use palisade_client::{Call, Client};
+use palisade_apps::api::{AppProject, AppSelector, GET_PROJECT, GetAppDocument};
+use palisade_client::Client;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    files::Files,
-    mounts::clean,
-    project::ProjectFlags,
-    responses::{parse, printable},
-    target::Target,
+    files::Files, mounts::clean, project::ProjectFlags, responses::printable, target::Target,
 };
 use crate::{
     Session,
@@ -27,14 +24,6 @@ pub(super) struct Flags {
     profiles: Vec<String>,
 }
 
-/// The response of `apps.project`.
-#[derive(Default, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-struct Stored {
-    env_files: Vec<String>,
-    profiles: Vec<String>,
-}
-
 impl Flags {
     /// An app that an earlier release or REST has deployed has only those that are stored with its Compose files.
     async fn of(client: &Client, target: &Target, files: &Files) -> Outcome<Self> {
@@ -43,12 +32,14 @@ impl Flags {
             return Ok(app.flags.unwrap_or_default());
         }
 
-        let call = target.whose.say(Call::get(format!("{}/project", target.path())));
-        let Stored { env_files, profiles } = match client.call(call).await {
-            Err(error) if error.is("NOT_FOUND") || error.is("ACCESS_DENIED") => Stored::default(),
-            answer => parse(&answer?.body)?,
-        };
-        Ok(Self { files: Vec::new(), env_files, profiles })
+        let AppSelector { app, tenant } = target.selector();
+        match client.fetch(GET_PROJECT, &GetAppDocument { app, tenant, version: None }).await {
+            Err(error) if error.is("NOT_FOUND") || error.is("ACCESS_DENIED") => Ok(Self::default()),
+            response => {
+                let AppProject { env_files, profiles, .. } = response?.value;
+                Ok(Self { files: Vec::new(), env_files, profiles })
+            }
+        }
     }
 
     /// As a command line has them.
@@ -220,7 +211,7 @@ mod tests {
     fn deploy(directory: &Path, remembered: &serde_json::Value, args: &[&str]) -> Outcome<String> {
         let start = ["up", "--project-directory", directory.to_str().unwrap()];
         let line = Line::try_parse_from([&start[..], args].concat()).unwrap().project;
-        let left_out = line.left_out(parse(remembered)?);
+        let left_out = line.left_out(crate::commands::responses::parse(remembered)?);
         Ok(line.without_empty_values().with(&left_out)?.to_remember.unwrap().words())
     }
 

@@ -5,11 +5,11 @@
 //! leaves the running instances their value, and a rollback finds the old one.
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
-use palisade_client::{BASE, Call, Client, segment};
-use serde::Deserialize;
+use palisade_client::{BASE, Call, Client, segment, typed};
+use palisade_secrets::api::GET_SECRET;
 use serde_json::{Value, json};
 
-use super::{project::Project, responses::parse};
+use super::project::Project;
 use crate::{
     commands::uploads::each_object,
     output::{self, Outcome},
@@ -19,14 +19,6 @@ use crate::{
 pub(super) struct Missing {
     pub name: String,
     input: Value,
-}
-
-/// A secret's record.
-#[derive(Default, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-struct Stored {
-    version: u64,
-    control_plane_only: bool,
 }
 
 /// Whether `name` is the secret `base`, or a later value of it.
@@ -67,18 +59,18 @@ pub(super) async fn choose(client: &Client, project: &mut Project) -> Outcome<Ve
 
         let mut version = project.current.version;
         loop {
-            let stored: Stored = match client.call(whose.say(Call::get(path(&name)))).await {
+            let stored = match client.call(whose.say(Call::get(path(&name)))).await {
                 Err(error) if error.is("NOT_FOUND") => {
                     missing.push(Missing { name: name.clone(), input });
                     break;
                 }
-                answer => parse(&answer?.body)?,
+                answer => typed::read(GET_SECRET, answer?.body)?,
             };
             if !stored.control_plane_only {
                 // Only another value would get a new version.
                 let trial = Call::put(path(&name)).json(input.clone()).dry_run(true);
-                let after: Stored = parse(&client.call(trial).await?.body)?;
-                if after.version == stored.version {
+                let after = typed::read(GET_SECRET, client.call(trial).await?.body)?;
+                if after.record.version == stored.record.version {
                     break;
                 }
             }
