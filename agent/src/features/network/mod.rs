@@ -306,6 +306,8 @@ impl Network {
         router.discovery.network.instances.clone_from(&plan.instances);
         router.discovery.network.profiles.clone_from(&plan.profiles);
         router.discovery.network.services.clone_from(&plan.services);
+        router.discovery.network.domains.clone_from(&plan.domains);
+        router.discovery.network.groups.clone_from(&plan.groups);
     }
 
     /// The report for the control plane; `None` while it is unknown. `router` is its status, or why it is not running.
