@@ -218,9 +218,14 @@ impl Merge {
             }
         }
         // A database and its log are valid only together.
-        let is_mixed = |path: &String| databases.contains(database(path));
-        merge.conflicts.extend(merge.puts.keys().filter(|path| is_mixed(path)).cloned());
-        merge.puts.retain(|path, _| !is_mixed(path));
+        let is_mixed = |path: &str| databases.contains(database(path));
+        // The service has written a file where the new version has a directory.
+        let is_in_the_way = |path: &&String| present.get(*path).is_some_and(|one| one != DIRECTORY);
+        let in_the_way = BTreeSet::from_iter(merge.conflicts.iter().filter(is_in_the_way).cloned());
+        let is_refused =
+            |path: &str| is_mixed(path) || parents(path).any(|one| in_the_way.contains(one));
+        merge.conflicts.extend(merge.puts.keys().filter(|path| is_refused(path)).cloned());
+        merge.puts.retain(|path, _| !is_refused(path));
         merge.written_in = written_in.into_iter().map(str::to_owned).collect();
         merge.deletions.retain(|path| !sent.is_exchanged(path));
         if merge.written.is_some() {

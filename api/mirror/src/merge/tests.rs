@@ -31,6 +31,7 @@ fn what_the_service_has_written_stays() {
         ["a=1 db=1", "a=1 db=9", "a=2 db=2", "a=2 db=9", "db"],
         ["a=1", "a=1 new=9", "a=1 new=2", "a=1 new=9", "new"],
         ["table=1 wal=1", "table=1 wal=9", "x=1", "table=1 wal=9 x=1", "wal table"],
+        ["a=1", "a=1 e=9", "a=2 e/c=2", "a=2 e=9", "e e/c"],
         ["a=1", "a=2", "a=2", "a=2", ""],
     ] {
         let (copy, sent) = (tree(now), Sent { files: listed(before), ..Sent::default() });
