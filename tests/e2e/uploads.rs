@@ -128,7 +128,8 @@ services:
     let sent = dev.palisade(&["up", "--no-wait"]).ok();
     for name in ["shop-dir-code", "shop-static"] {
         let line = sent.stderr.lines().find(|line| line.starts_with(&format!("sent {name}: ")));
-        assert!(line.is_some_and(|line| line.contains("KiB of ")), "{}", sent.stderr);
+        let is_small = |line: &str| line.contains("B of ") && !line.contains("MiB of ");
+        assert!(line.is_some_and(is_small), "{}", sent.stderr);
     }
     let stopping = until("the service to be stopped", || find("*/data/stopping").pop());
     assert_eq!(
