@@ -13,7 +13,7 @@ use serde::{Deserialize, de::DeserializeOwned};
 use serde_json::{Value, json};
 
 use super::*;
-use crate::output::Exit;
+use crate::{output::Exit, samples::complete};
 
 #[derive(Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
@@ -110,6 +110,24 @@ fn built_in_command_and_flag_names_are_reserved() {
         flag.detail.contains(r#"subcommand "pet put": --timeout is already in use"#),
         "{flag:?}"
     );
+}
+
+#[test]
+fn a_built_in_group_joins_the_hand_written_command_unless_a_subcommand_clashes() {
+    let root = |own| {
+        Command::new("palisade").subcommand(Command::new("pet").subcommand(Command::new(own)))
+    };
+    let declared =
+        pets(vec![CliGroup::new("pet").built_in().command(CliCommand::new("show", "pets.get"))]);
+    declared.check(&root("feed")).unwrap();
+    let is_declared = |line: &str| {
+        let line = declared.extend(root("feed")).try_get_matches_from(line.split(' ')).unwrap();
+        declared.find(&line).is_some()
+    };
+    assert!(is_declared("palisade pet show rex") && !is_declared("palisade pet feed"));
+
+    let clash = declared.check(&root("show")).unwrap_err();
+    assert_eq!(clash.detail, "module pets: command pet show conflicts with a built-in command");
 }
 
 #[test]
@@ -320,4 +338,93 @@ fn roles_show_how_many_actions_they_allow_and_with_wide_which() {
     scaler  no        1        -
     ");
     assert!(rendered(columns, &roles, true).contains("compute:nodes:read,compute:workloads:read"));
+}
+
+#[test]
+fn tokens_and_principals_are_tables() {
+    let groups = palisade_iam::Iam::new(None).cli_groups();
+    let token = |name: &str, roles: &[&str], principal: &str, used: Value| {
+        complete::<palisade_iam::api::TokenRecord>(json!({
+            "id": "abc", "name": name, "roles": roles, "principal": principal, "status": "active",
+            "createdAt": "2026-01-01T00:00:00.000Z", "lastUsedAt": used,
+        }))
+    };
+    let tokens = [
+        token("bootstrap", &["cluster-admin"], "", json!("2026-01-01T00:02:00.000Z")),
+        token("ci", &[], "ci", json!(null)),
+    ];
+    insta::assert_snapshot!(rendered(&groups[2].columns, &tokens, false), @r"
+    NAME       ROLES          TENANT  STATUS  LAST USED  EXPIRES  AGE  ID
+    bootstrap  cluster-admin  -       active  60s ago    -        3m   abc
+    ci         as ci          -       active  never      -        3m   abc
+    ");
+
+    let roles = json!([{"role": "viewer", "tenant": ""}, {"role": "scaler", "tenant": "acme"}]);
+    let principals = [
+        complete::<palisade_iam::api::PrincipalRecord>(
+            json!({"name": "ci", "status": "active", "roles": roles}),
+        ),
+        json!({"name": "later", "status": "active", "roles": "in another form"}),
+    ];
+    insta::assert_snapshot!(rendered(&groups[3].columns, &principals, false), @r"
+    NAME   TENANT  STATUS  ROLES               KEYS  AGE
+    ci     -       active  viewer,scaler@acme  any   -
+    later  -       active  ?                   ?     -
+    ");
+}
+
+#[test]
+fn commands_are_a_table() {
+    let command = |id: &str, state: &str, result: Value| {
+        complete::<palisade_commands::api::CommandRecord>(json!({
+            "id": id, "nodeName": "node-1", "kind": "acme.paint", "lane": "paint", "state": state,
+            "createdAt": "2026-01-01T00:00:00.000Z", "result": result,
+        }))
+    };
+    let all = [
+        command("cm_01", "pending", Value::Null),
+        command("cm_02", "succeeded", json!({"data": {"coats": 2}})),
+        command("cm_03", "failed", json!({"code": "NO_PAINT", "message": "it is dry"})),
+    ];
+    let columns = &palisade_commands::CommandsModule::default().cli_groups()[0].columns;
+    insta::assert_snapshot!(rendered(columns, &all, false), @r#"
+    ID     NODE    KIND        LANE   STATE      AGE  RESULT
+    cm_01  node-1  acme.paint  paint  pending    3m   -
+    cm_02  node-1  acme.paint  paint  succeeded  3m   {"coats":2}
+    cm_03  node-1  acme.paint  paint  failed     3m   NO_PAINT: it is dry
+    "#);
+}
+
+#[test]
+fn approvals_are_a_table() {
+    let approval = complete::<palisade_approvals::api::ApprovalResponse>(json!({
+        "id": "ap_1", "tenant": "acme", "state": "held", "size": 2, "approved": 1, "required": 2,
+        "createdBy": "token/abc", "tokenNames": {"token/abc": "ci"}, "createdAt": "2026-01-01T00:00:00.000Z",
+        "scope": [{"subject": "workload/web", "kind": "workloads.remove"}],
+    }));
+    let columns = &palisade_approvals::QuorumModule::default().cli_groups()[0].columns;
+    insta::assert_snapshot!(rendered(columns, &[approval], false), @r"
+    ID    TENANT  STATE  APPROVED  WHAT                                      BY              AGE
+    ap_1  acme    held   1/2       workloads.remove workload/web and 1 more  ci (token/abc)  3m
+    ");
+}
+
+#[test]
+fn subscriptions_and_their_undelivered_events_are_tables() {
+    let group = &palisade_events::EventsModule::default().cli_groups()[0];
+    let pager = json!({"name": "pager", "tenant": "acme", "state": "failing", "url": "https://pager.test/x",
+        "sink": "", "types": ["instance.failed"], "delivered": 7, "waiting": 2, "deadLetters": 0});
+    insta::assert_snapshot!(rendered(&group.columns, &[pager], false), @r"
+    NAME   TENANT  STATE    TO                    TYPES            DELIVERED  WAITING  DEAD
+    pager  acme    failing  https://pager.test/x  instance.failed  7          2        0
+    ");
+
+    let event =
+        [json!({"id": "acme/sub_1/007", "event": "cl_1-7", "attempts": 3, "retryInMs": 17_400})];
+    let table = |name: &str| {
+        let command = group.commands.iter().find(|command| command.name == name).unwrap();
+        rendered(&command.columns, &event, false)
+    };
+    assert!(table("deliveries").contains(" 18 s "));
+    assert!(table("dead-letters").contains("\n007 "));
 }

@@ -2,6 +2,10 @@
 
 use jiff::Timestamp;
 use palisade_client::{BASE, Call, Client};
+use palisade_contract::{
+    Nothing,
+    api::{GET_BACKUPS, SettingBackups},
+};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 use crate::output::{Failure, Outcome, Table, human};
@@ -54,30 +58,10 @@ struct Omitted {
     reason: String,
 }
 
-/// How the backups of the cluster's state have gone.
-#[derive(Serialize, Deserialize)]
-pub(super) struct State {
-    last: Option<Written>,
-    pub failure: Option<Failed>,
-    pub pending: bool,
-    pub shared: bool,
-}
-
-#[derive(Serialize, Deserialize)]
-struct Written {
-    at: String,
-    file: String,
-}
-
-#[derive(Serialize, Deserialize)]
-pub(super) struct Failed {
-    pub error: String,
-}
-
 #[derive(Serialize)]
 pub(super) struct Report {
     pub setting: Setting,
-    state: Option<State>,
+    state: Option<SettingBackups>,
     pub coverage: Coverage,
 }
 
@@ -93,29 +77,22 @@ pub(super) async fn fetch<T: DeserializeOwned>(client: &Client, call: Call) -> O
         .map_err(|error| Failure::caused("cannot read the response", &error))
 }
 
-impl State {
-    /// Nothing while the setting is off.
-    pub async fn read(client: &Client) -> Outcome<Option<Self>> {
-        #[derive(Deserialize)]
-        struct Status {
-            setting: Option<State>,
-        }
-        let status: Status = fetch(client, Call::get(format!("{BASE}/cluster/backups"))).await?;
-        Ok(status.setting)
-    }
+/// How the backups of the cluster's state have gone. Nothing while the setting is off.
+pub(super) async fn read_state(client: &Client) -> Outcome<Option<SettingBackups>> {
+    Ok(client.fetch(GET_BACKUPS, &Nothing {}).await?.value.setting)
+}
 
-    fn line(&self) -> String {
-        let last = self.last.as_ref().map(|last| format!("backed up at {}", last.at));
-        let failure = self.failure.as_ref().map(|failure| format!("; failed: {}", failure.error));
-        last.unwrap_or_else(|| "not backed up yet".to_owned()) + &failure.unwrap_or_default()
-    }
+fn state_line(state: &SettingBackups) -> String {
+    let last = state.last.as_ref().map(|last| format!("backed up at {}", last.at));
+    let failure = state.failure.as_ref().map(|failure| format!("; failed: {}", failure.error));
+    last.unwrap_or_else(|| "not backed up yet".to_owned()) + &failure.unwrap_or_default()
 }
 
 impl Report {
     pub async fn read(client: &Client) -> Outcome<Self> {
         Ok(Self {
             setting: fetch(client, Call::get(path(""))).await?,
-            state: State::read(client).await?,
+            state: read_state(client).await?,
             coverage: fetch(client, Call::get(path("/coverage"))).await?,
         })
     }
@@ -126,7 +103,7 @@ impl Report {
             Some(state) => format!(
                 "Store     {store}, at {url}\nSchedule  {schedule} ({time_zone}), next at {}\nState     {}\n",
                 next_at.as_deref().unwrap_or("-"),
-                state.line()
+                state_line(state)
             ),
             None => {
                 "The cluster's backups are off. `palisade cluster backups set URL` turns them on.\n"

@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 
 use super::{
     recovery_file::{RecoveryFile, random_key},
-    report::{Report, Setting, State, fetch, path},
+    report::{Report, Setting, fetch, path, read_state},
 };
 use crate::{
     commands::job::follow::pause,
@@ -151,7 +151,7 @@ impl Set {
             file.save(file_path)?;
             output::say(format!("updated {}; replace your copies of it", file_path.display()));
         }
-        if State::read(client).await?.is_some_and(|state| state.shared) {
+        if read_state(client).await?.is_some_and(|state| state.shared) {
             output::warn(output::Harmless, SHARED);
         }
         await_check(client, &planned.store, limit).await
@@ -199,7 +199,7 @@ impl Set {
 async fn await_state(client: &Client, limit: Duration) -> Outcome {
     let start = edge::now();
     while start.elapsed() < limit {
-        let Some(state) = State::read(client).await? else {
+        let Some(state) = read_state(client).await? else {
             return Err(Failure::new(
                 Exit::Conflict,
                 "the cluster's backups were turned off meanwhile",
