@@ -6,6 +6,7 @@ use palisade_client::Call;
 use palisade_contract::{
     cli::ArgShape,
     fields::{self, FieldKind},
+    scope::is_per_tenant,
 };
 use schemars::generate::SchemaSettings;
 use serde_json::{Map, Value, json};
@@ -60,8 +61,10 @@ impl Invocation<'_> {
         let text = |field| input.get(field).and_then(Value::as_str).map(str::to_owned);
         let (given, flag) = (text(last).unwrap_or_default(), text("tenant"));
         let kind = self.group.spec.name;
-        let Some(mut name) = given.strip_prefix(kind).and_then(|rest| rest.strip_prefix('/'))
-        else {
+        let prefixed = given.strip_prefix(kind).and_then(|rest| rest.strip_prefix('/'));
+        // The hand-written commands of a group split `TENANT/NAME` themselves, and all of them give the same errors.
+        let is_split = self.group.spec.is_built_in && is_per_tenant(kind) && given.contains('/');
+        let Some(mut name) = prefixed.or(is_split.then_some(given.as_str())) else {
             return Ok(input);
         };
         if last != "tenant" && fields::names(&self.command.method).contains("tenant") {

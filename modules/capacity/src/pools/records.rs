@@ -55,6 +55,7 @@ pub struct PoolRecord {
     /// The number of requests that are not placed.
     pub pending: u64,
     /// The tenants that hold or wait for its capacity, by name.
+    #[serde(default)]
     pub shares: Vec<TenantShare>,
     /// What autoscaling last did, and what keeps the pool from growing.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -158,6 +159,7 @@ pub struct PendingRequests {
     /// The rule by which another request is ahead of them. Null if none is.
     pub rule: Option<Rule>,
     /// Whether no node would take them, even if it were in service and empty.
+    #[serde(default)]
     pub never_fits: bool,
     /// Their tenant's share of the pool, as in the pool's `shares`.
     pub share: Option<f64>,
