@@ -193,15 +193,6 @@ fn a_word_from_another_tool_names_our_command() {
 }
 
 #[test]
-fn a_join_token_is_accepted_with_either_kind() {
-    for given in ["token/abc", "join-token/abc"] {
-        let line = command().get_matches_from(["palisade", "join-token", "rm", given]);
-        let verb = line.subcommand().unwrap().1.subcommand().unwrap().1;
-        assert_eq!(verb.get_one::<String>("tokens").unwrap(), "abc");
-    }
-}
-
-#[test]
 fn json_output_is_detected_even_if_the_arguments_do_not_parse() {
     let asks = |line: &str| {
         let words: Vec<OsString> = line.split(' ').map(OsString::from).collect();

@@ -79,6 +79,7 @@ const LISTS: &[(&str, Names)] = &[
     ("route certificates", MayBeRefused("route renew --dry-run")),
     ("route ls", MayBeRefused("route renew --dry-run")),
     // No command takes these kinds.
+    ("audit checkpoints", Exempt),
     ("audit ls", Exempt),
     ("audit tail", Exempt),
     ("env ls", Exempt),

@@ -82,7 +82,10 @@ fn pets(groups: Vec<CliGroup>) -> Declared {
 }
 
 fn parse(declared: &Declared, line: &str) -> Result<ArgMatches, clap::Error> {
-    declared.extend(Command::new("palisade")).try_get_matches_from(line.split(' '))
+    let hand_written = ["join-token", "subscription"].map(Command::new);
+    declared
+        .extend(Command::new("palisade").subcommands(hand_written))
+        .try_get_matches_from(line.split(' '))
 }
 
 fn shown(call: Call) -> String {
@@ -427,4 +430,24 @@ fn subscriptions_and_their_undelivered_events_are_tables() {
     };
     assert!(table("deliveries").contains(" 18 s "));
     assert!(table("dead-letters").contains("\n007 "));
+}
+
+#[test]
+fn only_the_id_of_a_join_token_is_sent_however_it_is_given() {
+    let declared =
+        Declared::of(&[Arc::new(palisade_inventory::Inventory::new(Duration::from_secs(30)))]);
+    let whole = format!("palj1.abc.{}", "s".repeat(43));
+    for given in ["abc", "token/abc", "join-token/abc", &whole] {
+        let sent = calls(&declared, &format!("palisade join-token rm {given}")).unwrap();
+        assert_eq!(sent, [shown(Call::delete(format!("{BASE}/join-tokens/abc")))], "{given}");
+    }
+}
+
+#[test]
+fn a_subscription_may_be_named_with_its_tenant_but_not_with_two() {
+    let declared = Declared::of(&[Arc::new(palisade_events::EventsModule::default())]);
+    let line = "palisade subscription show acme/pager";
+    let wanted = Call::get(format!("{BASE}/subscriptions/pager")).query("tenant", "acme");
+    assert_eq!(calls(&declared, line).unwrap(), [shown(wanted)]);
+    assert_eq!(calls(&declared, &format!("{line} --tenant lab")).unwrap_err().exit, Exit::Usage);
 }
