@@ -18,6 +18,7 @@ const LAYERS: &[&str] = &[
     "network",
     "known",
     "store",
+    "outlook",
     "routing",
     "membership",
     "discovery",
@@ -49,6 +50,7 @@ const LAYERS: &[&str] = &[
     "risks",
     "ops",
     "revive",
+    "written_files",
     "reconcile",
     "volumes",
     "task_volumes",
@@ -58,6 +60,9 @@ const LAYERS: &[&str] = &[
     "apps",
     "scopes",
 ];
+
+/// It is no layer: it exports the types of all layers, and methods take their paths from it.
+const API: &str = "api";
 
 /// The names that follow `crate::`, and those at the top level of `crate::{…}`.
 fn imports(source: &str) -> Vec<String> {
@@ -93,7 +98,7 @@ fn no_module_imports_a_later_one() {
         for file in files {
             for name in imports(&fs::read_to_string(&file).unwrap()) {
                 assert!(
-                    LAYERS[..=position].contains(&name.as_str()),
+                    LAYERS[..=position].contains(&name.as_str()) || name == API,
                     "{} imports {name}",
                     file.display()
                 );
@@ -102,5 +107,5 @@ fn no_module_imports_a_later_one() {
         }
     }
     assert!(checked > 100, "{checked}");
-    assert_eq!(fs::read_dir(src).unwrap().count(), LAYERS.len() + ["lib", "tests"].len());
+    assert_eq!(fs::read_dir(src).unwrap().count(), LAYERS.len() + [API, "lib", "tests"].len());
 }
