@@ -5,6 +5,8 @@ import { csrf } from "./page.js";
 
 const PROTOCOL = "palisade.stream.v1";
 const NORMAL_CLOSURE = 1000;
+/** A proxy that does not know WebSockets may never respond. */
+const HANDSHAKE_MS = 4000;
 
 /**
  * @param {string} url
@@ -38,7 +40,11 @@ function overSocket(url, signal) {
         signal.addEventListener("abort", () => fail(signal.reason));
       },
     });
-    socket.addEventListener("open", () => resolve(new Response(body)));
+    const giveUp = setTimeout(() => socket.close(), HANDSHAKE_MS);
+    socket.addEventListener("open", () => {
+      clearTimeout(giveUp);
+      resolve(new Response(body));
+    });
   });
 }
 

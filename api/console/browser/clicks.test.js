@@ -122,7 +122,7 @@ async function lists(page, root) {
     await page.goto(`${root}routes`);
     const url = await page.locator("td.name").first().innerText();
     await page.goto(`${root}routes?${new URLSearchParams({ q: url })}`);
-    assert.deepEqual(await page.locator("td.name").allInnerTexts(), [url]);
+    assert.deepEqual(await page.locator("#all-routes td.name").allInnerTexts(), [url]);
   });
   await step("Older is offered only if a tenant has older records", async () => {
     await cluster.cli("tenant create acme");

@@ -61,12 +61,9 @@ export async function signIn(url, token) {
   return page;
 }
 
-/**
- * Starts the cluster, and signs a browser in with the link of `palisade ui`.
- * @param {string} [flags] For `palisade dev`.
- */
-export async function open(flags = "") {
-  const dev = JSON.parse(await cluster.cli(`dev --detach -o json ${flags}`.trim()));
+/** Starts the cluster, and signs a browser in with the link of `palisade ui`. */
+export async function open() {
+  const dev = JSON.parse(await cluster.cli("dev --detach -o json"));
   const page = await newPage();
   const link = await cluster.link();
   await page.goto(link);

@@ -105,7 +105,7 @@ pub(super) async fn list(visit: &Visit) -> Fetched<Page> {
     let empty = or_no_match(visit, "No jobs. `palisade job submit -f FILE` starts one.");
     let jobs = paged(visit, &list, &columns, empty, |job| {
         html! {
-            td.name { a href=(href(&job.id, &job.tenant)) { (abridged(&title(job), 60)) } }
+            td.name.wrap { a href=(href(&job.id, &job.tenant)) { (abridged(&title(job), 60)) } }
             td { (state(job.shown_state())) }
             td { (counts_bar(job.steps)) }
             td { (time(visit, &job.created_at)) }
@@ -214,7 +214,7 @@ fn details(visit: &Visit, job: &JobRecord) -> Markup {
 }
 
 fn log_link(visit: &Visit, step: &StepRecord) -> Option<String> {
-    (step.attempts > 0).then(|| visit.at.with(&[("step", &step.name)]))
+    (step.logs > 0).then(|| visit.at.with(&[("step", &step.name)]))
 }
 
 fn dag(visit: &Visit, steps: &[StepRecord]) -> Markup {
@@ -240,12 +240,12 @@ fn log<'a>(visit: &Visit, job: &JobRecord, steps: impl Iterator<Item = &'a StepR
         let is_chosen = step.name == visit.at.param("step");
         (is_chosen, step.state == JobState::Failed, step.state == JobState::Running)
     };
-    let Some(step) = steps.filter(|step| step.attempts > 0).max_by_key(rank) else {
+    let Some(step) = steps.filter(|step| step.logs > 0).max_by_key(rank) else {
         return html! {};
     };
     let query =
         [("job", job.id.as_str()), ("step", step.name.as_str()), ("tenant", job.tenant.as_str())];
-    let id = format!("{}-{}", step.id, step.attempts);
+    let id = format!("{}-{}", step.id, step.logs);
     let viewer = history::log_viewer(&id, &url(&["read", "jobs.logs"], &query), &step.name, None);
     card_with("Log", html! { span { (step.name) " " (state(step.shown_state())) } }, viewer)
 }

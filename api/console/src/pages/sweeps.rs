@@ -50,7 +50,7 @@ pub(super) fn summary(visit: &Visit, sweep: &SweepRecord) -> Markup {
     let states = [
         ("failed", failed),
         ("done", done),
-        ("running", running),
+        ("running or waiting for a node", running),
         ("queued", queued),
         ("cancelled", cancelled),
     ];

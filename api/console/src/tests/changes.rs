@@ -159,7 +159,7 @@ async fn a_deploy_over_an_app_asks_first() {
 }
 
 #[tokio::test]
-async fn a_deploy_without_its_data_is_refused_and_offered_with_only_that_consent() {
+async fn a_deploy_without_its_data_is_planned_and_another_refusal_asks_for_no_consent() {
     let world = World::start().await;
     let user = world.user("operator", None).await;
     let with =
@@ -170,6 +170,10 @@ async fn a_deploy_without_its_data_is_refused_and_offered_with_only_that_consent
 
     let plan = posted(&user, "/diff", json!({ "app": "shop", "text": app.to_string() })).await;
     assert!(plan.contains("would lose its files") && plan.contains("call/apps.up"), "{plan}");
-    let refused = user.post("/call/apps.up", app).await;
-    assert_eq!(refused_harms(refused).await, ["strand-data"]);
+    assert!(!plan.contains("--allow"), "{plan}");
+
+    // The first deploy never ends here, and no consent helps against that.
+    let busy = user.post("/call/apps.up", app).await;
+    assert_eq!(busy.status(), 409);
+    assert!(refused_harms(busy).await.is_empty());
 }

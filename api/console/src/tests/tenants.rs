@@ -11,8 +11,7 @@ async fn older_leads_through_all_records_of_a_tenant_and_never_to_an_empty_page(
     world.call("tenants.create", json!({ "name": "acme" })).await;
     for number in 0..60 {
         for tenant in ["acme", ""] {
-            let secret = json!({ "secret": format!("s{number}"), "tenant": tenant, "value": "v" });
-            world.call("secrets.set", secret).await;
+            world.apply(&format!("web{number}"), tenant).await;
         }
     }
     let user = world.user("cluster-admin", None).await;
@@ -20,7 +19,7 @@ async fn older_leads_through_all_records_of_a_tenant_and_never_to_an_empty_page(
     let newest = user.page("/audit?tenant=acme").await;
     let before = between(&newest, "before=", "\"");
     let oldest = user.page(&format!("/audit?tenant=acme&before={before}")).await;
-    assert_eq!([&newest, &oldest].map(|page| page.matches(">secrets.set<").count()), [50, 10]);
+    assert_eq!([&newest, &oldest].map(|page| page.matches(">workloads.apply<").count()), [50, 10]);
     assert!(!oldest.contains(">Older<"), "{oldest}");
 }
 
