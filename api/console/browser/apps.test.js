@@ -51,7 +51,8 @@ async function conditions(page, root) {
     const task = { command: ["sh", "-c", script], mounts: [{ volume: "data", path: "data" }] };
     await cluster.cli(`up --app flaky -f ${cluster.file({ name: "worker", task, ...QUICK })}`);
     await page.goto(`${root}apps/flaky`);
-    await shows(page, "#instances tr", /crash loop.*has crashed \d+ times in a row, last with exit code 3/);
+    await shows(page, "#services tr", /crash loop.*has crashed \d+ times in a row, last with exit code 3/);
+    await shows(page, "#instances .badge", "crash loop");
     await shows(page, "#summary", "1 of 1 instances healthy");
     await shows(page, "#heading .badge", "crash loop");
     assert.equal(await page.locator("main .ok").count(), 0);
