@@ -38,7 +38,7 @@ pub(crate) fn save(
     // The times of its log are by the node's clock, which can be ahead.
     let ended_ms = before.seen.last_exit.as_ref().map_or(0, |exit| exit.at_ms);
     let mut updated = after.clone();
-    updated.ops.earlier_versions.add(before.version, cx.rt.wall_ms().max(ended_ms));
+    updated.ops.earlier_versions.add(before.version, tx.view().clock().wall_ms.max(ended_ms));
     Ok(tx.put(&INSTANCES, &after.id.key(), &updated)?)
 }
 

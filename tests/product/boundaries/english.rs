@@ -66,7 +66,6 @@ const ALLOWED: &[(&str, usize, &str)] = &[
     // These only adjust a text for display.
     ("cli/src/commands/app/up/take_over.rs", 1, "a note that a take-over makes untrue"),
     ("cli/src/commands/instance.rs", 1, "a remark that `doctor` reports instead"),
-    ("api/console/src/format.rs", 1, "a word that the heading has"),
     ("cli/src/hints.rs", 1, "a command, to add --tenant"),
     ("modules/history/src/timeline/fold.rs", 1, "a verb, for its plural"),
     ("scheduler/src/placement/failures.rs", 4, "the reasons of the closed type Misfit"),

@@ -11,8 +11,8 @@ use super::{Page, workload};
 use crate::{
     format::{abridged, command},
     people::person,
-    visit::{Fetched, Visit},
-    widgets::{badge, card, card_with, link, or_no_match, paged, search, time},
+    visit::{Fetched, Visit, url},
+    widgets::{badge, card, card_with, or_no_match, paged, search, time},
 };
 
 /// Workloads that a page asks whether they have an older value.
@@ -68,7 +68,8 @@ fn row(visit: &Visit, secret: &SecretResponse, outdated: &[Outdated]) -> Markup 
         td.text {
             (abridged(&users, 200))
             @for user in outdated.iter().filter(|user| user.tenant == *tenant && user.secrets.contains(name)) {
-                div { (badge("warn", "older value")) " " (link("workloads", &user.workload, tenant)) " needs a restart" }
+                @let href = url(&["workloads", &user.workload], &[("tenant", tenant)]);
+                div { (badge("warn", "older value")) " " a href=(href) { (user.workload) " needs a restart" } }
             }
         }
         td { @if users.is_empty() { (delete) } }

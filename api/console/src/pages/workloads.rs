@@ -61,7 +61,7 @@ pub(super) async fn page(visit: &Visit) -> Fetched<Page> {
             td.name { (link("workloads", &workload.name, &workload.tenant)) }
             td { (badges(workload)) }
             td { (health(status.healthy, status.desired, status.condition() == WorkloadCondition::CrashLoop)) }
-            td { (version(workload).trim_start_matches("version ")) }
+            td { @if workload.spec.app.is_some() { (version(workload)) } @else { (workload.version) } }
             td { (workload.tenant) }
             td { (time(visit, &workload.updated_at)) }
             td.wrap.muted { (abridged(&status.message, 160)) }

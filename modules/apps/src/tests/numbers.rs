@@ -55,7 +55,7 @@ fn the_log_of_an_instance_that_was_updated_in_place_has_each_deploy() {
     for release in ["v1", "v2", "v3"] {
         world.up(json!({"app": "shop", "workloads": [spec("db", release, &volume)]}));
         world.pass(10);
-        times.push(world.bench.context.rt.wall_ms());
+        times.push(world.bench.view().clock().wall_ms);
         world.pass(1);
     }
 

@@ -102,8 +102,8 @@ pub(super) fn add(
         if looping.is_some() || rows.iter().any(is_waiting) {
             condition = WorkloadCondition::CrashLoop;
         }
-        // While the process is down, the message has its failure already.
-        if let Some((row, history)) = looping.filter(|(row, _)| row.seen.pid != 0) {
+        // A workload that is degraded at this moment has its failure in the message already.
+        if let Some((row, history)) = looping.filter(|_| status.phase != Phase::Degraded) {
             status.remark(&format!("{} {history}", row.name));
         }
     }

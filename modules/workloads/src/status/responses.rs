@@ -307,11 +307,6 @@ pub fn instance(
         message = super::sentence(&misfits);
     }
 
-    let crash_loop = super::condition::crash_loop(row, phase, view.clock().now_ms);
-    if let Some(history) = crash_loop.as_ref().filter(|_| message.is_empty()) {
-        message.clone_from(history);
-    }
-
     let is_unexplained = message.is_empty() || !row.is_live();
     if is_unexplained
         && let Some(node) = &node
@@ -322,6 +317,7 @@ pub fn instance(
         message = format!("node {} cannot start or stop instances: {}", node.name, problem.message);
     }
 
+    let crash_loop = super::condition::crash_loop(row, phase, view.clock().now_ms);
     let place = row.place.clone();
     let (node_name, ports) = place.map(|place| (place.node_name, place.ports)).unwrap_or_default();
     let on_node = node.as_ref().map(|node| node.facts.address.clone()).unwrap_or_default();

@@ -13,7 +13,7 @@ use crate::{
     },
     power,
     visit::{Visit, url},
-    widgets::{card_with, nothing},
+    widgets::{card, card_with, nothing},
 };
 
 const STEP_LOGS: &str = "jobs.logs";
@@ -37,7 +37,7 @@ pub(super) fn tab(visit: &Visit, app: &AppRecord) -> Markup {
         @if may_read_steps { @for step in steps.take(STEPS_MAX) { (step_log(app, step)) } }
         @if viewer.0.is_empty() { (nothing("You may not read this app's logs.")) }
         @else if has_run { div.tall #service-logs { (viewer) } }
-        @else { (nothing("No service has started yet.")) }
+        @else { (card("Logs", nothing("No service has started yet."))) }
     }
 }
 
