@@ -148,7 +148,8 @@ fn only_the_documented_files_hold_the_name_of_another_crates_table() {
 #[test]
 fn only_the_trash_deletes_the_data_of_volumes() {
     let allowed = [
-        ("driver/content/directory.rs", 1, "an upload's files on their way into a volume"),
+        ("driver/content/incoming.rs", 2, "an upload's files on their way into a volume"),
+        ("driver/content/staging.rs", 2, "read-only copies of uploads that no start has taken"),
         ("driver/conformance/capabilities.rs", 1, "the temporary directory of a check"),
         ("driver/content/filling.rs", 2, "an image's files on their way into an empty volume"),
         ("driver/content/generated.rs", 1, "the files of a spec"),
