@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 
 use serde_json::Value;
 
-use super::{LISTS, entries, entry, push};
+use super::{LISTS, deferred::earlier_form, entries, entry, push};
 
 /// A deployed document with a change.
 pub(crate) struct Patched {
@@ -23,6 +23,7 @@ pub(crate) fn apply(deployed: &Value, old: &Value, new: &Value) -> Patched {
         document[list] = Value::Array(Vec::new());
     }
 
+    let deferred = old["unedited"].as_array().map_or(&[][..], Vec::as_slice);
     for member in entries(deployed) {
         let (mut list, mut value) = (member.list, member.value.clone());
         match (entry(old, member.name), entry(new, member.name)) {
@@ -31,7 +32,11 @@ pub(crate) fn apply(deployed: &Value, old: &Value, new: &Value) -> Patched {
                 continue;
             }
             (Some(old), Some(new)) if old.list == list && new.list == list => {
-                merge(&mut value, old.value, new.value)
+                merge(&mut value, old.value, new.value);
+                // It changes anyway, so it gets what has waited for that.
+                if value != *member.value && deferred.iter().any(|name| name == member.name) {
+                    merge(&mut value, &earlier_form(member.value, new.value), new.value);
+                }
             }
             (old, Some(new)) if old.as_ref().is_none_or(|old| old.value != new.value) => {
                 (list, value) = (new.list, new.value.clone());

@@ -14,7 +14,7 @@ x-box: &box
 services:
   web: {<<: *box, environment: {MODE: first}, depends_on: {migrate: {condition: service_completed_successfully}}}
   db: {<<: *box, secrets: [{source: key, gid: '8'}]}
-  cache: {<<: *box, configs: [site]}
+  cache: {<<: *box, configs: [site], environment: {SIZE: '${SIZE:-1}'}}
   migrate: {<<: *box, command: ['true'], x-palisade: {}}
   dump: {<<: *box, command: ['true'], x-palisade: {schedule: {cron: '@daily'}}}
 configs: {site: {content: text}}
@@ -77,6 +77,13 @@ fn each_service_gets_the_present_form_with_its_own_next_change() {
     world.deploy_compose(&edited, "second");
     assert_eq!(world.task_of("shop-cache")["files"]["/site"]["uid"], 9);
     assert_eq!(world.deploy_compose(&edited, "second")["change"], "unchanged");
+}
+
+#[test]
+fn a_variable_that_changes_a_service_gives_it_the_present_form() {
+    let (world, _keys) = upgraded();
+    world.set(json!({"SIZE": "2"}));
+    assert_eq!(world.labelled(), ["cache"]);
 }
 
 #[test]
