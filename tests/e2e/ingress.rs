@@ -9,7 +9,6 @@ const APP: &str = r#"
 app: shop
 ---
 name: web
-placement: {excludes: [node-1]}
 update: {minHealthy: 0s}
 ports: [{name: http}]
 routes: [{host: shop.localhost, tls: false}]
@@ -26,7 +25,10 @@ struct Shop {
 impl Shop {
     fn start() -> Self {
         let mut shop = Self { dev: Dev::small(), url: String::new() };
+        // The instance starts on the node without the ingress.
+        shop.run("node cordon node-1").ok();
         shop.up("one");
+        shop.run("node uncordon node-1").ok();
         shop.url = text(&shop.dev.json(&["route", "ls"]), "/0/url").to_owned();
         until("the first page", || (shop.status(&[]) == "200").then_some(()));
         shop
@@ -71,10 +73,7 @@ fn no_request_fails_while_the_only_instance_is_updated_restarted_restored_or_mov
     shop.while_visited("a job", || drop(shop.run("instance restart shop-web-1").ok()));
     shop.while_visited("a restore", || drop(shop.run("app rollback --with-data --yes").ok()));
 
-    let instance = shop.dev.json(&["instance", "show", "shop-web-1"]);
-    let other = if text(&instance, "/nodeName") == "node-2" { "node-3" } else { "node-2" };
-    let line = format!("volume move shop_db --to {other}");
-    shop.while_visited("a move", || drop(shop.run(&line).ok()));
+    shop.while_visited("a move", || drop(shop.run("volume move shop_db --to node-1").ok()));
 
     // A request that was held would end with curl's limit, and without a status.
     shop.run("workload stop shop-web").ok();
