@@ -4,6 +4,7 @@
 mod checks_reference;
 mod cli_reference;
 mod commands;
+mod invariants;
 mod links;
 mod markdown;
 mod spec_reference;

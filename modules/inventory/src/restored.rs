@@ -1,4 +1,8 @@
 //! Nodes of a cluster that was restored from a backup.
+//!
+//! # Invariants
+//! - `PKI-10` A restored cluster accepts a node's unrecorded key once, before its first session, if the CA certified it
+//!   beyond the time of the backup.
 
 use std::time::Duration;
 

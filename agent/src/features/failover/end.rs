@@ -1,4 +1,8 @@
 //! This node's end of one pair in one term: the state that its tasks share, and the work that both roles have.
+//!
+//! # Invariants
+//! - `STANDBY-5` A node acts on no term below its disk's.
+//! - `STANDBY-6` A node answers only its peer, in the current term, about their own volumes.
 
 use std::{
     collections::BTreeMap,

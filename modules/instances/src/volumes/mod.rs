@@ -6,6 +6,7 @@
 //! # Invariants
 //! - `VOL-1` At most one instance holds a volume that is not shared, or that has no node yet. An instance that holds a
 //!   placed volume is placed on that node or not at all.
+//! - `VOL-13` Each volume on a node's disk or in its trash is listed.
 //!
 //! Each function that reads or writes records fails if it cannot.
 

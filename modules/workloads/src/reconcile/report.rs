@@ -1,4 +1,7 @@
 //! Records what agents report about the instances of workloads.
+//!
+//! # Invariants
+//! - `WL-7` A restart of its agent does not take a healthy instance out of service.
 
 use palisade_contract::{
     Context, NodeId, Result,
