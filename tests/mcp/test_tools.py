@@ -76,7 +76,7 @@ async def operate_an_app(client):
 
 async def run_a_job(client):
     pipeline = {"name": "report", "steps": [{"name": "run", "task": {"command": ["echo", "all counted"]}}]}
-    job = re.search(r"job_\w+", await call(client, "submit_job", pipeline=json.dumps(pipeline)))[0]
+    job = re.search(r"\b[a-z]+_01\w{24}\b", await call(client, "submit_job", pipeline=json.dumps(pipeline)))[0]
     await call(client, "follow_job", job=job, seconds=120)
     assert "all counted" in await call(client, "job_logs", job=job)
 
