@@ -15,7 +15,18 @@ tests that cite it with `git grep -w ID`. Many are also asserted in debug builds
 ";
 
 const DIRECTORIES: [&str; 12] = [
-    "state", "raft", "scheduler", "api", "libraries", "modules", "providers", "agent", "cli", "src", "chaos", "tests",
+    "state",
+    "raft",
+    "scheduler",
+    "api",
+    "libraries",
+    "modules",
+    "providers",
+    "agent",
+    "cli",
+    "src",
+    "chaos",
+    "tests",
 ];
 
 /// The items of a file's header that begin with an id, as the id and the first sentence.
@@ -23,7 +34,9 @@ fn invariants(code: &str) -> Vec<(String, String)> {
     let header = Vec::from_iter(code.lines().map_while(|line| line.strip_prefix("//!"))).join("\n");
     let is_id = |id: &str| {
         id.starts_with(|letter: char| letter.is_ascii_uppercase())
-            && id.chars().all(|letter| letter.is_ascii_uppercase() || letter.is_ascii_digit() || letter == '-')
+            && id.chars().all(|letter| {
+                letter.is_ascii_uppercase() || letter.is_ascii_digit() || letter == '-'
+            })
     };
 
     let mut found = Vec::new();

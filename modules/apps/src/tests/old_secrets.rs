@@ -34,7 +34,7 @@ fn a_value_goes_with_the_last_deploy_that_names_it() {
         let is_in_history = number > last - HISTORY_MAX;
         assert_eq!(stored.contains(&format!("shop--key--{number}")), is_in_history, "{stored:?}");
     }
-    world.run("apps.rollback", json!({"app": "shop", "to": last - HISTORY_MAX + 1}));
+    world.run("apps.rollback", json!({"app": "shop", "version": last - HISTORY_MAX + 1}));
     assert_eq!(world.state(), "running");
 }
 
