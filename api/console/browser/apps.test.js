@@ -57,6 +57,7 @@ async function conditions(page, root) {
     await shows(page, "#heading .badge", "crash loop");
     assert.equal(await page.locator("main .ok").count(), 0);
     assert.match(await cluster.cli("workload ls"), /flaky-worker +crashLoop/);
+    assert.match(await cluster.cli("why flaky-worker"), /is in a crash loop at deploy 1/);
     const overview = await page.context().newPage();
     await overview.goto(root);
     await shows(overview, "#needs-attention li", /crash loop.*flaky-worker/);

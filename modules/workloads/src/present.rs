@@ -10,8 +10,8 @@ use palisade_state::View;
 
 use crate::{
     cache::Cache,
-    records::{BY_NAME, INSTANCES, InstanceRow, Phase, WORKLOADS},
-    status::responses,
+    records::{BY_NAME, INSTANCES, InstanceRow, WORKLOADS},
+    status::{condition::WorkloadCondition, responses},
     verdict::Facts,
 };
 
@@ -71,13 +71,14 @@ pub fn workloads(cx: &Context, view: &View, name: &str, of: Option<&str>) -> Res
         let instances = Cache::of(cx).of_workload(view, &row.value.id)?;
         let facts = Facts::read(cx, view, &row.value, instances.values().collect())?;
         let (spec, status) = (facts.spec(), facts.status());
-        let phase = match status.phase {
-            Phase::Pending => "pending",
-            Phase::Progressing => "progressing",
-            Phase::Running => "running",
-            Phase::Degraded => "degraded",
-            Phase::Stopped => "stopped",
-            Phase::Removing => "being removed",
+        let phase = match status.condition() {
+            WorkloadCondition::Pending => "pending",
+            WorkloadCondition::Progressing => "progressing",
+            WorkloadCondition::Running => "running",
+            WorkloadCondition::Degraded => "degraded",
+            WorkloadCondition::CrashLoop => "in a crash loop",
+            WorkloadCondition::Stopped => "stopped",
+            WorkloadCondition::Removing => "being removed",
         };
         let version = row.value.version;
         let healthy = status.healthy;
@@ -118,7 +119,7 @@ pub fn instances(cx: &Context, view: &View, name: &str, of: Option<&str>) -> Res
     let mut found = Vec::new();
     for row in rows.iter().filter(|row| of.is_none_or(|tenant| tenant == row.value.tenant)) {
         let shown = responses::instance(cx, view, &row.value, 0)?;
-        let phase = match shown.status.phase {
+        let phase = match shown.status.condition() {
             InstancePhase::Pending => "is pending",
             InstancePhase::Starting => "is starting",
             InstancePhase::Healthy => "is healthy",
