@@ -323,7 +323,7 @@ async function access(root) {
   await step("sign in under a path prefix, and approve a request", async () => {
     await cluster.cli("approval policy set _ --require 1=1");
     const page = await signIn(root, approver);
-    await cluster.cli("workload rm report", requester);
+    await cluster.cli("workload rm report --no-wait", requester);
     await page.locator("#needs-attention li", { hasText: "Approval of" }).getByRole("link").click();
     await shows(page, "#what-it-does", "workloads.remove");
     await inspect(page, "approval");
