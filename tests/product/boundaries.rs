@@ -156,6 +156,7 @@ fn only_the_trash_deletes_the_data_of_volumes() {
         ("storage/pools/subvolumes.rs", 1, "a temporary snapshot, or one that was copied"),
         ("features/failover/btrfs/roles.rs", 2, "an unfinished copy of unsent writes"),
         ("driver/content/seeds.rs", 1, "read-only copies of uploads"),
+        ("driver/content/shared_files.rs", 3, "a draft that is unwritten, or that has a volume"),
         ("storage/snapshots/mod.rs", 1, "snapshots, which share no file with their volume"),
         (
             "storage/snapshots/pooled.rs",

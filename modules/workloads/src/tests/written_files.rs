@@ -144,7 +144,7 @@ fn an_instance_that_does_not_fit_beside_the_file_keeps_serving_and_is_reported()
 
 #[test]
 fn only_a_fixed_file_can_become_a_volume() {
-    let secret = json!({"task": {"files": {"/state": {"secret": "key"}}}});
-    let spec = with(site(1, "one", "1MiB"), &secret);
+    let mut spec = site(1, "one", "1MiB");
+    spec["task"]["files"]["/state"] = json!({"secret": "key"});
     assert!(world().refusal(&spec).contains("fileVolumes"));
 }
