@@ -16,7 +16,7 @@ use palisade_node_config::{
 use palisade_state::{Changes, Tx, View};
 use palisade_workloads::{
     apps::{self, Desired, take_over::gets_volume},
-    spec::{MountEntry, WorkloadSpec},
+    spec::{FileVolume, MountEntry, WorkloadSpec},
     volume_users::Adoption,
 };
 
@@ -195,9 +195,7 @@ impl Update {
             spec.name
         );
         let harm = Harm::new(HarmKind::StrandData, format!("volume/{volume}"), message);
-        Ok(Some(harm.hint(
-            "to keep it, mount the same file without `ro`; if your checkout lacks it, create it empty, and pass --keep-written",
-        )))
+        Ok(Some(harm.hint(FileVolume::HOW_TO_KEEP)))
     }
 
     fn changed_directory(

@@ -8,6 +8,7 @@ use palisade_contract::{
     removal::Loss,
 };
 use palisade_instances::volumes::{self, VolumeRow};
+use palisade_node_config::volume_names::is_of_file;
 use palisade_state::{Tx, View};
 
 use super::SpecChange;
@@ -16,7 +17,7 @@ use crate::{
     lookup::instances_of,
     plan::image_data,
     records::{InstanceRow, WORKLOADS},
-    spec::WorkloadSpec,
+    spec::{FileVolume, WorkloadSpec},
     versions,
 };
 
@@ -44,10 +45,17 @@ pub(super) fn data(tx: &mut Tx, change: &SpecChange) -> Result<Vec<Harm>> {
             Some(new) => {
                 format!("{workload} gets the new volume {new} at {path}, but its data is in {name}")
             }
+            None if is_of_file(name) => {
+                format!("{workload} no longer gets its written file, which stays in {name}")
+            }
             None => format!("{workload} no longer gets its data at {path}, which stays in {name}"),
         };
         let harm = Harm::new(HarmKind::StrandData, format!("volume/{name}"), message);
-        let harm = harm.hint("to use that data, mount its volume again");
+        let harm = harm.hint(if is_of_file(name) {
+            FileVolume::HOW_TO_KEEP
+        } else {
+            "to use that data, mount its volume again"
+        });
         // A rollback across an adoption looks harmless, but its service would start with an empty `VOLUME`.
         let is_adopted = adoption::has_adopted(tx.view(), &volume)?;
         harms.push(if is_adopted {

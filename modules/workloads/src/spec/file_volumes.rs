@@ -36,6 +36,10 @@ pub struct FileVolume {
 }
 
 impl FileVolume {
+    /// The hint for a change that leaves a written file behind.
+    pub const HOW_TO_KEEP: &str = "to keep it, mount the same file without `ro`; if your checkout lacks it, create it \
+                                   empty, and pass --keep-written";
+
     fn mount(&self) -> MountEntry {
         MountEntry {
             volume: Some(format!("{FILE_PREFIX}{}", self.name)),
