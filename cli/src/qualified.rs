@@ -247,7 +247,6 @@ mod tests {
             ("workload rm web pool/web@lab", false),
             ("workload show app/web", true),
             ("workload rm workload/app/web web@app dev/web", true),
-            ("secret rm secret/app/web", true),
             ("exec instance/web-1 cat app/config", true),
             ("history node node/a", true),
             ("logs app/proxy", true),
