@@ -35,11 +35,11 @@ async function importImage() {
     await pause(200);
   }
 
-  mkdirSync(`${directory}/root/bin`, { recursive: true });
+  mkdirSync(`${directory}/image/bin`, { recursive: true });
   const busybox = execFileSync("sh", ["-c", "command -v busybox"], { encoding: "utf8" }).trim();
-  copyFileSync(busybox, `${directory}/root/bin/busybox`);
-  for (const program of ["sh", "sleep", "ls", "stty"]) symlinkSync("busybox", `${directory}/root/bin/${program}`);
-  execFileSync("tar", ["-C", `${directory}/root`, "-cf", `${directory}/box.tar`, "."]);
+  copyFileSync(busybox, `${directory}/image/bin/busybox`);
+  for (const program of ["sh", "sleep", "ls", "stty"]) symlinkSync("busybox", `${directory}/image/bin/${program}`);
+  execFileSync("tar", ["-C", `${directory}/image`, "-cf", `${directory}/box.tar`, "."]);
   const imported = docker("import", "--change", "ENV PATH=/bin", `${directory}/box.tar`, "box:1");
   assert.equal(imported.status, 0, imported.stderr);
 }
