@@ -47,9 +47,12 @@ async function conditions(page, root) {
   });
   await step("a crash loop is not green between its crashes", async () => {
     // From the fourth on its runs are longer, so that the page is read while one lasts.
-    const script = "echo >> data/runs; [ $(wc -l < data/runs) -gt 3 ] && sleep 15; sleep 2; exit 3";
+    const crash = "echo >> data/runs; [ $(wc -l < data/runs) -gt 3 ] && sleep 15; sleep 2; exit 3";
+    // It begins only after its deploy, which would otherwise fail.
+    const script = `until [ -e data/go ]; do sleep 0.2; done; ${crash}`;
     const task = { command: ["sh", "-c", script], mounts: [{ volume: "data", path: "data" }] };
     await cluster.cli(`up --app flaky -f ${cluster.file({ name: "worker", task, ...QUICK })}`);
+    await cluster.cli("exec --app flaky worker -- touch data/go");
     await page.goto(`${root}apps/flaky`);
     await shows(page, "#services tr", /crash loop.*has crashed \d+ times in a row, last with exit code 3/);
     await shows(page, "#instances .badge", "crash loop");
