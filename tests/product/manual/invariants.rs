@@ -44,10 +44,17 @@ fn invariants(code: &str) -> Vec<(String, String)> {
         let Some((id, text)) = item.split_once("` ").filter(|(id, _)| is_id(id)) else { continue };
         let paragraph = cell(text.split("\n\n").next().unwrap());
         let sentence = paragraph.split_inclusive(". ").next().unwrap().trim_end();
-        // Rustdoc's links lead nowhere in the manual.
-        found.push((id.to_owned(), sentence.replace("[`", "`").replace("`]", "`")));
+        found.push((id.to_owned(), without_links(sentence)));
     }
     found
+}
+
+/// Rustdoc's links lead nowhere in the manual.
+fn without_links(text: &str) -> String {
+    let mut parts = text.split("`](");
+    let first = parts.next().unwrap();
+    let rest = parts.map(|part| format!("`{}", part.split_once(')').unwrap().1));
+    (first.to_owned() + &String::from_iter(rest)).replace("[`", "`").replace("`]", "`")
 }
 
 #[test]
