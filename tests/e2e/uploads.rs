@@ -112,7 +112,7 @@ services:
     let edit = |text: &str| ["code", "static"].map(|dir| home.write(&format!("{dir}/page"), text));
     for dir in ["code", "static"] {
         fs::create_dir(home.path().join(dir)).unwrap();
-        home.write(&format!("{dir}/large"), &dir.repeat(1 << 19));
+        home.write(&format!("{dir}/large"), dir.repeat(1 << 19));
     }
     edit("one\n");
     dev.palisade(&["up"]).ok();

@@ -181,13 +181,7 @@ impl History {
                 respond(tunnel, move |out| samples.iter().try_for_each(|one| out.write(one))).await
             }
             Question::MovedTags(tags) => {
-                let mut moved = Vec::new();
-                for (tag, digest) in tags {
-                    for driver in self.drivers.values() {
-                        let found = tunnel.sender.wait(driver.moved_tag(&tag, &digest)).await??;
-                        moved.extend(found.map(|new| (tag.clone(), new)));
-                    }
-                }
+                let moved = tunnel.sender.wait(self.moved_tags(tags)).await??;
                 respond(tunnel, move |out| moved.iter().try_for_each(|one| out.write(one))).await
             }
             Question::ComposeProjects(search) => {
@@ -199,6 +193,21 @@ impl History {
                 respond(tunnel, move |out| out.write(&survey.leftovers(&sources))).await
             }
         }
+    }
+
+    /// Of these tags with their digests, those that have another digest now, with that one.
+    async fn moved_tags(
+        &self,
+        tags: Vec<(String, String)>,
+    ) -> Result<Vec<(String, String)>, Problem> {
+        let mut moved = Vec::new();
+        for (tag, digest) in tags {
+            for driver in self.drivers.values() {
+                let found = driver.moved_tag(&tag, &digest).await?;
+                moved.extend(found.map(|new| (tag.clone(), new)));
+            }
+        }
+        Ok(moved)
     }
 
     async fn survey_engine(&self) -> Result<compose::Survey, Problem> {

@@ -51,7 +51,7 @@ impl World {
 fn requests_are_held_from_before_the_stop_until_the_next_instance_listens() {
     let update = |world: &World| world.apply("web", &version(2, &stop_first()));
     let restart = |world: &World| world.call("workloads.restart", json!({"workload": "web"}));
-    let changes: [&dyn Fn(&World) -> Result<Value>; 2] = [&update, &restart];
+    let changes: [fn(&World) -> _; 2] = [update, restart];
     for change in changes {
         let world = serving();
         let old = world.running();
