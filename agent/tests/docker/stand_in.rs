@@ -88,12 +88,15 @@ async fn a_pull_that_repeats_its_progress_has_stalled() {
 #[tokio::test]
 async fn a_limited_pull_is_explained_and_repeated_only_for_a_new_version() {
     let Some(engine) = palisade_test_engine::docker() else { return };
-    let line =
-        r#"{"errorDetail": {"message": "toomanyrequests: You have reached your pull rate limit"}}"#;
+    // The words of the classic image store, and of containerd's.
+    let lines = [
+        r#"{"errorDetail": {"message": "toomanyrequests: slow down"}}"#,
+        r#"{"errorDetail": {"message": "error from registry: You have reached your pull rate limit."}}"#,
+    ];
     let pulls = Arc::new(std::sync::atomic::AtomicUsize::new(0));
     let counted = pulls.clone();
     let node = node(&engine, "limited", "POST /images/create", move || {
-        counted.fetch_add(1, Ordering::Relaxed);
+        let line = lines[counted.fetch_add(1, Ordering::Relaxed) % lines.len()];
         stream::iter([line, "\r\n"]).boxed()
     });
     let driver = node.open().await;

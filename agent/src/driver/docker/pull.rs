@@ -255,7 +255,8 @@ fn failure(request: &Request, error: &Error) -> Problem {
     let denials = ["unauthorized", "denied", "403 forbidden", "no basic auth", "invalid username"];
     let (code, hint) = if has(&["storing credentials in temporary auth file"]) {
         ("IMAGE_PULL_FAILED", "; put containers-auth.json first in Podman's credential-helpers")
-    } else if has(&["toomanyrequests", "too many requests"]) {
+    } else if has(&["toomanyrequests", "too many requests", "rate limit"]) {
+        // With the containerd image store, the message has only the registry's own words.
         let hint = match request.login {
             Some(_) => {
                 "; the registry limits the pulls of this account (429): wait, or use a mirror"
