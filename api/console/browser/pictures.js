@@ -62,6 +62,7 @@ await page.screenshot({ path: `${directory}/console-overview.png` });
 
 await page.goto(new URL("apps/shop", link).href);
 await page.getByText("in sync").first().waitFor();
+await page.locator("[data-fragment*=traffic]").getByText("Loading").waitFor({ state: "hidden" });
 await page.screenshot({ path: `${directory}/console-app.png` });
 
 await browser.close();
