@@ -51,10 +51,12 @@ fn invariants(code: &str) -> Vec<(String, String)> {
 
 /// Rustdoc's links lead nowhere in the manual.
 fn without_links(text: &str) -> String {
-    let mut parts = text.split("`](");
-    let first = parts.next().unwrap();
-    let rest = parts.map(|part| format!("`{}", part.split_once(')').unwrap().1));
-    (first.to_owned() + &String::from_iter(rest)).replace("[`", "`").replace("`]", "`")
+    let mut text = text.to_owned();
+    while let Some((before, after)) = text.split_once("](") {
+        let (start, label) = before.rsplit_once('[').unwrap();
+        text = format!("{start}{label}{}", after.split_once(')').unwrap().1);
+    }
+    text.replace("[`", "`").replace("`]", "`")
 }
 
 #[test]
