@@ -347,14 +347,14 @@ pub trait Driver: Send + Sync + 'static {
     /// What it uses, if that can be known.
     fn usage(&self, id: &str) -> BoxFuture<'static, Option<Usage>>;
 
-    /// What it has used so far, for `palisade top`; `None` if it is not running.
+    /// What it has used so far; `None` if it is not running.
     fn counters(&self, id: &str) -> BoxFuture<'static, Option<access::Counters>> {
         let usage = self.usage(id);
         Box::pin(async move { usage.await.map(access::Counters::from) })
     }
 
-    /// The files from which the counters of the current run can be read. Without them, the usage history calls
-    /// [`Driver::counters`] for each sample.
+    /// The files from which the counters of the current run can be read. Without them, the agent calls
+    /// [`Driver::counters`] for each reading.
     fn meter(&self, _id: &str) -> BoxFuture<'static, Option<Meter>> {
         Box::pin(std::future::ready(None))
     }

@@ -305,7 +305,7 @@ impl Driver for ProcessDriver {
     fn meter(&self, id: &str) -> BoxFuture<'static, Option<Meter>> {
         let id = id.to_owned();
         let found = self.run(move |inner| {
-            Ok(inner.state(&id)?.and_then(|state| Meter::of_cgroups(&state.cgroups)))
+            Ok(inner.state(&id)?.and_then(|state| Meter::of_processes(&state.cgroups)))
         });
         Box::pin(async move { found.await.ok().flatten() })
     }

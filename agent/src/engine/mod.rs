@@ -44,6 +44,7 @@ mod grace;
 mod group;
 mod hooks;
 mod leases;
+mod meters;
 mod observe;
 mod pace;
 mod paused;
@@ -60,6 +61,7 @@ use agenda::Agenda;
 use contact::Contact;
 pub(crate) use feature::Leaving;
 pub use feature::{Assignment, Connection, Feature, Hook, Launch, Serving};
+pub(crate) use meters::{Extra, Reading, Run};
 use pace::Pace;
 pub(crate) use queries::Listed;
 pub(crate) use report::DISK_FAILED;
@@ -142,6 +144,8 @@ pub struct Handle {
     session_stats: Arc<std::sync::Mutex<queries::SessionStats>>,
     /// The secret values that must not leave the node.
     pub(crate) mask: Mask,
+    /// Reads what the running tasks use.
+    pub(crate) meters: Arc<meters::Meters>,
 }
 
 impl Handle {
@@ -230,6 +234,7 @@ impl Engine {
             sections: Default::default(),
             session_stats: Default::default(),
             mask: Mask::default(),
+            meters: Arc::default(),
         };
         let mut engine = Self {
             contact: Contact::new(parts.rt.now()),

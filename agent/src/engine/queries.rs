@@ -5,7 +5,7 @@ use std::{sync::MutexGuard, time::Duration};
 use palisade_proto::agent::{Condition, InstanceSpec, InstanceStatus, SecretUse};
 use tokio::sync::oneshot;
 
-use super::{Engine, Handle, Input, driver_name};
+use super::{Engine, Handle, Input, Run, driver_name};
 use crate::{
     driver::{Process, SecretValue},
     system::lock,
@@ -19,6 +19,12 @@ pub(crate) struct Listed {
     pub memory_limit_bytes: u64,
     pub is_running: bool,
     pub status: InstanceStatus,
+}
+
+impl Listed {
+    pub(crate) fn run(&self) -> Run {
+        (self.status.pid, self.status.started_at_ms)
+    }
 }
 
 /// What the metrics show of the session with the control plane.

@@ -416,7 +416,8 @@ impl Session {
     ) -> End {
         let rt = self.rt.clone();
         let mut logs = LogServer::new(rt.clone(), self.drivers.clone(), link.bulk.clone());
-        let mut access = Access::new(rt.clone(), self.drivers.clone(), link.bulk.clone());
+        let mut access =
+            Access::new(rt.clone(), self.engine.clone(), self.drivers.clone(), link.bulk.clone());
         let mut specs = Specs::default();
         let (silence, mut heard) = ((beats.every * 3).max(SILENCE_MIN), rt.now());
         let mut next_beat = rt.now() + beats.every;

@@ -48,7 +48,10 @@ async fn all(engine: &Engine) {
     let counters = driver.counters(ID).await.unwrap();
     assert!(counters.memory_bytes > 0 && counters.network.is_some(), "{counters:?}");
     let meter = format!("{:?}", driver.meter(ID).await);
-    assert!(meter.contains("/net/dev"), "the usage history would ask the engine: {meter}");
+    assert!(meter.contains("/net/dev"), "each reading would ask the engine: {meter}");
+    if counters.disk.is_some() {
+        assert!(meter.contains("disk: Some(Cgroup("), "the engine knows its disk traffic: {meter}");
+    }
     kill(&driver, ID).await;
     assert_eq!(driver.spawn(ID, command("true", None)).await.err().unwrap().code, "INVALID_STATE");
     assert_eq!(driver.counters(ID).await, None);

@@ -1,11 +1,12 @@
 //! Measures what the processes of a run use.
 
-use std::{fs, time::Duration};
+use std::time::Duration;
 
 use crate::{
     driver::{
         RunState, Usage,
         access::Counters,
+        meter::disk_of_processes,
         tree::{Member, members},
     },
     system::{cgroup, pid::Stat},
@@ -13,7 +14,10 @@ use crate::{
 
 /// What the processes of a run use together.
 pub(super) fn usage(state: &RunState) -> Option<Usage> {
-    let members = members(state);
+    usage_of(state, &members(state))
+}
+
+fn usage_of(state: &RunState, members: &[Member]) -> Option<Usage> {
     members.first()?;
     let sum = |of: fn(&Stat) -> u64| members.iter().map(|member| of(&member.stat)).sum::<u64>();
     let (cpu, memory_bytes) = cgroup::usage(&state.cgroups);
@@ -27,14 +31,7 @@ pub(super) fn usage(state: &RunState) -> Option<Usage> {
 
 /// As [`usage`], with disk traffic. There are no network counters, because a process shares the node's network.
 pub(super) fn counters(state: &RunState) -> Option<Counters> {
-    let of = |member: &Member| {
-        let text = fs::read_to_string(format!("/proc/{}/io", member.id.pid)).ok()?;
-        let field = |name: &str| {
-            text.lines().find_map(|line| line.strip_prefix(name)?.trim().parse::<u64>().ok())
-        };
-        field("read_bytes:").zip(field("write_bytes:"))
-    };
-    // A process's counters include those of the children that it has reaped.
-    let disk = members(state).iter().filter_map(of).reduce(|a, b| (a.0 + b.0, a.1 + b.1));
-    Some(Counters { disk, ..usage(state)?.into() })
+    let members = members(state);
+    let disk = disk_of_processes(members.iter().map(|member| member.id.pid), &mut Vec::new());
+    Some(Counters { disk, ..usage_of(state, &members)?.into() })
 }

@@ -6,17 +6,17 @@ use std::{
     time::Duration,
 };
 
-use futures::{StreamExt, stream};
 use palisade_metrics::{Format, Samples, process};
 use palisade_proto::agent::InstancePhase;
 
 use super::Telemetry;
-use crate::{driver::access::Counters, engine::Listed, port::timeout};
+use crate::{
+    driver::access::Counters,
+    engine::{Extra, Listed, Reading},
+};
 
 /// How long the drivers may take. Prometheus waits 10 s by default.
 const USAGE_LIMIT: Duration = Duration::from_secs(5);
-/// Instances of one driver that are read at once.
-const READS_MAX: usize = 16;
 
 const PHASES: [(InstancePhase, &str); 9] = [
     (InstancePhase::Pending, "pending"),
@@ -66,12 +66,13 @@ async fn samples(agent: &Telemetry, has_ingress: bool) -> Samples {
         failover.collect(&mut samples);
     }
     let instances = agent.engine.instances().await;
-    let (usage, is_complete) = usage(agent, &instances).await;
-    of_instances(&instances, &usage, &mut samples);
+    let meters = &agent.engine.meters;
+    let usage = meters.read(&agent.rt, &agent.drivers, &instances, Extra::Disk, USAGE_LIMIT).await;
+    of_instances(&instances, &usage.tasks, &mut samples);
     let help = "Whether a group of metrics could be computed for this scrape.";
     let success = samples.gauge("palisade_collector_success", help);
     success.add(&[("collector", "process")], read.is_ok().into());
-    success.add(&[("collector", "usage")], is_complete.into());
+    success.add(&[("collector", "usage")], (!usage.is_partial).into());
     if agent.router.is_ingress() {
         success.add(&[("collector", "ingress")], has_ingress.into());
     }
@@ -95,30 +96,6 @@ fn session(agent: &Telemetry, samples: &mut Samples) {
     for (name, driver) in agent.drivers.iter() {
         available.add(&[("driver", name)], driver.is_available().into());
     }
-}
-
-/// The counters of running instances by id, and whether every driver answered in time. A driver that hangs does not hide
-/// the instances of the others.
-async fn usage(agent: &Telemetry, instances: &[Listed]) -> (BTreeMap<String, Counters>, bool) {
-    let mut reads = Vec::new();
-    for (name, driver) in agent.drivers.iter() {
-        let running = instances.iter().filter(|one| one.is_running && one.driver == *name);
-        let ids: Vec<String> = running.map(|one| one.status.id.clone()).collect();
-        let driver = driver.clone();
-        let read = move |id: String| {
-            let counters = driver.counters(&id);
-            async move { counters.await.map(|counters| (id, counters)) }
-        };
-        reads.push(stream::iter(ids).map(read).buffer_unordered(READS_MAX).boxed());
-    }
-    let (mut reads, mut found) = (stream::select_all(reads), BTreeMap::new());
-    let all = async {
-        while let Some(one) = reads.next().await {
-            found.extend(one);
-        }
-    };
-    let is_complete = timeout(&*agent.rt, USAGE_LIMIT, all).await.is_some();
-    (found, is_complete)
 }
 
 type Value = fn(&Listed, Option<&Counters>) -> Option<f64>;
@@ -147,7 +124,7 @@ const COUNTERS: [(&str, &str, Value); 6] = [
     }),
 ];
 
-fn of_instances(instances: &[Listed], usage: &BTreeMap<String, Counters>, samples: &mut Samples) {
+fn of_instances(instances: &[Listed], usage: &BTreeMap<String, Reading>, samples: &mut Samples) {
     let is_main = |one: &&Listed| {
         palisade_node_config::instance::instance_of(&one.status.id) == one.status.id
     };
@@ -165,7 +142,8 @@ fn of_instances(instances: &[Listed], usage: &BTreeMap<String, Counters>, sample
                 ("instance_name", &one.name),
                 ("instance_id", &one.status.id),
             ];
-            if let Some(value) = value(one, usage.get(&one.status.id)) {
+            let counters = usage.get(&one.status.id).map(|reading| &reading.counters);
+            if let Some(value) = value(one, counters) {
                 metric.add(&labels, value);
             }
         }

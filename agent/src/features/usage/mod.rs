@@ -12,27 +12,25 @@ use std::{
     time::Duration,
 };
 
-use futures::{StreamExt, future::join, stream};
+use futures::future::join;
 use palisade_history_wire::usage::{Load, NODE, Query, SAMPLE_MS, Series};
 use palisade_proto::agent::InstancePhase;
 
 use self::{
-    sampler::{Reading, Run, Sampler, Task},
+    sampler::{Sampler, Task},
     store::Store,
 };
 use super::{Agent, Hooks};
 use crate::{
-    driver::{Drivers, Meter, SharedDriver, machine},
-    engine::{Handle, Listed},
-    port::{Rt, timeout},
+    driver::{Drivers, machine},
+    engine::{Extra, Handle, Listed, Reading},
+    port::Rt,
     router::Router,
     system::{blocking, lock},
 };
 
 /// How long drivers may take in one sample, so that an engine that hangs does not hide the rest.
 const DRIVER_LIMIT: Duration = Duration::from_secs(3);
-/// Instances of one driver that are asked about at once.
-const READS_MAX: usize = 16;
 
 /// The node's usage history. Clones share it.
 #[derive(Clone)]
@@ -42,9 +40,6 @@ pub(crate) struct UsageHistory {
     store: Arc<Mutex<Store>>,
     sampler: Arc<Mutex<Sampler>>,
 }
-
-/// For each running task, the meter of its run. Without one, its driver is asked for each sample.
-type Meters = BTreeMap<String, (Run, Option<Arc<Meter>>)>;
 
 pub(super) fn open(agent: &mut Agent) -> Hooks {
     let (engine, drivers) = (agent.engine.clone(), agent.drivers.clone());
@@ -77,16 +72,14 @@ impl UsageHistory {
         if let Err(error) = blocking(move || lock(&store).load()).await.flatten() {
             tracing::warn!(%dir, %error, "cannot read the earlier usage history");
         }
-        let (mut meters, mut is_failing) = (Meters::new(), false);
+        let mut is_failing = false;
         loop {
             // All nodes sample at the same multiples of the wall clock, so that their steps line up.
             let wait_ms = SAMPLE_MS - self.rt.wall_ms() % SAMPLE_MS;
             let wait_ms = if wait_ms < SAMPLE_MS / 10 { wait_ms + SAMPLE_MS } else { wait_ms };
             self.rt.sleep(Duration::from_millis(wait_ms)).await;
             let step_ms = self.rt.wall_ms().saturating_sub(SAMPLE_MS / 2) / SAMPLE_MS * SAMPLE_MS;
-            let listed = engine.instances().await;
-            let (tasks, served) =
-                join(self.read(&listed, &drivers, &mut meters), router.served()).await;
+            let (tasks, served) = join(self.read(&engine, &drivers), router.served()).await;
             let records = lock(&self.sampler).sample(self.rt.now(), tasks, served);
             let store = self.store.clone();
             let added = blocking(move || lock(&store).add(step_ms, &records)).await;
@@ -102,82 +95,28 @@ impl UsageHistory {
         }
     }
 
-    async fn read(
-        &self,
-        listed: &[Listed],
-        drivers: &Drivers,
-        meters: &mut Meters,
-    ) -> BTreeMap<String, Task> {
+    /// The tasks by id, and the machine.
+    async fn read(&self, engine: &Handle, drivers: &Drivers) -> BTreeMap<String, Task> {
+        let listed = engine.instances().await;
+        let readings =
+            engine.meters.read(&self.rt, drivers, &listed, Extra::PeakMemory, DRIVER_LIMIT).await;
         let task = |one: &Listed| Task {
-            run: (one.status.pid, one.status.started_at_ms),
+            run: one.run(),
             restarts: one.status.restarts,
             is_healthy: one.status.phase() == InstancePhase::Healthy,
-            reading: None,
+            reading: readings.tasks.get(&one.status.id).copied(),
         };
         let mut tasks: BTreeMap<String, Task> =
             listed.iter().map(|one| (one.status.id.clone(), task(one))).collect();
-        meters.retain(|id, (run, _)| tasks.get(id).is_some_and(|task| task.run == *run));
-        let running = listed.iter().filter(|one| one.is_running);
-        let without =
-            running.filter(|one| meters.get(&one.status.id).is_none_or(|known| known.1.is_none()));
-        for (id, meter, reading) in self.ask_drivers(drivers, without.collect()).await {
-            if let Some(task) = tasks.get_mut(&id) {
-                task.reading = reading;
-                meters.insert(id, (task.run, meter.map(Arc::new)));
+
+        match blocking(machine::counters).await {
+            Ok(counters) => {
+                let at = self.rt.now();
+                let reading = counters.map(|counters| Reading { at, counters, peak_bytes: None });
+                tasks.insert(NODE.to_owned(), Task { reading, ..Task::default() });
             }
-        }
-        let metered =
-            meters.iter().filter_map(|(id, (_, meter))| Some((id.clone(), meter.clone()?)));
-        let (rt, metered) = (self.rt.clone(), metered.collect());
-        match blocking(move || read_files(&rt, metered)).await {
-            Ok(readings) => {
-                readings
-                    .into_iter()
-                    .for_each(|(id, one)| tasks.entry(id).or_default().reading = one);
-            }
-            Err(error) => tracing::warn!(%error, "cannot sample usage"),
+            Err(error) => tracing::warn!(%error, "cannot sample the machine's usage"),
         }
         tasks
     }
-
-    /// For each task a meter, or else a reading.
-    async fn ask_drivers(&self, drivers: &Drivers, tasks: Vec<&Listed>) -> Vec<Asked> {
-        let mut asks = Vec::new();
-        for (name, driver) in drivers.iter() {
-            let own = tasks.iter().filter(|one| one.driver == *name);
-            let own: Vec<_> = own
-                .map(|one| ask(self.rt.clone(), driver.clone(), one.status.id.clone()))
-                .collect();
-            asks.push(stream::iter(own).buffer_unordered(READS_MAX).boxed());
-        }
-        let (mut asks, mut found) = (stream::select_all(asks), Vec::new());
-        let all = async {
-            while let Some(one) = asks.next().await {
-                found.push(one);
-            }
-        };
-        if timeout(&*self.rt, DRIVER_LIMIT, all).await.is_none() {
-            tracing::debug!("a driver is too slow for this sample of usage");
-        }
-        found
-    }
-}
-
-type Asked = (String, Option<Meter>, Option<Reading>);
-
-async fn ask(rt: Rt, driver: SharedDriver, id: String) -> Asked {
-    if let Some(meter) = driver.meter(&id).await {
-        return (id, Some(meter), None);
-    }
-    let counters = driver.counters(&id).await;
-    (id, None, counters.map(|counters| Reading { at: rt.now(), counters, peak_bytes: None }))
-}
-
-/// Reads the meters and the machine.
-fn read_files(rt: &Rt, meters: Vec<(String, Arc<Meter>)>) -> Vec<(String, Option<Reading>)> {
-    let reading = |(counters, peak_bytes)| Reading { at: rt.now(), counters, peak_bytes };
-    let machine = (NODE.to_owned(), machine::counters().map(|all| reading((all, None))));
-    let mut buffer = Vec::new();
-    let each = meters.into_iter().map(|(id, meter)| (id, meter.read(&mut buffer).map(reading)));
-    each.chain([machine]).collect()
 }

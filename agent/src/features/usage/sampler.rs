@@ -10,22 +10,13 @@ use palisade_node_config::instance::instance_of;
 use palisade_router::control::Served;
 
 use super::frame::{self, Record};
-use crate::driver::access::Counters;
+use crate::{
+    driver::access::Counters,
+    engine::{Reading, Run},
+};
 
 /// The samples over which the load is averaged.
 const LOAD_SAMPLES: usize = 3;
-
-/// Identifies a run of a task by its process id and start time.
-pub(super) type Run = (u32, u64);
-
-/// Counters, and when they were read.
-#[derive(Clone, Copy)]
-pub(super) struct Reading {
-    pub(super) at: Duration,
-    pub(super) counters: Counters,
-    /// The most memory since the start of the run.
-    pub(super) peak_bytes: Option<u64>,
-}
 
 /// An instance's main task, init task or sidecar, or the machine.
 #[derive(Clone, Default)]

@@ -20,7 +20,7 @@ use crate::{
         Drivers, Problem,
         access::{Execution, driver_of},
     },
-    engine::Feature,
+    engine::{Feature, Handle},
     port::Rt,
 };
 
@@ -33,6 +33,7 @@ pub(crate) type Opening = BoxFuture<'static, Result<Tunnel, String>>;
 /// See the module documentation.
 pub(crate) struct Access {
     rt: Rt,
+    engine: Handle,
     drivers: Drivers,
     bulk: mpsc::Sender<Up>,
     /// The free places for tunnels, by instance.
@@ -45,10 +46,10 @@ pub(crate) struct Access {
 }
 
 impl Access {
-    pub(crate) fn new(rt: Rt, drivers: Drivers, bulk: mpsc::Sender<Up>) -> Self {
+    pub(crate) fn new(rt: Rt, engine: Handle, drivers: Drivers, bulk: mpsc::Sender<Up>) -> Self {
         let (_alive, over) = oneshot::channel();
         let over = over.shared();
-        Self { rt, drivers, bulk, places: BTreeMap::new(), usage: None, over, _alive }
+        Self { rt, engine, drivers, bulk, places: BTreeMap::new(), usage: None, over, _alive }
     }
 
     /// Serves a tunnel once `opening` has connected to the replica.
@@ -95,7 +96,10 @@ impl Access {
         let requests = self.usage.take().unwrap_or_else(|| {
             let (sender, requests) = mpsc::unbounded_channel();
             let (rt, drivers, bulk) = (self.rt.clone(), self.drivers.clone(), self.bulk.clone());
-            self.spawn("report usage", usage::serve(rt, drivers, requests, bulk));
+            self.spawn(
+                "report usage",
+                usage::serve(rt, self.engine.clone(), drivers, requests, bulk),
+            );
             sender
         });
         // It fails only when the session is over.

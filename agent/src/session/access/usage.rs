@@ -2,27 +2,21 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use futures::{
-    StreamExt,
-    future::{join, join_all},
-    stream,
-};
+use futures::future::join;
 use palisade_node_config::instance::instance_of;
 use palisade_proto::agent::{Up, Usage, UsageReport, up};
 use tokio::sync::mpsc;
 
-use crate::driver::machine;
 use crate::{
-    driver::{Drivers, Process, SharedDriver, access::Counters},
-    port::{Rt, timeout},
+    driver::{Drivers, access::Counters, machine},
+    engine::{Extra, Handle},
+    port::Rt,
     system::blocking,
 };
 
 const INTERVAL: Duration = Duration::from_millis(500);
-/// How long one driver may take, so that an engine that hangs does not hide the rest. Replicas wait 4 s.
-const DRIVER_LIMIT: Duration = Duration::from_secs(3);
-/// Instances that are read at once.
-const READS_MAX: usize = 16;
+/// How long the drivers may take in each of the two readings. Replicas wait 4 s.
+const DRIVER_LIMIT: Duration = Duration::from_millis(1250);
 
 /// Counters, and when they were read.
 type Reading = (Duration, Counters);
@@ -30,18 +24,18 @@ type Reading = (Duration, Counters);
 /// Answers requests until the session ends. Those that arrive during a measurement share its report.
 pub(super) async fn serve(
     rt: Rt,
+    engine: Handle,
     drivers: Drivers,
     mut requests: mpsc::UnboundedReceiver<u64>,
     bulk: mpsc::Sender<Up>,
 ) {
     while let Some(mut id) = requests.recv().await {
-        let all = drivers.values().map(|one| timeout(&*rt, DRIVER_LIMIT, of_driver(&rt, one)));
-        let (node, instances) = join(of_machine(&rt), join_all(all)).await;
+        let (node, instances) = join(of_machine(&rt), of_tasks(&rt, &engine, &drivers)).await;
         while let Ok(next) = requests.try_recv() {
             id = id.max(next);
         }
         let mut tasks: BTreeMap<String, Usage> = BTreeMap::new();
-        for (id, usage) in instances.into_iter().flatten().flatten() {
+        for (id, usage) in instances {
             add(tasks.entry(instance_of(&id).to_owned()).or_default(), &usage);
         }
         let instances = tasks.into_iter().collect();
@@ -73,29 +67,19 @@ async fn of_machine(rt: &Rt) -> Option<Usage> {
     Some(rates(before, (rt.now(), blocking(machine::counters).await.ok()??)))
 }
 
-async fn of_driver(rt: &Rt, driver: &SharedDriver) -> Vec<(String, Usage)> {
-    let listed = driver.list().await.unwrap_or_else(|problem| {
-        tracing::debug!(driver = driver.name(), %problem, "cannot list instances for their usage");
-        Vec::new()
-    });
-    let running = listed.into_iter().filter(|one| matches!(one.process, Process::Running { .. }));
-    let ids: Vec<String> = running.map(|one| one.id).collect();
-    let (before, ()) = join(read(rt, driver, ids.clone()), rt.sleep(INTERVAL)).await;
-    let after = read(rt, driver, ids).await.into_iter();
-    after.filter_map(|(id, after)| Some((id.clone(), rates(*before.get(&id)?, after)))).collect()
-}
+async fn of_tasks(rt: &Rt, engine: &Handle, drivers: &Drivers) -> Vec<(String, Usage)> {
+    let listed = engine.instances().await;
+    let before = engine.meters.read(rt, drivers, &listed, Extra::Disk, DRIVER_LIMIT).await;
+    rt.sleep(INTERVAL).await;
+    let after = engine.meters.read(rt, drivers, &listed, Extra::Disk, DRIVER_LIMIT).await;
 
-async fn read(rt: &Rt, driver: &SharedDriver, ids: Vec<String>) -> BTreeMap<String, Reading> {
-    let one = |id: String| async move {
-        let counters = driver.counters(&id).await?;
-        Some((id, (rt.now(), counters)))
-    };
-    stream::iter(ids)
-        .map(one)
-        .buffer_unordered(READS_MAX)
-        .filter_map(std::future::ready)
-        .collect()
-        .await
+    let mut tasks = Vec::new();
+    for (id, after) in after.tasks {
+        if let Some(before) = before.tasks.get(&id) {
+            tasks.push((id, rates((before.at, before.counters), (after.at, after.counters))));
+        }
+    }
+    tasks
 }
 
 /// A counter that went back, as after a restart, gives a rate of zero.
