@@ -6,6 +6,7 @@ mod agent_manifests;
 #[cfg(server)]
 mod agent_node;
 mod cluster;
+mod complete;
 mod compose;
 #[cfg(server)]
 mod dev;
@@ -26,7 +27,7 @@ use std::{ffi::OsString, process::ExitCode};
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 pub use palisade_cli::{Global, Session};
 use palisade_cli::{
-    commands::{self, complete},
+    commands,
     declared::Declared,
     kinds,
     output::{self, Exit, Failure, Format, Outcome},
@@ -277,7 +278,7 @@ fn parse_and_run(args: &[OsString], builder: Builder) -> Result<(Format, Outcome
             let session = Session::new(global.clone());
             session.run(cluster.run(&session))
         }
-        Noun::Completion(completion) => completion.run(builder.command()),
+        Noun::Completion(completion) => completion.run(|| builder.command()),
         Noun::Help(help) => return Err(help.answer(builder.command())),
         Noun::Man(man) => man.run(help::lay_out(builder.command())),
         Noun::Init(init) => init.run(&global),

@@ -9,7 +9,6 @@ pub mod backups;
 mod bundle_plan;
 pub mod cluster;
 mod command;
-pub mod complete;
 mod compose;
 mod context;
 mod convert;

@@ -18,10 +18,10 @@ use palisade_cli::{
 pub(super) use self::spelling::{Line, respell};
 use super::tips;
 
-const NAME: &str = "compose";
+pub(super) const NAME: &str = "compose";
 const ABOUT: &str = "Run a Docker Compose command line on the cluster";
 
-/// Its entry in the whole tree. clap fills it in only for the help, the manual and completion.
+/// Its entry in the whole tree. clap fills it in only for the help and the manual.
 pub(super) fn entry() -> Command {
     Command::new(NAME).about(ABOUT).defer(fill)
 }
