@@ -4,7 +4,7 @@
 //! volumes/<id>/snapshots/<snapshot>/data           the files, with the volume's notes beside them
 //! volumes/<id>/snapshots/<snapshot>/stamps         which version of each file it has
 //! volumes/<id>/snapshots/<snapshot>/snapshot.json  a `Record`
-//! volumes/<id>/snapshots/<snapshot>/trashed        an empty file, if it is in the trash
+//! volumes/<id>/snapshots/<snapshot>/trashed        an empty file, written when it entered the trash
 //! volumes/<id>/snapshots/<snapshot>.new            one that is being captured
 //! volumes/<id>/snapshots/<snapshot>.old            one that is being deleted
 //! volumes/<id>/dropped-snapshots.json              those that the agent deleted on its own

@@ -2,21 +2,27 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    io,
+    fs, io,
+    time::{Duration, UNIX_EPOCH},
 };
 
 use palisade_mirror::local::Estimate;
 use palisade_node_config::snapshots::{AGE_MAX, Capture};
 use palisade_values::size::rounded;
 
-use super::{Disks, Part, Pin, copies};
+use super::{Disks, Part, Pin, TRASHED, copies};
 use crate::{
     storage::trash::STEADY_MS,
-    system::space::{Level, Space},
+    system::{
+        now_ms,
+        space::{Level, Space},
+    },
 };
 
 /// The share of the disk that one snapshot may take, and all automatic ones together.
 const BUDGET_PERCENT: u64 = 25;
+/// How long one that exceeds the budget stays in the trash. The control plane keeps those that it deletes for as long.
+pub(super) const TRASH_TIME: Duration = Duration::from_secs(48 * 3600);
 
 fn budget(space: Space) -> u64 {
     space.size_bytes / 100 * BUDGET_PERCENT
@@ -68,6 +74,20 @@ fn freed_bytes<'a>(parts: &[Part], order: Vec<&'a str>) -> Vec<(&'a str, u64)> {
     freed
 }
 
+/// Calls `give_up` with snapshots until enough bytes are freed. It returns whether it could give that one up.
+fn give_up_in_order(
+    freed: &[(&str, u64)],
+    mut excess_bytes: u64,
+    give_up: impl Fn(&str) -> io::Result<bool>,
+) -> io::Result<()> {
+    for (snapshot, bytes) in freed {
+        if excess_bytes > 0 && give_up(snapshot)? {
+            excess_bytes = excess_bytes.saturating_sub(*bytes);
+        }
+    }
+    Ok(())
+}
+
 /// How much more must be free for a capture. A restore must then fit without purging the trash.
 fn shortage(space: Space, needed: Estimate) -> u64 {
     let with_restore = needed.copied_bytes + needed.disk_bytes;
@@ -115,7 +135,7 @@ impl Disks {
         order.retain(|snapshot| !self.is_pinned(snapshot));
         let old = freed_bytes(&parts, order);
         if old.iter().map(|(_, bytes)| bytes).sum::<u64>() >= missing {
-            return self.drop_in_order(&parts, &old, missing, "space");
+            return give_up_in_order(&old, missing, |id| self.drop_snapshot(&parts, id, "space"));
         }
 
         let [copied, restored, free, missing] =
@@ -126,14 +146,16 @@ impl Disks {
         ))
     }
 
-    /// Deletes the automatic snapshots that a new one has pushed out of the budget.
+    /// Gives up the automatic snapshots that a new one has pushed out of the budget.
     pub(crate) fn enforce_snapshot_budget(&self, order: &Capture) -> io::Result<()> {
         let _spared = Vec::from_iter(order.spared.iter().map(|id| self.pin(id)));
-        self.limit_snapshots(budget(Space::of(&self.root)?))
+        let now = Duration::from_millis(now_ms());
+        self.limit_snapshots(budget(Space::of(&self.root)?), now)
     }
 
-    /// Deletes automatic snapshots until the rest of them take no more than `budget_bytes`. The newest stays.
-    pub(super) fn limit_snapshots(&self, budget_bytes: u64) -> io::Result<()> {
+    /// Moves automatic snapshots to the trash until the rest of them take no more than `budget_bytes`, and deletes those
+    /// of them that have been there for long enough. The newest stays. `now` counts from the Unix epoch.
+    pub(super) fn limit_snapshots(&self, budget_bytes: u64, now: Duration) -> io::Result<()> {
         let mut parts = self.snapshot_parts()?;
         // `UNDO-12`: those that users take neither go nor count, so they push nothing out while the disk has space.
         parts.retain(|part| !part.record.is_manual);
@@ -149,22 +171,17 @@ impl Disks {
         let mut all = freed_bytes(&parts, [deletable, staying].concat());
         let used: u64 = all.iter().map(|(_, bytes)| bytes).sum();
         all.truncate(deletable_count);
-        self.drop_in_order(&parts, &all, used.saturating_sub(budget_bytes), "budget")
-    }
 
-    fn drop_in_order(
-        &self,
-        parts: &[Part],
-        freed: &[(&str, u64)],
-        mut excess_bytes: u64,
-        reason: &str,
-    ) -> io::Result<()> {
-        for (snapshot, bytes) in freed {
-            if excess_bytes > 0 && self.drop_snapshot(parts, snapshot, reason)? {
-                excess_bytes = excess_bytes.saturating_sub(*bytes);
+        // `UNDO-12`: whoever may deploy can cause any number of these, so none goes at once.
+        give_up_in_order(&all, used.saturating_sub(budget_bytes), |snapshot| {
+            let part = parts.iter().find(|part| part.snapshot == snapshot);
+            let mark = part.and_then(|part| fs::metadata(part.entry.join(TRASHED)).ok());
+            match mark.map(|mark| mark.modified()).transpose()? {
+                None => self.trash_snapshots(&[snapshot.to_owned()]).map(|()| true),
+                Some(since) if UNIX_EPOCH + now < since + TRASH_TIME => Ok(true),
+                Some(_) => self.drop_snapshot(&parts, snapshot, "budget"),
             }
-        }
-        Ok(())
+        })
     }
 
     /// Deletes leftovers and what has expired, and then other snapshots while space is low. The times are those

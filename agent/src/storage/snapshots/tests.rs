@@ -54,7 +54,12 @@ fn left(disks: &Disks) -> Vec<String> {
 #[test]
 fn the_oldest_go_for_the_budget_for_space_and_for_age_and_are_reported() {
     let (_dir, disks) = three_snapshots();
-    disks.limit_snapshots(5 * MIB).unwrap();
+    let now = Duration::from_millis(now_ms());
+    for _ in 0..2 {
+        disks.limit_snapshots(5 * MIB, now).unwrap();
+        assert_eq!(left(&disks), IDS, "UNDO-12");
+    }
+    disks.limit_snapshots(5 * MIB, now + 2 * space::TRASH_TIME).unwrap();
     assert_eq!(left(&disks), IDS[1..]);
 
     let mut is_low = true;
@@ -154,8 +159,8 @@ fn manual_snapshots_push_none_out_of_the_budget() {
     orders[1].is_manual = true;
     orders[2].is_manual = true;
     let (_dir, disks) = take(orders);
-    disks.limit_snapshots(3 * MIB).unwrap();
-    assert_eq!(left(&disks), IDS);
+    disks.limit_snapshots(3 * MIB, Duration::ZERO).unwrap();
+    assert!(!disks.snapshot_parts().unwrap().iter().any(Part::is_trashed));
 }
 
 #[test]
