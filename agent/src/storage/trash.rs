@@ -43,7 +43,16 @@ impl Disks {
         let renamed = self.storage(name).rename(&self.pools, &doomed);
         drop(changes);
         let _purging = lock(&self.purging);
-        if_found(renamed.and_then(|()| fs::remove_dir_all(self.root.join(doomed)))).map(drop)
+        let dir = self.root.join(doomed);
+        match if_found(renamed.and_then(|()| fs::remove_dir_all(&dir))) {
+            // An agent without root cannot delete the files of a container's user.
+            Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
+                let why =
+                    format!("its files belong to another user; delete {} as root", dir.display());
+                Err(io::Error::new(error.kind(), why))
+            }
+            removed => removed.map(drop),
+        }
     }
 
     /// Moves a volume that nothing runs with to the trash, or purges it.
@@ -52,7 +61,17 @@ impl Disks {
         let id = &request.volume;
         let fail = |error| io_problem(&format!("cannot delete volume {id}"), &error);
         self.note(&mut changes, id, "requested");
-        let Some(name) = self.locate(id).map_err(fail)? else { return Ok(()) };
+        let Some(name) = self.locate(id).map_err(fail)? else {
+            // A repeated request must not succeed while the files of a failed one remain.
+            let is_left = |name: &String| {
+                name.strip_prefix(PURGING)
+                    .is_some_and(|old| parse(old).map_or(old, |(_, id)| id) == id)
+            };
+            return match self.names().map_err(fail)?.into_iter().find(is_left) {
+                Some(name) => self.purge(changes, &name).map_err(fail),
+                None => Ok(()),
+            };
+        };
         let found = self.read(&name).map_err(fail)?.map(|(_, disk)| disk);
         // `VOL-11`
         if found.as_ref().is_some_and(|disk| request.is_stale(disk)) {
@@ -238,6 +257,15 @@ mod tests {
             disks.empty_trash((3, 0), |_| Ok(std::mem::take(&mut is_short))).unwrap();
             assert_eq!(disks.names().unwrap(), ["deleted-1-vol_a"]);
         }
+    }
+
+    #[test]
+    fn a_repeated_purge_deletes_what_the_first_has_left() {
+        let (_dir, disks) = disks(&["purging-vol_a", "purging-deleted-7-vol_b", "purging-vol_c"]);
+        for id in ["vol_a", "vol_b"] {
+            remove(&disks, json!({"volume": id, "purge": true}), 9).unwrap();
+        }
+        assert_eq!(disks.names().unwrap(), ["purging-vol_c"]);
     }
 
     #[test]
