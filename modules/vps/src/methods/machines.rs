@@ -289,21 +289,24 @@ fn power(
 
 fn remove(cx: &MethodContext, tx: &mut Tx, input: EndMachine) -> Result<MachineRecord> {
     let mut row = changeable(cx, tx, &input.tenant, &input.machine)?;
+    let deletes_data =
+        input.force || cx.context.consent().allows(palisade_contract::harms::HarmKind::DeleteData);
     if let Some(node) = &row.node
         && let Some(volumes) = palisade_workloads::volumes_lost_with(tx.view(), node, &row.tenant)?
     {
         if !row.lost && row.removal != Some(Removal::Delete) {
             palisade_workloads::refuse_protected_volumes(cx, tx, node, &row.tenant)?;
+            // No trash outlasts the disk. An adopted server keeps its disks.
+            if deletes_data && row.adoption.is_none() {
+                palisade_workloads::volume_users::authorize_purge(cx, tx.view()).map_err(|denied| {
+                    denied.hint("only a cluster admin may destroy volumes with their machine; move them first")
+                })?;
+            }
         }
         volumes.record(tx);
     }
     // A drain would wait for the volumes that the caller gives up.
-    let deletes_data = cx
-        .context
-        .consent()
-        .explicit_kinds()
-        .contains(&palisade_contract::harms::HarmKind::DeleteData);
-    let may_drain = !input.force && !deletes_data && row.removal != Some(Removal::Delete);
+    let may_drain = !deletes_data && row.removal != Some(Removal::Delete);
     row.removal = Some(if may_drain { Removal::Drain } else { Removal::Delete });
     row.save_and_wake(tx)?;
     row.publish(tx, "machine.deleting");

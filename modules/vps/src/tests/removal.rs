@@ -2,17 +2,55 @@
 
 use std::{collections::BTreeSet, sync::Arc};
 
-use palisade_contract::{Context, Module, NodeId, Registry, Result, removal::Removable};
-use palisade_state::{Table, Tx};
+use palisade_contract::{
+    Code, Context, Error, Module, NodeId, Principal, Registry, Resource, Result,
+    ports::{Access, Credential},
+    removal::Removable,
+};
+use palisade_state::{Table, Tx, View};
+use palisade_testing::OpenAccess;
 use serde_json::{Value, json};
 
 use super::{cloud, robot};
 use crate::records::MACHINES;
 
+/// Allows everything, except that only `user/root` has the actions of a cluster admin.
+struct Operators;
+
+impl Access for Operators {
+    fn authorize(&self, _: &View, caller: &Principal, action: &str, _: &Resource) -> Result<()> {
+        if action.starts_with("compute:cluster:") && caller.name != "user/root" {
+            return Err(Error::new(Code::AccessDenied, action.to_owned()));
+        }
+        Ok(())
+    }
+
+    fn authenticate(&self, view: &View, credential: &Credential) -> Result<Principal> {
+        OpenAccess.authenticate(view, credential)
+    }
+
+    fn roles(&self, view: &View, principal: &Principal, tenant: &str) -> Result<Vec<String>> {
+        OpenAccess.roles(view, principal, tenant)
+    }
+
+    fn standing(&self, tx: &mut Tx, name: &str) -> Result<Principal> {
+        OpenAccess.standing(tx, name)
+    }
+
+    fn able(&self, view: &View, action: &str, resource: &Resource) -> Result<Vec<String>> {
+        OpenAccess.able(view, action, resource)
+    }
+
+    fn makers(&self, tx: &mut Tx, name: &str) -> Result<BTreeSet<String>> {
+        OpenAccess.makers(tx, name)
+    }
+}
+
 #[test]
-fn a_machine_whose_node_has_volumes_is_deleted_only_by_force() {
+fn a_machine_whose_node_has_volumes_is_deleted_only_by_force_and_by_a_cluster_admin() {
     const VOLUMES: Table<String, Value> = Table::new("workload_volumes", &[]);
     let world = cloud();
+    world.bench.context.ports.access.fill(Arc::new(Operators)).unwrap();
     world.create("m");
     let (key, node) = ("/m".to_owned(), NodeId::mint(&*world.bench.context.rt));
     world.bench.commit(|tx| {
@@ -26,7 +64,10 @@ fn a_machine_whose_node_has_volumes_is_deleted_only_by_force() {
         |force: bool| world.call("machines.remove", json!({"machine": "m", "force": force}));
     let refusal = "machine m holds 1 volume (shop/db-1.data), which would be deleted with it";
     assert_eq!(remove(false).unwrap_err().detail, refusal, "SAFE-3");
-    remove(true).unwrap();
+    assert_eq!(remove(true).unwrap_err().code, Code::AccessDenied, "UNDO-12");
+
+    let forced = world.bench.request("machines.remove", json!({"machine": "m", "force": true}));
+    forced.by(&palisade_testing::admin("user/root")).send().unwrap();
 }
 
 /// A module with a schedule in every pool.
