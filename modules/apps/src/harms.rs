@@ -5,7 +5,7 @@
 
 use palisade_contract::{
     Context, Error, Result,
-    harms::{Harm, HarmCheck, HarmKind},
+    harms::{self, Harm, HarmCheck, HarmKind},
 };
 use palisade_instances::volumes;
 use palisade_node_config::{
@@ -19,6 +19,7 @@ use palisade_workloads::{
     spec::{FileVolume, MountEntry, WorkloadSpec},
     volume_users::Adoption,
 };
+use serde_json::json;
 
 use crate::{
     admit::own_workload,
@@ -80,6 +81,14 @@ fn find(cx: &Context, tx: &mut Tx, changes: &Changes) -> Result<Vec<Harm>> {
         }
     }
     Ok(harms)
+}
+
+/// Refuses a document that edits a file which a container has written.
+pub(crate) fn check_edits(cx: &Context, tx: &mut Tx, app: &AppRow, new: &Document) -> Result<()> {
+    let Some(old) = last_document(tx.view(), app)? else { return Ok(()) };
+    let owner = (app.tenant.as_str(), app.name.as_str());
+    let found = palisade_workloads::dropped_edits(tx.view(), owner, &json!(old), &json!(new))?;
+    harms::admit(cx, tx, found)
 }
 
 /// A new volume adopts the data of a `VOLUME` only while it is unused, and another member could use it first.

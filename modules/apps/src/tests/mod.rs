@@ -42,3 +42,4 @@ mod trash;
 mod undo;
 mod volume_work;
 mod world;
+mod written_files;

@@ -12,6 +12,7 @@ use palisade_contract::{
 };
 use palisade_instances::volumes::VOLUMES;
 use palisade_state::{Changes, Tx, View};
+use serde_json::json;
 
 use crate::{
     lookup,
@@ -115,6 +116,14 @@ fn of_specs(cx: &Context, tx: &mut Tx, changes: &Changes) -> Result<Vec<Harm>> {
     let mut harms = deleted::backups(cx, tx.view(), &changes)?;
     for change in &changes {
         harms.extend(stranded::data(tx, change)?);
+        // An app checks its whole document, because its client may have asked the node.
+        if let (Some(before), Some(after)) = (&change.before, &change.after)
+            && after.app.is_none()
+            && after.has_file_volumes()
+        {
+            let owner = (after.tenant.as_str(), after.name.as_str());
+            harms.extend(crate::dropped_edits(tx.view(), owner, &json!(before), &json!(after))?);
+        }
     }
     Ok(harms)
 }

@@ -123,7 +123,7 @@ fn a_writer_whose_number_is_above_the_count_stays_and_then_stops_first() {
     assert_eq!(rows(&world)[0].id, writer.id);
 
     let before = places(&world);
-    world.apply(site(1, "three", "3MiB"));
+    world.apply(site(1, "2MiB", "3MiB"));
     world.bench.settle();
     assert_eq!(rows(&world).len(), 1, "SAFE-1");
     settle(&world);
@@ -140,6 +140,17 @@ fn an_instance_that_does_not_fit_beside_the_file_keeps_serving_and_is_reported()
     assert_eq!(places(&world), ["a", "b*"]);
     let finding = written_files::finding(&world.bench.view()).unwrap().unwrap();
     assert!(finding.message.contains(&on(&world, "a").name), "{finding:?}");
+}
+
+#[test]
+fn an_edit_of_a_written_file_is_refused() {
+    let world = world();
+    world.apply(site(1, "one", "1MiB"));
+    settle(&world);
+    write(&world, &rows(&world)[0]);
+
+    let refusal = world.refusal(&site(1, "two", "1MiB"));
+    assert!(refusal.contains("the edit of /state would be dropped"), "{refusal}");
 }
 
 #[test]

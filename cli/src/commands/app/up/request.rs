@@ -29,7 +29,7 @@ use crate::{
             source,
             wait::{Deploy, Report, Wait},
         },
-        responses::document::{Document, Source, secrets_in},
+        responses::document::{Document, Source, Task, at_any_depth, secrets_in},
         spec_diff::Disclosure,
         uploads::{Build, ImageChoices, Mode, set_baselines},
     },
@@ -285,6 +285,12 @@ impl Request {
         }
         if self.may_strand() {
             project.allow_switch();
+        }
+        // For a Compose project, this command asks the node, which also knows whether both sides agree again.
+        let is_settled = project.compose.is_some() || self.create.directories.keep_written;
+        let tasks = at_any_depth::<Task>(&project.document);
+        if is_settled && tasks.iter().any(|task| !task.file_volumes.is_empty()) {
+            project.document["keepWritten"] = true.into();
         }
 
         let has_tasks =

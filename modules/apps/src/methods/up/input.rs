@@ -107,6 +107,9 @@ pub struct DeployApp {
     /// Deploy even if an external volume is missing, a Compose project has data for a new volume, or its take-over has failed.
     #[serde(default)]
     start_empty: bool,
+    /// Deploy even if it edits a mounted file that a container has written. What the container has changed stays.
+    #[serde(default)]
+    keep_written: bool,
     /// Secrets that need not exist yet. Only for a dry run.
     #[serde(default)]
     assume_secrets: Vec<String>,
@@ -156,6 +159,7 @@ impl DeployApp {
             part: self.part,
             take_over: self.take_over,
             starts_empty: self.start_empty,
+            keeps_written: self.keep_written,
             assumed: self.assume_secrets,
             ..Request::default()
         }

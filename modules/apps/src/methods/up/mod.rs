@@ -241,6 +241,8 @@ fn submit(cx: &MethodContext, tx: &mut Tx, compared: Compared) -> Result<Changed
     plan.rehearse(cx, tx, (tenant, &resolved), &request.assumed)?;
     if let Some(restore) = &request.restore {
         require_room(&cx.context, tx.view(), &before.row, restore, &resolved)?;
+    } else if request.cause == Cause::Up && !request.keeps_written {
+        crate::harms::check_edits(&cx.context, tx, &before.row, document)?;
     }
     summary::add(cx, tx.view(), &mut plan, &resolved)?;
     changed.members = plan.changes().cloned().collect();

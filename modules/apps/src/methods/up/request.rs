@@ -68,6 +68,8 @@ pub struct Request {
     pub take_over: Option<Choice>,
     /// It may start without the data of a Compose project or of an external volume.
     pub starts_empty: bool,
+    /// It may edit a file that a container has written.
+    pub keeps_written: bool,
     /// What makes the app a clone from now on. Default: as before.
     pub cloned: Option<Cloned>,
     /// The limits that it lifts in a copy that is not a clone.
