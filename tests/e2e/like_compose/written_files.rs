@@ -34,6 +34,7 @@ fn a_mounted_file_can_be_written_and_is_then_the_apps_data() {
 
     notes.create();
     notes.edit_what_is_never_written();
+    notes.edit_a_secret();
     notes.write();
     notes.edit_what_is_written();
     notes.both(&["down"]);
@@ -77,11 +78,14 @@ impl Notes<'_> {
                 "x-palisade": {"update": {"minHealthy": "0s"}},
             })
         };
-        let services = json!({
+        let mut services = json!({
             "web": service(&["./state.json:/state.json", "./app.db:/app.db", "./site.conf:/site.conf"]),
             "reader": service(&["./state.json:/state.json:ro", "/etc/localtime:/etc/localtime:ro"]),
         });
-        self.put("compose.yaml", &json!({"services": services}).to_string());
+        services["reader"]["secrets"] = json!(["key"]);
+        let secrets = json!({"key": {"file": "key.txt"}});
+        self.put("compose.yaml", &json!({"services": services, "secrets": secrets}).to_string());
+        self.put("key.txt", "old");
         self.put("state.json", "first\n");
         self.put("site.conf", "one\n");
         self.put("app.db", &"x".repeat(LARGE_BYTES));
@@ -100,6 +104,19 @@ impl Notes<'_> {
         self.both(&["up", "-d"]);
         self.prints("web", "cat /site.conf", "three");
         assert_eq!(self.volumes(), [""; 0]);
+    }
+
+    fn edit_a_secret(&self) {
+        self.ours(&["restart", "reader"]).ok();
+        self.put("key.txt", "new");
+        let refused = self.ours(&["restart", "reader"]).says(&["secret key", "compose up -d"]);
+        assert_ne!(refused.code, 0);
+        self.ours(&["restart", "web"]).ok();
+        self.ours(&["restart", "--keep-deployed", "reader"]).ok();
+
+        self.both(&["up", "-d"]);
+        self.both(&["restart", "reader"]);
+        self.prints("reader", "cat /run/secrets/key", "new");
     }
 
     fn write(&self) {

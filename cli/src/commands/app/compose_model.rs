@@ -15,6 +15,7 @@ pub(super) struct ComposeModel {
     pub services: BTreeMap<String, Service>,
     pub volumes: BTreeMap<String, Volume>,
     pub configs: BTreeMap<String, Config>,
+    pub secrets: BTreeMap<String, Config>,
 }
 
 impl ComposeModel {

@@ -3,6 +3,7 @@
 
 mod find;
 mod replaced;
+mod secrets;
 mod sender;
 mod stale;
 
@@ -20,6 +21,7 @@ use self::find::{Kind, Mount};
 pub(super) use self::{
     find::clean,
     replaced::refuse_replaced_data,
+    secrets::refuse_edited_secrets,
     stale::{warn_of_stale_data, warn_of_unsent_data},
 };
 use super::{

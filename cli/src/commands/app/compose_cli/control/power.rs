@@ -13,7 +13,7 @@ use crate::{
             checkout::ChoiceFlags,
             compose_cli::deploy::REMOVE_ORPHANS,
             leftovers,
-            mounts::{Mounts, warn_of_stale_data},
+            mounts::{Mounts, refuse_edited_secrets, warn_of_stale_data},
             power::{self, Change, Operation, Until},
             responses::AppRecord,
             target::Target,
@@ -175,6 +175,12 @@ impl Services {
     /// Gives services the project's present files.
     async fn send_files(&self, compose: &Invocation<'_>, services: &[String]) -> Outcome {
         let (client, app) = (compose.session.client()?, (&self.target, &self.app));
+        let mut flags = compose.project.recall_from(self.app.flags.as_ref());
+        flags.services = services.to_vec();
+        flags.services.retain(|name| self.declared.get(name).is_some());
+        if !flags.services.is_empty() {
+            Box::pin(refuse_edited_secrets(&client, &flags)).await?;
+        }
         Mounts::of_services(&client, &compose.project, app, services).await?.send(&[]).await
     }
 
