@@ -67,7 +67,21 @@ impl<'a, 's> Files<'a, 's> {
     pub fn copy(&mut self, source: &str, target: &str) -> Result<(), String> {
         match self.read(source)? {
             Entry::File { bytes, is_executable } => {
-                self.add_bytes(source, target, bytes, is_executable.then_some(0o755))
+                let variables = self.context.variables;
+                let can_own = self.context.target.is_app() && !variables.options.for_older_nodes;
+                let private = variables.host.private(source).filter(|_| can_own);
+                let mode = private.map(|private| private.mode).or(is_executable.then_some(0o755));
+                self.add_bytes(source, target, bytes, mode)?;
+
+                // Many images start as root and then become the user that owns the file. A `user` gets it anyway.
+                let task = &mut self.service.spec["task"];
+                if let Some(uid) = private.and_then(|private| private.uid)
+                    && task["user"].is_null()
+                    && task["files"][target].is_object()
+                {
+                    task["files"][target]["uid"] = json!(uid);
+                }
+                Ok(())
             }
             Entry::Directory(mut names) => {
                 names.sort();

@@ -100,6 +100,11 @@ pub trait Host {
     /// It cannot be read, or is neither.
     fn entry(&self, path: &str, limit: usize) -> io::Result<Entry>;
 
+    /// The permissions of a mounted file, if only its owner has any.
+    fn private(&self, _path: &str) -> Option<Private> {
+        None
+    }
+
     /// As [`Host::text`], for a file of variables.
     ///
     /// # Errors
@@ -144,6 +149,16 @@ pub enum Entry {
     },
     /// The names in a directory.
     Directory(Vec<String>),
+}
+
+/// The permissions of a file that only its owner may use. Other modes are not kept, because they vary with the umask of
+/// each checkout.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+pub struct Private {
+    /// Such as `0o600`.
+    pub mode: u32,
+    /// Its owner, if a container may have that user too.
+    pub uid: Option<u32>,
 }
 
 /// Something to tell the user about one key.

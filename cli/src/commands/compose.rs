@@ -3,14 +3,14 @@
 use std::{
     fs,
     io::{self, Read},
-    os::unix::fs::PermissionsExt,
+    os::unix::fs::{MetadataExt, PermissionsExt},
     path::{Path, PathBuf},
 };
 
 use palisade_client::{BASE, Call, Client, edge};
 use palisade_compose::{
     App, Bundle, Conversion, Entry, Finding, Host, Model, ModelOptions, Options, PROJECT_LABEL,
-    Project, to_app_name,
+    Private, Project, to_app_name,
 };
 use palisade_document::{Document, Language, Limits};
 use palisade_workloads::api::Change;
@@ -454,6 +454,14 @@ impl Host for Directory<'_> {
             })?;
         }
         Ok(entry)
+    }
+
+    fn private(&self, path: &str) -> Option<Private> {
+        let file = fs::metadata(self.path(path)).ok()?;
+        // Root needs no ownership, and the users of a Mac mean nothing in a container.
+        let uid = Some(file.uid()).filter(|uid| *uid != 0 && cfg!(target_os = "linux"));
+        let mode = file.mode() & 0o777;
+        (mode == mode & 0o700).then_some(Private { mode, uid })
     }
 
     /// A secret may hold a cluster's keys: the user has named it as one.

@@ -1,6 +1,6 @@
 //! Files that are mounted without `ro`, under Docker Compose and under Palisade.
 
-use std::fs;
+use std::{fs, os::unix::fs::PermissionsExt};
 
 use palisade_test_engine::Image;
 use serde_json::json;
@@ -34,6 +34,7 @@ fn a_mounted_file_can_be_written_and_is_then_the_apps_data() {
 
     notes.create();
     notes.edit_what_is_never_written();
+    notes.make_a_file_private();
     notes.edit_a_secret();
     notes.write();
     notes.edit_what_is_written();
@@ -79,13 +80,14 @@ impl Notes<'_> {
             })
         };
         let mut services = json!({
-            "web": service(&["./state.json:/state.json", "./app.db:/app.db", "./site.conf:/site.conf"]),
+            "web": service(&["./state.json:/state.json", "./app.db:/app.db", "./site.conf:/site.conf", "./acme.json:/acme.json"]),
             "reader": service(&["./state.json:/state.json:ro", "/etc/localtime:/etc/localtime:ro"]),
         });
         services["reader"]["secrets"] = json!(["key"]);
         let secrets = json!({"key": {"file": "key.txt"}});
         self.put("compose.yaml", &json!({"services": services, "secrets": secrets}).to_string());
         self.put("key.txt", "old");
+        self.put("acme.json", "");
         self.put("state.json", "first\n");
         self.put("site.conf", "one\n");
         self.put("app.db", &"x".repeat(LARGE_BYTES));
@@ -104,6 +106,18 @@ impl Notes<'_> {
         self.both(&["up", "-d"]);
         self.prints("web", "cat /site.conf", "three");
         assert_eq!(self.volumes(), [""; 0]);
+    }
+
+    fn make_a_file_private(&self) {
+        let uid = rustix::process::geteuid().as_raw();
+        let owner = if uid == 0 { 1000 } else { uid };
+        for side in SIDES {
+            let path = self.dev.home.path().join(format!("{side:?}/notes/acme.json"));
+            fs::set_permissions(&path, fs::Permissions::from_mode(0o600)).unwrap();
+            std::os::unix::fs::chown(&path, Some(owner), None).unwrap();
+        }
+        self.both(&["up", "-d"]);
+        self.prints("web", "stat -c '%a %u' /acme.json", &format!("600 {owner}"));
     }
 
     fn edit_a_secret(&self) {

@@ -49,7 +49,13 @@ pub(crate) fn mounts_to_own(spec: &InstanceSpec) -> Vec<Mount> {
             && Path::new(&mount.host_path).with_file_name(super::OWNER).exists()
             && !Path::new(&mount.host_path).with_file_name(IMPORTED).exists()
     };
-    spec.mounts.iter().filter(|mount| !is_taken(mount)).cloned().collect()
+    // An agent without root would open such a file to all, although it has the owner that it asks for.
+    let (agent, settings) = (rustix::process::geteuid(), crate::driver::settings::of(spec));
+    let has_its_owner = |mount: &Mount| {
+        let named = settings.mounts.get(&mount.path).map(|own| (own.uid, own.gid));
+        !agent.is_root() && named == Some((Some(agent.as_raw()), None))
+    };
+    spec.mounts.iter().filter(|mount| !is_taken(mount) && !has_its_owner(mount)).cloned().collect()
 }
 
 /// Lets a container's user write its volumes and read its files. Host paths are left alone. This blocks.

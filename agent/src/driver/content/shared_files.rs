@@ -196,8 +196,8 @@ impl Inner {
         {
             return Ok(last);
         }
-        let is_executable = fs::metadata(&copy.path)?.mode() & 0o100 != 0;
-        let key = format!("{}\0{}\0{}\0{is_executable}", file.tenant, file.volume, copy.version);
+        let mode = fs::metadata(&copy.path)?.mode() & 0o777;
+        let key = format!("{}\0{}\0{}\0{mode}", file.tenant, file.volume, copy.version);
         Ok(self.volumes.root.join(format!("{DRAFT_PREFIX}{}", hex::encode(Sha256::digest(key)))))
     }
 

@@ -17,7 +17,7 @@ pub(crate) use self::files_of_variables::{FileUse, Rank};
 pub use self::{files_of_variables::FileVariable, merge::Merged};
 use self::{recorder::Recorder, replay::Replay};
 use crate::{
-    App, Finding, Host, Options, RunChanges, app, convert_document, dotenv,
+    App, Finding, Host, Options, Private, RunChanges, app, convert_document, dotenv,
     load::Source,
     load_document,
     node::Report,
@@ -83,6 +83,9 @@ pub struct Bundle {
     one_off: Option<String>,
     run_changes: Option<RunChanges>,
     files: BTreeMap<Role, BTreeMap<String, File>>,
+    /// The results of [`Host::private`], by path. Absent if they are unknown, as in a bundle of release 0.7.0.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub private: Option<BTreeMap<String, Private>>,
     /// The environment variables that the files use.
     shell: Values,
     /// The results of [`Host::in_working_directory`].
@@ -205,6 +208,9 @@ impl Bundle {
         let replay = Replay::new(self, deployed);
         let mut conversion = Self::gather(&Vec::from_iter(compose), &replay, &options);
         conversion.bundle.files.remove(&Role::Secret);
+        if self.private.is_none() && deployed.is_none_or(|deployed| deployed.private.is_none()) {
+            conversion.bundle.private = None;
+        }
         for path in replay.into_kept() {
             conversion.warnings.push(format!("{path} is not here, so its deployed content stays"));
         }

@@ -5,7 +5,7 @@ use std::{cell::RefCell, io};
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 
 use super::{Bundle, File, Role, key_of};
-use crate::{Entry, Host, files::SMALL_BYTES_MAX};
+use crate::{Entry, Host, Private, files::SMALL_BYTES_MAX};
 
 type Text = Result<Option<String>, String>;
 
@@ -86,6 +86,13 @@ impl Host for Recorder<'_> {
 
     fn secret_file(&self, path: &str, limit: usize) -> io::Result<Entry> {
         self.record_entry(Role::Secret, path, self.host.secret_file(path, limit))
+    }
+
+    fn private(&self, path: &str) -> Option<Private> {
+        let found = self.host.private(path);
+        let mut bundle = self.bundle.borrow_mut();
+        bundle.private.get_or_insert_default().extend(found.map(|found| (key_of(path), found)));
+        found
     }
 
     fn locate(&self, path: &str) -> String {

@@ -5,7 +5,7 @@ use std::{cell::RefCell, collections::BTreeSet, io};
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 
 use super::{Bundle, File, Role, key_of};
-use crate::{Entry, Host};
+use crate::{Entry, Host, Private};
 
 const NOT_SENT: &str = "the cluster does not have it; run `palisade up` in the project";
 
@@ -99,6 +99,12 @@ impl Host for Replay<'_> {
 
     fn secret_file(&self, path: &str, _: usize) -> io::Result<Entry> {
         to_entry(self.file(Role::Secret, path).unwrap_or(&File::Missing))
+    }
+
+    fn private(&self, path: &str) -> Option<Private> {
+        let is_missing = self.bundle.file(Role::Mount, path) == Some(&File::Missing);
+        let own = self.bundle.private.as_ref().filter(|_| !is_missing);
+        own.or_else(|| self.deployed?.private.as_ref())?.get(&key_of(path)).copied()
     }
 
     fn absolute(&self, path: &str) -> String {

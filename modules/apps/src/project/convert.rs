@@ -113,7 +113,12 @@ impl Held {
         if deployed.is_none() {
             conversion.refusals.extend(import::refusals_of_first_deploy(&conversion, record));
         }
-        let recorded = || deployed.map(|bundle| bundle.convert(Some(bundle), &options).app);
+        let recorded = || {
+            let mut old = deployed?.clone();
+            // The modes that an earlier release has not recorded are no edit.
+            old.private = old.private.or_else(|| bundle.private.clone());
+            Some(old.convert(Some(&old), &options).app)
+        };
         let new = unhonoured::refusals(&cx.context, view, &conversion.app, recorded)?;
         conversion.refusals.extend(new);
         if conversion.refusals.is_empty() {

@@ -55,7 +55,7 @@ fn has_owner(file: &Value) -> bool {
     file.get("uid").is_some() || file.get("gid").is_some()
 }
 
-/// 0.7.0 left out the `uid` and `gid` of secrets and configs.
+/// 0.7.0 left out the `uid` and `gid` of secrets and configs, and the owner and the mode of a private mounted file.
 fn undo_owners(deployed: &Value, task: &mut Value) {
     let files = task.get_mut("files").and_then(Value::as_object_mut);
     for (path, file) in files.into_iter().flatten() {
@@ -65,6 +65,10 @@ fn undo_owners(deployed: &Value, task: &mut Value) {
             continue;
         }
         fields.retain(|field, _| field != "uid" && field != "gid");
+        if fields.get("mode").and_then(Value::as_str).is_some_and(|mode| mode.ends_with("00")) {
+            fields.remove("mode");
+            fields.extend(earlier.get("mode").map(|mode| ("mode".to_owned(), mode.clone())));
+        }
         if earlier.is_string() && fields.len() == 1 && fields.contains_key("content") {
             *file = file["content"].take();
         }

@@ -117,3 +117,42 @@ services:
     assert_eq!(task["fileVolumes"], json!({"/state": {"name": "key-txt"}}));
     assert_eq!(task["container"]["nodeTimeZone"], true);
 }
+
+#[test]
+fn a_private_file_gets_its_mode_with_the_next_change_of_its_service() {
+    let compose = "
+services:
+  web: {image: 'box:1', command: [serve], volumes: ['./key.txt:/key:ro'], x-palisade: {update: {minHealthy: 0s}}}";
+    let (world, _keys) = World::with_keys();
+    world.bench.before_upgrade(|| drop(world.deploy_compose(compose, "first")));
+    for node in ["a", "b"] {
+        world.connect(node, &[palisade_node_config::Capability::PresentRelease.name()]);
+    }
+    let up = |mode: u32| {
+        let project = json!({
+            "compose": ["compose.yaml"],
+            "files": {"compose": {"compose.yaml": {"text": compose}}, "mount": {"key.txt": {"text": "first"}}},
+            "private": {"key.txt": {"mode": mode, "uid": 1000}},
+        });
+        let converted = world.call("apps.convert", json!({"app": "shop", "project": project}));
+        let (record, secrets) = (&converted["record"], &converted["missing"]);
+        world.call(
+            "apps.stage",
+            json!({"app": "shop", "project": project, "record": record, "secrets": secrets}),
+        );
+        let mut document = converted["document"].clone();
+        document["app"] = json!("shop");
+        document["record"] = record.clone();
+        world.up(document)
+    };
+    for _ in 0..2 {
+        assert_eq!(up(0o600)["change"], "unchanged");
+    }
+
+    // Now that the cluster knows the mode, a new one is an edit. It outlasts a deploy that knows none.
+    up(0o400);
+    world.pass(5);
+    assert_eq!(world.deploy_compose(compose, "first")["change"], "unchanged");
+    let file = &world.task_of("shop-web")["files"]["/key"];
+    assert_eq!(*file, json!({"content": "first", "mode": "0400", "uid": 1000}));
+}
