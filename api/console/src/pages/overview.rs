@@ -83,7 +83,11 @@ pub(super) async fn page(visit: &Visit) -> Fetched<Page> {
     // A tenant sees only the nodes that it owns, and most own none.
     let nodes = if is_tenant && !may_have_nodes(&nodes) { None } else { nodes };
     let checked = found(&self_check).map(|report| report.findings.as_slice());
-    let findings = Findings::of(checked.unwrap_or_default(), found(&report));
+    let mut findings = Findings::of(checked.unwrap_or_default(), found(&report));
+    // Those workloads have entries of their own, unless the page shows only one tenant's.
+    if visit.tenant.is_empty() && found(&workloads).is_some_and(|totals| totals.troubled > 0) {
+        findings.others.retain(|finding| finding.check != "workloads.failing");
+    }
     let is_checked = checked.is_some();
     let totals = [&workloads, &nodes];
     let attention =

@@ -3,7 +3,7 @@
 use palisade_contract::{Context, Finding, Result, Severity, node::InstancePhase};
 use palisade_state::View;
 
-use super::responses::condition;
+use super::{condition::crash_loop, responses::condition};
 use crate::{
     lookup::instances_of,
     plan::trial::overdue_at,
@@ -15,7 +15,8 @@ const NAMES_MAX: usize = 10;
 /// How long an instance may wait for a node.
 const UNPLACED_MS_MAX: u64 = 60_000;
 
-/// An instance that is starting, was stopped or has exited with success is not failing.
+/// An instance that is starting, was stopped or has exited with success is not failing. One in a crash loop is, even while
+/// it runs.
 fn is_failing(cluster: &Snapshot, workload: &WorkloadRow, row: &InstanceRow) -> Result<bool> {
     use InstancePhase::{CrashLoop, Failed, Lost, Pending, Unhealthy};
     if !row.is_counted() || row.ops.stopped {
@@ -24,6 +25,9 @@ fn is_failing(cluster: &Snapshot, workload: &WorkloadRow, row: &InstanceRow) -> 
 
     let clock = cluster.view.clock();
     let (phase, ..) = condition(cluster, row)?;
+    if crash_loop(row, phase, clock.now_ms).is_some() {
+        return Ok(true);
+    }
     Ok(match phase {
         CrashLoop | Failed | Lost | Unhealthy => true,
         Pending if row.place.is_none() => {

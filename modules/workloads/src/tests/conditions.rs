@@ -29,6 +29,11 @@ fn conditions(world: &World) -> [String; 2] {
         .map(|record| record["status"]["condition"].as_str().unwrap().to_owned())
 }
 
+fn finding(world: &World) -> Option<String> {
+    let found = crate::status::failing::finding(&world.bench.context, &world.bench.view());
+    found.unwrap().map(|finding| finding.message)
+}
+
 fn running() -> World {
     let world = World::new(&["a"]);
     world.apply(web(1));
@@ -45,6 +50,7 @@ fn a_crash_loop_is_one_between_its_crashes_until_a_run_lasts() {
 
     crash_after(&world, 4000, 3);
     assert_eq!(world.phase("web"), "running");
+    assert_eq!(finding(&world).as_deref(), Some("web is down"));
     assert_eq!(conditions(&world), ["crashLoop", "crashLoop"]);
     assert_eq!(
         world.workload("web")["status"]["message"],
@@ -60,6 +66,7 @@ fn a_crash_loop_is_one_between_its_crashes_until_a_run_lasts() {
 
     (0..8).for_each(|_| world.bench.advance(4000));
     assert_eq!(conditions(&world), ["running", "healthy"]);
+    assert_eq!(finding(&world), None);
     crash_after(&world, 4000, 5);
     assert_eq!(conditions(&world), ["running", "healthy"]);
 }
