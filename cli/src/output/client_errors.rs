@@ -54,6 +54,8 @@ impl From<ClientError> for Failure {
                 .hint("set --client-cert and --client-key to the two files written by `palisade principal certify`"),
             ClientError::Ssh(_) => Self::new(Exit::Unavailable, text)
                 .hint("check that `ssh` logs in to one of these servers; `palisade context set-ssh` changes them"),
+            ClientError::Unreadable { .. } => Self::new(Exit::Error, text)
+                .hint("if `palisade version` shows that the cluster has a later release, install that here"),
             ClientError::Slow { .. } => Self::new(Exit::TimedOut, text),
             ClientError::NoAddress | ClientError::Ca(_) => Self::usage(text),
             _ => Self::new(Exit::Error, text),
