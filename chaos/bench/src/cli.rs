@@ -49,6 +49,8 @@ enum Which {
     Console(crate::console::Flags),
     /// Compare the same workload on Palisade and Nomad (needs root)
     Nomad(Nomad),
+    /// Compare with Kubernetes: an empty control plane's memory, and placing many instances (needs root)
+    Kubernetes(instances::Kubernetes),
     /// Many idle instances on one machine: start time, CPU and memory (needs root)
     Idle(Idle),
     /// Time to start many containers, beside docker run and Nomad (needs root and dockerd)
@@ -272,6 +274,7 @@ impl Bench {
             Which::Nomad(Nomad { instances, nomad, flags }) => {
                 instances::compare(&flags.options(instances), nomad.as_deref())
             }
+            Which::Kubernetes(kubernetes) => kubernetes.run(),
             Which::Idle(Idle { instances, flags }) => instances::idle(&flags.options(instances)),
             Which::Containers(Containers { instances, nomad, flags }) => {
                 instances::containers(&flags.options(instances), nomad.as_deref())

@@ -3,6 +3,7 @@
 #![allow(clippy::disallowed_methods, reason = "the rig drives real processes in real time")]
 
 use std::{
+    net::SocketAddr,
     path::{Path, PathBuf},
     sync::Arc,
     time::Duration,
@@ -26,7 +27,11 @@ use super::{
 };
 
 /// How many members.
-pub(super) const MEMBERS: usize = 3;
+pub(crate) const MEMBERS: usize = 3;
+/// The files in the directory of an etcd cluster: its CA, and the certificate and key of all members.
+pub(crate) const CA_FILE: &str = "ca.pem";
+pub(crate) const CERT_FILE: &str = "member.pem";
+pub(crate) const KEY_FILE: &str = "member.key";
 const READY_LIMIT: Duration = Duration::from_secs(60);
 const PAUSE: Duration = Duration::from_millis(20);
 const ASK_LIMIT: Duration = Duration::from_millis(500);
@@ -77,7 +82,7 @@ pub(crate) struct Cluster {
     pub(super) side: Side,
     /// Ours: which life of the cluster; part of each fence.
     pub(super) epoch: u64,
-    pub(super) dir: PathBuf,
+    pub(crate) dir: PathBuf,
     pub(super) members: Vec<Member>,
     pub(super) targets: Vec<Target>,
     asker: Asker,
@@ -127,6 +132,11 @@ impl Cluster {
             Asker::Ours { http, .. } => Ok(http.access()),
             Asker::Etcd(_) => bail!("etcd has no such API"),
         }
+    }
+
+    /// Where each member serves clients.
+    pub(crate) fn addresses(&self) -> Vec<SocketAddr> {
+        self.targets.iter().map(|target| target.addr).collect()
     }
 
     /// The processes.
@@ -321,9 +331,9 @@ fn etcd(program: &Path, dir: &Path) -> Result<Cluster> {
         std::fs::write(&path, text).with_context(|| format!("cannot write {}", path.display()))?;
         Ok(path)
     };
-    let ca = write("ca.pem", &family.ca_pem)?;
-    let cert = write("member.pem", &family.member.cert_pem)?;
-    let key = write("member.key", &family.member.key_pem)?;
+    let ca = write(CA_FILE, &family.ca_pem)?;
+    let cert = write(CERT_FILE, &family.member.cert_pem)?;
+    let key = write(KEY_FILE, &family.member.key_pem)?;
     let ports: Vec<(u16, u16)> =
         rig::free_ports(MEMBERS * 2)?.chunks_exact(2).map(|pair| (pair[0], pair[1])).collect();
     let url = |port: u16| format!("https://127.0.0.1:{port}");

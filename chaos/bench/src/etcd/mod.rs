@@ -152,7 +152,7 @@ impl Bench {
 
 const INSTALL: &str = "install it (Debian: apt-get install etcd-server), pass --etcd PATH, or skip it with --ours-only";
 
-async fn etcd_version(program: &Path) -> Result<String> {
+pub(crate) async fn etcd_version(program: &Path) -> Result<String> {
     let output = tokio::process::Command::new(program)
         .arg("--version")
         .output()

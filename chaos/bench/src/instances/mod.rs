@@ -2,12 +2,14 @@
 //!
 //! They run in the rig's own namespaces, where the process table holds only what they started.
 //! Instances are counted in that table, so neither system reports on itself.
+//! `bench kubernetes` measures its processes in the same way, but only places its instances.
 
 pub(crate) mod batch;
 mod compare;
 mod containers;
 pub(crate) mod dns;
 mod idle;
+mod kubernetes;
 mod nomad;
 mod palisade;
 mod processes;
@@ -25,6 +27,7 @@ pub(crate) use compare::run as compare;
 pub(crate) use containers::run as containers;
 pub(crate) use dns::Dns;
 pub(crate) use idle::run as idle;
+pub(crate) use kubernetes::Kubernetes;
 pub(crate) use queue::Queue;
 pub(crate) use swarm::run as swarm;
 pub(crate) use sweep::Sweep;
