@@ -10,6 +10,7 @@ mod assembly;
 mod boundaries;
 mod engines;
 mod failover;
+mod finished_jobs;
 mod interrupted;
 mod leaks;
 mod manual;

@@ -273,6 +273,19 @@ pub(crate) fn numbered(job: &str, number: u32) -> String {
     format!("{job}/{number:05}")
 }
 
+/// The keys of a table's index that begin with `prefix`, each with the key of its row. Nothing is decoded.
+pub(crate) fn index_entries<'a>(
+    view: &'a View,
+    table: &str,
+    index: &str,
+    prefix: &'a str,
+) -> Vec<(&'a str, &'a str)> {
+    let rows = view.rows(&format!("{table}#{index}"), prefix.as_bytes(), None);
+    let keys =
+        rows.map(|(key, _)| key.as_slice()).take_while(|key| key.starts_with(prefix.as_bytes()));
+    keys.filter_map(|key| str::from_utf8(key).ok()?.split_once('\0')).collect()
+}
+
 /// One page of a job's steps.
 pub(crate) fn page(view: &View, job: &str, number: u32) -> Result<Vec<dag::Step>> {
     let key = numbered(job, number);

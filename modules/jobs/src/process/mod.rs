@@ -29,7 +29,12 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 pub use waiting::stuck_jobs;
 
-use crate::{Jobs, Step, StepRef, records::is_default, service::wake_step, step::shortened};
+use crate::{
+    Jobs, Step, StepRef,
+    records::{index_entries, is_default},
+    service::wake_step,
+    step::shortened,
+};
 
 /// The message of a process that was stopped at its time limit.
 pub const TIMED_OUT: &str = "it exceeded its timeout";
@@ -208,11 +213,7 @@ pub(crate) const PROCESSES: Table<String, Process> = Table::new(
 
 /// The keys of an index that begin with `prefix`, each with the id of its process. Nothing is decoded.
 fn entries<'a>(view: &'a View, index: &str, prefix: &'a str) -> Vec<(&'a str, &'a str)> {
-    let table = format!("{}#{index}", PROCESSES.name());
-    let rows = view.rows(&table, prefix.as_bytes(), None);
-    let keys =
-        rows.map(|(key, _)| key.as_slice()).take_while(|key| key.starts_with(prefix.as_bytes()));
-    keys.filter_map(|key| str::from_utf8(key).ok()?.split_once('\0')).collect()
+    index_entries(view, PROCESSES.name(), index, prefix)
 }
 
 /// The key in [`PLACING`] of a job's processes that wait for their quota.
