@@ -481,7 +481,7 @@ impl World {
         panic!("the reconcilers never settle: {:?}", Vec::from_iter(due));
     }
 
-    fn reconciler(&self, kind: &str) -> Arc<dyn palisade_contract::Reconciler> {
+    pub fn reconciler(&self, kind: &str) -> Arc<dyn palisade_contract::Reconciler> {
         let reconcilers = self.registry.reconcilers();
         let found = reconcilers.iter().find(|one| one.name() == kind);
         found.unwrap_or_else(|| panic!("nobody does {kind}")).clone()

@@ -16,7 +16,7 @@ use palisade_instances::{
     volumes::{Directory, Start, VOLUMES, VolumeRow, find_in},
 };
 use palisade_inventory::NodeQuestions;
-use palisade_node_config::volume_names::Role;
+use palisade_node_config::volume_names::{self, Role};
 use palisade_state::{Tx, View};
 use palisade_workloads::{
     backup_setting,
@@ -30,10 +30,15 @@ use crate::{
     failover, history, sizes,
 };
 
-/// Timers use the cluster's clock, which stands still without a leader. So the wall clock is checked this often.
+/// The longest wait of a volume that cannot count on being woken.
 const CHECK_MS: u64 = 600_000;
 /// How soon a backup that is due checks again whether another job has ended.
 const BUSY_MS: u64 = 10_000;
+/// A backup waits another [`BUSY_MS`] for each so many volumes that come before it. That is more than can start in that
+/// time, so the wait leaves no node idle.
+const VOLUMES_PER_TURN: usize = 2 * NODE_JOBS_MAX;
+/// How late a timer may be before a resync replaces it.
+const TIMER_LATE_MS_MAX: u64 = 60_000;
 /// The cluster's setting makes all volumes due at once. It starts no backup on a node that has so many jobs.
 const NODE_JOBS_MAX: usize = 4;
 /// How long a volume counts as new.
@@ -132,16 +137,16 @@ fn follow_schedule(cx: &Context, tx: &mut Tx, mut volume: VolumeRow) -> Result<O
 
     let Some(due_ms) = volume.upkeep.next_backup_ms else { return Ok(None) };
     if due_ms > wall_ms {
-        return Ok(Some(CHECK_MS.min(due_ms - wall_ms)));
+        return Ok(Some(due_ms - wall_ms));
     }
+    // Its first use wakes it.
     if !volume.used {
-        let is_new = wall_ms < volume.created_at_ms + NEW_MS;
-        return Ok(Some(if is_new { BUSY_MS } else { CHECK_MS }));
+        return Ok(None);
     }
     if let Some(policy) = &policy
         && must_wait(tx, &volume, policy)?
     {
-        return Ok(Some(BUSY_MS));
+        return next_turn_ms(&view, &volume).map(Some);
     }
 
     let start = |tx: &mut Tx| {
@@ -164,7 +169,7 @@ fn follow_schedule(cx: &Context, tx: &mut Tx, mut volume: VolumeRow) -> Result<O
     match tx.attempt(start) {
         // An app's job may end without having claimed the volume, and then does not wake it.
         Ok(()) => Ok(next_ms.map(|next_ms| CHECK_MS.min(next_ms.saturating_sub(wall_ms)))),
-        Err(error) if error.code == Code::Conflict => Ok(Some(BUSY_MS)),
+        Err(error) if error.code == Code::Conflict => next_turn_ms(&view, &volume).map(Some),
         Err(error) => {
             volume.upkeep.failure = format!("a scheduled backup could not start: {}", error.detail);
             volume.upkeep.next_backup_ms = next_ms;
@@ -212,6 +217,33 @@ pub(crate) fn is_node_busy(view: &View, volume: &VolumeRow) -> Result<bool> {
         .filter(|other| other.node == volume.node)
         .filter_map(|other| other.job().map(str::to_owned));
     Ok(BTreeSet::from_iter(jobs).len() >= NODE_JOBS_MAX)
+}
+
+/// When a backup that has to wait tries again. Only those at the front of the line try often, so that a long line costs
+/// little more than a short one.
+fn next_turn_ms(view: &View, volume: &VolumeRow) -> Result<u64> {
+    let workload_of =
+        |volume: &VolumeRow| volume_names::owner(&volume.name).map(|(name, _)| name.to_owned());
+    let workload = workload_of(volume);
+    let place = (volume.upkeep.next_backup_ms, &volume.id);
+
+    let mut ahead = 0;
+    for row in VOLUMES.behind(view, "") {
+        let other = row?.1.value;
+        let waits = other.used
+            && other.job().is_none()
+            && other.deletion.is_none()
+            && other.upkeep.next_backup_ms.is_some();
+        let is_of_workload =
+            workload.is_some() && other.tenant == volume.tenant && workload_of(&other) == workload;
+        let is_in_line = waits && (other.node == volume.node || is_of_workload);
+        if is_in_line && (other.upkeep.next_backup_ms, &other.id) < place {
+            ahead += 1;
+        }
+    }
+
+    let turns = 1 + (ahead / VOLUMES_PER_TURN) as u64;
+    Ok(CHECK_MS.min(turns * BUSY_MS))
 }
 
 fn must_wait(tx: &mut Tx, volume: &VolumeRow, policy: &Policy) -> Result<bool> {
@@ -269,8 +301,13 @@ impl Reconciler for Upkeep {
 
     fn is_settled(&self, cx: &Context, view: &View, key: &str) -> Result<bool> {
         let mut trial = Tx::new(view.clone());
-        step(cx, &mut trial, &key.to_owned())?;
-        Ok(trial.is_empty())
+        let wait_ms = step(cx, &mut trial, &key.to_owned())?;
+        let Some(wait_ms) = wait_ms else { return Ok(trial.is_empty()) };
+
+        // Schedules follow the wall clock, and timers the cluster's, which stands still without a leader.
+        let latest_ms = view.clock().now_ms + wait_ms + TIMER_LATE_MS_MAX;
+        let has_timer = view.work(UPKEEP_KIND, key).is_some_and(|work| work.due_ms <= latest_ms);
+        Ok(trial.is_empty() && has_timer)
     }
 
     fn run<'a>(&'a self, cx: &'a ReconcileContext, key: &'a str) -> BoxFuture<'a, Result<Run>> {

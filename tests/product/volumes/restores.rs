@@ -6,6 +6,7 @@ mod setting;
 mod trash;
 mod undelete;
 mod uploads;
+mod waiting;
 
 use std::collections::BTreeMap;
 

@@ -31,7 +31,7 @@ use palisade_node_config::{
 use palisade_state::{Index, Table, Tx, View};
 use serde::{Deserialize, Serialize};
 
-use self::upkeep::{Storage, Upkeep, VolumeJobs};
+use self::upkeep::{Storage, UPKEEP_KIND, Upkeep, VolumeJobs};
 pub use self::{
     state::{Backing, Basis, Conversion, Directory, Expiry, Lifespan, Progress, Standing, Start},
     transitions::{Grounds, WritersChecked},
@@ -101,6 +101,9 @@ pub struct Deletion {
 fn is_zero(number: &u64) -> bool {
     *number == 0
 }
+
+/// How long a volume is in use before its first backup, so that the instance can finish starting.
+const FIRST_BACKUP_AFTER_MS: u64 = 5000;
 
 /// The index of volumes by name.
 pub const BY_NAME: &str = "name";
@@ -372,6 +375,9 @@ pub(crate) fn record_use(tx: &mut Tx, before: &Instance, after: &Instance) -> Re
             (volume.node, volume.node_name) = (Some(place.node.clone()), place.node_name.clone());
         }
         tx.put(&VOLUMES, &stored.id, &volume)?;
+        if volume.used && !stored.used && volume.upkeep.next_backup_ms.is_some() {
+            tx.enqueue_after(UPKEEP_KIND, &volume.id, FIRST_BACKUP_AFTER_MS)?;
+        }
         is_changed = true;
     }
     Ok(is_changed)

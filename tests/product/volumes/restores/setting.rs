@@ -6,13 +6,13 @@ use palisade_volumes::snapshots::plan_backup;
 
 use super::*;
 
-fn set(site: &Site, input: &Value) -> palisade_contract::Result<Value> {
+pub(super) fn set(site: &Site, input: &Value) -> palisade_contract::Result<Value> {
     let response = site.team.lab.0.call(&admin(), "backupSetting.set", input, false);
     site.team.lab.0.settle();
     response
 }
 
-fn store(url: &str, digit: &str) -> Value {
+pub(super) fn store(url: &str, digit: &str) -> Value {
     json!({"url": url, "stateKey": digit.repeat(64), "password": "another-password"})
 }
 
