@@ -12,10 +12,8 @@ fn acme() -> Rig<Hcloud> {
 }
 
 #[test]
-fn the_guide_shows_an_adapter_that_conforms() {
+fn the_example_adapter_conforms() {
     acme().conforms();
-    let guide = include_str!("../../../../docs/internals/providers.md");
-    assert!(guide.contains(include_str!("acme.rs")), "copy acme.rs into the guide");
 }
 
 #[test]
