@@ -1,7 +1,7 @@
 //! The first step of a deploy that creates volumes: it fails if Docker Compose has their data on a node.
 //!
-//! Neither a method that writes nor a step can ask a node. So the step wakes a reconciler, which asks the nodes and stores
-//! their answer in the deploy's record.
+//! Neither a method that writes nor a step can ask a node. So the step wakes a reconciler, which asks the nodes, stores
+//! their answer in the deploy's record, and wakes the step.
 
 use futures::future::BoxFuture;
 use palisade_contract::{
@@ -9,7 +9,7 @@ use palisade_contract::{
     Warnings,
 };
 use palisade_inventory::NodeQuestions;
-use palisade_jobs::{Outcome, Step};
+use palisade_jobs::{Jobs, Outcome, Step, StepRef};
 use palisade_state::{Tx, View};
 use palisade_workloads::spec::WorkloadSpec;
 use serde::{Deserialize, Serialize};
@@ -30,7 +30,8 @@ use crate::{
 pub(crate) const STEP: &str = "app.findCompose";
 /// The reconciler. Its keys are those of deploys.
 const KIND: &str = "apps.compose";
-const POLL_MS: u64 = 100;
+/// The answer wakes the step. This is for a run of the reconciler that has stored none.
+const POLL_MS: u64 = 1000;
 
 /// The part of a deploy's record. The step removes it once the deploy may continue.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -146,6 +147,16 @@ async fn answer(cx: &Context, view: &View, key: &str) -> Result<Option<Lookout>>
     Ok(Some(Lookout { nodes: Vec::new(), is_answered: true, found, unchecked: survey.unchecked }))
 }
 
+fn wake_step(cx: &Context, tx: &mut Tx, job: &str) -> Result<()> {
+    let jobs = cx.service::<Jobs>()?;
+    for (position, step) in (0..).zip(jobs.steps(tx.view(), job)?) {
+        if step.kind == STEP {
+            jobs.wake(tx, &StepRef { job: job.to_owned(), step: position })?;
+        }
+    }
+    Ok(())
+}
+
 /// See the module.
 pub(crate) struct AskNodes;
 
@@ -174,6 +185,7 @@ impl Reconciler for AskNodes {
                 {
                     deploy.lookout.clone_from(&answer);
                     tx.put(&DEPLOYS, &key, &deploy)?;
+                    wake_step(&cx.context, tx, &deploy.job)?;
                 }
                 Ok(())
             })

@@ -98,6 +98,15 @@ fn a_running_app_is_asked_only_about_a_volume_that_it_has_never_had() {
 }
 
 #[test]
+fn a_deploy_continues_as_soon_as_the_nodes_have_answered() {
+    let world = beside_compose();
+    world.call("apps.up", document("shop", &["cache"]));
+    // No time passes, so no poll comes due.
+    world.settle();
+    assert_eq!(world.names("workloads.list"), ["shop-web"]);
+}
+
+#[test]
 fn a_node_that_cannot_be_asked_gives_a_warning() {
     let world = beside_compose();
     world.bench.nodes.change("b", |node| node.session = None);
