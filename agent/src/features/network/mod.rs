@@ -96,7 +96,7 @@ pub(crate) struct Outcome {
     /// `None` until they have been read.
     routes: Option<Arc<BTreeSet<Cidr>>>,
     public_key: String,
-    /// How often iptables rules were missing.
+    /// How often iptables rules had been removed.
     repairs: u64,
 }
 

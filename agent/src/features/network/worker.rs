@@ -188,6 +188,7 @@ impl Worker {
             rules::traffic(plan, range, nodes, &self.network.nodes.known(&plan.ingress_hosts)),
             rules::bridge(plan, range, &self.ports.ports()),
         ];
+        let had_rules = self.tables.may_exist();
         let installed = self.tables.install(tables).await;
         if installed.map_err(failed("install the network's nftables rules"))? {
             (self.targets, self.accepted) = (None, None);
@@ -197,7 +198,8 @@ impl Worker {
             let was_missing = iptables::install(range)
                 .await
                 .map_err(failed("add the network's iptables rules"))?;
-            self.outcome.repairs += u64::from(was_missing);
+            // After a repair the router installs its own rules again, and each start waits for that.
+            self.outcome.repairs += u64::from(was_missing && had_rules);
             self.accepted = Some(range);
         }
         self.forget_connections(Targets::of(plan))
@@ -260,5 +262,31 @@ impl Worker {
         }
         self.network.release();
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use palisade_test_support::has_programs;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn only_rules_that_were_there_count_as_repaired() {
+        if !has_programs(&["nft", "iptables"]) {
+            return;
+        }
+        let Some(node) = palisade_test_support::Network::enter_new() else { return };
+        let dir = tempfile::tempdir().unwrap();
+        let mut worker = Worker::new(Network::new(dir.path(), "192.0.2.1", &[], Arc::default()));
+        let range: Cidr = "10.210.0.0/16".parse().unwrap();
+        let plan: Plan = serde_json::from_value(serde_json::json!({"range": range})).unwrap();
+
+        worker.apply_network(&plan, range, &BTreeSet::new()).await.unwrap();
+        assert_eq!(worker.outcome.repairs, 0);
+
+        node.run("nft flush ruleset; iptables -F");
+        worker.apply_network(&plan, range, &BTreeSet::new()).await.unwrap();
+        assert_eq!(worker.outcome.repairs, 1);
     }
 }
