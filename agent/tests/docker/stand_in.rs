@@ -3,11 +3,17 @@
 use std::{
     fs,
     path::PathBuf,
-    sync::{Arc, atomic::Ordering},
+    sync::{Arc, Mutex, atomic::Ordering},
 };
 
-use futures::{FutureExt, StreamExt, channel::oneshot, future::BoxFuture, stream};
-use palisade_agent::driver::Driver;
+use futures::{
+    FutureExt, StreamExt,
+    channel::oneshot,
+    future::{BoxFuture, try_join, try_join_all},
+    stream,
+};
+use palisade_agent::driver::{Driver, Start};
+use palisade_node_config::wire::PULL_ONLY;
 use palisade_proto::agent::Mount;
 use palisade_test_engine::{BUSYBOX, Engine, REGISTRY};
 use tokio::{
@@ -23,6 +29,16 @@ const OK: &[u8] = b"HTTP/1.1 200 OK\r\nContent-Type: application/json\r\nConnect
 /// The pieces of a response's body.
 type Body = stream::BoxStream<'static, &'static str>;
 
+/// The start of the first request on each connection.
+#[derive(Clone, Default)]
+struct Requests(Arc<Mutex<Vec<Vec<u8>>>>);
+
+impl Requests {
+    fn count(&self, request: &str) -> usize {
+        self.0.lock().unwrap().iter().filter(|seen| seen.starts_with(request.as_bytes())).count()
+    }
+}
+
 /// A node whose engine responds with `body()` to the requests that start with `request`.
 fn node<'a>(
     engine: &'a Engine,
@@ -30,15 +46,30 @@ fn node<'a>(
     request: &'static str,
     body: impl Fn() -> Body + Send + Sync + 'static,
 ) -> Node<'a> {
+    recording_node(engine, id, request, body).0
+}
+
+/// As [`node`], with the requests that its engine gets.
+fn recording_node<'a>(
+    engine: &'a Engine,
+    id: &str,
+    request: &'static str,
+    body: impl Fn() -> Body + Send + Sync + 'static,
+) -> (Node<'a>, Requests) {
     let node = Node::new(engine, id);
+    let requests = Requests::default();
+    let recorded = requests.clone();
     let socket = node.context.dir.with_file_name("socket");
     let (listener, real) = (UnixListener::bind(&socket).unwrap(), engine.socket());
     let body = Arc::new(body);
     let serve = move |client: UnixStream, real: PathBuf| -> BoxFuture<'static, Option<()>> {
         let body = body.clone();
+        let recorded = recorded.clone();
         Box::pin(async move {
             let mut client = BufReader::new(client);
-            if !client.fill_buf().await.ok()?.starts_with(request.as_bytes()) {
+            let head = client.fill_buf().await.ok()?;
+            recorded.0.lock().unwrap().push(head.to_vec());
+            if !head.starts_with(request.as_bytes()) {
                 let mut real = UnixStream::connect(real).await.ok()?;
                 return copy_bidirectional(&mut client, &mut real).await.ok().map(drop);
             }
@@ -55,7 +86,57 @@ fn node<'a>(
             spawn(serve(client, real.clone()).map(drop));
         }
     });
-    node.with("socket", socket.to_str().unwrap())
+    (node.with("socket", socket.to_str().unwrap()), requests)
+}
+
+/// A run that ends once it has its image.
+fn pull_of(id: &str) -> Start {
+    let mut start = run_of(id, BUSYBOX, "true");
+    PULL_ONLY.clone_into(&mut start.spec.driver);
+    start
+}
+
+#[tokio::test]
+async fn simultaneous_starts_of_one_spec_inspect_their_image_once() {
+    let Some(engine) = palisade_test_engine::docker() else { return };
+    let image = || stream::iter([r#"{"Id": "sha256:00", "Os": "linux"}"#]).boxed();
+    let (node, requests) = recording_node(&engine, "inspects", "GET /images/", image);
+    let driver = node.open().await;
+
+    try_join_all(["a", "b", "c"].map(|id| driver.start(pull_of(id)))).await.unwrap();
+    assert_eq!(requests.count("GET /images/"), 1);
+
+    driver.start(pull_of("later")).await.unwrap();
+    assert_eq!(requests.count("GET /images/"), 2, "the tag may have moved");
+
+    let of_next_spec = async {
+        driver.follow(&[]);
+        driver.start(pull_of("new")).await
+    };
+    try_join(driver.start(pull_of("old")), of_next_spec).await.unwrap();
+    assert_eq!(requests.count("GET /images/"), 4, "the tag may have moved before that spec");
+}
+
+#[tokio::test]
+async fn the_network_is_created_while_the_image_is_inspected() {
+    let Some(engine) = palisade_test_engine::docker() else { return };
+    let never = || stream::pending().boxed();
+    let (node, requests) = recording_node(&engine, "overlaps", "GET /images/", never);
+    let driver = node.open().await;
+    let connected = requests.count("GET /version");
+
+    let mut start = run_of("overlaps", BUSYBOX, "true");
+    crate::companions::set(&mut start.spec, &serde_json::json!({"clusterNetwork": true}));
+    let attachment = r#"{"address": "10.210.9.2", "subnet": "10.210.9.0/24", "mtu": 1420}"#;
+    start.spec.labels.insert("palisade.attachment".into(), attachment.into());
+    let starting = spawn(driver.start(start).map(drop));
+
+    let name = "palbr0ad20900";
+    let exists = async || engine.run(&["network", "ls"]).contains(name).then_some(());
+    until("the network", exists).await;
+    assert_eq!(requests.count("GET /version"), connected);
+    starting.abort();
+    engine.run(&["network", "rm", name]);
 }
 
 #[tokio::test]

@@ -43,6 +43,8 @@ pub(super) struct Connection {
     /// Its containers outlive it.
     pub(super) keeps_containers: bool,
     pub(super) is_podman: bool,
+    /// 0 if the engine reports none.
+    pub(super) major_version: u32,
     /// The addresses of its containers cannot be reached from the node.
     pub(super) is_rootless: bool,
     /// Its containers can use only files that have an SELinux label for containers.
@@ -64,6 +66,10 @@ fn is_rootless(info: &Value) -> bool {
     info["SecurityOptions"].to_string().contains("rootless")
         || info["Rootless"] == true
         || info["OperatingSystem"] == "Docker Desktop"
+}
+
+fn major_version(version: &Value) -> Option<u32> {
+    version["Version"].as_str()?.split('.').next()?.parse().ok()
 }
 
 fn is_alive(record: &Record) -> bool {
@@ -109,6 +115,7 @@ impl Connection {
             networks: tokio::sync::Mutex::default(),
             keeps_containers: is_podman || info["LiveRestoreEnabled"] == true,
             is_podman,
+            major_version: major_version(&version).unwrap_or(0),
             listener,
             is_rootless: is_rootless(&info),
             has_selinux: info["SecurityOptions"].to_string().contains("name=selinux"),

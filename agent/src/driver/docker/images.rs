@@ -182,7 +182,7 @@ impl Inner {
             && !request.reference.is_digest();
         let mut found = None;
         if !may_be_stale {
-            found = engine.image(if is_id { pinned } else { &name }).await?;
+            found = self.inspections.image(engine, if is_id { pinned } else { &name }).await?;
         }
         if found.is_none() && !may_be_stale && pinned.is_empty() {
             found = self.operators_build(engine, container).await?;

@@ -48,26 +48,23 @@ impl Inner {
         let ((upload, name), uploads) = both.ok_or_else(|| {
             Problem::new("INVALID_SPEC", format!("{wire} is not an uploaded image"))
         })?;
-        if let Some(image) = self.loaded(engine, &upload).await? {
+        let found = self.inspections.image(engine, &tag(&upload)).await?;
+        if let Some(image) = self.if_loaded_from(found, &upload).await {
             return Ok((image, name.to_owned()));
         }
         let short = name.split_once('@').map_or(name, |(short, _)| short);
         let load = self.clone().load(engine.clone(), uploads.clone(), upload.clone());
         uploads.wait_for(&upload, &format!("the image {short}"), load).await?;
-        let image = self.loaded(engine, &upload).await?;
+        let found = engine.image(&tag(&upload)).await?;
+        let image = self.if_loaded_from(found, &upload).await;
         let image = image.ok_or_else(|| Problem::new(FETCHING, format!("loading {short}")))?;
         Ok((image, name.to_owned()))
     }
 
     /// The image, if this node has loaded it for the upload's tenant.
-    async fn loaded(
-        &self,
-        engine: &Connection,
-        upload: &UploadId,
-    ) -> Result<Option<Image>, Problem> {
-        let found = engine.image(&tag(upload)).await?;
+    async fn if_loaded_from(&self, found: Option<Image>, upload: &UploadId) -> Option<Image> {
         let mut ledger = self.ledger.lock().await;
-        Ok(found.filter(|image| ledger.admit_upload(&image.id, upload)))
+        found.filter(|image| ledger.admit_upload(&image.id, upload))
     }
 
     async fn load(

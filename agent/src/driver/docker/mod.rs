@@ -29,6 +29,7 @@ mod hooks;
 mod idle;
 mod image_config;
 mod images;
+mod inspections;
 mod kvm;
 mod links;
 mod load;
@@ -146,6 +147,7 @@ struct Inner {
     damaged: Mutex<BTreeMap<String, Problem>>,
     volumes: Volumes,
     sweeping: tokio::sync::Mutex<()>,
+    inspections: inspections::Inspections,
     pulls: Mutex<Pulls>,
     pull_failures: Mutex<pull_failures::Failures>,
     ledger: tokio::sync::Mutex<Ledger>,
@@ -188,6 +190,7 @@ impl DockerDriver {
             damaged: Mutex::new(damaged),
             volumes: Volumes::load(&context.dir)?,
             sweeping: tokio::sync::Mutex::new(()),
+            inspections: inspections::Inspections::default(),
             pulls: Mutex::default(),
             pull_failures: Mutex::default(),
             builds: builds::Slots::default(),
@@ -607,6 +610,7 @@ impl Driver for DockerDriver {
     }
 
     fn follow(&self, tasks: &[palisade_proto::agent::InstanceSpec]) {
+        self.inner.inspections.stop_sharing();
         self.inner.follow_names(tasks);
     }
 

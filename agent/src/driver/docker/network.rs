@@ -46,18 +46,23 @@ impl Connection {
         self.is_rootless.then(|| why.to_owned())
     }
 
-    /// Gives a container the address that the control plane chose, if it is on the cluster network.
-    pub(super) async fn attach(
+    /// Creates the engine's network for a task, if it is on the cluster network and that is missing.
+    pub(super) async fn prepare_network(&self, spec: &InstanceSpec) -> Result<(), Problem> {
+        let Some(attachment) = Attachment::of(spec)? else { return Ok(()) };
+        if let Some(why) = self.network_problem() {
+            return Err(Problem::new(UNAVAILABLE, why));
+        }
+        self.ensure_network(&attachment.bridge(), attachment).await
+    }
+
+    /// Gives a container the address that the control plane chose. Call [`Self::prepare_network`] first.
+    pub(super) fn attach(
         &self,
         spec: &InstanceSpec,
         body: &mut ContainerCreateBody,
     ) -> Result<(), Problem> {
         let Some(attachment) = Attachment::of(spec)? else { return Ok(()) };
-        if let Some(why) = self.network_problem() {
-            return Err(Problem::new(UNAVAILABLE, why));
-        }
         let name = attachment.bridge();
-        self.ensure_network(&name, attachment).await?;
         attachment.prepare_bridge()?;
         if self.is_podman {
             route_loopback(&name)
@@ -101,7 +106,7 @@ impl Connection {
                     "com.docker.network.driver.mtu": mtu,
                 },
             });
-            if self.major_version().await? >= UNPROTECTED_SINCE {
+            if self.major_version >= UNPROTECTED_SINCE {
                 request["Options"]["com.docker.network.bridge.gateway_mode_ipv4"] =
                     "nat-unprotected".into();
             }
@@ -109,13 +114,6 @@ impl Connection {
         };
         let what = format!("cannot create the engine's network {name} for {subnet}");
         self.change(Method::POST, path, request.to_string(), (UNAVAILABLE, &what)).await
-    }
-
-    pub(super) async fn major_version(&self) -> Result<u32, Problem> {
-        let version = api::get::<Value>(&self.socket, "/version").await?.unwrap_or_default();
-        let major =
-            version["Version"].as_str().and_then(|text| text.split('.').next()?.parse().ok());
-        Ok(major.unwrap_or(0))
     }
 
     /// The engine refuses while a container is attached.

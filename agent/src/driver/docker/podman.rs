@@ -59,7 +59,7 @@ impl Connection {
         }
         for entry in host.extra_hosts.as_deref_mut().unwrap_or_default() {
             if let Some(name) = entry.strip_suffix(HOST_GATEWAY)
-                && self.major_version().await? < HOST_GATEWAY_SINCE
+                && self.major_version < HOST_GATEWAY_SINCE
                 && let Some(address) = self.node_address(network).await?
             {
                 *entry = format!("{name}:{address}");

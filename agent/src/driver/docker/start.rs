@@ -3,7 +3,7 @@
 use std::{fs, os::unix::fs::DirBuilderExt, path::Path, sync::Arc};
 
 use bollard::{models::ContainerCreateBody, query_parameters::CreateContainerOptions};
-use futures::FutureExt;
+use futures::{FutureExt, future::join};
 pub(super) use palisade_node_config::container::ENGINE_AWAITED;
 use palisade_node_config::{
     instance::{BINDING_LIMITS_LABEL, Role, Settings, instance_of},
@@ -65,11 +65,11 @@ impl Inner {
         }
         self.settings.admit(spec)?;
         let engine = self.engine()?;
-        let (mut image, digest) = self.resolve(&engine, start, container).await?;
-        Box::pin(engine.complete_config(&mut image, &spec.id)).await?;
-        if let Err(problem) = self.ledger.lock().await.runs_as(&image.id, &container.image).await {
-            tracing::warn!(%problem, "cannot note the name of an image");
-        }
+        // Creating a network takes Docker over twenty runs of iptables, one after another.
+        let resolve = self.image_for(&engine, start, container);
+        let (resolved, network) = Box::pin(join(resolve, engine.prepare_network(spec))).await;
+        let (mut image, digest) = resolved?;
+        network?;
         let settings = &crate::driver::settings::of(spec);
         self.volumes.admit_pull(spec, image.config.as_ref())?;
         engine.add_health_check(&mut image, settings).await?;
@@ -111,7 +111,7 @@ impl Inner {
         };
         let mut body = plan.body(&files)?;
         client.iter().for_each(|client| attach::configure(&mut body, client));
-        engine.attach(spec, &mut body).await?;
+        engine.attach(spec, &mut body)?;
         engine.fill_volumes(&self.context.node_id, (spec, settings), &image).await?;
         let record = self.provide_pinned((&engine, &entry), record, start, (body, image)).await?;
         let new = record.container.clone().filter(|_| record.earlier.is_none());
@@ -124,6 +124,21 @@ impl Inner {
             _ => {}
         }
         started
+    }
+
+    /// The image of a run with its configuration, and its digest.
+    async fn image_for(
+        self: &Arc<Self>,
+        engine: &Arc<Connection>,
+        start: &Start,
+        container: &Container,
+    ) -> Result<(Image, String), Problem> {
+        let (mut image, digest) = self.resolve(engine, start, container).await?;
+        Box::pin(engine.complete_config(&mut image, &start.spec.id)).await?;
+        if let Err(problem) = self.ledger.lock().await.runs_as(&image.id, &container.image).await {
+            tracing::warn!(%problem, "cannot note the name of an image");
+        }
+        Ok((image, digest))
     }
 
     /// `SAFE-1` The control plane does not wait for a predecessor whose node was lost.
