@@ -58,14 +58,14 @@ class Cluster:
         (home / "bin").mkdir()
         shutil.copy(binary, home / "bin/palisade")
 
-        self.cli("init", "--dir", ".", "--no-network", "--replica", f"1=127.0.0.1:7411,{API_PORT}")
+        self.cli("init", "--dir", "cluster", "--no-network", "--replica", f"1=127.0.0.1:7411,{API_PORT}")
         context = (home / "contexts.toml").read_text()
         self.token = re.findall(r'token = "(.+)"', context)[0]
-        tls = ssl.create_default_context(cafile=home / "replica-1/pki/ca.pem")
+        tls = ssl.create_default_context(cafile=home / "cluster/replica-1/pki/ca.pem")
         self.api = http.client.HTTPSConnection("127.0.0.1", API_PORT, context=tls, timeout=TIMEOUT_SECONDS)
         self.agent_metrics = http.client.HTTPConnection("127.0.0.1", AGENT_METRICS_PORT, timeout=TIMEOUT_SECONDS)
-        self.replica = self.start("serve", "--dir", "replica-1")
-        until("the replica", lambda: self.call("GET", "/nodes"))
+        self.replica = self.start("serve", "--dir", "cluster/replica-1")
+        until("the replica to accept secrets", lambda: self.call("PUT", "/secrets/password", {"value": "a password"}))
 
         self.agent = self.start_agent()
         until("the node", lambda: self.call("GET", f"/nodes/{NODE}")["status"]["phase"] == "ready")
@@ -110,6 +110,8 @@ class Cluster:
         return exchange(self.api, method, path, headers, body)
 
     def call(self, method: str, path: str, body: object = None) -> Any:
+        """A request that is not measured, on a new connection."""
+        self.api.close()
         return json.loads(self.request(method, API + path, None if body is None else json.dumps(body)))
 
     def page(self, path: str) -> None:
@@ -126,8 +128,7 @@ class Cluster:
     def reconnect(self) -> None:
         """The replica closes an idle connection. A new one is opened here, so that no feature pays for its handshake."""
         self.agent_metrics.close()
-        self.api.close()
-        self.request("GET", "/healthz")
+        self.call("GET", "/version")
 
 
 def exchange(connection: http.client.HTTPConnection, method: str, path: str, headers: dict[str, str], body: str | None = None) -> str:

@@ -28,7 +28,7 @@ def app(name: str, web: int, databases: int, workers: list[int], variables: int)
     environment = {key: f"${{var.{key}}}" for key in settings}
     environment["RELEASE"] = "${var.release}"
     front = {
-        **service("web", web, WEB, env={**environment, "PASSWORD": {"secret": "secret-0"}}),
+        **service("web", web, WEB, env={**environment, "PASSWORD": {"secret": "password"}}),
         "after": ["migrate"],
         "requires": ["db"],
         "ports": [{"name": "http"}],
@@ -69,7 +69,7 @@ class Contents:
         self.create_apps()
         values = self.create_jobs()
         self.cluster.cli("app", "snapshot", "shop")
-        values["snapshot"] = self.cluster.call("GET", "/apps/shop/snapshots")["items"][0]["id"]
+        values["snapshot"] = self.cluster.call("GET", "/apps/shop/snapshots")["snapshots"][0]["id"]
         values["instance"] = self.cluster.call("GET", "/instances?workload=shop-web")["items"][0]["name"]
         values["volume"] = self.cluster.call("GET", "/volumes")["items"][0]["name"]
         values["approval"] = self.cluster.call("GET", "/approvals")["items"][0]["id"]
@@ -128,7 +128,10 @@ class Contents:
             call("PUT", f"/schedules/{name}", {"schedule": {"cron": "@yearly"}, "steps": [step("report", "true")]})
         for name in self.names("task", 30):
             call("POST", "/jobs", {"name": name, "steps": [step("task", "echo", name)]})
-        jobs = {name: self.cluster.cli("-o", "name", "job", "submit", "-f", f"{name}.yaml").strip() for name in ("pipeline", "sweep")}
+        jobs = {}
+        for name in ("pipeline", "sweep"):
+            printed = self.cluster.cli("-o", "name", "job", "submit", "-f", f"{name}.yaml")
+            jobs[name] = printed.strip().removeprefix("job/")
         until("the jobs to end", lambda: not call("GET", "/jobs?active=true")["items"])
 
         # Only one of these tasks fits, so the others stay in the queue.
