@@ -116,6 +116,9 @@ struct Swarm {
     /// Number of containers; the goals apply to the default
     #[arg(long, default_value_t = 6, value_parser = clap::value_parser!(u16).range(2..=50))]
     instances: u16,
+    /// Skip the update and the dead nodes, which take most of a round's time
+    #[arg(long)]
+    only_deploy: bool,
     #[command(flatten)]
     flags: InstanceFlags,
 }
@@ -280,7 +283,9 @@ impl Bench {
                 instances::containers(&flags.options(instances), nomad.as_deref())
             }
             Which::Up(Up { services, flags }) => instances::up(&flags.options(services)),
-            Which::Swarm(Swarm { instances, flags }) => instances::swarm(&flags.options(instances)),
+            Which::Swarm(Swarm { instances, only_deploy, flags }) => {
+                instances::swarm(&flags.options(instances), only_deploy)
+            }
             Which::Tunnels(flags) => flags.run(),
             Which::Volumes(flags) => flags.run(),
             Which::History(flags) => flags.run(),

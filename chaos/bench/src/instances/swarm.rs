@@ -69,11 +69,11 @@ impl Side {
 }
 
 /// Measures, and returns the exit code.
-pub(crate) fn run(options: &Options) -> u8 {
-    block_on_isolated(compare(options))
+pub(crate) fn run(options: &Options, only_deploy: bool) -> u8 {
+    block_on_isolated(compare(options, only_deploy))
 }
 
-async fn compare(options: &Options) -> Result<u8> {
+async fn compare(options: &Options, only_deploy: bool) -> Result<u8> {
     let binary = Binary::find(options.bin.as_deref())?;
     eprintln!("{}, on {}", binary.version().await?, system::machine());
 
@@ -84,20 +84,22 @@ async fn compare(options: &Options) -> Result<u8> {
         let version =
             round.machines.docker(MANAGER, "version --format '{{.Server.Version}}'").await?;
         peer = format!("Docker Swarm {}", version.trim());
-        let mut samples = Box::pin(round.measure(number % 2)).await?;
+        let mut samples = Box::pin(round.measure(number % 2, only_deploy)).await?;
         round.machines.stop().await?;
 
-        let folder = Folder::new_in(options.dir.as_deref())?;
-        let mut round = Box::pin(Round::start(&binary, &folder, (3, 3), options)).await?;
-        (samples[0].leader_recovery, samples[1].leader_recovery) =
-            Box::pin(round.measure_dead_leader()).await?;
-        round.machines.stop().await?;
+        if !only_deploy {
+            let folder = Folder::new_in(options.dir.as_deref())?;
+            let mut round = Box::pin(Round::start(&binary, &folder, (3, 3), options)).await?;
+            (samples[0].leader_recovery, samples[1].leader_recovery) =
+                Box::pin(round.measure_dead_leader()).await?;
+            round.machines.stop().await?;
+        }
 
         rounds.push(samples);
         eprintln!("  round {} of {} done, beside {peer}", number + 1, options.rounds);
     }
 
-    let mut lines = lines(&rounds, options.instances);
+    let mut lines = lines(&rounds, options.instances, only_deploy);
     for line in &mut lines {
         line.named(&peer);
     }
@@ -152,11 +154,15 @@ impl<'a> Round<'a> {
     }
 
     /// `first` is the index of the side that begins.
-    async fn measure(&mut self, first: usize) -> Result<[Sample; 2]> {
+    async fn measure(&mut self, first: usize, only_deploy: bool) -> Result<[Sample; 2]> {
         let mut samples = [Sample::default(); 2];
         for turn in [first, 1 - first] {
             samples[turn].deploy = self.time(SIDES[turn], Change::Deploy).await?;
         }
+        if only_deploy {
+            return Ok(samples);
+        }
+
         for turn in [first, 1 - first] {
             samples[turn].update = self.time(SIDES[turn], Change::Update).await?;
         }
@@ -242,7 +248,7 @@ impl<'a> Round<'a> {
     }
 }
 
-fn lines(rounds: &[[Sample; 2]], count: usize) -> Vec<Line> {
+fn lines(rounds: &[[Sample; 2]], count: usize, only_deploy: bool) -> Vec<Line> {
     let beside = |measure: &str, ratio: Option<f64>, pick: fn(&Sample) -> Figure| {
         let goal = match ratio {
             Some(ratio) if count == GOAL_INSTANCES => Goal::RatioAtMost(ratio),
@@ -251,14 +257,21 @@ fn lines(rounds: &[[Sample; 2]], count: usize) -> Vec<Line> {
         let figures = rounds.iter().map(|[ours, peer]| (pick(ours), Some(pick(peer))));
         line((measure, "s", goal), figures).of("swarm").with("instances", count)
     };
-    vec![
+    let mut lines = vec![
         beside("deploy, until all run", None, |sample| sample.deploy.running),
         beside("deploy, until the command returns", Some(0.4), |sample| sample.deploy.returned),
+    ];
+    if only_deploy {
+        return lines;
+    }
+
+    lines.extend([
         beside("update, until all run", None, |sample| sample.update.running),
         beside("update, until the command returns", Some(0.9), |sample| sample.update.returned),
         beside("a node dies, until all run again", Some(0.7), |sample| sample.recovery),
         beside("the leader's node dies, until all run again", Some(0.7), |sample| {
             sample.leader_recovery
         }),
-    ]
+    ]);
+    lines
 }
