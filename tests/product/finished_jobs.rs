@@ -1,5 +1,8 @@
-//! Finished jobs stay in the history for a day, and must not slow down what needs only the others.
+//! Finished jobs stay in the history for a day, and must not add to the cost of other work.
 
+use std::time::Duration;
+
+use palisade_contract::{node::NodeStatus, node_spec};
 use palisade_jobs::UnfinishedJob;
 use palisade_state::{Tx, table::decoded_rows};
 use serde_json::json;
@@ -37,4 +40,36 @@ fn listing_the_unfinished_jobs_decodes_no_finished_one() {
     let mut both = vec![own, other];
     both.sort();
     assert_eq!(unfinished(None), (both, 2));
+}
+
+#[test]
+fn one_check_takes_a_burst_of_finished_tasks_out_of_the_nodes_spec() {
+    const TASKS: usize = 450;
+    let lab = Lab::new();
+    lab.call("tenants.setIsolation", json!({"enabled": false}));
+    let step = |number: usize| json!({"name": format!("s{number}"), "task": {"command": ["true"]}});
+    let steps = Vec::from_iter((0..TASKS).map(step));
+    let job = lab.call("jobs.run", json!({"name": "burst", "steps": steps}));
+    let node = lab.0.nodes().remove(0);
+    let sent = || node_spec::read(&lab.0.view(), node.as_str()).unwrap().unwrap();
+
+    // A report ends only so many tasks.
+    for _ in 0..10 {
+        let sent = sent();
+        let mut status = NodeStatus { generation: sent.generation, ..NodeStatus::default() };
+        for task in sent.spec.instances.values() {
+            let seen = json!({
+                "id": task.id, "phase": "exited", "startedAtMs": 1, "specVersion": task.spec_version,
+            });
+            status.instances.push(serde_json::from_value(seen).unwrap());
+        }
+        lab.0.report(&node, &status);
+        lab.0.settle();
+    }
+    assert_eq!(lab.call("jobs.get", json!({"job": job["id"]}))["state"], "done");
+    assert_eq!(sent().spec.instances.len(), TASKS);
+
+    lab.0.pass(Duration::from_secs(6));
+    lab.0.settle();
+    assert_eq!(sent().spec.instances.len(), 32);
 }

@@ -296,8 +296,12 @@ fn check(cx: &Context, tx: &mut Tx, key: &str) -> Result<()> {
     }
     let mut kept = PROCESSES.by_index(&view, KEPT, key)?;
     kept.sort_by_key(|(_, row)| row.stamp.modified_rev);
-    let surplus = kept.len().saturating_sub(FINISHED_KEPT).min(BATCH_MAX);
-    for (id, row) in kept.into_iter().take(surplus) {
+    let surplus = kept.len().saturating_sub(FINISHED_KEPT);
+    // Each kept process adds to the cost of every spec and report of its node, so a backlog must not wait for the next check.
+    if surplus > BATCH_MAX {
+        tx.enqueue(NODES_KIND, key)?;
+    }
+    for (id, row) in kept.into_iter().take(surplus.min(BATCH_MAX)) {
         row.value.node.as_ref().map_or(Ok(()), |node| node_spec::invalidate(tx, node))?;
         tx.put(&PROCESSES, &id, &Process { forgotten: true, ..row.value })?;
     }
