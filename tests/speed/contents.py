@@ -121,6 +121,7 @@ class Contents:
             self.write(f"{name}.yaml", *app(name, web=2, databases=1, workers=[2], variables=10))
         with ThreadPoolExecutor(8) as pool:
             list(pool.map(lambda name: self.cluster.cli("up", "-f", f"{name}.yaml"), ["shop", *others]))
+        self.cluster.cli("env", "set", "--app", "shop", *(f"VARIABLE_{number}=value" for number in range(self.count(10))))
 
     def create_jobs(self) -> dict[str, str]:
         call = self.cluster.call
