@@ -151,11 +151,19 @@ impl Peer {
         }
     }
 
-    /// Creates an object without retries, because Kubernetes has no idempotency keys.
+    /// Creates an object. Kubernetes has no idempotency keys, so only a request that was never sent is retried.
     async fn create(&self, path: &str, object: Value) -> Result<()> {
-        match self.http.once(0, &Request::post(path, "unused", object), LIMIT).await {
-            Tried::Done(_) => Ok(()),
-            failed => bail!("POST {path}: {}", failed.describe()),
+        let request = Request::post(path, "unused", object);
+        let clock = Clock::start();
+        loop {
+            match self.http.once(0, &request, LIMIT).await {
+                Tried::Done(_) => return Ok(()),
+                // On a busy machine, a TLS handshake can outlast the client's connect timeout.
+                Tried::Nothing { sent: false, .. } if clock.elapsed() < LIMIT => {}
+                failed => bail!("POST {path}: {}", failed.describe()),
+            }
+            self.check_components()?;
+            clock::sleep(PAUSE).await;
         }
     }
 
