@@ -248,12 +248,12 @@ impl Judge<'_> {
         let or_else = if is_rollout && healthy == 0 {
             format!(", or roll back with `palisade workload rollback {name}`")
         } else {
-            format!(" or instances{}", self.or_remove())
+            format!(", or run fewer instances{}", self.or_remove())
         };
         verdict.explained(
             format!("{name}: cannot place {pending} of {desired} instances on any node ({healthy} healthy)"),
             notes,
-            format!("they stay pending and start when a node can run them; request fewer resources{or_else}"),
+            format!("they stay pending and start when a node can run them; give a node what it lacks, or change the spec so that it fits{or_else}"),
         )
     }
 
