@@ -137,6 +137,66 @@ task:
   mounts: [{volume: media, path: data, shared: true}]
 ";
 
+/// The command in backticks that starts with these words, without the program's name.
+fn suggested(out: &Out, start: &str) -> String {
+    let all = format!("{}{}", out.stdout, out.stderr);
+    let mut commands = all.split('`').filter_map(|quoted| quoted.strip_prefix("palisade "));
+    commands
+        .find(|command| command.starts_with(start))
+        .unwrap_or_else(|| panic!("{all}"))
+        .to_owned()
+}
+
+#[test]
+fn the_hints_lead_to_an_apps_data_in_the_trash() {
+    if !has_restic() {
+        return;
+    }
+    let shop = Shop(Dev::small());
+    let store = shop.0.home.path().join("store");
+    fs::create_dir(&store).unwrap();
+    let app = "
+app: shop
+---
+name: db
+update: {minHealthy: 0s}
+task:
+  command: [sh, -c, 'test -s data/first || echo WORD >data/first; exec sleep 3600']
+  mounts: [{volume: db, path: data, shared: true}]
+";
+    let up = |word: &str| {
+        shop.0.home.write("palisade.yaml", app.replace("WORD", word));
+        let out = shop.run("up").ok();
+        until("the file", || (!shop.read("shop_db", "first").is_empty()).then_some(()));
+        out
+    };
+    up("old");
+    let local = shop.run("app snapshot -o name").ok().stdout.trim().to_owned();
+
+    let down = shop.run("down --volumes").ok();
+    assert!(down.stderr.contains(&format!("the trash gets snapshot {local}")), "{down:?}");
+    let missing = shop.run("app restore shop").ends(3);
+    assert_eq!(suggested(&missing, "volume undelete"), "volume undelete shop_db");
+
+    let undelete = suggested(&up("new"), "volume undelete");
+    let refused = shop.run(&format!("app restore --to {local}")).ends(3);
+    assert_eq!(suggested(&refused, "volume undelete"), undelete);
+    let undeleted = shop.run(&undelete).ok();
+    shop.run(&format!("app restore --to {local} --dry-run")).ok();
+    shop.run(&suggested(&undeleted, "volume switch")).ok();
+    assert_eq!(shop.read("shop_db", "first"), "old\n");
+
+    shop.run(&format!("cluster backups set {} --recovery-file recovery.json", store.display()))
+        .ok();
+    shop.run("cluster backups now").ok();
+    for snapshot in list(&shop.0.json(&["app", "snapshots"]), "/snapshots") {
+        if snapshot["cause"] == "backup" {
+            shop.run(&format!("app rm-snapshot {} --backups", text(snapshot, "/id"))).ok();
+        }
+    }
+    shop.run("app restore").ends(3).says(&["app snapshots shop --deleted", "--to ID"]);
+}
+
 /// Each file and directory with its modification time, so that a lock which came and went shows too.
 fn listing(store: &std::path::Path) -> Vec<u8> {
     std::process::Command::new("find")

@@ -42,6 +42,7 @@ mod stored;
 mod target;
 #[cfg(test)]
 mod tests;
+mod trash;
 mod up;
 mod verify;
 mod wait;

@@ -105,10 +105,16 @@ impl Restore {
         let app = target.read(client).await?;
         let stores = Stores { session, client, whose: app.whose(), wanted: self.store.clone() };
         let uploads = Uploads::of_app(client, &stores.whose, &app).await?;
-        let has_only_uploads = app.volumes.is_empty() && !uploads.is_empty();
-        let volumes = stores.with_backups(app.volumes.clone()).await?;
+        let plan = stores.plan(target, &app.volumes).await?;
+        let volumes = Vec::from_iter(plan.backups.volumes.iter().map(|volume| &volume.name));
 
-        let plan = plan::read(client, target, self.store.as_deref()).await?;
+        let has_only_uploads = app.volumes.is_empty() && !uploads.is_empty();
+        let lacks_backups = volumes.is_empty() && !has_only_uploads;
+        // Lost images come back even if no data does.
+        if lacks_backups && uploads.lost(client, &stores.whose).await?.is_empty() {
+            return Err(plan::without_volumes(&plan, target));
+        }
+
         let call = self.without_deploy(&stores, &plan);
         let mut whole = None;
         if let Some(call) = &call {
@@ -143,10 +149,8 @@ impl Restore {
                     .hint("run `palisade up` in the app's project to send them again"));
             }
         }
-        if volumes.is_empty() && !has_only_uploads {
-            let detail = format!("no volume of app {} has a backup", app.name);
-            return Err(Failure::new(Exit::NotFound, detail)
-                .hint("`palisade volume-store show NAME` lists what a store has"));
+        if lacks_backups {
+            return Err(plan::without_volumes(&plan, target));
         }
 
         let result = json!({ "name": app.name, "tenant": app.tenant, "volumes": volumes });
@@ -182,28 +186,30 @@ async fn restore_volumes(session: &Session, client: &Client, call: Call) -> Outc
 }
 
 impl Stores<'_> {
-    /// The names of the volumes that have backups.
-    async fn with_backups(&self, mut volumes: Vec<Volume>) -> Outcome<Vec<String>> {
-        volumes.retain(|volume| !is_aside(&volume.name) && volume.phase != VolumePhase::Deleting);
+    /// The cluster's plan, once it knows what the stores have. Warns of the volumes that the plan leaves out.
+    async fn plan(&self, target: &Target, volumes: &[Volume]) -> Outcome<RestorePlan> {
+        let is_live =
+            |volume: &&Volume| !is_aside(&volume.name) && volume.phase != VolumePhase::Deleting;
+        for volume in volumes.iter().filter(is_live) {
+            self.refresh(&volume.name).await?;
+        }
 
-        let mut names = Vec::new();
-        for Volume { name, .. } in volumes {
-            if self.has_backup(&name).await? {
-                names.push(name);
-            } else {
+        let plan = plan::read(self.client, target, self.wanted.as_deref()).await?;
+        for Volume { name, .. } in volumes.iter().filter(is_live) {
+            if plan.backups.volumes.iter().all(|planned| planned.name != *name) {
                 output::warn(
                     output::Harmless,
                     format!("volume {name} has no backup, and stays as it is"),
                 );
             }
         }
-        Ok(names)
+        Ok(plan)
     }
 
     /// Reads the store if it must, because a restored cluster may not know a volume's newest backups, or any of them.
-    async fn has_backup(&self, volume: &str) -> Outcome<bool> {
+    async fn refresh(&self, volume: &str) -> Outcome {
         let input = match self.known(volume).await? {
-            Some((_, false)) => return Ok(true),
+            Some((_, false)) => return Ok(()),
             Some((store, true)) => json!({ "store": store, "keepNewer": true }),
             None => json!({ "store": self.wanted }),
         };
@@ -213,7 +219,7 @@ impl Stores<'_> {
             Err(error) if error.is("ACCESS_DENIED") && self.known(volume).await?.is_some() => {}
             job => follow::wait(self.session, self.client, &job?.body).await?,
         }
-        Ok(self.known(volume).await?.is_some())
+        Ok(())
     }
 
     /// The store that is known to have backups of a volume, and whether that knowledge is outdated.

@@ -289,7 +289,12 @@ impl Target {
 
     pub async fn read(&self, client: &Client) -> Outcome<AppRecord> {
         let Some(app) = self.find(client).await? else {
-            let hint = "`palisade up` deploys it, and `palisade app ls` lists the apps; add --tenant if it belongs to a tenant";
+            let hint = match super::trash::undelete_command(client, self).await {
+                Some(undelete) => format!(
+                    "its volumes are in the trash; to get its data back, run `{undelete}` before `palisade up`"
+                ),
+                None => "`palisade up` deploys it, and `palisade app ls` lists the apps; add --tenant if it belongs to a tenant".to_owned(),
+            };
             return Err(
                 Failure::new(Exit::NotFound, format!("there is no app {:?}", self.name)).hint(hint)
             );

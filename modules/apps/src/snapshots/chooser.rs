@@ -6,7 +6,7 @@
 //! # Invariants
 //! - `UNDO-8` Repeating a rollback with data brings back nothing that the first one has replaced.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use palisade_contract::{Code, Context, Error, Result, abridged};
 use palisade_state::{Tx, View, planted};
@@ -14,7 +14,7 @@ use palisade_volumes::snapshots::{BackupChoice, BackupPlan, NewestBackups, Plann
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::{Occasion, Snapshot};
+use super::{Occasion, Snapshot, trash};
 use crate::records::{AppRow, Cause, DeployRow, State};
 
 /// How many snapshots an error lists.
@@ -22,10 +22,34 @@ const LISTED_MAX: usize = 5;
 
 /// The snapshot with an id, which may be in the trash.
 pub(crate) fn find(view: &View, app: &AppRow, id: &str) -> Result<Snapshot> {
-    match Snapshot::restorable(view, app)?.into_iter().find(|snapshot| snapshot.id == id) {
-        Some(snapshot) => Ok(snapshot),
-        None => Err(lacking(view, app, &abridged(id))?),
+    let all = Snapshot::all(&mut Tx::new(view.clone()), app)?;
+    let Some(snapshot) = all.into_iter().find(|snapshot| snapshot.id == id) else {
+        return Err(lacking(view, app, &abridged(id))?);
+    };
+    if snapshot.is_whole(view, &app.tenant)? {
+        return Ok(snapshot);
     }
+
+    let trashed = trash::volumes(view, &app.tenant)?;
+    let holders = snapshot.parts.iter().map(|part| part.volume.as_str());
+    let holders = Vec::from_iter(holders.filter(|volume| trashed.contains_key(*volume)));
+    if holders.is_empty() {
+        return Err(lacking(view, app, id)?);
+    }
+    let detail = format!("snapshot {id} of app {} is in volumes that were deleted", app.name);
+    Err(Error::new(Code::NotFound, detail).hint(format!(
+        "they are in the trash; run `{}`, and then try again",
+        trash::undelete_command(app, &holders)
+    )))
+}
+
+/// How to get at the snapshots in the trash.
+fn trash_advice(app: &AppRow) -> String {
+    let argument = app.argument();
+    format!(
+        "`palisade app snapshots {argument} --deleted` lists the trash, and `palisade app restore {argument} --to ID` \
+         restores from it"
+    )
 }
 
 /// The error for a snapshot that an app does not have. It lists the newest of the others.
@@ -36,7 +60,9 @@ fn lacking(view: &View, app: &AppRow, which: &str) -> Result<Error> {
         .take(LISTED_MAX)
         .map(|other| format!("{} ({}, deploy {})", other.id, other.time(), other.deploy));
     let (listed, argument) = (Vec::from_iter(listed).join(", "), app.argument());
-    let hint = if listed.is_empty() {
+    let hint = if listed.is_empty() && !Snapshot::restorable(view, app)?.is_empty() {
+        trash_advice(app)
+    } else if listed.is_empty() {
         format!(
             "it has none; `palisade app restore {argument}` brings back the data of its newest backup, if it has one"
         )
@@ -246,6 +272,8 @@ pub(crate) fn backups(
 ) -> Result<(NewestBackups, RestorePlan)> {
     let (chosen, mut plan) =
         NewestBackups::choose(cx, view, &app.tenant, choice, |name| app.owns(name))?;
+    let left = left_in_trash(view, app, &plan.volumes)?;
+    plan.warnings.extend_harmless(left);
 
     let has = |snapshot: &Snapshot, one: &PlannedBackup| {
         let mut parts = snapshot.parts.iter();
@@ -261,6 +289,23 @@ pub(crate) fn backups(
     }
     let whole = snapshot.filter(|snapshot| plan.volumes.iter().all(|one| has(snapshot, one)));
     Ok((chosen, RestorePlan { snapshot: whole.map(|snapshot| snapshot.id), backups: plan }))
+}
+
+/// Warns of the volumes that get no backup, although the trash has some. Only an id selects from there.
+fn left_in_trash(view: &View, app: &AppRow, planned: &[PlannedBackup]) -> Result<Option<String>> {
+    let mut names = BTreeSet::new();
+    for part in Snapshot::restorable(view, app)?.into_iter().flat_map(|snapshot| snapshot.parts) {
+        if app.owns(&part.name)
+            && planned.iter().all(|one| one.name != part.name)
+            && part.backup(view, &app.tenant)?.is_some()
+            && !part.is_kept_in_store(view, &app.tenant)?
+        {
+            names.insert(part.name);
+        }
+    }
+    let names = Vec::from_iter(names).join(", ");
+    Ok((!names.is_empty())
+        .then(|| format!("the backups of {names} are in the trash; {}", trash_advice(app))))
 }
 
 /// Warns that a snapshot's data goes to a later deploy. A newer image may expect another schema, and a newer password does

@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use palisade_contract::{
     Context, Result,
     harms::{self, Harm, HarmCheck, HarmKind},
+    release::cluster_runs_present,
 };
 use palisade_instances::volumes::VolumeRow;
 use palisade_node_config::volume_names::Role;
@@ -15,7 +16,7 @@ use palisade_state::{Changes, Tx, View};
 use palisade_volumes::snapshots::{Part, check_volumes, deleted_volumes, removed_copies};
 
 use super::{Occasion, SNAPSHOTS, Snapshot, trash};
-use crate::records::scoped;
+use crate::records::{APPS, scoped};
 
 /// How many snapshots a message names.
 const NAMED_MAX: usize = 8;
@@ -28,6 +29,8 @@ pub(crate) fn check() -> HarmCheck {
 struct Loss {
     app: String,
     snapshots: Vec<Snapshot>,
+    /// They are whole again once their volumes are undeleted.
+    goes_to_trash: bool,
 }
 
 impl Loss {
@@ -50,15 +53,27 @@ impl Loss {
                 by_app.entry(app.to_owned()).or_default().push(snapshot);
             }
         }
-        Ok(by_app.into_iter().map(|(app, snapshots)| Self { app, snapshots }).collect())
+        Ok(by_app
+            .into_iter()
+            .map(|(app, snapshots)| Self { app, snapshots, goes_to_trash: false })
+            .collect())
     }
 
     /// What is lost with all that these volumes hold.
     fn with(tx: &mut Tx, volumes: &[VolumeRow]) -> Result<Vec<Self>> {
         let is_lost = |part: &Part| volumes.iter().any(|volume| volume.id == part.volume);
+        let is_purge =
+            volumes.iter().any(|volume| volume.deletion.as_ref().is_some_and(|how| how.purges));
         let mut all = Vec::new();
         for tenant in BTreeSet::from_iter(volumes.iter().map(|volume| &volume.tenant)) {
-            all.extend(Self::find(tx, tenant, &is_lost)?);
+            for mut loss in Self::find(tx, tenant, &is_lost)? {
+                // The snapshots of a clone or a preview do not outlast it.
+                let app = APPS.get(tx.view(), &scoped(tenant, &loss.app))?;
+                loss.goes_to_trash = !is_purge
+                    && cluster_runs_present(tx.view())
+                    && app.is_some_and(|app| !app.value.is_disposable());
+                all.push(loss);
+            }
         }
         Ok(all)
     }
@@ -96,7 +111,11 @@ impl Loss {
             (count, ids) => format!("snapshots {ids} and {} more", count - NAMED_MAX),
         };
 
-        let message = format!("app {} loses {which} {when}", self.app);
+        let message = if self.goes_to_trash {
+            format!("the trash gets {which} of app {} {when}", self.app)
+        } else {
+            format!("app {} loses {which} {when}", self.app)
+        };
         Harm::new(HarmKind::DeleteData, format!("snapshot/{}", ids.join(",")), message)
             .needing_no_consent()
     }

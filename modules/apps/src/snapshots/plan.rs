@@ -159,8 +159,9 @@ pub(crate) fn restore_backups(
     let (backups, plan) = chooser::backups(&cx.context, view, app, choice)?;
     if backups.names().next().is_none() {
         let detail = format!("no volume of app {} is known to have a backup", app.name);
-        return Err(Error::new(Code::NotFound, detail)
-            .hint("`palisade volume backups VOLUME --refresh` reads the store"));
+        let refresh = "`palisade volume backups VOLUME --refresh` reads the store";
+        let hint = plan.backups.warnings.first().map_or(refresh, String::as_str);
+        return Err(Error::new(Code::NotFound, detail).hint(hint.to_owned()));
     }
     for name in backups.names() {
         authorize(cx, view, app, name)?;

@@ -3,8 +3,13 @@
 //! # Invariants
 //! - `UNDO-12` Only a cluster admin destroys a snapshot or a backup before it has been in the trash for 48 hours.
 
+use std::collections::BTreeMap;
+
 use palisade_contract::{Code, Context, Error, NodeId, Result, release::cluster_runs_present};
-use palisade_instances::volumes::Expiry;
+use palisade_instances::{
+    disks::DISKS,
+    volumes::{Expiry, VOLUMES},
+};
 use palisade_jobs::JobRecord;
 use palisade_state::{Table, Tx, View, planted};
 use palisade_volumes::snapshots::{Deleting, Part, TRASH_MS};
@@ -128,6 +133,32 @@ pub(crate) fn until_ms(
         times.extend(part.trashed_until_ms(view, tenant)?);
     }
     Ok(times.into_iter().min())
+}
+
+/// The names of a tenant's volumes that are in their nodes' trash or on their way there. By id, and so the oldest first.
+pub(crate) fn volumes(view: &View, tenant: &str) -> Result<BTreeMap<String, String>> {
+    let mut found = BTreeMap::new();
+    for disk in DISKS.all(view)?.into_iter().map(|(_, row)| row.value) {
+        if disk.tenant == tenant && disk.is_deleted() {
+            found.insert(disk.id, disk.name);
+        }
+    }
+    for volume in VOLUMES.all(view)?.into_iter().map(|(_, row)| row.value) {
+        let is_leaving = volume.deletion.as_ref().is_some_and(|deletion| !deletion.purges);
+        if volume.tenant == tenant && volume.used && is_leaving {
+            found.insert(volume.id, volume.name);
+        }
+    }
+    Ok(found)
+}
+
+/// The command that brings back the volumes of an app with these ids.
+pub(crate) fn undelete_command(app: &AppRow, ids: &[&str]) -> String {
+    let flag = match app.tenant.as_str() {
+        "" => String::new(),
+        tenant => format!(" --tenant {tenant}"),
+    };
+    format!("palisade volume undelete {}{flag}", ids.join(" "))
 }
 
 /// Starts the job that destroys a snapshot, whether it is in the trash or not.

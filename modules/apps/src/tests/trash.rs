@@ -1,5 +1,10 @@
 //! What is deleted waits in the trash (`UNDO-12`).
 
+use palisade_instances::{
+    disks::{DISKS, DiskRow},
+    volumes,
+};
+use palisade_state::Tx;
 use palisade_volumes::snapshots::TRASH_MS;
 use serde_json::{Value, json};
 
@@ -91,4 +96,26 @@ fn what_a_restore_has_set_aside_waits_in_the_trash_too() {
         world.run("apps.deleteSnapshot", named(id));
     }
     assert_eq!(trash(&world), [replaced, earlier]);
+}
+
+#[test]
+fn a_removed_app_that_is_deployed_again_is_told_of_its_data_in_the_trash() {
+    let world = world();
+    let id = take(&world);
+    let volume = volumes::find(&world.bench.view(), "", "shop-db-1.data").unwrap().unwrap();
+    world.run("apps.down", json!({"app": "shop", "volumes": true}));
+    world.pass(10);
+    world.bench.commit(|tx: &mut Tx| {
+        let mut row = DiskRow::default();
+        (row.node, row.id) = (volume.node.as_ref().unwrap().key(), volume.id.clone());
+        (row.name, row.disk.trash_ms) = (volume.name.clone(), Some((1, 2)));
+        Ok(tx.put(&DISKS, &row.key(), &row)?)
+    });
+
+    let warnings = world.up(shop("v1", "true"))["warnings"].to_string();
+    let refusal = world.refusal("apps.rollback", named(&id));
+    for text in [warnings, refusal] {
+        assert!(text.contains("palisade volume undelete") && text.contains(&volume.id), "{text}");
+    }
+    assert!(!world.up(shop("v2", "true"))["warnings"].to_string().contains("trash"));
 }

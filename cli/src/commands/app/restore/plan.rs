@@ -6,7 +6,7 @@ use palisade_volumes::api::PlannedBackup;
 
 use crate::{
     commands::app::{responses::printable, snapshots::record, target::Target},
-    output::{self, Outcome},
+    output::{self, Exit, Failure, Outcome},
 };
 
 pub(super) async fn read(
@@ -21,6 +21,16 @@ pub(super) async fn read(
         store: store.map(str::to_owned),
     };
     Ok(client.fetch(GET_RESTORE_PLAN, &request).await?.value)
+}
+
+/// The failure for a plan that restores no volume. Its warnings say where backups are left, if any are.
+pub(super) fn without_volumes(plan: &RestorePlan, target: &Target) -> Failure {
+    let hint = match plan.backups.warnings.first() {
+        Some(warning) => printable(warning),
+        None => "`palisade volume-store show NAME` lists what a store has".to_owned(),
+    };
+    Failure::new(Exit::NotFound, format!("no volume of app {} has a backup", target.name))
+        .hint(hint)
 }
 
 /// Returns whether there was a warning.

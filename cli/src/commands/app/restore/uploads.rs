@@ -24,7 +24,7 @@ use crate::{
 const NAME_CHARS_MAX: usize = 128;
 
 #[derive(Serialize)]
-struct Wanted {
+pub(super) struct Wanted {
     digest: String,
     name: String,
     /// It only fills a new volume, so a restored app can run without it.
@@ -125,7 +125,7 @@ impl Uploads {
     }
 
     /// Those that no connected node has, according to the cluster's records.
-    async fn lost(&self, client: &Client, whose: &Whose) -> Outcome<Vec<&Wanted>> {
+    pub async fn lost(&self, client: &Client, whose: &Whose) -> Outcome<Vec<&Wanted>> {
         let mut lost = Vec::new();
         for upload in self.0.values() {
             let request = OneUpload { digest: upload.digest.clone(), tenant: whose.tenant.clone() };

@@ -254,7 +254,7 @@ fn submit(cx: &MethodContext, tx: &mut Tx, compared: Compared) -> Result<Changed
 
     before.cancel_tentative(cx, tx)?;
     let mut row = before.row;
-    note_volumes(cx, tx.view(), &row, &resolved, &mut changed)?;
+    note_volumes(cx, tx.view(), &row, (&request, &resolved), &mut changed)?;
     changed.members.extend(refresh::planned_volumes(&cx.context, tx.view(), &row, &request)?);
     // The job of a new clone or a take-over creates the volumes, where the data is.
     if request.take_over.is_none() && (row.version > 0 || row.cloned.is_none()) {

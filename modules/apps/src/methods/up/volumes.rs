@@ -1,14 +1,18 @@
 //! What the response of a deploy says about the app's volumes.
 
+use std::collections::BTreeMap;
+
 use palisade_contract::{MethodContext, Result};
 use palisade_node_config::volume_names::{image_path, is_aside};
 use palisade_state::View;
 use palisade_workloads::{apps, spec::WorkloadSpec};
 
+use super::Request;
 use crate::{
     records::AppRow,
     resolve::Resolved,
     responses::{Change, Changed, MemberChange},
+    snapshots::trash,
 };
 
 /// `APP-3`: lists the volumes that nothing will mount, and warns of data that the app did not write or will not back up.
@@ -16,7 +20,7 @@ pub(crate) fn note_volumes(
     cx: &MethodContext,
     view: &View,
     row: &AppRow,
-    resolved: &Resolved,
+    (request, resolved): (&Request, &Resolved),
     changed: &mut Changed,
 ) -> Result<()> {
     let workloads = Vec::from_iter(resolved.workloads.iter().map(|item| &item.spec.spec));
@@ -73,5 +77,43 @@ pub(crate) fn note_volumes(
             volume.name
         ));
     }
+    changed.warnings.extend_harmless(trash_warning(view, row, (request, resolved), is_mounted)?);
     Ok(())
+}
+
+/// Warns of new volumes whose names are in the trash. It is no refusal, because that is also how users reset an app.
+fn trash_warning(
+    view: &View,
+    row: &AppRow,
+    (request, resolved): (&Request, &Resolved),
+    is_mounted: impl Fn(&str) -> bool,
+) -> Result<Option<String>> {
+    // These fill their new volumes.
+    if request.restore.is_some() || request.take_over.is_some() || request.cloned.is_some() {
+        return Ok(None);
+    }
+    let is_of_image = |name: &str| {
+        let mut workloads = resolved.workloads.iter();
+        image_path(name).is_some()
+            && workloads.any(|item| apps::take_over::gets_volume(&item.spec.spec, name))
+    };
+
+    let mut newest = BTreeMap::new();
+    for (id, name) in trash::volumes(view, &row.tenant)? {
+        let is_wanted = !is_aside(&name) && (is_mounted(&name) || is_of_image(&name));
+        if is_wanted && palisade_instances::volumes::find(view, &row.tenant, &name)?.is_none() {
+            newest.insert(name, id);
+        }
+    }
+    if newest.is_empty() {
+        return Ok(None);
+    }
+
+    let names = Vec::from_iter(newest.keys().map(String::as_str)).join(", ");
+    let ids = Vec::from_iter(newest.values().map(String::as_str));
+    Ok(Some(format!(
+        "the app starts without the earlier data of {names}, which is in the trash; to get it back, run `{}` and then \
+         the commands that it prints",
+        trash::undelete_command(row, &ids)
+    )))
 }
