@@ -29,8 +29,10 @@ pub(super) const PODS_PER_NODE_MAX: u32 = 110;
 /// Everything uses this token, which is valid only inside the benchmark's network namespace.
 const TOKEN: &str = "bench";
 const NODES: &str = "/api/v1/nodes";
+const PODS: &str = "/api/v1/pods";
 const NODES_AT_ONCE: usize = 16;
 const PAUSE: Duration = Duration::from_millis(500);
+const RESUME_PAUSE: Duration = Duration::from_millis(20);
 
 /// The programs of a control plane.
 pub(super) struct PeerPrograms {
@@ -168,20 +170,43 @@ impl Peer {
     }
 
     /// Watches pods as a kubelet does, but for all nodes at once. A pod enters this watch when it is bound.
-    async fn until_bound(&self, pods: usize) -> Result<()> {
-        let path = "/api/v1/pods?watch=true&resourceVersion=0&timeoutSeconds=86400&fieldSelector=spec.nodeName!%3D";
-        let mut watch = self.http.watch(0, path).await.context("cannot watch pods")?;
-        let mut unread = String::new();
+    async fn until_bound(&self, pods: usize, mut version: String) -> Result<()> {
         let mut bound = 0;
-        while bound < pods {
-            let Some(Ok(Some(chunk))) = clock::within(LIMIT, watch.chunk()).await else {
-                self.check_components()?;
-                bail!("the watch stalled or ended when {bound} of {pods} pods were bound");
-            };
-            unread.push_str(&String::from_utf8_lossy(&chunk));
-            bound += take_added(&mut unread);
+        let mut progress = Clock::start();
+        // An API server ends a watch that falls behind, and expects its client to resume it.
+        loop {
+            let path = format!(
+                "{PODS}?watch=true&resourceVersion={version}&fieldSelector=spec.nodeName!%3D"
+            );
+            let mut events = Events::default();
+            let read =
+                clock::within(LIMIT, self.read_watch(&path, &mut events, pods - bound)).await;
+            self.check_components()?;
+            bound += events.added;
+            if bound >= pods {
+                return Ok(());
+            }
+            if let Some(last) = events.last_version()? {
+                version = last;
+                progress = Clock::start();
+            }
+            ensure!(
+                progress.elapsed() < LIMIT,
+                "only {bound} of {pods} pods are bound; the last watch ended with {read:?}"
+            );
+            clock::sleep(RESUME_PAUSE).await;
         }
-        self.check_components()
+    }
+
+    /// Reads a watch until it ends, or has added `wanted` objects.
+    async fn read_watch(&self, path: &str, events: &mut Events, wanted: usize) -> Result<()> {
+        let mut watch = self.http.watch(0, path).await?;
+        while events.added < wanted
+            && let Some(chunk) = watch.chunk().await?
+        {
+            events.push(&chunk);
+        }
+        Ok(())
     }
 }
 
@@ -198,21 +223,51 @@ impl ControlPlane for Peer {
     }
 
     async fn place(&self, instances: usize) -> Result<()> {
+        let pods = self.http.ask(&Request::get(PODS), LIMIT).await?.body;
+        let version = resource_version(&pods).context("the list of pods has no version")?;
         let path = "/apis/apps/v1/namespaces/default/deployments";
         let creates = workloads(instances)
             .into_iter()
             .map(|workload| self.create(path, deployment(&workload)));
-        future::try_join(self.until_bound(instances), future::try_join_all(creates)).await?;
+        future::try_join(self.until_bound(instances, version), future::try_join_all(creates))
+            .await?;
         Ok(())
     }
 }
 
-/// Removes the complete lines of a watch from `unread`, and counts those that add an object. It does not parse them,
-/// which would take CPU time from the control plane.
-fn take_added(unread: &mut String) -> usize {
-    let complete = unread.rfind('\n').map_or(0, |last| last + 1);
-    let lines = unread.drain(..complete);
-    lines.as_str().lines().filter(|line| line.starts_with(r#"{"type":"ADDED""#)).count()
+/// What one watch has delivered. Its lines are not parsed, which would take CPU time from the control plane.
+#[derive(Default)]
+struct Events {
+    added: usize,
+    last_line: String,
+    incomplete_line: String,
+}
+
+impl Events {
+    fn push(&mut self, chunk: &[u8]) {
+        self.incomplete_line.push_str(&String::from_utf8_lossy(chunk));
+        while let Some(end) = self.incomplete_line.find('\n') {
+            let rest = self.incomplete_line.split_off(end + 1);
+            self.last_line = std::mem::replace(&mut self.incomplete_line, rest);
+            if self.last_line.starts_with(r#"{"type":"ADDED""#) {
+                self.added += 1;
+            }
+        }
+    }
+
+    /// The version from which to resume, if there was an event. Fails if that event is an error.
+    fn last_version(&self) -> Result<Option<String>> {
+        if self.last_line.is_empty() {
+            return Ok(None);
+        }
+        let event: Value = serde_json::from_str(&self.last_line).context("invalid watch event")?;
+        let version = resource_version(&event["object"]);
+        version.map(Some).with_context(|| format!("the watch failed: {event}"))
+    }
+}
+
+fn resource_version(object: &Value) -> Option<String> {
+    object["metadata"]["resourceVersion"].as_str().map(str::to_owned)
 }
 
 /// The flags that all API servers have in common.
@@ -297,12 +352,21 @@ mod tests {
 
     #[test]
     fn a_pod_counts_once_when_its_line_is_complete() {
-        let mut unread =
-            "{\"type\":\"ADDED\"}\n{\"type\":\"MODIFIED\"}\n{\"type\":\"ADD".to_owned();
-        assert_eq!(take_added(&mut unread), 1);
-        assert_eq!(take_added(&mut unread), 0);
-        unread.push_str("ED\"}\n");
-        assert_eq!(take_added(&mut unread), 1);
-        assert_eq!(unread, "");
+        let mut events = Events::default();
+        events.push(b"{\"type\":\"ADDED\"}\n{\"type\":\"MODIFIED\"}\n{\"type\":\"ADD");
+        assert_eq!(events.added, 1);
+        events.push(b"ED\"}\n");
+        assert_eq!(events.added, 2);
+    }
+
+    #[test]
+    fn a_watch_resumes_after_its_last_complete_event_unless_that_is_an_error() {
+        let mut events = Events::default();
+        assert_eq!(events.last_version().unwrap(), None);
+        events.push(br#"{"type":"ADDED","object":{"metadata":{"resourceVersion":"7"}}}"#);
+        events.push(b"\n{\"type\":\"ERROR\",");
+        assert_eq!(events.last_version().unwrap().as_deref(), Some("7"));
+        events.push(b"\"object\":{\"code\":410}}\n");
+        assert!(events.last_version().unwrap_err().to_string().contains("410"));
     }
 }
