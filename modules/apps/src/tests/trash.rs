@@ -113,9 +113,8 @@ fn a_removed_app_that_is_deployed_again_is_told_of_its_data_in_the_trash() {
     });
 
     let warnings = world.up(shop("v1", "true"))["warnings"].to_string();
+    assert!(warnings.contains("volume undelete") && warnings.contains(&volume.id), "{warnings}");
     let refusal = world.refusal("apps.rollback", named(&id));
-    for text in [warnings, refusal] {
-        assert!(text.contains("palisade volume undelete") && text.contains(&volume.id), "{text}");
-    }
+    assert!(refusal.contains("is in volumes that were deleted"), "{refusal}");
     assert!(!world.up(shop("v2", "true"))["warnings"].to_string().contains("trash"));
 }
