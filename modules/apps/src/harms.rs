@@ -87,7 +87,8 @@ fn find(cx: &Context, tx: &mut Tx, changes: &Changes) -> Result<Vec<Harm>> {
 pub(crate) fn check_edits(cx: &Context, tx: &mut Tx, app: &AppRow, new: &Document) -> Result<()> {
     let Some(old) = last_document(tx.view(), app)? else { return Ok(()) };
     let owner = (app.tenant.as_str(), app.name.as_str());
-    let found = palisade_workloads::dropped_edits(tx.view(), owner, &json!(old), &json!(new))?;
+    let found =
+        palisade_workloads::harms::dropped_edits(tx.view(), owner, &json!(old), &json!(new))?;
     harms::admit(cx, tx, found)
 }
 

@@ -109,7 +109,6 @@ pub use volumes::{
     status::{VolumePhase, VolumeStatus},
     users as volume_users,
 };
-pub use written_files::dropped_edits;
 
 /// The module.
 #[derive(Debug, Default)]

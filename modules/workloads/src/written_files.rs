@@ -3,23 +3,15 @@
 //! # Invariants
 //! - `FILE-1` Once a file's volume is on record, each new instance that has the file gets that volume.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
-use palisade_contract::{
-    Context, Finding, Result, Severity,
-    harms::{Harm, HarmKind},
-    removal::Loss,
-};
+use palisade_contract::{Context, Finding, Result, Severity, removal::Loss};
 use palisade_instances::{
     disks::DISKS,
     volumes::{self, VOLUMES, VolumeRow},
 };
-use palisade_node_config::{
-    instance::instance_of,
-    volume_names::{self, FILE_NAME, is_of_file},
-};
+use palisade_node_config::{instance::instance_of, volume_names::is_of_file};
 use palisade_state::{Tx, View, planted};
-use serde_json::Value;
 
 use crate::{
     lookup::instances_of,
@@ -106,60 +98,6 @@ fn give_to_first_users(cx: &Context, tx: &mut Tx, workload: &WorkloadRow) -> Res
         }
     }
     Ok(is_given)
-}
-
-/// By the name and the content of each file that can become a volume, a path at which a task has it. The content of an
-/// upload is its digest.
-fn contents(value: &Value) -> BTreeMap<(&str, &str), &str> {
-    let mut all = match value {
-        Value::Array(items) => items.iter().flat_map(contents).collect(),
-        Value::Object(fields) => fields.values().flat_map(contents).collect(),
-        _ => BTreeMap::new(),
-    };
-    for (path, file) in value["fileVolumes"].as_object().into_iter().flatten() {
-        let entry = &value["files"][path];
-        let mut mounts = value["mounts"].as_array().into_iter().flatten();
-        let seed = mounts.find(|mount| mount["path"] == *path).map(|mount| &mount["seed"]);
-        let content = entry.as_str().or(entry["content"].as_str()).or(seed.and_then(Value::as_str));
-        if let Some(version) = file["name"].as_str().zip(content) {
-            all.insert(version, path.as_str());
-        }
-    }
-    all
-}
-
-/// The edits that a node would drop, because a container has written their files. `before` and `after` are specs or
-/// documents of the app or the workload with the name `scope`.
-///
-/// # Errors
-/// A record cannot be read.
-pub fn dropped_edits(
-    view: &View,
-    (tenant, scope): (&str, &str),
-    before: &Value,
-    after: &Value,
-) -> Result<Vec<Harm>> {
-    let before = contents(before);
-    let mut harms = Vec::new();
-    for ((name, content), path) in contents(after) {
-        let is_edited =
-            before.keys().any(|(old, _)| *old == name) && !before.contains_key(&(name, content));
-        let volume = volume_names::of_file(scope, name);
-        if !is_edited || volumes::find(view, tenant, &volume)?.is_none() {
-            continue;
-        }
-
-        let message = format!(
-            "the edit of {path} would be dropped, because a container has written that file, which stays in {volume}"
-        );
-        let hint = format!(
-            "save it with `palisade volume cp {volume}:{FILE_NAME} SAVED`, and overwrite it with \
-             `palisade exec NAME -- tee {path} <FILE`"
-        );
-        let harm = Harm::new(HarmKind::StrandData, format!("volume/{volume}"), message);
-        harms.push(harm.hint(hint).needing_explicit_consent());
-    }
-    Ok(harms)
 }
 
 /// Reports the instances that keep their own copy of a written file, because they do not fit on its node.

@@ -2,10 +2,12 @@
 
 mod deleted;
 pub mod deploys;
+mod edits;
 mod failed;
 pub(crate) mod stranded;
 pub(crate) mod unasked;
 
+pub use edits::dropped_edits;
 use palisade_contract::{
     Context, Result, WorkloadId,
     harms::{self, Consent, FindHarms, Harm, HarmCheck, HarmKind},
@@ -122,7 +124,7 @@ fn of_specs(cx: &Context, tx: &mut Tx, changes: &Changes) -> Result<Vec<Harm>> {
             && after.has_file_volumes()
         {
             let owner = (after.tenant.as_str(), after.name.as_str());
-            harms.extend(crate::dropped_edits(tx.view(), owner, &json!(before), &json!(after))?);
+            harms.extend(dropped_edits(tx.view(), owner, &json!(before), &json!(after))?);
         }
     }
     Ok(harms)
