@@ -299,7 +299,7 @@ fn its_commands_are_like_all_others_and_reach_the_agent() {
     assert!(run("widget show w2", 3).contains("w2"));
     assert!(run("widgte ls", 2).contains("'widget'"));
     assert!(run("widget put --help", 0).contains("Time to live in seconds"));
-    assert!(run("completion bash", 0).contains("--ttl-seconds"));
+    assert!(run("completion bash -- widget put --ttl", 0).contains("--ttl-seconds"));
 
     let stocked = "widget put w3 --ttl-seconds 3600 --colour red";
     assert!(run(&format!("{stocked} --node nowhere"), 3).contains("nowhere"));
