@@ -287,23 +287,39 @@ fn power(
     show(tx.view(), row, 0)
 }
 
+/// `UNDO-12`: no trash outlasts the disk, so deleting a machine purges its volumes, also those that are deleted already.
+fn authorize_loss_of_disk(cx: &MethodContext, view: &View, node: &NodeId) -> Result<()> {
+    if !palisade_workloads::nodes_with_volumes(view)?.contains(node)
+        && !palisade_workloads::nodes_with_trash(view)?.contains(node)
+    {
+        return Ok(());
+    }
+    palisade_workloads::volume_users::authorize_purge(cx, view).map_err(|denied| {
+        denied.hint(
+            "only a cluster admin may destroy volumes with their machine, also those in its trash; \
+             move them first, or wait until the trash is empty",
+        )
+    })
+}
+
 fn remove(cx: &MethodContext, tx: &mut Tx, input: EndMachine) -> Result<MachineRecord> {
     let mut row = changeable(cx, tx, &input.tenant, &input.machine)?;
     let deletes_data =
         input.force || cx.context.consent().allows(palisade_contract::harms::HarmKind::DeleteData);
-    if let Some(node) = &row.node
-        && let Some(volumes) = palisade_workloads::volumes_lost_with(tx.view(), node, &row.tenant)?
-    {
+    if let Some(node) = &row.node {
+        let volumes = palisade_workloads::volumes_lost_with(tx.view(), node, &row.tenant)?;
         if !row.lost && row.removal != Some(Removal::Delete) {
-            palisade_workloads::refuse_protected_volumes(cx, tx, node, &row.tenant)?;
-            // No trash outlasts the disk. An adopted server keeps its disks.
-            if deletes_data && row.adoption.is_none() {
-                palisade_workloads::volume_users::authorize_purge(cx, tx.view()).map_err(|denied| {
-                    denied.hint("only a cluster admin may destroy volumes with their machine; move them first")
-                })?;
+            if volumes.is_some() {
+                palisade_workloads::refuse_protected_volumes(cx, tx, node, &row.tenant)?;
+            }
+            // An adopted server keeps its disks. Without consent, the check for harms refuses, and names the volumes.
+            if row.adoption.is_none() && (deletes_data || volumes.is_none()) {
+                authorize_loss_of_disk(cx, tx.view(), node)?;
             }
         }
-        volumes.record(tx);
+        if let Some(volumes) = volumes {
+            volumes.record(tx);
+        }
     }
     // A drain would wait for the volumes that the caller gives up.
     let may_drain = !deletes_data && row.removal != Some(Removal::Delete);

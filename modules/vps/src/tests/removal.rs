@@ -70,6 +70,34 @@ fn a_machine_whose_node_has_volumes_is_deleted_only_by_force_and_by_a_cluster_ad
     forced.by(&palisade_testing::admin("user/root")).send().unwrap();
 }
 
+#[test]
+fn only_a_cluster_admin_deletes_a_machine_with_a_volume_in_its_trash_or_on_the_way_there() {
+    for (table, is_reported) in [("volume_disks", true), ("workload_volumes", false)] {
+        let world = cloud();
+        world.bench.context.ports.access.fill(Arc::new(Operators)).unwrap();
+        world.create("m");
+        let (key, node) = ("/m".to_owned(), NodeId::mint(&*world.bench.context.rt));
+        let mut volume =
+            json!({"id": "v", "tenant": "", "name": "db-1.data", "node": node, "createdAtMs": 0});
+        if is_reported {
+            volume["disk"] = json!({"trashMs": [1, 2]});
+        } else {
+            volume["deletion"] = json!({});
+        }
+        world.bench.commit(|tx| {
+            let mut row = tx.get(&MACHINES, &key)?.unwrap();
+            row.node = Some(node.clone());
+            tx.put(&MACHINES, &key, &row)?;
+            Ok(tx.put(&Table::<String, Value>::new(table, &[]), &"v".to_owned(), &volume)?)
+        });
+
+        let refusal = world.call("machines.remove", json!({"machine": "m"})).unwrap_err();
+        assert_eq!(refusal.code, Code::AccessDenied, "UNDO-12: {table}: {refusal:?}");
+        let removal = world.bench.request("machines.remove", json!({"machine": "m"}));
+        removal.by(&palisade_testing::admin("user/root")).send().unwrap();
+    }
+}
+
 /// A module with a schedule in every pool.
 struct Nightly;
 
