@@ -42,6 +42,18 @@ fn size(amount: Amount) -> Size {
     Size { cpu_milli: amount.cpu_milli, memory_bytes: amount.memory_bytes }
 }
 
+/// Whether a drain would wait for something other than capacity, such as a disruption budget, and keep the node
+/// cordoned until its deadline.
+pub(crate) fn has_blocked_instance(cx: &Context, view: &View, node: &NodeId) -> Result<bool> {
+    let mover = cx.service::<dyn Mover>()?;
+    for occupant in mover.occupants(view, node)? {
+        if !occupant.per_node && mover.preview(cx, view, &occupant.id)?.is_some() {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
 /// The node that a machine would become. It is assumed to have the driver that is asked for.
 fn imagined(cx: &Context, pool: &PoolSpec, flavor: &Flavor, offer: &Offer, driver: &str) -> Node {
     let Size { cpu_milli, memory_bytes } = Size::of(offer);
@@ -186,6 +198,9 @@ impl Fleet for Cluster {
 
     fn can_vacate(&self, cx: &Context, view: &View, node: &NodeId) -> Result<bool> {
         let Some(node) = cx.ports.nodes.get()?.find(view, node.as_str())? else { return Ok(true) };
+        if has_blocked_instance(cx, view, &node.id)? {
+            return Ok(false);
+        }
         let occupants = cx.service::<dyn Mover>()?.occupants(view, &node.id)?.into_iter();
         let per_node = occupants.filter(|one| one.per_node).map(|one| one.id).collect();
         cx.service::<dyn Pools>()?.fits_elsewhere(cx, view, &node, &per_node)

@@ -102,7 +102,7 @@ pub(crate) trait Fleet: Send + Sync {
     fn nodes(&self, cx: &Context, view: &View, pool: &str) -> Result<Vec<NodeLoad>>;
     /// [`NodeLoad::has_data`] of one node, which may have been removed.
     fn has_data(&self, cx: &Context, view: &View, node: &NodeId) -> Result<bool>;
-    /// Whether other nodes could run the instances that a drain of this node would move.
+    /// Whether the instances that a drain of this node would move may move now, and other nodes could run them.
     fn can_vacate(&self, cx: &Context, view: &View, node: &NodeId) -> Result<bool>;
     /// Returns the ID of the drain, or `None` if the node is gone or lost. `wake` is woken when it ends.
     fn start_drain(

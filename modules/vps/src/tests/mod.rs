@@ -7,6 +7,7 @@ mod kills;
 mod machines;
 mod removal;
 mod scaling;
+mod vacating;
 
 use std::{sync::Arc, time::Duration};
 
