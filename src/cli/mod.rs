@@ -152,8 +152,6 @@ pub fn main(args: impl IntoIterator<Item = OsString>, builder: Builder) -> ExitC
     if args.get(1).is_some_and(|arg| arg == "shim") {
         return palisade_agent::shim::main(args.into_iter().skip(2));
     }
-    #[cfg(feature = "planted")]
-    plant();
     let (format, outcome) = match check(&args, &builder) {
         Err(failure) if usage::asks_for_json(&args) => (Format::Json, Err(failure)),
         Err(failure) => (Format::Table, Err(failure)),
@@ -290,20 +288,9 @@ fn parse_and_run(args: &[OsString], builder: Builder) -> Result<(Format, Outcome
     Ok((global.output, outcome))
 }
 
-/// Gives the calling thread the defect that `PALISADE_PLANT` names.
-#[cfg(feature = "planted")]
-fn plant() {
-    static NAME: std::sync::LazyLock<Option<String>> =
-        std::sync::LazyLock::new(|| std::env::var("PALISADE_PLANT").ok());
-    palisade_state::planted::choose_named(NAME.as_deref());
-}
-
 /// A runtime for servers, with one thread per core.
 pub(crate) fn large_runtime() -> Outcome<tokio::runtime::Runtime> {
-    let mut builder = tokio::runtime::Builder::new_multi_thread();
-    #[cfg(feature = "planted")]
-    builder.on_thread_start(plant);
-    builder
+    tokio::runtime::Builder::new_multi_thread()
         .enable_all()
         .build()
         .map_err(|error| output::Failure::caused("cannot start the runtime", &error))

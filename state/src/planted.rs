@@ -170,11 +170,13 @@ pub fn choose_named(name: Option<&'static str>) {
     NAMED.set(name);
 }
 
-/// Whether the defect of this name is planted.
+/// Whether the defect of this name is planted: in this thread, or by `PALISADE_PLANT` in all threads of the process.
 #[cfg(feature = "planted")]
 #[must_use]
 pub fn named(name: &str) -> bool {
-    NAMED.get() == Some(name)
+    static OF_PROCESS: std::sync::LazyLock<Option<String>> =
+        std::sync::LazyLock::new(|| std::env::var("PALISADE_PLANT").ok());
+    NAMED.get().or(OF_PROCESS.as_deref()) == Some(name)
 }
 
 /// Whether the defect of this name is planted: never, in this build.
