@@ -187,7 +187,13 @@ impl Scenario<'_> {
     pub(crate) async fn staging(&mut self) -> Result<()> {
         let (before, title) = (self.serving().await?, self.title.clone());
         self.edit("Staged")?;
-        self.laptop.run(&["up", "--app", STAGING]).await?.expect(0, &[&url(STAGING)])?;
+        let mut up = vec!["up", "--app", STAGING];
+        if self.node_ports {
+            // Without the cluster network, nothing keeps the copy from using production's passwords.
+            self.laptop.run(&up).await?.expect(4, &["--allow share-data"])?;
+            up.extend(["--allow", "share-data"]);
+        }
+        self.laptop.run(&up).await?.expect(0, &[&url(STAGING)])?;
         self.check_title(STAGING, "Staged").await?;
         self.upload_and_count(STAGING, "staged").await?;
         self.check_title(APP, &title).await?;
