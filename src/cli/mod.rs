@@ -152,6 +152,10 @@ pub fn main(args: impl IntoIterator<Item = OsString>, builder: Builder) -> ExitC
     if args.get(1).is_some_and(|arg| arg == "shim") {
         return palisade_agent::shim::main(args.into_iter().skip(2));
     }
+    #[cfg(feature = "planted")]
+    if let Ok(name) = std::env::var("PALISADE_PLANT") {
+        palisade_state::planted::choose_for_process(name);
+    }
     let (format, outcome) = match check(&args, &builder) {
         Err(failure) if usage::asks_for_json(&args) => (Format::Json, Err(failure)),
         Err(failure) => (Format::Table, Err(failure)),

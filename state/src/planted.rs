@@ -170,13 +170,20 @@ pub fn choose_named(name: Option<&'static str>) {
     NAMED.set(name);
 }
 
-/// Whether the defect of this name is planted: in this thread, or by `PALISADE_PLANT` in all threads of the process.
+#[cfg(feature = "planted")]
+static OF_PROCESS: std::sync::OnceLock<String> = std::sync::OnceLock::new();
+
+/// Chooses a named defect for all threads of the process. Only the first call counts.
+#[cfg(feature = "planted")]
+pub fn choose_for_process(name: String) {
+    OF_PROCESS.get_or_init(|| name);
+}
+
+/// Whether the defect of this name is planted.
 #[cfg(feature = "planted")]
 #[must_use]
 pub fn named(name: &str) -> bool {
-    static OF_PROCESS: std::sync::LazyLock<Option<String>> =
-        std::sync::LazyLock::new(|| std::env::var("PALISADE_PLANT").ok());
-    NAMED.get().or(OF_PROCESS.as_deref()) == Some(name)
+    NAMED.get().or(OF_PROCESS.get().map(String::as_str)) == Some(name)
 }
 
 /// Whether the defect of this name is planted: never, in this build.
