@@ -116,7 +116,7 @@ export async function people(target, browser) {
     await bob.ok(`${login(bob)} --context staff`, as("bob"));
     assert.match(await bob.ok("context show -o name"), /staff/);
     await admin("approval policy set shop --require 1=1");
-    await ada.ok("secret rm key");
+    await ada.fails("secret rm key --timeout 5s", /needs 1 more operator/);
     const [{ id, digest }] = JSON.parse(await ada.ok("approval ls --state held -o json"));
     await laptop.fails(`approval approve ${id} --digest ${digest}`, /does not count as an approver.*it created the request/);
     await bob.ok(`approval approve ${id} --digest ${digest}`);
