@@ -132,7 +132,7 @@ impl Kind {
         let unpack = match self {
             Self::Deb => {
                 "mv received palisade.deb; dpkg-deb --extract palisade.deb .; mv usr/* .\n\
-                 sed -i s,/usr/bin/palisade,/usr/local/bin/palisade,g lib/systemd/system/*"
+                 sed -i s,/usr/bin/palisade,/usr/local/bin/palisade,g lib/systemd/system/*.service"
             }
             Self::Tarball => "tar -xzf received --strip-components=1 --no-same-owner",
             Self::Binary => "mkdir bin; chmod 755 received; mv received bin/palisade",
