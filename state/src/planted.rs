@@ -1,7 +1,7 @@
 //! Deliberately planted defects, used to verify that the checks catch them.
 //!
 //! Released builds never enable the `planted` feature. Without it, [`is`] is a constant `false` and the defects compile
-//! away. With it, each thread selects one defect at a time by name.
+//! away. With it, a thread or the whole process selects one defect at a time by name.
 
 /// A defect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
