@@ -284,6 +284,12 @@ impl Instance {
         Some(before)
     }
 
+    /// Has its agent report again that it is stopped. The new generation changes its node's spec, so a report follows.
+    pub fn await_stop(&mut self, now_ms: u64) {
+        self.0.seen.phase = InstancePhase::Stopping;
+        self.apply(Event::Restart(None), now_ms);
+    }
+
     /// Says what a pending or lost instance waits for.
     pub fn explain(&mut self, code: &str, message: &str) {
         code.clone_into(&mut self.0.seen.code);

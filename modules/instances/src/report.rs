@@ -112,6 +112,14 @@ impl<'a> Report<'a> {
         })
     }
 
+    /// Whether the agent follows the stored spec of its node. If it does not, that spec may be on its way.
+    ///
+    /// # Errors
+    /// A record cannot be read.
+    pub fn is_current(&self, node: &NodeId) -> Result<bool> {
+        Ok(self.status.generation >= self.specs.generation(node)?)
+    }
+
     /// `WL-1`: whether the agent follows a spec without this instance, and does not have it.
     ///
     /// # Errors
@@ -122,7 +130,7 @@ impl<'a> Report<'a> {
         };
         // An instance that was never sent may still be in a spec that is being merged.
         Ok(!self.by_id.contains_key(&instance.id)
-            && self.status.generation >= self.specs.generation(node)?
+            && self.is_current(node)?
             && !self.specs.holds(instance)?
             && (sent || self.specs.is_settled(node)))
     }

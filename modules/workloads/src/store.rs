@@ -1,11 +1,14 @@
 //! Writes instances: see [`save`].
 
-use palisade_contract::{Context, Result, node_spec};
+use palisade_contract::{Context, Result, node::InstancePhase, node_spec};
 use palisade_instances::{commit, commit_keeping_allocation, frees_allocation};
 use palisade_state::Tx;
 use serde_json::json;
 
-use crate::records::{INSTANCES, InstanceRow};
+use crate::{
+    plan::BATCH_MAX,
+    records::{INSTANCES, InstanceRow, WorkloadRow},
+};
 
 /// Writes or deletes an instance, and does what the change means for its node, its allocation and its volumes.
 pub(crate) fn save(
@@ -48,6 +51,32 @@ pub(crate) fn invalidate_all(tx: &mut Tx, rows: &[InstanceRow]) -> Result<()> {
         node_spec::invalidate(tx, node)?;
     }
     Ok(())
+}
+
+/// Tells the nodes of these instances if their workload has been started or stopped.
+///
+/// `SAFE-4`: an instance that is still reported as stopped from an earlier stop may yet get the start in between, so
+/// its agent must report again. A transaction has room for [`BATCH_MAX`] of them.
+pub(crate) fn start_or_stop(
+    cx: &Context,
+    tx: &mut Tx,
+    (before, after): (&WorkloadRow, &WorkloadRow),
+    rows: &[InstanceRow],
+) -> Result<()> {
+    if before.is_up() == after.is_up() {
+        return Ok(());
+    }
+    if !after.is_up() {
+        let may_yet_start = |row: &&InstanceRow| {
+            row.is_live() && !row.is_off && row.seen.phase == InstancePhase::Stopped
+        };
+        for row in rows.iter().filter(may_yet_start).take(BATCH_MAX) {
+            let mut stopping = row.clone();
+            stopping.instance.await_stop(tx.view().clock().now_ms);
+            save(cx, tx, row, Some(&stopping))?;
+        }
+    }
+    invalidate_all(tx, rows)
 }
 
 /// Wakes the reconciler that requested the move of this instance.

@@ -12,7 +12,7 @@ use crate::{
     lookup::instances_of,
     records::VersionReason,
     routing::Routing,
-    store::invalidate_all,
+    store::start_or_stop,
     tenancy,
     versions::{self, Cause},
 };
@@ -34,7 +34,7 @@ impl Current {
         let rows = instances_of(tx.view(), &self.id)?;
         let (after, _) = versions::advance(tx, &self.row, &rows, spec, (cause, by))?;
         tenancy::ask(cx, tx, &after, &rows)?;
-        invalidate_all(tx, &rows)
+        start_or_stop(cx, tx, (&self.row, &after), &rows)
     }
 
     /// Has the ingress drain it and hold its requests. Call this until it returns that the workload may stop.

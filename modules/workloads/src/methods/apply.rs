@@ -21,7 +21,7 @@ use crate::{
     snapshot::Snapshot,
     spec::{DOCKER, WorkloadSpec},
     status::responses::{self, WorkloadResponse},
-    store::invalidate_all,
+    store::start_or_stop,
     tenancy,
     versions::{self, Cause, Change},
 };
@@ -213,9 +213,7 @@ pub(super) fn accept(
 
     let (after, rollout) = versions::advance(tx, before, &rows, spec, (cause, &cx.principal.name))?;
     tenancy::ask(&cx.context, tx, &after, &rows)?;
-    if before.is_up() != after.is_up() {
-        invalidate_all(tx, &rows)?;
-    }
+    start_or_stop(&cx.context, tx, (before, &after), &rows)?;
 
     let new = (&after, rollout.as_ref());
     let response = answer(cx, tx, Some(before), new, &rows, (Change::Updated, 0))?;

@@ -20,7 +20,7 @@ use crate::{
     },
     secrets,
     spec::WorkloadSpec,
-    store::invalidate_all,
+    store::{invalidate_all, start_or_stop},
     tenancy,
     versions::{self, Cause, Change},
 };
@@ -199,9 +199,7 @@ impl Deployed {
 
         let (after, _) = versions::advance(tx, now, rows, spec, (Cause::Rollback(good), by))?;
         unasked::check(cx, tx)?;
-        if now.is_up() != after.is_up() {
-            invalidate_all(tx, rows)?;
-        }
+        start_or_stop(cx, tx, (now, &after), rows)?;
         // An update in place that is under way would still start the deploy's version.
         for row in rows {
             if let Some(job) = &row.ops.job

@@ -58,6 +58,12 @@ pub(crate) fn take_in(cx: &Context, tx: &mut Tx, node: &NodeId, status: &NodeSta
         if is_healthy_at_start(&view, row, &seen)? {
             seen.phase = InstancePhase::Healthy;
         }
+        // `SAFE-4`: a spec that the agent has yet to get may start it again.
+        let is_new_stop =
+            seen.phase == InstancePhase::Stopped && row.seen.phase != InstancePhase::Stopped;
+        if is_new_stop && !row.is_off && !report.is_current(node)? {
+            seen.phase = InstancePhase::Stopping;
+        }
         if precedes_resize && resize::is_awaited(&row.seen) && seen.phase == InstancePhase::Healthy
         {
             seen.await_resize();

@@ -146,6 +146,32 @@ fn the_health_deadline_begins_again_when_a_workload_is_started() {
 }
 
 #[test]
+fn a_workload_is_not_stopped_while_an_earlier_start_may_still_reach_its_node() {
+    for is_first_stop_reported in [true, false] {
+        let world = super::World::new(&["a"]);
+        world.apply(super::web(2));
+        world.settle(&["a"]);
+        let call = |method| {
+            world.call(method, json!({"workload": "web"})).unwrap();
+            world.settle(&[]);
+        };
+        call("workloads.stop");
+        let first_stop = world.status_of("a");
+        if is_first_stop_reported {
+            world.report_as("a", &first_stop);
+        }
+
+        call("workloads.start");
+        call("workloads.stop");
+        assert_eq!(world.phase("web"), "progressing", "SAFE-4");
+        world.report_as("a", &first_stop);
+        assert_eq!(world.phase("web"), "progressing", "SAFE-4");
+        world.settle(&["a"]);
+        assert_eq!(world.phase("web"), "stopped");
+    }
+}
+
+#[test]
 fn a_healthy_instance_stays_healthy_while_a_restarted_agent_checks_it() {
     use palisade_contract::node::InstancePhase::{Healthy, Starting, Unhealthy};
 
