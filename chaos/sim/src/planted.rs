@@ -46,7 +46,7 @@ pub(crate) enum Load {
     Failover(Episode),
 }
 
-static NAMED: [Named; 93] = [
+static NAMED: [Named; 94] = [
     ("clock-stays-ahead", &["CLOCK"], Load::Clients),
     ("second-writer", &["SAFE-1"], Load::Operator(Some(Kind::HostPath))),
     ("forget-node", &["SAFE-2"], Load::Operator(Some(Kind::HostPath))),
@@ -73,6 +73,7 @@ static NAMED: [Named; 93] = [
     ("shared-volume-splits", &["SAFE-2"], Load::Operator(Some(Kind::Shared))),
     ("tenant-rm-unchecked", &["SAFE-3"], Load::Operator(Some(Kind::Volume))),
     ("stop-not-inherited", &["SAFE-4"], Load::Operator(Some(Kind::Rolling))),
+    ("earlier-stop-believed", &["SAFE-4"], Load::Operator(None)),
     ("held-deploy-overwrites", &["SAFE-5", "QUO-7"], Load::Operator(None)),
     ("stale-plan-released", &["QUO-7"], Load::Operator(None)),
     ("forced-drain-queues", &["SAFE-5"], Load::Operator(Some(Kind::Volume))),

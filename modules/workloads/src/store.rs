@@ -2,7 +2,7 @@
 
 use palisade_contract::{Context, Result, node::InstancePhase, node_spec};
 use palisade_instances::{commit, commit_keeping_allocation, frees_allocation};
-use palisade_state::Tx;
+use palisade_state::{Tx, planted};
 use serde_json::json;
 
 use crate::{
@@ -66,7 +66,7 @@ pub(crate) fn start_or_stop(
     if before.is_up() == after.is_up() {
         return Ok(());
     }
-    if !after.is_up() {
+    if !after.is_up() && !planted::named("earlier-stop-believed") {
         let may_yet_start = |row: &&InstanceRow| {
             row.is_live() && !row.is_off && row.seen.phase == InstancePhase::Stopped
         };
