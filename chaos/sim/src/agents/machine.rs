@@ -19,6 +19,7 @@ use palisade_node_config::{
     wire::{Level, PULL_ONLY},
 };
 use palisade_proto::agent::{Command, InstanceSpec, Inventory, NodeSpec, Wanted};
+use serde_json::Value;
 use tokio::sync::{Notify, oneshot};
 
 use super::{
@@ -297,6 +298,16 @@ impl Machine {
             Default::default();
         state.whole.clear();
         (state.earlier_nodes, state.may_join) = (state.earlier_nodes + 1, false);
+    }
+
+    /// Whether a stored node keeps it from joining: one that a join with its earlier key has created under its name.
+    pub(crate) fn is_kept_out_by(&self, node: &Value) -> bool {
+        let has_own_key =
+            node["keys"].as_array().is_some_and(|keys| keys.contains(&self.key().into()));
+        self.node_id().is_none()
+            && node["name"] == self.name
+            && node["phase"] == "joining"
+            && !has_own_key
     }
 
     /// Whether it is rented and has never been a node, so that its pool has yet to set it up.

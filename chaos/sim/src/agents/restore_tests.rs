@@ -49,6 +49,16 @@ fn a_rented_machine_that_has_left_its_node_is_not_left_to_its_pool() {
 }
 
 #[test]
+fn the_operator_removes_a_node_that_a_join_with_a_forgotten_key_has_created() {
+    let machine = Machine::new(1, 1, 1);
+    let node = json!({ "name": machine.name, "phase": "joining", "keys": [machine.key()] });
+    assert!(!machine.is_kept_out_by(&node), "its join is repeated, and gets this node");
+    machine.forget_node();
+    assert!(machine.is_kept_out_by(&node));
+    assert!(!Machine::new(1, 2, 2).is_kept_out_by(&node));
+}
+
+#[test]
 fn a_run_counts_as_known_after_a_restore_only_if_the_restored_spec_wanted_it() {
     with_fleet(|fleet| {
         let machine = &fleet.machines[0];

@@ -50,7 +50,7 @@ use super::{
     machine::Machine,
     network,
     programs::variable,
-    rows::text,
+    rows::{self, text},
 };
 
 /// How often the cluster's state is read.
@@ -295,10 +295,7 @@ impl Fleet {
         if !self.has_operator || variable(&new.spec, TENANT).is_empty() {
             return;
         }
-        let steps = new.is_task().then(|| {
-            let (job, tenant) = (tasks::job_of(&new.spec), variable(&new.spec, TENANT));
-            self.read("jobs.steps", json!({ "job": job, "tenant": tenant }))
-        });
+        let stored = new.is_task().then(|| self.stored_task(&new.spec));
         let checks = &mut *self.checks();
         checks.data.begun(new, &checks.moves, &checks.losses);
         if new.is_unconfirmed {
@@ -306,14 +303,14 @@ impl Fleet {
             return;
         }
         checks.quotas.begun(new, &running, &checks.snapshot);
-        match steps {
-            Some(steps) => {
+        match stored {
+            Some(stored) => {
                 // The control plane cannot know of a success on a node that it has lost.
                 for done in checks.tasks.repeated(new) {
                     let is_unknown = checks.losses.may_have_abandoned(&done.node, &done.spec.id);
                     self.eyes.verify("JOB-5", is_unknown, || format!("{new} repeats {done}"));
                 }
-                checks.tasks.begun(new, &running, steps);
+                checks.tasks.begun(new, &running, stored);
             }
             None => {
                 checks.migrations.begun(&self.eyes, new);
@@ -321,6 +318,14 @@ impl Fleet {
                 checks.status.begun(new);
             }
         }
+    }
+
+    /// What the newest state has about a task, if a replica has that state and the task's job.
+    fn stored_task(&self, spec: &InstanceSpec) -> Option<tasks::Stored> {
+        let input = json!({ "job": tasks::job_of(spec), "tenant": variable(spec, TENANT) });
+        let steps = self.read("jobs.steps", input)?.ok()?;
+        let process = rows::one(&self.newest_replica()?.1.view(), "job_processes", &spec.id);
+        Some(tasks::Stored { steps, process: process.unwrap_or_default() })
     }
 
     /// Records that a process is about to exit with code 0.

@@ -6,12 +6,13 @@ use std::{
 };
 
 use palisade_proto::agent::InstanceSpec;
+use palisade_runner::Grant;
+use serde::Deserialize;
 use serde_json::Value;
 
 use super::{
     super::{
         super::observer::Observer,
-        client::Response,
         programs::variable,
         rows::{number, text},
     },
@@ -56,6 +57,31 @@ fn second_of_day(time: &str) -> Option<u64> {
 /// The seconds from one second of the day to another.
 fn since(from: u64, to: u64) -> u64 {
     (to + DAY_SECONDS - from) % DAY_SECONDS
+}
+
+/// What the cluster has stored about a task.
+pub(super) struct Stored {
+    /// The response of `jobs.steps`.
+    pub(super) steps: Value,
+    /// The row of its process.
+    pub(super) process: Value,
+}
+
+impl Stored {
+    /// `jobs.steps` counts the attempt of a runner's task only once the tasks before it have stored ends. Until then,
+    /// the attempt is in the runner's grant.
+    fn has(&self, (_, name, index): &Task, attempt: u64) -> bool {
+        let is_counted = |step: &Value| {
+            text(step, "/name").split('.').next() == Some(name)
+                && number(step, "/attempts") >= attempt
+        };
+        let is_granted = |task: &palisade_runner::Task| {
+            task.index.to_string() == *index && u64::from(task.attempt) == attempt
+        };
+        let grant = Grant::deserialize(&self.process["runner"]["grant"]);
+        self.steps["items"].as_array().into_iter().flatten().any(is_counted)
+            || grant.is_ok_and(|grant| grant.tasks.0.iter().any(is_granted))
+    }
 }
 
 pub(crate) struct Tasks {
@@ -116,8 +142,8 @@ impl Tasks {
         self.succeeded.insert((task(spec), attempt(spec)), was_stopped);
     }
 
-    /// Checks a task that has just started. `steps` is the response of `jobs.steps`, if a replica has the newest state.
-    pub(super) fn begun(&mut self, new: &Process, running: &[Process], steps: Option<Response>) {
+    /// Checks a task that has just started. `stored` is absent if no replica has the newest state.
+    pub(super) fn begun(&mut self, new: &Process, running: &[Process], stored: Option<Stored>) {
         let (own, number) = (task(&new.spec), attempt(&new.spec));
         let verify = |holds, what: &str| {
             self.eyes.verify("JOB-5", holds, || format!("attempt {number} of {new} {what}"));
@@ -142,12 +168,8 @@ impl Tasks {
         let is_exclusive = new.spec.stop_after_ms > 0;
         let is_alone = others.all(|one| !is_exclusive && (one.is_abandoned || new.is_abandoned));
         verify(is_alone, "runs beside another attempt");
-        if let Some(Ok(steps)) = steps {
-            let is_stored = |step: &Value| {
-                text(step, "/name").split('.').next() == Some(&own.1)
-                    && self::number(step, "/attempts") >= number
-            };
-            verify(steps["items"].as_array().into_iter().flatten().any(is_stored), "is not stored");
+        if let Some(stored) = stored {
+            verify(stored.has(&own, number), "is not stored");
         }
         self.attempts.insert(key, new.clone());
     }

@@ -185,6 +185,28 @@ fn an_attempt_starts_again_only_after_a_reboot() {
 }
 
 #[test]
+fn an_attempt_is_stored_if_it_waits_behind_another_task_in_its_runners_grant() {
+    let second_attempt = process("a", "m1", |spec| {
+        let variables = [("STEP", "dump"), ("TASK_INDEX", "10"), ("ATTEMPT", "2")];
+        spec.env.extend(variables.map(|(name, value)| (format!("PALISADE_{name}"), value.into())));
+    });
+    let with_grant_of = |index: u32, attempt: u32| {
+        let tasks = json!([
+            { "serial": 0, "index": 31, "attempt": 1, "count": 1 },
+            { "serial": 1, "index": index, "attempt": attempt, "count": 1 },
+        ]);
+        let stored = tasks::Stored {
+            steps: json!({ "items": [{ "name": "dump.10", "attempts": 1 }] }),
+            process: json!({ "runner": { "grant": { "tasks": tasks } } }),
+        };
+        failed(|_, checks| checks.tasks.begun(&second_attempt, &[], Some(stored)))
+    };
+    assert_eq!(with_grant_of(10, 2), NONE);
+    assert_eq!(with_grant_of(10, 1), ["JOB-5"]);
+    assert_eq!(with_grant_of(11, 2), ["JOB-5"]);
+}
+
+#[test]
 fn a_due_time_fires_once_unless_it_was_missed() {
     let next = |time: &str, wall_seconds: u64| {
         failed(|_, checks| {

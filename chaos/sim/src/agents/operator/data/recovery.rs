@@ -62,6 +62,7 @@ impl Admin {
             return;
         }
 
+        self.remove_abandoned_joins().await;
         // `doctor` names the rented machines that have no record, and the user deletes them at the provider.
         for machine in Vec::from_iter(fleet.machines().filter(|one| fleet.is_orphan(one))) {
             fleet.give_up(&machine.name);

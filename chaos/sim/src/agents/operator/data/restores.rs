@@ -2,11 +2,12 @@
 
 use std::time::Duration;
 
+use palisade_state::Store;
 use serde_json::json;
 
 use super::Admin;
 use crate::{
-    agents::machine::Machine,
+    agents::{machine::Machine, rows},
     mix::{Activity, Mix},
     nodes::now,
     runtime::world_sleep,
@@ -43,6 +44,18 @@ impl Admin {
         machine.forget_node();
         self.remove_node(&machine.name).await;
         machine.state().may_join = true;
+    }
+
+    /// A join can take effect after its machine has forgotten the key. The next join is refused, and its hint says to
+    /// remove that node.
+    pub(super) async fn remove_abandoned_joins(&mut self) {
+        let fleet = self.session.fleet.clone();
+        let Some((_, replica)) = fleet.newest_replica() else { return };
+        for (id, row) in rows::all(&replica.view(), "nodes") {
+            if fleet.machines().any(|machine| machine.is_kept_out_by(&row["node"])) {
+                self.remove_node(&id).await;
+            }
+        }
     }
 
     /// It is refused if the cluster has no such node.
