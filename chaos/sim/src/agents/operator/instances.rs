@@ -5,6 +5,7 @@ use std::time::Duration;
 use serde_json::json;
 
 use super::{super::Fleet, FOLLOW, specs::Kind, workloads::Owner};
+use crate::nodes::lock;
 
 impl Owner {
     /// The ids of the workload's instances that are in one of these phases, in random order.
@@ -52,8 +53,13 @@ impl Owner {
     /// Starts the check `SAFE-4` for these instances, or for all, once the workload has exactly its count and they are
     /// listed as stopped. Before that, a new instance need not be the successor of any.
     pub(super) async fn hold_stopped(&mut self, ids: Option<&[String]>) {
+        let stopped_at = lock(&self.session.fleet.book).index;
         let allowed = |fleet: &Fleet| {
             let snapshot = fleet.checks().snapshot.clone();
+            // An older snapshot may show an earlier stop.
+            if snapshot.index < stopped_at {
+                return None;
+            }
             let (count, listed) =
                 (snapshot.workloads.get(&self.key)?.count, snapshot.instances_of(&self.key));
             let stopped = listed.iter().filter(|one| one.phase == "stopped");
