@@ -4,12 +4,12 @@ use std::{path::Path, process::Command};
 
 use palisade_test_engine::Image;
 
-use crate::support::{BINARY, Dev};
+use crate::support::{BINARY, Dev, docker_that_sees_mounts};
 
 #[test]
 #[ignore = "it deploys a dozen times, so it runs nightly"]
 fn scripts_see_present_files_and_get_what_commands_write() {
-    let Some(engine) = palisade_test_engine::docker() else { return };
+    let Some(engine) = docker_that_sees_mounts() else { return };
     engine.import("box:1", &Image::busybox());
     let dev = Dev::with_engine(&engine.socket());
 

@@ -84,7 +84,7 @@ echo "a directory within another is the same one, and never a link"
 deployed web 'echo photo >/code/static/upload.out'
 is "$(deployed proxy 'cat /static/upload.out')" photo "an upload"
 palisade stop proxy >/dev/null 2>&1; deployed web 'cd /code; mv static real; ln -s / static'
-palisade start proxy --timeout 10s >/dev/null 2>&1; palisade ps >../said 2>&1; says "has a link or a file in its path"
+palisade start proxy --timeout 10s >/dev/null 2>&1; palisade ps >../said 2>&1; says "it is a link or a special file"
 palisade stop proxy >/dev/null 2>&1; deployed web 'cd /code; rm static; mv real static'; dc start proxy
 
 echo "a stop names the data that stays on the node"

@@ -2,11 +2,10 @@
 
 use std::{path::Path, process::Command};
 
-use palisade_test_engine::{Engine, Image, Kind, Need, has_programs, skip};
-use rustix::thread::UnshareFlags;
+use palisade_test_engine::{Engine, Image, has_programs};
 
 use super::{SIDES, Side};
-use crate::support::{finish, machines::Machines, until};
+use crate::support::{docker_that_sees_mounts, finish, machines::Machines, until};
 
 const PROJECT: &str = r#"
 name: shop
@@ -119,16 +118,7 @@ fn containers_have_the_same_names_owners_labels_and_subpaths() {
     if !has_programs(&["nft", "mount"]) {
         return;
     }
-    // The engine must see the agent's mounts of subpaths, and the machine must not.
-    #[expect(deprecated, reason = "only `FILES` makes it unsafe")]
-    if rustix::thread::unshare(UnshareFlags::NEWNS | UnshareFlags::FS).is_err() {
-        return skip(Need::Root);
-    }
-    finish(Command::new("sh").args(["-ec", "mount --make-rslave /; mount --make-rshared /"])).ok();
-    let engine = &match Engine::try_new(Kind::Docker) {
-        Ok(engine) => engine,
-        Err(need) => return skip(need),
-    };
+    let Some(engine) = &docker_that_sees_mounts() else { return };
     engine.import("box:1", &Image::busybox());
     let cluster = &Machines::start(&[Some(engine)]);
     cluster.run("network enable").ok();

@@ -16,7 +16,9 @@ use std::{
     time::{Duration, Instant},
 };
 
+use palisade_test_engine::{Engine, Kind, Need, skip};
 use palisade_test_support::{Claim, Weight, admit};
+use rustix::thread::UnshareFlags;
 use serde_json::Value;
 
 pub use dev::Dev;
@@ -32,6 +34,17 @@ const POLL: Duration = Duration::from_millis(20);
 /// A file of the examples.
 pub fn example(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("examples").join(name)
+}
+
+/// An engine that sees the mounts of the agents that this thread starts, as it must for subpaths. The machine does not.
+pub fn docker_that_sees_mounts() -> Option<Engine> {
+    #[expect(deprecated, reason = "only `FILES` makes it unsafe")]
+    if rustix::thread::unshare(UnshareFlags::NEWNS | UnshareFlags::FS).is_err() {
+        skip(Need::Root);
+        return None;
+    }
+    finish(Command::new("sh").args(["-ec", "mount --make-rslave /; mount --make-rshared /"])).ok();
+    Engine::try_new(Kind::Docker).map_err(skip).ok()
 }
 
 const SLOTS: u16 = 8;
