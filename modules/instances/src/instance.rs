@@ -284,9 +284,12 @@ impl Instance {
         Some(before)
     }
 
-    /// Has its agent report again that it is stopped. The new generation changes its node's spec, so a report follows.
-    pub fn await_stop(&mut self, now_ms: u64) {
-        self.0.seen.phase = InstancePhase::Stopping;
+    /// Makes it neither ready nor stopped until its agent reports again. The new generation changes its node's spec, so
+    /// a report follows.
+    pub fn ask_again(&mut self, now_ms: u64) {
+        if self.seen.phase == InstancePhase::Stopped {
+            self.0.seen.phase = InstancePhase::Stopping;
+        }
         self.apply(Event::Restart(None), now_ms);
     }
 

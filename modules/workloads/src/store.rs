@@ -55,8 +55,8 @@ pub(crate) fn invalidate_all(tx: &mut Tx, rows: &[InstanceRow]) -> Result<()> {
 
 /// Tells the nodes of these instances if their workload has been started or stopped.
 ///
-/// `SAFE-4`: an instance that is still reported as stopped from an earlier stop may yet get the start in between, so
-/// its agent must report again. A transaction has room for [`BATCH_MAX`] of them.
+/// `SAFE-4`, `SAFE-8`: a report that already shows what is now wanted is from before the opposite order, which may
+/// still reach the node. So the agent must report again. A transaction has room for [`BATCH_MAX`] such instances.
 pub(crate) fn start_or_stop(
     cx: &Context,
     tx: &mut Tx,
@@ -66,14 +66,14 @@ pub(crate) fn start_or_stop(
     if before.is_up() == after.is_up() {
         return Ok(());
     }
-    if !after.is_up() && !planted::named("earlier-stop-believed") {
-        let may_yet_start = |row: &&InstanceRow| {
-            row.is_live() && !row.is_off && row.seen.phase == InstancePhase::Stopped
-        };
-        for row in rows.iter().filter(may_yet_start).take(BATCH_MAX) {
-            let mut stopping = row.clone();
-            stopping.instance.await_stop(tx.view().clock().now_ms);
-            save(cx, tx, row, Some(&stopping))?;
+    if !planted::named("earlier-stop-believed") {
+        let wanted = if after.is_up() { InstancePhase::Healthy } else { InstancePhase::Stopped };
+        let is_outdated =
+            |row: &&InstanceRow| row.is_live() && !row.is_off && row.seen.phase == wanted;
+        for row in rows.iter().filter(is_outdated).take(BATCH_MAX) {
+            let mut asked = row.clone();
+            asked.instance.ask_again(tx.view().clock().now_ms);
+            save(cx, tx, row, Some(&asked))?;
         }
     }
     invalidate_all(tx, rows)

@@ -12,6 +12,13 @@ fn operate(world: &World, operation: &str, instance: &str) -> String {
     world.submit(&format!("instances.{operation}"), json!({"instances": [instance]}))
 }
 
+fn pass_without_reports(world: &World) {
+    for _ in 0..20 {
+        world.bench.advance(250);
+        world.reconcile();
+    }
+}
+
 #[test]
 fn a_stopped_instance_waits_out_an_update_and_starts_on_the_new_version() {
     let world = World::with_web(&in_place());
@@ -32,21 +39,42 @@ fn a_stopped_instance_waits_out_an_update_and_starts_on_the_new_version() {
 #[test]
 fn a_stop_does_not_count_a_report_from_before_an_overtaken_start() {
     let world = World::with_web(&in_place());
-    let pass_without_reports = || {
-        for _ in 0..20 {
-            world.bench.advance(250);
-            world.reconcile();
-        }
-    };
     operate(&world, "stop", "web-1");
     world.settle();
     operate(&world, "start", "web-1");
-    pass_without_reports();
+    pass_without_reports(&world);
     let stop = operate(&world, "stop", "web-1");
     world.apply("v2", &in_place());
-    pass_without_reports();
+    pass_without_reports(&world);
     assert_ne!(world.job(&stop)["state"], "done", "SAFE-8");
     world.pass(5);
+    assert_eq!(world.result(&stop), "done");
+}
+
+#[test]
+fn a_stop_does_not_count_a_report_from_before_the_start_of_the_workload() {
+    let world = World::with_web(&in_place());
+    world.call("workloads.stop", json!({"workload": "web"}));
+    world.settle();
+    world.call("workloads.start", json!({"workload": "web"}));
+    pass_without_reports(&world);
+
+    let stop = operate(&world, "stop", "web-1");
+    pass_without_reports(&world);
+    assert_ne!(world.job(&stop)["state"], "done", "SAFE-4");
+    world.pass(2);
+    assert_eq!(world.result(&stop), "done");
+    assert_eq!(world.instances()[0], "web-1 a 1 stopped");
+}
+
+#[test]
+fn an_instance_of_a_stopped_workload_stops_without_its_agent() {
+    let world = World::with_web(&in_place());
+    world.call("workloads.stop", json!({"workload": "web"}));
+    world.settle();
+
+    let stop = operate(&world, "stop", "web-1");
+    pass_without_reports(&world);
     assert_eq!(world.result(&stop), "done");
 }
 
@@ -81,10 +109,7 @@ fn an_agent_may_undo_the_stop_of_a_restart_or_an_update() {
         }
 
         // No agent reports, so the job waits at the stop.
-        for _ in 0..20 {
-            world.bench.advance(250);
-            world.reconcile();
-        }
+        pass_without_reports(&world);
         assert_eq!(resumable(&world), expected, "{operation}");
         world.pass(5);
         assert_eq!(resumable(&world), 0, "{operation}");

@@ -32,6 +32,15 @@ fn has_stopped(row: &InstanceRow) -> bool {
     row.place.is_none() || row.seen.phase == InstancePhase::Stopped
 }
 
+/// `SAFE-4`: an instance that should run and is reported as stopped may still get its start, so that report does not
+/// confirm this stop.
+fn switch_off(row: &mut InstanceRow, workload: &WorkloadRow, now_ms: u64) {
+    if workload.is_up() && !row.is_off && row.seen.phase == InstancePhase::Stopped {
+        row.instance.ask_again(now_ms);
+    }
+    row.instance.apply(Event::SwitchOff, now_ms);
+}
+
 fn stop_limit_ms(
     step: &Step<'_>,
     tx: &Tx,
@@ -138,7 +147,7 @@ pub(super) fn stop_for_update(
             row.ops.down_at_ms = (!row.is_off && row.seen.pid > 0).then_some(step.now_ms);
             let resumes =
                 step.spec.input == super::templates::RESUMABLE && !row.is_off && !row.ops.stopped;
-            row.instance.apply(Event::SwitchOff, step.now_ms);
+            switch_off(row, workload, step.now_ms);
             row.ops.paused = resumes.then_some(row.generation);
             let limit_ms = stop_limit_ms(step, tx, row, workload)?;
             deadline(step, limit_ms)?
@@ -185,7 +194,7 @@ pub(super) fn reconcile(
     };
 
     let outcome = if row.ops.stopped {
-        row.instance.apply(Event::SwitchOff, step.now_ms);
+        switch_off(row, workload, step.now_ms);
         await_stop(step, row, memo.deadline_ms)
     } else if is_first && needs_build(&Snapshot::new(step.cx, tx.view()), row, workload)? {
         Outcome::Failed("it cannot start, because it has not been built".to_owned())
@@ -229,11 +238,6 @@ fn start(
         }
         InstancePhase::Failed | InstancePhase::CrashLoop => row.seen.message.clone(),
         _ if step.cancelling => return Outcome::Cancelled,
-        // `SAFE-8`: the next job would take this report, which is from before the start, for its own stop.
-        InstancePhase::Stopped if !step.is_due(memo.deadline_ms) => {
-            step.say("starting");
-            return Outcome::Waiting;
-        }
         _ if workload.template_version != memo.template => {
             step.say("started; a newer version of its workload takes over");
             return Outcome::Done;

@@ -61,11 +61,7 @@ pub(crate) fn take_in(cx: &Context, tx: &mut Tx, node: &NodeId, status: &NodeSta
         // `SAFE-4`: a spec that the agent has yet to get may start it again.
         let is_new_stop =
             seen.phase == InstancePhase::Stopped && row.seen.phase != InstancePhase::Stopped;
-        if is_new_stop
-            && !row.is_off
-            && !report.is_current(node)?
-            && !planted::named("earlier-stop-believed")
-        {
+        if is_new_stop && !report.is_current(node)? && !planted::named("earlier-stop-believed") {
             seen.phase = InstancePhase::Stopping;
         }
         if precedes_resize && resize::is_awaited(&row.seen) && seen.phase == InstancePhase::Healthy

@@ -172,6 +172,24 @@ fn a_workload_is_not_stopped_while_an_earlier_start_may_still_reach_its_node() {
 }
 
 #[test]
+fn a_workload_is_not_running_while_an_earlier_stop_may_still_reach_its_node() {
+    let world = super::World::new(&["a"]);
+    world.apply(super::web(2));
+    world.settle(&["a"]);
+    let before_the_stop = world.status_of("a");
+    for method in ["workloads.stop", "workloads.start"] {
+        world.call(method, json!({"workload": "web"})).unwrap();
+        world.settle(&[]);
+    }
+
+    world.report_as("a", &before_the_stop);
+    assert_eq!(world.ready(), 0, "SAFE-8");
+    assert_ne!(world.phase("web"), "running", "SAFE-8");
+    world.settle(&["a"]);
+    assert_eq!(world.phase("web"), "running");
+}
+
+#[test]
 fn a_healthy_instance_stays_healthy_while_a_restarted_agent_checks_it() {
     use palisade_contract::node::InstancePhase::{Healthy, Starting, Unhealthy};
 
