@@ -205,6 +205,10 @@ impl Plant {
 #[cfg(feature = "planted")]
 pub(crate) fn choose(plant: Option<Plant>) {
     let (listed, named) = match plant {
+        // Otherwise the leader moves the leases before their session expires.
+        Some(Plant::Listed(defect @ Defect::LeasesOfTheDead)) => {
+            (Some(defect), Some("gone-replica-keeps-leases"))
+        }
         Some(Plant::Listed(defect)) => (Some(defect), None),
         other => (None, other.map(Plant::name)),
     };
