@@ -13,16 +13,17 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use nix::time::ClockId;
 use palisade_chaos_common::random::Random;
-use rustix::{
-    process::{Resource, Rlimit, getrlimit, setrlimit},
-    time::{ClockId, clock_gettime},
-};
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 /// Of the whole process.
 const MEMORY_BYTES_MAX: u64 = 192 << 20;
 /// For one input. A busy machine does not add CPU time.
 const CPU_SECONDS_MAX: u64 = if cfg!(debug_assertions) { 20 } else { 2 };
+/// Linux's `CPUCLOCK_PROF` of this process, which it compares with the cap. It counts timer ticks, so on a busy machine
+/// it drifts by seconds from the exact CPU time.
+const CAPPED_CLOCK: ClockId = ClockId::from_raw(-8);
 
 fn cap(resource: Resource, limit: u64) {
     setrlimit(resource, Rlimit { current: Some(limit), ..getrlimit(resource) }).unwrap();
@@ -31,7 +32,7 @@ fn cap(resource: Resource, limit: u64) {
 /// The kernel ends the process when it exceeds a cap, so the input is saved first.
 fn run(file: &Path, target: fn(&str), input: &str) {
     fs::write(file, input).unwrap();
-    let used = clock_gettime(ClockId::ProcessCPUTime).tv_sec.unsigned_abs();
+    let used = CAPPED_CLOCK.now().unwrap().tv_sec().unsigned_abs();
     cap(Resource::Cpu, used + 1 + CPU_SECONDS_MAX);
     target(input);
     fs::remove_file(file).unwrap();
