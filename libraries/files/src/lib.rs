@@ -22,7 +22,7 @@ use std::{
 
 use rustix::{
     fs::{
-        AtFlags, CWD, Mode, OFlags, RenameFlags, fsync, linkat, open, openat, renameat,
+        AtFlags, CWD, Mode, OFlags, RawMode, RenameFlags, fsync, linkat, open, openat, renameat,
         renameat_with, symlinkat, unlinkat,
     },
     io::Errno,
@@ -212,8 +212,10 @@ impl<'a> Writer<'a> {
     ) -> io::Result<()> {
         // Until the file has its owner, the final mode would open it to the wrong group.
         let mode = if self.ignores_umask { 0o600 } else { self.mode };
+        #[allow(clippy::unnecessary_cast, reason = "the type differs between systems")]
+        let mode = Mode::from_raw_mode(mode as RawMode);
         let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
-        let mut file = File::from(openat(dir, name, flags, Mode::from_raw_mode(mode))?);
+        let mut file = File::from(openat(dir, name, flags, mode)?);
         fill(&mut file)?;
 
         // The mode comes last, because a write or a new owner clears the set-id bits.
