@@ -77,7 +77,17 @@ pub(crate) fn keep(tx: &mut Tx, copy: &mut VolumeRow, name: Option<String>) -> R
         && volumes::find_in(tx, &copy.tenant, &name)?.is_none()
     {
         copy.name = name;
+        recall_last_backup(tx.view(), copy)?;
     }
+    Ok(())
+}
+
+/// Backups outlive their volume, so data that comes back under its name has them again.
+fn recall_last_backup(view: &View, volume: &mut VolumeRow) -> Result<()> {
+    let known = history::of(view, (&volume.tenant, &volume.name))?.unwrap_or_default();
+    let mut usable = known.usable(&known.store).into_iter();
+    let newest = usable.find(|backup| !backup.is_foreign && backup.lineage == volume.lineage());
+    volume.upkeep.last_backup = volume.upkeep.last_backup.take().or(newest);
     Ok(())
 }
 
@@ -239,6 +249,7 @@ pub(crate) fn replace(
         to.backup_due_ms = from.backup_due_ms.take();
         to.last_backup = from.last_backup.take().or(to.last_backup.take());
     }
+    recall_last_backup(tx.view(), copy)?;
 
     let data = json!({ "volume": copy.id, "name": copy.name, "node": copy.node });
     tx.publish("volume.switched", &copy.tenant, format!("volume/{}", copy.id), &data);
