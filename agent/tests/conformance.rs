@@ -27,7 +27,7 @@ async fn containers_conform(engine: &Engine, node: &str) {
     let open = async || Arc::new(node.open().await) as SharedDriver;
     conformance::run(open, |spec| in_container(spec, BUSYBOX)).await;
     conformance::run_network(open().await, |spec| in_container(spec, BUSYBOX)).await;
-    assert_eq!(node.containers(), 0);
+    node.sweep_down_to(&node.open().await, 0).await;
 }
 
 #[tokio::test]

@@ -100,7 +100,7 @@ async fn tasks_share_a_network(
     answers(port).await;
     agent.handle.offer(node(2, 1, vec![])).await;
     agent.forgets("a").await;
-    assert_eq!(host.containers(), 0);
+    host.sweep_down_to(&driver, 0).await;
 }
 
 #[tokio::test]

@@ -180,6 +180,6 @@ async fn only_unused_images_that_this_node_pulled_are_collected() {
     driver.kill("used").await.unwrap();
     end(&driver, "used").await;
     driver.remove("used").await.unwrap();
-    driver.sweep().await.unwrap();
+    node.sweep_down_to(&driver, 0).await;
     assert!(!has(&engine, &used));
 }

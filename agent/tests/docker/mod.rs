@@ -63,6 +63,17 @@ impl<'a> Node<'a> {
         let filter = format!("label=palisade.node={}", self.context.node_id);
         self.engine.run(&["ps", "-aq", "--filter", &filter]).lines().count()
     }
+
+    /// Sweeps until so many containers are left, and once more for what the others used. A driver does not wait long for a
+    /// busy engine to remove a container: it leaves that to a later sweep.
+    pub async fn sweep_down_to(&self, driver: &DockerDriver, containers: usize) {
+        until("the removal of the containers", async || {
+            let left = self.containers();
+            driver.sweep().await.unwrap();
+            (left == containers).then_some(())
+        })
+        .await;
+    }
 }
 
 /// Frees the names of its exited containers for other tests, if the engine is up.

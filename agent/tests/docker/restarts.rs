@@ -37,7 +37,8 @@ async fn files_last_until_the_container_changes(engine: &Engine, port: u32) {
     start.spec.env.insert("RELEASE".into(), "2".into());
     assert_eq!(next(&driver, &mut start).await, 1);
     set(&mut start.spec, &json!({"container": {"freshOnRestart": true}}));
-    assert_eq!((next(&driver, &mut start).await, node.containers()), (1, 0));
+    assert_eq!(next(&driver, &mut start).await, 1);
+    node.sweep_down_to(&driver, 0).await;
     assert_eq!(output(&driver, "counts"), "1\n2\n3\n4\n");
 }
 
@@ -56,7 +57,7 @@ async fn a_sidecar_keeps_its_files_when_its_network_restarts(engine: &Engine) {
     }
     driver.remove("j._network").await.unwrap();
     driver.remove("j.side").await.unwrap();
-    assert_eq!(node.containers(), 0);
+    node.sweep_down_to(&driver, 0).await;
 }
 
 async fn a_successor_gets_the_data_and_a_moved_tag_is_found(engine: &Engine) {
@@ -79,11 +80,11 @@ async fn a_successor_gets_the_data_and_a_moved_tag_is_found(engine: &Engine) {
     assert_eq!(driver.start(heir.clone()).await.unwrap_err().code, "IMAGE_VOLUME_IN_USE");
     kill(&driver, "elder").await;
     driver.remove("elder").await.unwrap();
-    driver.sweep().await.unwrap();
+    node.sweep_down_to(&driver, 0).await;
     assert_eq!(finish(&driver, &heir).await, "order\n2\n");
     assert_eq!(driver.conditions(), []);
     driver.remove("heir").await.unwrap();
-    driver.sweep().await.unwrap();
+    node.sweep_down_to(&driver, 0).await;
     assert!(!engine.run(&["volume", "ls", "-q"]).contains("palisade-elder"));
 }
 

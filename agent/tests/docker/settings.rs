@@ -107,10 +107,9 @@ async fn an_empty_volume_is_filled_once(engine: &Engine) {
     has("welcome\nedited\n").await;
     agent.handle.offer(node(3, 1, vec![])).await;
     agent.forgets("a").await;
-    driver.sweep().await.unwrap();
+    host.sweep_down_to(&driver, 0).await;
     assert_eq!(driver.conditions(), []);
     assert!(!engine.run(&["volume", "ls", "-q"]).contains("palisade-fill"));
-    assert_eq!(host.containers(), 0);
 }
 
 #[tokio::test]

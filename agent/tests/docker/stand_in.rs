@@ -225,7 +225,7 @@ async fn a_plugins_volume_is_mounted_and_never_deleted(engine: &Engine) {
     assert_eq!(super::finish(&driver, &start_with("cloud")).await, "1\n");
 
     driver.remove("plugin").await.unwrap();
-    driver.sweep().await.unwrap();
+    node.sweep_down_to(&driver, 0).await;
     assert!(engine.run(&["volume", "ls", "-q"]).contains("shop_media"), "DOCKER-4");
     engine.run(&["volume", "rm", "shop_media"]);
 }

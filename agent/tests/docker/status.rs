@@ -133,7 +133,7 @@ async fn without_its_engine_a_container_is_neither_healthy_nor_gone() {
     drop(agent);
     fs::write(node.context.dir.join("instances/damaged/record.json"), "{").unwrap();
     let driver = Arc::new(node.open_without_waiting().await);
-    let agent = Agent::with_driver(&rig, TokioRuntime::shared(), driver).await;
+    let agent = Agent::with_driver(&rig, TokioRuntime::shared(), driver.clone()).await;
     let status = agent.snapshot().await.status;
     let phase = |id| status.instances.iter().find(|one| one.id == id).map(|one| one.phase());
     assert_eq!(phase("stays"), Some(InstancePhase::Unhealthy), "SAFE-8");
@@ -152,6 +152,6 @@ async fn without_its_engine_a_container_is_neither_healthy_nor_gone() {
     };
     until("no condition", cleared).await;
     drop(agent);
-    assert_eq!(node.containers(), 2);
+    node.sweep_down_to(&driver, 2).await;
     engine.run(&["rm", "-f", "palisade-stays-stays", "palisade-old-old"]);
 }

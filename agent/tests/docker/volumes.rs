@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use palisade_agent::driver::{Driver, Start, docker::DockerDriver};
+use palisade_agent::driver::{Driver, Start};
 use palisade_test_engine::{Engine, Image};
 use serde_json::json;
 
@@ -18,11 +18,6 @@ fn import(engine: &Engine) {
 
 fn volumes(engine: &Engine) -> Vec<String> {
     engine.run(&["volume", "ls", "-q"]).lines().map(str::to_owned).collect()
-}
-
-async fn remove(driver: &DockerDriver, id: &str) {
-    driver.remove(id).await.unwrap();
-    driver.sweep().await.unwrap();
 }
 
 async fn data_outlives_runs_and_its_instance(engine: &Engine) {
@@ -52,12 +47,13 @@ async fn data_outlives_runs_and_its_instance(engine: &Engine) {
     idle.spec.files.insert("conf".into(), b"text".to_vec());
     finish(&driver, &idle).await;
     assert_eq!(volumes(engine).len(), 4);
-    remove(&driver, "idle").await;
-    remove(&driver, "db").await;
+    driver.remove("idle").await.unwrap();
+    driver.remove("db").await.unwrap();
+    node.sweep_down_to(&driver, 0).await;
     drop(driver);
 
     let (driver, kept) = (node.open().await, volumes(engine));
-    assert_eq!((kept.len(), node.containers()), (1, 0), "{kept:?}");
+    assert_eq!(kept.len(), 1, "{kept:?}");
     let message = driver.conditions().remove(0).message;
     assert!(message.ends_with(&format!("{} (/state of web)", kept[0])), "{message}");
     engine.run(&["volume", "rm", &kept[0]]);
@@ -86,7 +82,8 @@ async fn an_anonymous_volume_is_adopted(engine: &Engine) {
     end(&driver, "old").await;
     let second = Start { run: 2, ..run_of("old", IMAGE, "cat /state/orders; rm /state/orders") };
     assert_eq!(finish(&driver, &second).await, "order\n");
-    remove(&driver, "old").await;
+    driver.remove("old").await.unwrap();
+    node.sweep_down_to(&driver, 0).await;
     assert_eq!((volumes(engine), driver.conditions()), (vec![], vec![]));
 }
 

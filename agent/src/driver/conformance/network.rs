@@ -54,7 +54,15 @@ pub async fn run_network(driver: SharedDriver, adapt: impl Fn(&mut InstanceSpec)
     suite.kill_and_remove(&holder).await;
     assert_eq!(driver.address_of(&holder), None, "an address ends with its task");
     assert_eq!(driver.instance_at(address), None, "an address ends with its task");
-    driver.remove_network(&bridge.name).await.unwrap();
+    // The agent repeats this too, because a driver may remove what is left of a task later.
+    let removal = async {
+        while driver.remove_network(&bridge.name).await.is_err() {
+            sleep(POLL).await;
+        }
+    };
+    if timeout(LIMIT, removal).await.is_err() {
+        driver.remove_network(&bridge.name).await.unwrap();
+    }
     links::delete(&bridge.name).unwrap();
 }
 
