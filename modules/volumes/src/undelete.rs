@@ -23,6 +23,9 @@ use crate::{
 };
 
 pub(crate) const UNDELETE: &str = "volume.undelete";
+const MOMENT_PREFIX: &str = "deleted=";
+/// The volumes of one command reach the trash within this time, because each waits for its instances to stop.
+const TOGETHER_MS: u64 = 60_000;
 
 /// `former` is the record that the volume had.
 pub(crate) fn prepare(cx: &Context, tx: &mut Tx, former: &VolumeRow) -> Result<Prepared> {
@@ -65,6 +68,16 @@ fn related_in_trash(view: &View, volume: &VolumeRow) -> Result<BTreeSet<String>>
     Ok(related)
 }
 
+/// What a copy shares with those that were deleted with it, so that a switch takes all of them.
+fn moment_of_deletion(view: &View, trashed_ms: u64) -> Result<String> {
+    let is_near = |moment: &String| {
+        let at_ms = moment.strip_prefix(MOMENT_PREFIX).and_then(|ms| ms.parse::<u64>().ok());
+        at_ms.is_some_and(|at_ms| at_ms.abs_diff(trashed_ms) < TOGETHER_MS)
+    };
+    let mut moments = VOLUMES.all(view)?.into_iter().filter_map(|(_, row)| row.value.upkeep.moment);
+    Ok(moments.find(is_near).unwrap_or_else(|| format!("{MOMENT_PREFIX}{trashed_ms}")))
+}
+
 pub(crate) fn step(step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
     let (node, id, name): (NodeId, String, String) = claims::data(step)?;
     let mut volume = claims::claimed(tx, &step.reference.job, [&id])?.pop().unwrap_or_default();
@@ -79,6 +92,11 @@ pub(crate) fn step(step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
     volume.undelete();
     copies::keep(tx, &mut volume, Some(name).filter(|name| Role::of(name) != Role::Standby))?;
     if let Some(mut row) = tx.get(&DISKS, &volume.disk_key())? {
+        if let Some((trashed_ms, _)) = row.disk.trash_ms
+            && volume.role() == Role::Undeleted
+        {
+            volume.upkeep.moment = Some(moment_of_deletion(tx.view(), trashed_ms)?);
+        }
         row.is_orphan = false;
         row.disk.trash_ms = None;
         tx.put(&DISKS, &row.key(), &row)?;

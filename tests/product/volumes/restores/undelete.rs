@@ -59,3 +59,22 @@ fn an_undelete_names_the_related_volumes_that_stay_in_the_trash() {
     let second = undelete("pg-1.wal");
     assert!(second.contains("is back") && !second.contains("trash"), "{second}");
 }
+
+#[test]
+fn volumes_that_were_deleted_together_are_switched_to_together() {
+    for (wal_trashed_ms, is_refused) in [(900, true), (3_600_000, false)] {
+        let mut site = Site::new();
+        let mut wal = trashed(WAL);
+        wal["trashMs"] = json!([wal_trashed_ms, 7_200_000]);
+        report_disks(&site, &json!({"vol_x": trashed(DATA), "vol_y": wal}));
+        for id in ["vol_x", "vol_y"] {
+            site.team.lab.call("volumes.undelete", json!({"volume": id}));
+            site.finish();
+        }
+
+        let switched = site.team.lab.try_call("volumes.switch", json!({"volume": "vol_x"}));
+
+        let refusal = switched.err().map(|error| error.detail).unwrap_or_default();
+        assert_eq!(refusal.contains("from the same moment"), is_refused, "{refusal}");
+    }
+}
