@@ -240,8 +240,13 @@ impl Change {
         call: Call,
         operation: Operation,
     ) -> Outcome {
-        use Operation::{Pause, Promote, Remove, Restart, Resume, Rollback, Start};
-        let mut done = operation.past_tense();
+        use Operation::{Pause, Promote, Remove, Restart, Resume, Rollback, Start, Stop};
+        let mut done = match operation {
+            Start if self.no_wait => "will start".to_owned(),
+            Stop if self.no_wait => "will stop".to_owned(),
+            Restart if self.no_wait => "will restart".to_owned(),
+            _ => operation.past_tense(),
+        };
         let removing = operation == Remove;
         let waiting = !self.dry_run && !self.no_wait && operation != Pause;
         let before = match operation {

@@ -47,6 +47,9 @@ struct Memo {
     /// The most progress so far, and when it was made.
     best: (u64, u64),
     troubled_since_ms: Option<u64>,
+    /// The deploy wanted the workload to run.
+    #[serde(default)]
+    was_up: bool,
 }
 
 pub(crate) fn run(step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
@@ -58,12 +61,23 @@ pub(crate) fn run(step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
         return Ok(Outcome::Failed(format!("workload {name} was removed during the deploy")));
     };
     let now_ms = step.now_ms;
-    let first = Memo { applied: facts.template(), best: (0, now_ms), troubled_since_ms: None };
+    let is_up = facts.spec().wanted == Wanted::Up;
+    let first = Memo {
+        applied: facts.template(),
+        best: (0, now_ms),
+        troubled_since_ms: None,
+        was_up: is_up,
+    };
     let mut memo = step.memo()?.unwrap_or(first);
+    if memo.was_up && !is_up {
+        return Ok(Outcome::Failed(format!(
+            "workload {name} was stopped during the deploy; run `palisade up` again"
+        )));
+    }
 
     let goal = match until {
         Condition::Started => Goal::Started,
-        _ if start_only && facts.spec().wanted == Wanted::Up => Goal::Settled,
+        _ if start_only && is_up => Goal::Settled,
         _ => Goal::Ready,
     };
     let verdict = facts.judge_template(&memo.applied, goal);
@@ -89,7 +103,7 @@ pub(crate) fn run(step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
     if verdict.state == State::Done || (awaits_network && has_dependents(step, tx, &facts)?) {
         let status = facts.status();
         match goal {
-            _ if facts.spec().wanted != Wanted::Up => step.say("not started"),
+            _ if !is_up => step.say("not started"),
             Goal::Started | Goal::Settled => step.say("started"),
             _ => {
                 step.say(format!("{} of {} instances are healthy", status.healthy, status.desired))

@@ -76,3 +76,18 @@ fn a_database_whose_update_needs_a_new_instance_and_fails_comes_back() {
     let state = world.state();
     assert!(state.starts_with("failed") && !state.contains("going back"), "{state}");
 }
+
+#[test]
+fn a_stop_of_a_service_that_is_starting_ends_the_deploy() {
+    let world = World::new();
+    let workloads = [spec("db", "sick", &json!({})), spec("web", "v1", &json!({}))];
+    world.up(json!({"app": "shop", "workloads": workloads, "after": {"web": {"db": "healthy"}}}));
+    world.effects();
+
+    world.run("workloads.stop", json!({"workload": "shop-db"}));
+    world.pass(4);
+
+    let effects = world.effects();
+    assert!(!effects.iter().any(|effect| effect.starts_with("start")), "{effects:?}");
+    assert!(world.state().contains("shop-db was stopped during the deploy"), "{}", world.state());
+}

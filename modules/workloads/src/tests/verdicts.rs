@@ -160,6 +160,25 @@ fn a_goal_is_reached_only_when_the_agent_has_reported_it() {
 }
 
 #[test]
+fn a_wait_for_a_start_or_a_stop_fails_after_the_opposite() {
+    let world = running(2);
+    for (method, goals) in [
+        ("workloads.stop", &[Goal::Settled, Goal::Restarted][..]),
+        ("workloads.start", &[Goal::Stopped]),
+    ] {
+        world.call(method, json!({"workload": "web"})).unwrap();
+        for &goal in goals {
+            let found = verdict(&world, None, goal);
+            assert_eq!(
+                (found.state, found.reason),
+                (State::Failed, Reason::Superseded),
+                "{goal:?}"
+            );
+        }
+    }
+}
+
+#[test]
 fn a_lost_instance_that_has_been_replaced_is_not_waited_for() {
     let cluster = Cluster::running(&json!({}));
     cluster.fail_node("b", NodePhase::Lost);

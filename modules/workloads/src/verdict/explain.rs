@@ -160,6 +160,16 @@ impl Judge<'_> {
         )
     }
 
+    /// `done` is the opposite of the goal: `started` or `stopped`.
+    pub fn overtaken(&self, done: &str) -> Verdict {
+        let name = self.name();
+        self.say(Reason::Superseded, &format!("{done} by another command")).explained(
+            format!("{name} was {done} by another command"),
+            Vec::new(),
+            format!("check `palisade workload show {name}`, and repeat your command if you still want it"),
+        )
+    }
+
     /// `restored` is the verdict on the version that came back.
     pub fn reverted(
         &self,

@@ -115,11 +115,15 @@ impl Judge<'_> {
     }
 
     fn of_goal(&self) -> Verdict {
-        let follows_spec = matches!(self.goal, Goal::Started | Goal::Ready);
-        if self.goal == Goal::Stopped
-            || (follows_spec && self.facts.record.wanted == Wanted::Offline)
-        {
-            return self.stopped();
+        let is_offline = self.facts.record.wanted == Wanted::Offline;
+        match self.goal {
+            Goal::Stopped if !is_offline => return self.overtaken("started"),
+            // A version can itself ask for a stop.
+            Goal::Settled | Goal::Restarted if is_offline && self.version.is_none() => {
+                return self.overtaken("stopped");
+            }
+            _ if is_offline => return self.stopped(),
+            _ => {}
         }
         if self.goal == Goal::Started && self.desired() > 0 && self.started() >= self.desired() {
             return self.say(Reason::Reached, "started");
