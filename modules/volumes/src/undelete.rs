@@ -40,6 +40,9 @@ pub(crate) fn prepare(cx: &Context, tx: &mut Tx, former: &VolumeRow) -> Result<P
         let disk = tx.get(&DISKS, &former.disk_key())?.unwrap_or_default().disk;
         volume.set_storage(Storage::of_disk(&disk));
         volume.begin_filling(Role::Undeleted);
+        if let Some((trashed_ms, _)) = disk.trash_ms {
+            volume.upkeep.moment = Some(moment_of_deletion(tx.view(), trashed_ms)?);
+        }
     }
 
     let steps = vec![StepSpec::new("undelete", UNDELETE)];
@@ -92,11 +95,6 @@ pub(crate) fn step(step: &mut Step<'_>, tx: &mut Tx) -> Result<Outcome> {
     volume.undelete();
     copies::keep(tx, &mut volume, Some(name).filter(|name| Role::of(name) != Role::Standby))?;
     if let Some(mut row) = tx.get(&DISKS, &volume.disk_key())? {
-        if let Some((trashed_ms, _)) = row.disk.trash_ms
-            && volume.role() == Role::Undeleted
-        {
-            volume.upkeep.moment = Some(moment_of_deletion(tx.view(), trashed_ms)?);
-        }
         row.is_orphan = false;
         row.disk.trash_ms = None;
         tx.put(&DISKS, &row.key(), &row)?;

@@ -66,9 +66,14 @@ fn volumes_that_were_deleted_together_are_switched_to_together() {
         let mut site = Site::new();
         let mut wal = trashed(WAL);
         wal["trashMs"] = json!([wal_trashed_ms, 7_200_000]);
-        report_disks(&site, &json!({"vol_x": trashed(DATA), "vol_y": wal}));
+        let mut disks = json!({"vol_x": trashed(DATA), "vol_y": wal});
+        report_disks(&site, &disks);
         for id in ["vol_x", "vol_y"] {
             site.team.lab.call("volumes.undelete", json!({"volume": id}));
+            // The node's report can arrive before its answer.
+            site.team.lab.0.settle();
+            disks[id]["trashMs"].take();
+            report_disks(&site, &disks);
             site.finish();
         }
 
