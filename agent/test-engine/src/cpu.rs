@@ -45,6 +45,11 @@ impl Weight {
 /// Only a thread's first call counts, since waiting with shares in hand could deadlock. Fixtures call this, so a test
 /// that is heavier than its first fixture calls it before them. Call it from only one of a test's threads.
 pub fn admit(weight: Weight) {
+    // A runtime's threads work for a test that has its shares already, and whose deadlines are running.
+    if std::thread::current().name().is_some_and(|name| name.starts_with("tokio-")) {
+        return;
+    }
+
     thread_local! {
         static HELD: OnceCell<Vec<File>> = const { OnceCell::new() };
     }

@@ -28,7 +28,8 @@ pub use replicas::Replicas;
 
 /// The binary under test.
 pub const BINARY: &str = env!("CARGO_BIN_EXE_palisade");
-const COMMAND_DEADLINE: Duration = Duration::from_secs(120);
+/// Only for a command that hangs. Beside the other tests, the restore of an app can take over two minutes.
+const COMMAND_DEADLINE: Duration = Duration::from_secs(300);
 const POLL: Duration = Duration::from_millis(20);
 
 /// A file of the examples.
