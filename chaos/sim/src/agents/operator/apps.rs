@@ -301,6 +301,8 @@ impl Apps {
                 self.session.expect("quiet", "an app to be pruned", is_pruned).await;
                 return self.verify_confined(&document).await;
             }
+            // After a restore of the cluster, the operator of the data may still have to decide about a missing volume.
+            self.session.pause(6_000).await;
         }
         let app = self.session.call("apps.get", own()).await.unwrap_or_default();
         fleet.eyes.breach(
