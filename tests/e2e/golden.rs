@@ -13,7 +13,7 @@ use sha2::{Digest, Sha256};
 use crate::support::{Replicas, Slot, example, list, number, text, until};
 
 /// The backup of each release, without its ending.
-const BACKUPS: [&str; 7] = [
+const BACKUPS: [&str; 8] = [
     FIRST,
     "cluster-0.2.0",
     "cluster-0.3.0",
@@ -21,6 +21,7 @@ const BACKUPS: [&str; 7] = [
     "cluster-0.5.0",
     "cluster-0.6.0",
     "cluster-0.7.0",
+    "cluster-0.8.0",
 ];
 /// This release did not encrypt backups or isolate tenants.
 const FIRST: &str = "cluster-0.1.0";

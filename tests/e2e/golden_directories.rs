@@ -13,7 +13,7 @@ use serde_json::Value;
 
 use crate::{
     golden_servers::{set_clock, unpacked},
-    support::{BINARY, Home, Out, finish, list, procs, text, until},
+    support::{BINARY, Home, Out, finish, list, number, procs, text, until},
 };
 
 /// The fields that a start changes, that describe the machine, or that a release may reword.
@@ -33,17 +33,21 @@ const CHANGING: [&str; 13] = [
     "used",
 ];
 
+/// The size of the sweep `render`.
+const COPIES: u64 = 100;
+
 /// The unpacked files, in a network and with mounts that only the calling thread has.
 struct Directories {
     home: Home,
-    /// The 3 of 0.3.0. Volumes came with 0.2.0, apps and routes with 0.3.0, and protections with 0.4.0.
+    /// The 3 of 0.3.0. Volumes came with 0.2.0, apps and routes with 0.3.0, and protections with 0.4.0. From 0.8.0 on,
+    /// there are also a sweep, a workspace, a trash and remembered flags.
     minor: u32,
     running: Vec<Child>,
 }
 
 impl Directories {
     fn unpack(minor: u32, weight: Weight) -> Option<Self> {
-        if !has_programs(&["curl", "ip"]) {
+        if !has_programs(&["curl", "ip"]) || (minor >= 8 && !has_programs(&["nft"])) {
             return None;
         }
         let _network = Network::enter_new()?;
@@ -57,6 +61,11 @@ impl Directories {
     #[track_caller]
     fn run(&self, line: &str) -> Out {
         self.home.palisade(&Vec::from_iter(line.split(' ')))
+    }
+
+    #[track_caller]
+    fn read(&self, name: &str) -> String {
+        fs::read_to_string(self.home.path().join(name)).unwrap()
     }
 
     fn start(&mut self, line: &str) {
@@ -118,13 +127,83 @@ impl Directories {
         assert!(lost.is_empty(), "{lost:#?}");
     }
 
-    fn check(&self, lists: &str) {
+    /// The id of this pipeline's job.
+    fn job(&self, pipeline: &str) -> String {
+        let jobs = self.run("-o json job ls").json();
+        let job = list(&jobs, "").iter().find(|job| job["subject"] == pipeline).unwrap();
+        text(job, "/id").to_owned()
+    }
+
+    /// The sorted indexes of the copies of `render` that have ended. Each adds its own to the file `ran`.
+    fn ended_copies(&self, tasks: &str) -> Vec<u64> {
+        let ran = self.read(&format!("{tasks}/ran"));
+        let mut indexes = Vec::from_iter(ran.lines().map(|line| line.parse::<u64>().unwrap()));
+        indexes.sort_unstable();
+        indexes
+    }
+
+    fn assert_jobs_succeed(&self, render: &str, etl: &str) {
+        self.run(&format!("job watch {render}")).ok();
+        let sweep = self.run(&format!("-o json job show {render}")).json();
+        assert_eq!(number(&sweep, "/sweeps/0/copies/done"), COPIES, "{sweep}");
+
+        self.run(&format!("job watch {etl}")).ok();
+        let log = self.run(&format!("job logs {etl} load")).ok();
+        assert_eq!(log.stdout, "extracted\n42\n", "the first step's file and output");
+    }
+
+    /// The tasks wait for the file `resume` in the directory `tasks`.
+    fn assert_pipelines_continue(&self, tasks: &str) {
+        let ended = self.ended_copies(tasks);
+        assert!((30..40).contains(&ended.len()), "the sweep is under way: {ended:?}");
+        self.home.write(&format!("{tasks}/resume"), "");
+
+        let render = self.job("render");
+        self.assert_jobs_succeed(&render, &self.job("etl"));
+        assert_eq!(self.ended_copies(tasks), Vec::from_iter(0..COPIES), "each copy runs once");
+        // The first had a stored result, the second was in the runner's journal, and the third waited.
+        for index in [0, 29, 99] {
+            let log = self.run(&format!("job logs {render} frame.{index}")).ok();
+            assert_eq!(log.stdout, format!("frame {index}\n"));
+        }
+    }
+
+    /// Without any one of the flags, the app would change.
+    fn assert_flags_are_remembered(&self) {
+        let mut up = self.home.command(&["up"]);
+        let up = finish(up.current_dir(self.home.path().join("notes"))).ok();
+        assert_eq!(up.stdout, "app/notes unchanged, version 1\n");
+        up.says(&["-f compose.yaml -f compose.prod.yaml --env-file prod.env --profile mail"]);
+    }
+
+    fn deleted_snapshot(&self) -> Value {
+        self.run("-o json app snapshots shop --deleted").json()["trash"][0].take()
+    }
+
+    fn assert_trash_is_whole(&self) {
+        self.run("volume undelete deleted-1.data").ok();
+        self.run("volume cp deleted-1.data:/starts undeleted").ok();
+        assert_eq!(self.read("undeleted"), "deleted\n");
+
+        self.until_prints("shop-db", "cat data/content", "newest\n");
+        let snapshot = self.deleted_snapshot();
+        self.run(&format!("app restore shop --to {} --yes", text(&snapshot, "/id"))).ok();
+        self.until_prints("shop-db", "cat data/content", "snapshot\n");
+    }
+
+    /// `name` is `cluster` or `dev`.
+    fn check(&self, name: &str) {
         self.assert_work_runs();
-        self.assert_records_are_whole(lists);
+        self.assert_records_are_whole(&format!("{name}-lists"));
         self.run("audit verify").ok();
         if self.minor >= 2 {
             self.run("volume cp detached-1.data:/starts copied").ok();
-            assert_eq!(fs::read_to_string(self.home.path().join("copied")).unwrap(), "detached\n");
+            assert_eq!(self.read("copied"), "detached\n");
+        }
+        if self.minor >= 8 {
+            self.assert_pipelines_continue(&format!("{name}-tasks"));
+            self.assert_flags_are_remembered();
+            self.assert_trash_is_whole();
         }
         assert_eq!(self.run("-o json cluster upgrade").json()["done"], true);
 
@@ -174,15 +253,55 @@ fn start_replica_and_agent(minor: u32) {
     let Some(mut files) = Directories::unpack(minor, Weight::Machine) else { return };
     files.start("serve --dir cluster/replica-1");
     files.start("agent run --data-dir n1");
-    files.check("cluster-lists");
+    files.check("cluster");
 }
 
 fn start_dev(minor: u32) {
     let Some(files) = Directories::unpack(minor, Weight::Cluster) else { return };
     files.run("dev --detach --dir dev").ok();
     files.run("context use dev").ok();
-    files.check("dev-lists");
+    files.check("dev");
     files.run("dev stop --dir dev").ok();
+}
+
+/// The archive's `cluster.backup` is from the moment at which its replica stopped.
+#[test]
+fn a_backup_of_0_8_keeps_its_sweep_workspace_trash_and_flags() {
+    if !has_programs(&["restic"]) {
+        return;
+    }
+    let Some(mut files) = Directories::unpack(8, Weight::Machine) else { return };
+    let key = "--key cluster/replica-1/pki/backup.key";
+    let target = "--dir restored --as test --replace-context --replica 1=127.0.0.1:7001,7002";
+    files.run(&format!("cluster restore cluster.backup {key} {target}")).ok();
+    files.start("serve --dir restored/replica-1");
+    files.start("agent run --data-dir n1");
+    files.assert_work_runs();
+    files.assert_flags_are_remembered();
+
+    // A restore cancels unfinished pipelines. Their reruns continue from what the backup has.
+    let cancelled = ["render", "etl"].map(|pipeline| files.job(pipeline));
+    for job in &cancelled {
+        until("a cancelled job", || {
+            let job = files.run(&format!("-o json job show {job}")).json();
+            (job["state"] == "cancelled" && job["finishedAt"].is_string()).then_some(())
+        });
+    }
+    files.home.write("cluster-tasks/resume", "");
+    let [render, etl] = cancelled.map(|job| files.run(&format!("-o name job rerun {job}")).ok());
+    files.assert_jobs_succeed(render.stdout.trim(), etl.stdout.trim());
+    let ended = files.ended_copies("cluster-tasks");
+    assert_eq!(ended[..20], Vec::from_iter(0..20), "no copy with a stored result runs again");
+
+    let snapshot = files.deleted_snapshot();
+    let backup = text(&snapshot, "/volumes/0/backup");
+    files.run(&format!("volume restore shop-db-1.data --backup {backup}")).ok();
+    let volumes = files.run("-o json volume ls").json();
+    let mut names = list(&volumes, "").iter().map(|volume| text(volume, "/name"));
+    let restored = names.find(|name| name.contains("~restored-")).unwrap();
+    files.run(&format!("volume cp {restored}:/content from-backup")).ok();
+    assert_eq!(files.read("from-backup"), "snapshot\n");
+    files.assert_trash_is_whole();
 }
 
 macro_rules! releases {
@@ -201,4 +320,6 @@ macro_rules! releases {
     )*};
 }
 
-releases!(release_0_1: 1, release_0_2: 2, release_0_3: 3, release_0_4: 4, release_0_7: 7);
+releases!(
+    release_0_1: 1, release_0_2: 2, release_0_3: 3, release_0_4: 4, release_0_7: 7, release_0_8: 8
+);

@@ -7,10 +7,10 @@ use std::{collections::BTreeSet, fs, path::Path};
 
 use serde_json::Value;
 
-pub(crate) const LAST_RELEASE: &str = "tests/golden/surface-0.7.0.txt";
+pub(crate) const LAST_RELEASE: &str = "tests/golden/surface-0.8.0.txt";
 
 /// The lines with one of these describe what this release has removed. The changelog has the upgrade step.
-const REMOVED: [&str; 2] = ["/cluster/harm-policy", "HarmPolicy"];
+const REMOVED: [&str; 0] = [];
 
 /// What there is, and what a caller must send.
 #[derive(Default)]

@@ -21,7 +21,7 @@ use serde_json::{Value, json};
 use super::tenants::{World, admin, furnished};
 
 /// The rows of each release, oldest first; the last one has some of every table there is.
-const RELEASES: [&str; 7] = [
+const RELEASES: [&str; 8] = [
     "tables-0.1.0.jsonl",
     "tables-0.2.0.jsonl",
     "tables-0.3.0.jsonl",
@@ -29,6 +29,7 @@ const RELEASES: [&str; 7] = [
     "tables-0.5.0.jsonl",
     "tables-0.6.0.jsonl",
     "tables-0.7.0.jsonl",
+    "tables-0.8.0.jsonl",
 ];
 /// How many rows of a table are kept.
 const SOME: usize = 4;
@@ -205,9 +206,9 @@ fn the_newest_rows_are_of_every_table() {
 }
 
 /// Where an object is a map by names of its own, in which what is added is another entry, and what gets no field in a minor
-/// release: a reference to a secret and the limits of fail-over, which serde buffers, and the tag of a probe or of a deploy's
-/// cause.
-const MAPS: [&str; 47] = [
+/// release: a reference to a secret and the limits of fail-over, which serde buffers, and the tag of a probe, a deploy's
+/// cause, a claim's stage, a step's copies or a task's output.
+const MAPS: [&str; 52] = [
     "/rehearsalUsers",
     "/record/variables",
     "/machineCost",
@@ -255,6 +256,11 @@ const MAPS: [&str; 47] = [
     "/settings",
     "/spec/failover",
     "/templates",
+    "/claim/stage",
+    "/copies",
+    "/deleted",
+    "/exempt",
+    "/output",
 ];
 
 /// With a field that the next release may add, wherever there is an object.
